@@ -1,5 +1,6 @@
 """Filesystems on loop images on tmpfs, each with a native directory, a fencefs mount and the peers beside it."""
 
+import functools
 import json
 import os
 import shutil
@@ -28,6 +29,7 @@ def build(*what):
     run("cargo", "build", "--release", "--locked", *what, "--manifest-path", os.path.join(ROOT, "Cargo.toml"), timeout=1800)
 
 
+@functools.cache
 def writer():
     """The program that writes many records without a mount."""
     build("--example", "records")

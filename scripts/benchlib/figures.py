@@ -1,5 +1,6 @@
 """The figures of earlier runs, each part's by itself: what --check compares with."""
 
+import argparse
 import json
 import os
 from typing import Any
@@ -19,3 +20,10 @@ def write_json(path: str, part: str, by_kind: dict[str, Any]) -> None:
     with open(path, "w", encoding="ascii") as figures:
         json.dump(every, figures, indent=1)
         figures.write("\n")
+
+
+def record(args: argparse.Namespace, part: str, measured: dict[str, Any]) -> None:
+    """Keeps the figures of a part that runs on ext4 alone: for --check, or else in the file beside the page."""
+    args.measured[part] = {"ext4": measured}
+    if args.output != "-" and not args.check:
+        write_json(args.baseline, part, args.measured[part])

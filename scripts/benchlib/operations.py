@@ -141,8 +141,7 @@ def list_names(path, buffer):
 def list_first(directory, _):
     """After a name came and went, so that no list which the kernel keeps is any good."""
     path, buffer = os.path.join(directory, LIST), ctypes.create_string_buffer(LIST_BUFFER_BYTES)
-    os.close(os.open(os.path.join(path, "passing"), os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o640))
-    os.unlink(os.path.join(path, "passing"))
+    create_one(os.path.join(path, "passing"))
     return each(1, lambda _: list_names(path, buffer))
 
 
@@ -153,14 +152,15 @@ def list_again(directory, _):
     return each(3, lambda _: list_names(path, buffer))
 
 
+def create_one(path: str) -> None:
+    """Create, close, unlink."""
+    os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o640))
+    os.unlink(path)
+
+
 def create_and_unlink(directory, _):
     path = os.path.join(directory, "empty")
-
-    def create(_):
-        os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o640))
-        os.unlink(path)
-
-    return each(200, create)
+    return each(200, lambda _: create_one(path))
 
 
 def client(operation, number, directory, data, wait, results):

@@ -7,7 +7,11 @@ import subprocess
 INTRODUCTION = "# Performance\n\nWritten by `scripts/bench`; run it again rather than editing this page. What the figures are made of: [speed.md](speed.md).\n"
 HEADINGS = {
     "cold": "## Many clients, cold caches\n",
+    "puts": "## New keys, warm caches\n",
+    "counts": "## Requests, system calls and waits\n",
+    "growth": "## Ten times as many\n",
     "values": "## Values\n",
+    "clear": "## Removal of an idle tenant\n",
     "removal": "## Removal of a tenant\n",
     "recovery": "## Recovery\n",
     "memory": "## Memory\n",
@@ -40,6 +44,13 @@ def about(args, passthrough):
 - kernel: Linux {platform.release()}
 - versions: {first_line(args.binary, '--version')}, {first_line('rustc', '--version')}, {formats}
 - passthrough: {'on' if passthrough else 'off'}"""
+
+
+def markdown_table(head: list[str], rows: list[list[str]], text_columns: int = 0) -> str:
+    """The first column and the last `text_columns` hold text, the others numbers."""
+    lines = [f"| {' | '.join(cells)} |" for cells in (head, *rows)]
+    lines.insert(1, "|---" + "|---:" * (len(head) - 1 - text_columns) + "|---" * text_columns + "|")
+    return "\n".join(lines)
 
 
 def page(sections, old):

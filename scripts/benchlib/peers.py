@@ -53,8 +53,8 @@ def install():
         sys.exit("bench: --install-peers needs apt-get")
     environment = dict(os.environ, DEBIAN_FRONTEND="noninteractive")
     for command in (["update", "-qq"], ["install", "-y", "-qq", "--no-install-recommends", *PACKAGES]):
-        if subprocess.run(["apt-get", *command], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, env=environment,
-                          timeout=600, check=False).returncode:
+        if subprocess.run(["apt-get", "-o", "DPkg::Lock::Timeout=300", *command], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
+                          env=environment, timeout=900, check=False).returncode:
             print(f"bench: apt-get {command[0]} failed", file=sys.stderr)
     try:
         build_passthrough_hp()

@@ -4,7 +4,7 @@ import copy
 import os
 import tempfile
 
-from benchlib import cold, figures, operations, peers, plot, targets, values
+from benchlib import counts, figures, operations, peers, plot, targets, throughput, trace, values
 from benchlib.clients import seconds_together
 from benchlib.page import page
 
@@ -23,9 +23,9 @@ def expect(is_so, what):
 
 def test_targets():
     at = lambda fence, row: targets.verdict(made_up(fence)["rows"], row)[1]  # noqa: E731
-    expect(at(125, "get 4 KiB") == "met", "native + 25 us is met at native + 25 us")
-    expect(at(126, "get 4 KiB") == "NOT MET; met", "and is not above it, though ahead of the peer")
-    expect(at(241, "get 64 KiB") == "NOT MET", "0.6 of the peer is not met above it")
+    expect(at(125, "get 4 KiB") == "met; met; not compared", "native + 25 us is met at native + 25 us")
+    expect(at(126, "get 4 KiB") == "NOT MET; met; not compared", "and is not above it, though ahead of the peer")
+    expect(at(241, "get 64 KiB") == "NOT MET; NOT MET; not compared", "0.6 of the peer is not met above it")
     expect(at(220, "put 64 KiB") == "met" and at(221, "put 64 KiB") == "NOT MET; met", "2.2 x native")
     expect(at(111, "stat, cached") == "NOT MET" and at(110, "stat, cached") == "met", "native is native")
     expect(at(20, "readdir, again") == "met" and at(21, "readdir, again") == "NOT MET", "0.2 x native")
@@ -37,7 +37,7 @@ def test_targets():
     rows[one]["fencefs"] = [99, 99]
     expect(targets.verdict(rows, eight)[1] == "NOT MET", "slower than one client")
     del rows["get 4 KiB"]["passthrough_hp"]
-    expect(targets.verdict(rows, "get 4 KiB")[1] == "met; not compared", "a peer that is not there is not beaten")
+    expect(targets.verdict(rows, "get 4 KiB")[1] == "met; not compared; not compared", "a peer that is not there is not beaten")
 
 
 def test_check():
@@ -65,17 +65,46 @@ def test_page():
 
 
 def test_cold():
-    rows = {str(row): {"native": [70, 70], "fencefs": [100, 100], "passthrough_hp": [101, 101]} for row in targets.COLD}
-    expect(set(targets.cold_targets()) <= set(rows), "every target of the cold part is a row's")
+    rows = {str(row): {"native": [70, 70], "fencefs": [100, 100], "passthrough_hp": [101, 101]} for row in targets.COLD + targets.PUTS}
+    expect(set(targets.throughput_targets()) <= set(rows), "every target of cold and puts is a row's")
     one, eight = "cold get, 1 client", "cold get, 8 clients"
     expect([targets.verdict(rows, row)[1] for row in (one, eight)] == ["NOT MET", "met"], "0.7 of native is 0.7, not 0.9")
     rows[eight]["fencefs"] = [101, 101]
     expect(targets.verdict(rows, eight)[1] == "NOT MET", "nor is less, or being as fast as the peer")
     measured = {"about": "- machine: made up", "rounds": 7, "seed": 1, "rows": rows, "peers": dict.fromkeys(peers.NAMES),
-                "processor": {"cold get, 1 client": {"fencefs": 12.3}}}
-    section = cold.section(measured)
+                "processor": {"cold get, 1 client": {"fencefs": [12.3, 12]}}}
+    section = throughput.section(measured, "", "")
     expect("| cold get, 1 client | 14,286 | 10,000 |" in section, "a figure is operations a second")
     expect("| cold get, 1 client | 12 |" in section, "and the daemon's time stands by itself")
+
+
+def test_puts():
+    row = "new key of 64 KiB, 1 client"
+
+    def at(fence, full):
+        return {row: {"native": [10, 10], "fencefs": [fence] * 2, targets.FULL: [full] * 2, "passthrough_hp": [200] * 2, "mergerfs": [100] * 2}}
+
+    expect(targets.verdict(at(80, 96), row)[1] == "met", "0.8 of the faster peer, and 1.2 times that when full")
+    expect(targets.verdict(at(81, 96), row)[1] == "NOT MET; met", "the faster peer counts")
+    expect(targets.verdict(at(80, 97), row)[1] == "met; NOT MET", "the full store counts")
+    expect(len(targets.worse({"ext4": {"rows": at(80, 80)}}, {"ext4": {"rows": at(80, 101)}})[0]) == 1, "and --check sees it")
+
+
+def test_counts():
+    events = trace.parse("""\
+  python3-20  (  20) [000] .....  1.000000: fuse_request_send: connection 1 req 2 opcode 14 (FUSE_OPEN) len 48
+  python3-21  (  21) [000] .....  1.000001: sys_openat(dfd: 3)
+  python3-21  (  21) [000] .....  1.000010: contention_begin: 00ab (flags=WRITE)
+  fuser-0-11  (  10) [001] .....  1.000020: sys_read(fd: 4)
+  fuser-0-11  (  10) [001] .....  1.000050: sys_read -> 0x30
+  python3-21  (  21) [000] .....  1.000060: contention_end: 00ab (ret=0)
+  python3-21  (  21) [000] .....  1.000070: sys_openat -> 0x4
+  python3-20  (  20) [000] .....  1.000100: fuse_request_send: connection 1 req 4 opcode 14 (FUSE_OPEN) len 48
+""", 10)
+    expect(counts.count(events, 2) == {"requests": {"OPEN": 1}, "system calls": {"read": 0.5}}, "only the daemon's calls count")
+    expect(counts.waits(events, 2) == ["50", "0.5", "30.0", "0.0", "70.0"], "waits are shares of the elapsed time")
+    few, many = ({"ext4": {"counts": {"get": counts.count(events, n)}}} for n in (2, 1))
+    expect(len(counts.worse(few, many)[0]) == 2 and counts.worse(many, few) == ([], 2), "--check sees a count that grew")
 
 
 def test_clients():
@@ -94,5 +123,7 @@ def run_all():
     test_check()
     test_page()
     test_cold()
+    test_puts()
+    test_counts()
     test_clients()
     print("bench: self-test passed")

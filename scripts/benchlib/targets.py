@@ -3,12 +3,21 @@
 import collections
 from typing import NamedTuple
 
-from benchlib.operations import CLIENTS, clients_row
+from benchlib import peers
+from benchlib.operations import CLIENTS, SIZES, clients_row
 
 # How much a ratio to the native filesystem may grow from one run to the next.
 TOLERANCE = 1.25
 # "Native" leaves room for what two runs of the same thing differ by.
 NATIVE = 1.1
+USUAL_SIZE = "64 KiB"
+KEYS = 400
+SYNCED_KEYS = 100
+ROUND_BYTES = 96 << 20
+FULL = "fencefs, full"
+BETTER_PEER = "the better peer"
+CLEAR = "remove-all"
+VERDICT = ("target", "median meets it")
 
 Target = collections.namedtuple("Target", "text peer holds")
 # `holds` is asked with fencefs's figure, and the other's: the native one, the peer's, or that of one client.
@@ -31,29 +40,54 @@ def at_least(factor):
     return Target(f"at least {factor:g} x native", "native", lambda fence, other: factor * fence <= other)
 
 
-class Cold(NamedTuple):
-    """A row of the cold part."""
+def at_most_of_peers(factor: float, text: str) -> Target:
+    return Target(text, BETTER_PEER, lambda fence, other: fence <= factor * other)
+
+
+class Work(NamedTuple):
+    """A row of the parts `cold` and `puts`."""
 
     operation: str
-    synced: bool
     clients: int
+    synced: bool = False
+    cold: bool = True
+    size: str = USUAL_SIZE
+
+    @property
+    def keys(self) -> int:
+        """How many a round takes."""
+        return SYNCED_KEYS if self.synced else min(KEYS, ROUND_BYTES // SIZES[self.size])
+
+    @property
+    def evicts(self) -> bool:
+        """Whether it runs on the full store too, whose values have the usual size."""
+        return self.operation == "put" and not self.synced and self.size == USUAL_SIZE
 
     def __str__(self) -> str:
-        what = "put with fsync" if self.synced else f"cold {self.operation}"
+        what = "put with fsync" if self.synced else f"cold {self.operation}" if self.cold else f"new key of {self.size}"
         return f"{what}, {self.clients} client{'s' if self.clients > 1 else ''}"
 
 
-COLD = [Cold(*what, clients) for what in (("get", False), ("put", False), ("put", True)) for clients in (1, 8, 32)]
+COLD = [Work(what, clients, synced) for what, synced in (("get", False), ("put", False), ("put", True)) for clients in (1, 8, 32)]
+SMALL_PUTS = [Work("put", clients, cold=False, size=size) for size in ("4 KiB", "64 KiB") for clients in CLIENTS]
+# With the most time that each may take, in multiples of native.
+LARGE_PUTS = {Work("put", 1, cold=False, size="1 MiB"): 1.6, Work("put", 1, cold=False, size="4 MiB"): 1.25}
+PUTS = [*SMALL_PUTS, *LARGE_PUTS]
+PROCESSOR = {str(row): [at_most_of_peers(1, "at most the leaner peer's")] for row in PUTS if row.size == "4 KiB"}
+AHEAD_OF_BOTH = Target("ahead of both peers", BETTER_PEER, lambda fence, other: fence < other)
 
 
-def cold_targets() -> dict[str, list[Target]]:
-    wanted = {str(Cold("get", False, 1)): [at_least(0.9)]}
+def throughput_targets() -> dict[str, list[Target]]:
+    wanted = {Work("get", 1): [at_least(0.9)], Work("put", 8): [at_least(0.5), AHEAD_OF_BOTH]}
     for clients in (8, 32):
-        wanted[str(Cold("get", False, clients))] = [at_least(0.7), ahead()]
-        wanted[str(Cold("put", True, clients))] = [at_least(0.8)]
-    ahead_of_mergerfs = Target("ahead of mergerfs", "mergerfs", lambda fence, other: fence < other)
-    wanted[str(Cold("put", False, 8))] = [at_least(0.5), ahead(), ahead_of_mergerfs]
-    return wanted
+        wanted[Work("get", clients)] = [at_least(0.7), ahead()]
+        wanted[Work("put", clients, synced=True)] = [at_least(0.8)]
+    wanted |= {row: [at_most_of_peers(0.8, "at most 0.8 x the faster peer's time")] for row in SMALL_PUTS}
+    wanted |= {row: [at_most(factor, f"at most {factor:g} x native's time")] for row, factor in LARGE_PUTS.items()}
+    for row in COLD + PUTS:
+        if row.evicts:
+            wanted.setdefault(row, []).append(Target("full: at most 1.2 x the time", FULL, lambda fence, full: full <= 1.2 * fence))
+    return {str(row): of for row, of in wanted.items()}
 
 
 def targets():
@@ -69,21 +103,23 @@ def targets():
         "create and unlink, empty": [at_most(3), ahead()],
     }
     for size in ("4 KiB", "64 KiB"):
-        wanted[f"get {size}"] = [at_most_more(25), ahead(0.6)]
+        wanted[f"get {size}"] = [at_most_more(25), ahead(0.6), AHEAD_OF_BOTH]
     for size in ("1 MiB", "4 MiB"):
-        wanted[f"get {size}"] = [at_most_more(35), ahead(0.9)]
+        wanted[f"get {size}"] = [at_most_more(35), ahead(0.9), AHEAD_OF_BOTH]
     for operation in ("get", "put"):
         wanted[clients_row(operation, CLIENTS[-1])] = [
             Target("throughput not below that of 1 client", clients_row(operation, 1), lambda fence, other: fence <= other)]
     return wanted
 
 
-def verdict(rows, row):
+def verdict(rows, row, by_row=None):
     """The target of a row in words, and whether the medians meet it; each part of it by itself where they differ."""
-    wanted = (targets() | cold_targets()).get(row, [])
+    by_row = by_row or targets() | throughput_targets() | {CLEAR: [at_most(1, "not slower than rm -rf")]}
+    wanted, figures = by_row.get(row, []), dict(rows[row])
+    if all(name in figures for name in peers.NAMES):
+        figures[BETTER_PEER] = min(figures[name] for name in peers.NAMES)
     said = []
     for target in wanted:
-        figures = rows[row]
         fence = figures.get("fencefs")
         other = rows.get(target.peer, {}).get("fencefs") if target.peer in rows else figures.get(target.peer)
         if fence is None or other is None:
@@ -102,11 +138,12 @@ def worse(before, now):
         old_rows = before.get(kind, {}).get("rows", {})
         for row, figures in measured["rows"].items():
             old = old_rows.get(row, {})
-            if any(figure.get(target) is None for figure in (old, figures) for target in ("native", "fencefs")):
-                continue
-            compared += 1
-            ratios = [(old["fencefs"][n] / old["native"][n], figures["fencefs"][n] / figures["native"][n]) for n in (0, 1)]
-            if all(new > TOLERANCE * was for was, new in ratios):
-                was, new = ratios[0]
-                lines.append(f"{row} on {kind}: {new:.2f} x native, was {was:.2f}")
+            for name in ("fencefs", FULL):
+                if any(figure.get(target) is None for figure in (old, figures) for target in ("native", name)):
+                    continue
+                compared += 1
+                ratios = [(old[name][n] / old["native"][n], figures[name][n] / figures["native"][n]) for n in (0, 1)]
+                if all(new > TOLERANCE * was for was, new in ratios):
+                    was, new = ratios[0]
+                    lines.append(f"{row} on {kind} ({name}): {new:.2f} x native, was {was:.2f}")
     return lines, compared
