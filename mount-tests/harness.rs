@@ -609,6 +609,30 @@ pub(crate) fn is_held_in_the_kernel(daemon: Pid) -> bool {
     })
 }
 
+/// What the scheduler has counted of a thread.
+pub(crate) struct Scheduled {
+    pub(crate) ran_ns: u64,
+    /// How often it went to sleep.
+    pub(crate) sleeps: u64,
+}
+
+/// The threads of a process, by their numbers.
+pub(crate) fn scheduled(pid: Pid) -> std::collections::HashMap<std::ffi::OsString, Scheduled> {
+    let read = |thread: fs::DirEntry| {
+        let [times, status] =
+            ["schedstat", "status"].map(|file| fs::read_to_string(thread.path().join(file)).ok());
+        let ran_ns = times?.split(' ').next()?.parse().ok()?;
+        let sleeps = status?
+            .lines()
+            .find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?
+            .trim()
+            .parse()
+            .ok()?;
+        Some((thread.file_name(), Scheduled { ran_ns, sleeps }))
+    };
+    fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero())).unwrap().flatten().filter_map(read).collect()
+}
+
 /// Live `fencefs` processes that have the path as an argument.
 pub(crate) fn processes_of(store: &Path) -> Vec<Pid> {
     let mut found = Vec::new();

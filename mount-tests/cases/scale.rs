@@ -6,7 +6,7 @@ use rustix::fs::{Dir, FileType, Mode, OFlags};
 use rustix::process::Pid;
 
 use crate::cases::{PATIENCE, case, python, shell};
-use crate::harness::{Mount, wait_until};
+use crate::harness::{Mount, scheduled, wait_until};
 
 /// Makes empty keys in the directory of plain keys.
 #[track_caller]
@@ -37,13 +37,10 @@ fn u053_one_flat_directory_is_no_flat_directory_below() {
     });
 }
 
-/// Nanoseconds of processor time that a process has had, its threads together.
-fn busy(pid: Pid) -> u64 {
-    let tasks = fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero())).unwrap();
-    let of = |path: std::path::PathBuf| -> Option<u64> {
-        fs::read_to_string(path.join("schedstat")).ok()?.split(' ').next()?.parse().ok()
-    };
-    tasks.filter_map(|task| of(task.ok()?.path())).sum()
+/// Starts to count the nanoseconds of processor time that a process has. An idle thread may end meanwhile.
+fn stopwatch(pid: Pid) -> impl Fn() -> u64 {
+    let before = scheduled(pid);
+    move || scheduled(pid).iter().map(|(tid, now)| now.ran_ns - before.get(tid).map_or(0, |t| t.ran_ns)).sum()
 }
 
 /// The first entry costs the daemon next to nothing, whatever the directory holds, and no entry needs a stat.
@@ -58,12 +55,12 @@ fn u055_a_listing_streams() {
         for round in 0..5 {
             // No list that the kernel keeps is any good then.
             shell(m, &format!(": > $M/round{round}; rm $M/round{round}")).ok();
-            let before = busy(m.pid());
+            let busy = stopwatch(m.pid());
             let mut dir = open();
             dir.next().unwrap().unwrap();
-            let of_first = busy(m.pid()) - before;
+            let of_first = busy();
             drop(dir);
-            let before = busy(m.pid());
+            let busy = stopwatch(m.pid());
             let mut listed = 0;
             for entry in open() {
                 let entry = entry.unwrap();
@@ -73,7 +70,7 @@ fn u055_a_listing_streams() {
                 listed += u32::from(is_key);
             }
             assert_eq!(listed, 4000);
-            took.push((of_first, busy(m.pid()) - before));
+            took.push((of_first, busy()));
         }
         assert!(
             took.iter().any(|(first, all)| *first < all / 2),

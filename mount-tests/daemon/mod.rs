@@ -1,5 +1,6 @@
 //! The daemon's life: starts, hand-overs, crashes, and the store that it finds.
 
+mod at_rest;
 mod awake;
 mod disk_faults;
 mod fsck;

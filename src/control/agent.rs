@@ -5,7 +5,7 @@
 //! A failed attempt is repeated with growing pauses until it succeeds.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak, mpsc};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
@@ -56,7 +56,16 @@ struct Work {
     garbage: bool,
     collecting: bool,
     collect_after: Option<Pause>,
-    listeners: Vec<mpsc::Sender<Generation>>,
+    listeners: Vec<Listener>,
+}
+
+/// Is called with each generation whose attempt has ended, until it returns `false`.
+struct Listener(Box<dyn Fn(Generation) -> bool + Send>);
+
+impl std::fmt::Debug for Listener {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Listener")
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -133,7 +142,7 @@ impl Work {
 
     fn tell(&mut self, generations: &[Generation]) {
         for generation in generations {
-            self.listeners.retain(|listener| listener.send(*generation).is_ok());
+            self.listeners.retain(|listener| listener.0(*generation));
         }
     }
 }
@@ -233,10 +242,8 @@ impl Agent {
         waited - work.failed.len()
     }
 
-    pub(super) fn outcomes(&self) -> mpsc::Receiver<Generation> {
-        let (sender, receiver) = mpsc::channel();
-        self.work.lock().listeners.push(sender);
-        receiver
+    pub(super) fn on_outcome(&self, listener: impl Fn(Generation) -> bool + Send + 'static) {
+        self.work.lock().listeners.push(Listener(Box::new(listener)));
     }
 
     pub(super) fn open_count(&self) -> usize {

@@ -217,7 +217,14 @@ impl Removals {
     /// The generations whose attempts end from now on: acknowledged, or failed. Each end is told once, after
     /// [`Removals::request`] shows it.
     pub fn outcomes(&self) -> mpsc::Receiver<Generation> {
-        self.agent.outcomes()
+        let (sender, receiver) = mpsc::channel();
+        self.on_outcome(move |generation| sender.send(generation).is_ok());
+        receiver
+    }
+
+    /// The same by calls, until `listener` returns `false`. It runs under the agent's lock, so it only hands the generation on.
+    pub fn on_outcome(&self, listener: impl Fn(Generation) -> bool + Send + 'static) {
+        self.agent.on_outcome(listener);
     }
 
     /// Waits until every scope is open: what was pending at the start has been applied. `progress` is called with the

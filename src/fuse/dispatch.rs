@@ -15,14 +15,14 @@ use fuser::{
 };
 
 use super::caller::Caller;
+use super::change::{Change, FirstTry};
 use super::namespace::dirs::set_time;
 use super::namespace::set_id;
 use super::reply::{answer_empty, answer_entry, errno};
-use super::threads::parked::{Change, FirstTry};
 use super::{Fs, Inode};
 use crate::config::{Durability, Passthrough};
 use crate::error::Result;
-use crate::fuse::takeover::incarnation::REST;
+use crate::fuse::inodes::incarnation::REST;
 use crate::store::space::growth::Allocation;
 use crate::store::{NodeId, SetAttr};
 
@@ -32,7 +32,7 @@ pub(super) struct Dispatcher(pub(super) Arc<Fs>);
 impl Dispatcher {
     /// Who asks; every request is counted that somebody waits for.
     fn caller(&self, req: &Request) -> Caller {
-        self.0.awake.served();
+        self.0.workers.count_request();
         // They are missing on idmapped mounts alone, which are not offered.
         let (uid, gid) = (req.uid().unwrap_or(u32::MAX), req.gid().unwrap_or(u32::MAX));
         Caller { uid, gid, tid: req.pid() }
@@ -88,7 +88,7 @@ impl Dispatcher {
         reply: ReplyEmpty,
         run: impl Fn(&Arc<Fs>, NodeId, [&[u8]; N]) -> Result<()> + Send + 'static,
     ) {
-        let id = match self.0.node(ino) {
+        let id = match self.0.inodes.node(ino) {
             Ok(id) => id,
             Err(e) => return reply.error(errno(&e)),
         };
@@ -107,7 +107,7 @@ impl Dispatcher {
 /// Refuses what is about an inode that only an earlier daemon knew: the kernel walks the path again, once.
 macro_rules! known {
     ($self:ident, $ino:expr, $reply:ident) => {
-        if $self.0.is_an_earlier_daemons($ino) {
+        if $self.0.inodes.is_an_earlier_daemons($ino) {
             return $reply.error(Errno::ESTALE);
         }
     };
@@ -143,7 +143,7 @@ impl Filesystem for Dispatcher {
             if config.add_capabilities(flag).is_err() {
                 log::info!("this kernel does not offer {flag:?}");
             } else if flag == InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP {
-                self.0.uncached.lock().can_be_mapped = true;
+                self.0.cache.note_maps_uncached();
             }
         }
         if config.set_max_write(MAX_WRITE_BYTES).is_err() {
@@ -178,20 +178,16 @@ impl Filesystem for Dispatcher {
             return self.0.gate.rest();
         }
         if let Inode::Node(id) = self.0.inode(ino)
-            && id != self.0.top
+            && id != self.0.inodes.top()
         {
-            self.0.release(id, n);
-            let mut uncached = self.0.uncached.lock();
-            // The kernel gives single references back too, of an inode that it keeps.
-            if !uncached.nodes.is_empty() && !self.0.store.exists(id) {
-                uncached.nodes.remove(&id);
-            }
+            self.0.inodes.release(id, n);
+            self.0.cache.note_released(id);
         }
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
         let who = self.caller(req);
-        if self.0.is_an_earlier_daemons(ino) {
+        if self.0.inodes.is_an_earlier_daemons(ino) {
             return self.0.getattr_of_open(who, ino, reply);
         }
         self.0.getattr(who, ino, reply);
@@ -327,12 +323,12 @@ impl Filesystem for Dispatcher {
 
     /// There are no hard links. To more programs EXDEV says that a copy is what they want than EPERM does.
     fn link(&self, _req: &Request, _ino: INodeNo, newparent: INodeNo, _newname: &OsStr, reply: ReplyEntry) {
-        reply.error(if self.0.node(newparent).is_ok() { Errno::EXDEV } else { Errno::EPERM });
+        reply.error(if self.0.inodes.node(newparent).is_ok() { Errno::EXDEV } else { Errno::EPERM });
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         let (fs, who) = (Arc::clone(&self.0), self.caller(req));
-        if fs.is_an_earlier_daemons(ino) {
+        if fs.inodes.is_an_earlier_daemons(ino) {
             return reply.error(errno(&fs.send_back(who)));
         }
         if self.0.is_returning(who) {
@@ -384,7 +380,7 @@ impl Filesystem for Dispatcher {
     ) {
         match self.0.inode(ino) {
             Inode::Node(_) => {
-                self.0.awake.served();
+                self.0.workers.count_request();
                 self.0.read(fh, offset, size, reply);
             }
             Inode::Virtual(v) => self.0.read_virtual(self.caller(req), v, fh, (offset, size), flags.0, reply),
@@ -457,9 +453,9 @@ impl Filesystem for Dispatcher {
         known!(self, ino, reply);
         let who = self.caller(req);
         self.0.once_whole(ino, move |fs| {
-            if fs.node(ino).is_ok_and(|dir| fs.opens.is_creating_in(dir)) {
+            if fs.inodes.node(ino).is_ok_and(|dir| fs.opens.is_creating_in(dir)) {
                 let beside = Arc::clone(fs);
-                return fs.pool.run(move || beside.readdir(who, ino, offset, reply));
+                return fs.workers.run(move || beside.readdir(who, ino, offset, reply));
             }
             fs.readdir(who, ino, offset, reply);
         });
@@ -478,13 +474,13 @@ impl Filesystem for Dispatcher {
         // It looks each entry up, and those may be on the disk.
         self.0.once_whole(ino, move |fs| {
             let beside = Arc::clone(fs);
-            fs.pool.run(move || beside.readdirplus(who, ino, offset, reply));
+            fs.workers.run(move || beside.readdirplus(who, ino, offset, reply));
         });
     }
 
     fn fsyncdir(&self, _req: &Request, _ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         let fs = Arc::clone(&self.0);
-        self.0.pool.run(move || answer_empty(reply, fs.store.sync_names()));
+        self.0.workers.run(move || answer_empty(reply, fs.store.sync_names()));
     }
 
     fn statfs(&self, _req: &Request, ino: INodeNo, reply: ReplyStatfs) {

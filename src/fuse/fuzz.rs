@@ -1,6 +1,6 @@
 //! (tests, feature `fuzzing`) What programs hand to the mount as bytes.
 
-use super::takeover::inherited_inodes;
+use super::inodes::inherited;
 use super::takeover::take::ConnectionInfo;
 use super::virtual_files::ioctl;
 use crate::os::acl::Acl;
@@ -24,5 +24,5 @@ pub fn handed(bytes: &[u8]) {
     if let Ok(handed) = text.parse::<ConnectionInfo>() {
         assert_eq!(handed.to_string().parse::<ConnectionInfo>().expect("it was made here"), handed);
     }
-    inherited_inodes::rewrites(text);
+    inherited::rewrites(text);
 }

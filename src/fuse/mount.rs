@@ -6,35 +6,30 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::sync::{Condvar, Mutex};
-use fuser::{BackingId, Config, INodeNo, MountOption, Session, SessionACL};
+use fuser::{BackingId, Config, MountOption, Session, SessionACL};
 
 use super::Fs;
 use super::dispatch::Dispatcher;
+use super::inodes::Inodes;
+use super::kernel_cache::KernelCache;
 use super::kernel_cache::invalidate::Invalidator;
-use super::kernel_cache::{boundary, invalidate, store_events};
+use super::kernel_cache::{boundary, store_events};
 use super::open_files::table;
 pub use super::takeover::connection::detach;
 use super::takeover::connection::{detached, number_at, put_in_place};
-use super::takeover::incarnation::Incarnation;
-use super::takeover::inherited_inodes::InheritedInodes;
-use super::takeover::inode_journal::Register;
 use super::takeover::release::{Gate, ReleasePlan};
 use super::takeover::take::{Takeover, close_backings};
-use super::threads::cpu_latency::Awake;
-use super::threads::event_loops::Spares;
-use super::threads::parked::Parked;
-use super::threads::{event_loops, pool};
+use super::threads::Workers;
+use super::threads::event_loops;
 use super::virtual_files::streams;
 use super::virtual_files::streams::Streams;
 use crate::config::{MountSettings, Passthrough};
 use crate::control::removals::Removals;
 use crate::control::report::MountFacts;
 use crate::error::{Error, Kind, Result};
-use crate::os::{self, device};
-use crate::store::{NodeId, ROOT, Store};
+use crate::os::device;
+use crate::store::{ROOT, Store};
 
-/// Most threads for requests whose fence has opened: they come in thousands.
-const FENCE_THREADS: usize = 2;
 /// How long a mount that was told to stop waits for files that are still open.
 const STOP_GRACE: Duration = Duration::from_secs(1);
 
@@ -137,40 +132,21 @@ fn options(store: &Store, settings: &MountSettings, is_handed: bool) -> Config {
 }
 
 impl Fs {
-    /// The filesystem, before any kernel asks it; with what an earlier daemon of the connection has left.
-    pub(super) fn new(
-        removals: Arc<Removals>,
-        settings: &MountSettings,
-        top: NodeId,
-        (incarnation, known, register): (Incarnation, InheritedInodes, Register),
-    ) -> Result<Arc<Fs>> {
-        let store = Arc::clone(removals.store());
+    /// The filesystem, before any kernel asks it.
+    pub(super) fn new(removals: Arc<Removals>, settings: &MountSettings, inodes: Inodes) -> Result<Arc<Fs>> {
+        let (store, inodes) = (Arc::clone(removals.store()), Arc::new(inodes));
+        let workers = Workers::start(store.settings().keep_awake)?;
         Ok(Arc::new(Fs {
             settings: settings.clone(),
-            incarnation,
-            cookies: known.cookies().filter(|_| store.keeps_cookies()).unwrap_or(incarnation),
-            gate: Gate::default(),
-            register,
-            listed: Mutex::new(known.directories().chain([top]).collect()),
-            listed_early: Mutex::default(),
-            known,
-            top,
-            passthrough: AtomicBool::new(false),
-            opens: table::OpenFileTable::new(incarnation),
-            pace: os::Pace::default(),
-            pool: pool::Pool::start("fencefs-work", pool::MOST)?,
-            closes: pool::Pool::start("fencefs-close", pool::MOST)?,
-            fences: Parked::start("fence", FENCE_THREADS)?,
-            invalidations: Mutex::new(None),
-            unawaited_invalidations: Mutex::new(None),
-            notifier: Mutex::new(None),
-            stale: Mutex::default(),
-            uncached: Mutex::default(),
+            cache: KernelCache::new(&store, &inodes),
+            opens: table::OpenFileTable::new(inodes.incarnation()),
             sent_back: Mutex::default(),
-            streams: Streams::start(incarnation)?,
-            awake: Awake::start(store.settings().keep_awake)?,
-            spares: Spares::default(),
+            streams: Streams::new(inodes.incarnation(), workers.timer()),
+            gate: Gate::default(),
+            passthrough: AtomicBool::new(false),
             is_greeted: AtomicBool::new(false),
+            inodes,
+            workers,
             store,
             removals,
         }))
@@ -208,14 +184,11 @@ impl Mount {
         let config = options(&store, settings, takeover.is_some());
         let (loops, acl) = (config.n_threads.unwrap_or(1), config.acl);
         let connection = takeover.as_ref().map(Takeover::connection);
-        let known = match &takeover {
-            Some(takeover) => InheritedInodes::adopt(&store, top, &takeover.read_known()?),
-            None => InheritedInodes::default(),
+        let inodes = match &takeover {
+            Some(takeover) => Inodes::handed(&store, top, takeover.incarnation(), takeover.known_file()?)?,
+            None => Inodes::new(&store, top),
         };
-        let register = Register::new(takeover.as_ref().map(Takeover::known_file).transpose()?);
-        let incarnation = takeover.as_ref().map(Takeover::incarnation).unwrap_or_default();
-        let fs = Fs::new(removals, settings, top, (incarnation, known, register))?;
-        fs.begin_register();
+        let fs = Fs::new(removals, settings, inodes)?;
         let requests = Dispatcher(Arc::clone(&fs));
         let failed = |e| Error::os(format!("cannot mount at {}", mountpoint.display()), e);
         let mut unseen = None;
@@ -240,33 +213,17 @@ impl Mount {
             connection,
         };
         mount.probe_passthrough()?;
-        let invalidator = || Invalidator::new(&mount.session);
-        *mount.fs.invalidations.lock() = Some(invalidate::start("fencefs-notify", invalidator())?);
-        *mount.fs.unawaited_invalidations.lock() = Some(invalidate::start("fencefs-late", invalidator())?);
-        *mount.fs.notifier.lock() = Some(mount.session.notifier());
-        let for_events = invalidator();
-        if incarnation != Incarnation::default() {
-            mount.forget_directories(&for_events);
+        mount.fs.cache.connect(&mount.session)?;
+        let for_events = Invalidator::new(&mount.session);
+        if mount.fs.inodes.follows_another_daemon() {
+            mount.fs.cache.forget_inherited(&for_events);
         }
         store_events::start(&mount.fs, for_events)?;
         event_loops::start(&mount.fs, &mount.session, acl)?;
-        streams::start_outcomes(&mount.fs)?;
+        streams::report_outcomes(&mount.fs);
         boundary::start(&mount.fs);
         unseen.map_or(Ok(()), |unseen| put_in_place(unseen, mountpoint, replaced))?;
         Ok(mount)
-    }
-
-    /// Has the kernel ask for what an earlier daemon told it of directories: attributes and listings are not forgotten with the entries. Of
-    /// those that are not there any more, and of all after a crash, the listing may be wrong though the directory's time has not changed.
-    fn forget_directories(&self, invalidator: &Invalidator) {
-        let (fs, known) = (&self.fs, &self.fs.known);
-        known.lost().iter().for_each(|number| invalidator.inode(INodeNo(*number)));
-        for id in known.directories().chain([fs.top]) {
-            match known.cookies() {
-                Some(_) => fs.forget_attributes(id),
-                None => invalidator.inode(fs.ino(id)),
-            }
-        }
     }
 
     /// Whether the kernel takes a backing file of this store from this process.
@@ -284,7 +241,7 @@ impl Mount {
             Err("this kernel does not offer it; Linux 6.9 does".to_owned())
         };
         match tried {
-            Ok(id) if self.fs.incarnation != Incarnation::default() => close_backings(&self.session, id),
+            Ok(id) if self.fs.inodes.follows_another_daemon() => close_backings(&self.session, id),
             Ok(_) => Ok(()),
             Err(why) if wanted == Passthrough::On => Err(Error::new(
                 Kind::Unsupported,
@@ -346,11 +303,9 @@ impl Mount {
             }
         }
         drop(over);
-        *fs.invalidations.lock() = None;
-        *fs.unawaited_invalidations.lock() = None;
-        fs.fences.end();
+        fs.cache.disconnect();
+        fs.workers.fences().end();
         fs.streams.end();
-        *fs.notifier.lock() = None;
         fs.opens.discard_all();
         std::mem::replace(&mut *done.lock(), Ok(()))
     }
@@ -360,6 +315,7 @@ impl Mount {
 mod tests {
     use super::*;
     use crate::config::{Coordinator, StoreSettings};
+    use crate::fuse::inodes::inherited::InheritedInodes;
     use crate::fuse::takeover::take::ConnectionInfo;
     use crate::store::Owner;
 
@@ -385,8 +341,8 @@ mod tests {
                 eprintln!("skipped: only root mounts for root alone");
                 continue;
             }
-            let known = (Incarnation::default(), InheritedInodes::default(), Register::new(None));
-            let fs = Fs::new(Arc::clone(&removals), &settings, ROOT, known).unwrap();
+            let inodes = Inodes::new(removals.store(), ROOT);
+            let fs = Fs::new(Arc::clone(&removals), &settings, inodes).unwrap();
             let handed: ConnectionInfo = handed.parse().unwrap();
             let config = options(removals.store(), &settings, true);
             let (_session, answer) = handed.greet(Dispatcher(fs), config).unwrap();

@@ -6,8 +6,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::Fs;
+use super::change::{Change, FirstTry};
 use super::open_files::retried_lookups::tests::quiet;
-use super::threads::parked::{Change, FirstTry};
 use crate::at_once::may_wait;
 use crate::error::Result;
 

@@ -1,21 +1,13 @@
 //! Shard directories that are not in memory, read together: who has to wait for one would wait for the next as well, and for a rename
 //! everybody who works in the same directory of the mount waits along.
 
-use std::thread::{self, JoinHandle};
-use std::time::Instant;
+use std::thread::{self};
 
 use super::Store;
 use super::index::home::TenantEpoch;
 use crate::config::limits;
 use crate::error::Result;
 use crate::os::{Below, Dir};
-
-/// When that was done last, and by whom.
-#[derive(Default)]
-pub(in crate::store) struct ReadAhead {
-    at: Option<Instant>,
-    by: Option<JoinHandle<()>>,
-}
 
 /// A name that no record has: to look for it, the directory is read.
 const NOBODY: &str = "-";
@@ -32,12 +24,6 @@ impl Store {
         if home.shards.most_uppers() > limits::READ_AHEAD_AT_ONCE {
             return;
         }
-        let Some(mut last) = self.read_ahead.try_lock() else { return };
-        let is_busy = last.by.as_ref().is_some_and(|thread| !thread.is_finished());
-        if is_busy || last.at.is_some_and(|at| at.elapsed() < limits::READ_AHEAD_INTERVAL) {
-            return;
-        }
-        last.at = Some(Instant::now());
         let epoch = home.dir.clone();
         let read_all = move || {
             let uppers = epoch.entries().unwrap_or_default();
@@ -49,14 +35,6 @@ impl Store {
                 }
             });
         };
-        last.by = thread::Builder::new().name("fencefs-ahead".into()).spawn(read_all).ok();
-    }
-
-    /// Waits until nobody reads.
-    pub(super) fn settle_read_ahead(&self) {
-        let thread = self.read_ahead.lock().by.take();
-        if thread.is_some_and(|thread| thread.join().is_err()) {
-            log::warn!("reading the shards of a tenant panicked");
-        }
+        self.read_ahead.start_if_due(limits::READ_AHEAD_INTERVAL, || Some(read_all));
     }
 }

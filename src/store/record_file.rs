@@ -240,9 +240,9 @@ impl Store {
         let canonical = place.digest.to_string();
         if shard.stat(&canonical)?.is_some_and(|a| a.is_dir()) {
             // No rename replaces a directory by a file. It is kept, like anything that stands in a record's place.
-            let name = format!("{}.{canonical}.{}", home.tenant, self.next_serial());
+            let name = format!("{}.{canonical}.{}", home.tenant, self.disk.next_serial());
             log::warn!("a directory stood in the place of {}; moved to .quarantine/{name}", place.key);
-            return shard.rename(&canonical, &self.quarantine_dir, name, RenameHow::NoReplace);
+            return shard.rename(&canonical, self.disk.quarantine(), name, RenameHow::NoReplace);
         }
         let Ok(Some(file)) = home.dir.open_file(place.path(), false) else { return Ok(()) };
         if let (RecordLookup::Record(_, _, record), Some(key)) = judge(file, home, place.digest)?
@@ -286,17 +286,17 @@ impl Store {
             log::warn!("{path} is not a regular file; it is left where it is and not served");
             return Ok(());
         }
-        let kept = self.quarantine_dir.entries()?.len();
+        let kept = self.disk.quarantine().entries()?.len();
         if kept >= crate::config::limits::QUARANTINED_RECORDS {
             shard.unlink(digest.to_string())?;
             log::warn!("{path}: {why}; removed, since .quarantine already holds {kept} records");
         } else {
-            let n = self.next_serial();
+            let n = self.disk.next_serial();
             let name = format!("{}.{digest}.{n}", home.tenant);
-            shard.rename(digest.to_string(), &self.quarantine_dir, &name, RenameHow::Replace)?;
+            shard.rename(digest.to_string(), self.disk.quarantine(), &name, RenameHow::Replace)?;
             if why == MISPLACED {
                 // The key that it belongs to may still lead there.
-                let aside = self.quarantine_dir.open_file(&name, false)?;
+                let aside = self.disk.quarantine().open_file(&name, false)?;
                 aside.iter().for_each(|file| self.forget_handle(file));
             }
             log::warn!("{path}: {why}; moved to data/{}/{name}", layout::QUARANTINE);

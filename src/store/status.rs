@@ -128,7 +128,7 @@ impl Store {
         self.look_at_written();
         let attached = self.attached_status();
         let (last_error, last_error_ms) = self.errors.lock().last(None).unzip();
-        let scopes = self.scopes.lock();
+        let scopes = self.removing.scopes();
         let index = self.index.lock();
         let mut tenants: Vec<TenantStatus> = index
             .tenants
@@ -159,7 +159,7 @@ impl Store {
             eviction_errors: 0,
             hits: 0,
             misses: 0,
-            staged_bytes: self.staged_bytes.load(Ordering::Relaxed),
+            staged_bytes: self.writes.staged_bytes(),
             pinned_bytes: index.pinned_bytes,
             quarantined: 0,
             longest_key_bytes: self.longest_key(&Tenant::default_tenant()),
@@ -182,7 +182,7 @@ impl Store {
             let index = self.index.lock();
             index.charged().bytes.saturating_sub(index.pinned_bytes)
         };
-        self.data.space().map_or(left, |space| left.min(space.available_bytes.saturating_add(may_go)))
+        self.disk.data().space().map_or(left, |space| left.min(space.available_bytes.saturating_add(may_go)))
     }
 
     /// Allocated bytes and keys of the whole store, or of one tenant, with the quota that bounds them.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::KernelCache;
 use crate::error::{Error, Result};
 use crate::fuse::Fs;
 use crate::store::NodeId;
@@ -10,10 +11,10 @@ use crate::store::NodeId;
 pub(in crate::fuse) fn start(fs: &Arc<Fs>) {
     let store = Arc::clone(&fs.store);
     let fs = Arc::downgrade(fs);
-    store.on_accepted(Arc::new(move || fs.upgrade().is_none_or(|fs| fs.forget_names())));
+    store.on_accepted(Arc::new(move || fs.upgrade().is_none_or(|fs| fs.cache.forget_names())));
 }
 
-impl Fs {
+impl KernelCache {
     /// Has the kernel look up every name again before it uses it: one word, which takes no lock there, whatever number of keys
     /// that is. A look-up that was answered before counts as one from before, too. `false` where the kernel knows no such word
     /// (before Linux 6.16).
@@ -37,7 +38,7 @@ impl Fs {
 
     fn new_epoch(&self) -> Result<()> {
         step!("boundary.epoch");
-        match &*self.notifier.lock() {
+        match self.notifier() {
             Some(notifier) => notifier.inc_epoch().map_err(|e| Error::os("cannot begin a new epoch", e)),
             // Nobody is left who remembers.
             None => Ok(()),

@@ -16,11 +16,8 @@ use std::sync::mpsc;
 use fuser::{Filesystem, INodeNo, Notifier, Session};
 
 use crate::error::Result;
-use crate::fuse::Fs;
 use crate::fuse::threads::pool::{Job, thread};
 use crate::os::device::Number;
-use crate::store::NodeId;
-use crate::sync::Mutex;
 
 /// The threads that may outlive their daemon.
 pub const HELD_THREADS: &str = "fencefs-forget";
@@ -36,7 +33,7 @@ pub(in crate::fuse) enum Invalidation {
 }
 
 /// A thread that notifies. It owns nothing that an operation needs.
-pub(in crate::fuse) fn start(name: &str, invalidator: Invalidator) -> Result<mpsc::Sender<Invalidation>> {
+pub(super) fn start(name: &str, invalidator: Invalidator) -> Result<mpsc::Sender<Invalidation>> {
     let (sender, receiver) = mpsc::channel();
     thread(name, move || {
         while let Ok(notice) = receiver.recv() {
@@ -118,68 +115,5 @@ impl Invalidator {
 
     pub(in crate::fuse) fn inode(&self, ino: INodeNo) {
         self.ask("an inode", move |notifier| notifier.inval_inode(ino, 0, 0));
-    }
-}
-
-impl Fs {
-    /// Has the notifying thread do something; after the mount is gone there is nothing to forget. In a tenant that is
-    /// being removed a directory may be locked for as long as that takes, and others' closes must not wait for it.
-    pub(in crate::fuse) fn invalidate(&self, notice: Invalidation) {
-        match notice {
-            Invalidation::Entry { parent, name, then } if self.is_being_removed(parent) => {
-                self.invalidate_later(Invalidation::Entry { parent, name, then: None });
-                if let Some(then) = then {
-                    then();
-                }
-            }
-            notice => Self::send_invalidation(&self.invalidations, notice),
-        }
-    }
-
-    /// Has the kernel forget something that nobody waits for, or not for long.
-    pub(in crate::fuse) fn invalidate_later(&self, notice: Invalidation) {
-        Self::send_invalidation(&self.unawaited_invalidations, notice);
-    }
-
-    fn send_invalidation(to: &Mutex<Option<mpsc::Sender<Invalidation>>>, notice: Invalidation) {
-        let unsent = match &*to.lock() {
-            Some(sender) => sender.send(notice).err().map(|e| e.0),
-            None => Some(notice),
-        };
-        if let Some(Invalidation::Entry { then: Some(then), .. }) = unsent {
-            then();
-        }
-    }
-
-    /// Whether a removal has closed the fence of a directory's tenant.
-    fn is_being_removed(&self, dir: INodeNo) -> bool {
-        let home = self.node(dir).and_then(|id| self.store.home_of(id));
-        home.is_ok_and(|home| home.fence.closed_towards().is_some())
-    }
-
-    /// A directory's listing changed without a request on it: the kernel's copy is dropped.
-    pub(in crate::fuse) fn listing_changed(&self, dir: NodeId) {
-        if self.listed.lock().remove(&dir) {
-            self.forget_attributes(dir);
-        }
-    }
-
-    /// Drops what the kernel has of a directory's listing. That waits for whoever copies from it at this moment, who may wait for the event
-    /// loop.
-    pub(in crate::fuse) fn forget_listing(&self, dir: NodeId) {
-        let notifier = self.notifier.lock().clone();
-        if let Some(Err(e)) = notifier.map(|notifier| notifier.inval_inode(self.ino(dir), 0, 0)) {
-            log::debug!("the kernel did not forget a listing: {e}");
-        }
-    }
-
-    /// Has the kernel ask for the attributes of a node, and the listing of a directory, when it next needs them. This
-    /// notification takes no lock in the kernel, so it may be sent from anywhere.
-    pub(in crate::fuse) fn forget_attributes(&self, id: NodeId) {
-        if let Some(notifier) = &*self.notifier.lock()
-            && let Err(e) = notifier.inval_inode(self.ino(id), -1, 0)
-        {
-            log::debug!("the kernel did not forget attributes: {e}");
-        }
     }
 }

@@ -3,3 +3,293 @@
 pub(super) mod boundary;
 pub(super) mod invalidate;
 pub(super) mod store_events;
+
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use fuser::{Filesystem, INodeNo, Notifier, Session};
+
+use super::inodes::Inodes;
+use super::threads::pool::Job;
+use crate::error::Result;
+use crate::store::{NodeId, Store};
+use crate::sync::Mutex;
+use invalidate::{Invalidation, Invalidator};
+
+/// A directory, and a name in it.
+type Dentry = (NodeId, Box<[u8]>);
+/// An entry that the kernel must forget before a request is answered.
+pub(super) type Stale = Option<Dentry>;
+/// The way to a thread that notifies; none without a kernel.
+type Queue = Mutex<Option<mpsc::Sender<Invalidation>>>;
+
+/// What the mount knows of the kernel's caches, and its ways to invalidate them.
+pub(super) struct KernelCache {
+    store: Arc<Store>,
+    inodes: Arc<Inodes>,
+    /// For notifications from the caller's own thread.
+    notifier: Mutex<Option<Notifier>>,
+    /// Invalidations that a request waits for.
+    awaited: Queue,
+    /// Invalidations that may wait long for a lock in the kernel.
+    unawaited: Queue,
+    /// Entries that the kernel is about to forget: until then it may take them for what they were.
+    stale: Arc<Mutex<Vec<Dentry>>>,
+    /// Directories that were listed since their listing last changed.
+    listed: Mutex<HashSet<NodeId>>,
+    /// Those that were listed while a key was being created there. It gets its name at its last close, which close(2) does not wait for.
+    listed_early: Mutex<HashSet<NodeId>>,
+    replaced: Mutex<HashSet<NodeId>>,
+    maps_uncached: AtomicBool,
+}
+
+impl KernelCache {
+    pub(super) fn new(store: &Arc<Store>, inodes: &Arc<Inodes>) -> Self {
+        KernelCache {
+            store: Arc::clone(store),
+            inodes: Arc::clone(inodes),
+            notifier: Mutex::default(),
+            awaited: Mutex::default(),
+            unawaited: Mutex::default(),
+            stale: Arc::default(),
+            listed: Mutex::new(inodes.inherited().directories().chain([inodes.top()]).collect()),
+            listed_early: Mutex::default(),
+            replaced: Mutex::default(),
+            maps_uncached: AtomicBool::new(false),
+        }
+    }
+
+    /// Starts the threads that notify. Until then, and after [`KernelCache::disconnect`], there is nothing to forget.
+    pub(super) fn connect<F: Filesystem>(&self, session: &Session<F>) -> Result<()> {
+        *self.awaited.lock() = Some(invalidate::start("fencefs-notify", Invalidator::new(session))?);
+        *self.unawaited.lock() = Some(invalidate::start("fencefs-late", Invalidator::new(session))?);
+        *self.notifier.lock() = Some(session.notifier());
+        Ok(())
+    }
+
+    pub(super) fn disconnect(&self) {
+        *self.awaited.lock() = None;
+        *self.unawaited.lock() = None;
+        *self.notifier.lock() = None;
+    }
+
+    fn notifier(&self) -> Option<Notifier> {
+        self.notifier.lock().clone()
+    }
+
+    /// Queues an invalidation. In a tenant that is being removed a directory may be locked for as long as that takes, and others' closes
+    /// must not wait behind it.
+    pub(super) fn invalidate(&self, invalidation: Invalidation) {
+        match invalidation {
+            Invalidation::Entry { parent, name, then } if self.is_being_removed(parent) => {
+                self.invalidate_later(Invalidation::Entry { parent, name, then: None });
+                if let Some(then) = then {
+                    then();
+                }
+            }
+            invalidation => send(&self.awaited, invalidation),
+        }
+    }
+
+    /// Queues an invalidation that nobody waits for, or not for long.
+    pub(super) fn invalidate_later(&self, invalidation: Invalidation) {
+        send(&self.unawaited, invalidation);
+    }
+
+    /// Waits for the invalidations that requests wait for, at most `wait`.
+    pub(super) fn settle(&self, wait: Duration) {
+        let (sender, receiver) = mpsc::channel();
+        self.invalidate(Invalidation::Settled { _tell: sender });
+        if receiver.recv_timeout(wait) == Err(mpsc::RecvTimeoutError::Timeout) {
+            log::warn!("a close waits longer than {wait:?} for a directory: it is cut off");
+        }
+    }
+
+    fn is_being_removed(&self, dir: INodeNo) -> bool {
+        let home = self.inodes.node(dir).and_then(|id| self.store.home_of(id));
+        home.is_ok_and(|home| home.fence.closed_towards().is_some())
+    }
+
+    /// Runs `then` once the kernel has forgotten a stale entry; at once if there is none.
+    pub(super) fn after_forgetting(&self, stale: Stale, then: Job) {
+        let Some(entry) = stale else { return then() };
+        let (parent, name) = (self.inodes.number(entry.0), entry.1.clone());
+        self.stale.lock().push(entry.clone());
+        let stale = Arc::clone(&self.stale);
+        let then = Box::new(move || {
+            let mut stale = stale.lock();
+            if let Some(at) = stale.iter().position(|s| *s == entry) {
+                stale.swap_remove(at);
+            }
+            drop(stale);
+            then();
+        });
+        self.invalidate(Invalidation::Entry { parent, name, then: Some(then) });
+    }
+
+    /// Whether the kernel may still take an entry for what it was.
+    pub(super) fn is_stale(&self, parent: NodeId, name: &[u8]) -> bool {
+        self.stale.lock().iter().any(|(p, n)| *p == parent && **n == *name)
+    }
+
+    /// Drops a node's attributes at once, and its entry soon.
+    pub(super) fn forget_entry(&self, parent: NodeId, name: Box<[u8]>, node: NodeId) {
+        self.forget_attributes(node);
+        self.invalidate_later(Invalidation::Entry { parent: self.inodes.number(parent), name, then: None });
+    }
+
+    /// Drops a node's attributes, and with them a directory's listing. This takes no lock in the kernel, so any thread may call it.
+    pub(super) fn forget_attributes(&self, id: NodeId) {
+        if let Some(Err(e)) = self.notifier().map(|kernel| kernel.inval_inode(self.inodes.number(id), -1, 0))
+        {
+            log::debug!("the kernel did not forget attributes: {e}");
+        }
+    }
+
+    /// Drops what an earlier daemon said of directories: attributes and listings are not forgotten with the entries. The listing of one
+    /// that is gone, and of any after a crash, may be wrong although its time has not changed.
+    pub(super) fn forget_inherited(&self, invalidator: &Invalidator) {
+        let inherited = self.inodes.inherited();
+        inherited.lost().iter().for_each(|number| invalidator.inode(INodeNo(*number)));
+        for id in inherited.directories().chain([self.inodes.top()]) {
+            match inherited.cookies() {
+                Some(_) => self.forget_attributes(id),
+                None => invalidator.inode(self.inodes.number(id)),
+            }
+        }
+    }
+
+    /// The kernel is about to keep a directory's listing.
+    pub(super) fn note_listed(&self, dir: NodeId) {
+        self.listed.lock().insert(dir);
+    }
+
+    /// A directory's listing changed without a request on it: the kernel's copy is dropped.
+    pub(super) fn listing_changed(&self, dir: NodeId) {
+        if self.listed.lock().remove(&dir) {
+            self.forget_attributes(dir);
+        }
+    }
+
+    /// A directory is listed while a key is being created in it, so the kernel must not keep the listing. Not for the event loop: this
+    /// waits for readers of the cached listing, which may wait for the loop.
+    pub(super) fn note_listed_early(&self, dir: NodeId) {
+        if self.listed_early.lock().insert(dir) {
+            self.forget_attributes(dir);
+        }
+        if let Some(Err(e)) = self.notifier().map(|kernel| kernel.inval_inode(self.inodes.number(dir), 0, 0))
+        {
+            log::debug!("the kernel did not forget a listing: {e}");
+        }
+    }
+
+    /// Whether the kernel must ask for a directory's attributes each time: they tell it whether its listing is still right.
+    pub(super) fn is_listed_early(&self, dir: NodeId, is_creating: impl FnOnce() -> bool) -> bool {
+        let mut listed = self.listed_early.lock();
+        let is_early = listed.contains(&dir) && is_creating();
+        if !is_early {
+            listed.remove(&dir);
+        }
+        is_early
+    }
+
+    /// A writer has opened an inode to replace its value, without passthrough. Its length in the kernel is now the replacement's, so
+    /// readers must bypass the page cache.
+    pub(super) fn note_replaced(&self, id: NodeId) {
+        self.replaced.lock().insert(id);
+    }
+
+    pub(super) fn is_replaced(&self, id: NodeId) -> bool {
+        self.replaced.lock().contains(&id)
+    }
+
+    /// The kernel gave references to a node back. It may keep others.
+    pub(super) fn note_released(&self, id: NodeId) {
+        let mut replaced = self.replaced.lock();
+        if !replaced.is_empty() && !self.store.exists(id) {
+            replaced.remove(&id);
+        }
+    }
+
+    pub(super) fn note_maps_uncached(&self) {
+        self.maps_uncached.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the kernel can map a file that bypasses the page cache.
+    pub(super) fn maps_uncached(&self) -> bool {
+        self.maps_uncached.load(Ordering::Relaxed)
+    }
+}
+
+fn send(queue: &Queue, invalidation: Invalidation) {
+    let unsent = match &*queue.lock() {
+        Some(sender) => sender.send(invalidation).err().map(|e| e.0),
+        None => Some(invalidation),
+    };
+    if let Some(Invalidation::Entry { then: Some(then), .. }) = unsent {
+        then();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fuse::open_files::retried_lookups::tests::quiet;
+    use crate::scope::{Generation, Mode, Scope};
+    use crate::store::Removal;
+
+    fn listen(queue: &Queue) -> mpsc::Receiver<Invalidation> {
+        let (sender, receiver) = mpsc::channel();
+        *queue.lock() = Some(sender);
+        receiver
+    }
+
+    /// A close that has replaced `k`; where its answer arrives.
+    fn close(cache: &KernelCache) -> mpsc::Receiver<()> {
+        let (reply, answer) = mpsc::channel();
+        cache.after_forgetting(
+            Some((cache.inodes.top(), b"k"[..].into())),
+            Box::new(move || reply.send(()).unwrap()),
+        );
+        answer
+    }
+
+    #[test]
+    fn a_close_is_answered_when_the_kernel_has_forgotten_its_entry() {
+        let (_dir, fs) = quiet();
+        let (kernel, top) = (listen(&fs.cache.awaited), fs.inodes.top());
+        let answer = close(&fs.cache);
+        assert!(answer.try_recv().is_err() && fs.cache.is_stale(top, b"k"));
+        let Ok(Invalidation::Entry { then: Some(forgotten), .. }) = kernel.try_recv() else {
+            panic!("no entry")
+        };
+        forgotten();
+        assert!(answer.try_recv().is_ok() && !fs.cache.is_stale(top, b"k"));
+        fs.cache.disconnect();
+        assert!(close(&fs.cache).try_recv().is_ok(), "no kernel is left to wait for");
+    }
+
+    #[test]
+    fn no_close_waits_for_a_directory_that_is_being_removed() {
+        let (_dir, fs) = quiet();
+        let (awaited, unawaited) = (listen(&fs.cache.awaited), listen(&fs.cache.unawaited));
+        fs.store.accept_removal(&Removal {
+            scope: Scope::Global,
+            generation: Generation(1),
+            mode: Mode::Physical,
+        });
+        assert!(close(&fs.cache).try_recv().is_ok());
+        assert!(awaited.try_recv().is_err() && unawaited.try_recv().is_ok());
+    }
+
+    #[test]
+    fn a_listing_is_early_only_while_a_key_is_being_created() {
+        let (_dir, fs) = quiet();
+        let is_early = |is_creating| fs.cache.is_listed_early(fs.inodes.top(), || is_creating);
+        assert!(!is_early(true), "it was not listed");
+        fs.cache.note_listed_early(fs.inodes.top());
+        assert_eq!([true, false, true].map(is_early), [true, false, false]);
+    }
+}

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use fuser::INodeNo;
 
+use super::KernelCache;
 use super::invalidate::{Invalidation, Invalidator};
 use crate::error::Result;
 use crate::fuse::Fs;
@@ -34,25 +35,23 @@ pub(in crate::fuse) fn start(fs: &Arc<Fs>, invalidator: Invalidator) -> Result<(
             match event {
                 Event::Gone { parent, name, node } => {
                     stall!("events.gone");
-                    fs.listing_changed(parent);
-                    fs.forget_attributes(node);
-                    fs.invalidate_later(Invalidation::Entry { parent: fs.ino(parent), name, then: None });
+                    fs.cache.listing_changed(parent);
+                    fs.cache.forget_entry(parent, name, node);
                 }
                 Event::Emptied { directories, known, forgotten } => {
-                    fs.forget_removed(&invalidator, &directories, known);
+                    fs.cache.forget_removed(&invalidator, &directories, known);
                     drop(forgotten);
                 }
                 Event::Ages { parent, name, node } => {
-                    fs.forget_attributes(node);
-                    fs.invalidate_later(Invalidation::Entry { parent: fs.ino(parent), name, then: None });
+                    fs.cache.forget_entry(parent, name, node);
                 }
-                Event::Opened => fs.fences.change(),
+                Event::Opened => fs.workers.fences().change(),
             }
         }
     })
 }
 
-impl Fs {
+impl KernelCache {
     /// Has the kernel forget everything below the directories of tenants, in one step however many there are.
     ///
     /// Forgetting a tenant's entry drops all that nobody holds. A file that is open and a directory that a process
@@ -67,7 +66,7 @@ impl Fs {
         for (directory, tenant) in directories {
             self.listed.lock().remove(directory);
             self.forget_attributes(*directory);
-            if self.top == ROOT {
+            if self.inodes.top() == ROOT {
                 // Nothing that waits for a fence holds the lock of the root directory.
                 invalidator.entry(INodeNo(ROOT.0), tenant.as_str().as_bytes().into());
             }
@@ -77,7 +76,7 @@ impl Fs {
             self.forget_attributes(*id);
         }
         self.forget_entries(&held);
-        self.note_gone(&held);
+        self.inodes.note_gone(&held);
     }
 
     /// Waits while the kernel lets go of nodes: most go with the entry above them, and nobody need be told of those.
@@ -99,7 +98,7 @@ impl Fs {
             if self.store.child(parent, &name).is_none() {
                 let tell = sender.clone();
                 let then = Some(Box::new(move || drop(tell)) as crate::fuse::threads::pool::Job);
-                self.invalidate_later(Invalidation::Entry { parent: self.ino(parent), name, then });
+                self.invalidate_later(Invalidation::Entry { parent: self.inodes.number(parent), name, then });
             }
         }
         drop(sender);
@@ -111,7 +110,7 @@ impl Fs {
     /// Drops what the mount noted about nodes that are no more.
     fn drop_notes(&self, gone: &[NodeId]) {
         let gone: HashSet<NodeId> = gone.iter().copied().collect();
-        self.uncached.lock().nodes.retain(|id| !gone.contains(id));
+        self.replaced.lock().retain(|id| !gone.contains(id));
         self.listed.lock().retain(|id| !gone.contains(id));
         self.stale.lock().retain(|(parent, _)| !gone.contains(parent));
     }

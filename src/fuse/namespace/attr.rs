@@ -76,7 +76,7 @@ impl Fs {
 
     /// How long the kernel may remember a node: never past the end of its time.
     fn remembered(&self, id: NodeId) -> Duration {
-        if self.is_listed_early(id) {
+        if self.cache.is_listed_early(id, || self.opens.is_creating_in(id)) {
             return FORGET;
         }
         self.store.time_left(id).map_or(REMEMBER, |left| left.saturating_sub(CLOCK_TICK).min(REMEMBER))
@@ -84,7 +84,7 @@ impl Fs {
 
     pub(in crate::fuse) fn file_attr(&self, id: NodeId, node: &NodeAttr) -> FileAttr {
         let kind = kind_of(node.kind);
-        let mut attr = plain(self.ino(id), kind, &node.attr);
+        let mut attr = plain(self.inodes.number(id), kind, &node.attr);
         attr.nlink = node.links;
         let s = &self.settings;
         attr.uid = s.uid.unwrap_or(attr.uid);

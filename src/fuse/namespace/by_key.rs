@@ -66,7 +66,7 @@ impl Fs {
         match self.inode(parent) {
             Inode::Virtual(v) if v.is_by_key() => self.entry_by_key(who, v, name, SEARCH | WRITE),
             _ => {
-                let dir = self.node(parent)?;
+                let dir = self.inodes.node(parent)?;
                 self.unreserved(dir, name)?;
                 Ok(NamedEntry { dir, name: Cow::Borrowed(name), by_key: false })
             }
@@ -146,8 +146,8 @@ impl Fs {
     /// A value was made: where it was made by its key, the kernel may remember that its path leads nowhere.
     pub(in crate::fuse) fn entry_appeared(&self, named: &NamedEntry<'_>) {
         if named.by_key {
-            self.invalidate_later(Invalidation::Entry {
-                parent: self.ino(named.dir),
+            self.cache.invalidate_later(Invalidation::Entry {
+                parent: self.inodes.number(named.dir),
                 name: named.name.as_ref().into(),
                 then: None,
             });
@@ -157,8 +157,7 @@ impl Fs {
     /// A value was unlinked by its key: the kernel may remember its path.
     pub(super) fn entry_vanished(&self, dir: NodeId, name: &[u8], id: NodeId) {
         // Without attributes it asks, and is told that there is nothing.
-        self.forget_attributes(id);
-        self.invalidate_later(Invalidation::Entry { parent: self.ino(dir), name: name.into(), then: None });
+        self.cache.forget_entry(dir, name.into(), id);
     }
 
     /// Attributes of `by-key`: who may use the tenant's directory may use it.

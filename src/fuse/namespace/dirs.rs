@@ -11,15 +11,15 @@ use fuser::{
 use super::entry::{LookupResult, NamedEntry};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
+use crate::fuse::change::{Change, FirstTry};
+use crate::fuse::inodes::incarnation::of_an_earlier_daemon;
 use crate::fuse::open_files::stale_retry::tries;
 use crate::fuse::reply::{errno, negative};
-use crate::fuse::takeover::incarnation::of_an_earlier_daemon;
-use crate::fuse::threads::parked::{Change, FirstTry};
 use crate::fuse::{FORGET, Fs, Inode, REMEMBER, virtual_files};
 use crate::key::RecordKind;
 use crate::os::kernel::longest_fuse_name;
 use crate::os::{RenameHow, SetTime, Timespec};
-use crate::store::writing::edit;
+use crate::store::writing::attributes;
 use crate::store::{NodeId, SetAttr};
 
 fn absent() -> Error {
@@ -62,8 +62,7 @@ impl Fs {
             return self.answer_lookup(who, dir, name, most, reply);
         }
         let (fs, name) = (Arc::clone(self), Box::<[u8]>::from(name));
-        // Apart from the threads that whoever is waited for may wait for.
-        self.closes.run(move || {
+        self.workers.run_waiting(move || {
             unseen.iter().for_each(|writing| writing.look_for_reader(who.tid));
             fs.answer_lookup(who, dir, &name, most, reply);
         });
@@ -127,7 +126,7 @@ impl Fs {
 
     /// READLINK. One that was replaced this very moment leads where it led, or where the new one does.
     pub(in crate::fuse) fn readlink(self: &Arc<Self>, who: Caller, ino: INodeNo) -> Result<Vec<u8>> {
-        let id = self.node(ino)?;
+        let id = self.inodes.node(ino)?;
         let mut read = self.store.read_link(id);
         for _ in tries() {
             if !read.as_ref().is_err_and(|e| e.kind() == Kind::NotFound) {
@@ -153,13 +152,17 @@ impl Fs {
             Ok((attr, ttl)) => reply.attr(&ttl, &attr),
             Err(e) => reply.error(errno(&fs.overtaken(who, id, e))),
         };
-        let closing = if self.is_listed_early(id) { self.closing_in(id) } else { self.closing_of(id) };
+        let closing = if self.cache.is_listed_early(id, || self.opens.is_creating_in(id)) {
+            self.closing_in(id)
+        } else {
+            self.closing_of(id)
+        };
         self.change(closing, [], Change { waits: false, place: FirstTry::AtOnce, reply, run, answer });
     }
 
     /// GETATTR of a file that was opened when an earlier daemon served.
     pub(in crate::fuse) fn getattr_of_open(&self, who: Caller, ino: INodeNo, reply: ReplyAttr) {
-        let known = self.known.file(ino.0).ok_or_else(of_an_earlier_daemon);
+        let known = self.inodes.inherited().file(ino.0).ok_or_else(of_an_earlier_daemon);
         match known.and_then(|id| self.attr_of(id, who.tid)) {
             Ok((attr, _)) => reply.attr(&FORGET, &FileAttr { ino, ..attr }),
             Err(e) => reply.error(errno(&e)),
@@ -271,12 +274,12 @@ impl Fs {
         let owner = SetAttr { atime: SetTime::Keep, mtime: SetTime::Keep, ..*set };
         let is_owner = owner.mode.is_some() || owner.uid.is_some() || owner.gid.is_some();
         let tell = || match is_owner {
-            true => self.each_replacement(id, |writing| edit::apply(&*writing.file, &owner)),
+            true => self.each_replacement(id, |writing| attributes::apply(&*writing.file, &owner)),
             false => Ok(()),
         };
         tell()?;
         match self.own_file(who, id) {
-            Some(file) => edit::apply(&*file, set)?,
+            Some(file) => attributes::apply(&*file, set)?,
             None => self.store.set_attr(id, set)?,
         }
         tell()
@@ -303,7 +306,7 @@ impl Fs {
     /// The entry of something that was made just now, counted as referred to. If a removal was so quick as to take it
     /// already, the kernel is told to come again.
     fn made(&self, who: Caller, dir: NodeId, id: NodeId) -> Result<(FileAttr, Duration)> {
-        self.listing_changed(dir);
+        self.cache.listing_changed(dir);
         let taken = |_| Error::new(Kind::Stale, "it was removed as soon as it was made");
         self.store.retain(id).map_err(taken)?;
         let attr = self.attr_of(id, who.tid).inspect_err(|_| self.store.release(id, 1)).map_err(taken);
@@ -313,7 +316,7 @@ impl Fs {
     /// The kernel is about to get the number of a node.
     fn note(&self, id: NodeId, attr: &FileAttr) {
         if attr.kind == FileType::Directory {
-            self.note_directory(id);
+            self.inodes.note_directory(id);
         }
     }
 
@@ -326,7 +329,7 @@ impl Fs {
         mode: u32,
         umask: u32,
     ) -> Result<(FileAttr, Duration)> {
-        let dir = self.node(parent)?;
+        let dir = self.inodes.node(parent)?;
         self.unreserved(dir, name)?;
         let owner = self.new_owner(who, dir, mode & 0o7777, umask)?;
         let owner = owner.for_directory();
@@ -347,7 +350,7 @@ impl Fs {
         mode: u32,
         umask: u32,
     ) -> Result<(FileAttr, Duration)> {
-        let dir = self.node(parent)?;
+        let dir = self.inodes.node(parent)?;
         self.unreserved(dir, name)?;
         if mode & libc::S_IFMT != libc::S_IFREG && mode & libc::S_IFMT != 0 {
             return Err(Error::new(
@@ -372,7 +375,7 @@ impl Fs {
         name: &[u8],
         target: &[u8],
     ) -> Result<(FileAttr, Duration)> {
-        let dir = self.node(parent)?;
+        let dir = self.inodes.node(parent)?;
         self.unreserved(dir, name)?;
         let owner = self.new_owner(who, dir, 0o777, 0)?;
         self.store.give_way(dir, name)?;
@@ -409,26 +412,26 @@ impl Fs {
                 break;
             }
         }
-        self.listing_changed(dir);
+        self.cache.listing_changed(dir);
         Ok(())
     }
 
     /// RMDIR.
     pub(in crate::fuse) fn rmdir(&self, who: Caller, parent: INodeNo, name: &[u8]) -> Result<()> {
-        let dir = self.node(parent)?;
+        let dir = self.inodes.node(parent)?;
         self.unreserved(dir, name)?;
         let id = self.store.child(dir, name);
         self.give_up_unshown(who, id);
         self.refuse_unfinished(id)?;
         self.store.remove_dir(dir, name)?;
-        self.note_gone(id.as_slice());
-        self.listing_changed(dir);
+        self.inodes.note_gone(id.as_slice());
+        self.cache.listing_changed(dir);
         Ok(())
     }
 
     /// Whether a directory stands under a name.
     pub(in crate::fuse) fn is_directory_at(&self, parent: INodeNo, name: &[u8]) -> bool {
-        let at = self.node(parent).ok().and_then(|dir| self.store.child(dir, name));
+        let at = self.inodes.node(parent).ok().and_then(|dir| self.store.child(dir, name));
         at.is_some_and(|id| self.store.is_directory(id))
     }
 
@@ -462,7 +465,7 @@ impl Fs {
             }
             (None, None) => return Err(absent()),
         };
-        self.move_node(id, to, || {
+        self.inodes.move_node(id, to, || {
             self.store.rename_by(from, to, how, who.opener())?;
             step!("rename.unnoted");
             Ok(())
@@ -472,8 +475,8 @@ impl Fs {
             // Somebody else has published another value under the old name.
             self.publish(&writing, true)?;
         }
-        self.listing_changed(from.0);
-        self.listing_changed(to.0);
+        self.cache.listing_changed(from.0);
+        self.cache.listing_changed(to.0);
         step!("rename.answer");
         Ok(())
     }
@@ -481,7 +484,7 @@ impl Fs {
     /// Whether the kernel moves an entry that it should have forgotten: it may be of a value that was replaced.
     pub(in crate::fuse) fn moved_stale_entry(&self, from: (INodeNo, &[u8]), to: (INodeNo, &[u8])) -> bool {
         let stale = |at: (INodeNo, &[u8])| match self.inode(at.0) {
-            Inode::Node(dir) => self.is_stale(dir, at.1),
+            Inode::Node(dir) => self.cache.is_stale(dir, at.1),
             // Nothing below `by-key` is remembered, but what was moved there was.
             Inode::Virtual(_) => true,
         };
@@ -493,7 +496,7 @@ impl Fs {
     pub(in crate::fuse) fn forget_moved(&self, from: (INodeNo, &[u8]), to: (INodeNo, &[u8])) {
         let exchanged = Some(from).filter(|at| matches!(self.inode(at.0), Inode::Virtual(_)));
         for (parent, name) in exchanged.into_iter().chain([to]) {
-            self.invalidate(crate::fuse::kernel_cache::invalidate::Invalidation::Entry {
+            self.cache.invalidate(crate::fuse::kernel_cache::invalidate::Invalidation::Entry {
                 parent,
                 name: name.into(),
                 then: None,
@@ -509,7 +512,10 @@ impl Fs {
         let free = blocks.saturating_sub(used.div_ceil(BLOCK));
         let most_keys = self.store.settings().quota.max_keys.unwrap_or_else(|| (keys + free).max(1));
         let available = free.min(self.store.available_bytes(self.settings.tenant.as_ref()) / BLOCK);
-        let longest = self.store.longest_name(self.node(ino).unwrap_or(self.top)).min(longest_fuse_name());
+        let longest = self
+            .store
+            .longest_name(self.inodes.node(ino).unwrap_or(self.inodes.top()))
+            .min(longest_fuse_name());
         reply.statfs(
             blocks,
             free,

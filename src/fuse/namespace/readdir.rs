@@ -16,11 +16,11 @@ use fuser::{FileType, Generation, INodeNo, ReplyDirectory, ReplyDirectoryPlus};
 use super::entry::{LookupResult, bare};
 use crate::error::Result;
 use crate::fuse::caller::Caller;
+use crate::fuse::inodes::incarnation::of_an_earlier_daemon;
 use crate::fuse::reply::{errno, kind_of};
-use crate::fuse::takeover::incarnation::of_an_earlier_daemon;
 use crate::fuse::{Fs, Inode};
 use crate::store::index::FIRST_COOKIE;
-use crate::store::{ListEntry, NodeId, ROOT};
+use crate::store::{ListEntry, NodeId};
 
 /// Most entries that one listing request gathers.
 const LIST_BATCH: usize = 128;
@@ -60,7 +60,7 @@ impl Fs {
         mut add: impl FnMut(u64, INodeNo, FileType, &[u8]) -> bool,
     ) -> Result<()> {
         // Tenants stand in the order in which the start found them.
-        let cookies = if id == ROOT { self.incarnation } else { self.cookies };
+        let cookies = self.inodes.cookies_of(id);
         let mut at = match cookies.unmark(offset) {
             _ if offset < FIRST_COOKIE => offset,
             Some(cookie) => cookie,
@@ -76,7 +76,8 @@ impl Fs {
         }
         let begin = at;
         let mut early = early.into_iter().skip_while(|entry| entry.cookie <= begin).peekable();
-        let mut add = |cookie, node, kind, name: &[u8]| add(cookies.mark(cookie), self.ino(node), kind, name);
+        let mut add =
+            |cookie, node, kind, name: &[u8]| add(cookies.mark(cookie), self.inodes.number(node), kind, name);
         loop {
             let batch = self.store.list(id, at.max(FIRST_COOKIE - 1), LIST_BATCH)?;
             for ListEntry { cookie, node, kind, name, expired } in batch.iter() {
@@ -102,8 +103,9 @@ impl Fs {
 
     /// A directory, and the one above it.
     fn dots(&self, id: NodeId) -> [INodeNo; 2] {
-        let above = if id == self.top { id } else { self.store.parent(id).unwrap_or(self.top) };
-        [self.ino(id), self.ino(above)]
+        let above =
+            if id == self.inodes.top() { id } else { self.store.parent(id).unwrap_or(self.inodes.top()) };
+        [self.inodes.number(id), self.inodes.number(above)]
     }
 
     /// READDIRPLUS: each entry is looked up as it is listed.
@@ -146,7 +148,7 @@ impl Fs {
         if full && attr.nlink > 0 {
             // The kernel did not get it: it has no reference to give back.
             if let Inode::Node(id) = self.inode(attr.ino) {
-                self.release(id, 1);
+                self.inodes.release(id, 1);
             }
         }
         full
@@ -155,15 +157,12 @@ impl Fs {
     /// The kernel is about to keep the listing of a directory; what is on its way there and listed for this caller already. For others
     /// it is not, so then the kernel is to keep nothing.
     fn note_listing(&self, who: Caller, id: NodeId) -> Vec<EarlyEntry> {
-        self.listed.lock().insert(id);
+        self.cache.note_listed(id);
         let created = self.opens.created_in(id);
         if created.is_empty() {
             return Vec::new();
         }
-        if self.listed_early.lock().insert(id) {
-            self.forget_attributes(id);
-        }
-        self.forget_listing(id);
+        self.cache.note_listed_early(id);
         let mut early = BTreeMap::new();
         for writing in created {
             let name = writing.place.lock().1.clone();
@@ -179,20 +178,6 @@ impl Fs {
             early.into_iter().map(|(name, (cookie, node))| EarlyEntry { cookie, node, name }).collect();
         early.sort_unstable_by_key(|entry| entry.cookie);
         early
-    }
-
-    /// Whether the kernel is to ask for a directory's attributes each time: by them it knows whether the listing that it keeps
-    /// is still right.
-    pub(super) fn is_listed_early(&self, id: NodeId) -> bool {
-        let mut listed = self.listed_early.lock();
-        if !listed.contains(&id) {
-            return false;
-        }
-        let is_early = self.opens.is_creating_in(id);
-        if !is_early {
-            listed.remove(&id);
-        }
-        is_early
     }
 
     /// Lists a directory at once, or, while the last close of a value in it is on its way, when that is settled.

@@ -12,14 +12,14 @@ use fuser::{INodeNo, ReplyXattr};
 use super::set_id;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
+use crate::fuse::change::{Change, FirstTry};
 use crate::fuse::reply::errno;
-use crate::fuse::threads::parked::{Change, FirstTry};
 use crate::fuse::{Fs, Inode};
 use crate::key::Epoch;
 use crate::os::acl::Acl;
 use crate::os::{self, XattrMode};
 use crate::store::removal::fence::Lease;
-use crate::store::writing::edit;
+use crate::store::writing::attributes;
 use crate::store::{NodeId, Owner, ROOT, SetAttr, Staged, Store};
 
 const OURS: &str = "user.fencefs";
@@ -423,7 +423,7 @@ impl Fs {
         let acl = if has_acls { os::xattr_get(&*writing.file, KEPT_ACCESS, MAX_VALUE_BYTES)? } else { None };
         let (parent, name) = writing.place.lock().clone();
         for other in self.opens.writings_at(parent, &name).iter().filter(|w| !Arc::ptr_eq(w, &writing)) {
-            edit::apply(&*other.file, &set)?;
+            attributes::apply(&*other.file, &set)?;
             match &acl {
                 Some(acl) => self.store.write_attribute(&other.file, (KEPT_ACCESS, acl), XattrMode::Set)?,
                 None if has_acls => drop(os::xattr_remove(&*other.file, KEPT_ACCESS)?),
@@ -440,7 +440,7 @@ impl Fs {
             os::xattr_remove(&file, KEPT_ACCESS)?;
             self.store.recount(old, &file)
         });
-        self.forget_attributes(old);
+        self.cache.forget_attributes(old);
         // It was evicted or replaced meanwhile.
         followed.or_else(|e| if e.kind() == Kind::NotFound { Ok(()) } else { Err(e) })
     }

@@ -5,13 +5,13 @@ use std::sync::atomic::Ordering;
 
 use fuser::{FileHandle, ReplyEmpty};
 
-use super::publish::Stale;
 use crate::config::Durability;
 use crate::error::{Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
+use crate::fuse::change::{Change, FirstTry};
+use crate::fuse::kernel_cache::Stale;
 use crate::fuse::reply::{answer_empty, errno};
-use crate::fuse::threads::parked::{Change, FirstTry};
 use crate::os;
 
 impl Fs {
@@ -27,7 +27,7 @@ impl Fs {
         if let Err(e) = handle.admitted() {
             // Its lock may be held through a publication that is about to fail as well.
             let fs = Arc::clone(self);
-            self.pool.run(move || {
+            self.workers.run(move || {
                 if let Some(writing) = &handle.writing {
                     fs.give_up(writing);
                 }
@@ -44,7 +44,7 @@ impl Fs {
         let fsyncs = self.store.settings().durability == Durability::Fsync;
         let Some(writing) = handle.writing.clone() else {
             if handle.edits.is_some() && fsyncs {
-                self.pool.run(move || answer_empty(reply, os::sync_file(&*handle.file)));
+                self.workers.run(move || answer_empty(reply, os::sync_file(&*handle.file)));
             } else {
                 reply.ok();
             }
@@ -57,7 +57,7 @@ impl Fs {
             reply,
             run: move |fs: &Arc<Fs>, _: &ReplyEmpty, []: [&[u8]; 0]| fs.flush_writing(&writing, who.tid),
             answer: move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<Stale>| match done {
-                Ok(stale) => fs.after_forgetting(stale, Box::new(move || reply.ok())),
+                Ok(stale) => fs.cache.after_forgetting(stale, Box::new(move || reply.ok())),
                 Err(e) => {
                     log::info!("a value was not published: {e}");
                     fs.give_up(&value);
@@ -126,13 +126,13 @@ impl Fs {
             if !handle.replaces {
                 fs.leave(&handle.open);
             }
-            fs.after_forgetting(stale, Box::new(move || reply.ok()));
+            fs.cache.after_forgetting(stale, Box::new(move || reply.ok()));
         };
         if !changes {
             return finish();
         }
         let fs = Arc::clone(self);
-        let finish = move || fs.pace.of(finish);
-        if slowly || !self.pace.is_quick() { self.pool.run(finish) } else { finish() }
+        let finish = move || fs.workers.pace().of(finish);
+        if slowly || !self.workers.pace().is_quick() { self.workers.run(finish) } else { finish() }
     }
 }

@@ -11,10 +11,10 @@ use super::table::{Handle, OpenInode, PendingWrite};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
+use crate::fuse::change::{Change, FirstTry};
 use crate::fuse::namespace::access::{wants, writes};
 use crate::fuse::namespace::entry::NamedEntry;
 use crate::fuse::reply::stale_entry;
-use crate::fuse::threads::parked::{Change, FirstTry};
 use crate::key::RecordKind;
 use crate::os;
 
@@ -127,7 +127,7 @@ impl Fs {
         if !writes(flags) {
             // Nothing can be written through it: the value is empty, and whole.
             self.store.publish(&mut staged, false)?;
-            self.listing_changed(parent);
+            self.cache.listing_changed(parent);
             self.entry_appeared(named);
             self.store.retain(node)?;
             let opened = self.open_node(who, node, flags & !libc::O_TRUNC, reply);

@@ -7,15 +7,15 @@ use std::sync::atomic::Ordering;
 
 use fuser::{Errno, FileHandle, ReplyData, ReplyEmpty, ReplyLseek, ReplyWrite};
 
-use super::publish::Stale;
 use super::table::{Handle, OpenInode, PendingWrite};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
+use crate::fuse::change::{Change, FirstTry};
+use crate::fuse::kernel_cache::Stale;
 use crate::fuse::reply::{answer_empty, errno};
-use crate::fuse::threads::parked::{Change, FirstTry};
 use crate::os::{self, Attr};
 use crate::store::space::growth::Allocation;
 
@@ -151,8 +151,8 @@ impl Fs {
     /// A replacing handle went on writing after its publication: the inode that has the value now is another.
     fn changed_behind(&self, handle: &Handle) {
         if let Some(writing) = &handle.writing {
-            let ino = self.ino(writing.node);
-            self.invalidate(crate::fuse::kernel_cache::invalidate::Invalidation::Inode { ino });
+            let ino = self.inodes.number(writing.node);
+            self.cache.invalidate(crate::fuse::kernel_cache::invalidate::Invalidation::Inode { ino });
         }
     }
 
@@ -189,7 +189,7 @@ impl Fs {
             Ok(stale)
         };
         let answer = |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<Stale>| match done {
-            Ok(stale) => fs.after_forgetting(stale, Box::new(move || reply.ok())),
+            Ok(stale) => fs.cache.after_forgetting(stale, Box::new(move || reply.ok())),
             Err(e) => reply.error(errno(&e)),
         };
         self.change(
@@ -207,7 +207,7 @@ impl Fs {
         };
         let fs = Arc::clone(self);
         // It may have to wait for another one, or for evictions.
-        self.pool.run(move || {
+        self.workers.run(move || {
             if let Some(writing) = &handle.writing {
                 writing.changes();
             }
@@ -262,7 +262,7 @@ impl Fs {
             Ok((file, at, length, b))
         });
         match files {
-            Ok((file, at, length, b)) => self.pool.run(move || {
+            Ok((file, at, length, b)) => self.workers.run(move || {
                 if let Some(writing) = &b.writing {
                     writing.changes();
                 }

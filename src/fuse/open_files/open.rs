@@ -6,16 +6,16 @@ use std::sync::atomic::Ordering;
 
 use fuser::{BackingId, FileAttr, FileHandle, FopenFlags, Generation, INodeNo, ReplyCreate, ReplyOpen};
 
-use super::publish::Stale;
 use super::stale_retry::tries;
 use super::table::{Handle, OpenInode, PendingWrite};
 use crate::error::{Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::caller::Caller;
+use crate::fuse::change::{Change, FirstTry};
+use crate::fuse::kernel_cache::Stale;
 use crate::fuse::namespace::access::writes;
 use crate::fuse::namespace::set_id;
 use crate::fuse::reply::{errno, stale_entry};
-use crate::fuse::threads::parked::{Change, FirstTry};
 use crate::fuse::{FORGET, Fs, Inode};
 use crate::os;
 use crate::store::legacy::OpenValue;
@@ -136,9 +136,8 @@ impl Fs {
     /// Whether the kernel's cache must not stand between an open file and the daemon. The kernel gives a page that was changed free
     /// before the daemon has the change: who reads it anew at that moment would leave the old bytes there.
     fn is_uncached(&self, open: &OpenInode, flags: i32) -> bool {
-        let uncached = self.uncached.lock();
         let only_makes = flags & libc::O_ACCMODE == libc::O_WRONLY && open.unsettled().is_some();
-        uncached.nodes.contains(&open.node) || uncached.can_be_mapped && open.is_written() && !only_makes
+        self.cache.is_replaced(open.node) || self.cache.maps_uncached() && open.is_written() && !only_makes
     }
 
     /// OPEN.
@@ -165,7 +164,7 @@ impl Fs {
                     fs.opens.note_opened(who, opened.handle);
                     opened.stale.take()
                 });
-                fs.after_forgetting(stale, Box::new(move || reply.answer(done)));
+                fs.cache.after_forgetting(stale, Box::new(move || reply.answer(done)));
             },
         };
         self.change(self.closing_of(id), [], change);
@@ -360,7 +359,7 @@ impl Fs {
         if attr.nlink == 0 {
             // What the kernel knows of the inode may be the value that it had before its key was replaced; whoever opens
             // it asks for its length next.
-            self.forget_attributes(open.node);
+            self.cache.forget_attributes(open.node);
         } else if attr.size == 0
             && writing.is_none()
             && edits.is_none()
@@ -374,7 +373,7 @@ impl Fs {
         if edits.is_some() {
             open.edits.fetch_add(1, Ordering::Relaxed);
             // Until its last close the kernel asks each time: it does not see what is written through a map.
-            self.forget_attributes(open.node);
+            self.cache.forget_attributes(open.node);
         }
         let handle = Handle { writing, edits, ..Handle::new(&open, file, flags) };
         let flags = self.open_flags(&open, flags);

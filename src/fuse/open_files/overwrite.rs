@@ -24,7 +24,7 @@ use crate::fuse::reply::stale_entry;
 use crate::key::RecordKind;
 use crate::os::{self, Attr};
 use crate::store::legacy::OpenValue;
-use crate::store::writing::edit;
+use crate::store::writing::attributes;
 use crate::store::{NodeAttr, NodeId, Owner, SetAttr, Staged};
 
 /// A value that is to be replaced: its node, the file that holds it, and where.
@@ -55,8 +55,8 @@ impl Old {
             if says(&attr) == says(&told) {
                 return Ok(());
             }
-            edit::apply(&*new.file, &SetAttr::guard_of(&attr))?;
-            edit::copy_attributes(&self.file, &new.file)?;
+            attributes::apply(&*new.file, &SetAttr::guard_of(&attr))?;
+            attributes::copy_attributes(&self.file, &new.file)?;
             told = attr;
         }
     }
@@ -76,7 +76,7 @@ impl Fs {
         let is_news = |now: &NodeId, told| *now != told && !self.store.is_directory(*now);
         while let Some(now) = self.store.child(parent, &name).filter(|now| is_news(now, told)) {
             if let Ok(Some(file)) = self.store.attribute_file(now) {
-                edit::follow_attributes(&file, &new.file)?;
+                attributes::follow_attributes(&file, &new.file)?;
             }
             told = now;
         }
@@ -178,10 +178,10 @@ impl Fs {
             .inspect_err(|_| self.give_up(&writing))
             .inspect_err(|_| self.leave(&open))?;
         if !self.is_passthrough() {
-            self.uncached.lock().nodes.insert(id);
+            self.cache.note_replaced(id);
         }
         // The kernel is about to take the inode for empty: whoever looks at it meanwhile asks.
-        self.forget_attributes(id);
+        self.cache.forget_attributes(id);
         let file = Arc::clone(&writing.file);
         let handle = Handle { writing: Some(writing), replaces: true, ..Handle::new(&open, file, flags) };
         let handle = self.opens.add_handle(handle);
@@ -207,7 +207,7 @@ impl Fs {
         let owner = Owner { mode, ..Owner::from(&old.attr) };
         let mut staged = self.store.stage(parent, &name, RecordKind::File, owner)?;
         self.opens.spare_descriptors(who, staged.file())?;
-        edit::copy_attributes(&old.file, staged.file())?;
+        attributes::copy_attributes(&old.file, staged.file())?;
         staged.pinned = self.store.is_pinned(old.node);
         staged.opener = who.opener();
         staged.overwrites = Some(old.attr.mode & 0o7777 & !mode);

@@ -11,7 +11,7 @@ use super::table::PendingWrite;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
-use crate::fuse::threads::parked::Change;
+use crate::fuse::change::Change;
 use crate::fuse::threads::proc_task::{self, EVENT_LOOPS};
 use crate::store::NodeId;
 
@@ -72,14 +72,13 @@ impl Fs {
             return then(self);
         }
         let fs = Arc::clone(self);
-        // Apart from the threads that may have to carry out what is waited for.
-        self.closes.run(move || {
+        self.workers.run_waiting(move || {
             fs.wait_for_close(&closing);
             let then = {
                 let fs = Arc::clone(&fs);
                 move || then(&fs)
             };
-            fs.pool.run(then);
+            fs.workers.run(then);
         });
     }
 
@@ -116,7 +115,7 @@ impl Fs {
     fn wait_for_close(self: &Arc<Self>, closing: &[Arc<PendingWrite>]) {
         for writing in closing.iter().filter(|writing| writing.is_left_behind()) {
             match self.publish(writing, true) {
-                Ok(stale) => self.after_forgetting(stale, Box::new(|| ())),
+                Ok(stale) => self.cache.after_forgetting(stale, Box::new(|| ())),
                 Err(e) => log::info!("what a killed process left was not published: {e}"),
             }
         }

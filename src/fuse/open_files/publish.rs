@@ -14,14 +14,9 @@ use super::table::PendingWrite;
 use crate::config::{Durability, limits};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
-use crate::fuse::kernel_cache::invalidate::Invalidation;
-use crate::fuse::threads::pool::Job;
+use crate::fuse::kernel_cache::Stale;
 use crate::os::{self, process};
-use crate::store::NodeId;
-use crate::store::writing::edit;
-
-/// A name whose cached entry the kernel must forget before a close returns.
-pub(super) type Stale = Option<(NodeId, Box<[u8]>)>;
+use crate::store::writing::attributes;
 
 impl Fs {
     /// What a FLUSH by thread `tid` does to a value being written.
@@ -85,7 +80,7 @@ impl Fs {
         };
         self.opens.settle(writing);
         self.hand_on(writing);
-        self.listing_changed(parent);
+        self.cache.listing_changed(parent);
         // The kernel may hold the entry as the replaced inode, or as absent while nobody was creating it.
         let created_here = self.opens.node(writing.node).is_some() && !writing.by_key.load(Ordering::Relaxed);
         Ok((replaced.is_some() || !created_here).then_some((parent, name)))
@@ -98,7 +93,7 @@ impl Fs {
             // It is locked while it is published itself.
             let Some(mut staged) = other.staged.try_lock() else { continue };
             staged.pinned = self.store.is_pinned(published.node);
-            let told = edit::follow_attributes(&published.file, &other.file);
+            let told = attributes::follow_attributes(&published.file, &other.file);
             if let Err(e) = told.and_then(|()| self.tell_of_key(published.node, &other)) {
                 log::warn!("a value that is being written cannot have what its key has: {e}");
                 staged.doom();
@@ -137,26 +132,5 @@ impl Fs {
     /// Whether reading a value of this length for its checksum would hold others up.
     pub(super) fn is_summed_slowly(&self, size_bytes: u64) -> bool {
         self.store.keeps_checksums() && size_bytes > limits::SUMMED_INLINE_BYTES
-    }
-
-    /// Runs `then` once the kernel has forgotten a stale entry; at once where there is none.
-    pub(super) fn after_forgetting(self: &Arc<Self>, stale: Stale, then: Job) {
-        let Some((parent, name)) = stale else { return then() };
-        self.stale.lock().push((parent, name.clone()));
-        let (fs, entry) = (Arc::clone(self), (parent, name.clone()));
-        let then = Box::new(move || {
-            let mut stale = fs.stale.lock();
-            if let Some(at) = stale.iter().position(|s| *s == entry) {
-                stale.swap_remove(at);
-            }
-            drop(stale);
-            then();
-        });
-        self.invalidate(Invalidation::Entry { parent: self.ino(parent), name, then: Some(then) });
-    }
-
-    /// Whether the kernel may still take an entry for what it was.
-    pub(in crate::fuse) fn is_stale(&self, parent: NodeId, name: &[u8]) -> bool {
-        self.stale.lock().iter().any(|(p, n)| *p == parent && **n == *name)
     }
 }

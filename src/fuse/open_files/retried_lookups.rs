@@ -237,7 +237,7 @@ impl Fs {
             }
             last
         });
-        self.fences.park(self.fences.changes(), Instant::now() + RETURN_WAIT, attempt);
+        self.workers.fences().park(self.workers.fences().changes(), Instant::now() + RETURN_WAIT, attempt);
     }
 
     /// Whoever has not come back by now was killed, or needed nothing more.
@@ -272,10 +272,8 @@ pub(in crate::fuse) mod tests {
     use crate::config::{Coordinator, MountSettings, StoreSettings};
     use crate::control::removals::Removals;
     use crate::error::Kind;
+    use crate::fuse::inodes::Inodes;
     use crate::fuse::open_files::open::OpenReply;
-    use crate::fuse::takeover::incarnation::Incarnation;
-    use crate::fuse::takeover::inherited_inodes::InheritedInodes;
-    use crate::fuse::takeover::inode_journal::Register;
     use crate::key::Tenant;
     use crate::os::RenameHow;
     use crate::store::Owner;
@@ -292,25 +290,25 @@ pub(in crate::fuse) mod tests {
         let removals = Removals::open(&path, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();
         removals.store().stop_keeper();
         let top = removals.store().tenant_node(&Tenant::default_tenant()).unwrap();
-        let earlier = (Incarnation::default(), InheritedInodes::default(), Register::new(None));
-        (dir, Fs::new(removals, &MountSettings::default(), top, earlier).unwrap())
+        let inodes = Inodes::new(removals.store(), top);
+        (dir, Fs::new(removals, &MountSettings::default(), inodes).unwrap())
     }
 
     /// Replaces the key, as an overwrite does or as a temporary file and its rename do.
     fn replace(fs: &Fs, value: u32, renames: bool) {
         let name: &[u8] = if renames { b"temporary" } else { b"key" };
-        let mut staged = fs.store.stage(fs.top, name, RecordKind::File, OWNER).unwrap();
+        let mut staged = fs.store.stage(fs.inodes.top(), name, RecordKind::File, OWNER).unwrap();
         (&**staged.file()).write_all(&value.to_le_bytes()).unwrap();
         fs.store.publish(&mut staged, false).unwrap();
         if renames {
-            fs.store.rename((fs.top, name), (fs.top, b"key"), RenameHow::Replace).unwrap();
+            fs.store.rename((fs.inodes.top(), name), (fs.inodes.top(), b"key"), RenameHow::Replace).unwrap();
         }
     }
 
     /// What open(2) comes to; `looked` is told of each look-up before its inode is opened.
     fn open(fs: &Arc<Fs>, flags: i32, looked: fn(&Fs)) -> Result<OpenedFile> {
         for _ in 0..2 {
-            let LookupResult::Node(attr, _) = fs.see_again(READER, fs.top, b"key")? else {
+            let LookupResult::Node(attr, _) = fs.see_again(READER, fs.inodes.top(), b"key")? else {
                 panic!("a key that is always there was not found");
             };
             looked(fs);

@@ -101,10 +101,10 @@ impl Fs {
         };
         let fs = Arc::clone(self);
         let forget = move || {
-            fs.forget_attributes(id);
+            fs.cache.forget_attributes(id);
             then();
         };
-        self.after_forgetting(Some(name), Box::new(forget));
+        self.cache.after_forgetting(Some(name), Box::new(forget));
     }
 
     /// The node that stands for an inode's key, where that was overwritten.

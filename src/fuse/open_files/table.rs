@@ -20,7 +20,7 @@ use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::caller::Caller;
-use crate::fuse::takeover::incarnation::{Incarnation, of_an_earlier_daemon};
+use crate::fuse::inodes::incarnation::{Incarnation, of_an_earlier_daemon};
 use crate::key::Tenant;
 use crate::os::{self, Timespec, process};
 use crate::store::index::home::TenantEpoch;

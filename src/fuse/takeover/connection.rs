@@ -17,11 +17,11 @@ use rustix::mount::{
     fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen, move_mount, unmount,
 };
 
-use super::incarnation::Incarnation;
 use super::take::ConnectionInfo;
-use super::{inherited_inodes, inode_journal};
 use crate::config::MountSettings;
 use crate::error::{Error, Kind, Result};
+use crate::fuse::inodes::incarnation::Incarnation;
+use crate::fuse::inodes::{inherited, journal};
 use crate::os::{device, lock_exclusive, memory_file};
 
 /// The least that the kernel takes for a buffer is 8 KiB.
@@ -122,7 +122,7 @@ impl Connection {
 
     /// Whether its daemon has let go of it in order, or is about to.
     pub fn was_let_go(&self) -> bool {
-        inode_journal::read(&self.known).is_ok_and(|text| inherited_inodes::cookies_of(&text).is_some())
+        journal::read(&self.known).is_ok_and(|text| inherited::cookies_of(&text).is_some())
     }
 
     /// Whether the mount has no place in the tree yet.

@@ -7,16 +7,13 @@
 //!
 //! Nothing older is believed. The connection's epoch is raised before the store is opened, so the kernel looks every
 //! entry up again. Numbers of inodes and of open files have their daemon's number in their upper bits
-//! (`incarnation`); an earlier one's are ESTALE, upon which the kernel walks a path again. Only directories keep
-//! theirs, or working directories and bind mounts would be lost (`inode_journal`, `inherited_inodes`). Backing ids
+//! (`inodes/incarnation.rs`); an earlier one's are ESTALE, upon which the kernel walks a path again. Only directories keep
+//! theirs, or working directories and bind mounts would be lost (`inodes/journal.rs`). Backing ids
 //! of earlier daemons are closed, or they would keep the blocks of evicted records.
 //!
 //! Where a connection cannot be taken over, the next mount is moved *beneath* the dead one (MOVE_MOUNT_BENEATH) when it
 //! answers, and the dead one is detached: no moment shows the directory below.
 
 pub(super) mod connection;
-pub(super) mod incarnation;
-pub(super) mod inherited_inodes;
-pub(super) mod inode_journal;
 pub(super) mod release;
 pub(super) mod take;

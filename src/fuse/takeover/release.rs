@@ -10,7 +10,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak, mpsc};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
@@ -18,11 +18,10 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
 
 use super::connection::number_of;
-use super::incarnation::REST;
 use super::take::{RAISE_EPOCH, notify};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
-use crate::fuse::kernel_cache::invalidate::Invalidation;
+use crate::fuse::inodes::incarnation::REST;
 use crate::fuse::threads::pool::{Job, thread};
 use crate::os::device::Number;
 
@@ -173,7 +172,7 @@ impl ReleasePlan {
                     tell_given_up(&fs.opens.needing_the_daemon());
                 }
                 fs.gate.abandon();
-                fs.end_register();
+                fs.inodes.end_journal(fs.opens.nodes());
                 return self.ask_again();
             }
             fs.gate.open();
@@ -191,7 +190,7 @@ impl ReleasePlan {
             }
             std::thread::sleep(DRAIN_POLL);
         }
-        fs.pool.settle(SETTLE_WAIT);
+        fs.workers.settle_pool(SETTLE_WAIT);
         true
     }
 
@@ -206,7 +205,7 @@ impl ReleasePlan {
         let told_to_rest = answers.try_clone().map_err(failed)?;
         let relay = std::thread::Builder::new().name("fencefs-relay".into());
         let relay = relay.spawn(move || relay_answers(&answers, &kernel)).map_err(failed)?;
-        let mut reads = fs.spares.reads();
+        let mut reads = fs.workers.added_loops();
         let all = self.loops + reads.len();
         reads.push(self.read);
         reads.iter().try_for_each(|read| read.becomes(loops.as_fd()))?;
@@ -225,7 +224,7 @@ impl ReleasePlan {
         let stays = rests && (is_last || !fs.needs_this_daemon());
         if stays {
             // They wait for something, and have done nothing yet.
-            fs.fences.abandon(SETTLE_WAIT);
+            fs.workers.fences().abandon(SETTLE_WAIT);
             fs.streams.abandon(SETTLE_WAIT);
             fs.settle(SETTLE_WAIT);
         } else {
@@ -295,12 +294,7 @@ impl Fs {
 
     /// Waits until what was begun is done and answered.
     fn settle(&self, wait: Duration) {
-        self.closes.settle(wait);
-        self.pool.settle(wait);
-        let (sender, receiver) = mpsc::channel();
-        self.invalidate(Invalidation::Settled { _tell: sender });
-        if receiver.recv_timeout(wait) == Err(mpsc::RecvTimeoutError::Timeout) {
-            log::warn!("a close waits longer than {wait:?} for a directory: it is cut off");
-        }
+        self.workers.settle(wait);
+        self.cache.settle(wait);
     }
 }

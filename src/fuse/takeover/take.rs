@@ -6,7 +6,7 @@
 //!
 //! What the kernel remembers of an earlier daemon's is worth nothing: entries are looked up again, because the
 //! connection's epoch is raised before the store is opened (Linux 6.16); numbers of inodes and of open files are
-//! recognised ([`super::incarnation`]) and refused as stale.
+//! recognised ([`crate::fuse::inodes::incarnation`]) and refused as stale.
 
 use std::fmt;
 use std::fs::{File, OpenOptions};
@@ -18,9 +18,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use fuser::{Config, Filesystem, Session};
 
-use super::incarnation::Incarnation;
-use super::inode_journal;
 use crate::error::{Error, Kind, Result};
+use crate::fuse::inodes::incarnation::Incarnation;
 use crate::fuse::threads::pool;
 use crate::os::device;
 
@@ -149,11 +148,6 @@ impl Takeover {
     /// The number of the connection.
     pub fn connection(&self) -> u32 {
         self.handed.connection
-    }
-
-    /// What the last daemon has written down.
-    pub(in crate::fuse) fn read_known(&self) -> Result<String> {
-        inode_journal::read(&self.known).map_err(|e| Error::os("cannot read what the last daemon knew", e))
     }
 
     /// Where to write down what the next daemon is to know.

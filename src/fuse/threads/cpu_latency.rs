@@ -7,60 +7,61 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-use crate::error::{Error, Result};
+use super::timer::Timer;
 use crate::os;
 
 /// So many requests in [`QUICK`] are quick succession.
 const BURST: u64 = 16;
 const QUICK: Duration = Duration::from_millis(20);
 
-/// Counts requests, and says when they come quickly.
-pub(in crate::fuse) struct Awake {
+/// Counts requests, and keeps processors awake while they come quickly.
+pub(super) struct Awake {
     born: Instant,
     /// When the last full burst ended, in microseconds since then.
     burst_ended: AtomicU64,
     seen: Arc<RequestCount>,
-    /// None where processors may sleep.
-    tell: Option<SyncSender<()>>,
 }
 
-#[derive(Default)]
-pub(super) struct RequestCount {
+struct RequestCount {
     served: AtomicU64,
-    /// They are kept awake, or cannot be.
-    told: AtomicBool,
+    /// Processors are not kept awake now, and may be.
+    may_begin: AtomicBool,
 }
 
 impl Awake {
-    /// With a thread that keeps processors awake, if that is wanted.
-    pub(in crate::fuse) fn start(wanted: bool) -> Result<Awake> {
-        let seen = Arc::<RequestCount>::default();
-        let mut tell = None;
-        if wanted {
-            let (sender, told) = sync_channel(1);
-            let shared = Arc::clone(&seen);
-            let run = move || keep(&told, &shared);
-            let spawned = std::thread::Builder::new().name("fencefs-awake".into()).spawn(run);
-            spawned.map_err(|e| Error::os("cannot start the thread fencefs-awake", e))?;
-            tell = Some(sender);
-        }
-        Ok(Awake { born: Instant::now(), burst_ended: AtomicU64::new(0), seen, tell })
+    pub(super) fn new(wanted: bool) -> Awake {
+        let seen = Arc::new(RequestCount { served: AtomicU64::new(0), may_begin: AtomicBool::new(wanted) });
+        Awake { born: Instant::now(), burst_ended: AtomicU64::new(0), seen }
     }
 
-    /// A request came.
-    pub(in crate::fuse) fn served(&self) {
+    /// Counts a request; whether to call [`Awake::keep`] now.
+    pub(super) fn count(&self) -> bool {
         let served = self.seen.served.fetch_add(1, Ordering::Relaxed) + 1;
-        if served.is_multiple_of(BURST)
-            && let Some(tell) = &self.tell
-            && !self.seen.told.load(Ordering::Relaxed)
+        served.is_multiple_of(BURST)
+            && self.seen.may_begin.load(Ordering::Relaxed)
             && self.is_quick(self.born.elapsed())
-        {
-            // Where it is full, or the thread gave up, there is nothing to say.
-            let _told = tell.try_send(());
-        }
+            && self.seen.may_begin.swap(false, Ordering::Relaxed)
+    }
+
+    /// Keeps processors awake until requests slow down. If that is refused it is not tried again.
+    pub(super) fn keep(&self, timer: &Timer) {
+        let (seen, mut hold, mut before) = (Arc::clone(&self.seen), None, 0);
+        timer.repeat(move || {
+            let served = seen.served.load(Ordering::Relaxed);
+            if hold.is_none() {
+                let held = os::process::keep_processors_awake();
+                hold = Some(
+                    held.inspect_err(|e| log::info!("requests may take longer than they need: {e}")).ok()?,
+                );
+            } else if served - before < BURST {
+                seen.may_begin.store(true, Ordering::Relaxed);
+                return None;
+            }
+            before = served;
+            Some(QUICK)
+        });
     }
 
     /// How many requests have come.
@@ -76,60 +77,23 @@ impl Awake {
     }
 }
 
-fn keep(told: &Receiver<()>, seen: &RequestCount) {
-    while told.recv().is_ok() {
-        seen.told.store(true, Ordering::Relaxed);
-        let hold = match os::process::keep_processors_awake() {
-            Ok(hold) => hold,
-            Err(e) => return log::info!("requests may take longer than they need: {e}"),
-        };
-        loop {
-            let before = seen.served.load(Ordering::Relaxed);
-            std::thread::sleep(QUICK);
-            if seen.served.load(Ordering::Relaxed) - before < BURST {
-                break;
-            }
-        }
-        drop(hold);
-        seen.told.store(false, Ordering::Relaxed);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn quick_requests_are_told_of_and_slow_ones_are_not() {
-        let (tell, told) = sync_channel(1);
-        let seen = Arc::<RequestCount>::default();
-        let awake = Awake {
-            born: Instant::now() - Duration::from_secs(60),
-            burst_ended: AtomicU64::new(0),
-            seen: Arc::clone(&seen),
-            tell: Some(tell),
-        };
-        for _ in 0..BURST {
-            awake.served();
-        }
-        assert!(told.try_recv().is_err(), "they came within a minute");
+        let awake = Awake { born: Instant::now() - Duration::from_secs(60), ..Awake::new(true) };
+        assert!(!(0..BURST).any(|_| awake.count()), "they came within a minute");
         awake.burst_ended.store(u64::MAX, Ordering::Relaxed);
-        for _ in 1..BURST {
-            awake.served();
-        }
-        assert!(told.try_recv().is_err(), "there are too few");
-        awake.served();
-        assert!(told.try_recv().is_ok());
-        seen.told.store(true, Ordering::Relaxed);
-        for _ in 0..BURST {
-            awake.served();
-        }
-        assert!(told.try_recv().is_err(), "it is known");
+        assert!(!(1..BURST).any(|_| awake.count()), "there are too few");
+        assert!(awake.count());
+        assert!(!(0..BURST).any(|_| awake.count()), "it is known");
     }
 
     #[test]
     fn a_burst_is_quick_or_slow() {
-        let awake = Awake::start(false).unwrap();
+        let awake = Awake::new(false);
         let at = Duration::from_millis;
         let quick: Vec<bool> = [100, 119, 140, 159].map(|ms| awake.is_quick(at(ms))).into();
         assert_eq!(quick, [false, true, false, true]);

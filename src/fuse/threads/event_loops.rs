@@ -1,16 +1,16 @@
 //! One more thread whenever all of them wait for the disk.
 //!
 //! An event loop serves one request after another, and most of them touch the disk. One that hangs would keep the mount
-//! from answering anybody, also who asks for what is in memory. So a thread looks now and then whether a loop is free; where
-//! none is, and no request has come through since the last look, it starts another on the same connection. What was started stays: it costs a descriptor and a stack.
+//! from answering anybody, even from memory. So the timer checks each second whether a loop is free. If none is, and no request has
+//! come through since the last check, it starts another loop on the same connection. An added loop stays: it costs a descriptor and a stack.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fuser::{Config, Session, SessionACL};
-use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::pool::{MOST, thread};
 use super::proc_task::{self, EVENT_LOOPS, Thread};
@@ -22,42 +22,32 @@ use crate::os::device::Number;
 /// How often is looked, and so how long nothing may come through. A busy disk takes a part of that for one request.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// The event loops that were added.
-#[derive(Default)]
-pub(in crate::fuse) struct Spares(Mutex<Vec<Number>>);
-
-impl Spares {
-    /// What they read from.
-    pub(in crate::fuse) fn reads(&self) -> Vec<Number> {
-        self.0.lock().clone()
-    }
-}
-
-/// Starts to look. It ends with the mount.
+/// Starts the checks. They end with the mount.
 pub(in crate::fuse) fn start(fs: &Arc<Fs>, session: &Session<Dispatcher>, acl: SessionACL) -> Result<()> {
     let device = session.as_fd().try_clone_to_owned();
     let device = device.map_err(|e| Error::os("cannot keep the connection open", e))?;
-    let fs = Arc::downgrade(fs);
-    thread("fencefs-spare", move || look(&fs, &device, acl))
-}
-
-fn look(fs: &Weak<Fs>, device: &OwnedFd, acl: SessionACL) {
-    // How many requests had come when no loop was free.
-    let mut busy_at = None;
-    loop {
-        std::thread::sleep(LOOK);
-        let Some(fs) = fs.upgrade() else { return };
-        let served = fs.awake.served_until_now();
-        // While the mount is handed on its loops rest on purpose.
-        if fs.gate.is_closed() || is_any_free() {
-            busy_at = None;
-        } else if busy_at.replace(served) == Some(served) && fs.spares.0.lock().len() < MOST {
+    let (weak, mut served, mut was_busy) = (Arc::downgrade(fs), 0, false);
+    fs.workers.timer.repeat(move || {
+        let fs = weak.upgrade()?;
+        let before = std::mem::replace(&mut served, fs.workers.awake.served_until_now());
+        // A mount at rest reads no /proc. While it is handed on, its loops rest on purpose.
+        let is_at_rest = served == before && !was_busy && !has_unread_request(&device);
+        let is_busy = !is_at_rest && !fs.gate.is_closed() && !is_any_free();
+        if is_busy && was_busy && served == before && fs.workers.added_loops.lock().len() < MOST {
             log::warn!("every event loop waits for the disk: one more is started");
-            if let Err(e) = add_loop(&fs, device, acl) {
+            if let Err(e) = add_loop(&fs, &device, acl) {
                 log::error!("no event loop is free, and none can be added: {e}");
             }
         }
-    }
+        was_busy = is_busy;
+        Some(LOOK)
+    });
+    Ok(())
+}
+
+fn has_unread_request(device: &OwnedFd) -> bool {
+    let mut polled = [PollFd::new(device, PollFlags::IN)];
+    poll(&mut polled, Some(&Timespec::default())).is_err() || polled[0].revents().contains(PollFlags::IN)
 }
 
 /// Whether an event loop is free or will be once it has a processor, or there is none any more.
@@ -75,7 +65,7 @@ fn add_loop(fs: &Arc<Fs>, device: &OwnedFd, acl: SessionACL) -> Result<()> {
     let session = session.map_err(failed)?;
     let read = Number::of(session.as_fd());
     read.becomes(device.as_fd())?;
-    fs.spares.0.lock().push(read);
+    fs.workers.added_loops.lock().push(read);
     thread("fencefs-session", move || {
         if let Err(e) = session.run() {
             log::info!("an event loop that was added has ended: {e}");

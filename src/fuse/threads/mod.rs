@@ -1,7 +1,114 @@
 //! Threads beside the event loop, and requests that wait.
 
-pub(super) mod cpu_latency;
+mod cpu_latency;
 pub(super) mod event_loops;
 pub(super) mod parked;
 pub(super) mod pool;
 pub(super) mod proc_task;
+pub(super) mod timer;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::error::Result;
+use crate::os::Pace;
+use crate::os::device::Number;
+use cpu_latency::Awake;
+use parked::Parked;
+use pool::Pool;
+use timer::Timer;
+
+/// Most threads for requests whose fence has opened: they come in thousands.
+const FENCE_THREADS: usize = 2;
+
+/// Where a request runs or waits when the event loop cannot finish it. At rest this has two threads: the timer and one worker.
+pub(super) struct Workers {
+    timer: Arc<Timer>,
+    pool: Pool,
+    waiters: Pool,
+    fences: Parked,
+    pace: Pace,
+    awake: Awake,
+    added_loops: Mutex<Vec<Number>>,
+}
+
+impl Workers {
+    pub(super) fn start(keep_awake: bool) -> Result<Workers> {
+        let timer = Timer::start()?;
+        Ok(Workers {
+            pool: Pool::start("fencefs-work", pool::MOST)?,
+            waiters: Pool::on_demand("fencefs-close", pool::MOST),
+            fences: Parked::new("fencefs-fence", FENCE_THREADS, &timer),
+            pace: Pace::default(),
+            awake: Awake::new(keep_awake),
+            added_loops: Mutex::default(),
+            timer,
+        })
+    }
+
+    /// Runs a job that may wait for the disk.
+    pub(super) fn run(&self, job: impl FnOnce() + Send + 'static) {
+        self.pool.run(job);
+    }
+
+    /// Runs a job that waits for another request, apart from the threads which that request may need.
+    pub(super) fn run_waiting(&self, job: impl FnOnce() + Send + 'static) {
+        self.waiters.run(job);
+    }
+
+    /// Requests that wait for a fence to open.
+    pub(super) fn fences(&self) -> &Parked {
+        &self.fences
+    }
+
+    /// Whether changes had to wait for the disk lately.
+    pub(super) fn pace(&self) -> &Pace {
+        &self.pace
+    }
+
+    pub(super) fn timer(&self) -> &Arc<Timer> {
+        &self.timer
+    }
+
+    /// Counts a request that a client waits for.
+    pub(super) fn count_request(&self) {
+        if self.awake.count() {
+            self.awake.keep(&self.timer);
+        }
+    }
+
+    /// The descriptors that added event loops read from.
+    pub(super) fn added_loops(&self) -> Vec<Number> {
+        self.added_loops.lock().clone()
+    }
+
+    /// Waits for the jobs that [`Workers::run`] was given until now, at most `wait`.
+    pub(super) fn settle_pool(&self, wait: Duration) {
+        self.pool.settle(wait);
+    }
+
+    /// The same of all jobs, and of those that a waiting job hands on.
+    pub(super) fn settle(&self, wait: Duration) {
+        self.waiters.settle(wait);
+        self.pool.settle(wait);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::{Barrier, mpsc};
+
+    #[test]
+    fn waiting_jobs_leave_a_thread_for_the_job_that_they_wait_for() {
+        let workers = Workers::start(false).unwrap();
+        let (meeting, (sender, receiver)) = (Arc::new(Barrier::new(pool::MOST + 1)), mpsc::channel());
+        let meet = move || sender.send(meeting.wait()).unwrap();
+        (0..pool::MOST).for_each(|_| workers.run_waiting(meet.clone()));
+        workers.run(meet);
+        workers.settle(Duration::from_secs(60));
+        assert_eq!(receiver.try_iter().count(), pool::MOST + 1);
+    }
+}

@@ -9,16 +9,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 
-use super::pool::{Pool, thread};
-use crate::at_once::at_once;
-use crate::error::{Kind, Result};
-use crate::fuse::Fs;
-use crate::fuse::open_files::table::PendingWrite;
+use super::pool::Pool;
+use super::timer::{Alarm, Timer};
 
 /// Something to be tried until it says that it is done; with `true` for the last time, and then it must be.
-pub(super) type Waited = Box<dyn FnMut(bool) -> bool + Send>;
+pub(in crate::fuse) type Waited = Box<dyn FnMut(bool) -> bool + Send>;
 
 #[derive(Default)]
 struct WaitState {
@@ -27,29 +24,32 @@ struct WaitState {
     arrivals: u64,
     /// Something has changed since the jobs were run last.
     changed: bool,
+    /// When the timer looks at the jobs next.
+    alarm: Option<Alarm>,
     ended: bool,
     /// What waits is not to be answered, not even by the error that dropping it is.
     abandoned: bool,
 }
 
-#[derive(Default)]
 struct WaitQueue {
     state: Mutex<WaitState>,
-    woken: Condvar,
     changes: AtomicU64,
+    timer: Arc<Timer>,
+    pool: Pool,
 }
 
 /// Jobs that wait.
-pub(in crate::fuse) struct Parked(Arc<WaitQueue>, Arc<Pool>);
+pub(in crate::fuse) struct Parked(Arc<WaitQueue>);
 
 impl Parked {
-    /// Starts the thread that wakes jobs up, and those that run them.
-    pub(in crate::fuse) fn start(name: &str, threads: usize) -> Result<Parked> {
-        let place = Arc::new(WaitQueue::default());
-        let pool = Arc::new(Pool::start(&format!("fencefs-{name}"), threads)?);
-        let parked = Parked(Arc::clone(&place), Arc::clone(&pool));
-        thread(&format!("fencefs-{name}"), move || place.wake(&pool))?;
-        Ok(parked)
+    /// The timer wakes jobs up; up to `threads` threads of this name run them.
+    pub(in crate::fuse) fn new(name: &str, threads: usize, timer: &Arc<Timer>) -> Parked {
+        Parked(Arc::new(WaitQueue {
+            state: Mutex::default(),
+            changes: AtomicU64::new(0),
+            timer: Arc::clone(timer),
+            pool: Pool::on_demand(name, threads),
+        }))
     }
 
     /// How much has changed so far: read before an attempt, and given to [`Parked::park`] when it failed, so that no
@@ -61,8 +61,9 @@ impl Parked {
     /// Something has changed: whoever waits tries again.
     pub(in crate::fuse) fn change(&self) {
         self.0.changes.fetch_add(1, Ordering::AcqRel);
-        self.0.state.lock().changed = true;
-        self.0.woken.notify_all();
+        let mut state = self.0.state.lock();
+        state.changed = !state.waiting.is_empty();
+        self.0.set_alarm(&mut state);
     }
 
     /// Has a job wait that was tried when `seen` had changed.
@@ -76,8 +77,7 @@ impl Parked {
         (state.ended, state.abandoned) = (true, true);
         std::mem::forget(std::mem::take(&mut state.waiting));
         drop(state);
-        self.0.woken.notify_all();
-        self.1.settle(wait);
+        self.0.pool.settle(wait);
     }
 
     /// Drops every job, and whatever it holds: nobody waits for its answer any more.
@@ -86,7 +86,6 @@ impl Parked {
         state.ended = true;
         let dropped = std::mem::take(&mut state.waiting);
         drop(state);
-        self.0.woken.notify_all();
         drop(dropped);
     }
 }
@@ -98,7 +97,7 @@ impl Drop for Parked {
 }
 
 impl WaitQueue {
-    fn park(&self, seen: u64, deadline: Instant, attempt: Waited) {
+    fn park(self: &Arc<Self>, seen: u64, deadline: Instant, attempt: Waited) {
         let mut state = self.state.lock();
         if state.ended {
             if state.abandoned {
@@ -110,134 +109,45 @@ impl WaitQueue {
         let at = (deadline, state.arrivals);
         state.waiting.insert(at, attempt);
         state.changed |= seen != self.changes.load(Ordering::Acquire);
-        // Only these two cut the thread's sleep short.
-        if state.changed || state.waiting.first_key_value().is_some_and(|(first, _)| *first == at) {
-            self.woken.notify_all();
+        self.set_alarm(&mut state);
+    }
+
+    /// Has the timer look at once after a change, else at the first deadline.
+    fn set_alarm(self: &Arc<Self>, state: &mut WaitState) {
+        let Some(((deadline, _), _)) = state.waiting.first_key_value() else { return };
+        let due = if state.changed { Instant::now() } else { *deadline };
+        if state.alarm.is_some_and(|alarm| alarm.due() <= due) {
+            return;
+        }
+        let queue = Arc::downgrade(self);
+        let alarm = self.timer.once(due, move || queue.upgrade().iter().for_each(WaitQueue::wake));
+        if let Some(later) = state.alarm.replace(alarm) {
+            self.timer.cancel(later);
         }
     }
 
-    /// Wakes jobs up until there is nobody to wake.
-    fn wake(self: &Arc<Self>, pool: &Pool) {
+    /// Hands the jobs that are due to the pool.
+    fn wake(self: &Arc<Self>) {
         let mut state = self.state.lock();
-        while !state.ended {
-            let due = if std::mem::take(&mut state.changed) {
-                std::mem::take(&mut state.waiting)
-            } else {
-                let later = state.waiting.split_off(&(Instant::now(), u64::MAX));
-                std::mem::replace(&mut state.waiting, later)
-            };
-            if due.is_empty() {
-                match state.waiting.first_key_value().map(|(at, _)| at.0) {
-                    Some(deadline) => drop(self.woken.wait_until(&mut state, deadline)),
-                    None => self.woken.wait(&mut state),
-                }
-                continue;
-            }
-            drop(state);
-            for ((deadline, _), attempt) in due {
-                let place = Arc::clone(self);
-                pool.run(move || place.run(deadline, attempt));
-            }
-            state = self.state.lock();
+        let due = if std::mem::take(&mut state.changed) {
+            std::mem::take(&mut state.waiting)
+        } else {
+            let later = state.waiting.split_off(&(Instant::now(), u64::MAX));
+            std::mem::replace(&mut state.waiting, later)
+        };
+        state.alarm = None;
+        self.set_alarm(&mut state);
+        drop(state);
+        for ((deadline, _), attempt) in due {
+            let queue = Arc::clone(self);
+            self.pool.run(move || queue.run(deadline, attempt));
         }
     }
 
-    fn run(&self, deadline: Instant, mut attempt: Waited) {
+    fn run(self: &Arc<Self>, deadline: Instant, mut attempt: Waited) {
         let seen = self.changes.load(Ordering::Acquire);
         if !attempt(Instant::now() >= deadline) {
             self.park(seen, deadline, attempt);
-        }
-    }
-}
-
-/// Where a request is tried first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::fuse) enum FirstTry {
-    /// In the event loop, and there to its end; beside it while such requests have to wait for the disk.
-    Here,
-    /// In the event loop if all that it reads is in memory, else beside it. It changes nothing before it has read that.
-    AtOnce,
-    /// Beside the event loop: it takes its time.
-    Beside,
-}
-
-impl FirstTry {
-    /// Beside the event loop only where that is said.
-    pub(in crate::fuse) fn beside_if(takes_its_time: bool) -> FirstTry {
-        if takes_its_time { FirstTry::Beside } else { FirstTry::Here }
-    }
-}
-
-/// A request that may meet a closed fence: how it is tried, and how it is answered.
-pub(in crate::fuse) struct Change<R, Run, Answer> {
-    /// Whether it waits for a fence. Nothing that holds the lock of the root directory in the kernel may.
-    pub(in crate::fuse) waits: bool,
-    /// Where it runs first.
-    pub(in crate::fuse) place: FirstTry,
-    pub(in crate::fuse) reply: R,
-    /// Tries it, with its names: whatever it borrows, so that a first attempt copies nothing.
-    pub(in crate::fuse) run: Run,
-    pub(in crate::fuse) answer: Answer,
-}
-
-impl Fs {
-    /// Tries a request once the last closes that are on their way are over, again whenever a fence has opened while it is refused
-    /// with [`Kind::Busy`], a last time when `--fence-wait` is over, and answers it.
-    pub(in crate::fuse) fn change<const N: usize, R, T, Run, Answer>(
-        self: &Arc<Self>,
-        closing: Vec<Arc<PendingWrite>>,
-        names: [&[u8]; N],
-        change: Change<R, Run, Answer>,
-    ) where
-        R: Send + 'static,
-        Run: Fn(&Arc<Fs>, &R, [&[u8]; N]) -> Result<T> + Send + 'static,
-        Answer: FnOnce(&Arc<Fs>, R, Result<T>) + Send + 'static,
-    {
-        if !closing.is_empty() {
-            let names = names.map(Box::<[u8]>::from);
-            let then =
-                move |fs: &Arc<Fs>| fs.change(Vec::new(), names.each_ref().map(|name| &**name), change);
-            return self.once_closed(closing, then);
-        }
-        let Change { waits, place, reply, run, answer } = change;
-        let seen = self.fences.changes();
-        let done = match place {
-            FirstTry::AtOnce => Some(at_once(|| run(self, &reply, names))),
-            FirstTry::Here if self.pace.is_quick() => Some(self.pace.of(|| run(self, &reply, names))),
-            FirstTry::Here | FirstTry::Beside => None,
-        };
-        let beside = match done {
-            None => true,
-            Some(Err(e)) if e.kind() == Kind::WouldWait => true,
-            Some(Err(e)) if waits && e.kind() == Kind::Busy => false,
-            Some(done) => return answer(self, reply, done),
-        };
-        let deadline = Instant::now() + if waits { self.settings.fence_wait } else { Duration::ZERO };
-        let names = names.map(Box::<[u8]>::from);
-        let mut unanswered = Some((reply, answer));
-        let fs = Arc::clone(self);
-        let mut attempt: Waited = Box::new(move |last| {
-            let Some((reply, answer)) = unanswered.take() else { return true };
-            match run(&fs, &reply, names.each_ref().map(|name| &**name)) {
-                Err(e) if !last && e.kind() == Kind::Busy => unanswered = Some((reply, answer)),
-                done => answer(&fs, reply, done),
-            }
-            unanswered.is_none()
-        });
-        if beside {
-            let fs = Arc::clone(self);
-            self.pool.run(move || {
-                let seen = fs.fences.changes();
-                let is_done = match place {
-                    FirstTry::Here => fs.pace.of(|| attempt(!waits)),
-                    FirstTry::AtOnce | FirstTry::Beside => attempt(!waits),
-                };
-                if !is_done {
-                    fs.fences.park(seen, deadline, attempt);
-                }
-            });
-        } else {
-            self.fences.park(seen, deadline, attempt);
         }
     }
 }
@@ -260,7 +170,7 @@ mod tests {
 
     #[test]
     fn a_job_is_run_again_when_something_changes_and_not_once_it_is_done() {
-        let parked = Parked::start("test", 1).unwrap();
+        let parked = Parked::new("test", 1, &Timer::start().unwrap());
         let (sender, receiver) = mpsc::channel();
         let open = Arc::new(AtomicU64::new(0));
         let opened = Arc::clone(&open);
@@ -278,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_change_between_an_attempt_and_its_parking_is_not_missed() {
-        let parked = Parked::start("test", 1).unwrap();
+        let parked = Parked::new("test", 1, &Timer::start().unwrap());
         let (sender, receiver) = mpsc::channel();
         let seen = parked.changes();
         parked.change();
@@ -290,7 +200,7 @@ mod tests {
 
     #[test]
     fn the_last_attempt_is_at_the_deadline() {
-        let parked = Parked::start("test", 2).unwrap();
+        let parked = Parked::new("test", 2, &Timer::start().unwrap());
         let (sender, receiver) = mpsc::channel();
         let begun = Instant::now();
         for ms in [60, 20] {
@@ -305,7 +215,7 @@ mod tests {
 
     #[test]
     fn thousands_wait_on_no_thread_and_all_come_back() {
-        let parked = Parked::start("test", 2).unwrap();
+        let parked = Parked::new("test", 2, &Timer::start().unwrap());
         let (sender, receiver) = mpsc::channel();
         let threads = || std::fs::read_dir("/proc/self/task").unwrap().count();
         let before = threads();
@@ -321,7 +231,7 @@ mod tests {
 
     #[test]
     fn the_end_drops_what_waits_and_what_comes_later() {
-        let parked = Parked::start("test", 1).unwrap();
+        let parked = Parked::new("test", 1, &Timer::start().unwrap());
         let (sender, receiver) = mpsc::channel();
         parked.park(parked.changes(), Instant::now() + LONG, job(sender.clone(), || true));
         parked.end();
@@ -331,7 +241,7 @@ mod tests {
 
     #[test]
     fn what_is_abandoned_is_neither_tried_nor_dropped() {
-        let parked = Parked::start("test", 1).unwrap();
+        let parked = Parked::new("test", 1, &Timer::start().unwrap());
         let (sender, receiver) = mpsc::channel();
         parked.park(parked.changes(), Instant::now() + LONG, job(sender.clone(), || true));
         parked.abandon(LONG);

@@ -12,13 +12,19 @@ use crate::error::{Error, Result};
 /// Most threads that wait for the disk. Each program that does holds one.
 pub(in crate::fuse) const MOST: usize = 64;
 
+/// How long a thread waits for another job before it ends.
+const LINGER: Duration = Duration::from_secs(10);
+
 /// Something to run on the pool.
 pub(in crate::fuse) type Job = Box<dyn FnOnce() + Send>;
 
-/// Threads that begin jobs in order of arrival: as many as were ever needed at once, up to a number.
+/// Threads that begin jobs in order of arrival: as many as were needed at once lately, up to a number.
 pub(in crate::fuse) struct Pool {
     name: String,
+    /// One thread stays at rest.
+    has_resident: bool,
     most: usize,
+    linger: Duration,
     shared: Arc<Shared>,
 }
 
@@ -52,25 +58,24 @@ pub(in crate::fuse) fn thread(name: &str, run: impl FnOnce() + Send + 'static) -
 }
 
 impl Pool {
-    /// A pool that has a first thread, so that what it is given is done whatever becomes of the next ones.
+    /// A pool that keeps one thread, so that its jobs never run on the caller's.
     pub(in crate::fuse) fn start(name: &str, most: usize) -> Result<Pool> {
-        let pool = Pool { name: name.to_owned(), most, shared: Arc::default() };
-        pool.add_thread()?;
+        let mut pool = Pool::on_demand(name, most);
+        pool.has_resident = true;
+        pool.shared.state.lock().threads = 1;
+        pool.spawn(1, Duration::MAX)?;
         Ok(pool)
     }
 
-    fn add_thread(&self) -> Result<()> {
+    /// A pool without a thread at rest. If it cannot start one, the caller of [`Pool::run`] runs the job.
+    pub(in crate::fuse) fn on_demand(name: &str, most: usize) -> Pool {
+        Pool { name: name.to_owned(), has_resident: false, most, linger: LINGER, shared: Arc::default() }
+    }
+
+    /// Starts a thread that is counted already.
+    fn spawn(&self, number: usize, linger: Duration) -> Result<()> {
         let shared = Arc::clone(&self.shared);
-        let n = {
-            let mut state = self.shared.state.lock();
-            state.threads += 1;
-            state.threads
-        };
-        let added = thread(&format!("{}-{n}", self.name), move || shared.work());
-        if added.is_err() {
-            self.shared.state.lock().threads -= 1;
-        }
-        added
+        thread(&format!("{}-{number}", self.name), move || shared.work(linger))
     }
 
     pub(in crate::fuse) fn run(&self, job: impl FnOnce() + Send + 'static) {
@@ -84,10 +89,17 @@ impl Pool {
         *state.unfinished.entry(number).or_default() += 1;
         state.waiting.push_back((number, Box::new(job)));
         let is_short = state.waiting.len() > state.idle && state.threads < self.most;
+        state.threads += usize::from(is_short);
+        let threads = state.threads;
         drop(state);
         self.shared.given.notify_one();
-        if is_short && let Err(e) = self.add_thread() {
+        if is_short && let Err(e) = self.spawn(threads, self.linger) {
             log::warn!("requests wait for each other: {e}");
+            if self.has_resident {
+                self.shared.state.lock().threads -= 1;
+            } else {
+                self.shared.work(Duration::ZERO);
+            }
         }
     }
 
@@ -111,14 +123,15 @@ impl Drop for Pool {
 }
 
 impl Shared {
-    fn work(&self) {
+    /// Runs jobs until none has come for `linger`.
+    fn work(&self, linger: Duration) {
         let mut state = self.state.lock();
         loop {
             if let Some((number, job)) = state.waiting.pop_front() {
                 drop(state);
-                AT.set(Some((self, number)));
+                let outer = AT.replace(Some((self, number)));
                 job();
-                AT.set(None);
+                AT.set(outer);
                 state = self.state.lock();
                 let parts = state.unfinished.entry(number).or_insert(1);
                 *parts -= 1;
@@ -130,8 +143,12 @@ impl Shared {
                 return;
             } else {
                 state.idle += 1;
-                self.given.wait(&mut state);
+                let timed_out = self.given.wait_for(&mut state, linger).timed_out();
                 state.idle -= 1;
+                if timed_out && state.waiting.is_empty() {
+                    state.threads -= 1;
+                    return;
+                }
             }
         }
     }
@@ -143,6 +160,23 @@ mod tests {
     use std::sync::{Barrier, mpsc};
 
     const LONG: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn idle_threads_end_and_no_job_is_lost_to_that() {
+        let mut pool = Pool::on_demand("test", 1);
+        pool.linger = Duration::ZERO;
+        let (sender, receiver) = mpsc::channel();
+        for n in 0..200 {
+            let sender = sender.clone();
+            pool.run(move || sender.send(n).unwrap());
+            assert_eq!(receiver.recv_timeout(LONG), Ok(n));
+        }
+        let begun = std::time::Instant::now();
+        while pool.shared.state.lock().threads > 0 {
+            assert!(begun.elapsed() < LONG, "a thread stays");
+            std::thread::yield_now();
+        }
+    }
 
     #[test]
     fn as_many_jobs_run_at_once_as_there_are() {

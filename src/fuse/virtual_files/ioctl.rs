@@ -126,7 +126,7 @@ impl Fs {
         };
         // A submission is written to the disk.
         let fs = Arc::clone(self);
-        self.pool.run(move || {
+        self.workers.run(move || {
             let done = if command == QUERY { fs.query(who, v, call) } else { fs.submit(who, v, call) };
             match done {
                 Ok(bytes) => reply.ioctl(0, &bytes),

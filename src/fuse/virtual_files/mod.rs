@@ -14,8 +14,8 @@ use fuser::{
 use serde_json::{Map, Value};
 
 use super::caller::Caller;
+use super::inodes::incarnation::VIRTUAL_BIT;
 use super::reply::{WRONG, errno};
-use super::takeover::incarnation::VIRTUAL_BIT;
 use super::{FORGET, Fs};
 use crate::control::command::{Command, parse, split_lines};
 use crate::control::execute::execute;
@@ -107,7 +107,7 @@ fn no_such_file() -> Error {
 impl Fs {
     /// The scope number of a directory: 0 for the root of the mount.
     pub(super) fn scope_of(&self, dir: NodeId) -> u32 {
-        if dir == self.top { 0 } else { dir.slot() }
+        if dir == self.inodes.top() { 0 } else { dir.slot() }
     }
 
     pub(super) fn tenant_of_scope(&self, v: VirtualIno) -> Result<Option<Tenant>> {
@@ -120,7 +120,7 @@ impl Fs {
 
     /// Attributes: the owner is the directory's, the control file is writable by whoever may write there.
     pub(super) fn virtual_attr(&self, v: VirtualIno) -> FileAttr {
-        let dir = if v.scope == 0 { Ok(self.top) } else { self.store.node_in_slot(v.scope) };
+        let dir = if v.scope == 0 { Ok(self.inodes.top()) } else { self.store.node_in_slot(v.scope) };
         let above = dir.and_then(|d| self.store.attr(d)).ok().flatten().map(|a| a.attr).unwrap_or_default();
         let is_root_scope = v.scope == 0 && self.settings.tenant.is_none();
         let (kind, mode) = match v.what {
@@ -214,7 +214,7 @@ impl Fs {
         // The ledger is asked for these, and its coordinator or disk may be slow to answer: never on the event loop.
         if matches!(v.what, VirtualFile::Requests | VirtualFile::Fleet | VirtualFile::Metrics) {
             let fs = Arc::clone(self);
-            return self.pool.run(move || fs.opened_virtual(who, v, reply));
+            return self.workers.run(move || fs.opened_virtual(who, v, reply));
         }
         self.opened_virtual(who, v, reply);
     }
@@ -334,7 +334,7 @@ impl Fs {
     pub(super) fn release_virtual(self: &Arc<Self>, v: VirtualIno, fh: FileHandle, reply: ReplyEmpty) {
         for Begun { who, text } in self.streams.close(fh.0) {
             let fs = Arc::clone(self);
-            self.pool.run(move || drop(fs.ask(who, v, fh, &text)));
+            self.workers.run(move || drop(fs.ask(who, v, fh, &text)));
         }
         reply.ok();
     }
@@ -349,7 +349,7 @@ impl Fs {
     ) {
         let Some(Begun { text, .. }) = self.streams.take_begun(fh.0, who) else { return then(self, Ok(())) };
         let fs = Arc::clone(self);
-        self.pool.run(move || {
+        self.workers.run(move || {
             let ended = fs.ask(who, v, fh, &text);
             then(&fs, ended);
         });
@@ -369,7 +369,7 @@ impl Fs {
         }
         // A command may evict: never on the event loop.
         let (fs, data) = (Arc::clone(self), data.to_vec());
-        self.pool.run(move || {
+        self.workers.run(move || {
             let lines = fs.streams.take_lines(fh.0, who, &data);
             let done = if lines.is_empty() { Ok(()) } else { fs.ask(who, v, fh, &lines) };
             match done {

@@ -18,12 +18,13 @@ use serde_json::{Map, Value};
 
 use crate::control::command::whole_lines;
 use crate::control::{reply, report};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Kind};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
-use crate::fuse::takeover::incarnation::Incarnation;
+use crate::fuse::inodes::incarnation::Incarnation;
 use crate::fuse::threads::parked::Parked;
-use crate::fuse::threads::pool::thread;
+use crate::fuse::threads::pool::Pool;
+use crate::fuse::threads::timer::Timer;
 use crate::ledger::{Request, RequestName, RequestState};
 use crate::scope::Generation;
 
@@ -128,8 +129,8 @@ pub(in crate::fuse) struct Streams {
 }
 
 impl Streams {
-    pub(in crate::fuse) fn start(incarnation: Incarnation) -> Result<Streams> {
-        Ok(Streams { tables: Arc::default(), reads: Parked::start("line", 1)?, incarnation })
+    pub(in crate::fuse) fn new(incarnation: Incarnation, timer: &Arc<Timer>) -> Streams {
+        Streams { tables: Arc::default(), reads: Parked::new("fencefs-line", 1, timer), incarnation }
     }
 
     /// Another daemon is asked: nobody who waits is answered.
@@ -344,25 +345,26 @@ impl Fs {
     }
 }
 
-/// The thread that hands the ends of attempts to those who asked for them.
-pub(in crate::fuse) fn start_outcomes(fs: &Arc<Fs>) -> Result<()> {
-    let outcomes = fs.removals.outcomes();
-    let fs = Arc::downgrade(fs);
-    thread("fencefs-outcome", move || {
-        while let Ok(generation) = outcomes.recv() {
-            let Some(fs) = fs.upgrade() else { return };
-            if !fs.streams.awaits(generation) {
-                continue;
-            }
-            match fs.removals.request(&RequestName::Generation(generation)) {
-                Ok(request) => {
-                    let line = end_line(&request, fs.removals.done_here(&request));
-                    fs.streams.add_end(generation, &line);
-                }
-                Err(e) => log::warn!("what became of generation {generation} cannot be told: {e}"),
-            }
-        }
-    })
+/// Adds a line to the streams that wait for a removal whenever an attempt ends, in the order of the ends.
+pub(in crate::fuse) fn report_outcomes(fs: &Arc<Fs>) {
+    let (weak, timer) = (Arc::downgrade(fs), Arc::downgrade(fs.workers.timer()));
+    let reporter = Arc::new(Pool::on_demand("fencefs-outcome", 1));
+    fs.removals.on_outcome(move |generation| {
+        let (fs, reporter) = (weak.clone(), Arc::clone(&reporter));
+        let report = move || fs.upgrade().iter().for_each(|fs| report_outcome(fs, generation));
+        // By way of the timer: the caller holds a lock that the report needs.
+        timer.upgrade().map(|timer| timer.once(Instant::now(), move || reporter.run(report))).is_some()
+    });
+}
+
+fn report_outcome(fs: &Fs, generation: Generation) {
+    if !fs.streams.awaits(generation) {
+        return;
+    }
+    match fs.removals.request(&RequestName::Generation(generation)) {
+        Ok(request) => fs.streams.add_end(generation, &end_line(&request, fs.removals.done_here(&request))),
+        Err(e) => log::warn!("what became of generation {generation} cannot be told: {e}"),
+    }
 }
 
 #[cfg(test)]
@@ -377,7 +379,7 @@ mod tests {
 
     #[test]
     fn an_end_is_told_once_for_each_time_it_is_awaited() {
-        let streams = Streams::start(Incarnation::default()).unwrap();
+        let streams = Streams::new(Incarnation::default(), &Timer::start().unwrap());
         let (one, other) = (streams.open(0, None), streams.open(0, None));
         streams.add(one, (7, 1), waiting("a\n", &[1, 2, 1]));
         streams.add(other, (8, 1), waiting("b\n", &[2]));
@@ -398,7 +400,7 @@ mod tests {
     /// An operator asks in the control file of each of many tenants.
     #[test]
     fn the_latest_replies_are_kept_however_many_have_asked() {
-        let streams = Streams::start(Incarnation::default()).unwrap();
+        let streams = Streams::new(Incarnation::default(), &Timer::start().unwrap());
         let asked = MOST_USERS as u64 + 10;
         for file in (0..asked).chain([20]) {
             streams.add(0, (0, file), waiting(&format!("{file}\n"), &[]));
@@ -412,7 +414,7 @@ mod tests {
 
     #[test]
     fn a_stream_is_readable_while_a_line_waits_and_writable_always() {
-        let streams = Streams::start(Incarnation::default()).unwrap();
+        let streams = Streams::new(Incarnation::default(), &Timer::start().unwrap());
         let handle = streams.open(0, None);
         let both = PollEvents::POLLIN | PollEvents::POLLOUT;
         assert_eq!(streams.poll(handle, both, None), both, "the latest replies can be read");

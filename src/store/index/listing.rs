@@ -1,7 +1,5 @@
 //! Listings: some entries of a directory at a time, in the order of their cookies.
 
-use std::sync::atomic::Ordering;
-
 use super::NodeId;
 use crate::error::Result;
 use crate::key::RecordKind;
@@ -67,7 +65,7 @@ impl Listing {
 impl Store {
     /// Whether a listing that was begun before the store was last closed goes on where it was. Not in the root directory.
     pub fn keeps_cookies(&self) -> bool {
-        self.from_checkpoint.load(Ordering::Relaxed)
+        self.recovery.is_from_checkpoint()
     }
 
     /// Where a value stands in its directory's listing, also before it is published.

@@ -134,7 +134,7 @@ impl Store {
             && let Ok((at, name)) = self.last_place(old)
             && at != parent
         {
-            self.tell_gone(at, &name, old);
+            self.events.gone(at, &name, old);
         }
     }
 }

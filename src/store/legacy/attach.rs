@@ -283,7 +283,7 @@ impl Store {
                 index.add_shadow(home.number, double.key, bytes);
             }
         }
-        let (inside, outside) = (self.data.attr()?.dev, attached.tree.fsdir().attr()?.dev);
+        let (inside, outside) = (self.disk.data().attr()?.dev, attached.tree.fsdir().attr()?.dev);
         self.index.lock().outside.elsewhere = inside != outside;
         Ok(())
     }

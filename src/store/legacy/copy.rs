@@ -17,8 +17,8 @@ const MODE_BITS: u32 = 0o777;
 impl Store {
     /// Owner and mode here of what has them there. Only root gives files away.
     pub(in crate::store) fn owner_here(&self, attr: &Attr) -> Owner {
-        let may_give = self.daemon_uid == 0;
-        let (uid, gid) = if may_give { (attr.uid, attr.gid) } else { (self.daemon_uid, self.daemon_gid) };
+        let may_give = self.disk.daemon_uid() == 0;
+        let (uid, gid) = if may_give { (attr.uid, attr.gid) } else { self.disk.daemon() };
         Owner { mode: attr.mode & MODE_BITS, uid, gid }
     }
 }

@@ -165,7 +165,7 @@ pub fn import(
     let done = copied.and_then(|()| import.look_again(&rows, progress));
     if let Err(e) = done {
         // Directories may be there without what was to be in them: the next start looks at the disk.
-        store.checkpoint_invalid.store(true, Ordering::Relaxed);
+        store.recovery.invalidate_checkpoint();
         let copied = import.counts.imported.load(Ordering::Relaxed);
         return Err(e.context(format!("the import ended after {copied} values (run it again to go on)")));
     }
@@ -343,7 +343,7 @@ impl Import<'_> {
         let home = self.store.home(tenant)?;
         if !imply(&mut self.store.index.lock(), home.number, key)? {
             // A value stands where its directory would: after a start from the disk it is the other way round.
-            self.store.checkpoint_invalid.store(true, Ordering::Relaxed);
+            self.store.recovery.invalidate_checkpoint();
         }
         Ok(())
     }

@@ -56,13 +56,13 @@ impl Store {
             // Whoever opens it next finds out that it is gone.
             return Ok(true);
         };
-        let name = format!("{}.{}", place.digest, self.next_serial());
+        let name = format!("{}.{}", place.digest, self.disk.next_serial());
         step!("migrate.stage");
-        let staged = self.with_room(|| self.staging.create_file(&name, 0o600))?;
+        let staged = self.with_room(|| self.disk.staging().create_file(&name, 0o600))?;
         let done = self.migrate_staged(attached, (&source, &found), (&staged, &name), (id, &home, &place));
         if !matches!(done, Ok(true)) {
             // After the rename it has that name no more.
-            self.staging.unlink(&name)?;
+            self.disk.staging().unlink(&name)?;
         }
         done
     }
@@ -112,7 +112,7 @@ impl Store {
         // Asked before the rename: the index must follow it.
         let os::Attr { blocks, ino, .. } = os::stat(staged)?;
         step!("migrate.rename");
-        self.put_in_place(&self.staging, (name, ino), (home, place, &shard), false)?;
+        self.put_in_place(self.disk.staging(), (name, ino), (home, place, &shard), false)?;
         {
             let mut index = self.index.lock();
             index.leave_shadow(id)?;

@@ -79,10 +79,9 @@ impl Store {
             return Ok(());
         }
         if self.durable() {
-            self.data.sync_filesystem()?;
+            self.disk.data().sync_filesystem()?;
         }
-        // Any key: whoever renames a directory locks all of them.
-        let _key = self.keys.0[0].lock();
+        let _key = self.keys.exclude_directory_renames();
         if home.relocation.left() == Some(0) {
             step!("rename.followed");
             home.dir.with(|dir| os::xattr_remove(dir, XATTR))?;

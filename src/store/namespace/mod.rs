@@ -2,7 +2,7 @@
 
 mod directories;
 mod followers;
-pub(in crate::store) mod longest_key;
+mod longest_key;
 pub(super) mod nameless;
 pub mod names;
 pub mod tenant_limits;

@@ -18,7 +18,7 @@ use crate::store::evict::Opener;
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::{DirAttr, NodeId, ROOT};
 use crate::store::record_file::{RecordLookup, RecordPath, absent};
-use crate::store::writing::edit::copy_attributes;
+use crate::store::writing::attributes::copy_attributes;
 use crate::store::writing::publish::Owner;
 
 /// Attributes of a node.
@@ -147,16 +147,12 @@ impl Store {
 
     /// Whether any record of the store may have an ACL: without one, nobody need look.
     pub fn has_acls(&self) -> bool {
-        self.has_acls.load(Ordering::Relaxed)
+        self.disk.has_acls()
     }
 
     /// From now on records of the store may have ACLs. Kept on disk, so that a restart knows.
     pub fn note_acls(&self) {
-        if !self.has_acls.swap(true, Ordering::Relaxed)
-            && let Err(e) = os::xattr_set(&self.data, crate::store::ACLS_XATTR, b"1", os::XattrMode::Set)
-        {
-            log::warn!("ACLs are in force until the next start only: {e}");
-        }
+        self.disk.note_acls();
     }
 
     /// Whether a node is there still: with its name, or for whoever refers to it.
@@ -407,7 +403,9 @@ impl Store {
             // Its new directory was moved or removed meanwhile. It was empty, so nothing was replaced.
             drop(index);
             let back = self.move_record(home, (id, new), (None, old), false);
-            self.checkpoint_invalid.fetch_or(back.is_err(), Ordering::Relaxed);
+            if back.is_err() {
+                self.recovery.invalidate_checkpoint();
+            }
             return back.and(Err(Error::new(
                 Kind::NotFound,
                 format!("the directory of {} moved meanwhile", new.key),
@@ -544,8 +542,8 @@ impl Store {
         record.origin = None;
         debug_assert!(new.key.as_bytes().len() < MAX_XATTR_BYTES);
         let attr = os::stat(file)?;
-        let name = format!("{}.{}", new.digest, self.next_serial());
-        let copy = self.staging.create_file(&name, attr.mode)?;
+        let name = format!("{}.{}", new.digest, self.disk.next_serial());
+        let copy = self.disk.staging().create_file(&name, attr.mode)?;
         let done = (|| {
             os::truncate(&copy, attr.size_bytes)?;
             let mut at = 0;
@@ -566,13 +564,13 @@ impl Store {
             let to = self.ensure_shard(home, new.digest)?;
             let Attr { blocks, ino, .. } = os::stat(&copy)?;
             let known = self.has_record(target) || new.digest == old.digest;
-            self.put_in_place(&self.staging, (&name, ino), (home, new, &to), known)?;
+            self.put_in_place(self.disk.staging(), (&name, ino), (home, new, &to), known)?;
             Ok((to, blocks))
         })();
         let (to, blocks) = match done {
             Ok(done) => done,
             Err(e) => {
-                self.staging.unlink(&name)?;
+                self.disk.staging().unlink(&name)?;
                 return Err(e);
             }
         };

@@ -80,7 +80,7 @@ impl Store {
         more_bytes: u64,
     ) -> Result<()> {
         let owner = os::stat(file)?.uid;
-        if owner == 0 || owner == self.daemon_uid || more_bytes == 0 {
+        if owner == 0 || owner == self.disk.daemon_uid() || more_bytes == 0 {
             return Ok(());
         }
         let index = self.index.lock();

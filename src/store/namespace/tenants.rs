@@ -38,7 +38,7 @@ pub(in crate::store) fn dir_attr(a: &Attr) -> DirAttr {
 impl Store {
     /// Takes over the tenants that are on disk, and makes `default`. Names that are no tenants are left alone.
     pub(in crate::store) fn load_tenants(&self) -> Result<()> {
-        for entry in self.tenants_dir.entries()? {
+        for entry in self.disk.tenants().entries()? {
             let shown = entry.name.escape_ascii().to_string();
             match Tenant::new(&entry.name) {
                 Ok(tenant) if entry.kind == EntryType::Dir => drop(self.adopt_tenant(&tenant)?),
@@ -47,14 +47,14 @@ impl Store {
         }
         let default = Tenant::default_tenant();
         if self.index.lock().child(ROOT, DEFAULT_TENANT.as_bytes()).is_none() {
-            self.tenants_dir.ensure_dir(DEFAULT_TENANT, 0o755)?;
+            self.disk.tenants().ensure_dir(DEFAULT_TENANT, 0o755)?;
             self.adopt_tenant(&default)?;
         }
         Ok(())
     }
 
     fn adopt_tenant(&self, tenant: &Tenant) -> Result<NodeId> {
-        let top = self.tenants_dir.open_dir(tenant.as_str())?;
+        let top = self.disk.tenants().open_dir(tenant.as_str())?;
         let (epoch, is_pending) = self.known_epoch(tenant);
         self.judge_epochs(tenant, &top, epoch, is_pending)?;
         match top.ensure_dir(epoch.to_string(), 0o700) {
@@ -66,7 +66,7 @@ impl Store {
         };
         if self.durable() {
             top.sync()?;
-            self.tenants_dir.sync()?;
+            self.disk.tenants().sync()?;
         }
         let attr = dir_attr(&top.attr()?);
         let limits = TenantLimits::read(&top, tenant)?;
@@ -78,7 +78,7 @@ impl Store {
         // Not the pending one's, which is not applied.
         let fence = Fence::new(self.root.storage.epoch_of(tenant));
         let of = (tenant.clone(), number);
-        let home = Arc::new(TenantEpoch::new(&self.tenants_dir, of, (epoch, self.root.shards), fence));
+        let home = Arc::new(TenantEpoch::new(self.disk.tenants(), of, (epoch, self.root.shards), fence));
         if is_pending {
             home.fence.close(epoch);
         }
@@ -109,7 +109,7 @@ impl Store {
     /// The epoch of the latest removal of a tenant that is applied or pending, and whether one is pending.
     fn known_epoch(&self, tenant: &Tenant) -> (Epoch, bool) {
         let (applied, pending) =
-            (self.root.storage.applied().epoch_of(tenant), self.scopes.lock().epoch_of(tenant));
+            (self.root.storage.applied().epoch_of(tenant), self.removing.scopes().epoch_of(tenant));
         (pending.unwrap_or(applied).max(applied), pending.is_some())
     }
 
@@ -149,9 +149,9 @@ impl Store {
         if self.index.lock().child(ROOT, name).is_some() {
             return Err(Error::new(Kind::Exists, format!("tenant {tenant} exists")));
         }
-        let top = self.tenants_dir.ensure_dir(name, mode)?;
+        let top = self.disk.tenants().ensure_dir(name, mode)?;
         os::chmod(&top, mode)?;
-        self.own(&top, uid, gid)?;
+        self.disk.own(&top, uid, gid)?;
         drop(top);
         self.adopt_tenant(&tenant)
     }
@@ -159,7 +159,7 @@ impl Store {
     /// The directory of a tenant. Where somebody took it away it is made again, as it was, durably: a removal must not
     /// wait for what nobody will bring back.
     pub(in crate::store) fn ensure_top(&self, home: &TenantEpoch) -> Result<Dir> {
-        if let Some(top) = self.tenants_dir.open_dir_if_any(home.tenant.as_str())? {
+        if let Some(top) = self.disk.tenants().open_dir_if_any(home.tenant.as_str())? {
             return Ok(top);
         }
         let (attr, limits) = {
@@ -168,11 +168,11 @@ impl Store {
             (index.dir(tenant.node)?.attr, TenantLimits::of(tenant))
         };
         log::warn!("the directory of tenant {} was missing and is made again, empty", home.tenant);
-        let top = self.tenants_dir.ensure_dir(home.tenant.as_str(), attr.mode)?;
-        self.own(&top, attr.uid, attr.gid)?;
+        let top = self.disk.tenants().ensure_dir(home.tenant.as_str(), attr.mode)?;
+        self.disk.own(&top, attr.uid, attr.gid)?;
         os::chmod(&top, attr.mode)?;
         limits.write(&top, &TenantLimits::default())?;
-        self.tenants_dir.sync()?;
+        self.disk.tenants().sync()?;
         Ok(top)
     }
 
@@ -198,7 +198,7 @@ impl Store {
 
     /// A user's daemon is kept out of a directory by its mode, as its owner is: it keeps such a one open.
     pub(in crate::store) fn keep_within_reach(&self, home: &TenantEpoch, mode: Option<u32>) -> Result<()> {
-        if self.daemon_uid != 0 && mode.is_some_and(|mode| mode & 0o500 != 0o500) {
+        if self.disk.daemon_uid() != 0 && mode.is_some_and(|mode| mode & 0o500 != 0o500) {
             home.top.keep()?;
             home.dir.keep()?;
         }
@@ -238,7 +238,7 @@ impl Store {
             Err(_) => home.fence.unhold(),
         }
         // Whoever came meanwhile was told that the fence is closed, and waits.
-        self.tell(Event::Opened);
+        self.events.send(Event::Opened);
         result
     }
 
@@ -276,7 +276,7 @@ impl Store {
 
     fn drop_tenant_dirs(&self, home: &TenantEpoch) -> Result<()> {
         // Somebody took it away: nothing is in it.
-        let Some(top) = self.tenants_dir.open_dir_if_any(home.tenant.as_str())? else { return Ok(()) };
+        let Some(top) = self.disk.tenants().open_dir_if_any(home.tenant.as_str())? else { return Ok(()) };
         Self::require_no_strangers(home, &top)?;
         for epoch in top.entries()?.into_iter().filter(|e| layout::parse_epoch(&e.name).is_some()) {
             let dir = top.open_dir(&epoch.name)?;
@@ -289,7 +289,7 @@ impl Store {
             }
             top.rmdir(&epoch.name)?;
         }
-        self.tenants_dir.rmdir(home.tenant.as_str()).map(drop)
+        self.disk.tenants().rmdir(home.tenant.as_str()).map(drop)
     }
 
     /// The home of a tenant by name.
@@ -326,15 +326,6 @@ impl Store {
     /// The directory node of the tenant in this slot.
     pub fn node_in_slot(&self, slot: u32) -> Result<NodeId> {
         self.tenant_in_slot(slot).and_then(|t| self.tenant_node(&t))
-    }
-
-    /// Gives a file or directory to `uid` and `gid`, where it is not theirs already.
-    pub(in crate::store) fn own(&self, fd: impl std::os::fd::AsFd, uid: u32, gid: u32) -> Result<()> {
-        if (uid, gid) == (self.daemon_uid, self.daemon_gid) {
-            Ok(())
-        } else {
-            os::chown(fd, Some(uid), Some(gid))
-        }
     }
 }
 

@@ -123,7 +123,7 @@ impl Store {
         if found.head != self.head(stop) {
             return Err(unusable("it is of another store, of another stop, or from before a removal"));
         }
-        let is_copy = os::born(&self.data)? > stopped;
+        let is_copy = os::born(self.disk.data())? > stopped;
         let restored = if is_copy { Ok(None) } else { self.restore_found(&found, progress).map(Some) };
         if !matches!(restored, Ok(Some(_))) {
             *left = Some(records_of(&found));
@@ -150,7 +150,7 @@ impl Store {
         }
         let mut index = self.index.lock();
         // A copy's files are others.
-        let handles = found.data == self.nearby.handle_of(&self.data).to_bytes();
+        let handles = found.data == self.nearby.handle_of(self.disk.data()).to_bytes();
         let placed = place_all(&mut index, (found, handles), &tops, progress);
         if placed.is_err() {
             take_all_out(&mut index)?;
@@ -209,9 +209,9 @@ impl Store {
         step!("checkpoint.write");
         self.replace_root_file(layout::CHECKPOINT, &bytes)?;
         step!("checkpoint.mark");
-        os::xattr_set(&self.data, MARK_XATTR, &stop.to_le_bytes(), XattrMode::Set)?;
+        os::xattr_set(self.disk.data(), MARK_XATTR, &stop.to_le_bytes(), XattrMode::Set)?;
         step!("checkpoint.marked");
-        self.data.sync()
+        self.disk.data().sync()
     }
 
     /// The directory times that only memory has, to where a walk finds them.
@@ -249,7 +249,8 @@ impl Store {
             let usage = index.tenants[home.number as usize].usage;
             (part.keys, part.bytes) = (usage.keys, usage.bytes);
         }
-        let mut writer = Writer::new(&self.head(stop), &self.nearby.handle_of(&self.data).to_bytes(), &parts);
+        let mut writer =
+            Writer::new(&self.head(stop), &self.nearby.handle_of(self.disk.data()).to_bytes(), &parts);
         let mut dirs: Vec<NodeId> = tops.iter().map(|(node, _)| *node).collect();
         dirs.extend(tops.iter().map(|(_, home)| index.tenants[home.number as usize].unspelled));
         let mut numbers: HashMap<Slot, u32> = dirs.iter().map(|d| d.slot()).zip(0..).collect();
@@ -279,7 +280,7 @@ impl Store {
         if self.attached.is_some() {
             return Some("a directory is attached, and others may write to it".to_owned());
         }
-        if self.checkpoint_invalid.load(Ordering::Relaxed) {
+        if self.recovery.checkpoint_invalid.load(Ordering::Relaxed) {
             return Some("something failed halfway".to_owned());
         }
         if index.tenants.iter().any(|t| t.home.relocation.is_under_way()) {

@@ -123,10 +123,10 @@ impl Store {
         if self.durable() {
             return Ok(true);
         }
-        let (next, born) = (self.horizon.moments.lock().next, os::born(file)?);
+        let (next, born) = (self.recovery.horizon.moments.lock().next, os::born(file)?);
         // Where the clock went back the horizon follows it, or everything would be synced until it is there again.
         if born >= next || next > Timespec::now() {
-            self.horizon.behind.store(true, Ordering::Relaxed);
+            self.recovery.horizon.behind.store(true, Ordering::Relaxed);
         }
         Ok(born < next)
     }
@@ -134,27 +134,27 @@ impl Store {
     /// Makes everything durable that was done until now, and moves the horizon here: fsync of a directory. Those who come while that is
     /// under way share the next.
     pub fn sync_names(&self) -> Result<()> {
-        let before = self.horizon.begun.load(Ordering::SeqCst);
-        let mut moved = self.horizon.moved.lock();
+        let before = self.recovery.horizon.begun.load(Ordering::SeqCst);
+        let mut moved = self.recovery.horizon.moved.lock();
         if *moved > before {
             return Ok(());
         }
-        let number = self.horizon.begun.fetch_add(1, Ordering::SeqCst) + 1;
+        let number = self.recovery.horizon.begun.fetch_add(1, Ordering::SeqCst) + 1;
         let next = if self.durable() { ALL } else { Timespec::now() };
-        self.horizon.behind.store(false, Ordering::Relaxed);
+        self.recovery.horizon.behind.store(false, Ordering::Relaxed);
         // First: what was begun before and is published from now on is synced by itself.
-        self.horizon.moments.lock().next = next;
-        let done = self.data.sync_filesystem().and_then(|()| self.note_horizon(next));
+        self.recovery.horizon.moments.lock().next = next;
+        let done = self.disk.data().sync_filesystem().and_then(|()| self.note_horizon(next));
         match done {
             Ok(()) => *moved = number,
-            Err(_) => self.horizon.behind.store(true, Ordering::Relaxed),
+            Err(_) => self.recovery.horizon.behind.store(true, Ordering::Relaxed),
         }
         done
     }
 
     /// fsync of a published value, or fdatasync: it outlasts a loss of power, and is believed in.
     pub fn sync_value(&self, id: NodeId, file: &File, data_only: bool) -> Result<()> {
-        let noted = self.horizon.moments.lock().noted;
+        let noted = self.recovery.horizon.moments.lock().noted;
         if self.durable() || noted.is_some_and(|at| os::born(file).is_ok_and(|born| born < at)) {
             return if data_only { os::sync_data(file) } else { os::sync_file(file) };
         }
@@ -175,32 +175,32 @@ impl Store {
     }
 
     fn note_horizon(&self, at: Timespec) -> Result<()> {
-        if self.horizon.moments.lock().noted != Some(ALL) || at != ALL {
+        if self.recovery.horizon.moments.lock().noted != Some(ALL) || at != ALL {
             self.write_horizon(at)?;
-            self.data.sync()?;
+            self.disk.data().sync()?;
         }
-        *self.horizon.moments.lock() = Moments { noted: Some(at), next: at };
+        *self.recovery.horizon.moments.lock() = Moments { noted: Some(at), next: at };
         Ok(())
     }
 
     fn write_horizon(&self, at: Timespec) -> Result<()> {
-        let life = os::process::life_of_cache(os::stat(&self.data)?.dev);
+        let life = os::process::life_of_cache(os::stat(self.disk.data())?.dev);
         let text = format!("{}.{} {life}", at.sec, at.nsec);
-        os::xattr_set(&self.data, XATTR, text.as_bytes(), XattrMode::Set)
+        os::xattr_set(self.disk.data(), XATTR, text.as_bytes(), XattrMode::Set)
     }
 
     /// The store is recovered: from now on what is in the disk's cache is this daemon's to lose.
     pub(in crate::store) fn take_up_horizon(self: &Arc<Self>) -> Result<()> {
-        let noted = self.horizon.moments.lock().noted;
+        let noted = self.recovery.horizon.moments.lock().noted;
         match noted {
             // Durable at once where it says less than before: nothing that follows is synced by itself.
             None | Some(ALL) if !self.durable() => self.note_horizon(Timespec::now())?,
             Some(at) if !self.durable() => self.write_horizon(at)?,
             // What another daemon left in the cache is not synced yet.
-            _ if self.unclean && noted != Some(ALL) => self.sync_names()?,
+            _ if self.recovery.was_unclean() && noted != Some(ALL) => self.sync_names()?,
             _ => self.note_horizon(ALL)?,
         }
-        let lost = self.horizon.lost.load(Ordering::Relaxed);
+        let lost = self.recovery.horizon.lost.load(Ordering::Relaxed);
         if lost > 0 {
             let told = format!(
                 "the disk was cut off, by a loss of power maybe: {lost} of the last values had not reached it and are gone"
@@ -208,7 +208,7 @@ impl Store {
             log::warn!("{told}");
             self.note_error(told);
         }
-        let (store, shared) = (Arc::downgrade(self), Arc::clone(&self.horizon));
+        let (store, shared) = (Arc::downgrade(self), Arc::clone(&self.recovery.horizon));
         let run = move || {
             while shared.bell.wait(limits::SYNC_INTERVAL) {
                 let Some(store) = store.upgrade() else { return };
@@ -223,7 +223,7 @@ impl Store {
     /// After a loss of power the length of a value that was edited in place is what the file says: the record's own word
     /// of it may have reached the disk without the edit, or the other way round.
     pub(super) fn forgive_length(&self, file: &File) -> Result<()> {
-        if self.horizon.torn_from.is_none() {
+        if self.recovery.horizon.torn_from.is_none() {
             return Ok(());
         }
         let packed = os::xattr_get(file, record::XATTR, record::MAX_XATTR_BYTES + 64)?;

@@ -5,8 +5,7 @@
 
 use std::io::{BufReader, Read};
 use std::sync::Arc;
-use std::thread::JoinHandle;
-use std::time::Instant;
+use std::sync::atomic::Ordering;
 
 use crate::config::limits;
 use crate::error::Result;
@@ -15,7 +14,6 @@ use crate::key::Digest;
 use crate::store::Store;
 use crate::store::evict::Heat;
 use crate::store::index::{Index, NodeId};
-use crate::sync::Mutex;
 
 /// The first bytes of the file as it is written: after them digest and heat of each key, coldest first.
 const MAGIC: &[u8; 16] = b"FENCEFS-ORDER-2\n";
@@ -65,20 +63,6 @@ impl Turns {
     }
 }
 
-/// When the file was written.
-pub(in crate::store) struct Saved {
-    at: Instant,
-    /// Uses until then.
-    uses: u64,
-    writer: Option<JoinHandle<()>>,
-}
-
-impl Saved {
-    pub(in crate::store) fn now() -> Mutex<Saved> {
-        Mutex::new(Saved { at: Instant::now(), uses: 0, writer: None })
-    }
-}
-
 impl Index {
     /// What the file has of a node; none where it is no linked value any more.
     fn line_of(&self, id: NodeId, heat: Heat) -> Option<[u8; 17]> {
@@ -119,28 +103,19 @@ impl Store {
 
     /// Has the file written if it is time and there were uses since.
     pub(in crate::store) fn save_order_when_due(self: &Arc<Self>) {
-        let mut saved = self.order_saved.lock();
         let uses = self.index.lock().order.uses();
-        let busy = saved.writer.as_ref().is_some_and(|w| !w.is_finished());
-        if busy || uses == saved.uses || saved.at.elapsed() < self.settings.order_interval {
+        if uses == self.recovery.uses_in_order_file.load(Ordering::Relaxed) {
             return;
         }
-        (saved.at, saved.uses) = (Instant::now(), uses);
-        let store = Arc::clone(self);
-        let write = move || {
-            store.note_work("cannot write the eviction order", &store.write_order());
-        };
-        match std::thread::Builder::new().name("fencefs-order".into()).spawn(write) {
-            Ok(writer) => saved.writer = Some(writer),
-            Err(e) => log::warn!("the eviction order is not written: {e}"),
-        }
+        self.recovery.order_writer.start_if_due(self.settings.order_interval, || {
+            self.recovery.uses_in_order_file.store(uses, Ordering::Relaxed);
+            let store = Arc::clone(self);
+            Some(move || store.note_work("cannot write the eviction order", &store.write_order()))
+        });
     }
 
     /// Waits until nobody writes the file.
     pub(in crate::store) fn settle_order(&self) {
-        let writer = self.order_saved.lock().writer.take();
-        if writer.is_some_and(|w| w.join().is_err()) {
-            log::warn!("writing the eviction order panicked");
-        }
+        self.recovery.order_writer.settle();
     }
 }

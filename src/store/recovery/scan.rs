@@ -58,7 +58,7 @@ impl Store {
         if self.restore(stop, &mut left, progress) {
             self.forget_renamed(&homes)?;
             self.read_evidence();
-            self.from_checkpoint.store(true, Ordering::Relaxed);
+            self.recovery.from_checkpoint.store(true, Ordering::Relaxed);
             return Ok(());
         }
         self.take_up_renamed(&homes)?;
@@ -82,7 +82,7 @@ impl Store {
     }
 
     fn empty_staging(&self) -> Result<()> {
-        for entry in self.staging.entries()? {
+        for entry in self.disk.staging().entries()? {
             let path = format!("{}/{}/{}", layout::DATA, layout::STAGING, entry.name.escape_ascii());
             if entry.kind == EntryType::File {
                 self.take_away_staged(&entry.name).map_err(|e| e.context(path))?;
@@ -206,7 +206,7 @@ impl StoreWalk<'_> {
             }
             Err(e) => return Err(e),
         };
-        let may_be_torn = self.store.horizon.may_be_torn(&file)?;
+        let may_be_torn = self.store.recovery.horizon.may_be_torn(&file)?;
         if !may_be_torn {
             self.store.forgive_length(&file)?;
         }
@@ -223,7 +223,8 @@ impl StoreWalk<'_> {
                     return self.store.quarantine(home, digest, "a copy of it has followed its directory");
                 };
                 let (kind, pinned) = (record.kind, record.pinned);
-                let unverified = self.store.unclean && record.checksum.is_some() && !record.editing;
+                let unverified =
+                    self.store.recovery.was_unclean() && record.checksum.is_some() && !record.editing;
                 let is_written = record.editing && os::is_written(&file);
                 if record.editing {
                     let (tenant, key) = (home.tenant.clone(), key.clone());
@@ -257,7 +258,7 @@ impl StoreWalk<'_> {
     /// deleted: where the quarantine is full it stays where it is, and is not served.
     fn set_aside(&self, home: &TenantEpoch, digest: Digest, why: &str) -> Result<()> {
         let _one = self.quarantine.lock();
-        let kept = || self.store.quarantine_dir.entries().map(|entries| entries.len());
+        let kept = || self.store.disk.quarantine().entries().map(|entries| entries.len());
         if self.left.load(Ordering::Relaxed) > 0 || kept()? >= limits::QUARANTINED_RECORDS {
             self.left.fetch_add(1, Ordering::Relaxed);
             return Ok(());
@@ -288,7 +289,7 @@ impl StoreWalk<'_> {
     fn lose(&self, dir: &Dir, name: &[u8]) -> Result<()> {
         step!("recover.lose");
         dir.unlink(name)?;
-        self.store.horizon.lost.fetch_add(1, Ordering::Relaxed);
+        self.store.recovery.horizon.lost.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 

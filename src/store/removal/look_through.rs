@@ -3,8 +3,6 @@
 
 use std::fs::File;
 use std::sync::Arc;
-use std::thread::JoinHandle;
-use std::time::Instant;
 
 use super::evidence::Evidence;
 use super::ownership::{EpochDir, Visitor};
@@ -15,13 +13,6 @@ use crate::os::{self, Dir, DirEntry};
 use crate::scope::Scope;
 use crate::store::Store;
 use crate::store::index::home::TenantEpoch;
-
-/// When it was done last, and by whom.
-#[derive(Default)]
-pub(in crate::store) struct LookedThrough {
-    at: Option<Instant>,
-    by: Option<JoinHandle<()>>,
-}
 
 /// Learns what is the tenant's, and leaves everything as it is.
 struct Learn<'a>(&'a Evidence);
@@ -43,26 +34,15 @@ impl Visitor for Learn<'_> {
 impl Store {
     /// Has a thread of its own look through the tenants that are due, now and then.
     pub(in crate::store) fn look_through_when_due(self: &Arc<Self>) {
-        let mut last = self.looked_through.lock();
-        let is_busy = last.by.as_ref().is_some_and(|thread| !thread.is_finished());
-        if is_busy || last.at.is_some_and(|at| at.elapsed() < limits::LOOK_THROUGH_INTERVAL) {
-            return;
-        }
-        last.at = Some(Instant::now());
-        let mut due = self.homes_in(&Scope::Global);
-        due.retain(|home| home.known.is_to_be_looked_through());
-        if due.is_empty() {
-            return;
-        }
-        let store = Arc::clone(self);
-        let look = move || {
-            os::process::stand_back(limits::LOOK_NICE);
-            due.iter().for_each(|home| store.look_through(home));
-        };
-        match std::thread::Builder::new().name("fencefs-look".into()).spawn(look) {
-            Ok(thread) => last.by = Some(thread),
-            Err(e) => log::debug!("a removal will look through its tenant itself: {e}"),
-        }
+        self.removing.look_through.start_if_due(limits::LOOK_THROUGH_INTERVAL, || {
+            let mut due = self.homes_in(&Scope::Global);
+            due.retain(|home| home.known.is_to_be_looked_through());
+            let store = (!due.is_empty()).then(|| Arc::clone(self))?;
+            Some(move || {
+                os::process::stand_back(limits::LOOK_NICE);
+                due.iter().for_each(|home| store.look_through(home));
+            })
+        });
     }
 
     /// Learns what is in a tenant's shards that were changed since they were listed.
@@ -80,9 +60,6 @@ impl Store {
 
     /// Waits until nobody looks.
     pub(in crate::store) fn settle_look(&self) {
-        let thread = self.looked_through.lock().by.take();
-        if thread.is_some_and(|thread| thread.join().is_err()) {
-            log::warn!("looking through a tenant panicked");
-        }
+        self.removing.look_through.settle();
     }
 }

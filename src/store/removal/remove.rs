@@ -132,7 +132,7 @@ impl Store {
             self.close_fences(&names, scope, *generation).0
         };
         stall!("removal.closed");
-        let forget_names = self.scopes.lock().forget_names.clone();
+        let forget_names = self.removing.scopes().forget_names.clone();
         if forget_names.is_some_and(|forget_names| !forget_names()) {
             self.hide_names(&homes, *generation);
         }
@@ -145,7 +145,7 @@ impl Store {
 
     /// Who is to forget names when a removal is accepted.
     pub fn on_accepted(&self, forget_names: ForgetNames) {
-        self.scopes.lock().forget_names = Some(forget_names);
+        self.removing.scopes().forget_names = Some(forget_names);
     }
 
     /// One attempt at a removal, up to the counters. May be repeated, also after a restart.
@@ -176,7 +176,7 @@ impl Store {
         homes.iter().for_each(|home| home.fence.drain());
         self.hide_scope(&homes, *generation)?;
         let known = older(&homes, *generation).map(|home| (home.under(), Arc::clone(&home.known)));
-        self.removed.lock().extend(known);
+        self.removing.evidence.lock().extend(known);
         self.delete_set_aside(scope, &deleted)?;
         self.trash_scope(scope, *generation, &deleted)?;
         self.clear_attached(scope, &deleted)?;
@@ -187,7 +187,7 @@ impl Store {
         self.verify_removed(removal)?;
         self.verify_attached(removal)?;
         step!("removal.sync");
-        self.data.sync_filesystem().map_err(|e| e.context("after a removal"))?;
+        self.disk.data().sync_filesystem().map_err(|e| e.context("after a removal"))?;
         self.sync_attached()?;
         match self.new_epochs(&homes, *generation) {
             Err(e) if e.is_full_disk() => {
@@ -204,7 +204,7 @@ impl Store {
         self.root.storage.mark(scope, *generation, records)?;
         // A later removal of the scope that was accepted meanwhile counts its own.
         deleted.fetch_sub(records, Ordering::Relaxed);
-        let mut removed = self.removed.lock();
+        let mut removed = self.removing.evidence.lock();
         homes.iter().for_each(|home| drop(removed.remove(&home.under())));
         drop(removed);
         step!("removal.counters");
@@ -234,7 +234,7 @@ impl Store {
         generation: Generation,
     ) -> (Vec<Arc<TenantEpoch>>, Arc<AtomicU64>) {
         let deleted = {
-            let mut scopes = self.scopes.lock();
+            let mut scopes = self.removing.scopes();
             let state = scopes.close(scope, generation);
             state.failed = None;
             Arc::clone(&state.deleted)
@@ -270,13 +270,13 @@ impl Store {
         let tenants = match scope {
             Scope::Tenant(tenant) => vec![tenant.clone()],
             Scope::Global => {
-                let dirs = self.tenants_dir.entries()?.into_iter().filter(|e| e.kind == EntryType::Dir);
+                let dirs = self.disk.tenants().entries()?.into_iter().filter(|e| e.kind == EntryType::Dir);
                 dirs.filter_map(|entry| Tenant::new(&entry.name).ok()).collect()
             }
         };
         for tenant in tenants {
             let named = |e: Error| e.context(format!("{}/{}/{tenant}", layout::DATA, layout::TENANTS));
-            let Some(top) = self.tenants_dir.open_dir_if_any(tenant.as_str()).map_err(named)? else {
+            let Some(top) = self.disk.tenants().open_dir_if_any(tenant.as_str()).map_err(named)? else {
                 continue;
             };
             for entry in top.entries().map_err(named)? {
@@ -316,7 +316,7 @@ impl Store {
         let directories =
             older.iter().map(|home| (self.hide(home, &mut known), home.tenant.clone())).collect();
         let (forgotten, wait) = mpsc::channel();
-        self.tell(Event::Emptied { directories, known, forgotten });
+        self.events.send(Event::Emptied { directories, known, forgotten });
         // Ends when the other end is dropped. Whoever is too slow finds out when it asks: nothing opens any more.
         if wait.recv_timeout(limits::FORGET_WAIT) == Err(mpsc::RecvTimeoutError::Timeout) {
             let (tenant, others) = (&first.tenant, older.len() - 1);
@@ -411,7 +411,7 @@ impl Store {
             }
         }
         if older.len() > limits::SYNCED_ONE_BY_ONE {
-            self.data.sync_filesystem().map_err(|e| e.context("after a removal"))?;
+            self.disk.data().sync_filesystem().map_err(|e| e.context("after a removal"))?;
         }
         let mut index = self.index.lock();
         for home in older {
@@ -425,7 +425,7 @@ impl Store {
         step!("removal.open");
         let trash: HashSet<Tenant> = self.list_trash()?.into_iter().map(|trashed| trashed.tenant).collect();
         let _names = self.tenant_changes.lock();
-        let mut scopes = self.scopes.lock();
+        let mut scopes = self.removing.scopes();
         // A global removal is done with what earlier requests of its tenants were about.
         let opens =
             |other: &Scope, state: &ScopeState| scope.includes(other) && state.generation <= generation;
@@ -447,7 +447,7 @@ impl Store {
         }
         drop(scopes);
         self.end_removal_errors(scope);
-        self.tell(Event::Opened);
+        self.events.send(Event::Opened);
         Ok(())
     }
 
@@ -455,7 +455,7 @@ impl Store {
     /// it is not ready until the removal is.
     pub fn note_removal_failed(&self, scope: &Scope, generation: Generation, error: &Error) {
         self.close_scope(scope, generation);
-        if let Some(state) = self.scopes.lock().closed.get_mut(scope) {
+        if let Some(state) = self.removing.scopes().closed.get_mut(scope) {
             state.failed = Some(error.to_string());
         }
         self.counters.removal_failures.fetch_add(1, Ordering::Relaxed);
@@ -464,12 +464,12 @@ impl Store {
 
     /// The scopes that are closed.
     pub fn closed_scopes(&self) -> Vec<(Scope, ScopeState)> {
-        self.scopes.lock().closed.iter().map(|(scope, state)| (scope.clone(), state.clone())).collect()
+        self.removing.scopes().closed.iter().map(|(scope, state)| (scope.clone(), state.clone())).collect()
     }
 
     /// The state of a scope that is closed.
     pub fn scope_state(&self, scope: &Scope) -> Option<ScopeState> {
-        self.scopes.lock().closed.get(scope).cloned()
+        self.removing.scopes().closed.get(scope).cloned()
     }
 
     /// Records that the removal of a scope for this generation has deleted, so far or in all.
@@ -478,7 +478,7 @@ impl Store {
             let kept = self.root.storage.deleted_records(scope, generation);
             return kept.inspect_err(|e| log::warn!("{e}")).ok().flatten().unwrap_or(0);
         }
-        let scopes = self.scopes.lock();
+        let scopes = self.removing.scopes();
         let mut covering =
             scopes.closed.iter().filter(|(of, state)| of.includes(scope) && state.generation >= generation);
         covering.next().map_or(0, |(_, state)| state.deleted_records())
@@ -488,7 +488,7 @@ impl Store {
     /// What belongs to a scope that is closed is left to its removal.
     pub fn collect_trash(&self) -> Result<bool> {
         let mut trash = self.list_trash()?;
-        trash.retain(|t| self.scopes.lock().epoch_of(&t.tenant).is_none());
+        trash.retain(|t| self.removing.scopes().epoch_of(&t.tenant).is_none());
         for trashed in &trash {
             self.delete_trashed(trashed, (&AtomicU64::new(0), None)).map_err(|e| self.with_advice(e))?;
         }

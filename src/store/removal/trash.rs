@@ -202,7 +202,7 @@ impl Store {
 
     /// An epoch directory of the trash behind the directory that it is in; `None` where somebody has emptied it.
     fn open_trashed(&self, trashed: &Trashed) -> Result<Option<(Dir, Dir)>> {
-        let Some(above) = self.trash.open_dir_if_any(trashed.generation.to_string())? else {
+        let Some(above) = self.disk.trash().open_dir_if_any(trashed.generation.to_string())? else {
             return Ok(None);
         };
         Ok(above.open_dir_if_any(&trashed.name)?.map(|dir| (above, dir)))
@@ -268,9 +268,9 @@ impl Store {
 
     fn move_to_trash(&self, top: &Dir, tenant: &Tenant, epoch: Epoch, generation: Generation) -> Result<()> {
         step!("removal.trash");
-        let name = format!("{tenant}@{epoch}.{}", self.next_serial());
+        let name = format!("{tenant}@{epoch}.{}", self.disk.next_serial());
         let moved = || {
-            let into = self.trash.ensure_dir(generation.to_string(), 0o700)?;
+            let into = self.disk.trash().ensure_dir(generation.to_string(), 0o700)?;
             top.rename(epoch.to_string(), &into, &name, RenameHow::NoReplace)
         };
         let done = match moved() {
@@ -280,7 +280,7 @@ impl Store {
         };
         done.map_err(|e| {
             // Not left behind empty by an attempt that got no further.
-            drop(self.trash.rmdir(generation.to_string()));
+            drop(self.disk.trash().rmdir(generation.to_string()));
             let busy = if e.errno() == libc::EBUSY { " (something is mounted there: umount it)" } else { "" };
             e.context(format!("{}/{}/{tenant}/{epoch}{busy}", layout::DATA, layout::TENANTS))
         })
@@ -294,7 +294,7 @@ impl Store {
     }
 
     pub(super) fn list_trash(&self) -> Result<Vec<Trashed>> {
-        list(&self.trash, &mut |path| log::warn!("{path} is no removal's; it is left where it is"))
+        list(self.disk.trash(), &mut |path| log::warn!("{path} is no removal's; it is left where it is"))
     }
 
     /// Deletes epoch directories of the trash. What fails does not keep the others; the first error is returned.
@@ -327,7 +327,7 @@ impl Store {
         self.delete_within(&dir, (&trashed.tenant, trashed.epoch), &shown, by)?;
         above.rmdir(&trashed.name).map_err(|e| e.context(&shown))?;
         // Another tenant's directory, or a stranger, may be there still.
-        match self.trash.rmdir(trashed.generation.to_string()) {
+        match self.disk.trash().rmdir(trashed.generation.to_string()) {
             Err(e) if e.kind() != Kind::NotEmpty => Err(e),
             _ => Ok(()),
         }
@@ -342,7 +342,7 @@ impl Store {
         shown: &str,
         (deleted, walker): (&AtomicU64, Option<&Walker<'_>>),
     ) -> Result<()> {
-        let known = self.removed.lock().get(&(tenant.clone(), epoch)).cloned();
+        let known = self.removing.evidence.lock().get(&(tenant.clone(), epoch)).cloned();
         let delete = Delete { store: self, tenant, known, deleted };
         let epoch = EpochDir { dir, tenant, shards: self.root.shards, shown };
         match walker {
@@ -353,10 +353,10 @@ impl Store {
 
     /// Directories of generations that attempts have left behind without anything in them.
     pub(super) fn drop_empty_generations(&self) {
-        for entry in self.trash.entries().unwrap_or_default() {
+        for entry in self.disk.trash().entries().unwrap_or_default() {
             if layout::parse_epoch(&entry.name).is_some() {
                 // One that is not empty stays.
-                drop(self.trash.rmdir(&entry.name));
+                drop(self.disk.trash().rmdir(&entry.name));
             }
         }
     }
@@ -380,17 +380,18 @@ impl Store {
     /// Deletes the records of a scope that failed validation and were set aside. One that does not say whose it is, is left
     /// and told of; so are strangers.
     pub(super) fn delete_set_aside(&self, scope: &Scope, deleted: &AtomicU64) -> Result<()> {
-        for entry in self.quarantine_dir.entries()? {
+        for entry in self.disk.quarantine().entries()? {
             let Some(of) = place_of_aside(&entry.name).filter(|_| entry.kind == EntryType::File) else {
                 continue;
             };
             let path = format!("{}/{}/{}", layout::DATA, layout::QUARANTINE, entry.name.escape_ascii());
-            let opened = self.quarantine_dir.open_file(&entry.name, false).map_err(|e| e.context(&path))?;
+            let opened =
+                self.disk.quarantine().open_file(&entry.name, false).map_err(|e| e.context(&path))?;
             let Some(file) = opened else { continue };
             match owner_of_aside(&file) {
                 Some(owner) if scope.includes_tenant(&owner) => {
                     step!("removal.aside");
-                    if self.quarantine_dir.unlink(&entry.name).map_err(|e| e.context(&path))? {
+                    if self.disk.quarantine().unlink(&entry.name).map_err(|e| e.context(&path))? {
                         deleted.fetch_add(1, Ordering::Relaxed);
                         self.counters.removed_records.fetch_add(1, Ordering::Relaxed);
                     }
@@ -416,7 +417,7 @@ impl Store {
         why: &str,
     ) -> Result<()> {
         let path = format!("{at}/{}", name.escape_ascii());
-        if self.quarantine_dir.entries()?.len() >= limits::QUARANTINED_RECORDS {
+        if self.disk.quarantine().entries()?.len() >= limits::QUARANTINED_RECORDS {
             return Err(Error::new(
                 Kind::NotEmpty,
                 format!(
@@ -425,8 +426,8 @@ impl Store {
             ));
         }
         step!("removal.stranger");
-        let kept = format!("{tenant}.stranger.{}", self.next_serial());
-        match dir.rename(name, &self.quarantine_dir, &kept, RenameHow::NoReplace) {
+        let kept = format!("{tenant}.stranger.{}", self.disk.next_serial());
+        match dir.rename(name, self.disk.quarantine(), &kept, RenameHow::NoReplace) {
             Err(e) if e.kind() == Kind::NotFound => return Ok(()),
             done => done.map_err(|e| e.context(&path))?,
         }

@@ -5,7 +5,6 @@
 
 use std::fs::File;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use super::quota::SpaceRequest;
 use crate::error::{Error, Kind, Result};
@@ -111,7 +110,7 @@ impl Store {
         if mode & libc::FALLOC_FL_PUNCH_HOLE != 0 {
             return os::fallocate(file, mode, offset, length);
         }
-        let _alone = self.allocations.lock();
+        let _alone = self.capacity.allocations.lock();
         let attr = os::stat(file)?;
         let (has, leaves) = (attr.allocated_bytes(), range.leaves(&attr));
         let most = edited.map_or_else(|| self.largest_value_bytes(), |id| self.most_in_place(id));
@@ -123,7 +122,7 @@ impl Store {
         }
         let more = leaves - has;
         self.look_at_written();
-        let written = self.staged_bytes.load(Ordering::Relaxed) + self.index.lock().nameless_bytes;
+        let written = self.writes.staged_bytes() + self.index.lock().nameless_bytes;
         if written.saturating_add(more) > self.quota_bytes() {
             return Err(self.no_space("all that is being written would be larger than the quota"));
         }

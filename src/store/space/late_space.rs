@@ -28,18 +28,18 @@ impl LateSpace {
 impl Store {
     /// What the disk has. Where that is short, with all that was deleted.
     pub(in crate::store) fn space(&self) -> Result<FsSpace> {
-        let space = self.data.space()?;
-        if space.available_bytes >= free_floor(&space) || !os::frees_late(&self.data) {
+        let space = self.disk.data().space()?;
+        if space.available_bytes >= free_floor(&space) || !os::frees_late(self.disk.data()) {
             return Ok(space);
         }
-        let mut asked = self.late_space.asked.lock();
+        let mut asked = self.capacity.late_space.asked.lock();
         // Others delete as well.
         let is_due = asked.is_none_or(|at| at.elapsed() >= limits::LATE_SPACE_PAUSE);
-        if !self.late_space.evicted.swap(false, Ordering::Relaxed) && !is_due {
+        if !self.capacity.late_space.evicted.swap(false, Ordering::Relaxed) && !is_due {
             return Ok(space);
         }
-        self.data.sync_filesystem()?;
+        self.disk.data().sync_filesystem()?;
         *asked = Some(Instant::now());
-        self.data.space()
+        self.disk.data().space()
     }
 }

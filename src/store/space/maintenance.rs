@@ -2,7 +2,6 @@
 //! the disk and deletes keys whose time is over. What is being written is the watch's, next door.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::floor::free_ahead;
@@ -17,28 +16,28 @@ use crate::store::threads::worker::start_thread;
 impl Store {
     /// Has the keeper look now.
     pub(in crate::store) fn wake_keeper(&self) {
-        self.keeper.wake();
+        self.capacity.keeper.wake();
     }
 
     /// Starts the keeper. It ends with the store.
     pub(in crate::store) fn start_keeper(self: &Arc<Self>) -> Result<()> {
         self.tell_of_small_disk();
         self.tell_of_small_quota();
-        let (store, bell, watch) = (Arc::downgrade(self), Arc::clone(&self.keeper), Arc::clone(&self.watch));
+        let (store, bell) = (Arc::downgrade(self), Arc::clone(&self.capacity.keeper));
         let run = move || {
-            // Until a key's time is over.
-            let mut next = Duration::ZERO;
-            loop {
-                let most = if watch.is_looking() { limits::STAGED_POLL } else { limits::IDLE_POLL };
-                if !bell.wait(most.min(next)) {
-                    return;
-                }
+            let mut pause = Duration::ZERO;
+            while bell.wait(pause) {
                 let Some(store) = store.upgrade() else { return };
-                next = store.keep_time();
+                let next_expiry = store.keep_time();
                 store.keep();
                 store.settle_relocations(limits::FOLLOWERS_AT_ONCE);
                 store.save_order_when_due();
                 store.look_through_when_due();
+                pause = next_expiry.min(if store.writes.are_active() {
+                    limits::STAGED_POLL
+                } else {
+                    limits::IDLE_POLL
+                });
             }
         };
         start_thread("fencefs-keeper", run)
@@ -47,7 +46,7 @@ impl Store {
     /// Says in the log when the disk can never hold what the quota promises.
     pub(super) fn tell_of_small_disk(&self) {
         let quota = self.quota_bytes();
-        if let Ok(space) = self.data.space()
+        if let Ok(space) = self.disk.data().space()
             && space.total_bytes < quota
         {
             log::warn!(
@@ -106,7 +105,7 @@ impl Store {
     fn defend_free_space(&self) {
         let Ok(space) = self.space() else { return };
         // Known from the last look, and looked at again before anything goes for it: a value that was just published grows no more.
-        if space.available_bytes < free_ahead(&space, self.staged_bytes.load(Ordering::Relaxed)) {
+        if space.available_bytes < free_ahead(&space, self.writes.staged_bytes()) {
             self.evict_until_free(free_ahead(&space, self.written_bytes()), (RoomFor::Writing, false));
         }
         let floor_inodes = (space.total_inodes / 50).min(limits::FREE_FLOOR_INODES);

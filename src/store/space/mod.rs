@@ -1,9 +1,46 @@
 //! Room: quota, reservations, eviction in the background, time to live.
 
+mod eviction;
 mod floor;
 pub mod growth;
-pub(super) mod late_space;
+mod late_space;
 mod maintenance;
 pub mod quota;
-pub(super) mod relief;
+mod relief;
 pub mod ttl;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use super::threads::worker::WakeSignal;
+use crate::sync::Mutex;
+
+/// How much the store may hold, and what keeps it within that.
+#[derive(Default)]
+pub(super) struct Capacity {
+    quota: AtomicU64,
+    /// Held through each allocation: it counts those before it.
+    allocations: Mutex<()>,
+    /// What the disk has yet to give back.
+    late_space: late_space::LateSpace,
+    /// Whether evictions give the disk something back.
+    relief: Mutex<relief::Relief>,
+    /// Wakes the keeper.
+    keeper: Arc<WakeSignal>,
+}
+
+impl Capacity {
+    pub(super) fn new(quota_bytes: u64) -> Self {
+        Capacity { quota: AtomicU64::new(quota_bytes), ..Capacity::default() }
+    }
+
+    /// Sets the quota, unchecked.
+    pub(super) fn set_quota(&self, bytes: u64) {
+        self.quota.store(bytes, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// Ends the keeper.
+    pub(super) fn stop(&self) {
+        self.keeper.stop();
+    }
+}

@@ -1,12 +1,9 @@
-//! Room: the quota, reservations and eviction. Who evicts in the background is the keeper, next door.
+//! The quota, and room for a publication: reserved against the quotas, and free on the disk.
 //!
 //! INVARIANT: used + reserved bytes never pass the quota through a publication; a replacement reserves its whole size
 //! while the old value still counts. Where they are past it already, since the quota was cut, a publication frees twice
 //! what it adds, and the rest is the keeper's: nobody waits for all of it. Values being written are staged outside that sum: nothing is evicted for a value
 //! before its writer closes it.
-//!
-//! A victim comes from the policy under the index lock. Its lease is taken without waiting, then its key's lock; it is
-//! looked at again, its record and node are unlinked, and the mount is told.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,14 +12,12 @@ use super::floor::{free_ahead, free_floor};
 use super::relief::RoomFor;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
-use crate::os;
 use crate::store::Store;
 use crate::store::counters::Reason;
-use crate::store::errors::About;
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::index::victims::Search;
-use crate::store::index::{Index, Node, NodeId};
+use crate::store::index::{Index, NodeId};
 
 /// What a publication adds.
 #[derive(Debug, Clone, Copy)]
@@ -60,7 +55,7 @@ impl Drop for Reservation<'_> {
 impl Store {
     /// The store's quota in bytes.
     pub fn quota_bytes(&self) -> u64 {
-        self.quota.load(Ordering::Relaxed)
+        self.capacity.quota.load(Ordering::Relaxed)
     }
 
     /// Sets the store's quota until it is opened again. Refused is one that what is reserved or pinned does not fit.
@@ -73,7 +68,7 @@ impl Store {
                 format!("{pinned} bytes are pinned, more than a quota of {bytes} bytes; unpin some first");
             return Err(Error::new(Kind::Invalid, sentence));
         }
-        self.quota.store(bytes, Ordering::Relaxed);
+        self.capacity.set_quota(bytes);
         self.tell_of_small_disk();
         self.wake_keeper();
         Ok(())
@@ -290,70 +285,6 @@ impl Store {
         Ok(())
     }
 
-    /// Evicts one value; whether it went. A value that changed meanwhile is left, which is no error.
-    pub(in crate::store) fn evict(&self, id: NodeId, reason: Reason) -> Result<bool> {
-        self.evict_for(id, reason, false)
-    }
-
-    /// The same; `waited` where somebody's operation waits for it.
-    fn evict_for(&self, id: NodeId, reason: Reason, waited: bool) -> Result<bool> {
-        let Ok((home, _)) = self.place_of(id) else { return Ok(false) };
-        let evicted = self.evict_unless_changed(id, &home, reason);
-        for counters in [&self.counters, &*home.counters] {
-            match &evicted {
-                Ok(Some(bytes)) => {
-                    counters.count_evicted(reason, *bytes, waited);
-                    self.late_space.note_evicted();
-                }
-                Ok(None) => {}
-                Err(_) => _ = counters.eviction_errors.fetch_add(1, Ordering::Relaxed),
-            }
-        }
-        if let Err(e) = &evicted {
-            self.note_error_about(About::Keys(home.tenant.clone()), format!("cannot evict: {e}"));
-        }
-        evicted.map(|bytes| bytes.is_some())
-    }
-
-    fn evict_unless_changed(&self, id: NodeId, home: &TenantEpoch, reason: Reason) -> Result<Option<u64>> {
-        let _lease = home.fence.enter(home.epoch)?;
-        let Some((_, place, _key)) = self.lock_place(id)? else { return Ok(None) };
-        if reason == Reason::Expired && !self.is_over_by_record(home, &place, id)? {
-            return Ok(None);
-        }
-        let evictable = {
-            let index = self.index.lock();
-            // What has outgrown every quota has no writer or pin that keeps it.
-            let free = |n: &Node| reason == Reason::Overgrown || !n.pinned && !index.is_in_use(id);
-            index.linked(id).is_ok_and(free) && !index.in_transaction(id)
-        };
-        if !evictable {
-            return Ok(None);
-        }
-        step!("evict.record");
-        match self.delete_copies(id, home, &place) {
-            Ok(Ok(())) => {}
-            Ok(Err(e)) => self.note_error(format!("what was evicted may be back after a loss of power: {e}")),
-            Err(e) => {
-                // Under the lock of its key: it is linked.
-                self.index.lock().order.postpone(id.slot(), home.number);
-                log::warn!("{} of tenant {} cannot be evicted: {e}", place.key, home.tenant);
-                // Everybody may read the status, and names of keys are their tenant's.
-                return Err(Error::new(e.kind(), format!("a key of tenant {}: {e}", home.tenant)));
-            }
-        }
-        let (parent, name, bytes) = {
-            let mut index = self.index.lock();
-            let node = index.linked(id)?;
-            let (parent, name, bytes) = (node.parent, node.name.clone(), node.blocks * 512);
-            let parent = index.id_of(parent);
-            index.unlink_for_later(id, os::Timespec::now())?;
-            (parent, name, bytes)
-        };
-        self.tell_gone(parent, &name, id);
-        Ok(Some(bytes))
-    }
-
     /// Does something that the backing filesystem may refuse for want of space or inodes; evicts and tries again.
     /// Never under a key lock: an eviction takes one of its own.
     pub(in crate::store) fn with_room<T>(&self, mut run: impl FnMut() -> Result<T>) -> Result<T> {
@@ -393,82 +324,9 @@ impl Store {
         pruned
     }
 
-    /// Evicts up to `n` keys for the backing filesystem's sake; how many went.
-    pub(in crate::store) fn evict_some(&self, n: usize) -> u64 {
-        self.evict_keys(n, false)
-    }
-
-    fn evict_keys(&self, n: usize, waited: bool) -> u64 {
-        let target = self.index.lock().charged().keys.saturating_sub(n as u64);
-        self.evict_while(|index| index.charged().keys > target, Reason::FreeSpace, waited)
-    }
-
     /// Whether the backing filesystem has no room left: a writer may have missed a write without the daemon's knowing.
     pub(in crate::store) fn disk_is_full(&self) -> bool {
         self.space().is_ok_and(|s| s.available_bytes < limits::FULL_DISK_BYTES)
-    }
-
-    /// Evicts until at most `target_bytes` are used (and at most `target_keys` keys exist); how many went.
-    pub(in crate::store) fn evict_down_to(
-        &self,
-        target_bytes: u64,
-        target_keys: Option<u64>,
-        reason: Reason,
-    ) -> u64 {
-        let is_over = |index: &Index| {
-            index.charged().bytes + index.reserved_bytes > target_bytes
-                || target_keys.is_some_and(|max| index.charged().keys > max)
-        };
-        self.evict_while(is_over, reason, false)
-    }
-
-    fn evict_while(&self, is_over: impl Fn(&Index) -> bool, reason: Reason, waited: bool) -> u64 {
-        let (mut stuck, mut evicted) = (Vec::new(), 0);
-        while stuck.len() < limits::STUCK_VICTIMS {
-            let victim = {
-                let mut index = self.index.lock();
-                if !is_over(&index) {
-                    return evicted;
-                }
-                let (used, newest) = (index.charged().bytes + index.reserved_bytes, index.newest);
-                match reason {
-                    Reason::FreeSpace => index.victim_for_space(&stuck),
-                    // What others made room for just now is not what goes to have some left.
-                    Reason::Quota if used <= self.quota_bytes() => index.victim_of(None, newest, &stuck),
-                    _ => index.victim_of(None, None, &stuck),
-                }
-            };
-            let victim = match victim {
-                Search::Found(victim) => victim,
-                Search::Again => continue,
-                Search::Nothing => return evicted,
-            };
-            match self.evict_for(victim, reason, waited) {
-                Ok(went) => evicted += u64::from(went),
-                Err(e) => {
-                    log::warn!("cannot evict: {e}");
-                    stuck.push(victim);
-                }
-            }
-        }
-        evicted
-    }
-
-    /// Evicts until `percent` of the quota is used: the control file's `evict`. How many went.
-    pub fn evict_to_percent(&self, percent: u8) -> u64 {
-        self.evict_down_to(self.percent_of_quota(percent), None, Reason::Command)
-    }
-
-    /// Evicts until so much of the disk is free.
-    pub(super) fn evict_until_free(&self, free_bytes: u64, (room, waited): (RoomFor, bool)) {
-        // Since before the disk is looked at: what others evict meanwhile is not missing.
-        let evicted = || self.counters.evicted_bytes.load(Ordering::Relaxed);
-        let before = evicted();
-        let missing = self.space().map_or(0, |space| free_bytes.saturating_sub(space.available_bytes));
-        if missing > 0 {
-            let most = missing.min(self.relieving_bytes(room));
-            self.evict_while(|_| evicted() - before < most, Reason::FreeSpace, waited);
-        }
     }
 
     /// Before a publication: what was written must have found room, and the next value of this size must find it too, unless that

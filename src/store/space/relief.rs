@@ -84,7 +84,7 @@ impl Store {
         let others = space.total_bytes.saturating_sub(space.available_bytes).saturating_sub(own);
         let defended = free_floor(&space).max(limits::RELIEF_LEAST_BYTES);
         let used = self.index.lock().charged().bytes;
-        let mut relief = self.relief.lock();
+        let mut relief = self.capacity.relief.lock();
         let times = relief.times_in_vain;
         let most = relief.most((others, written), defended, Instant::now());
         let stays = match room {

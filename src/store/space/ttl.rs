@@ -139,7 +139,7 @@ impl Store {
         let place = known.map(|node| (index.parent_of(node), node.name.clone()));
         drop(index);
         if let Some((parent, name)) = place {
-            self.tell(Event::Ages { parent, name, node: id });
+            self.events.send(Event::Ages { parent, name, node: id });
         }
         Ok(())
     }
@@ -219,8 +219,8 @@ impl Store {
     /// From now on records may have their own. Durable before the first does: a start without the mark looks for none.
     fn note_own(&self) -> Result<()> {
         if !self.ttls.own.load(Ordering::Relaxed) {
-            os::xattr_set(&self.data, OWN_MARK_XATTR, b"1", XattrMode::Set)?;
-            self.data.sync()?;
+            os::xattr_set(self.disk.data(), OWN_MARK_XATTR, b"1", XattrMode::Set)?;
+            self.disk.data().sync()?;
             self.ttls.own.store(true, Ordering::Relaxed);
             self.ttls.used.store(true, Ordering::Relaxed);
         }

@@ -8,7 +8,7 @@ use super::*;
 use crate::config::Durability;
 use crate::os::{RenameHow, SetTime};
 use crate::step::at_calls;
-use crate::store::writing::edit::SetAttr;
+use crate::store::writing::attributes::SetAttr;
 
 /// What the disk says, and whether it says so from then on.
 const FAULTS: [(i32, bool); 4] =

@@ -361,7 +361,7 @@ fn an_edit_that_outgrows_the_quota_takes_only_its_own_key() {
     assert_eq!(bench.keeps_edit(a).unwrap_err().kind(), Kind::NoSpace, "the other is not told yet");
     bench.end_edit(a, &second).unwrap();
     bench.keeps_edit(a).unwrap();
-    assert!(bench.watch.may_rest(), "nobody edits it");
+    assert!(bench.writes.watch().may_rest(), "nobody edits it");
     assert_eq!(bench.counters.evictions_by_reason().find(|(of, _)| *of == "overgrown").unwrap().1, 1);
     bench.sound();
 }
@@ -424,9 +424,9 @@ fn a_value_on_its_way_into_place_is_not_emptied() {
     let counted = Arc::clone(&looks);
     let look = move || {
         let store = store.upgrade().unwrap();
-        store.quota.store(KIB, Ordering::Relaxed);
+        store.capacity.set_quota(KIB);
         store.look_at_written();
-        store.quota.store(256 * KIB, Ordering::Relaxed);
+        store.capacity.set_quota(256 * KIB);
         counted.fetch_add(1, Ordering::Relaxed);
     };
     fail::cfg_callback("publish.rename", look.clone()).unwrap();
@@ -481,7 +481,7 @@ fn values_are_emptied_beside_each_other() {
 fn the_watch_does_not_rest_beside_a_writer() {
     let bench = of_size(64);
     let _scenario = fail::FailScenario::setup();
-    assert!(bench.watch.may_rest(), "nothing is being written");
+    assert!(bench.writes.watch().may_rest(), "nothing is being written");
     let staged = Arc::new(Mutex::new(None));
     let (store, begun) = (Arc::clone(&*bench), Arc::clone(&staged));
     let dir = default_dir(&bench);
@@ -489,10 +489,10 @@ fn the_watch_does_not_rest_beside_a_writer() {
         begun.lock().get_or_insert_with(|| stage(&store, dir, b"a", b"x").unwrap());
     };
     fail::cfg_callback("watch.rest", begin).unwrap();
-    assert!(!bench.watch.may_rest());
+    assert!(!bench.writes.watch().may_rest());
     fail::remove("watch.rest");
     staged.lock().take();
-    assert!(bench.watch.may_rest(), "it was given up");
+    assert!(bench.writes.watch().may_rest(), "it was given up");
 }
 
 /// Where all others were used more often, the value that was published last is the coldest. What was written just now is not what the

@@ -424,15 +424,15 @@ fn in_every_order_who_syncs_is_served_by_a_later_sync() {
     let (store, shared) = (Arc::clone(&bench), Arc::new(AtomicU64::new(0)));
     let told = Arc::clone(&shared);
     explore(100, move || {
-        let first = store.horizon.begun.load(Ordering::SeqCst);
+        let first = store.recovery.horizon().begun.load(Ordering::SeqCst);
         let sync = |store: &Arc<Store>| {
-            let asked = store.horizon.begun.load(Ordering::SeqCst);
+            let asked = store.recovery.horizon().begun.load(Ordering::SeqCst);
             store.sync_names().unwrap();
-            assert!(*store.horizon.moved.lock() > asked, "it was begun before");
+            assert!(*store.recovery.horizon().moved.lock() > asked, "it was begun before");
         };
         let others: Vec<_> = (0..3).map(|_| beside(&store, sync)).collect();
         others.into_iter().for_each(|other| other.join().unwrap());
-        let made = store.horizon.begun.load(Ordering::SeqCst) - first;
+        let made = store.recovery.horizon().begun.load(Ordering::SeqCst) - first;
         told.fetch_add(3 - made, Ordering::SeqCst);
     });
     assert!(shared.load(Ordering::SeqCst) > 0, "nobody ever shared one");

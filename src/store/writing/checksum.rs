@@ -18,16 +18,13 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::config::{Checksum, limits};
 use crate::error::{Error, Result};
-use crate::os::{self, Dir, XattrMode};
+use crate::os::Dir;
 use crate::store::Store;
 use crate::store::index::NodeId;
 use crate::store::index::home::TenantEpoch;
 use crate::store::record_file::{RecordLookup, RecordPath};
 use crate::sync::Mutex;
 
-/// On the data directory while a daemon has the store, and from an unclean stop on until every record that has a
-/// checksum was verified.
-const UNCLEAN_XATTR: &str = "user.fencefs.unclean";
 /// How often a value that is edited again and again is read before its checksum is made under its lock.
 const TRIES: u32 = 3;
 
@@ -148,7 +145,7 @@ impl Store {
 
     /// Whether the first use of a value reads all of it: it may take long.
     pub fn verifies_first(&self, id: NodeId) -> bool {
-        self.unclean && self.index.lock().get(id).is_ok_and(|n| n.content.unverified)
+        self.recovery.was_unclean() && self.index.lock().get(id).is_ok_and(|n| n.content.unverified)
     }
 
     /// The checksum of a value nobody edits, read without a lock; `None` where it gets none, or cannot be read.
@@ -156,7 +153,7 @@ impl Store {
         if !self.keeps_checksums() || self.index.lock().get(id).map_or(true, |n| n.content.unseen) {
             return None;
         }
-        let edits = self.edits.of(id);
+        let edits = self.writes.edits.of(id);
         match read_sum(file) {
             Ok((value, size_bytes)) => Some(Summed { value, size_bytes, edits }),
             Err(e) => {
@@ -168,7 +165,7 @@ impl Store {
 
     /// Whether a checksum that was made without a lock holds, now that there is one.
     pub(super) fn still_holds(&self, id: NodeId, sum: Summed, size_bytes: u64) -> bool {
-        sum.edits == self.edits.of(id) && sum.size_bytes == size_bytes
+        sum.edits == self.writes.edits.of(id) && sum.size_bytes == size_bytes
     }
 
     /// Verifies the content of a record before its first use after an unclean stop. One that fails is quarantined, and
@@ -178,7 +175,7 @@ impl Store {
             if !self.verifies_first(id) {
                 return Ok(());
             }
-            let edits = self.edits.of(id);
+            let edits = self.writes.edits.of(id);
             let Some((home, place, lock)) = self.lock_place(id)? else { return Ok(()) };
             let RecordLookup::Record(file, _, record) = self.open_record(&home, &place, false)? else {
                 return Ok(());
@@ -201,7 +198,7 @@ impl Store {
                 Some(lock) => lock,
                 None => {
                     let Some((_, now, lock)) = self.lock_place(id)? else { return Ok(()) };
-                    if now.digest != place.digest || self.edits.of(id) != edits {
+                    if now.digest != place.digest || self.writes.edits.of(id) != edits {
                         continue;
                     }
                     lock
@@ -224,29 +221,6 @@ impl Store {
         }
         Ok(())
     }
-
-    /// A clean stop: nothing need be verified at the next start, unless something still is to be.
-    pub(in crate::store) fn note_clean(&self) -> Result<()> {
-        if self.unclean {
-            let index = self.index.lock();
-            let left = index.linked_slots().any(|slot| index.at(slot).content.unverified);
-            drop(index);
-            if left {
-                return Ok(());
-            }
-        }
-        os::xattr_remove(&self.data, UNCLEAN_XATTR).map(drop)
-    }
-}
-
-/// Notes on disk that a daemon has the store; whether the last one left it without a clean stop.
-pub(in crate::store) fn note_open(data: &Dir) -> Result<bool> {
-    let unclean = os::xattr_get(data, UNCLEAN_XATTR, 8)?.is_some();
-    if !unclean {
-        os::xattr_set(data, UNCLEAN_XATTR, b"1", XattrMode::Set)?;
-        data.sync()?;
-    }
-    Ok(unclean)
 }
 
 /// The checksum in the making of a value that is being written.

@@ -6,7 +6,6 @@
 
 use std::fs::File;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::write_watch::OrphanedWriter;
@@ -32,10 +31,11 @@ pub(in crate::store) struct Interrupted {
 impl Store {
     /// Takes a value out of staging that was being written when its daemon died.
     pub(in crate::store) fn take_away_staged(&self, name: &[u8]) -> Result<()> {
-        let is_written = self.staging.open_file(name, false)?.is_some_and(|file| os::is_written(&file));
-        let left = if is_written { self.staging.open_file(name, true)? } else { None };
+        let is_written =
+            self.disk.staging().open_file(name, false)?.is_some_and(|file| os::is_written(&file));
+        let left = if is_written { self.disk.staging().open_file(name, true)? } else { None };
         step!("recover.staging");
-        self.staging.unlink(name)?;
+        self.disk.staging().unlink(name)?;
         if let Some(file) = left {
             self.watch_left(Arc::new(file), None);
         }
@@ -66,7 +66,7 @@ impl Store {
     /// Looks after what such programs write; whether they have written to what nobody will publish.
     pub(super) fn look_at_left(&self) -> bool {
         let mut found = false;
-        for left in self.watch.left() {
+        for left in self.writes.watch.left() {
             if left.edits.is_none() && os::stat_unsettled(&*left.file).is_ok_and(|attr| attr.size_bytes > 0) {
                 found = true;
                 left.fate.empty(&left.file, true, || true);
@@ -82,7 +82,7 @@ impl Store {
         if self.is_left_open(left) {
             return;
         }
-        self.watch.forget_left(&left.file);
+        self.writes.watch.forget_left(&left.file);
         if let Some(id) = left.edits
             && let Err(e) = self.end_edit(id, &left.file)
         {
@@ -93,15 +93,15 @@ impl Store {
     fn is_left_open(&self, left: &OrphanedWriter) -> bool {
         // Nobody else here opens it meanwhile.
         let _place = left.edits.and_then(|id| self.lock_place(id).ok().flatten());
-        self.watch.ask_again(&left.file);
+        self.writes.watch.ask_again(&left.file);
         os::is_open_elsewhere(&left.file)
     }
 
     /// At a clean stop: the next start has to look for those that are still there.
     pub(in crate::store) fn leave_writers(&self) {
-        self.watch.left().iter().for_each(|left| self.settle_left(left));
-        if self.watch.left().iter().any(|left| left.edits.is_some()) {
-            self.checkpoint_invalid.store(true, Ordering::Relaxed);
+        self.writes.watch.left().iter().for_each(|left| self.settle_left(left));
+        if self.writes.watch.left().iter().any(|left| left.edits.is_some()) {
+            self.recovery.invalidate_checkpoint();
         }
     }
 }

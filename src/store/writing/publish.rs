@@ -161,7 +161,7 @@ impl Staged {
         if self.progress == PublishProgress::Staged {
             self.progress = PublishProgress::Discarded;
             // Who has it open may go on writing: it is watched until then.
-            if let Err(e) = self.store.staging.unlink(&self.name) {
+            if let Err(e) = self.store.disk.staging().unlink(&self.name) {
                 log::warn!("a value that was given up stays in staging until the next start: {e}");
             }
             self.store.index.lock().abandon(self.node);
@@ -196,12 +196,12 @@ impl Store {
         };
         // Through the creation, so that a removal finds every file that it must give up.
         let _lease = home.fence.enter(home.epoch)?;
-        let n = self.next_serial();
+        let n = self.disk.next_serial();
         let staged_name = format!("{}.{n}", Digest::of(&home.tenant, name, kind));
         step!("stage.create");
-        let file = self.with_room(|| self.staging.create_file(&staged_name, owner.mode & 0o7777))?;
+        let file = self.with_room(|| self.disk.staging().create_file(&staged_name, owner.mode & 0o7777))?;
         let made = (|| {
-            self.own(&file, owner.uid, owner.gid)?;
+            self.disk.own(&file, owner.uid, owner.gid)?;
             // The owner change drops set-id bits, and the daemon's umask may have taken others.
             if owner.mode & 0o7000 != 0 {
                 os::chmod(&file, owner.mode)?;
@@ -214,7 +214,7 @@ impl Store {
         let dir = match made {
             Ok(dir) => dir,
             Err(e) => {
-                self.staging.unlink(&staged_name)?;
+                self.disk.staging().unlink(&staged_name)?;
                 return Err(e);
             }
         };
@@ -238,7 +238,7 @@ impl Store {
             store: Arc::clone(self),
             fate,
             passing: checksum::passing(self).filter(|_| kind == RecordKind::File),
-            edits: self.edits.of(node),
+            edits: self.writes.edits.of(node),
         })
     }
 
@@ -317,7 +317,7 @@ impl Store {
         let now = (attr.blocks, self.life_of(&staged.file, &attr)?);
         step!("publish.rename");
         let file = (&*staged.name, attr.ino);
-        self.put_in_place(&self.staging, file, (&home, &place, &shard), self.has_record(old))?;
+        self.put_in_place(self.disk.staging(), file, (&home, &place, &shard), self.has_record(old))?;
         staged.progress = PublishProgress::Published;
         claim.published();
         if still_open {
@@ -329,7 +329,7 @@ impl Store {
             // Its directory was removed meanwhile: the value has no place.
             self.index.lock().abandon(staged.node);
             if let Err(e) = self.delete_record(&home, &place).flatten() {
-                self.checkpoint_invalid.store(true, Ordering::Relaxed);
+                self.recovery.invalidate_checkpoint();
                 return Err(e);
             }
         }

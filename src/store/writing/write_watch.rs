@@ -25,6 +25,9 @@ use crate::store::index::home::TenantEpoch;
 use crate::store::threads::worker::{WakeSignal, start_thread};
 use crate::sync::Mutex;
 
+/// How long the watch sleeps while nothing is written: the next writer wakes it.
+const REST: Duration = Duration::from_secs(3600);
+
 /// A value in staging.
 struct Staging {
     home: Arc<TenantEpoch>,
@@ -135,23 +138,23 @@ impl Store {
         fate: &Arc<StagedState>,
     ) {
         let (home, file, fate) = (Arc::clone(home), Arc::downgrade(file), Arc::downgrade(fate));
-        self.watch.written.lock().staged.insert(name.to_owned(), Staging { home, file, fate });
+        self.writes.watch.written.lock().staged.insert(name.to_owned(), Staging { home, file, fate });
         self.wake_watch();
     }
 
     /// Nobody writes a value in staging any more.
     pub(super) fn forget_staged(&self, name: &str) {
-        self.watch.written.lock().staged.remove(name);
+        self.writes.watch.written.lock().staged.remove(name);
     }
 
     /// One more may change the value of a node in place, until [`Store::forget_edited`].
     pub(in crate::store) fn watch_edited(&self, id: NodeId, file: &Arc<File>) {
-        self.watch.edit(id, file);
+        self.writes.watch.edit(id, file);
         self.wake_watch();
     }
 
     pub(super) fn forget_edited(&self, id: NodeId) {
-        let mut written = self.watch.written.lock();
+        let mut written = self.writes.watch.written.lock();
         if let Some(edited) = written.edited.get_mut(&id) {
             edited.editors = edited.editors.saturating_sub(1);
             if edited.editors == 0 {
@@ -162,26 +165,26 @@ impl Store {
 
     /// Whether a value that is edited in place has outgrown the quota, and is lost.
     pub(in crate::store) fn is_edit_lost(&self, id: NodeId) -> bool {
-        self.watch.written.lock().edited.get(&id).is_some_and(|e| e.fate.is_doomed())
+        self.writes.watch.written.lock().edited.get(&id).is_some_and(|e| e.fate.is_doomed())
     }
 
     /// The watch is to take a value away that is edited in place.
     pub(in crate::store) fn doom_edit(&self, id: NodeId) {
-        if let Some(edited) = self.watch.written.lock().edited.get(&id) {
+        if let Some(edited) = self.writes.watch.written.lock().edited.get(&id) {
             edited.fate.doom();
         }
     }
 
     /// What is edited in place is pinned no more, since it has grown too large for that.
     pub(in crate::store) fn lose_pin(&self, id: NodeId) {
-        if let Some(edited) = self.watch.written.lock().edited.get_mut(&id) {
+        if let Some(edited) = self.writes.watch.written.lock().edited.get_mut(&id) {
             edited.lost_pin = true;
         }
     }
 
     /// [`Kind::TenantQuota`] where it has lost its pin while it was edited.
     pub(in crate::store) fn has_pin(&self, id: NodeId) -> Result<()> {
-        let has_lost = self.watch.written.lock().edited.get(&id).is_some_and(|edited| edited.lost_pin);
+        let has_lost = self.writes.watch.written.lock().edited.get(&id).is_some_and(|edited| edited.lost_pin);
         if has_lost && !self.is_pinned(id) {
             let sentence =
                 "the value has grown past what may be pinned of its tenant: it is kept, and pinned no more";
@@ -191,13 +194,13 @@ impl Store {
     }
 
     pub(super) fn watch_one_more(&self, left: OrphanedWriter) {
-        self.watch.with_left(|all| all.push(left));
+        self.writes.watch.with_left(|all| all.push(left));
         self.wake_watch();
     }
 
     fn wake_watch(&self) {
-        if !self.watch.looking.swap(true, Ordering::SeqCst) {
-            self.watch.bell.wake();
+        if !self.writes.watch.looking.swap(true, Ordering::SeqCst) {
+            self.writes.watch.bell.wake();
             self.wake_keeper();
         }
     }
@@ -205,7 +208,7 @@ impl Store {
     /// Names in staging of values that were admitted under the epochs of homes.
     fn staged_under(&self, homes: &[Arc<TenantEpoch>]) -> Vec<String> {
         let epochs: HashSet<_> = homes.iter().map(|home| (home.number, home.epoch)).collect();
-        let written = self.watch.written.lock();
+        let written = self.writes.watch.written.lock();
         let under = |w: &Staging| epochs.contains(&(w.home.number, w.home.epoch));
         written.staged.iter().filter(|(_, w)| under(w)).map(|(name, _)| name.clone()).collect()
     }
@@ -215,14 +218,14 @@ impl Store {
     pub(in crate::store) fn give_up_staged(&self, homes: &[Arc<TenantEpoch>]) -> Result<()> {
         self.staged_under(homes).iter().try_for_each(|name| {
             step!("removal.staged");
-            self.staging.unlink(name).map(drop)
+            self.disk.staging().unlink(name).map(drop)
         })
     }
 
     /// A value in staging that was admitted under the epoch of a home, if one is left.
     pub(in crate::store) fn staged_below(&self, homes: &[Arc<TenantEpoch>]) -> Result<Option<String>> {
         for name in self.staged_under(homes) {
-            if self.staging.stat(&name)?.is_some() {
+            if self.disk.staging().stat(&name)?.is_some() {
                 return Ok(Some(name));
             }
         }
@@ -232,7 +235,7 @@ impl Store {
     /// Starts the watch: a thread of its own, since a round of evictions may take long, and a look that comes late is a
     /// fuller disk. It ends with the store.
     pub(in crate::store) fn start_watch(self: &Arc<Self>) -> Result<()> {
-        let (store, watch) = (Arc::downgrade(self), Arc::clone(&self.watch));
+        let (store, watch) = (Arc::downgrade(self), Arc::clone(&self.writes.watch));
         let run = move || {
             os::process::stand_back(limits::WATCH_NICE);
             let (mut idle_looks, mut looking, mut took) = (0, false, Duration::ZERO);
@@ -244,7 +247,7 @@ impl Store {
                 let wait = match watch.near.load(Ordering::Relaxed) {
                     true => limits::STAGED_POLL_NEAR,
                     false if looking => limits::STAGED_POLL,
-                    false => limits::IDLE_POLL,
+                    false => REST,
                 };
                 // However many values are being written, others have the processor most of the time.
                 if !watch.bell.wait(wait.max(took * limits::LOOKS_REST)) {
@@ -290,15 +293,15 @@ impl Store {
             self.empty(look, n < limits::EMPTIED_AT_ONCE);
         }
         let near = (near || left || !lost.is_empty()) && watched <= limits::WATCHED_CLOSELY;
-        self.watch.near.store(near, Ordering::Relaxed);
-        self.staged_bytes.store(sum, Ordering::Relaxed);
+        self.writes.watch.near.store(near, Ordering::Relaxed);
+        self.writes.staged_bytes.store(sum, Ordering::Relaxed);
     }
 
     /// What is being written, and of that what can never be kept: all of it where the disk is full.
     fn looks(&self, full: bool) -> (Vec<WriteSample>, Vec<WriteSample>) {
         let (mut looks, largest) = (Vec::new(), self.largest_value_bytes());
         {
-            let written = self.watch.written.lock();
+            let written = self.writes.watch.written.lock();
             let staged =
                 written.staged.values().filter_map(|w| Some((w.file.upgrade()?, w.fate.upgrade()?, w)));
             let edited = written.edited.iter();
@@ -353,7 +356,7 @@ impl Store {
     fn count_what_rests(&self, looks: &[WriteSample]) {
         let mut rested = Vec::new();
         {
-            let mut written = self.watch.written.lock();
+            let mut written = self.writes.watch.written.lock();
             for look in looks {
                 let edited = look.edited.and_then(|id| Some((id, written.edited.get_mut(&id)?)));
                 let Some((id, edited)) = edited else { continue };

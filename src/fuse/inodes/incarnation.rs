@@ -1,6 +1,6 @@
 //! Numbers that the kernel keeps: of inodes and of open files, and which daemon of the connection gave them.
 //!
-//! A connection may outlive its daemon ([`super::take`]). What the kernel still has of an earlier one must never be
+//! A connection may outlive its daemon (`fuse/takeover/`). What the kernel still has of an earlier one must never be
 //! taken for something of this one's, so each number has its daemon's in it.
 
 use crate::error::{Error, Kind};

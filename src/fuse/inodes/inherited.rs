@@ -1,4 +1,4 @@
-//! Numbers that an earlier daemon gave the kernel and that still count, as that one has written them down ([`super::inode_journal`]).
+//! Numbers that an earlier daemon gave the kernel and that still count, as that one has written them down ([`super::journal`]).
 //!
 //! A directory keeps its number: programs work in it, list it and make names in it across the change. A file that is open
 //! has its attributes by its old number and is another inode to whoever opens it now, for the kernel's inode is backed by
@@ -98,7 +98,7 @@ pub(super) fn end(cookies: Incarnation) -> String {
 }
 
 /// What that line says, if a daemon that let go in order has written this.
-pub(super) fn cookies_of(text: &str) -> Option<Incarnation> {
+pub(in crate::fuse) fn cookies_of(text: &str) -> Option<Incarnation> {
     let last = text.strip_suffix('\n')?.lines().next_back()?;
     last.strip_prefix(IN_ORDER)?.parse().ok().and_then(Incarnation::new)
 }

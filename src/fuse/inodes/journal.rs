@@ -11,10 +11,10 @@ use std::os::unix::fs::FileExt;
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::inherited_inodes;
-use super::inherited_inodes::{JournalPlace, Line};
+use super::Inodes;
+use super::inherited;
+use super::inherited::{JournalPlace, Line};
 use crate::error::Result;
-use crate::fuse::Fs;
 use crate::store::NodeId;
 
 /// The file begins with the place of the text in it. So a text is replaced whole or not at all.
@@ -24,7 +24,7 @@ const MOST_IDLE_LINES: usize = 4096;
 
 /// The file; none where no other daemon is to take over.
 #[derive(Debug)]
-pub(in crate::fuse) struct Register(Option<Mutex<Pages>>);
+pub(super) struct Journal(Option<Mutex<Pages>>);
 
 #[derive(Debug)]
 struct Pages {
@@ -35,7 +35,7 @@ struct Pages {
 }
 
 /// The text that an earlier daemon has left.
-pub(super) fn read(file: &File) -> std::io::Result<String> {
+pub(in crate::fuse) fn read(file: &File) -> std::io::Result<String> {
     let length = file.metadata()?.len();
     if length < HEAD_BYTES {
         return Ok(String::new());
@@ -48,13 +48,13 @@ pub(super) fn read(file: &File) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
-impl Register {
-    pub(in crate::fuse) fn new(file: Option<File>) -> Self {
+impl Journal {
+    pub(super) fn new(file: Option<File>) -> Self {
         let pages = |file: File| {
             let length = file.metadata().map_or(0, |meta| meta.len()).max(HEAD_BYTES);
             Pages { file, length, lines: 0, directories: HashSet::new() }
         };
-        Register(file.map(|file| Mutex::new(pages(file))))
+        Journal(file.map(|file| Mutex::new(pages(file))))
     }
 }
 
@@ -90,14 +90,14 @@ impl Pages {
     }
 }
 
-impl Fs {
+impl Inodes {
     fn place_of(&self, id: NodeId, is_directory: bool) -> Option<JournalPlace> {
         let (parent, name) = self.store.place(id).ok()?;
-        Some(JournalPlace { is_directory, parent: self.ino(parent).0, name })
+        Some(JournalPlace { is_directory, parent: self.number(parent).0, name })
     }
 
     fn line_of_directory(&self, id: NodeId) -> Option<Line> {
-        self.place_of(id, true).map(|place| Line::At(self.ino(id).0, place))
+        self.place_of(id, true).map(|place| Line::At(self.number(id).0, place))
     }
 
     fn write_anew(&self, pages: &mut Pages) {
@@ -107,17 +107,17 @@ impl Fs {
     }
 
     /// Begins with what an earlier daemon knew.
-    pub(in crate::fuse) fn begin_register(&self) {
-        if let Some(pages) = &self.register.0 {
+    pub(super) fn begin_journal(&self) {
+        if let Some(pages) = &self.journal.0 {
             let mut pages = pages.lock();
-            pages.directories.extend(self.known.directories());
+            pages.directories.extend(self.inherited.directories());
             self.write_anew(&mut pages);
         }
     }
 
     /// Notes a directory whose number the kernel is about to get.
     pub(in crate::fuse) fn note_directory(&self, id: NodeId) {
-        let Some(pages) = &self.register.0 else { return };
+        let Some(pages) = &self.journal.0 else { return };
         let mut pages = pages.lock();
         if id != self.top && pages.directories.insert(id) {
             let line = self.line_of_directory(id);
@@ -127,7 +127,7 @@ impl Fs {
 
     /// Notes that nodes are gone, before somebody makes others in their places.
     pub(in crate::fuse) fn note_gone(&self, nodes: &[NodeId]) {
-        if let Some(pages) = &self.register.0 {
+        if let Some(pages) = &self.journal.0 {
             let mut pages = pages.lock();
             nodes.iter().for_each(|id| self.strike(&mut pages, *id));
         }
@@ -135,13 +135,13 @@ impl Fs {
 
     fn strike(&self, pages: &mut Pages, id: NodeId) {
         if pages.directories.remove(&id) {
-            pages.write(&[Line::Gone(self.ino(id).0)]);
+            pages.write(&[Line::Gone(self.number(id).0)]);
         }
     }
 
     /// Gives back references to a node, which the kernel had.
     pub(in crate::fuse) fn release(&self, id: NodeId, references: u64) {
-        let mut pages = self.register.0.as_ref().map(Mutex::lock);
+        let mut pages = self.journal.0.as_ref().map(Mutex::lock);
         self.store.release(id, references);
         if let Some(pages) = &mut pages
             && pages.directories.contains(&id)
@@ -161,14 +161,14 @@ impl Fs {
         (parent, name): (NodeId, &[u8]),
         change: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        let Some(pages) = &self.register.0 else { return change() };
+        let Some(pages) = &self.journal.0 else { return change() };
         let is_noted = {
             let mut pages = pages.lock();
             let is_noted = pages.directories.contains(&id);
             if is_noted {
                 let place =
-                    JournalPlace { is_directory: true, parent: self.ino(parent).0, name: name.into() };
-                pages.write(&[Line::Moving(self.ino(id).0, place)]);
+                    JournalPlace { is_directory: true, parent: self.number(parent).0, name: name.into() };
+                pages.write(&[Line::Moving(self.number(id).0, place)]);
             }
             is_noted
         };
@@ -182,10 +182,10 @@ impl Fs {
     }
 
     /// Adds the files that are open, with the directories above them: the mount is another daemon's then.
-    pub(super) fn end_register(&self) {
-        let Some(pages) = &self.register.0 else { return };
-        let own = self.opens.nodes().into_iter().map(|id| (self.ino(id).0, id));
-        for (number, id) in own.chain(self.known.files()) {
+    pub(in crate::fuse) fn end_journal(&self, open: Vec<NodeId>) {
+        let Some(pages) = &self.journal.0 else { return };
+        let own = open.into_iter().map(|id| (self.number(id).0, id));
+        for (number, id) in own.chain(self.inherited.files()) {
             let mut above = id;
             while let Ok((parent, _)) = self.store.place(above)
                 && parent != self.top
@@ -198,7 +198,7 @@ impl Fs {
                 pages.lock().write(&[Line::At(number, place)]);
             }
         }
-        pages.lock().append(&inherited_inodes::end(self.cookies));
+        pages.lock().append(&inherited::end(self.cookies));
     }
 }
 
@@ -211,8 +211,8 @@ mod tests {
         let file = tempfile::tempfile().unwrap();
         assert_eq!(read(&file).unwrap(), "");
         for _ in 0..2 {
-            let register = Register::new(Some(file.try_clone().unwrap()));
-            let mut pages = register.0.unwrap().into_inner();
+            let journal = Journal::new(Some(file.try_clone().unwrap()));
+            let mut pages = journal.0.unwrap().into_inner();
             for n in 0..3000 {
                 pages.write_anew(&[Line::Gone(n), Line::Gone(7)]);
                 pages.write(&[Line::Gone(8)]);

@@ -1,0 +1,31 @@
+//! A mount that nobody uses costs next to nothing.
+
+use std::time::{Duration, Instant};
+
+use crate::harness::{Builder, can_mount, scheduled, wait_until};
+
+/// With up to four event loops.
+const MOST_THREADS: usize = 19;
+const MOST_WAKES_A_SECOND: u64 = 3;
+
+#[test]
+fn an_idle_daemon_has_few_threads_wakes_seldom_and_reads_nothing() {
+    if !can_mount() {
+        return;
+    }
+    let m = Builder::new().mount();
+    m.shell("for i in $(seq 16); do (: > $M/e$i; ls $M; echo v | dd of=$M/k$i conv=fsync status=none) & done; wait").ok();
+    let sleeps = || scheduled(m.pid()).values().map(|thread| thread.sleeps).sum::<u64>();
+    let reads = || {
+        let io = std::fs::read_to_string(format!("/proc/{}/io", m.pid().as_raw_nonzero())).unwrap();
+        io.lines().find(|line| line.starts_with("syscr:")).unwrap().to_owned()
+    };
+    let patience = Duration::from_secs(60);
+    assert!(wait_until(patience, || scheduled(m.pid()).len() <= MOST_THREADS), "idle threads stay");
+    let rests = wait_until(patience, || {
+        let (begun, slept, read) = (Instant::now(), sleeps(), reads());
+        std::thread::sleep(Duration::from_secs(3));
+        reads() == read && sleeps().abs_diff(slept) <= MOST_WAKES_A_SECOND * begun.elapsed().as_secs()
+    });
+    assert!(rests, "it goes on waking or reading");
+}

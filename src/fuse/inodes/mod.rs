@@ -1,0 +1,157 @@
+//! Inode numbers: which node each stands for, also when an earlier daemon of the connection gave it.
+
+pub(super) mod incarnation;
+pub(super) mod inherited;
+pub(super) mod journal;
+
+use std::fs::File;
+use std::sync::Arc;
+
+use fuser::INodeNo;
+
+use crate::error::{Error, Kind, Result};
+use crate::store::{NOWHERE, NodeId, ROOT, Store};
+use incarnation::{Incarnation, VIRTUAL_BIT, of_an_earlier_daemon};
+use inherited::InheritedInodes;
+use journal::Journal;
+
+/// The numbers of one mount.
+pub(super) struct Inodes {
+    store: Arc<Store>,
+    top: NodeId,
+    incarnation: Incarnation,
+    /// The daemon whose readdir cookies are still valid.
+    cookies: Incarnation,
+    inherited: InheritedInodes,
+    /// What the next daemon inherits.
+    journal: Journal,
+}
+
+impl Inodes {
+    /// Of a connection that ends with this daemon.
+    pub(super) fn new(store: &Arc<Store>, top: NodeId) -> Self {
+        Self::with(store, top, Incarnation::default(), InheritedInodes::default(), None)
+    }
+
+    /// Of a connection that a supervisor keeps: reads the last daemon's journal from `file`, and goes on with it.
+    pub(super) fn handed(
+        store: &Arc<Store>,
+        top: NodeId,
+        incarnation: Incarnation,
+        file: File,
+    ) -> Result<Self> {
+        let text = journal::read(&file).map_err(|e| Error::os("cannot read what the last daemon knew", e))?;
+        let inodes =
+            Self::with(store, top, incarnation, InheritedInodes::adopt(store, top, &text), Some(file));
+        inodes.begin_journal();
+        Ok(inodes)
+    }
+
+    fn with(
+        store: &Arc<Store>,
+        top: NodeId,
+        incarnation: Incarnation,
+        inherited: InheritedInodes,
+        journal: Option<File>,
+    ) -> Self {
+        let cookies = inherited.cookies().filter(|_| store.keeps_cookies()).unwrap_or(incarnation);
+        Inodes {
+            store: Arc::clone(store),
+            top,
+            incarnation,
+            cookies,
+            inherited,
+            journal: Journal::new(journal),
+        }
+    }
+
+    /// The node at the root of the mount: the root of the store, or one tenant.
+    pub(super) fn top(&self) -> NodeId {
+        self.top
+    }
+
+    /// Which daemon of the connection this is.
+    pub(super) fn incarnation(&self) -> Incarnation {
+        self.incarnation
+    }
+
+    pub(super) fn follows_another_daemon(&self) -> bool {
+        self.incarnation != Incarnation::default()
+    }
+
+    /// Numbers that an earlier daemon gave and that still count.
+    pub(super) fn inherited(&self) -> &InheritedInodes {
+        &self.inherited
+    }
+
+    /// The daemon whose readdir cookies are valid in a directory.
+    pub(super) fn cookies_of(&self, dir: NodeId) -> Incarnation {
+        if dir == ROOT { self.incarnation } else { self.cookies }
+    }
+
+    /// The number that the kernel knows a node by.
+    pub(super) fn number(&self, id: NodeId) -> INodeNo {
+        if id == self.top {
+            return INodeNo(ROOT.0);
+        }
+        INodeNo(self.inherited.number(id).unwrap_or_else(|| self.incarnation.mark(id.0)))
+    }
+
+    /// The node of a number. A virtual file is EPERM, and a number that only an earlier daemon knew is ESTALE.
+    pub(super) fn node(&self, ino: INodeNo) -> Result<NodeId> {
+        if self.virtual_number(ino).is_some() {
+            return Err(Error::new(Kind::NotPermitted, "not inside .fencefs"));
+        }
+        Some(self.node_or_nowhere(ino)).filter(|id| *id != NOWHERE).ok_or_else(of_an_earlier_daemon)
+    }
+
+    /// The node of a number that is no virtual file's.
+    pub(super) fn node_or_nowhere(&self, ino: INodeNo) -> NodeId {
+        if ino.0 == ROOT.0 {
+            return self.top;
+        }
+        self.incarnation
+            .unmark(ino.0)
+            .map(NodeId)
+            .or_else(|| self.inherited.directory(ino.0))
+            .unwrap_or(NOWHERE)
+    }
+
+    /// The number without this daemon's mark, if it is a virtual file's.
+    pub(super) fn virtual_number(&self, ino: INodeNo) -> Option<u64> {
+        self.incarnation.unmark(ino.0).filter(|number| number & VIRTUAL_BIT != 0)
+    }
+
+    /// Whether only an earlier daemon knew a number.
+    pub(super) fn is_an_earlier_daemons(&self, ino: INodeNo) -> bool {
+        self.virtual_number(ino).is_none() && self.node_or_nowhere(ino) == NOWHERE
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fuse::open_files::retried_lookups::tests::quiet;
+    use crate::store::Owner;
+
+    #[test]
+    fn the_next_daemon_knows_the_numbers_of_directories_that_the_kernel_has() {
+        let (_dir, fs) = quiet();
+        let (store, top, file) = (&fs.store, fs.inodes.top(), tempfile::tempfile().unwrap());
+        let daemon =
+            |n| Inodes::handed(store, top, Incarnation::new(n).unwrap(), file.try_clone().unwrap()).unwrap();
+        let owner = Owner { mode: 0o755, uid: 0, gid: 0 };
+        let [kept, gone] = [b"a", b"b"].map(|name| store.make_dir(top, name, owner).unwrap());
+        let first = daemon(0);
+        first.note_directory(kept);
+        first.note_directory(gone);
+        first.note_gone(&[gone]);
+        let second = daemon(1);
+        assert_eq!(second.node(first.number(top)).unwrap(), top);
+        assert_eq!(second.node(first.number(kept)).unwrap(), kept);
+        assert_eq!(second.node(first.number(gone)).unwrap_err().kind(), Kind::Stale);
+        assert_eq!(second.node(second.number(gone)).unwrap(), gone);
+        assert_eq!(daemon(2).number(kept), first.number(kept), "and so does the one after it");
+        assert_eq!(first.node(INodeNo(VIRTUAL_BIT | 1)).unwrap_err().kind(), Kind::NotPermitted);
+    }
+}

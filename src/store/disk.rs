@@ -1,0 +1,163 @@
+//! The store's directories, held open, and what a start found out about their filesystem.
+
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use crate::config::limits;
+use crate::error::Result;
+use crate::format::{layout, record};
+use crate::os::{self, Dir, XattrMode};
+
+/// On the data directory, once any record has an ACL.
+const ACLS_XATTR: &str = "user.fencefs.acls";
+
+/// `data/` and the directories in it.
+pub(super) struct Disk {
+    data: Dir,
+    staging: Dir,
+    trash: Dir,
+    quarantine: Dir,
+    tenants: Arc<Dir>,
+    daemon: (u32, u32),
+    record_bytes: usize,
+    serial: AtomicU64,
+    has_acls: AtomicBool,
+}
+
+impl Disk {
+    /// Opens the directories below `data`, and makes those that are missing.
+    pub(super) fn open(data: Dir) -> Result<Disk> {
+        let tenants = Arc::new(data.ensure_dir(layout::TENANTS, 0o755)?);
+        let staging = data.ensure_dir(layout::STAGING, 0o700)?;
+        let now = os::Timespec::now();
+        Ok(Disk {
+            tenants,
+            record_bytes: probe_record_bytes(&staging)?,
+            staging,
+            trash: data.ensure_dir(layout::TRASH, 0o700)?,
+            quarantine: data.ensure_dir(layout::QUARANTINE, 0o700)?,
+            daemon: (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw()),
+            serial: AtomicU64::new(
+                (now.sec as u64).wrapping_mul(1_000_000_000).wrapping_add(now.nsec.into()),
+            ),
+            has_acls: AtomicBool::new(os::xattr_get(&data, ACLS_XATTR, 8)?.is_some()),
+            data,
+        })
+    }
+
+    pub(super) fn data(&self) -> &Dir {
+        &self.data
+    }
+
+    /// Values that are not published yet.
+    pub(super) fn staging(&self) -> &Dir {
+        &self.staging
+    }
+
+    /// Epoch directories that removals have taken and not deleted yet.
+    pub(super) fn trash(&self) -> &Dir {
+        &self.trash
+    }
+
+    /// Files that failed validation.
+    pub(super) fn quarantine(&self) -> &Dir {
+        &self.quarantine
+    }
+
+    /// One directory a tenant.
+    pub(super) fn tenants(&self) -> &Arc<Dir> {
+        &self.tenants
+    }
+
+    /// The longest metadata that a record can have on this filesystem.
+    pub(super) fn record_bytes(&self) -> usize {
+        self.record_bytes
+    }
+
+    /// A number for a unique name. It starts from the clock, so that names from before a restart are not used again.
+    pub(super) fn next_serial(&self) -> u64 {
+        self.serial.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// The user and group that new files belong to.
+    pub(super) fn daemon(&self) -> (u32, u32) {
+        self.daemon
+    }
+
+    pub(super) fn daemon_uid(&self) -> u32 {
+        self.daemon.0
+    }
+
+    /// Gives a new file or directory to `uid` and `gid`, unless it is theirs already.
+    pub(super) fn own(&self, fd: impl AsFd, uid: u32, gid: u32) -> Result<()> {
+        if (uid, gid) == self.daemon { Ok(()) } else { os::chown(fd, Some(uid), Some(gid)) }
+    }
+
+    pub(super) fn has_acls(&self) -> bool {
+        self.has_acls.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn note_acls(&self) {
+        if !self.has_acls.swap(true, Ordering::Relaxed)
+            && let Err(e) = os::xattr_set(&self.data, ACLS_XATTR, b"1", XattrMode::Set)
+        {
+            log::warn!("ACLs are in force until the next start only: {e}");
+        }
+    }
+}
+
+/// A name in staging, for a moment.
+const PROBE: &str = "probe.attribute";
+
+/// The longest metadata that a record can have in this filesystem. Where it cannot be tried it is taken for the format's own
+/// limit, and a key that is too long is refused by the filesystem itself.
+fn probe_record_bytes(staging: &Dir) -> Result<usize> {
+    staging.unlink(PROBE)?;
+    let tried = staging.create_file(PROBE, 0o600).and_then(|file| {
+        staging.unlink(PROBE)?;
+        let value = [0; record::MAX_XATTR_BYTES];
+        let fits = |bytes: usize| match os::xattr_set(&file, record::XATTR, &value[..bytes], XattrMode::Set) {
+            Ok(()) => Ok(true),
+            Err(e) if matches!(e.errno(), libc::ENOSPC | libc::E2BIG | libc::ERANGE) => Ok(false),
+            Err(e) => Err(e),
+        };
+        let (mut least, mut most) = (0, record::MAX_XATTR_BYTES);
+        // A full disk has no block to try with.
+        if fits(most)? || staging.space()?.available_bytes < limits::FULL_DISK_BYTES {
+            return Ok(most);
+        }
+        while least + 1 < most {
+            let middle = least.midpoint(most);
+            if fits(middle)? { least = middle } else { most = middle }
+        }
+        log::warn!(
+            "the store's filesystem keeps {least} bytes of attributes with a file, and keys cannot be longer: statfs tells how long names \
+             may be (ext4 has room for all with blocks of 4 KiB: mkfs.ext4 -b 4096)"
+        );
+        Ok(least)
+    });
+    match tried {
+        Err(e) if e.is_full_disk() => Ok(record::MAX_XATTR_BYTES),
+        tried => tried,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restart_knows_of_acls_and_repeats_no_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Disk::open(Dir::open_root(dir.path()).unwrap()).unwrap();
+        let first = open();
+        assert!(!first.has_acls());
+        assert!(first.staging().entries().unwrap().is_empty(), "the probe leaves nothing");
+        let serials = [first.next_serial(), first.next_serial()];
+        first.note_acls();
+        let second = open();
+        assert!(second.has_acls());
+        assert!(serials[0] < serials[1] && serials[1] < second.next_serial());
+    }
+}

@@ -1,0 +1,156 @@
+//! Eviction: from a target to its victims, and from a victim to its deleted record.
+//!
+//! A victim comes from the policy under the index lock. Its lease is taken without waiting, then its key's lock; it is
+//! looked at again, its record and node are unlinked, and the mount is told.
+
+use std::sync::atomic::Ordering;
+
+use super::relief::RoomFor;
+use crate::config::limits;
+use crate::error::{Error, Result};
+use crate::os;
+use crate::store::Store;
+use crate::store::counters::Reason;
+use crate::store::errors::About;
+use crate::store::index::home::TenantEpoch;
+use crate::store::index::victims::Search;
+use crate::store::index::{Index, Node, NodeId};
+
+impl Store {
+    /// Evicts until `percent` of the quota is used: the control file's `evict`. How many went.
+    pub fn evict_to_percent(&self, percent: u8) -> u64 {
+        self.evict_down_to(self.percent_of_quota(percent), None, Reason::Command)
+    }
+
+    /// Evicts until at most `target_bytes` are used (and at most `target_keys` keys exist); how many went.
+    pub(in crate::store) fn evict_down_to(
+        &self,
+        target_bytes: u64,
+        target_keys: Option<u64>,
+        reason: Reason,
+    ) -> u64 {
+        let is_over = |index: &Index| {
+            index.charged().bytes + index.reserved_bytes > target_bytes
+                || target_keys.is_some_and(|max| index.charged().keys > max)
+        };
+        self.evict_while(is_over, reason, false)
+    }
+
+    /// Evicts until so much of the disk is free.
+    pub(super) fn evict_until_free(&self, free_bytes: u64, (room, waited): (RoomFor, bool)) {
+        // Since before the disk is looked at: what others evict meanwhile is not missing.
+        let evicted = || self.counters.evicted_bytes.load(Ordering::Relaxed);
+        let before = evicted();
+        let missing = self.space().map_or(0, |space| free_bytes.saturating_sub(space.available_bytes));
+        if missing > 0 {
+            let most = missing.min(self.relieving_bytes(room));
+            self.evict_while(|_| evicted() - before < most, Reason::FreeSpace, waited);
+        }
+    }
+
+    /// Evicts up to `n` keys for the backing filesystem's sake; how many went.
+    pub(in crate::store) fn evict_some(&self, n: usize) -> u64 {
+        self.evict_keys(n, false)
+    }
+
+    pub(super) fn evict_keys(&self, n: usize, waited: bool) -> u64 {
+        let target = self.index.lock().charged().keys.saturating_sub(n as u64);
+        self.evict_while(|index| index.charged().keys > target, Reason::FreeSpace, waited)
+    }
+
+    fn evict_while(&self, is_over: impl Fn(&Index) -> bool, reason: Reason, waited: bool) -> u64 {
+        let (mut stuck, mut evicted) = (Vec::new(), 0);
+        while stuck.len() < limits::STUCK_VICTIMS {
+            let victim = {
+                let mut index = self.index.lock();
+                if !is_over(&index) {
+                    return evicted;
+                }
+                let (used, newest) = (index.charged().bytes + index.reserved_bytes, index.newest);
+                match reason {
+                    Reason::FreeSpace => index.victim_for_space(&stuck),
+                    // What others made room for just now is not what goes to have some left.
+                    Reason::Quota if used <= self.quota_bytes() => index.victim_of(None, newest, &stuck),
+                    _ => index.victim_of(None, None, &stuck),
+                }
+            };
+            let victim = match victim {
+                Search::Found(victim) => victim,
+                Search::Again => continue,
+                Search::Nothing => return evicted,
+            };
+            match self.evict_for(victim, reason, waited) {
+                Ok(went) => evicted += u64::from(went),
+                Err(e) => {
+                    log::warn!("cannot evict: {e}");
+                    stuck.push(victim);
+                }
+            }
+        }
+        evicted
+    }
+
+    /// Evicts one value; whether it went. A value that changed meanwhile is left, which is no error.
+    pub(in crate::store) fn evict(&self, id: NodeId, reason: Reason) -> Result<bool> {
+        self.evict_for(id, reason, false)
+    }
+
+    /// The same; `waited` where somebody's operation waits for it.
+    pub(super) fn evict_for(&self, id: NodeId, reason: Reason, waited: bool) -> Result<bool> {
+        let Ok((home, _)) = self.place_of(id) else { return Ok(false) };
+        let evicted = self.evict_unless_changed(id, &home, reason);
+        for counters in [&self.counters, &*home.counters] {
+            match &evicted {
+                Ok(Some(bytes)) => {
+                    counters.count_evicted(reason, *bytes, waited);
+                    self.capacity.late_space.note_evicted();
+                }
+                Ok(None) => {}
+                Err(_) => _ = counters.eviction_errors.fetch_add(1, Ordering::Relaxed),
+            }
+        }
+        if let Err(e) = &evicted {
+            self.note_error_about(About::Keys(home.tenant.clone()), format!("cannot evict: {e}"));
+        }
+        evicted.map(|bytes| bytes.is_some())
+    }
+
+    fn evict_unless_changed(&self, id: NodeId, home: &TenantEpoch, reason: Reason) -> Result<Option<u64>> {
+        let _lease = home.fence.enter(home.epoch)?;
+        let Some((_, place, _key)) = self.lock_place(id)? else { return Ok(None) };
+        if reason == Reason::Expired && !self.is_over_by_record(home, &place, id)? {
+            return Ok(None);
+        }
+        let evictable = {
+            let index = self.index.lock();
+            // What has outgrown every quota has no writer or pin that keeps it.
+            let free = |n: &Node| reason == Reason::Overgrown || !n.pinned && !index.is_in_use(id);
+            index.linked(id).is_ok_and(free) && !index.in_transaction(id)
+        };
+        if !evictable {
+            return Ok(None);
+        }
+        step!("evict.record");
+        match self.delete_copies(id, home, &place) {
+            Ok(Ok(())) => {}
+            Ok(Err(e)) => self.note_error(format!("what was evicted may be back after a loss of power: {e}")),
+            Err(e) => {
+                // Under the lock of its key: it is linked.
+                self.index.lock().order.postpone(id.slot(), home.number);
+                log::warn!("{} of tenant {} cannot be evicted: {e}", place.key, home.tenant);
+                // Everybody may read the status, and names of keys are their tenant's.
+                return Err(Error::new(e.kind(), format!("a key of tenant {}: {e}", home.tenant)));
+            }
+        }
+        let (parent, name, bytes) = {
+            let mut index = self.index.lock();
+            let node = index.linked(id)?;
+            let (parent, name, bytes) = (node.parent, node.name.clone(), node.blocks * 512);
+            let parent = index.id_of(parent);
+            index.unlink_for_later(id, os::Timespec::now())?;
+            (parent, name, bytes)
+        };
+        self.events.gone(parent, &name, id);
+        Ok(Some(bytes))
+    }
+}

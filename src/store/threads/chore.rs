@@ -1,0 +1,86 @@
+//! Work that is done now and then, on a thread that lives only as long as the work.
+
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use crate::sync::Mutex;
+
+/// One kind of such work. At most one run is under way.
+pub(in crate::store) struct Chore {
+    thread_name: &'static str,
+    last: Mutex<LastRun>,
+}
+
+#[derive(Default)]
+struct LastRun {
+    begun: Option<Instant>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Chore {
+    /// A chore that is due at once.
+    pub(in crate::store) fn new(thread_name: &'static str) -> Self {
+        Chore { thread_name, last: Mutex::default() }
+    }
+
+    /// A chore that is due after its first interval.
+    pub(in crate::store) fn just_done(thread_name: &'static str) -> Self {
+        Chore { thread_name, last: Mutex::new(LastRun { begun: Some(Instant::now()), thread: None }) }
+    }
+
+    /// Starts the work that `prepare` returns, unless the last run is under way or began less than `interval` ago.
+    pub(in crate::store) fn start_if_due<Work: FnOnce() + Send + 'static>(
+        &self,
+        interval: Duration,
+        prepare: impl FnOnce() -> Option<Work>,
+    ) {
+        let Some(mut last) = self.last.try_lock() else { return };
+        let is_busy = last.thread.as_ref().is_some_and(|thread| !thread.is_finished());
+        if is_busy || last.begun.is_some_and(|at| at.elapsed() < interval) {
+            return;
+        }
+        last.begun = Some(Instant::now());
+        let Some(work) = prepare() else { return };
+        match std::thread::Builder::new().name(self.thread_name.into()).spawn(work) {
+            Ok(thread) => last.thread = Some(thread),
+            Err(e) => {
+                log::warn!("cannot start the thread {}; it is tried again later: {e}", self.thread_name)
+            }
+        }
+    }
+
+    /// Waits for the run that is under way.
+    pub(in crate::store) fn settle(&self) {
+        let thread = self.last.lock().thread.take();
+        if thread.is_some_and(|thread| thread.join().is_err()) {
+            log::warn!("the thread {} panicked", self.thread_name);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::mpsc;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    fn starts(chore: &Chore, interval: Duration) -> bool {
+        let (sender, receiver) = mpsc::channel();
+        chore.start_if_due(interval, || Some(move || sender.send(()).unwrap()));
+        receiver.recv().is_ok()
+    }
+
+    #[test]
+    fn a_chore_runs_alone_and_once_an_interval() {
+        assert!(!starts(&Chore::just_done("test"), HOUR));
+        let chore = Chore::new("test");
+        let (finish, gate) = mpsc::channel::<()>();
+        chore.start_if_due(HOUR, || Some(move || assert!(gate.recv().is_err())));
+        assert!(!starts(&chore, Duration::ZERO), "the first is under way");
+        drop(finish);
+        chore.settle();
+        assert!(!starts(&chore, HOUR));
+        assert!(starts(&chore, Duration::ZERO));
+    }
+}
