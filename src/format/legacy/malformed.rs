@@ -43,7 +43,7 @@ pub enum Malformed {
         /// The type that it has.
         wire_type: u8,
     },
-    /// More than [`MAX_FIELDS`] fields.
+    /// More than `MAX_FIELDS` fields.
     TooManyFields,
     /// An index that names so many keys, and so many places for them.
     Uneven {
