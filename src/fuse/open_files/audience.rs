@@ -4,20 +4,9 @@
 //! empty, a file made with O_EXCL may be a lock, so everybody sees that it is there; but it may as well become a value, and to nobody else
 //! is it one yet.
 
-use super::table::PendingWrite;
+use super::table::{Audience, PendingWrite};
 use crate::os::process;
 use crate::sync::Mutex;
-
-/// What is known of other processes.
-#[derive(Debug, Default)]
-pub(super) struct Audience {
-    /// It was created with O_EXCL.
-    is_exclusive: bool,
-    /// Processes that were started with its name.
-    handed_to: Mutex<Vec<u32>>,
-    /// Processes that have listed its directory, and were not shown it.
-    unshown_to: Mutex<Vec<u32>>,
-}
 
 impl Audience {
     /// Of a file that is created with `flags`.

@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 use fuser::BackingId;
 use rustix::process::{Resource, getrlimit};
 
-use super::audience::Audience;
 use super::clients::Clients;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
@@ -80,6 +79,17 @@ pub(in crate::fuse) struct PendingWrite {
     is_journal: bool,
     /// It was created below `by-key`: the kernel does not know of the entry that it becomes.
     pub(super) by_key: AtomicBool,
+}
+
+/// The processes that may find a new file before it is published (`audience.rs` has the rules).
+#[derive(Debug, Default)]
+pub(super) struct Audience {
+    /// It was created with O_EXCL.
+    pub(super) is_exclusive: bool,
+    /// Processes that were started with its name.
+    pub(super) handed_to: Mutex<Vec<u32>>,
+    /// Processes that have listed its directory, and were not shown it.
+    pub(super) unshown_to: Mutex<Vec<u32>>,
 }
 
 impl PendingWrite {
