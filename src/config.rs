@@ -17,7 +17,7 @@ mod text;
 pub use coordinator::{Again, Coordinator, CoordinatorWords, EtcdSettings, EtcdTls, EtcdUser, Secret};
 pub use evict::{
     DEFAULT_ORDER_INTERVAL, EvictOptions, MAX_EVICT_PERCENT, MAX_ORDER_INTERVAL, MAX_QUEUES, PolicyName,
-    parse_order_interval,
+    TenantEviction, parse_order_interval,
 };
 pub use text::{
     format_size, named, parse_address, parse_duration, parse_fence_wait, parse_mode, parse_percent,

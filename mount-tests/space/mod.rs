@@ -2,6 +2,7 @@
 
 pub(crate) mod eviction;
 pub(crate) mod full_disk;
+mod never_evict;
 mod quota;
 mod runaway;
 mod ttl;

@@ -12,11 +12,11 @@ use super::control_client::{ControlClient, Reply};
 use super::mount::args;
 use super::patience::ANSWER_WAIT;
 use super::{complain, print};
-use crate::config::{self, format_size};
+use crate::config::{self, TenantEviction, format_size};
 use crate::error::Result;
 use crate::key::Tenant;
 
-/// Show or set the quota of the store or of one tenant, or a tenant's reserve and time to live
+/// Show or set the quota of the store or of one tenant, or a tenant's reserve, time to live and eviction mode
 #[derive(Debug, Args)]
 #[command(
     after_help = "Sizes: 100G and 100GiB count in 1024, 100GB in 1000; a plain number is bytes. Durations: 30s, 10m, 24h."
@@ -37,6 +37,9 @@ pub(in crate::cli) struct QuotaArgs {
     /// How long this tenant's keys live after their last change, or `none`: for ever
     #[arg(long, value_name = "DURATION|none", value_parser = ttl)]
     ttl: Option<Ttl>,
+    /// `never`: no key of this tenant is evicted, and a write that its quota cannot hold fails; `auto`: evict again
+    #[arg(long, value_name = "auto|never")]
+    evict: Option<TenantEviction>,
     /// Say nothing of what the quota evicts, and do not wait
     #[arg(short, long)]
     yes: bool,
@@ -72,22 +75,26 @@ fn limit(text: &str) -> Result<Limit> {
 /// Shows or sets the quota.
 pub(super) fn run(args: &QuotaArgs) -> Result<ExitCode> {
     let mut control = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?;
-    if args.tenant.is_none() && (args.reserve.is_some() || args.ttl.is_some()) {
+    let sets_tenant = args.reserve.is_some() || args.ttl.is_some() || args.evict.is_some();
+    if args.tenant.is_none() && sets_tenant {
         let whose = control.ask("quota", ANSWER_WAIT)?;
         if let Some(refused) = whose.refusal("cannot show the quota", args.json)? {
             return Ok(refused);
         }
         if tenant_of(&whose).is_none() {
-            complain("a reserve and a time to live are a tenant's: give --tenant NAME, or its directory");
+            complain(
+                "an eviction mode, a reserve and a time to live are a tenant's: give --tenant NAME, or its directory",
+            );
             return Ok(ExitCode::from(2));
         }
     }
     if !args.yes {
         warn_of_loss(&mut control, args)?;
     }
-    let line = command(args.tenant.as_ref(), args.size, args.reserve, args.ttl);
+    let mut line = command(args.tenant.as_ref(), args.size, args.reserve, args.ttl);
+    line.extend(args.evict.map(|mode| format!(" evict={}", mode.as_str())));
     let reply = control.ask(&line, ANSWER_WAIT)?;
-    let sets = args.size.or(args.reserve).is_some() || args.ttl.is_some();
+    let sets = args.size.is_some() || sets_tenant;
     let doing = if sets { "cannot set the quota" } else { "cannot show the quota" };
     if let Some(refused) = reply.refusal(doing, args.json)? {
         return Ok(refused);
@@ -103,6 +110,9 @@ const SECOND_THOUGHTS: Duration = Duration::from_secs(5);
 fn warn_of_loss(control: &mut ControlClient, args: &QuotaArgs) -> Result<()> {
     let Some(Limit::Bytes(bytes)) = args.size else { return Ok(()) };
     let now = control.ask(&command(args.tenant.as_ref(), None, None, None), ANSWER_WAIT)?;
+    if args.evict.map_or(never_evicts(&now), |mode| mode == TenantEviction::Never) {
+        return Ok(());
+    }
     let Some(warning) = now.get("used_bytes").and_then(Value::as_u64).and_then(|used| loss(used, bytes))
     else {
         return Ok(());
@@ -150,6 +160,10 @@ fn command(tenant: Option<&Tenant>, size: Option<Limit>, reserve: Option<Limit>,
     line
 }
 
+fn never_evicts(reply: &Reply) -> bool {
+    reply.get("evict").is_some_and(|mode| mode == TenantEviction::Never.as_str())
+}
+
 /// The tenant that a reply is of.
 fn tenant_of(reply: &Reply) -> Option<&str> {
     reply.get("tenant").and_then(Value::as_str)
@@ -171,7 +185,8 @@ fn human(tenant: Option<&Tenant>, asked: Option<Limit>, reply: &Reply) -> String
     let reserve = reserve.map_or(String::new(), |bytes| format!(", {} reserved", format_size(bytes)));
     let ttl = reply.get("ttl_seconds").and_then(Value::as_u64);
     let ttl = ttl.map_or(String::new(), |seconds| format!(", keys live {seconds} s"));
-    format!("{whose}: {quota}{reserve}{ttl}{used}\n")
+    let mode = if never_evicts(reply) { ", never evicts" } else { "" };
+    format!("{whose}: {quota}{mode}{reserve}{ttl}{used}\n")
 }
 
 #[cfg(test)]

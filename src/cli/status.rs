@@ -241,11 +241,14 @@ fn tenant_table(tenants: &[Value]) -> String {
     let mut out = String::new();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: [usize; 6] = std::array::from_fn(width);
-    for [name, state, epoch, keys, used, quota] in &rows {
+    let notes = tenants.iter().map(|t| if t["evict"] == "never" { "  never evicts" } else { "" });
+    for ([name, state, epoch, keys, used, quota], note) in rows.iter().zip([""].into_iter().chain(notes)) {
         let [w0, w1, w2, w3, w4, w5] = widths;
         line(
             &mut out,
-            format_args!("{name:w0$}  {state:w1$}  {epoch:>w2$}  {keys:>w3$}  {used:>w4$}  {quota:>w5$}"),
+            format_args!(
+                "{name:w0$}  {state:w1$}  {epoch:>w2$}  {keys:>w3$}  {used:>w4$}  {quota:>w5$}{note}"
+            ),
         );
     }
     out
@@ -282,7 +285,7 @@ mod tests {
             "evicted_keys":3,"evictions":{"expired":0,"free_space":1,"quota":2},"eviction_errors":0,"hits":30,"misses":10,
             "quarantined":1,"staged_bytes":0,"generation":7,"pending_requests":0,"last_error":null,
             "tenants":[{"name":"default","epoch":0,"state":"ready","keys":12,"bytes":1073741824,"quota_bytes":null},
-                       {"name":"a-long-name","epoch":7,"state":"removing","keys":0,"bytes":0,"quota_bytes":1024}]}"#;
+                       {"name":"a-long-name","epoch":7,"state":"removing","keys":0,"bytes":0,"quota_bytes":1024,"evict":"never"}]}"#;
         let expected = "\
 state             ready
 used              1 GiB of 2 GiB (50 %)
@@ -300,7 +303,7 @@ version           0.1.0
 
 TENANT       STATE     EPOCH  KEYS   USED  QUOTA
 default      ready         0    12  1 GiB      -
-a-long-name  removing      7     0    0 B  1 KiB
+a-long-name  removing      7     0    0 B  1 KiB  never evicts
 ";
         assert_eq!(human(&parsed(text).unwrap(), 0), expected);
     }

@@ -51,6 +51,34 @@ impl FromStr for PolicyName {
     }
 }
 
+/// Whether a tenant's keys are evicted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum TenantEviction {
+    /// By the mount's policy, when room is needed.
+    #[default]
+    Auto,
+    /// Never: a write that the tenant's quota cannot hold is refused.
+    Never,
+}
+
+impl TenantEviction {
+    /// The name that a person types, and that the status shows.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Auto => "auto",
+            Self::Never => "never",
+        }
+    }
+}
+
+impl FromStr for TenantEviction {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        choice("eviction mode", text, &[Self::Auto, Self::Never].map(|mode| (mode.as_str(), mode)))
+    }
+}
+
 /// Parameters of the multi-queue policies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EvictOptions {

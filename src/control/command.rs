@@ -3,7 +3,7 @@
 //! Anything that is not exactly a command is refused with a sentence that names the word; a control file that
 //! guesses would turn a typing error into a removal. Parsing touches nothing and knows no store.
 
-use crate::config::{parse_size, parse_ttl};
+use crate::config::{TenantEviction, parse_size, parse_ttl};
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::ledger::RequestName;
@@ -19,7 +19,7 @@ pub const COMMANDS: [(&str, &str); 14] = [
     ("help", ""),
     ("status", ""),
     ("tenants", ""),
-    ("quota", "[tenant=NAME] [bytes=SIZE|none] [reserve=SIZE|none] [ttl=DURATION|none]"),
+    ("quota", "[tenant=NAME] [bytes=SIZE|none] [reserve=SIZE|none] [ttl=DURATION|none] [evict=auto|never]"),
     ("evict", "to=PERCENT"),
     ("check", ""),
     ("epoch", "tenant=NAME"),
@@ -55,6 +55,8 @@ pub enum Command {
         reserve: Option<QuotaValue>,
         /// The tenant's new time to live; `None` leaves the one in force.
         ttl: Option<TtlValue>,
+        /// Whether the tenant evicts from now on; `None` leaves that as it is.
+        evict: Option<TenantEviction>,
     },
     /// Evicts down to a percentage of the quota.
     Evict {
@@ -185,12 +187,13 @@ pub fn parse(line: &str) -> Result<Command> {
         "requests" => words.only(&[]).map(|_| Command::Requests),
         "check" => words.only(&[]).map(|_| Command::Check),
         "quota" => {
-            let words = words.only(&["tenant", "bytes", "reserve", "ttl"])?;
+            let words = words.only(&["tenant", "bytes", "reserve", "ttl", "evict"])?;
             let value = |name| words.get(name).map(quota_value).transpose();
             let (bytes, reserve) = (value("bytes")?, value("reserve")?);
             let ttl = words.get("ttl").map(ttl_value).transpose()?;
             let tenant = words.get("tenant").map(tenant).transpose()?;
-            Ok(Command::Quota { tenant, bytes, reserve, ttl })
+            let evict = words.get("evict").map(str::parse).transpose()?;
+            Ok(Command::Quota { tenant, bytes, reserve, ttl, evict })
         }
         "evict" => Ok(Command::Evict { to_percent: percent(words.only(&["to"])?.need("to")?)? }),
         "epoch" => Ok(Command::Epoch { tenant: tenant(words.only(&["tenant"])?.need("tenant")?)? }),
@@ -452,6 +455,7 @@ mod tests {
             bytes,
             reserve,
             ttl: None,
+            evict: None,
         };
         let quota = |tenant, bytes| both(tenant, bytes, None);
         let bytes = |n| Some(QuotaValue::Bytes(n));
@@ -465,7 +469,13 @@ mod tests {
         assert_eq!(parse("quota tenant=a reserve=1K").unwrap(), both(Some("a"), None, bytes(1024)));
         let all = parse("quota tenant=a reserve=none bytes=2K").unwrap();
         assert_eq!(all, both(Some("a"), bytes(2048), Some(QuotaValue::None)));
-        let ttl = |ttl| Command::Quota { tenant: Some(tenant_named("a")), bytes: None, reserve: None, ttl };
+        let ttl = |ttl| Command::Quota {
+            tenant: Some(tenant_named("a")),
+            bytes: None,
+            reserve: None,
+            ttl,
+            evict: None,
+        };
         assert_eq!(parse("quota tenant=a ttl=2m").unwrap(), ttl(Some(TtlValue::Seconds(120))));
         assert_eq!(parse("quota tenant=a ttl=none").unwrap(), ttl(Some(TtlValue::None)));
         refused("quota tenant=a ttl=90", "no unit");

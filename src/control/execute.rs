@@ -7,6 +7,7 @@ use super::command::{COMMANDS, Command, QuotaValue, TtlValue};
 use super::permission::{self, Requester};
 use super::removals::Removals;
 use super::report::{self, MountFacts};
+use crate::config::TenantEviction;
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::ledger::{Request, RequestName};
@@ -36,8 +37,8 @@ pub fn execute(
             let epoch = store.home(tenant)?.fence.epoch();
             Ok(fields([("tenant", json!(tenant.as_str())), ("epoch", json!(epoch.0))]))
         }
-        Command::Quota { tenant, bytes, reserve, ttl } => {
-            quota(store, asker, tenant.as_ref(), *bytes, (*reserve, *ttl))
+        Command::Quota { tenant, bytes, reserve, ttl, evict } => {
+            quota(store, asker, tenant.as_ref(), *bytes, (*reserve, *ttl, *evict))
         }
         Command::Check => {
             of_the_store(asker, "a check")?;
@@ -157,10 +158,10 @@ fn quota(
     asker: &Requester,
     named: Option<&Tenant>,
     bytes: Option<QuotaValue>,
-    (reserve, ttl): (Option<QuotaValue>, Option<TtlValue>),
+    (reserve, ttl, evict): (Option<QuotaValue>, Option<TtlValue>, Option<TenantEviction>),
 ) -> Result<Map<String, Value>> {
     let tenant = asker.tenant(named)?;
-    let changes = bytes.is_some() || reserve.is_some() || ttl.is_some();
+    let changes = bytes.is_some() || reserve.is_some() || ttl.is_some() || evict.is_some();
     if changes {
         asker.must_administer()?;
     }
@@ -170,11 +171,15 @@ fn quota(
                 limits.quota_bytes = bytes.map_or(limits.quota_bytes, QuotaValue::bytes);
                 limits.reserve_bytes = reserve.map_or(limits.reserve_bytes, QuotaValue::bytes);
                 limits.ttl_seconds = ttl.map_or(limits.ttl_seconds, TtlValue::seconds);
+                limits.evict = evict.unwrap_or(limits.evict);
             })?;
         }
         Some(_) => {}
         None if reserve.is_some() => {
             return Err(Error::new(Kind::Invalid, "a reserve is a tenant's; give tenant=NAME"));
+        }
+        None if evict.is_some() => {
+            return Err(Error::new(Kind::Invalid, "the eviction mode is a tenant's; give tenant=NAME"));
         }
         None if ttl.is_some() => {
             let sentence = "a time to live is a tenant's, or a key's (user.fencefs.ttl); give tenant=NAME";
@@ -193,18 +198,13 @@ fn quota(
         },
     }
     let (used, keys, bound) = store.usage(tenant);
-    let (own, reserve, ttl) = match tenant {
-        Some(tenant) => {
-            let limits = store.tenant_limits(tenant)?;
-            (json!(limits.quota_bytes), json!(limits.reserve_bytes), json!(limits.ttl_seconds))
-        }
-        None => (json!(bound), Value::Null, Value::Null),
-    };
+    let limits = tenant.map(|tenant| store.tenant_limits(tenant)).transpose()?;
     Ok(fields([
-        ("tenant", tenant.map_or(Value::Null, |t| json!(t.as_str()))),
-        ("quota_bytes", own),
-        ("reserve_bytes", reserve),
-        ("ttl_seconds", ttl),
+        ("tenant", json!(tenant.map(Tenant::as_str))),
+        ("quota_bytes", json!(limits.map_or(Some(bound), |limits| limits.quota_bytes))),
+        ("reserve_bytes", json!(limits.and_then(|limits| limits.reserve_bytes))),
+        ("ttl_seconds", json!(limits.and_then(|limits| limits.ttl_seconds))),
+        ("evict", json!(limits.map(|limits| limits.evict.as_str()))),
         ("used_bytes", json!(used)),
         ("keys", json!(keys)),
     ]))
@@ -285,7 +285,7 @@ mod tests {
         let (root, settings) = (dir.path().join("store"), StoreSettings::default());
         let removals = Removals::open(&root, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();
         let asker = Requester { who: Credentials::plain(0, 0), daemon_uid: 0, tenant: None };
-        let refused = quota(removals.store(), &asker, None, Some(QuotaValue::Bytes(0)), (None, None));
+        let refused = quota(removals.store(), &asker, None, Some(QuotaValue::Bytes(0)), (None, None, None));
         let told = refused.unwrap_err().to_string();
         assert!(told.ends_with("echo 'evict to=0' > MOUNTPOINT/.fencefs/control"), "{told}");
         removals.close().unwrap();

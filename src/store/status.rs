@@ -8,9 +8,12 @@ use serde::Serialize;
 
 use super::Store;
 use super::counters::Counters;
-use super::index::ROOT;
+use super::index::tenant_entry::Usage;
+use super::index::{NodeId, ROOT};
 use super::legacy::AttachedStatus;
 use super::removal::remove::ScopeState;
+use super::space::hard_quota::BLOCK_BYTES;
+use crate::config::limits;
 use crate::error::Result;
 use crate::key::Tenant;
 
@@ -33,6 +36,21 @@ pub struct TenantStatus {
     pub reserve_bytes: Option<u64>,
     /// How long its keys live after the last change, if that is set.
     pub ttl_seconds: Option<u64>,
+    /// `auto` or `never`.
+    pub evict: &'static str,
+}
+
+/// Size and use of the store or of one tenant.
+#[derive(Debug, Clone, Copy)]
+pub struct SpaceReport {
+    /// The quota that applies.
+    pub quota_bytes: u64,
+    /// What counts against it.
+    pub used_bytes: u64,
+    /// The rest of the quota, as far as the disk has it free or eviction can free it.
+    pub available_bytes: u64,
+    /// Values and symlinks.
+    pub keys: u64,
 }
 
 /// The store's part of the status object.
@@ -143,6 +161,7 @@ impl Store {
                 quota_bytes: t.quota_bytes,
                 reserve_bytes: (t.reserve_bytes > 0).then_some(t.reserve_bytes),
                 ttl_seconds: t.ttl_seconds,
+                evict: t.evict.as_str(),
             })
             .collect();
         tenants.sort_by(|a, b| a.name.cmp(&b.name));
@@ -173,16 +192,26 @@ impl Store {
         status
     }
 
-    /// What may still be written, to the store or to one tenant: what is left of the quota, and no more than the disk has
-    /// left together with what may be evicted.
-    pub fn available_bytes(&self, tenant: Option<&Tenant>) -> u64 {
-        let (used, _, quota) = self.usage(tenant);
-        let left = quota.saturating_sub(used);
-        let may_go = {
-            let index = self.index.lock();
-            index.charged().bytes.saturating_sub(index.pinned_bytes)
+    /// What statfs(2) tells at a node: the figures of its tenant if that never evicts or is all that the mount shows, else the store's.
+    pub fn space_report(&self, at: NodeId, is_view: bool) -> SpaceReport {
+        let disk_bytes = self.disk.data().space().map_or(u64::MAX, |space| space.available_bytes);
+        let (index, store_quota) = (self.index.lock(), self.quota_bytes());
+        let tenant = index.tenant_of(at).ok().filter(|tenant| is_view || tenant.never_evicts());
+        let quota_bytes = tenant.and_then(|t| t.quota_bytes).map_or(store_quota, |own| own.min(store_quota));
+        let Usage { bytes, keys } = tenant.map_or(index.usage, |tenant| tenant.usage);
+        let on_disk = disk_bytes.saturating_add(index.charged().bytes.saturating_sub(index.held_bytes));
+        let Some(tenant) = tenant.filter(|tenant| tenant.never_evicts()) else {
+            let available_bytes = quota_bytes.saturating_sub(bytes).min(on_disk);
+            return SpaceReport { quota_bytes, used_bytes: bytes, available_bytes, keys };
         };
-        self.disk.data().space().map_or(left, |space| left.min(space.available_bytes.saturating_add(may_go)))
+        let used_bytes = index.promised_to(tenant.home.number);
+        let in_store = store_quota.saturating_sub(index.held_bytes).saturating_sub(index.granted().bytes);
+        let room = quota_bytes
+            .saturating_sub(used_bytes)
+            .min(in_store)
+            .min(on_disk.saturating_sub(limits::FULL_DISK_BYTES));
+        // A file of exactly this length fits, with its record.
+        SpaceReport { quota_bytes, used_bytes, available_bytes: room.saturating_sub(BLOCK_BYTES), keys }
     }
 
     /// Allocated bytes and keys of the whole store, or of one tenant, with the quota that bounds them.

@@ -19,6 +19,7 @@ use crate::fuse::{FORGET, Fs, Inode, REMEMBER, virtual_files};
 use crate::key::RecordKind;
 use crate::os::kernel::longest_fuse_name;
 use crate::os::{RenameHow, SetTime, Timespec};
+use crate::store::status::SpaceReport;
 use crate::store::writing::attributes;
 use crate::store::{NodeId, SetAttr};
 
@@ -220,16 +221,16 @@ impl Fs {
     fn set_size(&self, who: Caller, id: NodeId, fh: Option<FileHandle>, size: u64) -> Result<()> {
         if let Some(handle) = fh.and_then(|fh| self.opens.handle(fh.0)) {
             handle.admitted()?;
-            return match &handle.writing {
+            return self.store.resize(handle.written_node(), &handle.file, size, || match &handle.writing {
                 Some(writing) => writing.truncate(size),
                 None => crate::os::truncate(&*handle.file, size),
-            };
+            });
         }
         if let Some(writing) = self.unpublished(who, id) {
             // A publication notes the length, and whoever changes it by path has nothing open that would settle it later.
             let staged = writing.staged.lock();
             if !staged.is_published() {
-                return writing.truncate(size);
+                return self.store.resize(writing.node, &writing.file, size, || writing.truncate(size));
             }
         }
         self.refuse_removed(who, id)?;
@@ -507,15 +508,14 @@ impl Fs {
     /// STATFS: of the disk itself only how much it has left. The longest name is that of this directory.
     pub(in crate::fuse) fn statfs(&self, ino: INodeNo, reply: ReplyStatfs) {
         const BLOCK: u64 = 4096;
-        let (used, keys, quota) = self.store.usage(self.settings.tenant.as_ref());
-        let blocks = quota / BLOCK;
-        let free = blocks.saturating_sub(used.div_ceil(BLOCK));
+        let node = self.inodes.node(ino).unwrap_or(self.inodes.top());
+        let SpaceReport { quota_bytes, used_bytes, available_bytes, keys } =
+            self.store.space_report(node, self.settings.tenant.is_some());
+        let blocks = quota_bytes / BLOCK;
+        let free = blocks.saturating_sub(used_bytes.div_ceil(BLOCK));
         let most_keys = self.store.settings().quota.max_keys.unwrap_or_else(|| (keys + free).max(1));
-        let available = free.min(self.store.available_bytes(self.settings.tenant.as_ref()) / BLOCK);
-        let longest = self
-            .store
-            .longest_name(self.inodes.node(ino).unwrap_or(self.inodes.top()))
-            .min(longest_fuse_name());
+        let available = free.min(available_bytes / BLOCK);
+        let longest = self.store.longest_name(node).min(longest_fuse_name());
         reply.statfs(
             blocks,
             free,

@@ -132,17 +132,31 @@ impl Fs {
     /// Refuses what can never be published, or kept. A value that missed a write is not whole, whatever its writer does
     /// next.
     fn room_to_write(&self, handle: &Handle, at: u64, bytes: u64) -> Result<()> {
+        let end = at.saturating_add(bytes);
+        let granted = self.store.grant(handle.written_node(), &handle.file, end);
         match (handle.edited(), &handle.writing) {
-            (Some(id), _) => self.store.room_to_edit(id, &handle.file, at.saturating_add(bytes)),
-            (None, Some(writing)) => self.room_to_stage(writing, bytes),
+            (Some(id), _) => {
+                if granted? {
+                    self.store.keeps_edit(id)
+                } else {
+                    self.store.room_to_edit(id, &handle.file, end)
+                }
+            }
+            (None, Some(writing)) => {
+                let is_granted = granted.inspect_err(|_| writing.staged.lock().doom())?;
+                self.room_to_stage(writing, bytes, is_granted)
+            }
             (None, None) => Ok(()),
         }
     }
 
-    fn room_to_stage(&self, writing: &PendingWrite, bytes: u64) -> Result<()> {
+    fn room_to_stage(&self, writing: &PendingWrite, bytes: u64, is_granted: bool) -> Result<()> {
         // Whoever holds the lock is publishing it, and judges that itself.
         if writing.staged.try_lock().is_some_and(|staged| staged.is_doomed()) {
             return Err(Error::new(Kind::NoSpace, "the value is larger than the quota, or missed a write"));
+        }
+        if is_granted {
+            return Ok(());
         }
         let allocated = os::stat(&*writing.file)?.allocated_bytes();
         self.store.room_to_stage(allocated + bytes).inspect_err(|_| writing.staged.lock().doom())
@@ -212,7 +226,7 @@ impl Fs {
                 writing.changes();
             }
             let edited = handle.edited();
-            let done = fs.store.allocate(&handle.file, edited, range);
+            let done = fs.store.allocate(handle.written_node(), &handle.file, edited.is_some(), range);
             if let (Err(e), Some(writing), None) = (&done, &handle.writing, edited)
                 && e.kind() == Kind::NoSpace
             {

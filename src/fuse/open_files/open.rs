@@ -118,6 +118,8 @@ impl Fs {
         let reads_only = !writes(flags);
         let mut flags = match &open.backing {
             Some(_) if any_length => FopenFlags::FOPEN_DIRECT_IO,
+            // The daemon must see each write to refuse it in time.
+            Some(_) if !reads_only && self.store.needs_grant(open.node) => FopenFlags::FOPEN_DIRECT_IO,
             Some(_) => FopenFlags::empty(),
             None if self.is_uncached(open, flags) => FopenFlags::FOPEN_DIRECT_IO,
             None => {
@@ -274,7 +276,11 @@ impl Fs {
         flags: i32,
         reply: &OpenReply,
     ) -> Result<OpenedFile> {
-        let done = set_id::drop_from(who, file)
+        // Its holes may be filled through a mapping, unseen.
+        let done = self
+            .store
+            .grant(id, file, 0)
+            .and_then(|_| set_id::drop_from(who, file))
             .and_then(|()| self.open_record(who, id, (file, None), flags, reply, Some(id)));
         if done.is_err() {
             self.store.end_edit(id, file)?;

@@ -390,6 +390,11 @@ impl Handle {
         Handle { open: Arc::clone(open), file, writing: None, replaces: false, edits: None, appends }
     }
 
+    /// The node whose value it writes, staged or published.
+    pub(in crate::fuse) fn written_node(&self) -> NodeId {
+        self.edits.or(self.writing.as_ref().map(|writing| writing.node)).unwrap_or(self.open.node)
+    }
+
     /// The node whose published value it may change in place.
     pub(super) fn edited(&self) -> Option<NodeId> {
         // Settled, so nobody holds the lock for long; what was given up is no key's value.

@@ -8,6 +8,7 @@ mod accesses;
 pub(super) mod check;
 pub mod children;
 pub(super) mod expiry;
+pub(super) mod grants;
 mod hidden;
 pub mod home;
 pub(super) mod listing;
@@ -57,6 +58,8 @@ pub struct Index {
     pub reserved_bytes: u64,
     /// Keys promised to publications under way.
     pub reserved_keys: u64,
+    /// Space promised to open files of tenants that never evict.
+    pub(super) grants: HashMap<NodeId, grants::Grant>,
     /// Bytes that eviction may not take.
     pub pinned_bytes: u64,
     /// What all tenants keep from each other's pressure ([`TenantEntry::held_bytes`]).
@@ -118,6 +121,7 @@ impl Index {
             trash_bytes: 0,
             reserved_bytes: 0,
             reserved_keys: 0,
+            grants: HashMap::new(),
             pinned_bytes: 0,
             held_bytes: 0,
             order,

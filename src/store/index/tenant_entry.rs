@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::home::TenantEpoch;
 use super::node::NodeId;
+use crate::config::TenantEviction;
 
 /// A tenant as the index knows it.
 #[derive(Debug)]
@@ -26,6 +27,8 @@ pub struct TenantEntry {
     pub ttl_seconds: Option<u64>,
     /// What other tenants' pressure leaves it; 0 is none.
     pub reserve_bytes: u64,
+    /// Whether its keys are evicted.
+    pub evict: TenantEviction,
     /// Bytes promised to publications under way.
     pub reserved_bytes: u64,
     /// False once removed by rmdir.
@@ -43,9 +46,8 @@ impl TenantEntry {
         self.live && self.quota_bytes.is_some_and(|quota| self.charged_bytes() > quota)
     }
 
-    /// The same, with what publications under way will add.
-    pub(in crate::store) fn promised_bytes(&self) -> u64 {
-        self.charged_bytes() + self.reserved_bytes
+    pub(in crate::store) fn never_evicts(&self) -> bool {
+        self.evict == TenantEviction::Never
     }
 }
 

@@ -4,7 +4,8 @@
 //! while that holds is *set aside*: it leaves the order for a queue of its tenant's. So a search steps over each
 //! such key once, not once an eviction, however many cold keys a reserve protects; one search sets a bounded number
 //! aside under the lock. What was set aside was colder than all that stayed in the order, so once its tenant has more
-//! than its reserve, these keys go first. A key that is used goes back into the order.
+//! than its reserve, these keys go first. A key that is used goes back into the order. All keys of a tenant that never evicts
+//! count as reserved.
 //!
 //! A value that was finished a moment ago may be about to get its name, and goes only where no other key can, the oldest of
 //! them first ([`crate::store::evict`]).
@@ -29,6 +30,9 @@ pub enum Search {
 impl TenantEntry {
     /// What nobody else's pressure can take of it.
     pub(super) fn held_bytes(&self) -> u64 {
+        if self.never_evicts() {
+            return self.charged_bytes().max(self.pinned_bytes);
+        }
         self.pinned_bytes.max(self.reserve_bytes.min(self.charged_bytes()))
     }
 }
@@ -98,15 +102,13 @@ impl Index {
         }
     }
 
-    /// What all tenants but one have reserved.
-    pub(in crate::store) fn reserves_but(&self, number: Option<u32>) -> u64 {
-        let others = self.tenants.iter().filter(|t| t.live && Some(t.home.number) != number);
-        others.fold(0, |sum, t| sum.saturating_add(t.reserve_bytes))
-    }
-
     /// The coldest value that may go, of one tenant or of all, other than `protect` and `skip`. Of all, a tenant keeps
     /// its reserve.
     pub fn victim_of(&mut self, tenant: Option<u32>, protect: Option<NodeId>, skip: &[NodeId]) -> Search {
+        if tenant.and_then(|number| self.tenants.get(number as usize)).is_some_and(TenantEntry::never_evicts)
+        {
+            return Search::Nothing;
+        }
         let asked = |_: &Index, _: &Node, id| Some(id) != protect && !skip.contains(&id);
         self.victim(tenant, &asked)
     }
@@ -174,7 +176,7 @@ impl Index {
         if self.order.set_aside_len() == 0 {
             return None;
         }
-        let with_surplus = |t: &&TenantEntry| t.charged_bytes() >= t.reserve_bytes;
+        let with_surplus = |t: &&TenantEntry| !t.never_evicts() && t.charged_bytes() >= t.reserve_bytes;
         self.tenants.iter().filter(with_surplus).find_map(|t| {
             // Where the coldest are larger than what there is above the reserve, no more than these are asked.
             let coldest = self.order.set_aside_of(t.home.number).take(limits::ASKED_OF_ASIDE);
@@ -186,7 +188,9 @@ impl Index {
     fn is_reserved(&self, slot: Slot) -> bool {
         let node = self.at(slot);
         let tenant = self.tenants.get(node.tenant as usize);
-        tenant.is_some_and(|t| t.charged_bytes().saturating_sub(node.blocks * 512) < t.reserve_bytes)
+        tenant.is_some_and(|t| {
+            t.never_evicts() || t.charged_bytes().saturating_sub(node.blocks * 512) < t.reserve_bytes
+        })
     }
 
     /// Whether a tenant is being removed.

@@ -96,6 +96,7 @@ impl Store {
             quota_bytes: limits.quota_bytes,
             ttl_seconds: limits.ttl_seconds,
             reserve_bytes: limits.reserve_bytes.unwrap_or(0),
+            evict: limits.evict,
             reserved_bytes: 0,
             live: true,
         });

@@ -30,8 +30,7 @@ impl Store {
         reason: Reason,
     ) -> u64 {
         let is_over = |index: &Index| {
-            index.charged().bytes + index.reserved_bytes > target_bytes
-                || target_keys.is_some_and(|max| index.charged().keys > max)
+            index.promised().bytes > target_bytes || target_keys.is_some_and(|max| index.charged().keys > max)
         };
         self.evict_while(is_over, reason, false)
     }
@@ -58,7 +57,7 @@ impl Store {
         self.evict_while(|index| index.charged().keys > target, Reason::FreeSpace, waited)
     }
 
-    fn evict_while(&self, is_over: impl Fn(&Index) -> bool, reason: Reason, waited: bool) -> u64 {
+    pub(super) fn evict_while(&self, is_over: impl Fn(&Index) -> bool, reason: Reason, waited: bool) -> u64 {
         let (mut stuck, mut evicted) = (Vec::new(), 0);
         while stuck.len() < limits::STUCK_VICTIMS {
             let victim = {
@@ -66,7 +65,7 @@ impl Store {
                 if !is_over(&index) {
                     return evicted;
                 }
-                let (used, newest) = (index.charged().bytes + index.reserved_bytes, index.newest);
+                let (used, newest) = (index.promised().bytes, index.newest);
                 match reason {
                     Reason::FreeSpace => index.victim_for_space(&stuck),
                     // What others made room for just now is not what goes to have some left.
@@ -125,7 +124,10 @@ impl Store {
             let index = self.index.lock();
             // What has outgrown every quota has no writer or pin that keeps it.
             let free = |n: &Node| reason == Reason::Overgrown || !n.pinned && !index.is_in_use(id);
-            index.linked(id).is_ok_and(free) && !index.in_transaction(id)
+            // Its tenant may have stopped evicting since it was chosen.
+            let is_kept =
+                index.is_never_evicted(id) && !matches!(reason, Reason::Expired | Reason::Overgrown);
+            index.linked(id).is_ok_and(free) && !is_kept && !index.in_transaction(id)
         };
         if !evictable {
             return Ok(None);

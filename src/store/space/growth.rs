@@ -63,7 +63,8 @@ impl Store {
     pub(in crate::store) fn is_beyond_quota(&self, id: NodeId) -> bool {
         let index = self.index.lock();
         let has = index.linked(id).map_or(0, |n| n.blocks * 512);
-        index.room_in_place(id, self.quota_bytes()).is_some_and(|room| has > room)
+        !index.is_never_evicted(id)
+            && index.room_in_place(id, self.quota_bytes()).is_some_and(|room| has > room)
     }
 
     /// Room for a value that is being written to have so many bytes.
@@ -101,23 +102,29 @@ impl Store {
         self.room_to_pin(&home, file, bytes.saturating_sub(pinned_bytes))
     }
 
-    /// Allocates for a value that is being written or, with its node, edited in place.
+    /// Allocates for the value of a node, which is staged or edited in place.
     ///
     /// One call takes any amount at once, and the watch would come too late. So one is carried out after the other, and
     /// each counts what is being written by then. Where the disk is short, eviction makes room.
-    pub fn allocate(self: &Arc<Self>, file: &File, edited: Option<NodeId>, range: Allocation) -> Result<()> {
+    pub fn allocate(
+        self: &Arc<Self>,
+        id: NodeId,
+        file: &File,
+        is_edited: bool,
+        range: Allocation,
+    ) -> Result<()> {
         let Allocation { mode, offset, length } = range;
-        if mode & libc::FALLOC_FL_PUNCH_HOLE != 0 {
+        if mode & libc::FALLOC_FL_PUNCH_HOLE != 0 || self.grant(id, file, offset.saturating_add(length))? {
             return os::fallocate(file, mode, offset, length);
         }
         let _alone = self.capacity.allocations.lock();
         let attr = os::stat(file)?;
         let (has, leaves) = (attr.allocated_bytes(), range.leaves(&attr));
-        let most = edited.map_or_else(|| self.largest_value_bytes(), |id| self.most_in_place(id));
+        let most = if is_edited { self.most_in_place(id) } else { self.largest_value_bytes() };
         if leaves > most {
             return Err(self.no_space("the value would be larger than the quota"));
         }
-        if let Some(id) = edited {
+        if is_edited {
             self.room_to_stay_pinned(id, file, leaves)?;
         }
         let more = leaves - has;
@@ -207,6 +214,9 @@ impl Store {
     fn overgrown(&self, id: NodeId, bytes: u64) -> Result<()> {
         let of_tenant = {
             let index = self.index.lock();
+            if index.is_never_evicted(id) {
+                return Ok(());
+            }
             let unpinned = index.linked(id).is_ok_and(|n| !n.pinned);
             index.tenant_of(id).ok().filter(|_| unpinned).map(|t| (t.quota_bytes, Arc::clone(&t.home)))
         };

@@ -3,6 +3,7 @@
 mod eviction;
 mod floor;
 pub mod growth;
+pub(super) mod hard_quota;
 mod late_space;
 mod maintenance;
 pub mod quota;

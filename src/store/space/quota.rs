@@ -3,7 +3,7 @@
 //! INVARIANT: used + reserved bytes never pass the quota through a publication; a replacement reserves its whole size
 //! while the old value still counts. Where they are past it already, since the quota was cut, a publication frees twice
 //! what it adds, and the rest is the keeper's: nobody waits for all of it. Values being written are staged outside that sum: nothing is evicted for a value
-//! before its writer closes it.
+//! before its writer closes it, except in a tenant that never evicts (`hard_quota`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -88,7 +88,7 @@ impl Store {
             Kind::Invalid,
             format!(
                 "the reserves of all tenants would add up to {reserved} bytes, more than the {quota_bytes} bytes of the \
-                 store's quota; reserve less, or give the store more"
+                 store's quota (a tenant that never evicts reserves its whole quota); reserve less, or give the store more"
             ),
         ))
     }
@@ -128,7 +128,7 @@ impl Store {
     pub fn must_evict_for(&self, bytes: u64) -> bool {
         let index = self.index.lock();
         let keys_full = self.settings.quota.max_keys.is_some_and(|max| index.charged().keys >= max);
-        index.charged().bytes + index.reserved_bytes + bytes > self.quota_bytes() || keys_full
+        index.promised().bytes + bytes > self.quota_bytes() || keys_full
     }
 
     /// Promises `bytes` to a publication that will replace `old`, evicting what it must. Fails before anything is
@@ -151,7 +151,7 @@ impl Store {
             }
             let old_bytes =
                 old.and_then(|id| index.linked(id).ok()).filter(|n| !n.pinned).map_or(0, |n| n.blocks * 512);
-            if bytes + index.held_from(home.number) + old_bytes > quota {
+            if bytes + index.held_from(home.number) + index.granted().bytes + old_bytes > quota {
                 drop(index);
                 return Err(
                     self.no_space("the value cannot be made to fit beside what is pinned or reserved")
@@ -172,10 +172,9 @@ impl Store {
         loop {
             let (victim, reason) = {
                 let mut index = self.index.lock();
-                let tenant = &index.tenants[home.number as usize];
-                let tenant_over = tenant.promised_bytes() + bytes > most.tenant_bytes;
-                let keys_full = adds_key && index.charged().keys + index.reserved_keys >= most.keys;
-                let over = index.charged().bytes + index.reserved_bytes + bytes > most.bytes || keys_full;
+                let tenant_over = index.promised_to(home.number) + bytes > most.tenant_bytes;
+                let keys_full = adds_key && index.promised().keys >= most.keys;
+                let over = index.promised().bytes + bytes > most.bytes || keys_full;
                 if !over && !tenant_over {
                     let keys = u64::from(adds_key);
                     index.reserved_bytes += bytes;
@@ -220,11 +219,11 @@ impl Store {
         let most = |limit: Option<u64>, now: u64, more: u64| {
             limit.map_or(u64::MAX, |limit| limit.max(now.saturating_sub(more)))
         };
-        let charged = index.charged();
+        let promised = index.promised();
         SpaceLimits {
-            bytes: most(Some(self.quota_bytes()), charged.bytes + index.reserved_bytes, bytes),
-            keys: most(self.settings.quota.max_keys, charged.keys + index.reserved_keys, 1),
-            tenant_bytes: most(tenant.quota_bytes, tenant.promised_bytes(), bytes),
+            bytes: most(Some(self.quota_bytes()), promised.bytes, bytes),
+            keys: most(self.settings.quota.max_keys, promised.keys, 1),
+            tenant_bytes: most(tenant.quota_bytes, index.promised_to(tenant.home.number), bytes),
         }
     }
 
@@ -233,7 +232,7 @@ impl Store {
     pub(in crate::store) fn fits_beside_all(&self, home: Option<&TenantEpoch>, more: Usage) -> Result<()> {
         let percent = self.settings.quota.high_percent;
         let index = self.index.lock();
-        let (used, high) = (index.charged().bytes + index.reserved_bytes, self.percent_of_quota(percent));
+        let (used, high) = (index.promised().bytes, self.percent_of_quota(percent));
         if used + more.bytes > high {
             return Err(Error::new(
                 Kind::NoSpace,
@@ -243,7 +242,7 @@ impl Store {
                 ),
             ));
         }
-        let keys = index.charged().keys + index.reserved_keys;
+        let keys = index.promised().keys;
         if let Some(max) = self.settings.quota.max_keys
             && keys + more.keys > (u128::from(max) * u128::from(percent) / 100) as u64
         {
@@ -258,7 +257,7 @@ impl Store {
         if let Some(home) = home
             && let tenant = &index.tenants[home.number as usize]
             && let Some(quota) = tenant.quota_bytes
-            && tenant.promised_bytes() + more.bytes > quota
+            && index.promised_to(home.number) + more.bytes > quota
         {
             return Err(Error::new(
                 Kind::TenantQuota,
@@ -356,7 +355,7 @@ impl Store {
         let space = self.space()?;
         let can_go = {
             let index = self.index.lock();
-            index.charged().bytes.saturating_sub(index.pinned_bytes)
+            index.charged().bytes.saturating_sub(index.held_bytes)
         };
         if space.available_bytes.saturating_add(can_go) >= least {
             let floor = free_floor(&space).saturating_add(bytes);

@@ -30,20 +30,20 @@ fn allocations_are_judged_by_all_that_is_written() {
     bench.stop_keeper();
     let begin = |name| stage(&bench, default_dir(&bench), name, b"").unwrap();
     let (first, second) = (begin(b"a"), begin(b"b"));
-    bench.allocate(first.file(), None, range(0, 600 * KIB)).unwrap();
-    let refused = bench.allocate(second.file(), None, range(0, 600 * KIB)).unwrap_err();
+    bench.allocate(first.node(), first.file(), false, range(0, 600 * KIB)).unwrap();
+    let refused = bench.allocate(second.node(), second.file(), false, range(0, 600 * KIB)).unwrap_err();
     assert_eq!((refused.kind(), allocated(second.file())), (Kind::NoSpace, 0));
-    bench.allocate(second.file(), None, range(0, 300 * KIB)).unwrap();
+    bench.allocate(second.node(), second.file(), false, range(0, 300 * KIB)).unwrap();
     // What is there already takes nothing, and a hole before it is no space.
-    bench.allocate(first.file(), None, range(0, 600 * KIB)).unwrap();
-    bench.allocate(first.file(), None, range(100 * KIB, 100 * KIB)).unwrap();
-    bench.allocate(second.file(), None, range(1 << 40, 4 * KIB)).unwrap();
+    bench.allocate(first.node(), first.file(), false, range(0, 600 * KIB)).unwrap();
+    bench.allocate(first.node(), first.file(), false, range(100 * KIB, 100 * KIB)).unwrap();
+    bench.allocate(second.node(), second.file(), false, range(1 << 40, 4 * KIB)).unwrap();
     // A key that is edited in place grows beside them.
     let (file, _) = bench.begin_edit(child(&bench, b"k")).unwrap().unwrap();
-    let edited = Some(child(&bench, b"k"));
-    assert_eq!(bench.allocate(&file, edited, range(0, 200 * KIB)).unwrap_err().kind(), Kind::NoSpace);
+    let edited = child(&bench, b"k");
+    assert_eq!(bench.allocate(edited, &file, true, range(0, 200 * KIB)).unwrap_err().kind(), Kind::NoSpace);
     drop(first);
-    bench.allocate(&file, edited, range(0, 200 * KIB)).unwrap();
+    bench.allocate(edited, &file, true, range(0, 200 * KIB)).unwrap();
     bench.end_edit(child(&bench, b"k"), &file).unwrap();
     drop(second);
     assert_eq!(names(&bench), ["k"]);

@@ -81,6 +81,13 @@ impl Store {
         file: &File,
         passed: Option<Summed>,
     ) -> Result<()> {
+        let ended = self.remove_editor(id, file, passed);
+        // Only now does usage count all that was written.
+        self.index.lock().end_grant(id);
+        ended
+    }
+
+    fn remove_editor(&self, id: NodeId, file: &File, passed: Option<Summed>) -> Result<()> {
         self.forget_edited(id);
         let (left, linked) = {
             let mut index = self.index.lock();
@@ -149,7 +156,7 @@ impl Store {
     /// Sets the length of a linked value that nobody has open for writing.
     pub fn truncate(&self, id: NodeId, size_bytes: u64) -> Result<()> {
         let (file, _) = self.edit(id)?.ok_or_else(|| Error::new(Kind::NotFound, "no such key any more"))?;
-        let done = os::truncate(&file, size_bytes);
+        let done = self.resize(id, &file, size_bytes, || os::truncate(&file, size_bytes));
         self.end_edit(id, &file)?;
         done
     }

@@ -172,6 +172,7 @@ impl Staged {
 impl Drop for Staged {
     fn drop(&mut self) {
         self.discard();
+        self.store.index.lock().end_grant(self.node);
         // Until now somebody may have gone on writing.
         if self.progress == PublishProgress::Discarded {
             self.store.forget_staged(&self.name);
@@ -221,9 +222,9 @@ impl Store {
         let node = self.index.lock().add_pending(parent, name, home.number, kind, dir);
         let (file, fate) = (Arc::new(file), Arc::new(StagedState::default()));
         if kind == RecordKind::File {
-            self.watch_staged(&home, &staged_name, &file, &fate);
+            self.watch_staged((&home, node), &staged_name, &file, &fate);
         }
-        Ok(Staged {
+        let staged = Staged {
             file,
             name: staged_name,
             home,
@@ -239,7 +240,11 @@ impl Store {
             fate,
             passing: checksum::passing(self).filter(|_| kind == RecordKind::File),
             edits: self.writes.edits.of(node),
-        })
+        };
+        if kind == RecordKind::File {
+            self.grant_new(node)?;
+        }
+        Ok(staged)
     }
 
     /// Makes a staged value the value of its key; the node that it replaced, if any. On an error nothing has changed
@@ -287,13 +292,14 @@ impl Store {
             bytes: os::stat(&*staged.file)?.allocated_bytes(),
             key: staged.kind != RecordKind::Directory,
         };
-        if staged.kind == RecordKind::File {
+        let is_granted = self.publishes_on_grant(staged.node, payload_bytes);
+        if staged.kind == RecordKind::File && !is_granted {
             if staged.pinned {
                 self.room_to_pin(&home, &staged.file, needs.bytes.saturating_sub(self.pinned_bytes_of(old)))?;
             }
             self.keep_free(needs.bytes)?;
         }
-        let _reservation = self.reserve(&home, needs, old)?;
+        let _reservation = if is_granted { None } else { Some(self.reserve(&home, needs, old)?) };
         let is_on_disk = staged.written_out || staged.kind == RecordKind::Directory;
         if self.durable() || !is_on_disk && self.syncs(&staged.file)? {
             step!("publish.sync");

@@ -31,6 +31,7 @@ const REST: Duration = Duration::from_secs(3600);
 /// A value in staging.
 struct Staging {
     home: Arc<TenantEpoch>,
+    node: NodeId,
     file: Weak<File>,
     fate: Weak<StagedState>,
 }
@@ -120,6 +121,8 @@ struct WriteSample {
     edited: Option<NodeId>,
     /// Whose it is.
     tenant: u32,
+    /// Its space was granted before it was written: it is never emptied.
+    is_granted: bool,
 }
 
 impl WriteSample {
@@ -132,13 +135,13 @@ impl WriteSample {
 impl Store {
     pub(super) fn watch_staged(
         &self,
-        home: &Arc<TenantEpoch>,
+        (home, node): (&Arc<TenantEpoch>, NodeId),
         name: &str,
         file: &Arc<File>,
         fate: &Arc<StagedState>,
     ) {
         let (home, file, fate) = (Arc::clone(home), Arc::downgrade(file), Arc::downgrade(fate));
-        self.writes.watch.written.lock().staged.insert(name.to_owned(), Staging { home, file, fate });
+        self.writes.watch.written.lock().staged.insert(name.to_owned(), Staging { home, node, file, fate });
         self.wake_watch();
     }
 
@@ -268,6 +271,7 @@ impl Store {
         let (quota, watched) = (self.quota_bytes(), looks.len() + lost.len());
         let left = self.look_at_left();
         self.count_what_rests(&looks);
+        let granted: u64 = looks.extract_if(.., |look| look.is_granted).map(|look| look.bytes).sum();
         // Those that are lost already go first, then what was not accepted.
         looks.sort_by_key(|l| (l.fate.is_doomed(), l.fate.beyond_accepted(l.bytes), l.bytes));
         let mut sum: u64 = looks.iter().map(|l| l.bytes).sum();
@@ -294,7 +298,7 @@ impl Store {
         }
         let near = (near || left || !lost.is_empty()) && watched <= limits::WATCHED_CLOSELY;
         self.writes.watch.near.store(near, Ordering::Relaxed);
-        self.writes.staged_bytes.store(sum, Ordering::Relaxed);
+        self.writes.staged_bytes.store(sum + granted, Ordering::Relaxed);
     }
 
     /// What is being written, and of that what can never be kept: all of it where the disk is full.
@@ -305,11 +309,11 @@ impl Store {
             let staged =
                 written.staged.values().filter_map(|w| Some((w.file.upgrade()?, w.fate.upgrade()?, w)));
             let edited = written.edited.iter();
-            looks.extend(staged.map(|(file, fate, w)| (file, fate, Err(w.home.number))));
-            looks.extend(edited.map(|(id, e)| (Arc::clone(&e.file), Arc::clone(&e.fate), Ok(*id))));
+            looks.extend(staged.map(|(file, fate, w)| (file, fate, w.node, Err(w.home.number))));
+            looks.extend(edited.map(|(id, e)| (Arc::clone(&e.file), Arc::clone(&e.fate), *id, Ok(*id))));
         }
         let (mut kept, mut lost) = (Vec::new(), Vec::new());
-        for (file, fate, of) in looks {
+        for (file, fate, node, of) in looks {
             let edited = of.ok();
             let Ok(attr) = os::stat_unsettled(&*file) else { continue };
             let allocated_bytes = attr.allocated_bytes();
@@ -322,9 +326,21 @@ impl Store {
             let missed = full && (edited.is_none() || bytes >= limits::EDIT_ON_FULL_DISK_BYTES);
             let outgrown = allocated_bytes > counted.most.unwrap_or(largest);
             let doomed = counted.most.is_some() && fate.is_doomed();
-            let to =
-                if missed || outgrown || doomed || fate.is_being_emptied() { &mut lost } else { &mut kept };
-            to.push(WriteSample { bytes, allocated_bytes, file, fate, edited, tenant: counted.tenant });
+            let is_granted = self.index.lock().is_granted(node, attr.size_bytes);
+            let to = if !is_granted && (missed || outgrown) || doomed || fate.is_being_emptied() {
+                &mut lost
+            } else {
+                &mut kept
+            };
+            to.push(WriteSample {
+                bytes,
+                allocated_bytes,
+                file,
+                fate,
+                edited,
+                tenant: counted.tenant,
+                is_granted,
+            });
         }
         (kept, lost)
     }
@@ -368,7 +384,7 @@ impl Store {
             }
         }
         for (id, look) in rested {
-            if look.allocated_bytes > self.most_in_place(id) {
+            if !look.is_granted && look.allocated_bytes > self.most_in_place(id) {
                 // Another one that came to rest just now has taken its room.
                 self.doom_edit(id);
                 continue;

@@ -1,0 +1,81 @@
+//! Grants: space promised to files that are open for writing in a tenant that never evicts.
+//!
+//! A grant is for the whole file. The part that usage already counts is subtracted whenever grants are summed, so publishing,
+//! recounting or unlinking the file needs no bookkeeping here.
+
+use std::collections::HashMap;
+
+use super::tenant_entry::Usage;
+use super::{Index, NodeId, NodeState};
+
+/// Space promised to one file.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::store) struct Grant {
+    pub(in crate::store) tenant: u32,
+    pub(in crate::store) bytes: u64,
+}
+
+impl Index {
+    /// Whether a node belongs to a tenant that never evicts.
+    pub(in crate::store) fn is_never_evicted(&self, id: NodeId) -> bool {
+        self.tenant_of(id).is_ok_and(|tenant| tenant.never_evicts())
+    }
+
+    /// Whether a file of this length has a grant that covers it.
+    pub(in crate::store) fn is_granted(&self, id: NodeId, size_bytes: u64) -> bool {
+        self.grants.get(&id).is_some_and(|grant| size_bytes <= grant.bytes)
+    }
+
+    /// Ends a node's grant, unless it still has a writer.
+    pub(in crate::store) fn end_grant(&mut self, id: NodeId) {
+        if !self.grants.is_empty() && !self.get(id).is_ok_and(|node| node.writers > 0) {
+            self.grants.remove(&id);
+        }
+    }
+
+    /// Granted space that usage does not count yet.
+    pub(in crate::store) fn granted(&self) -> Usage {
+        let adds_key = |id| self.is_staged(id) && self.replaced_by(id).is_none();
+        self.grants.iter().fold(Usage::default(), |sum, (&id, grant)| Usage {
+            bytes: sum.bytes.saturating_add(grant.bytes.saturating_sub(self.counted_bytes(id))),
+            keys: sum.keys + u64::from(adds_key(id)),
+        })
+    }
+
+    /// All that counts against the store's quota: records, publications under way and grants.
+    pub(in crate::store) fn promised(&self) -> Usage {
+        let (charged, granted) = (self.charged(), self.granted());
+        Usage {
+            bytes: (charged.bytes + self.reserved_bytes).saturating_add(granted.bytes),
+            keys: charged.keys + self.reserved_keys + granted.keys,
+        }
+    }
+
+    /// The same for a tenant's quota. Here a replacement may use the space of the value it replaces, as after O_TRUNC on any
+    /// filesystem; several replacements of one value share that space.
+    pub(in crate::store) fn promised_to(&self, number: u32) -> u64 {
+        let mut by_key: HashMap<NodeId, u64> = HashMap::new();
+        for (&id, grant) in self.grants.iter().filter(|(_, grant)| grant.tenant == number) {
+            let bytes = by_key.entry(self.replaced_by(id).unwrap_or(id)).or_default();
+            *bytes = bytes.saturating_add(grant.bytes);
+        }
+        let tenant = &self.tenants[number as usize];
+        let uncounted = by_key.into_iter().map(|(id, bytes)| bytes.saturating_sub(self.counted_bytes(id)));
+        uncounted.fold(tenant.charged_bytes() + tenant.reserved_bytes, u64::saturating_add)
+    }
+
+    fn counted_bytes(&self, id: NodeId) -> u64 {
+        self.linked(id).map_or(0, |node| node.blocks * 512)
+    }
+
+    fn is_staged(&self, id: NodeId) -> bool {
+        self.get(id).is_ok_and(|node| node.state == NodeState::Pending)
+    }
+
+    /// The value that a staged one would replace now.
+    fn replaced_by(&self, id: NodeId) -> Option<NodeId> {
+        let node = self.get(id).ok().filter(|_| self.is_staged(id))?;
+        let parent = self.parent_of(node);
+        self.dir(parent).ok().and_then(|_| self.child(parent, &node.name))
+    }
+}

@@ -1,0 +1,144 @@
+//! The quota of a tenant that never evicts: space is granted before a file grows, so its close cannot fail for lack of it.
+//!
+//! The mount has every write of such a tenant come to the daemon. Writes through a mapping do not, so a grant covers a file's
+//! whole length, holes included. Room in the store and on the disk is made when the grant is given, by evicting other tenants' keys.
+
+use std::cell::Cell;
+use std::fs::File;
+
+use crate::error::{Error, Kind, Result};
+use crate::os;
+use crate::store::Store;
+use crate::store::counters::Reason;
+use crate::store::index::grants::Grant;
+use crate::store::index::tenant_entry::Usage;
+use crate::store::index::{Index, NodeId};
+
+/// The unit of grants. A file that grows is granted one more, which its record's attributes may take.
+pub(in crate::store) const BLOCK_BYTES: u64 = 4096;
+
+fn in_blocks(bytes: u64) -> u64 {
+    bytes.div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES)
+}
+
+impl Store {
+    /// Whether a node's tenant never evicts: then [`Store::grant`] must be asked before its file grows.
+    pub fn needs_grant(&self, id: NodeId) -> bool {
+        self.index.lock().is_never_evicted(id)
+    }
+
+    /// Grants a file that is open for writing the space up to `end`, and at least its length. `false` in a tenant that evicts,
+    /// where nothing is granted.
+    ///
+    /// # Errors
+    /// [`Kind::TenantQuota`]; [`Kind::NoSpace`] where the store or its disk has no room.
+    pub fn grant(&self, id: NodeId, file: &File, end: u64) -> Result<bool> {
+        if !self.needs_grant(id) {
+            return Ok(false);
+        }
+        let (has, needs) = (in_blocks(os::stat(file)?.size_bytes), in_blocks(end));
+        self.raise_grant(id, if needs > has { needs.saturating_add(BLOCK_BYTES) } else { has })?;
+        Ok(true)
+    }
+
+    /// Grants a new, empty file its key and the block for its record.
+    pub(in crate::store) fn grant_new(&self, id: NodeId) -> Result<()> {
+        if self.needs_grant(id) { self.raise_grant(id, BLOCK_BYTES) } else { Ok(()) }
+    }
+
+    /// Has `truncate` set the length of a file that is open for writing. Its grant, if it needs one, follows the length.
+    pub fn resize(
+        &self,
+        id: NodeId,
+        file: &File,
+        size_bytes: u64,
+        truncate: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        if !self.needs_grant(id) {
+            return truncate();
+        }
+        if size_bytes >= os::stat(file)?.size_bytes {
+            return self.grant(id, file, size_bytes).and_then(|_| truncate());
+        }
+        truncate()?;
+        if let Some(grant) = self.index.lock().grants.get_mut(&id) {
+            grant.bytes = grant.bytes.min(in_blocks(size_bytes) + BLOCK_BYTES);
+        }
+        self.recount(id, file)
+    }
+
+    /// Whether a staged value's grant covers its publication. Where it was written past its grant, that ends, and the value is judged
+    /// as any other.
+    pub(in crate::store) fn publishes_on_grant(&self, id: NodeId, size_bytes: u64) -> bool {
+        let mut index = self.index.lock();
+        let is_granted = index.is_granted(id, size_bytes);
+        if !is_granted {
+            index.end_grant(id);
+        }
+        is_granted
+    }
+
+    fn raise_grant(&self, id: NodeId, bytes: u64) -> Result<()> {
+        let mut index = self.index.lock();
+        if index.is_granted(id, bytes) {
+            return Ok(());
+        }
+        let tenant = index.get(id)?.tenant;
+        let (before, tenant_before) = (index.promised(), index.promised_to(tenant));
+        let old = index.grants.insert(id, Grant { tenant, bytes });
+        let mut granted = self.check_grant(&index, tenant, (before.bytes, tenant_before));
+        if granted.is_ok() {
+            let after = index.promised();
+            drop(index);
+            granted = self.evict_for_grant(before, after);
+            index = self.index.lock();
+        }
+        if granted.is_err() {
+            index.grants.remove(&id);
+            index.grants.extend(old.map(|old| (id, old)));
+        }
+        granted
+    }
+
+    /// Refuses the grant just entered where no eviction could make room for it. One that adds nothing is never refused.
+    fn check_grant(&self, index: &Index, number: u32, (before, tenant_before): (u64, u64)) -> Result<()> {
+        let tenant = &index.tenants[number as usize];
+        let quota = tenant.quota_bytes.unwrap_or(u64::MAX);
+        if index.promised_to(number) > quota.max(tenant_before) {
+            let name = &tenant.home.tenant;
+            let sentence = format!(
+                "tenant {name} never evicts and uses {tenant_before} of {quota} bytes; delete some of its keys, or raise its quota"
+            );
+            return Err(Error::new(Kind::TenantQuota, sentence));
+        }
+        let stays = index.held_bytes.saturating_add(index.granted().bytes);
+        if stays > self.quota_bytes() && index.promised().bytes > before {
+            return Err(Error::new(
+                Kind::NoSpace,
+                "the store is full of keys that cannot be evicted; raise its quota",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Makes room in the store and on its disk for what a grant has added. In a store that was over its quota before, the rest is left
+    /// to background eviction.
+    fn evict_for_grant(&self, before: Usage, after: Usage) -> Result<()> {
+        let most = |limit: u64, before: u64, after: u64| {
+            if after > before { limit.max(before.saturating_sub(after - before)) } else { u64::MAX }
+        };
+        let most_bytes = most(self.quota_bytes(), before.bytes, after.bytes);
+        let most_keys = most(self.settings.quota.max_keys.unwrap_or(u64::MAX), before.keys, after.keys);
+        let was_over = Cell::new(false);
+        let is_over = |index: &Index| {
+            let promised = index.promised();
+            was_over.set(promised.bytes > most_bytes || promised.keys > most_keys);
+            was_over.get()
+        };
+        self.evict_while(is_over, Reason::Quota, true);
+        if was_over.get() {
+            return Err(self.no_space("nothing can be evicted for the write"));
+        }
+        if after.bytes > before.bytes { self.free_for(after.bytes - before.bytes) } else { Ok(()) }
+    }
+}
