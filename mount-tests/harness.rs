@@ -55,11 +55,22 @@ impl Output {
     }
 }
 
+/// Names the socket that a daemon in the background logs to.
+pub(crate) const SYSLOG_SOCKET: &str = "FENCEFS_SYSLOG_SOCKET";
+
+/// Keeps daemons out of the machine's journal: they log to a test's own socket, or nowhere.
+fn without_system_log(command: &mut Command) {
+    if !command.get_envs().any(|(name, _)| name == SYSLOG_SOCKET) {
+        command.env(SYSLOG_SOCKET, "");
+    }
+}
+
 /// Runs a command to its end, or kills it. Output goes through files, so that a daemon which kept them open is no hang.
 #[track_caller]
 pub(crate) fn run(command: &mut Command) -> Output {
     let (mut out, mut err) = (tempfile::tempfile().unwrap(), tempfile::tempfile().unwrap());
     command.stdin(Stdio::null()).stdout(out.try_clone().unwrap()).stderr(err.try_clone().unwrap());
+    without_system_log(command);
     let mut child = command.process_group(0).spawn().unwrap_or_else(|e| panic!("{command:?}: {e}"));
     let mut status = None;
     if !wait_until(COMMAND_TIMEOUT, || {
@@ -350,6 +361,7 @@ impl Mount {
         }
         command.args(&self.args);
         command.envs(self.env.iter().map(|(name, value)| (name, value)));
+        without_system_log(&mut command);
         command
     }
 

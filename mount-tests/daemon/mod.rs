@@ -4,6 +4,7 @@ mod at_rest;
 mod awake;
 mod disk_faults;
 mod fsck;
+mod logs;
 mod pid_namespace;
 mod recovery;
 mod store_dir;

@@ -139,7 +139,7 @@ pub(in crate::cli) struct MountArgs {
     /// What the daemon logs
     #[arg(long, value_name = "LEVEL", value_parser = named(&LEVELS), default_value = "warn", help_heading = LOGGING)]
     pub(super) log_level: LevelFilter,
-    /// Where it logs to [default: stderr in the foreground, else nowhere]
+    /// Where it logs to [default: stderr in the foreground, else syslog or the journal]
     #[arg(long, value_name = "FILE", help_heading = LOGGING)]
     pub(super) log_file: Option<PathBuf>,
 

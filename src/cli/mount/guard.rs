@@ -3,8 +3,8 @@
 //! A daemon that is killed should end its mount by itself: the kernel aborts a connection that nobody serves. But a
 //! thread of it may stand in the kernel at that moment, waiting to have a directory's entry forgotten, for a lock that
 //! some program holds which waits for the daemon; neither can go on, and no signal ends either of them. The guard is
-//! told of the death of the daemon's main thread by the kernel and ends the wait from outside. It can do nothing else:
-//! all it holds is the file that aborts this one connection, which does nothing once the connection is gone.
+//! told of the death of the daemon's main thread by the kernel and ends the wait from outside. Its only power is
+//! the file that aborts this one connection, which does nothing once the connection is gone. It also logs the death.
 //!
 //! With `--supervise` another daemon is to take the connection over, and the guard aborts it only where that cannot be:
 //! where a thread of the dead daemon is left that does not merely wait for the kernel to forget an entry.
@@ -28,11 +28,11 @@ use rustix::time::Timespec;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
 
-use super::{privileges, sd_notify};
+use super::{logging, privileges, sd_notify};
 use crate::cli::mountinfo;
 use crate::error::{Error, Result};
 use crate::fuse::HELD_THREADS;
-use crate::os::{device, process};
+use crate::os::{self, device, process};
 
 /// How long a daemon whose mount can be taken over may take to be gone, with all of its threads.
 const GRACE: Duration = Duration::from_secs(2);
@@ -48,33 +48,60 @@ pub(in crate::cli) struct GuardArgs {
     /// Who starts another daemon, which takes the mount over: abort only if neither can
     #[arg(long, value_name = "PID")]
     supervisor: Option<i32>,
-    /// Its mount, for people who look at the list of processes
+    /// Log to syslog
+    #[arg(long)]
+    syslog: bool,
+    /// Its mount
     #[arg(value_name = "MOUNTPOINT")]
-    _mountpoint: std::path::PathBuf,
+    mountpoint: std::path::PathBuf,
+}
+
+/// Held by a daemon while it serves. The file is the guard's stdout, and is emptied on drop: if it is not empty when the daemon
+/// is gone, the daemon was killed or has crashed.
+pub(super) struct RunningMark(File);
+
+impl Drop for RunningMark {
+    fn drop(&mut self) {
+        if let Err(e) = os::truncate(&self.0, 0) {
+            log::warn!("the guard will report this stop as a crash: {e}");
+        }
+    }
 }
 
 /// Starts the guard of a live mount. To be called by the main thread, whose death it waits for. A mount that cannot
 /// have a guard is a mount all the same.
-pub(super) fn start(mountpoint: &Path) {
-    let started = mountinfo::read().and_then(|mounts| match mountinfo::topmost(&mounts, mountpoint) {
-        Some(mount) => try_start(mountpoint, mount.device.1, None),
-        None => Ok(()),
+pub(super) fn start(mountpoint: &Path, log_file: Option<&File>) -> Option<RunningMark> {
+    let started = mountinfo::read().and_then(|mounts| {
+        let Some(mount) = mountinfo::topmost(&mounts, mountpoint) else { return Ok(None) };
+        let mark = os::memory_file("running")?;
+        os::truncate(&mark, 1)?;
+        try_start(mountpoint, mount.device.1, None, [Some(&mark), log_file])?;
+        Ok(Some(RunningMark(mark)))
     });
-    tell(started);
+    tell(started).flatten()
 }
 
-/// The same for the mount of a connection that another daemon may take over.
+/// The same for the mount of a connection that another daemon may take over. Its supervisor logs a death.
 pub(super) fn start_patient(mountpoint: &Path, connection: u32) {
-    tell(try_start(mountpoint, connection, getppid()));
+    tell(try_start(mountpoint, connection, getppid(), [None, None]));
 }
 
-fn tell(started: Result<()>) {
-    if let Err(e) = started {
-        log::info!("no guard for this mount: programs may hang when the daemon is killed ({e})");
-    }
+fn tell<T>(started: Result<T>) -> Option<T> {
+    started
+        .inspect_err(|e| {
+            log::info!("no guard for this mount: programs may hang when the daemon is killed ({e})")
+        })
+        .ok()
 }
 
-fn try_start(mountpoint: &Path, connection: u32, supervisor: Option<Pid>) -> Result<()> {
+fn try_start(
+    mountpoint: &Path,
+    connection: u32,
+    supervisor: Option<Pid>,
+    output: [Option<&File>; 2],
+) -> Result<()> {
+    let [stdout, stderr] =
+        output.map(|file| file.and_then(|file| file.try_clone().ok()).map_or_else(Stdio::null, Stdio::from));
     let abort = device::abort_file(connection)?;
     // Its file may have been replaced since this process began.
     let spawned = Command::new("/proc/self/exe")
@@ -82,13 +109,14 @@ fn try_start(mountpoint: &Path, connection: u32, supervisor: Option<Pid>) -> Res
         .arg("guard")
         .arg(format!("--daemon={}", std::process::id()))
         .args(supervisor.map(|pid| format!("--supervisor={}", pid.as_raw_nonzero())))
+        .args(logging::uses_syslog().then_some("--syslog"))
         .arg("--")
         .arg(mountpoint)
         .env_remove(sd_notify::SOCKET)
         .env_remove(sd_notify::WATCHDOG)
         .stdin(Stdio::from(abort))
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
+        .stdout(stdout)
+        .stderr(stderr)
         .spawn();
     spawned.map(drop).map_err(|e| Error::os("cannot start it", e))
 }
@@ -152,5 +180,20 @@ pub(in crate::cli) fn run(args: &GuardArgs) -> Result<ExitCode> {
     if let Err(e) = File::from(abort).write_all(b"1") {
         log::debug!("nothing to abort: {e}");
     }
+    if rustix::fs::fstat(std::io::stdout()).is_ok_and(|mark| mark.st_size > 0) {
+        log_death(args)?;
+    }
     Ok(ExitCode::SUCCESS)
+}
+
+fn log_death(args: &GuardArgs) -> Result<()> {
+    if args.syslog {
+        logging::copy_to_syslog(&args.mountpoint)?;
+    }
+    logging::install(log::LevelFilter::Error, None)?;
+    log::error!(
+        "the daemon (process {}) was killed or has crashed, and the mount no longer answers; mount it again (--supervise does that by itself)",
+        args.daemon
+    );
+    Ok(())
 }

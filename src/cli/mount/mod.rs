@@ -3,17 +3,18 @@
 pub(super) mod args;
 mod background;
 pub(super) mod guard;
+mod logging;
 pub(super) mod options;
 mod orphan;
 mod privileges;
 mod remount;
 mod sd_notify;
 mod supervise;
+mod syslog;
 mod trial;
 
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
-use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -33,7 +34,6 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::{ConnectionInfo, Mount, Stopper, Takeover};
 use crate::os::device::Inherited;
 use crate::os::namespace;
-use crate::printable;
 use args::MountArgs;
 use background::Ready;
 use sd_notify::Service;
@@ -62,7 +62,10 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<ExitCode
                 ready.failed(&e);
                 Ok(ExitCode::FAILURE)
             }
-            Err(e) => Err(e),
+            Err(e) => {
+                logging::to_syslog(log::Level::Error, &format!("the daemon ends with an error: {e}"));
+                Err(e)
+            }
         };
     }
     let orphan = if args.supervise { orphan::find(&args.store, &args.mountpoint)? } else { None };
@@ -77,14 +80,14 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<ExitCode
         serve(args, None, inherited)?;
     } else {
         background::start(&place, daemon_argv)?;
+        logging::warn_if_nowhere(args);
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Opens the store, mounts it, serves until the mount is gone, closes the store.
 fn serve(args: &MountArgs, mut ready: Option<&mut Ready>, inherited: Inherited) -> Result<()> {
-    let log_file = args.log_file.as_deref().map(open_log).transpose()?;
-    start_log(args, log_file.as_ref())?;
+    let log_file = logging::start(args)?;
     // The notification socket of a service manager is its main process's.
     let service = Arc::new(Service::take());
     let takeover = args.handed.clone().map(take_connection).transpose()?;
@@ -178,13 +181,14 @@ fn mount_and_run(
     let mount = Mount::new(Arc::clone(removals), (&place.mountpoint, replaced), &settings, takeover)?;
     // Held until the mount is over.
     let _answer = orphan::keep(mount.answer())?;
-    match connection {
+    let _running = match connection {
         Some(connection) => {
             guard::start_patient(&place.mountpoint, connection);
             orphan::watch_supervisor(removals.store(), &place.mountpoint)?;
+            None
         }
-        None => guard::start(&place.mountpoint),
-    }
+        None => guard::start(&place.mountpoint, live.log_file.as_ref()),
+    };
     let (removals, facts) = (Arc::clone(removals), mount.facts());
     let scrapes = metrics.map(|m| m.serve(move || report::metrics(&removals, facts(), None))).transpose();
     let end = mount.stopper()?;
@@ -297,28 +301,4 @@ fn raise_file_limit() {
     if let Err(e) = rustix::process::setrlimit(Resource::Nofile, raised) {
         log::warn!("cannot raise the limit of open files from {:?}: {e}", limit.current);
     }
-}
-
-pub(super) fn open_log(path: &Path) -> Result<File> {
-    let opened = OpenOptions::new().create(true).append(true).open(path);
-    opened.map_err(|e| Error::os(format!("cannot open log file {}", path.display()), e))
-}
-
-pub(super) fn start_log(args: &MountArgs, log_file: Option<&File>) -> Result<()> {
-    let mut builder = env_logger::Builder::new();
-    builder.filter_level(args.log_level);
-    // One line a record, whatever it tells of: who reads a log should not have to trust names.
-    builder.format(|out, record| {
-        let (at, said) = (out.timestamp(), record.args().to_string());
-        writeln!(out, "[{at} {:<5} {}] {}", record.level(), record.target(), printable::line(&said))
-    });
-    if args.log_level < log::LevelFilter::Debug {
-        // The crate warns of what is ordinary: a mount that is gone, a client that was killed.
-        builder.filter_module("fuser", log::LevelFilter::Off);
-    }
-    if let Some(file) = log_file {
-        let file = file.try_clone().map_err(|e| Error::os("cannot keep the log file open", e))?;
-        builder.target(env_logger::Target::Pipe(Box::new(file)));
-    }
-    builder.try_init().map_err(|e| Error::new(Kind::Invalid, format!("cannot start logging: {e}")))
 }

@@ -26,8 +26,8 @@ use signal_hook::iterator::Signals;
 use super::args::MountArgs;
 use super::background::{Line, Ready, ending};
 use super::orphan::{self, Orphan};
-use super::sd_notify;
 use super::sd_notify::Service;
+use super::{logging, sd_notify};
 use crate::cli::mountpoint::MountPaths;
 use crate::cli::{closing, mount, mountinfo, mountpoint, progress};
 use crate::error::{Error, Kind, Result};
@@ -114,8 +114,7 @@ pub(super) fn run(
     inherited: Inherited,
 ) -> Result<()> {
     let service = Arc::new(Service::take());
-    let log_file = args.log_file.as_deref().map(mount::open_log).transpose()?;
-    mount::start_log(args, log_file.as_ref())?;
+    logging::start(args)?;
     let orphan = orphan::find(&args.store, &args.mountpoint)?;
     let place = match &orphan {
         Some(orphan) => orphan.place.clone(),
@@ -499,9 +498,7 @@ impl Supervisor<'_> {
             log::info!("the mount is served again");
         }
         match &mut self.ready {
-            Some(ready) if ready.is_waiting() => {
-                ready.live(self.args.log_file.as_deref().map(mount::open_log).transpose()?)
-            }
+            Some(ready) if ready.is_waiting() => ready.live(logging::open_file(self.args)?),
             _ => Ok(()),
         }
     }

@@ -2,7 +2,7 @@
 //! in use, so of it only what nobody changes is looked at; the coordinator is asked for what a start needs of it.
 
 use super::args::MountArgs;
-use crate::cli::mount;
+use super::logging;
 use crate::config::Coordinator;
 use crate::error::Result;
 use crate::ledger::EtcdLedger;
@@ -12,7 +12,7 @@ use crate::store::StoreRoot;
 pub(super) fn run(args: &MountArgs) -> Result<()> {
     let storage = StoreRoot::look(&args.store)?;
     args.attach(&args.mountpoint)?;
-    args.log_file.as_deref().map(mount::open_log).transpose()?;
+    logging::open_file(args)?;
     match args.coordinator()? {
         Coordinator::Local => Ok(()),
         Coordinator::Etcd(settings) => EtcdLedger::new(&settings)?.try_out(storage),

@@ -1,0 +1,89 @@
+//! What a daemon in the background logs, and where. Each test is its own syslog.
+
+use std::os::unix::net::UnixDatagram;
+use std::time::Duration;
+
+use rustix::process::{Signal, kill_process};
+
+use crate::harness::{Builder, Mount, SYSLOG_SOCKET, can_mount, wait_until};
+
+const PATIENCE: Duration = Duration::from_secs(30);
+/// A line of the control file that has the daemon log a warning.
+const WARNED_OF: &str = "quota bytes=100P";
+
+fn with_syslog(builder: Builder, body: impl FnOnce(&mut Mount, &UnixDatagram)) {
+    if !can_mount() {
+        return;
+    }
+    let mut m = builder.prepare();
+    let path = m.scratch.join("syslog");
+    let socket = UnixDatagram::bind(&path).unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    m.set_env(SYSLOG_SOCKET, path.to_str().unwrap());
+    m.mount();
+    body(&mut m, &socket);
+}
+
+/// The next message that contains `words`.
+#[track_caller]
+fn heard(socket: &UnixDatagram, words: &str) -> String {
+    let mut buffer = [0; 4096];
+    loop {
+        let length = socket.recv(&mut buffer).expect(words);
+        let message = String::from_utf8_lossy(&buffer[..length]);
+        if message.contains(words) {
+            return message.into_owned();
+        }
+    }
+}
+
+#[test]
+fn warnings_and_a_death_reach_syslog_and_a_clean_stop_is_no_death() {
+    with_syslog(Builder::new(), |m, socket| {
+        m.remount();
+        let pid = m.pid().as_raw_nonzero();
+        m.kill();
+        let death = heard(socket, "was killed");
+        assert!(death.starts_with("<27>") && death.contains(&format!("process {pid}")), "{death}");
+        m.mount();
+        m.control(WARNED_OF).0.unwrap();
+        let head = format!("<28>fencefs[{}]: {}: the quota", m.pid().as_raw_nonzero(), m.mnt.display());
+        assert!(heard(socket, "100 PiB").starts_with(&head));
+    });
+}
+
+#[test]
+fn a_supervisor_and_its_next_daemon_log_to_syslog() {
+    with_syslog(Builder::new().arg("--supervise"), |m, socket| {
+        kill_process(m.supervised(), Signal::KILL).unwrap();
+        heard(socket, "signal 9");
+        let warn = || std::fs::write(m.mnt.join(".fencefs/control"), format!("{WARNED_OF}\n")).is_ok();
+        assert!(wait_until(PATIENCE, warn));
+        heard(socket, "100 PiB");
+    });
+}
+
+#[test]
+fn a_log_file_takes_the_place_of_syslog() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    with_syslog(Builder::new().arg("--log-file").arg(log.path()), |m, socket| {
+        m.control(WARNED_OF).0.unwrap();
+        m.crash();
+        let has = |words| std::fs::read_to_string(log.path()).unwrap().contains(words);
+        assert!(wait_until(PATIENCE, || has("100 PiB") && has("was killed")));
+        socket.set_nonblocking(true).unwrap();
+        assert!(socket.recv(&mut [0; 1]).is_err());
+    });
+}
+
+#[cfg(feature = "failpoints")]
+#[test]
+fn an_error_or_a_panic_that_ends_the_daemon_is_logged() {
+    for (action, words) in [("return", "ends with an error"), ("panic", "panicked")] {
+        with_syslog(Builder::new().env("FAILPOINTS", &format!("order.write={action}")), |m, socket| {
+            kill_process(m.pid(), Signal::TERM).unwrap();
+            assert!(heard(socket, words).contains("order.write"));
+            m.wait_for_exit();
+        });
+    }
+}
