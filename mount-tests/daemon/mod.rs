@@ -5,6 +5,7 @@ mod awake;
 mod disk_faults;
 mod fsck;
 mod logs;
+mod ordinary_user;
 mod pid_namespace;
 mod recovery;
 mod store_dir;

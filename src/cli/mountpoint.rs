@@ -4,7 +4,6 @@ use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
@@ -15,6 +14,7 @@ use super::patience::{ANSWER_WAIT, ask};
 use super::relay::Task;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
+use crate::fuse::fusermount;
 use crate::os::device;
 
 /// Most dead mounts that are cleared off one directory: more than anybody stacks.
@@ -245,13 +245,13 @@ fn dead_stranger(mountpoint: &Path, mount: &MountEntry) -> Error {
     Error::new(Kind::Busy, sentence)
 }
 
-/// Unmounts `mountpoint`, where nothing of it is in use. Users other than root go through fusermount3.
+/// Unmounts `mountpoint`, where nothing of it is in use. Users other than root go through fusermount.
 pub(super) fn unmount(mountpoint: &Path) -> Result<()> {
     let what = || format!("cannot unmount {}", mountpoint.display());
     match rustix::mount::unmount(mountpoint, UnmountFlags::NOFOLLOW) {
         Ok(()) => Ok(()),
         Err(Errno::BUSY) => Err(Error::new(Kind::Busy, format!("{}: busy", what()))),
-        Err(Errno::PERM) => fusermount(mountpoint, false),
+        Err(Errno::PERM) => fusermount::unmount(mountpoint, false),
         Err(e) => Err(Error::os(what(), e)),
     }
 }
@@ -260,23 +260,9 @@ pub(super) fn unmount(mountpoint: &Path) -> Result<()> {
 pub(super) fn detach(mount: &MountEntry) -> Result<()> {
     match crate::fuse::detach(&mount.mountpoint, mount.device.1) {
         Ok(_) => Ok(()),
-        Err(Errno::PERM) => fusermount(&mount.mountpoint, true),
+        Err(Errno::PERM) => fusermount::unmount(&mount.mountpoint, true),
         Err(e) => Err(Error::os(format!("cannot unmount {}", mount.mountpoint.display()), e)),
     }
-}
-
-fn fusermount(mountpoint: &Path, lazy: bool) -> Result<()> {
-    let what = format!("cannot unmount {}", mountpoint.display());
-    let mut command = Command::new("fusermount3");
-    command.arg("-u").args(lazy.then_some("-z")).arg("--").arg(mountpoint).stdin(Stdio::null());
-    let output =
-        command.output().map_err(|e| Error::os(format!("{what}: only root can without fusermount3"), e))?;
-    if output.status.success() {
-        return Ok(());
-    }
-    let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    let kind = if said.contains("busy") { Kind::Busy } else { Kind::NotPermitted };
-    Err(Error::new(kind, format!("{what}: {said}")))
 }
 
 #[cfg(test)]

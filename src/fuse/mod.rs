@@ -5,6 +5,7 @@
 mod caller;
 mod change;
 mod dispatch;
+pub mod fusermount;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod inodes;

@@ -69,6 +69,11 @@ impl Stopper {
             match detach(&self.mountpoint, self.number) {
                 Ok(true) => {}
                 Ok(false) => log::info!("{} has another mount, which stays", self.mountpoint.display()),
+                Err(rustix::io::Errno::PERM) => {
+                    if let Err(e) = super::fusermount::unmount(&self.mountpoint, true) {
+                        log::warn!("{e}");
+                    }
+                }
                 Err(e) => log::info!("cannot detach {}: {e}", self.mountpoint.display()),
             }
         }

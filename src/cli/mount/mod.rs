@@ -31,7 +31,7 @@ use crate::control::metrics_server::Listener;
 use crate::control::removals::Removals;
 use crate::control::report;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::{ConnectionInfo, Mount, Stopper, Takeover};
+use crate::fuse::{ConnectionInfo, Mount, Stopper, Takeover, fusermount};
 use crate::os::device::Inherited;
 use crate::os::namespace;
 use args::MountArgs;
@@ -266,6 +266,9 @@ fn check_fuse(args: &MountArgs) -> Result<()> {
             Kind::Unsupported,
             "cannot mount: /dev/fuse does not exist (load the module: modprobe fuse; into a container: --device /dev/fuse)",
         ));
+    }
+    if !privileges::can_mount() {
+        fusermount::find().map_err(|e| e.context("cannot mount"))?;
     }
     let asked = args.mount_settings(is_root()).allow_other;
     if asked && !is_root() && !user_allow_other() {

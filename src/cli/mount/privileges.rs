@@ -32,6 +32,12 @@ pub(super) fn keep_what_a_daemon_uses(is_supervised: bool) {
     tell("leaves a core when it dies", rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable));
 }
 
+/// Whether this process may call mount(2) itself.
+pub(super) fn can_mount() -> bool {
+    rustix::thread::capabilities(None)
+        .map_or(is_root(), |has| has.effective.contains(CapabilitySet::SYS_ADMIN))
+}
+
 /// Keeps nothing.
 pub(super) fn keep_none() {
     keep(CapabilitySet::empty());

@@ -1,0 +1,49 @@
+//! An ordinary user mounts and unmounts with whichever helper the machine has, or is told what is missing.
+
+use std::process::Command;
+
+use crate::harness::{BINARY, can_mount, has_program, run};
+
+/// A machine of the test's own, in a mount namespace: /dev/fuse has its usual mode, and the only helper is `bin/fusermount`.
+const MACHINE: &str = r#"
+    mount -t tmpfs -o mode=755 none "$PWD"; cd "$PWD"; mkdir -p bin home/mnt; chown -R nobody home
+    touch bin/fencefs; mount --bind "$0" bin/fencefs
+    mknod -m 666 fuse c 10 229; mount --bind fuse /dev/fuse
+    cp -p "$(command -v fusermount3)" bin/fusermount
+    for helper in $(type -aP fusermount3 fusermount); do mount --bind /dev/null "$helper"; done
+    PATH=$PWD/bin:$PATH; cd home
+    user() { setpriv --reuid nobody --regid "$(id -g nobody)" --clear-groups "$@"; }
+    mounted() { grep -c " $PWD/mnt " /proc/self/mountinfo || true; }
+    ends() { kill "-$1" "$(head -1 store/lock)"; flock store/lock true; }
+    trap 'umount -l mnt 2> /dev/null || true' EXIT
+"#;
+
+/// What a script prints there; `None` where the test cannot run.
+fn on_machine(script: &str) -> Option<String> {
+    (can_mount() && has_program("fusermount3")).then(|| {
+        let dir = tempfile::tempdir().unwrap();
+        let mut command = Command::new("unshare");
+        command.args(["-m", "--propagation=slave", "bash", "-ec", &format!("{MACHINE}{script}"), BINARY]);
+        run(command.current_dir(dir.path())).ok()
+    })
+}
+
+#[test]
+fn fusermount_alone_serves_every_way_to_end_a_mount() {
+    let script = "
+        for end in 'user fencefs umount mnt' 'user fencefs umount --lazy mnt' 'ends TERM' 'ends KILL; user fencefs umount mnt'; do
+            user fencefs mount store mnt; user sh -c 'echo v > mnt/default/k; df mnt > /dev/null'
+            mounted; eval \"$end\"; mounted
+        done";
+    let Some(said) = on_machine(script) else { return };
+    assert_eq!(said, "1\n0\n".repeat(4));
+}
+
+#[test]
+fn without_a_helper_the_missing_package_is_named_and_no_store_is_made() {
+    let script = "
+        user fencefs mount store mnt; rm ../bin/fusermount; user mkdir other
+        user fencefs umount mnt 2>&1 || user fencefs mount second other 2>&1 || [ ! -e second ]";
+    let Some(said) = on_machine(script) else { return };
+    assert_eq!(said.matches("install the package fuse3").count(), 2, "{said}");
+}

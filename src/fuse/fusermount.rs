@@ -1,0 +1,43 @@
+//! The set-uid helper through which an ordinary user unmounts: `fusermount3`, or `fusermount` of FUSE 2.
+//!
+//! fuser runs it to mount. It is looked for in the same places here, so a user who could mount can unmount.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use rustix::fs::Access;
+
+use crate::error::{Error, Kind, Result};
+
+const NAMES: [&str; 2] = ["fusermount3", "fusermount"];
+
+/// Finds the helper, or says what is missing.
+pub fn find() -> Result<PathBuf> {
+    if let Some(path) = std::env::var_os("FUSERMOUNT_PATH") {
+        return Ok(path.into());
+    }
+    let can_run = |path: &PathBuf| path.is_file() && rustix::fs::access(path, Access::EXEC_OK).is_ok();
+    let search_path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin".into());
+    let dirs = std::env::split_paths(&search_path).chain(["/sbin", "/bin"].map(PathBuf::from));
+    dirs.flat_map(|dir| NAMES.map(|name| dir.join(name))).find(can_run).ok_or_else(|| {
+        let sentence = "neither fusermount3 nor fusermount is installed, and without them it takes root with CAP_SYS_ADMIN \
+                        (install the package fuse3, or run as root; in a container: --cap-add SYS_ADMIN)";
+        Error::new(Kind::NotPermitted, sentence)
+    })
+}
+
+/// Unmounts; if `lazy`, also with files open.
+pub fn unmount(mountpoint: &Path, lazy: bool) -> Result<()> {
+    let what = format!("cannot unmount {}", mountpoint.display());
+    let helper = find().map_err(|e| e.context(what.clone()))?;
+    let mut command = Command::new(&helper);
+    command.arg("-u").args(lazy.then_some("-z")).arg("--").arg(mountpoint).stdin(Stdio::null());
+    let output =
+        command.output().map_err(|e| Error::os(format!("{what}: cannot run {}", helper.display()), e))?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    let kind = if said.contains("busy") { Kind::Busy } else { Kind::NotPermitted };
+    Err(Error::new(kind, format!("{what}: {said}")))
+}
