@@ -7,6 +7,7 @@ mod fsck;
 mod logs;
 mod ordinary_user;
 mod pid_namespace;
+mod prefetch;
 mod recovery;
 mod store_dir;
 mod supervise;

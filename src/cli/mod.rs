@@ -33,6 +33,7 @@ mod mountpoint;
 mod path;
 mod patience;
 mod pin;
+mod prefetch;
 mod progress;
 mod quota;
 mod relay;
@@ -73,6 +74,7 @@ enum Command {
     Retry(retry::RetryArgs),
     Quota(quota::QuotaArgs),
     Evict(evict::EvictArgs),
+    Prefetch(prefetch::PrefetchArgs),
     Pin(pin::PinArgs),
     Unpin(pin::UnpinArgs),
     Path(path::PathArgs),
@@ -165,6 +167,9 @@ impl Command {
             Command::Requests(args) => args.json,
             Command::Retry(args) => args.json,
             Command::Quota(args) => args.json,
+            Command::Evict(args) => args.json,
+            Command::List(args) => args.json,
+            Command::Prefetch(args) => args.json,
             Command::Path(args) => args.json,
             Command::Fsck(args) => args.json,
             Command::Import(args) => args.json,
@@ -196,6 +201,7 @@ fn carry_out(parsed: Parsed) -> Result<ExitCode> {
         Command::Retry(args) => retry::run(&args),
         Command::Quota(args) => quota::run(&args),
         Command::Evict(args) => evict::run(&args),
+        Command::Prefetch(args) => prefetch::run(&args),
         Command::Pin(args) => pin::run(&args.files, true),
         Command::Unpin(args) => pin::run(&args.files, false),
         Command::Path(args) => path::run(&args),

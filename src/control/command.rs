@@ -3,7 +3,8 @@
 //! Anything that is not exactly a command is refused with a sentence that names the word; a control file that
 //! guesses would turn a typing error into a removal. Parsing touches nothing and knows no store.
 
-use crate::config::{TenantEviction, parse_size, parse_ttl};
+use super::prefetch::{DEFAULT_SHARE_PERCENT, DEFAULT_TIME, PrefetchBounds};
+use crate::config::{TenantEviction, parse_duration, parse_percent, parse_size, parse_ttl};
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::ledger::RequestName;
@@ -15,12 +16,13 @@ pub const MAX_LINE_BYTES: usize = 4096;
 const MAX_SHOWN_CHARS: usize = 64;
 
 /// Every command, with the words that it takes.
-pub const COMMANDS: [(&str, &str); 14] = [
+pub const COMMANDS: [(&str, &str); 15] = [
     ("help", ""),
     ("status", ""),
     ("tenants", ""),
     ("quota", "[tenant=NAME] [bytes=SIZE|none] [reserve=SIZE|none] [ttl=DURATION|none] [evict=auto|never]"),
     ("evict", "to=PERCENT"),
+    ("prefetch", "[action=start|show|stop] [path=PATH] [bytes=SIZE] [time=DURATION] [share=PERCENT]"),
     ("check", ""),
     ("epoch", "tenant=NAME"),
     ("remove-all", "scope=global|tenant=NAME [mode=physical|logical] [id=TEXT]"),
@@ -63,6 +65,8 @@ pub enum Command {
         /// 0 to 100.
         to_percent: u8,
     },
+    /// Reads values into the page cache.
+    Prefetch(PrefetchAction),
     /// The epoch that a new write would be admitted under.
     Epoch {
         /// Of this tenant.
@@ -108,6 +112,22 @@ pub enum Command {
         /// Also if its daemon runs.
         forced: bool,
     },
+}
+
+/// What a `prefetch` line asks for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PrefetchAction {
+    /// Starts one.
+    Start {
+        /// The names that lead from the directory that holds `.fencefs` to a key or directory.
+        path: Vec<Vec<u8>>,
+        /// When it ends.
+        bounds: PrefetchBounds,
+    },
+    /// Shows the latest.
+    Show,
+    /// Stops the one that runs.
+    Stop,
 }
 
 /// A quota or a reserve to set.
@@ -196,6 +216,9 @@ pub fn parse(line: &str) -> Result<Command> {
             Ok(Command::Quota { tenant, bytes, reserve, ttl, evict })
         }
         "evict" => Ok(Command::Evict { to_percent: percent(words.only(&["to"])?.need("to")?)? }),
+        "prefetch" => {
+            prefetch(words.only(&["action", "path", "bytes", "time", "share"])?).map(Command::Prefetch)
+        }
         "epoch" => Ok(Command::Epoch { tenant: tenant(words.only(&["tenant"])?.need("tenant")?)? }),
         "remove-all" => remove_all(&words.only(&["scope", "tenant", "mode", "id"])?),
         "query" => query(&words.only(&["generation", "id"])?),
@@ -224,6 +247,33 @@ pub fn parse(line: &str) -> Result<Command> {
             )))
         }
     }
+}
+
+fn prefetch(words: Words<'_>) -> Result<PrefetchAction> {
+    match words.get("action") {
+        None | Some("start") => {}
+        Some("show") => return words.only(&["action"]).map(|_| PrefetchAction::Show),
+        Some("stop") => return words.only(&["action"]).map(|_| PrefetchAction::Stop),
+        Some(other) => {
+            return Err(invalid(format!("action={} is none of start, show and stop", shown(other))));
+        }
+    }
+    let decode = |name: &str| {
+        let why = || {
+            format!(
+                "path: {} is not percent-encoded (every byte but A-Z a-z 0-9 - . _ ~ as %XX)",
+                shown(name)
+            )
+        };
+        crate::percent::decode(name.as_bytes()).ok_or_else(|| invalid(why()))
+    };
+    let names = words.get("path").unwrap_or_default().split('/').filter(|name| !name.is_empty());
+    let bounds = PrefetchBounds {
+        bytes: words.get("bytes").map(parse_size).transpose()?,
+        time: words.get("time").map_or(Ok(DEFAULT_TIME), parse_duration)?,
+        share_percent: words.get("share").map_or(Ok(DEFAULT_SHARE_PERCENT), parse_percent)?,
+    };
+    Ok(PrefetchAction::Start { path: names.map(decode).collect::<Result<_>>()?, bounds })
 }
 
 fn remove_all(words: &Words<'_>) -> Result<Command> {

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
-use super::command::{COMMANDS, Command, QuotaValue, TtlValue};
+use super::command::{COMMANDS, Command, PrefetchAction, QuotaValue, TtlValue};
 use super::permission::{self, Requester};
 use super::removals::Removals;
 use super::report::{self, MountFacts};
@@ -12,7 +12,7 @@ use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::ledger::{Request, RequestName};
 use crate::scope::Generation;
-use crate::store::Store;
+use crate::store::{ROOT, Store};
 
 /// Does what a command says; the fields of the reply.
 pub fn execute(
@@ -64,6 +64,7 @@ pub fn execute(
             }
             Ok(reply)
         }
+        Command::Prefetch(action) => prefetch(removals, asker, action),
         Command::RemoveAll { scope, mode, id } => {
             permission::may_remove(store, asker, scope)?;
             let submitted = removals.submit(scope, *mode, id.as_deref());
@@ -96,6 +97,22 @@ pub fn execute(
             Ok(fields([("storage", json!(storage))]))
         }
     }
+}
+
+fn prefetch(removals: &Removals, asker: &Requester, action: &PrefetchAction) -> Result<Map<String, Value>> {
+    asker.must_administer()?;
+    let (store, prefetcher) = (removals.store(), &removals.prefetcher);
+    match action {
+        PrefetchAction::Start { path, bounds } => {
+            let top = asker.tenant.as_ref().map_or(Ok(ROOT), |tenant| store.tenant_node(tenant))?;
+            let at = path.iter().try_fold(top, |dir, name| store.child(dir, name));
+            let at = at.ok_or_else(|| Error::new(Kind::NotFound, "there is no such key or directory"))?;
+            prefetcher.start(store, at, *bounds)?;
+        }
+        PrefetchAction::Show => {}
+        PrefetchAction::Stop => prefetcher.stop(),
+    }
+    Ok(json!(prefetcher.progress()).as_object().cloned().unwrap_or_default())
 }
 
 /// Refuses whoever does not administer the store, and the control file of a tenant.

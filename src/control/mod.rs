@@ -8,6 +8,7 @@ pub mod metrics_server;
 #[cfg(test)]
 mod model;
 pub mod permission;
+pub mod prefetch;
 mod prometheus;
 pub mod removals;
 pub mod reply;

@@ -17,6 +17,7 @@ use uuid::Uuid;
 
 use super::agent::Agent;
 use super::in_time::Questions;
+use super::prefetch::Prefetcher;
 use crate::config::{Coordinator, EtcdSettings, StoreSettings, limits};
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
@@ -34,6 +35,8 @@ pub struct Removals {
     ledger: Arc<dyn Ledger>,
     agent: Arc<Agent>,
     questions: Questions,
+    /// Here because it must stop before the store is closed.
+    pub(super) prefetcher: Prefetcher,
 }
 
 impl Removals {
@@ -57,12 +60,19 @@ impl Removals {
         root.storage().note_asked(&standing)?;
         let store = Store::open(root, settings, &standing.pending, progress)?;
         let agent = Agent::start(Arc::clone(&store), Arc::clone(&ledger), standing.acked)?;
-        Ok(Arc::new(Removals { store, ledger, agent, questions: Questions::default() }))
+        Ok(Arc::new(Removals {
+            store,
+            ledger,
+            agent,
+            questions: Questions::default(),
+            prefetcher: Prefetcher::default(),
+        }))
     }
 
     /// Ends what is under way where it is, and leaves the checkpoint of a clean stop. Called once, after the last
     /// mount is gone.
     pub fn close(&self) -> Result<()> {
+        self.prefetcher.stop();
         self.agent.stop();
         self.ledger.leave(self.store.storage().identity());
         self.store.close()

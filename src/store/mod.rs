@@ -20,6 +20,7 @@ mod events;
 pub mod evict;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
+mod hottest;
 pub mod index;
 mod key_locks;
 pub mod legacy;

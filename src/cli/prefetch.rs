@@ -1,0 +1,118 @@
+//! `fencefs prefetch`: has the daemon read values into the page cache, and waits for it.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::control_client::{ControlClient, Reply};
+use super::patience::ANSWER_WAIT;
+use super::progress::Progress;
+use super::{complain, mountinfo, mountpoint, print};
+use crate::config::{self, format_size};
+use crate::control::prefetch::{DEFAULT_SHARE_PERCENT, DEFAULT_TIME};
+use crate::error::Result;
+use crate::percent;
+
+/// The longest wait between two looks at a running prefetch.
+const LONGEST_POLL: Duration = Duration::from_millis(200);
+
+/// Read values into the page cache, hottest first
+#[derive(Debug, Args)]
+pub(super) struct PrefetchArgs {
+    /// A mountpoint, or directories and keys in it; they share the limits, in this order
+    #[arg(value_name = "PATH", required = true)]
+    paths: Vec<PathBuf>,
+    /// Read at most this much [default: half of the available memory]
+    #[arg(long, value_name = "SIZE", value_parser = config::parse_size)]
+    bytes: Option<u64>,
+    /// Stop after this time [default: 1m]
+    #[arg(long, value_name = "TIME", value_parser = config::parse_duration)]
+    time: Option<Duration>,
+    /// Read for this share of the time, and leave the disk to others for the rest
+    #[arg(long, value_name = "PERCENT", value_parser = config::parse_percent, default_value_t = DEFAULT_SHARE_PERCENT)]
+    share: u8,
+    /// Stop the prefetch that is running
+    #[arg(long, conflicts_with_all = ["bytes", "time", "share"])]
+    stop: bool,
+    /// Print one JSON object
+    #[arg(long)]
+    pub(super) json: bool,
+}
+
+/// Prefetches each path in turn, until one ends at a limit.
+pub(super) fn run(args: &PrefetchArgs) -> Result<ExitCode> {
+    let (began, mut bytes_left) = (Instant::now(), args.bytes);
+    let mut replies = Vec::new();
+    for path in &args.paths {
+        let (mount, below) = split_at_mount(path)?;
+        let time_left = args.time.unwrap_or(DEFAULT_TIME).saturating_sub(began.elapsed());
+        let mut start = format!("prefetch time={}ms share={}", time_left.as_millis(), args.share);
+        start.extend(bytes_left.map(|bytes| format!(" bytes={bytes}B")));
+        start.extend((!below.is_empty()).then(|| format!(" path={below}")));
+        let reply = ask_and_wait(&mount, if args.stop { "prefetch action=stop" } else { &start })?;
+        if let Some(refused) = reply.refusal(&format!("cannot prefetch {}", path.display()), args.json)? {
+            return Ok(refused);
+        }
+        bytes_left = Some(number(&reply, "limit_bytes").saturating_sub(number(&reply, "bytes")));
+        let goes_on = args.stop || state(&reply) == "complete";
+        replies.push(reply);
+        if !goes_on {
+            break;
+        }
+    }
+    report(&replies, args.json)
+}
+
+/// The mount that a path is in, and the rest of the path as the control file takes it.
+fn split_at_mount(path: &Path) -> Result<(PathBuf, String)> {
+    let (path, mounts) = (mountpoint::resolve(path)?, mountinfo::read()?);
+    let is_mount = |dir: &&Path| mountinfo::topmost(&mounts, dir).is_some_and(|mount| mount.is_fencefs());
+    // Where there is none, opening the control file says what the path is instead.
+    let mount = path.ancestors().find(is_mount).unwrap_or(&path);
+    let below: Vec<_> =
+        path.iter().skip(mount.iter().count()).map(|name| percent::encode(name.as_bytes())).collect();
+    Ok((mount.to_owned(), below.join("/")))
+}
+
+fn ask_and_wait(mount: &Path, line: &str) -> Result<Reply> {
+    let (mut control, mut shown) = (ControlClient::open(mount, ANSWER_WAIT)?, Progress::new());
+    let (mut reply, mut pause) = (control.ask(line, ANSWER_WAIT)?, Duration::from_millis(1));
+    while state(&reply) == "running" {
+        shown.update("prefetching", number(&reply, "keys"));
+        std::thread::sleep(pause);
+        pause = LONGEST_POLL.min(pause * 2);
+        reply = control.ask("prefetch action=show", ANSWER_WAIT)?;
+    }
+    Ok(reply)
+}
+
+fn report(replies: &[Reply], is_json: bool) -> Result<ExitCode> {
+    let [keys, bytes, errors] =
+        ["keys", "bytes", "errors"].map(|name| replies.iter().map(|reply| number(reply, name)).sum::<u64>());
+    let state = replies.last().map_or("", state);
+    print(if is_json {
+        format!(
+            "{}\n",
+            json!({"ok": errors == 0, "state": state, "keys": keys, "bytes": bytes, "errors": errors})
+        )
+    } else {
+        format!("{keys} keys prefetched, {} ({})\n", format_size(bytes), state.replace('_', " "))
+    })?;
+    if errors == 0 {
+        return Ok(ExitCode::SUCCESS);
+    }
+    complain(&format!("{errors} values could not be read (the daemon's log says why)"));
+    Ok(ExitCode::FAILURE)
+}
+
+fn state(reply: &Reply) -> &str {
+    reply.get("state").and_then(Value::as_str).unwrap_or_default()
+}
+
+fn number(reply: &Reply, name: &str) -> u64 {
+    reply.get(name).and_then(Value::as_u64).unwrap_or(0)
+}
