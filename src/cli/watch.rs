@@ -21,7 +21,12 @@ use crate::error::{Error, Kind, Result};
 const EVERY: Duration = Duration::from_secs(1);
 /// Where the terminal does not say how large it is.
 const USUAL_SIZE: (usize, usize) = (80, 24);
-const BAR_COLUMNS: usize = 24;
+/// The width of the longest label that is not a tenant's name.
+const LABEL_COLUMNS: usize = 9;
+/// What a bar leaves for the text beside it where it can, and at least.
+const TEXT_COLUMNS: usize = 54;
+const LEAST_TEXT_COLUMNS: usize = 30;
+const LEAST_BAR_COLUMNS: usize = 10;
 
 /// The terminal's other screen, without a cursor; and back.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l";
@@ -48,11 +53,16 @@ impl Style {
         if self.colours { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
     }
 
+    /// Paints a text that may be broken at any blank.
+    fn paint_words(self, code: u8, text: &str) -> String {
+        text.split(' ').map(|word| self.paint(code, word)).collect::<Vec<_>>().join(" ")
+    }
+
     /// A share as a bar: green, yellow from 85 %, red from 97 %; the other way round where much is good.
-    fn bar(self, share: f64, much_is_good: bool) -> String {
-        let full = ((share.clamp(0.0, 1.0) * BAR_COLUMNS as f64).round()) as usize;
+    fn bar(self, share: f64, much_is_good: bool, columns: usize) -> String {
+        let full = ((share.clamp(0.0, 1.0) * columns as f64).round()) as usize;
         let filled: String = std::iter::repeat_n(self.bar.0, full).collect();
-        let empty: String = std::iter::repeat_n(self.bar.1, BAR_COLUMNS - full).collect();
+        let empty: String = std::iter::repeat_n(self.bar.1, columns - full).collect();
         let code = match if much_is_good { 1.0 - share } else { share } {
             0.97.. => 31,
             0.85.. => 33,
@@ -143,6 +153,63 @@ impl Rates {
     }
 }
 
+/// How the width is divided between labels, bars and text.
+#[derive(Debug, Clone, Copy)]
+struct Layout {
+    style: Style,
+    columns: usize,
+    label_columns: usize,
+    /// 0 where the terminal is too narrow for bars.
+    bar_columns: usize,
+}
+
+impl Layout {
+    fn new(status: &Value, columns: usize, style: Style) -> Self {
+        let names = status["tenants"].as_array().into_iter().flatten().filter_map(|t| t["name"].as_str());
+        let label_columns = names.map(str::len).max().unwrap_or(0).min(columns / 3).max(LABEL_COLUMNS);
+        let rest = columns.saturating_sub(label_columns + 4);
+        let has_bars = rest >= LEAST_BAR_COLUMNS + LEAST_TEXT_COLUMNS;
+        let bar_columns = if has_bars { rest.saturating_sub(TEXT_COLUMNS).max(LEAST_BAR_COLUMNS) } else { 0 };
+        Layout { style, columns, label_columns, bar_columns }
+    }
+
+    /// The lines of a label, a bar (its share, and whether much is good) and a text. A long label stands above the rest.
+    fn row(self, label: &str, bar: Option<(f64, bool)>, text: &str) -> Vec<String> {
+        if label.len() > self.label_columns {
+            return [vec![label.to_owned()], self.row("", bar, text)].concat();
+        }
+        let mut head = format!("{label:0$}  ", self.label_columns);
+        if let Some((share, much_is_good)) = bar.filter(|_| self.bar_columns > 0) {
+            head += &(self.style.bar(share, much_is_good, self.bar_columns) + "  ");
+        }
+        self.wrap(&head, text)
+    }
+
+    /// Breaks a text after commas, else at blanks. Its first line follows `head`, and the others are indented as far.
+    fn wrap(self, head: &str, text: &str) -> Vec<String> {
+        let indent = width(head);
+        // The last column stays empty: erasing to the end of a full line would erase it.
+        let fits = |at: usize, part: &str| at + width(part.trim_end()) < self.columns;
+        let clauses = text.split_inclusive(", ");
+        let parts =
+            clauses.flat_map(|clause| clause.split_inclusive(if fits(indent, clause) { ", " } else { " " }));
+        let (mut lines, mut line) = (Vec::new(), head.to_owned());
+        for part in parts {
+            if width(&line) > indent && !fits(width(&line), part) {
+                lines.push(std::mem::replace(&mut line, " ".repeat(indent)).trim_end().to_owned());
+            }
+            line += part;
+        }
+        lines.push(line);
+        lines
+    }
+}
+
+/// The columns that a painted text takes.
+fn width(text: &str) -> usize {
+    text.chars().count() - cut(text, 0).len()
+}
+
 /// What fits of the view.
 fn frame(
     at: &str,
@@ -156,23 +223,14 @@ fn frame(
     let state = text("state");
     let state_code = if state == "ready" { 32 } else { 31 };
     let copies = if status["passthrough"] == true { "passthrough" } else { "copying" };
-    let mut lines = vec![
-        format!(
-            "{}  {}  {copies}, {}, {}",
-            style.paint(1, &format!("fencefs {at}")),
-            style.paint(state_code, &state),
-            text("evict"),
-            text("version")
-        ),
-        String::new(),
-    ];
+    let layout = Layout::new(status, columns, style);
+    let (title, state) = (style.paint_words(1, &format!("fencefs {at}")), style.paint(state_code, &state));
+    let mut lines =
+        layout.wrap("", &format!("{title}  {state}  {copies}, {}, {}", text("evict"), text("version")));
+    lines.push(String::new());
     let (used, quota) = (number("used_bytes"), number("quota_bytes"));
-    let keys = number("keys");
-    lines.push(format!(
-        "used       {}  {}, {keys} keys",
-        style.bar(share(used, quota), false),
-        of(used, quota)
-    ));
+    let holds = format!("{}, {} keys", of(used, quota), number("keys"));
+    lines.extend(layout.row("used", Some((share(used, quota), false)), &holds));
     let (hits, misses) = (rates.hits, rates.misses);
     let (asked, since) = if hits + misses > 0.0 {
         ((hits, misses), "")
@@ -180,52 +238,54 @@ fn frame(
         ((number("hits") as f64, number("misses") as f64), " since the mount")
     };
     let ratio = asked.0 / (asked.0 + asked.1).max(1e-9);
-    lines.push(format!(
-        "hit ratio  {}  {:.0} %{since}, {hits:.0} hits/s, {misses:.0} misses/s",
-        style.bar(ratio, true),
-        ratio * 100.0
-    ));
-    lines.push(format!(
-        "evictions  {:.0}/s, {} in all; written now {}, pinned {}",
+    let served = format!("{:.0} %{since}, {hits:.0} hits/s, {misses:.0} misses/s", ratio * 100.0);
+    lines.extend(layout.row("hit ratio", Some((ratio, true)), &served));
+    let evictions = format!(
+        "{:.0}/s, {} in all, staged {}, pinned {}",
         rates.evictions,
         number("evicted_keys"),
         format_size(number("staged_bytes")),
         format_size(number("pinned_bytes"))
-    ));
+    );
+    lines.extend(layout.row("evictions", None, &evictions));
     let pending = format!("{} pending", number("pending_requests"));
-    let pending = if number("pending_requests") > 0 { style.paint(33, &pending) } else { pending };
-    lines.push(format!("removals   {pending}, generation {}", number("generation")));
+    let pending = if number("pending_requests") > 0 { style.paint_words(33, &pending) } else { pending };
+    lines.extend(layout.row("removals", None, &format!("{pending}, generation {}", number("generation"))));
     if let Some(error) = text_of(&status["last_error"]) {
-        lines.push(style.paint(31, &format!("last error {error}")));
+        lines.extend(layout.row("error", None, &style.paint_words(31, &error)));
     }
     lines.push(String::new());
-    lines.extend(tenants(status, rows.saturating_sub(lines.len() + 1), style));
+    lines.extend(tenants(status, rows.saturating_sub(lines.len() + 1), layout));
+    lines.truncate(rows.saturating_sub(1));
     lines.push(style.paint(90, "Ctrl-C ends this"));
-    lines.truncate(rows);
     lines.iter().map(|line| cut(line, columns)).collect()
 }
 
 /// The tenants that use most, as many as fit, a bar each.
-fn tenants(status: &Value, rows: usize, style: Style) -> Vec<String> {
+fn tenants(status: &Value, rows: usize, layout: Layout) -> Vec<String> {
     let mut tenants: Vec<&Value> = status["tenants"].as_array().into_iter().flatten().collect();
     tenants.sort_by_key(|t| std::cmp::Reverse(t["bytes"].as_u64()));
     let name = |t: &Value| text_of(&t["name"]).unwrap_or_default();
-    let width = tenants.iter().map(|t| name(t).len()).max().unwrap_or(0).max(9);
-    let line = |t: &&Value| {
+    let row = |t: &Value| {
         let used = t["bytes"].as_u64().unwrap_or(0);
         // Without a quota of its own, a tenant has what the store has.
         let own = t["quota_bytes"].as_u64();
         let quota = own.or(status["quota_bytes"].as_u64()).unwrap_or(0);
         let state = text_of(&t["state"]).unwrap_or_default();
-        let state = if state == "ready" { String::new() } else { style.paint(31, &format!("  {state}")) };
+        let state =
+            if state == "ready" { String::new() } else { format!("  {}", layout.style.paint(31, &state)) };
         let of = own.map_or_else(|| format_size(used), |own| of(used, own));
         let keys = t["keys"].as_u64().unwrap_or(0);
-        format!("{:width$}  {}  {of}, {keys} keys{state}", name(t), style.bar(share(used, quota), false))
+        layout.row(&name(t), Some((share(used, quota), false)), &format!("{of}, {keys} keys{state}"))
     };
-    let shown = if tenants.len() > rows { rows.saturating_sub(1) } else { tenants.len() };
-    let mut lines: Vec<String> = tenants.iter().take(shown).map(line).collect();
-    if shown < tenants.len() {
-        lines.push(format!("and {} tenants more", tenants.len() - shown));
+    let mut lines = Vec::new();
+    for (shown, tenant) in tenants.iter().enumerate() {
+        let (row, left) = (row(tenant), tenants.len() - shown);
+        if lines.len() + row.len() + usize::from(left > 1) > rows {
+            lines.push(format!("and {left} tenants more"));
+            break;
+        }
+        lines.extend(row);
     }
     lines
 }
@@ -272,7 +332,7 @@ mod tests {
 
     #[test]
     fn a_frame_for_people() {
-        let lines = frame("/m", &status(), Rates::default(), (100, 24), PLAIN);
+        let lines = frame("/m", &status(), Rates::default(), (91, 24), PLAIN);
         assert_eq!(
             lines,
             [
@@ -280,7 +340,7 @@ mod tests {
                 "",
                 "used       ######..................  25 % (1 KiB of 4 KiB), 3 keys",
                 "hit ratio  ##################......  75 % since the mount, 0 hits/s, 0 misses/s",
-                "evictions  0/s, 5 in all; written now 0 B, pinned 0 B",
+                "evictions  0/s, 5 in all, staged 0 B, pinned 0 B",
                 "removals   1 pending, generation 7",
                 "",
                 "b          ##################......  75 % (768 B of 1 KiB), 2 keys  removing",
@@ -297,7 +357,7 @@ mod tests {
         now["evicted_keys"] = 0.into();
         let rates = Rates::between(&status(), &now, 2.0);
         assert_eq!(rates, Rates { hits: 20.0, misses: 0.0, evictions: 0.0 });
-        let line = &frame("/m", &now, rates, (100, 24), PLAIN)[3];
+        let line = &frame("/m", &now, rates, (91, 24), PLAIN)[3];
         assert_eq!(line, "hit ratio  ########################  100 %, 20 hits/s, 0 misses/s");
     }
 
@@ -318,8 +378,19 @@ mod tests {
     }
 
     #[test]
+    fn bars_take_the_width_and_a_narrow_terminal_loses_no_word() {
+        let mut status = status();
+        status["tenants"][0]["name"] = "a-tenant-of-long-name".into();
+        status["last_error"] = "the disk of the store is full and nothing can be evicted".into();
+        let drawn = |columns| frame("/m", &status, Rates::default(), (columns, 60), PLAIN);
+        let words = |columns| drawn(columns).concat().replace([' ', '#', '.'], "");
+        (24..200).for_each(|columns| assert_eq!(words(columns), words(200), "{columns}"));
+        assert_eq!(drawn(200)[2].len() - drawn(120)[2].len(), 80);
+    }
+
+    #[test]
     fn nothing_is_painted_where_nobody_wants_it() {
-        let lines = frame("/m", &status(), Rates::default(), (100, 24), PLAIN);
+        let lines = frame("/m", &status(), Rates::default(), (91, 24), PLAIN);
         assert!(!lines.iter().any(|l| l.contains('\x1b')));
         assert_eq!(on_screen(&["a".into(), "b".into()]), "\x1b[Ha\x1b[K\r\nb\x1b[K\x1b[J");
     }
