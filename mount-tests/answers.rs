@@ -162,7 +162,8 @@ fn the_control_file_lists_its_commands() {
     assert_eq!(done, Ok(()));
     let named = |text: &Value| text.as_str().unwrap().split(' ').next().unwrap().to_owned();
     let told: BTreeSet<String> = reply["commands"].as_array().unwrap().iter().map(named).collect();
-    let (_, table) = include_str!("../docs/cli.md").split_once("\n| command | |\n|---|---|\n").unwrap();
+    let (_, table) =
+        include_str!("../docs/control-file.md").split_once(" who may |\n|---|---|---|\n").unwrap();
     let rows = table.lines().take_while(|line| line.starts_with('|'));
     let documented = rows.map(|row| row.split(['`', ' ']).nth(2).unwrap().to_owned());
     assert_eq!(told, documented.collect());

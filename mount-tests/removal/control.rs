@@ -43,7 +43,7 @@ fn one_open_file_gets_a_first_line_and_a_second() {
     });
 }
 
-/// docs/cli.md: how a shell waits for the second line.
+/// docs/control-file.md: how a shell waits for the second line.
 #[test]
 fn a_shell_waits_for_the_end_on_the_descriptor_that_asked() {
     each(|m| {
@@ -59,17 +59,17 @@ fn a_shell_waits_for_the_end_on_the_descriptor_that_asked() {
     });
 }
 
-/// docs/cli.md lists every metric that there is.
+/// docs/control-file.md lists every metric that there is.
 #[test]
 fn the_list_of_metrics_is_complete() {
-    let listed = include_str!("../../docs/cli.md");
+    let listed = include_str!("../../docs/control-file.md");
     each(|m| {
         let text = fs::read_to_string(m.mnt.join(".fencefs/metrics")).unwrap();
         for name in text.lines().filter_map(|l| l.strip_prefix("# TYPE fencefs_")) {
             let name = name.split(' ').next().unwrap();
             assert!(
                 listed.contains(&format!("`{name}`")) || listed.contains(&format!("`{name}{{")),
-                "{name} is not in docs/cli.md"
+                "{name} is not in docs/control-file.md"
             );
         }
     });
