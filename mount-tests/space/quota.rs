@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::harness::{Builder, Mount, can_mount, each, each_with, fencefs, wait_until};
+use crate::harness::{BINARY, Builder, Mount, can_mount, each, each_with, fencefs, wait_until};
 
 const MIB: u64 = 1 << 20;
 
@@ -374,4 +374,28 @@ fn counters_tell_what_happened() {
             assert_counts_agree(m);
         },
     );
+}
+
+/// Mounts with a small quota on a terminal, presses Ctrl-C at the first line, and prints that line.
+const INTERRUPTED_MOUNT: &str = "
+import os, pty, signal
+signal.signal(signal.SIGINT, signal.SIG_DFL)
+pid, fd = pty.fork()
+if pid == 0: os.execv(BINARY, [BINARY, 'mount', os.environ['S'], os.environ['R'], '--size=1M'])
+seen = b''
+while not seen.endswith(b'\\n'): seen += os.read(fd, 1)
+os.write(fd, bytes([3])); os.waitpid(pid, 0); print(seen.decode())";
+
+#[test]
+fn a_mount_that_would_evict_most_of_the_store_can_be_stopped_first() {
+    if !can_mount() {
+        return;
+    }
+    let mut m = Builder::new().mount();
+    m.shell("head -c 4M /dev/zero > $M/k").ok();
+    m.umount();
+    let said = m.python(&format!("BINARY = {BINARY:?}{INTERRUPTED_MOUNT}")).ok();
+    assert!(said.contains("a quota of 1 MiB evicts"), "{said}");
+    m.mount();
+    assert_eq!(m.status_number("keys"), 1);
 }

@@ -40,6 +40,7 @@ mod relay;
 mod remove_all;
 mod requests;
 mod retry;
+mod shrink_warning;
 mod status;
 mod table;
 mod umount;

@@ -1,9 +1,7 @@
 //! `fencefs quota`: shows or sets the quota of a store or of a tenant, through the control file.
 
-use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use clap::Args;
 use serde_json::Value;
@@ -11,7 +9,7 @@ use serde_json::Value;
 use super::control_client::{ControlClient, Reply};
 use super::mount::args;
 use super::patience::ANSWER_WAIT;
-use super::{complain, print};
+use super::{complain, print, shrink_warning};
 use crate::config::{self, TenantEviction, format_size};
 use crate::error::Result;
 use crate::key::Tenant;
@@ -103,9 +101,6 @@ pub(super) fn run(args: &QuotaArgs) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// How long somebody at a terminal has to think again.
-const SECOND_THOUGHTS: Duration = Duration::from_secs(5);
-
 /// Says first what a quota is about to delete, where that is most of what there is.
 fn warn_of_loss(control: &mut ControlClient, args: &QuotaArgs) -> Result<()> {
     let Some(Limit::Bytes(bytes)) = args.size else { return Ok(()) };
@@ -113,30 +108,8 @@ fn warn_of_loss(control: &mut ControlClient, args: &QuotaArgs) -> Result<()> {
     if args.evict.map_or(never_evicts(&now), |mode| mode == TenantEviction::Never) {
         return Ok(());
     }
-    let Some(warning) = now.get("used_bytes").and_then(Value::as_u64).and_then(|used| loss(used, bytes))
-    else {
-        return Ok(());
-    };
-    if std::io::stderr().is_terminal() {
-        complain(&format!("{warning}, in {} seconds (Ctrl-C keeps it)", SECOND_THOUGHTS.as_secs()));
-        std::thread::sleep(SECOND_THOUGHTS);
-    } else {
-        complain(&warning);
-    }
+    shrink_warning::warn(now.get("used_bytes").and_then(Value::as_u64).unwrap_or(0), bytes);
     Ok(())
-}
-
-/// What a quota deletes, if it is more than half of what is used.
-fn loss(used_bytes: u64, quota_bytes: u64) -> Option<String> {
-    let lost = used_bytes.saturating_sub(quota_bytes);
-    (lost > used_bytes / 2).then(|| {
-        format!(
-            "a quota of {} evicts {} of {}",
-            format_size(quota_bytes),
-            format_size(lost),
-            format_size(used_bytes)
-        )
-    })
 }
 
 /// The control file's line.
@@ -192,12 +165,6 @@ fn human(tenant: Option<&Tenant>, asked: Option<Limit>, reply: &Reply) -> String
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_quota_says_what_it_deletes_if_that_is_most() {
-        assert_eq!(loss(100 << 30, 10 << 30).unwrap(), "a quota of 10 GiB evicts 90 GiB of 100 GiB");
-        assert!(loss(100 << 30, 50 << 30).is_none() && loss(0, 1).is_none() && loss(1, 2).is_none());
-    }
 
     #[test]
     fn lines_of_the_control_file() {

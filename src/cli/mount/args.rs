@@ -107,7 +107,7 @@ pub(in crate::cli) struct MountArgs {
     #[arg(long, value_name = "OLD=NEW", help_heading = LEGACY)]
     map_tenant: Vec<OsString>,
 
-    /// Refuse every change of what is stored
+    /// Refuse every change by programs; the daemon still evicts to keep the quota
     #[arg(long, help_heading = BEHAVIOUR)]
     read_only: bool,
     /// How long a change waits for a tenant that is being removed

@@ -25,7 +25,7 @@ use signal_hook::iterator::Signals;
 
 use super::mountinfo::{self, MountEntry};
 use super::mountpoint::{self, MountPaths};
-use super::{closing, progress};
+use super::{closing, progress, shrink_warning};
 use crate::config::{AttachLegacy, Coordinator, StoreSettings};
 use crate::control::metrics_server::Listener;
 use crate::control::removals::Removals;
@@ -74,6 +74,9 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<ExitCode
         None => mountpoint::prepare(&args.store, &args.mountpoint)?,
     };
     check_fuse(args)?;
+    if let Some(quota_bytes) = args.store_settings()?.quota.size_bytes {
+        shrink_warning::warn_before_mount(&place.store, quota_bytes);
+    }
     if args.foreground && args.supervise {
         supervise::run(args, daemon_argv, None, inherited)?;
     } else if args.foreground {

@@ -92,7 +92,7 @@ const OF_OTHERS: [(&str, &str); 26] = [
     ("ac_attr_timeout", CACHES),
     ("noforget", CACHES),
     ("remember", CACHES),
-    ("auto_unmount", "a mount of a dead daemon is cleared away by itself"),
+    ("auto_unmount", "fencefs mount and fencefs umount clear a dead daemon's mount away"),
     ("fsname", "the source is the store"),
     ("subtype", "the type is fuse.fencefs"),
     ("max_read", SIZES),
