@@ -1,0 +1,168 @@
+//! The node's fencefs mount: listing, creating and removing tenants.
+
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use rustix::fs::{AtFlags, Gid, Mode, OFlags, Uid};
+use rustix::io::Errno;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use tonic::{Code, Status};
+
+use crate::control::Exchange;
+use crate::error::{Result, no_such_volume, os_error};
+use crate::mount_table::{Mount, MountTable};
+use crate::parameters::Parameters;
+use crate::volume_id::VolumeId;
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Tenant {
+    pub(crate) name: String,
+    state: String,
+    pub(crate) keys: u64,
+    pub(crate) bytes: u64,
+    /// `None` while creation is unfinished, or after an operator took the quota away.
+    pub(crate) quota_bytes: Option<u64>,
+    reserve_bytes: Option<u64>,
+}
+
+impl Tenant {
+    /// Why the tenant refuses writes until an operator acts.
+    pub(crate) fn fault(&self) -> Option<String> {
+        (self.state == "failed")
+            .then(|| format!("a removal of {} keeps failing: see `fencefs requests`", self.name))
+    }
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct StoreStatus {
+    pub(crate) quota_bytes: u64,
+    /// Sorted by name.
+    pub(crate) tenants: Vec<Tenant>,
+}
+
+/// The mount, opened for one call. All paths are relative to `root`, so an unmount cannot redirect them to the disk below.
+pub(crate) struct Cache {
+    root: OwnedFd,
+    pub(crate) mount: Mount,
+    /// As it was at opening.
+    pub(crate) status: StoreStatus,
+}
+
+impl Cache {
+    pub(crate) fn open(path: &Path) -> Result<Self> {
+        let at = path.display();
+        let absent = || {
+            Status::unavailable(format!(
+                "no whole fencefs store is mounted at {at}: start `fencefs mount`, without --tenant"
+            ))
+        };
+        let mount = MountTable::read()?.store_at(path).cloned().ok_or_else(absent)?;
+        let root = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
+            .map_err(|e| os_error(format!("cannot open {at}"), e))?;
+        // A view of one tenant has keys at its root, not tenants.
+        if rustix::fs::statat(&root, ".fencefs/by-key", AtFlags::empty()).is_ok() {
+            return Err(absent());
+        }
+        let status = send(&root, "status")?.reply()?;
+        Ok(Self { root, mount, status })
+    }
+
+    pub(crate) fn tenant(&self, id: &VolumeId) -> Option<&Tenant> {
+        self.status.tenants.iter().find(|tenant| tenant.name == id.as_str())
+    }
+
+    /// The tenants of claims, sorted.
+    pub(crate) fn claims(&self) -> impl Iterator<Item = (VolumeId, &Tenant)> {
+        self.status.tenants.iter().filter_map(|tenant| Some((VolumeId::parse_claim(&tenant.name)?, tenant)))
+    }
+
+    /// The space that a new tenant can get by evicting others.
+    pub(crate) fn unreserved_bytes(&self) -> u64 {
+        let reserves = self.status.tenants.iter().filter_map(|tenant| tenant.reserve_bytes);
+        reserves.fold(self.status.quota_bytes, u64::saturating_sub)
+    }
+
+    pub(crate) fn directory(&self, id: &VolumeId) -> Result<OwnedFd> {
+        match rustix::fs::openat(&self.root, id.as_str(), OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
+        {
+            Err(Errno::NOENT) => Err(no_such_volume(id)),
+            opened => opened.map_err(|e| os_error(format!("cannot open tenant {id}"), e)),
+        }
+    }
+
+    /// Creates a tenant, or finishes an interrupted creation. The quota is set last and marks the tenant as complete.
+    pub(crate) fn create(&self, id: &VolumeId, quota_bytes: u64, parameters: &Parameters) -> Result<()> {
+        match rustix::fs::mkdirat(&self.root, id.as_str(), Mode::RWXU) {
+            Ok(()) | Err(Errno::EXIST) => {}
+            Err(e) => return Err(os_error(format!("cannot create tenant {id}"), e)),
+        }
+        let configured = self.configure(id, quota_bytes, parameters);
+        match &configured {
+            Ok(()) => log::info!("created {id} with a quota of {quota_bytes} bytes"),
+            // The caller retries these. After any other error it forgets the volume.
+            Err(e) if matches!(e.code(), Code::Unavailable | Code::Aborted) => {}
+            Err(_) => self.remove_empty(id)?,
+        }
+        configured
+    }
+
+    fn configure(&self, id: &VolumeId, quota_bytes: u64, parameters: &Parameters) -> Result<()> {
+        let directory = self.directory(id)?;
+        rustix::fs::fchown(&directory, parameters.uid.map(Uid::from_raw), parameters.gid.map(Gid::from_raw))
+            .and_then(|()| rustix::fs::fchmod(&directory, parameters.mode().into()))
+            .map_err(|e| os_error(format!("cannot set the owner and mode of tenant {id}"), e))?;
+        let reserve = parameters.reserve_bytes.map(|bytes| format!("reserve={bytes}B"));
+        let ttl = parameters.ttl.as_ref().map(|ttl| format!("ttl={ttl}"));
+        for limit in [ttl, reserve, Some(format!("bytes={quota_bytes}B"))].into_iter().flatten() {
+            send(&self.root, &format!("quota tenant={id} {limit}"))?.reply::<IgnoredAny>()?;
+        }
+        Ok(())
+    }
+
+    /// Opens the tenant's directory to a group, which new entries inherit. Existing keys are not walked.
+    pub(crate) fn grant_group(&self, id: &VolumeId, group: u32) -> Result<()> {
+        let directory = self.directory(id)?;
+        rustix::fs::fchown(&directory, None, Some(Gid::from_raw(group)))
+            .and_then(|()| rustix::fs::fstat(&directory))
+            .and_then(|stat| {
+                rustix::fs::fchmod(&directory, Mode::from(stat.st_mode) | Mode::RWXG | Mode::SGID)
+            })
+            .map_err(|e| os_error(format!("cannot give tenant {id} to group {group}"), e))
+    }
+
+    /// Removes all values of a tenant, waits until this store has acknowledged that, and removes the tenant.
+    pub(crate) fn delete(&self, id: &VolumeId) -> Result<()> {
+        let Some(tenant) = self.tenant(id) else { return Ok(()) };
+        // Retries must not pile up requests behind an unfinished one.
+        if let Some(fault) = tenant.fault() {
+            return Err(Status::unavailable(fault));
+        }
+        if tenant.state != "ready" {
+            return Err(Status::aborted(format!("a removal of {id} is in progress")));
+        }
+        // No `id=`: a later volume of the same name would be answered with this request, and keep its values.
+        let command = format!("remove-all tenant={id}");
+        let mut exchange = send(&self.root, &command)?;
+        let _accepted: IgnoredAny = exchange.reply()?;
+        let _acknowledged: IgnoredAny = exchange.reply()?;
+        self.remove_empty(id)?;
+        log::info!("deleted {id} with {} keys", tenant.keys);
+        Ok(())
+    }
+
+    fn remove_empty(&self, id: &VolumeId) -> Result<()> {
+        match rustix::fs::unlinkat(&self.root, id.as_str(), AtFlags::REMOVEDIR) {
+            Ok(()) | Err(Errno::NOENT) => Ok(()),
+            Err(e) => Err(os_error(format!("cannot remove tenant {id}"), e)),
+        }
+    }
+}
+
+fn send<'a>(root: &OwnedFd, command: &'a str) -> Result<Exchange<'a>> {
+    let control = rustix::fs::openat(root, ".fencefs/control", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())
+        .map_err(|e| {
+            Status::unavailable(format!("cannot open .fencefs/control: {e} (is the daemon running?)"))
+        })?;
+    Exchange::send(control.into(), command)
+}

@@ -1,0 +1,109 @@
+//! The command line, and the process from start to SIGTERM.
+
+use std::future::poll_fn;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::task::Poll;
+use std::{fs, io, thread};
+
+use clap::Parser;
+use rustix::fs::Mode;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::driver::{Driver, VolumeLocks};
+use crate::error::{Result, os_error};
+use crate::{mount_table, parameters, repair, server};
+
+/// Serve the tenants of a fencefs mount as Kubernetes volumes
+#[derive(Parser)]
+#[command(name = "fencefs-csi", version)]
+#[command(after_help = "Example:\n  fencefs-csi --endpoint unix:///csi/csi.sock --mount /mnt/cache")]
+struct Args {
+    /// The socket to listen on
+    #[arg(long, env = "CSI_ENDPOINT", value_name = "unix:///PATH", value_parser = parse_endpoint)]
+    endpoint: PathBuf,
+    /// The mountpoint of the node's store; it may be mounted later
+    #[arg(long, value_name = "MOUNTPOINT")]
+    mount: PathBuf,
+    /// The node's name (default: the host name)
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    node_id: Option<String>,
+    /// The name in the CSIDriver and StorageClass objects; one per store on a node
+    #[arg(long, value_name = "NAME", default_value = "csi.fencefs", value_parser = parse_name)]
+    driver_name: String,
+    /// The default and largest size of an inline volume
+    #[arg(long, value_name = "SIZE", default_value = "10Gi", value_parser = parameters::parse_size)]
+    max_inline_size: u64,
+    /// error, warn, info or debug; the log goes to stderr
+    #[arg(long, value_name = "LEVEL", default_value = "info")]
+    log_level: log::LevelFilter,
+}
+
+fn parse_endpoint(text: &str) -> std::result::Result<PathBuf, &'static str> {
+    let path = Path::new(text.strip_prefix("unix://").or(text.strip_prefix("unix:")).unwrap_or(text));
+    path.is_absolute().then(|| path.to_owned()).ok_or("expected a Unix socket such as unix:///csi/csi.sock")
+}
+
+/// Both names become part of a node label.
+fn parse_name(text: &str) -> std::result::Result<String, &'static str> {
+    let alphanumeric = |c: char| c.is_ascii_alphanumeric();
+    let is_valid = text.len() <= 63
+        && text.starts_with(alphanumeric)
+        && text.ends_with(alphanumeric)
+        && text.chars().all(|c| alphanumeric(c) || ".-".contains(c));
+    is_valid
+        .then(|| text.to_owned())
+        .ok_or("expected up to 63 letters and digits, with dots or dashes between them")
+}
+
+/// Runs the driver until SIGTERM or SIGINT. Published volumes stay mounted.
+pub fn run() -> ExitCode {
+    let args = Args::parse();
+    env_logger::Builder::new()
+        .filter_module(env!("CARGO_CRATE_NAME"), args.log_level)
+        .format_target(false)
+        .init();
+    match start(args) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(e) => {
+            eprintln!("fencefs-csi: {}", e.message());
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn start(args: Args) -> Result<()> {
+    // Access to the socket is access to every volume.
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    let mountpoint = std::path::absolute(&args.mount).map_err(|e| os_error("cannot resolve --mount", e))?;
+    let driver = Arc::new(Driver {
+        name: args.driver_name,
+        node_id: args
+            .node_id
+            .unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned()),
+        mountpoint: mount_table::resolve(&mountpoint)?,
+        max_inline_bytes: args.max_inline_size,
+        locks: VolumeLocks::default(),
+    });
+    let failed = |e| os_error(format!("cannot serve at {}", args.endpoint.display()), e);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
+    let served = runtime.block_on(serve_until_signal(&args.endpoint, driver));
+    // A call may be waiting for a hung daemon. Its caller repeats it with the next driver.
+    runtime.shutdown_background();
+    served.map_err(failed)
+}
+
+async fn serve_until_signal(socket: &Path, driver: Arc<Driver>) -> io::Result<()> {
+    let mut signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
+    let listener = server::listen(socket).await?;
+    log::info!("serving {} at {}", driver.mountpoint.display(), socket.display());
+    tokio::spawn(server::serve(listener, Arc::clone(&driver)));
+    thread::Builder::new().name("repair".into()).spawn(move || repair::watch(&driver))?;
+    poll_fn(|context| match signals.iter_mut().any(|signal| signal.poll_recv(context).is_ready()) {
+        true => Poll::Ready(()),
+        false => Poll::Pending,
+    })
+    .await;
+    fs::remove_file(socket)
+}

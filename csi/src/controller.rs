@@ -1,0 +1,182 @@
+//! The CSI Controller service. It runs on every node and manages that node's volumes.
+
+use bpfman_csi::v1 as csi;
+use csi::controller_service_capability::{Rpc, Type, rpc};
+use csi::validate_volume_capabilities_response::Confirmed;
+use tonic::{Code, Status};
+
+use crate::cache::Cache;
+use crate::capability::{self, Access};
+use crate::driver::{Driver, signed};
+use crate::error::{Result, no_such_volume, required};
+use crate::mount_table::MountTable;
+use crate::parameters::Parameters;
+use crate::volume_id::VolumeId;
+
+pub(crate) fn capabilities(
+    _: &Driver,
+    _: csi::ControllerGetCapabilitiesRequest,
+) -> Result<csi::ControllerGetCapabilitiesResponse> {
+    use rpc::Type::{CreateDeleteVolume, GetCapacity, ListVolumes, SingleNodeMultiWriter};
+    let capabilities = [CreateDeleteVolume, ListVolumes, GetCapacity, SingleNodeMultiWriter].map(|kind| {
+        csi::ControllerServiceCapability { r#type: Some(Type::Rpc(Rpc { r#type: kind.into() })) }
+    });
+    Ok(csi::ControllerGetCapabilitiesResponse { capabilities: capabilities.into() })
+}
+
+pub(crate) fn create(
+    driver: &Driver,
+    request: csi::CreateVolumeRequest,
+) -> Result<csi::CreateVolumeResponse> {
+    let name = required("name", &request.name)?;
+    capability::check_all(&request.volume_capabilities).map_err(|e| Status::invalid_argument(e.message()))?;
+    if request.volume_content_source.is_some() || !request.mutable_parameters.is_empty() {
+        return Err(Status::invalid_argument(
+            "a claim can have no dataSource and no volumeAttributesClassName",
+        ));
+    }
+    let parameters = Parameters::of_claim(&request.parameters)?;
+    let range = SizeRange::parse(&request.capacity_range.unwrap_or_default())?;
+    let requisite = request.accessibility_requirements.unwrap_or_default().requisite;
+    let is_reachable = requisite.is_empty() || requisite.iter().any(|topology| driver.is_in(topology));
+
+    let id = VolumeId::of_claim(name, &parameters.canonical());
+    let _lock = driver.locks.try_lock(&id)?;
+    let cache = Cache::open(&driver.mountpoint)?;
+    let existing = cache.claims().find(|(other, _)| other.stem() == id.stem());
+    let conflict = |what: &str| Err(Status::already_exists(format!("volume {name} exists with {what}")));
+    let quota = match existing.map(|(other, tenant)| (other == id, tenant.quota_bytes)) {
+        Some((false, _)) => return conflict("other parameters"),
+        Some(_) if !is_reachable => return conflict("another topology"),
+        Some((_, Some(quota))) if (range.least..=range.most).contains(&quota) => quota,
+        Some((_, Some(quota))) => return conflict(&format!("a size of {quota} bytes")),
+        None if !is_reachable => {
+            return Err(Status::resource_exhausted(format!(
+                "this driver serves only node {}",
+                driver.node_id
+            )));
+        }
+        unfinished => {
+            let reserve = parameters.reserve_bytes.unwrap_or(0);
+            let quota = range.choose(reserve, cache.status.quota_bytes)?;
+            let free = cache.unreserved_bytes();
+            if unfinished.is_none() && reserve > free {
+                return Err(Status::resource_exhausted(format!("only {free} bytes are left to reserve")));
+            }
+            cache.create(&id, quota, &parameters)?;
+            quota
+        }
+    };
+    Ok(csi::CreateVolumeResponse { volume: Some(describe(driver, &id, quota)) })
+}
+
+pub(crate) fn delete(
+    driver: &Driver,
+    request: csi::DeleteVolumeRequest,
+) -> Result<csi::DeleteVolumeResponse> {
+    if let Some(id) = VolumeId::parse_claim(required("volume_id", &request.volume_id)?) {
+        let _lock = driver.locks.try_lock(&id)?;
+        if let Some(user) = MountTable::read()?.user_of(id.as_str()) {
+            return Err(Status::failed_precondition(format!("{id} is in use at {}", user.path.display())));
+        }
+        Cache::open(&driver.mountpoint)?.delete(&id)?;
+    }
+    Ok(csi::DeleteVolumeResponse {})
+}
+
+pub(crate) fn validate(
+    driver: &Driver,
+    request: csi::ValidateVolumeCapabilitiesRequest,
+) -> Result<csi::ValidateVolumeCapabilitiesResponse> {
+    let id = required("volume_id", &request.volume_id)?;
+    let (confirmed, message) = match capability::check_all(&request.volume_capabilities) {
+        Ok(()) => (
+            Some(Confirmed { volume_capabilities: request.volume_capabilities, ..Default::default() }),
+            String::new(),
+        ),
+        Err(e) if e.code() == Code::InvalidArgument => return Err(e),
+        Err(e) => (None, e.message().to_owned()),
+    };
+    let cache = Cache::open(&driver.mountpoint)?;
+    VolumeId::parse_claim(id).and_then(|id| cache.tenant(&id)).ok_or_else(|| no_such_volume(id))?;
+    Ok(csi::ValidateVolumeCapabilitiesResponse { confirmed, message })
+}
+
+/// The token is the ID at which the next page starts, so it survives deletions between pages.
+pub(crate) fn list(driver: &Driver, request: csi::ListVolumesRequest) -> Result<csi::ListVolumesResponse> {
+    let page_size = match usize::try_from(request.max_entries) {
+        Ok(0) => usize::MAX,
+        Ok(entries) => entries,
+        Err(_) => return Err(Status::invalid_argument("max_entries is negative")),
+    };
+    let start = request.starting_token.as_str();
+    if !start.is_empty() && VolumeId::parse_claim(start).is_none() {
+        return Err(Status::aborted("starting_token is invalid: list again without one"));
+    }
+    let cache = Cache::open(&driver.mountpoint)?;
+    let mut volumes = cache
+        .claims()
+        .filter(|(id, _)| id.as_str() >= start)
+        .map(|(id, tenant)| describe(driver, &id, tenant.quota_bytes.unwrap_or(0)));
+    let entry = |volume| csi::list_volumes_response::Entry { volume: Some(volume), status: None };
+    let entries = volumes.by_ref().take(page_size).map(entry).collect();
+    let next_token = volumes.next().map(|volume| volume.volume_id).unwrap_or_default();
+    Ok(csi::ListVolumesResponse { entries, next_token })
+}
+
+/// Quotas may add up to more than the store, because it evicts. Only reserves take capacity away.
+pub(crate) fn capacity(
+    driver: &Driver,
+    request: csi::GetCapacityRequest,
+) -> Result<csi::GetCapacityResponse> {
+    let reserve = Parameters::of_claim(&request.parameters)?.reserve_bytes.unwrap_or(0);
+    // An incomplete capability rules nothing out.
+    let is_unsupported =
+        |capability| Access::parse(capability).is_err_and(|e| e.code() == Code::FailedPrecondition);
+    let free = Cache::open(&driver.mountpoint)?.unreserved_bytes();
+    let fits = reserve <= free
+        && !request.volume_capabilities.iter().any(is_unsupported)
+        && request.accessible_topology.is_none_or(|topology| driver.is_in(&topology));
+    Ok(csi::GetCapacityResponse {
+        available_capacity: if fits { signed(free) } else { 0 },
+        ..Default::default()
+    })
+}
+
+fn describe(driver: &Driver, id: &VolumeId, quota_bytes: u64) -> csi::Volume {
+    csi::Volume {
+        capacity_bytes: signed(quota_bytes),
+        volume_id: id.to_string(),
+        accessible_topology: vec![driver.topology()],
+        ..Default::default()
+    }
+}
+
+/// The sizes that a caller accepts, in bytes.
+struct SizeRange {
+    least: u64,
+    most: u64,
+}
+
+impl SizeRange {
+    fn parse(range: &csi::CapacityRange) -> Result<Self> {
+        match (range.required_bytes.try_into(), range.limit_bytes.try_into()) {
+            (Ok(least), Ok(0)) => Ok(Self { least, most: u64::MAX }),
+            (Ok(least), Ok(most)) if least <= most => Ok(Self { least, most }),
+            _ => Err(Status::invalid_argument(
+                "capacity_range is negative, or its limit is below the required size",
+            )),
+        }
+    }
+
+    /// The required size, or without one the largest possible.
+    fn choose(&self, reserve: u64, store: u64) -> Result<u64> {
+        let quota = if self.least == 0 { self.most.min(store) } else { self.least };
+        if (reserve..=store).contains(&quota) {
+            return Ok(quota);
+        }
+        Err(Status::out_of_range(format!(
+            "a size of {quota} bytes is not between the volume's reserve ({reserve}) and the store's quota ({store})"
+        )))
+    }
+}

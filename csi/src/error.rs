@@ -1,0 +1,35 @@
+//! Errors are gRPC statuses: the code tells the caller whether to retry.
+
+use std::fmt::Display;
+use std::io;
+
+use rustix::io::Errno;
+use tonic::{Code, Status};
+
+pub(crate) type Result<T> = std::result::Result<T, Status>;
+
+/// The status of a failed system call.
+pub(crate) fn os_error(action: impl Display, error: impl Into<io::Error>) -> Status {
+    let error = error.into();
+    let code = match Errno::from_io_error(&error) {
+        // The daemon died or was replaced, or its coordinator is away.
+        Some(Errno::NOTCONN | Errno::CONNABORTED | Errno::STALE | Errno::HOSTUNREACH) => Code::Unavailable,
+        Some(Errno::BUSY) => Code::Aborted,
+        Some(Errno::NOSPC | Errno::DQUOT) => Code::ResourceExhausted,
+        _ => Code::Internal,
+    };
+    Status::new(code, format!("{action}: {error}"))
+}
+
+pub(crate) fn missing(field: &str) -> Status {
+    Status::invalid_argument(format!("{field} is required"))
+}
+
+/// A string field that must not be empty.
+pub(crate) fn required<'a>(field: &str, value: &'a str) -> Result<&'a str> {
+    if value.is_empty() { Err(missing(field)) } else { Ok(value) }
+}
+
+pub(crate) fn no_such_volume(id: impl Display) -> Status {
+    Status::not_found(format!("there is no volume {id} on this node"))
+}

@@ -1,0 +1,186 @@
+//! The CSI Node service: publishing volumes to pods, and reporting their usage.
+
+use std::path::{Path, PathBuf};
+
+use bpfman_csi::v1 as csi;
+use csi::node_service_capability::{Rpc, Type, rpc};
+use csi::volume_usage::Unit;
+use tonic::Status;
+
+use crate::bind::{self, BindOptions};
+use crate::cache::{Cache, Tenant};
+use crate::capability::Access;
+use crate::driver::{Driver, signed};
+use crate::error::{Result, missing, no_such_volume, required};
+use crate::mount_table::{self, MountTable};
+use crate::parameters::Parameters;
+use crate::volume_id::VolumeId;
+
+/// kubelet sets this to "true" for an inline volume, if the CSIDriver object has `podInfoOnMount`.
+const EPHEMERAL: &str = "csi.storage.k8s.io/ephemeral";
+/// The smallest allocation of a value. It gives the number of keys that still fit.
+const BLOCK_BYTES: u64 = 4096;
+
+pub(crate) fn info(driver: &Driver, _: csi::NodeGetInfoRequest) -> Result<csi::NodeGetInfoResponse> {
+    let accessible_topology = Some(driver.topology());
+    Ok(csi::NodeGetInfoResponse {
+        node_id: driver.node_id.clone(),
+        accessible_topology,
+        ..Default::default()
+    })
+}
+
+pub(crate) fn capabilities(
+    _: &Driver,
+    _: csi::NodeGetCapabilitiesRequest,
+) -> Result<csi::NodeGetCapabilitiesResponse> {
+    use rpc::Type::{GetVolumeStats, SingleNodeMultiWriter, VolumeCondition, VolumeMountGroup};
+    let capabilities = [GetVolumeStats, VolumeCondition, SingleNodeMultiWriter, VolumeMountGroup]
+        .map(|kind| csi::NodeServiceCapability { r#type: Some(Type::Rpc(Rpc { r#type: kind.into() })) });
+    Ok(csi::NodeGetCapabilitiesResponse { capabilities: capabilities.into() })
+}
+
+pub(crate) fn publish(
+    driver: &Driver,
+    request: csi::NodePublishVolumeRequest,
+) -> Result<csi::NodePublishVolumeResponse> {
+    let handle = required("volume_id", &request.volume_id)?;
+    let target = target_path(&request.target_path)?;
+    let mut access = Access::parse(&request.volume_capability.ok_or_else(|| missing("volume_capability"))?)?;
+    access.options.read_only |= request.readonly;
+    let id = VolumeId::of_either(handle);
+    match (id.is_inline(), request.volume_context.get(EPHEMERAL).is_some_and(|value| value == "true")) {
+        (true, false) => return Err(no_such_volume(handle)),
+        (false, true) => {
+            return Err(Status::invalid_argument(format!("{id} names a claim, not an inline volume")));
+        }
+        _ => {}
+    }
+
+    let _lock = driver.locks.try_lock(&id)?;
+    let cache = Cache::open(&driver.mountpoint)?;
+    if is_published(&cache, &id, &target, &access)? {
+        return Ok(csi::NodePublishVolumeResponse {});
+    }
+    if id.is_inline() && cache.tenant(&id).is_none_or(|tenant| tenant.quota_bytes.is_none()) {
+        create_inline(driver, &cache, &id, &Parameters::of_inline(&request.volume_context)?)?;
+    }
+    let attached = attach(&cache, &id, &target, &access);
+    if attached.is_err() {
+        // kubelet does not unpublish after a final error.
+        delete_unused_inline(driver, &id)?;
+    }
+    attached.map(|()| csi::NodePublishVolumeResponse {})
+}
+
+/// Whether the work is done already. Fails if an existing mount conflicts with the request.
+fn is_published(cache: &Cache, id: &VolumeId, target: &Path, access: &Access) -> Result<bool> {
+    let table = MountTable::read()?;
+    if let Some(mount) = table.at(target) {
+        if !mount.is_of(id.as_str()) || BindOptions::of(mount) != access.options.inheriting(&cache.mount) {
+            let target = target.display();
+            return Err(Status::already_exists(format!(
+                "{target} is mounted with another volume or other options"
+            )));
+        }
+        return Ok(!mount.is_superseded_by(&cache.mount));
+    }
+    match table.user_of(id.as_str()) {
+        Some(user) if !access.shared => Err(Status::failed_precondition(format!(
+            "{id} is in use at {}, and its access mode allows one pod",
+            user.path.display()
+        ))),
+        _ => Ok(false),
+    }
+}
+
+fn create_inline(driver: &Driver, cache: &Cache, id: &VolumeId, parameters: &Parameters) -> Result<()> {
+    let most = driver.max_inline_bytes.min(cache.status.quota_bytes);
+    let quota = parameters.size_bytes.unwrap_or(most);
+    if quota > most {
+        return Err(Status::invalid_argument(format!(
+            "an inline volume holds at most {most} bytes here: lower its size, or use a claim"
+        )));
+    }
+    cache.create(id, quota, parameters)
+}
+
+fn attach(cache: &Cache, id: &VolumeId, target: &Path, access: &Access) -> Result<()> {
+    if let Some(group) = access.group.filter(|_| !access.options.read_only) {
+        cache.grant_group(id, group)?;
+    }
+    bind::attach(id, &cache.directory(id)?, target, access.options)?;
+    log::info!("published {id} at {}", target.display());
+    Ok(())
+}
+
+/// A claim is unpublished without asking the daemon, so that pods can be deleted while it is dead or hung.
+pub(crate) fn unpublish(
+    driver: &Driver,
+    request: csi::NodeUnpublishVolumeRequest,
+) -> Result<csi::NodeUnpublishVolumeResponse> {
+    let id = VolumeId::of_either(required("volume_id", &request.volume_id)?);
+    let target = target_path(&request.target_path)?;
+    let _lock = driver.locks.try_lock(&id)?;
+    bind::detach(&id, &target)?;
+    delete_unused_inline(driver, &id)?;
+    Ok(csi::NodeUnpublishVolumeResponse {})
+}
+
+fn delete_unused_inline(driver: &Driver, id: &VolumeId) -> Result<()> {
+    if id.is_inline() && MountTable::read()?.user_of(id.as_str()).is_none() {
+        Cache::open(&driver.mountpoint)?.delete(id)?;
+    }
+    Ok(())
+}
+
+pub(crate) fn stats(
+    driver: &Driver,
+    request: csi::NodeGetVolumeStatsRequest,
+) -> Result<csi::NodeGetVolumeStatsResponse> {
+    let id = VolumeId::of_either(required("volume_id", &request.volume_id)?);
+    let path = mount_table::resolve(required("volume_path", &request.volume_path)?.as_ref())?;
+    let table = MountTable::read()?;
+    let Some(mount) = table.at(&path).filter(|mount| mount.is_of(id.as_str())) else {
+        return Err(Status::not_found(format!(
+            "{} is not published at {}",
+            request.volume_id,
+            path.display()
+        )));
+    };
+    let (usage, fault) = match Cache::open(&driver.mountpoint) {
+        Ok(cache) => {
+            let tenant = cache.tenant(&id).ok_or_else(|| no_such_volume(&id))?;
+            let dead = mount.is_superseded_by(&cache.mount).then(|| "the mount was replaced".to_owned());
+            (usage(tenant, cache.status.quota_bytes), dead.or_else(|| tenant.fault()))
+        }
+        // kubelet discards a response that has no usage, and the condition with it.
+        Err(e) => (vec![measure(Unit::Bytes, 0, 0)], Some(e.message().to_owned())),
+    };
+    let condition = csi::VolumeCondition {
+        abnormal: fault.is_some(),
+        message: fault.unwrap_or_else(|| "ready".to_owned()),
+    };
+    Ok(csi::NodeGetVolumeStatsResponse { usage, volume_condition: Some(condition) })
+}
+
+fn usage(tenant: &Tenant, store_bytes: u64) -> Vec<csi::VolumeUsage> {
+    let quota = tenant.quota_bytes.unwrap_or(store_bytes);
+    let most_keys = tenant.keys.saturating_add(quota.saturating_sub(tenant.bytes) / BLOCK_BYTES);
+    vec![measure(Unit::Bytes, tenant.bytes, quota), measure(Unit::Inodes, tenant.keys, most_keys)]
+}
+
+fn measure(unit: Unit, used: u64, total: u64) -> csi::VolumeUsage {
+    let available = signed(total.saturating_sub(used));
+    csi::VolumeUsage { available, total: signed(total), used: signed(used), unit: unit.into() }
+}
+
+fn target_path(given: &str) -> Result<PathBuf> {
+    let path = Path::new(required("target_path", given)?);
+    if !path.is_absolute() || path.file_name().is_none() || given.contains('\0') {
+        return Err(Status::invalid_argument(format!(
+            "target_path {given:?} is not an absolute path that ends in a name"
+        )));
+    }
+    mount_table::resolve(path)
+}

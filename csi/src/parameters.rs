@@ -1,0 +1,94 @@
+//! A StorageClass's `parameters` and an inline volume's `volumeAttributes`.
+
+use std::collections::HashMap;
+
+use tonic::Status;
+
+use crate::error::Result;
+
+/// Keys that Kubernetes adds on its own.
+const KUBERNETES_PREFIX: &str = "csi.storage.k8s.io/";
+
+#[derive(Debug, Default)]
+pub(crate) struct Parameters {
+    pub(crate) uid: Option<u32>,
+    pub(crate) gid: Option<u32>,
+    mode: Option<u32>,
+    pub(crate) reserve_bytes: Option<u64>,
+    pub(crate) size_bytes: Option<u64>,
+    /// One word, which the daemon parses.
+    pub(crate) ttl: Option<String>,
+}
+
+impl Parameters {
+    pub(crate) fn of_claim(given: &HashMap<String, String>) -> Result<Self> {
+        Self::parse(given, &["uid", "gid", "mode", "ttl", "reserve"])
+    }
+
+    /// A pod's author writes these, and must not reserve space at the expense of other tenants.
+    pub(crate) fn of_inline(given: &HashMap<String, String>) -> Result<Self> {
+        Self::parse(given, &["uid", "gid", "mode", "ttl", "size"])
+    }
+
+    fn parse(given: &HashMap<String, String>, allowed: &[&str]) -> Result<Self> {
+        let mut parsed = Self::default();
+        for (key, value) in given.iter().filter(|(key, _)| !key.starts_with(KUBERNETES_PREFIX)) {
+            let invalid = |why: &str| Status::invalid_argument(format!("parameter {key}={value:?}: {why}"));
+            match allowed.iter().copied().find(|name| name == key) {
+                Some("uid") => parsed.uid = Some(parse_id(value).map_err(invalid)?),
+                Some("gid") => parsed.gid = Some(parse_id(value).map_err(invalid)?),
+                Some("mode") => parsed.mode = Some(parse_mode(value).map_err(invalid)?),
+                Some("reserve") => parsed.reserve_bytes = Some(parse_size(value).map_err(invalid)?),
+                Some("size") => parsed.size_bytes = Some(parse_size(value).map_err(invalid)?),
+                Some("ttl") => parsed.ttl = Some(parse_ttl(value).map_err(invalid)?),
+                _ => return Err(invalid(&format!("expected one of {}", allowed.join(", ")))),
+            }
+        }
+        Ok(parsed)
+    }
+
+    /// By default only the owner has access, and the group if one is named.
+    pub(crate) fn mode(&self) -> u32 {
+        self.mode.unwrap_or(if self.gid.is_some() { 0o2770 } else { 0o700 })
+    }
+
+    /// The text whose digest is part of a volume ID. It must not change between versions.
+    pub(crate) fn canonical(&self) -> String {
+        let (uid, gid) = (self.uid.unwrap_or(0), self.gid.unwrap_or(0));
+        let (reserve, ttl) = (self.reserve_bytes.unwrap_or(0), self.ttl.as_deref().unwrap_or("none"));
+        format!("{uid} {gid} {:o} {reserve} {ttl}", self.mode())
+    }
+}
+
+type Parsed<T> = std::result::Result<T, &'static str>;
+
+pub(crate) fn parse_id(text: &str) -> Parsed<u32> {
+    // chown(2) reads the highest value as "unchanged".
+    text.parse().ok().filter(|id| *id != u32::MAX).ok_or("expected a numeric user or group ID")
+}
+
+fn parse_mode(text: &str) -> Parsed<u32> {
+    u32::from_str_radix(text, 8)
+        .ok()
+        .filter(|mode| *mode <= 0o7777)
+        .ok_or("expected an octal mode such as 0770")
+}
+
+fn parse_ttl(text: &str) -> Parsed<String> {
+    let is_word =
+        (1..=32).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'.');
+    is_word.then(|| text.to_owned()).ok_or("expected a duration such as 24h")
+}
+
+/// A positive quantity as Kubernetes reads it: `Gi` counts in 1024, `G` in 1000.
+pub(crate) fn parse_size(text: &str) -> Parsed<u64> {
+    let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+    let scale = |base: f64, units: [&str; 6]| {
+        (0..).zip(units).find(|(_, unit)| *unit == &text[number.len()..]).map(|(power, _)| base.powi(power))
+    };
+    let unit =
+        scale(1024.0, ["", "Ki", "Mi", "Gi", "Ti", "Pi"]).or(scale(1000.0, ["", "k", "M", "G", "T", "P"]));
+    let bytes = number.parse::<f64>().ok().zip(unit).map(|(number, unit)| (number * unit).round());
+    let bytes = bytes.filter(|bytes| (1.0..i64::MAX as f64).contains(bytes));
+    bytes.map(|bytes| bytes as u64).ok_or("expected a size such as 500Mi or 10Gi")
+}

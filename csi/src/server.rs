@@ -1,0 +1,136 @@
+//! gRPC on a Unix socket. Each call runs to its end on a blocking thread, even if the caller hangs up.
+
+use std::convert::Infallible;
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use hyper::server::conn::Http;
+use hyper::service::service_fn;
+use hyper::{Body, Request, Response};
+use prost::Message;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::Semaphore;
+use tonic::Status;
+use tonic::body::BoxBody;
+use tonic::codec::ProstCodec;
+use tonic::codegen::BoxFuture;
+use tonic::server::{Grpc, UnaryService};
+
+use crate::driver::Driver;
+use crate::error::Result;
+use crate::{controller, identity, node};
+
+/// Bounds the threads that a hung daemon can hold. Further calls wait without one, until their callers give up.
+static DAEMON_SLOTS: Semaphore = Semaphore::const_new(32);
+/// For calls that must work while the daemon hangs.
+static LOCAL_SLOTS: Semaphore = Semaphore::const_new(256);
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Listens at `path`, replacing the socket of a driver that was killed.
+pub(crate) async fn listen(path: &Path) -> io::Result<UnixListener> {
+    if fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket())
+        && UnixStream::connect(path).await.is_err_and(|e| e.kind() == io::ErrorKind::ConnectionRefused)
+    {
+        fs::remove_file(path)?;
+    }
+    UnixListener::bind(path)
+}
+
+pub(crate) async fn serve(listener: UnixListener, driver: Arc<Driver>) {
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => drop(tokio::spawn(serve_connection(stream, Arc::clone(&driver)))),
+            Err(e) => {
+                log::error!("cannot accept a connection: {e}");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+}
+
+async fn serve_connection(stream: UnixStream, driver: Arc<Driver>) {
+    let service = service_fn(move |request| {
+        let call = Call { driver: Arc::clone(&driver), request };
+        async { Ok::<_, Infallible>(call.route().await) }
+    });
+    if let Err(e) = Http::new().http2_only(true).serve_connection(stream, service).await {
+        log::debug!("a connection ended: {e}");
+    }
+}
+
+struct Call {
+    driver: Arc<Driver>,
+    request: Request<Body>,
+}
+
+impl Call {
+    async fn route(self) -> Response<BoxBody> {
+        let (daemon, local) = (&DAEMON_SLOTS, &LOCAL_SLOTS);
+        match self.request.uri().path() {
+            "/csi.v1.Identity/GetPluginInfo" => self.run(local, identity::info).await,
+            "/csi.v1.Identity/GetPluginCapabilities" => self.run(local, identity::capabilities).await,
+            "/csi.v1.Identity/Probe" => self.run(daemon, identity::probe).await,
+            "/csi.v1.Controller/ControllerGetCapabilities" => self.run(local, controller::capabilities).await,
+            "/csi.v1.Controller/CreateVolume" => self.run(daemon, controller::create).await,
+            "/csi.v1.Controller/DeleteVolume" => self.run(daemon, controller::delete).await,
+            "/csi.v1.Controller/ValidateVolumeCapabilities" => self.run(daemon, controller::validate).await,
+            "/csi.v1.Controller/ListVolumes" => self.run(daemon, controller::list).await,
+            "/csi.v1.Controller/GetCapacity" => self.run(daemon, controller::capacity).await,
+            "/csi.v1.Node/NodeGetInfo" => self.run(local, node::info).await,
+            "/csi.v1.Node/NodeGetCapabilities" => self.run(local, node::capabilities).await,
+            "/csi.v1.Node/NodePublishVolume" => self.run(daemon, node::publish).await,
+            "/csi.v1.Node/NodeUnpublishVolume" => self.run(local, node::unpublish).await,
+            "/csi.v1.Node/NodeGetVolumeStats" => self.run(daemon, node::stats).await,
+            _ => self.run(local, unimplemented).await,
+        }
+    }
+
+    async fn run<In, Out>(
+        self,
+        slots: &'static Semaphore,
+        function: fn(&Driver, In) -> Result<Out>,
+    ) -> Response<BoxBody>
+    where
+        In: Message + Default + 'static,
+        Out: Message + 'static,
+    {
+        let method = self.request.uri().path().to_owned();
+        let handler = Handler { driver: self.driver, method, slots, function };
+        Grpc::new(ProstCodec::default()).unary(handler, self.request).await
+    }
+}
+
+fn unimplemented(_: &Driver, (): ()) -> Result<()> {
+    Err(Status::unimplemented("fencefs-csi does not offer this call"))
+}
+
+struct Handler<In, Out> {
+    driver: Arc<Driver>,
+    method: String,
+    slots: &'static Semaphore,
+    function: fn(&Driver, In) -> Result<Out>,
+}
+
+impl<In: Send + 'static, Out: Send + 'static> UnaryService<In> for Handler<In, Out> {
+    type Response = Out;
+    type Future = BoxFuture<tonic::Response<Out>, Status>;
+
+    fn call(&mut self, request: tonic::Request<In>) -> Self::Future {
+        let (driver, method, slots, function) =
+            (Arc::clone(&self.driver), self.method.clone(), self.slots, self.function);
+        Box::pin(async move {
+            let slot = slots.acquire().await;
+            let work = tokio::task::spawn_blocking(move || {
+                let _slot = slot;
+                // Never the request itself: it may carry secrets.
+                log::debug!("{method}");
+                function(&driver, request.into_inner())
+                    .inspect_err(|e| log::warn!("{method}: {:?}: {}", e.code(), e.message()))
+            });
+            work.await.map_err(|e| Status::internal(e.to_string()))?.map(tonic::Response::new)
+        })
+    }
+}

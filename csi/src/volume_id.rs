@@ -1,0 +1,77 @@
+//! Tenant names of volumes. The prefixes keep the driver away from tenants that it did not create.
+//!
+//! A claim is `csi.NAME.DIGEST`, which is also its CSI volume ID. DIGEST covers the parameters, so a repeated `CreateVolume` can
+//! be compared with the first even after a pod has changed the directory's mode. An inline volume is `csi-inline.NAME`.
+
+use std::fmt;
+
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+
+const CLAIM: &str = "csi.";
+const INLINE: &str = "csi-inline.";
+const MAX_TENANT_BYTES: usize = 64;
+const MAX_NAME_BYTES: usize = MAX_TENANT_BYTES - CLAIM.len() - ".00000000".len();
+
+/// A valid tenant name, safe as a path component and as a word of a control line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct VolumeId(String);
+
+impl VolumeId {
+    pub(crate) fn of_claim(name: &str, parameters: &str) -> Self {
+        Self(format!("{CLAIM}{}.{:08x}", shorten(name), xxh3_64(parameters.as_bytes()) >> 32))
+    }
+
+    /// `handle` is the volume ID that kubelet made up for the pod.
+    pub(crate) fn of_inline(handle: &str) -> Self {
+        Self(format!("{INLINE}{}", shorten(handle)))
+    }
+
+    /// For node calls that do not say which kind of volume they mean.
+    pub(crate) fn of_either(id: &str) -> Self {
+        Self::parse_claim(id).unwrap_or_else(|| Self::of_inline(id))
+    }
+
+    /// `None` for a tenant that is not the driver's.
+    pub(crate) fn parse(tenant: &str) -> Option<Self> {
+        let is_claim = || {
+            let parts = tenant.strip_prefix(CLAIM).and_then(|rest| rest.split_once('.'));
+            parts
+                .is_some_and(|(_, digest)| digest.len() == 8 && digest.bytes().all(|b| b.is_ascii_hexdigit()))
+        };
+        let is_valid = tenant.len() <= MAX_TENANT_BYTES
+            && tenant.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));
+        (is_valid && (tenant.starts_with(INLINE) || is_claim())).then(|| Self(tenant.to_owned()))
+    }
+
+    pub(crate) fn parse_claim(id: &str) -> Option<Self> {
+        Self::parse(id).filter(|id| !id.is_inline())
+    }
+
+    pub(crate) fn is_inline(&self) -> bool {
+        self.0.starts_with(INLINE)
+    }
+
+    /// The part that does not depend on parameters.
+    pub(crate) fn stem(&self) -> &str {
+        self.0.rsplit_once('.').filter(|_| !self.is_inline()).map_or(&self.0, |(stem, _)| stem)
+    }
+
+    pub(crate) fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for VolumeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// Keeps a short, plain name readable and hashes any other. Only hashes contain `_`, so the two never collide.
+fn shorten(name: &str) -> String {
+    if name.len() <= MAX_NAME_BYTES && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-') {
+        name.to_owned()
+    } else {
+        format!("_{:032x}", xxh3_128(name.as_bytes()))
+    }
+}

@@ -1,0 +1,147 @@
+# The CSI driver, on every node that has the mount of daemonset.yaml (apply that first). It is a pod of its own, so
+# that replacing it interrupts no volume. docs/containers.md says where the three images come from.
+apiVersion: storage.k8s.io/v1
+kind: CSIDriver
+metadata:
+  name: csi.fencefs
+spec:
+  attachRequired: false
+  # Tells the driver which volumes are inline.
+  podInfoOnMount: true
+  storageCapacity: true
+  fsGroupPolicy: File
+  volumeLifecycleModes: [Persistent, Ephemeral]
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: fencefs
+provisioner: csi.fencefs
+# A volume is created on the node of its first pod.
+volumeBindingMode: WaitForFirstConsumer
+reclaimPolicy: Delete
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: fencefs-csi
+  namespace: fencefs
+---
+# Both roles are for the provisioner. The driver never calls the API server.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: fencefs-csi
+rules:
+  - apiGroups: [""]
+    resources: [nodes, persistentvolumes, persistentvolumeclaims]
+    verbs: [get, list, watch]
+  - apiGroups: [storage.k8s.io]
+    resources: [csinodes, storageclasses]
+    verbs: [get, list, watch]
+  - apiGroups: [""]
+    resources: [persistentvolumes]
+    verbs: [create, patch, delete]
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims]
+    verbs: [update]
+  - apiGroups: [""]
+    resources: [events]
+    verbs: [create, update, patch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: fencefs-csi
+  namespace: fencefs
+rules:
+  - apiGroups: [storage.k8s.io]
+    resources: [csistoragecapacities]
+    verbs: [get, list, watch, create, update, patch, delete]
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: fencefs-csi
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: fencefs-csi}
+subjects:
+  - {kind: ServiceAccount, name: fencefs-csi, namespace: fencefs}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: fencefs-csi
+  namespace: fencefs
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: fencefs-csi}
+subjects:
+  - {kind: ServiceAccount, name: fencefs-csi, namespace: fencefs}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: fencefs-csi
+  namespace: fencefs
+spec:
+  selector:
+    matchLabels:
+      app: fencefs-csi
+  template:
+    metadata:
+      labels:
+        app: fencefs-csi
+    spec:
+      nodeSelector:
+        fencefs: "yes"
+      priorityClassName: system-node-critical
+      serviceAccountName: fencefs-csi
+      containers:
+        - name: driver
+          image: fencefs-csi:0.1.0
+          args:
+            - --endpoint=unix:///csi/csi.sock
+            - --mount=/srv/fencefs/mnt
+            - --node-id=$(NODE_NAME)
+          env:
+            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+          securityContext:
+            # Required for Bidirectional propagation.
+            privileged: true
+          volumeMounts:
+            - {name: socket, mountPath: /csi}
+            - {name: fencefs, mountPath: /srv/fencefs, mountPropagation: HostToContainer}
+            - {name: pods, mountPath: /var/lib/kubelet/pods, mountPropagation: Bidirectional}
+        - name: registrar
+          image: csi-node-driver-registrar:v2.14.0
+          args:
+            - --csi-address=/csi/csi.sock
+            - --kubelet-registration-path=/var/lib/kubelet/plugins/csi.fencefs/csi.sock
+          securityContext:
+            runAsUser: 0
+          volumeMounts:
+            - {name: socket, mountPath: /csi}
+            - {name: registration, mountPath: /registration}
+        - name: provisioner
+          image: csi-provisioner:v5.3.0
+          args:
+            - --csi-address=/csi/csi.sock
+            - --node-deployment
+            - --strict-topology
+            - --immediate-topology=false
+            - --enable-capacity
+            - --capacity-ownerref-level=0
+          env:
+            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+          securityContext:
+            runAsUser: 0
+          volumeMounts:
+            - {name: socket, mountPath: /csi}
+      volumes:
+        - {name: socket, hostPath: {path: /var/lib/kubelet/plugins/csi.fencefs, type: DirectoryOrCreate}}
+        - {name: registration, hostPath: {path: /var/lib/kubelet/plugins_registry, type: Directory}}
+        - {name: pods, hostPath: {path: /var/lib/kubelet/pods, type: Directory}}
+        - {name: fencefs, hostPath: {path: /var/lib/fencefs, type: DirectoryOrCreate}}
