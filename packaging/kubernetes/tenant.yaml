@@ -1,4 +1,4 @@
-# A tenant a namespace: pods of team-a see the directory of the tenant team-a and nothing of the others'.
+# Without the CSI driver: one tenant per namespace, reached through a hostPath volume.
 # The tenant is made once, by the node's administrator: mkdir -m 700 /var/lib/fencefs/mnt/team-a, chown 10001, and
 # fencefs quota /var/lib/fencefs/mnt --tenant team-a 20GiB.
 apiVersion: v1
@@ -33,18 +33,18 @@ spec:
           args:
             - |
               import os, time
-              os.makedirs("/cache/team-a/demo", exist_ok=True)
-              open("/cache/team-a/demo/key", "w").write("value")
-              print(open("/cache/team-a/demo/key").read())
+              os.makedirs("/fencefs/mnt/team-a/demo", exist_ok=True)
+              open("/fencefs/mnt/team-a/demo/key", "w").write("value")
+              print(open("/fencefs/mnt/team-a/demo/key").read())
               time.sleep(1 << 30)
           volumeMounts:
-            # The directory above the tenants, so that a mount that is made anew is seen by pods that run already. The
-            # tenants' modes keep them apart.
+            # The mountpoint's parent: a new mount propagates to a running pod only below the volume's root. Modes keep a pod
+            # that is not root out of the store and out of other tenants.
             - name: cache
-              mountPath: /cache
+              mountPath: /fencefs
               mountPropagation: HostToContainer
       volumes:
         - name: cache
           hostPath:
-            path: /var/lib/fencefs/mnt
+            path: /var/lib/fencefs
             type: Directory

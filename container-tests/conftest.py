@@ -1,0 +1,70 @@
+"""Fixtures, and the closing line that scripts/test counts."""
+
+import os
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from host import Node, kill, mounts_below, run
+from kubelet import Kubelet
+from pods import Podman
+
+
+@contextmanager
+def shared_directory():
+    """A temporary directory through which mounts propagate, as they do through a node's root."""
+    if os.geteuid() != 0 or not os.path.exists("/dev/fuse"):
+        pytest.skip("needs root and /dev/fuse")
+    # Not $TMPDIR: the path of a socket holds 107 bytes.
+    with tempfile.TemporaryDirectory(dir="/tmp") as name:
+        root = Path(name).resolve()
+        run("mount", "--bind", "--make-private", "--make-shared", root, root)
+        try:
+            yield root
+        finally:
+            while left := mounts_below(root):
+                run("umount", "--lazy", "--no-canonicalize", max(left))
+
+
+@pytest.fixture
+def node():
+    with shared_directory() as root:
+        node = Node(root)
+        yield node
+        for process in node.processes:
+            kill(process)
+        for log in sorted(root.glob("*.log")):
+            print(log.read_text())
+
+
+@pytest.fixture
+def kubelet(node):
+    node.start_daemon()
+    node.start_driver()
+    return Kubelet(node.socket)
+
+
+@pytest.fixture(scope="session")
+def podman_with_images():
+    with shared_directory() as home:
+        try:
+            podman = Podman(home)
+        except OSError as error:
+            pytest.skip(f"podman cannot run a container here: {error}")
+        podman.build("fencefs")
+        podman.build("fencefs-csi", "--csi")
+        yield podman
+
+
+@pytest.fixture
+def podman(podman_with_images, node):
+    yield podman_with_images
+    podman_with_images("rm", "--all", "--force", "--time=0")
+
+
+def pytest_unconfigure(config):
+    stats = config.pluginmanager.get_plugin("terminalreporter").stats
+    passed, failed, errors, skipped = (len(stats.get(kind, [])) for kind in ("passed", "failed", "error", "skipped"))
+    verdict = "FAILED" if failed + errors else "ok"
+    print(f"test result: {verdict}. {passed} passed; {failed + errors} failed; {skipped} ignored")

@@ -1,0 +1,103 @@
+"""A node played by a temporary directory, with the daemon and the driver as plain processes."""
+
+import json
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+TOP = Path(__file__).resolve().parent.parent
+TOOLS = Path(os.environ["FENCEFS_TEST_TOOLS"])
+MIB = 1 << 20
+STORE_BYTES = 256 * MIB
+NODE_NAME = "node-1"
+# Only a failing test waits this long.
+TIMEOUT = 120
+
+
+def run(*command: object, env: dict[str, str] | None = None) -> str:
+    done = subprocess.run(
+        [str(word) for word in command], capture_output=True, text=True, timeout=TIMEOUT, env=env, check=False
+    )
+    if done.returncode != 0:
+        raise ChildProcessError(f"{done.args}: exit {done.returncode}: {done.stderr}")
+    return done.stdout.strip()
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + TIMEOUT
+    while not condition():
+        assert time.monotonic() < deadline, "the condition never held"
+        time.sleep(0.02)
+
+
+def mounts_below(directory: Path) -> list[Path]:
+    lines = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
+    paths = (Path(line.split(" ")[4].replace("\\040", " ")) for line in lines)
+    return [path for path in paths if path.is_relative_to(directory)]
+
+
+class Node:
+    """The paths are those of the manifests, below `root`."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.store = root / "var/lib/fencefs/store"
+        self.mount = root / "var/lib/fencefs/mnt"
+        self.pods = root / "var/lib/kubelet/pods"
+        self.socket = root / "var/lib/kubelet/plugins/csi.fencefs/csi.sock"
+        self.driver_log = root / "driver.log"
+        self.processes: list[subprocess.Popen[bytes]] = []
+        for directory in (self.store.parent, self.pods, self.socket.parent):
+            directory.mkdir(parents=True)
+
+    def start_daemon(self, *options: str) -> None:
+        options = ("--foreground", "--make-mountpoint", "--no-keep-awake", f"--size={STORE_BYTES}", *options)
+        self.daemon = subprocess.Popen([TOOLS / "fencefs", "mount", *options, self.store, self.mount])
+        self.processes.append(self.daemon)
+        wait_until(self.status)
+
+    def start_driver(self) -> None:
+        options = [f"--endpoint=unix://{self.socket}", f"--mount={self.mount}", f"--node-id={NODE_NAME}"]
+        with self.driver_log.open("w") as log:
+            self.driver = subprocess.Popen(
+                [TOOLS / "fencefs-csi", *options, "--max-inline-size=8Mi", "--log-level=debug"], stderr=log
+            )
+        self.processes.append(self.driver)
+        wait_until(lambda: "serving" in self.driver_log.read_text())
+
+    def status(self) -> Any:
+        """None without a live mount. Read by a child process, so that a hung mount fails the test."""
+        try:
+            return json.loads(run("cat", self.mount / ".fencefs/status"))
+        except OSError:
+            return None
+
+    def tenants(self) -> dict[str, Any]:
+        return {tenant["name"]: tenant for tenant in self.status()["tenants"] if tenant["name"] != "default"}
+
+    def disk_holds(self, value: bytes) -> bool:
+        return any(value in path.read_bytes() for path in (self.store / "data").rglob("*") if path.is_file())
+
+    def target(self, pod: str) -> Path:
+        """kubelet creates a target's parent, and the driver the target."""
+        (self.pods / pod).mkdir(exist_ok=True)
+        return self.pods / pod / "mount"
+
+    @contextmanager
+    def daemon_hung(self) -> Iterator[None]:
+        self.daemon.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, self.daemon.pid, os.WSTOPPED)
+        try:
+            yield
+        finally:
+            self.daemon.send_signal(signal.SIGCONT)
+
+
+def kill(process: subprocess.Popen[Any]) -> None:
+    process.kill()
+    process.wait(TIMEOUT)

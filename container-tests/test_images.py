@@ -1,0 +1,107 @@
+"""The images, run as the manifests say: one container mounts, and others use the mount without privileges."""
+
+import json
+import os
+
+import pytest
+from host import mounts_below, wait_until
+from kubelet import Kubelet, capability, inline_handle, retry
+from pods import pod_spec
+
+TENANT = "/fencefs/mnt/team-a"
+# Returns once `cat` has written part of the value, because a pipe holds less than this. Closing descriptor 5 ends it.
+BEGIN_WRITE = (
+    "rm -f /dev/shm/p; mkfifo /dev/shm/p; cat /dev/shm/p >{} & exec 5>/dev/shm/p; head -c 2000000 /dev/zero >&5"
+)
+
+
+def start_mount(podman, node, **changes):
+    pod = pod_spec("daemonset.yaml") | changes
+    pod["containers"][0]["args"].append("--no-keep-awake")
+    container = podman.start(pod, node)
+    wait_until(node.status)
+    return container
+
+
+def start_client(podman, node):
+    (node.mount / "team-a").mkdir(0o700, exist_ok=True)
+    os.chown(node.mount / "team-a", 10001, 10001)
+    return podman.shell(pod_spec("tenant.yaml"), node)
+
+
+@pytest.mark.parametrize("host_pid", [True, False])
+def test_other_containers_read_only_whole_values(podman, node, host_pid):
+    container = start_mount(podman, node, hostPID=host_pid)
+    probe = pod_spec("daemonset.yaml")["containers"][0]["livenessProbe"]["exec"]["command"]
+    assert json.loads(podman("exec", container, *probe))["tells_clients_apart"] == host_pid
+    writer, reader = start_client(podman, node), start_client(podman, node)
+    (node.mount / "team-b").mkdir(0o700)
+    assert "Permission denied" in reader(f"ls {TENANT}/../team-b")
+    assert "Permission denied" in reader("ls /fencefs/store/data")
+    assert writer(f"echo old >{TENANT}/key; " + BEGIN_WRITE.format(f"{TENANT}/key")) == ""
+    assert reader(f"cat {TENANT}/key | wc -c") == "4"
+    assert writer("exec 5>&-; wait") == ""
+    wait_until(lambda: reader(f"cat {TENANT}/key | wc -c") == "2000000")
+    if host_pid:
+        writer(BEGIN_WRITE.format(f"{TENANT}/torn") + "; kill -9 $!; wait")
+        wait_until(lambda: "No such file" in reader(f"cat {TENANT}/torn | wc -c"))
+
+
+def test_a_replaced_container_reaches_running_clients(podman, node):
+    container = start_mount(podman, node)
+    client = start_client(podman, node)
+    for end in ("stop", "kill"):
+        assert client(f"echo {end} >{TENANT}/key; exec 3<{TENANT}/key; " + BEGIN_WRITE.format(f"{TENANT}/torn")) == ""
+        podman(end, container)
+        wait_until(lambda: not node.status())
+        container = start_mount(podman, node)
+        client("exec 5>&-; wait")
+        assert client(f"ls {TENANT}; cat {TENANT}/key") == f"key\n{end}"
+        if node.status()["passthrough"]:
+            assert client("cat <&3") == end
+
+
+def test_pods_keep_their_volumes_through_a_new_driver_and_a_new_mount(podman, node):
+    def in_driver(target):
+        return "/" / target.relative_to(node.root)
+
+    driver = podman.start(pod_spec("csi-driver.yaml"), node)
+    mount = start_mount(podman, node)
+    kubelet, pod = Kubelet(node.socket), pod_spec("csi-example.yaml")
+    retry(kubelet.call, "Probe")
+    claim, group = kubelet.create("pvc-1"), str(pod["securityContext"]["fsGroup"])
+    shells, published = [], []
+    for name in ("writer", "reader"):
+        cache, scratch = node.target(f"{name}-cache"), node.target(f"{name}-scratch")
+        kubelet.publish(
+            claim, in_driver(cache), readonly=name == "reader", volume_capability=capability(volume_mount_group=group)
+        )
+        kubelet.publish_inline(
+            inline_handle(name), in_driver(scratch), group, **pod["volumes"][1]["csi"]["volumeAttributes"]
+        )
+        published += [(claim, in_driver(cache)), (inline_handle(name), in_driver(scratch))]
+        shells.append(podman.shell(pod, node, cache=cache, scratch=scratch))
+    writer, reader = shells
+
+    def volumes_work(value):
+        assert writer(f"echo {value} | tee /cache/key /scratch/key; stat -c %g /cache/key") == f"{value}\n{group}"
+        assert reader("cat /cache/key; ls /scratch") == value
+        assert "Read-only" in reader("touch /cache/other")
+
+    podman("rm", "--force", "--time=0", driver)
+    volumes_work("first")
+    podman.start(pod_spec("csi-driver.yaml"), node)
+    retry(kubelet.call, "Probe")
+    podman("stop", mount)
+    assert "not connected" in reader("cat /cache/key")
+    start_mount(podman, node)
+    wait_until(lambda: not any(kubelet.stats(*each).volume_condition.abnormal for each in published))
+    assert writer("cat /cache/key /scratch/key") == "first\nfirst"
+    volumes_work("second")
+
+    for shell in shells:
+        shell.exit()
+    for each in published:
+        retry(kubelet.unpublish, *each)
+    kubelet.delete(claim)
+    assert node.tenants() == {} and mounts_below(node.pods) == []
