@@ -6,16 +6,30 @@ use std::path::Path;
 
 use clap_complete::{Shell, generate_to};
 
-/// What the pages say besides the commands.
-const FILES: &str = "\
-.SH EXAMPLES
-.nf
+/// Command lines. Each is parsed before it is printed, and every command needs one.
+const EXAMPLES: &str = "\
 fencefs mount /srv/store /mnt/cache --size 100GiB
+fencefs mount /srv/store /mnt/cache --supervise --metrics-listen localhost:9469
+fencefs list
 fencefs status /mnt/cache --watch
 fencefs quota /mnt/cache --tenant team-a 20GiB
+fencefs evict /mnt/cache 50%
+fencefs pin /mnt/cache/team-a/llama/9f3c
+fencefs unpin /mnt/cache/team-a/llama/9f3c
+fencefs prefetch /mnt/cache --bytes 20GiB
 fencefs remove-all /mnt/cache --tenant team-a
+fencefs requests /mnt/cache
+fencefs retry /mnt/cache
 fencefs umount /mnt/cache
-.fi
+fencefs path /srv/store --tenant team-a llama/9f3c
+fencefs fsck /srv/store
+fencefs import /srv/store --from /srv/mooncake
+fencefs forget /mnt/cache --storage 6f1c2a9e-4b7d-4c3a-9e51-0d8f2b6a7c14
+fencefs bump --coordinator-file /etc/fencefs/fleet
+";
+
+/// The rest of fencefs(8), after the examples.
+const FILES: &str = "\
 .PP
 In fstab(5):
 .PP
@@ -30,7 +44,7 @@ settings of the service fencefs@NAME
 \\fIMOUNTPOINT/.fencefs/control\\fR
 commands and their replies; \\fIstatus\\fR, \\fImetrics\\fR and \\fIrequests\\fR beside it
 .SH EXIT STATUS
-0 done, 1 failed or refused, 2 a command line that means nothing, 3 the daemon did not answer; fsck also 4, all repaired.
+0 done, 1 failed or refused, 2 invalid command line, 3 the daemon did not answer; fsck also 4, all repaired.
 .SH SEE ALSO
 mount(8), fstab(5), fuse(4), systemd.mount(5)
 ";
@@ -45,13 +59,14 @@ fn main() -> io::Result<()> {
     let mut tree = fencefs::cli::tree().disable_help_subcommand(true);
     tree.build();
     let commands = tree.clone();
-    write_page(&manual, "fencefs", tree.clone(), FILES)?;
+    write_page(&manual, "fencefs", tree.clone(), &(examples("fencefs")? + FILES))?;
     for command in commands.get_subcommands().filter(|c| !c.is_hide_set() && c.get_name() != "help") {
         // The name is said in three places, and a page is about one command.
         let name = format!("fencefs-{}", command.get_name());
         let invoked: &'static str = Box::leak(format!("fencefs {}", command.get_name()).into_boxed_str());
         let page: &'static str = Box::leak(name.clone().into_boxed_str());
-        write_page(&manual, &name, command.clone().name(page).bin_name(invoked).version("0"), "")?;
+        let command = command.clone().name(page).bin_name(invoked).version(env!("CARGO_PKG_VERSION"));
+        write_page(&manual, &name, command, &(examples(invoked)? + ".SH SEE ALSO\nfencefs(8)\n"))?;
     }
     let mut seen = seen(&fencefs::cli::tree());
     for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
@@ -60,7 +75,23 @@ fn main() -> io::Result<()> {
     Ok(())
 }
 
-/// What people type of a command: neither its hidden options nor its hidden commands.
+/// The EXAMPLES section for the command line that begins with `invoked`.
+fn examples(invoked: &str) -> io::Result<String> {
+    let begins = |line: &&str| line.split(' ').zip(invoked.split(' ')).all(|(word, wanted)| word == wanted);
+    let lines: Vec<&str> = EXAMPLES.lines().filter(begins).collect();
+    if lines.is_empty() {
+        return Err(io::Error::other(format!("`{invoked}` has no example: add one to {}", file!())));
+    }
+    for line in &lines {
+        fencefs::cli::tree()
+            .try_get_matches_from(line.split(' '))
+            .map_err(|e| io::Error::other(format!("{line}: {e}")))?;
+    }
+    // A bare dash is typeset as a hyphen, which cannot be pasted into a shell.
+    Ok(format!(".SH EXAMPLES\n.nf\n{}\n.fi\n", lines.join("\n").replace('-', "\\-")))
+}
+
+/// A command without its hidden options and subcommands.
 fn seen(command: &clap::Command) -> clap::Command {
     let arguments = command.get_arguments().filter(|arg| !arg.is_hide_set());
     let commands = command.get_subcommands().filter(|command| !command.is_hide_set());
