@@ -200,18 +200,6 @@ fn a_write_through_a_map_changes_the_times() {
 }
 
 #[test]
-fn directories_are_not_exchanged() {
-    each(|m| {
-        m.shell("mkdir -p $M/d $M/e/in; echo x > $M/k").ok();
-        for (a, b) in [("d", "k"), ("k", "d"), ("d", "e"), ("e", "k")] {
-            let flags = rustix::fs::RenameFlags::EXCHANGE;
-            let done = rustix::fs::renameat_with(rustix::fs::CWD, m.key(a), rustix::fs::CWD, m.key(b), flags);
-            assert_eq!(done, Err(Errno::INVAL), "{a} {b}");
-        }
-    });
-}
-
-#[test]
 fn what_is_not_offered_is_eperm() {
     each(|m| {
         let mut a = m.peer();

@@ -38,7 +38,7 @@ libc = ctypes.CDLL(None, use_errno=True)
 MAKE = {'none': lambda p: None, 'file': lambda p: open(p, 'w').close(), 'link': lambda p: os.symlink('foo', p),
         'empty': os.mkdir, 'full': lambda p: os.makedirs(p + '/in')}
 def outcomes(top):
-    for source, target, to, flags in itertools.product(MAKE, MAKE, ('src', 'other'), (0, 1)):
+    for source, target, to, flags in itertools.product(MAKE, MAKE, ('src', 'other'), (0, 1, 2)):
         os.mkdir(top); os.chdir(top); os.mkdir('src'); os.mkdir('other')
         MAKE[source]('src/a'); MAKE[target](to + '/b')
         failed = libc.renameat2(-100, b'src/a', -100, (to + '/b').encode(), flags)
@@ -48,6 +48,15 @@ def outcomes(top):
 for ours, theirs in zip(outcomes(os.environ['M'] + '/t'), outcomes(os.environ['W'] + '/t')): assert ours == theirs, (ours, theirs)",
         )
         .ok();
+    });
+}
+
+#[test]
+fn a_directory_keeps_its_metadata_under_a_shorter_name() {
+    each(|m| {
+        let script = "cd $M; long=$(printf %080d 1); mkdir $long; facts() { stat -c %i:%f:%h:%s:%b $1; }
+                      before=$(facts $long); mv $long d; [ $(facts d) = $before ]";
+        m.shell(script).ok();
     });
 }
 
@@ -121,15 +130,38 @@ finally: open('done', 'w').write('1')",
     });
 }
 
-/// Ten thousand keys are renamed well within a second, and a daemon that dies right then has them under the new name.
+/// Both directories have the same names in them, and more records than follow before the call returns.
+#[test]
+fn exchanged_directories_keep_their_own_values_and_open_files() {
+    each(|m| {
+        let check = "for name, was in ('ab', 'ba'):
+    assert len(os.listdir(name)) == 91
+    for entry in os.listdir(name): assert open(f'{name}/{entry}').read() == was + entry";
+        m.python(&format!(
+            "import ctypes, os; os.chdir(os.environ['M'])
+for name in 'ab':
+    os.mkdir(name)
+    for n in range(90): open(f'{{name}}/{{n}}', 'w').write(name + str(n))
+writers = {{name: open(name + '/open', 'w') for name in 'ab'}}
+assert ctypes.CDLL(None).renameat2(-100, b'a', -100, b'b', 2) == 0
+assert [open(f'a/{{n}}').read() for n in range(90)] == [f'b{{n}}' for n in range(90)]
+for name, file in writers.items(): file.write(name + 'open'); file.close()
+{check}"
+        ))
+        .ok();
+        m.crash();
+        m.python(&format!("import os; os.chdir(os.environ['M'])\n{check}")).ok();
+    });
+}
+
+/// The daemon dies while the records follow. `scripts/bulk-cost rename` measures how long the call takes.
 #[test]
 fn ten_thousand_keys_are_renamed_at_once() {
     each(|m| {
         m.python(
-            "import os, time; M = os.environ['M']; os.chdir(M); os.mkdir('a')
+            "import os; M = os.environ['M']; os.chdir(M); os.mkdir('a')
 for n in range(10000): os.mknod('a/%d' % n)
-at = time.monotonic(); os.rename('a', 'b'); took = time.monotonic() - at
-assert took < 1, took",
+os.rename('a', 'b')",
         )
         .ok();
         m.crash();
@@ -138,4 +170,25 @@ assert took < 1, took",
         )
         .ok();
     });
+}
+
+/// A working directory is the same one after an exchange and a takeover, or stale if the daemon died during the exchange.
+#[test]
+#[cfg(feature = "failpoints")]
+fn exchanged_directories_are_not_confused_by_the_next_daemon() {
+    each_with(
+        |b| b.env("FAILPOINTS", "rename.unnoted=1*off->return(kill)").arg("--supervise"),
+        |m| {
+            let [mut a, mut c, mut mover] = [m.peer(), m.peer(), m.peer()];
+            m.shell("cd $M; mkdir a b c d").ok();
+            a.run("os.chdir(M + '/a')");
+            c.run("os.chdir(M + '/c')");
+            mover.run("import ctypes; os.chdir(M); swap = lambda x, y: ctypes.CDLL(None).renameat2(-100, x, -100, y, 2)");
+            mover.run("assert swap(b'b', b'a') == 0 and swap(b'c', b'd') == -1");
+            a.run("write('k', b'x')");
+            let lost = c.error("write('lost', b'x')");
+            assert!(["ESTALE", "ENOENT"].contains(&lost.as_str()), "{lost}");
+            m.shell("cd $M; [ $(find a b c d -type f) = b/k ]").ok();
+        },
+    );
 }

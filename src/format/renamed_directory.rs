@@ -1,29 +1,113 @@
-//! What an epoch directory says while the records of a renamed directory have yet to follow it: the key that it had and the
-//! one that it has.
+//! The attribute that commits a directory rename. It stays on the epoch directory until the records have their new names.
+//!
+//! A rename is a sequence of *moves*, each of which takes records to keys that no record has. So the key in a record
+//! always tells which moves are still ahead of it.
 
 use crate::error::{Error, Kind, Result};
-use crate::key::Key;
+use crate::key::{Key, RecordKind};
 
 /// On the epoch directory.
 pub const XATTR: &str = "user.fencefs.renamed";
 /// Most bytes of it.
-pub const MAX_BYTES: usize = 2 + 2 * crate::key::MAX_KEY_BYTES;
+pub const MAX_BYTES: usize = 6 + 2 * crate::key::MAX_KEY_BYTES;
+/// Where one of two exchanged directories waits for the other. No path spells it, and it makes no key longer.
+const PARKING: &[u8] = b"\0";
 
-/// Packs both keys: length of the first u16, the first, the second.
-pub fn encode(from: &Key, to: &Key) -> Vec<u8> {
-    let (from, to) = (from.as_bytes(), to.as_bytes());
-    [&(from.len() as u16).to_le_bytes(), from, to].concat()
+/// What stood at the new name of a directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Target {
+    /// Nothing, or an empty directory.
+    Replaced,
+    /// A directory, which gets the old name.
+    ExchangedDirectory,
+    /// A value or symbolic link, which gets the old name.
+    ExchangedValue,
 }
 
-/// Unpacks them.
-pub fn decode(bytes: &[u8]) -> Result<(Key, Key)> {
-    let bad = || Error::new(Kind::Corrupt, format!("the attribute {XATTR} cannot be read"));
-    let (length, keys) = bytes.split_first_chunk().ok_or_else(bad)?;
-    let (from, to) = keys.split_at_checked(u16::from_le_bytes(*length).into()).ok_or_else(bad)?;
-    if from.is_empty() || to.is_empty() {
-        return Err(bad());
+/// What the attribute says.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DirectoryRename {
+    /// The old key of the directory.
+    pub from: Key,
+    /// Its new key.
+    pub to: Key,
+    /// What stood there.
+    pub target: Target,
+    /// How many moves are complete.
+    pub moves_done: u8,
+}
+
+/// A directory with everything below it, or a single value, goes to a free key.
+#[derive(Debug, Clone)]
+pub struct Move {
+    /// The key before.
+    pub from: Key,
+    /// The key after.
+    pub to: Key,
+    /// Whether it is a directory.
+    pub is_directory: bool,
+}
+
+impl Move {
+    /// The key of a record after the move; `None` where the move does not take it.
+    pub fn apply(&self, key: &Key, kind: RecordKind) -> Option<Key> {
+        self.map(key, kind, (&self.from, &self.to))
     }
-    Ok((Key::new(from)?, Key::new(to)?))
+
+    /// The key of a record before the move; `None` where the move does not lead to this key.
+    pub fn undo(&self, key: &Key, kind: RecordKind) -> Option<Key> {
+        self.map(key, kind, (&self.to, &self.from))
+    }
+
+    fn map(&self, key: &Key, kind: RecordKind, (from, to): (&Key, &Key)) -> Option<Key> {
+        // A directory and a value of the same key are two records.
+        let is_the_value = kind != RecordKind::Directory && key == from;
+        if is_the_value == self.is_directory { None } else { key.renamed(from, to).ok()? }
+    }
+}
+
+impl DirectoryRename {
+    /// The moves that are not complete, in order.
+    pub fn moves(&self) -> Result<Vec<Move>> {
+        let (a, b, parking) = (&self.from, &self.to, &Key::new(PARKING)?);
+        let all: &[_] = match self.target {
+            Target::Replaced => &[(a, b, true)],
+            Target::ExchangedDirectory => &[(a, parking, true), (b, a, true), (parking, b, true)],
+            Target::ExchangedValue => &[(a, b, true), (b, a, false)],
+        };
+        let left = all.iter().skip(self.moves_done.into());
+        Ok(left
+            .map(|&(from, to, is_directory)| Move { from: from.clone(), to: to.clone(), is_directory })
+            .collect())
+    }
+
+    /// Packs the attribute: the length of the old key (u16), the old key, the new key. An exchange has four bytes before
+    /// that: two zeros, the kind of its target, the moves done.
+    pub fn encode(&self) -> Vec<u8> {
+        let head: &[u8] = match self.target {
+            Target::Replaced => &[],
+            Target::ExchangedDirectory => &[0, 0, 1, self.moves_done],
+            Target::ExchangedValue => &[0, 0, 2, self.moves_done],
+        };
+        let (from, to) = (self.from.as_bytes(), self.to.as_bytes());
+        [head, &(from.len() as u16).to_le_bytes(), from, to].concat()
+    }
+
+    /// Unpacks it.
+    pub fn decode(bytes: &[u8]) -> Result<Self> {
+        let bad = || Error::new(Kind::Corrupt, format!("the attribute {XATTR} cannot be read"));
+        let (target, moves_done, keys) = match bytes {
+            [0, 0, 1, done @ 0..3, keys @ ..] => (Target::ExchangedDirectory, *done, keys),
+            [0, 0, 2, done @ 0..2, keys @ ..] => (Target::ExchangedValue, *done, keys),
+            keys => (Target::Replaced, 0, keys),
+        };
+        let (length, keys) = keys.split_first_chunk().ok_or_else(bad)?;
+        let (from, to) = keys.split_at_checked(u16::from_le_bytes(*length).into()).ok_or_else(bad)?;
+        if from.is_empty() || to.is_empty() {
+            return Err(bad());
+        }
+        Ok(DirectoryRename { from: Key::new(from)?, to: Key::new(to)?, target, moves_done })
+    }
 }
 
 #[cfg(test)]
@@ -31,10 +115,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_keys_come_back_and_a_cut_is_refused() {
-        let (from, to) = (Key::new(&b"a/b"[..]).unwrap(), Key::new(&b"c"[..]).unwrap());
-        let packed = encode(&from, &to);
-        assert_eq!(decode(&packed).unwrap(), (from, to));
-        (0..packed.len()).for_each(|n| assert!(decode(&packed[..n]).is_err(), "{n}"));
+    fn a_rename_has_the_documented_bytes_and_damage_is_refused() {
+        for (target, moves_done, packed) in [
+            (Target::Replaced, 0, &b"\x03\0a/bc"[..]),
+            (Target::ExchangedDirectory, 2, b"\0\0\x01\x02\x03\0a/bc"),
+            (Target::ExchangedValue, 1, b"\0\0\x02\x01\x03\0a/bc"),
+        ] {
+            let (from, to) = (Key::new(&b"a/b"[..]).unwrap(), Key::new(&b"c"[..]).unwrap());
+            let rename = DirectoryRename { from, to, target, moves_done };
+            assert_eq!(rename.encode(), packed);
+            assert_eq!(DirectoryRename::decode(packed).unwrap(), rename);
+            (0..packed.len()).for_each(|n| assert!(DirectoryRename::decode(&packed[..n]).is_err(), "{n}"));
+        }
+        assert!(DirectoryRename::decode(b"\0\0\x01\x03\x03\0a/bc").is_err(), "no move is left");
     }
 }

@@ -54,7 +54,9 @@ impl Dispatcher {
             waits: parents.iter().all(|dir| self.0.may_wait_in(*dir)),
             // The rename of a directory counts what is in it.
             place: FirstTry::beside_if(
-                is_synced || parents.len() == 2 && self.0.is_directory_at(parents[0], names[0]),
+                is_synced
+                    || parents.len() == 2
+                        && parents.iter().zip(names).any(|(dir, name)| self.0.is_directory_at(*dir, name)),
             ),
             reply,
             run: move |fs: &Arc<Fs>, _: &R, names: [&[u8]; N]| run(fs, names),

@@ -77,7 +77,7 @@ impl Store {
         id: NodeId,
         write: bool,
     ) -> Result<Option<(File, Attr)>> {
-        if !write && let Some(found) = self.open_nearby(home, place, id)? {
+        if !write && let Some(found) = self.open_nearby(home, &place.standing(home), id)? {
             return Ok(Some(found));
         }
         match self.open_record(home, place, write)? {

@@ -25,6 +25,8 @@ pub struct RecordPath {
     pub name: Digest,
     /// Where records stand there.
     pub shards: Shards,
+    /// The key is that of the file on the disk: no directory rename is left to be applied to it.
+    pub is_resolved: bool,
 }
 
 impl RecordPath {
@@ -35,17 +37,22 @@ impl RecordPath {
             RecordKind::Directory => Digest::of(&home.tenant, key.as_bytes(), RecordKind::File),
             RecordKind::File | RecordKind::Symlink => digest,
         };
-        RecordPath { key, kind, digest, name, shards: home.shards }
+        RecordPath { key, kind, digest, name, shards: home.shards, is_resolved: false }
     }
 
     /// Where the record of a locked key stands: here, or where it was before its directory was renamed.
     pub(super) fn standing(&self, home: &TenantEpoch) -> Cow<'_, RecordPath> {
-        match home.relocation.old_key(self.digest) {
-            None => Cow::Borrowed(self),
-            Some((key, kind)) => {
-                Cow::Owned(RecordPath { name: self.name, ..RecordPath::new(home, key, kind) })
-            }
+        if !self.is_resolved
+            && let Some(route) = home.relocation.route(self.digest, &self.key, self.kind)
+        {
+            return Cow::Owned(self.resolved(home, route.now, route.kind));
         }
+        Cow::Borrowed(self)
+    }
+
+    /// The same record, under the same lock, at a key that it has on the disk while it follows its directory.
+    pub(super) fn resolved(&self, home: &TenantEpoch, key: Key, kind: RecordKind) -> RecordPath {
+        RecordPath { name: self.name, is_resolved: true, ..RecordPath::new(home, key, kind) }
     }
 
     /// Path below the epoch directory.
@@ -121,13 +128,14 @@ impl Store {
         place: &RecordPath,
         write: bool,
     ) -> Result<RecordLookup> {
-        if let Cow::Owned(old) = place.standing(home) {
-            match self.open_record_at(home, &old, write)? {
-                RecordLookup::Absent => home.relocation.followed(place.digest),
-                found => return Ok(found),
+        let standing = place.standing(home);
+        match self.open_record_at(home, &standing, write)? {
+            RecordLookup::Absent if standing.digest != place.digest => {
+                home.relocation.followed(place.digest);
+                self.open_record_at(home, &place.standing(home), write)
             }
+            found => Ok(found),
         }
-        self.open_record_at(home, place, write)
     }
 
     /// The same of what stands at the place itself.

@@ -161,14 +161,33 @@ impl Inodes {
         (parent, name): (NodeId, &[u8]),
         change: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
+        let place = || JournalPlace { is_directory: true, parent: self.number(parent).0, name: name.into() };
+        self.change_place(id, |number| Line::Moving(number, place()), change)
+    }
+
+    /// Exchanges two nodes. Both names exist before and after, so a daemon that takes over in between could not tell which
+    /// is which: until the exchange is noted, their numbers stand for nothing.
+    pub(in crate::fuse) fn exchange_nodes(
+        &self,
+        [a, b]: [NodeId; 2],
+        change: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        self.change_place(a, Line::Gone, || self.change_place(b, Line::Gone, change))
+    }
+
+    /// Notes `meanwhile` of a directory's number, makes the change, and notes where the directory is then.
+    fn change_place(
+        &self,
+        id: NodeId,
+        meanwhile: impl FnOnce(u64) -> Line,
+        change: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
         let Some(pages) = &self.journal.0 else { return change() };
         let is_noted = {
             let mut pages = pages.lock();
             let is_noted = pages.directories.contains(&id);
             if is_noted {
-                let place =
-                    JournalPlace { is_directory: true, parent: self.number(parent).0, name: name.into() };
-                pages.write(&[Line::Moving(self.number(id).0, place)]);
+                pages.write(&[meanwhile(self.number(id).0)]);
             }
             is_noted
         };

@@ -466,11 +466,16 @@ impl Fs {
             }
             (None, None) => return Err(absent()),
         };
-        self.inodes.move_node(id, to, || {
+        let rename = || {
             self.store.rename_by(from, to, how, who.opener())?;
             step!("rename.unnoted");
             Ok(())
-        })?;
+        };
+        let exchanged = if how == RenameHow::Exchange { self.store.child(to.0, to.1) } else { None };
+        match exchanged {
+            Some(other) => self.inodes.exchange_nodes([id, other], rename)?,
+            None => self.inodes.move_node(id, to, rename)?,
+        }
         self.move_writings(from, to, how)?;
         if let Some((_, writing)) = own {
             // Somebody else has published another value under the old name.

@@ -1,89 +1,143 @@
 //! Which records still stand under the name that their directory had. Renaming a directory changes the index and one attribute,
 //! however much is in it; the records follow one by one (`store/namespace/followers.rs`).
 //!
-//! INVARIANT: nothing is published under a key that the records have yet to leave.
+//! INVARIANT: nothing is published under a key that [`Relocation::blocks`].
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use crate::key::{Digest, Key, RecordKind};
+use crate::error::Result;
+use crate::format::renamed_directory::{DirectoryRename, Move};
+use crate::key::{Digest, Key, RecordKind, Tenant};
 use crate::sync::Mutex;
 
-/// Records by the name that their files will have: their keys, as they are now.
-pub(in crate::store) type Followers = BTreeMap<Digest, (Key, RecordKind)>;
-
-/// The directory of a tenant that was renamed last, until all records have followed it.
+/// The last directory rename of a tenant, until all records have followed it.
 #[derive(Debug, Default)]
-pub struct Relocation(Mutex<Option<Renamed>>);
+pub struct Relocation(Mutex<Option<Plan>>);
 
+/// A rename and the records that each of its remaining moves has yet to take.
 #[derive(Debug)]
-struct Renamed {
-    from: Key,
-    to: Key,
-    followers: Followers,
+pub(in crate::store) struct Plan {
+    rename: DirectoryRename,
+    /// The first is the *current* move.
+    moves: Vec<(Move, Followers)>,
+}
+
+/// Records by the digest of their key in the index, with that key.
+type Followers = BTreeMap<Digest, (Key, RecordKind)>;
+
+/// The keys on the disk of a record that does not stand under its key in the index.
+pub(in crate::store) struct Route {
+    /// Where it stands.
+    pub now: Key,
+    /// Where the current move has yet to take it.
+    pub next: Option<Key>,
+    /// What it is.
+    pub kind: RecordKind,
+}
+
+impl Plan {
+    /// A plan without records.
+    pub(in crate::store) fn new(rename: DirectoryRename) -> Result<Plan> {
+        let moves = rename.moves()?.into_iter().map(|one| (one, Followers::new())).collect();
+        Ok(Plan { rename, moves })
+    }
+
+    /// Adds the record that stands under `key` to the moves that take it, and returns the key that it has after them.
+    pub(in crate::store) fn add(&mut self, tenant: &Tenant, mut key: Key, kind: RecordKind) -> Key {
+        let mut taken_by = Vec::new();
+        for (one, followers) in &mut self.moves {
+            if let Some(moved) = one.apply(&key, kind) {
+                key = moved;
+                taken_by.push(followers);
+            }
+        }
+        for followers in taken_by {
+            followers.insert(Digest::of(tenant, key.as_bytes(), kind), (key.clone(), kind));
+        }
+        key
+    }
 }
 
 impl Relocation {
-    /// A directory was renamed, or is about to be: these records are to follow.
-    pub(in crate::store) fn begin(&self, from: Key, to: Key, followers: Followers) {
-        *self.0.lock() = Some(Renamed { from, to, followers });
+    /// A directory was renamed.
+    pub(in crate::store) fn begin(&self, plan: Plan) {
+        *self.0.lock() = Some(plan);
     }
 
-    /// All have followed, or the directory keeps its name.
-    pub(in crate::store) fn end(&self) {
-        *self.0.lock() = None;
-    }
-
-    /// Whether there is such a directory.
+    /// Whether records have yet to follow, or the attribute has yet to go.
     pub(in crate::store) fn is_under_way(&self) -> bool {
         self.0.lock().is_some()
     }
 
-    /// How many records have yet to follow; `None` where there is no such directory.
+    /// How many record files have yet to be renamed, in all moves; `None` where no rename is under way.
     pub(in crate::store) fn left(&self) -> Option<usize> {
-        self.0.lock().as_ref().map(|renamed| renamed.followers.len())
+        Some(self.0.lock().as_ref()?.moves.iter().map(|(_, followers)| followers.len()).sum())
     }
 
-    /// The first record to follow behind this one.
-    pub(in crate::store) fn next(&self, behind: Option<Digest>) -> Option<(Digest, Key, RecordKind)> {
-        let behind = behind.map_or(Bound::Unbounded, Bound::Excluded);
-        let renamed = self.0.lock();
-        let (digest, (key, kind)) = renamed.as_ref()?.followers.range((behind, Bound::Unbounded)).next()?;
-        Some((*digest, key.clone(), *kind))
+    /// The current move.
+    pub(in crate::store) fn current(&self) -> Option<Move> {
+        Some(self.0.lock().as_ref()?.moves.first()?.0.clone())
     }
 
-    /// The key under which the record still stands that is to have this name, and what it is.
-    pub(in crate::store) fn old_key(&self, name: Digest) -> Option<(Key, RecordKind)> {
-        let renamed = self.0.lock();
-        let Renamed { from, to, followers } = renamed.as_ref()?;
-        let (key, kind) = followers.get(&name)?;
-        Some((key.renamed(to, from).ok()??, *kind))
+    /// The rename with its current move counted as done; `None` unless that move has taken all its records.
+    pub(in crate::store) fn advanced(&self) -> Option<DirectoryRename> {
+        let plan = self.0.lock();
+        let Plan { rename, moves } = plan.as_ref()?;
+        let is_done = moves.first()?.1.is_empty();
+        is_done.then(|| DirectoryRename { moves_done: rename.moves_done + 1, ..rename.clone() })
     }
 
-    /// The key that a record has by now whose file says this one; `None` where no directory took it along.
-    pub(in crate::store) fn new_key(&self, old: &Key, kind: RecordKind) -> Option<Key> {
-        let renamed = self.0.lock();
-        let Renamed { from, to, .. } = renamed.as_ref()?;
-        // The value of the same path is no part of the directory.
-        if kind != RecordKind::Directory && old == from { None } else { old.renamed(from, to).ok()? }
-    }
-
-    /// Whether this is a key that records may have yet to leave.
-    pub(in crate::store) fn is_left(&self, key: &Key, kind: RecordKind) -> bool {
-        self.new_key(key, kind).is_some()
-    }
-
-    /// One more record is to follow.
-    pub(in crate::store) fn add(&self, name: Digest, key: Key, kind: RecordKind) {
-        if let Some(renamed) = &mut *self.0.lock() {
-            renamed.followers.insert(name, (key, kind));
+    /// Begins the next move, or ends the rename after the last.
+    pub(in crate::store) fn advance(&self) {
+        match &mut *self.0.lock() {
+            Some(Plan { rename, moves }) if moves.len() > 1 => {
+                moves.remove(0);
+                rename.moves_done += 1;
+            }
+            plan => *plan = None,
         }
     }
 
-    /// The record that is to have this name has it, or is gone.
-    pub(in crate::store) fn followed(&self, name: Digest) {
-        if let Some(renamed) = &mut *self.0.lock() {
-            renamed.followers.remove(&name);
+    /// The first record of the current move behind this one.
+    pub(in crate::store) fn next(&self, behind: Option<Digest>) -> Option<(Digest, Key, RecordKind)> {
+        let behind = behind.map_or(Bound::Unbounded, Bound::Excluded);
+        let plan = self.0.lock();
+        let (digest, (key, kind)) =
+            plan.as_ref()?.moves.first()?.1.range((behind, Bound::Unbounded)).next()?;
+        Some((*digest, key.clone(), *kind))
+    }
+
+    /// Where the record of a key of the index is, or would be; `None` where that is under the key itself.
+    pub(in crate::store) fn route(&self, digest: Digest, key: &Key, kind: RecordKind) -> Option<Route> {
+        let plan = self.0.lock();
+        let ((current, followers), later) = plan.as_ref()?.moves.split_first()?;
+        let moved = later.iter().rfold(key.clone(), |key, (one, _)| one.undo(&key, kind).unwrap_or(key));
+        match followers.get(&digest) {
+            Some(&(_, kind)) => Some(Route { now: current.undo(&moved, kind)?, next: Some(moved), kind }),
+            None => (moved != *key).then_some(Route { now: moved, next: None, kind }),
+        }
+    }
+
+    /// Whether no record may be put under this key yet: a move would take it away, or a later move leads there.
+    pub(in crate::store) fn blocks(&self, key: &Key, kind: RecordKind) -> bool {
+        let plan = self.0.lock();
+        let mut moves = plan.iter().flat_map(|plan| &plan.moves).enumerate();
+        moves.any(|(n, (one, _))| one.apply(key, kind).is_some() || n > 0 && one.undo(key, kind).is_some())
+    }
+
+    /// [`Plan::add`], for a record that a start finds.
+    pub(in crate::store) fn add(&self, tenant: &Tenant, key: Key, kind: RecordKind) -> Key {
+        match &mut *self.0.lock() {
+            Some(plan) => plan.add(tenant, key, kind),
+            None => key,
+        }
+    }
+
+    /// The current move has taken the record of this digest, or found it gone.
+    pub(in crate::store) fn followed(&self, digest: Digest) {
+        if let Some((_, followers)) = self.0.lock().as_mut().and_then(|plan| plan.moves.first_mut()) {
+            followers.remove(&digest);
         }
     }
 }

@@ -8,12 +8,12 @@ use std::sync::atomic::Ordering;
 
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
-use crate::format::renamed_directory;
-use crate::key::{Digest, Key, RecordKind};
-use crate::os::{self, Timespec, XattrMode};
+use crate::format::renamed_directory::{DirectoryRename, Target};
+use crate::key::{Key, RecordKind};
+use crate::os::Timespec;
 use crate::store::Store;
 use crate::store::index::home::TenantEpoch;
-use crate::store::index::relocation::Followers;
+use crate::store::index::relocation::Plan;
 use crate::store::index::{DirAttr, Directory, Index, NodeId, ROOT};
 use crate::store::record_file::{RecordPath, absent};
 use crate::store::writing::publish::Owner;
@@ -27,25 +27,49 @@ struct Empty {
 }
 
 impl Index {
-    /// The records of a directory, its own among them: their keys.
-    fn records_of(&self, id: NodeId) -> Result<Vec<(Key, RecordKind)>> {
-        let (mut records, mut next, mut entries) = (Vec::new(), vec![id.slot()], 0);
+    /// A linked node and everything below it.
+    fn subtree(&self, id: NodeId) -> Result<Vec<NodeId>> {
+        self.linked(id)?;
+        let (mut nodes, mut next) = (Vec::new(), vec![id.slot()]);
         while let Some(slot) = next.pop() {
-            let node = self.at(slot);
-            entries += 1;
-            if entries > limits::RENAMED_ENTRIES {
+            if nodes.len() > limits::RENAMED_ENTRIES {
                 let why = format!(
                     "a directory with more than {} entries below it is not renamed",
                     limits::RENAMED_ENTRIES
                 );
                 return Err(Error::new(Kind::Unsupported, why));
             }
-            if node.dir.as_ref().is_none_or(|dir| dir.recorded) {
-                records.push((self.key_of(slot)?, node.kind));
-            }
-            next.extend(node.dir.iter().flat_map(|dir| dir.children.slots()));
+            nodes.push(self.id_of(slot));
+            next.extend(self.at(slot).dir.iter().flat_map(|dir| dir.children.slots()));
         }
-        Ok(records)
+        Ok(nodes)
+    }
+
+    /// The keys of the records of a subtree. An implied directory has none.
+    fn records_of(&self, id: NodeId) -> Result<Vec<(Key, RecordKind)>> {
+        let slots = self.subtree(id)?.into_iter().map(|id| id.slot());
+        let recorded = slots.filter(|slot| self.at(*slot).dir.as_ref().is_none_or(|dir| dir.recorded));
+        recorded.map(|slot| Ok((self.key_of(slot)?, self.at(slot).kind))).collect()
+    }
+
+    /// Refuses a rename whose moves would meet a key that no path spells: the index has those outside the tree.
+    fn refuse_unspelled(&self, number: u32, rename: &DirectoryRename) -> Result<()> {
+        let unspelled = self.tenants[number as usize].unspelled.slot();
+        let is_met = |key: &Key, is_directory| match is_directory {
+            true => self.has_unspelled_in(number, key),
+            false => self.entry(unspelled, key.as_bytes()).is_some(),
+        };
+        if rename
+            .moves()?
+            .iter()
+            .any(|one| is_met(&one.from, one.is_directory) || is_met(&one.to, one.is_directory))
+        {
+            return Err(Error::new(
+                Kind::CrossTenant,
+                "a directory with keys that no path spells is not renamed",
+            ));
+        }
+        Ok(())
     }
 
     /// A linked directory, if it is empty.
@@ -130,6 +154,18 @@ impl Store {
         deleted.inspect_err(|_| self.index.lock().restore_dir(&home, was)).flatten()
     }
 
+    /// Migrates the attached values of a subtree before it is renamed: a legacy file cannot change its key.
+    pub(super) fn migrate_subtree(&self, id: NodeId) -> Result<()> {
+        let nodes = {
+            let index = self.index.lock();
+            if index.outside.served.keys == 0 || index.linked(id).is_err() {
+                return Ok(());
+            }
+            index.subtree(id)?
+        };
+        nodes.into_iter().try_for_each(|id| self.migrate(id))
+    }
+
     /// Renames a directory with what is in it, all keys being locked, to a name that is free or an empty directory's; that one
     /// is returned. The records follow.
     pub(super) fn rename_dir(
@@ -139,47 +175,12 @@ impl Store {
         (target, new): (Option<NodeId>, &RecordPath),
         to: (NodeId, &[u8]),
     ) -> Result<Option<NodeId>> {
-        if new.key.behind(&old.key).is_some() {
-            return Err(Error::new(Kind::Invalid, "a directory cannot become a part of itself"));
+        if let Some(target) = target
+            && self.index.lock().empty_dir(target)?.is_none()
+        {
+            return Err(Error::new(Kind::NotEmpty, "the target directory is not empty"));
         }
-        let keys = {
-            let index = self.index.lock();
-            if let Some(target) = target
-                && index.empty_dir(target)?.is_none()
-            {
-                return Err(Error::new(Kind::NotEmpty, "the target directory is not empty"));
-            }
-            let keys = index.records_of(id)?;
-            let is_apart = |dir: &RecordPath| index.has_unspelled_in(home.number, &dir.key);
-            if is_apart(old) || is_apart(new) || (self.attached.is_some() && keys.len() > 1) {
-                let why = "a directory with keys that no path spells, or of a store with an attached directory, is not renamed";
-                return Err(Error::new(Kind::CrossTenant, why));
-            }
-            keys
-        };
-        let longest = self.longest_key(&home.tenant);
-        let mut followers = Followers::new();
-        for (key, kind) in keys {
-            let Some(key) = key.renamed(&old.key, &new.key)? else { continue };
-            if key.as_bytes().len() > longest {
-                let why = format!("a key in it would be longer than {longest} bytes");
-                return Err(Error::new(Kind::NameTooLong, why));
-            }
-            followers.insert(Digest::of(&home.tenant, key.as_bytes(), kind), (key, kind));
-        }
-        step!("rename.directory");
-        home.relocation.begin(old.key.clone(), new.key.clone(), followers);
-        let both = renamed_directory::encode(&old.key, &new.key);
-        let said = home.dir.with(|dir| os::xattr_set(dir, renamed_directory::XATTR, &both, XattrMode::Set));
-        said.map_err(|e| {
-            home.relocation.end();
-            if e.kind() != Kind::NoSpace || self.disk_is_full() {
-                return e;
-            }
-            Error::new(Kind::CrossTenant, "the two keys of the directory are too long together to be noted")
-        })?;
-        // From here on it is renamed, whatever fails.
-        let synced = if self.durable() { home.dir.sync() } else { Ok(()) };
+        let synced = self.commit_rename(home, (id, &old.key), (None, &new.key))?;
         self.index.lock().relink(id, to.0, to.1, Timespec::now())?;
         // At once: it takes the place of the record that an empty directory had there.
         if let Err(e) = self.follow(home, new) {
@@ -188,5 +189,73 @@ impl Store {
         self.tell_moved(target, to.0);
         self.counters.renames.fetch_add(1, Ordering::Relaxed);
         synced.map(|()| target)
+    }
+
+    /// Exchanges a directory with another entry of any kind, all keys being locked. The records follow.
+    pub(super) fn exchange_dir(
+        &self,
+        home: &TenantEpoch,
+        (id, old): (NodeId, &RecordPath),
+        (other, new): (NodeId, &RecordPath),
+    ) -> Result<()> {
+        let synced = self.commit_rename(home, (id, &old.key), (Some(other), &new.key))?;
+        self.index.lock().exchange(id, other, Timespec::now())?;
+        synced
+    }
+
+    /// Renames a directory on the disk, or refuses with nothing changed. The inner result says whether the rename is durable,
+    /// if it must be: the index has to follow either way.
+    fn commit_rename(
+        &self,
+        home: &TenantEpoch,
+        (id, from): (NodeId, &Key),
+        (exchanged, to): (Option<NodeId>, &Key),
+    ) -> Result<Result<()>> {
+        if to.behind(from).or(from.behind(to)).is_some() {
+            return Err(Error::new(Kind::Invalid, "a directory cannot become a part of itself"));
+        }
+        let target = match exchanged {
+            None => Target::Replaced,
+            Some(other) if self.is_directory(other) => Target::ExchangedDirectory,
+            Some(_) => Target::ExchangedValue,
+        };
+        let rename = DirectoryRename { from: from.clone(), to: to.clone(), target, moves_done: 0 };
+        self.index.lock().refuse_unspelled(home.number, &rename)?;
+        let mut plan = Plan::new(rename.clone())?;
+        self.plan_subtree(home, &mut plan, id, (from, to))?;
+        if let Some(other) = exchanged {
+            self.plan_subtree(home, &mut plan, other, (to, from))?;
+        }
+        step!("rename.directory");
+        self.note_rename(home, &rename).map_err(|e| {
+            if e.kind() != Kind::NoSpace || self.disk_is_full() {
+                return e;
+            }
+            Error::new(Kind::CrossTenant, "the two keys of the directory are too long together to be noted")
+        })?;
+        home.relocation.begin(plan);
+        Ok(if self.durable() { home.dir.sync() } else { Ok(()) })
+    }
+
+    /// Adds the records of a subtree to a plan.
+    fn plan_subtree(
+        &self,
+        home: &TenantEpoch,
+        plan: &mut Plan,
+        id: NodeId,
+        (from, to): (&Key, &Key),
+    ) -> Result<()> {
+        let longest = self.longest_key(&home.tenant);
+        let records = self.index.lock().records_of(id)?;
+        for (key, kind) in records {
+            if key.as_bytes().len() + to.as_bytes().len() > longest + from.as_bytes().len() {
+                let why = format!("a key in it would be longer than {longest} bytes");
+                return Err(Error::new(Kind::NameTooLong, why));
+            }
+            // An older copy in an attached directory would come back under the old name.
+            self.retire_first(home, &key)?;
+            plan.add(&home.tenant, key, kind);
+        }
+        Ok(())
     }
 }

@@ -3,44 +3,45 @@
 //!
 //! The epoch directory says which directory it is. A start that finds that goes on where the last daemon ended.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use super::names::Moved;
 use crate::error::Result;
-use crate::format::renamed_directory::{MAX_BYTES, XATTR, decode};
+use crate::format::renamed_directory::{DirectoryRename, MAX_BYTES, Target, XATTR};
 use crate::key::{Key, RecordKind};
-use crate::os;
+use crate::os::{self, XattrMode};
 use crate::store::Store;
 use crate::store::index::home::TenantEpoch;
+use crate::store::index::relocation::{Plan, Route};
 use crate::store::index::{NOWHERE, NodeId};
 use crate::store::record_file::{RecordLookup, RecordPath};
 
 impl Store {
-    /// Has the record of a locked key stand under the name that it is to have.
+    /// Takes the record of a locked key through the current move. Unless the rename blocks the key, the record then stands under it.
     pub(in crate::store) fn follow(&self, home: &TenantEpoch, place: &RecordPath) -> Result<()> {
-        let Cow::Owned(old) = place.standing(home) else { return Ok(()) };
+        let route = home.relocation.route(place.digest, &place.key, place.kind);
+        let Some(Route { now, next: Some(next), kind }) = route else { return Ok(()) };
+        let (old, new) = (place.resolved(home, now, kind), place.resolved(home, next, kind));
         step!("rename.follow");
         if !matches!(self.open_record_at(home, &old, false)?, RecordLookup::Record(..)) {
             // It was deleted. What is no record is left for the next start to set aside.
             home.relocation.followed(place.digest);
             return Ok(());
         }
-        let place = RecordPath { kind: old.kind, ..place.clone() };
-        let id = self.node_at(home, &place);
-        let Moved { blocks, left, .. } = self.move_record(home, (id, &old), (None, &place), true)?;
+        let id = self.node_at(home, &RecordPath { kind, ..place.clone() });
+        let Moved { blocks, left, .. } = self.move_record(home, (id, &old), (None, &new), true)?;
         if let Some(e) = left {
             // It was copied and cannot be deleted: the copy goes again, or it would count twice.
-            let (shard, name) = (self.ensure_shard(home, place.digest)?, place.digest.to_string());
+            let (shard, name) = (self.ensure_shard(home, new.digest)?, new.digest.to_string());
             if let Some(copy) = shard.stat(&name)?
                 && shard.unlink(&name)?
             {
-                home.known.take(place.digest, copy.ino);
+                home.known.take(new.digest, copy.ino);
             }
             return Err(e);
         }
-        home.relocation.followed(place.digest);
         let mut index = self.index.lock();
+        home.relocation.followed(place.digest);
         match blocks.filter(|_| index.linked(id).is_ok()) {
             Some(blocks) => index.set_blocks(id, blocks),
             None => Ok(()),
@@ -59,9 +60,21 @@ impl Store {
     }
 
     /// Has up to `most` records of a tenant follow. The last one ends the rename.
-    pub(in crate::store) fn have_followed(&self, home: &TenantEpoch, most: usize) -> Result<()> {
-        let (mut behind, mut failed) = (None, None);
-        for _ in 0..most {
+    pub(in crate::store) fn have_followed(&self, home: &TenantEpoch, mut most: usize) -> Result<()> {
+        loop {
+            let followed = self.follow_some(home, most)?;
+            most -= followed;
+            // A pass misses records if another thread begins the next move during it.
+            if !self.end_move(home)? && followed == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Takes up to `most` records through the current move; how many that were. One that fails does not stop the others.
+    fn follow_some(&self, home: &TenantEpoch, most: usize) -> Result<usize> {
+        let (mut behind, mut failed, mut count) = (None, None, 0);
+        while count < most {
             let Some((digest, key, kind)) = home.relocation.next(behind) else { break };
             let _lease = home.fence.enter(home.epoch)?;
             let place = RecordPath::new(home, key, kind);
@@ -70,27 +83,39 @@ impl Store {
                 self.follow(home, &place)
             });
             failed = failed.or(followed.err());
-            behind = Some(digest);
+            (behind, count) = (Some(digest), count + 1);
         }
-        if let Some(e) = failed {
-            return Err(e);
-        }
-        if home.relocation.left() != Some(0) {
-            return Ok(());
-        }
+        failed.map_or(Ok(count), Err)
+    }
+
+    /// Ends the current move if it has taken all its records; whether it has.
+    fn end_move(&self, home: &TenantEpoch) -> Result<bool> {
+        let Some(rename) = home.relocation.advanced() else { return Ok(false) };
         if self.durable() {
             self.disk.data().sync_filesystem()?;
         }
         let _key = self.keys.exclude_directory_renames();
-        if home.relocation.left() == Some(0) {
+        if home.relocation.advanced().as_ref() == Some(&rename) {
             step!("rename.followed");
-            home.dir.with(|dir| os::xattr_remove(dir, XATTR))?;
-            home.relocation.end();
+            self.note_rename(home, &rename)?;
+            if self.durable() {
+                // Before records get the keys that this move has vacated.
+                home.dir.sync()?;
+            }
+            home.relocation.advance();
         }
-        Ok(())
+        Ok(true)
     }
 
-    /// The same where nobody waits for it; what is left over is the keeper's.
+    /// Writes a rename to the epoch directory, or removes it there when no move is left.
+    pub(super) fn note_rename(&self, home: &TenantEpoch, rename: &DirectoryRename) -> Result<()> {
+        if rename.moves()?.is_empty() {
+            return home.dir.with(|dir| os::xattr_remove(dir, XATTR)).map(drop);
+        }
+        home.dir.with(|dir| os::xattr_set(dir, XATTR, &rename.encode(), XattrMode::Set))
+    }
+
+    /// [`Store::have_followed`] where nobody waits for it; what is left over is the keeper's.
     pub(super) fn settle_relocation(&self, home: &TenantEpoch, most: usize) {
         match self.have_followed(home, most) {
             Ok(()) if home.relocation.is_under_way() => self.wake_keeper(),
@@ -113,20 +138,25 @@ impl Store {
     pub(in crate::store) fn take_up_renamed(&self, homes: &[Arc<TenantEpoch>]) -> Result<()> {
         for home in homes {
             let Some(said) = home.dir.with(|dir| os::xattr_get(dir, XATTR, MAX_BYTES))? else { continue };
-            let (from, to) = match decode(&said) {
-                Ok(keys) => keys,
+            let rename = match DirectoryRename::decode(&said) {
+                Ok(rename) => rename,
                 Err(e) => {
                     log::warn!("a directory of tenant {} may have its old name: {e}", home.tenant);
                     continue;
                 }
             };
+            let DirectoryRename { from, to, target, .. } = rename.clone();
             log::info!(
                 "the directory {from} of tenant {} was renamed to {to}: its records follow",
                 home.tenant
             );
-            let own = RecordPath::new(home, to.clone(), RecordKind::Directory);
-            home.relocation.begin(from, to.clone(), [(own.digest, (own.key.clone(), own.kind))].into());
+            home.relocation.begin(Plan::new(rename)?);
+            if target != Target::Replaced {
+                continue;
+            }
             // The directory's own record first: an empty directory may have stood there.
+            let kind = RecordKind::Directory;
+            let own = RecordPath::new(home, home.relocation.add(&home.tenant, from, kind), kind);
             if let Err(e) = self.follow(home, &own) {
                 log::warn!("the directory {to} of tenant {} has the attributes of another: {e}", home.tenant);
             }
@@ -146,12 +176,12 @@ impl Store {
         key: Key,
         kind: RecordKind,
     ) -> Result<Option<Key>> {
-        let Some(new) = home.relocation.new_key(&key, kind) else { return Ok(Some(key)) };
-        let place = RecordPath::new(home, new, kind);
-        if let RecordLookup::Record(..) = self.open_record_at(home, &place, false)? {
+        if let Some(next) = home.relocation.current().and_then(|current| current.apply(&key, kind))
+            && let RecordLookup::Record(..) =
+                self.open_record_at(home, &RecordPath::new(home, next, kind), false)?
+        {
             return Ok(None);
         }
-        home.relocation.add(place.digest, place.key.clone(), kind);
-        Ok(Some(place.key))
+        Ok(Some(home.relocation.add(&home.tenant, key, kind)))
     }
 }

@@ -74,7 +74,7 @@ impl Store {
             }
         }
         let Some((home, place, _key)) = self.lock_place(id)? else { return Ok(None) };
-        let (file, attr) = match home.dir.open_known(place.path()) {
+        let (file, attr) = match home.dir.open_known(place.standing(&home).path()) {
             _ if self.is_attached(id) => match self.open_kept(&home, &place, id)? {
                 Some(value) => (None, value.attr),
                 None => return Ok(None),
@@ -210,7 +210,7 @@ impl Store {
         let kind = index.get(id)?.kind;
         let home = &index.tenant_of(id)?.home;
         let key = index.key_of(id.slot())?;
-        let digest = crate::key::Digest::of(&home.tenant, key.as_bytes(), kind);
+        let digest = RecordPath::new(home, key.clone(), kind).standing(home).digest;
         Ok(Identity { tenant: home.tenant.clone(), key, epoch: home.epoch, shards: home.shards, digest })
     }
 
@@ -314,16 +314,22 @@ impl Store {
         how: RenameHow,
         opener: Option<Opener>,
     ) -> Result<Option<NodeId>> {
+        let (mut from, mut to) = (from, to);
         loop {
             let id = self.child(from.0, from.1).ok_or_else(|| Error::new(Kind::NotFound, "no such key"))?;
             let (home, old) = self.place_of(id)?;
             let (target, new) = self.rename_target(&home, id, to, (old.kind, how))?;
-            self.migrate(id)?;
-            if let Some(target) = target.filter(|_| how == RenameHow::Exchange) {
-                self.migrate(target)?;
-            }
-            let _lease = home.fence.enter(home.epoch)?;
             let is_dir = old.kind == RecordKind::Directory;
+            if let Some(target) = target.filter(|_| how == RenameHow::Exchange) {
+                if !is_dir && self.is_directory(target) {
+                    // An exchange is symmetric, and is carried out from the directory's side.
+                    (from, to) = (to, from);
+                    continue;
+                }
+                self.migrate_subtree(target)?;
+            }
+            self.migrate_subtree(id)?;
+            let _lease = home.fence.enter(home.epoch)?;
             if is_dir {
                 // An implied one gets a record, which takes the place of the target's.
                 self.directory_record(id)?;
@@ -331,7 +337,7 @@ impl Store {
             // One directory after the other, and no record gets a name that another has yet to leave.
             let must_wait = || match is_dir {
                 true => home.relocation.is_under_way(),
-                false => home.relocation.is_left(&new.key, new.kind),
+                false => [&old, &new].iter().any(|place| home.relocation.blocks(&place.key, place.kind)),
             };
             if must_wait() {
                 self.have_followed(&home, usize::MAX)?;
@@ -376,6 +382,9 @@ impl Store {
             }
             (Some(other), _) if other == id => return Ok(None),
             (None, RenameHow::Exchange) => return Err(absent(&new.key)),
+            (Some(other), RenameHow::Exchange) if old.kind == RecordKind::Directory => {
+                return self.exchange_dir(home, (id, old), (other, new)).map(|()| None);
+            }
             (Some(other), RenameHow::Exchange) => {
                 // A link and a value may change places: each record is of its own kind.
                 let theirs = RecordPath { kind: self.index.lock().linked(other)?.kind, ..new.clone() };
@@ -437,16 +446,12 @@ impl Store {
             return Err(Error::new(Kind::CrossTenant, "a key cannot move to another tenant"));
         }
         let target = index.child(to.0, to.1);
-        let is_dir = |node: NodeId| index.at(node.slot()).dir.is_some();
-        if how == RenameHow::Exchange && (is_dir(id) || target.is_some_and(is_dir)) {
-            return Err(Error::new(Kind::Invalid, "directories cannot be exchanged"));
-        }
         let there = || Ok((target, RecordPath::new(home, index.key_in(to.0, to.1)?, kind)));
         if target == Some(id) {
             return there();
         }
         self.refuse_long_key(&index, to.0, to.1)?;
-        if let Some(target) = target {
+        if let Some(target) = target.filter(|_| how != RenameHow::Exchange) {
             match (&index.at(target.slot()).dir, kind) {
                 (Some(dir), RecordKind::Directory) if !dir.children.is_empty() => {
                     return Err(Error::new(Kind::NotEmpty, "the target directory is not empty"));
@@ -511,8 +516,9 @@ impl Store {
                 return Err(e);
             }
         };
-        if follows {
-            // Many of them would keep a block each for a key that has served.
+        if follows && home.relocation.current().is_some_and(|current| current.from != old.key) {
+            // Many of them would keep a block each for a key that has served. The renamed directory itself keeps it, as a
+            // renamed file does: a shorter name would otherwise change its st_blocks.
             record.origin = None;
             let shortened = self.write_record(&file, &record).and_then(|()| os::stat(&file));
             blocks = shortened.map_or(blocks, |attr| attr.blocks);

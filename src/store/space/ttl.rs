@@ -246,7 +246,7 @@ impl Store {
     /// Looks at the record of a key, for its age alone.
     fn look_at(&self, id: NodeId) -> Result<()> {
         let Some((home, place, _key)) = self.lock_place(id)? else { return Ok(()) };
-        match home.dir.open_file(place.path(), false)? {
+        match home.dir.open_file(place.standing(&home).path(), false)? {
             Some(file) if !self.is_attached(id) => self.note_change(id, &file),
             _ => Ok(()),
         }

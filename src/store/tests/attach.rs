@@ -195,6 +195,25 @@ fn mode(mode: u32) -> SetAttr {
 }
 
 #[test]
+fn a_renamed_directory_takes_its_attached_values_along() {
+    for (how, to, left) in
+        [(RenameHow::Replace, "new", None), (RenameHow::Exchange, "one", Some(&b"first"[..]))]
+    {
+        let dir = written();
+        let mut bench = Bench::new(attaching(dir.path(), &[]));
+        let at = bench.tenant_node(&tenant("a")).unwrap();
+        bench.rename((at, b"sub"), (at, to.as_bytes()), how).unwrap();
+        for _ in 0..2 {
+            assert_eq!(get_of(&bench, "a", format!("{to}/two").as_bytes()).unwrap(), [7; 10_000]);
+            assert_eq!(get_of(&bench, "a", b"sub/two"), None);
+            assert_eq!(get_of(&bench, "a", b"sub").as_deref(), left);
+            sound_with(&bench, &files(dir.path()));
+            bench.reopen();
+        }
+    }
+}
+
+#[test]
 fn renames_move_records_and_retire_both_names() {
     for how in [RenameHow::Replace, RenameHow::NoReplace, RenameHow::Exchange] {
         let dir = written();

@@ -17,7 +17,7 @@ const FAULTS: [(i32, bool); 4] =
 type Tree = BTreeMap<(String, Vec<u8>), Content>;
 type Operation = (&'static str, fn(&Arc<Store>) -> Result<()>);
 
-const OPERATIONS: [Operation; 23] = [
+const OPERATIONS: [Operation; 25] = [
     ("create", |s| put(s, b"new", &[9; 10_000]).map(drop)),
     ("replace", |s| put(s, b"k", &[9; 10_000]).map(drop)),
     ("replace a record that needs a block for its metadata", |s| put(s, &long(b'L'), b"new").map(drop)),
@@ -32,6 +32,8 @@ const OPERATIONS: [Operation; 23] = [
     ("rename a directory", |s| rename(s, b"full", b"new", RenameHow::Replace)),
     ("rename a directory over another", |s| rename(s, b"implied", b"empty", RenameHow::Replace)),
     ("rename a directory with a long key", |s| rename(s, &[b'L'; 1000], &[b'N'; 1000], RenameHow::Replace)),
+    ("exchange directories", |s| rename(s, b"implied", b"empty", RenameHow::Exchange)),
+    ("exchange a value and a directory", |s| rename(s, b"k", b"implied", RenameHow::Exchange)),
     ("edit", |s| {
         let id = s.child(default_dir(s), b"k").unwrap();
         let (file, attr) = s.begin_edit(id)?.unwrap();

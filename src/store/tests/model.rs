@@ -203,21 +203,23 @@ impl Model {
             Some(kind) => assert_eq!(done.unwrap_err().kind(), kind),
             None => {
                 done.unwrap();
-                if how == RenameHow::Exchange && to != *from {
-                    let [one, other] = [from, &to].map(|path| self.expected.remove(path).unwrap());
-                    self.expected.extend([(from.clone(), other), (to, one)]);
-                    return;
+                let mut moved = self.take_subtree(from, &to);
+                if how == RenameHow::Exchange {
+                    moved.extend(self.take_subtree(&to, from));
                 }
-                let is_taken =
-                    |(tenant, path): &Path| *tenant == from.0 && key(path).behind(&key(&from.1)).is_some();
-                let (taken, left): (BTreeMap<_, _>, _) =
-                    std::mem::take(&mut self.expected).into_iter().partition(|(path, _)| is_taken(path));
-                self.expected = left;
-                let moved = |path: Vec<u8>| [&to.1, &path[from.1.len()..]].concat();
-                self.expected
-                    .extend(taken.into_iter().map(|((tenant, path), found)| ((tenant, moved(path)), found)));
+                self.expected.extend(moved);
             }
         }
+    }
+
+    /// Takes a path and everything below it out of the model, and returns them under another path.
+    fn take_subtree(&mut self, from: &Path, to: &Path) -> Vec<(Path, Content)> {
+        let is_taken = |(tenant, path): &Path| *tenant == from.0 && key(path).behind(&key(&from.1)).is_some();
+        let (taken, left): (BTreeMap<_, _>, _) =
+            std::mem::take(&mut self.expected).into_iter().partition(|(path, _)| is_taken(path));
+        self.expected = left;
+        let moved = |path: Vec<u8>| [&to.1, &path[from.1.len()..]].concat();
+        taken.into_iter().map(|((tenant, path), found)| ((tenant, moved(path)), found)).collect()
     }
 
     fn rename_refused(&self, from: &Path, to: &Path, how: RenameHow) -> Option<Kind> {
@@ -226,25 +228,31 @@ impl Model {
         if from.0 != to.0 {
             return Some(Kind::CrossTenant);
         }
-        if how == RenameHow::Exchange && (is_dir || self.expected.get(to) == Some(&Content::Dir)) {
-            return Some(Kind::Invalid);
-        }
         if from == to {
             return (how == RenameHow::NoReplace).then_some(Kind::Exists);
         }
         if to.1.len() > MAX_KEY_BYTES {
             return Some(Kind::NameTooLong);
         }
+        let outgrows =
+            |from: &Path, to: &Path| self.longest_in(from) - from.1.len() + to.1.len() > MAX_KEY_BYTES;
         match (self.expected.get(to), is_dir, how) {
+            (Some(Content::Dir), _, RenameHow::Exchange) | (Some(_), true, RenameHow::Exchange) => {
+                if key(&from.1).behind(&key(&to.1)).is_some() {
+                    Some(Kind::Invalid)
+                } else if outgrows(from, to) || outgrows(to, from) {
+                    Some(Kind::NameTooLong)
+                } else {
+                    self.too_long_together(from, to).then_some(Kind::CrossTenant)
+                }
+            }
             (Some(Content::Dir), true, _) if !self.is_empty_dir(to) => Some(Kind::NotEmpty),
             (Some(Content::Dir), false, _) => Some(Kind::IsDirectory),
             (Some(Content::Link(_) | Content::Value { .. }), true, _) => Some(Kind::NotDirectory),
             (Some(_), _, RenameHow::NoReplace) => Some(Kind::Exists),
             (None, _, RenameHow::Exchange) => Some(Kind::NotFound),
             (Some(_), _, RenameHow::Exchange) if self.too_long_together(from, to) => Some(Kind::NameTooLong),
-            (_, true, _) if self.longest_in(from) - from.1.len() + to.1.len() > MAX_KEY_BYTES => {
-                Some(Kind::NameTooLong)
-            }
+            (_, true, _) if outgrows(from, to) => Some(Kind::NameTooLong),
             (_, true, _) if self.too_long_together(from, to) => Some(Kind::CrossTenant),
             _ => None,
         }

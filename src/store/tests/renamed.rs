@@ -36,63 +36,123 @@ fn is_settled(store: &Store) -> bool {
     !store.home(&Tenant::default_tenant()).unwrap().relocation.is_under_way()
 }
 
-/// What is in `from`, under `to`.
-fn renamed(tree: &Tree) -> Tree {
+/// The rig with `other`, a directory that has a name in common with `from`, and the value `value`.
+fn exchange_rig() -> Bench {
+    let bench = rig();
+    let other = bench.make_dir(default_dir(&bench), b"other", OWNER).unwrap();
+    put_in(&bench, other, b"k", b"the other value").unwrap();
+    put(&bench, b"value", b"no directory").unwrap();
+    bench
+}
+
+fn exchange(store: &Arc<Store>, other: &[u8]) -> Result<()> {
+    let top = default_dir(store);
+    store.rename((top, other), (top, b"from"), RenameHow::Exchange).map(drop)
+}
+
+/// A tree in which each of these subtrees has its new name.
+fn moved(tree: &Tree, names: &[(&[u8], &[u8])]) -> Tree {
     let now = |path: &[u8]| {
-        key(path)
-            .renamed(&key(b"from"), &key(b"to"))
-            .unwrap()
-            .map_or(path.to_vec(), |k| k.as_bytes().to_vec())
+        let new = names.iter().find_map(|(from, to)| key(path).renamed(&key(from), &key(to)).unwrap());
+        new.map_or(path.to_vec(), |k| k.as_bytes().to_vec())
     };
     tree.iter().map(|((tenant, path), found)| ((tenant.clone(), now(path)), found.clone())).collect()
 }
 
-/// At each call of the disk the store is copied as it is, and the copy opened.
+fn renamed(tree: &Tree) -> Tree {
+    moved(tree, &[(b"from", b"to")])
+}
+
+fn exchanged(tree: &Tree, other: &[u8]) -> Tree {
+    moved(tree, &[(b"from", other), (other, b"from")])
+}
+
+/// Copies the store before each call that `change` makes of the disk, and opens each copy: it has the tree of before or of after.
+fn sweep_crashes(bench: &Bench, change: impl FnOnce() -> Result<()>, after: &Tree) {
+    // It would have some records follow itself.
+    bench.stop_keeper();
+    let before = tree(bench);
+    let copies = tempfile::tempdir().unwrap();
+    let calls = std::rc::Rc::new(Cell::new(0));
+    let (from, to, count) = (bench.root(), copies.path().to_owned(), std::rc::Rc::clone(&calls));
+    at_calls(Some(Box::new(move |call: &str| {
+        if ["open", "stat", "statfs", "getxattr"].contains(&call) {
+            // It changes nothing: the next call finds the same.
+            return None;
+        }
+        let to = to.join(count.replace(count.get() + 1).to_string());
+        let done = Command::new("cp").arg("-a").arg("--sparse=never").args([&from, &to]).status();
+        assert!(done.unwrap().success());
+        None
+    })));
+    change().unwrap();
+    at_calls(None);
+    assert!(is_settled(bench));
+    assert_eq!(tree(bench), *after);
+    let mut outcomes = Vec::new();
+    for nth in (0..calls.get()).flat_map(|nth: usize| [nth; 2]) {
+        let store = open_when_free(&copies.path().join(nth.to_string()), &bench.settings).unwrap();
+        let found = tree(&store);
+        assert!(found == before || found == *after, "call {nth} leaves {:?}", found.keys());
+        outcomes.push(found == *after);
+        while !is_settled(&store) {
+            store.have_followed(&store.home(&Tenant::default_tenant()).unwrap(), usize::MAX).unwrap();
+        }
+        assert_eq!(tree(&store), found, "call {nth}");
+        assert_sound(&store);
+        assert_eq!(store.counters.quarantined.load(std::sync::atomic::Ordering::Relaxed), 0, "call {nth}");
+    }
+    outcomes.dedup();
+    assert_eq!(outcomes, [false, true], "one call commits it");
+}
+
 #[test]
 fn a_crash_at_any_call_leaves_a_directory_under_one_name_with_all_that_is_in_it() {
-    let (mut outcomes, mut calls) = ([0, 0], usize::MAX);
-    let mut nth = 0;
-    while nth < calls {
-        let bench = rig();
-        // It would have some of them follow itself.
-        bench.stop_keeper();
-        let (before, after) = (tree(&bench), renamed(&tree(&bench)));
-        let copied = tempfile::tempdir().unwrap();
-        let (from, to) = (bench.root(), copied.path().join("store"));
-        let seen = std::rc::Rc::new(Cell::new(0));
-        let count = std::rc::Rc::clone(&seen);
-        let copy = move |_: &str| {
-            if count.replace(count.get() + 1) == nth {
-                let done = Command::new("cp").arg("-a").arg("--sparse=never").args([&from, &to]).status();
-                assert!(done.unwrap().success());
-            }
-            None
-        };
-        at_calls(Some(Box::new(copy)));
-        rename(&bench, b"from", b"to").unwrap();
-        at_calls(None);
-        calls = seen.get();
-        assert_eq!(tree(&bench), after);
-        let root = copied.path().join("store");
-        for _ in 0..2 {
-            let store = open_when_free(&root, &bench.settings).unwrap();
-            let found = tree(&store);
-            let outcome = [&before, &after].iter().position(|tree| **tree == found);
-            outcomes[outcome.unwrap_or_else(|| panic!("call {nth} of {calls} leaves {:?}", found.keys()))] +=
-                1;
-            store.settle_relocations(usize::MAX);
-            assert!(is_settled(&store));
-            assert_eq!(tree(&store), found, "call {nth}");
-            assert_sound(&store);
-            assert_eq!(
-                store.counters.quarantined.load(std::sync::atomic::Ordering::Relaxed),
-                0,
-                "call {nth}"
-            );
-        }
-        nth += 1;
+    let bench = rig();
+    sweep_crashes(&bench, || rename(&bench, b"from", b"to"), &renamed(&tree(&bench)));
+}
+
+#[test]
+fn a_crash_at_any_call_leaves_a_directory_exchanged_or_not() {
+    for other in [b"other", b"value"] {
+        let bench = exchange_rig();
+        sweep_crashes(&bench, || exchange(&bench, other), &exchanged(&tree(&bench), other));
     }
-    assert!(outcomes.iter().all(|n| *n > 2), "{outcomes:?}");
+}
+
+/// The records stop after each number of steps. Meanwhile the file under a key's digest may be the other directory's.
+#[test]
+fn at_every_step_of_an_exchange_a_key_leads_to_its_own_record() {
+    let _scenario = FailScenario::setup();
+    for steps in 0..12 {
+        let mut bench = exchange_rig();
+        let mut expected = exchanged(&tree(&bench), b"other");
+        fail::cfg("rename.follow", &format!("{steps}*off->return")).unwrap();
+        exchange(&bench, b"other").unwrap();
+        assert!(!is_settled(&bench));
+        assert_eq!(tree(&bench), expected, "{steps}");
+        let (from, other) = (dir(&bench, b"from"), dir(&bench, b"other"));
+        let id = bench.child(other, b"k").unwrap();
+        assert_eq!(bench.attr(id).unwrap().unwrap().attr.size_bytes, 5);
+        let it = bench.identity(id).unwrap();
+        let file = bench.root().join(it.shards.canonical_path(&it.tenant, it.epoch, it.digest));
+        assert_eq!(std::fs::read(file).unwrap(), b"value");
+        // Seven steps take the first two moves.
+        assert!(steps > 7 || put_in(&bench, other, b"k", b"must wait").is_err());
+        bench.truncate(id, 2).unwrap();
+        bench.unlink(from, b"k").unwrap();
+        let path = |path: &[u8]| ("default".to_owned(), path.to_vec());
+        expected.insert(path(b"other/k"), Content::Value { bytes: b"va".to_vec(), pinned: false });
+        expected.remove(&path(b"from/k"));
+        assert_eq!(tree(&bench), expected, "{steps}");
+        bench.reopen();
+        assert_eq!(tree(&bench), expected, "{steps}, after a crash");
+        fail::remove("rename.follow");
+        bench.close_and_reopen();
+        assert!(is_settled(&bench));
+        assert_eq!(tree(&bench), expected, "{steps}, settled");
+        bench.sound();
+    }
 }
 
 /// The disk refuses to have records follow: they are served, changed and deleted where they stand, and their old names stay theirs.

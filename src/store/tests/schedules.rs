@@ -417,6 +417,33 @@ fn in_every_order_a_renamed_directory_has_what_was_in_it() {
     });
 }
 
+/// Two directories with the same names in them are exchanged while one is read and the other written.
+#[test]
+fn in_every_order_exchanged_directories_keep_their_own_values() {
+    let bench = quiet(9);
+    let store = Arc::clone(&bench);
+    explore(200, move || {
+        let top = default_dir(&store);
+        let [a, b] = [b"a", b"b"].map(|name| store.make_dir(top, name, OWNER).unwrap());
+        let of_a = put_in(&store, a, b"k", b"of a").unwrap();
+        put_in(&store, b, b"k", b"of b").unwrap();
+        let others = [
+            beside(&store, move |store| assert_eq!(read(store, of_a).unwrap(), b"of a")),
+            beside(&store, move |store| assert!(put_beside(store, b, b"k").is_some())),
+        ];
+        store.rename((top, b"a"), (top, b"b"), RenameHow::Exchange).unwrap();
+        others.into_iter().for_each(|other| other.join().unwrap());
+        for (name, dir, value) in [(b"a", b, &VALUE[..]), (b"b", a, b"of a")] {
+            assert_eq!(store.child(top, name), Some(dir));
+            assert_eq!(read(&store, store.child(dir, b"k").unwrap()).unwrap(), value);
+            store.unlink(dir, b"k").unwrap();
+            store.remove_dir(top, name).unwrap();
+        }
+        store.settle_relocations(usize::MAX);
+        assert_whole(&store);
+    });
+}
+
 /// Programs that sync at once: each gets a sync that was begun after it had asked, and some share one.
 #[test]
 fn in_every_order_who_syncs_is_served_by_a_later_sync() {

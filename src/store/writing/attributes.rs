@@ -88,10 +88,17 @@ impl Store {
     pub(in crate::store) fn directory_record(&self, id: NodeId) -> Result<File> {
         let (home, place) = self.place_of(id)?;
         let _lease = home.fence.enter(home.epoch)?;
-        let (_, place, _key) = self.lock_place(id)?.ok_or_else(|| absent(&place.key))?;
-        if let RecordLookup::Record(file, _, _) = self.open_record(&home, &place, false)? {
-            return Ok(file);
-        }
+        let (place, _key) = loop {
+            let (_, place, key) = self.lock_place(id)?.ok_or_else(|| absent(&place.key))?;
+            if let RecordLookup::Record(file, _, _) = self.open_record(&home, &place, false)? {
+                return Ok(file);
+            }
+            if !home.relocation.blocks(&place.key, place.kind) {
+                break (place, key);
+            }
+            drop(key);
+            self.have_followed(&home, usize::MAX)?;
+        };
         let name = format!("{}.{}", place.digest, self.disk.next_serial());
         let made = self.make_directory_record(id, (&home, &place), &name);
         if made.is_err() {

@@ -212,7 +212,7 @@ impl Store {
     }
 
     fn reject_content(&self, home: &TenantEpoch, place: &RecordPath) -> Result<()> {
-        self.quarantine(home, place.digest, "its content does not have its checksum")
+        self.quarantine(home, place.standing(home).digest, "its content does not have its checksum")
     }
 
     fn note_verified(&self, id: NodeId) -> Result<()> {

@@ -270,7 +270,7 @@ impl Store {
         let (key, old) = self.standing(staged)?;
         let _transaction = self.transaction(old);
         let place = RecordPath::new(&home, key, staged.kind);
-        if home.relocation.is_left(&place.key, place.kind) {
+        if home.relocation.blocks(&place.key, place.kind) {
             self.have_followed(&home, usize::MAX)?;
         }
         let Some(claim) = staged.fate.claim() else {
@@ -308,7 +308,7 @@ impl Store {
         let _key = self.keys.lock(&place);
         // Somebody may have been faster.
         let (key, old) = self.standing(staged)?;
-        if key != place.key || home.relocation.is_left(&key, place.kind) {
+        if key != place.key || home.relocation.blocks(&key, place.kind) {
             return Ok(None);
         }
         self.follow(&home, &place)?;
