@@ -64,13 +64,14 @@ os.mkdir(d); make(500)",
     });
 }
 
-/// No hard links, said as by a filesystem to which a link does not reach: then more programs copy.
+/// No hard links: EPERM within a directory, EXDEV into another.
 #[test]
 fn u082_hard_links_are_refused_cleanly() {
     case(|m| {
-        shell(m, "echo x > $M/hl; ! ln $M/hl $M/hl2 2> $W/said; grep 'cross-device' $W/said; [ $(stat -c %h $M/hl) = 1 ]; [ ! -e $M/hl2 ]; [ $(cat $M/hl) = x ]").ok();
+        shell(m, "echo x > $M/hl; ! ln $M/hl $M/hl2 2> $W/said; grep 'not permitted' $W/said; [ $(stat -c %h $M/hl) = 1 ]; [ ! -e $M/hl2 ]; [ $(cat $M/hl) = x ]").ok();
         let mut a = m.peer();
-        assert_eq!(a.error("os.link(M + '/hl', M + '/hl2')"), "EXDEV");
+        assert_eq!(a.error("os.link(M + '/hl', M + '/hl2')"), "EPERM");
+        assert_eq!(a.error("os.mkdir(M + '/other'); os.link(M + '/hl', M + '/other/hl')"), "EXDEV");
         assert_eq!(a.error("os.link(M + '/none', M + '/hl2')"), "ENOENT");
         // Who tries a link and falls back on a rename or an exclusive create gets what it is after.
         a.run("os.rename(M + '/hl', M + '/hl2'); os.close(os.open(M + '/lock', os.O_CREAT | os.O_EXCL | os.O_WRONLY))");

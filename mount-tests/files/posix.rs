@@ -204,7 +204,7 @@ fn what_is_not_offered_is_eperm() {
     each(|m| {
         let mut a = m.peer();
         a.run("write(M + '/k', b'x')");
-        assert_eq!(a.error("os.link(M + '/k', M + '/l')"), "EXDEV");
+        assert_eq!(a.error("os.link(M + '/k', M + '/l')"), "EPERM");
         assert_eq!(a.error("os.mkfifo(M + '/fifo')"), "EPERM");
         assert_eq!(a.error("os.mknod(M + '/dev', 0o600 | stat.S_IFCHR, os.makedev(1, 3))"), "EPERM");
         assert_eq!(a.error("import socket; socket.socket(socket.AF_UNIX).bind(M + '/s')"), "EPERM");

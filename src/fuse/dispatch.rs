@@ -323,9 +323,13 @@ impl Filesystem for Dispatcher {
         self.change_names(&[parent, newparent], names, reply, run, answer);
     }
 
-    /// There are no hard links. To more programs EXDEV says that a copy is what they want than EPERM does.
-    fn link(&self, _req: &Request, _ino: INodeNo, newparent: INodeNo, _newname: &OsStr, reply: ReplyEntry) {
-        reply.error(if self.0.inodes.node(newparent).is_ok() { Errno::EXDEV } else { Errno::EPERM });
+    /// There are no hard links. A link into another directory stands for a copy, which programs make on EXDEV. Within one
+    /// directory they expect no EXDEV, and fall back on EPERM (docs/clients.md names them).
+    fn link(&self, _req: &Request, ino: INodeNo, newparent: INodeNo, _newname: &OsStr, reply: ReplyEntry) {
+        reply.error(match (self.0.inodes.node(ino), self.0.inodes.node(newparent)) {
+            (Ok(id), Ok(dir)) if !self.0.store.stands_in(id, dir) => Errno::EXDEV,
+            _ => Errno::EPERM,
+        });
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
