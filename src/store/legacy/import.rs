@@ -312,7 +312,7 @@ impl Import<'_> {
     }
 
     fn walkers(&self) -> Walkers<'_> {
-        Walkers::alone(limits::IMPORT_THREADS, &self.store.stopping)
+        Walkers::alone(limits::IMPORT_THREADS, &self.store.stopping).awaited().at_most(limits::IMPORT_THREADS)
     }
 
     fn copy_all(&self, rows: &[ImportRow], progress: ImportProgress<'_>) -> Result<()> {
@@ -331,8 +331,8 @@ impl Import<'_> {
                     return Ok(());
                 }
                 self.bring(row).map_err(|e| e.context(format!("cannot import {}", self.shown(row))))?;
-                told.found(1);
             }
+            told.found(chunk.len() as u64);
             Ok(())
         };
         let total = rows.len() as u64;
