@@ -1,55 +1,32 @@
 """What is checked of every inference engine's storage class, each through processes that hold nothing but that class."""
 
-import json
 import os
 import subprocess
 import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from clientslib.install import HERE
 from clientslib.mount import Place
+from clientslib.worker import Worker
 
-HERE = os.path.dirname(os.path.abspath(__file__))
 MODEL = "org/model-8b"
 # Of 256 KiB each, three times what the mount may hold.
 MANY = 192
 QUOTA = "16MiB"
 
 
-class Driver:
-    """One engine process. `ask` waits for the answer; `begin` and `finish` have several of them work at once."""
+class Driver(Worker):
+    """One engine process."""
 
     def __init__(self, python: str, name: str, directory: str, log: str, model: str, environment: Mapping[str, str]) -> None:
-        with open(log, "a", encoding="utf-8") as errors:
-            self.process = subprocess.Popen([python, os.path.join(HERE, "engine.py"), name, directory, model], stdin=subprocess.PIPE,
-                                            stdout=subprocess.PIPE, stderr=errors, text=True,
-                                            # Not in the mount: who works there keeps it from being unmounted.
-                                            cwd="/",
-                                            env=dict(os.environ, LMCACHE_TRACK_USAGE="false", **environment))
-
-    def begin(self, **request: object) -> None:
-        assert self.process.stdin
-        self.process.stdin.write(json.dumps(request) + "\n")
-        self.process.stdin.flush()
-
-    def finish(self) -> Any:
-        assert self.process.stdout
-        line = self.process.stdout.readline()
-        assert line, f"the engine's process ended with {self.process.wait()}: its code did not survive this"
-        return json.loads(line)
+        super().__init__([python, os.path.join(HERE, "engine.py"), name, directory, model], log, {"LMCACHE_TRACK_USAGE": "false", **environment})
 
     def put(self, key: str, version: int = 1) -> Any:
-        self.begin(put=key, version=version)
-        return self.finish()
+        return self.ask(put=key, version=version)
 
     def get(self, key: str, *versions: int) -> Any:
-        self.begin(get=key, versions=versions or [1])
-        return self.finish()
-
-    def stop(self) -> None:
-        assert self.process.stdin
-        self.process.stdin.close()
-        self.process.wait(30)
+        return self.ask(get=key, versions=versions or [1])
 
 
 class EngineChecks:

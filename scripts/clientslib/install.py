@@ -18,6 +18,8 @@ SMALL = {"numpy": "2.4.6", "safetensors": "0.8.0", "aiofiles": "25.1.0", "sorted
          "msgspec": "0.23.0", "psutil": "7.2.2", "sympy": "1.14.0", "jinja2": "3.1.6", "fsspec": "2026.9.0", "filelock": "4.6.1",
          "typing-extensions": "4.16.0", "packaging": "26.4"}
 HUB = {"huggingface-hub": "2.4.0"}
+UV = {"uv": "0.13.15"}
+MOONCAKE = {"mooncake-transfer-engine-non-cuda": "0.3.13.post1"}
 LLMD_SOURCE = "https://github.com/llm-d/llm-d-kv-cache"
 LLMD_COMMIT = "7be76e119ca50c5700b3bca65a19b6a0218a9b62"
 LLMD_FILES = ("backends/fs_io/file_io.cpp", "backends/fs_io/file_io.hpp", "storage_types.hpp", "storage_handler.hpp", "logger.hpp")
@@ -44,7 +46,7 @@ def program(name: str, package: str | None = None) -> None:
         if os.geteuid() != 0 or not shutil.which("apt-get"):
             raise Unavailable(f"{name} is not installed")
         environment = dict(os.environ, DEBIAN_FRONTEND="noninteractive")
-        install = ("apt-get", "install", "-y", "-qq", "--no-install-recommends", package or name)
+        install = ("apt-get", "-o", "DPkg::Lock::Timeout=300", "install", "-y", "-qq", "--no-install-recommends", package or name)
         try:
             run(*install, env=environment)
         except Unavailable:
@@ -72,6 +74,12 @@ class Environment:
         self.need(SMALL)
         if self.need(ALONE, "--no-deps"):
             self.without_cuda()
+
+    def mooncake(self) -> None:
+        program("ip", "iproute2")
+        # For libibverbs, which the package is linked with.
+        program("ibv_devices", "ibverbs-utils")
+        self.need(MOONCAKE)
 
     def without_cuda(self) -> None:
         """torch's package is linked with CUDA's libraries, of 3 GB, and does not load without them. Nothing here calls one, so

@@ -46,6 +46,12 @@ class Place:
         """Begins to remove everything of a tenant."""
         raise OnlyOnMount
 
+    def unevicted_tenant(self, name: str, quota: str) -> str:
+        """Makes a tenant that fencefs never evicts, and returns its directory."""
+        directory = os.path.join(self.mountpoint, name)
+        os.mkdir(directory)
+        return directory
+
     def path(self, *names: str) -> str:
         return os.path.join(self.mountpoint, "default", *names)
 
@@ -64,7 +70,10 @@ class Mount(Place):
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self.stop("--lazy")
+        try:
+            self.stop()
+        except AssertionError:
+            self.stop("--lazy")
         super().__exit__(kind, error, trace)
 
     def fencefs(self, *arguments: str, timeout: float = 120) -> str:
@@ -99,13 +108,22 @@ class Mount(Place):
     def remove_all(self, tenant: str) -> subprocess.Popen[bytes]:
         return subprocess.Popen([self.binary, "remove-all", self.mountpoint, "--tenant", tenant], stdout=subprocess.DEVNULL)
 
+    def unevicted_tenant(self, name: str, quota: str) -> str:
+        directory = super().unevicted_tenant(name, quota)
+        self.fencefs("quota", self.mountpoint, "--tenant", name, "--evict", "never", quota)
+        return directory
+
     def kill_daemon(self) -> None:
         with open(os.path.join(self.store, "lock"), encoding="utf-8") as lock:
             daemon = int(lock.read())
         os.kill(daemon, signal.SIGKILL)
         for _ in range(600):
             with open(os.path.join(self.store, "lock"), encoding="utf-8") as lock:
-                if lock.read().strip() not in ("", str(daemon)):
+                # Where the kernel cannot hand a mount over, the dead one stays until the new one is ready.
+                if lock.read().strip() not in ("", str(daemon)) and self.answers():
                     break
             time.sleep(0.05)
         self.fencefs("status", self.mountpoint)
+
+    def answers(self) -> bool:
+        return subprocess.run([self.binary, "status", self.mountpoint], capture_output=True, check=False, timeout=120).returncode == 0

@@ -8,6 +8,7 @@ import sqlite3
 import subprocess
 import sys
 
+from clientslib.install import HERE
 from clientslib.mount import Place
 
 SOURCE = "/usr/include/linux"
@@ -24,8 +25,8 @@ def sh(script: str, **places: str) -> str:
 class Programs:
     """Checks of one program; `m` is a directory of the mount, `local` one beside it."""
 
-    def __init__(self, mount: Place) -> None:
-        self.mount, self.local = mount, mount.local
+    def __init__(self, mount: Place, python: str = sys.executable) -> None:
+        self.mount, self.local, self.python = mount, mount.local, python
         self.m = mount.path("work")
         os.makedirs(self.m, exist_ok=True)
 
@@ -33,7 +34,7 @@ class Programs:
         pass
 
     def sh(self, script: str) -> str:
-        return sh(script, M=self.m, L=self.local, SOURCE=SOURCE)
+        return sh(script, M=self.m, L=self.local, SOURCE=SOURCE, PYTHON=self.python)
 
 
 class Git(Programs):
@@ -60,7 +61,15 @@ class Git(Programs):
                               for i in $(seq 10); do git -C $M/second pull -q & git -C $L/back fetch -q $M/clone; wait $!; done
                               wait $writer; git -C $M/second pull -q; cmp $M/clone/new $M/second/new; git -C $M/second fsck --full""")
 
-    ALL = (clone, collect, concurrent)
+    def moves(self) -> None:
+        """git mv of a directory, and a worktree that is added, moved and removed"""
+        self.sh(self.GIT + """cd $M/clone; git mv tree moved; git commit -qm moved; git worktree add -q $M/work -b side
+                              git worktree move $M/work $M/elsewhere; git -C $M/elsewhere mv moved/netfilter .; git -C $M/elsewhere commit -qm up""")
+        self.mount.kill_daemon()
+        self.sh(self.GIT + """cd $M/clone; diff -r $SOURCE/netfilter $M/elsewhere/netfilter; [ -z "$(git status --porcelain)" ]
+                              git worktree remove $M/elsewhere; [ ! -e $M/elsewhere ]; git fsck --full""")
+
+    ALL = (clone, collect, concurrent, moves)
 
 
 class Rsync(Programs):
@@ -195,13 +204,64 @@ class Restic(Programs):
 
 
 class Borg(Programs):
+    """Its lock is a directory that is renamed with a file in it, and it links its configuration before it rewrites it."""
+
+    BORG = "export BORG_BASE_DIR=$L BORG_PASSPHRASE=x BORG_REPO=$M/borg; cd $L\n"
+
     def repository(self) -> str:
-        """a repository, whose lock is a directory that is renamed with a file in it"""
-        said = self.sh("export BORG_BASE_DIR=$L; if borg --lock-wait 0 init -e none $M/borg > $L/said 2>&1; then echo made; else cat $L/said; fi")
-        assert said == "made", said
-        return said
+        """an encrypted repository: create, restart, check, extract"""
+        self.sh(self.BORG + "borg init -e repokey; borg create ::first $SOURCE")
+        self.mount.restart()
+        self.sh(self.BORG + "borg check --verify-data; borg extract ::first; diff -r $SOURCE $L$SOURCE")
+        return "the same tree"
 
     ALL = (repository,)
+
+
+class RocksDb(Programs):
+    ROWS = """rows() { seq -f "key%05g ==> $1" 5000; }; has() { ldb --db=$1 dump | grep '==>' | cmp - <(rows $2); }\n"""
+
+    def checkpoint(self) -> str:
+        """a checkpoint keeps its rows while the database is rewritten"""
+        linked = self.sh(self.ROWS + """rows old | ldb --db=$M/db load --create_if_missing --compact >&2
+                                        ldb --db=$M/db checkpoint --checkpoint_dir=$M/checkpoint >&2; find $M/checkpoint -name '*.sst' -links +1
+                                        rows new | ldb --db=$M/db load --compact >&2; has $M/checkpoint old""")
+        return "tables are linked" if linked else "tables are copied"
+
+    def killed(self) -> None:
+        """both are whole after the daemon is killed"""
+        self.mount.kill_daemon()
+        self.sh(self.ROWS + "has $M/checkpoint old; has $M/db new; ldb --db=$M/db checkconsistency")
+
+    ALL = (checkpoint, killed)
+
+
+class Fontconfig(Programs):
+    def cache(self) -> None:
+        """fc-cache, which locks by link(2), writes its cache"""
+        self.sh("""mkdir $L/fonts; echo "<fontconfig><dir>$L/fonts</dir><cachedir>$M</cachedir></fontconfig>" > $L/conf
+                   FONTCONFIG_FILE=$L/conf fc-cache; [ -s $M/*.cache-* ]""")
+
+    ALL = (cache,)
+
+
+class NixlCleaner(Programs):
+    """SGLang's cleaner on a mount that other keys keep full."""
+
+    def survivors(self, config: str) -> int:
+        self.mount.needs_mount()
+        return int(self.sh(f"""for i in $(seq 64); do head -c 256K /dev/zero > $M/$$.$i; done
+                               $PYTHON -B "{HERE}/nixl_cleaner.py" $M/nixl '{config}'"""))
+
+    def default(self) -> None:
+        """by default it deletes all of its 100 pages"""
+        assert self.survivors("{}") == 0
+
+    def disabled(self) -> None:
+        """with l3_cleaner_enabled false all stay"""
+        assert self.survivors('{"l3_cleaner_enabled": false}') == 100
+
+    ALL = (default, disabled)
 
 
 class Pip(Programs):
