@@ -6,7 +6,7 @@
 //! have given up their memory alone, since these execute nothing any more. The one exception is [`was_given`].
 
 use std::fs::{File, OpenOptions};
-use std::io::Write;
+use std::io::{Read, Write};
 use std::path::PathBuf;
 
 use crate::error::{Error, Result};
@@ -26,6 +26,8 @@ pub enum ThreadExit {
 }
 
 const PF_EXITING: u64 = 0x4;
+/// Enough for `statm` and `comm`, which a close reads.
+const FIRST_READ_BYTES: usize = 256;
 
 /// How far the calling thread stands back for every other one of the machine from now on, as in nice(1): below 0 it goes
 /// before them, where that is permitted.
@@ -38,9 +40,15 @@ pub fn stand_back(nice: i32) {
 /// What /proc tells of a thread. A program may call itself by any bytes, also by the first 15 of a name, the last of which is
 /// half a letter.
 fn read_proc(tid: u32, what: &str) -> Option<String> {
-    std::fs::read(format!("/proc/{tid}/{what}"))
-        .ok()
-        .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+    let mut file = File::open(format!("/proc/{tid}/{what}")).ok()?;
+    let mut bytes = vec![0; FIRST_READ_BYTES];
+    let length = file.read(&mut bytes).ok()?;
+    bytes.truncate(length);
+    // The kernel writes each of these files in one piece, so a short read has reached the end.
+    if length == FIRST_READ_BYTES {
+        file.read_to_end(&mut bytes).ok()?;
+    }
+    Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// A line of what /proc tells of a thread, by its name.

@@ -4,34 +4,53 @@
 //! a disk that is busy stays so for a while: what the last ones did says what the next will do.
 
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
 
 /// So many that did not wait make it likely that the next one will not.
 const IN_A_ROW: u32 = 16;
+/// After so many brief ones the clock alone is read, which takes no system call.
+const WATCHED: u32 = 256;
 
 /// How work of a kind went lately.
 #[derive(Debug)]
-pub struct Pace(AtomicU32);
+pub struct Pace {
+    brief: Duration,
+    /// How many more are expected to wait.
+    slow: AtomicU32,
+    /// For how many more the kernel is asked whether they waited, or only took long.
+    watched: AtomicU32,
+}
 
-impl Default for Pace {
-    fn default() -> Self {
-        Pace(AtomicU32::new(IN_A_ROW))
-    }
+fn count_down(counter: &AtomicU32) {
+    let _at_zero = counter.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
 }
 
 impl Pace {
+    /// Work that ends within `brief` holds nobody up, even if it slept on a lock meanwhile.
+    pub fn new(brief: Duration) -> Pace {
+        Pace { brief, slow: AtomicU32::new(0), watched: AtomicU32::new(WATCHED) }
+    }
+
     /// Whether the next one is likely to be done without a wait.
     pub fn is_quick(&self) -> bool {
-        self.0.load(Ordering::Relaxed) >= IN_A_ROW
+        self.slow.load(Ordering::Relaxed) == 0
     }
 
     /// Does some of this work, and notes how it went.
     pub fn of<T>(&self, work: impl FnOnce() -> T) -> T {
-        let before = times_waited();
+        let before = (self.watched.load(Ordering::Relaxed) > 0).then(times_waited);
+        let begun = Instant::now();
         let done = work();
-        if times_waited() != before {
-            self.0.store(0, Ordering::Relaxed);
-        } else if !self.is_quick() {
-            self.0.fetch_add(1, Ordering::Relaxed);
+        let is_long = begun.elapsed() > self.brief;
+        if is_long {
+            self.watched.store(WATCHED, Ordering::Relaxed);
+        } else {
+            count_down(&self.watched);
+        }
+        if is_long && before.is_none_or(|before| times_waited() != before) {
+            self.slow.store(IN_A_ROW, Ordering::Relaxed);
+        } else {
+            count_down(&self.slow);
         }
         done
     }
@@ -52,12 +71,33 @@ fn times_waited() -> i64 {
 mod tests {
     use super::*;
 
+    fn wait() {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+
+    #[test]
+    fn a_brief_wait_does_not_count() {
+        let pace = Pace::new(Duration::MAX);
+        pace.of(wait);
+        assert!(pace.is_quick());
+    }
+
+    #[test]
+    fn the_first_wait_after_a_long_calm_counts() {
+        let mut pace = Pace::new(Duration::MAX);
+        (0..WATCHED).for_each(|_| pace.of(|| ()));
+        assert_eq!(*pace.watched.get_mut(), 0);
+        pace.brief = Duration::ZERO;
+        pace.of(wait);
+        assert!(!pace.is_quick());
+    }
+
     #[test]
     fn work_that_had_to_wait_is_expected_to_wait_for_a_while() {
-        let pace = Pace::default();
+        let pace = Pace::new(Duration::ZERO);
         pace.of(|| ());
         assert!(pace.is_quick());
-        pace.of(|| std::thread::sleep(std::time::Duration::from_millis(1)));
+        pace.of(wait);
         for _ in 0..IN_A_ROW {
             assert!(!pace.is_quick());
             pace.of(|| ());

@@ -37,8 +37,11 @@ impl KeyLocks {
 
     /// Locks what a rename changes: two keys, or, since a directory takes along whatever is in it, all.
     pub(super) fn lock_renamed(&self, from: &RecordPath, to: &RecordPath) -> Vec<MutexGuard<'_, ()>> {
-        let both = [Self::stripe(from), Self::stripe(to)];
-        let changes = |n: usize| from.kind == RecordKind::Directory || both.contains(&n);
-        self.0.iter().enumerate().filter(|(n, _)| changes(*n)).map(|(_, key)| key.lock()).collect()
+        if from.kind == RecordKind::Directory {
+            return self.0.iter().map(Mutex::lock).collect();
+        }
+        let (a, b) = (Self::stripe(from), Self::stripe(to));
+        let second = (a != b).then_some(a.max(b));
+        [a.min(b)].into_iter().chain(second).map(|n| self.0[n].lock()).collect()
     }
 }

@@ -5,6 +5,7 @@
 
 use std::fs::File;
 use std::os::fd::AsFd;
+use std::time::Duration;
 
 use super::Store;
 use super::index::NodeId;
@@ -14,6 +15,9 @@ use crate::at_once::may_wait;
 use crate::error::Result;
 use crate::os::{Attr, Dir, FileHandle, Handles, Pace};
 
+/// Less than a fast SSD takes for one read.
+const BRIEF_OPEN: Duration = Duration::from_micros(40);
+
 /// What opens files by their handles, and whether they were in memory lately.
 pub(in crate::store) struct Nearby {
     handles: Handles,
@@ -22,7 +26,7 @@ pub(in crate::store) struct Nearby {
 
 impl Nearby {
     pub(in crate::store) fn on(data: &Dir) -> Nearby {
-        Nearby { handles: Handles::on(data), pace: Pace::default() }
+        Nearby { handles: Handles::on(data), pace: Pace::new(BRIEF_OPEN) }
     }
 
     /// The handle of an open file or directory, where it has one that is of use.

@@ -4,9 +4,9 @@
 //! What one program may have open is so many times what is still free, and what one user may is more. So no program takes
 //! the last descriptor, however many there are, and one that has few open is never refused for the sake of another.
 
-use std::collections::HashMap;
 use std::time::Instant;
 
+use hashbrown::HashMap;
 use rustix::io::Errno;
 
 use crate::config::limits;
@@ -54,6 +54,12 @@ impl Clients {
         }
         counts.threads.insert(tid, (process, now));
         process
+    }
+
+    /// The same, checked against the kernel: a remembered number may belong to a thread of another process by now.
+    pub(super) fn checked_process(&self, tid: u32) -> u32 {
+        let remembered = self.process(tid);
+        if process::same_process(remembered, tid) { remembered } else { process::of_thread(tid) }
     }
 
     /// A handle was opened for somebody.
@@ -106,6 +112,13 @@ mod tests {
             clients.opened(who, open());
         }
         open() - before
+    }
+
+    #[test]
+    fn a_reused_thread_number_is_not_taken_for_its_old_process() {
+        let (clients, me) = (Clients::default(), std::process::id());
+        clients.0.lock().threads.insert(me, (process::parent(me).unwrap(), Instant::now()));
+        assert_eq!(clients.checked_process(me), me);
     }
 
     #[test]

@@ -50,12 +50,14 @@ impl Fs {
             }
             return;
         };
-        let value = Arc::clone(&writing);
+        let (value, attr) = (Arc::clone(&writing), writing.attr());
         let change = Change {
             waits: true,
-            place: FirstTry::beside_if(self.publishes_slowly(&writing)),
+            place: FirstTry::beside_if(self.publishes_slowly(&writing, || attr)),
             reply,
-            run: move |fs: &Arc<Fs>, _: &ReplyEmpty, []: [&[u8]; 0]| fs.flush_writing(&writing, who.tid),
+            run: move |fs: &Arc<Fs>, _: &ReplyEmpty, []: [&[u8]; 0]| {
+                fs.flush_writing(&writing, who.tid, attr.size_bytes)
+            },
             answer: move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<Stale>| match done {
                 Ok(stale) => fs.cache.after_forgetting(stale, Box::new(move || reply.ok())),
                 Err(e) => {
@@ -78,7 +80,8 @@ impl Fs {
             let size_bytes = || os::stat(&*handle.file).map_or(0, |a| a.size_bytes);
             handle.edits.is_some() && (fsyncs || self.is_summed_slowly(size_bytes()))
         };
-        let slowly = last_writer.as_ref().map_or_else(settles_slowly, |w| self.publishes_slowly(w));
+        let slowly =
+            last_writer.as_ref().map_or_else(settles_slowly, |w| self.publishes_slowly(w, || w.attr()));
         let changes = last_writer.is_some() || handle.edits.is_some();
         let fs = Arc::clone(self);
         let finish = move || {

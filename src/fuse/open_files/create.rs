@@ -7,7 +7,7 @@ use fuser::{INodeNo, ReplyCreate};
 
 use super::open::{OpenReply, OpenedFile};
 use super::stale_retry::tries;
-use super::table::{Handle, OpenInode, PendingWrite};
+use super::table::{Handle, OpenInode};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
@@ -137,7 +137,7 @@ impl Fs {
         let backing = if self.store.keeps_checksums() { None } else { self.back(reply, staged.file()) };
         let attr = os::stat(&**staged.file())?;
         self.store.retain(node)?;
-        let writing = PendingWrite::new(staged, parent, name, who.tid, flags);
+        let writing = self.opens.begin_write(staged, parent, name, who.tid, flags);
         writing.by_key.store(named.by_key, Ordering::Relaxed);
         let file = Arc::clone(&writing.file);
         let home = Arc::clone(&writing.home);

@@ -172,7 +172,7 @@ impl Fs {
         if old.attr.size_bytes == 0 && !self.hold(&open) {
             log::debug!("an empty value was evicted while it was opened");
         }
-        let writing = PendingWrite::new(staged, parent, &name, who.tid, flags);
+        let writing = self.opens.begin_write(staged, parent, &name, who.tid, flags);
         self.opens.add_replacing(id, &writing);
         self.tell(old, &writing)
             .inspect_err(|_| self.give_up(&writing))
@@ -219,7 +219,7 @@ impl Fs {
     fn stage_own(self: &Arc<Self>, who: Caller, old: &Old, flags: i32) -> Result<Arc<PendingWrite>> {
         let (staged, (parent, name)) = self.stage_replacement(who, old)?;
         self.store.retain(staged.node())?;
-        let own = PendingWrite::new(staged, parent, &name, who.tid, flags);
+        let own = self.opens.begin_write(staged, parent, &name, who.tid, flags);
         // By its own inode it is found as well.
         self.opens.add_replacing(own.node, &own);
         self.opens.add_replacing(old.node, &own);

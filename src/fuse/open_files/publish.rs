@@ -15,12 +15,17 @@ use crate::config::{Durability, limits};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::kernel_cache::Stale;
-use crate::os::{self, process};
+use crate::os::{self, Attr, process};
 use crate::store::writing::attributes;
 
 impl Fs {
-    /// What a FLUSH by thread `tid` does to a value being written.
-    pub(super) fn flush_writing(&self, writing: &Arc<PendingWrite>, tid: u32) -> Result<Stale> {
+    /// What a FLUSH by thread `tid` does to a value being written, which had `size_bytes` when the request came.
+    pub(super) fn flush_writing(
+        &self,
+        writing: &Arc<PendingWrite>,
+        tid: u32,
+        size_bytes: u64,
+    ) -> Result<Stale> {
         if !writing.is_unsettled() {
             let staged = writing.staged.lock();
             if staged.is_doomed() && !staged.is_published() {
@@ -47,7 +52,7 @@ impl Fs {
             return Ok(None);
         }
         writing.end_by_opener();
-        if writing.is_empty() && !writing.staged.lock().is_doomed() {
+        if size_bytes == 0 && writing.is_empty() && !writing.staged.lock().is_doomed() {
             writing.note_empty_close(tid);
             return Ok(None);
         }
@@ -113,20 +118,20 @@ impl Fs {
     }
 
     /// Whether publishing this value may take long: then it happens beside the event loop.
-    pub(super) fn publishes_slowly(&self, writing: &PendingWrite) -> bool {
+    pub(super) fn publishes_slowly(&self, writing: &PendingWrite, attr: impl FnOnce() -> Attr) -> bool {
         if self.store.settings().durability == Durability::Fsync {
             return true;
         }
         if !writing.is_unsettled() && !self.store.keeps_checksums() {
             return false;
         }
-        let attr = os::stat(&*writing.file).unwrap_or_default();
+        let attr = attr();
         if self.is_summed_slowly(attr.size_bytes) && !writing.has_passed(attr.size_bytes) {
             return true;
         }
         writing.is_unsettled()
             && (self.store.must_evict_for(attr.allocated_bytes())
-                || self.store.syncs(&writing.file).unwrap_or(true))
+                || self.store.is_behind_horizon(writing.begun))
     }
 
     /// Whether reading a value of this length for its checksum would hold others up.

@@ -4,7 +4,6 @@
 //! INVARIANT: all simultaneous opens of an inode carry the one backing id of its `OpenInode` (the kernel answers EIO
 //! otherwise); it lives until the last RELEASE.
 
-use std::collections::HashMap;
 use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -12,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use fuser::BackingId;
+use hashbrown::HashMap;
 use rustix::process::{Resource, getrlimit};
 
 use super::clients::Clients;
@@ -41,6 +41,8 @@ pub(in crate::fuse) struct PendingWrite {
     pub(in crate::fuse) file: Arc<File>,
     /// The node that it becomes.
     pub(in crate::fuse) node: NodeId,
+    /// A moment after its file was created.
+    pub(super) begun: Timespec,
     /// Its checksum in the making, where it is to have one.
     passing: Option<Arc<StreamingChecksum>>,
     /// What it was admitted to.
@@ -93,15 +95,23 @@ pub(super) struct Audience {
 }
 
 impl PendingWrite {
-    pub(super) fn new(staged: Staged, parent: NodeId, name: &[u8], opener: u32, flags: i32) -> Arc<Self> {
+    /// `process` is that of the thread `opener`.
+    fn new(
+        staged: Staged,
+        parent: NodeId,
+        name: &[u8],
+        (opener, process): (u32, u32),
+        flags: i32,
+    ) -> Arc<Self> {
         Arc::new(PendingWrite {
             file: Arc::clone(staged.file()),
             node: staged.node(),
+            begun: Timespec::now(),
             passing: staged.passing().cloned(),
             home: Arc::clone(staged.home()),
             staged: Mutex::new(staged),
             place: Mutex::new((parent, name.into())),
-            openers: Mutex::new(vec![process::of_thread(opener)]),
+            openers: Mutex::new(vec![process]),
             handles: AtomicU32::new(1),
             ended: AtomicBool::new(false),
             unsettled: AtomicBool::new(true),
@@ -163,8 +173,13 @@ impl PendingWrite {
         self.is_journal && self.is_unsettled() && is_left()
     }
 
+    /// The attributes of its file; zeros where they cannot be read.
+    pub(super) fn attr(&self) -> os::Attr {
+        os::stat(&*self.file).unwrap_or_default()
+    }
+
     fn state(&self) -> (u64, Timespec) {
-        let attr = os::stat(&*self.file).unwrap_or_default();
+        let attr = self.attr();
         (attr.size_bytes, attr.mtime)
     }
 
@@ -509,6 +524,18 @@ impl OpenFileTable {
             ));
         }
         self.clients.may_open(who, free)
+    }
+
+    /// A value that the thread `tid` begins to write.
+    pub(super) fn begin_write(
+        &self,
+        staged: Staged,
+        parent: NodeId,
+        name: &[u8],
+        tid: u32,
+        flags: i32,
+    ) -> Arc<PendingWrite> {
+        PendingWrite::new(staged, parent, name, (tid, self.clients.checked_process(tid)), flags)
     }
 
     /// A file was opened for somebody.

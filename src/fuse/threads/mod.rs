@@ -22,6 +22,8 @@ use timer::Timer;
 
 /// Most threads for requests whose fence has opened: they come in thousands.
 const FENCE_THREADS: usize = 2;
+/// A few times what a change takes that finds everything in memory.
+const BRIEF_CHANGE: Duration = Duration::from_micros(250);
 
 /// Where a request runs or waits when the event loop cannot finish it. At rest this has two threads: the timer and one worker.
 pub(super) struct Workers {
@@ -41,7 +43,7 @@ impl Workers {
             pool: Pool::start("fencefs-work", pool::MOST)?,
             waiters: Pool::on_demand("fencefs-close", pool::MOST),
             fences: Parked::new("fencefs-fence", FENCE_THREADS, &timer),
-            pace: Pace::default(),
+            pace: Pace::new(BRIEF_CHANGE),
             awake: Awake::new(keep_awake),
             added_loops: Mutex::default(),
             timer,

@@ -84,10 +84,14 @@ impl Store {
                 (Some(file), attr)
             }
             // To be looked for, gone, or something that is no file: judged as any open judges it.
-            _ => match self.open_or_forget(&home, &place, id, false)? {
-                Some((file, attr)) => (Some(file), attr),
-                None => return Ok(None),
-            },
+            by_path => {
+                let mut found = if by_path.is_ok() { self.open_by_handle(&home, &place, id)? } else { None };
+                if found.is_none() {
+                    found = self.open_or_forget(&home, &place, id, false)?;
+                }
+                let Some((file, attr)) = found else { return Ok(None) };
+                (Some(file), attr)
+            }
         };
         if let Some(file) = file
             && self.is_over(id, &file, &attr)?

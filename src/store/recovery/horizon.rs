@@ -131,6 +131,11 @@ impl Store {
         Ok(born < next)
     }
 
+    /// A forecast of [`Store::syncs`] that needs no system call, for a file created at about this time.
+    pub fn is_behind_horizon(&self, created: Timespec) -> bool {
+        created < self.recovery.horizon.moments.lock().next
+    }
+
     /// Makes everything durable that was done until now, and moves the horizon here: fsync of a directory. Those who come while that is
     /// under way share the next.
     pub fn sync_names(&self) -> Result<()> {

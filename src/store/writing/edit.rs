@@ -106,7 +106,9 @@ impl Store {
         if self.evict_overgrown(id, os::stat(file)?.allocated_bytes()) {
             return Ok(());
         }
-        if let Err(e) = self.keeps_pin(id, file) {
+        if self.is_pinned(id)
+            && let Err(e) = self.keeps_pin(id, file)
+        {
             log::debug!("nobody is left to be told: {e}");
         }
         stall!("edit.settle");

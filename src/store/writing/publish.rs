@@ -288,10 +288,8 @@ impl Store {
         step!("publish.metadata");
         self.with_room(|| self.write_settled(&staged.file, &record))?;
         let shard = self.with_room(|| self.ensure_shard(&home, place.digest))?;
-        let needs = SpaceRequest {
-            bytes: os::stat(&*staged.file)?.allocated_bytes(),
-            key: staged.kind != RecordKind::Directory,
-        };
+        let mut attr = os::stat(&*staged.file)?;
+        let needs = SpaceRequest { bytes: attr.allocated_bytes(), key: staged.kind != RecordKind::Directory };
         let is_granted = self.publishes_on_grant(staged.node, payload_bytes);
         if staged.kind == RecordKind::File && !is_granted {
             if staged.pinned {
@@ -304,6 +302,8 @@ impl Store {
         if self.durable() || !is_on_disk && self.syncs(&staged.file)? {
             step!("publish.sync");
             os::sync_file(&*staged.file)?;
+            // Placing the content may have taken blocks.
+            attr = os::stat(&*staged.file)?;
         }
         let _key = self.keys.lock(&place);
         // Somebody may have been faster.
@@ -319,7 +319,6 @@ impl Store {
             self.keep_owner(&staged.file, &standing, lost_bits)?;
         }
         // All that is asked of the disk for the index: once the old value is gone, nothing may fail that the new one needs.
-        let attr = os::stat(&*staged.file)?;
         let now = (attr.blocks, self.life_of(&staged.file, &attr)?);
         step!("publish.rename");
         let file = (&*staged.name, attr.ino);
