@@ -431,6 +431,8 @@ impl Handle {
 
 pub(super) type EntryName = (NodeId, Box<[u8]>);
 
+type WritesByName = HashMap<Box<[u8]>, Vec<Arc<PendingWrite>>>;
+
 #[derive(Default)]
 struct Tables {
     nodes: HashMap<NodeId, Arc<OpenInode>>,
@@ -438,8 +440,8 @@ struct Tables {
     replacing: HashMap<NodeId, Vec<Arc<PendingWrite>>>,
     /// What each of those replaces, by the node that it becomes.
     replaces: HashMap<NodeId, Vec<NodeId>>,
-    /// Values on their way, by the directory that they will be in and the node that they become.
-    unsettled: HashMap<NodeId, HashMap<NodeId, Arc<PendingWrite>>>,
+    /// Values on their way, by the directory that they will be in.
+    unsettled: HashMap<NodeId, WritesByName>,
     handles: HashMap<u64, Arc<Handle>>,
     next_handle: u64,
 }
@@ -461,16 +463,27 @@ impl Tables {
         })
     }
 
+    fn unsettled_in(&self, dir: NodeId) -> impl Iterator<Item = &Arc<PendingWrite>> {
+        self.unsettled.get(&dir).into_iter().flat_map(HashMap::values).flatten()
+    }
+
     fn expect(&mut self, writing: &Arc<PendingWrite>) {
-        let dir = writing.place.lock().0;
-        self.unsettled.entry(dir).or_default().insert(writing.node, Arc::clone(writing));
+        let (dir, name) = writing.place.lock().clone();
+        let at_name = self.unsettled.entry(dir).or_default().entry(name).or_default();
+        if !at_name.iter().any(|other| other.node == writing.node) {
+            at_name.push(Arc::clone(writing));
+        }
     }
 
     /// Whether it was on its way.
     fn expect_no_more(&mut self, writing: &PendingWrite) -> bool {
-        let dir = writing.place.lock().0;
+        let (dir, name) = writing.place.lock().clone();
         let Some(in_dir) = self.unsettled.get_mut(&dir) else { return false };
-        let was_there = in_dir.remove(&writing.node).is_some();
+        let Some(at_name) = in_dir.get_mut(&name) else { return false };
+        let was_there = at_name.extract_if(.., |other| other.node == writing.node).count() > 0;
+        if at_name.is_empty() {
+            in_dir.remove(&name);
+        }
         if in_dir.is_empty() {
             self.unsettled.remove(&dir);
         }
@@ -646,7 +659,7 @@ impl OpenFileTable {
     /// Values that are being created in a directory, but for what a removal cancelled.
     pub(in crate::fuse) fn created_in(&self, dir: NodeId) -> Vec<Arc<PendingWrite>> {
         let tables = self.tables.lock();
-        let there = tables.unsettled.get(&dir).into_iter().flat_map(HashMap::values);
+        let there = tables.unsettled_in(dir);
         let created = there.filter(|writing| !tables.replaces.contains_key(&writing.node));
         created.filter(|writing| admitted(&writing.home).is_ok()).cloned().collect()
     }
@@ -654,7 +667,7 @@ impl OpenFileTable {
     /// Whether there are any.
     pub(in crate::fuse) fn is_creating_in(&self, dir: NodeId) -> bool {
         let tables = self.tables.lock();
-        let there = tables.unsettled.get(&dir).into_iter().flat_map(HashMap::values);
+        let there = tables.unsettled_in(dir);
         let mut created = there.filter(|writing| !tables.replaces.contains_key(&writing.node));
         created.any(|writing| admitted(&writing.home).is_ok())
     }
@@ -667,7 +680,7 @@ impl OpenFileTable {
     /// Values that will be entries of a directory, or replace some.
     pub(super) fn writings_in(&self, dir: NodeId) -> Vec<Arc<PendingWrite>> {
         let tables = self.tables.lock();
-        let there = tables.unsettled.get(&dir).into_iter().flat_map(HashMap::values);
+        let there = tables.unsettled_in(dir);
         let mut writings: Vec<_> = there.cloned().collect();
         drop(tables);
         writings.retain(|writing| admitted(&writing.home).is_ok());
@@ -677,8 +690,9 @@ impl OpenFileTable {
     /// Values that are being written for one name. All who write it at a time mean one file, as on ext4: what becomes of
     /// that, and of its name, becomes of each.
     pub(in crate::fuse) fn writings_at(&self, dir: NodeId, name: &[u8]) -> Vec<Arc<PendingWrite>> {
-        let mut writings = self.writings_in(dir);
-        writings.retain(|writing| *writing.place.lock().1 == *name);
+        let at_name = self.tables.lock().unsettled.get(&dir).and_then(|names| names.get(name)).cloned();
+        let mut writings = at_name.unwrap_or_default();
+        writings.retain(|writing| admitted(&writing.home).is_ok());
         writings
     }
 
