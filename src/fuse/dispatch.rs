@@ -38,9 +38,10 @@ impl Dispatcher {
         Caller { uid, gid, tid: req.pid() }
     }
 
-    /// Runs a change of names: at once, or beside the event loop where each waits for the disk.
+    /// Runs a change of names: at once, or beside the event loop where it would hold others up.
     fn change_names<const N: usize, R, T>(
         &self,
+        who: Caller,
         parents: &[INodeNo],
         names: [&[u8]; N],
         reply: R,
@@ -50,11 +51,15 @@ impl Dispatcher {
         R: Send + 'static,
     {
         let is_synced = self.0.store.settings().durability == Durability::Fsync;
+        let is_crowded = self.0.workers.crowd().meets_others(who.tid, parents.first().copied());
+        let is_cold = || parents.iter().zip(names).any(|(dir, name)| self.0.is_cold_at(*dir, name));
         let change = Change {
             waits: parents.iter().all(|dir| self.0.may_wait_in(*dir)),
             // The rename of a directory counts what is in it.
             place: FirstTry::beside_if(
                 is_synced
+                    || is_crowded
+                    || is_cold()
                     || parents.len() == 2
                         && parents.iter().zip(names).any(|(dir, name)| self.0.is_directory_at(*dir, name)),
             ),
@@ -73,12 +78,13 @@ impl Dispatcher {
     /// The same for what makes an entry.
     fn make<const N: usize>(
         &self,
+        who: Caller,
         parent: INodeNo,
         names: [&[u8]; N],
         reply: ReplyEntry,
         run: impl Fn(&Arc<Fs>, [&[u8]; N]) -> Result<(FileAttr, Duration)> + Send + 'static,
     ) {
-        self.change_names(&[parent], names, reply, run, |_, reply, made| answer_entry(reply, made));
+        self.change_names(who, &[parent], names, reply, run, |_, reply, made| answer_entry(reply, made));
     }
 
     /// A change of what a node is, not of names.
@@ -243,7 +249,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyEntry,
     ) {
         let who = self.caller(req);
-        self.make(parent, [name.as_bytes()], reply, move |fs, [name]| {
+        self.make(who, parent, [name.as_bytes()], reply, move |fs, [name]| {
             fs.mknod(who, parent, name, mode, umask)
         });
     }
@@ -259,7 +265,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyEntry,
     ) {
         let who = self.caller(req);
-        self.make(parent, [name.as_bytes()], reply, move |fs, [name]| {
+        self.make(who, parent, [name.as_bytes()], reply, move |fs, [name]| {
             fs.mkdir(who, parent, name, mode, umask)
         });
     }
@@ -268,14 +274,14 @@ impl Filesystem for Dispatcher {
         let who = self.caller(req);
         let run = move |fs: &Arc<Fs>, [name]: [&[u8]; 1]| fs.unlink(who, parent, name);
         let answer = |_: &Arc<Fs>, reply, done| answer_empty(reply, done);
-        self.change_names(&[parent], [name.as_bytes()], reply, run, answer);
+        self.change_names(who, &[parent], [name.as_bytes()], reply, run, answer);
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let who = self.caller(req);
         let run = move |fs: &Arc<Fs>, [name]: [&[u8]; 1]| fs.rmdir(who, parent, name);
         let answer = |_: &Arc<Fs>, reply, done| answer_empty(reply, done);
-        self.change_names(&[parent], [name.as_bytes()], reply, run, answer);
+        self.change_names(who, &[parent], [name.as_bytes()], reply, run, answer);
     }
 
     fn symlink(
@@ -289,7 +295,7 @@ impl Filesystem for Dispatcher {
     ) {
         let who = self.caller(req);
         let names = [name.as_bytes(), target.as_os_str().as_bytes()];
-        self.make(parent, names, reply, move |fs, [name, target]| fs.symlink(who, parent, name, target));
+        self.make(who, parent, names, reply, move |fs, [name, target]| fs.symlink(who, parent, name, target));
     }
 
     fn rename(
@@ -320,7 +326,7 @@ impl Filesystem for Dispatcher {
             Err(e) => reply.error(errno(&e)),
         };
         let names = [name.as_bytes(), newname.as_bytes()];
-        self.change_names(&[parent, newparent], names, reply, run, answer);
+        self.change_names(who, &[parent, newparent], names, reply, run, answer);
     }
 
     /// There are no hard links. A link into another directory stands for a copy, which programs make on EXDEV. Within one
@@ -348,7 +354,9 @@ impl Filesystem for Dispatcher {
     fn access(&self, req: &Request, ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
         known!(self, ino, reply);
         let who = self.caller(req);
-        answer_empty(reply, self.0.root_may(who, ino, mask));
+        let run = move |fs: &Arc<Fs>, _: &ReplyEmpty, []: [&[u8]; 0]| fs.root_may(who, ino, mask);
+        let answer = |_: &Arc<Fs>, reply, done| answer_empty(reply, done);
+        self.0.change(Vec::new(), [], Change { waits: false, place: FirstTry::AtOnce, reply, run, answer });
     }
 
     fn create(

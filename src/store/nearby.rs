@@ -11,7 +11,7 @@ use super::Store;
 use super::index::NodeId;
 use super::index::home::TenantEpoch;
 use super::record_file::{RecordLookup, RecordPath, judge};
-use crate::at_once::may_wait;
+use crate::at_once::{at_once, may_wait};
 use crate::error::Result;
 use crate::os::{Attr, Dir, FileHandle, Handles, Pace};
 
@@ -36,6 +36,23 @@ impl Nearby {
 }
 
 impl Store {
+    /// Whether a change of this node is likely to wait: its record is not in memory, or another thread holds its key.
+    pub fn is_cold(&self, id: NodeId) -> bool {
+        {
+            let index = self.index.lock();
+            let is_value = index.linked(id).is_ok_and(|node| node.dir.is_none());
+            // A value that was just written is in memory, and a put need not pay for the probe.
+            if !is_value || index.is_in_use(id) || index.order.is_fresh(id.slot()) {
+                return false;
+            }
+        }
+        let probe = || match self.lock_place(id)? {
+            Some((home, place, _key)) => Ok(home.dir.open_known(place.path())?.is_none()),
+            None => Ok(false),
+        };
+        at_once(probe).unwrap_or(true)
+    }
+
     /// Opens the record of a linked value whose name is locked; `None` where it has to be looked for by its path.
     pub(in crate::store) fn open_nearby(
         &self,

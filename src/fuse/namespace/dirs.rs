@@ -432,8 +432,16 @@ impl Fs {
 
     /// Whether a directory stands under a name.
     pub(in crate::fuse) fn is_directory_at(&self, parent: INodeNo, name: &[u8]) -> bool {
-        let at = self.inodes.node(parent).ok().and_then(|dir| self.store.child(dir, name));
-        at.is_some_and(|id| self.store.is_directory(id))
+        self.entry_at(parent, name).is_some_and(|id| self.store.is_directory(id))
+    }
+
+    /// Whether changing the entry of this name is likely to wait for the disk.
+    pub(in crate::fuse) fn is_cold_at(&self, parent: INodeNo, name: &[u8]) -> bool {
+        self.entry_at(parent, name).is_some_and(|id| self.store.is_cold(id))
+    }
+
+    fn entry_at(&self, parent: INodeNo, name: &[u8]) -> Option<NodeId> {
+        self.store.child(self.inodes.node(parent).ok()?, name)
     }
 
     /// RENAME. A value that the caller's process is still writing is published under its new name.

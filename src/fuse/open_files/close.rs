@@ -53,7 +53,9 @@ impl Fs {
         let (value, attr) = (Arc::clone(&writing), writing.attr());
         let change = Change {
             waits: true,
-            place: FirstTry::beside_if(self.publishes_slowly(&writing, || attr)),
+            place: FirstTry::beside_if(
+                self.publishes_slowly(&writing, || attr) || self.workers.crowd().meets_others(who.tid, None),
+            ),
             reply,
             run: move |fs: &Arc<Fs>, _: &ReplyEmpty, []: [&[u8]; 0]| {
                 fs.flush_writing(&writing, who.tid, attr.size_bytes)

@@ -33,7 +33,7 @@ impl Fs {
         };
         let change = Change {
             waits: self.may_wait_in(parent),
-            place: FirstTry::Here,
+            place: FirstTry::beside_if(self.workers.crowd().meets_others(who.tid, Some(parent))),
             reply: OpenReply::Create(reply),
             run,
             answer: move |fs: &Arc<Fs>, reply: OpenReply, done: Result<OpenedFile>| {

@@ -151,7 +151,7 @@ impl Fs {
         let place = match flags & (libc::O_ACCMODE | libc::O_TRUNC) {
             _ if self.store.prepares_first(id, writes(flags)) => FirstTry::Beside,
             libc::O_RDONLY => FirstTry::AtOnce,
-            _ => FirstTry::Here,
+            _ => FirstTry::beside_if(self.store.is_cold(id)),
         };
         let change = Change {
             waits: true,

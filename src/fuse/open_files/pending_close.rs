@@ -11,7 +11,7 @@ use super::table::PendingWrite;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
-use crate::fuse::change::Change;
+use crate::fuse::change::{Change, FirstTry};
 use crate::fuse::threads::proc_task::{self, EVENT_LOOPS};
 use crate::store::NodeId;
 
@@ -94,6 +94,7 @@ impl Fs {
         Answer: FnOnce(&Arc<Fs>, R, Result<T>) + Send + 'static,
     {
         let Change { waits, place, reply, run, answer } = change;
+        let place = if place == FirstTry::Here { FirstTry::beside_if(self.store.is_cold(id)) } else { place };
         let run = move |fs: &Arc<Fs>, reply: &R, names: [&[u8]; N]| match run(fs, reply, names) {
             // It lost its key in between, and somebody has it open, or it is what this thread has found: then that file is changed.
             Err(e)

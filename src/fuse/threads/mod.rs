@@ -1,6 +1,7 @@
 //! Threads beside the event loop, and requests that wait.
 
 mod cpu_latency;
+mod crowd;
 pub(super) mod event_loops;
 pub(super) mod parked;
 pub(super) mod pool;
@@ -16,6 +17,7 @@ use crate::error::Result;
 use crate::os::Pace;
 use crate::os::device::Number;
 use cpu_latency::Awake;
+use crowd::Crowd;
 use parked::Parked;
 use pool::Pool;
 use timer::Timer;
@@ -32,6 +34,7 @@ pub(super) struct Workers {
     waiters: Pool,
     fences: Parked,
     pace: Pace,
+    crowd: Crowd,
     awake: Awake,
     added_loops: Mutex<Vec<Number>>,
 }
@@ -44,6 +47,7 @@ impl Workers {
             waiters: Pool::on_demand("fencefs-close", pool::MOST),
             fences: Parked::new("fencefs-fence", FENCE_THREADS, &timer),
             pace: Pace::new(BRIEF_CHANGE),
+            crowd: Crowd::new(std::thread::available_parallelism().map_or(1, usize::from)),
             awake: Awake::new(keep_awake),
             added_loops: Mutex::default(),
             timer,
@@ -68,6 +72,11 @@ impl Workers {
     /// Whether changes had to wait for the disk lately.
     pub(super) fn pace(&self) -> &Pace {
         &self.pace
+    }
+
+    /// Which clients have made changes lately.
+    pub(super) fn crowd(&self) -> &Crowd {
+        &self.crowd
     }
 
     pub(super) fn timer(&self) -> &Arc<Timer> {

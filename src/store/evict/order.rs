@@ -123,6 +123,11 @@ impl Order {
         self.young.has(slot)
     }
 
+    /// Whether a value was finished a moment ago and has not been renamed since.
+    pub fn is_fresh(&self, slot: Slot) -> bool {
+        self.young.is_fresh(slot)
+    }
+
     /// Has searches not meet a young key again until it is used or has grown up.
     pub fn hold_young(&mut self, slot: Slot) {
         if let Some(heat) = self.policy.heat(slot) {

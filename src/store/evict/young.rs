@@ -66,6 +66,11 @@ impl Young {
         self.marks.contains_key(&slot)
     }
 
+    /// Whether it is young by the clock too: a mark stays until something looks for old ones.
+    pub(super) fn is_fresh(&self, slot: Slot) -> bool {
+        self.marks.get(&slot).is_some_and(|mark| mark.since.elapsed() <= limits::YOUNG)
+    }
+
     /// The policy has it no more.
     pub(super) fn hold(&mut self, slot: Slot, heat: Heat) {
         if let Some(mark) = self.marks.get_mut(&slot) {

@@ -78,3 +78,18 @@ fn a_clean_stop_keeps_the_handles_and_a_copy_has_none_of_them() {
     assert_eq!(found(&bench), None, "that is the original's file");
     assert_eq!(get(&bench, b"a").unwrap(), b"one");
 }
+
+#[test]
+fn a_change_that_would_wait_is_known_beforehand() {
+    let bench = Bench::new(StoreSettings::default());
+    let (id, dir) = (put(&bench, b"a", b"one").unwrap(), default_dir(&bench));
+    bench.rename((dir, b"a"), (dir, b"b"), crate::os::RenameHow::Replace).unwrap();
+    // An open file keeps its path in memory. A mount anywhere on the machine can still fail one cached lookup.
+    let _open = fs::File::open(path_of(&bench, id)).unwrap();
+    assert!((0..100).any(|_| !bench.is_cold(id)) && !bench.is_cold(dir));
+    let held = bench.lock_place(id).unwrap();
+    assert!(bench.is_cold(id), "the holder of its key may be reading the disk");
+    drop(held);
+    fs::remove_file(path_of(&bench, id)).unwrap();
+    assert!(bench.is_cold(id), "the kernel's cache does not lead to it");
+}
