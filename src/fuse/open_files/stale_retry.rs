@@ -1,7 +1,7 @@
 //! Requests that another program's replacement overtakes: the inode that they are about has lost its key.
 
 use std::fs::File;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use crate::error::{Error, Kind, Result};
@@ -32,6 +32,10 @@ pub(in crate::fuse) fn tries() -> impl Iterator<Item = u32> {
 fn absent() -> Error {
     Error::new(Kind::NotFound, "no such key any more")
 }
+
+/// How long a SETATTR waits for the kernel to forget an entry. That takes the directory's lock, which a rename may hold while it
+/// waits for the inode that the SETATTR has locked.
+const FORGET_WAIT: Duration = Duration::from_secs(1);
 
 impl Fs {
     /// An open was overtaken by a replacement: the kernel is to look its path up once more, which leads to the new value's
@@ -99,12 +103,15 @@ impl Fs {
         let Some((id, name)) = key.and_then(|id| Some((id, self.store.place(id).ok()?))) else {
             return then();
         };
-        let fs = Arc::clone(self);
-        let forget = move || {
+        let (fs, (sender, forgotten)) = (Arc::clone(self), mpsc::channel::<()>());
+        self.cache.after_forgetting(Some(name), Box::new(move || drop(sender)));
+        self.workers.run_waiting(move || {
+            if forgotten.recv_timeout(FORGET_WAIT) == Err(mpsc::RecvTimeoutError::Timeout) {
+                log::debug!("a directory is locked: an overwritten entry is forgotten after the answer");
+            }
             fs.cache.forget_attributes(id);
             then();
-        };
-        self.cache.after_forgetting(Some(name), Box::new(forget));
+        });
     }
 
     /// The node that stands for an inode's key, where that was overwritten.
