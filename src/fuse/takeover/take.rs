@@ -75,8 +75,6 @@ pub struct Takeover {
     kept: OwnedFd,
     own: OwnedFd,
     known: File,
-    /// Whether the kernel can be made to forget what it was told.
-    forgets: bool,
 }
 
 impl ConnectionInfo {
@@ -84,18 +82,14 @@ impl ConnectionInfo {
     /// called before the store is opened: nothing that changes there must meet what was remembered before.
     pub fn take(self, kept: OwnedFd) -> Result<Takeover> {
         let own = device::clone_connection(kept.as_fd())?;
-        // It looks every entry up again before it uses it.
-        let raised = notify(own.as_fd(), RAISE_EPOCH);
-        match raised {
-            Err(e) if self.answer.is_some() => {
-                return Err(Error::os("cannot take the mount over: the kernel forgets nothing", e));
-            }
-            Err(ref e) => log::info!("this kernel cannot hand a mount over ({e}); Linux 6.16 can"),
-            Ok(()) => {}
+        if self.answer.is_some() {
+            // It looks every entry up again before it uses it.
+            notify(own.as_fd(), RAISE_EPOCH)
+                .map_err(|e| Error::os("cannot take the mount over: the kernel forgets nothing", e))?;
         }
         let known = OpenOptions::new().read(true).write(true).open(&self.known);
         let known = known.map_err(|e| Error::os("cannot open what the last daemon knew", e))?;
-        Ok(Takeover { handed: self, kept, own, known, forgets: raised.is_ok() })
+        Ok(Takeover { handed: self, kept, own, known })
     }
 
     /// A session that has heard the kernel's first message, and what it answered.
@@ -166,12 +160,18 @@ impl Takeover {
             let why = "cannot take the mount over: it was made with other settings, or by another version";
             return Err(Error::new(Kind::Unsupported, why));
         }
+        let mut forgets = true;
         if self.handed.answer.is_none() {
             let told = rustix::io::write(&self.kept, &answer);
             told.map_err(|e| Error::os("cannot take the mount over", e))?;
+            // Probe only now: newer kernels refuse every notification until their first message is answered.
+            if let Err(e) = notify(self.own.as_fd(), RAISE_EPOCH) {
+                log::info!("this kernel cannot hand a mount over ({e}); Linux 6.16 can");
+                forgets = false;
+            }
         }
         device::Number::of(session.as_fd()).becomes(self.own.as_fd())?;
-        Ok((session, self.forgets.then_some(answer)))
+        Ok((session, forgets.then_some(answer)))
     }
 }
 
