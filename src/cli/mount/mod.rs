@@ -44,7 +44,8 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<ExitCode
     if args.remount {
         return remount::run(&args.mountpoint, &args.kernel_options);
     }
-    if args.make_mountpoint {
+    // A supervised daemon must not look at the mountpoint: it would wait for its own answer.
+    if args.make_mountpoint && args.handed.is_none() {
         mountpoint::make(&args.mountpoint)?;
     }
     if args.ready_pipe {
