@@ -253,7 +253,7 @@ impl Supervisor<'_> {
     fn is_over(&self, connection: &Connection) -> Result<bool> {
         let mounts = mountinfo::read()?;
         let mount = mounts.iter().find(|m| self.is_placed(m));
-        if let (true, Some(mount)) = (self.stopping, mount) {
+        if let Some(mount) = mount.filter(|m| self.stopping && m.mountpoint == self.place.mountpoint) {
             // It was told to end before it could answer.
             mountpoint::detach(mount)?;
         }
