@@ -124,7 +124,7 @@ def test_nothing_is_done_without_a_mount_of_the_whole_store(node, kubelet):
     refuses()
 
 
-@pytest.mark.parametrize(("end", "options"), [("kill", []), ("terminate", [])])
+@pytest.mark.parametrize(("end", "options"), [("kill", []), ("terminate", []), ("terminate", ["--supervise"])])
 def test_volumes_are_rebound_with_their_options_after_a_new_mount(node, end, options):
     node.start_daemon(*options)
     node.start_driver()

@@ -2,6 +2,9 @@
 
 import json
 import os
+import re
+import signal
+from pathlib import Path
 
 import pytest
 from host import mounts_below, wait_until
@@ -29,6 +32,20 @@ def start_client(podman, node):
     return podman.shell(pod_spec("tenant.yaml"), node)
 
 
+def daemon_of(podman, container):
+    """The process ID of the container's daemon, or None between two daemons."""
+    supervisor = podman("inspect", "--format={{.State.Pid}}", container)
+    for process in Path("/proc").glob("[0-9]*"):
+        try:
+            if f"\nPPid:\t{supervisor}\n" in (process / "status").read_text():
+                words = (process / "cmdline").read_text()
+                if "--handed" in words:
+                    return int(process.name)
+        except OSError:
+            continue
+    return None
+
+
 @pytest.mark.parametrize("host_pid", [True, False])
 def test_other_containers_read_only_whole_values(podman, node, host_pid):
     container = start_mount(podman, node, hostPID=host_pid)
@@ -45,6 +62,31 @@ def test_other_containers_read_only_whole_values(podman, node, host_pid):
     if host_pid:
         writer(BEGIN_WRITE.format(f"{TENANT}/torn") + "; kill -9 $!; wait")
         wait_until(lambda: "No such file" in reader(f"cat {TENANT}/torn | wc -c"))
+
+
+def test_clients_outlive_a_daemon_and_an_upgrade_in_place(podman, node):
+    if tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < (6, 16):
+        pytest.skip("a hand-over needs Linux 6.16")
+    container = start_mount(podman, node)
+    if not node.status()["passthrough"]:
+        pytest.skip("open files outlive a daemon only with passthrough")
+    client = start_client(podman, node)
+    assert client(f"cd {TENANT}; echo value >key; exec 3<key 4<key") == ""
+
+    def replace_daemon(action):
+        old = daemon_of(podman, container)
+        action(old)
+        wait_until(lambda: daemon_of(podman, container) not in (old, None) and node.status())
+
+    replace_daemon(lambda daemon: os.kill(daemon, signal.SIGKILL))
+    assert client("read -r line <&3; echo $line; cat key") == "value\nvalue"
+
+    old_program = os.stat(f"/proc/{daemon_of(podman, container)}/exe")
+    donor = podman("create", "--network=none", pod_spec("daemonset.yaml")["containers"][0]["image"])
+    podman("cp", f"{donor}:/usr/bin/fencefs", f"{container}:/usr/bin/")
+    replace_daemon(lambda _: podman("kill", "--signal=USR1", container))
+    assert not os.path.samestat(old_program, os.stat(f"/proc/{daemon_of(podman, container)}/exe"))
+    assert client("read -r line <&4; echo $line; echo new >key; cat key") == "value\nnew"
 
 
 def test_a_replaced_container_reaches_running_clients(podman, node):
