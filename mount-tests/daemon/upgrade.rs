@@ -23,6 +23,12 @@ fn replace_store(m: &Mount, format: u32, which: &str) {
         .arg(&m.store)
         .arg(which))
     .ok();
+    // Only the daemon was killed. Under the boot id of the machine that made the fixture it would be a loss of power.
+    m.shell(
+        "horizon=$(getfattr --only-values -n user.fencefs.horizon $S/data 2> /dev/null) || exit 0
+         setfattr -n user.fencefs.horizon -v \"${horizon%% *} $(cat /proc/sys/kernel/random/boot_id) -\" $S/data",
+    )
+    .ok();
 }
 
 /// Everything below a store, but for who locked it last: path, length, inode and times.

@@ -63,7 +63,7 @@ fn the_time_of_a_change_stays_as_it_was_seen_once_the_last_close_has_ended() {
     if !can_mount() {
         return;
     }
-    let m = Builder::new().arg("--passthrough=off").env("FAILPOINTS", "edit.settle=sleep(100)").mount();
+    let m = Builder::new().arg("--passthrough=off").env("FAILPOINTS", "edit.settle=sleep(500)").mount();
     let changed = |path: PathBuf| {
         let found = fs::metadata(path).unwrap();
         (found.ctime(), found.ctime_nsec())

@@ -120,7 +120,7 @@ fn what_fencefs_tells_is_read_only_and_unlisted() {
         assert!(
             get(&k, "user.fencefs.path")
                 .unwrap()
-                .ends_with("t/default/0/64/c7/64c719bce58a6a9d621f9888577b399c")
+                .ends_with("t/default/0/6/4/64c719bce58a6a9d621f9888577b399c")
         );
         assert_eq!(fs::read(m.record_of("a/b")).unwrap(), b"v");
         for name in ["digest", "tenant", "epoch", "path"] {
