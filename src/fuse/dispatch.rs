@@ -18,7 +18,7 @@ use super::caller::Caller;
 use super::change::{Change, FirstTry};
 use super::namespace::dirs::set_time;
 use super::namespace::set_id;
-use super::reply::{answer_empty, answer_entry, errno};
+use super::reply::{answer_data, answer_empty, answer_entry, errno};
 use super::{Fs, Inode};
 use crate::config::{Durability, Passthrough};
 use crate::error::Result;
@@ -196,7 +196,10 @@ impl Filesystem for Dispatcher {
     fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
         let who = self.caller(req);
         if self.0.inodes.is_an_earlier_daemons(ino) {
-            return self.0.getattr_of_open(who, ino, reply);
+            return match self.0.attr_of_inherited(who, ino) {
+                Ok(attr) => reply.attr(&super::FORGET, &attr),
+                Err(e) => reply.error(errno(&e)),
+            };
         }
         self.0.getattr(who, ino, reply);
     }
@@ -229,10 +232,7 @@ impl Filesystem for Dispatcher {
         known!(self, ino, reply);
         let who = self.caller(req);
         let run = move |fs: &Arc<Fs>, _: &ReplyData, []: [&[u8]; 0]| fs.readlink(who, ino);
-        let answer = |_: &Arc<Fs>, reply: ReplyData, read: Result<Vec<u8>>| match read {
-            Ok(target) => reply.data(&target),
-            Err(e) => reply.error(errno(&e)),
-        };
+        let answer = |_: &Arc<Fs>, reply, target| answer_data(reply, target);
         let look = Change { waits: false, place: FirstTry::AtOnce, reply, run, answer };
         self.0.change(Vec::new(), [], look);
     }
@@ -395,7 +395,7 @@ impl Filesystem for Dispatcher {
         match self.0.inode(ino) {
             Inode::Node(_) => {
                 self.0.workers.count_request();
-                self.0.read(fh, offset, size, reply);
+                answer_data(reply, self.0.read(fh, offset, size));
             }
             Inode::Virtual(v) => self.0.read_virtual(self.caller(req), v, fh, (offset, size), flags.0, reply),
         }
@@ -422,7 +422,10 @@ impl Filesystem for Dispatcher {
                 {
                     return reply.error(errno(&e));
                 }
-                self.0.write(who, fh, offset, data, reply);
+                match self.0.write(who, fh, offset, data) {
+                    Ok(n) => reply.written(n),
+                    Err(e) => reply.error(errno(&e)),
+                }
             }
             Inode::Virtual(v) => self.0.write_virtual(self.caller(req), v, fh, data, reply),
         }
@@ -596,7 +599,10 @@ impl Filesystem for Dispatcher {
         reply: ReplyLseek,
     ) {
         match self.0.inode(ino) {
-            Inode::Node(_) => self.0.lseek(fh, offset, whence, reply),
+            Inode::Node(_) => match self.0.lseek(fh, offset, whence) {
+                Ok(at) => reply.offset(at as i64),
+                Err(e) => reply.error(errno(&e)),
+            },
             Inode::Virtual(_) => reply.error(Errno::EINVAL),
         }
     }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use fuser::{Errno, FileAttr, FileType, Generation, INodeNo, ReplyEmpty, ReplyEntry};
+use fuser::{Errno, FileAttr, FileType, Generation, INodeNo, ReplyData, ReplyEmpty, ReplyEntry};
 use parking_lot::Mutex;
 
 use crate::error::{Error, Kind, Result};
@@ -31,6 +31,13 @@ pub(in crate::fuse) fn errno(e: &Error) -> Errno {
 pub(in crate::fuse) fn answer_empty(reply: ReplyEmpty, done: Result<()>) {
     match done {
         Ok(()) => reply.ok(),
+        Err(e) => reply.error(errno(&e)),
+    }
+}
+
+pub(in crate::fuse) fn answer_data(reply: ReplyData, read: Result<Vec<u8>>) {
+    match read {
+        Ok(data) => reply.data(&data),
         Err(e) => reply.error(errno(&e)),
     }
 }

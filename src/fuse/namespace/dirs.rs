@@ -14,7 +14,7 @@ use crate::fuse::caller::Caller;
 use crate::fuse::change::{Change, FirstTry};
 use crate::fuse::inodes::incarnation::of_an_earlier_daemon;
 use crate::fuse::open_files::stale_retry::tries;
-use crate::fuse::reply::{errno, negative};
+use crate::fuse::reply::{answer_entry, errno, negative};
 use crate::fuse::{FORGET, Fs, Inode, REMEMBER, virtual_files};
 use crate::key::RecordKind;
 use crate::os::kernel::longest_fuse_name;
@@ -44,7 +44,9 @@ impl Fs {
                     Err(e) => reply.error(errno(&e)),
                 };
             }
-            Inode::Virtual(v) => return self.lookup_virtual(v, name, reply),
+            Inode::Virtual(v) => {
+                return answer_entry(reply, self.lookup_virtual(v, name).map(|attr| (attr, FORGET)));
+            }
         };
         if self.reserves(dir, name) {
             let attr = self.virtual_attr(virtual_files::VirtualIno::directory(self.scope_of(dir)));
@@ -161,13 +163,10 @@ impl Fs {
         self.change(closing, [], Change { waits: false, place: FirstTry::AtOnce, reply, run, answer });
     }
 
-    /// GETATTR of a file that was opened when an earlier daemon served.
-    pub(in crate::fuse) fn getattr_of_open(&self, who: Caller, ino: INodeNo, reply: ReplyAttr) {
-        let known = self.inodes.inherited().file(ino.0).ok_or_else(of_an_earlier_daemon);
-        match known.and_then(|id| self.attr_of(id, who.tid)) {
-            Ok((attr, _)) => reply.attr(&FORGET, &FileAttr { ino, ..attr }),
-            Err(e) => reply.error(errno(&e)),
-        }
+    /// The attributes of a file that was opened when an earlier daemon served.
+    pub(in crate::fuse) fn attr_of_inherited(&self, who: Caller, ino: INodeNo) -> Result<FileAttr> {
+        let id = self.inodes.inherited().file(ino.0).ok_or_else(of_an_earlier_daemon)?;
+        Ok(FileAttr { ino, ..self.attr_of(id, who.tid)?.0 })
     }
 
     /// SETATTR: length first, then owner, mode and times.

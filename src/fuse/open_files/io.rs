@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use fuser::{Errno, FileHandle, ReplyData, ReplyEmpty, ReplyLseek, ReplyWrite};
+use fuser::{FileHandle, ReplyEmpty, ReplyWrite};
 
 use super::table::{Handle, OpenInode, PendingWrite};
 use crate::config::limits;
@@ -69,27 +69,22 @@ impl Fs {
     }
 
     /// READ, where the kernel does not read by itself.
-    pub(in crate::fuse) fn read(&self, fh: FileHandle, offset: u64, size: u32, reply: ReplyData) {
-        let read = self.handle(fh).and_then(|handle| {
-            let (file, span) = self.content(&handle)?;
-            let (offset, length) = within(span, offset, u64::from(size));
-            let mut buf = vec![0; length as usize];
-            let mut filled = 0;
-            while filled < buf.len() {
-                let n = file.read_at(&mut buf[filled..], offset + filled as u64);
-                match n.map_err(|e| Error::os("cannot read a value", e))? {
-                    0 => break,
-                    n => filled += n,
-                }
+    pub(in crate::fuse) fn read(&self, fh: FileHandle, offset: u64, size: u32) -> Result<Vec<u8>> {
+        let handle = self.handle(fh)?;
+        let (file, span) = self.content(&handle)?;
+        let (offset, length) = within(span, offset, u64::from(size));
+        let mut buf = vec![0; length as usize];
+        let mut filled = 0;
+        while filled < buf.len() {
+            let n = file.read_at(&mut buf[filled..], offset + filled as u64);
+            match n.map_err(|e| Error::os("cannot read a value", e))? {
+                0 => break,
+                n => filled += n,
             }
-            buf.truncate(filled);
-            self.store.counters.read_bytes.fetch_add(filled as u64, Ordering::Relaxed);
-            Ok(buf)
-        });
-        match read {
-            Ok(data) => reply.data(&data),
-            Err(e) => reply.error(errno(&e)),
         }
+        buf.truncate(filled);
+        self.store.counters.read_bytes.fetch_add(filled as u64, Ordering::Relaxed);
+        Ok(buf)
     }
 
     /// WRITE, where the kernel does not write by itself.
@@ -99,34 +94,26 @@ impl Fs {
         fh: FileHandle,
         offset: u64,
         data: &[u8],
-        reply: ReplyWrite,
-    ) {
-        let written = self.handle(fh).and_then(|handle| {
-            handle.admitted()?;
-            let at =
-                if handle.appends && handle.replaces { os::stat(&*handle.file)?.size_bytes } else { offset };
-            self.room_to_write(&handle, at, data.len() as u64)?;
-            if let Some(writing) = &handle.writing {
-                writing.note_writer(who.tid);
-                writing.passes(at, data);
-            }
-            let written =
-                handle.file.write_all_at(data, at).map_err(|e| Error::os("cannot write a value", e));
-            if let (Err(_), Some(writing)) = (&written, &handle.writing) {
-                writing.changes();
-                writing.staged.lock().doom();
-            }
-            written?;
-            self.store.counters.written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
-            if handle.replaces && handle.writing.as_ref().is_some_and(|w| !w.is_unsettled()) {
-                self.changed_behind(&handle);
-            }
-            Ok(data.len() as u32)
-        });
-        match written {
-            Ok(n) => reply.written(n),
-            Err(e) => reply.error(errno(&e)),
+    ) -> Result<u32> {
+        let handle = self.handle(fh)?;
+        handle.admitted()?;
+        let at = if handle.appends && handle.replaces { os::stat(&*handle.file)?.size_bytes } else { offset };
+        self.room_to_write(&handle, at, data.len() as u64)?;
+        if let Some(writing) = &handle.writing {
+            writing.note_writer(who.tid);
+            writing.passes(at, data);
         }
+        let written = handle.file.write_all_at(data, at).map_err(|e| Error::os("cannot write a value", e));
+        if let (Err(_), Some(writing)) = (&written, &handle.writing) {
+            writing.changes();
+            writing.staged.lock().doom();
+        }
+        written?;
+        self.store.counters.written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+        if handle.replaces && handle.writing.as_ref().is_some_and(|w| !w.is_unsettled()) {
+            self.changed_behind(&handle);
+        }
+        Ok(data.len() as u32)
     }
 
     /// Refuses what can never be published, or kept. A value that missed a write is not whole, whatever its writer does
@@ -237,24 +224,22 @@ impl Fs {
     }
 
     /// LSEEK for holes and data.
-    pub(in crate::fuse) fn lseek(&self, fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+    pub(in crate::fuse) fn lseek(&self, fh: FileHandle, offset: i64, whence: i32) -> Result<u64> {
+        let outside = || Error::new(Kind::Io(libc::ENXIO), "past the end of the value");
         let what = match whence {
             libc::SEEK_HOLE => os::Hole::Hole,
             libc::SEEK_DATA => os::Hole::Data,
-            _ => return reply.error(Errno::EINVAL),
+            _ => return Err(Error::new(Kind::Invalid, "only holes and data are sought here")),
         };
-        let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
-        let sought = self.handle(fh).and_then(|handle| match self.content(&handle)? {
+        let offset = u64::try_from(offset).map_err(|_| outside())?;
+        let handle = self.handle(fh)?;
+        match self.content(&handle)? {
             (file, None) => os::seek_hole(&*file, what, offset),
             // All data, whatever the file around it.
             (_, Some(span)) if offset < span.bytes => {
                 Ok(if what == os::Hole::Data { offset } else { span.bytes })
             }
-            _ => Err(Error::new(Kind::Io(libc::ENXIO), "past the end of the value")),
-        });
-        match sought {
-            Ok(at) => reply.offset(at as i64),
-            Err(e) => reply.error(errno(&e)),
+            _ => Err(outside()),
         }
     }
 

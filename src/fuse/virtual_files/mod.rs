@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use fuser::{
     FileAttr, FileHandle, FileType, FopenFlags, Generation, PollEvents, PollNotifier, ReplyData,
-    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyPoll, ReplyWrite,
+    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyOpen, ReplyPoll, ReplyWrite,
 };
 use serde_json::{Map, Value};
 
@@ -151,17 +151,14 @@ impl Fs {
         attr
     }
 
-    pub(super) fn lookup_virtual(&self, dir: VirtualIno, name: &[u8], reply: ReplyEntry) {
+    pub(super) fn lookup_virtual(&self, dir: VirtualIno, name: &[u8]) -> Result<FileAttr> {
         let found = match dir.what {
             VirtualFile::Directory => {
                 NAMES.iter().find(|(n, _)| *n == name).map(|(_, what)| VirtualIno { what: *what, ..dir })
             }
             _ => None,
         };
-        match found.filter(|v| self.is_there(*v)) {
-            Some(v) => reply.entry(&FORGET, &self.virtual_attr(v), Generation(0)),
-            None => reply.error(errno(&no_such_file())),
-        }
+        found.filter(|v| self.is_there(*v)).map(|v| self.virtual_attr(v)).ok_or_else(no_such_file)
     }
 
     /// by-key belongs to a tenant, the fleet to the whole mount.
