@@ -1,7 +1,7 @@
 //! Writers without end on a small quota: what the disk holds at most, who survives, and what the writer is told.
 //!
 //! The store is on an image of its own, and a thread polls what that filesystem holds while they write. The bound, as
-//! docs/semantics.md gives it: the quota for what is published, the quota once more for what is being written, and what
+//! docs/capacity.md gives it: the quota for what is published, the quota once more for what is being written, and what
 //! is written between two looks.
 
 use crate::space::full_disk::{modes_of, on_disk};

@@ -18,7 +18,7 @@ use crate::format::legacy::FSDIR;
 use crate::store::legacy::import::{ImportFinding, ImportOptions, ImportSummary, import};
 use crate::store::legacy::{TenantMap, TenantRule, Tree};
 
-/// Copy the values of a Mooncake file-per-key directory into a store that is not mounted
+/// Copy the values of a Mooncake storage directory into a store that is not mounted
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct ImportArgs {

@@ -292,6 +292,8 @@ fn evictions_are_in_line_only_where_the_keeper_cannot_be_ahead() {
     assert!(inline(&bench) > 0);
     assert!(bench.usage(None).0 <= 4096 * KIB);
     // The keeper may be in the middle of one.
+    bench.stop_keeper();
+    bench.evict_to_percent(95);
     while bench.usage(None).0 != disk_bytes(bench.path()) {
         std::thread::yield_now();
     }
