@@ -144,3 +144,16 @@ PY
         on_disk(m, "32M", "", mount, script);
     });
 }
+
+#[test]
+fn a_directory_gets_no_name_that_its_records_have_no_room_for() {
+    with_tenant(|m, a| {
+        m.shell("mkdir $R/t/d; for i in $(seq 20); do echo x > $R/t/d/$i; done").ok();
+        a.run("fd = create('rest'); fill(fd, room()); os.close(fd)");
+        assert_eq!(a.error("os.rename(T + '/d', T + '/' + 'd' * 200)"), "EDQUOT");
+        a.run("os.rename(T + '/d', T + '/e')");
+        m.shell(&format!("{BINARY} quota $R --tenant t 9MiB")).ok();
+        a.run("os.rename(T + '/e', T + '/' + 'd' * 200)");
+        assert_eq!(a.int("len(os.listdir(T + '/' + 'd' * 200))"), 20);
+    });
+}

@@ -247,6 +247,9 @@ impl Store {
     ) -> Result<()> {
         let longest = self.longest_key(&home.tenant);
         let records = self.index.lock().records_of(id)?;
+        if to.as_bytes().len() > from.as_bytes().len() {
+            self.room_for_longer_keys(home.number, records.len())?;
+        }
         for (key, kind) in records {
             if key.as_bytes().len() + to.as_bytes().len() > longest + from.as_bytes().len() {
                 let why = format!("a key in it would be longer than {longest} bytes");

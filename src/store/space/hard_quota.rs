@@ -78,6 +78,23 @@ impl Store {
         is_granted
     }
 
+    /// Refuses longer keys for so many records of a tenant that never evicts, unless it has a block left for each: a longer key may no
+    /// longer fit in the inode.
+    pub(in crate::store) fn room_for_longer_keys(&self, number: u32, records: usize) -> Result<()> {
+        let index = self.index.lock();
+        let (tenant, more) = (&index.tenants[number as usize], records as u64 * BLOCK_BYTES);
+        if tenant.never_evicts()
+            && tenant.quota_bytes.is_some_and(|quota| index.promised_to(number) + more > quota)
+        {
+            let name = &tenant.home.tenant;
+            let sentence = format!(
+                "tenant {name} never evicts, and has no {more} bytes left for longer keys; raise its quota"
+            );
+            return Err(Error::new(Kind::TenantQuota, sentence));
+        }
+        Ok(())
+    }
+
     fn raise_grant(&self, id: NodeId, bytes: u64) -> Result<()> {
         let mut index = self.index.lock();
         if index.is_granted(id, bytes) {
