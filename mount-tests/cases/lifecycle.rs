@@ -17,10 +17,16 @@ const AT_ONCE: Duration = Duration::from_secs(20);
 fn u092_a_killed_daemon_is_a_miss_and_one_command_away() {
     case(|m| {
         let mut a = m.peer();
-        a.run("write(M + '/k', b'keep'); fd = os.open(M + '/k', os.O_RDONLY); w = os.open(M + '/w', os.O_CREAT | os.O_WRONLY); os.write(w, b'x')");
+        a.run("write(M + '/k', b'keep'); write(M + '/held', b'x'); fd = os.open(M + '/held', os.O_RDONLY); w = os.open(M + '/w', os.O_CREAT | os.O_WRONLY); os.write(w, b'x')");
         m.kill();
         let begun = Instant::now();
-        for step in ["os.listdir(M)", "os.stat(M + '/k')", "read(M + '/k')", "write(M + '/new', b'')"] {
+        for step in [
+            "os.listdir(M)",
+            "os.stat(M + '/k')",
+            "read(M + '/k')",
+            "read(M + '/held')",
+            "write(M + '/new', b'')",
+        ] {
             assert_eq!(a.error(step), "ENOTCONN", "{step}");
         }
         assert_eq!(a.run("os.path.exists(M + '/k')"), false);
