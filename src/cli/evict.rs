@@ -28,7 +28,11 @@ pub(super) struct EvictArgs {
 }
 
 fn share(text: &str) -> Result<u8> {
-    if matches!(config::typed(text), "0" | "0%") { Ok(0) } else { config::parse_percent(text) }
+    if matches!(config::typed(text), "0" | "0%") {
+        Ok(0)
+    } else {
+        config::parse_percent(text).map_err(|e| e.context("neither 0 nor a share of the quota"))
+    }
 }
 
 /// Evicts.

@@ -247,7 +247,9 @@ impl Store {
         let rejected = attached.rejected.load(Ordering::Relaxed);
         if rejected > 0 {
             let at = attached.tree.path().display();
-            log::warn!("{rejected} entries below {at} are no records, or nobody's here; they are left alone");
+            log::warn!(
+                "{rejected} entries in or beside {at} are no records, or nobody's here; they are not served"
+            );
         }
         Ok(found)
     }
@@ -353,7 +355,13 @@ impl Scan<'_> {
             entry if !self.attached.leaves_alone(&entry)? => Ok(()),
             TreeEntry::Rejected(Rejected { path, why, .. }) => {
                 if self.attached.rejected.fetch_add(1, Ordering::Relaxed) < TOLD_REJECTED {
-                    log::warn!("{} is left alone: {why}", self.attached.tree.display_path(&path));
+                    let path = self.attached.tree.display_path(&path);
+                    match why {
+                        Why::NoIndex(Pack::Bucket(_)) | Why::NoValues(Pack::Bucket(_)) => log::warn!(
+                            "{path} is deleted, as Mooncake would: its bucket lacks the other file"
+                        ),
+                        _ => log::warn!("{path} is left alone: {why}"),
+                    }
                 }
                 Ok(())
             }

@@ -175,7 +175,7 @@ impl fmt::Display for Why {
             ),
             Why::BadIndex(pack, why) => write!(
                 f,
-                "its index {} cannot be read: {why}; Mooncake does not serve it either (delete both)",
+                "it cannot be read by its index {}: {why}; Mooncake does not serve it either (delete both)",
                 pack.name(Part::Index)
             ),
             Why::Stranger => f.write_str("no layout has this path"),
