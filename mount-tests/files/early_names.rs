@@ -36,6 +36,8 @@ fn a_directory_is_removed_with_what_others_create_in_it() {
         a.run(&format!("os.mkdir(M + '/d'); write(M + '/d/k', b'v'); {create}"));
         b.run("shutil.rmtree(M + '/d'); assert os.listdir(M) == []");
         a.run("f.close(); assert os.listdir(M) == []");
+        // An ordinary value is no temporary file.
+        a.run("f = open(M + '/half', 'w'); f.write('part'); f.flush(); assert out('cat', f.name) == b''");
         // What was begun after the look is another's.
         a.run("os.mkdir(M + '/d')");
         b.run("os.listdir(M + '/d')");

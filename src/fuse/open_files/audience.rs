@@ -1,8 +1,7 @@
 //! Who finds a new file before it is published, besides the processes that opened it.
 //!
-//! A program that was started with its name, by who writes the file, was handed it: what stands there is what it is to read. While it is
-//! empty, a file made with O_EXCL may be a lock, so everybody sees that it is there; but it may as well become a value, and to nobody else
-//! is it one yet.
+//! Only a file made with O_EXCL, as temporary files and locks are. A program that its writer starts with its name may read it. While it is
+//! empty it may be a lock, so everybody sees that it exists; nobody else can read it, since it may also become a value.
 
 use super::table::{Audience, PendingWrite};
 use crate::os::process;
@@ -51,7 +50,7 @@ impl PendingWrite {
     /// Looks whether a thread's program was started with its name by who writes it. That may wait for others of that process.
     pub(in crate::fuse) fn look_for_reader(&self, tid: u32) {
         let name = self.place.lock().1.clone();
-        if process::was_given(tid, &name) && self.is_inherited_by(tid) {
+        if self.audience.is_exclusive && process::was_given(tid, &name) && self.is_inherited_by(tid) {
             note(&self.audience.handed_to, process::of_thread(tid));
         }
     }
