@@ -402,7 +402,8 @@ for thread in threads: thread.join()",
         )
         .ok();
         let open = format!("/proc/{}/fd", m.pid().as_raw_nonzero());
-        let is_gone = |link: &PathBuf| link.to_string_lossy().ends_with(" (deleted)");
+        let is_gone =
+            |link: &PathBuf| link.starts_with(&m.store) && link.to_string_lossy().ends_with(" (deleted)");
         let gone = || fs::read_dir(&open).unwrap().flatten().filter_map(|e| fs::read_link(e.path()).ok());
         assert!(
             wait_until(Duration::from_secs(30), || !gone().any(|link| is_gone(&link))),

@@ -135,6 +135,15 @@ impl Cluster {
     /// Stops a member where it is: it takes connections, and answers nothing.
     pub(crate) fn freeze(&mut self, n: usize) {
         self.signal(n, "STOP");
+        // The shell sends the signal in its own time, and each thread stops by itself.
+        let shell = self.members[n].running.as_ref().expect("it runs").0.id();
+        let etcd = std::fs::read_to_string(format!("/proc/{shell}/task/{shell}/children")).unwrap();
+        let is_stopped = |thread: std::fs::DirEntry| {
+            std::fs::read_to_string(thread.path().join("status"))
+                .is_ok_and(|status| status.contains("(stopped)"))
+        };
+        let threads = || std::fs::read_dir(format!("/proc/{}/task", etcd.trim())).unwrap().flatten();
+        assert!(wait_until(PATIENCE, || threads().all(is_stopped)), "etcd does not stop");
     }
 
     pub(crate) fn thaw(&mut self, n: usize) {
