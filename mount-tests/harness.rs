@@ -381,14 +381,12 @@ impl Mount {
     }
 
     /// Sets a variable in the environment of the next daemon.
-    #[cfg(feature = "failpoints")]
     pub(crate) fn set_env(&mut self, name: &str, value: &str) {
         self.unset_env(name);
         self.env.push((name.to_owned(), value.to_owned()));
     }
 
     /// Takes it away again.
-    #[cfg(feature = "failpoints")]
     pub(crate) fn unset_env(&mut self, name: &str) {
         self.env.retain(|(known, _)| known != name);
     }
