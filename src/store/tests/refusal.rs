@@ -34,7 +34,7 @@ fn a_newer_format_is_refused_and_untouched() {
     let mut bench = Bench::new(StoreSettings::default());
     bench.drop_store();
     let path = bench.root().join("FENCEFS");
-    let newer = fs::read_to_string(&path).unwrap().replace("\"format\": 1", "\"format\": 2");
+    let newer = fs::read_to_string(&path).unwrap().replace("\"format\": 2", "\"format\": 3");
     fs::write(&path, &newer).unwrap();
     let e = (0..1_000_000).map(|_| refused(&bench.root())).find(|e| e.kind() != Kind::Locked).unwrap();
     assert_eq!(e.kind(), Kind::Unsupported);
