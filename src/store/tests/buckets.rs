@@ -259,6 +259,7 @@ mod crashes {
         for step in ["bucket.index", "bucket.rename", "bucket.punch"] {
             for (run, removal) in [(unlink, None), (clear, Some(of_tenant("a", 1)))] {
                 let dir = crashed_at(step, run);
+                let _global = crate::store::tests::GLOBAL.lock();
                 let legacy = dir.path().join("legacy");
                 let pending: Vec<Pending> = removal.into_iter().collect();
                 let settings = attaching(&legacy, &[]);
