@@ -1,7 +1,7 @@
 //! Which records still stand under the name that their directory had. Renaming a directory changes the index and one attribute,
 //! however much is in it; the records follow one by one (`store/namespace/followers.rs`).
 //!
-//! INVARIANT: nothing is published under a key that [`Relocation::blocks`].
+//! INVARIANT: nothing is published under a key that `Relocation::blocks`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
