@@ -36,8 +36,6 @@ fn a_directory_is_removed_with_what_others_create_in_it() {
         a.run(&format!("os.mkdir(M + '/d'); write(M + '/d/k', b'v'); {create}"));
         b.run("shutil.rmtree(M + '/d'); assert os.listdir(M) == []");
         a.run("f.close(); assert os.listdir(M) == []");
-        // An ordinary value is no temporary file.
-        a.run("f = open(M + '/half', 'w'); f.write('part'); f.flush(); assert out('cat', f.name) == b''");
         // What was begun after the look is another's.
         a.run("os.mkdir(M + '/d')");
         b.run("os.listdir(M + '/d')");
@@ -100,5 +98,7 @@ fn a_temporary_file_is_there_for_the_program_that_is_given_its_name() {
         a.run("os.fsync(f.fileno())");
         assert_eq!(other.text(&format!("read('{name}')")), "hi there");
         a.run("f.close(); assert os.listdir(M) == []");
+        // An ordinary value is no temporary file.
+        a.run("f = open(M + '/half', 'w'); f.write('part'); f.flush(); assert out('cat', f.name) == b''");
     });
 }
