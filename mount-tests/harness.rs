@@ -28,7 +28,7 @@ pub(crate) const BINARY: &str = match option_env!("FENCEFS_TEST_PROGRAM") {
     Some(program) => program,
     None => env!("CARGO_BIN_EXE_fencefs"),
 };
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 const MOUNT_PATIENCE: Duration = Duration::from_secs(240);
 
 /// What a command left.

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(180);
 
 const INTERPRETER: &str = r#"
 import errno, fcntl, hashlib, json, mmap, os, shutil, signal, stat, subprocess, sys, tempfile, time

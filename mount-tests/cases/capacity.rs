@@ -96,7 +96,9 @@ shutil.rmtree(M + '/d')",
 #[test]
 fn u005_the_quota_holds_through_bind_mounts() {
     case(|m| {
+        // The namespace has copies of other tests' mounts, whose daemons could not end while it lasts.
         let container = "mkdir -p $W/$1; mount --bind $M $W/$1
+             findmnt -rno TARGET -t fuse.fencefs | grep -vxF $W/$1 | xargs -rn1 umount -clin || true
              for i in $(seq 30); do head -c $((Q / 10)) /dev/zero > $W/$1/$1.$i; done; umount $W/$1";
         shell(
             m,
