@@ -123,9 +123,9 @@ fn a_crash_at_any_call_leaves_a_directory_exchanged_or_not() {
 /// The records stop after each number of steps. Meanwhile the file under a key's digest may be the other directory's.
 #[test]
 fn at_every_step_of_an_exchange_a_key_leads_to_its_own_record() {
-    let _scenario = FailScenario::setup();
     for steps in 0..12 {
         let mut bench = exchange_rig();
+        let _scenario = FailScenario::setup();
         let mut expected = exchanged(&tree(&bench), b"other");
         fail::cfg("rename.follow", &format!("{steps}*off->return")).unwrap();
         exchange(&bench, b"other").unwrap();
