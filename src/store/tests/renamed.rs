@@ -128,7 +128,9 @@ fn at_every_step_of_an_exchange_a_key_leads_to_its_own_record() {
         let _scenario = FailScenario::setup();
         let mut expected = exchanged(&tree(&bench), b"other");
         fail::cfg("rename.follow", &format!("{steps}*off->return")).unwrap();
-        exchange(&bench, b"other").unwrap();
+        // The five records of `from` move twice, the two of `other` once.
+        let top = default_dir(&bench);
+        bench.rename((top, b"from"), (top, b"other"), RenameHow::Exchange).unwrap();
         assert!(!is_settled(&bench));
         assert_eq!(tree(&bench), expected, "{steps}");
         let (from, other) = (dir(&bench, b"from"), dir(&bench, b"other"));
