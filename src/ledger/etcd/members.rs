@@ -213,19 +213,18 @@ impl EtcdLedger {
             self.look_for_neighbours()?;
         }
         let kinds = ["storage", "session"];
-        let [size, present] = match self.has_strangers.swap(false, Ordering::Relaxed) {
-            false => self
-                .read(kinds.map(|kind| self.keys.all(kind).counted()))?
-                .map(|found| usize::try_from(found.count.0).unwrap_or(0)),
-            // What is others' is not to be counted.
-            true => {
-                let [storages, sessions] = self.read_parts(kinds)?;
-                let count = |kind, found: &RangeResponse| {
-                    found.kvs.iter().filter(|entry| self.named(kind, entry).is_some()).count()
-                };
-                [count("storage", &storages), count("session", &sessions)]
-            }
-        };
+        let counted = self.read(kinds.map(|kind| self.keys.all(kind).counted()))?;
+        let [mut size, mut present] = counted.map(|found| usize::try_from(found.count.0).unwrap_or(0));
+        // Reading every key is dear in a large fleet. A host joins with both of its keys at once, so one alone may be a stranger's.
+        let before = self.census.lock().as_ref().map_or((0, 0), |c| (c.present + c.absent, c.absent));
+        let is_suspect = present > size || size > before.0 && size - present > before.1;
+        if self.has_strangers.swap(false, Ordering::Relaxed) || is_suspect {
+            let [storages, sessions] = self.read_parts(kinds)?;
+            let count = |kind, found: &RangeResponse| {
+                found.kvs.iter().filter(|entry| self.named(kind, entry).is_some()).count()
+            };
+            [size, present] = [count("storage", &storages), count("session", &sessions)];
+        }
         self.size.store(size, Ordering::Relaxed);
         *self.census.lock() = Some(Census { present, absent: size.saturating_sub(present) });
         Ok(size)

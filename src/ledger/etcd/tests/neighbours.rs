@@ -77,6 +77,22 @@ fn fleets_that_are_one_within_the_other_go_on_and_say_what_to_do() {
     }
 }
 
+#[test]
+fn a_foreign_key_is_counted_as_no_host() {
+    let Some(server) = EtcdServer::shared() else { return };
+    for kind in ["storage", "session"] {
+        let settings = server.settings();
+        let ledger = below(&settings, "");
+        join(&ledger);
+        let key = format!("{}/{kind}/junk", settings.prefix);
+        assert!(ledger.commit(Vec::new(), vec![Op::put(&key, "x")]).unwrap());
+        for _ in 0..2 {
+            assert_eq!(ledger.count().unwrap(), 1);
+            assert_eq!(ledger.census(), Some(Census { present: 1, absent: 0 }), "{kind}");
+        }
+    }
+}
+
 /// A value that is no record is etcd's trouble, and not that of the disk of the store.
 #[test]
 fn what_is_damaged_in_etcd_is_not_blamed_on_the_disk() {
