@@ -36,20 +36,12 @@ pub(in crate::ledger) struct EtcdBench {
     settings: EtcdSettings,
     kept: HistoryLimits,
     ledger: Arc<EtcdLedger>,
-    #[cfg(feature = "failpoints")]
-    _steps: fail::FailScenario<'static>,
 }
 
 impl EtcdBench {
     pub(in crate::ledger) fn at(settings: EtcdSettings, kept: HistoryLimits) -> EtcdBench {
         let ledger = Arc::new(EtcdLedger::keeping(&settings, kept).unwrap());
-        EtcdBench {
-            settings,
-            kept,
-            ledger,
-            #[cfg(feature = "failpoints")]
-            _steps: fail::FailScenario::setup(),
-        }
+        EtcdBench { settings, kept, ledger }
     }
 }
 

@@ -148,6 +148,7 @@ fn a_file_that_is_damaged_under_its_process_is_refused_from_then_on() {
 #[cfg(feature = "failpoints")]
 #[test]
 fn named_steps_fail_before_and_after_the_commit() {
+    let _scenario = fail::FailScenario::setup();
     let after = [("submit", "ledger.submitted"), ("ack", "ledger.acked"), ("marker", "ledger.marked")];
     for (name, transaction) in TRANSACTIONS {
         let bench = bench();

@@ -63,14 +63,12 @@ impl Faults {
     }
 }
 
-/// A ledger in a directory of its own. Fail points are of the whole process, so one bench at a time has them.
+/// A ledger in a directory of its own.
 struct Bench {
     dir: TempDir,
     storage: Uuid,
     database: Option<Arc<Database>>,
     kept: HistoryLimits,
-    #[cfg(feature = "failpoints")]
-    _steps: fail::FailScenario<'static>,
 }
 
 impl Bench {
@@ -79,14 +77,8 @@ impl Bench {
     }
 
     fn keeping(kept: HistoryLimits) -> Bench {
-        let mut bench = Bench {
-            dir: tempfile::tempdir().unwrap(),
-            storage: Uuid::new_v4(),
-            database: None,
-            kept,
-            #[cfg(feature = "failpoints")]
-            _steps: fail::FailScenario::setup(),
-        };
+        let mut bench =
+            Bench { dir: tempfile::tempdir().unwrap(), storage: Uuid::new_v4(), database: None, kept };
         found(&bench.path(), bench.storage);
         bench.reopen();
         bench

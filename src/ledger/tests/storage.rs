@@ -177,6 +177,7 @@ fn a_file_is_not_exchanged_by_an_error_of_the_disk() {
 #[cfg(feature = "failpoints")]
 #[test]
 fn a_file_that_goes_during_a_commit_makes_no_answer() {
+    let _scenario = fail::FailScenario::setup();
     let bench = Bench::new();
     let ledger = bench.ledger();
     ledger.register(bench.storage, &[], Uuid::new_v4()).unwrap();
