@@ -13,6 +13,7 @@ use crate::config::Quota;
 use crate::os::{self, RenameHow};
 use crate::scope::{Generation, Mode, Scope};
 use crate::store::legacy::OpenValue;
+use crate::store::record_file::RecordLookup;
 use crate::store::removal::fence::Fence;
 use crate::sync::scheduled::{explore, find, point};
 
@@ -211,6 +212,34 @@ fn in_every_order_a_full_store_keeps_its_quota_and_its_values() {
     let bench = quiet(3);
     let store = Arc::clone(&bench);
     explore(1000, move || puts_beside_eviction(&store, |store| _ = store.evict_some(1)));
+}
+
+/// The requests of a put on as many threads as the pool may give them: nobody waits for the last close, so it meets the rename.
+#[test]
+fn in_every_order_a_last_close_and_the_rename_behind_it_leave_a_settled_record() {
+    let bench = quiet(3);
+    let store = Arc::clone(&bench);
+    explore(500, move || {
+        let dir = default_dir(&store);
+        let mut staged = stage(&store, dir, b".tmp", &VALUE).unwrap();
+        store.publish(&mut staged, true).unwrap();
+        let others = [
+            beside(&store, move |store| store.end_writing(&staged).unwrap()),
+            beside(&store, move |store| read_beside(store, dir, b"k")),
+        ];
+        let rename = || store.rename((dir, b".tmp"), (dir, b"k"), RenameHow::Replace);
+        match at_once(rename) {
+            Err(e) if e.kind() == Kind::WouldWait => rename(),
+            renamed => renamed,
+        }
+        .unwrap();
+        others.into_iter().for_each(|other| other.join().unwrap());
+        let (home, place) = store.place_of(store.child(dir, b"k").unwrap()).unwrap();
+        let found = store.open_record(&home, &place, false).unwrap();
+        assert!(matches!(&found, RecordLookup::Record(_, _, record) if !record.editing), "{found:?}");
+        assert_whole(&store);
+        store.unlink(dir, b"k").unwrap();
+    });
 }
 
 /// It deletes the record of the key that it saw, whoever has the name by then.
