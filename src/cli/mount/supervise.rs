@@ -288,7 +288,8 @@ impl Supervisor<'_> {
         }
         let (what, pause) =
             (if end.live_since.is_some() { "died" } else { "did not start" }, pause_after(self.deaths));
-        log::error!("the daemon {what} ({how}); another one takes its mount over in {pause:?}");
+        let when = if pause.is_zero() { "now".to_owned() } else { format!("in {pause:?}") };
+        log::error!("the daemon {what} ({how}); another one takes its mount over {when}");
         self.service.status(&format!("The daemon {what} and is started again: {how}"));
         Ok(())
     }
