@@ -358,6 +358,12 @@ pub mod limits {
     pub const READ_AHEAD_AT_ONCE: usize = 16;
     /// How soon after that it is done again.
     pub const READ_AHEAD_INTERVAL: Duration = Duration::from_millis(100);
+    /// Most shard directories that are kept open.
+    pub const OPEN_SHARDS: usize = 1024;
+    /// A daemon that may open fewer files keeps none.
+    pub const DESCRIPTORS_FOR_OPEN_SHARDS: u64 = 16 * OPEN_SHARDS as u64;
+    /// How long they are kept.
+    pub const SHARDS_STAY_OPEN: Duration = Duration::from_secs(1);
     /// Threads that a start walks with, at most.
     pub const START_THREADS: usize = 8;
     /// Threads that a removal deletes with, at most.

@@ -4,6 +4,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use super::open_shards::OpenShards;
 use crate::config::limits;
 use crate::error::Result;
 use crate::format::{layout, record};
@@ -19,6 +20,7 @@ pub(super) struct Disk {
     trash: Dir,
     quarantine: Dir,
     tenants: Arc<Dir>,
+    shards: OpenShards,
     daemon: (u32, u32),
     record_bytes: usize,
     serial: AtomicU64,
@@ -33,6 +35,7 @@ impl Disk {
         let now = os::Timespec::now();
         Ok(Disk {
             tenants,
+            shards: OpenShards::default(),
             record_bytes: probe_record_bytes(&staging)?,
             staging,
             trash: data.ensure_dir(layout::TRASH, 0o700)?,
@@ -68,6 +71,10 @@ impl Disk {
     /// One directory a tenant.
     pub(super) fn tenants(&self) -> &Arc<Dir> {
         &self.tenants
+    }
+
+    pub(super) fn shards(&self) -> &OpenShards {
+        &self.shards
     }
 
     /// The longest metadata that a record can have on this filesystem.

@@ -26,6 +26,7 @@ mod key_locks;
 pub mod legacy;
 pub(super) mod namespace;
 mod nearby;
+mod open_shards;
 mod read_ahead;
 mod reading;
 pub mod record_file;

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::fs::File;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::Store;
@@ -161,17 +162,21 @@ impl Store {
     }
 
     /// The shard directory of a digest.
-    pub(super) fn shard(&self, home: &TenantEpoch, digest: Digest) -> Result<Option<Dir>> {
+    pub(super) fn shard(&self, home: &TenantEpoch, digest: Digest) -> Result<Option<Arc<Dir>>> {
+        let id = (home.number, home.epoch, home.shards.of(digest));
+        if let Some(open) = self.disk.shards().get(id)? {
+            return Ok(Some(open));
+        }
         let path = home.shards.path(digest);
         if let Some(known) = home.dir.open_known_dir(&path)? {
-            return Ok(Some(known));
+            return Ok(Some(self.disk.shards().keep(id, known)));
         }
         self.read_shards_ahead(home);
-        home.dir.open_dir_if_any(path)
+        Ok(home.dir.open_dir_if_any(path)?.map(Arc::new))
     }
 
     /// The shard directory of a digest, made where it is missing.
-    pub(super) fn ensure_shard(&self, home: &TenantEpoch, digest: Digest) -> Result<Dir> {
+    pub(super) fn ensure_shard(&self, home: &TenantEpoch, digest: Digest) -> Result<Arc<Dir>> {
         let number = home.shards.of(digest);
         if let Some(dir) = self.shard(home, digest)?
             && (!self.durable() || home.durable_shards.lock().contains(&number))
@@ -192,7 +197,7 @@ impl Store {
             upper_dir.sync()?;
             home.durable_shards.lock().insert(number);
         }
-        Ok(dir)
+        Ok(Arc::new(dir))
     }
 
     /// Writes a record's metadata.
@@ -235,7 +240,7 @@ impl Store {
         match from.rename(name, shard, &canonical, RenameHow::Replace) {
             // The shard was empty, and was pruned to make room: it is made again.
             Err(e) if e.kind() == Kind::NotFound => {
-                from.rename(name, &self.ensure_shard(home, place.digest)?, canonical, RenameHow::Replace)?;
+                from.rename(name, &*self.ensure_shard(home, place.digest)?, canonical, RenameHow::Replace)?;
             }
             done => done?,
         }

@@ -174,6 +174,7 @@ impl Store {
         let (homes, deleted) = self.close_scope(scope, *generation);
         step!("removal.drain");
         homes.iter().for_each(|home| home.fence.drain());
+        self.disk.shards().close();
         self.hide_scope(&homes, *generation)?;
         let known = older(&homes, *generation).map(|home| (home.under(), Arc::clone(&home.known)));
         self.removing.evidence.lock().extend(known);

@@ -2,7 +2,7 @@
 //! the disk and deletes keys whose time is over. What is being written is the watch's, next door.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::floor::free_ahead;
 use super::relief::RoomFor;
@@ -31,6 +31,7 @@ impl Store {
                 let next_expiry = store.keep_time();
                 store.keep();
                 store.settle_relocations(limits::FOLLOWERS_AT_ONCE);
+                store.disk.shards().close_when_due(Instant::now());
                 store.save_order_when_due();
                 store.look_through_when_due();
                 pause = next_expiry.min(if store.writes.are_active() {

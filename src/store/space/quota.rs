@@ -309,6 +309,7 @@ impl Store {
         let homes: Vec<_> =
             self.index.lock().tenants.iter().filter(|t| t.live).map(|t| Arc::clone(&t.home)).collect();
         let removed = |removed: Result<bool>| usize::from(removed.is_ok_and(|there| there));
+        self.disk.shards().close();
         let mut pruned = 0;
         for home in homes {
             for upper in home.dir.entries().unwrap_or_default() {
