@@ -21,13 +21,15 @@ WARM_UP = 2000
 CLIENTS = 8
 VALUE = bytes(4096)
 CALL = (r"sys_(\w+)\(", r"sys_\w+ ->")
+# How the event loop waits on a machine without a cpuidle driver. It counts time, not work.
+SPIN = "ppoll"
 # How much a count may grow: the daemon's background threads add a little, and more on a slow machine.
 TOLERANCE = 1.15
 
 
 def count(events: list[Event], operations: int) -> dict[str, dict[str, float]]:
     requests = Counter(found[1] for event in events if (found := re.match(r"fuse_request_send: .*\(FUSE_(\w+)\)", event.text)))
-    calls = Counter(name for event, name, _ in spans(events, *CALL) if event.of_daemon)
+    calls = Counter(name for event, name, _ in spans(events, *CALL) if event.of_daemon and name != SPIN)
     return {what: {name: round(n / operations, 1) for name, n in counted.most_common() if n >= operations / 10}
             for what, counted in (("requests", requests), ("system calls", calls))}
 
@@ -44,7 +46,7 @@ def waits(events: list[Event], operations: int) -> list[str]:
     # A directory's lock is a read-write semaphore, which has one of these flags.
     locked = spans(events, r"contention_begin: .*flags=(READ|WRITE)\)", "contention_end")
     waited = sum(took for event, _, took in locked if not event.of_daemon)
-    shares = (in_loop["read"], in_loop["futex"], elapsed - sum(in_loop.values()))
+    shares = (in_loop["read"] + in_loop[SPIN], in_loop["futex"], elapsed - sum(in_loop.values()))
     return [f"{elapsed / operations:.0f}", f"{waited / elapsed:.1f}", *(f"{100 * share / elapsed:.1f}" for share in shares)]
 
 
@@ -96,10 +98,10 @@ def run_counts(args: argparse.Namespace) -> str:
         machine = about(args, passthrough_of(device))
     record(args, "counts", {"counts": counts})
     head = [f"{CLIENTS} clients", "us an operation, traced", "clients asleep on a directory's lock",
-            "event loop: in `read`, %", "in `futex` (locks and hand-overs), %", "in its own code, %"]
+            "event loop: awaiting a request, %", "in `futex` (locks and hand-overs), %", "in its own code, %"]
     return f"""{machine}
 - method: kernel trace events during {OPERATIONS} warm operations on values of 4 KiB. System calls are those of all the daemon's threads;
-  one `read` and one `writev` carry each request. Counts below 0.1 are left out.
+  one `read` and one `writev` carry each request. Counts below 0.1 are left out, and so is polling for the next request.
 
 {count_table(counts)}
 

@@ -38,10 +38,19 @@ def machine():
     return f"{model}, {os.cpu_count()} cores, {memory} GiB memory"
 
 
+def idle_driver() -> str:
+    """Decides how the daemon keeps processors awake, and so what a request costs."""
+    try:
+        with open("/sys/devices/system/cpu/cpuidle/current_driver", encoding="utf-8") as name:
+            return name.read().strip()
+    except OSError:
+        return "none"
+
+
 def about(args, passthrough):
     formats = ", ".join(first_line(f"mkfs.{filesystem}", "-V") for filesystem in args.on)
     return f"""- machine: {machine()}
-- kernel: Linux {platform.release()}
+- kernel: Linux {platform.release()}, cpuidle driver: {idle_driver()}
 - versions: {first_line(args.binary, '--version')}, {first_line('rustc', '--version')}, {formats}
 - passthrough: {'on' if passthrough else 'off'}"""
 

@@ -179,6 +179,7 @@ impl Filesystem for Dispatcher {
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         known!(self, parent, reply);
         self.0.lookup(self.caller(req), parent, name.as_bytes(), reply);
+        self.0.workers.expect_request();
     }
 
     fn forget(&self, _req: &Request, ino: INodeNo, n: u64) {
@@ -202,6 +203,7 @@ impl Filesystem for Dispatcher {
             };
         }
         self.0.getattr(who, ino, reply);
+        self.0.workers.expect_request();
     }
 
     fn setattr(
@@ -275,6 +277,7 @@ impl Filesystem for Dispatcher {
         let run = move |fs: &Arc<Fs>, [name]: [&[u8]; 1]| fs.unlink(who, parent, name);
         let answer = |_: &Arc<Fs>, reply, done| answer_empty(reply, done);
         self.change_names(who, &[parent], [name.as_bytes()], reply, run, answer);
+        self.0.workers.expect_request();
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -327,6 +330,7 @@ impl Filesystem for Dispatcher {
         };
         let names = [name.as_bytes(), newname.as_bytes()];
         self.change_names(who, &[parent, newparent], names, reply, run, answer);
+        self.0.workers.expect_request();
     }
 
     /// There are no hard links. A link into another directory stands for a copy, which programs make on EXDEV. Within one
@@ -348,6 +352,7 @@ impl Filesystem for Dispatcher {
             return fs.open(who, ino, flags.0, reply);
         }
         self.0.gate.pass(move || fs.open(who, ino, flags.0, reply));
+        self.0.workers.expect_request();
     }
 
     /// Only where the kernel checks no permissions: those of root, then.
@@ -379,6 +384,7 @@ impl Filesystem for Dispatcher {
             return self.0.gate.pass(move || fs.create(who, (parent, &name), (mode, umask), flags, reply));
         }
         self.0.create(who, (parent, name.as_bytes()), (mode, umask), flags, reply);
+        self.0.workers.expect_request();
     }
 
     fn read(
@@ -436,6 +442,7 @@ impl Filesystem for Dispatcher {
             Inode::Node(_) => self.0.flush(self.caller(req), fh, reply),
             Inode::Virtual(v) => self.0.flush_virtual(self.caller(req), v, fh, reply),
         }
+        self.0.workers.expect_request();
     }
 
     fn release(
@@ -452,6 +459,7 @@ impl Filesystem for Dispatcher {
             Inode::Node(_) => self.0.release_file(fh, reply),
             Inode::Virtual(v) => self.0.release_virtual(v, fh, reply),
         }
+        self.0.workers.expect_request();
     }
 
     fn fsync(&self, _req: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
@@ -523,6 +531,7 @@ impl Filesystem for Dispatcher {
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         known!(self, ino, reply);
         self.0.getxattr(self.caller(req), ino, name.as_bytes(), size, reply);
+        self.0.workers.expect_request();
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {

@@ -150,6 +150,11 @@ pub fn keep_processors_awake() -> Result<File> {
     hold.map_err(|e| Error::os(format!("cannot keep processors awake through {WAKE_LATENCY}"), e))
 }
 
+/// Whether a cpuidle driver decides how processors sleep. Without one, [`keep_processors_awake`] succeeds and changes nothing.
+pub fn has_idle_driver() -> bool {
+    std::fs::read("/sys/devices/system/cpu/cpuidle/current_driver").is_ok_and(|name| name != b"none\n")
+}
+
 /// The name of a thread's program, as far as /proc tells.
 pub fn program(tid: u32) -> Option<String> {
     read_proc(tid, "comm").map(|name| name.trim_end_matches('\n').to_owned())

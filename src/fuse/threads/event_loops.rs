@@ -10,14 +10,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fuser::{Config, Session, SessionACL};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
+use super::busy_poll::has_unread_request;
 use super::pool::{MOST, thread};
 use super::proc_task::{self, EVENT_LOOPS, Thread};
+use crate::config::Passthrough;
 use crate::error::{Error, Result};
 use crate::fuse::Fs;
 use crate::fuse::dispatch::Dispatcher;
 use crate::os::device::Number;
+use crate::os::process;
 
 /// How often is looked, and so how long nothing may come through. A busy disk takes a part of that for one request.
 const LOOK: Duration = Duration::from_secs(1);
@@ -25,7 +27,13 @@ const LOOK: Duration = Duration::from_secs(1);
 /// Starts the checks. They end with the mount.
 pub(in crate::fuse) fn start(fs: &Arc<Fs>, session: &Session<Dispatcher>, acl: SessionACL) -> Result<()> {
     let device = session.as_fd().try_clone_to_owned();
-    let device = device.map_err(|e| Error::os("cannot keep the connection open", e))?;
+    let device = Arc::new(device.map_err(|e| Error::os("cannot keep the connection open", e))?);
+    // Of several loops, the kernel would wake one that sleeps.
+    let is_alone = fs.settings.passthrough != Passthrough::Off;
+    let has_processors = std::thread::available_parallelism().is_ok_and(|n| n.get() > 1);
+    if fs.store.settings().keep_awake && is_alone && has_processors && !process::has_idle_driver() {
+        fs.workers.busy_poll.enable(Arc::downgrade(&device));
+    }
     let (weak, mut served, mut was_busy) = (Arc::downgrade(fs), 0, false);
     fs.workers.timer.repeat(move || {
         let fs = weak.upgrade()?;
@@ -43,11 +51,6 @@ pub(in crate::fuse) fn start(fs: &Arc<Fs>, session: &Session<Dispatcher>, acl: S
         Some(LOOK)
     });
     Ok(())
-}
-
-fn has_unread_request(device: &OwnedFd) -> bool {
-    let mut polled = [PollFd::new(device, PollFlags::IN)];
-    poll(&mut polled, Some(&Timespec::default())).is_err() || polled[0].revents().contains(PollFlags::IN)
 }
 
 /// Whether an event loop is free or will be once it has a processor, or there is none any more.

@@ -1,5 +1,6 @@
 //! Threads beside the event loop, and requests that wait.
 
+mod busy_poll;
 mod cpu_latency;
 mod crowd;
 pub(super) mod event_loops;
@@ -16,6 +17,7 @@ use parking_lot::Mutex;
 use crate::error::Result;
 use crate::os::Pace;
 use crate::os::device::Number;
+use busy_poll::BusyPoll;
 use cpu_latency::Awake;
 use crowd::Crowd;
 use parked::Parked;
@@ -36,6 +38,7 @@ pub(super) struct Workers {
     pace: Pace,
     crowd: Crowd,
     awake: Awake,
+    busy_poll: BusyPoll,
     added_loops: Mutex<Vec<Number>>,
 }
 
@@ -49,6 +52,7 @@ impl Workers {
             pace: Pace::new(BRIEF_CHANGE),
             crowd: Crowd::new(std::thread::available_parallelism().map_or(1, usize::from)),
             awake: Awake::new(keep_awake),
+            busy_poll: BusyPoll::default(),
             added_loops: Mutex::default(),
             timer,
         })
@@ -88,6 +92,11 @@ impl Workers {
         if self.awake.count() {
             self.awake.keep(&self.timer);
         }
+    }
+
+    /// Called by the event loop after a request of a put or a get: the next one may be about to come.
+    pub(super) fn expect_request(&self) {
+        self.busy_poll.spin(|| self.pool.is_idle());
     }
 
     /// The descriptors that added event loops read from.

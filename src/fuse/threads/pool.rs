@@ -103,6 +103,10 @@ impl Pool {
         }
     }
 
+    pub(in crate::fuse) fn is_idle(&self) -> bool {
+        self.shared.state.lock().unfinished.is_empty()
+    }
+
     /// Waits until every job of before is done, at most `wait`.
     pub(in crate::fuse) fn settle(&self, wait: Duration) {
         let mut state = self.shared.state.lock();

@@ -1,0 +1,89 @@
+//! Lets the event loop spin for a client's next request, where Linux cannot keep processors awake.
+//!
+//! Without a cpuidle driver, as in many virtual machines, an idle processor halts whatever latency is asked for, and each request pays
+//! for waking it. The requests of one put follow each other within microseconds, so the loop polls that long before it sleeps.
+
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+/// Time for a client to wake and ask again.
+const WINDOW: Duration = Duration::from_micros(50);
+/// A spin in vain adds so much to the debt, and one that meets a request takes so much off: about three in four must meet one.
+const MISS: u32 = 32;
+const HIT: u32 = 12;
+/// From this debt on, each spin that is left out takes one off. So a slow client, or one that waits for this very processor, costs one
+/// window in [`MISS`] requests.
+const MOST_DEBT: u32 = 128;
+
+#[derive(Default)]
+pub(super) struct BusyPoll {
+    /// Weak: whoever holds the device open keeps the connection alive.
+    device: OnceLock<Weak<OwnedFd>>,
+    debt: AtomicU32,
+}
+
+impl BusyPoll {
+    pub(super) fn enable(&self, device: Weak<OwnedFd>) {
+        self.device.get_or_init(|| device);
+    }
+
+    /// Returns when a request has come, the window is over, or spinning does not pay.
+    pub(super) fn spin(&self, has_spare_processor: impl FnOnce() -> bool) {
+        if let Some(device) = self.device.get().and_then(Weak::upgrade)
+            && has_spare_processor()
+        {
+            self.spin_until(|| has_unread_request(&device));
+        }
+    }
+
+    fn spin_until(&self, mut has_come: impl FnMut() -> bool) {
+        let debt = self.debt.load(Ordering::Relaxed);
+        if debt >= MOST_DEBT {
+            return self.debt.store(debt - 1, Ordering::Relaxed);
+        }
+        if has_come() {
+            // It says nothing about whether spinning pays.
+            return;
+        }
+        let end = Instant::now() + WINDOW;
+        while !has_come() {
+            if Instant::now() >= end {
+                return self.debt.store(debt + MISS, Ordering::Relaxed);
+            }
+        }
+        self.debt.store(debt.saturating_sub(HIT), Ordering::Relaxed);
+    }
+}
+
+pub(super) fn has_unread_request(device: &OwnedFd) -> bool {
+    let mut polled = [PollFd::new(device, PollFlags::IN)];
+    poll(&mut polled, Some(&Timespec::default())).is_err() || polled[0].revents().contains(PollFlags::IN)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spinning_stops_while_it_is_in_vain_and_resumes_with_a_quick_client() {
+        let busy = BusyPoll::default();
+        let spins_in_1000 = |is_quick: bool| {
+            let spins = |_: &u32| {
+                let mut polls = 0;
+                busy.spin_until(|| {
+                    polls += 1;
+                    is_quick && polls == 2
+                });
+                polls > 0
+            };
+            (0..1000).filter(spins).count()
+        };
+        assert_eq!(spins_in_1000(true), 1000);
+        assert!((1..40).contains(&spins_in_1000(false)));
+        assert!(spins_in_1000(true) > 960);
+    }
+}
