@@ -6,7 +6,7 @@ use crate::space::full_disk::{modes_of, on_disk};
 const FILL: &str = "
     fill() {
         for bs in 1M 4k 1k 1k; do
-            dd if=/dev/zero of=$W/disk/other bs=$bs oflag=append conv=notrunc status=none 2>/dev/null || true; sync
+            dd if=/dev/zero of=$W/disk/other bs=$bs oflag=append conv=notrunc status=none 2>/dev/null || true; sync -f $W/disk
         done
         if head -c 8192 /dev/zero > $W/disk/more; then echo 'the disk is not full'; exit 1; fi; rm $W/disk/more
     }
@@ -42,7 +42,7 @@ import json, sys
 requests = [json.loads(line) for line in sys.stdin]
 assert [r['generation'] for r in requests] == [1, 2, 3, 4, 5], requests
 assert all(r['state'] == 'complete' and r['acked'] for r in requests), requests\"
-         rm $W/disk/other; sync; echo new > $W/mnt/a/k1; [ $(cat $W/mnt/a/k1) = new ]
+         rm $W/disk/other; sync -f $W/disk; echo new > $W/mnt/a/k1; [ $(cat $W/mnt/a/k1) = new ]
          $F umount $W/mnt; $F fsck $S > /dev/null",
     );
 }
@@ -74,7 +74,7 @@ fn a_ledger_without_room_says_so_and_takes_no_harm() {
          grep -q \"the ledger $(realpath $S)/ledger.redb needs more room than its disk has (make some\" $W/said
          grep -q 'No space left' $W/said
          $F requests $W/mnt > /dev/null
-         rm $W/disk/other; sync
+         rm $W/disk/other; sync -f $W/disk
          $F remove-all $W/mnt --tenant a --timeout 60s | grep -q complete
          gone a
          $F umount $W/mnt; $F fsck $S > /dev/null",

@@ -120,7 +120,7 @@ fn a_store_on_a_full_btrfs_is_mounted_and_emptied() {
     modes(|m, mount| {
         let script = format!(
             r#"fill() {{
-                   for bs in 1M 4k 4k; do dd if=/dev/zero of=$W/disk/other bs=$bs oflag=append conv=notrunc status=none 2>/dev/null || true; sync; done
+                   for bs in 1M 4k 4k; do dd if=/dev/zero of=$W/disk/other bs=$bs oflag=append conv=notrunc status=none 2>/dev/null || true; sync -f $W/disk; done
                }}
                for i in $(seq 60); do head -c 1M /dev/urandom > $D/k$i; done
                $F umount $W/mnt; fill
