@@ -112,7 +112,12 @@ fn sample(m: &Mount, churn: &Churn) -> Sample {
         let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
         line.split_whitespace().next().unwrap().parse().unwrap()
     };
-    let descriptors = fs::read_dir(process.join("fd")).unwrap().count() as u64;
+    let open = fs::read_dir(process.join("fd")).unwrap().filter_map(|fd| fs::read_link(fd.ok()?.path()).ok());
+    // TENANT/EPOCH/h/h. Up to 1,024 shards stay open for a second, so only more than that are growth.
+    let tenants = m.store.join("data/t");
+    let is_shard = |path: &PathBuf| path.strip_prefix(&tenants).is_ok_and(|rest| rest.iter().count() == 4);
+    let (shards, others): (Vec<_>, Vec<_>) = open.partition(is_shard);
+    let descriptors = (others.len() + shards.len().saturating_sub(1024)) as u64;
     let [write, read, beside] = churn.latencies();
     [number("VmRSS:"), descriptors, number("Threads:"), write, read, beside]
 }
