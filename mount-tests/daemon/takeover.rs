@@ -96,7 +96,8 @@ fn listings_are_right_whoever_answers() {
 /// What was evicted just before a crash is not listed after it, though the kernel has the listing and the time of the directory.
 #[test]
 fn a_listing_of_before_a_crash_is_not_believed() {
-    supervised(|m| {
+    let tells_late = |b: Builder| b.env("FAILPOINTS", "events.gone=1*sleep(1000)").arg("--supervise");
+    each_with(tells_late, |m| {
         m.shell("mkdir $M/d; for i in 1 2 3; do echo $i > $M/d/$i; done").ok();
         m.remount();
         let mut a = m.peer();
@@ -105,6 +106,8 @@ fn a_listing_of_before_a_crash_is_not_believed() {
         fs::write("/proc/sys/vm/drop_caches", "2").unwrap();
         m.control("evict to=0").0.unwrap();
         kill(m);
+        // Until the next daemon answers, the kernel lists from its cache.
+        assert_eq!(m.status_number("keys"), 0);
         assert_eq!(a.run("os.listdir('.')"), serde_json::json!([]));
         // Nor is one that changes with no program's doing, whoever has answered it.
         a.run("write('k', b'x'); os.listdir('.')");
