@@ -279,5 +279,9 @@ fn a_time_that_ends_a_key_is_set_without_an_error() {
              done",
         )
         .ok();
+        // By its path, where `touch -c` would hide ENOENT.
+        m.peer().run(
+            "k = M + '/l'; write(k, b'x'); os.setxattr(k, 'user.fencefs.ttl', b'3600'); os.utime(k, (7, 7))",
+        );
     });
 }

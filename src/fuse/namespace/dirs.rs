@@ -196,7 +196,9 @@ impl Fs {
             }
             fs.change_key(who, id, |id| fs.set_attributes(who, id, &set))?;
             let changed = match (fs.attr_of(id, who.tid), before) {
-                (Err(e), Some((attr, _))) if e.kind() == Kind::NotFound => Ok((attr, FORGET)),
+                (Err(e), Some((attr, _))) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => {
+                    Ok((attr, FORGET))
+                }
                 (found, _) => found,
             };
             Ok((changed?, fs.store.overwritten_by(id)))
