@@ -112,14 +112,18 @@ fn sample(m: &Mount, churn: &Churn) -> Sample {
         let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
         line.split_whitespace().next().unwrap().parse().unwrap()
     };
-    let open = fs::read_dir(process.join("fd")).unwrap().filter_map(|fd| fs::read_link(fd.ok()?.path()).ok());
-    // TENANT/EPOCH/h/h. Up to 1,024 shards stay open for a second, so only more than that are growth.
+    let [write, read, beside] = churn.latencies();
+    [number("VmRSS:"), descriptors(m).1, number("Threads:"), write, read, beside]
+}
+
+/// The daemon's descriptors: of shards (`TENANT/EPOCH/h/h`), which stay open for a second after their use, and the others.
+fn descriptors(m: &Mount) -> (u64, u64) {
+    let open = fs::read_dir(format!("/proc/{}/fd", m.pid().as_raw_nonzero())).unwrap();
     let tenants = m.store.join("data/t");
     let is_shard = |path: &PathBuf| path.strip_prefix(&tenants).is_ok_and(|rest| rest.iter().count() == 4);
-    let (shards, others): (Vec<_>, Vec<_>) = open.partition(is_shard);
-    let descriptors = (others.len() + shards.len().saturating_sub(1024)) as u64;
-    let [write, read, beside] = churn.latencies();
-    [number("VmRSS:"), descriptors, number("Threads:"), write, read, beside]
+    let (shards, others): (Vec<_>, Vec<_>) =
+        open.filter_map(|fd| fs::read_link(fd.ok()?.path()).ok()).partition(is_shard);
+    (shards.len() as u64, others.len() as u64)
 }
 
 /// Looks at a daemon for a time, and holds what it used at the end against what it used once it was warm. What a program
@@ -221,6 +225,9 @@ fn a_long_run_stays_as_it_began() {
     assert!(is_full, "the churn does not reach the quota: {}", m.status());
     eprintln!("one daemon for {half:?}: at the beginning, in the middle, at the end");
     assert_flat(&m, &churn, half);
+    storm.while_paused(|| {
+        assert!(wait_until(half, || descriptors(&m).0 == 0), "shards stay open at rest");
+    });
     // After each start the daemon's counters begin anew, and what is there is known.
     let restart = |m: &mut Mount, before: Option<u64>| {
         storm.while_paused(|| {
