@@ -356,3 +356,17 @@ fn an_unmount_is_done_when_the_store_is_closed() {
     container.wait().unwrap();
     m.wait_for_exit();
 }
+
+#[test]
+fn a_coordinator_file_is_read_as_it_was_saved_and_an_empty_one_refused() {
+    if !can_mount() {
+        return;
+    }
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let mut m = Builder::new().arg("--coordinator-file").arg(file.path()).prepare();
+    let (_, why) = m.try_mount().failed();
+    assert!(why.contains("names no coordinator"), "{why}");
+    std::fs::write(&file, "\u{feff}COORDINATOR=\"local\" # one host\r\n").unwrap();
+    m.mount();
+    assert_eq!(m.status()["coordinator"], "local");
+}

@@ -277,3 +277,25 @@ fn an_overlay_stands_on_a_mount() {
         .ok();
     });
 }
+
+#[test]
+fn swapped_arguments_hide_no_store() {
+    each(|m| {
+        m.umount();
+        std::mem::swap(&mut m.store, &mut m.mnt);
+        let (_, why) = m.try_mount().failed();
+        std::mem::swap(&mut m.store, &mut m.mnt);
+        assert!(why.contains("it is a store itself"), "{why}");
+        assert_eq!(fs::read_dir(&m.mnt).unwrap().count(), 0, "no store was made");
+        m.mount();
+    });
+}
+
+#[test]
+fn a_tenant_takes_values_after_its_directories_were_deleted_from_the_store() {
+    each(|m| {
+        m.shell("echo old > $M/k; rm -rf $S/data/t/default/*; echo new > $M/l; echo new > $M/k").ok();
+        m.remount();
+        assert_eq!(m.shell("cat $M/k $M/l").ok(), "new\nnew\n");
+    });
+}

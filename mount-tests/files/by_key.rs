@@ -531,3 +531,16 @@ fn a_key_whose_directory_goes_is_found_at_its_path() {
         assert!(fs::read_dir(m.keys()).unwrap().any(|e| e.unwrap().file_name() == OsStr::from_bytes(b"dir")));
     });
 }
+
+#[test]
+fn root_without_capabilities_reads_no_more_than_by_the_path() {
+    each(|m| {
+        m.shell("mkdir -m 700 $M/d; echo secret > $M/d/k; chown 1502 $M/d").ok();
+        for path in ["$M/d/k", "$M/.fencefs/by-key/d%2Fk"] {
+            assert_eq!(m.shell(&format!("cat {path}")).ok(), "secret\n");
+            let (_, why) =
+                m.shell(&format!("setpriv --bounding-set -all --inh-caps -all cat {path}")).failed();
+            assert!(why.contains("Permission denied"), "{path}: {why}");
+        }
+    });
+}

@@ -136,3 +136,30 @@ fn who_waits_for_a_removal_is_told_what_keeps_another_host() {
     drop(stuck);
     wait_complete_at(&mounts, 1);
 }
+
+/// Answers as a learner of etcd 3.6 does.
+const LEARNER: &str = r#"
+import http.server, threading
+asked = []
+class Learner(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        asked.append(self.rfile.read(int(self.headers['content-length'])))
+        self.send_response_only(400)
+        self.end_headers()
+        self.wfile.write(b'{"code": 9, "message": "etcdserver: rpc not supported for learner"}')
+server = http.server.ThreadingHTTPServer(('127.0.0.1', 0), Learner)
+threading.Thread(target=server.serve_forever, daemon=True).start()
+"#;
+
+#[test]
+fn a_learner_among_the_endpoints_is_passed_over() {
+    let Some((cluster, [mut m])) = fleet::<1>(1) else { return };
+    let mut learner = m.peer();
+    learner.run(LEARNER);
+    let first = format!("etcd://127.0.0.1:{},", learner.int("server.server_port"));
+    m.set_arg("--coordinator", &cluster.coordinator().replace("etcd://", &first));
+    m.remount();
+    fill(&m);
+    wait_complete_at([&m], submit(&m, "scope=global"));
+    assert!(learner.int("len(asked)") > 0);
+}

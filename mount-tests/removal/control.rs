@@ -392,3 +392,22 @@ fn requests_status_and_metrics_tell_of_removals() {
         }
     });
 }
+
+#[test]
+fn a_tenant_is_cleared_by_those_alone_who_could_unlink_its_keys() {
+    each(|m| {
+        m.shell("chmod 755 $R $W/..").ok();
+        let mut user = m.peer();
+        user.run("os.setgroups([1600]); os.setgid(1502); os.setuid(1502)");
+        for (mode, group, may) in
+            [("707", 1600, false), ("702", 0, false), ("1777", 0, false), ("770", 1600, true)]
+        {
+            m.shell(&format!("T=$R/t{mode}; mkdir $T; echo x > $T/k; chgrp {group} $T; chmod {mode} $T"))
+                .ok();
+            let said =
+                user.outcome(&format!("write(R + '/.fencefs/control', b'remove-all tenant=t{mode}\\n')"));
+            let is_gone = !m.mnt.join(format!("t{mode}/k")).exists();
+            assert_eq!((said == "ok", is_gone), (may, may), "{mode}: {said}");
+        }
+    });
+}

@@ -120,9 +120,15 @@ def at_once(me, seed, rounds, keys, evicts):
     def overwrites(k, how, n=None):
         with open(k, how) as f: f.write(value(r.randrange(9999) if n is None else n))
     def replaces(k, n=None):
-        own = d + 'own-%d' % me
-        overwrites(own, 'wb', n)
-        os.rename(own, k)
+        # Caches write a batch under names that never were, and then rename it. The store waits a second for that.
+        batch = [k] + [d + r.choice(keys) for _ in range(r.choice([0, 0, 0, 5]) if evicts else 0)]
+        batch, begin = {d + 'own-%d' % r.getrandbits(64): key for key in batch}, time.monotonic()
+        for own in batch: overwrites(own, 'wb', n)
+        for own, key in batch.items():
+            try: os.rename(own, key)
+            except FileNotFoundError:
+                if not evicts or time.monotonic() < begin + 1: raise
+                overwrites(key, 'wb', n)
     def edits(k): os.close(os.open(k, r.choice([os.O_RDWR, os.O_WRONLY | os.O_APPEND, os.O_RDWR | (0 if evicts else os.O_CREAT)])))
     def sizes(k):
         if os.stat(k).st_size == 0: wrong['a size was 0'] += 1

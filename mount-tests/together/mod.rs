@@ -171,7 +171,7 @@ fn no_close_fails_for_want_of_its_directory() {
         let mut writers = [m.peer(), m.peer()];
         for writer in &mut writers {
             writer.begin(
-                "for n in range(40):
+                "for n in range(400):
     try:
         os.makedirs(M + '/d', exist_ok=True)
         fd = os.open(M + '/d/k', os.O_CREAT | os.O_WRONLY | os.O_TRUNC)

@@ -78,6 +78,31 @@ fn a_key_that_is_replaced_is_changed_by_its_path() {
     });
 }
 
+/// Values alternate between one for everybody and one that its group or an ACL keeps from the reader.
+#[test]
+fn a_replaced_key_shows_its_public_values_and_no_secret() {
+    const ACL: &str = "__import__('struct').pack('<I' + 'HHi' * 5, 2, 1, 6, -1, 2, 0, 1502, 4, 4, -1, 16, 4, -1, 32, 4, -1)";
+    let replaces = |value: &str, guard: &str| {
+        format!("t = M + '/t'; write(t, b'{value}'); os.chmod(t, 0o644); {guard}; os.rename(t, M + '/k')")
+    };
+    each(|m| {
+        m.shell("chmod 755 $M $R $W $W/..; printf public > $M/k; chmod 644 $M/k").ok();
+        let mut reader = m.peer();
+        reader.run(
+            "os.setgroups([1600]); os.setgid(1502); os.setuid(1502)
+def look():
+    try: assert read(M + '/k') == b'public', 'a secret was read'
+    except PermissionError: pass",
+        );
+        let public = replaces("public", "pass");
+        let by_acl = format!("os.setxattr(t, 'system.posix_acl_access', {ACL})");
+        for guard in ["os.chown(t, 0, 1600); os.chmod(t, 0o604)", &by_acl] {
+            beside(m, (300, &[&format!("{}; {public}", replaces("secret", guard))]), &mut reader, "look()");
+        }
+        beside(m, (300, &[&public]), &mut reader, "assert read(M + '/k') == b'public'");
+    });
+}
+
 #[test]
 fn an_open_that_may_create_finds_or_creates_whatever_is_evicted() {
     each(|m| {
