@@ -224,7 +224,7 @@ impl Mount {
             mount.fs.cache.forget_inherited(&for_events);
         }
         store_events::start(&mount.fs, for_events)?;
-        event_loops::start(&mount.fs, &mount.session, acl)?;
+        event_loops::start(&mount.fs, &mount.session, loops, acl)?;
         streams::report_outcomes(&mount.fs);
         boundary::start(&mount.fs);
         unseen.map_or(Ok(()), |unseen| put_in_place(unseen, mountpoint, replaced))?;

@@ -37,6 +37,11 @@ pub fn stand_back(nice: i32) {
     }
 }
 
+/// How many files this process may have open.
+pub fn descriptor_limit() -> u64 {
+    rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
 /// What /proc tells of a thread. A program may call itself by any bytes, also by the first 15 of a name, the last of which is
 /// half a letter.
 fn read_proc(tid: u32, what: &str) -> Option<String> {

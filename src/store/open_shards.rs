@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use hashbrown::HashMap;
-use rustix::process::{Resource, getrlimit};
 
 use crate::config::limits;
 use crate::error::Result;
 use crate::key::Epoch;
 use crate::os::Dir;
+use crate::os::process::descriptor_limit;
 use crate::sync::Mutex;
 
 /// A tenant's number, its epoch, and the shard's number.
@@ -29,7 +29,7 @@ struct Kept {
 impl Kept {
     fn new() -> Kept {
         // Clients' open files come first. A part of a tenant's shards would rarely be the one that is needed.
-        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let limit = descriptor_limit();
         let most = if limit < limits::DESCRIPTORS_FOR_OPEN_SHARDS { 0 } else { limits::OPEN_SHARDS };
         Kept { dirs: HashMap::new(), most, since: Instant::now() }
     }

@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 
 use fuser::BackingId;
 use hashbrown::HashMap;
-use rustix::process::{Resource, getrlimit};
 
 use super::clients::Clients;
 use crate::config::limits;
@@ -21,6 +20,7 @@ use crate::format::legacy::Span;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::{Incarnation, of_an_earlier_daemon};
 use crate::key::Tenant;
+use crate::os::process::descriptor_limit;
 use crate::os::{self, Timespec, process};
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::open_nodes::OpenGuard;
@@ -525,7 +525,7 @@ impl OpenFileTable {
     /// Refuses an open that would take one of the daemon's last descriptors: those are for the closes of what is open, which
     /// have no other moment. And one whose client has so many that the others need what is left.
     pub(in crate::fuse) fn spare_descriptors(&self, who: Caller, file: &File) -> Result<()> {
-        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let limit = descriptor_limit();
         let spare = limits::SPARE_DESCRIPTORS.min(limit / 4);
         // The lowest free number is taken first: all below it are in use.
         let in_use = u64::try_from(file.as_raw_fd()).unwrap_or(u64::MAX);

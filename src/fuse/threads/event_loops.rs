@@ -14,7 +14,6 @@ use fuser::{Config, Session, SessionACL};
 use super::busy_poll::has_unread_request;
 use super::pool::{MOST, thread};
 use super::proc_task::{self, EVENT_LOOPS, Thread};
-use crate::config::Passthrough;
 use crate::error::{Error, Result};
 use crate::fuse::Fs;
 use crate::fuse::dispatch::Dispatcher;
@@ -25,11 +24,16 @@ use crate::os::process;
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Starts the checks. They end with the mount.
-pub(in crate::fuse) fn start(fs: &Arc<Fs>, session: &Session<Dispatcher>, acl: SessionACL) -> Result<()> {
+pub(in crate::fuse) fn start(
+    fs: &Arc<Fs>,
+    session: &Session<Dispatcher>,
+    loops: usize,
+    acl: SessionACL,
+) -> Result<()> {
     let device = session.as_fd().try_clone_to_owned();
     let device = Arc::new(device.map_err(|e| Error::os("cannot keep the connection open", e))?);
     // Of several loops, the kernel would wake one that sleeps.
-    let is_alone = fs.settings.passthrough != Passthrough::Off;
+    let is_alone = loops == 1;
     let has_processors = std::thread::available_parallelism().is_ok_and(|n| n.get() > 1);
     if fs.store.settings().keep_awake && is_alone && has_processors && !process::has_idle_driver() {
         fs.workers.busy_poll.enable(Arc::downgrade(&device));

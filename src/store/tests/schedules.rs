@@ -70,11 +70,15 @@ fn put_beside(store: &Arc<Store>, dir: NodeId, name: &[u8]) -> Option<Epoch> {
 }
 
 /// As an event loop does, and the thread that it hands over to.
-fn open_beside(store: &Store, id: NodeId) -> Result<Option<OpenValue>> {
-    match at_once(|| store.open_value(id, None)) {
-        Err(e) if e.kind() == Kind::WouldWait => store.open_value(id, None),
-        opened => opened,
+fn as_a_request<T>(serve: impl Fn() -> Result<T>) -> Result<T> {
+    match at_once(&serve) {
+        Err(e) if e.kind() == Kind::WouldWait => serve(),
+        served => served,
     }
+}
+
+fn open_beside(store: &Store, id: NodeId) -> Result<Option<OpenValue>> {
+    as_a_request(|| store.open_value(id, None))
 }
 
 /// Whoever finds a key reads all of its value.
@@ -227,12 +231,7 @@ fn in_every_order_a_last_close_and_the_rename_behind_it_leave_a_settled_record()
             beside(&store, move |store| store.end_writing(&staged).unwrap()),
             beside(&store, move |store| read_beside(store, dir, b"k")),
         ];
-        let rename = || store.rename((dir, b".tmp"), (dir, b"k"), RenameHow::Replace);
-        match at_once(rename) {
-            Err(e) if e.kind() == Kind::WouldWait => rename(),
-            renamed => renamed,
-        }
-        .unwrap();
+        as_a_request(|| store.rename((dir, b".tmp"), (dir, b"k"), RenameHow::Replace)).unwrap();
         others.into_iter().for_each(|other| other.join().unwrap());
         let (home, place) = store.place_of(store.child(dir, b"k").unwrap()).unwrap();
         let found = store.open_record(&home, &place, false).unwrap();
