@@ -61,7 +61,7 @@ pub struct Store {
     tenant_changes: Mutex<()>,
     nearby: nearby::Nearby,
     read_ahead: threads::chore::Chore,
-    writes: writing::Writes,
+    writes: Arc<writing::Writes>,
     capacity: space::Capacity,
     ttls: space::ttl::Ttls,
     removing: removal::Removing,
@@ -110,7 +110,7 @@ impl Store {
             tenant_changes: Mutex::new(()),
             nearby: nearby::Nearby::on(disk.data()),
             read_ahead: threads::chore::Chore::new("fencefs-ahead"),
-            writes: writing::Writes::new(),
+            writes: Arc::new(writing::Writes::new()),
             capacity: space::Capacity::new(quota),
             ttls: space::ttl::Ttls::of(disk.data())?,
             removing: removal::Removing::new(pending),
@@ -134,7 +134,7 @@ impl Store {
         }
         store.start_watch()?;
         store.start_keeper()?;
-        store.wake_keeper();
+        store.capacity.wake_keeper();
         Ok(store)
     }
 

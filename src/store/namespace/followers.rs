@@ -118,7 +118,7 @@ impl Store {
     /// [`Store::have_followed`] where nobody waits for it; what is left over is the keeper's.
     pub(super) fn settle_relocation(&self, home: &TenantEpoch, most: usize) {
         match self.have_followed(home, most) {
-            Ok(()) if home.relocation.is_under_way() => self.wake_keeper(),
+            Ok(()) if home.relocation.is_under_way() => self.capacity.wake_keeper(),
             Ok(()) => {}
             Err(e) => log::info!("records of tenant {} have yet to follow their directory: {e}", home.tenant),
         }

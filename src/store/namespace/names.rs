@@ -359,7 +359,7 @@ impl Store {
                 let renamed = self.rename_locked(&home, (id, &old), (target, &new), to, (how, opener));
                 drop(keys);
                 match home.relocation.left().filter(|_| is_dir) {
-                    Some(left) if left > limits::FOLLOWERS_AT_ONCE => self.wake_keeper(),
+                    Some(left) if left > limits::FOLLOWERS_AT_ONCE => self.capacity.wake_keeper(),
                     Some(left) => self.settle_relocation(&home, left),
                     None => {}
                 }

@@ -233,7 +233,7 @@ impl Store {
             self.ttls.note_tenant();
             self.ttls.start_round();
         }
-        self.wake_keeper();
+        self.capacity.wake_keeper();
         Ok(())
     }
 }

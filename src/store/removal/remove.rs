@@ -218,7 +218,7 @@ impl Store {
         }
         drop(index);
         self.settle_trash();
-        self.wake_keeper();
+        self.capacity.wake_keeper();
         Ok(())
     }
 

@@ -87,7 +87,7 @@ impl Store {
         if grown <= self.most_in_place(id) {
             return self.room_to_stay_pinned(id, file, grown);
         }
-        self.doom_edit(id);
+        self.writes.doom_edit(id);
         self.keeps_edit(id)?;
         Err(self.no_space("the value has outgrown the quota"))
     }
@@ -196,14 +196,14 @@ impl Store {
         let bytes = attr.allocated_bytes().min(attr.size_bytes.next_multiple_of(4096));
         let Err(e) = self.room_to_stay_pinned(id, file, bytes) else { return Ok(()) };
         log::warn!("a pinned value that has grown in place is pinned no more: {e}");
-        self.lose_pin(id);
+        self.writes.lose_pin(id);
         self.set_pinned(id, false)?;
         Err(e.context("the value is kept, and pinned no more"))
     }
 
     /// [`Kind::NoSpace`] where a value that is edited in place has outgrown the quota: then it is gone.
     pub fn keeps_edit(&self, id: NodeId) -> Result<()> {
-        if self.is_edit_lost(id) {
+        if self.writes.is_edit_lost(id) {
             self.evict_edited(id);
             return Err(self.no_space("the value has outgrown the quota in place and is evicted"));
         }
@@ -249,7 +249,7 @@ impl Store {
             index.set_blocks(node, blocks)?;
         }
         if index.get(node).is_ok_and(|n| self.over_high(&index, n.tenant)) {
-            self.wake_keeper();
+            self.capacity.wake_keeper();
         }
         Ok(())
     }

@@ -23,6 +23,19 @@ impl LateSpace {
     pub(super) fn note_evicted(&self) {
         self.evicted.store(true, Ordering::Relaxed);
     }
+
+    /// Has `sync` fetch the space back, after an eviction or a pause; whether it ran. Callers wait for one that is under way.
+    fn reclaim(&self, clock: impl Fn() -> Instant, sync: impl FnOnce() -> Result<()>) -> Result<bool> {
+        let mut asked = self.asked.lock();
+        // Others delete as well.
+        let is_due = asked.is_none_or(|at| clock() >= at + limits::LATE_SPACE_PAUSE);
+        if !self.evicted.swap(false, Ordering::Relaxed) && !is_due {
+            return Ok(false);
+        }
+        sync()?;
+        *asked = Some(clock());
+        Ok(true)
+    }
 }
 
 impl Store {
@@ -32,14 +45,24 @@ impl Store {
         if space.available_bytes >= free_floor(&space) || !os::frees_late(self.disk.data()) {
             return Ok(space);
         }
-        let mut asked = self.capacity.late_space.asked.lock();
-        // Others delete as well.
-        let is_due = asked.is_none_or(|at| at.elapsed() >= limits::LATE_SPACE_PAUSE);
-        if !self.capacity.late_space.evicted.swap(false, Ordering::Relaxed) && !is_due {
-            return Ok(space);
-        }
-        self.disk.data().sync_filesystem()?;
-        *asked = Some(Instant::now());
-        self.disk.data().space()
+        let is_reclaimed =
+            self.capacity.late_space.reclaim(Instant::now, || self.disk.data().sync_filesystem())?;
+        if is_reclaimed { self.disk.data().space() } else { Ok(space) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_disk_is_synced_once_after_an_eviction_or_a_pause() {
+        let (space, begin) = (LateSpace::default(), Instant::now());
+        let twice = |now| [(); 2].map(|()| space.reclaim(|| now, || Ok(())).unwrap());
+        assert_eq!(twice(begin), [true, false]);
+        space.note_evicted();
+        assert_eq!(twice(begin), [true, false]);
+        assert_eq!(twice(begin + limits::LATE_SPACE_PAUSE / 2), [false, false]);
+        assert_eq!(twice(begin + limits::LATE_SPACE_PAUSE), [true, false]);
     }
 }

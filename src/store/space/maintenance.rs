@@ -14,11 +14,6 @@ use crate::store::index::victims::Search;
 use crate::store::threads::worker::start_thread;
 
 impl Store {
-    /// Has the keeper look now.
-    pub(in crate::store) fn wake_keeper(&self) {
-        self.capacity.keeper.wake();
-    }
-
     /// Starts the keeper. It ends with the store.
     pub(in crate::store) fn start_keeper(self: &Arc<Self>) -> Result<()> {
         self.tell_of_small_disk();

@@ -40,6 +40,11 @@ impl Capacity {
         self.quota.store(bytes, std::sync::atomic::Ordering::Relaxed);
     }
 
+    /// Has the keeper look now.
+    pub(super) fn wake_keeper(&self) {
+        self.keeper.wake();
+    }
+
     /// Ends the keeper.
     pub(super) fn stop(&self) {
         self.keeper.stop();

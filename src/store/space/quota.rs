@@ -70,7 +70,7 @@ impl Store {
         }
         self.capacity.set_quota(bytes);
         self.tell_of_small_disk();
-        self.wake_keeper();
+        self.capacity.wake_keeper();
         Ok(())
     }
 
@@ -335,13 +335,13 @@ impl Store {
         let space = self.space()?;
         if space.available_bytes < limits::FULL_DISK_BYTES {
             // The writer may have met ENOSPC in the kernel and closed all the same.
-            self.wake_keeper();
+            self.capacity.wake_keeper();
             return Err(self.no_space("the backing filesystem is full, and the value may lack its end"));
         }
         let floor = free_ahead(&space, bytes);
         if space.available_bytes < floor {
             // Where much is missing the keeper frees the rest.
-            self.wake_keeper();
+            self.capacity.wake_keeper();
             let most =
                 space.available_bytes.saturating_add(bytes.saturating_mul(2)).max(limits::FULL_DISK_BYTES);
             self.evict_until_free(floor.min(most), (RoomFor::Writing, true));

@@ -88,7 +88,7 @@ impl Store {
         let times = relief.times_in_vain;
         let most = relief.most((others, written), defended, Instant::now());
         let stays = match room {
-            RoomFor::Writing => (space.total_bytes - relief.others_bytes) / limits::DISK_PART,
+            RoomFor::Writing => space.total_bytes.saturating_sub(relief.others_bytes) / limits::DISK_PART,
             RoomFor::Allocation => 0,
         };
         let first = if relief.times_in_vain > times {

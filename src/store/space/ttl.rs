@@ -117,7 +117,7 @@ impl Store {
         let expired = index.has_expired(id, Timespec::now());
         drop(index);
         if is_next {
-            self.wake_keeper();
+            self.capacity.wake_keeper();
         }
         Ok(expired)
     }

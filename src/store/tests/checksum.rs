@@ -145,7 +145,7 @@ fn a_checksum_that_was_made_before_another_edit_is_not_used() {
     let bench = with_checksums();
     let id = put(&bench, b"k", b"old").unwrap();
     let (file, _) = bench.begin_edit(id).unwrap().unwrap();
-    let edits = bench.writes.edits().of(id);
+    let edits = bench.writes.edits_of(id);
     let stale = Summed { value: read_sum(&file).unwrap().0, size_bytes: 3, edits };
     let (other, _) = bench.begin_edit(id).unwrap().unwrap();
     other.write_all_at(b"new", 0).unwrap();

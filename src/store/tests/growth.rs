@@ -184,7 +184,7 @@ fn writers_outlive_their_daemon() {
         assert_eq!(get(&bench, b"log").unwrap(), value);
     }
     drop((file, staged));
-    while !bench.writes.watch().may_rest() {
+    while !bench.writes.may_rest() {
         bench.look_at_written();
     }
     bench.sound();

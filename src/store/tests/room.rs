@@ -363,7 +363,7 @@ fn an_edit_that_outgrows_the_quota_takes_only_its_own_key() {
     assert_eq!(bench.keeps_edit(a).unwrap_err().kind(), Kind::NoSpace, "the other is not told yet");
     bench.end_edit(a, &second).unwrap();
     bench.keeps_edit(a).unwrap();
-    assert!(bench.writes.watch().may_rest(), "nobody edits it");
+    assert!(bench.writes.may_rest(), "nobody edits it");
     assert_eq!(bench.counters.evictions_by_reason().find(|(of, _)| *of == "overgrown").unwrap().1, 1);
     bench.sound();
 }
@@ -483,7 +483,7 @@ fn values_are_emptied_beside_each_other() {
 fn the_watch_does_not_rest_beside_a_writer() {
     let bench = of_size(64);
     let _scenario = fail::FailScenario::setup();
-    assert!(bench.writes.watch().may_rest(), "nothing is being written");
+    assert!(bench.writes.may_rest(), "nothing is being written");
     let staged = Arc::new(Mutex::new(None));
     let (store, begun) = (Arc::clone(&*bench), Arc::clone(&staged));
     let dir = default_dir(&bench);
@@ -491,10 +491,10 @@ fn the_watch_does_not_rest_beside_a_writer() {
         begun.lock().get_or_insert_with(|| stage(&store, dir, b"a", b"x").unwrap());
     };
     fail::cfg_callback("watch.rest", begin).unwrap();
-    assert!(!bench.writes.watch().may_rest());
+    assert!(!bench.writes.may_rest());
     fail::remove("watch.rest");
     staged.lock().take();
-    assert!(bench.writes.watch().may_rest(), "it was given up");
+    assert!(bench.writes.may_rest(), "it was given up");
 }
 
 /// Where all others were used more often, the value that was published last is the coldest. What was written just now is not what the

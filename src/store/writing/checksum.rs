@@ -12,7 +12,6 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use xxhash_rust::xxh3::Xxh3;
 
@@ -104,23 +103,6 @@ impl StreamingChecksum {
     }
 }
 
-/// How many edits in place have begun, by node: whoever reads a value without a lock sees that it stayed as it was.
-pub(in crate::store) struct Edits([AtomicU64; 256]);
-
-impl Edits {
-    pub(in crate::store) fn new() -> Self {
-        Edits(std::array::from_fn(|_| AtomicU64::new(0)))
-    }
-
-    pub(in crate::store) fn of(&self, id: NodeId) -> u64 {
-        self.0[id.slot() as usize % 256].load(Ordering::Acquire)
-    }
-
-    pub(super) fn begin(&self, id: NodeId) {
-        self.0[id.slot() as usize % 256].fetch_add(1, Ordering::AcqRel);
-    }
-}
-
 /// A checksum that was made without a lock.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct Summed {
@@ -153,7 +135,7 @@ impl Store {
         if !self.keeps_checksums() || self.index.lock().get(id).map_or(true, |n| n.content.unseen) {
             return None;
         }
-        let edits = self.writes.edits.of(id);
+        let edits = self.writes.edits_of(id);
         match read_sum(file) {
             Ok((value, size_bytes)) => Some(Summed { value, size_bytes, edits }),
             Err(e) => {
@@ -165,7 +147,7 @@ impl Store {
 
     /// Whether a checksum that was made without a lock holds, now that there is one.
     pub(super) fn still_holds(&self, id: NodeId, sum: Summed, size_bytes: u64) -> bool {
-        sum.edits == self.writes.edits.of(id) && sum.size_bytes == size_bytes
+        sum.edits == self.writes.edits_of(id) && sum.size_bytes == size_bytes
     }
 
     /// Verifies the content of a record before its first use after an unclean stop. One that fails is quarantined, and
@@ -175,7 +157,7 @@ impl Store {
             if !self.verifies_first(id) {
                 return Ok(());
             }
-            let edits = self.writes.edits.of(id);
+            let edits = self.writes.edits_of(id);
             let Some((home, place, lock)) = self.lock_place(id)? else { return Ok(()) };
             let RecordLookup::Record(file, _, record) = self.open_record(&home, &place, false)? else {
                 return Ok(());
@@ -198,7 +180,7 @@ impl Store {
                 Some(lock) => lock,
                 None => {
                     let Some((_, now, lock)) = self.lock_place(id)? else { return Ok(()) };
-                    if now.digest != place.digest || self.writes.edits.of(id) != edits {
+                    if now.digest != place.digest || self.writes.edits_of(id) != edits {
                         continue;
                     }
                     lock

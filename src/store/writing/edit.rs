@@ -41,7 +41,7 @@ impl Store {
         match self.open_record(&home, &place, true)? {
             RecordLookup::Record(file, attr, _) if self.is_over(id, &file, &attr)? => Ok(None),
             RecordLookup::Record(file, attr, mut record) => {
-                self.writes.edits.begin(id);
+                self.writes.count_edit(id);
                 if !record.editing {
                     record.editing = true;
                     record.checksum = None;
@@ -88,7 +88,7 @@ impl Store {
     }
 
     fn remove_editor(&self, id: NodeId, file: &File, passed: Option<Summed>) -> Result<()> {
-        self.forget_edited(id);
+        self.writes.forget_edited(id);
         let (left, linked) = {
             let mut index = self.index.lock();
             let linked = index.linked(id).is_ok();
@@ -123,7 +123,7 @@ impl Store {
     fn settle(&self, id: NodeId, file: &File, passed: Option<Summed>) -> Result<()> {
         // Read without the lock, or whoever looks the key up would wait as long.
         let sum =
-            passed.filter(|s| s.edits == self.writes.edits.of(id)).or_else(|| self.sum_unlocked(id, file));
+            passed.filter(|s| s.edits == self.writes.edits_of(id)).or_else(|| self.sum_unlocked(id, file));
         let Some((_home, place, _key)) = self.lock_place(id)? else { return Ok(()) };
         {
             let index = self.index.lock();

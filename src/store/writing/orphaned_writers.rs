@@ -8,7 +8,7 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::write_watch::OrphanedWriter;
+use super::writes::OrphanedWriter;
 use crate::error::Result;
 use crate::key::{Key, Tenant};
 use crate::os;
@@ -43,7 +43,8 @@ impl Store {
     }
 
     fn watch_left(&self, file: Arc<File>, edits: Option<NodeId>) {
-        self.watch_one_more(OrphanedWriter { file, fate: Arc::default(), edits, asked: Instant::now() });
+        self.writes.add_orphan(OrphanedWriter { file, fate: Arc::default(), edits, asked: Instant::now() });
+        self.wake_watch();
     }
 
     /// Goes on with edits that a start has found. One that has outgrown the quota meanwhile goes before anybody else pays
@@ -66,7 +67,7 @@ impl Store {
     /// Looks after what such programs write; whether they have written to what nobody will publish.
     pub(super) fn look_at_left(&self) -> bool {
         let mut found = false;
-        for left in self.writes.watch.left() {
+        for left in self.writes.orphans() {
             if left.edits.is_none() && os::stat_unsettled(&*left.file).is_ok_and(|attr| attr.size_bytes > 0) {
                 found = true;
                 left.fate.empty(&left.file, true, || true);
@@ -82,7 +83,7 @@ impl Store {
         if self.is_left_open(left) {
             return;
         }
-        self.writes.watch.forget_left(&left.file);
+        self.writes.forget_orphan(&left.file);
         if let Some(id) = left.edits
             && let Err(e) = self.end_edit(id, &left.file)
         {
@@ -93,33 +94,15 @@ impl Store {
     fn is_left_open(&self, left: &OrphanedWriter) -> bool {
         // Nobody else here opens it meanwhile.
         let _place = left.edits.and_then(|id| self.lock_place(id).ok().flatten());
-        self.writes.watch.ask_again(&left.file);
+        self.writes.note_asked(&left.file);
         os::is_open_elsewhere(&left.file)
     }
 
     /// At a clean stop: the next start has to look for those that are still there.
     pub(in crate::store) fn leave_writers(&self) {
-        self.writes.watch.left().iter().for_each(|left| self.settle_left(left));
-        if self.writes.watch.left().iter().any(|left| left.edits.is_some()) {
+        self.writes.orphans().iter().for_each(|left| self.settle_left(left));
+        if self.writes.orphans().iter().any(|left| left.edits.is_some()) {
             self.recovery.invalidate_checkpoint();
         }
-    }
-}
-
-impl super::write_watch::Watch {
-    fn left(&self) -> Vec<OrphanedWriter> {
-        self.with_left(|left| left.clone())
-    }
-
-    fn forget_left(&self, file: &Arc<File>) {
-        self.with_left(|left| left.retain(|one| !Arc::ptr_eq(&one.file, file)));
-    }
-
-    fn ask_again(&self, file: &Arc<File>) {
-        self.with_left(|left| {
-            left.iter_mut()
-                .filter(|one| Arc::ptr_eq(&one.file, file))
-                .for_each(|one| one.asked = Instant::now());
-        });
     }
 }

@@ -175,7 +175,7 @@ impl Drop for Staged {
         self.store.index.lock().end_grant(self.node);
         // Until now somebody may have gone on writing.
         if self.progress == PublishProgress::Discarded {
-            self.store.forget_staged(&self.name);
+            self.store.writes.forget_staged(&self.name);
         }
     }
 }
@@ -222,7 +222,8 @@ impl Store {
         let node = self.index.lock().add_pending(parent, name, home.number, kind, dir);
         let (file, fate) = (Arc::new(file), Arc::new(StagedState::default()));
         if kind == RecordKind::File {
-            self.watch_staged((&home, node), &staged_name, &file, &fate);
+            self.writes.add_staged((&home, node), &staged_name, &file, &fate);
+            self.wake_watch();
         }
         let staged = Staged {
             file,
@@ -239,7 +240,7 @@ impl Store {
             store: Arc::clone(self),
             fate,
             passing: checksum::passing(self).filter(|_| kind == RecordKind::File),
-            edits: self.writes.edits.of(node),
+            edits: self.writes.edits_of(node),
         };
         if kind == RecordKind::File {
             self.grant_new(node)?;
@@ -328,7 +329,7 @@ impl Store {
         if still_open {
             self.watch_edited(staged.node, &staged.file);
         }
-        self.forget_staged(&staged.name);
+        self.writes.forget_staged(&staged.name);
         let linked = self.link_published(staged, &place, (payload_bytes, still_open), now);
         if linked.is_err() {
             // Its directory was removed meanwhile: the value has no place.
@@ -434,7 +435,7 @@ impl Store {
         drop(index);
         self.tell_moved(replaced, parent);
         if over {
-            self.wake_keeper();
+            self.capacity.wake_keeper();
         }
         Ok(replaced)
     }

@@ -8,13 +8,12 @@
 //! writer adds to a value that was given up. A published value is taken from its readers first: the key is evicted. The
 //! nearer the bytes are to the quota, the more often the watch looks; what it empties it does not wait for.
 
-use std::collections::{HashMap, HashSet};
 use std::fs::File;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Instant;
 
 use super::staged_state::StagedState;
+use super::writes::Write;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::os;
@@ -22,93 +21,7 @@ use crate::store::Store;
 use crate::store::counters::Reason;
 use crate::store::index::NodeId;
 use crate::store::index::home::TenantEpoch;
-use crate::store::threads::worker::{WakeSignal, start_thread};
-use crate::sync::Mutex;
-
-/// How long the watch sleeps while nothing is written: the next writer wakes it.
-const REST: Duration = Duration::from_secs(3600);
-
-/// A value in staging.
-struct Staging {
-    home: Arc<TenantEpoch>,
-    node: NodeId,
-    file: Weak<File>,
-    fate: Weak<StagedState>,
-}
-
-/// A value that is edited in place, until its last editor is gone.
-struct Edited {
-    file: Arc<File>,
-    fate: Arc<StagedState>,
-    editors: u32,
-    /// What it occupied at a look, and since when.
-    seen: (u64, Instant),
-    /// It has grown past what may be pinned, and is pinned no more: each close says so.
-    lost_pin: bool,
-}
-
-#[derive(Default)]
-struct Written {
-    /// By name in staging.
-    staged: HashMap<String, Staging>,
-    edited: HashMap<NodeId, Edited>,
-    left: Vec<OrphanedWriter>,
-}
-
-impl Written {
-    fn is_empty(&self) -> bool {
-        self.staged.is_empty() && self.edited.is_empty() && self.left.is_empty()
-    }
-}
-
-/// What is watched, and what wakes the watch.
-#[derive(Default)]
-pub(in crate::store) struct Watch {
-    written: Mutex<Written>,
-    /// Values are being written, or were lately: the watch and the keeper look often, and need not be woken for one more.
-    looking: AtomicBool,
-    /// They have come near the quota: the next look is soon.
-    near: AtomicBool,
-    bell: WakeSignal,
-}
-
-impl Watch {
-    pub(in crate::store) fn is_looking(&self) -> bool {
-        self.looking.load(Ordering::Acquire)
-    }
-
-    pub(in crate::store) fn stop(&self) {
-        self.bell.stop();
-    }
-
-    /// Whether nothing is being written, so that whoever begins wakes the watch; else it goes on looking.
-    pub(in crate::store) fn may_rest(&self) -> bool {
-        stall!("watch.rest");
-        self.looking.store(false, Ordering::SeqCst);
-        // Who came before this woke nobody: asked after it, or the watch would sleep beside a writer at full speed.
-        let rests = self.written.lock().is_empty();
-        if !rests {
-            self.looking.store(true, Ordering::SeqCst);
-        }
-        rests
-    }
-
-    /// What programs write whose daemon has died.
-    pub(super) fn with_left<T>(&self, run: impl FnOnce(&mut Vec<OrphanedWriter>) -> T) -> T {
-        run(&mut self.written.lock().left)
-    }
-
-    fn edit(&self, id: NodeId, file: &Arc<File>) {
-        let new = || Edited {
-            file: Arc::clone(file),
-            fate: Arc::default(),
-            editors: 0,
-            seen: (0, Instant::now()),
-            lost_pin: false,
-        };
-        self.written.lock().edited.entry(id).or_insert_with(new).editors += 1;
-    }
-}
+use crate::store::threads::worker::start_thread;
 
 /// One value at one look.
 struct WriteSample {
@@ -133,62 +46,15 @@ impl WriteSample {
 }
 
 impl Store {
-    pub(super) fn watch_staged(
-        &self,
-        (home, node): (&Arc<TenantEpoch>, NodeId),
-        name: &str,
-        file: &Arc<File>,
-        fate: &Arc<StagedState>,
-    ) {
-        let (home, file, fate) = (Arc::clone(home), Arc::downgrade(file), Arc::downgrade(fate));
-        self.writes.watch.written.lock().staged.insert(name.to_owned(), Staging { home, node, file, fate });
-        self.wake_watch();
-    }
-
-    /// Nobody writes a value in staging any more.
-    pub(super) fn forget_staged(&self, name: &str) {
-        self.writes.watch.written.lock().staged.remove(name);
-    }
-
-    /// One more may change the value of a node in place, until [`Store::forget_edited`].
+    /// One more may change the value of a node in place, until `Writes::forget_edited`.
     pub(in crate::store) fn watch_edited(&self, id: NodeId, file: &Arc<File>) {
-        self.writes.watch.edit(id, file);
+        self.writes.add_editor(id, file);
         self.wake_watch();
-    }
-
-    pub(super) fn forget_edited(&self, id: NodeId) {
-        let mut written = self.writes.watch.written.lock();
-        if let Some(edited) = written.edited.get_mut(&id) {
-            edited.editors = edited.editors.saturating_sub(1);
-            if edited.editors == 0 {
-                written.edited.remove(&id);
-            }
-        }
-    }
-
-    /// Whether a value that is edited in place has outgrown the quota, and is lost.
-    pub(in crate::store) fn is_edit_lost(&self, id: NodeId) -> bool {
-        self.writes.watch.written.lock().edited.get(&id).is_some_and(|e| e.fate.is_doomed())
-    }
-
-    /// The watch is to take a value away that is edited in place.
-    pub(in crate::store) fn doom_edit(&self, id: NodeId) {
-        if let Some(edited) = self.writes.watch.written.lock().edited.get(&id) {
-            edited.fate.doom();
-        }
-    }
-
-    /// What is edited in place is pinned no more, since it has grown too large for that.
-    pub(in crate::store) fn lose_pin(&self, id: NodeId) {
-        if let Some(edited) = self.writes.watch.written.lock().edited.get_mut(&id) {
-            edited.lost_pin = true;
-        }
     }
 
     /// [`Kind::TenantQuota`] where it has lost its pin while it was edited.
     pub(in crate::store) fn has_pin(&self, id: NodeId) -> Result<()> {
-        let has_lost = self.writes.watch.written.lock().edited.get(&id).is_some_and(|edited| edited.lost_pin);
-        if has_lost && !self.is_pinned(id) {
+        if self.writes.has_lost_pin(id) && !self.is_pinned(id) {
             let sentence =
                 "the value has grown past what may be pinned of its tenant: it is kept, and pinned no more";
             return Err(Error::new(Kind::TenantQuota, sentence));
@@ -196,30 +62,16 @@ impl Store {
         Ok(())
     }
 
-    pub(super) fn watch_one_more(&self, left: OrphanedWriter) {
-        self.writes.watch.with_left(|all| all.push(left));
-        self.wake_watch();
-    }
-
-    fn wake_watch(&self) {
-        if !self.writes.watch.looking.swap(true, Ordering::SeqCst) {
-            self.writes.watch.bell.wake();
-            self.wake_keeper();
+    pub(super) fn wake_watch(&self) {
+        if self.writes.wake() {
+            self.capacity.wake_keeper();
         }
-    }
-
-    /// Names in staging of values that were admitted under the epochs of homes.
-    fn staged_under(&self, homes: &[Arc<TenantEpoch>]) -> Vec<String> {
-        let epochs: HashSet<_> = homes.iter().map(|home| (home.number, home.epoch)).collect();
-        let written = self.writes.watch.written.lock();
-        let under = |w: &Staging| epochs.contains(&(w.home.number, w.home.epoch));
-        written.staged.iter().filter(|(_, w)| under(w)).map(|(name, _)| name.clone()).collect()
     }
 
     /// Unlinks the values being written under epochs that are over: they can never be published. Whoever writes them
     /// keeps the open file, and is watched as before.
     pub(in crate::store) fn give_up_staged(&self, homes: &[Arc<TenantEpoch>]) -> Result<()> {
-        self.staged_under(homes).iter().try_for_each(|name| {
+        self.writes.staged_under(homes).iter().try_for_each(|name| {
             step!("removal.staged");
             self.disk.staging().unlink(name).map(drop)
         })
@@ -227,7 +79,7 @@ impl Store {
 
     /// A value in staging that was admitted under the epoch of a home, if one is left.
     pub(in crate::store) fn staged_below(&self, homes: &[Arc<TenantEpoch>]) -> Result<Option<String>> {
-        for name in self.staged_under(homes) {
+        for name in self.writes.staged_under(homes) {
             if self.disk.staging().stat(&name)?.is_some() {
                 return Ok(Some(name));
             }
@@ -238,29 +90,10 @@ impl Store {
     /// Starts the watch: a thread of its own, since a round of evictions may take long, and a look that comes late is a
     /// fuller disk. It ends with the store.
     pub(in crate::store) fn start_watch(self: &Arc<Self>) -> Result<()> {
-        let (store, watch) = (Arc::downgrade(self), Arc::clone(&self.writes.watch));
+        let (store, writes) = (Arc::downgrade(self), Arc::clone(&self.writes));
         let run = move || {
             os::process::stand_back(limits::WATCH_NICE);
-            let (mut idle_looks, mut looking, mut took) = (0, false, Duration::ZERO);
-            loop {
-                let asked = !looking && watch.is_looking();
-                let writing = !watch.written.lock().is_empty();
-                idle_looks = if writing || asked { 0 } else { idle_looks + 1 };
-                looking = idle_looks < limits::IDLE_LOOKS || !watch.may_rest();
-                let wait = match watch.near.load(Ordering::Relaxed) {
-                    true => limits::STAGED_POLL_NEAR,
-                    false if looking => limits::STAGED_POLL,
-                    false => REST,
-                };
-                // However many values are being written, others have the processor most of the time.
-                if !watch.bell.wait(wait.max(took * limits::LOOKS_REST)) {
-                    return;
-                }
-                let Some(store) = store.upgrade() else { return };
-                let begin = Instant::now();
-                store.look_at_written();
-                took = begin.elapsed();
-            }
+            writes.watch(|| store.upgrade().inspect(Store::look_at_written).is_some());
         };
         start_thread("fencefs-watch", run)
     }
@@ -297,29 +130,19 @@ impl Store {
             self.empty(look, n < limits::EMPTIED_AT_ONCE);
         }
         let near = (near || left || !lost.is_empty()) && watched <= limits::WATCHED_CLOSELY;
-        self.writes.watch.near.store(near, Ordering::Relaxed);
-        self.writes.staged_bytes.store(sum + granted, Ordering::Relaxed);
+        self.writes.note_look(sum + granted, near);
     }
 
     /// What is being written, and of that what can never be kept: all of it where the disk is full.
     fn looks(&self, full: bool) -> (Vec<WriteSample>, Vec<WriteSample>) {
-        let (mut looks, largest) = (Vec::new(), self.largest_value_bytes());
-        {
-            let written = self.writes.watch.written.lock();
-            let staged =
-                written.staged.values().filter_map(|w| Some((w.file.upgrade()?, w.fate.upgrade()?, w)));
-            let edited = written.edited.iter();
-            looks.extend(staged.map(|(file, fate, w)| (file, fate, w.node, Err(w.home.number))));
-            looks.extend(edited.map(|(id, e)| (Arc::clone(&e.file), Arc::clone(&e.fate), *id, Ok(*id))));
-        }
-        let (mut kept, mut lost) = (Vec::new(), Vec::new());
-        for (file, fate, node, of) in looks {
-            let edited = of.ok();
+        let (mut kept, mut lost, largest) = (Vec::new(), Vec::new(), self.largest_value_bytes());
+        for Write { file, fate, node, staged_by } in self.writes.all() {
+            let edited = staged_by.is_none().then_some(node);
             let Ok(attr) = os::stat_unsettled(&*file) else { continue };
             let allocated_bytes = attr.allocated_bytes();
-            let counted = match of {
-                Ok(id) => self.counted(id),
-                Err(tenant) => Counted { bytes: 0, most: None, tenant },
+            let counted = match staged_by {
+                None => self.counted(node),
+                Some(tenant) => Counted { bytes: 0, most: None, tenant },
             };
             let bytes = allocated_bytes.saturating_sub(counted.bytes);
             // What is edited in place was written by somebody who saw that the disk was full.
@@ -370,23 +193,14 @@ impl Store {
     /// Growth in place that has come to rest counts as used, also while its editor stays: a database may for days. Growth
     /// that goes on does not, or a writer without end would have every other key evicted before it is stopped.
     fn count_what_rests(&self, looks: &[WriteSample]) {
-        let mut rested = Vec::new();
-        {
-            let mut written = self.writes.watch.written.lock();
-            for look in looks {
-                let edited = look.edited.and_then(|id| Some((id, written.edited.get_mut(&id)?)));
-                let Some((id, edited)) = edited else { continue };
-                if edited.seen.0 != look.allocated_bytes {
-                    edited.seen = (look.allocated_bytes, Instant::now());
-                } else if look.bytes > 0 && edited.seen.1.elapsed() >= limits::EDIT_RESTS {
-                    rested.push((id, look));
-                }
+        let now = Instant::now();
+        for (id, look) in looks.iter().filter_map(|look| Some((look.edited?, look))) {
+            if !self.writes.has_rested(id, look.allocated_bytes, now) || look.bytes == 0 {
+                continue;
             }
-        }
-        for (id, look) in rested {
             if !look.is_granted && look.allocated_bytes > self.most_in_place(id) {
                 // Another one that came to rest just now has taken its room.
-                self.doom_edit(id);
+                self.writes.doom_edit(id);
                 continue;
             }
             // Its close is told if it has lost its pin.
@@ -431,14 +245,4 @@ struct Counted {
     most: Option<u64>,
     /// Whose it is.
     tenant: u32,
-}
-
-/// A value that such a program may write.
-#[derive(Clone)]
-pub(in crate::store) struct OrphanedWriter {
-    pub(super) file: Arc<File>,
-    pub(super) fate: Arc<StagedState>,
-    /// The key that it edits, or did.
-    pub(super) edits: Option<NodeId>,
-    pub(super) asked: Instant,
 }
