@@ -48,17 +48,17 @@ fn a_disk_that_hangs_holds_nobody_who_does_not_need_it() {
             "256M",
             "",
             mount,
-            r#"for i in $(seq 8); do mkdir $D/d$i; done; echo kept > $D/k
+            r#"for i in $(seq 24); do mkdir $D/d$i; done; echo kept > $D/k
                thaw() { fsfreeze --unfreeze $W/disk 2>/dev/null || true; }
                trap 'thaw; end' EXIT
                fsfreeze --freeze $W/disk
-               for i in $(seq 8); do (echo new > $D/d$i/k) & done
-               timeout 30 cat $W/mnt/.fencefs/status > $W/told; grep -q '"state":"ready"' $W/told
+               for i in $(seq 24); do (echo new > $D/d$i/k) & done
                timeout 30 $F status $W/mnt > /dev/null; timeout 30 ls $W/mnt | grep default
+               timeout 30 cat $W/mnt/.fencefs/status > $W/told; grep -q '"state":"ready"' $W/told
                timeout 30 $F quota $W/mnt > /dev/null
                [ "$(timeout 30 cat $D/k)" = kept ]
                thaw; wait
-               for i in $(seq 8); do [ "$(cat $D/d$i/k)" = new ]; done"#,
+               for i in $(seq 24); do [ "$(cat $D/d$i/k)" = new ]; done"#,
         );
     });
 }

@@ -36,6 +36,11 @@ impl Pace {
         self.slow.load(Ordering::Relaxed) == 0
     }
 
+    /// One has waited, or still does.
+    pub fn note_wait(&self) {
+        self.slow.store(IN_A_ROW, Ordering::Relaxed);
+    }
+
     /// Does some of this work, and notes how it went.
     pub fn of<T>(&self, work: impl FnOnce() -> T) -> T {
         let before = (self.watched.load(Ordering::Relaxed) > 0).then(times_waited);
@@ -48,7 +53,7 @@ impl Pace {
             count_down(&self.watched);
         }
         if is_long && before.is_none_or(|before| times_waited() != before) {
-            self.slow.store(IN_A_ROW, Ordering::Relaxed);
+            self.note_wait();
         } else {
             count_down(&self.slow);
         }

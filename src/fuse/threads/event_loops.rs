@@ -47,6 +47,8 @@ pub(in crate::fuse) fn start(
         let is_busy = !is_at_rest && !fs.gate.is_closed() && !is_any_free();
         if is_busy && was_busy && served == before && fs.workers.added_loops.lock().len() < MOST {
             log::warn!("every event loop waits for the disk: one more is started");
+            // Or the next change would hold the new loop, and each waiting client would cost another second.
+            fs.workers.pace().note_wait();
             if let Err(e) = add_loop(&fs, &device, acl) {
                 log::error!("no event loop is free, and none can be added: {e}");
             }
