@@ -47,3 +47,10 @@ fn without_a_helper_the_missing_package_is_named_and_no_store_is_made() {
     let Some(said) = on_machine(script) else { return };
     assert_eq!(said.matches("install the package fuse3").count(), 2, "{said}");
 }
+
+#[test]
+fn root_is_told_to_ask_as_the_user_who_mounted() {
+    let script = "user fencefs mount store mnt; fencefs status mnt 2>&1 || user fencefs umount mnt";
+    let Some(said) = on_machine(script) else { return };
+    assert!(said.contains("run this as the user who mounted it"), "{said}");
+}

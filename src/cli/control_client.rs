@@ -163,6 +163,12 @@ fn no_mount(mountpoint: &Path, error: io::Error) -> Error {
             );
             Error::os(sentence, error)
         }
+        Some(libc::EACCES) => {
+            let sentence = format!(
+                "cannot reach the daemon at {at} (run this as the user who mounted it; without --allow-other not even root is let in)"
+            );
+            Error::os(sentence, error)
+        }
         Some(libc::EHOSTUNREACH) => {
             let sentence = format!(
                 "the coordinator does not answer the daemon at {at} (`last error` of fencefs status {at} says more)"
