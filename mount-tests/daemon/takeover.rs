@@ -95,6 +95,7 @@ fn listings_are_right_whoever_answers() {
 
 /// What was evicted just before a crash is not listed after it, though the kernel has the listing and the time of the directory.
 #[test]
+#[cfg(feature = "failpoints")]
 fn a_listing_of_before_a_crash_is_not_believed() {
     let tells_late = |b: Builder| b.env("FAILPOINTS", "events.gone=1*sleep(1000)").arg("--supervise");
     each_with(tells_late, |m| {

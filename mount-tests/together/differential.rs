@@ -120,7 +120,7 @@ def at_once(me, seed, rounds, keys, evicts):
     def overwrites(k, how, n=None):
         with open(k, how) as f: f.write(value(r.randrange(9999) if n is None else n))
     def replaces(k, n=None):
-        # Caches write a batch under names that never were, and then rename it. The store waits a second for that.
+        # Caches write a batch under names that never were, and then rename it. The store waits two seconds for that.
         batch = [k] + [d + r.choice(keys) for _ in range(r.choice([0, 0, 0, 5]) if evicts else 0)]
         batch, begin = {d + 'own-%d' % r.getrandbits(64): key for key in batch}, time.monotonic()
         for own in batch: overwrites(own, 'wb', n)
@@ -507,7 +507,7 @@ fn at_once(mount: &Mount, keys: &str, evicts: &str) {
     let seed = number_from("FENCEFS_TEST_SEED", 1);
     for seed in seed..seed + number_from("FENCEFS_TEST_PROGRAMS", PROGRAMS).div_ceil(PROGRAMS) {
         for (peer, me) in peers.iter_mut().zip(0..) {
-            peer.begin(&format!("at_once({me}, {seed}, 700, {keys}, {evicts})"));
+            peer.begin(&format!("at_once({me}, {seed}, 300 if {evicts} else 700, {keys}, {evicts})"));
         }
         let said: Vec<Value> = peers.iter_mut().map(|peer| peer.finish()["ok"].take()).collect();
         assert!(

@@ -138,7 +138,7 @@ pub mod limits {
     /// Longest answer of etcd.
     pub const ETCD_ANSWER_BYTES: u64 = 256 << 20;
     /// Keys of a kind that one answer brings.
-    pub const ETCD_PART: usize = 500;
+    pub const ETCD_PART: usize = if cfg!(test) { 100 } else { 500 };
     /// Questions in one call: etcd takes one more, which says which ledger it is.
     pub const ETCD_QUESTIONS: usize = 127;
     /// Storages whose acknowledgements are asked for at once.

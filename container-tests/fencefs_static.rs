@@ -1,0 +1,6 @@
+//! The `fencefs` command as an example, which cargo links against the library that it built for the tests. So `scripts/test` gets a
+//! static program for the images without compiling everything again.
+
+fn main() -> std::process::ExitCode {
+    fencefs::cli::main()
+}
