@@ -151,6 +151,8 @@ fn a_quota_below_what_is_pinned_is_refused() {
     }
     assert_eq!((bench.quota_bytes(), bench.tenant_limits(&default).unwrap().quota_bytes), (256 * KIB, None));
     bench.set_tenant_quota(&default, Some(150 * KIB)).unwrap();
+    bench.keep();
+    assert_eq!(names(&bench), ["a", "b"]);
     bench.sound();
 }
 
