@@ -73,15 +73,14 @@ fn an_unclean_stop_leaves_the_order_that_was_written_last() {
         let mut settings = of_policy(policy);
         let bench = used(policy);
         drop(bench);
-        settings.order_interval = Duration::ZERO;
+        settings.order_interval = Duration::from_secs(3600);
         let mut bench = Bench::new(settings);
         for name in [b"a", b"b", b"c"] {
             put(&bench, name, b"value").unwrap();
         }
         get(&bench, b"a").unwrap();
         let before = order(&bench);
-        bench.save_order_when_due();
-        // The keeper may have written it as well, before or after this use.
+        // The keeper is not due: its write would share the temporary file with this one.
         bench.settle_order();
         bench.write_order().unwrap();
         bench.reopen();
