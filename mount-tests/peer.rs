@@ -23,6 +23,8 @@ def read(path):
     with open(path, 'rb') as f: return f.read()
 def write(path, data):
     with open(path, 'wb') as f: f.write(data)
+def becomes(uid, groups=()):
+    os.setgroups(groups); os.setgid(uid); os.setuid(uid)
 for line in sys.stdin:
     source = json.loads(line)
     try:

@@ -17,7 +17,7 @@ use crate::space::eviction::Immutable;
 fn user(m: &Mount, uid: u32) -> Peer {
     fs::set_permissions(m.scratch.parent().unwrap(), Permissions::from_mode(0o755)).unwrap();
     let mut peer = m.peer();
-    peer.run(&format!("os.setgroups([]); os.setgid({uid}); os.setuid({uid})"));
+    peer.run(&format!("becomes({uid})"));
     peer
 }
 

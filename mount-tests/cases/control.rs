@@ -137,7 +137,7 @@ fn u107_junk_and_strangers() {
         }
         let mut nobody = m.peer();
         nobody.run("control = R + '/.fencefs/control'; early = os.open(control, os.O_RDWR)");
-        nobody.run("os.setgroups([]); os.setgid(65534); os.setuid(65534)");
+        nobody.run("becomes(65534)");
         for command in [
             "remove-all scope=global",
             "remove-all tenant=a",

@@ -141,16 +141,16 @@ fn u046_who_clears_by_walking_reaches_only_itself() {
     for f in files:
         try: os.remove(os.path.join(top, f))
         except OSError as e: seen.append(e.errno)";
-        nobody.run("os.setgroups([]); os.setgid(65534); os.setuid(65534)");
+        nobody.run("becomes(65534)");
         nobody.run(&format!("root = R; seen = []\n{walk}"));
         assert_eq!(nobody.run("sorted(set(errno.errorcode[n] for n in seen))").to_string(), "[\"EACCES\"]");
         let mut owner = m.peer();
-        owner.run(&format!("os.setgroups([]); os.setgid({OWNER}); os.setuid({OWNER})"));
+        owner.run(&format!("becomes({OWNER})"));
         owner.run(&format!("root = R; seen = []\n{walk}"));
         shell(m, "[ $(find $TA -type f | wc -l) = 0 ]; [ -e $M/k ]").ok();
         bystander.assert_untouched(m);
         let mut other = m.peer();
-        other.run(&format!("os.setgroups([]); os.setgid({OTHER}); os.setuid({OTHER})"));
+        other.run(&format!("becomes({OTHER})"));
         for step in [
             "write(R + '/a/k1', b'')",
             "os.rmdir(R + '/a/deep/er')",
@@ -254,7 +254,7 @@ fn u052_no_name_leads_out() {
         make_tenants(m);
         shell(m, "chmod 700 $TA $TB; chown 4001 $TA; chown 4002 $TB; echo b > $TB/k").ok();
         let mut a = m.peer();
-        a.run("os.setgroups([]); os.setgid(4001); os.setuid(4001); A = R + '/a'");
+        a.run("becomes(4001); A = R + '/a'");
         for out in ["/../b/escaped", "/../escaped", "/../../escaped", "/../default/escaped", "/../b/k"] {
             let errno = a.error(&format!("write(A + '{out}', b'x')"));
             assert!(["EACCES", "EPERM"].contains(&errno.as_str()), "{out}: {errno}");

@@ -393,7 +393,7 @@ fn permissions_are_those_of_the_path() {
             .ok();
         m.shell("for d in private shared; do echo secret > $M/$d/k; chmod 666 $M/$d/k; done").ok();
         let mut nobody = m.peer();
-        nobody.run("K = M + '/.fencefs/by-key/'; os.setgroups([]); os.setgid(65534); os.setuid(65534)");
+        nobody.run("K = M + '/.fencefs/by-key/'; becomes(65534)");
         assert_eq!(nobody.text("read(K + 'a%2F%2Fb')"), "value of a//b");
         assert_eq!(nobody.error("read(K + 'private%2Fk')"), "EACCES");
         assert_eq!(nobody.text("read(K + 'shared%2Fk')"), "secret\n");

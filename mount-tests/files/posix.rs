@@ -119,7 +119,7 @@ fn a_users_change_takes_set_id_bits_away() {
         )
         .ok();
         let mut a = m.peer();
-        a.run("os.setgroups([]); os.setgid(65534); os.setuid(65534); os.chdir(R + '/open')");
+        a.run("becomes(65534); os.chdir(R + '/open')");
         a.run("os.truncate('cut', 1); write('over', b'n'); f = open('edit', 'ab'); f.write(b'n'); f.close()");
         a.run("fd = os.open('mapped', os.O_RDWR | os.O_TRUNC); os.write(fd, b'n'); os.close(fd)");
         for name in ["cut", "over", "edit", "mapped"] {
@@ -253,7 +253,7 @@ fn a_private_tenant_keeps_others_out() {
         m.shell("mkdir -m 700 $R/private; echo s > $R/private/k; mkdir -m 755 $R/open; echo o > $R/open/k")
             .ok();
         let mut a = m.peer();
-        a.run("os.setgroups([]); os.setgid(65534); os.setuid(65534)");
+        a.run("becomes(65534)");
         assert_eq!(a.text("read(R + '/open/k')"), "o\n");
         assert_eq!(a.error("read(R + '/private/k')"), "EACCES");
         assert_eq!(a.error("os.listdir(R + '/private')"), "EACCES");

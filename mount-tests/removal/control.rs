@@ -114,7 +114,7 @@ def wait():
         for (peer, uid) in [(&mut owner, OWNER), (&mut other, OTHER)] {
             peer.run("import time");
             peer.run(ask);
-            peer.run(&format!("os.setgroups([]); os.setgid({uid}); os.setuid({uid})"));
+            peer.run(&format!("becomes({uid})"));
         }
         for line in ["remove-all tenant=a", "remove-all tenant=a mode=logical", "remove-all scope=global"] {
             assert_eq!(other.error(&format!("ask('', '{line}')")), "EACCES", "{line}");
@@ -153,7 +153,7 @@ fn users_do_not_see_each_others_replies() {
         two_tenants(m);
         let (mut owner, mut other) = (m.peer(), m.peer());
         for (peer, uid) in [(&mut owner, OWNER), (&mut other, OTHER)] {
-            peer.run(&format!("os.setgroups([]); os.setgid({uid}); os.setuid({uid})"));
+            peer.run(&format!("becomes({uid})"));
         }
         let write = |tenant: &str| {
             format!(
@@ -398,7 +398,7 @@ fn a_tenant_is_cleared_by_those_alone_who_could_unlink_its_keys() {
     each(|m| {
         m.shell("chmod 755 $R $W/..").ok();
         let mut user = m.peer();
-        user.run("os.setgroups([1600]); os.setgid(1502); os.setuid(1502)");
+        user.run("becomes(1502, [1600])");
         for (mode, group, may) in
             [("707", 1600, false), ("702", 0, false), ("1777", 0, false), ("770", 1600, true)]
         {

@@ -494,9 +494,7 @@ fn who_cannot_write_a_tenant_cannot_clear_it() {
     // The test's directory is root's alone: the user goes in through a descriptor.
     let mut peer = m.peer();
     peer.run(IOCTL);
-    peer.run(
-        "os.chdir(R); R = '.'; os.setgroups([]); os.setgid(4242); os.setuid(4242); C = '.fencefs/control'",
-    );
+    peer.run("os.chdir(R); R = '.'; becomes(4242); C = '.fencefs/control'");
     for tenant in ["own", "all"] {
         let generation = peer.int(&format!("call(C, 1, tenant=b'{tenant}')[5]"));
         assert_eq!(peer.int(&format!("end(C, {generation}, tenant=b'{tenant}')")), 3);

@@ -97,7 +97,7 @@ fn ioctl_knows_the_control_files_of_tenants_and_their_owners() {
             assert!(["EACCES", "EPERM"].contains(&errno.as_str()), "{refused}: {errno}");
         }
         for (peer, uid) in [(&mut owner, OWNER), (&mut other, OTHER)] {
-            peer.run(&format!("os.setgroups([]); os.setgid({uid}); os.setuid({uid}); fd = control(R)"));
+            peer.run(&format!("becomes({uid}); fd = control(R)"));
             assert_eq!(peer.error("call(fd, REMOVE_ALL, 0, b'')"), "EACCES");
         }
         assert_eq!(other.error("call(fd, REMOVE_ALL, 1, b'a')"), "EACCES");

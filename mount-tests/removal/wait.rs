@@ -246,7 +246,7 @@ fn a_held_removal_does_not_hold_another_tenants() {
             let mut control = Control::open(m);
             let number = begin(m, &mut control, "tenant=a");
             let mut other = m.peer();
-            other.run(&format!("os.setgroups([]); os.setgid({OTHER}); os.setuid({OTHER})"));
+            other.run(&format!("becomes({OTHER})"));
             other.run("write(R + '/b/mine', b'x'); c = os.open(R + '/b/.fencefs/control', os.O_RDWR)");
             other.run("os.write(c, b'remove-all tenant=b'); g = json.loads(os.read(c, 4096).splitlines()[0])['generation']");
             let theirs = u64::try_from(other.int("g")).unwrap();

@@ -407,7 +407,7 @@ fn one_users_pins_leave_room_for_others() {
         |m| {
             m.shell("chmod 755 $R $W/..; mkdir -m 777 $R/greedy; echo x > $M/k").ok();
             let mut user = m.peer();
-            user.run("os.setgroups([]); os.setgid(1502); os.setuid(1502); os.chdir(R + '/greedy')");
+            user.run("becomes(1502); os.chdir(R + '/greedy')");
             let pins = "for k in map(str, range(99)): write(k, b'x' * 2**18); os.setxattr(k, 'user.fencefs.pin', b'1')";
             assert_eq!(user.error(pins), "EDQUOT");
             m.shell("head -c 2M /dev/zero > $M/k").ok();

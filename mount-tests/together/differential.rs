@@ -87,9 +87,6 @@ def guards(side, d, name, uid, perm):
     u = 0xffffffff
     entries = [(1, 6, u), (2, perm, uid), (4, 4, u), (16, 6, u), (32, 4, u)]
     os.setxattr(d + name, 'system.posix_acl_access', struct.pack('<I', 2) + b''.join(struct.pack('<HHI', *e) for e in entries))
-def becomes(uid, groups):
-    os.umask(0)
-    if uid: os.setgroups(groups); os.setresgid(uid, uid, uid); os.setresuid(uid, uid, uid)
 "#;
 
 /// Makes both directories anew.
@@ -299,7 +296,7 @@ pub(crate) enum End {
 fn start(mount: &Mount, (uid, groups): (u32, &str)) -> Peer {
     let mut peer = mount.peer();
     peer.run(PRELUDE);
-    peer.run(&format!("becomes({uid}, {groups})"));
+    peer.run(&format!("os.umask(0); becomes({uid}, {groups})"));
     peer
 }
 

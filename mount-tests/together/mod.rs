@@ -128,7 +128,7 @@ fn a_killed_writer_s_journal_is_there_when_its_lock_is_free() {
 fn user(m: &Mount, id: u32) -> Peer {
     let mut peer = m.peer();
     peer.run("os.makedirs(M + '/d', exist_ok=True); os.chmod(M + '/d', 0o1777); os.chdir(M + '/d')");
-    peer.run(&format!("os.setgroups([]); os.setgid({id}); os.setuid({id})"));
+    peer.run(&format!("becomes({id})"));
     peer
 }
 

@@ -89,7 +89,7 @@ fn a_replaced_key_shows_its_public_values_and_no_secret() {
         m.shell("chmod 755 $M $R $W $W/..; printf public > $M/k; chmod 644 $M/k").ok();
         let mut reader = m.peer();
         reader.run(
-            "os.setgroups([1600]); os.setgid(1502); os.setuid(1502)
+            "becomes(1502, [1600])
 def look():
     try: assert read(M + '/k') == b'public', 'a secret was read'
     except PermissionError: pass",
@@ -160,7 +160,7 @@ fn a_key_keeps_what_is_set_on_it_during_an_overwrite() {
 fn who_may_open_a_key_is_what_its_overwriter_sets() {
     each(|m| {
         let (mut a, mut b) = (m.peer(), m.peer());
-        b.run("os.setgroups([]); os.setgid(1503); os.setuid(1503)");
+        b.run("becomes(1503)");
         a.run(
             "import struct
 def guard(perm):

@@ -70,11 +70,8 @@ fn the_order_survives_a_clean_stop_and_a_walk() {
 #[test]
 fn an_unclean_stop_leaves_the_order_that_was_written_last() {
     for policy in [PolicyName::Lru, PolicyName::MqChain] {
-        let mut settings = of_policy(policy);
-        let bench = used(policy);
-        drop(bench);
-        settings.order_interval = Duration::from_secs(3600);
-        let mut bench = Bench::new(settings);
+        let order_interval = Duration::from_secs(3600);
+        let mut bench = Bench::new(StoreSettings { order_interval, ..of_policy(policy) });
         for name in [b"a", b"b", b"c"] {
             put(&bench, name, b"value").unwrap();
         }
