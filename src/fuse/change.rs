@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Fs;
-use super::open_files::table::PendingWrite;
+use super::open_files::pending_write::PendingWrite;
 use super::threads::parked::Waited;
 use crate::at_once::at_once;
 use crate::error::{Kind, Result};

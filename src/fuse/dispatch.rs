@@ -16,8 +16,8 @@ use fuser::{
 
 use super::caller::Caller;
 use super::change::{Change, FirstTry};
-use super::namespace::dirs::set_time;
 use super::namespace::set_id;
+use super::namespace::setattr::set_time;
 use super::reply::{answer_data, answer_empty, answer_entry, errno};
 use super::{Fs, Inode};
 use crate::config::{Durability, Passthrough};

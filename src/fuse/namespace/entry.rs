@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use fuser::{FileAttr, FileType, INodeNo};
 
-use crate::error::Result;
+use crate::error::{Error, Kind, Result};
 use crate::fuse::FORGET;
 use crate::fuse::reply::negative;
 use crate::store::NodeId;
@@ -32,4 +32,8 @@ pub(in crate::fuse) struct NamedEntry<'a> {
 /// Of the first two entries of a listing, what is told without a look-up: no reference, and no attributes.
 pub(in crate::fuse) fn bare(at: u64, ino: INodeNo, kind: FileType) -> Option<Result<LookupResult>> {
     (at < FIRST_COOKIE).then(|| Ok(LookupResult::Node(FileAttr { ino, kind, ..negative() }, FORGET)))
+}
+
+pub(super) fn absent() -> Error {
+    Error::new(Kind::NotFound, "no such key")
 }

@@ -3,9 +3,12 @@
 pub(super) mod access;
 pub(super) mod attr;
 pub(super) mod by_key;
-pub(super) mod dirs;
+mod dirs;
 pub(super) mod entry;
+mod lookup;
 mod readdir;
+mod rename;
 pub(super) mod set_id;
+pub(super) mod setattr;
 mod written_names;
 pub(super) mod xattr;

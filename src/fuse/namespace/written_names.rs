@@ -7,7 +7,8 @@ use super::access::guard;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
-use crate::fuse::open_files::table::{OpenInode, PendingWrite};
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::open_files::table::OpenInode;
 use crate::os::{self, RenameHow};
 use crate::store::NodeId;
 

@@ -383,7 +383,7 @@ impl Fs {
         &self,
         who: Caller,
         id: NodeId,
-    ) -> Option<Arc<crate::fuse::open_files::table::PendingWrite>> {
+    ) -> Option<Arc<crate::fuse::open_files::pending_write::PendingWrite>> {
         let replacing = self.opens.replacing(id).into_iter().find(|w| w.opened_by(who.tid));
         replacing.or_else(|| self.opens.node(id)?.unsettled().cloned())
     }

@@ -3,7 +3,7 @@
 //! Only a file made with O_EXCL, as temporary files and locks are. A program that its writer starts with its name may read it. While it is
 //! empty it may be a lock, so everybody sees that it exists; nobody else can read it, since it may also become a value.
 
-use super::table::{Audience, PendingWrite};
+use super::pending_write::{Audience, PendingWrite};
 use crate::os::process;
 use crate::sync::Mutex;
 

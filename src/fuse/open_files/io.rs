@@ -7,7 +7,8 @@ use std::sync::atomic::Ordering;
 
 use fuser::{FileHandle, ReplyEmpty, ReplyWrite};
 
-use super::table::{Handle, OpenInode, PendingWrite};
+use super::pending_write::PendingWrite;
+use super::table::{Handle, OpenInode};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;

@@ -5,7 +5,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::table::{Handle, OpenInode, PendingWrite};
+use super::pending_write::PendingWrite;
+use super::table::{Handle, OpenInode};
 use crate::error::Result;
 use crate::fuse::Fs;
 use crate::os::{self, SetTime};

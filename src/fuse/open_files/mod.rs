@@ -9,6 +9,7 @@ mod lock_files;
 pub(super) mod open;
 mod overwrite;
 mod pending_close;
+pub(super) mod pending_write;
 mod publish;
 pub(super) mod retried_lookups;
 pub(super) mod stale_retry;

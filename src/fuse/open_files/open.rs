@@ -6,8 +6,9 @@ use std::sync::atomic::Ordering;
 
 use fuser::{BackingId, FileAttr, FileHandle, FopenFlags, Generation, INodeNo, ReplyCreate, ReplyOpen};
 
+use super::pending_write::PendingWrite;
 use super::stale_retry::tries;
-use super::table::{Handle, OpenInode, PendingWrite};
+use super::table::{Handle, OpenInode};
 use crate::error::{Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::caller::Caller;

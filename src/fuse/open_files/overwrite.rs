@@ -14,7 +14,8 @@ use std::sync::Arc;
 use fuser::FopenFlags;
 
 use super::open::{OpenReply, OpenedFile};
-use super::table::{EntryName, Handle, OpenInode, PendingWrite};
+use super::pending_write::PendingWrite;
+use super::table::{EntryName, Handle, OpenInode};
 use crate::error::Result;
 use crate::format::legacy::Span;
 use crate::fuse::Fs;

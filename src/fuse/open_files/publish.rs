@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::table::PendingWrite;
+use super::pending_write::PendingWrite;
 use crate::config::{Durability, limits};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;

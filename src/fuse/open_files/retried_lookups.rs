@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use fuser::FileType;
 
 use super::open::OpenedFile;
+use super::pending_write::PendingWrite;
 use super::stale_retry::tries;
-use super::table::PendingWrite;
 use crate::error::{Error, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::namespace::entry::LookupResult;

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::names::Moved;
+use super::rename::Moved;
 use crate::error::Result;
 use crate::format::renamed_directory::{DirectoryRename, MAX_BYTES, Target, XATTR};
 use crate::key::{Key, RecordKind};

@@ -5,5 +5,6 @@ mod followers;
 mod longest_key;
 pub(super) mod nameless;
 pub mod names;
+mod rename;
 pub mod tenant_limits;
 pub mod tenants;

@@ -1,0 +1,97 @@
+//! RENAME, and the entries that the kernel must forget after it.
+
+use fuser::{INodeNo, RenameFlags};
+
+use super::entry::absent;
+use crate::error::{Error, Kind, Result};
+use crate::fuse::caller::Caller;
+use crate::fuse::{Fs, Inode};
+use crate::os::RenameHow;
+
+impl Fs {
+    /// RENAME. A value that the caller's process is still writing is published under its new name.
+    pub(in crate::fuse) fn rename(
+        &self,
+        who: Caller,
+        from: (INodeNo, &[u8]),
+        to: (INodeNo, &[u8]),
+        flags: RenameFlags,
+    ) -> Result<()> {
+        let (from, to) = (self.named(who, from.0, from.1)?, self.named(who, to.0, to.1)?);
+        self.movable_by_key(&from, &to)?;
+        let (from, to) = ((from.dir, &*from.name), (to.dir, &*to.name));
+        let how = rename_how(flags)?;
+        self.store.give_way(to.0, to.1)?;
+        if how != RenameHow::Exchange {
+            self.refuse_unfinished(self.store.child(to.0, to.1))?;
+            self.refuse_anothers(who, to.0, to.1)?;
+        }
+        if how == RenameHow::NoReplace {
+            self.refuse_taken(to.0, to.1)?;
+        }
+        let creating = self.opens.all_creating(from.0, from.1);
+        let own = creating.into_iter().rev().find(|o| o.unsettled().is_some_and(|w| w.is_named_for(who.tid)));
+        let own = own.and_then(|open| open.unsettled().cloned().map(|writing| (open, writing)));
+        let id = match (self.store.child(from.0, from.1), &own) {
+            (Some(id), _) => id,
+            (None, Some((open, writing))) => {
+                return self.rename_unpublished(open, writing, from, to, (how, who));
+            }
+            (None, None) => return Err(absent()),
+        };
+        let rename = || {
+            self.store.rename_by(from, to, how, who.opener())?;
+            step!("rename.unnoted");
+            Ok(())
+        };
+        let exchanged = if how == RenameHow::Exchange { self.store.child(to.0, to.1) } else { None };
+        match exchanged {
+            Some(other) => self.inodes.exchange_nodes([id, other], rename)?,
+            None => self.inodes.move_node(id, to, rename)?,
+        }
+        self.move_writings(from, to, how)?;
+        if let Some((_, writing)) = own {
+            // Somebody else has published another value under the old name.
+            self.publish(&writing, true)?;
+        }
+        self.cache.listing_changed(from.0);
+        self.cache.listing_changed(to.0);
+        step!("rename.answer");
+        Ok(())
+    }
+
+    /// Whether the kernel moves an entry that it should have forgotten: it may be of a value that was replaced.
+    pub(in crate::fuse) fn moved_stale_entry(&self, from: (INodeNo, &[u8]), to: (INodeNo, &[u8])) -> bool {
+        let stale = |at: (INodeNo, &[u8])| match self.inode(at.0) {
+            Inode::Node(dir) => self.cache.is_stale(dir, at.1),
+            // Nothing below `by-key` is remembered, but what was moved there was.
+            Inode::Virtual(_) => true,
+        };
+        stale(from) || stale(to)
+    }
+
+    /// Has the kernel forget an entry at its new name, and below `by-key` also what was exchanged for it, once whatever
+    /// it is doing there is done.
+    pub(in crate::fuse) fn forget_moved(&self, from: (INodeNo, &[u8]), to: (INodeNo, &[u8])) {
+        let exchanged = Some(from).filter(|at| matches!(self.inode(at.0), Inode::Virtual(_)));
+        for (parent, name) in exchanged.into_iter().chain([to]) {
+            self.cache.invalidate(crate::fuse::kernel_cache::invalidate::Invalidation::Entry {
+                parent,
+                name: name.into(),
+                then: None,
+            });
+        }
+    }
+}
+
+fn rename_how(flags: RenameFlags) -> Result<RenameHow> {
+    if flags.is_empty() {
+        Ok(RenameHow::Replace)
+    } else if flags == RenameFlags::RENAME_NOREPLACE {
+        Ok(RenameHow::NoReplace)
+    } else if flags == RenameFlags::RENAME_EXCHANGE {
+        Ok(RenameHow::Exchange)
+    } else {
+        Err(Error::new(Kind::Invalid, "no such way of renaming"))
+    }
+}
