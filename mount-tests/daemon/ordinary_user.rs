@@ -54,3 +54,29 @@ fn root_is_told_to_ask_as_the_user_who_mounted() {
     let Some(said) = on_machine(script) else { return };
     assert!(said.contains("run this as the user who mounted it"), "{said}");
 }
+
+/// Without root, the daemon is itself subject to the modes that it keeps.
+#[test]
+fn no_mode_keeps_the_daemon_from_its_own_records() {
+    let script = r#"
+        user fencefs mount store mnt
+        user bash -ec 'cd mnt/default; echo v > ../../source
+            for mode in 0 200 400 555; do
+                mkdir d; install -m $mode ../../source d/copied; echo v > d/changed; chmod $mode d/changed
+                (umask $(printf %o $((0777 & ~0$mode))); echo v > d/made; mkdir d/directory)
+                mv d/made d/moved; touch d/moved; mv d $mode
+                mkdir ../$mode; echo v > ../$mode/k; chmod $mode ../$mode
+            done; mkdir -m 500 ../new'
+        modes() { user sh -c 'cd mnt; stat -c "%n %a" * default/*/*'; }
+        modes > before
+        for end in 'user fencefs umount mnt; user fencefs fsck store >&2' 'ends KILL'; do
+            eval "$end"; user fencefs mount store mnt; modes | diff before -
+        done
+        user bash -ec 'fencefs remove-all mnt --global >&2; chmod 700 mnt/0; echo w > mnt/0/k; chmod 0 mnt/0/k; chmod 600 mnt/0/k; cat mnt/0/k'
+        grep -e '^0' -e ^new -e /0/ -e /555/ before"#;
+    let Some(said) = on_machine(script) else { return };
+    let hidden = "default/0/changed 0\ndefault/0/copied 0\ndefault/0/directory 0\ndefault/0/moved 0\n";
+    let read_only =
+        "default/555/changed 555\ndefault/555/copied 555\ndefault/555/directory 555\ndefault/555/moved 444\n";
+    assert_eq!(said, format!("w\n0 0\nnew 500\n{hidden}{read_only}"));
+}

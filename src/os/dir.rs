@@ -11,6 +11,7 @@ use rustix::io::Errno;
 
 use super::failed::{failed, path_of};
 use super::file::{Attr, FsSpace};
+use super::owner::{as_owner, widened, with_true_modes};
 use crate::error::{Error, Result};
 
 /// An open directory. All access to the store goes through one of these.
@@ -86,7 +87,8 @@ impl Dir {
     /// Opens a file once more for reading, so that its access time stays as it is.
     pub fn reopen_unmarked(file: &File) -> Result<File> {
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        unmarked(OFlags::RDONLY | OFlags::CLOEXEC, |flags| rustix::fs::open(&*path, flags, Mode::empty()))
+        let open = |flags| as_owner(file, || rustix::fs::open(&*path, flags, Mode::empty()));
+        unmarked(OFlags::RDONLY | OFlags::CLOEXEC, open)
             .map(File::from)
             .map_err(|e| Error::os("cannot open a value once more", e))
     }
@@ -138,7 +140,14 @@ impl Dir {
         let name = name.as_ref();
         let access = if write { OFlags::RDWR } else { OFlags::RDONLY };
         let flags = access | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-        match rustix::fs::openat2(&self.0, OsStr::from_bytes(name), flags, Mode::empty(), BENEATH) {
+        let open =
+            |flags| rustix::fs::openat2(&self.0, OsStr::from_bytes(name), flags, Mode::empty(), BENEATH);
+        let opened = match open(flags) {
+            Err(Errno::ACCESS) => open(OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC)
+                .and_then(|denied| widened(denied, || open(flags))),
+            opened => opened,
+        };
+        match opened {
             Ok(fd) => Ok(Some(File::from(fd))),
             Err(rustix::io::Errno::NOENT) => Ok(None),
             Err(e) => Err(self.failed("cannot open", name, e)),
@@ -262,7 +271,9 @@ impl Dir {
     pub fn stat(&self, name: impl AsRef<[u8]>) -> Result<Option<Attr>> {
         call!("stat");
         let name = name.as_ref();
-        match rustix::fs::statat(&self.0, OsStr::from_bytes(name), AtFlags::SYMLINK_NOFOLLOW) {
+        match with_true_modes(|| {
+            rustix::fs::statat(&self.0, OsStr::from_bytes(name), AtFlags::SYMLINK_NOFOLLOW)
+        }) {
             Ok(st) => Ok(Some(Attr::from(st))),
             Err(rustix::io::Errno::NOENT) => Ok(None),
             Err(e) => Err(self.failed("cannot stat", name, e)),

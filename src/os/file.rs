@@ -8,6 +8,7 @@ use rustix::fs::{AtFlags, Gid, Mode, SeekFrom, StatxFlags, Timestamps, Uid, Xatt
 use rustix::io::Errno;
 
 use super::failed::failed;
+use super::owner::{as_owner, with_true_modes};
 use crate::error::{Error, Result};
 
 /// How long a file that lacks blocks is waited for: in ever longer pauses, from the first to the last.
@@ -153,7 +154,7 @@ pub enum SetTime {
 /// Attributes of an open file, asked once: it may be told to have fewer blocks than a moment before and after.
 pub fn stat_unsettled(fd: impl AsFd) -> Result<Attr> {
     call!("stat");
-    rustix::fs::fstat(&fd).map(Attr::from).map_err(|e| failed("cannot stat", &fd, e))
+    with_true_modes(|| rustix::fs::fstat(&fd)).map(Attr::from).map_err(|e| failed("cannot stat", &fd, e))
 }
 
 /// When a file was made, which nobody can set; where the filesystem does not know, when anything of it last changed.
@@ -200,14 +201,14 @@ fn has_no_hole(fd: impl AsFd, size_bytes: u64) -> rustix::io::Result<bool> {
 /// Sets permission bits.
 pub fn chmod(fd: impl AsFd, mode: u32) -> Result<()> {
     call!("chmod");
-    rustix::fs::fchmod(&fd, Mode::from_raw_mode(mode & 0o7777))
+    with_true_modes(|| rustix::fs::fchmod(&fd, Mode::from_raw_mode(mode & 0o7777)))
         .map_err(|e| failed("cannot change the mode of", &fd, e))
 }
 
 /// Sets owner and group; `None` leaves one as it is.
 pub fn chown(fd: impl AsFd, uid: Option<u32>, gid: Option<u32>) -> Result<()> {
     call!("chown");
-    rustix::fs::fchown(&fd, uid.map(Uid::from_raw), gid.map(Gid::from_raw))
+    with_true_modes(|| rustix::fs::fchown(&fd, uid.map(Uid::from_raw), gid.map(Gid::from_raw)))
         .map_err(|e| failed("cannot change the owner of", &fd, e))
 }
 
@@ -305,7 +306,7 @@ pub enum XattrMode {
 pub fn xattr_get(fd: impl AsFd, name: &str, max_bytes: usize) -> Result<Option<Vec<u8>>> {
     call!("getxattr");
     let mut buf = Vec::with_capacity(max_bytes);
-    match rustix::fs::fgetxattr(&fd, name, rustix::buffer::spare_capacity(&mut buf)) {
+    match as_owner(&fd, || rustix::fs::fgetxattr(&fd, name, rustix::buffer::spare_capacity(&mut buf))) {
         Ok(_) => Ok(Some(buf)),
         Err(Errno::NODATA) => Ok(None),
         Err(e) => Err(failed(format!("cannot read attribute {name} of"), &fd, e)),
@@ -320,7 +321,7 @@ pub fn xattr_set(fd: impl AsFd, name: &str, value: &[u8], mode: XattrMode) -> Re
         XattrMode::Create => XattrFlags::CREATE,
         XattrMode::Replace => XattrFlags::REPLACE,
     };
-    rustix::fs::fsetxattr(&fd, name, value, flags)
+    as_owner(&fd, || rustix::fs::fsetxattr(&fd, name, value, flags))
         .map_err(|e| failed(format!("cannot set attribute {name} of"), &fd, e))
 }
 
@@ -345,7 +346,7 @@ pub fn xattr_list(fd: impl AsFd) -> Result<Vec<String>> {
 /// Removes an extended attribute; whether it was set.
 pub fn xattr_remove(fd: impl AsFd, name: &str) -> Result<bool> {
     call!("removexattr");
-    match rustix::fs::fremovexattr(&fd, name) {
+    match as_owner(&fd, || rustix::fs::fremovexattr(&fd, name)) {
         Ok(()) => Ok(true),
         Err(Errno::NODATA) => Ok(false),
         Err(e) => Err(failed(format!("cannot remove attribute {name} of"), &fd, e)),

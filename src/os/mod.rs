@@ -15,6 +15,7 @@ mod in_place;
 pub mod kernel;
 mod lease;
 pub mod namespace;
+mod owner;
 pub mod process;
 mod reopen;
 mod waited;

@@ -6,13 +6,14 @@ use std::os::unix::fs::FileExt;
 
 use rustix::fs::{Mode, OFlags};
 
+use super::owner::as_owner;
 use crate::error::{Error, Result};
 
 /// Opens a file once more, for reading and writing.
 pub fn reopen_to_write(file: &File) -> Result<File> {
     call!("open");
     let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-    rustix::fs::open(format!("/proc/self/fd/{}", file.as_raw_fd()), flags, Mode::empty())
+    as_owner(file, || rustix::fs::open(format!("/proc/self/fd/{}", file.as_raw_fd()), flags, Mode::empty()))
         .map(File::from)
         .map_err(|e| Error::os("cannot open a value once more", e))
 }

@@ -100,7 +100,7 @@ impl Store {
         let stop = recovery::checkpoint::take_mark(&data)?;
         let disk = disk::Disk::open(data)?;
         let quota = settings.quota.size_bytes.unwrap_or(disk.data().space()?.total_bytes / 10 * 9);
-        let root_attr = namespace::tenants::dir_attr(&disk.tenants().attr()?);
+        let root_attr = namespace::top_mode::top_attr(disk.tenants())?;
         let policy = if settings.evicts { evict::new } else { evict::keeping_all };
         let order = evict::Order::new(policy(settings.policy, settings.evict));
         let store = Arc::new(Store {

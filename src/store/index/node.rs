@@ -2,7 +2,7 @@
 
 use super::children::Children;
 use crate::key::RecordKind;
-use crate::os::{FileHandle, Timespec};
+use crate::os::{Attr, FileHandle, Timespec};
 use crate::store::evict::Slot;
 
 /// A node for as long as anyone may ask for it: slot number and the slot's generation. The uppermost eight bits are
@@ -88,6 +88,20 @@ pub struct DirAttr {
     pub mtime: Timespec,
     /// Last change of anything.
     pub ctime: Timespec,
+}
+
+impl DirAttr {
+    /// Those of its record, or of the directory itself.
+    pub fn of(a: &Attr) -> DirAttr {
+        DirAttr {
+            mode: a.mode & 0o7777,
+            uid: a.uid,
+            gid: a.gid,
+            atime: a.atime,
+            mtime: a.mtime,
+            ctime: a.ctime,
+        }
+    }
 }
 
 /// The part of a node that only directories have.

@@ -8,3 +8,4 @@ pub mod names;
 mod rename;
 pub mod tenant_limits;
 pub mod tenants;
+pub(super) mod top_mode;

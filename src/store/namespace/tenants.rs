@@ -10,13 +10,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use super::tenant_limits::TenantLimits;
+use super::top_mode::{set_top_mode, top_attr};
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::key::{DEFAULT_TENANT, Epoch, RecordKind, Tenant};
-use crate::os::{self, Attr, Dir, EntryType, Timespec};
+use crate::os::{Dir, EntryType, Timespec};
 use crate::scope::Generation;
 use crate::store::index::home::TenantEpoch;
-use crate::store::index::{DirAttr, Directory, NodeId, ROOT};
+use crate::store::index::{Directory, NodeId, ROOT};
 use crate::store::removal::fence::Fence;
 use crate::store::{Event, Store};
 
@@ -29,10 +30,6 @@ pub(in crate::store) fn older_than_the_data(path: &str, known: Epoch) -> Error {
             layout::LEDGER
         ),
     )
-}
-
-pub(in crate::store) fn dir_attr(a: &Attr) -> DirAttr {
-    DirAttr { mode: a.mode & 0o7777, uid: a.uid, gid: a.gid, atime: a.atime, mtime: a.mtime, ctime: a.ctime }
 }
 
 impl Store {
@@ -68,7 +65,7 @@ impl Store {
             top.sync()?;
             self.disk.tenants().sync()?;
         }
-        let attr = dir_attr(&top.attr()?);
+        let attr = top_attr(&top)?;
         let limits = TenantLimits::read(&top, tenant)?;
         if limits.ttl_seconds.is_some() {
             self.ttls.note_tenant();
@@ -150,8 +147,8 @@ impl Store {
         if self.index.lock().child(ROOT, name).is_some() {
             return Err(Error::new(Kind::Exists, format!("tenant {tenant} exists")));
         }
-        let top = self.disk.tenants().ensure_dir(name, mode)?;
-        os::chmod(&top, mode)?;
+        let top = self.disk.tenants().ensure_dir(name, mode | 0o700)?;
+        set_top_mode(&top, mode)?;
         self.disk.own(&top, uid, gid)?;
         drop(top);
         self.adopt_tenant(&tenant)
@@ -169,9 +166,9 @@ impl Store {
             (index.dir(tenant.node)?.attr, TenantLimits::of(tenant))
         };
         log::warn!("the directory of tenant {} was missing and is made again, empty", home.tenant);
-        let top = self.disk.tenants().ensure_dir(home.tenant.as_str(), attr.mode)?;
+        let top = self.disk.tenants().ensure_dir(home.tenant.as_str(), attr.mode | 0o700)?;
         self.disk.own(&top, attr.uid, attr.gid)?;
-        os::chmod(&top, attr.mode)?;
+        set_top_mode(&top, attr.mode)?;
         limits.write(&top, &TenantLimits::default())?;
         self.disk.tenants().sync()?;
         Ok(top)
@@ -194,15 +191,6 @@ impl Store {
             "the records of tenant {} were taken away under the mount; what it had is a miss",
             home.tenant
         );
-        Ok(())
-    }
-
-    /// A user's daemon is kept out of a directory by its mode, as its owner is: it keeps such a one open.
-    pub(in crate::store) fn keep_within_reach(&self, home: &TenantEpoch, mode: Option<u32>) -> Result<()> {
-        if self.disk.daemon_uid() != 0 && mode.is_some_and(|mode| mode & 0o500 != 0o500) {
-            home.top.keep()?;
-            home.dir.keep()?;
-        }
         Ok(())
     }
 

@@ -15,7 +15,6 @@ use crate::store::Store;
 use crate::store::evict::Heat;
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::{DirAttr, Directory, Index, NodeId};
-use crate::store::namespace::tenants::dir_attr;
 
 /// The nanosecond of a record's last change, not below any rank.
 fn changed(attr: &Attr) -> u64 {
@@ -109,7 +108,7 @@ impl Batch {
         };
         self.keys.extend_from_slice(key);
         match seen.kind {
-            RecordKind::Directory => self.dirs.push((row, dir_attr(seen.attr))),
+            RecordKind::Directory => self.dirs.push((row, DirAttr::of(seen.attr))),
             RecordKind::File | RecordKind::Symlink => self.values.push(row),
         }
         Ok(())

@@ -10,8 +10,8 @@ use crate::key::RecordKind;
 use crate::os::{self, Attr, RenameHow, SetTime};
 use crate::store::Store;
 use crate::store::index::home::TenantEpoch;
-use crate::store::index::{NodeId, NodeState};
-use crate::store::namespace::tenants::dir_attr;
+use crate::store::index::{DirAttr, NodeId, NodeState};
+use crate::store::namespace::top_mode::{set_top_mode, top_attr};
 use crate::store::record_file::{RecordLookup, RecordPath, absent};
 
 /// Changes of attributes; `None` leaves one as it is.
@@ -55,24 +55,21 @@ impl Store {
     }
 
     fn set_dir_attr(&self, id: NodeId, set: &SetAttr) -> Result<()> {
-        let after = if id == crate::store::index::ROOT {
-            apply(&**self.disk.tenants(), set)?;
-            self.disk.tenants().attr()?
+        let mut attr = if id == crate::store::index::ROOT {
+            set_top_attr(self.disk.tenants(), set)?
         } else if self.index.lock().is_tenant_dir(id.slot()) {
             let home = Arc::clone(&self.index.lock().tenant_of(id)?.home);
-            self.keep_within_reach(&home, set.mode)?;
-            home.top.with(|top| apply(top, set).and_then(|()| top.attr()))?
+            home.top.with(|top| set_top_attr(top, set))?
         } else {
             let file = self.directory_record(id)?;
             // A change of owner takes the set-id bits from a file, as this record is, and leaves a directory its own.
             let changes_owner = set.uid.is_some() || set.gid.is_some();
             let kept = if changes_owner { Some(os::stat(&file)?.mode & 0o7777) } else { None };
             apply(&file, &SetAttr { mode: set.mode.or(kept), ..*set })?;
-            os::stat(&file)?
+            DirAttr::of(&os::stat(&file)?)
         };
         let mut index = self.index.lock();
         let dir = index.dir_mut(id)?;
-        let mut attr = dir_attr(&after);
         // The disk's times are behind those in memory, unless they were set just now.
         if set.atime == SetTime::Keep {
             attr.atime = dir.attr.atime;
@@ -248,6 +245,13 @@ pub fn apply(fd: impl std::os::fd::AsFd, set: &SetAttr) -> Result<()> {
         os::set_times(&fd, set.atime, set.mtime)?;
     }
     Ok(())
+}
+
+/// The same for the root or a tenant; what it shows then.
+fn set_top_attr(top: &os::Dir, set: &SetAttr) -> Result<DirAttr> {
+    apply(top, &SetAttr { mode: None, ..*set })?;
+    set.mode.map_or(Ok(()), |mode| set_top_mode(top, mode))?;
+    top_attr(top)
 }
 
 impl From<&Attr> for Owner {

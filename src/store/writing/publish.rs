@@ -19,8 +19,7 @@ use crate::store::Store;
 use crate::store::evict::Opener;
 use crate::store::index::expiry::Life;
 use crate::store::index::home::TenantEpoch;
-use crate::store::index::{Directory, NodeId};
-use crate::store::namespace::tenants::dir_attr;
+use crate::store::index::{DirAttr, Directory, NodeId};
 use crate::store::record_file::RecordPath;
 use crate::store::space::quota::SpaceRequest;
 
@@ -208,7 +207,7 @@ impl Store {
                 os::chmod(&file, owner.mode)?;
             }
             Ok(match kind {
-                RecordKind::Directory => Some(Directory::new(dir_attr(&os::stat(&file)?), true)),
+                RecordKind::Directory => Some(Directory::new(DirAttr::of(&os::stat(&file)?), true)),
                 RecordKind::File | RecordKind::Symlink => None,
             })
         })();

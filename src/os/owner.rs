@@ -1,0 +1,44 @@
+//! The owner's access to a file whose mode denies it.
+//!
+//! A record has its value's mode, and a daemon without root is bound by that: it could not name a read-only value in its attribute, nor
+//! validate an unreadable one. So after EACCES it adds the owner's read and write bits for one call. A crash in between leaves them set.
+
+use std::os::fd::{AsFd, AsRawFd};
+
+use parking_lot::RwLock;
+use rustix::fs::{FileType, Mode};
+use rustix::io::{Errno, Result};
+
+/// Written while a mode has been widened.
+static MODES: RwLock<()> = RwLock::new(());
+
+/// Makes a call that reads or sets a mode, at a moment when all modes are the true ones.
+pub(super) fn with_true_modes<T>(call: impl FnOnce() -> T) -> T {
+    let _unwidened = MODES.read();
+    call()
+}
+
+/// Makes a call on an open file, whatever the file's mode denies its owner.
+pub(super) fn as_owner<T>(file: impl AsFd, mut call: impl FnMut() -> Result<T>) -> Result<T> {
+    match call() {
+        Err(Errno::ACCESS) => widened(file, call),
+        done => done,
+    }
+}
+
+/// Repeats a call that was denied. The file may be open with O_PATH.
+pub(super) fn widened<T>(file: impl AsFd, call: impl FnOnce() -> Result<T>) -> Result<T> {
+    let _alone = MODES.write();
+    let stat = rustix::fs::fstat(&file)?;
+    let (mode, needed) = (Mode::from_raw_mode(stat.st_mode), Mode::RUSR | Mode::WUSR);
+    let is_own_file = stat.st_uid == rustix::process::geteuid().as_raw()
+        && FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
+    if !is_own_file || mode.contains(needed) {
+        return call();
+    }
+    let path = format!("/proc/self/fd/{}", file.as_fd().as_raw_fd());
+    rustix::fs::chmod(&path, mode | needed)?;
+    let done = call();
+    rustix::fs::chmod(&path, mode)?;
+    done
+}
