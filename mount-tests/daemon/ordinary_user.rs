@@ -40,6 +40,15 @@ fn fusermount_alone_serves_every_way_to_end_a_mount() {
 }
 
 #[test]
+fn a_dead_mount_is_replaced() {
+    let script = "
+        user fencefs mount store mnt; user sh -c 'echo v > mnt/default/k'
+        for again in 1 2 3; do ends KILL; user fencefs mount store mnt; done; mounted; user cat mnt/default/k";
+    let Some(said) = on_machine(script) else { return };
+    assert_eq!(said, "1\nv\n");
+}
+
+#[test]
 fn without_a_helper_the_missing_package_is_named_and_no_store_is_made() {
     let script = "
         user fencefs mount store mnt; rm ../bin/fusermount; user mkdir other

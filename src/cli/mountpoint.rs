@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::FlockOperation;
@@ -27,8 +26,6 @@ pub(super) struct MountPaths {
     pub(super) store: PathBuf,
     /// The mountpoint: absolute, an existing directory.
     pub(super) mountpoint: PathBuf,
-    /// The device of the directory that the mount will cover, or of the dead mount that it will replace.
-    pub(super) covered_device: u64,
     /// The connection of a dead mount at the mountpoint: it stays until the new one answers, so that nobody writes to the directory
     /// below.
     pub(super) replaced: Option<u32>,
@@ -37,12 +34,7 @@ pub(super) struct MountPaths {
 impl MountPaths {
     /// One that was checked by another process, which gives both paths as they are here.
     pub(super) fn given(store: &Path, mountpoint: &Path) -> Self {
-        MountPaths {
-            store: store.to_owned(),
-            mountpoint: mountpoint.to_owned(),
-            covered_device: 0,
-            replaced: None,
-        }
+        MountPaths { store: store.to_owned(), mountpoint: mountpoint.to_owned(), replaced: None }
     }
 }
 
@@ -60,10 +52,9 @@ pub(super) fn prepare(store: &Path, mountpoint: &Path) -> Result<MountPaths> {
     let what = format!("cannot mount at {}", mountpoint.display());
     let mountpoint = resolve(mountpoint)?;
     let replaced = dead_mount(&mountpoint)?;
-    let covered_device = match replaced {
-        Some(number) => rustix::fs::makedev(0, number),
-        None => covered(&what, &mountpoint)?,
-    };
+    if replaced.is_none() {
+        require_directory(&what, &mountpoint)?;
+    }
     let store = resolve_new(store)?;
     let mounts = mountinfo::read()?;
     let live = mountinfo::topmost(&mounts, &mountpoint).filter(|m| m.is_fencefs() && replaced.is_none());
@@ -77,11 +68,10 @@ pub(super) fn prepare(store: &Path, mountpoint: &Path) -> Result<MountPaths> {
     }
     refuse_nesting(&what, &store, &mountpoint)?;
     refuse_another_store(&what, &mountpoint)?;
-    Ok(MountPaths { store, mountpoint, covered_device, replaced })
+    Ok(MountPaths { store, mountpoint, replaced })
 }
 
-/// The device of the directory that a mount is to cover.
-fn covered(what: &str, mountpoint: &Path) -> Result<u64> {
+fn require_directory(what: &str, mountpoint: &Path) -> Result<()> {
     let meta = match fs::metadata(mountpoint) {
         Ok(meta) => meta,
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
@@ -92,7 +82,7 @@ fn covered(what: &str, mountpoint: &Path) -> Result<u64> {
     if !meta.is_dir() {
         return Err(Error::new(Kind::NotDirectory, format!("{what}: it is not a directory")));
     }
-    Ok(meta.dev())
+    Ok(())
 }
 
 /// A mount would hide a store that is there, or a part of one: the arguments were given the other way round.

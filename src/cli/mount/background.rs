@@ -6,7 +6,6 @@
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, channel};
@@ -16,6 +15,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use rustix::process::{Signal, set_parent_process_death_signal};
 
+use crate::cli::mountinfo::{self, MountEntry};
 use crate::cli::mountpoint;
 use crate::cli::mountpoint::MountPaths;
 use crate::cli::{one_line, progress};
@@ -221,15 +221,16 @@ fn died(status: ExitStatus, stderr: &[u8]) -> Error {
     Error::new(Kind::Invalid, sentence)
 }
 
-/// Waits until the mountpoint is another device than before: the daemon answered for its root.
+/// Waits until the daemon has answered for its root. The device's number says nothing: a dead mount's is given out again.
 fn answers(place: &MountPaths) -> Result<()> {
     let (send, receive) = channel();
     let mountpoint = place.mountpoint.clone();
     // In a thread: a daemon that hangs would take this one along.
-    std::thread::spawn(move || drop(send.send(std::fs::metadata(mountpoint).map(|meta| meta.dev()))));
+    std::thread::spawn(move || drop(send.send(std::fs::metadata(mountpoint))));
     let at = place.mountpoint.display();
+    let is_ours = |m: &MountEntry| m.is_fencefs() && m.mountpoint == place.mountpoint;
     match receive.recv_timeout(ANSWER_WAIT) {
-        Ok(Ok(device)) if device != place.covered_device => Ok(()),
+        Ok(Ok(_)) if mountinfo::read()?.iter().any(is_ours) => Ok(()),
         Ok(Ok(_)) => {
             Err(Error::new(Kind::NotFound, format!("the mount at {at} is gone again: somebody unmounted it")))
         }
@@ -243,8 +244,8 @@ fn answers(place: &MountPaths) -> Result<()> {
 
 /// Takes away a mount whose daemon is dead or deaf.
 fn clean_up(place: &MountPaths) {
-    let Ok(mounts) = crate::cli::mountinfo::read() else { return };
-    let ours = crate::cli::mountinfo::topmost(&mounts, &place.mountpoint);
+    let Ok(mounts) = mountinfo::read() else { return };
+    let ours = mountinfo::topmost(&mounts, &place.mountpoint);
     let ours =
         ours.filter(|m| m.is_fencefs() && m.source == place.store && place.replaced != Some(m.device.1));
     if let Some(mount) = ours

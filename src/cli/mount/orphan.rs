@@ -109,7 +109,7 @@ pub(super) fn find(store: &Path, mountpoint: &Path) -> Result<Option<Orphan>> {
     let served = served.ok_or_else(|| cannot("the kernel does not let its connection be shared"))?;
     // Of its own: what the daemon has taken and not answered must fail when that dies.
     let device = device::clone_connection(std::os::fd::AsFd::as_fd(&served))?;
-    let place = MountPaths { store, mountpoint, covered_device: 0, replaced: Some(number) };
+    let place = MountPaths { store, mountpoint, replaced: Some(number) };
     Ok(Some(Orphan { pid, process, place, device, handed, answer, known }))
 }
 
