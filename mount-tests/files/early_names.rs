@@ -53,6 +53,17 @@ fn a_directory_is_removed_with_what_others_create_in_it() {
     });
 }
 
+#[test]
+fn a_directory_does_not_replace_a_file_that_is_being_created() {
+    each(|m| {
+        let (mut a, mut b) = (m.peer(), m.peer());
+        a.run("f = open(M + '/f', 'w'); f.write('value'); f.flush()");
+        assert_eq!(b.error("os.mkdir(M + '/d'); os.rename(M + '/d', M + '/f')"), "ENOTDIR");
+        a.run("f.close()");
+        assert_eq!(b.text("read(M + '/f')"), "value");
+    });
+}
+
 /// It is there for all, and nobody takes it for a value.
 #[test]
 fn a_lock_that_is_held_open_is_there_for_everybody() {

@@ -29,6 +29,10 @@ impl Fs {
         if how == RenameHow::NoReplace {
             self.refuse_taken(to.0, to.1)?;
         }
+        let is_directory = || self.store.child(from.0, from.1).is_some_and(|id| self.store.is_directory(id));
+        if how == RenameHow::Replace && !self.opens.writings_at(to.0, to.1).is_empty() && is_directory() {
+            return Err(Error::new(Kind::NotDirectory, "somebody is writing a file under that name"));
+        }
         let creating = self.opens.all_creating(from.0, from.1);
         let own = creating.into_iter().rev().find(|o| o.unsettled().is_some_and(|w| w.is_named_for(who.tid)));
         let own = own.and_then(|open| open.unsettled().cloned().map(|writing| (open, writing)));
