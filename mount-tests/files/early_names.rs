@@ -109,6 +109,8 @@ fn a_temporary_file_is_there_for_the_program_that_is_given_its_name() {
         a.run("os.fsync(f.fileno())");
         assert_eq!(other.text(&format!("read('{name}')")), "hi there");
         a.run("f.close(); assert os.listdir(M) == []");
+        a.run("fd, name = tempfile.mkstemp(dir=M); os.write(fd, b'moved'); subprocess.check_call(['mv', name, M + '/k'])");
+        assert_eq!(other.text("read(M + '/k')"), "moved");
         // An ordinary value is no temporary file.
         a.run("f = open(M + '/half', 'w'); f.write('part'); f.flush(); assert out('cat', f.name) == b''");
     });

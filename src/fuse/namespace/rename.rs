@@ -9,7 +9,7 @@ use crate::fuse::{Fs, Inode};
 use crate::os::RenameHow;
 
 impl Fs {
-    /// RENAME. A value that the caller's process is still writing is published under its new name.
+    /// RENAME. A value that the caller's process is still writing, or was handed, is published under its new name.
     pub(in crate::fuse) fn rename(
         &self,
         who: Caller,
@@ -34,7 +34,7 @@ impl Fs {
             return Err(Error::new(Kind::NotDirectory, "somebody is writing a file under that name"));
         }
         let creating = self.opens.all_creating(from.0, from.1);
-        let own = creating.into_iter().rev().find(|o| o.unsettled().is_some_and(|w| w.is_named_for(who.tid)));
+        let own = creating.into_iter().rev().find(|o| o.unsettled().is_some_and(|w| w.is_read_by(who.tid)));
         let own = own.and_then(|open| open.unsettled().cloned().map(|writing| (open, writing)));
         let id = match (self.store.child(from.0, from.1), &own) {
             (Some(id), _) => id,

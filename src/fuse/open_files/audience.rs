@@ -23,7 +23,7 @@ fn note(processes: &Mutex<Vec<u32>>, process: u32) {
 
 impl PendingWrite {
     /// Whether what is written so far is for a thread to read by the file's name.
-    pub(super) fn is_read_by(&self, tid: u32) -> bool {
+    pub(in crate::fuse) fn is_read_by(&self, tid: u32) -> bool {
         let is_lock_file = || self.read_write && self.is_empty();
         self.is_named_for(tid) || self.is_handed_to(tid) || (is_lock_file() && self.is_inherited_by(tid))
     }

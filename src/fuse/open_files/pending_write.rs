@@ -115,7 +115,7 @@ impl PendingWrite {
 
     /// Whether the name that it will have is there for a thread already: for those of the processes that opened it. Callers of whom
     /// nothing is known are all taken for one, since its writer may rename it.
-    pub(in crate::fuse) fn is_named_for(&self, tid: u32) -> bool {
+    pub(super) fn is_named_for(&self, tid: u32) -> bool {
         self.opened_by(tid) || (tid == 0 && self.openers.lock().contains(&tid))
     }
 
