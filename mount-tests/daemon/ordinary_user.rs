@@ -58,6 +58,18 @@ fn without_a_helper_the_missing_package_is_named_and_no_store_is_made() {
 }
 
 #[test]
+fn a_helper_that_is_not_there_and_anothers_mount_are_named() {
+    let script = "
+        FUSERMOUNT_PATH=/nowhere user fencefs mount store mnt 2>&1 || fencefs mount roots mnt
+        user fencefs umount mnt 2>&1 || fencefs umount mnt";
+    let Some(said) = on_machine(script) else { return };
+    assert!(
+        said.contains("FUSERMOUNT_PATH is /nowhere") && said.contains("the user who mounted it"),
+        "{said}"
+    );
+}
+
+#[test]
 fn root_is_told_to_ask_as_the_user_who_mounted() {
     let script = "user fencefs mount store mnt; fencefs status mnt 2>&1 || user fencefs umount mnt";
     let Some(said) = on_machine(script) else { return };

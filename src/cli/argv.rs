@@ -30,6 +30,9 @@ pub(super) fn normalise(mut argv: Vec<OsString>) -> Argv {
         }
         argv.retain(|a| !is_flag_of_mount(a));
         argv.insert(1, "mount".into());
+    } else if argv.len() == 2 && argv[1] == "-v" {
+        // Only alone: before a command it is meant as "verbose", and printing the version instead would pass for success.
+        argv[1] = "--version".into();
     } else if argv.len() >= 3 && argv[1].as_bytes().contains(&b'/') {
         // mount.fuse3 adds `dev,suid` where nobody has said anything of them.
         for at in (2..argv.len()).filter(|at| argv[at - 1] == "-o").collect::<Vec<_>>() {
@@ -87,6 +90,12 @@ mod tests {
         // Here it was written by a person.
         let asked = normalised(&["/sbin/mount.fuse.fencefs", "/s", "/m", "-o", "rw,suid"]);
         assert_eq!(asked, run(&["/sbin/mount.fuse.fencefs", "mount", "/s", "/m", "-o", "rw,suid"]));
+    }
+
+    #[test]
+    fn a_small_v_asks_for_the_version_only_alone() {
+        assert_eq!(normalised(&["fencefs", "-v"]), run(&["fencefs", "--version"]));
+        assert_eq!(normalised(&["fencefs", "-v", "umount", "/m"]), run(&["fencefs", "-v", "umount", "/m"]));
     }
 
     #[test]

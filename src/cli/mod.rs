@@ -57,7 +57,7 @@ mod watch;
 )]
 struct Cli {
     /// Print version
-    #[arg(short = 'V', short_alias = 'v', long, action = clap::ArgAction::Version)]
+    #[arg(short = 'V', long, action = clap::ArgAction::Version)]
     version: Option<bool>,
     #[command(subcommand)]
     command: Command,
@@ -288,6 +288,8 @@ mod tests {
             &["mount", "/s", "/m", "-o", "help"],
             &["mount", "/s", "/m", "-o", "options=ro"],
             &["mount", "/s", "/m", "-o", "allow_other=1"],
+            &["mount", "\u{feff}/s", "/m"],
+            &["-v", "umount", "/m"],
             &["umount"],
             &["quota", "/m", "lots"],
             &["evict", "/m"],
@@ -322,7 +324,7 @@ mod tests {
     #[test]
     fn what_people_type_for_a_command_is_taken() {
         assert!(matches!(parsed(&["unmount", "/m"]).unwrap().cli.command, Command::Umount(_)));
-        let version = parsed(&["-v"]).err().unwrap();
+        let version = parsed(&["-V"]).err().unwrap();
         assert_eq!((version.kind(), version.exit_code()), (clap::error::ErrorKind::DisplayVersion, 0));
         for line in [&["mount", "/s", "/m", "--read-only"][..], &["mount", "/s", "/m", "-o", "read_only"]] {
             assert_eq!(mount_args(line).mount_settings(false).kernel_options, ["ro"]);

@@ -13,10 +13,15 @@ const NAMES: [&str; 2] = ["fusermount3", "fusermount"];
 
 /// Finds the helper, or says what is missing.
 pub fn find() -> Result<PathBuf> {
-    if let Some(path) = std::env::var_os("FUSERMOUNT_PATH") {
-        return Ok(path.into());
-    }
     let can_run = |path: &PathBuf| path.is_file() && rustix::fs::access(path, Access::EXEC_OK).is_ok();
+    if let Some(path) = std::env::var_os("FUSERMOUNT_PATH").map(PathBuf::from) {
+        // A bare name is looked for when it is run.
+        if path.components().count() > 1 && !can_run(&path) {
+            let sentence = format!("FUSERMOUNT_PATH is {}, which is no program (unset it)", path.display());
+            return Err(Error::new(Kind::NotFound, sentence));
+        }
+        return Ok(path);
+    }
     let search_path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin".into());
     let dirs = std::env::split_paths(&search_path).chain(["/sbin", "/bin"].map(PathBuf::from));
     dirs.flat_map(|dir| NAMES.map(|name| dir.join(name))).find(can_run).ok_or_else(|| {
@@ -39,5 +44,7 @@ pub fn unmount(mountpoint: &Path, lazy: bool) -> Result<()> {
     }
     let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     let kind = if said.contains("busy") { Kind::Busy } else { Kind::NotPermitted };
-    Err(Error::new(kind, format!("{what}: {said}")))
+    let advice =
+        if said.contains("not found in") { " (only root and the user who mounted it may)" } else { "" };
+    Err(Error::new(kind, format!("{what}: {said}{advice}")))
 }

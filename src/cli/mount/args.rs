@@ -256,6 +256,10 @@ impl MountArgs {
 
     /// Refuses values that are right alone and wrong together.
     pub(in crate::cli) fn check(&self) -> Result<()> {
+        if self.store.as_os_str().as_encoded_bytes().starts_with("\u{feff}".as_bytes()) {
+            let sentence = "the store's path begins with a byte-order mark; save fstab, or the script, as UTF-8 without one";
+            return Err(Error::new(Kind::Invalid, sentence));
+        }
         // Not by the parser: a part of this may be in `-o`, and the rest not.
         if self.attach_legacy.is_none() && (self.legacy_fsdir.is_some() || !self.map_tenant.is_empty()) {
             return Err(Error::new(

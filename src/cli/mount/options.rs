@@ -80,7 +80,8 @@ const IGNORED: [&str; 35] = [
 ];
 
 /// Options of other FUSE filesystems that mean nothing here, each with what does what it is asked for.
-const OF_OTHERS: [(&str, &str); 26] = [
+const OF_OTHERS: [(&str, &str); 27] = [
+    ("debug", "log-level=debug logs every request"),
     ("allow_root", "allow_other, with permissions enforced as ever"),
     ("umask", "file-mode and dir-mode, or the modes that files have"),
     ("kernel_cache", CACHES),
