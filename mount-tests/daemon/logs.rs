@@ -53,6 +53,17 @@ fn warnings_and_a_death_reach_syslog_and_a_clean_stop_is_no_death() {
 }
 
 #[test]
+fn the_level_info_tells_of_start_passthrough_and_stop() {
+    let builder = Builder::new().arg("--log-level=info").arg("--passthrough=off");
+    with_syslog(builder, |m, socket| {
+        heard(socket, "no kernel passthrough");
+        heard(socket, "serving");
+        m.remount();
+        heard(socket, "is closed");
+    });
+}
+
+#[test]
 fn a_supervisor_and_its_next_daemon_log_to_syslog() {
     with_syslog(Builder::new().arg("--supervise"), |m, socket| {
         kill_process(m.supervised(), Signal::KILL).unwrap();

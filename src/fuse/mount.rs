@@ -235,6 +235,7 @@ impl Mount {
     fn probe_passthrough(&self) -> Result<()> {
         let wanted = self.fs.settings.passthrough;
         if wanted == Passthrough::Off {
+            log::info!("no kernel passthrough (--passthrough off); the daemon copies");
             return Ok(());
         }
         let offered = self.fs.is_passthrough();

@@ -133,7 +133,7 @@ fn serve(args: &MountArgs, mut ready: Option<&mut Ready>, inherited: Inherited) 
     inherited.close();
     let live = Live { ready, service: Arc::clone(&service), log_file };
     let served = mount_and_run(&place, args, &removals, metrics, live, takeover);
-    let closed = removals.close();
+    let closed = removals.close().inspect(|()| log::info!("the store {} is closed", place.store.display()));
     served.and(closed)
 }
 
@@ -213,6 +213,7 @@ fn mount_and_run(
             return Err(e);
         }
     };
+    log::info!("serving {} at {}", place.store.display(), place.mountpoint.display());
     let served = mount.run();
     drop(scrapes);
     handle.close();
