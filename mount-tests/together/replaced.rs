@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::harness::{Mount, each};
+use crate::harness::{Mount, each, each_with};
 use crate::peer::Peer;
 
 /// Has other processes run a step each, so often, while `who` does something else all through; nothing of it may fail.
@@ -45,6 +45,44 @@ fn whoever_reads_a_key_that_is_overwritten_sees_a_whole_value() {
         {
             beside(m, (300, &[&overwrites(flags)]), &mut reader, "look()");
         }
+    });
+}
+
+/// The kernel empties an inode that is opened with O_TRUNC, and with it the cache that its readers use.
+#[test]
+fn with_checksums_an_overwrite_leaves_readers_and_their_maps_whole() {
+    each_with(
+        |builder| builder.arg("--checksum=on"),
+        |m| {
+            let (mut a, mut b) = (m.peer(), m.peer());
+            for flags in ["os.O_RDONLY", "os.O_RDWR"] {
+                b.run(&format!("write(M + '/k', b'old' * 3000); fd = os.open(M + '/k', {flags})"));
+                a.run("first = os.open(M + '/k', os.O_WRONLY | os.O_TRUNC); os.write(first, b'new')");
+                b.run("x = mmap.mmap(os.open(M + '/k', os.O_RDONLY), 9000, prot=mmap.PROT_READ)");
+                a.run("second = os.open(M + '/k', os.O_WRONLY | os.O_TRUNC); os.write(second, b'newer')");
+                b.run("assert x[:] == os.read(fd, 9999) == b'old' * 3000");
+                a.run("os.close(first); os.close(second); assert read(M + '/k') == b'newer'; os.unlink(M + '/k')");
+            }
+            b.run(LOOKS);
+            b.run("write(M + '/k', b'00000' * 1000)");
+            let [only_writes, maps] = ["os.O_WRONLY | os.O_TRUNC", "os.O_RDWR | os.O_TRUNC"].map(overwrites);
+            beside(m, (300, &[&only_writes]), &mut b, "look()");
+            let edits = "os.close(os.open(M + '/k', os.O_RDWR))";
+            beside(m, (300, &[&only_writes, &maps, edits]), &mut b, "look()");
+        },
+    );
+}
+
+/// As `numpy.memmap` does with a name from `mkstemp`.
+#[test]
+fn an_empty_key_is_overwritten_through_a_map() {
+    each(|m| {
+        let (mut a, mut b) = (m.peer(), m.peer());
+        a.run("write(M + '/k', b''); f = open(M + '/k', 'w+b'); f.truncate(8192)");
+        a.run("x = mmap.mmap(f.fileno(), 8192); x[:] = b'v' * 8192; x.flush()");
+        assert_eq!(b.text("read(M + '/k')"), "");
+        a.run("x.close(); f.close()");
+        b.run("assert read(M + '/k') == b'v' * 8192");
     });
 }
 

@@ -305,21 +305,19 @@ impl Fs {
         self.open_edited(who, id, &file, flags, reply)
     }
 
-    /// Counts one more open of an inode; the first has the kernel back it with `file`, unless it `writes` what is to
-    /// have a checksum.
+    /// Counts one more open of an inode; the first has the kernel back it with `file`, unless the daemon `copies`.
     pub(super) fn enter(
         &self,
         id: NodeId,
         (file, span): (&Arc<File>, Option<Span>),
         reply: &OpenReply,
-        writes: bool,
+        copies: bool,
     ) -> Result<Arc<OpenInode>> {
         if let Some(open) = self.opens.enter_if_open(id) {
             return Ok(open);
         }
         let home = self.store.home_of(id)?;
-        let copies = span.is_some() || (writes && self.store.keeps_checksums());
-        let backing = if copies { None } else { self.back(reply, file) };
+        let backing = if copies || span.is_some() { None } else { self.back(reply, file) };
         let kept = (id, self.store.keep_open(id));
         Ok(self.opens.enter(OpenInode::new(kept, home, (Arc::clone(file), span), backing, None)))
     }
@@ -335,7 +333,7 @@ impl Fs {
         edits: Option<NodeId>,
     ) -> Result<OpenedFile> {
         self.opens.spare_descriptors(who, file)?;
-        let open = self.enter(id, (file, span), reply, edits.is_some())?;
+        let open = self.enter(id, (file, span), reply, edits.is_some() && self.store.keeps_checksums())?;
         if let Some(node) = edits
             && open.backing.is_some()
             && self.store.keeps_checksums()

@@ -63,6 +63,10 @@ impl Old {
     }
 }
 
+fn may_map(flags: i32) -> bool {
+    flags & libc::O_ACCMODE == libc::O_RDWR
+}
+
 impl Fs {
     /// Tells a new value what has changed about its key while it was made, also where another one's value is that by now.
     fn tell(&self, old: &Old, new: &PendingWrite) -> Result<()> {
@@ -107,9 +111,13 @@ impl Fs {
                 Err(_) => return Err(self.send_back(who)),
             },
         };
-        // An inode whose value is empty stays the key's: others may hold a lock on it.
-        let maps = flags & libc::O_ACCMODE == libc::O_RDWR || !self.is_passthrough();
-        if maps && old.attr.size_bytes > 0 {
+        let is_cached = match self.opens.node(id) {
+            Some(open) => open.backing.is_none(),
+            None => !self.is_passthrough() || old.span.is_some(),
+        };
+        // An inode whose value is empty stays the key's: others may hold a lock on it. Who is sent back in any case takes its own inode
+        // along, since it cannot be sent back again.
+        if (may_map(flags) || is_cached || is_lost) && old.attr.size_bytes > 0 {
             if reply.makes_entry() {
                 let own = self.stage_own(who, &old, flags)?;
                 let opened = self.open_own(own, flags, reply)?;
@@ -167,7 +175,8 @@ impl Fs {
         flags: i32,
         reply: &OpenReply,
     ) -> Result<OpenedFile> {
-        let open = self.enter(id, (&old.file, old.span), reply, true)?;
+        // A map would be of the backing file, which is the old value.
+        let open = self.enter(id, (&old.file, old.span), reply, may_map(flags))?;
         let staged = self.stage_replacement(who, old);
         let (staged, (parent, name)) = staged.inspect_err(|_| self.leave(&open))?;
         if old.attr.size_bytes == 0 && !self.hold(&open) {
@@ -178,7 +187,7 @@ impl Fs {
         self.tell(old, &writing)
             .inspect_err(|_| self.give_up(&writing))
             .inspect_err(|_| self.leave(&open))?;
-        if !self.is_passthrough() {
+        if open.backing.is_none() {
             self.cache.note_replaced(id);
         }
         // The kernel is about to take the inode for empty: whoever looks at it meanwhile asks.
