@@ -5,7 +5,7 @@ mod finished;
 mod replaced;
 mod unknown;
 
-use crate::harness::{Mount, each};
+use crate::harness::{Mount, each, each_with};
 use crate::peer::Peer;
 
 const APPEND: &str = "fd = os.open(M + '/log', os.O_WRONLY | os.O_CREAT | os.O_APPEND)";
@@ -34,6 +34,29 @@ fn a_log_stays_for_who_has_opened_it_when_its_maker_is_killed() {
         b.kill();
         assert_eq!(m.peer().text("read(M + '/log')"), "ab");
     });
+}
+
+/// Each create may meet another's close at any of its steps.
+#[test]
+fn who_create_one_key_at_once_share_one_file() {
+    each_with(
+        |builder| builder.arg("--checksum=on"),
+        |m| {
+            let mut a = m.peer();
+            a.run(
+                "import multiprocessing
+barrier = multiprocessing.Barrier(3)
+def count():
+    for key in range(600):
+        barrier.wait(60)
+        fd = os.open(f'{M}/{key}', os.O_CREAT | os.O_RDWR); fcntl.flock(fd, fcntl.LOCK_EX)
+        os.pwrite(fd, b'x', os.fstat(fd).st_size); os.close(fd)
+counters = [multiprocessing.get_context('fork').Process(target=count) for _ in range(3)]
+[c.start() for c in counters]; [c.join() for c in counters]; assert not any(c.exitcode for c in counters)",
+            );
+            assert_eq!(a.run("[k for k in range(600) if read(f'{M}/{k}') != b'xxx']"), serde_json::json!([]));
+        },
+    );
 }
 
 /// A parent and a child share what the parent opened: who lives on and writes keeps all of it, who only had it open does not

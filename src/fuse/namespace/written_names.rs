@@ -13,9 +13,10 @@ use crate::os::{self, RenameHow};
 use crate::store::NodeId;
 
 impl Fs {
-    /// Refuses to make what has a name already, or is about to have it.
-    pub(super) fn refuse_taken(&self, dir: NodeId, name: &[u8]) -> Result<()> {
-        if self.store.child(dir, name).is_some() || !self.opens.writings_at(dir, name).is_empty() {
+    /// Refuses to make what has a name already, or is about to have it. A publication links the key before it ends the write, so the write is
+    /// asked for first.
+    pub(in crate::fuse) fn refuse_taken(&self, dir: NodeId, name: &[u8]) -> Result<()> {
+        if !self.opens.writings_at(dir, name).is_empty() || self.store.child(dir, name).is_some() {
             return Err(Error::new(Kind::Exists, "the key exists, or somebody is writing it"));
         }
         Ok(())

@@ -82,20 +82,23 @@ impl Fs {
         let (parent, name) = (named.dir, &*named.name);
         let creating = self.opens.creating(parent, name);
         self.store.give_way(parent, name)?;
-        let existing = self.store.child(parent, name);
+        if flags & libc::O_EXCL != 0 {
+            self.refuse_taken(parent, name)?;
+        }
         // Also what replaces a key that was evicted.
         let written = self.opens.writings_at(parent, name);
-        if flags & libc::O_EXCL != 0 && (existing.is_some() || !written.is_empty()) {
-            return Err(Error::new(Kind::Exists, "the key exists, or somebody is writing it"));
-        }
         // The kernel knows of no such file, and has judged nothing.
         if let Some(first) = written.first() {
             self.may_use(who, (first.node, &first.file), wants(flags))?;
         }
         if let Some(open) = creating.iter().find(|o| joins(o, who.tid, flags)) {
             self.store.retain(open.node)?;
-            return self.open_pending(who, Arc::clone(open), flags);
+            return self
+                .open_pending(who, Arc::clone(open), flags)
+                .inspect_err(|_| self.store.release(open.node, 1));
         }
+        // Only now: what could not be joined may have been published this very moment.
+        let existing = self.store.child(parent, name);
         if writes(flags)
             && existing.is_none()
             && let Some(made) = creating.iter().find(|o| o.unsettled().is_some_and(|w| w.may_be_lock()))
@@ -199,14 +202,11 @@ impl Fs {
         let open = self.opens.enter_if_open(open.node).ok_or_else(|| self.send_back(who))?;
         let writing = open.writing.clone().filter(|_| writes(flags));
         let file = Arc::clone(&open.file);
-        if let Some(writing) = &writing {
-            if flags & libc::O_TRUNC != 0
-                && let Err(e) = writing.truncate(0)
-            {
-                self.leave(&open);
-                return Err(e);
-            }
-            writing.join(who.tid, flags);
+        if let Some(writing) = &writing
+            && let Err(e) = writing.join(who.tid, flags)
+        {
+            self.leave(&open);
+            return Err(e);
         }
         self.answer(open, file, writing, None, flags)
     }

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use crate::error::Result;
+use crate::error::{Error, Kind, Result};
 use crate::os::{self, Timespec, process};
 use crate::store::index::home::TenantEpoch;
 use crate::store::{NodeId, Staged, StreamingChecksum};
@@ -221,14 +221,26 @@ impl PendingWrite {
         polite && self.redirected_by.lock().as_deref().is_some_and(|shell| shell != program)
     }
 
-    pub(super) fn join(&self, tid: u32, flags: i32) {
+    /// Adds a handle. [`Kind::Stale`] once the last close has begun: that fixes the value's length, and the caller must open the key.
+    pub(super) fn join(&self, tid: u32, flags: i32) -> Result<()> {
+        let closed = || Error::new(Kind::Stale, "its last writer has just closed it");
+        if flags & libc::O_TRUNC != 0 {
+            // A publication holds this lock, and its readers must not see the value emptied.
+            let staged = self.staged.lock();
+            if !staged.is_staged() || self.is_closing() {
+                return Err(closed());
+            }
+            self.truncate(0)?;
+        }
+        let one_more = |handles| (handles > 0).then_some(handles + 1);
+        self.handles.fetch_update(Ordering::AcqRel, Ordering::Acquire, one_more).map_err(|_| closed())?;
         let process = process::of_thread(tid);
         let mut openers = self.openers.lock();
         if !openers.contains(&process) {
             openers.push(process);
             self.is_shared.fetch_or(flags & libc::O_TRUNC == 0, Ordering::Relaxed);
         }
-        self.handles.fetch_add(1, Ordering::Relaxed);
+        Ok(())
     }
 
     /// These bytes are about to be written.
