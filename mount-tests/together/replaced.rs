@@ -141,6 +141,29 @@ def look():
     });
 }
 
+/// Values alternate between the writer's own and another user's.
+#[test]
+fn an_overwrite_never_replaces_what_is_renamed_over_its_file() {
+    each(|m| {
+        m.shell("chmod 755 $M $R $W $W/..; printf first > $M/k").ok();
+        let mut writer = m.peer();
+        writer.run(
+            "becomes(1503)
+def overwrite():
+    try: fd = os.open(M + '/k', os.O_WRONLY | os.O_TRUNC)
+    except PermissionError: return
+    os.write(fd, b'forged'); os.close(fd)",
+        );
+        let put = |uid| {
+            format!(
+                "write(M + '/t', b'{uid}'); os.chown(M + '/t', {uid}, 0); os.rename(M + '/t', M + '/k'); time.sleep(0.001)"
+            )
+        };
+        let round = format!("{}; {}; assert read(M + '/k') == b'1502'", put(1503), put(1502));
+        beside(m, (300, &[&round]), &mut writer, "overwrite()");
+    });
+}
+
 #[test]
 fn an_open_that_may_create_finds_or_creates_whatever_is_evicted() {
     each(|m| {

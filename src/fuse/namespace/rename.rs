@@ -36,6 +36,7 @@ impl Fs {
         let creating = self.opens.all_creating(from.0, from.1);
         let own = creating.into_iter().rev().find(|o| o.unsettled().is_some_and(|w| w.is_read_by(who.tid)));
         let own = own.and_then(|open| open.unsettled().cloned().map(|writing| (open, writing)));
+        let _alone = self.opens.begin_rename([from, to], own.as_ref().map(|(_, writing)| writing.node));
         let id = match (self.store.child(from.0, from.1), &own) {
             (Some(id), _) => id,
             (None, Some((open, writing))) => {

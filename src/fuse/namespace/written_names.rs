@@ -86,20 +86,16 @@ impl Fs {
             }
             _ => {}
         }
-        let replaced = self.opens.writings_at(to.0, to.1);
         self.retarget(writing, to)?;
         writing.staged.lock().overwrites = None;
         // The kernel moves its entry by itself: nothing is stale.
         self.publish(writing, true)?;
-        replaced.iter().for_each(|writing| self.give_up(writing));
-        // Others write the same file.
-        self.opens.writings_at(from.0, from.1).iter().try_for_each(|writing| self.retarget(writing, to))?;
         if self.store.child(to.0, to.1) != Some(open.node)
             && self.store.child(from.0, from.1) == Some(open.node)
         {
             // Another thread's close published it under its old name meanwhile.
             self.store.rename_by(from, to, how, who.opener())?;
         }
-        Ok(())
+        self.move_writings(from, to, how)
     }
 }

@@ -20,6 +20,7 @@ use crate::error::Result;
 use crate::format::legacy::Span;
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
+use crate::fuse::namespace::access::wants;
 use crate::fuse::namespace::set_id;
 use crate::fuse::reply::stale_entry;
 use crate::key::RecordKind;
@@ -68,24 +69,31 @@ fn may_map(flags: i32) -> bool {
 }
 
 impl Fs {
-    /// Tells a new value what has changed about its key while it was made, also where another one's value is that by now.
-    fn tell(&self, old: &Old, new: &PendingWrite) -> Result<()> {
+    /// Tells a new value what has changed about its key while it was made, also where another one's value is that by now. The kernel has
+    /// judged the old value only, so a file that was renamed over it meanwhile may refuse the writer. A later rename gives the value up.
+    fn tell(&self, who: Caller, old: &Old, new: &PendingWrite, flags: i32) -> Result<()> {
         old.tell(new)?;
-        self.tell_of_key(old.node, new)
+        match self.tell_of_key(old.node, new)? {
+            Some((now, file)) if self.store.overwritten_by(old.node) != Some(now) => {
+                self.may_use(who, (now, &file), wants(flags))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Gives a value that is being written the attributes that its key has, where another one's value is that by now and no more the one
-    /// that it has had them from.
-    pub(super) fn tell_of_key(&self, mut told: NodeId, new: &PendingWrite) -> Result<()> {
-        let (parent, name) = new.place.lock().clone();
+    /// that it has had them from. Returns that value.
+    pub(super) fn tell_of_key(&self, mut told: NodeId, new: &PendingWrite) -> Result<Option<(NodeId, File)>> {
+        let ((parent, name), mut standing) = (new.place.lock().clone(), None);
         let is_news = |now: &NodeId, told| *now != told && !self.store.is_directory(*now);
         while let Some(now) = self.store.child(parent, &name).filter(|now| is_news(now, told)) {
             if let Ok(Some(file)) = self.store.attribute_file(now) {
                 attributes::follow_attributes(&file, &new.file)?;
+                standing = Some((now, file));
             }
             told = now;
         }
-        Ok(())
+        Ok(standing)
     }
 
     /// O_TRUNC of an existing key.
@@ -184,7 +192,7 @@ impl Fs {
         }
         let writing = self.opens.begin_write(staged, parent, &name, who.tid, flags);
         self.opens.add_replacing(id, &writing);
-        self.tell(old, &writing)
+        self.tell(who, old, &writing, flags)
             .inspect_err(|_| self.give_up(&writing))
             .inspect_err(|_| self.leave(&open))?;
         if open.backing.is_none() {
@@ -233,7 +241,10 @@ impl Fs {
         // By its own inode it is found as well.
         self.opens.add_replacing(own.node, &own);
         self.opens.add_replacing(old.node, &own);
-        self.tell(old, &own).inspect_err(|_| self.give_up(&own))?;
+        self.tell(who, old, &own, flags).inspect_err(|_| {
+            self.give_up(&own);
+            self.store.release(own.node, 1);
+        })?;
         Ok(own)
     }
 

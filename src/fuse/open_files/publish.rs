@@ -63,14 +63,14 @@ impl Fs {
     /// held for a moment, which leaves all as it was. The last close is not `still_open`: it ends the writing of what an earlier
     /// one, a rename or a sync has published.
     pub(in crate::fuse) fn publish(&self, writing: &Arc<PendingWrite>, still_open: bool) -> Result<Stale> {
-        let (parent, name) = writing.place.lock().clone();
-        let published = {
-            let mut staged = writing.staged.lock();
+        let ((parent, name), published) = {
+            let mut staged = self.opens.lock_to_publish(writing);
             if !staged.is_staged() {
                 let ends = !still_open && staged.is_published();
                 return if ends { self.store.end_writing(&staged).map(|()| None) } else { Ok(None) };
             }
-            self.store.publish(&mut staged, still_open)
+            let place = writing.place.lock().clone();
+            (place, self.store.publish(&mut staged, still_open))
         };
         let replaced = match published {
             Ok(replaced) => replaced,
