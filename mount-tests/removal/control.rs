@@ -324,6 +324,9 @@ fn half_a_command_does_nothing() {
         assert_whole(m, "a");
         let mut a = m.peer();
         a.run("def control(): return os.open(R + '/.fencefs/control', os.O_RDWR)");
+        let mut killed = m.peer();
+        killed.run("os.write(os.open(R + '/.fencefs/control', os.O_RDWR), b'remove-all tenant=a')");
+        killed.kill();
         // Another user ends a line of his own.
         a.run("fd = control(); os.write(fd, b'remove-all scope=')");
         a.run(&format!(
