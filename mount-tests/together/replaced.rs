@@ -100,6 +100,18 @@ fn a_key_that_many_overwrite_is_always_there() {
     });
 }
 
+/// One appender may lengthen a value that has just been replaced, while another is still opening it.
+#[test]
+fn appenders_beside_an_overwrite_always_open_the_key() {
+    each(|m| {
+        let mut a = m.peer();
+        a.run("write(M + '/k', b'first')");
+        let appends = "fd = os.open(M + '/k', os.O_WRONLY | os.O_APPEND); os.write(fd, b'x'); os.close(fd)";
+        let writer = overwrites("os.O_WRONLY | os.O_TRUNC");
+        beside(m, (1500, &[&writer, appends, appends]), &mut a, appends);
+    });
+}
+
 #[test]
 fn a_key_that_is_replaced_is_changed_by_its_path() {
     each(|m| {

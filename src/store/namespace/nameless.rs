@@ -9,11 +9,14 @@ use crate::key::RecordKind;
 use crate::os;
 use crate::store::{NodeId, Store};
 
+fn record_of(file: &File) -> Option<Record> {
+    let packed = os::xattr_get(file, record::XATTR, record::MAX_XATTR_BYTES + 64);
+    packed.ok().flatten().and_then(|packed| Record::decode(&packed).ok())
+}
+
 /// Whether an open record is one still, of the length that was published: what was damaged is served to nobody.
 pub fn is_sound(file: &File) -> bool {
-    let packed = os::xattr_get(file, record::XATTR, record::MAX_XATTR_BYTES + 64);
-    let record = packed.ok().flatten().and_then(|packed| Record::decode(&packed).ok());
-    record.is_some_and(|record| {
+    record_of(file).is_some_and(|record| {
         record.editing || os::stat(file).is_ok_and(|attr| attr.size_bytes == record.payload_bytes)
     })
 }
@@ -21,6 +24,10 @@ pub fn is_sound(file: &File) -> bool {
 impl Store {
     /// Begins editing a value without a name. It is watched as others are; it ends with [`Store::end_edit`].
     pub fn begin_nameless_edit(&self, id: NodeId, file: &Arc<File>) -> Result<()> {
+        // Others may have found it before it lost its name, and must not take its new length for damage.
+        if let Some(record) = record_of(file).filter(|record| !record.editing) {
+            self.write_record(file, &Record { editing: true, checksum: None, ..record })?;
+        }
         self.index.lock().add_writers(id, 1)?;
         self.watch_edited(id, file);
         Ok(())
