@@ -85,6 +85,7 @@ fn no_mode_keeps_the_daemon_from_its_own_records() {
             for mode in 0 200 400 555; do
                 mkdir d; install -m $mode ../../source d/copied; echo v > d/changed; chmod $mode d/changed
                 (umask $(printf %o $((0777 & ~0$mode))); echo v > d/made; mkdir d/directory)
+                if [ $mode = 200 ]; then setfattr -n user.a -v 1 d/changed; timeout -s KILL 60 sh -c "echo w > d/changed"; fi
                 mv d/made d/moved; touch d/moved; mv d $mode
                 mkdir ../$mode; echo v > ../$mode/k; chmod $mode ../$mode
             done; mkdir -m 500 ../new'

@@ -53,6 +53,9 @@ fn check(file: &Path, pinned: bool, said: io::Result<String>) -> Result<()> {
         Err(e) if matches!(e.raw_os_error(), Some(libc::EISDIR | libc::EPERM)) => {
             Err(Error::new(Kind::Invalid, format!("{what}: only files can be pinned (name those in it)")))
         }
+        Err(e) if e.raw_os_error() == Some(libc::EACCES) => {
+            Err(Error::os(format!("{what}, which takes write permission on the file"), e))
+        }
         Err(e) => Err(Error::os(what, e)),
     }
 }

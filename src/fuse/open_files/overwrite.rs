@@ -50,17 +50,16 @@ impl Old {
         if self.span.is_some() {
             return Ok(());
         }
-        let says = |attr: &Attr| (attr.ctime, attr.mode, attr.uid, attr.gid);
-        let mut told = self.attr;
-        loop {
-            let attr = os::stat(&*self.file)?;
-            if says(&attr) == says(&told) {
-                return Ok(());
-            }
+        let guard = |attr: &Attr| (attr.mode, attr.uid, attr.gid);
+        let mut attr = os::stat(&*self.file)?;
+        let mut has_changed = attr.ctime != self.attr.ctime || guard(&attr) != guard(&self.attr);
+        while has_changed {
             attributes::apply(&*new.file, &SetAttr::guard_of(&attr))?;
             attributes::copy_attributes(&self.file, &new.file)?;
-            told = attr;
+            let told = std::mem::replace(&mut attr, os::stat(&*self.file)?);
+            has_changed = guard(&attr) != guard(&told);
         }
+        Ok(())
     }
 }
 
@@ -88,7 +87,7 @@ impl Fs {
         let is_news = |now: &NodeId, told| *now != told && !self.store.is_directory(*now);
         while let Some(now) = self.store.child(parent, &name).filter(|now| is_news(now, told)) {
             if let Ok(Some(file)) = self.store.attribute_file(now) {
-                attributes::follow_attributes(&file, &new.file)?;
+                attributes::copy_attributes(&file, &new.file)?;
                 standing = Some((now, file));
             }
             told = now;

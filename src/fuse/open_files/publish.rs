@@ -98,7 +98,7 @@ impl Fs {
             // It is locked while it is published itself.
             let Some(mut staged) = other.staged.try_lock() else { continue };
             staged.pinned = self.store.is_pinned(published.node);
-            let told = attributes::follow_attributes(&published.file, &other.file);
+            let told = attributes::copy_attributes(&published.file, &other.file);
             if let Err(e) = told.and_then(|()| self.tell_of_key(published.node, &other)) {
                 log::warn!("a value that is being written cannot have what its key has: {e}");
                 staged.doom();

@@ -206,30 +206,33 @@ impl Store {
     }
 }
 
-/// Copies the attributes of a record, ACLs among them, to what is to take its place. In the order in which they are, they have room there
-/// as they had here, with the record's own metadata, which holds the room for what is written over it.
-pub fn copy_attributes(from: &File, to: &File) -> Result<()> {
-    let mut names = os::xattr_list(from)?;
+/// The attributes of a record, ACLs among them; none if it has only its own metadata.
+fn attributes_of(file: &File) -> Result<Vec<(String, Vec<u8>)>> {
+    let mut names = os::xattr_list(file)?;
     names.retain(|name| name.starts_with("user."));
-    if names.iter().all(|name| name == record::XATTR) {
-        return Ok(());
-    }
-    for name in names {
-        if let Some(value) = os::xattr_get(from, &name, 64 * 1024)? {
-            os::xattr_set(to, &name, &value, os::XattrMode::Set)?;
+    let mut attributes = Vec::new();
+    if names.iter().any(|name| name != record::XATTR) {
+        for name in names {
+            attributes.extend(os::xattr_get(file, &name, 64 * 1024)?.map(|value| (name, value)));
         }
     }
-    Ok(())
+    Ok(attributes)
 }
 
-/// The same where others may change them meanwhile, and then tell the new value: it ends with the last that they have set.
-pub fn follow_attributes(from: &File, to: &File) -> Result<()> {
+/// Copies them to what is to take the record's place. In the order in which they are, they have room there as they had here, with the
+/// record's own metadata, which holds the room for what is written over it.
+///
+/// Others may change them meanwhile, and then tell the new value: it ends with the last that they have set. The change time cannot
+/// show that, since reading them moves it where a daemon without root must widen the mode.
+pub fn copy_attributes(from: &File, to: &File) -> Result<()> {
+    let mut copied = Vec::new();
     loop {
-        let before = os::stat(from)?.ctime;
-        copy_attributes(from, to)?;
-        if os::stat(from)?.ctime == before {
+        let attributes = attributes_of(from)?;
+        if attributes == copied {
             return Ok(());
         }
+        attributes.iter().try_for_each(|(name, value)| os::xattr_set(to, name, value, os::XattrMode::Set))?;
+        copied = attributes;
     }
 }
 
