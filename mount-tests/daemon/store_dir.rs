@@ -6,7 +6,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Command;
 
-use crate::harness::{Builder, can_mount, each, fencefs, run};
+use crate::harness::{BINARY, Builder, can_mount, each, fencefs, run};
 
 #[test]
 fn strangers_survive_and_symlinks_are_not_followed() {
@@ -297,5 +297,19 @@ fn a_tenant_takes_values_after_its_directories_were_deleted_from_the_store() {
         m.shell("echo old > $M/k; rm -rf $S/data/t/default/*; echo new > $M/l; echo new > $M/k").ok();
         m.remount();
         assert_eq!(m.shell("cat $M/k $M/l").ok(), "new\nnew\n");
+    });
+}
+
+#[test]
+fn every_directory_of_the_data_is_made_again() {
+    each(|m| {
+        for gone in ["t", ".staging", ".trash", ".quarantine"] {
+            m.shell(&format!(
+                "mkdir $R/a; echo 1 > $R/a/k; rm -rf $S/data/{gone}
+                 echo 2 > $R/a/new; mkdir $R/b; echo 3 > $R/b/k; [ \"$(cat $R/a/new $R/b/k)\" = $'2\\n3' ]
+                 rm -rf $S/data/{gone}; {BINARY} remove-all $R --global; rmdir $R/a $R/b; [ -d $S/data/{gone} ]"
+            ))
+            .ok();
+        }
     });
 }

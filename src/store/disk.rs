@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::open_shards::OpenShards;
 use crate::config::limits;
-use crate::error::Result;
+use crate::error::{Kind, Result};
 use crate::format::{layout, record};
+use crate::os::device::Number;
 use crate::os::{self, Dir, XattrMode};
 
 /// On the data directory, once any record has an ACL.
@@ -47,6 +48,37 @@ impl Disk {
             has_acls: AtomicBool::new(os::xattr_get(&data, ACLS_XATTR, 8)?.is_some()),
             data,
         })
+    }
+
+    /// Makes those of its directories again that somebody has deleted; whether there were any.
+    pub(super) fn restore(&self) -> Result<bool> {
+        let mut is_restored = false;
+        let private = [
+            (&self.staging, layout::STAGING),
+            (&self.trash, layout::TRASH),
+            (&self.quarantine, layout::QUARANTINE),
+        ];
+        for (dir, name, mode) in private.map(|(dir, name)| (dir, name, 0o700)).into_iter().chain([(
+            &*self.tenants,
+            layout::TENANTS,
+            0o755,
+        )]) {
+            if !dir.attr()?.named {
+                Number::of(dir.as_fd()).becomes(self.data.ensure_dir(name, mode)?.as_fd())?;
+                self.data.sync()?;
+                log::warn!("{}/{name} was deleted under the mount and is made again, empty", layout::DATA);
+                is_restored = true;
+            }
+        }
+        Ok(is_restored)
+    }
+
+    /// Does something in one of its directories, and once more if that had to be made again.
+    pub(super) fn restoring<T>(&self, run: impl Fn() -> Result<T>) -> Result<T> {
+        match run() {
+            Err(e) if e.kind() == Kind::NotFound && self.restore()? => run(),
+            done => done,
+        }
     }
 
     pub(super) fn data(&self) -> &Dir {

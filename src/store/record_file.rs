@@ -299,6 +299,7 @@ impl Store {
             log::warn!("{path} is not a regular file; it is left where it is and not served");
             return Ok(());
         }
+        self.disk.restore()?;
         let kept = self.disk.quarantine().entries()?.len();
         if kept >= crate::config::limits::QUARANTINED_RECORDS {
             shard.unlink(digest.to_string())?;

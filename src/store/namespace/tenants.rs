@@ -147,7 +147,7 @@ impl Store {
         if self.index.lock().child(ROOT, name).is_some() {
             return Err(Error::new(Kind::Exists, format!("tenant {tenant} exists")));
         }
-        let top = self.disk.tenants().ensure_dir(name, mode | 0o700)?;
+        let top = self.disk.restoring(|| self.disk.tenants().ensure_dir(name, mode | 0o700))?;
         set_top_mode(&top, mode)?;
         self.disk.own(&top, uid, gid)?;
         drop(top);
@@ -166,7 +166,9 @@ impl Store {
             (index.dir(tenant.node)?.attr, TenantLimits::of(tenant))
         };
         log::warn!("the directory of tenant {} was missing and is made again, empty", home.tenant);
-        let top = self.disk.tenants().ensure_dir(home.tenant.as_str(), attr.mode | 0o700)?;
+        let top = self
+            .disk
+            .restoring(|| self.disk.tenants().ensure_dir(home.tenant.as_str(), attr.mode | 0o700))?;
         self.disk.own(&top, attr.uid, attr.gid)?;
         set_top_mode(&top, attr.mode)?;
         limits.write(&top, &TenantLimits::default())?;

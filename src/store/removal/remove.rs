@@ -176,6 +176,7 @@ impl Store {
         homes.iter().for_each(|home| home.fence.drain());
         self.disk.shards().close();
         self.hide_scope(&homes, *generation)?;
+        self.disk.restore()?;
         let known = older(&homes, *generation).map(|home| (home.under(), Arc::clone(&home.known)));
         self.removing.evidence.lock().extend(known);
         self.delete_set_aside(scope, &deleted)?;

@@ -199,7 +199,8 @@ impl Store {
         let n = self.disk.next_serial();
         let staged_name = format!("{}.{n}", Digest::of(&home.tenant, name, kind));
         step!("stage.create");
-        let file = self.with_room(|| self.disk.staging().create_file(&staged_name, owner.mode & 0o7777))?;
+        let create = || self.disk.staging().create_file(&staged_name, owner.mode & 0o7777);
+        let file = self.with_room(|| self.disk.restoring(create))?;
         let made = (|| {
             self.disk.own(&file, owner.uid, owner.gid)?;
             // The owner change drops set-id bits, and the daemon's umask may have taken others.
