@@ -18,6 +18,8 @@ QUOTA = "12GiB"
 MEMORY_GROWTH_BYTES = 48 << 20
 # It opens some for a moment by itself.
 FEW_DESCRIPTORS = 4
+# Shards stay open for a second, and the keeper may come a second after that.
+SHARDS_CLOSE_SECONDS = 3
 
 # What a busy machine's disk has a mount say, which is right.
 SLOW_DISK = "every event loop waits for the disk: one more is started"
@@ -151,6 +153,7 @@ class Mount:
             with open(os.path.join(self.keys, f"warm{n}"), "wb") as file:
                 file.write(b"x" * 4096)
         self.empty()
+        time.sleep(SHARDS_CLOSE_SECONDS)
         return self.held()
 
     def empty(self):
@@ -172,6 +175,7 @@ class Mount:
 
     def judge_held(self, before):
         self.empty()
+        time.sleep(SHARDS_CLOSE_SECONDS)
         after = self.held()
         if not after:
             return "the daemon is gone"
