@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use crate::harness::{Mount, each};
+use crate::harness::{BINARY, Mount, each};
 use crate::removal::{
     Bystander, Control, assert_counters_equal_the_disk, assert_empty, generation, record_of, remove,
     requests, two_tenants,
@@ -196,5 +196,18 @@ fn a_stranger_beside_the_epochs_survives_a_tenant_removal_or_refuses_it() {
         }
         m.shell("grep -rqx n $S/data/t/a/notes $S/data/.quarantine; diff -r --no-dereference $W/copy-b $R/b")
             .ok();
+    });
+}
+
+/// A foreign file may be a record that was damaged while no daemon ran, and still hold its value.
+#[test]
+fn each_removal_names_what_it_could_not_prove() {
+    each(|m| {
+        m.shell(&format!("mkdir $R/a; echo x > $S/data/t/a/0/foreign; {BINARY} remove-all $R --global")).ok();
+        let is_named = |m: &Mount| m.status()["last_error"].to_string().contains(".quarantine/a.stranger.");
+        assert!(is_named(m), "{}", m.status());
+        m.remount();
+        m.shell(&format!("{BINARY} remove-all $R --tenant a")).ok();
+        assert!(is_named(m), "{}", m.status());
     });
 }

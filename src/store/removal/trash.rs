@@ -76,11 +76,13 @@ pub(in crate::store) fn list(trash: &Dir, stranger: &mut dyn FnMut(String)) -> R
 /// On a record that was set aside: the tenant whose key had it.
 const OWNER_XATTR: &str = "user.fencefs.owner";
 
-/// The tenant in whose directory a record stood that failed validation: `<tenant>.<digest>.<n>`. A stranger has no digest.
-fn place_of_aside(name: &[u8]) -> Option<Tenant> {
+/// The tenant in whose directory a record stood that failed validation: `<tenant>.<digest>.<n>`; and whether it is a stranger, which has no digest.
+fn place_of_aside(name: &[u8]) -> Option<(Tenant, bool)> {
     let mut parts = name.rsplitn(3, |b| *b == b'.');
     let (_serial, digest, tenant) = (parts.next()?, parts.next()?, parts.next()?);
-    Digest::parse(digest).and_then(|_| Tenant::new(tenant).ok())
+    let is_stranger = digest == b"stranger";
+    let tenant = Tenant::new(tenant).ok().filter(|_| is_stranger || Digest::parse(digest).is_some())?;
+    Some((tenant, is_stranger))
 }
 
 /// Whose it is, by what it says or what was noted on it.
@@ -381,14 +383,16 @@ impl Store {
     /// and told of; so are strangers.
     pub(super) fn delete_set_aside(&self, scope: &Scope, deleted: &AtomicU64) -> Result<()> {
         for entry in self.disk.quarantine().entries()? {
-            let Some(of) = place_of_aside(&entry.name).filter(|_| entry.kind == EntryType::File) else {
+            let Some((of, is_stranger)) =
+                place_of_aside(&entry.name).filter(|_| entry.kind == EntryType::File)
+            else {
                 continue;
             };
             let path = format!("{}/{}/{}", layout::DATA, layout::QUARANTINE, entry.name.escape_ascii());
             let opened =
                 self.disk.quarantine().open_file(&entry.name, false).map_err(|e| e.context(&path))?;
             let Some(file) = opened else { continue };
-            match owner_of_aside(&file) {
+            match owner_of_aside(&file).filter(|_| !is_stranger) {
                 Some(owner) if scope.includes_tenant(&owner) => {
                     step!("removal.aside");
                     if self.disk.quarantine().unlink(&entry.name).map_err(|e| e.context(&path))? {
@@ -396,15 +400,18 @@ impl Store {
                         self.counters.removed_records.fetch_add(1, Ordering::Relaxed);
                     }
                 }
-                None if scope.includes_tenant(&of) => {
-                    let left = format!("{path} is left: it is not proven to be a record of tenant {of}");
-                    log::warn!("{left}");
-                    self.note_error(left);
-                }
+                None if scope.includes_tenant(&of) => self.tell_of_unproven(&path, &of),
                 _ => {}
             }
         }
         Ok(())
+    }
+
+    /// Has the status name a file that a removal leaves, since it may hold a value all the same.
+    fn tell_of_unproven(&self, path: &str, tenant: &Tenant) {
+        let left = format!("{path} is left: it is not proven to be a record of tenant {tenant}");
+        log::warn!("{left}");
+        self.note_error(left);
     }
 
     /// Keeps something aside that stands in a removal's way and is nobody's record.
@@ -435,6 +442,7 @@ impl Store {
             "{path} is no record of tenant {tenant} ({why}); moved to data/{}/{kept}",
             layout::QUARANTINE
         );
+        self.tell_of_unproven(&format!("{}/{}/{kept}", layout::DATA, layout::QUARANTINE), tenant);
         Ok(())
     }
 }
