@@ -2,8 +2,9 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::time::Duration;
 
-use crate::harness::{BINARY, Mount, each};
+use crate::harness::{BINARY, Mount, each, wait_until};
 use crate::removal::{
     Bystander, Control, assert_counters_equal_the_disk, assert_empty, generation, record_of, remove,
     requests, two_tenants,
@@ -209,5 +210,19 @@ fn each_removal_names_what_it_could_not_prove() {
         m.remount();
         m.shell(&format!("{BINARY} remove-all $R --tenant a")).ok();
         assert!(is_named(m), "{}", m.status());
+    });
+}
+
+#[test]
+fn a_logical_removal_deletes_a_damaged_record_that_the_daemon_wrote() {
+    each(|m| {
+        m.shell(&format!(
+            "mkdir $R/a; echo secret > $R/a/k; setfattr -n user.fencefs -v junk $S/$(getfattr --only-values -n user.fencefs.path $R/a/k)
+             {BINARY} remove-all $R --tenant a --logical"
+        ))
+        .ok();
+        let is_empty = |dir: &str| fs::read_dir(m.store.join(dir)).unwrap().next().is_none();
+        assert!(wait_until(Duration::from_secs(60), || is_empty("data/.trash")));
+        assert!(is_empty("data/.quarantine"));
     });
 }

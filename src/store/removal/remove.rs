@@ -206,9 +206,11 @@ impl Store {
         self.root.storage.mark(scope, *generation, records)?;
         // A later removal of the scope that was accepted meanwhile counts its own.
         deleted.fetch_sub(records, Ordering::Relaxed);
-        let mut removed = self.removing.evidence.lock();
-        homes.iter().for_each(|home| drop(removed.remove(&home.under())));
-        drop(removed);
+        // After a logical removal the trash still needs it.
+        if *mode == Mode::Physical {
+            let mut removed = self.removing.evidence.lock();
+            homes.iter().for_each(|home| drop(removed.remove(&home.under())));
+        }
         step!("removal.counters");
         let mut index = self.index.lock();
         for home in &homes {

@@ -328,6 +328,7 @@ impl Store {
         let shown = trashed.shown();
         self.delete_within(&dir, (&trashed.tenant, trashed.epoch), &shown, by)?;
         above.rmdir(&trashed.name).map_err(|e| e.context(&shown))?;
+        let _evidence = self.removing.evidence.lock().remove(&(trashed.tenant.clone(), trashed.epoch));
         // Another tenant's directory, or a stranger, may be there still.
         match self.disk.trash().rmdir(trashed.generation.to_string()) {
             Err(e) if e.kind() != Kind::NotEmpty => Err(e),
