@@ -350,8 +350,7 @@ impl Removals {
         }
         match self.state_here(&request.scope, request.generation) {
             (RequestState::Pending, _) => {}
-            (RequestState::Failed, why) => (request.state, request.last_error) = (RequestState::Failed, why),
-            (state, _) => request.state = state,
+            (state, why) => (request.state, request.last_error) = (state, why.or(request.last_error)),
         }
         request
     }
@@ -359,14 +358,13 @@ impl Removals {
     /// How far this storage is with a request that is not complete, and why its last attempt failed.
     fn state_here(&self, scope: &Scope, generation: Generation) -> (RequestState, Option<String>) {
         let is_running = self.agent.is_running(scope, generation);
-        if !is_running
-            && let Some(state) = self.agent.covering(scope, generation)
-            && state.failed.is_some()
-        {
+        let failed = self.agent.covering(scope, generation).and_then(|state| state.failed);
+        if !is_running && failed.is_some() {
             // What was applied may have failed to be acknowledged.
-            (RequestState::Failed, state.failed)
+            (RequestState::Failed, failed)
         } else if self.store.storage().applied().covers(scope, generation) {
-            (RequestState::Applied, None)
+            // The ledger keeps no error of a request that it has as complete, whose scope has failed to open.
+            (RequestState::Applied, failed)
         } else if is_running {
             (RequestState::Removing, None)
         } else {

@@ -129,7 +129,7 @@ impl Store {
                 // An attempt was faster: the scope may be open again, and then it holds only what came after.
                 return;
             }
-            self.close_fences(&names, scope, *generation).0
+            self.close_fences(&names, scope, *generation, None).0
         };
         stall!("removal.closed");
         let forget_names = self.removing.scopes().forget_names.clone();
@@ -228,7 +228,7 @@ impl Store {
     /// Closes a scope's fences towards `generation`. Tenants that are made meanwhile are born closed.
     fn close_scope(&self, scope: &Scope, generation: Generation) -> (Vec<Arc<TenantEpoch>>, Arc<AtomicU64>) {
         let names = self.tenant_changes.lock();
-        self.close_fences(&names, scope, generation)
+        self.close_fences(&names, scope, generation, None)
     }
 
     fn close_fences(
@@ -236,11 +236,12 @@ impl Store {
         _names: &MutexGuard<'_, ()>,
         scope: &Scope,
         generation: Generation,
+        failed: Option<String>,
     ) -> (Vec<Arc<TenantEpoch>>, Arc<AtomicU64>) {
         let deleted = {
             let mut scopes = self.removing.scopes();
             let state = scopes.close(scope, generation);
-            state.failed = None;
+            state.failed = failed;
             Arc::clone(&state.deleted)
         };
         let homes: Vec<_> = self.homes_in(scope);
@@ -458,10 +459,7 @@ impl Store {
     /// Shows in the status that an attempt failed. One that did not get as far as the fence leaves the scope closed too:
     /// it is not ready until the removal is.
     pub fn note_removal_failed(&self, scope: &Scope, generation: Generation, error: &Error) {
-        self.close_scope(scope, generation);
-        if let Some(state) = self.removing.scopes().closed.get_mut(scope) {
-            state.failed = Some(error.to_string());
-        }
+        self.close_fences(&self.tenant_changes.lock(), scope, generation, Some(error.to_string()));
         self.counters.removal_failures.fetch_add(1, Ordering::Relaxed);
         self.note_error_about(About::Removal(scope.clone()), format!("removal of {scope}: {error}"));
     }
