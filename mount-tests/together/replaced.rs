@@ -112,6 +112,18 @@ fn appenders_beside_an_overwrite_always_open_the_key() {
     });
 }
 
+const UNLINKS: &str = "with __import__('contextlib').suppress(FileNotFoundError): os.unlink(M + '/k')";
+
+/// The sync holds the inode, the unlink holds the directory and waits for the inode, and the invalidation waits for the directory.
+#[test]
+fn a_sync_that_publishes_ends_beside_an_unlink() {
+    each(|m| {
+        let writer = overwrites("os.O_WRONLY | os.O_TRUNC | os.O_CREAT");
+        let syncs = writer.replace("os.close", "os.fsync(fd); os.close");
+        beside(m, (300, &[&writer, &syncs, &syncs]), &mut m.peer(), &format!("\n {UNLINKS}"));
+    });
+}
+
 #[test]
 fn a_key_that_is_replaced_is_changed_by_its_path() {
     each(|m| {

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use fuser::{FileHandle, ReplyEmpty, ReplyWrite};
 
@@ -19,6 +20,9 @@ use crate::fuse::kernel_cache::Stale;
 use crate::fuse::reply::{answer_empty, errno};
 use crate::os::{self, Attr};
 use crate::store::space::growth::Allocation;
+
+/// How long an FSYNC that has published waits for the kernel to forget the entry. The close waits for the rest.
+const FORGET_WAIT: Duration = Duration::from_millis(50);
 
 impl Fs {
     pub(super) fn handle(&self, fh: FileHandle) -> Result<Arc<Handle>> {
@@ -191,7 +195,7 @@ impl Fs {
             Ok(stale)
         };
         let answer = |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<Stale>| match done {
-            Ok(stale) => fs.cache.after_forgetting(stale, Box::new(move || reply.ok())),
+            Ok(stale) => fs.after_forgetting_or(FORGET_WAIT, stale, move || reply.ok()),
             Err(e) => reply.error(errno(&e)),
         };
         self.change(

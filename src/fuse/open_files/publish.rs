@@ -36,7 +36,9 @@ impl Fs {
             if self.store.settings().durability == Durability::Fsync {
                 os::sync_file(&*writing.file)?;
             }
-            return Ok(None);
+            // The sync that published it may not have waited for the kernel.
+            let (parent, name) = writing.place.lock().clone();
+            return Ok(self.cache.is_stale(parent, &name).then_some((parent, name)));
         }
         if let process::ThreadExit::Killed { signal, program } = process::fate(tid)
             && !writing.ends_well(signal, &program)

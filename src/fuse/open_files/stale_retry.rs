@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
+use crate::fuse::kernel_cache::Stale;
 use crate::fuse::namespace::access::wants;
 use crate::fuse::reply::stale_entry;
 use crate::fuse::threads::pool::Job;
@@ -33,8 +34,7 @@ fn absent() -> Error {
     Error::new(Kind::NotFound, "no such key any more")
 }
 
-/// How long a SETATTR waits for the kernel to forget an entry. That takes the directory's lock, which a rename may hold while it
-/// waits for the inode that the SETATTR has locked.
+/// How long a SETATTR waits for the kernel to forget an entry.
 const FORGET_WAIT: Duration = Duration::from_secs(1);
 
 impl Fs {
@@ -103,13 +103,30 @@ impl Fs {
         let Some((id, name)) = key.and_then(|id| Some((id, self.store.place(id).ok()?))) else {
             return then();
         };
-        let (fs, (sender, forgotten)) = (Arc::clone(self), mpsc::channel::<()>());
-        self.cache.after_forgetting(Some(name), Box::new(move || drop(sender)));
-        self.workers.run_waiting(move || {
-            if forgotten.recv_timeout(FORGET_WAIT) == Err(mpsc::RecvTimeoutError::Timeout) {
-                log::debug!("a directory is locked: an overwritten entry is forgotten after the answer");
-            }
+        let fs = Arc::clone(self);
+        self.after_forgetting_or(FORGET_WAIT, Some(name), move || {
             fs.cache.forget_attributes(id);
+            then();
+        });
+    }
+
+    /// Runs `then` once the kernel has forgotten an entry, or after `wait`: for a request that holds its inode's lock in the kernel. The
+    /// invalidation takes the directory's lock, which an unlink or a rename may hold while it waits for that inode.
+    pub(super) fn after_forgetting_or(
+        &self,
+        wait: Duration,
+        stale: Stale,
+        then: impl FnOnce() + Send + 'static,
+    ) {
+        if stale.is_none() {
+            return then();
+        }
+        let (sender, forgotten) = mpsc::channel::<()>();
+        self.cache.after_forgetting(stale, Box::new(move || drop(sender)));
+        self.workers.run_waiting(move || {
+            if forgotten.recv_timeout(wait) == Err(mpsc::RecvTimeoutError::Timeout) {
+                log::debug!("a directory is locked: an entry is forgotten after the answer");
+            }
             then();
         });
     }
