@@ -124,6 +124,23 @@ fn a_sync_that_publishes_ends_beside_an_unlink() {
     });
 }
 
+/// A writer that finds the key gone and made again has used up its one return, and shares the readers' inode.
+#[test]
+fn a_key_that_is_overwritten_and_unlinked_is_whole_or_absent() {
+    each(|m| {
+        let mut reader = m.peer();
+        reader.run(
+            "def look():
+    try: fd = os.open(M + '/k', os.O_RDONLY)
+    except FileNotFoundError: return
+    seen = os.read(fd, 9999); os.close(fd); assert seen and seen == seen[:5] * 1000, len(seen)",
+        );
+        let writer = overwrites("os.O_WRONLY | os.O_TRUNC | os.O_CREAT");
+        let unlinks = format!("\n time.sleep(0.0005)\n {UNLINKS}");
+        beside(m, (1000, &[&writer, &writer, &unlinks]), &mut reader, "look()");
+    });
+}
+
 #[test]
 fn a_key_that_is_replaced_is_changed_by_its_path() {
     each(|m| {

@@ -140,7 +140,9 @@ impl Fs {
     /// before the daemon has the change: who reads it anew at that moment would leave the old bytes there.
     fn is_uncached(&self, open: &OpenInode, flags: i32) -> bool {
         let only_makes = flags & libc::O_ACCMODE == libc::O_WRONLY && open.unsettled().is_some();
-        self.cache.is_replaced(open.node) || self.cache.maps_uncached() && open.is_written() && !only_makes
+        // An inode without a key may have been told the length of its successor.
+        let may_mislead = || open.is_written() && !only_makes || !self.store.is_named(open.node);
+        self.cache.is_replaced(open.node) || self.cache.maps_uncached() && may_mislead()
     }
 
     /// OPEN.
@@ -152,6 +154,8 @@ impl Fs {
         let place = match flags & (libc::O_ACCMODE | libc::O_TRUNC) {
             _ if self.store.prepares_first(id, writes(flags)) => FirstTry::Beside,
             libc::O_RDONLY => FirstTry::AtOnce,
+            // It may wait for readers.
+            _ if flags & libc::O_TRUNC != 0 && self.has_found(who, id) => FirstTry::Beside,
             _ => FirstTry::beside_if(self.store.is_cold(id)),
         };
         let change = Change {
@@ -381,8 +385,9 @@ impl Fs {
             self.cache.forget_attributes(open.node);
         }
         let handle = Handle { writing, edits, ..Handle::new(&open, file, flags) };
-        let flags = self.open_flags(&open, flags);
+        // In this order, a reader that is given the page cache is among those whom an overwrite waits for.
         let handle = self.opens.add_handle(handle);
+        let flags = self.open_flags(&open, flags);
         Ok(OpenedFile { attr, handle, flags, open, stale: None })
     }
 }

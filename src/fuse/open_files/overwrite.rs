@@ -15,6 +15,7 @@ use fuser::FopenFlags;
 
 use super::open::{OpenReply, OpenedFile};
 use super::pending_write::PendingWrite;
+use super::stale_retry::tries;
 use super::table::{EntryName, Handle, OpenInode};
 use crate::error::Result;
 use crate::format::legacy::Span;
@@ -143,7 +144,23 @@ impl Fs {
         if is_lost && !is_back {
             return Err(self.send_back(who));
         }
+        if self.has_found(who, id) && is_cached && old.attr.size_bytes > 0 {
+            self.outwait_cached_readers(id);
+        }
         self.open_shared(who, id, &old, flags, reply)
+    }
+
+    /// The kernel is about to empty an inode, since its writer cannot be sent back for one of its own. New readers bypass the page cache
+    /// from now on. Those who read through it would get a short value, so they have a moment to finish.
+    fn outwait_cached_readers(&self, id: NodeId) {
+        self.cache.note_replaced(id);
+        let mut readers = self.opens.readers_of(id);
+        for _ in tries() {
+            readers.retain(|handle| self.opens.handle(*handle).is_some());
+            if readers.is_empty() {
+                return;
+            }
+        }
     }
 
     /// O_TRUNC of a file that another process is making and has not written to yet. It may be a lock (`exec 9>lock`), which is one

@@ -380,6 +380,13 @@ impl OpenFileTable {
         self.tables.lock().handles.get(&number).cloned()
     }
 
+    /// The handles of an inode that write no value of their own. This looks at every open file.
+    pub(super) fn readers_of(&self, id: NodeId) -> Vec<u64> {
+        let tables = self.tables.lock();
+        let readers = tables.handles.iter().filter(|(_, handle)| handle.open.node == id && !handle.replaces);
+        readers.map(|(number, _)| *number).collect()
+    }
+
     pub(super) fn take_handle(&self, number: u64) -> Option<Arc<Handle>> {
         self.clients.closed(number);
         self.tables.lock().handles.remove(&number)
