@@ -139,3 +139,25 @@ fn counter_under_flock_loses_nothing() {
         m.shell("[ $(cat $M/count) = 400 ]").ok();
     });
 }
+
+/// As careful programs do: lock, check that the name still leads there, work, unlink. Some open it as `9>lock` does, some as flock(1).
+#[test]
+fn a_lock_file_that_its_holders_unlink_has_one_holder() {
+    each(|m| {
+        let mut peers: Vec<_> = (0..4).map(|_| m.peer()).collect();
+        for (peer, flags) in peers.iter_mut().zip(["os.O_WRONLY | os.O_TRUNC", "os.O_RDONLY"].iter().cycle())
+        {
+            peer.begin(&format!(
+                "for _ in range(1000):
+    fd = os.open(M + '/lock', os.O_CREAT | {flags}); fcntl.flock(fd, fcntl.LOCK_EX)
+    try: is_held = os.fstat(fd).st_ino == os.stat(M + '/lock').st_ino
+    except FileNotFoundError: is_held = False
+    if is_held: os.mkdir(W + '/held'); time.sleep(0.0003); os.rmdir(W + '/held'); os.unlink(M + '/lock')
+    os.close(fd)"
+            ));
+        }
+        for answer in peers.iter_mut().map(|peer| peer.finish()).collect::<Vec<_>>() {
+            assert!(answer.get("ok").is_some(), "{answer}");
+        }
+    });
+}

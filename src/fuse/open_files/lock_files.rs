@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use super::pending_write::PendingWrite;
 use super::table::{Handle, OpenInode};
-use crate::error::Result;
+use crate::error::{Kind, Result};
 use crate::fuse::Fs;
 use crate::os::{self, SetTime};
 use crate::store::SetAttr;
@@ -30,7 +30,8 @@ impl Fs {
     }
 
     /// At the last close of a replacement: whether it and what it is to replace are both empty, and nothing else differs.
-    /// Then the key keeps its inode, which others may hold a lock on, and only its time changes.
+    /// Then the key keeps its inode, which others may hold a lock on, and only its time changes. If that inode was unlinked meanwhile, the
+    /// name may be another lock's by now, and stays as it is.
     pub(super) fn replaces_nothing(&self, handle: &Handle, writing: &PendingWrite) -> Result<bool> {
         let is_given_up = || writing.is_forsaken() || writing.staged.lock().is_doomed();
         if !handle.replaces || !writing.is_unsettled() || is_given_up() {
@@ -40,16 +41,17 @@ impl Fs {
         let (parent, name) = writing.place.lock().clone();
         let node = handle.open.node;
         let is_key = self.store.child(parent, &name) == Some(node);
-        let is_made = || self.opens.creating(parent, &name).iter().any(|open| open.node == node);
         let same = new.size_bytes == 0
             && handle.open.span.is_none()
             && (old.size_bytes, old.mode, old.uid, old.gid) == (0, new.mode, new.uid, new.gid)
-            && (is_key || is_made())
             && attributes(&writing.file)? == attributes(&handle.open.file)?;
         if same && is_key {
             let (mode, uid, gid) = (None, None, None);
             let now = SetAttr { mode, uid, gid, atime: SetTime::Keep, mtime: SetTime::Now };
-            self.store.set_attr(node, &now)?;
+            match self.store.set_attr(node, &now) {
+                Err(e) if e.kind() == Kind::NotFound => {}
+                done => done?,
+            }
         }
         Ok(same)
     }
