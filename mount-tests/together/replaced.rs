@@ -141,6 +141,20 @@ fn a_key_that_is_overwritten_and_unlinked_is_whole_or_absent() {
     });
 }
 
+/// An empty value is published at the last close, which close(2) does not wait for.
+#[test]
+fn who_has_emptied_a_key_reads_it_empty_beside_other_readers() {
+    each(|m| {
+        let (mut a, mut b) = (m.peer(), m.peer());
+        for _ in 0..100 {
+            b.run("write(M + '/k', b'old'); fd = os.open(M + '/k', os.O_RDONLY)");
+            assert_eq!(a.text("os.close(os.open(M + '/k', os.O_WRONLY | os.O_TRUNC)) or read(M + '/k')"), "");
+            assert_eq!(b.text("read(f'/proc/self/fd/{fd}')"), "old");
+            b.run("os.close(fd)");
+        }
+    });
+}
+
 #[test]
 fn a_key_that_is_replaced_is_changed_by_its_path() {
     each(|m| {
