@@ -155,6 +155,24 @@ fn who_has_emptied_a_key_reads_it_empty_beside_other_readers() {
     });
 }
 
+/// Threads of one process find what another of them is still writing, which is published or given up at any moment.
+#[test]
+fn threads_open_a_key_that_others_of_them_create_and_unlink() {
+    each(|m| {
+        m.peer().run(&format!(
+            "from concurrent.futures import ThreadPoolExecutor
+def work(flags):
+    for n in range(1000):
+        if flags: {}
+        else:
+            {UNLINKS}
+            time.sleep(0.0002)
+with ThreadPoolExecutor(4) as threads: list(threads.map(work, [os.O_TRUNC, os.O_TRUNC, os.O_APPEND, 0]))",
+            overwrites("os.O_WRONLY | os.O_CREAT | flags")
+        ));
+    });
+}
+
 #[test]
 fn a_key_that_is_replaced_is_changed_by_its_path() {
     each(|m| {

@@ -199,7 +199,7 @@ impl Fs {
         if open.is_cancelled() {
             return Err(stale_entry());
         }
-        let open = self.opens.enter_if_open(open.node).ok_or_else(|| self.send_back(who))?;
+        let open = self.opens.enter_if_open(open.node).ok_or_else(stale_entry)?;
         let writing = open.writing.clone().filter(|_| writes(flags));
         let file = Arc::clone(&open.file);
         if let Some(writing) = &writing

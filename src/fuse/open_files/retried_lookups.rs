@@ -57,6 +57,8 @@ struct OpenRecord {
     kind: RecordKind,
     home: Arc<TenantEpoch>,
     file: Arc<File>,
+    /// It was not published yet, and may never get a record's metadata.
+    is_staged: bool,
 }
 
 impl Returns {
@@ -146,7 +148,7 @@ impl Fs {
         let found = returns.expected(tid)?.found.as_ref().filter(|found| found.node == id)?;
         // Not what a removal took.
         found.home.fence.admits(found.home.epoch).ok()?;
-        store::is_sound(&found.file).then(|| (Arc::clone(&found.file), found.kind))
+        (found.is_staged || store::is_sound(&found.file)).then(|| (Arc::clone(&found.file), found.kind))
     }
 
     /// The value that a caller was sent back to write, once it opens its inode.
@@ -203,8 +205,19 @@ impl Fs {
     fn keeps_found(&self, who: Caller, seen: &LookupResult) -> bool {
         let LookupResult::Node(attr, _) = seen else { return true };
         let Inode::Node(node) = self.inode(attr.ino) else { return true };
-        // What is attached is replaced by a copy, and what is not published yet by nothing.
-        if self.store.is_directory(node) || self.store.is_attached(node) || self.store.is_pending(node) {
+        // What is attached is replaced by a copy.
+        if self.store.is_directory(node) || self.store.is_attached(node) {
+            return true;
+        }
+        // Another thread may publish and unlink what its process is writing. Who only sees that it is there gets nothing to read.
+        if let Some(open) = self.opens.node(node).filter(|_| self.store.is_pending(node)) {
+            if open.writing.as_ref().is_some_and(|writing| writing.is_read_by(who.tid)) {
+                let (home, file) = (Arc::clone(open.home()), Arc::clone(&open.file));
+                self.keep_found(
+                    who,
+                    OpenRecord { node, kind: RecordKind::File, home, file, is_staged: true },
+                );
+            }
             return true;
         }
         // Its content may prove to be wrong, and is served to nobody then.
@@ -217,10 +230,14 @@ impl Fs {
             return false;
         };
         let kind = if attr.kind == FileType::Symlink { RecordKind::Symlink } else { RecordKind::File };
-        if let Some(back) = self.sent_back.lock().expected(who.tid) {
-            back.found = Some(OpenRecord { node, kind, home, file: Arc::new(file) });
-        }
+        self.keep_found(who, OpenRecord { node, kind, home, file: Arc::new(file), is_staged: false });
         true
+    }
+
+    fn keep_found(&self, who: Caller, found: OpenRecord) {
+        if let Some(back) = self.sent_back.lock().expected(who.tid) {
+            back.found = Some(found);
+        }
     }
 
     /// Nobody comes back to a mount that ends.
