@@ -153,7 +153,7 @@ impl Fs {
         let flags = self.open_flags(&open, flags);
         let handle = self.opens.add_handle(handle);
         let node_attr = crate::store::NodeAttr { kind: RecordKind::File, attr, links: 1 };
-        Ok(OpenedFile { attr: self.file_attr(node, &node_attr), handle, flags, open, stale: None })
+        Ok(OpenedFile { attr: self.file_attr(node, &node_attr), handle, flags, open })
     }
 
     /// OPEN of a value that is not published yet, by who finds its name. Where nothing is known of the caller, that may be any program:

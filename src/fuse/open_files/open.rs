@@ -13,7 +13,6 @@ use crate::error::{Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::caller::Caller;
 use crate::fuse::change::{Change, FirstTry};
-use crate::fuse::kernel_cache::Stale;
 use crate::fuse::namespace::access::writes;
 use crate::fuse::namespace::set_id;
 use crate::fuse::reply::{errno, stale_entry};
@@ -47,7 +46,7 @@ impl OpenReply {
     }
 
     pub(super) fn answer(self, opened: Result<OpenedFile>) {
-        let OpenedFile { attr, handle, flags, open, stale: _ } = match opened {
+        let OpenedFile { attr, handle, flags, open } = match opened {
             Ok(opened) => opened,
             Err(e) => {
                 return match self {
@@ -79,8 +78,6 @@ pub(super) struct OpenedFile {
     pub(super) handle: u64,
     pub(super) flags: FopenFlags,
     pub(super) open: Arc<OpenInode>,
-    /// A name whose entry the kernel must forget before it is answered.
-    pub(super) stale: Stale,
 }
 
 impl Fs {
@@ -165,13 +162,9 @@ impl Fs {
             run: move |fs: &Arc<Fs>, reply: &OpenReply, []: [&[u8]; 0]| {
                 fs.open_looked_up(who, id, flags, reply)
             },
-            answer: move |fs: &Arc<Fs>, reply: OpenReply, mut done: Result<OpenedFile>| {
+            answer: move |fs: &Arc<Fs>, reply: OpenReply, done: Result<OpenedFile>| {
                 fs.note_open(who, &done);
-                let stale = done.as_mut().ok().and_then(|opened| {
-                    fs.opens.note_opened(who, opened.handle);
-                    opened.stale.take()
-                });
-                fs.cache.after_forgetting(stale, Box::new(move || reply.answer(done)));
+                reply.answer(done.inspect(|opened| fs.opens.note_opened(who, opened.handle)));
             },
         };
         self.change(self.closing_of(id), [], change);
@@ -390,6 +383,6 @@ impl Fs {
         // In this order, a reader that is given the page cache is among those whom an overwrite waits for.
         let handle = self.opens.add_handle(handle);
         let flags = self.open_flags(&open, flags);
-        Ok(OpenedFile { attr, handle, flags, open, stale: None })
+        Ok(OpenedFile { attr, handle, flags, open })
     }
 }

@@ -221,7 +221,7 @@ impl Fs {
         let handle = self.opens.add_handle(handle);
         let node_attr = NodeAttr { kind: RecordKind::File, attr: old.attr, links: 1 };
         let (attr, flags) = (self.file_attr(id, &node_attr), FopenFlags::FOPEN_DIRECT_IO);
-        Ok(OpenedFile { attr, handle, flags, open, stale: None })
+        Ok(OpenedFile { attr, handle, flags, open })
     }
 
     /// A new value for a key that somebody else is writing, and that nobody else finds yet: whose it is, and who may use it, is said.
