@@ -173,6 +173,32 @@ with ThreadPoolExecutor(4) as threads: list(threads.map(work, [os.O_TRUNC, os.O_
     });
 }
 
+/// The kernel ends a copy at the length that it has for the inode, without asking.
+#[test]
+fn a_key_that_is_being_overwritten_is_copied_whole() {
+    each(|m| {
+        let (mut a, mut b) = (m.peer(), m.peer());
+        let overwrite = "fd = os.open(M + '/k', os.O_WRONLY | os.O_TRUNC); os.write(fd, b'new')";
+        let (read, copy) = (
+            "fd = os.open(M + '/k', os.O_RDONLY)",
+            "os.copy_file_range(fd, os.open(M + '/c', os.O_CREAT | os.O_WRONLY), 9999)",
+        );
+        for (bytes, reads_first) in [(100, true), (5000, true), (5000, false)] {
+            b.run(&format!("write(M + '/k', b'o' * {bytes})"));
+            if reads_first {
+                b.run(read);
+                a.run(overwrite);
+            } else {
+                a.run(overwrite);
+                b.run(read);
+                a.run("os.fstat(fd)");
+            }
+            assert_eq!(b.int(copy), bytes);
+            a.run("os.close(fd)");
+        }
+    });
+}
+
 #[test]
 fn a_key_that_is_replaced_is_changed_by_its_path() {
     each(|m| {

@@ -49,8 +49,7 @@ impl Fs {
 
     /// What a handle reads, and where in it the value is.
     fn content(&self, handle: &Handle) -> Result<(Arc<File>, Option<Span>)> {
-        let reads_inode = handle.writing.is_none() && handle.edits.is_none();
-        let Some((file, span)) = handle.open.attached().filter(|_| reads_inode) else {
+        let Some((file, span)) = handle.open.attached().filter(|_| handle.only_reads()) else {
             return Ok((Arc::clone(&handle.file), None));
         };
         Ok(match self.moved(&handle.open)? {

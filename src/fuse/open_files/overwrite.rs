@@ -1,12 +1,11 @@
 //! OPEN with O_TRUNC of a key that exists: the new value goes to staging, and readers keep the old one until the close.
 //!
-//! With passthrough a writer that only writes shares the inode of the old value, and the daemon moves what it writes. That
-//! cannot be done where the kernel maps the file behind the inode, or has a cache of it, by the inode's length: such a writer gets
-//! an inode of its own. It is sent back to look its path up again, and finds the new value there; everybody else finds the old one.
+//! The kernel takes an inode that is opened so for empty, and cuts its cache, its maps and copy_file_range(2) to that length. So a writer
+//! gets an inode of its own. It is sent back to look its path up again, and finds the new value there; everybody else finds the old one.
 //!
-//! A writer that shares the inode gets a handle of `FOPEN_DIRECT_IO` with the same backing id, so its writes come to
-//! the daemon. At publication a new node takes the name, and the close is answered when the kernel has forgotten the
-//! old entry.
+//! But locks belong to the inode. The writer of what may be a lock file shares it, with a handle of `FOPEN_DIRECT_IO`, so that its writes
+//! come to the daemon. So does a writer that cannot be sent back. At publication a new node takes the name, and the close is answered when
+//! the kernel has forgotten the old entry.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -29,6 +28,9 @@ use crate::os::{self, Attr};
 use crate::store::legacy::OpenValue;
 use crate::store::writing::attributes;
 use crate::store::{NodeAttr, NodeId, Owner, SetAttr, Staged};
+
+/// Room for a process number, a host's name and a time.
+const PID_FILE_BYTES: u64 = 512;
 
 /// A value that is to be replaced: its node, the file that holds it, and where.
 struct Old {
@@ -123,9 +125,9 @@ impl Fs {
             Some(open) => open.backing.is_none(),
             None => !self.is_passthrough() || old.span.is_some(),
         };
-        // An inode whose value is empty stays the key's: others may hold a lock on it. Who is sent back in any case takes its own inode
-        // along, since it cannot be sent back again.
-        if (may_map(flags) || is_cached || is_lost) && old.attr.size_bytes > 0 {
+        // Who is sent back in any case takes its own inode along, since it cannot be sent back again.
+        if old.attr.size_bytes > 0 && (may_map(flags) || is_cached || is_lost || !self.may_be_pid_file(&old))
+        {
             if reply.makes_entry() {
                 let own = self.stage_own(who, &old, flags)?;
                 let opened = self.open_own(own, flags, reply)?;
@@ -148,6 +150,12 @@ impl Fs {
             self.outwait_cached_readers(id);
         }
         self.open_shared(who, id, &old, flags, reply)
+    }
+
+    /// Whether a value that is not empty may be a lock file all the same: it is small, and nobody is just reading it.
+    fn may_be_pid_file(&self, old: &Old) -> bool {
+        let is_only_read = || self.opens.replacing(old.node).is_empty() && self.opens.is_read(old.node);
+        old.attr.size_bytes <= PID_FILE_BYTES && !is_only_read()
     }
 
     /// The kernel is about to empty an inode, since its writer cannot be sent back for one of its own. New readers bypass the page cache

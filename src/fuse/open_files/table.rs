@@ -51,6 +51,8 @@ pub(in crate::fuse) struct OpenInode {
     /// The value that created this inode, if it was created while open.
     pub(in crate::fuse) writing: Option<Arc<PendingWrite>>,
     opens: AtomicU32,
+    /// Handles that only read.
+    readers: AtomicU32,
     /// Handles that edit in place.
     pub(super) edits: AtomicU32,
     /// Its value was empty when it was opened, and is kept from eviction.
@@ -75,6 +77,7 @@ impl OpenInode {
             backing,
             writing,
             opens: AtomicU32::new(0),
+            readers: AtomicU32::new(0),
             edits: AtomicU32::new(0),
             held: AtomicBool::new(false),
         })
@@ -131,6 +134,10 @@ impl Handle {
     pub(super) fn new(open: &Arc<OpenInode>, file: Arc<File>, flags: i32) -> Handle {
         let appends = flags & libc::O_APPEND != 0;
         Handle { open: Arc::clone(open), file, writing: None, replaces: false, edits: None, appends }
+    }
+
+    pub(super) fn only_reads(&self) -> bool {
+        self.writing.is_none() && self.edits.is_none()
     }
 
     /// The node whose value it writes, staged or published.
@@ -371,6 +378,7 @@ impl OpenFileTable {
         let mut tables = self.tables.lock();
         tables.next_handle += 1;
         let number = self.incarnation.mark(tables.next_handle);
+        handle.open.readers.fetch_add(handle.only_reads().into(), Ordering::Relaxed);
         tables.handles.insert(number, Arc::new(handle));
         tables.check();
         number
@@ -387,9 +395,16 @@ impl OpenFileTable {
         readers.map(|(number, _)| *number).collect()
     }
 
+    /// Whether an inode is open for reading only, by anybody.
+    pub(super) fn is_read(&self, id: NodeId) -> bool {
+        self.tables.lock().nodes.get(&id).is_some_and(|open| open.readers.load(Ordering::Relaxed) > 0)
+    }
+
     pub(super) fn take_handle(&self, number: u64) -> Option<Arc<Handle>> {
         self.clients.closed(number);
-        self.tables.lock().handles.remove(&number)
+        let handle = self.tables.lock().handles.remove(&number)?;
+        handle.open.readers.fetch_sub(handle.only_reads().into(), Ordering::Relaxed);
+        Some(handle)
     }
 
     /// Registers an inode whose value is being created under a name.
