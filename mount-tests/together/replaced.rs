@@ -200,6 +200,17 @@ fn a_key_that_is_being_overwritten_is_copied_whole() {
 }
 
 #[test]
+fn a_key_is_read_while_a_link_and_a_value_replace_each_other() {
+    each(|m| {
+        let mut reader = m.peer();
+        reader.run("write(M + '/k', b'x'); write(M + '/target', b'x')");
+        let link = "os.symlink('target', M + '/s'); os.rename(M + '/s', M + '/k')";
+        let value = "write(M + '/t', b'x'); os.rename(M + '/t', M + '/k')";
+        beside(m, (1500, &[link, value]), &mut reader, "assert read(M + '/k') == b'x'");
+    });
+}
+
+#[test]
 fn a_key_that_is_replaced_is_changed_by_its_path() {
     each(|m| {
         let mut a = m.peer();

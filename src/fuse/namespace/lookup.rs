@@ -133,7 +133,7 @@ impl Fs {
             if let Some(link) = self.found(who, id) {
                 return crate::os::read_all(&link);
             }
-            let Some(next) = self.store.successor(id).filter(|next| self.store.is_link(*next)) else { break };
+            let Some(next) = self.store.successor(id) else { break };
             read = self.store.read_link(next);
         }
         read.map_err(|e| self.overtaken(who, id, e))

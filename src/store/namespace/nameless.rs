@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use crate::error::Result;
 use crate::format::record::{self, Record};
-use crate::key::RecordKind;
 use crate::os;
 use crate::store::{NodeId, Store};
 
@@ -31,10 +30,5 @@ impl Store {
         self.index.lock().add_writers(id, 1)?;
         self.watch_edited(id, file);
         Ok(())
-    }
-
-    /// Whether a node is a symbolic link, or was one.
-    pub fn is_link(&self, id: NodeId) -> bool {
-        self.index.lock().get(id).is_ok_and(|node| node.kind == RecordKind::Symlink)
     }
 }

@@ -118,11 +118,13 @@ impl Store {
         self.index.lock().rehome(id, Timespec::now())
     }
 
-    /// What stands now where a node lost its name: the value that replaced it.
+    /// What stands now where a node lost its name: the value that replaced it. Not one of another kind: the kernel fails an inode
+    /// that changes its type.
     pub fn successor(&self, id: NodeId) -> Option<NodeId> {
         let index = self.index.lock();
         let node = index.get(id).ok().filter(|n| n.state == crate::store::index::NodeState::Orphan)?;
-        index.child(index.parent_of(node), &node.name).filter(|next| !index.is_hidden(*next))
+        let is_alike = |next: &NodeId| index.at(next.slot()).kind == node.kind && !index.is_hidden(*next);
+        index.child(index.parent_of(node), &node.name).filter(is_alike)
     }
 
     /// The value that has taken the place of an overwritten one, and is the same file to whoever refers to that; `None` where it has lost
