@@ -211,6 +211,15 @@ fn a_key_is_read_while_a_link_and_a_value_replace_each_other() {
 }
 
 #[test]
+fn a_key_that_is_unlinked_and_made_again_is_truncated_or_absent() {
+    each(|m| {
+        let truncates = format!("\n {}", UNLINKS.replace("unlink(M + '/k')", "truncate(M + '/k', 5)"));
+        let makes = format!("\n write(M + '/t', b'x'); os.rename(M + '/t', M + '/k')\n {UNLINKS}");
+        beside(m, (3000, &[&makes]), &mut m.peer(), &truncates);
+    });
+}
+
+#[test]
 fn a_key_that_is_replaced_is_changed_by_its_path() {
     each(|m| {
         let mut a = m.peer();

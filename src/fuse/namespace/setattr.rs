@@ -83,7 +83,10 @@ impl Fs {
         self.refuse_removed(who, id)?;
         match self.own_file(who, id) {
             // It was opened to be read.
-            Some(file) => crate::os::truncate(&crate::os::reopen_to_write(&file)?, size),
+            Some(file) => {
+                self.store.flag_nameless(&file)?;
+                crate::os::truncate(&crate::os::reopen_to_write(&file)?, size)
+            }
             None => self.store.truncate(id, size),
         }
     }

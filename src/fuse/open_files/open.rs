@@ -228,10 +228,8 @@ impl Fs {
         if let Some(open) = self.opens.enter_if_open(id) {
             if self.store.is_named(id) {
                 self.store.touch(id, who.opener());
-            } else if open.is_cancelled()
-                || self.store.overwritten_by(id).is_some() && !self.is_returning(who)
-            {
-                // Who has it open goes on; nobody else finds it any more. After a last close the kernel may still lead a path here.
+            } else if open.is_cancelled() || !self.is_returning(who) {
+                // Who has it open goes on; nobody else finds it any more. After a last close, or an unlink in `by-key`, a path may still lead here.
                 self.leave(&open);
                 return Err(stale_entry());
             }

@@ -46,8 +46,8 @@ impl Fs {
 
     /// Whether a request failed since its inode, no directory, has lost its key.
     pub(super) fn has_lost_key(&self, id: NodeId, e: &Error) -> bool {
-        let is_lost = matches!(e.kind(), Kind::Stale | Kind::NotFound) && !self.store.is_named(id);
-        is_lost && !self.store.is_directory(id)
+        let is_lost = || !self.store.is_named(id) || self.store.has_expired(id);
+        matches!(e.kind(), Kind::Stale | Kind::NotFound) && is_lost() && !self.store.is_directory(id)
     }
 
     /// What a request by path is told whose inode has lost its key: the kernel looks the path up once more, and judges

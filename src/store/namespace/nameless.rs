@@ -21,12 +21,19 @@ pub fn is_sound(file: &File) -> bool {
 }
 
 impl Store {
+    /// Before the length of a value without a name changes: whoever found it earlier must not take that for damage.
+    pub fn flag_nameless(&self, file: &File) -> Result<()> {
+        match record_of(file).filter(|record| !record.editing) {
+            Some(record) => self.write_record(file, &Record { editing: true, checksum: None, ..record }),
+            None => Ok(()),
+        }
+    }
+
     /// Begins editing a value without a name. It is watched as others are; it ends with [`Store::end_edit`].
     pub fn begin_nameless_edit(&self, id: NodeId, file: &Arc<File>) -> Result<()> {
-        // Others may have found it before it lost its name, and must not take its new length for damage.
-        if let Some(record) = record_of(file).filter(|record| !record.editing) {
-            self.write_record(file, &Record { editing: true, checksum: None, ..record })?;
-        }
+        // One that has expired still has its name, and another editor's end would take the flag away.
+        let _key = self.lock_place(id)?;
+        self.flag_nameless(file)?;
         self.index.lock().add_writers(id, 1)?;
         self.watch_edited(id, file);
         Ok(())
