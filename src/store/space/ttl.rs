@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::config::limits;
-use crate::error::Result;
+use crate::error::{Kind, Result};
 use crate::key::RecordKind;
 use crate::os::{self, Attr, Dir, Timespec, XattrMode};
 use crate::store::counters::Reason;
@@ -299,8 +299,11 @@ impl Store {
                 let index = self.index.lock();
                 index.linked(*id).is_ok_and(|node| index.is_closed(node.tenant))
             };
-            // A removal takes it.
-            if !closed && let Err(e) = self.evict(*id, Reason::Expired) {
+            // A removal takes it, and a stop holds every fence.
+            if !closed
+                && let Err(e) = self.evict(*id, Reason::Expired)
+                && e.kind() != Kind::Busy
+            {
                 log::warn!("cannot delete a key whose time is over: {e}");
             }
             let until = Timespec { sec: now.sec.saturating_add(limits::EXPIRE_AGAIN_SECONDS), ..now };
