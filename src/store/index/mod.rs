@@ -466,28 +466,6 @@ impl Index {
         Ok(())
     }
 
-    /// Puts a new node in the place of a linked value; the old one becomes an orphan.
-    pub fn rehome(&mut self, id: NodeId, now: Timespec) -> Result<NodeId> {
-        let attached = self.unmark_attached(id)?;
-        let node = self.linked(id)?;
-        let (parent, name, tenant) = (self.parent_of(node), node.name.clone(), node.tenant);
-        let (kind, blocks, pinned) = (node.kind, node.blocks, node.pinned);
-        let (content, handle) = (node.content, node.handle);
-        let life = self.deadlines.of(id);
-        let fresh = self.add_pending(parent, &name, tenant, kind, None);
-        self.link(fresh, blocks, now)?;
-        // Its file has a name: that of the new node.
-        self.set_nameless(id, 0);
-        let node = self.get_mut(fresh)?;
-        (node.content, node.handle) = (content, handle);
-        if attached {
-            self.mark_attached(fresh)?;
-        }
-        self.set_pinned(fresh, pinned)?;
-        self.inherit_life(life, fresh);
-        Ok(fresh)
-    }
-
     /// Has the next entry of a directory stand at this place of its listing; `false` where that is not behind all others.
     pub(super) fn expect_at(&mut self, dir: NodeId, cookie: u64) -> Result<bool> {
         let dir = self.dir_mut(dir)?;

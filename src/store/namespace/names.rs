@@ -113,11 +113,6 @@ impl Store {
         Ok((index.parent_of(node), node.name.clone()))
     }
 
-    /// Gives a linked value another node: whoever refers to the old one keeps it, as one whose name is gone.
-    pub fn rehome(&self, id: NodeId) -> Result<NodeId> {
-        self.index.lock().rehome(id, Timespec::now())
-    }
-
     /// What stands now where a node lost its name: the value that replaced it. Not one of another kind: the kernel fails an inode
     /// that changes its type.
     pub fn successor(&self, id: NodeId) -> Option<NodeId> {

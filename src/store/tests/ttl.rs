@@ -235,9 +235,7 @@ fn a_time_to_live_follows_its_key_to_another_name() {
     bench.rename((dir, b"b"), (dir, b"c"), RenameHow::Exchange).unwrap();
     assert_eq!((bench.deadline(a).is_some(), bench.deadline(b)), (true, None));
     assert_eq!(names_of_id(&bench, a), "b");
-    let fresh = bench.rehome(a).unwrap();
-    assert_eq!((bench.deadline(a), bench.time_left(fresh).is_some()), (None, true));
-    age(&bench, fresh, 200);
+    age(&bench, a, 200);
     keep(&bench);
     assert_eq!((names(&bench), expired(&bench)), (vec!["c".to_owned()], 1));
     bench.sound();
