@@ -544,3 +544,31 @@ fn root_without_capabilities_reads_no_more_than_by_the_path() {
         }
     });
 }
+
+/// The kernel locks a different directory for each of the two names.
+#[test]
+fn a_log_that_is_rotated_keeps_what_is_appended_under_both_names() {
+    each(|m| {
+        let mut rotator = m.peer();
+        rotator.begin(
+            "n = 0
+while not os.path.exists(W + '/stop'):
+    try: n += 1; os.rename(M + '/log', f'{M}/log.{n}')
+    except FileNotFoundError: time.sleep(0.0002)",
+        );
+        let mut writers = ["", "/.fencefs/by-key", "/.fencefs/by-key"].map(|way| {
+            let mut writer = m.peer();
+            writer.begin(&format!(
+                "for _ in range(1000): fd = os.open(M + '{way}/log', os.O_CREAT | os.O_WRONLY | os.O_APPEND); os.write(fd, b'x'); os.close(fd)"
+            ));
+            writer
+        });
+        let answers = writers.each_mut().map(|writer| writer.finish());
+        m.shell("touch $W/stop").ok();
+        assert!(
+            answers.iter().chain([&rotator.finish()]).all(|answer| answer.get("ok").is_some()),
+            "{answers:?}"
+        );
+        assert_eq!(rotator.int("sum(len(read(f'{M}/{name}')) for name in os.listdir(M))"), 3000);
+    });
+}

@@ -60,6 +60,7 @@ struct Fs {
     cache: kernel_cache::KernelCache,
     workers: threads::Workers,
     opens: open_files::table::OpenFileTable,
+    names: open_files::name_locks::NameLocks,
     /// Threads whose open was sent back to look its path up once more.
     sent_back: Mutex<open_files::retried_lookups::Returns>,
     streams: virtual_files::streams::Streams,

@@ -14,6 +14,7 @@ use super::inodes::Inodes;
 use super::kernel_cache::KernelCache;
 use super::kernel_cache::invalidate::Invalidator;
 use super::kernel_cache::{boundary, store_events};
+use super::open_files::name_locks::NameLocks;
 use super::open_files::table;
 pub use super::takeover::connection::detach;
 use super::takeover::connection::{detached, number_at, put_in_place};
@@ -145,6 +146,7 @@ impl Fs {
             settings: settings.clone(),
             cache: KernelCache::new(&store, &inodes),
             opens: table::OpenFileTable::new(inodes.incarnation()),
+            names: NameLocks::default(),
             sent_back: Mutex::default(),
             streams: Streams::new(inodes.incarnation(), workers.timer()),
             gate: Gate::default(),

@@ -93,6 +93,7 @@ impl Fs {
     pub(in crate::fuse) fn unlink(&self, who: Caller, parent: INodeNo, name: &[u8]) -> Result<()> {
         let NamedEntry { dir, name, by_key } = &self.named(who, parent, name)?;
         let (dir, name) = (*dir, &**name);
+        let _name = self.names.lock(&[(dir, name)], None);
         loop {
             let mut written = self.opens.writings_at(dir, name);
             // First, since nothing has happened yet when it is refused.

@@ -22,6 +22,14 @@ impl Fs {
         let (from, to) = ((from.dir, &*from.name), (to.dir, &*to.name));
         let how = rename_how(flags)?;
         self.store.give_way(to.0, to.1)?;
+        let creating = self.opens.all_creating(from.0, from.1);
+        let own = creating.into_iter().rev().find(|o| o.unsettled().is_some_and(|w| w.is_read_by(who.tid)));
+        let own = own.and_then(|open| open.unsettled().cloned().map(|writing| (open, writing)));
+        let _names = self.names.lock(&[from, to], own.as_ref().map(|(_, writing)| writing.node));
+        for writing in [from, to].into_iter().flat_map(|(dir, name)| self.opens.writings_at(dir, name)) {
+            // A publication that has begun holds this. It must not replace the renamed file.
+            drop(writing.staged.lock());
+        }
         if how != RenameHow::Exchange {
             self.refuse_unfinished(self.store.child(to.0, to.1))?;
             self.refuse_anothers(who, to.0, to.1)?;
@@ -33,10 +41,6 @@ impl Fs {
         if how == RenameHow::Replace && !self.opens.writings_at(to.0, to.1).is_empty() && is_directory() {
             return Err(Error::new(Kind::NotDirectory, "somebody is writing a file under that name"));
         }
-        let creating = self.opens.all_creating(from.0, from.1);
-        let own = creating.into_iter().rev().find(|o| o.unsettled().is_some_and(|w| w.is_read_by(who.tid)));
-        let own = own.and_then(|open| open.unsettled().cloned().map(|writing| (open, writing)));
-        let _alone = self.opens.begin_rename([from, to], own.as_ref().map(|(_, writing)| writing.node));
         let id = match (self.store.child(from.0, from.1), &own) {
             (Some(id), _) => id,
             (None, Some((open, writing))) => {

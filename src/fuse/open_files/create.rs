@@ -80,6 +80,7 @@ impl Fs {
         reply: &OpenReply,
     ) -> Result<OpenedFile> {
         let (parent, name) = (named.dir, &*named.name);
+        let _name = self.names.lock(&[(parent, name)], None);
         let creating = self.opens.creating(parent, name);
         self.store.give_way(parent, name)?;
         if flags & libc::O_EXCL != 0 {

@@ -6,6 +6,7 @@ mod close;
 mod create;
 mod io;
 mod lock_files;
+pub(super) mod name_locks;
 pub(super) mod open;
 mod overwrite;
 mod pending_close;

@@ -66,7 +66,7 @@ impl Fs {
     /// one, a rename or a sync has published.
     pub(in crate::fuse) fn publish(&self, writing: &Arc<PendingWrite>, still_open: bool) -> Result<Stale> {
         let ((parent, name), published) = {
-            let mut staged = self.opens.lock_to_publish(writing);
+            let mut staged = self.names.lock_to_publish(writing);
             if !staged.is_staged() {
                 let ends = !still_open && staged.is_published();
                 return if ends { self.store.end_writing(&staged).map(|()| None) } else { Ok(None) };

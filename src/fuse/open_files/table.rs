@@ -26,7 +26,7 @@ use crate::os::{self, process};
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::open_nodes::OpenGuard;
 use crate::store::{NodeId, Staged};
-use crate::sync::{Condvar, Mutex, MutexGuard};
+use crate::sync::{Condvar, Mutex};
 
 /// [`crate::Kind::Stale`] once a removal cancels what was admitted to a home.
 fn admitted(home: &TenantEpoch) -> Result<()> {
@@ -168,23 +168,6 @@ pub(super) type EntryName = (NodeId, Box<[u8]>);
 
 type WritesByName = HashMap<Box<[u8]>, Vec<Arc<PendingWrite>>>;
 
-/// A rename that is under way.
-struct Rename {
-    names: [EntryName; 2],
-    /// The unpublished value that it moves, and publishes itself.
-    own: Option<NodeId>,
-}
-
-/// Holds back publications under the two names of a rename.
-pub(in crate::fuse) struct RenameGuard<'a>(&'a OpenFileTable, Arc<Rename>);
-
-impl Drop for RenameGuard<'_> {
-    fn drop(&mut self) {
-        self.0.tables.lock().renames.retain(|other| !Arc::ptr_eq(other, &self.1));
-        self.0.settled.notify_all();
-    }
-}
-
 #[derive(Default)]
 struct Tables {
     nodes: HashMap<NodeId, Arc<OpenInode>>,
@@ -194,7 +177,6 @@ struct Tables {
     replaces: HashMap<NodeId, Vec<NodeId>>,
     /// Values on their way, by the directory that they will be in.
     unsettled: HashMap<NodeId, WritesByName>,
-    renames: Vec<Arc<Rename>>,
     handles: HashMap<u64, Arc<Handle>>,
     next_handle: u64,
 }
@@ -251,13 +233,6 @@ impl Tables {
             self.creating.remove(place);
         }
         taken
-    }
-
-    fn is_held_back(&self, writing: &PendingWrite) -> bool {
-        let holds = |rename: &Arc<Rename>| {
-            rename.own != Some(writing.node) && rename.names.contains(&writing.place.lock())
-        };
-        self.renames.iter().any(holds)
     }
 
     fn check(&self) {
@@ -524,35 +499,6 @@ impl OpenFileTable {
             if let Some(open) = tables.take_creating(&from, writing.node) {
                 tables.creating.entry(to).or_default().push(open);
             }
-        }
-    }
-
-    /// Until the guard is dropped, no value but `own` is published under these names. Else one that was meant for the replaced file could
-    /// take the place of the renamed one, before the rename has given it up.
-    pub(in crate::fuse) fn begin_rename(
-        &self,
-        names: [(NodeId, &[u8]); 2],
-        own: Option<NodeId>,
-    ) -> RenameGuard<'_> {
-        let rename = Arc::new(Rename { names: names.map(|(dir, name)| (dir, name.into())), own });
-        self.tables.lock().renames.push(Arc::clone(&rename));
-        for writing in names.iter().flat_map(|(dir, name)| self.writings_at(*dir, name)) {
-            // A publication that has begun holds this.
-            drop(writing.staged.lock());
-        }
-        RenameGuard(self, rename)
-    }
-
-    /// Locks a value for its publication, once no rename holds that back.
-    pub(super) fn lock_to_publish<'a>(&self, writing: &'a PendingWrite) -> MutexGuard<'a, Staged> {
-        loop {
-            let staged = writing.staged.lock();
-            let mut tables = self.tables.lock();
-            if !staged.is_staged() || !tables.is_held_back(writing) {
-                return staged;
-            }
-            drop(staged);
-            self.settled.wait(&mut tables);
         }
     }
 
