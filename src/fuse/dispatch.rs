@@ -415,7 +415,7 @@ impl Filesystem for Dispatcher {
         offset: u64,
         data: &[u8],
         write_flags: WriteFlags,
-        _flags: OpenFlags,
+        flags: OpenFlags,
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
@@ -428,7 +428,9 @@ impl Filesystem for Dispatcher {
                 {
                     return reply.error(errno(&e));
                 }
-                match self.0.write(who, fh, offset, data) {
+                let appends =
+                    flags.0 & libc::O_APPEND != 0 && !write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+                match self.0.write(who, fh, (!appends).then_some(offset), data) {
                     Ok(n) => reply.written(n),
                     Err(e) => reply.error(errno(&e)),
                 }

@@ -150,7 +150,7 @@ impl Fs {
             OpenInode::new(kept, home, (Arc::clone(&file), None), backing, Some(Arc::clone(&writing)));
         let open = self.opens.enter(fresh);
         self.opens.add_creating(&writing, &open);
-        let handle = Handle { writing: Some(writing), ..Handle::new(&open, file, flags) };
+        let handle = Handle { writing: Some(writing), ..Handle::new(&open, file) };
         let flags = self.open_flags(&open, flags);
         let handle = self.opens.add_handle(handle);
         let node_attr = crate::store::NodeAttr { kind: RecordKind::File, attr, links: 1 };

@@ -91,17 +91,18 @@ impl Fs {
         Ok(buf)
     }
 
-    /// WRITE, where the kernel does not write by itself.
+    /// WRITE, where the kernel does not write by itself; without an offset, at the end. The kernel's own idea of that may be out of date:
+    /// the answer to another's create sets it, whatever was appended since.
     pub(in crate::fuse) fn write(
         &self,
         who: Caller,
         fh: FileHandle,
-        offset: u64,
+        offset: Option<u64>,
         data: &[u8],
     ) -> Result<u32> {
         let handle = self.handle(fh)?;
         handle.admitted()?;
-        let at = if handle.appends && handle.replaces { os::stat(&*handle.file)?.size_bytes } else { offset };
+        let at = offset.map_or_else(|| os::stat(&*handle.file).map(|attr| attr.size_bytes), Ok)?;
         self.room_to_write(&handle, at, data.len() as u64)?;
         if let Some(writing) = &handle.writing {
             writing.note_writer(who.tid);

@@ -136,7 +136,8 @@ impl Fs {
     /// Whether the kernel's cache must not stand between an open file and the daemon. The kernel gives a page that was changed free
     /// before the daemon has the change: who reads it anew at that moment would leave the old bytes there.
     fn is_uncached(&self, open: &OpenInode, flags: i32) -> bool {
-        let only_makes = flags & libc::O_ACCMODE == libc::O_WRONLY && open.unsettled().is_some();
+        let only_makes =
+            flags & (libc::O_ACCMODE | libc::O_APPEND) == libc::O_WRONLY && open.unsettled().is_some();
         // An inode without a key may have been told the length of its successor.
         let may_mislead = || open.is_written() && !only_makes || !self.store.is_named(open.node);
         self.cache.is_replaced(open.node) || self.cache.maps_uncached() && may_mislead()
@@ -377,7 +378,7 @@ impl Fs {
             // Until its last close the kernel asks each time: it does not see what is written through a map.
             self.cache.forget_attributes(open.node);
         }
-        let handle = Handle { writing, edits, ..Handle::new(&open, file, flags) };
+        let handle = Handle { writing, edits, ..Handle::new(&open, file) };
         // In this order, a reader that is given the page cache is among those whom an overwrite waits for.
         let handle = self.opens.add_handle(handle);
         let flags = self.open_flags(&open, flags);

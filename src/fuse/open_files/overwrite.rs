@@ -225,7 +225,7 @@ impl Fs {
         // The kernel is about to take the inode for empty: whoever looks at it meanwhile asks.
         self.cache.forget_attributes(id);
         let file = Arc::clone(&writing.file);
-        let handle = Handle { writing: Some(writing), replaces: true, ..Handle::new(&open, file, flags) };
+        let handle = Handle { writing: Some(writing), replaces: true, ..Handle::new(&open, file) };
         let handle = self.opens.add_handle(handle);
         let node_attr = NodeAttr { kind: RecordKind::File, attr: old.attr, links: 1 };
         let (attr, flags) = (self.file_attr(id, &node_attr), FopenFlags::FOPEN_DIRECT_IO);

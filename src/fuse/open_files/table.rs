@@ -125,15 +125,12 @@ pub(in crate::fuse) struct Handle {
     pub(super) replaces: bool,
     /// The node that it edits in place: its inode's own, or the one that replaced it.
     pub(super) edits: Option<NodeId>,
-    /// Writes go to the end.
-    pub(super) appends: bool,
 }
 
 impl Handle {
-    /// One that reads a file, opened with these flags.
-    pub(super) fn new(open: &Arc<OpenInode>, file: Arc<File>, flags: i32) -> Handle {
-        let appends = flags & libc::O_APPEND != 0;
-        Handle { open: Arc::clone(open), file, writing: None, replaces: false, edits: None, appends }
+    /// One that reads a file.
+    pub(super) fn new(open: &Arc<OpenInode>, file: Arc<File>) -> Handle {
+        Handle { open: Arc::clone(open), file, writing: None, replaces: false, edits: None }
     }
 
     pub(super) fn only_reads(&self) -> bool {
