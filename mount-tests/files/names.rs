@@ -212,3 +212,17 @@ PY2
         }
     });
 }
+
+/// Two such keys do not fit one attribute, so the value is copied, which its writer's last close must precede.
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_long_key_is_renamed_right_after_its_close() {
+    crate::harness::each_with(
+        |builder| builder.env("FAILPOINTS", "close.last=sleep(5)"),
+        |m| {
+            let mut a = m.peer();
+            a.run("k = M + '/' + 'k' * (os.pathconf(M, 'PC_NAME_MAX') - 1); write(k + '1', b'v'); os.rename(k + '1', k + '2')");
+            assert_eq!(a.text("read(k + '2')"), "v");
+        },
+    );
+}

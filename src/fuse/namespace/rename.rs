@@ -5,6 +5,7 @@ use fuser::{INodeNo, RenameFlags};
 use super::entry::absent;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
+use crate::fuse::open_files::stale_retry::tries;
 use crate::fuse::{Fs, Inode};
 use crate::os::RenameHow;
 
@@ -49,7 +50,13 @@ impl Fs {
             (None, None) => return Err(absent()),
         };
         let rename = || {
-            self.store.rename_by(from, to, how, who.opener())?;
+            let (mut tries, rename) = (tries(), || self.store.rename_by(from, to, how, who.opener()));
+            // A file that must be copied may only seem open: its last close does not hold close(2) up, and another thread may be at it.
+            while let Err(e) = rename() {
+                if e.kind() != Kind::Locked || tries.next().is_none() {
+                    return Err(e);
+                }
+            }
             step!("rename.unnoted");
             Ok(())
         };
