@@ -3,12 +3,16 @@
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::{Duration, Instant};
 
 use crate::error::{Error, Kind, Result};
 use crate::os::{self, Timespec, process};
 use crate::store::index::home::TenantEpoch;
 use crate::store::{NodeId, Staged, StreamingChecksum};
 use crate::sync::Mutex;
+
+/// How long a process may wait for a processor between its FLUSH and the RELEASE.
+const CLOSE_TAKES: Duration = Duration::from_millis(100);
 
 /// A value being written, shared by every handle that writes it.
 #[derive(Debug)]
@@ -37,6 +41,8 @@ pub(in crate::fuse) struct PendingWrite {
     pub(super) unsettled: AtomicBool,
     /// Closes that have published nothing. Any of them may have been the last: the kernel says so later.
     closes: AtomicU32,
+    /// When the latest of them came.
+    closed_at: Mutex<Instant>,
     /// How many of them are known not to have been it.
     not_last: AtomicU32,
     /// The program that closed it first while it was empty: a shell that sets up a redirection, if another program runs there later.
@@ -94,6 +100,7 @@ impl PendingWrite {
             ended: AtomicBool::new(false),
             unsettled: AtomicBool::new(true),
             closes: AtomicU32::new(0),
+            closed_at: Mutex::new(Instant::now()),
             not_last: AtomicU32::new(0),
             redirected_by: Mutex::new(None),
             forsaken: Mutex::new(None),
@@ -204,14 +211,16 @@ impl PendingWrite {
 
     /// A close that publishes nothing, so far.
     pub(super) fn note_close(&self) {
+        *self.closed_at.lock() = Instant::now();
         self.closes.fetch_add(1, Ordering::AcqRel);
     }
 
     /// An opener closed the value while it was empty.
     pub(super) fn note_empty_close(&self, tid: u32) {
-        if self.closes.fetch_add(1, Ordering::AcqRel) == 0 {
+        if self.closes() == 0 {
             *self.redirected_by.lock() = process::program(tid);
         }
+        self.note_close();
     }
 
     /// Whether an end by this signal ends the value as it was meant to: a command whose output a shell redirects here
@@ -277,16 +286,18 @@ impl PendingWrite {
     /// Whether the last close may be on its way.
     pub(super) fn may_be_closing(&self) -> bool {
         let closes = self.closes() != self.not_last.load(Ordering::Acquire);
-        self.is_unsettled() && (closes || self.is_left_behind())
+        self.is_unsettled() && (closes || self.is_closing() || self.is_left_behind())
     }
 
     pub(super) fn closes(&self) -> u32 {
         self.closes.load(Ordering::Acquire)
     }
 
-    /// None of the first `closes` was the last.
+    /// No RELEASE is in sight. So none of the first `closes` was the last, unless its process has yet to leave close(2).
     pub(super) fn is_still_open_after(&self, closes: u32) {
-        self.not_last.store(closes, Ordering::Release);
+        if self.closed_at.lock().elapsed() > CLOSE_TAKES {
+            self.not_last.store(closes, Ordering::Release);
+        }
     }
 
     /// Whether the last close is at work.
