@@ -53,16 +53,12 @@ impl Disk {
     /// Makes those of its directories again that somebody has deleted; whether there were any.
     pub(super) fn restore(&self) -> Result<bool> {
         let mut is_restored = false;
-        let private = [
-            (&self.staging, layout::STAGING),
-            (&self.trash, layout::TRASH),
-            (&self.quarantine, layout::QUARANTINE),
-        ];
-        for (dir, name, mode) in private.map(|(dir, name)| (dir, name, 0o700)).into_iter().chain([(
-            &*self.tenants,
-            layout::TENANTS,
-            0o755,
-        )]) {
+        for (dir, name, mode) in [
+            (&self.staging, layout::STAGING, 0o700),
+            (&self.trash, layout::TRASH, 0o700),
+            (&self.quarantine, layout::QUARANTINE, 0o700),
+            (&*self.tenants, layout::TENANTS, 0o755),
+        ] {
             if !dir.attr()?.named {
                 Number::of(dir.as_fd()).becomes(self.data.ensure_dir(name, mode)?.as_fd())?;
                 self.data.sync()?;

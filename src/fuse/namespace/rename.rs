@@ -50,9 +50,9 @@ impl Fs {
             (None, None) => return Err(absent()),
         };
         let rename = || {
-            let (mut tries, rename) = (tries(), || self.store.rename_by(from, to, how, who.opener()));
+            let mut tries = tries();
             // A file that must be copied may only seem open: its last close does not hold close(2) up, and another thread may be at it.
-            while let Err(e) = rename() {
+            while let Err(e) = self.store.rename_by(from, to, how, who.opener()) {
                 if e.kind() != Kind::Locked || tries.next().is_none() {
                     return Err(e);
                 }

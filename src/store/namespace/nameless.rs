@@ -8,7 +8,8 @@ use crate::format::record::{self, Record};
 use crate::os;
 use crate::store::{NodeId, Store};
 
-fn record_of(file: &File) -> Option<Record> {
+/// The metadata of an open record, if it can be read.
+pub(in crate::store) fn record_of(file: &File) -> Option<Record> {
     let packed = os::xattr_get(file, record::XATTR, record::MAX_XATTR_BYTES + 64);
     packed.ok().flatten().and_then(|packed| Record::decode(&packed).ok())
 }

@@ -11,13 +11,13 @@ use super::ownership::{EpochDir, Visitor};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
-use crate::format::record::{self, Record};
 use crate::key::{Digest, Epoch, RecordKind, Tenant};
 use crate::os::{self, Dir, DirEntry, EntryType, RenameHow, XattrMode};
 use crate::scope::{Generation, Scope};
 use crate::store::Store;
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::tenant_entry::Usage;
+use crate::store::namespace::nameless::record_of;
 use crate::store::record_file::RecordPath;
 use crate::store::threads::walkers::Walker;
 use crate::sync::Mutex;
@@ -87,10 +87,8 @@ fn place_of_aside(name: &[u8]) -> Option<(Tenant, bool)> {
 
 /// Whose it is, by what it says or what was noted on it.
 fn owner_of_aside(file: &File) -> Option<Tenant> {
-    let read = |name, most| os::xattr_get(file, name, most).ok().flatten();
-    let packed = read(record::XATTR, record::MAX_XATTR_BYTES + 64);
-    let says = packed.and_then(|packed| Record::decode(&packed).ok()).map(|record| record.tenant);
-    says.or_else(|| Tenant::new(&read(OWNER_XATTR, 256)?).ok())
+    let noted = || Tenant::new(&os::xattr_get(file, OWNER_XATTR, 256).ok()??).ok();
+    record_of(file).map(|record| record.tenant).or_else(noted)
 }
 
 /// Renames the emptied directory `dir`, which is `name` of `above`, to an epoch's; where that is there, removes it.
@@ -390,10 +388,15 @@ impl Store {
                 continue;
             };
             let path = format!("{}/{}/{}", layout::DATA, layout::QUARANTINE, entry.name.escape_ascii());
-            let opened =
-                self.disk.quarantine().open_file(&entry.name, false).map_err(|e| e.context(&path))?;
-            let Some(file) = opened else { continue };
-            match owner_of_aside(&file).filter(|_| !is_stranger) {
+            let owner = if is_stranger {
+                None
+            } else {
+                let opened =
+                    self.disk.quarantine().open_file(&entry.name, false).map_err(|e| e.context(&path))?;
+                let Some(file) = opened else { continue };
+                owner_of_aside(&file)
+            };
+            match owner {
                 Some(owner) if scope.includes_tenant(&owner) => {
                     step!("removal.aside");
                     if self.disk.quarantine().unlink(&entry.name).map_err(|e| e.context(&path))? {
