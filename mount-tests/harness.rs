@@ -43,7 +43,9 @@ impl Output {
     /// Standard output of a command that must have worked.
     #[track_caller]
     pub(crate) fn ok(self) -> String {
-        assert!(self.status.success(), "{self:?}");
+        // The summary of `scripts/test` repeats the start of the first line, and a cause stands at the end of stderr.
+        let last_said: Vec<_> = self.stderr.lines().rev().take(3).collect();
+        assert!(self.status.success(), "{}; stderr from its end: {last_said:?}; {self:?}", self.status);
         self.stdout
     }
 
@@ -140,11 +142,11 @@ pub(crate) fn passthrough_matrix() -> Vec<&'static str> {
     }
 }
 
-/// Whether this kernel can do passthrough at all (6.9 and later).
-fn kernel_has_passthrough() -> bool {
+/// Whether this kernel is of that version or a later one.
+pub(crate) fn is_linux_at_least(major: u32, minor: u32) -> bool {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
     let mut numbers = release.split(['.', '-']).map_while(|n| n.parse::<u32>().ok());
-    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= (6, 9)
+    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= (major, minor)
 }
 
 /// Runs a test on a default mount, once with passthrough and once without.
@@ -158,7 +160,7 @@ pub(crate) fn each_with(settings: impl Fn(Builder) -> Builder, body: impl Fn(&mu
         return;
     }
     for passthrough in passthrough_matrix() {
-        if passthrough == "on" && !kernel_has_passthrough() {
+        if passthrough == "on" && !is_linux_at_least(6, 9) {
             eprintln!("skipped: this kernel has no passthrough");
             continue;
         }
@@ -172,7 +174,7 @@ pub(crate) fn each_with(settings: impl Fn(Builder) -> Builder, body: impl Fn(&mu
 #[cfg(feature = "failpoints")]
 pub(crate) fn in_turn(turn: usize, settings: impl Fn(Builder) -> Builder, body: impl Fn(&mut Mount)) {
     let mut matrix = passthrough_matrix();
-    matrix.retain(|passthrough| *passthrough == "off" || kernel_has_passthrough());
+    matrix.retain(|passthrough| *passthrough == "off" || is_linux_at_least(6, 9));
     if !can_mount() || matrix.is_empty() {
         return;
     }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::{BINARY, Builder, Mount, can_mount};
+use crate::harness::{BINARY, Builder, Mount, can_mount, is_linux_at_least};
 use crate::space::full_disk::on_disk;
 
 fn prefetch(m: &Mount, args: &str) -> Value {
@@ -14,13 +14,24 @@ fn after_a_restart_the_hottest_values_are_cached_and_the_order_stays() {
     if !can_mount() {
         return;
     }
+    if !is_linux_at_least(6, 5) {
+        return eprintln!("skipped: cachestat(2) needs Linux 6.5");
+    }
     let script = r#"
         for k in a b c d; do head -c 1M /dev/urandom > $D/$k; done
         for k in a b c d; do python3 -c "import os; print(os.path.join('$S', os.getxattr('$D/$k', 'user.fencefs.path').decode()))"; done > $W/records
         cat $D/c $D/a > /dev/null
         $F umount $W/mnt; $F mount $S $W/mnt --evict lru --size 10M
         for record in $(cat $W/records); do sync $record; dd if=$record iflag=nocache count=0 status=none; done
-        cached() { fincore -nb -o RES $(cat $W/records) | xargs; }
+        # What was read in, by cachestat(2): the kernel may take clean pages back at any moment, and counts them as evicted.
+        cached() { python3 - $(cat $W/records) <<'PY' | xargs; }
+import ctypes, os, sys
+for record in sys.argv[1:]:
+    whole_file, pages = (ctypes.c_uint64 * 2)(), (ctypes.c_uint64 * 5)()
+    assert ctypes.CDLL(None).syscall(451, os.open(record, os.O_RDONLY), whole_file, pages, 0) == 0
+    cached, _, _, evicted, _ = pages
+    print((cached + evicted) * os.sysconf('SC_PAGE_SIZE'))
+PY
         [ "$(cached)" = '0 0 0 0' ]
         $F prefetch $W/mnt --bytes 2M; cached; [ "$(cached)" = '1048576 0 1048576 0' ]
         $F prefetch $D/b; cached; [ "$(cached)" = '1048576 1048576 1048576 0' ]
