@@ -121,6 +121,24 @@ fn a_slow_last_close_comes_before_whatever_names_the_key_next() {
     );
 }
 
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_copy_that_the_disk_broke_off_is_not_published() {
+    each_with(
+        |b| b.env("FAILPOINTS", "copy.range=1*off->return"),
+        |m| {
+            let mut a = m.peer();
+            a.run("write(M + '/from', b'headtail'); write(M + '/to', b'old')");
+            a.run("r = os.open(M + '/from', os.O_RDONLY); w = os.open(M + '/to', os.O_WRONLY | os.O_TRUNC)");
+            assert_eq!(a.int("os.copy_file_range(r, w, 4)"), 4);
+            for call in ["os.copy_file_range(r, w, 4)", "os.close(w)"] {
+                assert_eq!(a.error(call), "EIO", "{call}");
+            }
+            assert_eq!(a.text("read(M + '/to')"), "old");
+        },
+    );
+}
+
 #[test]
 fn append_makes_and_extends() {
     each(|m| {

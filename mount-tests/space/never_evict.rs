@@ -71,7 +71,9 @@ fn the_room_that_statfs_tells_can_be_written_and_no_more() {
 fn a_new_value_that_missed_a_write_is_not_published() {
     with_tenant(|_, a| {
         assert_eq!(a.error("fd = create('k'); fill(fd, 9 * MIB)"), "EDQUOT");
-        a.error("os.close(fd)");
+        for later in ["os.write(fd, b'x')", "os.fsync(fd)", "os.close(fd)"] {
+            assert_eq!(a.error(later), "EDQUOT", "{later}");
+        }
         assert_eq!(a.error("os.stat(T + '/k')"), "ENOENT");
         assert!(wait_until(Duration::from_secs(30), || a.int("room()") == (8 << 20) - 4096));
     });

@@ -109,9 +109,9 @@ impl Fs {
             writing.passes(at, data);
         }
         let written = handle.file.write_all_at(data, at).map_err(|e| Error::os("cannot write a value", e));
-        if let (Err(_), Some(writing)) = (&written, &handle.writing) {
+        if let (Err(e), Some(writing)) = (&written, &handle.writing) {
             writing.changes();
-            writing.staged.lock().doom();
+            writing.staged.lock().doom(e);
         }
         written?;
         self.store.counters.written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
@@ -135,7 +135,7 @@ impl Fs {
                 }
             }
             (None, Some(writing)) => {
-                let is_granted = granted.inspect_err(|_| writing.staged.lock().doom())?;
+                let is_granted = granted.inspect_err(|e| writing.staged.lock().doom(e))?;
                 self.room_to_stage(writing, bytes, is_granted)
             }
             (None, None) => Ok(()),
@@ -144,14 +144,14 @@ impl Fs {
 
     fn room_to_stage(&self, writing: &PendingWrite, bytes: u64, is_granted: bool) -> Result<()> {
         // Whoever holds the lock is publishing it, and judges that itself.
-        if writing.staged.try_lock().is_some_and(|staged| staged.is_doomed()) {
-            return Err(Error::new(Kind::NoSpace, "the value is larger than the quota, or missed a write"));
+        if let Some(staged) = writing.staged.try_lock().filter(|staged| staged.is_doomed()) {
+            return Err(staged.lost());
         }
         if is_granted {
             return Ok(());
         }
         let allocated = os::stat(&*writing.file)?.allocated_bytes();
-        self.store.room_to_stage(allocated + bytes).inspect_err(|_| writing.staged.lock().doom())
+        self.store.room_to_stage(allocated + bytes).inspect_err(|e| writing.staged.lock().doom(e))
     }
 
     /// A replacing handle went on writing after its publication: the inode that has the value now is another.
@@ -222,7 +222,7 @@ impl Fs {
             if let (Err(e), Some(writing), None) = (&done, &handle.writing, edited)
                 && e.kind() == Kind::NoSpace
             {
-                writing.staged.lock().doom();
+                writing.staged.lock().doom(e);
             }
             answer_empty(reply, done);
         });
@@ -270,7 +270,14 @@ impl Fs {
                 if let Some(writing) = &b.writing {
                     writing.changes();
                 }
-                match copy_between(&file, at, &b.file, to.1, length as usize) {
+                let copied = copy_between(&file, at, &b.file, to.1, length as usize);
+                // After any other error programs go on with write(2).
+                if let (Err(e), Some(writing)) = (&copied, &b.writing)
+                    && e.is_of_disk()
+                {
+                    writing.staged.lock().doom(e);
+                }
+                match copied {
                     Ok(n) => reply.written(n as u32),
                     Err(e) => reply.error(errno(&e)),
                 }
@@ -296,6 +303,7 @@ fn copy_between(from: &File, from_offset: u64, to: &File, to_offset: u64, length
     if length == 0 {
         return Ok(0);
     }
+    step!("copy.range");
     match os::copy_range(from, from_offset, to, to_offset, length) {
         Err(e) if e.kind() == Kind::CrossTenant || e.errno() == libc::EXDEV => {
             let mut buf = vec![0; length.min(limits::SUM_BUFFER_BYTES)];

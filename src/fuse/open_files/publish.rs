@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 
 use super::pending_write::PendingWrite;
 use crate::config::{Durability, limits};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::kernel_cache::Stale;
 use crate::os::{self, Attr, process};
@@ -27,11 +27,7 @@ impl Fs {
         size_bytes: u64,
     ) -> Result<Stale> {
         if !writing.is_unsettled() {
-            let staged = writing.staged.lock();
-            if staged.is_doomed() && !staged.is_published() {
-                return Err(Error::new(Kind::NoSpace, "the value was emptied: it had outgrown the quota"));
-            }
-            drop(staged);
+            writing.staged.lock().is_whole()?;
             // What was written since the publication went in place, and a close makes it as durable.
             if self.store.settings().durability == Durability::Fsync {
                 os::sync_file(&*writing.file)?;
@@ -103,7 +99,7 @@ impl Fs {
             let told = attributes::copy_attributes(&published.file, &other.file);
             if let Err(e) = told.and_then(|()| self.tell_of_key(published.node, &other)) {
                 log::warn!("a value that is being written cannot have what its key has: {e}");
-                staged.doom();
+                staged.doom(&e);
             }
         }
     }

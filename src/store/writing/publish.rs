@@ -63,6 +63,8 @@ pub struct Staged {
     /// Whose run it belongs to, in the eviction order.
     pub opener: Option<Opener>,
     fate: Arc<StagedState>,
+    /// What its writer is told once it is doomed.
+    loss: Kind,
     /// Its checksum in the making, where it is to have one.
     passing: Option<Arc<StreamingChecksum>>,
     /// Edits of the node before there was any.
@@ -127,8 +129,16 @@ impl Staged {
         self.home.fence.admits(self.home.epoch)
     }
 
-    /// The value can never be published whole: its close fails with [`Kind::NoSpace`].
-    pub fn doom(&self) {
+    /// The value has missed something and can never be published whole. Its later writes and its close fail as the first cause did:
+    /// for the tenant's quota, for the disk, or else for want of room.
+    pub fn doom(&mut self, cause: &Error) {
+        if !self.is_doomed() {
+            self.loss = match cause.kind() {
+                Kind::TenantQuota => Kind::TenantQuota,
+                Kind::Io(errno) if cause.is_of_disk() => Kind::Io(errno),
+                _ => Kind::NoSpace,
+            };
+        }
         self.fate.doom();
     }
 
@@ -137,12 +147,19 @@ impl Staged {
         self.fate.is_doomed()
     }
 
-    /// [`Kind::NoSpace`] where some of what was written is gone, so that nobody is told that it is safe.
+    /// An error where some of what was written is gone, so that nobody is told that it is safe.
     pub fn is_whole(&self) -> Result<()> {
-        if self.is_published() || !self.is_doomed() {
-            return Ok(());
+        if self.is_published() || !self.is_doomed() { Ok(()) } else { Err(self.lost()) }
+    }
+
+    /// Why a value that is doomed cannot be published.
+    pub fn lost(&self) -> Error {
+        match self.loss {
+            Kind::Io(errno) => {
+                Error::os("the value missed a write", std::io::Error::from_raw_os_error(errno))
+            }
+            kind => Error::new(kind, "the value is larger than the quota, or missed a write"),
         }
-        Err(Error::new(Kind::NoSpace, "the value was emptied: it had outgrown the quota, or missed a write"))
     }
 
     /// Before a sync publishes it: its record will say that it was synced, where it can.
@@ -239,6 +256,7 @@ impl Store {
             opener: None,
             store: Arc::clone(self),
             fate,
+            loss: Kind::NoSpace,
             passing: checksum::passing(self).filter(|_| kind == RecordKind::File),
             edits: self.writes.edits_of(node),
         };
@@ -274,9 +292,7 @@ impl Store {
         if home.relocation.blocks(&place.key, place.kind) {
             self.have_followed(&home, usize::MAX)?;
         }
-        let Some(claim) = staged.fate.claim() else {
-            return Err(self.no_space("the value is larger than the quota, or missed a write"));
-        };
+        let claim = staged.fate.claim().ok_or_else(|| staged.lost())?;
         let payload_bytes = os::stat(&*staged.file)?.size_bytes;
         let record = Record {
             editing: still_open,
