@@ -31,16 +31,16 @@ pub(super) struct Disk {
 impl Disk {
     /// Opens the directories below `data`, and makes those that are missing.
     pub(super) fn open(data: Dir) -> Result<Disk> {
-        let tenants = Arc::new(data.ensure_dir(layout::TENANTS, 0o755)?);
-        let staging = data.ensure_dir(layout::STAGING, 0o700)?;
+        let tenants = Arc::new(ensure_dir(&data, layout::TENANTS)?);
+        let staging = ensure_dir(&data, layout::STAGING)?;
         let now = os::Timespec::now();
         Ok(Disk {
             tenants,
             shards: OpenShards::default(),
             record_bytes: probe_record_bytes(&staging)?,
             staging,
-            trash: data.ensure_dir(layout::TRASH, 0o700)?,
-            quarantine: data.ensure_dir(layout::QUARANTINE, 0o700)?,
+            trash: ensure_dir(&data, layout::TRASH)?,
+            quarantine: ensure_dir(&data, layout::QUARANTINE)?,
             daemon: (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw()),
             serial: AtomicU64::new(
                 (now.sec as u64).wrapping_mul(1_000_000_000).wrapping_add(now.nsec.into()),
@@ -53,14 +53,14 @@ impl Disk {
     /// Makes those of its directories again that somebody has deleted; whether there were any.
     pub(super) fn restore(&self) -> Result<bool> {
         let mut is_restored = false;
-        for (dir, name, mode) in [
-            (&self.staging, layout::STAGING, 0o700),
-            (&self.trash, layout::TRASH, 0o700),
-            (&self.quarantine, layout::QUARANTINE, 0o700),
-            (&*self.tenants, layout::TENANTS, 0o755),
+        for (dir, name) in [
+            (&self.staging, layout::STAGING),
+            (&self.trash, layout::TRASH),
+            (&self.quarantine, layout::QUARANTINE),
+            (&*self.tenants, layout::TENANTS),
         ] {
             if !dir.attr()?.named {
-                Number::of(dir.as_fd()).becomes(self.data.ensure_dir(name, mode)?.as_fd())?;
+                Number::of(dir.as_fd()).becomes(ensure_dir(&self.data, name)?.as_fd())?;
                 self.data.sync()?;
                 log::warn!("{}/{name} was deleted under the mount and is made again, empty", layout::DATA);
                 is_restored = true;
@@ -140,6 +140,11 @@ impl Disk {
             log::warn!("ACLs are in force until the next start only: {e}");
         }
     }
+}
+
+/// Opens a directory of `data/`, or makes it. Only the tenants' is not the daemon's alone.
+fn ensure_dir(data: &Dir, name: &str) -> Result<Dir> {
+    data.ensure_dir(name, if name == layout::TENANTS { 0o755 } else { 0o700 })
 }
 
 /// A name in staging, for a moment.

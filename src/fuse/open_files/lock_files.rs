@@ -11,6 +11,7 @@ use crate::error::{Kind, Result};
 use crate::fuse::Fs;
 use crate::os::{self, SetTime};
 use crate::store::SetAttr;
+use crate::store::writing::attributes::have_same_attributes;
 
 impl Fs {
     /// Keeps an empty value where it is until its inode's last close; whether it still is there.
@@ -44,7 +45,7 @@ impl Fs {
         let same = new.size_bytes == 0
             && handle.open.span.is_none()
             && (old.size_bytes, old.mode, old.uid, old.gid) == (0, new.mode, new.uid, new.gid)
-            && attributes(&writing.file)? == attributes(&handle.open.file)?;
+            && have_same_attributes(&writing.file, &handle.open.file)?;
         if same && is_key {
             let (mode, uid, gid) = (None, None, None);
             let now = SetAttr { mode, uid, gid, atime: SetTime::Keep, mtime: SetTime::Now };
@@ -55,12 +56,4 @@ impl Fs {
         }
         Ok(same)
     }
-}
-
-/// What a program has set on a file.
-fn attributes(file: &std::fs::File) -> Result<Vec<(String, Option<Vec<u8>>)>> {
-    let mut names = os::xattr_list(file)?;
-    names.retain(|name| name != crate::format::record::XATTR);
-    names.sort();
-    names.into_iter().map(|name| Ok((name.clone(), os::xattr_get(file, &name, 64 << 10)?))).collect()
 }

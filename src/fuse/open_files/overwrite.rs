@@ -162,7 +162,7 @@ impl Fs {
     /// from now on. Those who read through it would get a short value, so they have a moment to finish.
     fn outwait_cached_readers(&self, id: NodeId) {
         self.cache.note_replaced(id);
-        let mut readers = self.opens.readers_of(id);
+        let mut readers = self.opens.sharers_of(id);
         for _ in tries() {
             readers.retain(|handle| self.opens.handle(*handle).is_some());
             if readers.is_empty() {

@@ -361,7 +361,7 @@ impl OpenFileTable {
     }
 
     /// The handles of an inode that write no value of their own. This looks at every open file.
-    pub(super) fn readers_of(&self, id: NodeId) -> Vec<u64> {
+    pub(super) fn sharers_of(&self, id: NodeId) -> Vec<u64> {
         let tables = self.tables.lock();
         let readers = tables.handles.iter().filter(|(_, handle)| handle.open.node == id && !handle.replaces);
         readers.map(|(number, _)| *number).collect()

@@ -1,5 +1,6 @@
 //! Changing what a record says about its key: mode, owner, times, pin and user attributes.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::sync::Arc;
 
@@ -219,7 +220,15 @@ fn attributes_of(file: &File) -> Result<Vec<(String, Vec<u8>)>> {
     Ok(attributes)
 }
 
-/// Copies them to what is to take the record's place. In the order in which they are, they have room there as they had here, with the
+/// Whether programs have set the same attributes on two records.
+pub fn have_same_attributes(one: &File, other: &File) -> Result<bool> {
+    let set_on = |file| -> Result<BTreeMap<_, _>> {
+        Ok(attributes_of(file)?.into_iter().filter(|(name, _)| name != record::XATTR).collect())
+    };
+    Ok(set_on(one)? == set_on(other)?)
+}
+
+/// Copies a record's attributes to what is to take its place. In the order in which they are, they have room there as they had here, with the
 /// record's own metadata, which holds the room for what is written over it.
 ///
 /// Others may change them meanwhile, and then tell the new value: it ends with the last that they have set. The change time cannot
