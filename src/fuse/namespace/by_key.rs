@@ -218,7 +218,7 @@ impl Fs {
                     Ok(LookupResult::Node(attr, _)) => Ok(LookupResult::Node(attr, FORGET)),
                     other => other,
                 };
-                self.add_seen(&mut reply, (at, shown), seen)
+                self.add_seen(&mut reply, (at, ino, kind, shown), seen)
             })
         });
         match done {

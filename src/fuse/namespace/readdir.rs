@@ -11,14 +11,14 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
-use fuser::{FileType, Generation, INodeNo, ReplyDirectory, ReplyDirectoryPlus};
+use fuser::{FileAttr, FileType, Generation, INodeNo, ReplyDirectory, ReplyDirectoryPlus};
 
 use super::entry::{LookupResult, bare};
 use crate::error::Result;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::of_an_earlier_daemon;
-use crate::fuse::reply::{errno, kind_of};
-use crate::fuse::{Fs, Inode};
+use crate::fuse::reply::{errno, kind_of, negative};
+use crate::fuse::{FORGET, Fs, Inode};
 use crate::store::index::FIRST_COOKIE;
 use crate::store::{ListEntry, NodeId};
 
@@ -125,7 +125,7 @@ impl Fs {
         let done = self.each_entry(id, (self.dots(id), early), offset, |at, ino, kind, name| {
             self.add_seen(
                 &mut reply,
-                (at, name),
+                (at, ino, kind, name),
                 bare(at, ino, kind).unwrap_or_else(|| self.see(who, id, name)),
             )
         });
@@ -139,11 +139,13 @@ impl Fs {
     pub(super) fn add_seen(
         &self,
         reply: &mut ReplyDirectoryPlus,
-        (at, name): (u64, &[u8]),
+        (at, ino, kind, name): (u64, INodeNo, FileType, &[u8]),
         seen: Result<LookupResult>,
     ) -> bool {
-        // If it vanished, or cannot be read, the listing goes on without it.
-        let Ok(LookupResult::Node(attr, ttl)) = seen else { return false };
+        // If it vanished, the listing goes on without it.
+        let Some(LookupResult::Node(attr, ttl)) = seen.ok().or_else(|| self.unreadable(ino, kind)) else {
+            return false;
+        };
         let full = reply.add(attr.ino, at, OsStr::from_bytes(name), &ttl, &attr, Generation(0));
         if full && attr.nlink > 0 {
             // The kernel did not get it: it has no reference to give back.
@@ -152,6 +154,13 @@ impl Fs {
             }
         }
         full
+    }
+
+    /// An entry that is there, but whose attributes cannot be read. The kernel lists one with an impossible length, keeps nothing of it,
+    /// and gives the reference back (`parse_dirplusfile`). Inode number 0 would say the same, but older C libraries skip such entries.
+    fn unreadable(&self, ino: INodeNo, kind: FileType) -> Option<LookupResult> {
+        self.store.retain(self.inodes.node(ino).ok()?).ok()?;
+        Some(LookupResult::Node(FileAttr { ino, kind, size: u64::MAX, nlink: 1, ..negative() }, FORGET))
     }
 
     /// The kernel is about to keep the listing of a directory; what is on its way there and listed for this caller already. For others
