@@ -124,6 +124,9 @@ impl Store {
         if old.kind == RecordKind::Directory {
             return self.rename_dir(home, (id, old), (target, new), to);
         }
+        if target.is_none() && new.key.as_bytes().len() > old.key.as_bytes().len() {
+            self.room_for_longer_keys(home.number, 1)?;
+        }
         self.retire_first(home, &old.key)?;
         // What fails once the file has moved is told only when the index has followed it.
         let Moved { blocks, payload_bytes, left, synced } =
