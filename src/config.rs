@@ -308,6 +308,8 @@ pub mod limits {
     pub const FREE_FLOOR_INODES: u64 = 10_000;
     /// Free space below which a value being written may lack what its writer could not write.
     pub const FULL_DISK_BYTES: u64 = 256 << 10;
+    /// Free space from which on a new value is written with passthrough, where the daemon sees no error of a write.
+    pub const AMPLE_DISK_BYTES: u64 = 512 << 20;
     /// Free space that counts as defended at least, where others take what evictions free.
     pub const RELIEF_LEAST_BYTES: u64 = 8 << 20;
     /// How often btrfs is asked for what others have deleted, while its disk is short.

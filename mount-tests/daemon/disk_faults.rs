@@ -13,10 +13,11 @@ use crate::space::full_disk::{modes_of, on_disk};
 fn fails(how: &str, sentence: &str) {
     modes_of("64MiB", |m, mount| {
         let script = format!(
-            r#"echo kept > $D/k; sync $D
+            r#"echo kept > $D/k; mkdir $D/d; sync $D
                {how}
+               [ "$(ls $D | xargs)" = 'd k' ]
                (echo new > $D/new) 2> $W/said && exit 1; grep -q '{sentence}' $W/said
-               used last_error | grep "the disk of the store $S: {sentence}"; ls $D | grep k
+               used last_error | grep "the disk of the store $S: {sentence}"
                $F umount $W/mnt 2> $W/said && exit 1; grep -q 'could not close' $W/said
                for i in $(seq 100); do umount $W/disk && break; read -t 0.1 < <(:) || sleep 0.1; done
                mount -o loop $W/img $W/disk; $F mount $S $W/mnt {mount}
@@ -37,6 +38,33 @@ fn a_disk_that_goes_away_loses_nothing_and_is_told_of() {
     let cut_off = "python3 -c \"import fcntl, os, struct
 fcntl.ioctl(os.open('$W/disk', os.O_RDONLY), 0x8004587D, struct.pack('I', 2))\"";
     fails(cut_off, "Input/output error");
+}
+
+#[test]
+fn every_way_to_sync_a_value_outlasts_a_disk_that_is_cut_off() {
+    modes_of("64MiB", |m, mount| {
+        let script = format!(
+            r#"head -c 1K /dev/zero > $D/large; echo old > $D/small; sync $D; echo -n n > $D/appended
+               python3 - $D $W/disk <<'PY'
+import fcntl, os, struct, sys
+keys, disk = sys.argv[1:]
+for name, flags, text in [('large', os.O_TRUNC, b'new'), ('small', os.O_TRUNC, b'new'), ('appended', os.O_APPEND | os.O_SYNC, b'ew'),
+                          ('sync', os.O_CREAT | os.O_SYNC, b'new'), ('dsync', os.O_CREAT | os.O_DSYNC, b'new')]:
+    fd = os.open(keys + '/' + name, os.O_WRONLY | flags); os.write(fd, text)
+    if flags == os.O_TRUNC: os.fsync(fd)
+    os.close(fd)
+with open(keys + '/unsynced', 'w') as f: f.write('new')
+# EXT4_IOC_SHUTDOWN, after the journal is committed.
+fcntl.ioctl(os.open(disk, os.O_RDONLY), 0x8004587D, struct.pack('I', 1))
+PY
+               $F umount $W/mnt || true
+               for i in $(seq 100); do umount $W/disk && break; sleep 0.1; done
+               mount -o loop $W/img $W/disk; $F mount $S $W/mnt {mount}
+               for k in large small appended sync dsync; do [ "$(cat $D/$k)" = new ]; done
+               [ ! -e $D/unsynced ] || [ "$(cat $D/unsynced)" = new ]"#
+        );
+        on_disk(m, "1G", "", mount, &script);
+    });
 }
 
 /// More programs wait for the disk than the daemon has threads.

@@ -1,6 +1,6 @@
 //! The backing filesystem itself is full: of bytes, or of inodes. The store evicts; half a value is never published.
 
-use crate::harness::{BINARY, Builder, Mount, can_mount, has_program, passthrough_matrix};
+use crate::harness::{BINARY, Builder, Mount, can_mount, has_program, is_linux_at_least, passthrough_matrix};
 
 /// Runs a script over a store on a small ext4 image of its own: `$S` is the store, `$D` the default tenant of the
 /// mount, `$F` the program. Mount and image are gone afterwards, whatever happens.
@@ -64,6 +64,56 @@ PY
              cmp $W/old $D/v; [ ! -e $D/new ]",
         );
     });
+}
+
+/// `take(n)` has another program take the disk but for n bytes, and `give_back()` ends that.
+const ANOTHER_PROGRAM: &str = "
+import errno, os, sys, time
+key, other = sys.argv[1:]
+def take(left):
+    fd = os.open(other, os.O_WRONLY | os.O_CREAT); s = os.statvfs(other)
+    os.posix_fallocate(fd, 0, s.f_bavail * s.f_frsize - left); os.close(fd)
+def give_back(): os.unlink(other)
+def refused(call):
+    try: call()
+    except OSError as e: return e.errno == errno.ENOSPC
+fd = os.open(key, os.O_WRONLY | os.O_TRUNC); os.write(fd, b'head')
+";
+
+#[test]
+fn a_write_that_met_a_full_disk_is_missed_however_briefly_it_was_full() {
+    modes(|m, mount| {
+        let script = format!(
+            "head -c 1K /dev/urandom | tee $W/old > $D/v; $F pin $D/v; python3 - $D/v $W/disk/other <<'PY'{ANOTHER_PROGRAM}
+take(512 << 10)
+assert refused(lambda: [os.write(fd, b'x' * (8 << 20)) for _ in range(2)])
+give_back()
+assert refused(lambda: os.close(fd))
+PY
+             cmp $W/old $D/v"
+        );
+        on_small_disk(m, "-m 0", mount, &script);
+    });
+}
+
+/// The disk never has less than 10 MiB, but between two samples it might have had.
+#[test]
+fn what_the_kernel_writes_is_given_up_on_a_disk_that_was_nearly_full() {
+    if !can_mount() || !is_linux_at_least(6, 9) {
+        return;
+    }
+    let script = format!(
+        "head -c 1K /dev/urandom | tee $W/old > $D/v; $F pin $D/v; python3 - $D/v $W/disk/other <<'PY'{ANOTHER_PROGRAM}
+take(10 << 20)
+end = time.monotonic() + 30
+while os.fstat(fd).st_size and time.monotonic() < end: os.utime(fd); time.sleep(0.01)
+with open(key + '.seen', 'w') as f: f.write('whole')
+give_back()
+assert refused(lambda: os.close(fd))
+PY
+         cmp $W/old $D/v"
+    );
+    on_disk(&Builder::new().mount(), "1G", "-m 0", "--passthrough on", &script);
 }
 
 #[test]

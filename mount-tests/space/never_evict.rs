@@ -80,6 +80,21 @@ fn a_new_value_that_missed_a_write_is_not_published() {
 }
 
 #[test]
+fn a_value_that_is_left_empty_after_a_refusal_replaces_nothing() {
+    with_tenant(|_, a| {
+        for refused in ["os.posix_fallocate(fd, 0, 9 * MIB)", "os.ftruncate(fd, 9 * MIB)"] {
+            a.run("write(T + '/k', b'old'); fd = create('k')");
+            assert_eq!([a.error(refused), a.error("os.close(fd)")], ["EDQUOT", "EDQUOT"], "{refused}");
+            assert_eq!(a.text("read(T + '/k')"), "old");
+            a.run("fd = create('k')");
+            a.error(refused);
+            a.run("os.write(fd, b'less'); os.close(fd)");
+            assert_eq!(a.text("read(T + '/k')"), "less");
+        }
+    });
+}
+
+#[test]
 fn a_file_kept_open_is_edited_in_a_full_tenant_and_survives_a_refusal() {
     with_tenant(|m, a| {
         a.run("n = room(); fd = create('pool'); os.posix_fallocate(fd, 0, n); os.pwrite(fd, b'a', 0); os.fsync(fd)");
@@ -157,5 +172,16 @@ fn a_directory_gets_no_name_that_its_records_have_no_room_for() {
         m.shell(&format!("{BINARY} quota $R --tenant t 9MiB")).ok();
         a.run("os.rename(T + '/e', T + '/' + 'd' * 200)");
         assert_eq!(a.int("len(os.listdir(T + '/' + 'd' * 200))"), 20);
+    });
+}
+
+#[test]
+fn longer_names_take_no_tenant_past_its_quota() {
+    with_tenant(|m, a| {
+        m.shell("for i in $(seq 20); do echo x > $R/t/$i; done").ok();
+        a.run("fd = create('rest'); fill(fd, room()); os.close(fd)");
+        assert_eq!(a.error("for i in range(1, 21): os.rename(f'{T}/{i}', f'{T}/{i}' + 'k' * 240)"), "EDQUOT");
+        assert!(m.status()["tenants"][1]["bytes"].as_u64().unwrap() <= 8 << 20);
+        a.run("os.rename(T + '/20', T + '/k')");
     });
 }

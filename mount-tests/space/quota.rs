@@ -414,3 +414,20 @@ fn one_users_pins_leave_room_for_others() {
         },
     );
 }
+
+#[test]
+fn a_value_that_a_sync_could_not_publish_stays_refused() {
+    each(|m| {
+        m.control("quota tenant=default bytes=1M").0.unwrap();
+        let mut a = m.peer();
+        a.run("fd = os.open(M + '/k', os.O_CREAT | os.O_RDWR); os.write(fd, b'x' * (2 << 20))");
+        assert_eq!(a.error("os.fsync(fd)"), "EDQUOT");
+        a.run("os.ftruncate(fd, 5)");
+        for later in
+            ["os.fsync(fd)", "os.fsync(os.open(f'/dev/fd/{fd}', 0))", "os.close(os.dup(fd))", "os.close(fd)"]
+        {
+            assert_eq!(a.error(later), "EDQUOT", "{later}");
+        }
+        assert_eq!(a.error("read(M + '/k')"), "ENOENT");
+    });
+}

@@ -428,11 +428,19 @@ impl Filesystem for Dispatcher {
                 {
                     return reply.error(errno(&e));
                 }
-                let appends =
-                    flags.0 & libc::O_APPEND != 0 && !write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
-                match self.0.write(who, fh, (!appends).then_some(offset), data) {
+                // A page that the kernel writes back comes with the flags of any descriptor.
+                let has =
+                    |flag| flags.0 & flag == flag && !write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+                let answer = |written: Result<u32>| match written {
                     Ok(n) => reply.written(n),
                     Err(e) => reply.error(errno(&e)),
+                };
+                match self.0.write(who, fh, (!has(libc::O_APPEND)).then_some(offset), data) {
+                    // After a write that bypassed its cache, the kernel sends no FSYNC.
+                    Ok(n) if has(libc::O_DSYNC) => {
+                        self.0.fsync(fh, !has(libc::O_SYNC), move |synced| answer(synced.map(|()| n)));
+                    }
+                    written => answer(written),
                 }
             }
             Inode::Virtual(v) => self.0.write_virtual(self.caller(req), v, fh, data, reply),
@@ -466,7 +474,7 @@ impl Filesystem for Dispatcher {
 
     fn fsync(&self, _req: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
         match self.0.inode(ino) {
-            Inode::Node(_) => self.0.fsync(fh, datasync, reply),
+            Inode::Node(_) => self.0.fsync(fh, datasync, |done| answer_empty(reply, done)),
             Inode::Virtual(_) => reply.ok(),
         }
     }

@@ -99,7 +99,8 @@ impl Store {
         root.note_closed(false);
         let stop = recovery::checkpoint::take_mark(&data)?;
         let disk = disk::Disk::open(data)?;
-        let quota = settings.quota.size_bytes.unwrap_or(disk.data().space()?.total_bytes / 10 * 9);
+        let space = disk.data().space()?;
+        let quota = settings.quota.size_bytes.unwrap_or(space.total_bytes / 10 * 9);
         let root_attr = namespace::top_mode::top_attr(disk.tenants())?;
         let policy = if settings.evicts { evict::new } else { evict::keeping_all };
         let order = evict::Order::new(policy(settings.policy, settings.evict));
@@ -111,7 +112,7 @@ impl Store {
             nearby: nearby::Nearby::on(disk.data()),
             read_ahead: threads::chore::Chore::new("fencefs-ahead"),
             writes: Arc::new(writing::Writes::new()),
-            capacity: space::Capacity::new(quota),
+            capacity: space::Capacity::new(quota, &space),
             ttls: space::ttl::Ttls::of(disk.data())?,
             removing: removal::Removing::new(pending),
             recovery: recovery::Recovery::open(disk.data())?,

@@ -64,7 +64,7 @@ impl Fs {
                 Ok(stale) => fs.cache.after_forgetting(stale, Box::new(move || reply.ok())),
                 Err(e) => {
                     log::info!("a value was not published: {e}");
-                    fs.give_up(&value);
+                    fs.fail(&value, &e);
                     reply.error(errno(&e));
                 }
             },

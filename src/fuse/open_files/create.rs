@@ -139,6 +139,9 @@ impl Fs {
         }
         // What is to have a checksum is written through the daemon; its readers are passed through later.
         let backing = if self.store.keeps_checksums() { None } else { self.back(reply, staged.file()) };
+        if backing.is_some() {
+            staged.leave_to_kernel();
+        }
         let attr = os::stat(&**staged.file())?;
         self.store.retain(node)?;
         let writing = self.opens.begin_write(staged, parent, name, who.tid, flags);

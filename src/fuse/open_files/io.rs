@@ -1,10 +1,9 @@
-//! Input and output on an open file, where the kernel does not do it by itself: read, write, sync, allocate, seek, copy.
+//! Input and output on an open file, where the kernel does not do it by itself: read, write, allocate, seek, copy.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use fuser::{FileHandle, ReplyEmpty, ReplyWrite};
 
@@ -15,14 +14,9 @@ use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
-use crate::fuse::change::{Change, FirstTry};
-use crate::fuse::kernel_cache::Stale;
 use crate::fuse::reply::{answer_empty, errno};
 use crate::os::{self, Attr};
 use crate::store::space::growth::Allocation;
-
-/// How long an FSYNC that has published waits for the kernel to forget the entry. The close waits for the rest.
-const FORGET_WAIT: Duration = Duration::from_millis(50);
 
 impl Fs {
     pub(super) fn handle(&self, fh: FileHandle) -> Result<Arc<Handle>> {
@@ -164,45 +158,9 @@ impl Fs {
 
     /// Whether what a handle writes is kept: [`Kind::Stale`] where a removal took it, [`Kind::NoSpace`] where it was
     /// published and has outgrown the quota since.
-    fn keeps(&self, handle: &Handle) -> Result<()> {
+    pub(super) fn keeps(&self, handle: &Handle) -> Result<()> {
         handle.admitted()?;
         handle.edited().map_or(Ok(()), |id| self.store.keeps_edit(id))
-    }
-
-    /// FSYNC.
-    pub(in crate::fuse) fn fsync(self: &Arc<Self>, fh: FileHandle, data_only: bool, reply: ReplyEmpty) {
-        let handle = match self.handle(fh).and_then(|handle| self.keeps(&handle).map(|()| handle)) {
-            Ok(handle) => handle,
-            Err(e) => return reply.error(errno(&e)),
-        };
-        let sync = move |fs: &Arc<Fs>, _: &ReplyEmpty, []: [&[u8]; 0]| {
-            let new = handle.writing.as_ref().filter(|w| w.is_published_by_sync());
-            let publish = |writing: &Arc<PendingWrite>| {
-                writing.staged.lock().write_out()?;
-                writing.staged.lock().is_whole()?;
-                fs.publish(writing, true)
-            };
-            let stale = new.map_or(Ok(None), publish)?;
-            let published = if handle.writing.is_none() { Some(handle.open.node) } else { handle.edited() };
-            match published {
-                // Its new name counts as well.
-                Some(id) => fs.store.sync_value(id, &handle.file, data_only && new.is_none())?,
-                // A value being written has no name yet that could outlast anything.
-                None if data_only => os::sync_data(&*handle.file)?,
-                None => os::sync_file(&*handle.file)?,
-            }
-            handle.writing.as_ref().map_or(Ok(()), |writing| writing.staged.lock().is_whole())?;
-            Ok(stale)
-        };
-        let answer = |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<Stale>| match done {
-            Ok(stale) => fs.after_forgetting_or(FORGET_WAIT, stale, move || reply.ok()),
-            Err(e) => reply.error(errno(&e)),
-        };
-        self.change(
-            Vec::new(),
-            [],
-            Change { waits: true, place: FirstTry::Beside, reply, run: sync, answer },
-        );
     }
 
     /// FALLOCATE: space beyond the quota is refused at once.
@@ -219,10 +177,9 @@ impl Fs {
             }
             let edited = handle.edited();
             let done = fs.store.allocate(handle.written_node(), &handle.file, edited.is_some(), range);
-            if let (Err(e), Some(writing), None) = (&done, &handle.writing, edited)
-                && e.kind() == Kind::NoSpace
-            {
-                writing.staged.lock().doom(e);
+            if let (Err(e), Some(writing), None) = (&done, &handle.writing, edited) {
+                let mut staged = writing.staged.lock();
+                if e.kind() == Kind::NoSpace { staged.doom(e) } else { staged.note_refusal(e) }
             }
             answer_empty(reply, done);
         });

@@ -14,4 +14,5 @@ pub(super) mod pending_write;
 mod publish;
 pub(super) mod retried_lookups;
 pub(super) mod stale_retry;
+mod sync;
 pub(super) mod table;

@@ -111,13 +111,9 @@ impl Fs {
 
     /// How the kernel is to do an ordinary open with `flags`.
     pub(super) fn open_flags(&self, open: &OpenInode, flags: i32) -> FopenFlags {
-        // With the backing file O_DIRECT would be its filesystem's, which writes no odd ends, and could not be switched off.
-        let any_length = flags & libc::O_DIRECT != 0 && writes(flags) && open.unsettled().is_some();
         let reads_only = !writes(flags);
         let mut flags = match &open.backing {
-            Some(_) if any_length => FopenFlags::FOPEN_DIRECT_IO,
-            // The daemon must see each write to refuse it in time.
-            Some(_) if !reads_only && self.store.needs_grant(open.node) => FopenFlags::FOPEN_DIRECT_IO,
+            Some(_) if !reads_only && self.must_see_writes(open, flags) => FopenFlags::FOPEN_DIRECT_IO,
             Some(_) => FopenFlags::empty(),
             None if self.is_uncached(open, flags) => FopenFlags::FOPEN_DIRECT_IO,
             None => {
@@ -131,6 +127,17 @@ impl Fs {
             flags |= FopenFlags::FOPEN_NOFLUSH;
         }
         flags
+    }
+
+    /// Whether a descriptor's writes go through the daemon although its inode is passed through.
+    fn must_see_writes(&self, open: &OpenInode, flags: i32) -> bool {
+        // With the backing file O_DIRECT would be its filesystem's, which writes no odd ends, and could not be switched off.
+        let any_length = flags & libc::O_DIRECT != 0;
+        open.unsettled().is_some_and(|writing| any_length || !writing.is_left_to_kernel)
+            // A sync publishes, and is noted in the record.
+            || flags & libc::O_DSYNC != 0
+            // Each write must be refused in time.
+            || self.store.needs_grant(open.node)
     }
 
     /// Whether the kernel's cache must not stand between an open file and the daemon. The kernel gives a page that was changed free

@@ -260,6 +260,9 @@ impl Fs {
     /// until then.
     fn stage_own(self: &Arc<Self>, who: Caller, old: &Old, flags: i32) -> Result<Arc<PendingWrite>> {
         let (staged, (parent, name)) = self.stage_replacement(who, old)?;
+        if self.is_passthrough() {
+            staged.leave_to_kernel();
+        }
         self.store.retain(staged.node())?;
         let own = self.opens.begin_write(staged, parent, &name, who.tid, flags);
         // By its own inode it is found as well.

@@ -27,6 +27,10 @@ pub(in crate::fuse) struct PendingWrite {
     pub(super) begun: Timespec,
     /// Its checksum in the making, where it is to have one.
     passing: Option<Arc<StreamingChecksum>>,
+    /// The kernel may write it by itself: its disk had ample room when it was begun.
+    pub(super) is_left_to_kernel: bool,
+    /// It was synced before it could be published, so its publication is synced.
+    is_synced: AtomicBool,
     /// What it was admitted to.
     pub(in crate::fuse) home: Arc<TenantEpoch>,
     /// Where it will be published (a rename moves it).
@@ -92,6 +96,8 @@ impl PendingWrite {
             node: staged.node(),
             begun: Timespec::now(),
             passing: staged.passing().cloned(),
+            is_left_to_kernel: staged.is_left_to_kernel(),
+            is_synced: AtomicBool::new(false),
             home: Arc::clone(staged.home()),
             staged: Mutex::new(staged),
             place: Mutex::new((parent, name.into())),
@@ -140,6 +146,15 @@ impl PendingWrite {
     /// Whether a sync publishes it. What a program syncs is to outlast it; a key that has a value keeps that until the close.
     pub(super) fn is_published_by_sync(&self) -> bool {
         self.is_unsettled() && self.staged.lock().is_new()
+    }
+
+    /// A sync has left it unpublished.
+    pub(super) fn note_synced(&self) {
+        self.is_synced.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn is_synced(&self) -> bool {
+        self.is_synced.load(Ordering::SeqCst)
     }
 
     /// Whether it outlasts the process of this thread, whatever ends that: the files of a database do.

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 
 use super::pending_write::PendingWrite;
 use crate::config::{Durability, limits};
-use crate::error::{Kind, Result};
+use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::kernel_cache::Stale;
 use crate::os::{self, Attr, process};
@@ -50,7 +50,7 @@ impl Fs {
             return Ok(None);
         }
         writing.end_by_opener();
-        if size_bytes == 0 && writing.is_empty() && !writing.staged.lock().is_doomed() {
+        if size_bytes == 0 && writing.is_empty() && !writing.staged.lock().has_missed_anything() {
             writing.note_empty_close(tid);
             return Ok(None);
         }
@@ -61,6 +61,10 @@ impl Fs {
     /// held for a moment, which leaves all as it was. The last close is not `still_open`: it ends the writing of what an earlier
     /// one, a rename or a sync has published.
     pub(in crate::fuse) fn publish(&self, writing: &Arc<PendingWrite>, still_open: bool) -> Result<Stale> {
+        if writing.is_synced() && writing.is_unsettled() {
+            let written_out = writing.staged.lock().write_out();
+            written_out.inspect_err(|e| self.fail(writing, e))?;
+        }
         let ((parent, name), published) = {
             let mut staged = self.names.lock_to_publish(writing);
             if !staged.is_staged() {
@@ -76,9 +80,12 @@ impl Fs {
             Err(e) if e.kind() == Kind::Busy => return Err(e),
             Err(e) => {
                 // Its key was unlinked and its directory removed while it was opened: as for any file without a name.
-                let is_unlinked = e.kind() == Kind::NotFound && self.opens.is_replacement(writing);
-                self.give_up(writing);
-                return if is_unlinked { Ok(None) } else { Err(e) };
+                if e.kind() == Kind::NotFound && self.opens.is_replacement(writing) {
+                    self.give_up(writing);
+                    return Ok(None);
+                }
+                self.fail(writing, &e);
+                return Err(e);
             }
         };
         self.opens.settle(writing);
@@ -86,7 +93,15 @@ impl Fs {
         self.cache.listing_changed(parent);
         // The kernel may hold the entry as the replaced inode, or as absent while nobody was creating it.
         let created_here = self.opens.node(writing.node).is_some() && !writing.by_key.load(Ordering::Relaxed);
-        Ok((replaced.is_some() || !created_here).then_some((parent, name)))
+        let stale = (replaced.is_some() || !created_here).then_some((parent, name));
+        if writing.is_synced()
+            && self.store.settings().durability != Durability::Fsync
+            && let Err(e) = self.store.sync_value(writing.node, &writing.file, false)
+        {
+            self.cache.after_forgetting(stale, Box::new(|| ()));
+            return Err(e);
+        }
+        Ok(stale)
     }
 
     /// What was published is the key's value, and all that it has is the key's: whoever still writes another one keeps that.
@@ -102,6 +117,16 @@ impl Fs {
                 staged.doom(&e);
             }
         }
+    }
+
+    /// Gives a value up that could not be published. Whoever goes on writing, syncs or closes it gets the same error.
+    pub(super) fn fail(&self, writing: &Arc<PendingWrite>, cause: &Error) {
+        let mut staged = writing.staged.lock();
+        if staged.is_staged() {
+            staged.doom(cause);
+        }
+        drop(staged);
+        self.give_up(writing);
     }
 
     /// Gives a value up: nothing of it appears.
@@ -128,7 +153,8 @@ impl Fs {
             return true;
         }
         writing.is_unsettled()
-            && (self.store.must_evict_for(attr.allocated_bytes())
+            && (writing.is_synced()
+                || self.store.must_evict_for(attr.allocated_bytes())
                 || self.store.is_behind_horizon(writing.begun))
     }
 

@@ -208,7 +208,7 @@ impl Store {
         let lost = self.recovery.horizon.lost.load(Ordering::Relaxed);
         if lost > 0 {
             let told = format!(
-                "the disk was cut off, by a loss of power maybe: {lost} of the last values had not reached it and are gone"
+                "the disk was cut off, by a loss of power maybe: {lost} of the last values may not have reached it and are gone"
             );
             log::warn!("{told}");
             self.note_error(told);

@@ -12,3 +12,8 @@ pub(super) fn free_ahead(space: &FsSpace, bytes: u64) -> u64 {
 pub(super) fn free_floor(space: &FsSpace) -> u64 {
     (space.total_bytes / 20).min(limits::FREE_FLOOR_BYTES)
 }
+
+/// Free bytes below which the disk may fill up between two looks at it: well below the floor, which eviction has lost by then.
+pub(super) fn nearly_full_bytes(space: &FsSpace) -> u64 {
+    (free_floor(space) / 2).min(limits::STAGED_RUSH_BYTES)
+}

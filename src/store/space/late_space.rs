@@ -41,13 +41,14 @@ impl LateSpace {
 impl Store {
     /// What the disk has. Where that is short, with all that was deleted.
     pub(in crate::store) fn space(&self) -> Result<FsSpace> {
-        let space = self.disk.data().space()?;
+        let sample = || self.disk.data().space().inspect(|space| self.capacity.headroom.note(space));
+        let space = sample()?;
         if space.available_bytes >= free_floor(&space) || !os::frees_late(self.disk.data()) {
             return Ok(space);
         }
         let is_reclaimed =
             self.capacity.late_space.reclaim(Instant::now, || self.disk.data().sync_filesystem())?;
-        if is_reclaimed { self.disk.data().space() } else { Ok(space) }
+        if is_reclaimed { sample() } else { Ok(space) }
     }
 }
 

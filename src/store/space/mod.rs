@@ -4,6 +4,7 @@ mod eviction;
 mod floor;
 pub mod growth;
 pub(super) mod hard_quota;
+pub(super) mod headroom;
 mod late_space;
 mod maintenance;
 pub mod quota;
@@ -14,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use super::threads::worker::WakeSignal;
+use crate::os::FsSpace;
 use crate::sync::Mutex;
 
 /// How much the store may hold, and what keeps it within that.
@@ -22,6 +24,8 @@ pub(super) struct Capacity {
     quota: AtomicU64,
     /// Held through each allocation: it counts those before it.
     allocations: Mutex<()>,
+    /// Whether the disk has room for writes that nobody sees.
+    pub(super) headroom: headroom::Headroom,
     /// What the disk has yet to give back.
     late_space: late_space::LateSpace,
     /// Whether evictions give the disk something back.
@@ -31,8 +35,10 @@ pub(super) struct Capacity {
 }
 
 impl Capacity {
-    pub(super) fn new(quota_bytes: u64) -> Self {
-        Capacity { quota: AtomicU64::new(quota_bytes), ..Capacity::default() }
+    pub(super) fn new(quota_bytes: u64, space: &FsSpace) -> Self {
+        let capacity = Capacity { quota: AtomicU64::new(quota_bytes), ..Capacity::default() };
+        capacity.headroom.note(space);
+        capacity
     }
 
     /// Sets the quota, unchecked.

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::floor::{free_ahead, free_floor};
+use super::floor::{free_ahead, free_floor, nearly_full_bytes};
 use super::relief::RoomFor;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
@@ -352,8 +352,11 @@ impl Store {
     /// Has the backing filesystem hold so many bytes more that are allocated at once, and not be full then. Evicts nothing where all
     /// that can go is too little.
     pub(super) fn free_for(&self, bytes: u64) -> Result<()> {
-        let least = bytes.saturating_add(limits::FULL_DISK_BYTES);
         let space = self.space()?;
+        // What is allocated on a disk with ample room may be left to the kernel, and would be lost on a nearly full one.
+        let spare =
+            self.capacity.headroom.ample_now().map_or(limits::FULL_DISK_BYTES, |_| nearly_full_bytes(&space));
+        let least = bytes.saturating_add(spare);
         let can_go = {
             let index = self.index.lock();
             index.charged().bytes.saturating_sub(index.held_bytes)

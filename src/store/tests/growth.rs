@@ -92,6 +92,26 @@ fn what_is_open_without_a_name_counts_as_being_written() {
     bench.sound();
 }
 
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_value_on_its_way_into_the_index_is_not_taken_for_growth() {
+    let bench = of_size(256);
+    bench.stop_keeper();
+    let mut whole = stage(&bench, default_dir(&bench), b"a", &[7; 160 << 10]).unwrap();
+    bench.look_at_written();
+    let other = stage(&bench, default_dir(&bench), b"b", &[8; 64 << 10]).unwrap();
+    let (store, file) = (Arc::clone(&bench), Arc::clone(other.file()));
+    let look = move || {
+        file.write_all_at(&[8; 64 << 10], 64 << 10).unwrap();
+        store.look_at_written();
+    };
+    fail::cfg_callback("publish.link", look).unwrap();
+    bench.publish(&mut whole, true).unwrap();
+    fail::remove("publish.link");
+    bench.keeps_edit(whole.node()).unwrap();
+    assert_eq!(get(&bench, b"a").unwrap().len(), 160 << 10);
+}
+
 /// What a reader keeps gives the disk nothing back.
 #[test]
 fn free_space_is_not_looked_for_in_what_is_open() {

@@ -63,8 +63,8 @@ pub struct Staged {
     /// Whose run it belongs to, in the eviction order.
     pub opener: Option<Opener>,
     fate: Arc<StagedState>,
-    /// What its writer is told once it is doomed.
-    loss: Kind,
+    /// What it was refused for, or is doomed by, where its writer has asked the daemon.
+    loss: Option<Kind>,
     /// Its checksum in the making, where it is to have one.
     passing: Option<Arc<StreamingChecksum>>,
     /// Edits of the node before there was any.
@@ -129,17 +129,39 @@ impl Staged {
         self.home.fence.admits(self.home.epoch)
     }
 
-    /// The value has missed something and can never be published whole. Its later writes and its close fail as the first cause did:
-    /// for the tenant's quota, for the disk, or else for want of room.
+    /// The value has missed something and can never be published whole. Its later writes, syncs and closes fail with the errno of the
+    /// first cause.
     pub fn doom(&mut self, cause: &Error) {
         if !self.is_doomed() {
-            self.loss = match cause.kind() {
-                Kind::TenantQuota => Kind::TenantQuota,
-                Kind::Io(errno) if cause.is_of_disk() => Kind::Io(errno),
-                _ => Kind::NoSpace,
-            };
+            self.loss = Some(match cause.kind() {
+                kind @ (Kind::NoSpace | Kind::TenantQuota) => kind,
+                // Nobody is to wait for its end, or take it for a key that is gone.
+                _ => Kind::Io(cause.errno()),
+            });
         }
         self.fate.doom();
+    }
+
+    /// It could not be made longer. Its writer may go on with less, but one who leaves it empty has given up.
+    pub fn note_refusal(&mut self, cause: &Error) {
+        if matches!(cause.kind(), Kind::NoSpace | Kind::TenantQuota) && !self.is_doomed() {
+            self.loss = Some(cause.kind());
+        }
+    }
+
+    /// Whether it is doomed, or was refused room.
+    pub fn has_missed_anything(&self) -> bool {
+        self.loss.is_some() || self.is_doomed()
+    }
+
+    /// Lets the kernel write it unseen, if the disk has ample room (`space/headroom.rs`).
+    pub fn leave_to_kernel(&self) {
+        self.fate.leave_to_kernel(&self.store.capacity.headroom);
+    }
+
+    /// Whether the kernel may write it unseen.
+    pub fn is_left_to_kernel(&self) -> bool {
+        self.fate.is_left_to_kernel()
     }
 
     /// Whether the value can never be published whole.
@@ -154,11 +176,15 @@ impl Staged {
 
     /// Why a value that is doomed cannot be published.
     pub fn lost(&self) -> Error {
-        match self.loss {
-            Kind::Io(errno) => {
-                Error::os("the value missed a write", std::io::Error::from_raw_os_error(errno))
+        let kind = self.loss.unwrap_or(Kind::NoSpace);
+        let lost =
+            Error::new(kind, "the value is larger than the quota, missed a write, or could not be published");
+        match kind {
+            // The status repeats what the disk has said.
+            Kind::Io(errno) if lost.is_of_disk() => {
+                Error::os("the value is lost", std::io::Error::from_raw_os_error(errno))
             }
-            kind => Error::new(kind, "the value is larger than the quota, or missed a write"),
+            _ => lost,
         }
     }
 
@@ -256,7 +282,7 @@ impl Store {
             opener: None,
             store: Arc::clone(self),
             fate,
-            loss: Kind::NoSpace,
+            loss: None,
             passing: checksum::passing(self).filter(|_| kind == RecordKind::File),
             edits: self.writes.edits_of(node),
         };
@@ -294,6 +320,9 @@ impl Store {
         }
         let claim = staged.fate.claim().ok_or_else(|| staged.lost())?;
         let payload_bytes = os::stat(&*staged.file)?.size_bytes;
+        if payload_bytes == 0 && staged.loss.is_some() {
+            return Err(staged.lost());
+        }
         let record = Record {
             editing: still_open,
             pinned: staged.pinned,
@@ -313,6 +342,11 @@ impl Store {
                 self.room_to_pin(&home, &staged.file, needs.bytes.saturating_sub(self.pinned_bytes_of(old)))?;
             }
             self.keep_free(needs.bytes)?;
+            if staged.fate.may_have_met_full_disk(&self.capacity.headroom) {
+                return Err(
+                    self.no_space("the backing filesystem was nearly full, and the value may lack its end")
+                );
+            }
         }
         let _reservation = if is_granted { None } else { Some(self.reserve(&home, needs, old)?) };
         let is_on_disk = staged.written_out || staged.kind == RecordKind::Directory;
@@ -342,11 +376,13 @@ impl Store {
         self.put_in_place(self.disk.staging(), file, (&home, &place, &shard), self.has_record(old))?;
         staged.progress = PublishProgress::Published;
         claim.published();
+        self.writes.forget_staged(&staged.name);
+        stall!("publish.link");
+        let linked = self.link_published(staged, &place, (payload_bytes, still_open), now);
+        // Only now that usage counts it: the watch would take all of it for growth, and might empty it.
         if still_open {
             self.watch_edited(staged.node, &staged.file);
         }
-        self.writes.forget_staged(&staged.name);
-        let linked = self.link_published(staged, &place, (payload_bytes, still_open), now);
         if linked.is_err() {
             // Its directory was removed meanwhile: the value has no place.
             self.index.lock().abandon(staged.node);

@@ -2,10 +2,11 @@
 //! a publication claims it. INVARIANT: never both, so no value is emptied on its way into place.
 
 use std::fs::File;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use crate::os;
+use crate::store::space::headroom::{AmpleAt, Headroom};
 use crate::sync::{self, AtomicU8};
 
 const DOOMED: u8 = 1;
@@ -18,6 +19,8 @@ pub(super) struct StagedState {
     marks: AtomicU8,
     /// What it occupied when all that was being written last fitted the quota.
     accepted_bytes: AtomicU64,
+    /// Since when the kernel may write it unseen.
+    unseen_since: OnceLock<AmpleAt>,
 }
 
 impl StagedState {
@@ -34,6 +37,21 @@ impl StagedState {
 
     pub(super) fn is_doomed(&self) -> bool {
         self.marks.load(Ordering::Acquire) & DOOMED != 0
+    }
+
+    pub(super) fn leave_to_kernel(&self, headroom: &Headroom) {
+        if let Some(now) = headroom.ample_now() {
+            self.unseen_since.get_or_init(|| now);
+        }
+    }
+
+    pub(super) fn is_left_to_kernel(&self) -> bool {
+        self.unseen_since.get().is_some()
+    }
+
+    /// Whether a write may have failed without the daemon's knowing.
+    pub(super) fn may_have_met_full_disk(&self, headroom: &Headroom) -> bool {
+        self.unseen_since.get().is_some_and(|&since| headroom.was_short_since(since))
     }
 
     /// There is room for as much as it occupies: those that grow from now on give way first.

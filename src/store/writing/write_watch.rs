@@ -129,7 +129,9 @@ impl Store {
         for (n, look) in lost.iter().enumerate() {
             self.empty(look, n < limits::EMPTIED_AT_ONCE);
         }
-        let near = (near || left || !lost.is_empty()) && watched <= limits::WATCHED_CLOSELY;
+        let is_disk_near =
+            self.capacity.headroom.ample_now().is_none() && looks.iter().any(|l| l.fate.is_left_to_kernel());
+        let near = (near || is_disk_near || left || !lost.is_empty()) && watched <= limits::WATCHED_CLOSELY;
         self.writes.note_look(sum + granted, near);
     }
 
@@ -146,7 +148,8 @@ impl Store {
             };
             let bytes = allocated_bytes.saturating_sub(counted.bytes);
             // What is edited in place was written by somebody who saw that the disk was full.
-            let missed = full && (edited.is_none() || bytes >= limits::EDIT_ON_FULL_DISK_BYTES);
+            let missed = full && (edited.is_none() || bytes >= limits::EDIT_ON_FULL_DISK_BYTES)
+                || fate.may_have_met_full_disk(&self.capacity.headroom);
             let outgrown = allocated_bytes > counted.most.unwrap_or(largest);
             let doomed = counted.most.is_some() && fate.is_doomed();
             let is_granted = self.index.lock().is_granted(node, attr.size_bytes);
