@@ -1,6 +1,7 @@
 //! Several programs with one file: what one of them does, or its death, takes nothing from the others.
 
 pub(crate) mod differential;
+mod exclusive;
 mod finished;
 mod replaced;
 mod unknown;

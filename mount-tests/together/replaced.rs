@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use crate::harness::{Mount, each, each_with};
+use crate::harness::{BINARY, Mount, each, each_with};
 use crate::peer::Peer;
 
 /// Has other processes run a step each, so often, while `who` does something else all through; nothing of it may fail.
 #[track_caller]
-fn beside(m: &Mount, (rounds, steps): (usize, &[&str]), who: &mut Peer, does: &str) {
+pub(super) fn beside(m: &Mount, (rounds, steps): (usize, &[&str]), who: &mut Peer, does: &str) {
     let stop = m.scratch.join("stop");
     let mut peers: Vec<Peer> = steps.iter().map(|_| m.peer()).collect();
     who.begin(&format!("while not os.path.exists(W + '/stop'): {does}"));
@@ -112,7 +112,8 @@ fn appenders_beside_an_overwrite_always_open_the_key() {
     });
 }
 
-const UNLINKS: &str = "with __import__('contextlib').suppress(FileNotFoundError): os.unlink(M + '/k')";
+pub(super) const UNLINKS: &str =
+    "with __import__('contextlib').suppress(FileNotFoundError): os.unlink(M + '/k')";
 
 /// The sync holds the inode, the unlink holds the directory and waits for the inode, and the invalidation waits for the directory.
 #[test]
@@ -280,6 +281,68 @@ def overwrite():
         };
         let round = format!("{}; {}; assert read(M + '/k') == b'1502'", put(1503), put(1502));
         beside(m, (300, &[&round]), &mut writer, "overwrite()");
+    });
+}
+
+/// The writer is refused whenever the rename is faster, and must find the name as it is afterwards.
+#[test]
+fn an_overwrite_that_a_rename_has_overtaken_leaves_nothing_behind() {
+    each(|m| {
+        m.shell("chmod 755 $R $W $W/..; chmod 777 $M").ok();
+        let (mut writer, mut other) = (m.peer(), m.peer());
+        writer.run("becomes(1503)");
+        for _ in 0..100 {
+            other.run("write(M + '/t', b'theirs' * 100); os.chmod(M + '/t', 0o644)");
+            writer.run("write(M + '/k', b'mine' * 200)");
+            writer.begin("try: write(M + '/k', b'again' * 200)\nexcept PermissionError: pass");
+            other.run("os.rename(M + '/t', M + '/k')");
+            assert!(writer.finish().get("ok").is_some());
+            writer.run("assert read(M + '/k') == b'theirs' * 100; os.unlink(M + '/k')");
+        }
+    });
+}
+
+/// Each writer writes the mode of the file that it has opened.
+#[test]
+fn an_overwrite_stays_with_its_file_through_exchanges() {
+    each(|m| {
+        let mut other = m.peer();
+        other.run(
+            "import ctypes
+for name, mode in ('a', 0o600), ('b', 0o644): write(f'{M}/{name}', b'%o' % mode * 200); os.chmod(f'{M}/{name}', mode)
+def exchange():
+    assert ctypes.CDLL(None).renameat2(-100, (M + '/a').encode(), -100, (M + '/b').encode(), 2) == 0
+    for name in 'ab':
+        with open(f'{M}/{name}', 'rb') as f: assert f.read(3) == b'%o' % (os.fstat(f.fileno()).st_mode & 0o777)",
+        );
+        let overwrites = "fd = os.open(M + '/' + 'ab'[n % 2], os.O_WRONLY | os.O_TRUNC); \
+                          os.write(fd, b'%o' % (os.fstat(fd).st_mode & 0o777) * 200); os.close(fd)";
+        beside(m, (1000, &[overwrites; 3]), &mut other, "exchange()");
+    });
+}
+
+#[test]
+fn an_overwrite_is_found_although_its_key_was_evicted_and_missed_meanwhile() {
+    each(|m| {
+        let (mut a, mut b) = (m.peer(), m.peer());
+        a.run("write(M + '/k', b'old' * 200); fd = os.open(M + '/k', os.O_WRONLY | os.O_TRUNC); os.write(fd, b'new')");
+        m.control("evict to=0").0.unwrap();
+        b.run("assert not os.path.exists(M + '/k') and not os.path.exists(M + '/k')");
+        a.run("os.close(fd)");
+        assert_eq!(b.text("read(M + '/k')"), "new");
+    });
+}
+
+#[test]
+fn a_reader_beside_removals_gets_a_value_or_a_miss() {
+    each(|m| {
+        let mut reader = m.peer();
+        reader.run("def look():\n    try: os.close(os.open(M + '/k', os.O_RDONLY))\n    except FileNotFoundError: pass");
+        let writes = "\n try: write(M + '/k', b'x' * 600)\n except OSError: pass";
+        let removes = format!(
+            "n % 30 or subprocess.run(['{BINARY}', 'remove-all', R, '--tenant', 'default'], check=True, stdout=subprocess.DEVNULL) and None"
+        );
+        beside(m, (1500, &[writes, writes, &removes]), &mut reader, "look()");
     });
 }
 

@@ -48,14 +48,7 @@ impl Fs {
         to: (NodeId, &[u8]),
         how: RenameHow,
     ) -> Result<()> {
-        // Not what was begun since for the key that stands there by now.
-        let left = |(dir, name): (NodeId, &[u8])| {
-            let newer = self.store.child(dir, name).map(|id| self.opens.replacing(id)).unwrap_or_default();
-            let mut left = self.opens.writings_at(dir, name);
-            left.retain(|writing| !newer.iter().any(|w| Arc::ptr_eq(w, writing)));
-            left
-        };
-        let (moved, replaced) = (left(from), left(to));
+        let (moved, replaced) = (self.opens.writings_at(from.0, from.1), self.opens.writings_at(to.0, to.1));
         for writing in replaced {
             if how == RenameHow::Exchange { self.retarget(&writing, from)? } else { self.give_up(&writing) }
         }

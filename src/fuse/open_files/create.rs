@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use fuser::{INodeNo, ReplyCreate};
 
 use super::open::{OpenReply, OpenedFile};
+use super::pending_write::PendingWrite;
 use super::stale_retry::tries;
 use super::table::{Handle, OpenInode};
 use crate::error::{Error, Kind, Result};
@@ -92,7 +93,8 @@ impl Fs {
         if let Some(first) = written.first() {
             self.may_use(who, (first.node, &first.file), wants(flags))?;
         }
-        if let Some(open) = creating.iter().find(|o| joins(o, who.tid, flags)) {
+        if let Some(open) = creating.iter().find(|o| o.unsettled().is_some_and(|w| joins(w, who.tid, flags)))
+        {
             self.store.retain(open.node)?;
             return self
                 .open_pending(who, Arc::clone(open), flags)
@@ -161,36 +163,39 @@ impl Fs {
     }
 
     /// OPEN of a value that is not published yet, by who finds its name. Where nothing is known of the caller, that may be any program:
-    /// it is given what CREATE gives another process, and nothing to read.
+    /// it is given what CREATE gives another process, and nothing to read. The value may be published or given up at any moment, which
+    /// must not change what the caller is taken for.
     pub(super) fn open_unfinished(
         self: &Arc<Self>,
         who: Caller,
-        open: Arc<OpenInode>,
+        (open, writing): (Arc<OpenInode>, &PendingWrite),
         flags: i32,
         reply: &OpenReply,
     ) -> Result<OpenedFile> {
-        if who.tid != 0
-            && let Some(writing) = open.unsettled().filter(|writing| writing.is_only_seen_by(who.tid))
-        {
-            if !writes(flags) {
-                return Err(Error::new(Kind::NotFound, "the value is still being written"));
-            }
-            if !writing.may_be_lock() {
-                return Err(self.send_back(who));
-            }
-            if !joins(&open, who.tid, flags) {
-                return self.open_inode_of(who, &open, flags, reply);
-            }
-        }
+        stall!("open.unfinished");
         let is_known = who.tid != 0;
-        let is_empty = || open.unsettled().is_none_or(|writing| writing.is_empty());
-        if !is_known && !writes(flags) && !is_empty() {
+        let is_stranger = !is_known || writing.is_only_seen_by(who.tid);
+        if is_stranger && !writes(flags) && (is_known || !writing.is_empty()) {
             return Err(Error::new(Kind::NotFound, "the value is still being written"));
         }
-        if is_known || joins(&open, who.tid, flags) {
-            return self.open_pending(who, open, flags);
+        // Who has looked a second time found it empty, and cannot be sent back again.
+        if is_stranger && is_known && !writing.may_be_lock() && !self.has_found(who, open.node) {
+            return Err(self.send_back(who));
         }
-        self.open_inode_of(who, &open, flags, reply)
+        if is_stranger && !joins(writing, who.tid, flags) {
+            return self.open_inode_of(who, &open, flags, reply);
+        }
+        self.open_pending(who, open, flags)
+    }
+
+    /// Counts one more open of an inode that was being created. If it was closed since, whoever has it open now does not write that value.
+    pub(super) fn enter_again(&self, made: &Arc<OpenInode>) -> Result<()> {
+        let open = self.opens.enter_if_open(made.node).ok_or_else(stale_entry)?;
+        if Arc::ptr_eq(&open, made) {
+            return Ok(());
+        }
+        self.leave(&open);
+        Err(stale_entry())
     }
 
     /// One more open of an inode whose value is not published yet.
@@ -203,7 +208,7 @@ impl Fs {
         if open.is_cancelled() {
             return Err(stale_entry());
         }
-        let open = self.opens.enter_if_open(open.node).ok_or_else(stale_entry)?;
+        self.enter_again(&open)?;
         let writing = open.writing.clone().filter(|_| writes(flags));
         let file = Arc::clone(&open.file);
         if let Some(writing) = &writing
@@ -219,8 +224,7 @@ impl Fs {
 /// Whether a CREATE by another process shares the value that is being created. Without O_TRUNC it means the file that
 /// is there; a lock file (read-write, still empty) is one file for all who lock it. Whoever truncates writes a value
 /// of his own, and the last close wins; while the other is empty, by the same inode ([`Fs::open_beside`]).
-fn joins(open: &OpenInode, tid: u32, flags: i32) -> bool {
-    let Some(writing) = open.unsettled() else { return false };
+fn joins(writing: &PendingWrite, tid: u32, flags: i32) -> bool {
     flags & libc::O_TRUNC == 0
         || writing.opened_by(tid)
         || (flags & libc::O_ACCMODE == libc::O_RDWR && writing.is_empty())

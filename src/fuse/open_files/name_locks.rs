@@ -1,4 +1,4 @@
-//! Names that a create, an unlink or a rename is changing.
+//! Names that a create, an unlink or a rename is changing, or under which an overwrite begins.
 //!
 //! Each of these changes the key and then the values that are being written under its name, and nothing may come in between. The kernel's
 //! lock on the directory keeps out neither a close, which publishes, nor a request that names the key through `by-key`.

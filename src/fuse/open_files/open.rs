@@ -7,9 +7,10 @@ use std::sync::atomic::Ordering;
 use fuser::{BackingId, FileAttr, FileHandle, FopenFlags, Generation, INodeNo, ReplyCreate, ReplyOpen};
 
 use super::pending_write::PendingWrite;
+use super::retried_lookups::Sight;
 use super::stale_retry::tries;
 use super::table::{Handle, OpenInode};
-use crate::error::{Kind, Result};
+use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::caller::Caller;
 use crate::fuse::change::{Change, FirstTry};
@@ -186,10 +187,16 @@ impl Fs {
         flags: i32,
         reply: &OpenReply,
     ) -> Result<OpenedFile> {
-        let mut tries = tries();
+        let (mut tries, sight) = (tries(), self.sight_of(who, id).filter(|_| !writes(flags)));
+        if sight.as_ref().is_some_and(|sight| !sight.is_readable && !self.store.is_named(id)) {
+            return Err(Error::new(Kind::NotFound, "the value was still being written"));
+        }
         loop {
             let done = self.open_node(who, id, flags, reply);
             let is_overtaken = done.as_ref().is_err_and(|e| e.kind() == Kind::Stale);
+            if is_overtaken && sight.as_ref().is_some_and(Sight::is_removed) {
+                return Err(Error::new(Kind::NotFound, "a removal has taken the key"));
+            }
             if !is_overtaken || !self.has_looked(who) || tries.next().is_none() {
                 return done;
             }
@@ -213,15 +220,17 @@ impl Fs {
         flags: i32,
         reply: &OpenReply,
     ) -> Result<OpenedFile> {
-        if let Some(opened) = self.take_own(who, id) {
+        if flags & libc::O_TRUNC != 0
+            && let Some(opened) = self.take_own(who, id)
+        {
             return Ok(opened);
         }
         if let Some(open) = self.opens.node(id)
-            && open.unsettled().is_some()
+            && let Some(writing) = open.unsettled().cloned()
             // From its publication on it is a value like any other, though its close may not have ended yet.
             && self.store.is_pending(id)
         {
-            return self.open_unfinished(who, open, flags, reply);
+            return self.open_unfinished(who, (open, &writing), flags, reply);
         }
         if self.store.has_expired(id) && self.found(who, id).is_none() {
             return Err(stale_entry());

@@ -71,6 +71,25 @@ fn may_map(flags: i32) -> bool {
 }
 
 impl Fs {
+    /// Where the key of a value stands, which may have been overwritten and renamed since it was found.
+    fn place_of(&self, old: &Old) -> Result<EntryName> {
+        self.store
+            .last_place(self.store.overwritten_by(old.node).unwrap_or(old.node))
+            .map_err(|_| stale_entry())
+    }
+
+    /// Has a new value follow its key through renames from now on. After one that it has missed, it would replace another file.
+    fn register(&self, old: &Old, ids: &[NodeId], new: &Arc<PendingWrite>, reply: &OpenReply) -> Result<()> {
+        let place = new.place.lock().clone();
+        // A create holds the name already.
+        let _name = (!reply.makes_entry()).then(|| self.names.lock(&[(place.0, &place.1)], None));
+        if self.place_of(old)? != place {
+            return Err(stale_entry());
+        }
+        self.opens.add_replacing(ids, new);
+        Ok(())
+    }
+
     /// Tells a new value what has changed about its key while it was made, also where another one's value is that by now. The kernel has
     /// judged the old value only, so a file that was renamed over it meanwhile may refuse the writer. A later rename gives the value up.
     fn tell(&self, who: Caller, old: &Old, new: &PendingWrite, flags: i32) -> Result<()> {
@@ -129,14 +148,14 @@ impl Fs {
         if old.attr.size_bytes > 0 && (may_map(flags) || is_cached || is_lost || !self.may_be_pid_file(&old))
         {
             if reply.makes_entry() {
-                let own = self.stage_own(who, &old, flags)?;
+                let own = self.stage_own(who, &old, flags, reply)?;
                 let opened = self.open_own(own, flags, reply)?;
                 self.store.release(id, 1);
                 return Ok(opened);
             }
             // Clients that cannot be told apart cannot be sent back for something of their own.
             if !is_back && who.tid != 0 {
-                let own = self.stage_own(who, &old, flags)?;
+                let own = self.stage_own(who, &old, flags, reply)?;
                 // Open from now on: a daemon that is to let go of the mount waits for it.
                 let opened = self.open_own(Arc::clone(&own), flags, reply);
                 let opened = opened.inspect_err(|_| self.give_up(&own))?;
@@ -176,7 +195,7 @@ impl Fs {
     pub(super) fn open_beside(
         self: &Arc<Self>,
         who: Caller,
-        made: &OpenInode,
+        made: &Arc<OpenInode>,
         flags: i32,
         reply: &OpenReply,
     ) -> Result<OpenedFile> {
@@ -189,13 +208,23 @@ impl Fs {
     pub(super) fn open_inode_of(
         self: &Arc<Self>,
         who: Caller,
-        made: &OpenInode,
+        made: &Arc<OpenInode>,
         flags: i32,
         reply: &OpenReply,
     ) -> Result<OpenedFile> {
         let file = Arc::clone(&made.file);
         let old = Old { node: made.node, attr: os::stat(&*file)?, file, span: None };
-        self.open_shared(who, old.node, &old, flags, reply)
+        self.enter_again(made)?;
+        if made.backing.is_none() {
+            self.cache.note_replaced(made.node);
+        }
+        // Once it is published it may have readers, whose cache the kernel would empty.
+        let opened = match self.store.is_pending(made.node) {
+            true => self.open_shared(who, old.node, &old, flags, reply),
+            false => Err(stale_entry()),
+        };
+        self.leave(made);
+        opened
     }
 
     /// Opens the inode of the old value for its replacement.
@@ -215,8 +244,8 @@ impl Fs {
             log::debug!("an empty value was evicted while it was opened");
         }
         let writing = self.opens.begin_write(staged, parent, &name, who.tid, flags);
-        self.opens.add_replacing(id, &writing);
-        self.tell(who, old, &writing, flags)
+        self.register(old, &[id], &writing, reply)
+            .and_then(|()| self.tell(who, old, &writing, flags))
             .inspect_err(|_| self.give_up(&writing))
             .inspect_err(|_| self.leave(&open))?;
         if open.backing.is_none() {
@@ -244,7 +273,8 @@ impl Fs {
 
     /// A new value for a key, with what it keeps of the old one.
     fn stage_replacement(self: &Arc<Self>, who: Caller, old: &Old) -> Result<(Staged, EntryName)> {
-        let (parent, name) = self.store.last_place(old.node).map_err(|_| stale_entry())?;
+        let (parent, name) = self.place_of(old)?;
+        stall!("overwrite.placed");
         let mode = set_id::changed_by(who, old.attr.mode, old.attr.gid);
         let owner = Owner { mode, ..Owner::from(&old.attr) };
         let mut staged = self.store.stage(parent, &name, RecordKind::File, owner)?;
@@ -258,7 +288,13 @@ impl Fs {
 
     /// A new value that is to have an inode of its own from the beginning, and that its caller will refer to, whatever becomes of the key
     /// until then.
-    fn stage_own(self: &Arc<Self>, who: Caller, old: &Old, flags: i32) -> Result<Arc<PendingWrite>> {
+    fn stage_own(
+        self: &Arc<Self>,
+        who: Caller,
+        old: &Old,
+        flags: i32,
+        reply: &OpenReply,
+    ) -> Result<Arc<PendingWrite>> {
         let (staged, (parent, name)) = self.stage_replacement(who, old)?;
         if self.is_passthrough() {
             staged.leave_to_kernel();
@@ -266,9 +302,8 @@ impl Fs {
         self.store.retain(staged.node())?;
         let own = self.opens.begin_write(staged, parent, &name, who.tid, flags);
         // By its own inode it is found as well.
-        self.opens.add_replacing(own.node, &own);
-        self.opens.add_replacing(old.node, &own);
-        self.tell(who, old, &own, flags).inspect_err(|_| {
+        let registered = self.register(old, &[own.node, old.node], &own, reply);
+        registered.and_then(|()| self.tell(who, old, &own, flags)).inspect_err(|_| {
             self.give_up(&own);
             self.store.release(own.node, 1);
         })?;

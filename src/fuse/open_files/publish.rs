@@ -88,11 +88,13 @@ impl Fs {
                 return Err(e);
             }
         };
+        // The kernel may hold the entry as the replaced inode, or as absent while nobody was creating it.
+        let created_here = self.opens.node(writing.node).is_some()
+            && !writing.by_key.load(Ordering::Relaxed)
+            && !self.opens.is_replacement(writing);
         self.opens.settle(writing);
         self.hand_on(writing);
         self.cache.listing_changed(parent);
-        // The kernel may hold the entry as the replaced inode, or as absent while nobody was creating it.
-        let created_here = self.opens.node(writing.node).is_some() && !writing.by_key.load(Ordering::Relaxed);
         let stale = (replaced.is_some() || !created_here).then_some((parent, name));
         if writing.is_synced()
             && self.store.settings().durability != Durability::Fsync

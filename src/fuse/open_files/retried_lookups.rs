@@ -18,6 +18,7 @@ use super::pending_write::PendingWrite;
 use super::stale_retry::tries;
 use crate::error::{Error, Result};
 use crate::fuse::caller::Caller;
+use crate::fuse::namespace::access::wants;
 use crate::fuse::namespace::entry::LookupResult;
 use crate::fuse::reply::stale_entry;
 use crate::fuse::{FORGET, Fs, Inode};
@@ -55,10 +56,25 @@ struct Own {
 struct OpenRecord {
     node: NodeId,
     kind: RecordKind,
-    home: Arc<TenantEpoch>,
+    sight: Sight,
     file: Arc<File>,
     /// It was not published yet, and may never get a record's metadata.
     is_staged: bool,
+}
+
+/// How a second look-up has found a value.
+#[derive(Clone)]
+pub(super) struct Sight {
+    home: Arc<TenantEpoch>,
+    /// Otherwise its caller was only to see that it is there (`audience.rs`).
+    pub(super) is_readable: bool,
+}
+
+impl Sight {
+    /// Whether a removal has taken the value since.
+    pub(super) fn is_removed(&self) -> bool {
+        self.home.fence.admits(self.home.epoch).is_err()
+    }
 }
 
 impl Returns {
@@ -120,7 +136,11 @@ impl Fs {
     }
 
     fn end_return(&self, ended: Option<SentBack>) {
-        if let Some(Own { writing, opened }) = ended.and_then(|back| back.own) {
+        self.give_up_own(ended.and_then(|back| back.own));
+    }
+
+    fn give_up_own(&self, own: Option<Own>) {
+        if let Some(Own { writing, opened }) = own {
             self.give_up(&writing);
             self.store.release(writing.node, 1);
             self.opens.take_handle(opened.handle);
@@ -130,10 +150,14 @@ impl Fs {
 
     /// Whether a caller has come back with this inode.
     pub(super) fn has_found(&self, who: Caller, id: NodeId) -> bool {
+        self.sight_of(who, id).is_some()
+    }
+
+    /// The same, and how it has found it.
+    pub(super) fn sight_of(&self, who: Caller, id: NodeId) -> Option<Sight> {
         let mut returns = self.sent_back.lock();
-        returns
-            .expected(who.tid)
-            .is_some_and(|back| back.found.as_ref().is_some_and(|found| found.node == id))
+        let found = returns.expected(who.tid)?.found.as_ref().filter(|found| found.node == id)?;
+        Some(found.sight.clone())
     }
 
     /// The value of an inode that a caller has come back with, also where the inode has lost its key since. One that would be set
@@ -145,9 +169,8 @@ impl Fs {
     /// The same, and what it is.
     pub(in crate::fuse) fn found_by(&self, tid: u32, id: NodeId) -> Option<(Arc<File>, RecordKind)> {
         let mut returns = self.sent_back.lock();
-        let found = returns.expected(tid)?.found.as_ref().filter(|found| found.node == id)?;
-        // Not what a removal took.
-        found.home.fence.admits(found.home.epoch).ok()?;
+        let found =
+            returns.expected(tid)?.found.as_ref().filter(|f| f.node == id && !f.sight.is_removed())?;
         (found.is_staged || store::is_sound(&found.file)).then(|| (Arc::clone(&found.file), found.kind))
     }
 
@@ -176,6 +199,7 @@ impl Fs {
         }
         for _ in tries() {
             let seen = self.see(who, dir, name)?;
+            self.note_path_end(who, &seen);
             if self.keeps_found(who, &seen) {
                 return Ok(seen);
             }
@@ -198,7 +222,18 @@ impl Fs {
             let (parent, at) = &*own.place.lock();
             *parent == dir && **at == *name
         };
-        is_there.then_some(own)
+        // The kernel would refuse it without a word to the daemon, and the caller's next calls would find it.
+        let access = if own.read_write { libc::O_RDWR } else { libc::O_WRONLY };
+        (is_there && self.may_use(who, (own.node, &own.file), wants(access)).is_ok()).then_some(own)
+    }
+
+    /// A path that ends elsewhere than at the caller's own value leads there no more: the key was renamed. The kernel may refuse what the
+    /// caller has found instead, and then no open comes to say that the value is not needed.
+    fn note_path_end(&self, who: Caller, seen: &LookupResult) {
+        if !matches!(seen, LookupResult::Node(attr, _) if attr.kind != FileType::RegularFile) {
+            let own = self.sent_back.lock().expected(who.tid).and_then(|back| back.own.take());
+            self.give_up_own(own);
+        }
     }
 
     /// Keeps the value that a look-up leads to for its caller; `false` where it was replaced this very moment.
@@ -209,15 +244,12 @@ impl Fs {
         if self.store.is_directory(node) || self.store.is_attached(node) {
             return true;
         }
-        // Another thread may publish and unlink what its process is writing. Who only sees that it is there gets nothing to read.
+        // It may be published or unlinked before the open comes.
         if let Some(open) = self.opens.node(node).filter(|_| self.store.is_pending(node)) {
-            if open.writing.as_ref().is_some_and(|writing| writing.is_read_by(who.tid)) {
-                let (home, file) = (Arc::clone(open.home()), Arc::clone(&open.file));
-                self.keep_found(
-                    who,
-                    OpenRecord { node, kind: RecordKind::File, home, file, is_staged: true },
-                );
-            }
+            let is_readable = open.writing.as_ref().is_some_and(|writing| writing.is_read_by(who.tid));
+            let (sight, file) =
+                (Sight { home: Arc::clone(open.home()), is_readable }, Arc::clone(&open.file));
+            self.keep_found(who, OpenRecord { node, kind: RecordKind::File, sight, file, is_staged: true });
             return true;
         }
         // Its content may prove to be wrong, and is served to nobody then.
@@ -230,7 +262,8 @@ impl Fs {
             return false;
         };
         let kind = if attr.kind == FileType::Symlink { RecordKind::Symlink } else { RecordKind::File };
-        self.keep_found(who, OpenRecord { node, kind, home, file: Arc::new(file), is_staged: false });
+        let sight = Sight { home, is_readable: true };
+        self.keep_found(who, OpenRecord { node, kind, sight, file: Arc::new(file), is_staged: false });
         true
     }
 

@@ -60,6 +60,7 @@ impl Fs {
             // Who has it open asks about the inode, and not the key.
             true if self.opens.node(id).is_some() => e,
             true => absent(),
+            false if self.sight_of(who, id).is_some_and(|sight| sight.is_removed()) => absent(),
             false => self.send_back(who),
         }
     }

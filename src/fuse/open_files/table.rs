@@ -443,12 +443,14 @@ impl OpenFileTable {
         writings
     }
 
-    /// Registers a value that will replace a node's.
-    pub(super) fn add_replacing(&self, id: NodeId, writing: &Arc<PendingWrite>) {
+    /// Registers a value that will replace that of these nodes.
+    pub(super) fn add_replacing(&self, ids: &[NodeId], writing: &Arc<PendingWrite>) {
         let mut tables = self.tables.lock();
         tables.expect(writing);
-        tables.replacing.entry(id).or_default().push(Arc::clone(writing));
-        tables.replaces.entry(writing.node).or_default().push(id);
+        for &id in ids {
+            tables.replacing.entry(id).or_default().push(Arc::clone(writing));
+        }
+        tables.replaces.entry(writing.node).or_default().extend(ids);
     }
 
     /// Values that will replace a node's.

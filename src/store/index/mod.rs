@@ -522,13 +522,14 @@ impl Index {
     }
 
     /// Gives a pending node another place to be linked at; one that is linked by now stays where it is.
-    pub fn retarget(&mut self, id: NodeId, parent: NodeId, name: &[u8]) -> Result<()> {
-        let node = self.get_mut(id)?;
-        if node.state == NodeState::Pending {
+    pub fn retarget(&mut self, id: NodeId, parent: NodeId, name: &[u8]) {
+        // It may have been given up this very moment.
+        if let Ok(node) = self.get_mut(id)
+            && node.state == NodeState::Pending
+        {
             (node.parent, node.parent_generation) = (parent.slot(), parent.generation());
             (node.name, node.cookie) = (name.into(), 0);
         }
-        Ok(())
     }
 
     /// Gives a pending node up: it will never be linked.

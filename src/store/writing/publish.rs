@@ -500,6 +500,7 @@ impl Store {
             return Err(Error::new(Kind::CrossTenant, "a key cannot move to another tenant"));
         }
         self.refuse_long_key(&index, parent, name)?;
-        index.retarget(staged.node, parent, name)
+        index.retarget(staged.node, parent, name);
+        Ok(())
     }
 }
