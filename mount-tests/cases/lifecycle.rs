@@ -27,7 +27,9 @@ fn u092_a_killed_daemon_is_a_miss_and_one_command_away() {
             "read(M + '/held')",
             "write(M + '/new', b'')",
         ] {
-            assert_eq!(a.error(step), "ENOTCONN", "{step}");
+            // A request that comes before the daemon's last thread has ended is aborted with the connection.
+            let errno = a.error(step);
+            assert!(["ENOTCONN", "ECONNABORTED"].contains(&errno.as_str()), "{step}: {errno}");
         }
         assert_eq!(a.run("os.path.exists(M + '/k')"), false);
         assert!(
