@@ -38,6 +38,8 @@ impl Fs {
             reply: OpenReply::Create(reply),
             run,
             answer: move |fs: &Arc<Fs>, reply: OpenReply, done: Result<OpenedFile>| {
+                // Its second look-up may have found nothing. Its next call must not be taken for that one's rest.
+                fs.came_back(who);
                 reply.answer(done.inspect(|opened| fs.opens.note_opened(who, opened.handle)));
             },
         };

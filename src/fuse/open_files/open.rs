@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering;
 use fuser::{BackingId, FileAttr, FileHandle, FopenFlags, Generation, INodeNo, ReplyCreate, ReplyOpen};
 
 use super::pending_write::PendingWrite;
-use super::retried_lookups::Sight;
 use super::stale_retry::tries;
 use super::table::{Handle, OpenInode};
 use crate::error::{Error, Kind, Result};
@@ -194,7 +193,7 @@ impl Fs {
         loop {
             let done = self.open_node(who, id, flags, reply);
             let is_overtaken = done.as_ref().is_err_and(|e| e.kind() == Kind::Stale);
-            if is_overtaken && sight.as_ref().is_some_and(Sight::is_removed) {
+            if is_overtaken && sight.as_ref().is_some_and(|sight| sight.is_removed()) {
                 return Err(Error::new(Kind::NotFound, "a removal has taken the key"));
             }
             if !is_overtaken || !self.has_looked(who) || tries.next().is_none() {
