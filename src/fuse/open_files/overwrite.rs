@@ -274,7 +274,6 @@ impl Fs {
     /// A new value for a key, with what it keeps of the old one.
     fn stage_replacement(self: &Arc<Self>, who: Caller, old: &Old) -> Result<(Staged, EntryName)> {
         let (parent, name) = self.place_of(old)?;
-        stall!("overwrite.placed");
         let mode = set_id::changed_by(who, old.attr.mode, old.attr.gid);
         let owner = Owner { mode, ..Owner::from(&old.attr) };
         let mut staged = self.store.stage(parent, &name, RecordKind::File, owner)?;
