@@ -68,15 +68,15 @@ impl Fs {
     fn set_size(&self, who: Caller, id: NodeId, fh: Option<FileHandle>, size: u64) -> Result<()> {
         if let Some(handle) = fh.and_then(|fh| self.opens.handle(fh.0)) {
             handle.admitted()?;
-            let resize = |truncate: &dyn Fn() -> Result<()>| {
-                self.store.resize(handle.written_node(), &handle.file, size, truncate)
-            };
-            return match &handle.writing {
-                Some(writing) => {
-                    resize(&|| writing.truncate(size)).inspect_err(|e| writing.staged.lock().note_refusal(e))
-                }
-                None => resize(&|| crate::os::truncate(&*handle.file, size)),
-            };
+            let resized =
+                self.store.resize(handle.written_node(), &handle.file, size, || match &handle.writing {
+                    Some(writing) => writing.truncate(size),
+                    None => crate::os::truncate(&*handle.file, size),
+                });
+            if let (Err(e), Some(writing)) = (&resized, &handle.writing) {
+                writing.staged.lock().note_refusal(e);
+            }
+            return resized;
         }
         if let Some(writing) = self.unpublished(who, id) {
             // A publication notes the length, and whoever changes it by path has nothing open that would settle it later.

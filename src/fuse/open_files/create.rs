@@ -176,15 +176,17 @@ impl Fs {
     ) -> Result<OpenedFile> {
         stall!("open.unfinished");
         let is_known = who.tid != 0;
-        let is_stranger = !is_known || writing.is_only_seen_by(who.tid);
-        if is_stranger && !writes(flags) && (is_known || !writing.is_empty()) {
+        if is_known && !writing.is_only_seen_by(who.tid) {
+            return self.open_pending(who, open, flags);
+        }
+        if !writes(flags) && (is_known || !writing.is_empty()) {
             return Err(Error::new(Kind::NotFound, "the value is still being written"));
         }
         // Who has looked a second time found it empty, and cannot be sent back again.
-        if is_stranger && is_known && !writing.may_be_lock() && !self.has_found(who, open.node) {
+        if is_known && !writing.may_be_lock() && !self.has_found(who, open.node) {
             return Err(self.send_back(who));
         }
-        if is_stranger && !joins(writing, who.tid, flags) {
+        if !joins(writing, who.tid, flags) {
             return self.open_inode_of(who, &open, flags, reply);
         }
         self.open_pending(who, open, flags)

@@ -16,6 +16,7 @@ use fuser::FileType;
 use super::open::OpenedFile;
 use super::pending_write::PendingWrite;
 use super::stale_retry::tries;
+use super::table::admitted;
 use crate::error::{Error, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::namespace::access::wants;
@@ -73,7 +74,7 @@ pub(super) struct Sight {
 impl Sight {
     /// Whether a removal has taken the value since.
     pub(super) fn is_removed(&self) -> bool {
-        self.home.fence.admits(self.home.epoch).is_err()
+        admitted(&self.home).is_err()
     }
 }
 

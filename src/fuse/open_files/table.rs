@@ -29,7 +29,7 @@ use crate::store::{NodeId, Staged};
 use crate::sync::{Condvar, Mutex};
 
 /// [`crate::Kind::Stale`] once a removal cancels what was admitted to a home.
-fn admitted(home: &TenantEpoch) -> Result<()> {
+pub(super) fn admitted(home: &TenantEpoch) -> Result<()> {
     home.fence.admits(home.epoch)
 }
 
