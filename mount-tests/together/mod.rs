@@ -37,6 +37,23 @@ fn a_log_stays_for_who_has_opened_it_when_its_maker_is_killed() {
     });
 }
 
+/// The kernel fills a name's negative entry with the new inode while the reader walks past it, and sends no look-up.
+#[test]
+fn who_waits_for_a_key_never_opens_it_half_written() {
+    each(|m| {
+        let mut reader = m.peer();
+        reader.run(
+            "top = os.open(M, os.O_PATH)
+def look():
+    for _ in range(1000):
+        try: assert False, os.read(os.open('k', os.O_RDONLY, dir_fd=top), 99)
+        except FileNotFoundError: pass",
+        );
+        let never_ends = "fd = os.open(M + '/k', os.O_WRONLY | os.O_CREAT | os.O_TRUNC); os.write(fd, b'half'); os.unlink(M + '/k'); os.close(fd)";
+        replaced::beside(m, (3000, &[never_ends]), &mut reader, "look()");
+    });
+}
+
 /// Each create may meet another's close at any of its steps.
 #[test]
 fn who_create_one_key_at_once_share_one_file() {

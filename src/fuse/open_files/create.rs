@@ -164,9 +164,10 @@ impl Fs {
         Ok(OpenedFile { attr: self.file_attr(node, &node_attr), handle, flags, open })
     }
 
-    /// OPEN of a value that is not published yet, by who finds its name. Where nothing is known of the caller, that may be any program:
-    /// it is given what CREATE gives another process, and nothing to read. The value may be published or given up at any moment, which
-    /// must not change what the caller is taken for.
+    /// OPEN of a value that is not published yet. Anybody may get here: the kernel fills the name's negative entry with the new inode
+    /// while others walk past it, and asks nothing for them. So who does not find the name is sent back, which tells a path from a
+    /// descriptor. Where nothing is known of the caller, it is given what CREATE gives another process, and nothing to read. The value
+    /// may be published or given up at any moment, which must not change what the caller is taken for.
     pub(super) fn open_unfinished(
         self: &Arc<Self>,
         who: Caller,
@@ -176,8 +177,11 @@ impl Fs {
     ) -> Result<OpenedFile> {
         stall!("open.unfinished");
         let is_known = who.tid != 0;
-        if is_known && !writing.is_only_seen_by(who.tid) {
+        if is_known && (writing.is_read_by(who.tid) || self.has_no_path(who)) {
             return self.open_pending(who, open, flags);
+        }
+        if is_known && !writing.is_only_seen_by(who.tid) && !self.has_found(who, open.node) {
+            return Err(self.send_back(who));
         }
         if !writes(flags) && (is_known || !writing.is_empty()) {
             return Err(Error::new(Kind::NotFound, "the value is still being written"));
@@ -232,4 +236,73 @@ fn joins(writing: &PendingWrite, tid: u32, flags: i32) -> bool {
     flags & libc::O_TRUNC == 0
         || writing.opened_by(tid)
         || (flags & libc::O_ACCMODE == libc::O_RDWR && writing.is_empty())
+}
+
+/// The kernel's part is played: it opens a new inode for a process that has not looked its name up.
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+    use crate::fuse::namespace::entry::LookupResult;
+    use crate::fuse::open_files::retried_lookups::tests::quiet;
+
+    /// No threads of the system have these numbers, so nothing is found out about them.
+    const MAKER: Caller = Caller { uid: 0, gid: 0, tid: u32::MAX - 1 };
+    const STRANGER: Caller = Caller { uid: 0, gid: 0, tid: u32::MAX - 2 };
+
+    fn half_written(fs: &Arc<Fs>) -> Arc<OpenInode> {
+        let named = fs.named(MAKER, INodeNo::ROOT, b"key").unwrap();
+        let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC;
+        let made = fs.create_in(MAKER, &named, (0o644, 0), flags, &OpenReply::Nobody).unwrap().open;
+        (&*made.file).write_all(b"half").unwrap();
+        made
+    }
+
+    fn refusal(fs: &Arc<Fs>, made: &OpenInode, flags: i32) -> Option<Kind> {
+        let done = fs.open_looked_up(STRANGER, made.node, flags, &OpenReply::Nobody);
+        fs.note_open(STRANGER, &done);
+        done.err().map(|e| e.kind())
+    }
+
+    fn misses(fs: &Arc<Fs>, name: &[u8]) {
+        assert!(matches!(fs.see_again(STRANGER, fs.inodes.top(), name), Ok(LookupResult::Absent(_))));
+    }
+
+    #[test]
+    fn who_is_led_to_anothers_new_value_is_sent_back() {
+        for flags in [libc::O_RDONLY, libc::O_RDWR, libc::O_WRONLY | libc::O_TRUNC] {
+            let (_dir, fs) = quiet();
+            let made = half_written(&fs);
+            assert_eq!(refusal(&fs, &made, flags), Some(Kind::Stale));
+            misses(&fs, b"key");
+            assert_eq!(os::stat(&*made.file).unwrap().size_bytes, 4);
+        }
+    }
+
+    #[test]
+    fn a_reader_who_is_led_there_again_gets_a_miss() {
+        let (_dir, fs) = quiet();
+        let made = half_written(&fs);
+        assert_eq!(refusal(&fs, &made, libc::O_RDONLY), Some(Kind::Stale));
+        misses(&fs, b"key");
+        assert_eq!(refusal(&fs, &made, libc::O_RDONLY), Some(Kind::NotFound));
+    }
+
+    #[test]
+    fn who_comes_back_without_a_path_opens_his_descriptor_again() {
+        let (_dir, fs) = quiet();
+        let made = half_written(&fs);
+        assert_eq!([(); 2].map(|()| refusal(&fs, &made, libc::O_RDONLY)), [Some(Kind::Stale), None]);
+    }
+
+    #[test]
+    fn a_value_that_was_given_up_is_not_for_who_was_sent_back_in_an_earlier_call() {
+        let (_dir, fs) = quiet();
+        fs.send_back(STRANGER);
+        misses(&fs, b"another");
+        let made = half_written(&fs);
+        fs.unlink(MAKER, INodeNo::ROOT, b"key").unwrap();
+        assert_eq!(refusal(&fs, &made, libc::O_RDONLY), Some(Kind::Stale));
+    }
 }

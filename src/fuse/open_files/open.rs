@@ -8,7 +8,7 @@ use fuser::{BackingId, FileAttr, FileHandle, FopenFlags, Generation, INodeNo, Re
 
 use super::pending_write::PendingWrite;
 use super::stale_retry::tries;
-use super::table::{Handle, OpenInode};
+use super::table::{EntryName, Handle, OpenInode};
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::caller::Caller;
@@ -190,16 +190,26 @@ impl Fs {
         if sight.as_ref().is_some_and(|sight| !sight.is_readable && !self.store.is_named(id)) {
             return Err(Error::new(Kind::NotFound, "the value was still being written"));
         }
+        let missed = self.missed_by(who).filter(|_| !writes(flags));
         loop {
             let done = self.open_node(who, id, flags, reply);
             let is_overtaken = done.as_ref().is_err_and(|e| e.kind() == Kind::Stale);
             if is_overtaken && sight.as_ref().is_some_and(|sight| sight.is_removed()) {
                 return Err(Error::new(Kind::NotFound, "a removal has taken the key"));
             }
+            if is_overtaken && missed.as_ref().is_some_and(|place| self.is_absent_at(id, place)) {
+                return Err(Error::new(Kind::NotFound, "the key was created after it was looked up"));
+            }
             if !is_overtaken || !self.has_looked(who) || tries.next().is_none() {
                 return done;
             }
         }
+    }
+
+    /// Whether an inode is of this name, under which no key stands.
+    fn is_absent_at(&self, id: NodeId, place: &EntryName) -> bool {
+        self.store.last_place(id).is_ok_and(|last| last == *place)
+            && self.store.child(place.0, &place.1).is_none()
     }
 
     /// Notes what an open came to, before it is answered: whether its caller will look its path up once more.
@@ -244,7 +254,7 @@ impl Fs {
         if let Some(open) = self.opens.enter_if_open(id) {
             if self.store.is_named(id) {
                 self.store.touch(id, who.opener());
-            } else if open.is_cancelled() || !self.is_returning(who) {
+            } else if open.is_cancelled() || !self.may_share_nameless(who, &open) {
                 // Who has it open goes on; nobody else finds it any more. After a last close, or an unlink in `by-key`, a path may still lead here.
                 self.leave(&open);
                 return Err(stale_entry());
@@ -262,6 +272,13 @@ impl Fs {
             }
         };
         self.open_record(who, id, (&file, span), flags, reply, None)
+    }
+
+    /// Whether an open inode without a key is served to a caller. One that was given up is not whole: it is for who has found it, or has
+    /// a descriptor.
+    fn may_share_nameless(&self, who: Caller, open: &OpenInode) -> bool {
+        let is_whole = || open.writing.as_ref().is_none_or(|writing| writing.staged.lock().is_published());
+        self.has_no_path(who) || self.has_found(who, open.node) || (self.is_returning(who) && is_whole())
     }
 
     /// Begins editing the value of an inode, also where that has lost its key since its caller found it, or has it open.

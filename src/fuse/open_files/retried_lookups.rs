@@ -16,7 +16,7 @@ use fuser::FileType;
 use super::open::OpenedFile;
 use super::pending_write::PendingWrite;
 use super::stale_retry::tries;
-use super::table::admitted;
+use super::table::{EntryName, admitted};
 use crate::error::{Error, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::namespace::access::wants;
@@ -47,6 +47,8 @@ struct SentBack {
     own: Option<Own>,
     /// What it has found.
     found: Option<OpenRecord>,
+    /// Where it has found nothing instead.
+    missed: Option<EntryName>,
 }
 
 struct Own {
@@ -103,7 +105,8 @@ impl Fs {
     fn expect(self: &Arc<Self>, who: Caller, own: Option<Own>) -> Error {
         let mut returns = self.sent_back.lock();
         let until = Instant::now() + RETURN_WAIT;
-        let before = returns.threads.insert(who.tid, SentBack { until, has_looked: false, own, found: None });
+        let back = SentBack { until, has_looked: false, own, found: None, missed: None };
+        let before = returns.threads.insert(who.tid, back);
         let is_watched = std::mem::replace(&mut returns.is_watched, true);
         drop(returns);
         self.end_return(before);
@@ -161,6 +164,11 @@ impl Fs {
         Some(found.sight.clone())
     }
 
+    /// The name that a caller has looked up again in vain. The kernel may lead it to what was created there a moment later all the same.
+    pub(super) fn missed_by(&self, who: Caller) -> Option<EntryName> {
+        self.sent_back.lock().expected(who.tid)?.missed.clone()
+    }
+
     /// The value of an inode that a caller has come back with, also where the inode has lost its key since. One that would be set
     /// aside is served to nobody.
     pub(in crate::fuse) fn found(&self, who: Caller, id: NodeId) -> Option<Arc<File>> {
@@ -201,6 +209,9 @@ impl Fs {
         for _ in tries() {
             let seen = self.see(who, dir, name)?;
             self.note_path_end(who, &seen);
+            if let (LookupResult::Absent(_), Some(back)) = (&seen, self.sent_back.lock().expected(who.tid)) {
+                back.missed = Some((dir, name.into()));
+            }
             if self.keeps_found(who, &seen) {
                 return Ok(seen);
             }
@@ -212,7 +223,7 @@ impl Fs {
     fn notes_look(&self, who: Caller) -> bool {
         let mut returns = self.sent_back.lock();
         let Some(back) = returns.expected(who.tid) else { return false };
-        (back.has_looked, back.found) = (true, None);
+        (back.has_looked, back.found, back.missed) = (true, None, None);
         true
     }
 
