@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use fuser::{INodeNo, ReplyCreate};
+use fuser::{BackingId, INodeNo, ReplyCreate};
 
 use super::open::{OpenReply, OpenedFile};
 use super::pending_write::PendingWrite;
@@ -18,6 +18,7 @@ use crate::fuse::namespace::entry::NamedEntry;
 use crate::fuse::reply::stale_entry;
 use crate::key::RecordKind;
 use crate::os;
+use crate::store::Staged;
 
 impl Fs {
     /// CREATE: a name that the kernel believes to be free. `mode` comes with the caller's umask.
@@ -141,27 +142,39 @@ impl Fs {
             let opened = self.open_node(who, node, flags & !libc::O_TRUNC, reply);
             return opened.inspect_err(|_| self.store.release(node, 1));
         }
-        // What is to have a checksum is written through the daemon; its readers are passed through later.
-        let backing = if self.store.keeps_checksums() { None } else { self.back(reply, staged.file()) };
-        if backing.is_some() {
-            staged.leave_to_kernel();
-        }
+        let backing = self.back_staged(reply, &staged);
         let attr = os::stat(&**staged.file())?;
         self.store.retain(node)?;
         let writing = self.opens.begin_write(staged, parent, name, who.tid, flags);
         writing.by_key.store(named.by_key, Ordering::Relaxed);
         let file = Arc::clone(&writing.file);
-        let home = Arc::clone(&writing.home);
-        let kept = (node, self.store.keep_open(node));
-        let fresh =
-            OpenInode::new(kept, home, (Arc::clone(&file), None), backing, Some(Arc::clone(&writing)));
-        let open = self.opens.enter(fresh);
+        let open = self.enter_new(&writing, backing);
         self.opens.add_creating(&writing, &open);
         let handle = Handle { writing: Some(writing), ..Handle::new(&open, file) };
         let flags = self.open_flags(&open, flags);
         let handle = self.opens.add_handle(handle);
         let node_attr = crate::store::NodeAttr { kind: RecordKind::File, attr, links: 1 };
         Ok(OpenedFile { attr: self.file_attr(node, &node_attr), handle, flags, open })
+    }
+
+    /// Has the kernel write a new value by itself. What is to have a checksum is written through the daemon; its readers are passed
+    /// through later.
+    pub(super) fn back_staged(&self, reply: &OpenReply, staged: &Staged) -> Option<BackingId> {
+        if self.store.keeps_checksums() {
+            return None;
+        }
+        self.back(reply, staged.file()).inspect(|_| staged.leave_to_kernel())
+    }
+
+    /// Counts the first open of a new value's own inode.
+    pub(super) fn enter_new(
+        &self,
+        writing: &Arc<PendingWrite>,
+        backing: Option<BackingId>,
+    ) -> Arc<OpenInode> {
+        let kept = (writing.node, self.store.keep_open(writing.node));
+        let (home, file) = (Arc::clone(&writing.home), Arc::clone(&writing.file));
+        self.opens.enter(OpenInode::new(kept, home, (file, None), backing, Some(Arc::clone(writing))))
     }
 
     /// OPEN of a value that is not published yet. Anybody may get here: the kernel fills the name's negative entry with the new inode

@@ -9,12 +9,12 @@
 
 use std::fs::File;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use fuser::FopenFlags;
 
 use super::open::{OpenReply, OpenedFile};
 use super::pending_write::PendingWrite;
-use super::stale_retry::tries;
 use super::table::{EntryName, Handle, OpenInode};
 use crate::error::Result;
 use crate::format::legacy::Span;
@@ -31,6 +31,9 @@ use crate::store::{NodeAttr, NodeId, Owner, SetAttr, Staged};
 
 /// Room for a process number, a host's name and a time.
 const PID_FILE_BYTES: u64 = 512;
+/// How long readers of an inode that is about to be emptied are waited for. On a busy host they may be without a processor for long.
+const READERS_WAIT: Duration = Duration::from_secs(1);
+const READERS_POLL: Duration = Duration::from_micros(200);
 
 /// A value that is to be replaced: its node, the file that holds it, and where.
 struct Old {
@@ -148,17 +151,14 @@ impl Fs {
         if old.attr.size_bytes > 0 && (may_map(flags) || is_cached || is_lost || !self.may_be_pid_file(&old))
         {
             if reply.makes_entry() {
-                let own = self.stage_own(who, &old, flags, reply)?;
-                let opened = self.open_own(own, flags, reply)?;
+                let (_, opened) = self.open_own(who, &old, flags, reply)?;
                 self.store.release(id, 1);
                 return Ok(opened);
             }
             // Clients that cannot be told apart cannot be sent back for something of their own.
             if !is_back && who.tid != 0 {
-                let own = self.stage_own(who, &old, flags, reply)?;
                 // Open from now on: a daemon that is to let go of the mount waits for it.
-                let opened = self.open_own(Arc::clone(&own), flags, reply);
-                let opened = opened.inspect_err(|_| self.give_up(&own))?;
+                let (own, opened) = self.open_own(who, &old, flags, reply)?;
                 return Err(self.send_back_to(who, own, opened));
             }
         }
@@ -181,12 +181,10 @@ impl Fs {
     /// from now on. Those who read through it would get a short value, so they have a moment to finish.
     fn outwait_cached_readers(&self, id: NodeId) {
         self.cache.note_replaced(id);
-        let mut readers = self.opens.sharers_of(id);
-        for _ in tries() {
+        let (mut readers, until) = (self.opens.sharers_of(id), Instant::now() + READERS_WAIT);
+        while !readers.is_empty() && Instant::now() < until {
+            std::thread::sleep(READERS_POLL);
             readers.retain(|handle| self.opens.handle(*handle).is_some());
-            if readers.is_empty() {
-                return;
-            }
         }
     }
 
@@ -285,43 +283,32 @@ impl Fs {
         Ok((staged, (parent, name)))
     }
 
-    /// A new value that is to have an inode of its own from the beginning, and that its caller will refer to, whatever becomes of the key
+    /// Opens a new value that has an inode of its own from the beginning, and that its caller will refer to, whatever becomes of the key
     /// until then.
-    fn stage_own(
+    fn open_own(
         self: &Arc<Self>,
         who: Caller,
         old: &Old,
         flags: i32,
         reply: &OpenReply,
-    ) -> Result<Arc<PendingWrite>> {
+    ) -> Result<(Arc<PendingWrite>, OpenedFile)> {
         let (staged, (parent, name)) = self.stage_replacement(who, old)?;
-        if self.is_passthrough() {
-            staged.leave_to_kernel();
-        }
+        let backing = self.back_staged(reply, &staged);
         self.store.retain(staged.node())?;
         let own = self.opens.begin_write(staged, parent, &name, who.tid, flags);
         // By its own inode it is found as well.
-        let registered = self.register(old, &[own.node, old.node], &own, reply);
-        registered.and_then(|()| self.tell(who, old, &own, flags)).inspect_err(|_| {
-            self.give_up(&own);
-            self.store.release(own.node, 1);
-        })?;
-        Ok(own)
-    }
-
-    /// Opens a new value by its own inode.
-    fn open_own(
-        self: &Arc<Self>,
-        own: Arc<PendingWrite>,
-        flags: i32,
-        reply: &OpenReply,
-    ) -> Result<OpenedFile> {
-        let backing = if self.store.keeps_checksums() { None } else { self.back(reply, &own.file) };
-        let kept = (own.node, self.store.keep_open(own.node));
-        let file = Arc::clone(&own.file);
-        let home = Arc::clone(&own.home);
-        let fresh = OpenInode::new(kept, home, (Arc::clone(&file), None), backing, Some(Arc::clone(&own)));
-        self.answer(self.opens.enter(fresh), file, Some(own), None, flags)
+        let opened = self
+            .register(old, &[own.node, old.node], &own, reply)
+            .and_then(|()| self.tell(who, old, &own, flags))
+            .and_then(|()| {
+                let open = self.enter_new(&own, backing);
+                self.answer(open, Arc::clone(&own.file), Some(Arc::clone(&own)), None, flags)
+            })
+            .inspect_err(|_| {
+                self.give_up(&own);
+                self.store.release(own.node, 1);
+            })?;
+        Ok((own, opened))
     }
 
     /// Values that are being written for the key that a node is, or is to be; where it has lost that, for the one that it was when
