@@ -35,7 +35,11 @@ impl Fs {
             None if self.store.is_directory(id) => {
                 Err(Error::new(Kind::NotFound, "no such directory any more"))
             }
-            None => Ok((self.file_attr(id, &self.attr_of_lost(id, tid)?), FORGET)),
+            // Who has opened it since, while it had its key, reads through the page cache: another value's length would cut or pad that.
+            None => match self.opens.node(id) {
+                Some(open) => self.open_attr(&open),
+                None => Ok((self.file_attr(id, &self.attr_of_lost(id, tid)?), FORGET)),
+            },
         }
     }
 

@@ -426,6 +426,25 @@ pub(in crate::fuse) mod tests {
         explore(200, move || open_beside_replacements(&fs, |_| ()));
     }
 
+    /// Its reader has the page cache, which the kernel cuts or pads to the length that anybody is told.
+    #[test]
+    fn in_no_order_is_an_open_inode_told_its_successors_length() {
+        let (_dir, fs) = quiet();
+        explore(200, move || {
+            replace(&fs, 0, false);
+            let id = fs.store.child(fs.inodes.top(), b"key").unwrap();
+            fs.store.truncate(id, 2).unwrap();
+            fs.store.retain(id).unwrap();
+            let theirs = Arc::clone(&fs);
+            let asker = thread::spawn(move || theirs.attr_of(id, READER.tid - 1).unwrap().0.size);
+            let opened = open(&fs, libc::O_RDONLY, |_| ()).unwrap();
+            replace(&fs, 1, false);
+            assert_eq!(asker.join().unwrap(), 2);
+            close(&fs, &opened);
+            fs.store.release(id, 1);
+        });
+    }
+
     /// What the second look-up has led to is not kept.
     #[test]
     fn an_open_that_is_overtaken_again_and_again_is_found() {
