@@ -175,17 +175,24 @@ pub fn is_of_root(pid: u32) -> bool {
     status(pid, "Uid").is_some_and(|ids| ids.split_whitespace().all(|id| id == "0"))
 }
 
-/// Whether the process of thread `tid` was started by that of `ancestor`, over at most a few generations.
-pub fn descends_from(tid: u32, ancestor: u32) -> bool {
+/// The processes that have started that of thread `tid`, over at most a few generations.
+fn ancestors(tid: u32) -> impl Iterator<Item = u32> {
     let mut at = tid;
-    for _ in 0..8 {
-        match status(at, "PPid").and_then(|parent| parent.parse().ok()) {
-            None | Some(0) => return false,
-            Some(parent) if same_process(ancestor, parent) => return true,
-            Some(parent) => at = parent,
-        }
-    }
-    false
+    let parents = std::iter::from_fn(move || {
+        at = status(at, "PPid")?.parse().ok().filter(|parent| *parent != 0)?;
+        Some(at)
+    });
+    parents.take(8)
+}
+
+/// Whether the process of thread `tid` was started by that of `ancestor`.
+pub fn descends_from(tid: u32, ancestor: u32) -> bool {
+    ancestors(tid).any(|parent| same_process(ancestor, parent))
+}
+
+/// The process of a thread, and those whose descriptors it may have inherited.
+pub fn lineage(tid: u32) -> Vec<u32> {
+    std::iter::once(of_thread(tid)).chain(ancestors(tid)).collect()
 }
 
 /// Whether a name stands among the arguments of a thread's program, by itself or as a part of one. That waits while another thread of the

@@ -149,7 +149,7 @@ impl Fs {
     }
 
     /// A replacing handle went on writing after its publication: the inode that has the value now is another.
-    fn changed_behind(&self, handle: &Handle) {
+    pub(super) fn changed_behind(&self, handle: &Handle) {
         if let Some(writing) = &handle.writing {
             let ino = self.inodes.number(writing.node);
             self.cache.invalidate(crate::fuse::kernel_cache::invalidate::Invalidation::Inode { ino });

@@ -12,6 +12,7 @@ mod overwrite;
 mod pending_close;
 pub(super) mod pending_write;
 mod publish;
+mod reopen;
 pub(super) mod retried_lookups;
 pub(super) mod stale_retry;
 mod sync;

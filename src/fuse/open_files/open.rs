@@ -191,6 +191,9 @@ impl Fs {
             return Err(Error::new(Kind::NotFound, "the value was still being written"));
         }
         let missed = self.missed_by(who).filter(|_| !writes(flags));
+        // A value that is opened through a descriptor may be closed at this moment.
+        let is_unfinished = |open: Arc<OpenInode>| open.unsettled().is_some() && !open.is_cancelled();
+        let reopens = self.has_no_path(who) && self.opens.node(id).is_some_and(is_unfinished);
         loop {
             let done = self.open_node(who, id, flags, reply);
             let is_overtaken = done.as_ref().is_err_and(|e| e.kind() == Kind::Stale);
@@ -200,7 +203,7 @@ impl Fs {
             if is_overtaken && missed.as_ref().is_some_and(|place| self.is_absent_at(id, place)) {
                 return Err(Error::new(Kind::NotFound, "the key was created after it was looked up"));
             }
-            if !is_overtaken || !self.has_looked(who) || tries.next().is_none() {
+            if !is_overtaken || !(reopens || self.has_looked(who)) || tries.next().is_none() {
                 return done;
             }
         }
@@ -234,6 +237,11 @@ impl Fs {
         {
             return Ok(opened);
         }
+        let mut written = self.written_through(who, id, flags).filter(|_| !reply.makes_entry());
+        if let Some(written) = written.take_if(|_| self.has_no_path(who)) {
+            return self.reopen(who, (id, written), flags, reply);
+        }
+        let may_reopen = written.is_some() && !self.is_returning(who);
         if let Some(open) = self.opens.node(id)
             && let Some(writing) = open.unsettled().cloned()
             // From its publication on it is a value like any other, though its close may not have ended yet.
@@ -245,7 +253,10 @@ impl Fs {
             return Err(stale_entry());
         }
         if writes(flags) && flags & libc::O_TRUNC != 0 {
-            return self.open_replacing(who, id, flags, reply);
+            return self.open_replacing((who, may_reopen), id, flags, reply);
+        }
+        if may_reopen {
+            return Err(self.send_back(who));
         }
         if writes(flags) {
             let file = self.begin_edit(who, id)?;
@@ -319,7 +330,7 @@ impl Fs {
         done
     }
 
-    /// O_TRUNC through a descriptor of a value that has lost its key: there is nothing to replace, and it is emptied.
+    /// O_TRUNC through a descriptor of a value that has lost its key, or is written in place: it is emptied.
     pub(super) fn open_emptied(
         self: &Arc<Self>,
         who: Caller,

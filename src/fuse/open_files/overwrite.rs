@@ -120,10 +120,10 @@ impl Fs {
         Ok(standing)
     }
 
-    /// O_TRUNC of an existing key.
+    /// O_TRUNC of an existing key. Who `may_reopen` a descriptor (`reopen.rs`) is sent back in any case.
     pub(super) fn open_replacing(
         self: &Arc<Self>,
-        who: Caller,
+        (who, may_reopen): (Caller, bool),
         id: NodeId,
         flags: i32,
         reply: &OpenReply,
@@ -162,7 +162,7 @@ impl Fs {
                 return Err(self.send_back_to(who, own, opened));
             }
         }
-        if is_lost && !is_back {
+        if may_reopen || (is_lost && !is_back) {
             return Err(self.send_back(who));
         }
         if self.has_found(who, id) && is_cached && old.attr.size_bytes > 0 {
@@ -251,6 +251,7 @@ impl Fs {
         }
         // The kernel is about to take the inode for empty: whoever looks at it meanwhile asks.
         self.cache.forget_attributes(id);
+        open.add_replacement(&writing);
         let file = Arc::clone(&writing.file);
         let handle = Handle { writing: Some(writing), replaces: true, ..Handle::new(&open, file) };
         let handle = self.opens.add_handle(handle);

@@ -126,6 +126,21 @@ impl PendingWrite {
         self.openers.lock().iter().any(|&opener| process::same_process(opener, tid))
     }
 
+    pub(super) fn is_opened_by_any(&self, processes: &[u32]) -> bool {
+        self.openers.lock().iter().any(|opener| processes.contains(opener))
+    }
+
+    /// Whether only processes that inherited it have it open still.
+    pub(super) fn has_outlived_openers(&self) -> bool {
+        let is_gone = |opener: &u32| process::has_memory(*opener) != Some(true);
+        self.handles.load(Ordering::Acquire) > 0 && self.openers.lock().iter().all(is_gone)
+    }
+
+    /// Whether it is settled, and no key's value.
+    pub(super) fn is_given_up(&self) -> bool {
+        !self.is_unsettled() && !self.staged.lock().is_published()
+    }
+
     /// Whether the name that it will have is there for a thread already: for those of the processes that opened it. Callers of whom
     /// nothing is known are all taken for one, since its writer may rename it.
     pub(super) fn is_named_for(&self, tid: u32) -> bool {

@@ -7,7 +7,7 @@
 use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use fuser::BackingId;
@@ -50,6 +50,8 @@ pub(in crate::fuse) struct OpenInode {
     pub(super) backing: Option<BackingId>,
     /// The value that created this inode, if it was created while open.
     pub(in crate::fuse) writing: Option<Arc<PendingWrite>>,
+    /// Values that are written through it in place of its own, also once they are published.
+    replacements: Mutex<Vec<Weak<PendingWrite>>>,
     opens: AtomicU32,
     /// Handles that only read.
     readers: AtomicU32,
@@ -76,6 +78,7 @@ impl OpenInode {
             moved: OnceLock::new(),
             backing,
             writing,
+            replacements: Mutex::default(),
             opens: AtomicU32::new(0),
             readers: AtomicU32::new(0),
             edits: AtomicU32::new(0),
@@ -86,6 +89,16 @@ impl OpenInode {
     /// The value that created this inode, while it is neither published nor given up.
     pub(in crate::fuse) fn unsettled(&self) -> Option<&Arc<PendingWrite>> {
         self.writing.as_ref().filter(|w| w.is_unsettled())
+    }
+
+    pub(super) fn add_replacement(&self, writing: &Arc<PendingWrite>) {
+        let mut replacements = self.replacements.lock();
+        replacements.retain(|other| other.strong_count() > 0);
+        replacements.push(Arc::downgrade(writing));
+    }
+
+    pub(super) fn replacements(&self) -> Vec<Arc<PendingWrite>> {
+        self.replacements.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
     /// The home that it was in when it was opened.
