@@ -164,7 +164,10 @@ fn tls_users_and_expiring_tokens() {
         renewals.push(renewed());
         let generation = submit(&mounts[renewals.len() % 2], "scope=global");
         assert_eq!(generation, renewals.len() as u64, "one for each, whatever was sent again");
-        wait_complete(&mounts[0], generation);
+        // Each host opens its scope by itself, and may need a new token first.
+        for m in &mounts {
+            wait_complete(m, generation);
+        }
         assert!(mounts.iter().all(|m| !has(m, "default")));
     }
     assert!(renewed() >= renewals[0] + 2, "{renewals:?}");
