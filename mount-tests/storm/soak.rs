@@ -60,6 +60,8 @@ impl Churn {
             let (bytes, target) = (value(serial), path(serial));
             let begun = Instant::now();
             let written = fs::create_dir_all(target.parent().expect("it has a directory"))
+                // It is there, and the daemon was killed before the stat that follows.
+                .or_else(|e| if e.raw_os_error() == Some(libc::EEXIST) { Ok(()) } else { Err(e) })
                 .and_then(|()| File::create_new(&target))
                 .and_then(|mut file| file.write_all(&bytes).and_then(|()| crate::storm::close(file)));
             let wrote = begun.elapsed();
