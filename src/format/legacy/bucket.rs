@@ -3,6 +3,9 @@
 //! The index is a protobuf message: field 1 the length of all keys and values, field 2 each storage key, field 3 the
 //! place of each in the same order: 1 where its key begins, 2 the key's length, 3 the value's. Values stand in the order of
 //! the index. Between them there may be gaps, of values that are gone.
+//!
+//! An entry whose key is all zeros is *erased*, and is no value. Mooncake writes no such key; fencefs does, in place, when the
+//! disk has no room for a new index.
 
 use std::fs::File;
 use std::io;
@@ -22,9 +25,29 @@ const PLACE_VALUE_BYTES: u32 = 3;
 /// Bytes of an index that are read at once.
 const WINDOW_BYTES: usize = 8192;
 
+/// A parsed index.
+#[derive(Debug, Default)]
+pub(crate) struct Index {
+    /// Each value, with the position of its key in the index file.
+    pub(crate) entries: Vec<(Packed, Span)>,
+    /// Whether the file also has erased entries.
+    pub(crate) has_erased: bool,
+}
+
+impl Index {
+    fn into_values(self) -> Vec<Packed> {
+        self.entries.into_iter().map(|(value, _)| value).collect()
+    }
+}
+
 /// The values of a bucket of `bucket_bytes`, as its index has them. What it claims is in the bucket, and no value is in
 /// another one; whether a key stands where it should is not looked at.
 pub fn read_index(index: &File, bucket_bytes: u64) -> io::Result<Result<Vec<Packed>, Malformed>> {
+    Ok(read_entries(index, bucket_bytes)?.map(Index::into_values))
+}
+
+/// [`read_index`], with what a change of the index needs.
+pub(crate) fn read_entries(index: &File, bucket_bytes: u64) -> io::Result<Result<Index, Malformed>> {
     let index_bytes = index.metadata()?.len();
     settle(read_values(&|buf, at| index.read_at(buf, at), index_bytes, bucket_bytes))
 }
@@ -32,17 +55,13 @@ pub fn read_index(index: &File, bucket_bytes: u64) -> io::Result<Result<Vec<Pack
 /// The same of an index in memory.
 pub fn read_index_bytes(index: &[u8], bucket_bytes: u64) -> Result<Vec<Packed>, Malformed> {
     match read_values(&|buf, at| Ok(read_memory(index, buf, at)), index.len() as u64, bucket_bytes) {
-        Ok(values) => Ok(values),
+        Ok(index) => Ok(index.into_values()),
         Err(Stop::Malformed(why)) => Err(why),
         Err(Stop::Io(e)) => unreachable!("memory does not fail: {e}"),
     }
 }
 
-fn read_values(
-    read: super::fields::ReadAt<'_>,
-    index_bytes: u64,
-    bucket_bytes: u64,
-) -> Result<Vec<Packed>, Stop> {
+fn read_values(read: super::fields::ReadAt<'_>, index_bytes: u64, bucket_bytes: u64) -> Result<Index, Stop> {
     if index_bytes == 0 {
         return Err(Malformed::Empty.into());
     }
@@ -50,7 +69,7 @@ fn read_values(
     let (mut keys, mut places) = (Vec::new(), Vec::new());
     while let Some(field) = reader.next()? {
         match field.number {
-            KEY => keys.push(reader.read(field.bytes()?)?.into_boxed_slice()),
+            KEY => keys.push((reader.read(field.bytes()?)?.into_boxed_slice(), field.bytes()?)),
             PLACE => places.push(read_place(&reader.read(field.bytes()?)?)?),
             _ => {}
         }
@@ -58,8 +77,8 @@ fn read_values(
     if keys.len() != places.len() {
         return Err(Malformed::Uneven { keys: keys.len(), places: places.len() }.into());
     }
-    let (mut values, mut free) = (Vec::with_capacity(keys.len()), 0);
-    for (key, [key_at, key_bytes, value_bytes]) in keys.into_iter().zip(places) {
+    let (mut index, mut free) = (Index::default(), 0);
+    for ((key, key_span), [key_at, key_bytes, value_bytes]) in keys.into_iter().zip(places) {
         let offset =
             key_at.checked_add(key_bytes).filter(|_| key_at >= free && key_bytes == key.len() as u64);
         let end = offset.and_then(|at| at.checked_add(value_bytes)).filter(|end| *end <= bucket_bytes);
@@ -67,9 +86,14 @@ fn read_values(
             return Err(Malformed::Misplaced { at: key_at }.into());
         };
         free = end;
-        values.push(Packed { key, place: Place { key_at, value: Span { offset, bytes: value_bytes } } });
+        if !key.is_empty() && key.iter().all(|byte| *byte == 0) {
+            index.has_erased = true;
+        } else {
+            let place = Place { key_at, value: Span { offset, bytes: value_bytes } };
+            index.entries.push((Packed { key, place }, key_span));
+        }
     }
-    Ok(values)
+    Ok(index)
 }
 
 /// Offset, length of the key, length of the value.

@@ -52,16 +52,18 @@ impl Attached {
             let owner = StorageKey::new(&*value.key).and_then(|key| self.tree.tenants().owner(&key).ok());
             owner.is_some_and(|(tenant, _)| scope.includes_tenant(&tenant))
         };
+        // An open value does not keep the tenant's other buckets from being cleared.
+        let mut open = None;
         for pack in whole {
             step!("removal.legacy");
-            if packs.take_out(pack, true, &goes)?.is_open {
-                let path = self.tree.display_path(&packs.path(pack, Part::Values));
-                let why =
-                    format!("{path} has values of it that are open still: it goes on when they are closed");
-                return Err(Error::new(Kind::Busy, why));
+            if packs.take_out(pack, false, &goes)?.is_open {
+                open.get_or_insert(pack);
             }
         }
-        Ok(())
+        let Some(pack) = open else { return Ok(()) };
+        let path = self.tree.display_path(&packs.path(pack, Part::Values));
+        let why = format!("{path} has values of it that are open still: it goes on when they are closed");
+        Err(Error::new(Kind::Busy, why))
     }
 
     fn refuse_those_with_values(&self, others: Vec<Rejected>) -> Result<()> {

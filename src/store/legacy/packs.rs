@@ -4,7 +4,7 @@
 //! sequence. What is kept of that is a digest and a place for each key; a value is served only for the key that stands
 //! before it, so a place that is out of date leads to nothing.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::sync::OnceLock;
@@ -39,8 +39,8 @@ pub(super) struct Packs {
     /// They are served in place, and may be changed.
     in_place: bool,
     known: OnceLock<Box<[Known]>>,
-    /// Those that hold what was taken out of them while somebody had it open.
-    pub(super) unfreed: Mutex<BTreeSet<Pack>>,
+    /// Values that were taken out and whose bytes are still in their bucket: they are open, or an error came in between.
+    pub(super) unfreed: Mutex<BTreeMap<Pack, Vec<Packed>>>,
 }
 
 /// Lists a directory, leaving no trace of that.

@@ -3,19 +3,22 @@
 //! | step | what | when it fails, or the process dies |
 //! |---|---|---|
 //! | `bucket.index` | write the index without them, beside the old one | the values are there, all of them |
-//! | `bucket.rename` | rename it onto the old one, durably | the same |
-//! | `bucket.punch` | free what no value of the index has: the keys too | nobody serves them; the next start, or removal, frees it |
+//! | `bucket.rename` | rename it onto the old one | the same |
+//! | `bucket.erase` | instead of both, on a full disk: overwrite their keys in the index with zeros | each is there or is gone |
+//! | `bucket.punch` | sync, then free what no value of the index has: the keys too | nobody serves them; the bucket's next change, or the next start, frees it |
 //!
-//! At each moment the two files are a bucket that Mooncake reads. A bucket without values is unlinked. What somebody has
-//! open is locked, and stays until a later change of its bucket, or the next start.
+//! At each moment the two files are a bucket that Mooncake reads. A bucket without values is unlinked. A value that is open
+//! is locked, and keeps its bytes until a later change of its bucket, or the next start.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
+use std::os::unix::fs::FileExt;
 
 use super::packs::{Packs, reading};
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::{Pack, Packed, Part, Span, bucket};
-use crate::os::{self, RangeLock, RenameHow, SetTime};
+use crate::os::{self, Attr, RangeLock, RenameHow, SetTime};
 
 /// What becomes the index of a bucket.
 const UNFINISHED: &str = ".new";
@@ -26,63 +29,129 @@ const PUNCH: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
 pub(super) struct Taken {
     /// Values.
     pub(super) values: u64,
-    /// Some of what was taken, now or before, is open still, and occupies the disk.
+    /// One of the selected values, taken now or before, is still open and occupies the disk.
     pub(super) is_open: bool,
 }
 
 impl Packs {
-    /// Takes out of a bucket what `goes` says; with `all` every gap is freed, whatever left it.
-    pub(super) fn take_out(&self, pack: Pack, all: bool, goes: &dyn Fn(&Packed) -> bool) -> Result<Taken> {
+    /// Takes the values that `goes` selects out of a bucket. With `tidy` it also frees what earlier daemons left there.
+    pub(super) fn take_out(&self, pack: Pack, tidy: bool, goes: &dyn Fn(&Packed) -> bool) -> Result<Taken> {
         // One bucket changes at a time.
         let mut unfreed = self.unfreed.lock();
-        let Some(index) = self.dir.open_file(pack.name(Part::Index), false)? else {
+        let (Some((index, of_index)), Some((_, attr))) =
+            (self.open(pack, Part::Index)?, self.open(pack, Part::Values)?)
+        else {
             return Ok(Taken::default());
         };
-        let Some(file) = self.dir.open_file(pack.name(Part::Values), true)? else {
-            return Ok(Taken::default());
-        };
-        let (attr, of_index) = (os::stat_unsettled(&file)?, os::stat_unsettled(&index)?);
         // A damaged one is left alone, as a whole.
-        let Ok(values) = bucket::read_index(&index, attr.size_bytes).map_err(reading)? else {
+        let Ok(parsed) = bucket::read_entries(&index, attr.size_bytes).map_err(reading)? else {
             return Ok(Taken::default());
         };
-        let (gone, kept): (Vec<_>, Vec<_>) = values.into_iter().partition(goes);
+        let (gone, kept): (Vec<_>, Vec<_>) = parsed.entries.into_iter().partition(|(value, _)| goes(value));
+        let (gone, gone_keys): (Vec<Packed>, Vec<Span>) = gone.into_iter().unzip();
+        let kept: Vec<Packed> = kept.into_iter().map(|(value, _)| value).collect();
+        let values = gone.len() as u64;
         if kept.is_empty() {
             self.unlink(pack)?;
             unfreed.remove(&pack);
-            return Ok(Taken { values: gone.len() as u64, is_open: false });
+            return Ok(Taken { values, is_open: false });
         }
-        let (old, new) = (pack.name(Part::Index), pack.name(Part::Index) + UNFINISHED);
-        if all || !gone.is_empty() {
-            self.dir.unlink(&new)?;
+        if !tidy && gone.is_empty() && !unfreed.get(&pack).is_some_and(|left| left.iter().any(goes)) {
+            return Ok(Taken::default());
         }
-        if !gone.is_empty() {
-            step!("bucket.index");
-            let mut written = self.dir.create_file(&new, of_index.mode)?;
-            let owner = os::stat_unsettled(&written)?;
-            if (owner.uid, owner.gid) != (of_index.uid, of_index.gid) {
-                os::chown(&written, Some(of_index.uid), Some(of_index.gid))?;
+        // From here on an error may leave them out of the index, with their bytes in the bucket.
+        let left = unfreed.entry(pack).or_default();
+        left.extend(gone);
+        left.sort_unstable_by_key(|value| value.place);
+        left.dedup();
+        // An earlier attempt may have failed before it changed the index.
+        left.retain(|value| kept.binary_search_by_key(&value.place, |kept| kept.place).is_err());
+        let unfinished = pack.name(Part::Index) + UNFINISHED;
+        self.dir.unlink(&unfinished)?;
+        if values > 0 || parsed.has_erased {
+            match self.replace_index(pack, &of_index, &kept) {
+                Err(e) if e.is_full_disk() => {
+                    self.dir.unlink(&unfinished)?;
+                    self.erase_keys(pack, &gone_keys)?;
+                }
+                done => done?,
             }
-            let done = written.write_all(&bucket::write_index(&kept));
-            done.map_err(|e| Error::os(format!("cannot write {new}"), e))?;
-            os::sync_data(&written)?;
-            step!("bucket.rename");
-            self.dir.rename(&new, &self.dir, &old, RenameHow::Replace)?;
-            // What is freed before that would be served as zeros after a loss of power.
-            self.dir.sync()?;
         }
-        let all = all || unfreed.contains(&pack);
-        let mut gaps = gaps(&kept, attr.size_bytes);
-        gaps.retain(|gap| all || gone.iter().any(|v| (gap.offset..gap.end()).contains(&v.place.key_at)));
-        let is_open = !free(&file, &gaps)?;
-        if is_open {
-            unfreed.insert(pack);
-        } else {
+        if !left.is_empty() || !gaps(&kept, &[], attr.size_bytes).is_empty() {
+            // Bytes that are freed before the index is durable would be served as zeros after a loss of power.
+            os::sync_data(&index)?;
+            self.dir.sync()?;
+            self.free(pack, &attr, tidy, &kept, left)?;
+        }
+        let is_open = left.iter().any(goes);
+        if left.is_empty() {
             unfreed.remove(&pack);
         }
+        Ok(Taken { values, is_open })
+    }
+
+    /// Replaces a bucket's index by one of the values that stay.
+    fn replace_index(&self, pack: Pack, old: &Attr, kept: &[Packed]) -> Result<()> {
+        let (name, new) = (pack.name(Part::Index), pack.name(Part::Index) + UNFINISHED);
+        step!("bucket.index");
+        let mut written = self.dir.create_file(&new, old.mode)?;
+        let owner = os::stat_unsettled(&written)?;
+        if (owner.uid, owner.gid) != (old.uid, old.gid) {
+            os::chown(&written, Some(old.uid), Some(old.gid))?;
+        }
+        let done = written.write_all(&bucket::write_index(kept));
+        done.map_err(|e| Error::os(format!("cannot write {new}"), e))?;
+        os::sync_data(&written)?;
+        step!("bucket.rename");
+        self.dir.rename(&new, &self.dir, &name, RenameHow::Replace)
+    }
+
+    /// Erases entries of an index in place, which needs no free block or inode.
+    fn erase_keys(&self, pack: Pack, keys: &[Span]) -> Result<()> {
+        let name = pack.name(Part::Index);
+        let Some(index) = self.dir.open_file(&name, true)? else { return Ok(()) };
+        for key in keys {
+            step!("bucket.erase");
+            let done = index.write_all_at(&vec![0; key.bytes as usize], key.offset);
+            done.map_err(|e| Error::os(format!("cannot write {name}"), e))?;
+        }
+        Ok(())
+    }
+
+    /// Frees the bytes of the values in `unfreed`, where only the open ones remain; with `tidy` every other gap too.
+    fn free(
+        &self,
+        pack: Pack,
+        attr: &Attr,
+        tidy: bool,
+        kept: &[Packed],
+        unfreed: &mut Vec<Packed>,
+    ) -> Result<()> {
+        let Some(file) = self.dir.open_file(pack.name(Part::Values), true)? else { return Ok(()) };
+        let (mut open, mut closed) = (Vec::new(), BTreeMap::new());
+        for value in unfreed.iter() {
+            if lock(&file, value.place.value)? {
+                closed.insert(value.place.key_at, value);
+            } else {
+                open.push(value.clone());
+            }
+        }
+        for gap in gaps(kept, &open, attr.size_bytes) {
+            let mut inside = closed.range(gap.offset..gap.end()).map(|(_, value)| *value).peekable();
+            if !tidy && inside.peek().is_none() {
+                continue;
+            }
+            step!("bucket.punch");
+            if lock(&file, gap)? {
+                os::fallocate(&file, PUNCH, gap.offset, gap.bytes)?;
+            } else {
+                open.extend(inside.cloned());
+            }
+        }
+        *unfreed = open;
         // The other values are as old as they were.
         os::set_times(&file, SetTime::At(attr.atime), SetTime::At(attr.mtime))?;
-        Ok(Taken { values: gone.len() as u64, is_open })
+        Ok(())
     }
 
     /// Unlinks a bucket, whatever is in it: first the values, so that no index is missed.
@@ -115,12 +184,13 @@ impl Packs {
     }
 }
 
-/// What no value has.
-fn gaps(values: &[Packed], file_bytes: u64) -> Vec<Span> {
+/// The parts of a bucket that belong to no value that is kept or open.
+fn gaps(kept: &[Packed], open: &[Packed], file_bytes: u64) -> Vec<Span> {
+    let mut used: Vec<_> = kept.iter().chain(open).map(|v| (v.place.key_at, v.place.value.end())).collect();
+    used.sort_unstable();
     let mut free = 0;
     let mut gaps = Vec::new();
-    let ends = values.iter().map(|v| (v.place.key_at, v.place.value.end())).chain([(file_bytes, file_bytes)]);
-    for (begin, end) in ends {
+    for (begin, end) in used.into_iter().chain([(file_bytes, file_bytes)]) {
         if begin > free {
             gaps.push(Span { offset: free, bytes: begin - free });
         }
@@ -129,16 +199,7 @@ fn gaps(values: &[Packed], file_bytes: u64) -> Vec<Span> {
     gaps
 }
 
-/// Frees stretches of a file; false where one is open, and stays.
-fn free(file: &File, gaps: &[Span]) -> Result<bool> {
-    let mut all = true;
-    for gap in gaps {
-        step!("bucket.punch");
-        if os::lock_range(file, RangeLock::Alone, gap.offset, gap.bytes)? {
-            os::fallocate(file, PUNCH, gap.offset, gap.bytes)?;
-        } else {
-            all = false;
-        }
-    }
-    Ok(all)
+/// Locks a part of a bucket against readers; false if one has it open.
+fn lock(file: &File, span: Span) -> Result<bool> {
+    os::lock_range(file, RangeLock::Alone, span.offset, span.bytes)
 }

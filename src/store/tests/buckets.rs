@@ -173,6 +173,28 @@ fn a_value_that_is_open_is_read_to_its_end() {
     assert_all_of_b(&bench);
 }
 
+#[test]
+fn an_open_value_of_another_tenant_does_not_delay_a_removal() {
+    use std::os::unix::fs::FileExt;
+    let dir = shared();
+    write_bucket(dir.path(), 3, &[(b"b\0four", b"fourth of b"), (b"b\0five", b"fifth of b")]);
+    let bench = Bench::new(attaching(dir.path(), &[]));
+    // One lies beside a value of a, the other in a bucket without any.
+    let open = [(&b"two"[..], &[b'B'; 20_000][..]), (b"four", b"fourth of b")].map(|(key, value)| {
+        let id = id_of(&bench, "b", key);
+        let open = bench.open_value(id, None).unwrap().unwrap();
+        assert!(bench.evict(id, Reason::Command).unwrap());
+        (open, value)
+    });
+    remove(&bench, &of_tenant("a", 1));
+    assert!(!holds(dir.path(), b"a\0") && !holds(dir.path(), b"AAAA") && !holds(dir.path(), b"of a"));
+    for (open, value) in open {
+        let mut bytes = vec![0; value.len()];
+        open.file.read_exact_at(&mut bytes, open.span.unwrap().offset).unwrap();
+        assert_eq!(bytes, value);
+    }
+}
+
 /// What has a record in the store, or in a later bucket, leaves at the start; so does what Mooncake was writing when it ended.
 #[test]
 fn a_start_leaves_one_value_of_each_key() {
@@ -250,6 +272,35 @@ mod crashes {
         assert!(at.exists(), "{step} was not met");
         fs::write(dir.path().join("store/attached"), at.join(FSDIR).as_os_str().as_encoded_bytes()).unwrap();
         dir
+    }
+
+    #[test]
+    fn values_leave_their_bucket_on_a_disk_without_room_for_a_new_index() {
+        for step in ["bucket.index", "bucket.rename"] {
+            let dir = shared();
+            let mut bench = Bench::new(attaching(dir.path(), &[]));
+            let scenario = FailScenario::setup();
+            fail::cfg(step, "return(enospc)").unwrap();
+            let before = allocated(dir.path());
+            bench.unlink(bench.tenant_node(&tenant("a")).unwrap(), b"one").unwrap();
+            assert!(bench.evict(id_of(&bench, "a", b"three"), Reason::Command).unwrap());
+            assert!(allocated(dir.path()) < before - 20_000);
+            bench.reopen();
+            assert_eq!((get_of(&bench, "a", b"one"), get_of(&bench, "a", b"three")), (None, None));
+            assert_eq!((status(&bench).records, status(&bench).rejected), (4, 0));
+            remove(&bench, &of_tenant("a", 1));
+            assert!(!holds(dir.path(), b"sub/two") && !holds(dir.path(), b"AAAA"));
+            assert_eq!(names(dir.path()), ["1.bucket", "1.meta", "2.bucket", "2.meta"]);
+            assert_all_of_b(&bench);
+            // With room again, a start drops the erased entries.
+            drop(scenario);
+            let index_bytes = || fs::metadata(dir.path().join("1.meta")).unwrap().len();
+            let with_erased = index_bytes();
+            bench.reopen();
+            assert!(index_bytes() < with_erased / 2);
+            assert_all_of_b(&bench);
+            assert_eq!(bench.check(), [""; 0]);
+        }
     }
 
     #[test]
