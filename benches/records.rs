@@ -1,7 +1,7 @@
 //! Writes many small records, without a mount: for `scripts/bench`.
 //!
 //! `records STORE COUNT BYTES` into a store, which is left without a clean stop; `records --legacy DIR COUNT BYTES` in
-//! Mooncake's file-per-key layout. Keys are `NNNN/NNNNNNN` of the tenant `default`, a thousand a directory.
+//! Mooncake's file-per-key layout. Keys are as long as an engine's, in the tenant `default`, a thousand a directory.
 
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
@@ -44,6 +44,11 @@ fn main() -> Result<()> {
     }
 }
 
+/// The same name as `key_name` in `scripts/benchlib/shapes.py` makes.
+fn key_name(n: usize) -> String {
+    format!("{n:x>64}_Qwen-Qwen3-32B_0_4.bin")
+}
+
 /// Calls `fill` with the number of each directory that `count` keys take.
 fn in_threads(count: usize, fill: &(dyn Fn(usize) -> Result<()> + Sync)) -> Result<()> {
     std::thread::scope(|scope| {
@@ -59,7 +64,7 @@ fn in_threads(count: usize, fill: &(dyn Fn(usize) -> Result<()> + Sync)) -> Resu
 
 fn fill_legacy(dir: &Path, directory: usize, count: usize, value: &[u8]) -> Result<()> {
     for n in directory * KEYS_A_DIRECTORY..((directory + 1) * KEYS_A_DIRECTORY).min(count) {
-        let key = Key::new(format!("{directory:04}/{n:07}").as_bytes())?;
+        let key = Key::new(format!("{directory:04}/{}", key_name(n)).as_bytes())?;
         let storage_key = StorageKey::scoped(&Tenant::default_tenant(), &key);
         let mut record = legacy::head(&storage_key, value.len() as u64);
         record.extend_from_slice(value);
@@ -76,7 +81,7 @@ fn fill(store: &Arc<Store>, directory: usize, count: usize, value: &[u8]) -> Res
     let dir = store.make_dir(top, format!("{directory:04}").as_bytes(), owner)?;
     let owner = Owner { mode: 0o644, ..owner };
     for n in directory * KEYS_A_DIRECTORY..((directory + 1) * KEYS_A_DIRECTORY).min(count) {
-        let mut staged = store.stage(dir, format!("{n:07}").as_bytes(), RecordKind::File, owner)?;
+        let mut staged = store.stage(dir, key_name(n).as_bytes(), RecordKind::File, owner)?;
         (&**staged.file()).write_all(value).map_err(|e| Error::os("cannot write a value", e))?;
         store.publish(&mut staged, false)?;
     }

@@ -13,6 +13,7 @@ from benchlib.devices import Devices, daemon_of, passthrough_of
 from benchlib.figures import record
 from benchlib.operations import create_one, get_one, put_one
 from benchlib.page import about, markdown_table
+from benchlib.shapes import key_name
 from benchlib.trace import Event, spans, traced
 
 OPERATIONS = 400
@@ -86,7 +87,7 @@ def run_counts(args: argparse.Namespace) -> str:
             "get": get,
             "put of a new key": partial(put, "new"),
             "put with fsync": partial(put, "synced", synced=True),
-            "create and unlink, empty": lambda _: create_one(f"{top}/empty"),
+            "create and unlink, empty": lambda _: create_one(os.path.join(top, key_name("empty"))),
         }
         together: dict[str, Callable[[int], None]] = {
             "get": get,

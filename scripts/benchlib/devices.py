@@ -2,6 +2,7 @@
 
 import functools
 import json
+import mmap
 import os
 import shutil
 import subprocess
@@ -14,6 +15,7 @@ IMAGE_BYTES = 3 << 30
 # What mkfs.ext4 gives a disk of 128 GiB and more; the one that it gives an image would be full all the time.
 DISK_JOURNAL_MIB = 1024
 LONGEST_REMOVAL = 900
+MADV_POPULATE_WRITE = 23
 
 
 def run(*command, **options):
@@ -30,10 +32,18 @@ def build(*what):
 
 
 @functools.cache
-def writer():
-    """The program that writes many records without a mount."""
-    build("--example", "records")
-    return os.path.join(target_directory(), "release", "examples", "records")
+def helper(name: str, binary: str) -> str:
+    """A program of benches/: the one that was built along with a given --binary, or else a release build."""
+    beside = os.path.join(os.path.dirname(os.path.abspath(binary)), "examples", name)
+    if os.path.exists(beside):
+        return beside
+    build("--example", name)
+    return os.path.join(target_directory(), "release", "examples", name)
+
+
+def drop_caches() -> None:
+    with open("/proc/sys/vm/drop_caches", "w", encoding="ascii") as caches:
+        caches.write("3")
 
 
 def daemon_of(store):
@@ -60,6 +70,7 @@ class Device:
         with open(self.image, "wb") as image:
             image.truncate(image_bytes)
         self.peers = {}
+        self.stores = []
         for directory in (self.mnt, self.fence, self.second):
             os.mkdir(directory)
 
@@ -79,6 +90,17 @@ class Device:
         own = {"native": self.native, "fencefs": os.path.join(self.fence, "default")}
         return own | {name: os.path.join(mountpoint, "default") for name, mountpoint in self.peers.items()}
 
+    def daemon(self) -> int:
+        return daemon_of(os.path.join(self.mnt, "store"))
+
+    def add_store(self, name: str, *options: str) -> tuple[str, int]:
+        """Mounts one more store of this device: its tenant `default`, and its daemon."""
+        store, mountpoint = os.path.join(self.mnt, name), f"{self.mnt}-{name}"
+        os.mkdir(mountpoint)
+        self.stores.append(mountpoint)
+        run(self.binary, "mount", store, mountpoint, *options)
+        return os.path.join(mountpoint, "default"), daemon_of(store)
+
     def add_peer(self, peer, fill):
         """Mounts a peer over a directory of this device's; `fill` works on that directory before it is."""
         source, mountpoint = (os.path.join(top, f"{self.kind}-{peer.name}") for top in (self.mnt, os.path.dirname(self.mnt)))
@@ -90,7 +112,7 @@ class Device:
 
     def stop(self):
         """Undoes as much as was done; an error of one step does not keep the next from being tried."""
-        lazily = [*self.peers.values(), self.second, self.fence]
+        lazily = [*self.peers.values(), *self.stores, self.second, self.fence]
         for command in (*(["umount", "-l", mounted] for mounted in lazily), ["umount", self.mnt]):
             if not os.path.ismount(command[-1]):
                 continue
@@ -101,6 +123,15 @@ class Device:
                 time.sleep(0.1)
             else:
                 print(f"bench: {' '.join(command)}: {done.stderr.strip()}", file=sys.stderr)
+
+
+class ResidentDevice(Device):
+    """All pages of the image exist from the start. Otherwise whoever first writes a block would pay for its page."""
+
+    def mount_image(self) -> None:
+        with open(self.image, "r+b") as image, mmap.mmap(image.fileno(), 0) as mapped:
+            mapped.madvise(MADV_POPULATE_WRITE)
+        super().mount_image()
 
 
 def passthrough_of(device):
@@ -130,7 +161,7 @@ class Devices:
     def __exit__(self, *_):
         for device in self.devices:
             device.stop()
-        if any(os.path.ismount(path) for d in self.devices for path in (*d.peers.values(), d.second, d.fence, d.mnt)):
+        if any(os.path.ismount(path) for d in self.devices for path in (*d.peers.values(), *d.stores, d.second, d.fence, d.mnt)):
             print(f"bench: left behind, still mounted: {self.base}", file=sys.stderr)
         else:
             shutil.rmtree(self.base)

@@ -8,11 +8,12 @@ import statistics
 from collections.abc import Callable
 from contextlib import ExitStack
 
-from benchlib.devices import Device, Devices, daemon_of, passthrough_of, run, writer
+from benchlib.devices import Device, Devices, daemon_of, helper, passthrough_of, run
 from benchlib.operations import get_one, put_one
 from benchlib.page import about, markdown_table
 from benchlib.processes import processor_seconds
 from benchlib.removal import remove_all
+from benchlib.shapes import key_name
 
 OPERATIONS = 300
 VALUE = bytes(4096)
@@ -22,7 +23,7 @@ USUAL = {"tenants": 500, "keys": 20_000, "files open for reading": 500, "files o
 def populate(what: str, number: int, mountpoint: str, undo: ExitStack) -> None:
     """Open files are in the directory that is measured."""
     for n in range(number):
-        path = f"{mountpoint}/default/open{n}"
+        path = os.path.join(mountpoint, "default", key_name(f"open{n}"))
         if what == "tenants":
             os.mkdir(f"{mountpoint}/t{n}")
         elif what == "removal requests":
@@ -41,7 +42,7 @@ def prepared(device: Device, what: str, number: int, undo: ExitStack) -> Callabl
     store, mountpoint = os.path.join(device.mnt, f"store{number}"), os.path.join(device.second, str(number))
     os.makedirs(mountpoint, exist_ok=True)
     # The other stores have some too, so that their shard directories exist.
-    run(writer(), store, str(number if what == "keys" else 2000), "0")
+    run(helper("records", device.binary), store, str(number if what == "keys" else 2000), "0")
     undo.callback(shutil.rmtree, store)
     run(device.binary, "mount", store, mountpoint)
     undo.callback(run, device.binary, "umount", mountpoint)
@@ -55,7 +56,7 @@ def prepared(device: Device, what: str, number: int, undo: ExitStack) -> Callabl
         for n in range(OPERATIONS):
             put_one(top, f".{turn}.{n}", f"{turn}.{n}", VALUE)
             get_one(top, f"{turn}.{n}", buffer)
-            os.unlink(f"{top}/{turn}.{n}")
+            os.unlink(os.path.join(top, key_name(f"{turn}.{n}")))
         return (processor_seconds(daemon) - before) / OPERATIONS * 1e6
 
     return measure

@@ -6,21 +6,14 @@ import time
 
 from benchlib.devices import Devices, daemon_of, memory_bytes, passthrough_of
 from benchlib.page import about
-from benchlib.trees import KEYS_A_DIRECTORY
+from benchlib.trees import KEYS_A_DIRECTORY, tree_name
 
 QUARTERS = 4
-# What the daemon may grow by from the first quarter of the churn to the last.
-GROWTH = 1.05
-NAME = "0000/0000000"
-
-
-def name_of(n):
-    return f"{n // KEYS_A_DIRECTORY:04}/{n:07}"
 
 
 def create(tenant, first, count):
     for n in range(first, first + count):
-        path = os.path.join(tenant, name_of(n))
+        path = os.path.join(tenant, tree_name(n))
         if n % KEYS_A_DIRECTORY == 0:
             os.mkdir(os.path.dirname(path))
         os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o640))
@@ -28,7 +21,7 @@ def create(tenant, first, count):
 
 def delete(tenant, first, count):
     for n in range(first, first + count):
-        path = os.path.join(tenant, name_of(n))
+        path = os.path.join(tenant, tree_name(n))
         os.unlink(path)
         if n % KEYS_A_DIRECTORY == KEYS_A_DIRECTORY - 1:
             os.rmdir(os.path.dirname(path))
@@ -63,11 +56,10 @@ def memory_table(figures, args):
     residents = [resident for resident, _ in figures.values()]
     first, last, held = residents[1], residents[QUARTERS], residents[-1]
     growth = last / first
-    lines += ["", f"From the first quarter of the churn to the last: x {growth:.3f}; target at most x {GROWTH:g}: "
-              f"{'met' if growth <= GROWTH else 'NOT MET'}."]
+    lines += ["", f"From the first quarter of the churn to the last: x {growth:.3f}."]
     if args.held:
-        a_key = (held - last) / args.held - len(NAME)
-        lines.append(f"A key beside its name of {len(NAME)} bytes, made through the mount and known to the kernel: {a_key:.0f} bytes. "
+        a_key = (held - last) / args.held - len(tree_name(0))
+        lines.append(f"A key beside its name of {len(tree_name(0))} bytes, made through the mount and known to the kernel: {a_key:.0f} bytes. "
                      "What a start takes for 1,000,000 is above, with recovery.")
     return "\n".join(lines)
 

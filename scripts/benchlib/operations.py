@@ -9,6 +9,7 @@ import sys
 import time
 
 from benchlib.clients import together
+from benchlib.shapes import key_name
 
 SIZES = {"4 KiB": 4 << 10, "64 KiB": 64 << 10, "1 MiB": 1 << 20, "4 MiB": 4 << 20}
 COUNTS = {"4 KiB": 200, "64 KiB": 200, "1 MiB": 40, "4 MiB": 12}
@@ -29,7 +30,7 @@ def of_size(directory, size):
 
 def put_one(directory, temporary, key, data, synced=False):
     """A temporary file, write, fsync if asked for, close, rename."""
-    path = os.path.join(directory, temporary)
+    path = os.path.join(directory, key_name(temporary))
     fd = os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o640)
     view, at = memoryview(data), 0
     while at < len(data):
@@ -37,12 +38,12 @@ def put_one(directory, temporary, key, data, synced=False):
     if synced:
         os.fsync(fd)
     os.close(fd)
-    os.rename(path, os.path.join(directory, key))
+    os.rename(path, os.path.join(directory, key_name(key)))
 
 
 def get_one(directory, key, buffer):
     """Open, read, close."""
-    fd = os.open(os.path.join(directory, key), os.O_RDONLY)
+    fd = os.open(os.path.join(directory, key_name(key)), os.O_RDONLY)
     at = 0
     while at < len(buffer):
         got = os.readv(fd, [buffer[at:]])
@@ -91,7 +92,7 @@ def map_and_read(size, directory, data):
     directory, got = of_size(directory, size), []
 
     def read(n):
-        fd = os.open(os.path.join(directory, f"k{n}"), os.O_RDONLY)
+        fd = os.open(os.path.join(directory, key_name(f"k{n}")), os.O_RDONLY)
         with mmap.mmap(fd, 0, prot=mmap.PROT_READ) as mapped:
             got[:] = [mapped[:]]
         os.close(fd)
@@ -105,20 +106,20 @@ def map_and_read(size, directory, data):
 def read_hot(directory, _):
     """4 KiB at a time out of one key that stays open."""
     buffer = [bytearray(4096)]
-    fd = os.open(os.path.join(of_size(directory, "1 MiB"), "k0"), os.O_RDONLY)
+    fd = os.open(os.path.join(of_size(directory, "1 MiB"), key_name("k0")), os.O_RDONLY)
     took = batches(500, lambda n: os.preadv(fd, buffer, n * 4096 % (1 << 20)))
     os.close(fd)
     return took
 
 
 def stat_cached(directory, _):
-    paths = [os.path.join(of_size(directory, "4 KiB"), f"k{n}") for n in range(COUNTS["4 KiB"])]
+    paths = [os.path.join(of_size(directory, "4 KiB"), key_name(f"k{n}")) for n in range(COUNTS["4 KiB"])]
     batches(len(paths), lambda n: os.stat(paths[n]), 1)
     return batches(len(paths), lambda n: os.stat(paths[n]))
 
 
 def look_up_nothing(directory, _):
-    paths = [os.path.join(of_size(directory, "4 KiB"), f"absent{n}") for n in range(200)]
+    paths = [os.path.join(of_size(directory, "4 KiB"), key_name(f"absent{n}")) for n in range(200)]
 
     def look(n):
         # os.stat would spend most of the time on the exception.
@@ -141,7 +142,7 @@ def list_names(path, buffer):
 def list_first(directory, _):
     """After a name came and went, so that no list which the kernel keeps is any good."""
     path, buffer = os.path.join(directory, LIST), ctypes.create_string_buffer(LIST_BUFFER_BYTES)
-    create_one(os.path.join(path, "passing"))
+    create_one(os.path.join(path, key_name("passing")))
     return each(1, lambda _: list_names(path, buffer))
 
 
@@ -159,7 +160,7 @@ def create_one(path: str) -> None:
 
 
 def create_and_unlink(directory, _):
-    path = os.path.join(directory, "empty")
+    path = os.path.join(directory, key_name("empty"))
     return each(200, lambda _: create_one(path))
 
 

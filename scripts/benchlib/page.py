@@ -4,8 +4,11 @@ import os
 import platform
 import subprocess
 
-INTRODUCTION = "# Performance\n\nWritten by `scripts/bench`; run it again rather than editing this page. What the figures are made of: [speed.md](speed.md).\n"
+from benchlib.shapes import KEY_BYTES
+
+INTRODUCTION = "# Performance\n\nWritten by `scripts/bench`; run it again rather than editing this page. Each section is one run, and names its machine and method.\n[speed.md](speed.md) explains the figures.\n"
 HEADINGS = {
+    "engines": "## The engines' puts and gets\n",
     "cold": "## Many clients, cold caches\n",
     "puts": "## New keys, warm caches\n",
     "counts": "## Requests, system calls and waits\n",
@@ -47,12 +50,12 @@ def idle_driver() -> str:
         return "none"
 
 
-def about(args, passthrough):
+def about(args, passthrough, names=f"; file names of {KEY_BYTES} bytes"):
     formats = ", ".join(first_line(f"mkfs.{filesystem}", "-V") for filesystem in args.on)
     return f"""- machine: {machine()}
 - kernel: Linux {platform.release()}, cpuidle driver: {idle_driver()}
 - versions: {first_line(args.binary, '--version')}, {first_line('rustc', '--version')}, {formats}
-- passthrough: {'on' if passthrough else 'off'}"""
+- passthrough: {'on' if passthrough else 'off'}{names}"""
 
 
 def markdown_table(head: list[str], rows: list[list[str]], text_columns: int = 0) -> str:

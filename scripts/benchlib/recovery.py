@@ -9,7 +9,7 @@ import statistics
 import sys
 import time
 
-from benchlib.devices import LONGEST_REMOVAL, Devices, daemon_of, memory_bytes, passthrough_of, run, writer
+from benchlib.devices import LONGEST_REMOVAL, Devices, daemon_of, helper, memory_bytes, passthrough_of, run
 from benchlib.page import about
 from benchlib.trees import KEYS_A_DIRECTORY, tree_name
 
@@ -137,8 +137,8 @@ def recovery_section(by_kind, args, passthrough):
 
 
 def run_recovery(args):
-    args.writer = writer()
-    image_bytes = (2 << 30) + args.records * ((args.record_bytes + 4095) // 4096 * 4096 + 2048)
+    args.writer = helper("records", args.binary)
+    image_bytes = (2 << 30) + args.records * ((args.record_bytes + 4095) // 4096 * 4096 + 6144)
     by_kind, passthrough = {}, None
     for kind in args.on:
         # An inode a record, and one for each shard.

@@ -10,8 +10,9 @@ import statistics
 import sys
 import time
 
-from benchlib.devices import DISK_JOURNAL_MIB, LONGEST_REMOVAL, Devices, passthrough_of, run
+from benchlib.devices import DISK_JOURNAL_MIB, LONGEST_REMOVAL, Devices, drop_caches, passthrough_of, run
 from benchlib.page import about
+from benchlib.shapes import key_name
 from benchlib.trees import KEYS_A_DIRECTORY, fill, records_below
 
 # There are no threads here whose locks a forked process would inherit.
@@ -50,7 +51,7 @@ class Beside:
 def put_steadily(pipe, directory, data, pace):
     """Puts at a pace; how long each took, in seconds."""
     os.makedirs(directory)
-    temporary = os.path.join(directory, ".tmp")
+    temporary = os.path.join(directory, key_name(".tmp"))
     took, n = [], 0
     due = time.perf_counter()
     pipe.send(None)
@@ -58,7 +59,7 @@ def put_steadily(pipe, directory, data, pace):
         start = time.perf_counter()
         with open(temporary, "xb", buffering=0) as key:
             key.write(data)
-        os.rename(temporary, os.path.join(directory, f"k{n}"))
+        os.rename(temporary, os.path.join(directory, key_name(f"k{n}")))
         now = time.perf_counter()
         took.append(now - start)
         n += 1
@@ -73,7 +74,7 @@ def write_until_accepted(pipe, directory):
     pipe.send(None)
     while not pipe.poll():
         n += 1
-        key = os.path.join(directory, f"new{n}")
+        key = os.path.join(directory, key_name(f"new{n}"))
         start = time.perf_counter()
         try:
             with open(key, "xb", buffering=0) as new:
@@ -121,8 +122,7 @@ def make_alike(tree, is_cold):
     """Written back, and either known to the kernel to the last inode or not at all."""
     run("sync", "-f", tree, timeout=LONGEST_REMOVAL)
     if is_cold:
-        with open("/proc/sys/vm/drop_caches", "w", encoding="utf-8") as caches:
-            caches.write("3")
+        drop_caches()
     else:
         run("find", tree, "-size", "+1G", timeout=LONGEST_REMOVAL)
 

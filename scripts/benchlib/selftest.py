@@ -3,9 +3,10 @@
 import copy
 import os
 import tempfile
+from typing import Any
 
-from benchlib import counts, figures, operations, peers, plot, targets, throughput, trace, values
-from benchlib.clients import seconds_together
+from benchlib import counts, engines, figures, operations, peers, plot, targets, throughput, trace, values
+from benchlib.clients import seconds_in_threads, seconds_together
 from benchlib.page import page
 
 
@@ -26,9 +27,7 @@ def test_targets():
     expect(at(125, "get 4 KiB") == "met; met; not compared", "native + 25 us is met at native + 25 us")
     expect(at(126, "get 4 KiB") == "NOT MET; met; not compared", "and is not above it, though ahead of the peer")
     expect(at(241, "get 64 KiB") == "NOT MET; NOT MET; not compared", "0.6 of the peer is not met above it")
-    expect(at(220, "put 64 KiB") == "met" and at(221, "put 64 KiB") == "NOT MET; met", "2.2 x native")
-    expect(at(111, "stat, cached") == "NOT MET" and at(110, "stat, cached") == "met", "native is native")
-    expect(at(20, "readdir, again") == "met" and at(21, "readdir, again") == "NOT MET", "0.2 x native")
+    expect(at(150, "mmap read 1 MiB") == "met" and at(151, "mmap read 1 MiB") == "NOT MET", "1.5 x native")
     expect(at(100, "put 4 KiB") == "", "a row without a target has no verdict")
     expect(set(targets.targets()) <= set(operations.rows()), "every target is a row's")
     rows = made_up(100)["rows"]
@@ -49,7 +48,7 @@ def test_check():
 
 
 def test_page():
-    section = values.section({"ext4": made_up(50)}, "plot.svg")
+    section = values.section({"ext4": made_up(50)})
     whole = page({"values": section, "removal": "old\n"}, "")
     kept = page({"removal": "new\n"}, whole)
     expect(kept == whole.replace("old", "new"), "a part that is not measured keeps its section")
@@ -59,9 +58,24 @@ def test_page():
         figures.write_json(path, "cold", {})
         figures.write_json(path, "values", {"ext4": made_up(50)})
         expect(figures.read_json(path) == {"cold": {}, "values": {"ext4": made_up(50)}}, "each part's figures are kept")
-        plot.draw({"ext4": made_up(50)}, os.path.join(scratch, "plot.svg"))
+
+
+def test_engines() -> None:
+    def measured(direct: float) -> dict[str, Any]:
+        rows = {str(row): {"native": [100, 100], "fencefs": [200, 200], targets.DIRECT: [direct, direct]} for row in engines.ROWS}
+        return {"about": "- machine: made up", "rounds": 7, "seed": 1, "round_mib": 8, "peers": [], "rows": rows, "processor": rows}
+
+    row = "vLLM put 2 MiB, 8 threads"
+    expect(set(targets.engine_targets()) <= set(measured(1)["rows"]), "every target of the engines is a row's")
+    expect([targets.verdict(measured(n)["rows"], row)[1] for n in (139, 141)] == ["met", "met; NOT MET"], "each mode has its target")
+    expect(len(targets.verdicts({"ext4": measured(1)})) == len(targets.engine_targets()), "a verdict for each row with a target")
+    expect(len(targets.worse({"ext4": measured(100)}, {"ext4": measured(126)})[0]) == len(engines.ROWS), "--check sees each mode")
+    whole = page({"engines": engines.section(measured(140), "plot.svg")}, page({"cold": "old\n"}, ""))
+    expect(whole.index(f"| {row} | 100 | 2.00 | 1.40 | 200 |") < whole.index("old\n"), "the page leads with the engines' ratios")
+    with tempfile.TemporaryDirectory() as scratch:
+        plot.draw(measured(140)["rows"], os.path.join(scratch, "plot.svg"))
         with open(os.path.join(scratch, "plot.svg"), encoding="ascii") as drawn:
-            expect(drawn.read().count("<rect") == 1 + 3 + 2 * len(operations.rows()), "a bar for each figure")
+            expect(drawn.read().count("<rect") == 1 + 2 + 2 * len(engines.ROWS), "a bar for each figure")
 
 
 def test_cold():
@@ -111,6 +125,9 @@ def test_clients():
     with tempfile.TemporaryDirectory() as scratch:
         took = seconds_together(3, 10, lambda key: os.mkdir(os.path.join(scratch, str(key))))
         expect(took > 0 and len(os.listdir(scratch)) == 10, "each key is some client's, and nobody else's")
+    done = []
+    seconds_in_threads(3, 10, lambda thread, key: done.append((key, thread)))
+    expect(sorted(done) == [(key, key % 3) for key in range(10)], "and so it is with threads")
     try:
         seconds_together(2, 2, lambda key: 1 // key)
     except OSError:
@@ -122,6 +139,7 @@ def run_all():
     test_targets()
     test_check()
     test_page()
+    test_engines()
     test_cold()
     test_puts()
     test_counts()

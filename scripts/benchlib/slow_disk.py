@@ -4,7 +4,7 @@ import os
 import subprocess
 import time
 
-from benchlib.devices import Device, build, run, target_directory
+from benchlib.devices import Device, helper, run
 
 READ_US = 1000
 SYNC_US = 2000
@@ -15,8 +15,7 @@ class SlowDevice(Device):
     """The image is mounted over by a program that makes whoever reads it wait."""
 
     def mount_image(self) -> None:
-        build("--example", "slow_disk")
-        program = os.path.join(target_directory(), "release", "examples", "slow_disk")
+        program = helper("slow_disk", self.binary)
         self.disk = subprocess.Popen([program, self.image, str(READ_US), str(SYNC_US)])
         until = time.monotonic() + LONGEST_START
         while not self.is_slow():

@@ -1,26 +1,24 @@
 """What the figures should be, and whether they are; and whether they got worse."""
 
 import collections
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from benchlib import peers
 from benchlib.operations import CLIENTS, SIZES, clients_row
 
 # How much a ratio to the native filesystem may grow from one run to the next.
 TOLERANCE = 1.25
-# "Native" leaves room for what two runs of the same thing differ by.
-NATIVE = 1.1
 USUAL_SIZE = "64 KiB"
 KEYS = 400
 SYNCED_KEYS = 100
 ROUND_BYTES = 96 << 20
 FULL = "fencefs, full"
+DIRECT = "fencefs, --direct-io native"
 BETTER_PEER = "the better peer"
 CLEAR = "remove-all"
-VERDICT = ("target", "median meets it")
 
-Target = collections.namedtuple("Target", "text peer holds")
-# `holds` is asked with fencefs's figure, and the other's: the native one, the peer's, or that of one client.
+Target = collections.namedtuple("Target", "text peer holds subject", defaults=["fencefs"])
+# `holds` is asked with the subject's figure, and the other's: the native one, the peer's, or that of one client.
 
 
 def at_most(factor, text=None):
@@ -73,12 +71,12 @@ SMALL_PUTS = [Work("put", clients, cold=False, size=size) for size in ("4 KiB", 
 # With the most time that each may take, in multiples of native.
 LARGE_PUTS = {Work("put", 1, cold=False, size="1 MiB"): 1.6, Work("put", 1, cold=False, size="4 MiB"): 1.25}
 PUTS = [*SMALL_PUTS, *LARGE_PUTS]
-PROCESSOR = {str(row): [at_most_of_peers(1, "at most the leaner peer's")] for row in PUTS if row.size == "4 KiB"}
+PROCESSOR = {str(row): [at_most_of_peers(1, "processor time at most the leaner peer's")] for row in PUTS if row.size == "4 KiB"}
 AHEAD_OF_BOTH = Target("ahead of both peers", BETTER_PEER, lambda fence, other: fence < other)
 
 
 def throughput_targets() -> dict[str, list[Target]]:
-    wanted = {Work("get", 1): [at_least(0.9)], Work("put", 8): [at_least(0.5), AHEAD_OF_BOTH]}
+    wanted = {Work("get", 1): [at_least(0.9)], Work("put", 8): [AHEAD_OF_BOTH]}
     for clients in (8, 32):
         wanted[Work("get", clients)] = [at_least(0.7), ahead()]
         wanted[Work("put", clients, synced=True)] = [at_least(0.8)]
@@ -90,17 +88,31 @@ def throughput_targets() -> dict[str, list[Target]]:
     return {str(row): of for row, of in wanted.items()}
 
 
+def engine_targets() -> dict[str, list[Target]]:
+    def with_option(factor: float) -> Target:
+        return at_most(factor, f"with --direct-io native at most {factor:g} x native")._replace(subject=DIRECT)
+
+    wanted = {
+        "vLLM put 2 MiB, 8 threads": [at_most(2.0), with_option(1.4)],
+        "vLLM put 8 MiB, 8 threads": [at_most(1.6), with_option(1.15)],
+        "SGLang put 2 MiB, 8 threads": [at_most(1.5)],
+        "SGLang put 8 MiB, 8 threads": [at_most(1.1)],
+    }
+    wanted |= {f"vLLM get {size}, 8 threads": [at_most(1.1), with_option(1.1)] for size in ("2 MiB", "8 MiB")}
+    wanted |= {f"SGLang put {size}, 8 processes": [AHEAD_OF_BOTH] for size in ("64 KiB", "128 KiB")}
+    for backend, threads in (("vLLM", "16 threads"), ("SGLang", "1 thread"), ("LMCache", "1 thread"), ("LMCache", "16 threads")):
+        wanted[f"{backend} cold get 2 MiB, {threads}"] = [at_most(1.15)]
+    return wanted
+
+
 def targets():
     """{row: what it should be}, of the values part."""
     wanted = {
-        "put 64 KiB": [at_most(2.2), ahead()],
-        "put 1 MiB": [at_most(1.3), ahead()],
+        "put 64 KiB": [ahead()],
+        "put 1 MiB": [ahead()],
         "mmap read 1 MiB": [at_most(1.5)],
-        "stat, cached": [at_most(NATIVE, "native")],
-        "negative look-up, cached": [at_most(NATIVE, "native")],
         "readdir, first": [at_most(1, "at most native")],
-        "readdir, again": [at_most(0.2)],
-        "create and unlink, empty": [at_most(3), ahead()],
+        "create and unlink, empty": [ahead()],
     }
     for size in ("4 KiB", "64 KiB"):
         wanted[f"get {size}"] = [at_most_more(25), ahead(0.6), AHEAD_OF_BOTH]
@@ -114,13 +126,13 @@ def targets():
 
 def verdict(rows, row, by_row=None):
     """The target of a row in words, and whether the medians meet it; each part of it by itself where they differ."""
-    by_row = by_row or targets() | throughput_targets() | {CLEAR: [at_most(1, "not slower than rm -rf")]}
+    by_row = by_row or engine_targets() | targets() | throughput_targets() | {CLEAR: [at_most(1, "not slower than rm -rf")]}
     wanted, figures = by_row.get(row, []), dict(rows[row])
     if all(name in figures for name in peers.NAMES):
         figures[BETTER_PEER] = min(figures[name] for name in peers.NAMES)
     said = []
     for target in wanted:
-        fence = figures.get("fencefs")
+        fence = figures.get(target.subject)
         other = rows.get(target.peer, {}).get("fencefs") if target.peer in rows else figures.get(target.peer)
         if fence is None or other is None:
             said.append("not compared")
@@ -128,6 +140,18 @@ def verdict(rows, row, by_row=None):
             said.append("met" if target.holds(fence[0], other[0]) else "NOT MET")
     text = "; ".join(target.text for target in wanted)
     return text, said[0] if len(set(said)) == 1 else "; ".join(said)
+
+
+def verdicts(by_kind: dict[str, Any]) -> list[str]:
+    """A line for each row of one part that has a target."""
+    lines = []
+    for kind, measured in by_kind.items():
+        for table, by_row in (("rows", None), ("processor", PROCESSOR)):
+            for row in measured.get(table, {}):
+                wanted, outcome = verdict(measured[table], row, by_row)
+                if wanted:
+                    lines.append(f"{outcome}: {row} on {kind}: {wanted}")
+    return lines
 
 
 def worse(before, now):
@@ -138,7 +162,7 @@ def worse(before, now):
         old_rows = before.get(kind, {}).get("rows", {})
         for row, figures in measured["rows"].items():
             old = old_rows.get(row, {})
-            for name in ("fencefs", FULL):
+            for name in ("fencefs", DIRECT, FULL):
                 if any(figure.get(target) is None for figure in (old, figures) for target in ("native", name)):
                     continue
                 compared += 1

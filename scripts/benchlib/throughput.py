@@ -3,7 +3,6 @@
 import argparse
 import os
 import random
-import statistics
 import sys
 import time
 from typing import Any
@@ -15,25 +14,19 @@ from benchlib.devices import (
     Device,
     Devices,
     daemon_of,
+    drop_caches,
     passthrough_of,
     run,
 )
-from benchlib.figures import record
+from benchlib.figures import Rounds, record, summed_up
 from benchlib.operations import PAUSE_SECONDS, SIZES, get_one, put_one
 from benchlib.page import about, markdown_table
 from benchlib.processes import processor_seconds, serving
+from benchlib.shapes import key_name
 from benchlib.slow_disk import READ_US, SYNC_US, SlowDevice
 from benchlib.targets import FULL, Work
 
 FULL_MIB = 64
-
-# {row: {target: [microseconds an operation, one figure a round]}}
-Rounds = dict[str, dict[str, list[float]]]
-
-
-def drop_caches() -> None:
-    with open("/proc/sys/vm/drop_caches", "w", encoding="ascii") as caches:
-        caches.write("3")
 
 
 def measure(device: Device, rows: list[Work], rounds: int, seed: int) -> tuple[Rounds, Rounds]:
@@ -69,7 +62,7 @@ def measure(device: Device, rows: list[Work], rounds: int, seed: int) -> tuple[R
             processor.setdefault(str(row), {}).setdefault(name, []).append(used / row.keys * 1e6)
         if row.operation == "put" and name != FULL:
             for n in range(row.keys):
-                os.unlink(os.path.join(directory, f"{prefix}{n}"))
+                os.unlink(os.path.join(directory, key_name(f"{prefix}{n}")))
 
     for number in range(rounds):
         for place, row in enumerate(rows):
@@ -85,14 +78,13 @@ def tables(measured: dict[str, Any]) -> str:
     there = [name for name in peers.NAMES if measured["peers"][name]]
     daemons, beside = ["fencefs", FULL, *there], ["native", *there]
     rates = [[row, *(f"{1e6 / of[name][0]:,.0f}" if name in of else "" for name in ["native", *daemons]),
-              *(f"{of[name][0] / of['fencefs'][0]:.2f}" for name in beside), *targets.verdict(measured["rows"], row)]
+              *(f"{of[name][0] / of['fencefs'][0]:.2f}" for name in beside)]
              for row, of in measured["rows"].items()]
-    used = [[row, *(f"{of[name][0]:.0f}" if name in of else "" for name in daemons),
-             *targets.verdict(measured["processor"], row, targets.PROCESSOR)] for row, of in measured["processor"].items()]
+    used = [[row, *(f"{of[name][0]:.0f}" if name in of else "" for name in daemons)] for row, of in measured["processor"].items()]
     ratios = [f"fencefs / {name}" for name in beside]
     return "\n\n".join([
-        markdown_table(["operations a second", "native", *daemons, *ratios, *targets.VERDICT], rates, text_columns=2),
-        markdown_table(["the daemon's processor time, us an operation", *daemons, *targets.VERDICT], used, text_columns=2),
+        markdown_table(["operations a second", "native", *daemons, *ratios], rates),
+        markdown_table(["the daemon's processor time, us an operation", *daemons], used),
     ])
 
 
@@ -110,10 +102,6 @@ def section(measured: dict[str, Any], introduction: str, method: str) -> str:
 
 
 def run_part(args: argparse.Namespace, part: str, devices: Devices, rows: list[Work]) -> dict[str, Any]:
-    def summed_up(figures: Rounds) -> Rounds:
-        return {row: {name: [round(statistics.median(of), 1), round(min(of), 1)] for name, of in sorted(by_name.items())}
-                for row, by_name in figures.items()}
-
     there = peers.found(args)
     load = f"\n- load of the machine before: {os.getloadavg()[0]:.1f}; nice value of all that is measured: {os.nice(0)}"
     with devices as [device]:

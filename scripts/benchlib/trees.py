@@ -2,11 +2,13 @@
 
 import os
 
+from benchlib.shapes import key_name
+
 KEYS_A_DIRECTORY = 1000
 
 
 def tree_name(n):
-    return f"{n // KEYS_A_DIRECTORY:04}/{n:07}"
+    return f"{n // KEYS_A_DIRECTORY:04}/{key_name(str(n))}"
 
 
 def fill(directory, count, data):

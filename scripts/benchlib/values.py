@@ -6,10 +6,11 @@ import statistics
 import sys
 import time
 
-from benchlib import operations, peers, plot, targets
+from benchlib import operations, peers
 from benchlib.devices import DISK_JOURNAL_MIB, Devices, passthrough_of
 from benchlib.figures import read_json, write_json
 from benchlib.page import about
+from benchlib.shapes import key_name
 
 IMAGE_BYTES = 6 << 30
 
@@ -17,7 +18,7 @@ IMAGE_BYTES = 6 << 30
 def fill_list(directory, count):
     os.makedirs(os.path.join(directory, operations.LIST))
     for n in range(count):
-        os.close(os.open(os.path.join(directory, operations.LIST, f"f{n:07}"), os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o640))
+        os.close(os.open(os.path.join(directory, operations.LIST, key_name(f"f{n}")), os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o640))
 
 
 def check_list(directory, count):
@@ -88,13 +89,13 @@ def number(figure):
 def table(measured):
     names = [name for name in peers.NAMES if measured["peers"][name]]
     columns = ["native", "fencefs", *names]
-    head = ["operation", *columns, *(f"fencefs / {name}" for name in ["native", *names]), "target", "median meets it"]
-    lines = [f"| {' | '.join(head)} |", "|---" + "|---:" * (2 * len(columns) - 1) + "|---|---|"]
+    head = ["operation", *columns, *(f"fencefs / {name}" for name in ["native", *names])]
+    lines = [f"| {' | '.join(head)} |", "|---" + "|---:" * (2 * len(columns) - 1) + "|"]
     rows = measured["rows"]
     for row, figures in rows.items():
         cells = [f"{number(figures[c][0])} ({number(figures[c][1])})" if c in figures else "fails" for c in columns]
         cells += [f"{figures['fencefs'][0] / figures[c][0]:.2f}" if c in figures else "-" for c in columns if c != "fencefs"]
-        lines.append(f"| {row} | {' | '.join(cells)} | {' | '.join(targets.verdict(rows, row))} |")
+        lines.append(f"| {row} | {' | '.join(cells)} |")
     return "\n".join(lines)
 
 
@@ -111,21 +112,11 @@ def throughputs(measured):
     return "\n".join(lines)
 
 
-def summary(measured):
-    verdicts = [targets.verdict(measured["rows"], row)[1] for row in measured["rows"]]
-    said = [word for text in verdicts for word in text.split("; ") if word]
-    met, missed = said.count("met"), said.count("NOT MET")
-    return f"Rows of targets met on all counts or missed on some: {met} met, {missed} not met, {said.count('not compared')} not compared."
-
-
-def section(by_kind, plot_name):
+def section(by_kind):
     text = f"""A figure is microseconds, the median over rounds (the least in brackets); a round's own is the median of its operations.
 Put = temporary file, write, close, rename; get = open, read, close, page cache warm. readdir, first = getdents64 of the whole
 directory after a name came and went in it; again = with nothing changed since the last. Clients are processes on one mount,
-for {operations.CLIENT_SECONDS:g} s a round, each with names of its own to put; their figure is the inverse of what they do together. "Native" as
-a target is at most {targets.NATIVE:g} x native.
-
-![fencefs and its peers, as multiples of native]({plot_name})
+for {operations.CLIENT_SECONDS:g} s a round, each with names of its own to put; their figure is the inverse of what they do together.
 """
     for kind, measured in by_kind.items():
         there = [version for version in measured["peers"].values() if version]
@@ -141,8 +132,6 @@ a target is at most {targets.NATIVE:g} x native.
 {table(measured)}
 
 {throughputs(measured)}
-
-{summary(measured)}
 """
     return text
 
@@ -151,11 +140,9 @@ def run_values(args):
     """The section, of what was measured now and, of a kind that was not, before."""
     there = peers.found(args)
     now = {kind: measure_kind(kind, args, there) for kind in args.on}
-    beside = os.path.splitext(args.output)[0] if args.output != "-" else None
     before = read_json(args.baseline).get("values", {})
-    by_kind = dict(sorted((before | now).items())) if beside else now
+    by_kind = now if args.output == "-" else dict(sorted((before | now).items()))
     args.measured["values"] = now
-    if beside and not args.check:
-        write_json(f"{beside}.json", "values", by_kind)
-        plot.draw(by_kind, f"{beside}.svg")
-    return section(by_kind, f"{os.path.basename(beside or 'performance')}.svg")
+    if args.output != "-" and not args.check:
+        write_json(args.baseline, "values", by_kind)
+    return section(by_kind)
