@@ -9,6 +9,7 @@ from benchlib.shapes import KEY_BYTES
 INTRODUCTION = "# Performance\n\nWritten by `scripts/bench`; run it again rather than editing this page. Each section is one run, and names its machine and method.\n[speed.md](speed.md) explains the figures.\n"
 HEADINGS = {
     "engines": "## The engines' puts and gets\n",
+    "neighbours": "## Neighbours\n",
     "cold": "## Many clients, cold caches\n",
     "puts": "## New keys, warm caches\n",
     "counts": "## Requests, system calls and waits\n",

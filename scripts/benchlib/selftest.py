@@ -5,7 +5,7 @@ import os
 import tempfile
 from typing import Any
 
-from benchlib import counts, engines, figures, operations, peers, plot, targets, throughput, trace, values
+from benchlib import counts, engines, figures, neighbours, operations, peers, plot, targets, throughput, trace, values
 from benchlib.clients import seconds_in_threads, seconds_together
 from benchlib.page import page
 
@@ -78,6 +78,14 @@ def test_engines() -> None:
             expect(drawn.read().count("<rect") == 1 + 2 + 2 * len(engines.ROWS), "a bar for each figure")
 
 
+def test_neighbours() -> None:
+    fast = neighbours.Latencies.of([0.0005] * 200, [0.002] * 199 + [0.2])
+    slow = neighbours.Latencies.of([0.0005] * 200, [0.02] * 199 + [0.3])
+    expect(fast == (0.5, 0.5, 2, 200, 200) and not neighbours.missed_targets(fast, None), "one slow call of 200 is only the longest")
+    expect(len(neighbours.missed_targets(slow, fast)) == 2, "the 99th percentile and the longest call have targets")
+    expect(not neighbours.missed_targets(slow, slow), "which follow the plain directories where those are slow")
+
+
 def test_cold():
     rows = {str(row): {"native": [70, 70], "fencefs": [100, 100], "passthrough_hp": [101, 101]} for row in targets.COLD + targets.PUTS}
     expect(set(targets.throughput_targets()) <= set(rows), "every target of cold and puts is a row's")
@@ -140,6 +148,7 @@ def run_all():
     test_check()
     test_page()
     test_engines()
+    test_neighbours()
     test_cold()
     test_puts()
     test_counts()
