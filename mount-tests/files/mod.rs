@@ -6,6 +6,7 @@ mod checksum;
 mod early_names;
 mod inplace;
 mod locks;
+mod lost_data;
 mod names;
 mod overwrite;
 mod posix;

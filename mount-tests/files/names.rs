@@ -160,7 +160,10 @@ fn internal_names_are_ordinary_deeper() {
 #[test]
 fn the_virtual_directory_lists_its_files() {
     each(|m| {
-        m.shell("[ \"$(ls $M/.fencefs | tr '\\n' ' ')\" = 'by-key control metrics requests status ' ]").ok();
+        m.shell(
+            "[ \"$(ls -I events $M/.fencefs | tr '\\n' ' ')\" = 'by-key control metrics requests status ' ]",
+        )
+        .ok();
         m.shell("ls -la $M/.fencefs > /dev/null; ls -la $M/.fencefs/by-key > /dev/null; find $R/.fencefs > /dev/null").ok();
     });
 }

@@ -395,7 +395,7 @@ impl Filesystem for Dispatcher {
         offset: u64,
         size: u32,
         flags: OpenFlags,
-        _lock_owner: Option<LockOwner>,
+        lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
         match self.0.inode(ino) {
@@ -403,6 +403,8 @@ impl Filesystem for Dispatcher {
                 self.0.workers.count_request();
                 answer_data(reply, self.0.read(fh, offset, size));
             }
+            // Only read(2) names a lock owner. The page cache (sendfile, splice) cannot hold a text that differs for each open.
+            Inode::Virtual(_) if lock_owner.is_none() => reply.error(Errno::EINVAL),
             Inode::Virtual(v) => self.0.read_virtual(self.caller(req), v, fh, (offset, size), flags.0, reply),
         }
     }

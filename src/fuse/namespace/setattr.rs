@@ -74,7 +74,7 @@ impl Fs {
                     None => crate::os::truncate(&*handle.file, size),
                 });
             if let (Err(e), Some(writing)) = (&resized, &handle.writing) {
-                writing.staged.lock().note_refusal(e);
+                writing.integrity.note_refusal(e);
             }
             return resized;
         }

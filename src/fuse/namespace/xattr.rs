@@ -167,7 +167,7 @@ impl Fs {
     }
 
     /// The access list of a node, where its mode is not all that decides who may use it.
-    pub(super) fn access_list(&self, who: Caller, id: NodeId) -> Result<Option<Acl>> {
+    pub(in crate::fuse) fn access_list(&self, who: Caller, id: NodeId) -> Result<Option<Acl>> {
         if self.store.has_acls() { self.kept_acl(who, id, KEPT_ACCESS) } else { Ok(None) }
     }
 

@@ -230,6 +230,9 @@ impl Fs {
             return Err(stale_entry());
         }
         self.enter_again(&open)?;
+        if let Some(writing) = open.writing.as_ref().filter(|_| flags & libc::O_ACCMODE != libc::O_WRONLY) {
+            writing.integrity.note_readable();
+        }
         let writing = open.writing.clone().filter(|_| writes(flags));
         let file = Arc::clone(&open.file);
         if let Some(writing) = &writing

@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering;
 
 use fuser::{FileHandle, ReplyEmpty, ReplyWrite};
 
-use super::pending_write::PendingWrite;
 use super::table::{Handle, OpenInode};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
@@ -80,6 +79,9 @@ impl Fs {
                 n => filled += n,
             }
         }
+        // Checked after the read: the watch marks a value before it truncates it.
+        handle.check_whole()?;
+        self.keeps_edit(&handle)?;
         buf.truncate(filled);
         self.store.counters.read_bytes.fetch_add(filled as u64, Ordering::Relaxed);
         Ok(buf)
@@ -105,7 +107,7 @@ impl Fs {
         let written = handle.file.write_all_at(data, at).map_err(|e| Error::os("cannot write a value", e));
         if let (Err(e), Some(writing)) = (&written, &handle.writing) {
             writing.changes();
-            writing.staged.lock().doom(e);
+            writing.integrity.fail(e);
         }
         written?;
         self.store.counters.written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
@@ -129,23 +131,17 @@ impl Fs {
                 }
             }
             (None, Some(writing)) => {
-                let is_granted = granted.inspect_err(|e| writing.staged.lock().doom(e))?;
-                self.room_to_stage(writing, bytes, is_granted)
+                let is_granted = granted.inspect_err(|e| writing.integrity.fail(e))?;
+                writing.integrity.check_whole()?;
+                if is_granted {
+                    return Ok(());
+                }
+                self.store
+                    .room_to_write_staged(&writing.file, at, bytes)
+                    .inspect_err(|e| writing.integrity.fail(e))
             }
             (None, None) => Ok(()),
         }
-    }
-
-    fn room_to_stage(&self, writing: &PendingWrite, bytes: u64, is_granted: bool) -> Result<()> {
-        // Whoever holds the lock is publishing it, and judges that itself.
-        if let Some(staged) = writing.staged.try_lock().filter(|staged| staged.is_doomed()) {
-            return Err(staged.lost());
-        }
-        if is_granted {
-            return Ok(());
-        }
-        let allocated = os::stat(&*writing.file)?.allocated_bytes();
-        self.store.room_to_stage(allocated + bytes).inspect_err(|e| writing.staged.lock().doom(e))
     }
 
     /// A replacing handle went on writing after its publication: the inode that has the value now is another.
@@ -160,6 +156,11 @@ impl Fs {
     /// published and has outgrown the quota since.
     pub(super) fn keeps(&self, handle: &Handle) -> Result<()> {
         handle.admitted()?;
+        self.keeps_edit(handle)
+    }
+
+    /// Fails if the handle edits a value in place that has outgrown the quota.
+    fn keeps_edit(&self, handle: &Handle) -> Result<()> {
         handle.edited().map_or(Ok(()), |id| self.store.keeps_edit(id))
     }
 
@@ -175,12 +176,11 @@ impl Fs {
             if let Some(writing) = &handle.writing {
                 writing.changes();
             }
-            let edited = handle.edited();
-            let done = fs.store.allocate(handle.written_node(), &handle.file, edited.is_some(), range);
-            if let (Err(e), Some(writing), None) = (&done, &handle.writing, edited) {
-                let mut staged = writing.staged.lock();
-                if e.kind() == Kind::NoSpace { staged.doom(e) } else { staged.note_refusal(e) }
-            }
+            let (id, is_edited) = (handle.written_node(), handle.edited().is_some());
+            let done = match handle.writing.as_ref().filter(|_| !is_edited) {
+                Some(writing) => fs.store.allocate_staged(id, &handle.file, &writing.integrity, range),
+                None => fs.store.allocate(id, &handle.file, is_edited, range),
+            };
             answer_empty(reply, done);
         });
     }
@@ -216,6 +216,7 @@ impl Fs {
         let files = self.handle(from.0).and_then(|a| {
             let b = self.handle(to.0)?;
             b.admitted()?;
+            a.check_whole()?;
             let (file, span) = self.content(&a)?;
             let (at, length) = within(span, from.1, length.min(1 << 30));
             let there = os::stat(&*file)?.size_bytes.saturating_sub(at).min(length);
@@ -232,7 +233,7 @@ impl Fs {
                 if let (Err(e), Some(writing)) = (&copied, &b.writing)
                     && e.is_of_disk()
                 {
-                    writing.staged.lock().doom(e);
+                    writing.integrity.fail(e);
                 }
                 match copied {
                     Ok(n) => reply.written(n as u32),

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use crate::error::{Error, Kind, Result};
 use crate::os::{self, Timespec, process};
 use crate::store::index::home::TenantEpoch;
+use crate::store::writing::StagedState;
 use crate::store::{NodeId, Staged, StreamingChecksum};
 use crate::sync::Mutex;
 
@@ -19,6 +20,8 @@ const CLOSE_TAKES: Duration = Duration::from_millis(100);
 pub(in crate::fuse) struct PendingWrite {
     /// The value. Locked through a publication.
     pub(in crate::fuse) staged: Mutex<Staged>,
+    /// Whether it is still whole.
+    pub(in crate::fuse) integrity: Arc<StagedState>,
     /// Its open file, within reach also during a publication.
     pub(in crate::fuse) file: Arc<File>,
     /// The node that it becomes.
@@ -91,7 +94,11 @@ impl PendingWrite {
         (opener, process): (u32, u32),
         flags: i32,
     ) -> Arc<Self> {
+        if flags & libc::O_ACCMODE == libc::O_RDWR {
+            staged.state().note_readable();
+        }
         Arc::new(PendingWrite {
+            integrity: Arc::clone(staged.state()),
             file: Arc::clone(staged.file()),
             node: staged.node(),
             begun: Timespec::now(),
@@ -138,7 +145,7 @@ impl PendingWrite {
 
     /// Whether it is settled, and no key's value.
     pub(super) fn is_given_up(&self) -> bool {
-        !self.is_unsettled() && !self.staged.lock().is_published()
+        !self.is_unsettled() && !self.integrity.is_published()
     }
 
     /// Whether the name that it will have is there for a thread already: for those of the processes that opened it. Callers of whom
@@ -306,6 +313,7 @@ impl PendingWrite {
         if let Some(passing) = &self.passing {
             passing.cut(size_bytes);
         }
+        self.integrity.note_deallocation(size_bytes);
         os::truncate(&*self.file, size_bytes)
     }
 

@@ -10,7 +10,6 @@ use crate::error::Result;
 use crate::fuse::Fs;
 use crate::fuse::change::{Change, FirstTry};
 use crate::fuse::kernel_cache::Stale;
-use crate::os;
 
 /// How long an FSYNC that has published waits for the kernel to forget the entry. The close waits for the rest.
 const FORGET_WAIT: Duration = Duration::from_millis(50);
@@ -34,28 +33,25 @@ impl Fs {
     }
 
     fn sync_handle(&self, handle: &Handle, data_only: bool) -> Result<Stale> {
-        let Some(writing) = &handle.writing else {
-            // Another descriptor of a value that is lost, as `sync /dev/fd/3` opens it.
-            handle.open.writing.as_ref().map_or(Ok(()), |made| made.staged.lock().is_whole())?;
+        let Some(writing) = handle.write() else {
             return self.store.sync_value(handle.open.node, &handle.file, data_only).map(|()| None);
         };
-        let (mut stale, is_new) = (None, writing.is_published_by_sync());
-        if is_new {
-            writing.staged.lock().write_out()?;
-            writing.staged.lock().is_whole()?;
-            stale = self.publish(writing, true)?;
-        } else {
+        // A read-only descriptor, as `sync /dev/fd/3` opens it, publishes nothing.
+        let publishes = handle.writing.is_some() && writing.is_published_by_sync();
+        if !publishes {
             writing.note_synced();
         }
-        // Its lock waits for a publication that is under way, which may not know of this sync.
-        if writing.staged.lock().is_published() {
-            // Its new name counts as well.
-            self.store.sync_value(writing.node, &handle.file, data_only && !is_new)?;
-        } else {
-            // An overwrite has no name yet that could outlast anything: its publication waits for the disk.
-            os::write_out(&*handle.file)?;
+        // The lock waits for a publication under way, and keeps the next one from missing a failure of this sync.
+        let mut staged = writing.staged.lock();
+        if !staged.is_published() {
+            staged.write_out()?;
         }
-        writing.staged.lock().is_whole()?;
-        Ok(stale)
+        drop(staged);
+        let stale = if publishes { self.publish(writing, true)? } else { None };
+        // An overwrite has no name yet: its publication syncs it.
+        if writing.integrity.is_published() {
+            self.store.sync_value(writing.node, &handle.file, data_only && !publishes)?;
+        }
+        handle.check_whole().map(|()| stale)
     }
 }

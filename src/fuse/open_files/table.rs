@@ -155,11 +155,19 @@ impl Handle {
         self.edits.or(self.writing.as_ref().map(|writing| writing.node)).unwrap_or(self.open.node)
     }
 
+    /// The write whose file it reads or writes.
+    pub(super) fn write(&self) -> Option<&Arc<PendingWrite>> {
+        self.writing.as_ref().or(self.open.writing.as_ref())
+    }
+
+    /// Fails if its file is a staged value that may have lost data.
+    pub(in crate::fuse) fn check_whole(&self) -> Result<()> {
+        self.write().map_or(Ok(()), |write| write.integrity.check_whole())
+    }
+
     /// The node whose published value it may change in place.
     pub(super) fn edited(&self) -> Option<NodeId> {
-        // Settled, so nobody holds the lock for long; what was given up is no key's value.
-        let is_published =
-            |w: &PendingWrite| !w.is_unsettled() && w.staged.try_lock().is_some_and(|s| s.is_published());
+        let is_published = |w: &PendingWrite| !w.is_unsettled() && w.integrity.is_published();
         self.edits.or_else(|| self.writing.as_ref().filter(|w| is_published(w)).map(|w| w.node))
     }
 

@@ -9,4 +9,5 @@ mod staged_state;
 mod write_watch;
 mod writes;
 
+pub(crate) use staged_state::StagedState;
 pub(super) use writes::Writes;

@@ -21,6 +21,7 @@ use crate::store::index::expiry::Life;
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::{DirAttr, Directory, NodeId};
 use crate::store::record_file::RecordPath;
+use crate::store::space::growth::Allocation;
 use crate::store::space::quota::SpaceRequest;
 
 /// Owner and permission bits of something new.
@@ -63,8 +64,6 @@ pub struct Staged {
     /// Whose run it belongs to, in the eviction order.
     pub opener: Option<Opener>,
     fate: Arc<StagedState>,
-    /// What it was refused for, or is doomed by, where its writer has asked the daemon.
-    loss: Option<Kind>,
     /// Its checksum in the making, where it is to have one.
     passing: Option<Arc<StreamingChecksum>>,
     /// Edits of the node before there was any.
@@ -132,26 +131,17 @@ impl Staged {
     /// The value has missed something and can never be published whole. Its later writes, syncs and closes fail with the errno of the
     /// first cause.
     pub fn doom(&mut self, cause: &Error) {
-        if !self.is_doomed() {
-            self.loss = Some(match cause.kind() {
-                kind @ (Kind::NoSpace | Kind::TenantQuota) => kind,
-                // Nobody is to wait for its end, or take it for a key that is gone.
-                _ => Kind::Io(cause.errno()),
-            });
-        }
-        self.fate.doom();
+        self.fate.fail(cause);
     }
 
     /// It could not be made longer. Its writer may go on with less, but one who leaves it empty has given up.
     pub fn note_refusal(&mut self, cause: &Error) {
-        if matches!(cause.kind(), Kind::NoSpace | Kind::TenantQuota) && !self.is_doomed() {
-            self.loss = Some(cause.kind());
-        }
+        self.fate.note_refusal(cause);
     }
 
     /// Whether it is doomed, or was refused room.
     pub fn has_missed_anything(&self) -> bool {
-        self.loss.is_some() || self.is_doomed()
+        self.fate.has_failed_call()
     }
 
     /// Lets the kernel write it unseen, if the disk has ample room (`space/headroom.rs`).
@@ -171,31 +161,38 @@ impl Staged {
 
     /// An error where some of what was written is gone, so that nobody is told that it is safe.
     pub fn is_whole(&self) -> Result<()> {
-        if self.is_published() || !self.is_doomed() { Ok(()) } else { Err(self.lost()) }
+        self.fate.check_whole()
     }
 
     /// Why a value that is doomed cannot be published.
     pub fn lost(&self) -> Error {
-        let kind = self.loss.unwrap_or(Kind::NoSpace);
-        let lost =
-            Error::new(kind, "the value is larger than the quota, missed a write, or could not be published");
-        match kind {
-            // The status repeats what the disk has said.
-            Kind::Io(errno) if lost.is_of_disk() => {
-                Error::os("the value is lost", std::io::Error::from_raw_os_error(errno))
-            }
-            _ => lost,
-        }
+        self.fate.error()
     }
 
-    /// Before a sync publishes it: its record will say that it was synced, where it can.
+    /// The part of its state that can be used without access to the value.
+    pub(crate) fn state(&self) -> &Arc<StagedState> {
+        &self.fate
+    }
+
+    /// Writes the data to the disk, so that the record can say that it was synced. A failure loses the value.
     pub fn write_out(&mut self) -> Result<()> {
         if !self.store.root.notes_syncs {
-            return os::sync_file(&*self.file);
+            return self.sync_with(|file| os::sync_file(file));
         }
-        os::write_out(&*self.file)?;
+        self.sync_with(|file| os::write_out(file))?;
         self.written_out = true;
         Ok(())
+    }
+
+    /// Every sync of a staged file goes through here. Linux reports a writeback error once and marks the pages clean, so the next
+    /// sync would succeed without the data.
+    fn sync_with(&self, sync: impl FnOnce(&File) -> Result<()>) -> Result<()> {
+        self.is_whole()?;
+        let synced = || {
+            step!("staged.sync");
+            sync(&self.file)
+        };
+        synced().inspect_err(|e| self.fate.fail(e))
     }
 
     /// Gives the value up.
@@ -282,7 +279,6 @@ impl Store {
             opener: None,
             store: Arc::clone(self),
             fate,
-            loss: None,
             passing: checksum::passing(self).filter(|_| kind == RecordKind::File),
             edits: self.writes.edits_of(node),
         };
@@ -290,6 +286,33 @@ impl Store {
             self.grant_new(node)?;
         }
         Ok(staged)
+    }
+
+    /// fallocate on a staged value. A refusal leaves the value as it was.
+    pub(crate) fn allocate_staged(
+        self: &Arc<Self>,
+        id: NodeId,
+        file: &File,
+        state: &StagedState,
+        range: Allocation,
+    ) -> Result<()> {
+        state.check_whole()?;
+        let size_bytes = os::stat(file)?.size_bytes;
+        let done = self.allocate(id, file, false, range);
+        match &done {
+            Ok(()) => state.note_allocation(range, size_bytes, &self.capacity.headroom),
+            Err(e) if e.is_of_disk() && !e.is_full_disk() => state.fail(e),
+            Err(e) => state.note_refusal(e),
+        }
+        done
+    }
+
+    /// Refuses a write to a staged file that would take it past the quota. A write into allocated space needs no room.
+    pub(crate) fn room_to_write_staged(&self, file: &File, offset: u64, bytes: u64) -> Result<()> {
+        let attr = os::stat(file)?;
+        let (allocated, end) = (attr.allocated_bytes(), offset.saturating_add(bytes).max(attr.size_bytes));
+        let needed = allocated.saturating_add(bytes).min(end);
+        if needed <= allocated { Ok(()) } else { self.room_to_stage(needed) }
     }
 
     /// Makes a staged value the value of its key; the node that it replaced, if any. On an error nothing has changed
@@ -320,7 +343,7 @@ impl Store {
         }
         let claim = staged.fate.claim().ok_or_else(|| staged.lost())?;
         let payload_bytes = os::stat(&*staged.file)?.size_bytes;
-        if payload_bytes == 0 && staged.loss.is_some() {
+        if payload_bytes == 0 && staged.has_missed_anything() {
             return Err(staged.lost());
         }
         let record = Record {
@@ -342,7 +365,7 @@ impl Store {
                 self.room_to_pin(&home, &staged.file, needs.bytes.saturating_sub(self.pinned_bytes_of(old)))?;
             }
             self.keep_free(needs.bytes)?;
-            if staged.fate.may_have_met_full_disk(&self.capacity.headroom) {
+            if staged.fate.may_have_met_full_disk(payload_bytes, &self.capacity.headroom) {
                 return Err(
                     self.no_space("the backing filesystem was nearly full, and the value may lack its end")
                 );
@@ -352,7 +375,7 @@ impl Store {
         let is_on_disk = staged.written_out || staged.kind == RecordKind::Directory;
         if self.durable() || !is_on_disk && self.syncs(&staged.file)? {
             step!("publish.sync");
-            os::sync_file(&*staged.file)?;
+            staged.sync_with(|file| os::sync_file(file))?;
             // Placing the content may have taken blocks.
             attr = os::stat(&*staged.file)?;
         }

@@ -2,40 +2,129 @@
 //! a publication claims it. INVARIANT: never both, so no value is emptied on its way into place.
 
 use std::fs::File;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use crate::error::{Error, Kind, Result};
 use crate::os;
+use crate::store::space::growth::Allocation;
 use crate::store::space::headroom::{AmpleAt, Headroom};
 use crate::sync::{self, AtomicU8};
 
 const DOOMED: u8 = 1;
 const CLAIMED: u8 = 2;
 const EMPTYING: u8 = 4;
+const PUBLISHED: u8 = 8;
 
-/// The fate of one value.
+/// Whether a value is still whole. It takes no lock, so it can be asked during a sync or a publication.
 #[derive(Debug, Default)]
-pub(super) struct StagedState {
+pub(crate) struct StagedState {
     marks: AtomicU8,
     /// What it occupied when all that was being written last fitted the quota.
     accepted_bytes: AtomicU64,
     /// Since when the kernel may write it unseen.
     unseen_since: OnceLock<AmpleAt>,
+    /// The first error that lost data.
+    loss: OnceLock<Kind>,
+    /// The first refusal of space that lost nothing.
+    refusal: OnceLock<Kind>,
+    /// The length of the prefix that fallocate has reserved on the disk.
+    preallocated_bytes: AtomicU64,
+    /// A descriptor can read the value back.
+    is_readable: AtomicBool,
 }
 
 impl StagedState {
+    /// Marks the value as incomplete. Later reads, writes, syncs and closes fail with the errno of the first cause.
+    pub(crate) fn fail(&self, cause: &Error) {
+        if !self.is_doomed() {
+            self.loss.get_or_init(|| match cause.kind() {
+                kind @ (Kind::NoSpace | Kind::TenantQuota) => kind,
+                // Only the errno is kept: a kind such as Busy or NotFound would make callers retry.
+                _ => Kind::Io(cause.errno()),
+            });
+        }
+        self.doom();
+    }
+
+    /// Records that the value could not be extended. It is still published, unless its writer leaves it empty.
+    pub(crate) fn note_refusal(&self, cause: &Error) {
+        if matches!(cause.kind(), Kind::NoSpace | Kind::TenantQuota) && !self.is_doomed() {
+            self.refusal.get_or_init(|| cause.kind());
+        }
+    }
+
+    /// Whether the value has lost data or was refused space.
+    pub(crate) fn has_failed_call(&self) -> bool {
+        self.refusal.get().is_some() || self.is_doomed()
+    }
+
+    pub(crate) fn is_published(&self) -> bool {
+        self.marks.load(Ordering::Acquire) & PUBLISHED != 0
+    }
+
+    /// Fails if the value is unpublished and may have lost data.
+    pub(crate) fn check_whole(&self) -> Result<()> {
+        if self.is_published() || !self.is_doomed() { Ok(()) } else { Err(self.error()) }
+    }
+
+    /// Why the value cannot be published.
+    pub(super) fn error(&self) -> Error {
+        let kind = if self.is_doomed() { self.loss.get() } else { self.refusal.get() };
+        let kind = kind.copied().unwrap_or(Kind::NoSpace);
+        let lost =
+            Error::new(kind, "the value is larger than the quota, missed a write, or could not be published");
+        match kind {
+            // The status repeats what the disk has said.
+            Kind::Io(errno) if lost.is_of_disk() => {
+                Error::os("the value is lost", std::io::Error::from_raw_os_error(errno))
+            }
+            _ => lost,
+        }
+    }
+
+    /// Records a successful fallocate. A shortage that came before it still counts.
+    pub(super) fn note_allocation(&self, range: Allocation, size_before: u64, headroom: &Headroom) {
+        if range.mode & !(libc::FALLOC_FL_KEEP_SIZE | libc::FALLOC_FL_ZERO_RANGE) != 0 {
+            return self.note_deallocation(range.offset);
+        }
+        let is_adjacent = range.offset <= self.preallocated_bytes.load(Ordering::Acquire);
+        if is_adjacent && !self.may_have_met_full_disk(size_before, headroom) {
+            self.preallocated_bytes.fetch_max(range.offset.saturating_add(range.length), Ordering::AcqRel);
+        }
+    }
+
+    /// Records that blocks from `offset` on may have been freed.
+    pub(crate) fn note_deallocation(&self, offset: u64) {
+        self.preallocated_bytes.fetch_min(offset, Ordering::AcqRel);
+    }
+
+    /// Whether a value of this length lies within its preallocation, where a full disk fails no write.
+    pub(super) fn is_preallocated(&self, size_bytes: u64) -> bool {
+        size_bytes.max(1) <= self.preallocated_bytes.load(Ordering::Acquire)
+    }
+
+    /// Records that a descriptor can read the value, which would show zeros after a truncation by the watch.
+    pub(crate) fn note_readable(&self) {
+        self.is_readable.store(true, Ordering::Release);
+    }
+
+    pub(super) fn is_readable(&self) -> bool {
+        self.is_readable.load(Ordering::Acquire)
+    }
+
     /// It can never be published whole.
     pub(super) fn doom(&self) {
         self.marks.fetch_or(DOOMED, Ordering::AcqRel);
     }
 
     /// The same, unless a publication is under way or was; whether its bytes may be taken away.
-    fn doom_unclaimed(&self) -> bool {
+    pub(super) fn doom_unclaimed(&self) -> bool {
         let unclaimed = |fate| (fate & CLAIMED == 0).then_some(fate | DOOMED);
         self.marks.fetch_update(Ordering::AcqRel, Ordering::Acquire, unclaimed).is_ok()
     }
 
-    pub(super) fn is_doomed(&self) -> bool {
+    pub(crate) fn is_doomed(&self) -> bool {
         self.marks.load(Ordering::Acquire) & DOOMED != 0
     }
 
@@ -45,13 +134,14 @@ impl StagedState {
         }
     }
 
-    pub(super) fn is_left_to_kernel(&self) -> bool {
+    pub(crate) fn is_left_to_kernel(&self) -> bool {
         self.unseen_since.get().is_some()
     }
 
-    /// Whether a write may have failed without the daemon's knowing.
-    pub(super) fn may_have_met_full_disk(&self, headroom: &Headroom) -> bool {
-        self.unseen_since.get().is_some_and(|&since| headroom.was_short_since(since))
+    /// Whether a write to a value of this length may have failed unseen by the daemon.
+    pub(super) fn may_have_met_full_disk(&self, size_bytes: u64, headroom: &Headroom) -> bool {
+        !self.is_preallocated(size_bytes)
+            && self.unseen_since.get().is_some_and(|&since| headroom.was_short_since(since))
     }
 
     /// There is room for as much as it occupies: those that grow from now on give way first.
@@ -104,26 +194,25 @@ impl StagedState {
     pub(super) fn claim(self: &Arc<Self>) -> Option<Claim> {
         let hale = |fate| (fate & DOOMED == 0).then_some(fate | CLAIMED);
         self.marks.fetch_update(Ordering::AcqRel, Ordering::Acquire, hale).ok()?;
-        Some(Claim { fate: Arc::clone(self), published: false })
+        Some(Claim { fate: Arc::clone(self) })
     }
 }
 
 /// A publication under way; dropped before the value is in place, it leaves the value as staged as before.
 pub(super) struct Claim {
     fate: Arc<StagedState>,
-    published: bool,
 }
 
 impl Claim {
     /// The value is in place: nobody takes anything away any more.
-    pub(super) fn published(mut self) {
-        self.published = true;
+    pub(super) fn published(self) {
+        self.fate.marks.fetch_or(PUBLISHED, Ordering::AcqRel);
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        if !self.published {
+        if !self.fate.is_published() {
             self.fate.marks.fetch_and(!CLAIMED, Ordering::AcqRel);
         }
     }
@@ -175,7 +264,7 @@ mod tests {
             let hale = !fate.is_doomed();
             hale.then(|| {
                 fate.marks.fetch_or(CLAIMED, Ordering::AcqRel);
-                Claim { fate: Arc::clone(fate), published: false }
+                Claim { fate: Arc::clone(fate) }
             })
         };
         let found = scheduled::find(1000, move || publication_beside_the_watch(look_and_take));

@@ -148,11 +148,21 @@ impl Store {
             };
             let bytes = allocated_bytes.saturating_sub(counted.bytes);
             // What is edited in place was written by somebody who saw that the disk was full.
-            let missed = full && (edited.is_none() || bytes >= limits::EDIT_ON_FULL_DISK_BYTES)
-                || fate.may_have_met_full_disk(&self.capacity.headroom);
+            let needs_disk = match edited {
+                None => !fate.is_preallocated(attr.size_bytes),
+                Some(_) => bytes >= limits::EDIT_ON_FULL_DISK_BYTES,
+            };
+            let is_suspect = fate.may_have_met_full_disk(attr.size_bytes, &self.capacity.headroom);
+            // A reader would see zeros after a truncation, so a readable value keeps its data while the disk has any room.
+            let missed = full && needs_disk || is_suspect && !fate.is_readable();
             let outgrown = allocated_bytes > counted.most.unwrap_or(largest);
             let doomed = counted.most.is_some() && fate.is_doomed();
             let is_granted = self.index.lock().is_granted(node, attr.size_bytes);
+            if is_suspect && !is_granted && !fate.is_doomed() && fate.doom_unclaimed() {
+                log::warn!(
+                    "a value will not be published: the disk was nearly full while the kernel wrote it"
+                );
+            }
             let to = if !is_granted && (missed || outgrown) || doomed || fate.is_being_emptied() {
                 &mut lost
             } else {

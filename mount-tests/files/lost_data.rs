@@ -1,0 +1,80 @@
+//! A value that may have lost data is never published. A refusal that lost nothing costs nothing.
+
+use crate::harness::{Builder, can_mount, each_with, is_linux_at_least};
+use crate::space::full_disk::on_disk;
+
+/// Linux reports a writeback error once, so the close would find nothing wrong.
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_failed_sync_fails_every_later_call() {
+    each_with(
+        |b| b.env("FAILPOINTS", "staged.sync=3*return"),
+        |m| {
+            let (mut a, mut b) = (m.peer(), m.peer());
+            a.run("write(M + '/old', b'old' * 999)");
+            for (key, synced) in [("old", "fd"), ("new", "fd"), ("new", "os.open(M + '/new', os.O_RDONLY)")] {
+                a.run(&format!("fd = os.open(M + '/{key}', os.O_CREAT | os.O_WRONLY | os.O_TRUNC)"));
+                a.run("os.write(fd, b'lost')");
+                let sync = format!("os.fsync({synced})");
+                for call in [&*sync, "os.fsync(fd)", "os.close(fd)"] {
+                    assert_eq!(a.error(call), "EIO", "{key}: {call}");
+                }
+                b.run("assert read(M + '/old') == b'old' * 999 and os.listdir(M) == ['old']");
+            }
+        },
+    );
+}
+
+#[test]
+fn a_refused_allocation_keeps_the_value() {
+    each_with(
+        |b| b.size("16MiB"),
+        |m| {
+            let mut a = m.peer();
+            a.run("fd = os.open(M + '/k', os.O_CREAT | os.O_WRONLY); os.write(fd, b'kept')");
+            assert_eq!(a.error("os.posix_fallocate(fd, 0, 32 << 20)"), "ENOSPC");
+            a.run("os.write(fd, b'more'); os.close(fd)");
+            assert_eq!(a.text("read(M + '/k')"), "keptmore");
+        },
+    );
+}
+
+#[test]
+fn a_write_within_its_allocation_needs_no_room() {
+    each_with(
+        |b| b.size("16MiB"),
+        |m| {
+            let mut a = m.peer();
+            a.run("fd = os.open(M + '/k', os.O_CREAT | os.O_RDWR); os.posix_fallocate(fd, 0, 31 << 19)");
+            a.run("os.write(fd, b'v' * (1 << 20)); assert os.pread(fd, 2, 0) == b'vv'");
+        },
+    );
+}
+
+/// The close of `probe` samples the free space, and its fallocate makes the watch look at every staged file.
+#[test]
+fn a_nearly_full_disk_spares_preallocated_values_and_zeroes_no_readable_one() {
+    if !can_mount() || !is_linux_at_least(6, 9) {
+        return;
+    }
+    let script = "python3 - $D $W/disk/other <<'PY'
+import errno, os, sys
+D, other = sys.argv[1:]
+pool, cut, plain = (os.open(f'{D}/{name}', os.O_CREAT | os.O_RDWR) for name in ('pool', 'cut', 'plain'))
+for fd in pool, cut: os.posix_fallocate(fd, 0, 1 << 20)
+os.ftruncate(cut, 0)
+for fd in pool, cut, plain: os.pwrite(fd, b'data', 0)
+fd = os.open(other, os.O_WRONLY | os.O_CREAT); s = os.statvfs(other)
+os.posix_fallocate(fd, 0, s.f_bavail * s.f_frsize - (10 << 20)); os.close(fd)
+with open(D + '/probe', 'w') as f: f.write('whole')
+os.unlink(other)
+with open(D + '/probe2', 'w') as f: os.posix_fallocate(f.fileno(), 0, 1)
+for fd in pool, cut, plain: os.pwrite(fd, b'more', 8192); assert os.pread(fd, 4, 0) == b'data'
+os.close(pool)
+for fd in cut, plain:
+    try: os.close(fd); sys.exit('published')
+    except OSError as e: assert e.errno == errno.ENOSPC
+PY
+         [ $(stat -c %s $D/pool) = 1048576 ]; [ ! -e $D/cut ]; [ ! -e $D/plain ]";
+    on_disk(&Builder::new().mount(), "1G", "-m 0", "--passthrough on", script);
+}
