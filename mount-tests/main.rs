@@ -19,6 +19,7 @@ mod answers;
 mod cases;
 mod cli;
 mod daemon;
+mod engines;
 mod files;
 mod fleet;
 mod harness;

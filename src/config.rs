@@ -133,6 +133,21 @@ impl FromStr for Passthrough {
     }
 }
 
+/// The rules for writers with O_DIRECT.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DirectIo {
+    /// Any length and alignment; the daemon writes.
+    Lenient,
+    /// The alignment of the store's filesystem; the kernel writes, with passthrough.
+    Native,
+}
+
+impl DirectIo {
+    /// Every choice, by the name that a person types.
+    pub(crate) const NAMES: [(&'static str, Self); 2] =
+        [("lenient", Self::Lenient), ("native", Self::Native)];
+}
+
 /// A Mooncake directory that is served in place.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AttachLegacy {

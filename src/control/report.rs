@@ -203,8 +203,12 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
     m.gauge("fencefs_pinned_bytes", "Bytes out of the reach of eviction.", status.pinned_bytes);
     m.gauge("fencefs_keys", "Keys in the store.", status.keys);
     m.gauge("fencefs_passthrough", "Whether the kernel moves the bytes.", facts.passthrough);
-    m.counter("fencefs_hits_total", "Values opened.", load(&counters.hits));
-    m.counter("fencefs_misses_total", "Look-ups of keys that do not exist.", load(&counters.misses));
+    m.counter("fencefs_hits_total", "Values opened for reading.", load(&counters.hits));
+    m.counter(
+        "fencefs_misses_total",
+        "Look-ups of missing keys, except those that belong to a create or a rename.",
+        load(&counters.misses),
+    );
     m.counter("fencefs_publications_total", "Values published.", load(&counters.publications));
     m.counter("fencefs_renames_total", "Renames.", load(&counters.renames));
     let mut evictions = m.counters("fencefs_evictions_total", "Keys evicted, by reason.");
@@ -281,6 +285,10 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
     tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.ttl_seconds.unwrap_or(0)));
     let mut family = m.gauges("fencefs_tenant_keys", "Keys, by tenant.");
     tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.keys));
+    let mut family = m.counters("fencefs_tenant_hits_total", "Values opened for reading, by tenant.");
+    tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.hits));
+    let mut family = m.counters("fencefs_tenant_misses_total", "Look-ups of missing keys, by tenant.");
+    tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.misses));
     let mut family = m.gauges("fencefs_tenant_epoch", "Epoch of new writes, by tenant.");
     tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.epoch));
     let mut family = m.gauges("fencefs_tenant_ready", "Whether a tenant takes writes: no removal holds it.");

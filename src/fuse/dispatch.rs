@@ -18,13 +18,14 @@ use super::caller::Caller;
 use super::change::{Change, FirstTry};
 use super::namespace::set_id;
 use super::namespace::setattr::set_time;
+use super::open_files::transfer::WriteRequest;
 use super::reply::{answer_data, answer_empty, answer_entry, errno};
 use super::{Fs, Inode};
 use crate::config::{Durability, Passthrough};
 use crate::error::Result;
 use crate::fuse::inodes::incarnation::REST;
 use crate::store::space::growth::Allocation;
-use crate::store::{NodeId, SetAttr};
+use crate::store::{NewName, NodeId, SetAttr};
 
 /// What the event loops call.
 pub(super) struct Dispatcher(pub(super) Arc<Fs>);
@@ -75,7 +76,19 @@ impl Dispatcher {
         self.0.change(closing, names, change);
     }
 
-    /// The same for what makes an entry.
+    /// Tells the store of a name that the request makes, so that the kernel's look-up of it counts as no miss.
+    fn note_new_name(&self, who: Caller, parent: INodeNo, name: &[u8], how: NewName) {
+        match self.0.inode(parent) {
+            Inode::Node(dir) => self.0.store.note_new_name(who.tid, dir, name, how),
+            Inode::Virtual(_) => {
+                if let Ok(entry) = self.0.named(who, parent, name) {
+                    self.0.store.note_new_name(who.tid, entry.dir, &entry.name, how);
+                }
+            }
+        }
+    }
+
+    /// Runs a change of names that makes an entry.
     fn make<const N: usize>(
         &self,
         who: Caller,
@@ -84,6 +97,7 @@ impl Dispatcher {
         reply: ReplyEntry,
         run: impl Fn(&Arc<Fs>, [&[u8]; N]) -> Result<(FileAttr, Duration)> + Send + 'static,
     ) {
+        self.note_new_name(who, parent, names[0], NewName::Exclusive);
         self.change_names(who, &[parent], names, reply, run, |_, reply, made| answer_entry(reply, made));
     }
 
@@ -329,6 +343,7 @@ impl Filesystem for Dispatcher {
             Err(e) => reply.error(errno(&e)),
         };
         let names = [name.as_bytes(), newname.as_bytes()];
+        self.note_new_name(who, newparent, newname.as_bytes(), NewName::Exclusive);
         self.change_names(who, &[parent, newparent], names, reply, run, answer);
         self.0.workers.expect_request();
     }
@@ -377,6 +392,8 @@ impl Filesystem for Dispatcher {
         reply: ReplyCreate,
     ) {
         let who = self.caller(req);
+        let how = if flags & libc::O_EXCL == 0 { NewName::Created } else { NewName::Exclusive };
+        self.note_new_name(who, parent, name.as_bytes(), how);
         // What is not there is made, whatever was there when the kernel was sent back to look.
         self.0.came_back(who);
         if self.0.gate.is_closed() {
@@ -401,7 +418,7 @@ impl Filesystem for Dispatcher {
         match self.0.inode(ino) {
             Inode::Node(_) => {
                 self.0.workers.count_request();
-                answer_data(reply, self.0.read(fh, offset, size));
+                self.0.serve_read(fh, offset, size, flags.0, reply);
             }
             // Only read(2) names a lock owner. The page cache (sendfile, splice) cannot hold a text that differs for each open.
             Inode::Virtual(_) if lock_owner.is_none() => reply.error(Errno::EINVAL),
@@ -431,19 +448,8 @@ impl Filesystem for Dispatcher {
                     return reply.error(errno(&e));
                 }
                 // A page that the kernel writes back comes with the flags of any descriptor.
-                let has =
-                    |flag| flags.0 & flag == flag && !write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
-                let answer = |written: Result<u32>| match written {
-                    Ok(n) => reply.written(n),
-                    Err(e) => reply.error(errno(&e)),
-                };
-                match self.0.write(who, fh, (!has(libc::O_APPEND)).then_some(offset), data) {
-                    // After a write that bypassed its cache, the kernel sends no FSYNC.
-                    Ok(n) if has(libc::O_DSYNC) => {
-                        self.0.fsync(fh, !has(libc::O_SYNC), move |synced| answer(synced.map(|()| n)));
-                    }
-                    written => answer(written),
-                }
+                let flags = if write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) { 0 } else { flags.0 };
+                self.0.serve_write(WriteRequest { who, fh, offset, flags }, data, reply);
             }
             Inode::Virtual(v) => self.0.write_virtual(self.caller(req), v, fh, data, reply),
         }

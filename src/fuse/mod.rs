@@ -66,6 +66,8 @@ struct Fs {
     streams: virtual_files::streams::Streams,
     gate: takeover::release::Gate,
     passthrough: AtomicBool,
+    /// `--direct-io native`.
+    has_native_direct_io: AtomicBool,
     /// The kernel has sent INIT.
     is_greeted: AtomicBool,
 }

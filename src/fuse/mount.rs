@@ -24,7 +24,7 @@ use super::threads::Workers;
 use super::threads::event_loops;
 use super::virtual_files::streams;
 use super::virtual_files::streams::Streams;
-use crate::config::{MountSettings, Passthrough};
+use crate::config::{DirectIo, MountSettings, Passthrough};
 use crate::control::removals::Removals;
 use crate::control::report::MountFacts;
 use crate::error::{Error, Kind, Result};
@@ -151,6 +151,7 @@ impl Fs {
             streams: Streams::new(inodes.incarnation(), workers.timer()),
             gate: Gate::default(),
             passthrough: AtomicBool::new(false),
+            has_native_direct_io: AtomicBool::new(false),
             is_greeted: AtomicBool::new(false),
             inodes,
             workers,
@@ -161,6 +162,11 @@ impl Fs {
 }
 
 impl Mount {
+    /// Chooses the rules for writers with O_DIRECT. Called before [`Mount::run`].
+    pub(crate) fn set_direct_io(&self, rules: DirectIo) {
+        self.fs.has_native_direct_io.store(rules == DirectIo::Native, Ordering::Relaxed);
+    }
+
     /// Tells what the mount alone knows of itself, whenever it is called.
     pub fn facts(&self) -> impl Fn() -> MountFacts + Send + Sync + 'static {
         let fs = Arc::clone(&self.fs);

@@ -8,6 +8,7 @@ pub mod acl;
 mod below;
 pub mod device;
 mod dir;
+pub(crate) mod direct;
 mod failed;
 mod file;
 mod handle;

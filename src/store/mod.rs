@@ -20,6 +20,7 @@ mod events;
 pub mod evict;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
+mod hits;
 mod hottest;
 pub mod index;
 mod key_locks;
@@ -41,6 +42,7 @@ pub mod writing;
 
 pub use events::Event;
 pub use evict::Opener;
+pub(crate) use hits::NewName;
 pub use index::listing::{ListEntry, Listing};
 pub use index::{NOWHERE, NodeId, ROOT};
 pub use namespace::nameless::is_sound;
@@ -73,6 +75,7 @@ pub struct Store {
     events: events::Events,
     /// What went wrong last beside an operation, for the status.
     errors: Mutex<errors::LastErrors>,
+    undecided: hits::Undecided,
     /// Counters since the store was opened.
     pub counters: counters::Counters,
     /// Dropped last: the next holder of the store's lock finds nothing open, and can unmount the disk.
@@ -97,6 +100,7 @@ impl Store {
         let attached = legacy::attach(&root, settings.attach.as_ref(), pending)?;
         let data = root.data()?;
         root.note_closed(false);
+        let stopped_at = os::stat(&data)?.ctime;
         let stop = recovery::checkpoint::take_mark(&data)?;
         let disk = disk::Disk::open(data)?;
         let space = disk.data().space()?;
@@ -109,7 +113,7 @@ impl Store {
             index: index::check::Checked::new(index::Index::new(order, root_attr)),
             keys: key_locks::KeyLocks::new(),
             tenant_changes: Mutex::new(()),
-            nearby: nearby::Nearby::on(disk.data()),
+            nearby: nearby::Nearby::on(disk.data(), stopped_at),
             read_ahead: threads::chore::Chore::new("fencefs-ahead"),
             writes: Arc::new(writing::Writes::new()),
             capacity: space::Capacity::new(quota, &space),
@@ -120,6 +124,7 @@ impl Store {
             stopping: AtomicBool::new(false),
             events: events::Events::default(),
             errors: Mutex::default(),
+            undecided: hits::Undecided::default(),
             counters: counters::Counters::default(),
             disk,
             root,

@@ -1,7 +1,8 @@
-//! Reading a record without walking to it.
+//! Opening a record with as few disk reads as a plain file takes.
 //!
-//! Two directories lead to a record, each as cold as the record itself. Where the kernel knows the path by heart, that is the way.
-//! Otherwise the file is opened by its handle, and only without one by its path. Whichever way it came, it is judged as any.
+//! Two shard directories lead to a record, each as cold as the record itself. So the file is opened by its path only if the dentries are
+//! cached, else by its file handle. A long key puts the record attribute into a block of its own. So the attribute is read only if the
+//! file has changed since the daemon last wrote or validated it ([`Stamp`]).
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -10,10 +11,11 @@ use std::time::Duration;
 use super::Store;
 use super::index::NodeId;
 use super::index::home::TenantEpoch;
+use super::index::node::Stamp;
 use super::record_file::{RecordLookup, RecordPath, judge};
 use crate::at_once::{at_once, may_wait};
 use crate::error::Result;
-use crate::os::{Attr, Dir, FileHandle, Handles, Pace};
+use crate::os::{self, Attr, Dir, FileHandle, Handles, Pace, Timespec};
 
 /// Less than a fast SSD takes for one read.
 const BRIEF_OPEN: Duration = Duration::from_micros(40);
@@ -22,11 +24,13 @@ const BRIEF_OPEN: Duration = Duration::from_micros(40);
 pub(in crate::store) struct Nearby {
     handles: Handles,
     pub(in crate::store) pace: Pace,
+    /// When `data` last changed before this start. The checkpoint or the scan vouches for records that are older.
+    stopped_at: Timespec,
 }
 
 impl Nearby {
-    pub(in crate::store) fn on(data: &Dir) -> Nearby {
-        Nearby { handles: Handles::on(data), pace: Pace::new(BRIEF_OPEN) }
+    pub(in crate::store) fn on(data: &Dir, stopped_at: Timespec) -> Nearby {
+        Nearby { handles: Handles::on(data), pace: Pace::new(BRIEF_OPEN), stopped_at }
     }
 
     /// The handle of an open file or directory, where it has one that is of use.
@@ -61,7 +65,7 @@ impl Store {
         id: NodeId,
     ) -> Result<Option<(File, Attr)>> {
         match home.dir.open_known(place.path()) {
-            Ok(Some(file)) => judged(file, home, place),
+            Ok(Some(file)) => self.validated(file, home, place, id),
             Ok(None) => self.open_by_handle(home, place, id),
             // What stands in its place is judged by whoever goes there.
             Err(_) => Ok(None),
@@ -80,7 +84,7 @@ impl Store {
             may_wait()?;
         }
         let found = self.nearby.pace.of(|| match self.nearby.handles.open(handle)? {
-            Some(file) => judged(file, home, place),
+            Some(file) => self.validated(file, home, place, id),
             None => Ok(None),
         });
         if matches!(found, Ok(None)) {
@@ -102,16 +106,46 @@ impl Store {
             node.handle = handle;
         }
     }
-}
 
-fn judged(file: File, home: &TenantEpoch, place: &RecordPath) -> Result<Option<(File, Attr)>> {
-    Ok(match judge(file, home, place.digest)? {
-        // One that is open still may have lost its name.
-        (RecordLookup::Record(file, attr, record), Some(key))
-            if key == place.key && record.kind == place.kind && attr.named =>
-        {
-            Some((file, attr))
+    /// Notes that a file with these attributes is the valid record of a node.
+    pub(in crate::store) fn note_valid(&self, id: NodeId, attr: &Attr) {
+        if let Ok(node) = self.index.lock().get_mut(id) {
+            node.stamp = Stamp::of(attr);
         }
-        _ => None,
-    })
+    }
+
+    /// The file with its attributes, if it is the record of this node.
+    fn validated(
+        &self,
+        file: File,
+        home: &TenantEpoch,
+        place: &RecordPath,
+        id: NodeId,
+    ) -> Result<Option<(File, Attr)>> {
+        let attr = os::stat(&file)?;
+        // A file that is still open elsewhere is found by its handle after it has lost its name.
+        if !attr.named {
+            return Ok(None);
+        }
+        if self.is_known_valid(id, &file, &attr)? {
+            return Ok(Some((file, attr)));
+        }
+        Ok(match judge(file, home, place.digest)? {
+            (RecordLookup::Record(file, attr, record), Some(key))
+                if key == place.key && record.kind == place.kind =>
+            {
+                self.note_valid(id, &attr);
+                Some((file, attr))
+            }
+            _ => None,
+        })
+    }
+
+    fn is_known_valid(&self, id: NodeId, file: &File, attr: &Attr) -> Result<bool> {
+        let (stamp, handle) = self.index.lock().linked(id).map(|node| (node.stamp, node.handle))?;
+        if stamp != Stamp::NONE {
+            return Ok(stamp == Stamp::of(attr));
+        }
+        Ok(attr.ctime < self.nearby.stopped_at && handle.is_known() && handle == self.nearby.handle_of(file))
+    }
 }

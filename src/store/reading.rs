@@ -5,7 +5,6 @@
 
 use std::fs::File;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use crate::error::Result;
 use crate::os::{self, Attr};
@@ -23,6 +22,11 @@ pub(in crate::store) type LockedPlace<'a> = (Arc<TenantEpoch>, RecordPath, Mutex
 impl Store {
     /// Opens a value for reading: validated, and counted as a touch. `None` when the key is gone, or its time is over.
     pub fn open_value(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<OpenValue>> {
+        Ok(self.open_without_hit(id, opener)?.inspect(|_| self.count_hit(id)))
+    }
+
+    /// Opens a value for another purpose than a get, such as an overwrite. That is a use of the key, and no hit.
+    pub(crate) fn open_without_hit(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<OpenValue>> {
         if self.is_hidden(id) {
             return Ok(None);
         }
@@ -36,9 +40,6 @@ impl Store {
         }
         if let Some(value) = &opened {
             self.index.lock().opened(id, opener, Some(value.attr.size_bytes));
-            for counters in [&self.counters, &*home.counters] {
-                counters.hits.fetch_add(1, Ordering::Relaxed);
-            }
         }
         Ok(opened)
     }
@@ -83,6 +84,7 @@ impl Store {
         match self.open_record(home, place, write)? {
             RecordLookup::Record(file, attr, _) => {
                 self.note_handle(id, &file);
+                self.note_valid(id, &attr);
                 return Ok(Some((file, attr)));
             }
             RecordLookup::Invalid(why) => self.set_aside(home, place, why)?,

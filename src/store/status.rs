@@ -38,6 +38,10 @@ pub struct TenantStatus {
     pub ttl_seconds: Option<u64>,
     /// `auto` or `never`.
     pub evict: &'static str,
+    /// Values opened for reading since the store was opened.
+    pub hits: u64,
+    /// Look-ups of missing keys since then.
+    pub misses: u64,
 }
 
 /// Size and use of the store or of one tenant.
@@ -144,6 +148,7 @@ impl Store {
     /// A snapshot of the store's state.
     pub fn status(self: &Arc<Self>) -> StoreStatus {
         self.look_at_written();
+        self.commit_misses();
         let attached = self.attached_status();
         let (last_error, last_error_ms) = self.errors.lock().last(None).unzip();
         let scopes = self.removing.scopes();
@@ -162,6 +167,8 @@ impl Store {
                 reserve_bytes: (t.reserve_bytes > 0).then_some(t.reserve_bytes),
                 ttl_seconds: t.ttl_seconds,
                 evict: t.evict.as_str(),
+                hits: t.home.counters.hits.load(Ordering::Relaxed),
+                misses: t.home.counters.misses.load(Ordering::Relaxed),
             })
             .collect();
         tenants.sort_by(|a, b| a.name.cmp(&b.name));

@@ -14,8 +14,8 @@ use log::LevelFilter;
 use crate::cli::coordinator;
 use crate::cli::coordinator::WordsParser;
 use crate::config::{
-    self, AttachLegacy, Checksum, Coordinator, CoordinatorWords, Durability, EvictOptions, MountSettings,
-    Passthrough, PolicyName, Quota, StoreSettings,
+    self, AttachLegacy, Checksum, Coordinator, CoordinatorWords, DirectIo, Durability, EvictOptions,
+    MountSettings, Passthrough, PolicyName, Quota, StoreSettings,
 };
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy;
@@ -86,6 +86,10 @@ pub(in crate::cli) struct MountArgs {
     /// Whether the kernel moves the bytes itself; `on` fails the mount where it cannot
     #[arg(long, value_name = "WHEN", value_parser = named(&Passthrough::NAMES), default_value = "auto", help_heading = BEHAVIOUR)]
     passthrough: Passthrough,
+    /// Writes with O_DIRECT: `lenient` accepts any length and alignment; `native` is faster, and needs the alignment of the
+    /// store's filesystem
+    #[arg(long, value_name = "RULES", value_parser = named(&DirectIo::NAMES), default_value = "lenient", help_heading = BEHAVIOUR)]
+    pub(super) direct_io: DirectIo,
     /// Let processors sleep between requests: saves power, and costs time where waking one takes long
     #[arg(long, help_heading = BEHAVIOUR)]
     no_keep_awake: bool,

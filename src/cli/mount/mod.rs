@@ -183,6 +183,7 @@ fn mount_and_run(
     let settings = args.mount_settings(is_root());
     let replaced = replaced(place)?;
     let mount = Mount::new(Arc::clone(removals), (&place.mountpoint, replaced), &settings, takeover)?;
+    mount.set_direct_io(args.direct_io);
     // Held until the mount is over.
     let _answer = orphan::keep(mount.answer())?;
     let _running = match connection {

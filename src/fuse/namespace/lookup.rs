@@ -67,7 +67,14 @@ impl Fs {
         most: Duration,
         reply: ReplyEntry,
     ) {
-        let run = move |fs: &Arc<Fs>, _: &ReplyEntry, [name]: [&[u8]; 1]| fs.see_again(who, dir, name);
+        let run =
+            move |fs: &Arc<Fs>, _: &ReplyEntry, [name]: [&[u8]; 1]| match fs.see_again(who, dir, name)? {
+                LookupResult::Absent(ttl) => {
+                    let may_cache = fs.store.note_missing(who.tid, dir, name);
+                    Ok(LookupResult::Absent(if may_cache { ttl } else { FORGET }))
+                }
+                found => Ok(found),
+            };
         let answer = move |_: &Arc<Fs>, reply: ReplyEntry, seen: Result<LookupResult>| match seen {
             Ok(LookupResult::Node(attr, ttl)) => reply.entry(&ttl.min(most), &attr, Generation(0)),
             // A negative entry: number 0.
@@ -109,7 +116,6 @@ impl Fs {
             // Replaced this very moment: the key is there all the time.
             child = self.store.child(dir, name).filter(|now| *now != id);
         }
-        self.store.count_miss(dir);
         // A key whose time is over is there until the keeper comes: what happens to it until then tells the kernel
         // nothing of an absence.
         Ok(LookupResult::Absent(if self.store.is_absent(dir, name) { ttl } else { FORGET }))

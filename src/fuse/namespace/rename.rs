@@ -52,7 +52,7 @@ impl Fs {
         let rename = || {
             let mut tries = tries();
             // A file that must be copied may only seem open: its last close does not hold close(2) up, and another thread may be at it.
-            while let Err(e) = self.store.rename_by(from, to, how, who.opener()) {
+            while let Err(e) = self.store.rename_by(from, to, how, self.opener(who)) {
                 if e.kind() != Kind::Locked || tries.next().is_none() {
                     return Err(e);
                 }

@@ -152,7 +152,7 @@ impl Fs {
         self.set_for_all(who, id, set)?;
         if only_times && set.mtime == SetTime::Keep {
             // Some clients mark a key as used by its access time alone.
-            self.store.touch(id, who.opener());
+            self.store.mark_used(id, self.opener(who));
         }
         if let Some(mode) = set.mode {
             self.acl_follows_mode(who, id, mode)?;

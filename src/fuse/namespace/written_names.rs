@@ -87,7 +87,7 @@ impl Fs {
             && self.store.child(from.0, from.1) == Some(open.node)
         {
             // Another thread's close published it under its old name meanwhile.
-            self.store.rename_by(from, to, how, who.opener())?;
+            self.store.rename_by(from, to, how, self.opener(who))?;
         }
         self.move_writings(from, to, how)
     }

@@ -40,7 +40,7 @@ fn uncount(counts: &mut HashMap<u32, u64>, of: u32) {
 
 impl Clients {
     /// The process of a thread; 0 is one of which nothing is known.
-    fn process(&self, tid: u32) -> u32 {
+    pub(super) fn process(&self, tid: u32) -> u32 {
         let now = Instant::now();
         if let Some((process, since)) = self.0.lock().threads.get(&tid)
             && now.duration_since(*since) < limits::THREAD_REMEMBERED

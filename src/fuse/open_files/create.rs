@@ -112,7 +112,7 @@ impl Fs {
             return self.open_beside(who, made, flags, reply);
         }
         if let Some(id) = existing {
-            if let Some(value) = self.store.open_value(id, None)? {
+            if let Some(value) = self.store.open_without_hit(id, None)? {
                 self.may_use(who, (id, &value.file), wants(flags))?;
             }
             self.store.retain(id)?;
@@ -131,7 +131,7 @@ impl Fs {
             }
         };
         self.store.note_create(parent);
-        staged.opener = who.opener();
+        staged.opener = self.opener(who);
         let node = staged.node();
         if !writes(flags) {
             // Nothing can be written through it: the value is empty, and whole.

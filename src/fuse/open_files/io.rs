@@ -8,12 +8,13 @@ use std::sync::atomic::Ordering;
 use fuser::{FileHandle, ReplyEmpty, ReplyWrite};
 
 use super::table::{Handle, OpenInode};
+use super::transfer::WriteRequest;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::Fs;
-use crate::fuse::caller::Caller;
 use crate::fuse::reply::{answer_empty, errno};
+use crate::os::direct::{self, AlignedBuffer};
 use crate::os::{self, Attr};
 use crate::store::space::growth::Allocation;
 
@@ -32,7 +33,8 @@ impl Fs {
                 return Ok(None);
             }
             // Whoever has the old file open sees what is edited now, as in any file.
-            let Some(value) = self.store.open_value(open.node, None)?.filter(|v| v.span.is_none()) else {
+            let Some(value) = self.store.open_without_hit(open.node, None)?.filter(|v| v.span.is_none())
+            else {
                 return Ok(None);
             };
             return Ok(Some(open.moved.get_or_init(|| Arc::new(value.file))));
@@ -87,24 +89,30 @@ impl Fs {
         Ok(buf)
     }
 
-    /// WRITE, where the kernel does not write by itself; without an offset, at the end. The kernel's own idea of that may be out of date:
-    /// the answer to another's create sets it, whatever was appended since.
-    pub(in crate::fuse) fn write(
-        &self,
-        who: Caller,
-        fh: FileHandle,
-        offset: Option<u64>,
-        data: &[u8],
-    ) -> Result<u32> {
+    /// READ of a descriptor with O_DIRECT.
+    pub(super) fn read_direct(&self, fh: FileHandle, offset: u64, size: u32) -> Result<AlignedBuffer> {
+        let (file, span) = self.content(&*self.handle(fh)?)?;
+        let (offset, length) = within(span, offset, u64::from(size));
+        let data = direct::read_at(&file, offset, length as usize)
+            .map_err(|e| Error::os("cannot read a value", e))?;
+        self.store.counters.read_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+        Ok(data)
+    }
+
+    /// WRITE, where the kernel does not write by itself. An append goes to the file's true end: the kernel's offset may be out of date,
+    /// because the reply to another process's create resets the length.
+    pub(super) fn write(&self, request: WriteRequest, data: &[u8]) -> Result<u32> {
+        let WriteRequest { who, fh, offset, .. } = request;
         let handle = self.handle(fh)?;
         handle.admitted()?;
-        let at = offset.map_or_else(|| os::stat(&*handle.file).map(|attr| attr.size_bytes), Ok)?;
+        let at = if request.has(libc::O_APPEND) { os::stat(&*handle.file)?.size_bytes } else { offset };
         self.room_to_write(&handle, at, data.len() as u64)?;
         if let Some(writing) = &handle.writing {
             writing.note_writer(who.tid);
             writing.passes(at, data);
         }
-        let written = handle.file.write_all_at(data, at).map_err(|e| Error::os("cannot write a value", e));
+        let write = if request.is_direct(data.len()) { direct::write_all_at } else { File::write_all_at };
+        let written = write(&handle.file, data, at).map_err(|e| Error::os("cannot write a value", e));
         if let (Err(e), Some(writing)) = (&written, &handle.writing) {
             writing.changes();
             writing.integrity.fail(e);

@@ -17,3 +17,4 @@ pub(super) mod retried_lookups;
 pub(super) mod stale_retry;
 mod sync;
 pub(super) mod table;
+pub(super) mod transfer;

@@ -19,7 +19,7 @@ use crate::fuse::reply::{errno, stale_entry};
 use crate::fuse::{FORGET, Fs, Inode};
 use crate::os;
 use crate::store::legacy::OpenValue;
-use crate::store::{NodeId, ROOT};
+use crate::store::{NodeId, Opener, ROOT};
 
 /// The reply to an open or a create: the two differ in the attributes that a create carries.
 pub(super) enum OpenReply {
@@ -90,6 +90,11 @@ impl Fs {
         }
     }
 
+    /// A caller as the eviction order knows it; `None` for one outside the daemon's PID namespace.
+    pub(in crate::fuse) fn opener(&self, who: Caller) -> Option<Opener> {
+        (who.tid != 0).then(|| Opener::thread_of(self.opens.process_of(who.tid), who.tid))
+    }
+
     /// Registers a file with the kernel for passthrough. Where that fails, the daemon copies from then on.
     pub(super) fn back(&self, reply: &OpenReply, file: &File) -> Option<BackingId> {
         if !self.is_passthrough() {
@@ -131,9 +136,11 @@ impl Fs {
 
     /// Whether a descriptor's writes go through the daemon although its inode is passed through.
     fn must_see_writes(&self, open: &OpenInode, flags: i32) -> bool {
-        // With the backing file O_DIRECT would be its filesystem's, which writes no odd ends, and could not be switched off.
-        let any_length = flags & libc::O_DIRECT != 0;
+        // With passthrough, O_DIRECT has the alignment rules of the store's filesystem and cannot be switched off.
+        let any_length = flags & libc::O_DIRECT != 0 && !self.has_native_direct_io.load(Ordering::Relaxed);
         open.unsettled().is_some_and(|writing| any_length || !writing.is_left_to_kernel)
+            // A published value that is opened with O_RDWR may only be read, as NIXL does, and keeps passthrough.
+            || any_length && flags & libc::O_ACCMODE == libc::O_WRONLY
             // A sync publishes, and is noted in the record.
             || flags & libc::O_DSYNC != 0
             // Each write must be refused in time.
@@ -259,12 +266,12 @@ impl Fs {
             return Err(self.send_back(who));
         }
         if writes(flags) {
-            let file = self.begin_edit(who, id)?;
+            let file = self.begin_edit(who, id, flags)?;
             return self.open_edited(who, id, &file, flags, reply);
         }
         if let Some(open) = self.opens.enter_if_open(id) {
             if self.store.is_named(id) {
-                self.store.touch(id, who.opener());
+                self.store.touch(id, self.opener(who));
             } else if open.is_cancelled() || !self.may_share_nameless(who, &open) {
                 // Who has it open goes on; nobody else finds it any more. After a last close, or an unlink in `by-key`, a path may still lead here.
                 self.leave(&open);
@@ -273,7 +280,7 @@ impl Fs {
             let file = Arc::clone(&open.file);
             return self.answer(open, file, None, None, flags);
         }
-        let (file, span) = match (self.store.open_value(id, who.opener())?, self.found(who, id)) {
+        let (file, span) = match (self.store.open_value(id, self.opener(who))?, self.found(who, id)) {
             (Some(OpenValue { file, span, .. }), _) => (Arc::new(file), span),
             (None, Some(found)) => (found, None),
             (None, None) => {
@@ -293,8 +300,9 @@ impl Fs {
     }
 
     /// Begins editing the value of an inode, also where that has lost its key since its caller found it, or has it open.
-    fn begin_edit(self: &Arc<Self>, who: Caller, id: NodeId) -> Result<Arc<File>> {
-        if let Some((file, _)) = self.store.begin_edit(id)? {
+    fn begin_edit(self: &Arc<Self>, who: Caller, id: NodeId, flags: i32) -> Result<Arc<File>> {
+        let reads = flags & (libc::O_ACCMODE | libc::O_TRUNC) == libc::O_RDWR;
+        if let Some((file, _)) = self.store.begin_edit_by(id, self.opener(who), reads)? {
             return Ok(file);
         }
         let nameless = match self.found(who, id) {
@@ -338,7 +346,7 @@ impl Fs {
         flags: i32,
         reply: &OpenReply,
     ) -> Result<OpenedFile> {
-        let file = self.begin_edit(who, id)?;
+        let file = self.begin_edit(who, id, flags)?;
         if let Err(e) = os::truncate(&*file, 0) {
             self.store.end_edit(id, &file)?;
             return Err(e);

@@ -131,7 +131,7 @@ impl Fs {
         let (has_no_path, found) = (self.has_no_path(who), self.found(who, id));
         // The kernel looks once more, and not again.
         let is_back = has_no_path || self.has_found(who, id);
-        let (old, is_lost) = match (self.store.open_value(id, None)?, found) {
+        let (old, is_lost) = match (self.store.open_without_hit(id, None)?, found) {
             (Some(value), _) => (Old::from((id, value)), false),
             (None, Some(file)) => (Old { node: id, attr: os::stat(&*file)?, file, span: None }, false),
             (None, None) if has_no_path && self.nameless_file(id).is_some() => {
@@ -279,7 +279,7 @@ impl Fs {
         self.opens.spare_descriptors(who, staged.file())?;
         attributes::copy_attributes(&old.file, staged.file())?;
         staged.pinned = self.store.is_pinned(old.node);
-        staged.opener = who.opener();
+        staged.opener = self.opener(who);
         staged.overwrites = Some(old.attr.mode & 0o7777 & !mode);
         Ok((staged, (parent, name)))
     }

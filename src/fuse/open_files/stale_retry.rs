@@ -151,7 +151,7 @@ impl Fs {
         // The successor may be overtaken as well.
         for _ in tries() {
             let next = self.store.successor(id).ok_or_else(absent)?;
-            if let Some(value) = self.store.open_value(next, None)? {
+            if let Some(value) = self.store.open_without_hit(next, None)? {
                 return Ok((next, value));
             }
         }

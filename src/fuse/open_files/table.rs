@@ -304,6 +304,11 @@ impl OpenFileTable {
         PendingWrite::new(staged, parent, name, (tid, self.clients.checked_process(tid)), flags)
     }
 
+    /// The process of a thread, as it was at most a second ago.
+    pub(super) fn process_of(&self, tid: u32) -> u32 {
+        self.clients.process(tid)
+    }
+
     /// A file was opened for somebody.
     pub(in crate::fuse) fn note_opened(&self, who: Caller, handle: u64) {
         self.clients.opened(who, handle);

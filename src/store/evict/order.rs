@@ -27,7 +27,7 @@ impl Order {
 
     /// Behind which key a use places its own, and the tail of a run that goes to the cold end now. A node that a run ended with counts while `is_there` says so: its slot may have another
     /// key by now, or it may be one that searches for this key's tenant pass.
-    fn step(&mut self, step: Option<Step>, is_there: impl Fn(NodeId) -> bool) -> Placing {
+    fn step(&mut self, step: Option<Step>, is_there: &impl Fn(NodeId) -> bool) -> Placing {
         self.uses += 1;
         let Some(step) = step else { return Placing::default() };
         let Placing { after, tail } = self.runs.step(&step, self.len());
@@ -43,13 +43,48 @@ impl Order {
         size_bytes: Option<u64>,
         is_there: impl Fn(NodeId) -> bool,
     ) {
-        let step = by.map(|by| Step { by, id, size_bytes, publishes: false });
-        let Placing { after, tail } = self.step(step, is_there);
+        self.opened_in(0, id, by, size_bytes, is_there);
+    }
+
+    /// [`Order::opened`] in a store with tenants.
+    pub(in crate::store) fn opened_in(
+        &mut self,
+        tenant: u32,
+        id: NodeId,
+        by: Option<Use>,
+        size_bytes: Option<u64>,
+        is_there: impl Fn(NodeId) -> bool,
+    ) {
+        let step = by.map(|by| Step { by, tenant, id, size_bytes, publishes: false });
+        let Placing { after, tail } = self.step(step, &is_there);
         if self.policy.moves() {
             self.take_back(id.slot());
         }
         self.policy.touch(id.slot(), after.map(NodeId::slot));
+        self.place_in_queue(step, after, &is_there);
         self.end_run(tail);
+    }
+
+    /// Moves the key of a step behind the last key of its run in its queue, if `after` is in another queue. With interleaved requests,
+    /// `after` may be another request's. Returns the key that it is behind.
+    fn place_in_queue(
+        &mut self,
+        step: Option<Step>,
+        after: Option<NodeId>,
+        is_there: &impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
+        let queue_of = |id: NodeId| self.policy.heat(id.slot()).map(Heat::queue);
+        let Some((step, queue)) = step.and_then(|step| Some((step, queue_of(step.id)?))) else {
+            return after;
+        };
+        let is_beside = |id: &NodeId| is_there(*id) && queue_of(*id) == Some(queue);
+        match self.runs.entered_queue(&step, queue).filter(is_beside) {
+            Some(before) if !after.as_ref().is_some_and(is_beside) => {
+                self.policy.insert(step.id.slot(), Admission { key: 0, after: Some(before.slot()) });
+                Some(before)
+            }
+            _ => after,
+        }
     }
 
     fn end_run(&mut self, tail: Option<NodeId>) {
@@ -70,7 +105,7 @@ impl Order {
         size_bytes: Option<u64>,
         is_there: impl Fn(NodeId) -> bool,
     ) {
-        let after = self.placed(id, key, by, size_bytes, is_there);
+        let after = self.published_in(tenant, id, key, by, size_bytes, is_there);
         if self.policy.gives() {
             self.young.enter(id.slot(), tenant, after, Instant::now());
         }
@@ -85,23 +120,25 @@ impl Order {
         size_bytes: Option<u64>,
         is_there: impl Fn(NodeId) -> bool,
     ) {
-        self.placed(id, key, by, size_bytes, is_there);
+        self.published_in(0, id, key, by, size_bytes, is_there);
     }
 
-    /// Puts a key where its publication has it; behind which one.
-    fn placed(
+    /// [`Order::published`] in a store with tenants. Returns the key that it is behind.
+    pub(in crate::store) fn published_in(
         &mut self,
+        tenant: u32,
         id: NodeId,
         key: u64,
         by: Option<Use>,
         size_bytes: Option<u64>,
         is_there: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
-        let step = by.map(|by| Step { by, id, size_bytes, publishes: true });
-        let Placing { after, tail } = self.step(step, is_there);
+        let step = by.map(|by| Step { by, tenant, id, size_bytes, publishes: true });
+        let Placing { after, tail } = self.step(step, &is_there);
         self.take_back(id.slot());
         self.young.leave(id.slot());
         self.policy.insert(id.slot(), Admission { key, after: after.map(NodeId::slot) });
+        let after = self.place_in_queue(step, after, &is_there);
         self.end_run(tail);
         after
     }

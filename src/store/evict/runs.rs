@@ -1,26 +1,41 @@
 //! Which keys belong together: the runs of a client.
 //!
-//! A client of a KV cache reads the blocks of a request in order, then publishes the rest in order; each block is of use
-//! only with those before it. A run is such a row of keys, used by one opener in one directory. The opener is a thread of
-//! the client; nothing is asked about it.
+//! A client of a KV cache reads the blocks of a request in order, then publishes the rest in order. Each block is of use only with those
+//! before it. A run is such a sequence of keys of one process in one tenant, in any directories. Engines spread a request over a pool of
+//! threads, and load and store at the same time. So a process has one run of reads and one of publications. The keys of concurrent
+//! requests interleave in them, and each request still keeps its order.
 //!
-//! Where a request ends and the next begins nobody says. A run ends when its opener
-//! - uses a key again that is in the run: requests share their first blocks;
-//! - reads after it published: a request writes only behind its last hit;
-//! - used a value that is shorter than the one before: the last block of a request is seldom full;
-//! - pauses, or has come to the longest run: where runs cannot be told apart, the order is that of no runs.
+//! Clients do not mark the end of a request. A run ends when
+//! - one of its keys is read again: requests share their first blocks;
+//! - the thread that published last reads: a request writes only behind its last hit;
+//! - a value is shorter than the one before it, of the same thread and directory: the last block of a request is seldom full;
+//! - the process pauses, or the run has reached the greatest length.
 
 use std::time::Instant;
 
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashMap;
 
 use super::Slot;
 use crate::config::limits;
 use crate::store::index::node::NodeId;
 
-/// A thread of a client, by the number that the kernel gives with its requests.
+/// A thread of a client. The low 22 bits are the id of its process, and the others tell the threads of a process apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Opener(pub u32);
+
+impl Opener {
+    /// Linux has no longer process ids (`PID_MAX_LIMIT`).
+    const PROCESS_BITS: u32 = 22;
+
+    /// The thread `tid` of a process.
+    pub(crate) fn thread_of(process: u32, tid: u32) -> Opener {
+        Opener(process | tid.wrapping_sub(process) << Self::PROCESS_BITS)
+    }
+
+    fn process(self) -> u32 {
+        self.0 % (1 << Self::PROCESS_BITS)
+    }
+}
 
 /// A use of a key: by whom, in which directory, when.
 #[derive(Debug, Clone, Copy)]
@@ -37,6 +52,7 @@ pub struct Use {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Step {
     pub(super) by: Use,
+    pub(super) tenant: u32,
     pub(super) id: NodeId,
     /// The value's length, where that is known.
     pub(super) size_bytes: Option<u64>,
@@ -53,23 +69,99 @@ pub(super) struct Placing {
     pub(super) tail: Option<NodeId>,
 }
 
+#[derive(Default)]
 struct Run {
-    last: NodeId,
-    /// Behind which key `last` was placed: a temporary file is placed again when it gets its name.
-    after: Option<NodeId>,
-    size_bytes: Option<u64>,
-    published: bool,
+    /// The last step, with the last length that is known.
+    last: Option<Step>,
+    /// Each key with the one before it: a temporary file is placed again when it gets its name.
+    keys: HashMap<NodeId, Option<NodeId>>,
+    /// The last key in each queue of the policy.
+    last_in_queue: Vec<(u8, NodeId)>,
+    /// The last value was shorter than the one before it.
     ended: bool,
-    /// `last`, where it ended the run and may be a temporary file still.
-    tail: Option<NodeId>,
-    at: Instant,
-    slots: HashSet<Slot>,
 }
 
-/// The runs under way.
+impl Run {
+    fn clear(&mut self) {
+        self.keys.clear();
+        self.last_in_queue.clear();
+        (self.last, self.ended) = (None, false);
+    }
+
+    /// The last step, unless the process has paused since.
+    fn last_before(&self, now: Instant) -> Option<Step> {
+        self.last.filter(|last| now.saturating_duration_since(last.by.at) <= limits::RUN_PAUSE)
+    }
+
+    /// Adds a key behind `before`.
+    fn push(&mut self, step: &Step, before: Option<Step>) {
+        let alike = before.filter(|b| (b.by.opener, b.by.directory) == (step.by.opener, step.by.directory));
+        let size_before = alike.and_then(|before| before.size_bytes);
+        self.ended = step.size_bytes.zip(size_before).is_some_and(|(this, before)| this < before);
+        self.keys.insert(step.id, before.map(|before| before.id));
+        self.last = Some(Step { size_bytes: step.size_bytes.or(size_before), ..*step });
+    }
+}
+
+/// The runs of one process in one tenant.
+struct Client {
+    reads: Run,
+    publications: Run,
+    /// The value that ended the publications, while it may still be a temporary file.
+    tail: Option<Step>,
+    at: Instant,
+}
+
+impl Client {
+    fn step(&mut self, step: &Step, longest: usize) -> Placing {
+        let now = step.by.at;
+        self.at = now;
+        let published = self.publications.last_before(now);
+        let is_its_last = |last: &Option<Step>| last.is_some_and(|last| last.id == step.id);
+        if (step.publishes && published.is_some() || is_its_last(&published))
+            && let Some(&after) = self.publications.keys.get(&step.id)
+        {
+            // The rename of a temporary file, or a read right after the publication.
+            let tail = self.tail.take_if(|tail| step.publishes && tail.id == step.id);
+            return Placing { after, tail: tail.map(|tail| tail.id) };
+        }
+        if is_its_last(&self.reads.last_before(now)) {
+            return Placing { after: self.reads.keys.get(&step.id).copied().flatten(), tail: None };
+        }
+        let tail = self.tail.take_if(|tail| tail.by.opener == step.by.opener).map(|tail| tail.id);
+        let goes_on = |run: &Run| run.last_before(now).filter(|_| !run.ended && run.keys.len() < longest);
+        let before = if step.publishes {
+            goes_on(&self.publications).or_else(|| {
+                let is_first = published.is_none();
+                self.publications.clear();
+                goes_on(&self.reads).filter(|_| is_first)
+            })
+        } else {
+            if published.is_some_and(|last| last.by.opener == step.by.opener) {
+                self.publications.clear();
+                self.reads.clear();
+            }
+            goes_on(&self.reads).filter(|_| !self.reads.keys.contains_key(&step.id)).or_else(|| {
+                self.reads.clear();
+                None
+            })
+        };
+        self.run_of(step).push(step, before);
+        if step.publishes && self.publications.ended {
+            self.tail = Some(*step);
+        }
+        Placing { after: before.map(|before| before.id), tail }
+    }
+
+    fn run_of(&mut self, step: &Step) -> &mut Run {
+        if step.publishes { &mut self.publications } else { &mut self.reads }
+    }
+}
+
+/// The runs under way, by process and tenant.
 #[derive(Default)]
 pub(super) struct Runs {
-    runs: HashMap<(Opener, Slot), Run>,
+    runs: HashMap<(u32, u32), Client>,
 }
 
 /// The longest run among so many keys.
@@ -80,55 +172,27 @@ fn longest(resident: usize) -> usize {
 impl Runs {
     /// A use of a key, among so many in all.
     pub(super) fn step(&mut self, step: &Step, resident: usize) -> Placing {
-        let (by, id) = (step.by, step.id);
-        let Some(run) = self.runs.get_mut(&(by.opener, by.directory)) else {
-            self.begin(step);
-            return Placing::default();
-        };
-        let paused = by.at.saturating_duration_since(run.at) > limits::RUN_PAUSE;
-        run.at = by.at;
-        if run.last == id && !paused {
-            run.published |= step.publishes;
-            return Placing { after: run.after, tail: run.tail.take_if(|_| step.publishes) };
+        let of = (step.by.opener.process(), step.tenant);
+        if self.runs.len() >= limits::RUNS && !self.runs.contains_key(&of) {
+            let oldest = self.runs.iter().min_by_key(|(_, client)| client.at).map(|(of, _)| *of);
+            oldest.and_then(|of| self.runs.remove(&of));
         }
-        let tail = run.tail.take();
-        let over = paused
-            || run.ended
-            || (run.published && !step.publishes)
-            || run.slots.len() >= longest(resident)
-            || run.slots.contains(&id.slot());
-        if over {
-            run.slots.clear();
-            (run.published, run.ended, run.after) = (step.publishes, false, None);
-        } else {
-            run.after = Some(run.last);
-            run.published |= step.publishes;
-            run.ended = step.size_bytes.zip(run.size_bytes).is_some_and(|(this, before)| this < before);
-            run.tail = Some(id).filter(|_| run.ended && step.publishes);
-        }
-        run.slots.insert(id.slot());
-        run.last = id;
-        // A length that is not known is taken to be that of the value before.
-        run.size_bytes = step.size_bytes.or(run.size_bytes.filter(|_| !over));
-        Placing { after: run.after, tail }
+        let new =
+            || Client { reads: Run::default(), publications: Run::default(), tail: None, at: step.by.at };
+        self.runs.entry(of).or_insert_with(new).step(step, longest(resident))
     }
 
-    fn begin(&mut self, step: &Step) {
-        if self.runs.len() >= limits::RUNS {
-            let oldest = self.runs.iter().min_by_key(|(_, run)| run.at).map(|(at, _)| *at);
-            oldest.and_then(|at| self.runs.remove(&at));
+    /// Notes the queue that the policy has given the key of the last step. Returns the key of its run that entered that queue before.
+    pub(super) fn entered_queue(&mut self, step: &Step, queue: u8) -> Option<NodeId> {
+        let run = self.runs.get_mut(&(step.by.opener.process(), step.tenant))?.run_of(step);
+        run.last.filter(|last| last.id == step.id)?;
+        match run.last_in_queue.iter_mut().find(|(of, _)| *of == queue) {
+            Some((_, last)) => Some(std::mem::replace(last, step.id)).filter(|before| *before != step.id),
+            None => {
+                run.last_in_queue.push((queue, step.id));
+                None
+            }
         }
-        let run = Run {
-            last: step.id,
-            after: None,
-            tail: None,
-            size_bytes: step.size_bytes,
-            published: step.publishes,
-            ended: false,
-            at: step.by.at,
-            slots: HashSet::from_iter([step.id.slot()]),
-        };
-        self.runs.insert((step.by.opener, step.by.directory), run);
     }
 }
 
@@ -145,17 +209,20 @@ mod tests {
         now: Instant,
         directory: Slot,
         opener: u32,
+        tenant: u32,
     }
 
     impl ClientRun {
         fn new() -> ClientRun {
-            ClientRun { runs: Runs::default(), now: Instant::now(), directory: 1, opener: 1 }
+            ClientRun { runs: Runs::default(), now: Instant::now(), directory: 1, opener: 1, tenant: 0 }
         }
 
         /// The key before it, and the tail that is known by now.
         fn step(&mut self, key: u64, size_bytes: Option<u64>, publishes: bool) -> (Option<u64>, Option<u64>) {
             let by = Use { opener: Opener(self.opener), directory: self.directory, at: self.now };
-            let placing = self.runs.step(&Step { by, id: NodeId(key), size_bytes, publishes }, KEYS);
+            let placing = self
+                .runs
+                .step(&Step { by, tenant: self.tenant, id: NodeId(key), size_bytes, publishes }, KEYS);
             (placing.after.map(|id| id.0), placing.tail.map(|id| id.0))
         }
 
@@ -169,15 +236,29 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_one_opener_and_directory_are_a_run() {
+    fn keys_of_one_process_and_tenant_are_a_run_in_any_directory() {
         let mut client = ClientRun::new();
         assert_eq!([client.reads(10), client.reads(11), client.puts(12)], [None, Some(10), Some(11)]);
         client.opener = 2;
         assert_eq!([client.reads(20), client.puts(21)], [None, Some(20)]);
-        (client.opener, client.directory) = (1, 2);
+        (client.opener, client.tenant) = (1, 1);
         assert_eq!(client.puts(30), None);
-        client.directory = 1;
-        assert_eq!(client.puts(13), Some(12));
+        (client.tenant, client.directory) = (0, 2);
+        assert_eq!(client.step(13, Some(4), true), (Some(12), None));
+        assert_eq!(client.step(14, Some(4), true), (Some(13), None), "shorter, but in another directory");
+    }
+
+    #[test]
+    fn threads_of_a_pool_share_their_runs() {
+        let mut client = ClientRun::new();
+        let mut on = |thread, key, publishes| {
+            client.opener = Opener::thread_of(500, 500 + thread).0;
+            client.step(key, Some(9), publishes).0
+        };
+        assert_eq!([on(1, 1, true), on(2, 2, true), on(3, 3, true)], [None, Some(1), Some(2)]);
+        assert_eq!(on(2, 2, true), Some(1), "a rename keeps its place");
+        assert_eq!([on(7, 10, false), on(8, 11, false)], [None, Some(10)]);
+        assert_eq!([on(1, 4, true), on(7, 12, false)], [Some(3), Some(11)], "loads beside stores end no run");
     }
 
     #[test]

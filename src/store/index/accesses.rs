@@ -3,7 +3,6 @@
 //! A use is an open, a publication, a rename to a key's name, or an access time that somebody sets. Reads are the
 //! kernel's, and nobody hears of them.
 
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use super::{Index, Node, NodeId, NodeState};
@@ -64,16 +63,18 @@ impl Index {
     /// A linked value was opened, or marked as used.
     pub fn opened(&mut self, id: NodeId, opener: Option<Opener>, size_bytes: Option<u64>) {
         let by = self.by(id, opener);
-        let (order, is_linked) = self.order_and_links(self.at(id.slot()).tenant);
-        order.opened(id, by, size_bytes, is_linked);
+        let tenant = self.at(id.slot()).tenant;
+        let (order, is_linked) = self.order_and_links(tenant);
+        order.opened_in(tenant, id, by, size_bytes, is_linked);
     }
 
     /// A linked value has got the name that it has now.
     pub fn published(&mut self, id: NodeId, opener: Option<Opener>, size_bytes: Option<u64>) {
         if self.linked(id).is_ok_and(|node| node.dir.is_none()) {
             let (by, key) = (self.by(id, opener), self.key_hash(id.slot()));
-            let (order, is_linked) = self.order_and_links(self.at(id.slot()).tenant);
-            order.published(id, key, by, size_bytes, is_linked);
+            let tenant = self.at(id.slot()).tenant;
+            let (order, is_linked) = self.order_and_links(tenant);
+            order.published_in(tenant, id, key, by, size_bytes, is_linked);
             self.newest = Some(id);
         }
     }
@@ -100,15 +101,20 @@ impl Index {
 }
 
 impl Store {
-    /// Counts a use of a linked value.
+    /// Counts a use of a linked value, and a hit.
     pub fn touch(&self, id: NodeId, opener: Option<Opener>) {
-        let mut index = self.index.lock();
-        if index.linked(id).is_ok_and(|n| n.dir.is_none()) {
-            index.opened(id, opener, None);
-            let home = &index.tenants[index.at(id.slot()).tenant as usize].home;
-            for counters in [&self.counters, &*home.counters] {
-                counters.hits.fetch_add(1, Ordering::Relaxed);
-            }
+        if self.mark_used(id, opener) {
+            self.count_hit(id);
         }
+    }
+
+    /// Counts a use of a linked value that reads nothing; whether it is one.
+    pub(crate) fn mark_used(&self, id: NodeId, opener: Option<Opener>) -> bool {
+        let mut index = self.index.lock();
+        let is_value = index.linked(id).is_ok_and(|n| n.dir.is_none());
+        if is_value {
+            index.opened(id, opener, None);
+        }
+        is_value
     }
 }

@@ -33,8 +33,8 @@ use crate::os::{FileHandle, Timespec};
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use children::Children;
 use expiry::Deadlines;
-use node::ROOT_SLOT;
 pub use node::{Content, DirAttr, Directory, FIRST_COOKIE, NOWHERE, Node, NodeId, NodeState, ROOT, Source};
+use node::{ROOT_SLOT, Stamp};
 use open_nodes::OpenCount;
 use overwritten::Overwritten;
 use shadows::Outside;
@@ -101,6 +101,7 @@ impl Index {
             pinned: false,
             content: Content::default(),
             handle: FileHandle::default(),
+            stamp: Stamp::NONE,
             blocks: 0,
             cookie: 0,
             name: Box::default(),
@@ -287,6 +288,7 @@ impl Index {
                 pinned: false,
                 content: Content::default(),
                 handle: FileHandle::default(),
+                stamp: Stamp::NONE,
                 blocks: 0,
                 cookie: 0,
                 name: Box::default(),
@@ -307,6 +309,7 @@ impl Index {
             pinned: false,
             content: Content::default(),
             handle: FileHandle::default(),
+            stamp: Stamp::NONE,
             blocks: 0,
             cookie: 0,
             name: name.into(),

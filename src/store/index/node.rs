@@ -1,5 +1,9 @@
 //! A node of the index: a directory, a key, or a value on its way. Plain values.
 
+use std::hash::BuildHasher;
+
+use xxhash_rust::xxh3::Xxh3DefaultBuilder;
+
 use super::children::Children;
 use crate::key::RecordKind;
 use crate::os::{Attr, FileHandle, Timespec};
@@ -71,6 +75,21 @@ pub struct Content {
     pub unseen: bool,
     /// Where it is kept.
     pub source: Source,
+}
+
+/// A hash of a file's inode number, length and change time. Any change of the file or of its attributes gives another stamp.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::store) struct Stamp(u32);
+
+impl Stamp {
+    /// The stamp of a node whose file the daemon has not opened yet.
+    pub(in crate::store) const NONE: Stamp = Stamp(0);
+
+    pub(in crate::store) fn of(attr: &Attr) -> Stamp {
+        let hash =
+            Xxh3DefaultBuilder::new().hash_one((attr.ino, attr.size_bytes, attr.ctime.sec, attr.ctime.nsec));
+        Stamp((hash as u32).max(1))
+    }
 }
 
 /// A directory's own attributes, kept in memory so that creating a file writes none of them.
@@ -172,6 +191,8 @@ pub struct Node {
     pub content: Content,
     /// Of its file, where that is known.
     pub handle: FileHandle,
+    /// Its file when that was last known to be its valid record.
+    pub(in crate::store) stamp: Stamp,
     /// Allocated blocks of 512 bytes that usage counts for it.
     pub blocks: u64,
     pub(in crate::store) cookie: u64,

@@ -1,7 +1,6 @@
 //! Nodes by name: look-ups, attributes, references, symbolic links, unlink.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, RecordKind};
@@ -95,15 +94,6 @@ impl Store {
             Err(_) => return Ok(None),
         }
         Ok(Some(NodeAttr { kind: place.kind, attr, links: 1 }))
-    }
-
-    /// Counts a look-up of a key that does not exist in a directory. What the root lacks is a tenant, and no key.
-    pub fn count_miss(&self, dir: NodeId) {
-        if let Ok(tenant) = self.index.lock().tenant_of(dir) {
-            for counters in [&self.counters, &*tenant.home.counters] {
-                counters.misses.fetch_add(1, Ordering::Relaxed);
-            }
-        }
     }
 
     /// Where a linked node stands: its directory, and its name there.
@@ -262,7 +252,7 @@ impl Store {
     /// The target of a symbolic link.
     pub fn read_link(&self, id: NodeId) -> Result<Vec<u8>> {
         let link = self
-            .open_value(id, None)?
+            .open_without_hit(id, None)?
             .ok_or_else(|| Error::new(Kind::NotFound, "no such symbolic link any more"))?;
         let mut target = Vec::with_capacity(link.attr.size_bytes as usize);
         std::io::Read::read_to_end(&mut &link.file, &mut target)

@@ -251,6 +251,9 @@ impl Store {
             let shortened = self.write_record(&file, &record).and_then(|()| os::stat(&file));
             blocks = shortened.map_or(blocks, |attr| attr.blocks);
         }
+        if let Ok(attr) = os::stat(&file) {
+            self.note_valid(id, &attr);
+        }
         let synced = (|| {
             step!("rename.moved");
             if self.durable() && !follows {

@@ -8,31 +8,37 @@
 
 use std::fs::File;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use super::checksum::Summed;
 use crate::error::{Error, Kind, Result};
 use crate::os::{self, Attr};
 use crate::store::Store;
+use crate::store::evict::Opener;
 use crate::store::index::NodeId;
 use crate::store::record_file::{RecordLookup, absent};
 
 impl Store {
     /// Opens a value to edit it in place; `None` when the key is gone. Ends with [`Store::end_edit`].
     pub fn begin_edit(&self, id: NodeId) -> Result<Option<(Arc<File>, Attr)>> {
-        let begun = self.edit(id)?;
-        if begun.is_some()
-            && let Ok((home, _)) = self.place_of(id)
-        {
-            for counters in [&self.counters, &*home.counters] {
-                counters.hits.fetch_add(1, Ordering::Relaxed);
-            }
+        self.begin_edit_by(id, None, true)
+    }
+
+    /// [`Store::begin_edit`] for a client, whose descriptor may or may not read.
+    pub(crate) fn begin_edit_by(
+        &self,
+        id: NodeId,
+        opener: Option<Opener>,
+        reads: bool,
+    ) -> Result<Option<(Arc<File>, Attr)>> {
+        let begun = self.edit(id, opener)?;
+        if let Some((_, attr)) = begun.as_ref().filter(|_| reads) {
+            self.note_read_write(id, attr.mtime);
         }
         Ok(begun)
     }
 
-    /// The same by whoever opens nothing: a truncation by path, a writer from before this start.
-    pub(super) fn edit(&self, id: NodeId) -> Result<Option<(Arc<File>, Attr)>> {
+    /// Begins an edit. Also for a truncation by path, and for a writer from before this start.
+    pub(super) fn edit(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<(Arc<File>, Attr)>> {
         self.verify_first(id)?;
         self.migrate(id)?;
         let Ok((home, _)) = self.place_of(id) else { return Ok(None) };
@@ -51,7 +57,7 @@ impl Store {
                 {
                     let mut index = self.index.lock();
                     index.add_writers(id, 1)?;
-                    index.opened(id, None, None);
+                    index.opened(id, opener, None);
                 }
                 let file = Arc::new(file);
                 self.watch_edited(id, &file);
@@ -81,6 +87,7 @@ impl Store {
         file: &File,
         passed: Option<Summed>,
     ) -> Result<()> {
+        self.end_read_write(id, file);
         let ended = self.remove_editor(id, file, passed);
         // Only now does usage count all that was written.
         self.index.lock().end_grant(id);
@@ -152,12 +159,14 @@ impl Store {
             self.write_settled(file, &record)?;
         }
         self.recount(id, file)?;
+        self.note_valid(id, &os::stat(file)?);
         self.note_change(id, file)
     }
 
     /// Sets the length of a linked value that nobody has open for writing.
     pub fn truncate(&self, id: NodeId, size_bytes: u64) -> Result<()> {
-        let (file, _) = self.edit(id)?.ok_or_else(|| Error::new(Kind::NotFound, "no such key any more"))?;
+        let (file, _) =
+            self.edit(id, None)?.ok_or_else(|| Error::new(Kind::NotFound, "no such key any more"))?;
         let done = self.resize(id, &file, size_bytes, || os::truncate(&file, size_bytes));
         self.end_edit(id, &file)?;
         done

@@ -52,7 +52,7 @@ impl Store {
     pub(in crate::store) fn resume_edits(&self, interrupted: Vec<Interrupted>) -> Result<()> {
         for Interrupted { tenant, key, is_written, has_grown } in interrupted {
             let Some(id) = self.find_key(&tenant, &key)? else { continue };
-            if is_written && let Some((file, _)) = self.edit(id)? {
+            if is_written && let Some((file, _)) = self.edit(id, None)? {
                 log::warn!("{key} of tenant {tenant} is still written by a program from before this start");
                 self.watch_left(file, Some(id));
             }

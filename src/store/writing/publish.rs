@@ -416,6 +416,9 @@ impl Store {
         }
         let replaced = linked?;
         self.note_handle(staged.node, &staged.file);
+        if !still_open && let Ok(attr) = os::stat(&*staged.file) {
+            self.note_valid(staged.node, &attr);
+        }
         self.counters.publications.fetch_add(u64::from(needs.key), Ordering::Relaxed);
         self.counters.published_bytes.fetch_add(needs.bytes, Ordering::Relaxed);
         step!("publish.renamed");

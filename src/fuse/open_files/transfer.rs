@@ -1,0 +1,83 @@
+//! READ and WRITE requests: on which thread they run, and whether they use the page cache.
+//!
+//! Transfers of a descriptor with O_DIRECT wait for the disk, so they run on the pool, in parallel for different files.
+
+use std::sync::Arc;
+
+use fuser::{FileHandle, ReplyData, ReplyWrite};
+
+use crate::error::Result;
+use crate::fuse::Fs;
+use crate::fuse::caller::Caller;
+use crate::fuse::reply::{answer_data, errno};
+use crate::os::direct::{self, AlignedBuffer};
+
+/// A WRITE without its data.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::fuse) struct WriteRequest {
+    pub(in crate::fuse) who: Caller,
+    pub(in crate::fuse) fh: FileHandle,
+    pub(in crate::fuse) offset: u64,
+    /// The descriptor's current flags; 0 for pages that the kernel writes back.
+    pub(in crate::fuse) flags: i32,
+}
+
+impl WriteRequest {
+    pub(super) fn has(&self, flag: i32) -> bool {
+        self.flags & flag == flag
+    }
+
+    /// Whether any of `length` bytes bypass the page cache.
+    pub(super) fn is_direct(&self, length: usize) -> bool {
+        self.has(libc::O_DIRECT) && !direct::whole_blocks(self.offset, length).is_empty()
+    }
+}
+
+impl Fs {
+    /// READ. `flags` are the descriptor's current ones.
+    pub(in crate::fuse) fn serve_read(
+        self: &Arc<Self>,
+        fh: FileHandle,
+        offset: u64,
+        size: u32,
+        flags: i32,
+        reply: ReplyData,
+    ) {
+        if flags & libc::O_DIRECT == 0 {
+            return answer_data(reply, self.read(fh, offset, size));
+        }
+        let fs = Arc::clone(self);
+        self.workers.run(move || match fs.read_direct(fh, offset, size) {
+            Ok(data) => reply.data(&data),
+            Err(e) => reply.error(errno(&e)),
+        });
+    }
+
+    /// WRITE.
+    pub(in crate::fuse) fn serve_write(
+        self: &Arc<Self>,
+        request: WriteRequest,
+        data: &[u8],
+        reply: ReplyWrite,
+    ) {
+        if !request.is_direct(data.len()) {
+            return self.write_and_answer(request, data, reply);
+        }
+        let (fs, data) = (Arc::clone(self), AlignedBuffer::copy_of(data, request.offset));
+        self.workers.run(move || fs.write_and_answer(request, &data, reply));
+    }
+
+    fn write_and_answer(self: &Arc<Self>, request: WriteRequest, data: &[u8], reply: ReplyWrite) {
+        let answer = |written: Result<u32>| match written {
+            Ok(n) => reply.written(n),
+            Err(e) => reply.error(errno(&e)),
+        };
+        match self.write(request, data) {
+            // After a write that bypassed its cache, the kernel sends no FSYNC.
+            Ok(n) if request.has(libc::O_DSYNC) => {
+                self.fsync(request.fh, !request.has(libc::O_SYNC), move |synced| answer(synced.map(|()| n)));
+            }
+            written => answer(written),
+        }
+    }
+}

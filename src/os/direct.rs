@@ -1,0 +1,153 @@
+//! Reads and writes that bypass the page cache, at any offset and of any length.
+//!
+//! Whole blocks go through a second descriptor that has O_DIRECT. The partial blocks at the ends of a write use the page cache, and so
+//! does everything on a filesystem that refuses O_DIRECT.
+
+use std::fs::File;
+use std::io;
+use std::ops::{Deref, Range};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
+
+use parking_lot::Mutex;
+use rustix::fs::{Mode, OFlags};
+
+use super::owner::as_owner;
+
+/// Alignment of memory, offset and length. It satisfies every device with sectors of up to 4 KiB.
+const BLOCK: usize = 4096;
+/// Buffers that are kept for reuse. A new one costs a page fault for each block, which is more than the copy into it.
+const KEPT_BUFFERS: usize = 16;
+
+static SPARE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
+
+/// Bytes of a file, placed in memory so that the file's blocks start at aligned addresses.
+pub(crate) struct AlignedBuffer {
+    memory: Vec<u8>,
+    content: Range<usize>,
+}
+
+impl AlignedBuffer {
+    /// Room for the whole blocks that cover `length` bytes at `offset`.
+    fn new(offset: u64, length: usize) -> AlignedBuffer {
+        let mut memory = SPARE.lock().pop().unwrap_or_default();
+        if memory.len() < length + 3 * BLOCK {
+            memory = vec![0; length + 3 * BLOCK];
+        }
+        let start = memory.as_ptr().addr().wrapping_neg() % BLOCK + within_block(offset);
+        AlignedBuffer { memory, content: start..start + length }
+    }
+
+    /// A copy of data that will be written at `offset`.
+    pub(crate) fn copy_of(data: &[u8], offset: u64) -> AlignedBuffer {
+        let mut buffer = AlignedBuffer::new(offset, data.len());
+        buffer.memory[buffer.content.clone()].copy_from_slice(data);
+        buffer
+    }
+}
+
+impl Deref for AlignedBuffer {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.memory[self.content.clone()]
+    }
+}
+
+impl Drop for AlignedBuffer {
+    fn drop(&mut self) {
+        let mut spare = SPARE.lock();
+        if spare.len() < KEPT_BUFFERS {
+            spare.push(std::mem::take(&mut self.memory));
+        }
+    }
+}
+
+fn within_block(offset: u64) -> usize {
+    (offset % BLOCK as u64) as usize
+}
+
+/// The part of `length` bytes at `offset` that consists of whole blocks.
+pub(crate) fn whole_blocks(offset: u64, length: usize) -> Range<usize> {
+    let start = within_block(offset.wrapping_neg()).min(length);
+    start..start + (length - start) / BLOCK * BLOCK
+}
+
+/// Opens a file again with O_DIRECT; `None` where its filesystem refuses that, or no descriptor is free.
+fn reopen(file: &File, access: OFlags) -> Option<File> {
+    let (path, flags) =
+        (format!("/proc/self/fd/{}", file.as_raw_fd()), access | OFlags::DIRECT | OFlags::CLOEXEC);
+    as_owner(file, || rustix::fs::open(&path, flags, Mode::empty())).ok().map(File::from)
+}
+
+/// Whether the filesystem wants another alignment than [`BLOCK`].
+fn is_misaligned(e: &io::Error) -> bool {
+    e.raw_os_error() == Some(libc::EINVAL)
+}
+
+/// Writes all of `data`, which comes from [`AlignedBuffer::copy_of`].
+pub(crate) fn write_all_at(file: &File, data: &[u8], offset: u64) -> io::Result<()> {
+    let Some(direct) = reopen(file, OFlags::WRONLY) else { return file.write_all_at(data, offset) };
+    let Range { start, end } = whole_blocks(offset, data.len());
+    file.write_all_at(&data[..start], offset)?;
+    let rest = match direct.write_all_at(&data[start..end], offset + start as u64) {
+        Ok(()) => end,
+        Err(e) if is_misaligned(&e) => start,
+        Err(e) => return Err(e),
+    };
+    file.write_all_at(&data[rest..], offset + rest as u64)
+}
+
+/// Reads `length` bytes, or up to the end of the file.
+pub(crate) fn read_at(file: &File, offset: u64, length: usize) -> io::Result<AlignedBuffer> {
+    let (mut buffer, head) = (AlignedBuffer::new(offset, length), within_block(offset));
+    let first = buffer.content.start - head;
+    let blocks = &mut buffer.memory[first..first + (head + length).next_multiple_of(BLOCK)];
+    let mut direct = reopen(file, OFlags::RDONLY);
+    let mut filled = 0;
+    while filled < head + length {
+        match direct
+            .as_ref()
+            .unwrap_or(file)
+            .read_at(&mut blocks[filled..], offset - head as u64 + filled as u64)
+        {
+            Ok(0) => break,
+            Ok(n) => filled += n,
+            Err(e) if is_misaligned(&e) && direct.is_some() => direct = None,
+            Err(e) => return Err(e),
+        }
+    }
+    buffer.content.end = buffer.content.start + filled.saturating_sub(head).min(length);
+    Ok(buffer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::random::Random;
+
+    #[test]
+    fn whole_blocks_leave_out_the_partial_ends() {
+        assert_eq!(whole_blocks(0, 8192), 0..8192);
+        assert_eq!(whole_blocks(1, 8192), 4095..8191);
+        assert_eq!(whole_blocks(4096, 9000), 0..8192);
+        assert!(whole_blocks(1, 4096).is_empty() && whole_blocks(7, 3).is_empty());
+    }
+
+    #[test]
+    fn any_offset_and_length_reads_back() {
+        let (file, mut expected, mut random) = (tempfile::tempfile().unwrap(), Vec::new(), Random(35));
+        for round in 0..200_u8 {
+            let mut near_a_block =
+                |blocks| (random.below(blocks) * BLOCK + random.below(3)).saturating_sub(1);
+            let (at, length) = (near_a_block(8), near_a_block(4).max(1));
+            let data: Vec<u8> = (0..length).map(|n| (n % 251) as u8 ^ round).collect();
+            write_all_at(&file, &AlignedBuffer::copy_of(&data, at as u64), at as u64).unwrap();
+            expected.resize(expected.len().max(at + length), 0);
+            expected[at..at + length].copy_from_slice(&data);
+            let (at, length) = (near_a_block(14), near_a_block(4));
+            let within = at.min(expected.len())..(at + length).min(expected.len());
+            assert!(*read_at(&file, at as u64, length).unwrap() == expected[within], "round {round}");
+        }
+    }
+}
