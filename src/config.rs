@@ -292,6 +292,20 @@ pub mod limits {
     pub const RENAMED_ENTRIES: usize = 1 << 18;
     /// Records that follow a renamed directory before the rename is answered, where that is all, or in one round of the keeper.
     pub const FOLLOWERS_AT_ONCE: usize = 256;
+    /// Directories of a tenant that always get a record, however small its quota.
+    pub(crate) const RECORDED_DIRECTORIES: u64 = 128;
+    /// Empty directories that a tenant keeps under pressure: room for the fixed sets of its programs.
+    pub(crate) const KEPT_DIRECTORIES: usize = 1024;
+    /// Empty directories of one cost that a tenant keeps without pressure. It bounds their memory.
+    pub(crate) const EMPTY_DIRECTORIES: usize = 1 << 17;
+    /// Empty directories that are compared in one round, with the index locked.
+    pub(crate) const DIRECTORY_SAMPLE: usize = 8192;
+    /// How often the keeper looks for directories to reclaim.
+    pub(crate) const DIRECTORY_POLL: Duration = Duration::from_millis(250);
+    /// How long a directory stays after its last look-up.
+    pub(crate) const DIRECTORY_IDLE: Duration = Duration::from_secs(2);
+    /// How long a new directory waits for its first entry.
+    pub(crate) const NEW_DIRECTORY_IDLE: Duration = Duration::from_secs(60);
     /// Runs of clients that are followed at once.
     pub const RUNS: usize = 1024;
     /// Keys of a run, at most; and no more than this part of all keys,

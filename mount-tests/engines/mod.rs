@@ -3,6 +3,7 @@
 mod chains;
 mod cold_gets;
 mod direct_io;
+mod directories;
 mod hits;
 
 use crate::harness::Mount;

@@ -122,6 +122,8 @@ fn human(status: &Value, now_ms: u64) -> String {
     row("last error", text_of(&status["last_error"]).map(told));
     row("used", number("used_bytes").map(|used| used_of(used, number("quota_bytes"))));
     row("keys", number("keys").map(|n| n.to_string()));
+    let directories = |n| format!("{n} ({})", format_size(number("directory_bytes").unwrap_or(0)));
+    row("directories", number("directories").filter(|n| *n > 0).map(directories));
     row("staged", number("staged_bytes").map(format_size));
     row("hits", number("hits").map(|hits| hits_of(hits, number("misses").unwrap_or(0))));
     let evicted = |n| keys(n, text_of(&status["evict"])) + &reasons_of(&status["evictions"]);

@@ -202,6 +202,8 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
     m.gauge("fencefs_unlinked_bytes", help, facts.unlinked_bytes);
     m.gauge("fencefs_pinned_bytes", "Bytes out of the reach of eviction.", status.pinned_bytes);
     m.gauge("fencefs_keys", "Keys in the store.", status.keys);
+    m.gauge("fencefs_directories", "Directories below the tenants.", status.directories);
+    m.gauge("fencefs_directory_bytes", "Allocated bytes of their records.", status.directory_bytes);
     m.gauge("fencefs_passthrough", "Whether the kernel moves the bytes.", facts.passthrough);
     m.counter("fencefs_hits_total", "Values opened for reading.", load(&counters.hits));
     m.counter(
@@ -285,6 +287,8 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
     tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.ttl_seconds.unwrap_or(0)));
     let mut family = m.gauges("fencefs_tenant_keys", "Keys, by tenant.");
     tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.keys));
+    let mut family = m.gauges("fencefs_tenant_directories", "Directories, by tenant.");
+    tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.directories));
     let mut family = m.counters("fencefs_tenant_hits_total", "Values opened for reading, by tenant.");
     tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.hits));
     let mut family = m.counters("fencefs_tenant_misses_total", "Look-ups of missing keys, by tenant.");

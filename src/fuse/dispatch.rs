@@ -394,6 +394,7 @@ impl Filesystem for Dispatcher {
         let who = self.caller(req);
         let how = if flags & libc::O_EXCL == 0 { NewName::Created } else { NewName::Exclusive };
         self.note_new_name(who, parent, name.as_bytes(), how);
+        self.0.store.note_value_created(who.tid);
         // What is not there is made, whatever was there when the kernel was sent back to look.
         self.0.came_back(who);
         if self.0.gate.is_closed() {

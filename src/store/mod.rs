@@ -76,6 +76,7 @@ pub struct Store {
     /// What went wrong last beside an operation, for the status.
     errors: Mutex<errors::LastErrors>,
     undecided: hits::Undecided,
+    makers: namespace::on_demand::Makers,
     /// Counters since the store was opened.
     pub counters: counters::Counters,
     /// Dropped last: the next holder of the store's lock finds nothing open, and can unmount the disk.
@@ -125,6 +126,7 @@ impl Store {
             events: events::Events::default(),
             errors: Mutex::default(),
             undecided: hits::Undecided::default(),
+            makers: namespace::on_demand::Makers::default(),
             counters: counters::Counters::default(),
             disk,
             root,

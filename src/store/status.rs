@@ -42,6 +42,10 @@ pub struct TenantStatus {
     pub hits: u64,
     /// Look-ups of missing keys since then.
     pub misses: u64,
+    /// Directories.
+    pub directories: u64,
+    /// The part of `bytes` that their records take.
+    pub directory_bytes: u64,
 }
 
 /// Size and use of the store or of one tenant.
@@ -70,6 +74,10 @@ pub struct StoreStatus {
     pub used_bytes: u64,
     /// Values and symlinks.
     pub keys: u64,
+    /// Directories below the tenants.
+    pub directories: u64,
+    /// The part of `used_bytes` that their records take.
+    pub directory_bytes: u64,
     /// Policy.
     pub evict: &'static str,
     /// Keys evicted since the store was opened.
@@ -136,6 +144,8 @@ impl Store {
         status.tenants.retain(|t| t.name == tenant.as_str());
         status.state = status.tenants.first().map_or("ready", |t| t.state);
         (status.used_bytes, status.keys, status.quota_bytes) = self.usage(Some(tenant));
+        (status.directories, status.directory_bytes) =
+            status.tenants.first().map_or((0, 0), |t| (t.directories, t.directory_bytes));
         status.staged_bytes = self.written_bytes_of(home.number);
         status.pinned_bytes = self.index.lock().tenants[home.number as usize].pinned_bytes;
         (status.last_error, status.last_error_ms) = self.errors.lock().last(Some(tenant)).unzip();
@@ -167,6 +177,8 @@ impl Store {
                 reserve_bytes: (t.reserve_bytes > 0).then_some(t.reserve_bytes),
                 ttl_seconds: t.ttl_seconds,
                 evict: t.evict.as_str(),
+                directories: index.directories.get(&t.home.number).map_or(0, |tally| tally.count),
+                directory_bytes: index.directories.get(&t.home.number).map_or(0, |tally| tally.bytes),
                 hits: t.home.counters.hits.load(Ordering::Relaxed),
                 misses: t.home.counters.misses.load(Ordering::Relaxed),
             })
@@ -178,6 +190,8 @@ impl Store {
             quota_bytes: self.quota_bytes(),
             used_bytes: index.usage.bytes,
             keys: index.usage.keys,
+            directories: tenants.iter().map(|t| t.directories).sum(),
+            directory_bytes: tenants.iter().map(|t| t.directory_bytes).sum(),
             evict: self.settings.policy.as_str(),
             evicted_keys: 0,
             evictions_inline: 0,

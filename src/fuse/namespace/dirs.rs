@@ -39,7 +39,7 @@ impl Fs {
         let owner = owner.for_directory();
         self.store.give_way(dir, name)?;
         self.refuse_taken(dir, name)?;
-        let id = self.store.make_dir(dir, name, owner.owner)?;
+        let id = self.store.make_dir_for(who.tid, dir, name, owner.owner)?;
         step!("mkdir.unnoted");
         owner.store_dir_acl(&self.store, id)?;
         self.made(who, dir, id)

@@ -122,6 +122,7 @@ impl Index {
         self.check_sums(&mut found);
         self.check_names(&mut found);
         self.check_order(&mut found);
+        found.extend(self.check_directories());
         found.extend(self.deadlines.check(|id| self.linked(id).is_ok_and(|n| n.dir.is_none() && !n.pinned)));
         found
     }

@@ -7,6 +7,7 @@
 mod accesses;
 pub(super) mod check;
 pub mod children;
+pub(super) mod directory_tally;
 pub(super) mod expiry;
 pub(super) mod grants;
 mod hidden;
@@ -32,6 +33,7 @@ use crate::key::{Key, MAX_KEY_BYTES, RecordKind};
 use crate::os::{FileHandle, Timespec};
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use children::Children;
+use directory_tally::DirectoryTally;
 use expiry::Deadlines;
 pub use node::{Content, DirAttr, Directory, FIRST_COOKIE, NOWHERE, Node, NodeId, NodeState, ROOT, Source};
 use node::{ROOT_SLOT, Stamp};
@@ -66,6 +68,8 @@ pub struct Index {
     pub(in crate::store) held_bytes: u64,
     /// Eviction order of every linked value and symlink.
     pub order: Order,
+    /// By the number of each tenant that has directories.
+    pub(super) directories: HashMap<u32, DirectoryTally>,
     /// The keys that live for a time only.
     pub(super) deadlines: Deadlines,
     /// What an attached directory holds of all that.
@@ -126,6 +130,7 @@ impl Index {
             pinned_bytes: 0,
             held_bytes: 0,
             order,
+            directories: HashMap::new(),
             deadlines: Deadlines::default(),
             outside: Outside::default(),
             open: HashMap::new(),
@@ -350,7 +355,7 @@ impl Index {
             self.unlink_for_later(old, now)?;
         }
         let dir = self.dir_mut(parent)?;
-        let cookie = place.unwrap_or(dir.next_cookie);
+        let (cookie, was_empty) = (place.unwrap_or(dir.next_cookie), dir.children.is_empty());
         if place.is_some() {
             dir.children.insert(cookie, slot);
         } else {
@@ -367,6 +372,10 @@ impl Index {
             let n = &nodes[s as usize];
             hasher.hash_one((n.parent, &*n.name))
         });
+        self.tally_linked(slot);
+        if was_empty {
+            self.tally_emptiness(parent.slot());
+        }
         self.set_blocks(id, blocks)?;
         if !is_dir {
             self.count_keys(slot, 1);
@@ -412,6 +421,10 @@ impl Index {
         dir.children.remove(cookie);
         dir.subdirs -= u32::from(is_dir);
         dir.changes(now);
+        if dir.children.is_empty() {
+            self.tally_emptiness(parent);
+        }
+        self.tally_unlinked(slot);
         Ok(())
     }
 
@@ -549,6 +562,9 @@ impl Index {
     pub fn retain(&mut self, id: NodeId) -> Result<()> {
         let node = self.get_mut(id)?;
         node.refs = node.refs.saturating_add(1);
+        if let Some(dir) = &mut node.dir {
+            dir.is_invalidated = false;
+        }
         Ok(())
     }
 
@@ -556,6 +572,7 @@ impl Index {
     pub fn release(&mut self, id: NodeId, n: u64) {
         if let Ok(node) = self.get_mut(id) {
             node.refs = node.refs.saturating_sub(u32::try_from(n).unwrap_or(u32::MAX));
+            self.note_directory_use(id.slot());
             self.drop_if_unused(id.slot());
         }
     }
@@ -596,6 +613,7 @@ impl Index {
             self.outside.served.bytes = self.outside.served.bytes - old + new;
         }
         self.nodes[id.slot() as usize].blocks = blocks;
+        self.tally_changed(id.slot(), old);
         self.usage.bytes = self.usage.bytes - old + new;
         if pinned {
             self.pinned_bytes = self.pinned_bytes - old + new;

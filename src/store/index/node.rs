@@ -1,6 +1,7 @@
 //! A node of the index: a directory, a key, or a value on its way. Plain values.
 
 use std::hash::BuildHasher;
+use std::time::Instant;
 
 use xxhash_rust::xxh3::Xxh3DefaultBuilder;
 
@@ -142,6 +143,10 @@ pub struct Directory {
     pub dirty: bool,
     /// A removal took it: there is nothing to be seen of it, not even by whoever has it open.
     pub(in crate::store) taken: bool,
+    /// It is not reclaimed before this time, since a client may be about to create a file in it.
+    pub(super) kept_until: Option<Instant>,
+    /// The kernel was told to forget it, and has not looked it up since.
+    pub(in crate::store) is_invalidated: bool,
 }
 
 /// First cookie of a real entry; 1 and 2 stand for `.` and `..`.
@@ -159,7 +164,14 @@ impl Directory {
             recorded,
             dirty: false,
             taken: false,
+            kept_until: None,
+            is_invalidated: false,
         }
+    }
+
+    /// Whether no client has used it lately, as far as the daemon sees.
+    pub(in crate::store) fn is_idle(&self, now: Instant) -> bool {
+        self.kept_until.is_none_or(|until| until <= now)
     }
 
     /// Its entries changed.
@@ -202,7 +214,17 @@ pub struct Node {
     pub dir: Option<Box<Directory>>,
 }
 
+/// References that stand for an unknown number, held under an earlier daemon.
+pub(in crate::store) const INHERITED_REFS: u32 = u32::MAX / 2;
+
 impl Node {
+    /// Whether the kernel may have a directory in its cache. Inherited references are never given back, so an invalidation ends them.
+    pub(in crate::store) fn is_cached_directory(&self) -> bool {
+        let is_forgotten =
+            self.refs >= INHERITED_REFS / 2 && self.dir.as_ref().is_some_and(|dir| dir.is_invalidated);
+        self.is_referred_to() && !is_forgotten
+    }
+
     /// Whether anybody knows of it: then it may be remembered.
     pub(in crate::store) fn is_referred_to(&self) -> bool {
         self.refs > 0

@@ -15,7 +15,7 @@ use crate::store::Store;
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::relocation::Plan;
 use crate::store::index::{DirAttr, Directory, Index, NodeId, ROOT};
-use crate::store::record_file::{RecordPath, absent};
+use crate::store::record_file::RecordPath;
 use crate::store::writing::publish::Owner;
 
 /// What the index has of an empty directory.
@@ -24,6 +24,7 @@ struct Empty {
     name: Box<[u8]>,
     attr: DirAttr,
     blocks: u64,
+    recorded: bool,
 }
 
 impl Index {
@@ -80,6 +81,7 @@ impl Index {
             name: node.name.clone(),
             attr: dir.attr,
             blocks: node.blocks,
+            recorded: dir.recorded,
         };
         Ok((dir.children.is_empty() && dir.arrivals == 0).then_some(found))
     }
@@ -137,21 +139,34 @@ impl Store {
             return self.remove_tenant(name);
         }
         let id = self.child(parent, name).ok_or_else(|| Error::new(Kind::NotFound, "no such directory"))?;
-        let (home, place) = self.place_of(id)?;
+        let went = self.remove_dir_if(id, |index| index.child(parent, name) == Some(id))?;
+        if went { Ok(()) } else { Err(Error::new(Kind::NotFound, "no such directory any more")) }
+    }
+
+    /// Removes an empty directory if a condition holds at that moment; whether it did.
+    pub(in crate::store) fn remove_dir_if(
+        &self,
+        id: NodeId,
+        condition: impl Fn(&Index) -> bool,
+    ) -> Result<bool> {
+        let (home, _) = self.place_of(id)?;
         let _lease = home.fence.enter(home.epoch)?;
-        let (_, place, _key) = self.lock_place(id)?.ok_or_else(|| absent(&place.key))?;
+        let Some((_, place, _key)) = self.lock_place(id)? else { return Ok(false) };
         let was = {
             let mut index = self.index.lock();
-            if index.child(parent, name) != Some(id) {
-                return Err(absent(&place.key));
+            if !condition(&index) {
+                return Ok(false);
             }
             let not_empty = || Error::new(Kind::NotEmpty, format!("{} is not empty", place.key));
             let was = index.empty_dir(id)?.ok_or_else(not_empty)?;
             index.unlink(id, Timespec::now())?;
             was
         };
+        if !was.recorded {
+            return Ok(true);
+        }
         let deleted = self.delete_record(&home, &place);
-        deleted.inspect_err(|_| self.index.lock().restore_dir(&home, was)).flatten()
+        deleted.inspect_err(|_| self.index.lock().restore_dir(&home, was)).flatten().map(|()| true)
     }
 
     /// Migrates the attached values of a subtree before it is renamed: a legacy file cannot change its key.

@@ -6,6 +6,7 @@ use crate::error::{Error, Kind, Result};
 use crate::key::{Key, RecordKind};
 use crate::os::{self, Attr, Timespec};
 use crate::store::Store;
+use crate::store::index::node::INHERITED_REFS;
 use crate::store::index::{DirAttr, NodeId};
 use crate::store::record_file::{RecordPath, absent};
 use crate::store::writing::publish::Owner;
@@ -204,7 +205,7 @@ impl Store {
     pub fn retain_for_good(&self, id: NodeId) -> Result<()> {
         let mut index = self.index.lock();
         let node = index.get_mut(id)?;
-        node.refs = node.refs.saturating_add(u32::MAX / 2);
+        node.refs = node.refs.saturating_add(INHERITED_REFS);
         Ok(())
     }
 

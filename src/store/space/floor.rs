@@ -17,3 +17,8 @@ pub(super) fn free_floor(space: &FsSpace) -> u64 {
 pub(super) fn nearly_full_bytes(space: &FsSpace) -> u64 {
     (free_floor(space) / 2).min(limits::STAGED_RUSH_BYTES)
 }
+
+/// Free inodes that eviction defends.
+pub(super) fn free_inodes_floor(space: &FsSpace) -> u64 {
+    (space.total_inodes / 50).min(limits::FREE_FLOOR_INODES)
+}

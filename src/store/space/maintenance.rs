@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::floor::free_ahead;
+use super::floor::{free_ahead, free_inodes_floor};
 use super::relief::RoomFor;
 use crate::config::{format_size, limits};
 use crate::error::Result;
@@ -20,10 +20,14 @@ impl Store {
         self.tell_of_small_quota();
         let (store, bell) = (Arc::downgrade(self), Arc::clone(&self.capacity.keeper));
         let run = move || {
-            let mut pause = Duration::ZERO;
+            let (mut pause, mut directories_due) = (Duration::ZERO, Instant::now());
             while bell.wait(pause) {
                 let Some(store) = store.upgrade() else { return };
                 let next_expiry = store.keep_time();
+                if Instant::now() >= directories_due {
+                    store.reclaim_directories();
+                    directories_due = Instant::now() + limits::DIRECTORY_POLL;
+                }
                 store.keep();
                 store.settle_relocations(limits::FOLLOWERS_AT_ONCE);
                 store.disk.shards().close_when_due(Instant::now());
@@ -104,7 +108,7 @@ impl Store {
         if space.available_bytes < free_ahead(&space, self.writes.staged_bytes()) {
             self.evict_until_free(free_ahead(&space, self.written_bytes()), (RoomFor::Writing, false));
         }
-        let floor_inodes = (space.total_inodes / 50).min(limits::FREE_FLOOR_INODES);
+        let floor_inodes = free_inodes_floor(&space);
         if space.available_inodes < floor_inodes {
             self.evict_some((floor_inodes - space.available_inodes) as usize);
         }

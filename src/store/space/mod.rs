@@ -1,5 +1,6 @@
 //! Room: quota, reservations, eviction in the background, time to live.
 
+mod directories;
 mod eviction;
 mod floor;
 pub mod growth;

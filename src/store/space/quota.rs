@@ -194,6 +194,13 @@ impl Store {
             let victim = match victim {
                 Search::Found(victim) if stuck.len() < limits::STUCK_VICTIMS => victim,
                 Search::Again => continue,
+                Search::Nothing
+                    if self.reclaim_directories_for_room(
+                        (reason == Reason::TenantQuota).then_some(home.number),
+                    ) =>
+                {
+                    continue;
+                }
                 _ => {
                     return Err(match reason {
                         Reason::TenantQuota => Error::new(

@@ -62,6 +62,9 @@ impl Store {
             let home = Arc::clone(&self.index.lock().tenant_of(id)?.home);
             home.top.with(|top| set_top_attr(top, set))?
         } else {
+            if set.mode.or(set.uid).or(set.gid).is_some() {
+                self.record_subdirectories(id)?;
+            }
             let file = self.directory_record(id)?;
             // A change of owner takes the set-id bits from a file, as this record is, and leaves a directory its own.
             let changes_owner = set.uid.is_some() || set.gid.is_some();

@@ -1,0 +1,157 @@
+//! How many directories each tenant has, what they occupy, and which of them are empty.
+
+use std::cmp::Reverse;
+use std::time::{Duration, Instant};
+
+use hashbrown::HashSet;
+
+use super::node::ROOT_SLOT;
+use super::{Index, NodeId};
+use crate::config::limits;
+use crate::store::evict::Slot;
+
+/// The scarcest resource that a directory takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::store) enum Cost {
+    /// It has no record.
+    Memory,
+    /// Its record fits into an inode.
+    Inode,
+    /// Its record takes a block, which counts against the quota.
+    Block,
+}
+
+/// The directories below one tenant.
+#[derive(Debug, Default)]
+pub(in crate::store) struct DirectoryTally {
+    pub(in crate::store) count: u64,
+    /// Allocated bytes of their records.
+    pub(in crate::store) bytes: u64,
+    /// The empty ones, by [`Cost`].
+    empty: [HashSet<Slot>; 3],
+}
+
+impl DirectoryTally {
+    pub(in crate::store) fn empty(&self, cost: Cost) -> usize {
+        self.empty[cost as usize].len()
+    }
+
+    fn remove_empty(&mut self, slot: Slot) {
+        self.empty.iter_mut().for_each(|empty| _ = empty.remove(&slot));
+    }
+}
+
+/// An empty directory. Candidates sort in the order in which they are reclaimed.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::store) struct Candidate {
+    /// Directories of the widest layout go first: a program's fixed set is small beside a layout that is made on demand.
+    fan_out: Reverse<u64>,
+    changed_at: crate::os::Timespec,
+    pub(in crate::store) id: NodeId,
+}
+
+impl Index {
+    /// Whether a node is a directory below a tenant.
+    fn is_tallied(&self, slot: Slot) -> bool {
+        self.at(slot).dir.is_some() && self.at(slot).parent != ROOT_SLOT
+    }
+
+    pub(super) fn tally_linked(&mut self, slot: Slot) {
+        if self.is_tallied(slot) {
+            self.directories.entry(self.at(slot).tenant).or_default().count += 1;
+        }
+    }
+
+    pub(super) fn tally_unlinked(&mut self, slot: Slot) {
+        let tenant = self.at(slot).tenant;
+        if self.is_tallied(slot)
+            && let Some(tally) = self.directories.get_mut(&tenant)
+        {
+            tally.remove_empty(slot);
+            tally.count -= 1;
+            if tally.count == 0 {
+                self.directories.remove(&tenant);
+            }
+        }
+    }
+
+    /// Brings a linked directory up to date in the tally, which has counted `old_bytes` for it.
+    pub(super) fn tally_changed(&mut self, slot: Slot, old_bytes: u64) {
+        let node = &self.nodes[slot as usize];
+        let (Some(dir), true) = (&node.dir, self.is_tallied(slot)) else { return };
+        let Some(tally) = self.directories.get_mut(&node.tenant) else { return };
+        tally.bytes = tally.bytes - old_bytes + node.blocks * 512;
+        tally.remove_empty(slot);
+        if dir.children.is_empty() {
+            let cost = match (dir.recorded, node.blocks) {
+                (false, _) => Cost::Memory,
+                (true, 0) => Cost::Inode,
+                (true, _) => Cost::Block,
+            };
+            tally.empty[cost as usize].insert(slot);
+        }
+    }
+
+    /// Notes that a directory has got its first entry or lost its last.
+    pub(super) fn tally_emptiness(&mut self, slot: Slot) {
+        self.tally_changed(slot, self.at(slot).blocks * 512);
+        if let Some(dir) = &mut self.nodes[slot as usize].dir {
+            dir.kept_until = dir.kept_until.map(|until| until.min(Instant::now() + limits::DIRECTORY_IDLE));
+        }
+    }
+
+    /// Notes a use of a node, if it is a directory.
+    pub(in crate::store) fn note_directory_use(&mut self, slot: Slot) {
+        self.keep_directory(slot, limits::DIRECTORY_IDLE);
+    }
+
+    /// Keeps a directory that was just made for the put that follows. Its first entry ends that.
+    pub(in crate::store) fn note_new_directory(&mut self, id: NodeId) {
+        if self.dir(id).is_ok_and(|dir| dir.children.is_empty()) {
+            self.keep_directory(id.slot(), limits::NEW_DIRECTORY_IDLE);
+        }
+    }
+
+    fn keep_directory(&mut self, slot: Slot, time: Duration) {
+        if let Some(dir) = &mut self.nodes[slot as usize].dir {
+            dir.kept_until = dir.kept_until.max(Some(Instant::now() + time));
+        }
+    }
+
+    /// Up to `most` of a tenant's empty directories of one cost, unsorted. The choice is arbitrary, and stable while few change.
+    pub(in crate::store) fn empty_directories(&self, tenant: u32, cost: Cost, most: usize) -> Vec<Candidate> {
+        let slots = self.directories.get(&tenant).into_iter().flat_map(|tally| &tally.empty[cost as usize]);
+        let candidate = |&slot: &Slot| {
+            let changed_at = self.at(slot).dir.as_ref()?.attr.mtime;
+            // All directories without a record were made on demand.
+            let fan_out = Reverse(if cost == Cost::Memory { 0 } else { self.fan_out(slot) });
+            Some(Candidate { fan_out, changed_at, id: self.id_of(slot) })
+        };
+        slots.filter_map(candidate).take(most).collect()
+    }
+
+    /// How many directories the tenant would have at the depth of this one, if all levels were as wide as on the path to it.
+    fn fan_out(&self, slot: Slot) -> u64 {
+        let above = |slot: &Slot| Some(self.at(*slot).parent).filter(|parent| *parent != ROOT_SLOT);
+        let ancestors = std::iter::successors(above(&slot), above);
+        ancestors
+            .filter_map(|at| self.at(at).dir.as_ref())
+            .fold(1, |n, dir| n.saturating_mul(dir.subdirs.into()))
+    }
+
+    /// Counts the directories again; what differs from the tally, as a sentence.
+    pub(super) fn check_directories(&self) -> Option<String> {
+        let mut found = [0; 3];
+        for node in self.linked_slots().filter(|slot| self.is_tallied(*slot)).map(|slot| self.at(slot)) {
+            let is_empty = node.dir.as_ref().is_some_and(|dir| dir.children.is_empty());
+            found = [found[0] + 1, found[1] + u64::from(is_empty), found[2] + node.blocks * 512];
+        }
+        let counted = self.directories.values().fold([0; 3], |sum, tally| {
+            let empty: usize = tally.empty.iter().map(HashSet::len).sum();
+            [sum[0] + tally.count, sum[1] + empty as u64, sum[2] + tally.bytes]
+        });
+        (found != counted).then(|| {
+            format!("directories, empty ones and their bytes are {found:?}, and {counted:?} are counted")
+        })
+    }
+}

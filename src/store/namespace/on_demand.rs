@@ -1,0 +1,127 @@
+//! Directories that are made on demand, for the put that follows.
+//!
+//! vLLM makes a directory for nearly every value, and a record for each would take an inode and a block. So once a tenant has many
+//! directories, those that are made on demand are *implied*: they have no record, and after a crash they exist if a key below them does.
+//! A thread makes directories on demand if it alternates between one path of new directories and a create. A program that makes a fixed
+//! set makes one beside the other, and each gets its record.
+
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+
+use crate::config::limits;
+use crate::error::{Error, Kind, Result};
+use crate::key::RecordKind;
+use crate::store::Store;
+use crate::store::index::{Index, NodeId};
+use crate::store::record_file::RecordPath;
+use crate::store::recovery::bulk_load::implied_dir;
+use crate::store::space::hard_quota::BLOCK_BYTES;
+use crate::store::writing::publish::Owner;
+use crate::sync::Mutex;
+
+/// What a thread made last.
+#[derive(Debug, Clone, Copy)]
+enum Made {
+    Value,
+    /// A directory of a path that it began after a value.
+    Path(NodeId),
+}
+
+/// The threads whose next directory may be one on demand.
+#[derive(Default)]
+pub(in crate::store) struct Makers(Mutex<HashMap<u32, Made>>);
+
+impl Makers {
+    fn note(&self, tid: u32, made: Made) {
+        let mut threads = self.0.lock();
+        if threads.len() >= limits::THREADS_REMEMBERED {
+            threads.clear();
+        }
+        threads.insert(tid, made);
+    }
+}
+
+impl Store {
+    /// Notes that a thread creates a value.
+    pub(crate) fn note_value_created(&self, tid: u32) {
+        self.makers.note(tid, Made::Value);
+    }
+
+    /// [`Store::make_dir`] for a thread of a client.
+    pub(crate) fn make_dir_for(
+        self: &Arc<Self>,
+        tid: u32,
+        parent: NodeId,
+        name: &[u8],
+        owner: Owner,
+    ) -> Result<NodeId> {
+        let last = self.makers.0.lock().remove(&tid);
+        let is_on_demand = match last {
+            Some(Made::Path(last)) if last != parent => {
+                // No put followed, so that directory may begin a fixed set.
+                if let Err(e) = self.record_if_implied(last) {
+                    log::debug!("a directory stays without a record: {e}");
+                }
+                false
+            }
+            last => last.is_some(),
+        };
+        let is_implied = is_on_demand && self.may_imply(&self.index.lock(), parent, owner);
+        let id =
+            if is_implied { self.make_implied(parent, name)? } else { self.make_dir(parent, name, owner)? };
+        self.index.lock().note_new_directory(id);
+        if is_on_demand {
+            self.makers.note(tid, Made::Path(id));
+        }
+        Ok(id)
+    }
+
+    /// Whether the tenant has many directories, and a start would give this one the right owner and mode: those of its parent.
+    fn may_imply(&self, index: &Index, parent: NodeId, owner: Owner) -> bool {
+        let (Ok(tenant), Ok(above)) = (index.tenant_of(parent), index.dir(parent)) else { return false };
+        let quota = tenant.quota_bytes.unwrap_or(u64::MAX).min(self.quota_bytes());
+        let many =
+            (quota / 128 / BLOCK_BYTES).clamp(limits::RECORDED_DIRECTORIES, limits::KEPT_DIRECTORIES as u64);
+        index.directories.get(&tenant.home.number).is_some_and(|tally| tally.count >= many)
+            && !tenant.never_evicts()
+            && !tenant.home.relocation.is_under_way()
+            && parent != tenant.node
+            && (owner.mode & 0o7777, owner.uid, owner.gid)
+                == (above.attr.mode, above.attr.uid, above.attr.gid)
+    }
+
+    fn make_implied(&self, parent: NodeId, name: &[u8]) -> Result<NodeId> {
+        let (home, key) = {
+            let index = self.index.lock();
+            self.refuse_long_key(&index, parent, name)?;
+            (Arc::clone(&index.tenant_of(parent)?.home), index.key_in(parent, name)?)
+        };
+        let _lease = home.fence.enter(home.epoch)?;
+        let _key = self.keys.lock(&RecordPath::new(&home, key, RecordKind::Directory));
+        let mut index = self.index.lock();
+        if index.child(parent, name).is_some() {
+            return Err(Error::new(Kind::Exists, "the name is taken"));
+        }
+        let id = implied_dir(&mut index, parent, name)?;
+        let now = index.dir(id)?.attr.mtime;
+        index.dir_mut(parent)?.changes(now);
+        Ok(id)
+    }
+
+    fn record_if_implied(&self, id: NodeId) -> Result<()> {
+        let is_implied = self.index.lock().dir(id).is_ok_and(|dir| !dir.recorded);
+        if is_implied { self.directory_record(id).map(drop) } else { Ok(()) }
+    }
+
+    /// Gives the implied subdirectories a record, before the owner or mode that they would inherit after a crash is changed.
+    pub(in crate::store) fn record_subdirectories(&self, id: NodeId) -> Result<()> {
+        let subdirectories: Vec<NodeId> = {
+            let index = self.index.lock();
+            let dir = index.dir(id)?;
+            let all = dir.children.slots().filter(|slot| index.at(*slot).dir.is_some());
+            all.take(dir.subdirs as usize).map(|slot| index.id_of(slot)).collect()
+        };
+        subdirectories.into_iter().try_for_each(|id| self.record_if_implied(id))
+    }
+}

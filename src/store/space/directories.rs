@@ -1,0 +1,140 @@
+//! Reclaiming empty directories, when they press on a quota, on the disk's inodes or on memory.
+//!
+//! A client checks that a directory exists and then creates a file in it. The kernel answers the check from its cache, unseen. So a
+//! directory goes in two steps: the kernel is told to forget it, and it is removed if nobody looks it up again for a while.
+
+use std::time::Instant;
+
+use super::floor::free_inodes_floor;
+use super::hard_quota::BLOCK_BYTES;
+use crate::config::limits;
+use crate::error::Result;
+use crate::store::index::directory_tally::{Cost, DirectoryTally};
+use crate::store::index::tenant_entry::TenantEntry;
+use crate::store::index::{Index, NodeId};
+use crate::store::{Event, Store};
+
+/// What is short for one tenant.
+#[derive(Debug, Clone, Copy)]
+struct Pressure {
+    /// The quota that is nearly used up, if one is.
+    full_quota: Option<u64>,
+    lacks_inodes: bool,
+    keys: u64,
+}
+
+impl Pressure {
+    /// How many empty directories of a cost the tenant keeps.
+    fn allowance(self, cost: Cost) -> usize {
+        let blocks = |bytes: u64| (bytes / BLOCK_BYTES) as usize;
+        let allowed = match (cost, self.full_quota) {
+            (Cost::Memory, Some(_)) => limits::KEPT_DIRECTORIES.max(self.keys as usize),
+            (Cost::Inode | Cost::Block, _) if self.lacks_inodes => limits::KEPT_DIRECTORIES,
+            (Cost::Block, Some(quota)) => {
+                blocks(quota / 20).max(blocks(quota / 4).min(limits::KEPT_DIRECTORIES))
+            }
+            (Cost::Inode, _) | (_, None) => usize::MAX,
+        };
+        allowed.min(limits::EMPTY_DIRECTORIES)
+    }
+
+    /// How many are to go: an eighth more than the surplus, so that the search is not repeated for each new one.
+    fn excess(self, tally: &DirectoryTally, cost: Cost) -> usize {
+        let (empty, allowed) = (tally.empty(cost), self.allowance(cost));
+        if empty > allowed { empty - allowed + allowed / 8 } else { 0 }
+    }
+}
+
+impl Store {
+    /// One round of the keeper.
+    pub(in crate::store) fn reclaim_directories(&self) {
+        let lacks_inodes =
+            self.space().is_ok_and(|space| space.available_inodes < 2 * free_inodes_floor(&space));
+        let mut surplus = Vec::new();
+        let index = self.index.lock();
+        for (tenant, tally) in reclaimable(&index) {
+            let pressure = Pressure {
+                full_quota: self.full_quota(&index, tenant),
+                lacks_inodes,
+                keys: tenant.usage.keys,
+            };
+            let of_cost = |cost| (tenant.home.number, cost, pressure.excess(tally, cost));
+            surplus.extend(
+                [Cost::Memory, Cost::Inode, Cost::Block].map(of_cost).into_iter().filter(|(.., n)| *n > 0),
+            );
+        }
+        drop(index);
+        for (tenant, cost, count) in surplus {
+            self.reclaim(tenant, cost, count);
+        }
+    }
+
+    /// The last resort for a publication when no key can be evicted, of one tenant or of any. Whether a directory went.
+    pub(super) fn reclaim_directories_for_room(&self, only: Option<u32>) -> bool {
+        let index = self.index.lock();
+        let tenants =
+            reclaimable(&index).map(|(tenant, tally)| (tally.empty(Cost::Block), tenant.home.number));
+        let most = tenants.filter(|(_, number)| only.is_none_or(|only| only == *number)).max();
+        drop(index);
+        most.is_some_and(|(_, tenant)| self.reclaim(tenant, Cost::Block, limits::EVICTED_FOR_ROOM) > 0)
+    }
+
+    /// The tenant's quota or the store's, if it is used up to where eviction keeps it.
+    fn full_quota(&self, index: &Index, tenant: &TenantEntry) -> Option<u64> {
+        let is_full = |used: u64, quota: u64| used >= quota / 10 * 9;
+        let own = tenant.quota_bytes.filter(|quota| is_full(tenant.charged_bytes(), *quota));
+        let low = self.percent_of_quota(self.settings.quota.low_percent);
+        own.or_else(|| is_full(index.charged().bytes, low).then(|| self.quota_bytes()))
+    }
+
+    /// Takes the next step with the first `count` candidates; how many went.
+    fn reclaim(&self, tenant: u32, cost: Cost, count: usize) -> usize {
+        let mut candidates = self.index.lock().empty_directories(tenant, cost, limits::DIRECTORY_SAMPLE);
+        candidates.sort_unstable();
+        let mut reclaimed = 0;
+        for candidate in candidates.iter().take(count.min(limits::DIRECTORY_SAMPLE / 2)) {
+            match self.reclaim_if_unused(candidate.id) {
+                Ok(went) => reclaimed += usize::from(went),
+                Err(e) => log::debug!("an empty directory is not reclaimed now: {e}"),
+            }
+        }
+        reclaimed
+    }
+
+    fn reclaim_if_unused(&self, id: NodeId) -> Result<bool> {
+        let mut index = self.index.lock();
+        let node = index.linked(id)?;
+        let (parent, name, is_cached) =
+            (index.parent_of(node), node.name.clone(), node.is_cached_directory());
+        if !index.dir(id)?.is_idle(Instant::now()) {
+            return Ok(false);
+        }
+        if is_cached {
+            index.note_directory_use(id.slot());
+            index.dir_mut(id)?.is_invalidated = true;
+            drop(index);
+            self.events.send(Event::Ages { parent, name, node: id });
+            return Ok(false);
+        }
+        drop(index);
+        let is_unused = |index: &Index| {
+            index.linked(id).is_ok_and(|node| !node.is_cached_directory())
+                && index.dir(id).is_ok_and(|dir| dir.is_idle(Instant::now()))
+                && index.tenant_of(id).is_ok_and(|tenant| !tenant.never_evicts())
+        };
+        let went = self.remove_dir_if(id, is_unused)?;
+        if went {
+            self.events.gone(parent, &name, id);
+        }
+        Ok(went)
+    }
+}
+
+/// The tenants whose directories may be reclaimed.
+fn reclaimable(index: &Index) -> impl Iterator<Item = (&TenantEntry, &DirectoryTally)> {
+    let all = index
+        .directories
+        .iter()
+        .filter_map(|(number, tally)| Some((index.tenants.get(*number as usize)?, tally)));
+    all.filter(|(tenant, _)| !tenant.never_evicts() && !index.is_closed(tenant.home.number))
+}
