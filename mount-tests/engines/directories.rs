@@ -3,11 +3,15 @@
 use std::time::Duration;
 
 use super::engine;
-use crate::harness::{Builder, Mount, can_mount, wait_until};
+use crate::harness::{Builder, Mount, can_mount, each, fencefs, wait_until};
 
 const FIXED_SET: &str =
     "fixed = [f'{M}/a_fixed_set_with_a_name_that_takes_a_block/{n:02x}' for n in range(256)]
 for path in fixed: os.makedirs(path)";
+
+fn remove_all(m: &Mount, scope: &str) {
+    fencefs(["remove-all", m.mnt.to_str().unwrap(), scope]).ok();
+}
 
 fn shrinks_to(m: &Mount, most: u64) -> bool {
     wait_until(Duration::from_secs(120), || m.status_number("directories") <= most)
@@ -69,4 +73,34 @@ fn a_tenant_that_never_evicts_keeps_every_directory_through_a_crash() {
     let made = m.status_number("directories");
     m.crash();
     assert!(made > 390 && m.status_number("directories") == made, "{made}: {}", m.status());
+}
+
+#[test]
+fn a_removal_keeps_the_directories_of_a_tenant_that_asks_for_it() {
+    each(|m| {
+        let mut a = engine(m);
+        a.run("os.mkdir(R + '/b'); os.makedirs(R + '/b/d/e'); os.makedirs(M + '/d/e'); os.chmod(M + '/d', 0o750); os.chown(M + '/d/e', 7, 8)");
+        a.run("os.setxattr(M, 'user.fencefs.keep_directories', b'1'); write(M + '/d/e/k', b'old')");
+        assert_eq!(a.error("os.setxattr(M + '/d', 'user.fencefs.keep_directories', b'1')"), "EPERM");
+        assert_eq!(a.error("os.setxattr(M, 'user.fencefs.keep_directories', b'yes')"), "EINVAL");
+        let tree =
+            "str([(path[len(R):], files) for top in (M, R + '/b') for path, _, files in os.walk(top)])";
+        for scope in ["--global", "--tenant=default"] {
+            remove_all(m, scope);
+            assert_eq!(
+                a.text(tree),
+                "[('/default', []), ('/default/d', []), ('/default/d/e', []), ('/b', [])]"
+            );
+            m.crash();
+            assert_eq!(
+                a.text("str((oct(os.stat(M + '/d').st_mode), os.stat(M + '/d/e')[4:6]))"),
+                "('0o40750', (7, 8))"
+            );
+            a.run("write(M + '/d/e/k', b'new')");
+        }
+        assert_eq!(a.text("os.getxattr(M, 'user.fencefs.keep_directories')"), "1");
+        a.run("os.setxattr(M, 'user.fencefs.keep_directories', b'0')");
+        remove_all(m, "--tenant=default");
+        assert_eq!(a.text("str(os.listdir(M))"), "[]");
+    });
 }

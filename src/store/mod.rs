@@ -9,6 +9,7 @@ use std::sync::{Arc, mpsc};
 
 use crate::config::{Durability, StoreSettings};
 use crate::error::Result;
+use crate::format::layout;
 use crate::ledger::{Pending, StorageFile};
 use crate::os::{self};
 use crate::sync::Mutex;
@@ -101,7 +102,7 @@ impl Store {
         let attached = legacy::attach(&root, settings.attach.as_ref(), pending)?;
         let data = root.data()?;
         root.note_closed(false);
-        let stopped_at = os::stat(&data)?.ctime;
+        let stopped_at = root.dir.stat(layout::CHECKPOINT)?.map(|file| file.mtime).unwrap_or_default();
         let stop = recovery::checkpoint::take_mark(&data)?;
         let disk = disk::Disk::open(data)?;
         let space = disk.data().space()?;

@@ -24,7 +24,7 @@ const BRIEF_OPEN: Duration = Duration::from_micros(40);
 pub(in crate::store) struct Nearby {
     handles: Handles,
     pub(in crate::store) pace: Pace,
-    /// When `data` last changed before this start. The checkpoint or the scan vouches for records that are older.
+    /// When the checkpoint was written. It vouches for the records that have not changed since.
     stopped_at: Timespec,
 }
 

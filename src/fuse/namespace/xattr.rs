@@ -19,6 +19,7 @@ use crate::key::Epoch;
 use crate::os::acl::Acl;
 use crate::os::{self, XattrMode};
 use crate::store::removal::fence::Lease;
+use crate::store::removal::kept_directories::KEEP_DIRECTORIES;
 use crate::store::writing::attributes;
 use crate::store::{NodeId, Owner, ROOT, SetAttr, Staged, Store};
 
@@ -113,11 +114,12 @@ impl Fs {
         })
     }
 
-    /// The file that holds the attributes of a node's key, for this caller; `None` for the root and tenant directories.
+    /// The file that holds the attributes of a node's key, for this caller; `None` for a directory without a record.
     fn attributes(&self, who: Caller, id: NodeId) -> Result<Option<Arc<File>>> {
         let id = self.key_of(who, id);
         match self.own_file(who, id) {
             Some(file) => Ok(Some(file)),
+            None if self.store.is_implied(id) => Ok(None),
             None => Ok(self.store.attribute_file(id)?.map(Arc::new)),
         }
     }
@@ -212,6 +214,9 @@ impl Fs {
             ACL_ACCESS if self.store.has_acls() => KEPT_ACCESS,
             ACL_DEFAULT if self.store.has_acls() => KEPT_DEFAULT,
             TTL => return self.own_ttl(who, id),
+            KEEP_DIRECTORIES if self.store.is_tenant_dir(id) => {
+                return Ok(u8::from(self.store.keeps_directories(id)?).to_string().into_bytes());
+            }
             _ if is_ours(name) => return self.told(id, name),
             _ if name.starts_with("user.") => name,
             _ => return Err(unset()),
@@ -286,7 +291,8 @@ impl Fs {
         };
         match name {
             ACL_ACCESS | ACL_DEFAULT => self.set_acl(who, id, name, value),
-            "user.fencefs.pin" => self.set_pin(who, id, value),
+            "user.fencefs.pin" => self.set_pin(who, id, parse_switch(name, value)?),
+            KEEP_DIRECTORIES => self.store.set_keeps_directories(id, parse_switch(name, value)?),
             TTL => self.set_ttl(who, id, parse_ttl(value)?).map(drop),
             "user.fencefs.epoch" => self.expect_epoch(who, id, value),
             _ if is_ours(name) => Err(not_ours_to_set()),
@@ -298,12 +304,7 @@ impl Fs {
         }
     }
 
-    fn set_pin(&self, who: Caller, id: NodeId, value: &[u8]) -> Result<()> {
-        let pinned = match value {
-            b"1" => true,
-            b"0" => false,
-            _ => return Err(Error::new(Kind::Invalid, "user.fencefs.pin is 0 or 1")),
-        };
+    fn set_pin(&self, who: Caller, id: NodeId, pinned: bool) -> Result<()> {
         match self.before_publication(who, id, |staged| staged.pinned = pinned) {
             Ok(()) => Ok(()),
             Err(id) => {
@@ -475,6 +476,14 @@ fn read_acl(file: &File, name: &str) -> Result<Option<Acl>> {
 }
 
 /// Seconds; 0 is none.
+fn parse_switch(name: &str, value: &[u8]) -> Result<bool> {
+    match value {
+        b"1" => Ok(true),
+        b"0" => Ok(false),
+        _ => Err(Error::new(Kind::Invalid, format!("{name} is 0 or 1"))),
+    }
+}
+
 fn parse_ttl(value: &[u8]) -> Result<Option<u64>> {
     let invalid = || Error::new(Kind::Invalid, "user.fencefs.ttl is a decimal number of seconds");
     let seconds = crate::store::space::ttl::parse_own(value).ok_or_else(invalid)?;

@@ -251,7 +251,7 @@ mod tests {
     #[test]
     fn threads_of_a_pool_share_their_runs() {
         let mut client = ClientRun::new();
-        let mut on = |thread, key, publishes| {
+        let mut on = |thread: u32, key, publishes| {
             client.opener = Opener::thread_of(500, 500 + thread).0;
             client.step(key, Some(9), publishes).0
         };

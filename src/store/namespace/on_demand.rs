@@ -109,9 +109,13 @@ impl Store {
         Ok(id)
     }
 
+    /// Whether a node is a directory without a record.
+    pub(crate) fn is_implied(&self, id: NodeId) -> bool {
+        self.index.lock().dir(id).is_ok_and(|dir| !dir.recorded)
+    }
+
     fn record_if_implied(&self, id: NodeId) -> Result<()> {
-        let is_implied = self.index.lock().dir(id).is_ok_and(|dir| !dir.recorded);
-        if is_implied { self.directory_record(id).map(drop) } else { Ok(()) }
+        if self.is_implied(id) { self.directory_record(id).map(drop) } else { Ok(()) }
     }
 
     /// Gives the implied subdirectories a record, before the owner or mode that they would inherit after a crash is changed.

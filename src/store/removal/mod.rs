@@ -3,6 +3,7 @@
 pub(super) mod evidence;
 mod evidence_file;
 pub mod fence;
+pub(crate) mod kept_directories;
 mod look_through;
 pub mod ownership;
 pub mod remove;
@@ -21,6 +22,7 @@ pub(super) struct Removing {
     scopes: Mutex<remove::Scopes>,
     /// What is known of the epoch directories that removals are taking.
     evidence: Mutex<HashMap<(Tenant, Epoch), Arc<evidence::Evidence>>>,
+    kept_directories: Mutex<kept_directories::KeptDirectories>,
     look_through: Chore,
 }
 
@@ -30,6 +32,7 @@ impl Removing {
         Removing {
             scopes: Mutex::new(remove::Scopes::new(pending)),
             evidence: Mutex::default(),
+            kept_directories: Mutex::default(),
             look_through: Chore::new("fencefs-look"),
         }
     }

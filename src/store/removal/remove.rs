@@ -317,6 +317,7 @@ impl Store {
     fn hide_names(&self, homes: &[Arc<TenantEpoch>], generation: Generation) {
         let older: Vec<_> = older(homes, generation).collect();
         let Some(first) = older.first() else { return };
+        older.iter().for_each(|home| self.remember_directories(home));
         let mut known = Vec::new();
         let directories =
             older.iter().map(|home| (self.hide(home, &mut known), home.tenant.clone())).collect();
@@ -429,12 +430,13 @@ impl Store {
     pub fn open_scope(&self, scope: &Scope, generation: Generation) -> Result<()> {
         step!("removal.open");
         let trash: HashSet<Tenant> = self.list_trash()?.into_iter().map(|trashed| trashed.tenant).collect();
-        let _names = self.tenant_changes.lock();
+        let names = self.tenant_changes.lock();
         let mut scopes = self.removing.scopes();
         // A global removal is done with what earlier requests of its tenants were about.
         let opens =
             |other: &Scope, state: &ScopeState| scope.includes(other) && state.generation <= generation;
         scopes.closed.retain(|other, state| !opens(other, state));
+        let mut kept = Vec::new();
         for home in self.homes_in(scope) {
             if scopes.epoch_of(&home.tenant).is_none() {
                 // Once more: an attempt that failed between the marker and its counters did not come to it.
@@ -445,14 +447,16 @@ impl Store {
                     false => index.forget_hidden(home.number),
                 }
                 drop(index);
+                kept.extend(self.link_kept(&home));
                 home.fence.open(home.epoch);
             } else {
                 home.fence.advance(generation.into());
             }
         }
-        drop(scopes);
+        drop((scopes, names));
         self.end_removal_errors(scope);
         self.events.send(Event::Opened);
+        self.record_kept(kept);
         Ok(())
     }
 

@@ -164,7 +164,9 @@ impl Store {
 
     /// Whether an entry that was not found is not there, rather than over its time: then whoever makes it tells of it.
     pub fn is_absent(&self, parent: NodeId, name: &[u8]) -> bool {
-        !self.ttls.is_used() || self.child(parent, name).is_none()
+        // The end of a removal may bring a directory back.
+        let is_closed = self.home_of(parent).is_ok_and(|home| home.fence.closed_towards().is_some());
+        !is_closed && (!self.ttls.is_used() || self.child(parent, name).is_none())
     }
 
     /// A key whose time is over gives way to what is made under its name.
