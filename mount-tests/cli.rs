@@ -362,3 +362,37 @@ fn who_asks_for_a_removal_waits_as_long_as_he_said() {
         on_disk(m, "256M", "", mount, script);
     });
 }
+
+#[test]
+fn pins_are_listed_and_a_tenants_directory_names_the_tenant() {
+    if !can_mount() {
+        return;
+    }
+    let m = Builder::new().size("64M").mount();
+    m.shell(&format!(
+        r#"set -e; F={BINARY}; mkdir -p $M/d/e $R/other; for k in $M/a $M/d/b $M/d/e/c $R/other/k; do echo x > $k; done
+           $F pin $M/a $M/d/e/c; [ "$($F pin --list $R | sort | xargs)" = "$M/a $M/d/e/c" ]
+           [ "$($F pin --list $M/d/b $R/other $M/a)" = $M/a ]; $F pin --list $W 2> $W/said && exit 1; grep -q 'not on a fencefs' $W/said
+           $F quota $M 1T 2> $W/said; grep -q "store's quota is 64 MiB" $W/said; [ -z "$($F quota $R --tenant default 1M 2>&1 >/dev/null)" ]
+           $F remove-all $R || [ $? = 2 ]; [ -e $M/a ]
+           $F remove-all $M; [ -z "$(ls $M)" ]; [ -e $R/other/k ]"#
+    ))
+    .ok();
+}
+
+#[test]
+fn the_mount_helper_mounts_in_another_namespace() {
+    if !can_mount() {
+        return;
+    }
+    let m = Builder::new().prepare();
+    m.shell(&format!(
+        r#"set -e; ln -s {BINARY} $W/mount.fencefs
+           exec 3< <(exec unshare --mount --propagation private sh -c 'echo $$; exec sleep 600'); read other <&3; trap "kill $other" EXIT
+           $W/mount.fencefs $S $R -s -N /proc/$other/ns/mnt -o bogus,size=10M
+           grep -c " $R " /proc/$other/mountinfo /proc/self/mountinfo > $W/counts || true
+           nsenter --mount --target $other {BINARY} umount $R
+           [ "$(cut -d: -f2 $W/counts | xargs)" = '1 0' ]"#
+    ))
+    .ok();
+}

@@ -94,7 +94,7 @@ print('\\n'.join(main['args'][1:-2]))
     }
 }
 
-/// Runs `status --watch` in a terminal of the script's own, sends it Ctrl-C, and prints what it drew.
+/// Runs `status --watch` in a terminal of the script's own, sends it a key, and prints what it drew.
 const IN_A_TERMINAL: &str = r#"
 import fcntl, os, pty, select, signal, struct, sys, termios
 pid, fd = pty.fork()
@@ -113,7 +113,7 @@ fcntl.ioctl(fd, termios.TIOCSWINSZ, struct.pack('HHHH', 10, 12, 0, 0))
 seen = b''
 # Twelve columns of it.
 until(b'Ctrl-C ends \x1b')
-os.write(fd, b'\x03')
+os.write(fd, sys.argv[3].encode())
 until(b'\x1b[?1049l')
 print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
 "#;
@@ -124,8 +124,14 @@ fn the_view_of_a_terminal_follows_its_size_and_gives_it_back() {
         return;
     }
     let m = Builder::new().mount();
-    let script =
-        Command::new(python3()).args(["-c", IN_A_TERMINAL, BINARY]).arg(&m.mnt).env("LC_ALL", "C").output();
-    let told = script.unwrap();
-    assert_eq!(String::from_utf8_lossy(&told.stdout), "0\n", "{}", String::from_utf8_lossy(&told.stderr));
+    for key in ["\x03", "q"] {
+        let script = Command::new(python3())
+            .args(["-c", IN_A_TERMINAL, BINARY])
+            .arg(&m.mnt)
+            .arg(key)
+            .env("LC_ALL", "C")
+            .output();
+        let told = script.unwrap();
+        assert_eq!(String::from_utf8_lossy(&told.stdout), "0\n", "{}", String::from_utf8_lossy(&told.stderr));
+    }
 }

@@ -484,11 +484,11 @@ fn a_daemon_killed_in_the_kernels_arms_is_followed() {
 }
 
 /// A service manager's end of the socket.
-struct Manager(UnixDatagram);
+pub(super) struct Manager(pub(super) UnixDatagram);
 
 impl Manager {
     #[track_caller]
-    fn next(&self) -> String {
+    pub(super) fn next(&self) -> String {
         let mut bytes = [0; 4096];
         let length = self.0.recv(&mut bytes).unwrap();
         String::from_utf8(bytes[..length].to_vec()).unwrap()
@@ -496,7 +496,7 @@ impl Manager {
 
     /// The next message with this line. What comes before it is progress.
     #[track_caller]
-    fn wait_for(&self, line: &str) -> String {
+    pub(super) fn wait_for(&self, line: &str) -> String {
         loop {
             let message = self.next();
             if message.lines().any(|l| l == line) {

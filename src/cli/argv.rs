@@ -1,7 +1,7 @@
 //! The ways in which mount(8) calls a filesystem's program, turned into `fencefs mount`.
 //!
 //! An fstab line of type `fuse.fencefs` makes mount.fuse3 run `fencefs STORE MOUNTPOINT -o OPT,OPT`; one of type
-//! `fencefs` makes mount(8) run `mount.fencefs STORE MOUNTPOINT [-sfnv] -o OPT,OPT` where such a link exists, as it runs
+//! `fencefs` makes mount(8) run `mount.fencefs STORE MOUNTPOINT [-sfnv] [-N NAMESPACE] -o OPT,OPT` where such a link exists, as it runs
 //! `mount.fuse.fencefs` for the first type where there is that link.
 
 use std::ffi::OsString;
@@ -24,9 +24,12 @@ pub(super) fn normalise(mut argv: Vec<OsString>) -> Argv {
         .and_then(|a| Path::new(a).file_name())
         .is_some_and(|name| name.as_bytes().starts_with(b"mount."));
     if helper {
-        let dry_run = argv.iter().skip(1).any(|a| is_flag_of_mount(a) && a.as_bytes().contains(&b'f'));
-        if dry_run {
+        let has = |flag| argv.iter().skip(1).any(|a| is_flag_of_mount(a) && a.as_bytes().contains(&flag));
+        if has(b'f') {
             return Argv::Nothing;
+        }
+        if has(b's') {
+            argv.extend(["-o".into(), "sloppy".into()]);
         }
         argv.retain(|a| !is_flag_of_mount(a));
         argv.insert(1, "mount".into());
@@ -79,7 +82,7 @@ mod tests {
             run(&["fencefs", "mount", "/s", "/m", "-o", "rw"])
         );
         let helper = normalised(&["/sbin/mount.fencefs", "/s", "/m", "-sv", "-o", "rw"]);
-        assert_eq!(helper, run(&["/sbin/mount.fencefs", "mount", "/s", "/m", "-o", "rw"]));
+        assert_eq!(helper, run(&["/sbin/mount.fencefs", "mount", "/s", "/m", "-o", "rw", "-o", "sloppy"]));
         assert_eq!(normalised(&["mount.fencefs", "/s", "/m", "-f"]), Argv::Nothing);
     }
 

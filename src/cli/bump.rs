@@ -12,13 +12,13 @@ use crate::config::{Coordinator, CoordinatorWords};
 use crate::control::removals::bump_at;
 use crate::error::{Error, Kind, Result};
 
-/// Have the ledger of a fleet count as it is, after it was restored from an older backup
+/// Accept a fleet's ledger in etcd as valid after it was restored from an older backup
 #[derive(Debug, Args)]
 pub(super) struct BumpArgs {
-    /// The ledger: etcd://HOST:PORT[,HOST:PORT...]/PREFIX
+    /// Where the ledger is: etcd://HOST:PORT[,HOST:PORT...]/PREFIX
     #[arg(long, value_parser = WordsParser, value_name = "WHO", required_unless_present = "coordinator_file")]
     coordinator: Option<CoordinatorWords>,
-    /// File with lines coordinator=, ca=, cert=, key=, user= and password=, as for mount
+    /// Read the coordinator's settings from a file, as for mount
     #[arg(long, value_name = "FILE")]
     coordinator_file: Option<PathBuf>,
     /// Print one JSON object
@@ -32,7 +32,7 @@ pub(super) fn run(args: &BumpArgs) -> Result<ExitCode> {
     let Coordinator::Etcd(settings) = coordinator::read(words, args.coordinator_file.as_deref())? else {
         return Err(Error::new(
             Kind::Invalid,
-            "only the ledger of a fleet can go backwards: name one in etcd",
+            "bump applies only to a fleet's ledger: give an etcd:// coordinator",
         ));
     };
     let (from, to) = bump_at(&settings)?;
@@ -41,8 +41,8 @@ pub(super) fn run(args: &BumpArgs) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     print(format!(
-        "the ledger counts as it is, up to generation {from}; it goes on after {to}\nstart the daemons again that refused \
-         it, and ask again for the removals that it has lost\n"
+        "the ledger is accepted up to generation {from}; new requests are numbered above {to}\nrestart the daemons that \
+         refused it, and repeat the removals that were made after the backup\n"
     ))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -9,17 +9,17 @@ use serde_json::Value;
 use super::control_client::{ControlClient, Reply};
 use super::patience::ANSWER_WAIT;
 use super::print;
-use super::table::text_of;
+use super::table::{counted, text_of};
 use crate::config::{self, format_size};
-use crate::error::Result;
+use crate::error::{Error, Kind, Result};
 
-/// Evict keys until no more than a share of the quota is used
+/// Evict keys until usage is at most PERCENT of the quota
 #[derive(Debug, Args)]
 pub(super) struct EvictArgs {
     /// Where the filesystem is mounted
     #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
-    /// What may stay, in percent of the quota: 50 or 50%; 0 evicts every key
+    /// Target usage, such as 50 or 50%; 0 evicts every key that can be evicted
     #[arg(value_name = "PERCENT", value_parser = share)]
     to: u8,
     /// Print one JSON object
@@ -31,7 +31,9 @@ fn share(text: &str) -> Result<u8> {
     if matches!(config::typed(text), "0" | "0%") {
         Ok(0)
     } else {
-        config::parse_percent(text).map_err(|e| e.context("neither 0 nor a share of the quota"))
+        config::parse_percent(text).map_err(|_| {
+            Error::new(Kind::Invalid, "give a percentage of the quota from 0 to 100, such as 50%")
+        })
     }
 }
 
@@ -51,7 +53,7 @@ fn human(reply: &Reply) -> String {
     let number = |name| reply.get(name).and_then(Value::as_u64).unwrap_or(0);
     let (used, quota) = (format_size(number("used_bytes")), format_size(number("quota_bytes")));
     let note = reply.get("note").and_then(text_of).map_or(String::new(), |note| format!(" ({note})"));
-    format!("{} keys evicted: {used} of {quota} is used{note}\n", number("evicted"))
+    format!("{} evicted: {used} of {quota} is used{note}\n", counted(number("evicted"), "key"))
 }
 
 #[cfg(test)]

@@ -17,16 +17,16 @@ use crate::error::Result;
 /// How long the daemon may take to find out whether that of the storage runs.
 const ABSENCE_WAIT: Duration = Duration::from_secs(40);
 
-/// Retire a storage identity for good: no removal waits for it any more
+/// Permanently drop a lost host's store from the fleet, so that removals stop waiting for it
 #[derive(Debug, Args)]
 pub(super) struct ForgetArgs {
-    /// A mount, or a store that is not mounted
+    /// Any other mount of the fleet, or a store that is not mounted
     #[arg(value_name = "STORE-OR-MOUNTPOINT")]
     place: PathBuf,
-    /// The identity, as `fencefs requests` shows it
+    /// The storage ID to drop, as `fencefs requests` shows it
     #[arg(long, value_name = "ID")]
     storage: Uuid,
-    /// Also if its daemon runs: it goes on serving what later removals are told to have removed
+    /// Drop it even if its daemon is running; that daemon then keeps serving keys that later removals report as removed
     #[arg(long)]
     force: bool,
 }

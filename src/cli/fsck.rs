@@ -16,17 +16,17 @@ use crate::store::recovery::fsck::{FsckFinding, FsckIssue, FsckOptions, FsckSumm
 /// Every error that was found was repaired.
 const REPAIRED: u8 = 4;
 
-/// Check a store that is not mounted: metadata, removals, leftovers, and contents where they have a checksum
+/// Check a store that is not mounted, and optionally repair it
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct FsckArgs {
     /// Directory that holds the store
     #[arg(value_name = "STORE")]
     store: PathBuf,
-    /// Clear leftovers away, set invalid records aside; safe to interrupt at any moment
+    /// Delete leftover files and quarantine invalid records; safe to interrupt
     #[arg(long)]
     repair: bool,
-    /// Read every value that has a checksum, and compare
+    /// Also read every value that has a checksum, and verify it
     #[arg(long)]
     verify_data: bool,
     /// Print one JSON object
@@ -35,8 +35,8 @@ pub(super) struct FsckArgs {
 }
 
 const AFTER_HELP: &str = "\
-Exit status: 0 without errors, 1 with errors that are left, 4 where all were repaired.
-Warnings (strangers, what was set aside earlier) are nobody's to repair and no errors.";
+Exit status: 0 if there are no errors, 1 if errors remain, 4 if all errors were repaired.
+Warnings, such as foreign files or records quarantined earlier, need no repair and do not change the status.";
 
 /// Checks, and says what was found.
 pub(super) fn run(args: &FsckArgs) -> Result<ExitCode> {

@@ -22,30 +22,30 @@ use crate::store::legacy::{TenantMap, TenantRule, Tree};
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct ImportArgs {
-    /// Directory that holds the store; it is created where it is missing
+    /// Directory that holds the store; created if missing
     #[arg(value_name = "STORE")]
     store: PathBuf,
-    /// The directory that Mooncake stores in; it is only read
+    /// Mooncake's storage directory; it is only read
     #[arg(long, value_name = "DIR")]
     from: PathBuf,
-    /// The directory in DIR that holds the records: Mooncake's fsdir
+    /// Name of Mooncake's data directory inside DIR (its fsdir)
     #[arg(long, value_name = "NAME", default_value = FSDIR)]
     fsdir: PathBuf,
-    /// Give the keys of Mooncake's tenant OLD to the tenant NEW; for names that are not allowed here
+    /// Import Mooncake's tenant OLD as NEW; needed for a name that fencefs does not allow
     #[arg(long, value_name = "OLD=NEW", value_parser = OsStringValueParser::new().try_map(TenantRule::try_from))]
     map_tenant: Vec<TenantRule>,
-    /// Where the store has another content for a key, take DIR's
+    /// Overwrite keys that the store already has with different content
     #[arg(long)]
     replace: bool,
     #[command(flatten)]
     quota: QuotaArgs,
-    /// Keep a checksum of the content with each record
+    /// Store a checksum with each value
     #[arg(long, value_name = "WHEN", value_parser = named(&Checksum::NAMES), ignore_case = true, default_value = "off")]
     checksum: Checksum,
-    /// Who keeps the removal requests, of a store that takes part in a fleet: as for mount
+    /// The coordinator of a store that is in a fleet, as for mount
     #[arg(long, value_parser = WordsParser, value_name = "WHO")]
     coordinator: Option<CoordinatorWords>,
-    /// A file that says more of it, as for mount
+    /// Read the coordinator's settings from a file, as for mount
     #[arg(long, value_name = "FILE")]
     coordinator_file: Option<PathBuf>,
     /// Print one JSON object
@@ -54,13 +54,13 @@ pub(super) struct ImportArgs {
 }
 
 const AFTER_HELP: &str = "\
-Nothing is evicted to make room. An import that was interrupted is run again: what is there is compared, not copied.
-Exit status: 0 when the store has every value of DIR, 1 when one is left, or nothing could be done.";
+Nothing is evicted to make room. If an import is interrupted, run it again: it skips the values that it has copied.
+Exit status: 0 if the store has every value of DIR, otherwise 1.";
 
 impl ImportArgs {
     /// Refuses values that are right alone and wrong together.
     pub(super) fn check(&self) -> Result<()> {
-        self.quota.quota()?;
+        self.quota.quota(&self.store)?;
         self.tenants().map(drop)
     }
 
@@ -69,7 +69,7 @@ impl ImportArgs {
     }
 
     fn settings(&self) -> Result<StoreSettings> {
-        let quota = self.quota.quota()?;
+        let quota = self.quota.quota(&self.store)?;
         Ok(StoreSettings { quota, checksum: self.checksum, evicts: false, ..StoreSettings::default() })
     }
 }

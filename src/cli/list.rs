@@ -9,10 +9,10 @@ use super::mountinfo::{self, MountEntry};
 use super::print;
 use crate::error::Result;
 
-/// List the mounts of fencefs on this machine, each with its store
+/// List this machine's fencefs mounts and their stores
 #[derive(Debug, Args)]
 pub(super) struct ListArgs {
-    /// Print one JSON object a mount
+    /// Print one JSON object per mount
     #[arg(long)]
     pub(super) json: bool,
 }

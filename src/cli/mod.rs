@@ -46,7 +46,7 @@ mod table;
 mod umount;
 mod watch;
 
-/// A filesystem for KV-cache tiers: whole values, quota eviction, and clears that are acknowledged.
+/// A filesystem for the KV caches of LLM engines: atomic values, eviction within a quota, and confirmed removals.
 #[derive(Debug, Parser)]
 #[command(
     name = "fencefs",
@@ -132,7 +132,12 @@ struct Parsed {
 /// Parses twice where `-o` is given: first to find it, then with its options spelled out before the others.
 fn parse(argv: Vec<OsString>) -> Result<Parsed, clap::Error> {
     let mut root = Cli::command();
-    let mut matches = root.try_get_matches_from_mut(&argv)?;
+    let mut matches = match root.try_get_matches_from_mut(&argv) {
+        Err(e) if argv.get(1).is_some_and(|command| command == "mount") => {
+            return Err(mount::options::advise(&mut root, e));
+        }
+        matches => matches?,
+    };
     let (mut kernel_options, mut remount) = (Vec::new(), false);
     if let Some(("mount", mount)) = matches.subcommand() {
         let expanded = mount::options::expand(&mut root, mount::options::given(mount))?;
@@ -203,6 +208,7 @@ fn carry_out(parsed: Parsed) -> Result<ExitCode> {
         Command::Quota(args) => quota::run(&args),
         Command::Evict(args) => evict::run(&args),
         Command::Prefetch(args) => prefetch::run(&args),
+        Command::Pin(args) if args.list => pin::list(&args.files),
         Command::Pin(args) => pin::run(&args.files, true),
         Command::Unpin(args) => pin::run(&args.files, false),
         Command::Path(args) => path::run(&args),
@@ -294,7 +300,10 @@ mod tests {
             &["quota", "/m", "lots"],
             &["evict", "/m"],
             &["evict", "/m", "101"],
-            &["remove-all", "/m"],
+            &["mount", "/s", "/m", "--size", "0%"],
+            &["mount", "/s", "/m", "--min-free", "100%"],
+            &["mount", "/s", "/m", "--take-over"],
+            &["mount", "/s", "/m", "--supervise", "--watchdog", "0"],
             &["remove-all", "/m", "--global", "--tenant", "a"],
             &["remove-all", "/m", "--global", "--logical"],
             &["remove-all", "/m", "--tenant", "../a"],
@@ -329,6 +338,23 @@ mod tests {
         for line in [&["mount", "/s", "/m", "--read-only"][..], &["mount", "/s", "/m", "-o", "read_only"]] {
             assert_eq!(mount_args(line).mount_settings(false).kernel_options, ["ro"]);
         }
+    }
+
+    #[test]
+    fn options_of_other_programs_are_answered_with_ours() {
+        for (option, advice) in
+            [("--quota", "--size"), ("--cache-size=1G", "--size"), ("--ttl", "fencefs quota")]
+        {
+            let error = parsed(&["mount", "/s", "/m", option, "1G"]).err().unwrap();
+            assert!(error.exit_code() == 2 && error.to_string().contains(advice), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_sloppy_mount_skips_only_unknown_options() {
+        let args = mount_args(&["mount", "/s", "/m", "-o", "bogus,size=1G", "-o", "sloppy"]);
+        assert_eq!(args.store_settings().unwrap().quota.size_bytes, Some(1 << 30));
+        assert!(parsed(&["mount", "/s", "/m", "-o", "size=lots,sloppy"]).is_err());
     }
 
     #[test]

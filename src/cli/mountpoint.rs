@@ -56,6 +56,7 @@ pub(super) fn prepare(store: &Path, mountpoint: &Path) -> Result<MountPaths> {
         require_directory(&what, &mountpoint)?;
     }
     let store = resolve_new(store)?;
+    refuse_a_list(&store)?;
     let mounts = mountinfo::read()?;
     let live = mountinfo::topmost(&mounts, &mountpoint).filter(|m| m.is_fencefs() && replaced.is_none());
     if let Some(mount) = live {
@@ -71,11 +72,24 @@ pub(super) fn prepare(store: &Path, mountpoint: &Path) -> Result<MountPaths> {
     Ok(MountPaths { store, mountpoint, replaced })
 }
 
+/// Refuses `/d1:/d2`, `/d1,/d2` and `s3://bucket`, which would otherwise become oddly named directories.
+fn refuse_a_list(store: &Path) -> Result<()> {
+    let is_separated = |dir: &Path| matches!(dir.as_os_str().as_encoded_bytes().last(), Some(b':' | b','));
+    if !store.ancestors().skip(1).any(|dir| is_separated(dir) && !dir.exists()) {
+        return Ok(());
+    }
+    let why = "a store is one directory on a local disk, not a list or a URL (join several drives with RAID 0, or mount a store on each)";
+    Err(Error::new(Kind::Invalid, format!("cannot create the store {}: {why}", store.display())))
+}
+
 fn require_directory(what: &str, mountpoint: &Path) -> Result<()> {
     let meta = match fs::metadata(mountpoint) {
         Ok(meta) => meta,
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
-            return Err(Error::new(Kind::NotFound, format!("{what}: no such directory (make it first)")));
+            return Err(Error::new(
+                Kind::NotFound,
+                format!("{what}: no such directory (make it first, or add --make-mountpoint)"),
+            ));
         }
         Err(e) => return Err(Error::os(what.to_owned(), e)),
     };
@@ -270,7 +284,12 @@ mod tests {
         assert!(refusal(&store, &store).contains("itself"));
         assert!(refusal(&store, &store.join("inside")).contains("inside the store"));
         assert!(refusal(&mountpoint.join("new/store"), &mountpoint).contains("store is inside"));
-        assert!(refusal(&store, &root.join("missing")).contains("no such directory (make it first)"));
+        assert!(refusal(&store, &root.join("missing")).contains("--make-mountpoint"));
+        for list in ["d1:/srv/d2", "d1,/srv/d2", "s3://bucket"] {
+            assert!(refusal(&root.join(list), &mountpoint).contains("one directory"), "{list}");
+        }
+        fs::create_dir(root.join("odd:")).unwrap();
+        prepare(&root.join("odd:/store"), &mountpoint).unwrap();
         assert!(refusal(&store, &root.join("missing/deep")).contains("cannot find"));
         fs::write(root.join("file"), "").unwrap();
         assert!(refusal(&store, &root.join("file")).contains("not a directory"));

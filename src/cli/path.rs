@@ -17,7 +17,7 @@ use crate::format::superblock::Superblock;
 use crate::format::{layout, layout::Shards, legacy};
 use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
 
-/// Show the digest of a key, its canonical path in the store, and its legacy (Mooncake) path; touches nothing
+/// Show which file holds a key, in the store and in Mooncake's layout; changes nothing
 #[derive(Debug, Args)]
 pub(super) struct PathArgs {
     /// Directory that holds the store; it need not exist

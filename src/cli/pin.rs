@@ -5,21 +5,26 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
+use serde_json::Value;
 
-use super::complain;
 use super::patience::{ANSWER_WAIT, Relay};
 use super::relay::Task;
+use super::{complain, print};
 use crate::error::{Error, Kind, Result};
+use crate::printable;
 
-/// Keep keys out of eviction's reach, until they are unpinned
+/// Protect keys from eviction until they are unpinned, or list the pinned keys
 #[derive(Debug, Args)]
 pub(super) struct PinArgs {
-    /// Files in a fencefs mount
+    /// Files in a fencefs mount; with --list also directories
     #[arg(value_name = "FILE", required = true)]
     pub(super) files: Vec<PathBuf>,
+    /// Pin nothing, but print the pinned files at or below these paths
+    #[arg(long)]
+    pub(super) list: bool,
 }
 
-/// Let eviction take keys again
+/// Allow pinned keys to be evicted again
 #[derive(Debug, Args)]
 pub(super) struct UnpinArgs {
     /// Files in a fencefs mount
@@ -43,6 +48,34 @@ pub(super) fn run(files: &[PathBuf], pinned: bool) -> Result<ExitCode> {
         }
     }
     Ok(code)
+}
+
+/// Prints the pinned files at or below each path.
+pub(super) fn list(paths: &[PathBuf]) -> Result<ExitCode> {
+    let mut relay = Relay::start(Task::ListPins, paths)?;
+    for path in paths {
+        let what = || format!("cannot list the pins in {}", path.display());
+        loop {
+            let said = relay.hear(ANSWER_WAIT, path)?.and_then(|said| Ok(serde_json::from_str(&said)?));
+            match said.map_err(|e| Error::os(what(), e))? {
+                Value::Array(files) => print(
+                    files
+                        .iter()
+                        .filter_map(Value::as_str)
+                        .map(|file| printable::line(file).to_string() + "\n")
+                        .collect::<String>(),
+                )?,
+                Value::Bool(true) => break,
+                _ => {
+                    return Err(Error::new(
+                        Kind::Unsupported,
+                        format!("{}: it is not on a fencefs mount", what()),
+                    ));
+                }
+            }
+        }
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 fn check(file: &Path, pinned: bool, said: io::Result<String>) -> Result<()> {

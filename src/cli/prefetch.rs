@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use super::control_client::{ControlClient, Reply};
 use super::patience::ANSWER_WAIT;
 use super::progress::Progress;
+use super::table::counted;
 use super::{complain, mountinfo, mountpoint, print};
 use crate::config::{self, format_size};
 use crate::control::prefetch::{DEFAULT_SHARE_PERCENT, DEFAULT_TIME};
@@ -20,10 +21,10 @@ use crate::percent;
 /// The longest wait between two looks at a running prefetch.
 const LONGEST_POLL: Duration = Duration::from_millis(200);
 
-/// Read values into the page cache, hottest first
+/// Load values into the page cache, starting with those that would be evicted last
 #[derive(Debug, Args)]
 pub(super) struct PrefetchArgs {
-    /// A mountpoint, or directories and keys in it; they share the limits, in this order
+    /// A mountpoint, or directories and keys in it, read in this order; the limits apply to the total
     #[arg(value_name = "PATH", required = true)]
     paths: Vec<PathBuf>,
     /// Read at most this much [default: half of the available memory]
@@ -32,7 +33,7 @@ pub(super) struct PrefetchArgs {
     /// Stop after this time [default: 1m]
     #[arg(long, value_name = "TIME", value_parser = config::parse_duration)]
     time: Option<Duration>,
-    /// Read for this share of the time, and leave the disk to others for the rest
+    /// Read for only this percentage of the time, to leave the disk to other programs
     #[arg(long, value_name = "PERCENT", value_parser = config::parse_percent, default_value_t = DEFAULT_SHARE_PERCENT)]
     share: u8,
     /// Stop the prefetch that is running
@@ -100,7 +101,7 @@ fn report(replies: &[Reply], is_json: bool) -> Result<ExitCode> {
             json!({"ok": errors == 0, "state": state, "keys": keys, "bytes": bytes, "errors": errors})
         )
     } else {
-        format!("{keys} keys prefetched, {} ({})\n", format_size(bytes), state.replace('_', " "))
+        format!("{} prefetched, {} ({})\n", counted(keys, "key"), format_size(bytes), state.replace('_', " "))
     })?;
     if errors == 0 {
         return Ok(ExitCode::SUCCESS);

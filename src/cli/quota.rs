@@ -17,28 +17,28 @@ use crate::key::Tenant;
 /// Show or set the quota of the store or of one tenant, or a tenant's reserve, time to live and eviction mode
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Sizes: 100G and 100GiB count in 1024, 100GB in 1000; a plain number is bytes. Durations: 30s, 10m, 24h."
+    after_help = "Sizes need a unit: 100G and 100GiB are powers of 1024, 100GB is a power of 1000. Durations: 30s, 10m, 24h."
 )]
 pub(in crate::cli) struct QuotaArgs {
     /// Where the filesystem is mounted, or the directory of a tenant in it
     #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
-    /// The tenant [default: that of the directory, or the whole store]
+    /// The tenant [default: the one whose directory is given, else the whole store]
     #[arg(long, value_name = "NAME", value_parser = args::tenant)]
     tenant: Option<Tenant>,
-    /// The new quota, or `none` to take it away [default: show it]
+    /// The new quota; `none` removes a tenant's [default: show the current one]
     #[arg(value_name = "SIZE|none", value_parser = limit)]
     size: Option<Limit>,
-    /// What other tenants' pressure leaves this one, or `none` to take it away
+    /// How much of this tenant's data is never evicted to make room for other tenants
     #[arg(long, value_name = "SIZE|none", value_parser = limit)]
     reserve: Option<Limit>,
-    /// How long this tenant's keys live after their last change, or `none`: for ever
+    /// Delete this tenant's keys this long after their last change
     #[arg(long, value_name = "DURATION|none", value_parser = ttl)]
     ttl: Option<Ttl>,
-    /// `never`: no key of this tenant is evicted, and a write that its quota cannot hold fails; `auto`: evict again
+    /// `never`: fail writes that exceed this tenant's quota, and evict none of its keys; `auto`: evict as usual
     #[arg(long, value_name = "auto|never")]
     evict: Option<TenantEviction>,
-    /// Say nothing of what the quota evicts, and do not wait
+    /// Do not warn and wait when the new quota would evict more than half of the data
     #[arg(short, long)]
     yes: bool,
     /// Print one JSON object
@@ -81,7 +81,7 @@ pub(super) fn run(args: &QuotaArgs) -> Result<ExitCode> {
         }
         if tenant_of(&whose).is_none() {
             complain(
-                "an eviction mode, a reserve and a time to live are a tenant's: give --tenant NAME, or its directory",
+                "--evict, --reserve and --ttl apply to a tenant: give --tenant NAME, or the tenant's directory",
             );
             return Ok(ExitCode::from(2));
         }
@@ -98,7 +98,23 @@ pub(super) fn run(args: &QuotaArgs) -> Result<ExitCode> {
         return Ok(refused);
     }
     print(if args.json { reply.json_line() } else { human(args.tenant.as_ref(), args.size, &reply) })?;
+    if let (Some(Limit::Bytes(bytes)), Some(_)) = (args.size, tenant_of(&reply))
+        && let Some(store) = store_quota(args).filter(|store| *store < bytes)
+    {
+        complain(&format!(
+            "note: the whole store's quota is {}, so the tenant cannot use more",
+            format_size(store)
+        ));
+    }
     Ok(ExitCode::SUCCESS)
+}
+
+/// The store's quota, if the mount's root is in reach.
+fn store_quota(args: &QuotaArgs) -> Option<u64> {
+    [args.mountpoint.clone(), args.mountpoint.join("..")].iter().find_map(|root| {
+        let reply = ControlClient::open(root, ANSWER_WAIT).ok()?.ask("quota", ANSWER_WAIT).ok()?;
+        reply.get("quota_bytes")?.as_u64().filter(|_| tenant_of(&reply).is_none())
+    })
 }
 
 /// Says first what a quota is about to delete, where that is most of what there is.
@@ -138,7 +154,7 @@ fn never_evicts(reply: &Reply) -> bool {
 }
 
 /// The tenant that a reply is of.
-fn tenant_of(reply: &Reply) -> Option<&str> {
+pub(super) fn tenant_of(reply: &Reply) -> Option<&str> {
     reply.get("tenant").and_then(Value::as_str)
 }
 

@@ -5,6 +5,7 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use rustix::fs::{AtFlags, CWD, StatxFlags, XattrFlags, major, minor};
@@ -13,6 +14,10 @@ use serde_json::Value;
 use super::{draw, mountinfo};
 use crate::error::Result;
 use crate::format::layout;
+
+const PIN: &str = "user.fencefs.pin";
+/// How often a long task tells its command that the daemon still answers.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a relay does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -33,6 +38,8 @@ pub(super) enum Task {
     Pin,
     /// Unpins files.
     Unpin,
+    /// Finds pinned files.
+    ListPins,
 }
 
 /// Ask a daemon, and tell what it answers (started by the commands that ask one)
@@ -62,6 +69,7 @@ pub(super) fn run(args: &RelayArgs) -> Result<ExitCode> {
                 .map(|_| Value::Null)
                 .map_err(io::Error::from),
             Task::Store => Ok(path.join(layout::SUPERBLOCK).is_file().into()),
+            Task::ListPins => list_pins(path).map(Value::from),
             Task::Pin | Task::Unpin => set_pin(path, args.task == Task::Pin).map(Value::from),
         };
         draw(&done.map_or_else(|e| failed(&e), |said| format!("reply {said}\n")))?;
@@ -95,13 +103,54 @@ fn relay_lines(mountpoint: &Path) -> Result<ExitCode> {
 
 /// Pins or unpins a file; whether it is on a mount of ours. Another filesystem would take the attribute and do nothing about it.
 pub(super) fn set_pin(file: &Path, pinned: bool) -> io::Result<bool> {
-    let device = fs::metadata(file)?.dev();
-    let mounts = mountinfo::read().map_err(|e| io::Error::from_raw_os_error(e.errno()))?;
-    if !mounts.iter().any(|m| m.is_fencefs() && m.device == (major(device), minor(device))) {
+    if !is_on_fencefs(file)? {
         return Ok(false);
     }
     let value: &[u8] = if pinned { b"1" } else { b"0" };
-    rustix::fs::setxattr(file, "user.fencefs.pin", value, XattrFlags::empty())?;
+    rustix::fs::setxattr(file, PIN, value, XattrFlags::empty())?;
+    Ok(true)
+}
+
+fn is_on_fencefs(file: &Path) -> io::Result<bool> {
+    let device = fs::metadata(file)?.dev();
+    let mounts = mountinfo::read().map_err(|e| io::Error::from_raw_os_error(e.errno()))?;
+    Ok(mounts.iter().any(|m| m.is_fencefs() && m.device == (major(device), minor(device))))
+}
+
+/// Sends the pinned files at or below `top`, as lists; whether `top` is on a mount of ours. An empty list shows progress.
+fn list_pins(top: &Path) -> io::Result<bool> {
+    if !is_on_fencefs(top)? {
+        return Ok(false);
+    }
+    let mut reported = Instant::now();
+    let mut report = |pinned: Option<&Path>| {
+        if pinned.is_none() && reported.elapsed() < PROGRESS_INTERVAL {
+            return Ok(());
+        }
+        reported = Instant::now();
+        writeln!(io::stdout(), "reply {}", Value::from_iter(pinned.map(Path::to_string_lossy)))
+    };
+    let mut pending = vec![(top.to_owned(), fs::metadata(top)?.file_type())];
+    while let Some((path, kind)) = pending.pop() {
+        let mut visit = || {
+            if kind.is_dir() {
+                for entry in fs::read_dir(&path)? {
+                    let entry = entry?;
+                    pending.push((entry.path(), entry.file_type()?));
+                    report(None)?;
+                }
+            } else if kind.is_file() {
+                let mut value = [0];
+                rustix::fs::getxattr(&path, PIN, &mut value[..])?;
+                report((value == *b"1").then_some(&path))?;
+            }
+            Ok::<(), io::Error>(())
+        };
+        // Keys are evicted and removed during the walk.
+        visit().or_else(|e| {
+            if matches!(e.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) { Ok(()) } else { Err(e) }
+        })?;
+    }
     Ok(true)
 }
 

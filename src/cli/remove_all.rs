@@ -10,38 +10,38 @@ use serde_json::Value;
 use super::control_client::{ControlClient, Reply};
 use super::mount::args;
 use super::progress::Progress;
-use super::{complain, print, requests, table};
+use super::{complain, print, quota, requests, table};
 use crate::config;
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 
-/// Remove every key of a tenant, or of all tenants, and wait until that is acknowledged
+/// Remove every key of a tenant, or of all tenants, and wait until every host has confirmed it
 #[derive(Debug, Args)]
 #[command(
-    group = ArgGroup::new("scope").required(true),
-    after_help = "The request is durable before anything is removed: what a timeout, a signal or a crash interrupts \
-                  here goes on by itself (fencefs requests shows how far it is)."
+    group = ArgGroup::new("scope"),
+    after_help = "The request is saved before anything is removed, so the removal continues after a timeout, Ctrl-C or a \
+                  crash. `fencefs requests` shows its progress."
 )]
 pub(super) struct RemoveAllArgs {
-    /// Where the filesystem is mounted
+    /// Where the filesystem is mounted, or the directory of the tenant to clear
     #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
-    /// The keys of this tenant
+    /// Remove the keys of this tenant
     #[arg(long, value_name = "NAME", value_parser = args::tenant, group = "scope")]
     tenant: Option<Tenant>,
-    /// The keys of every tenant
+    /// Remove the keys of every tenant
     #[arg(long, group = "scope")]
     global: bool,
-    /// Hide the keys now and delete them later; needs no proof that every file is the tenant's
+    /// Hide the keys now and delete their files later; skips the check that every file belongs to the tenant
     #[arg(long, conflicts_with = "global")]
     logical: bool,
-    /// A name for this request: the same again removes nothing new
+    /// A name for this request; repeating a request with the same name removes nothing more
     #[arg(long, value_name = "TEXT")]
     id: Option<String>,
-    /// Return as soon as the request is durable
+    /// Return as soon as the request is saved
     #[arg(long)]
     no_wait: bool,
-    /// How long to wait; the removal goes on after that
+    /// How long to wait; the removal continues afterwards
     #[arg(long, value_name = "TIME", value_parser = config::parse_duration, default_value = "30s")]
     timeout: Duration,
     /// Print one JSON object
@@ -58,8 +58,12 @@ const LEAST_WAIT: Duration = Duration::from_secs(1);
 /// Asks and waits.
 pub(super) fn run(args: &RemoveAllArgs) -> Result<ExitCode> {
     let limit = args.timeout.max(LEAST_WAIT);
+    let Some(scope) = scope(args, limit) else {
+        complain("say what to remove: give --tenant NAME, a tenant's directory, or --global");
+        return Ok(ExitCode::from(2));
+    };
     let mut control = ControlClient::open(&args.mountpoint, limit)?;
-    let asked = control.ask(&command(args)?, limit).map_err(|e| match e.kind() {
+    let asked = control.ask(&command(&scope, args)?, limit).map_err(|e| match e.kind() {
         Kind::NoAnswer => e.context("whether the request was accepted is not known (fencefs requests tells)"),
         _ => e,
     })?;
@@ -112,12 +116,21 @@ fn lost(asked: &Reply, e: Error, args: &RemoveAllArgs) -> Result<ExitCode> {
     Ok(ExitCode::from(e.exit_status()))
 }
 
+/// The scope as the control file takes it; `None` if neither an option nor the path names one.
+fn scope(args: &RemoveAllArgs, limit: Duration) -> Option<String> {
+    match &args.tenant {
+        Some(tenant) => Some(format!("tenant={tenant}")),
+        None if args.global => Some("scope=global".to_owned()),
+        None => {
+            let reply = ControlClient::open(&args.mountpoint, limit).ok()?.ask("quota", limit).ok()?;
+            quota::tenant_of(&reply).map(|tenant| format!("tenant={tenant}"))
+        }
+    }
+}
+
 /// The control file's line.
-fn command(args: &RemoveAllArgs) -> Result<String> {
-    let mut line = match &args.tenant {
-        Some(tenant) => format!("remove-all tenant={tenant}"),
-        None => "remove-all scope=global".to_owned(),
-    };
+fn command(scope: &str, args: &RemoveAllArgs) -> Result<String> {
+    let mut line = format!("remove-all {scope}");
     if args.logical {
         line.push_str(" mode=logical");
     }
@@ -231,6 +244,7 @@ mod tests {
 
     #[test]
     fn lines_of_the_control_file() {
+        let command = |args: &RemoveAllArgs| command(&scope(args, Duration::ZERO).unwrap(), args);
         assert_eq!(command(&args(None, None, false)).unwrap(), "remove-all scope=global");
         assert_eq!(command(&args(Some("x=1"), Some("a"), false)).unwrap(), "remove-all tenant=a id=x=1");
         assert_eq!(command(&args(None, Some("a"), true)).unwrap(), "remove-all tenant=a mode=logical");

@@ -11,13 +11,13 @@ use super::table::{contact, now_ms, text_of};
 use super::{control_client, print};
 use crate::error::{Error, Kind, Result};
 
-/// Show every removal request: scope, who must apply it, who did, its state and last error
+/// List removal requests with their state, last error and the hosts that they wait for
 #[derive(Debug, Args)]
 pub(super) struct RequestsArgs {
     /// Where the filesystem is mounted
     #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
-    /// Print one JSON object a line, newest last
+    /// Print one JSON object per line, newest last
     #[arg(long)]
     pub(super) json: bool,
 }
@@ -36,8 +36,9 @@ fn human(text: &str, now_ms: u64) -> Result<String> {
     let mut rows = vec![["GENERATION", "SCOPE", "MODE", "STATE", "ACKED", "LAST ERROR"].map(str::to_owned)];
     let mut waits = vec![String::new()];
     for line in text.lines() {
-        let request: Value = serde_json::from_str(line)
-            .map_err(|e| Error::new(Kind::Corrupt, format!("a request of this mount is no JSON: {e}")))?;
+        let request: Value = serde_json::from_str(line).map_err(|e| {
+            Error::new(Kind::Corrupt, format!("the mount's list of requests is not valid JSON: {e}"))
+        })?;
         let word = |name: &str| text_of(&request[name]).unwrap_or_default();
         let count = |name: &str| request[name].as_array().map_or(0, Vec::len);
         let scope = request["tenant"].as_str().map_or("global".to_owned(), |t| format!("tenant {t}"));
@@ -56,7 +57,7 @@ fn human(text: &str, now_ms: u64) -> Result<String> {
         waits.push(awaited(&request, now_ms));
     }
     if rows.len() == 1 {
-        return Ok("no removal was asked for\n".to_owned());
+        return Ok("no removal requests\n".to_owned());
     }
     let widths: [usize; 6] = std::array::from_fn(|n| rows.iter().map(|row| row[n].len()).max().unwrap_or(0));
     let line = |(row, waits): (&[String; 6], &String)| {
@@ -100,7 +101,7 @@ mod tests {
             shown.ends_with("7           tenant a  physical  failed  0/1    cannot; remove\\u202e\n"),
             "{shown}"
         );
-        assert_eq!(human("", 0).unwrap(), "no removal was asked for\n");
+        assert_eq!(human("", 0).unwrap(), "no removal requests\n");
     }
 
     #[test]

@@ -11,17 +11,16 @@ use super::patience::ANSWER_WAIT;
 use super::{print, remove_all};
 use crate::error::Result;
 
-/// Attempt failed removals again at once, when what kept them from it is out of the way
+/// Retry failed removals now, for example after fixing the cause
 #[derive(Debug, Args)]
 #[command(
-    after_help = "A failed removal is tried again by itself, after 0.1 s and up to 30 s. fencefs requests shows how \
-                        it ends."
+    after_help = "Failed removals are also retried automatically, at intervals of 0.1 s to 30 s. `fencefs requests` shows the result."
 )]
 pub(super) struct RetryArgs {
     /// Where the filesystem is mounted
     #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
-    /// This request alone, by its number [default: all]
+    /// Retry only the request with this generation number [default: all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     generation: Option<u64>,
     /// Print one JSON object
@@ -44,10 +43,10 @@ fn told(reply: &Reply, args: &RetryArgs) -> String {
     match args.generation {
         Some(_) => format!("{}\n", remove_all::human(reply)),
         None if reply.get("retried").and_then(Value::as_u64) == Some(0) => {
-            "no removal has failed: there is none to attempt again\n".to_owned()
+            "no removal has failed, so there is nothing to retry\n".to_owned()
         }
         None => format!(
-            "every failed removal is attempted again now (fencefs requests {} shows how they end)\n",
+            "every failed removal is attempted again now (fencefs requests {} shows the results)\n",
             args.mountpoint.display()
         ),
     }

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::control_client::{self, ControlClient, Reply};
 use super::patience::ANSWER_WAIT;
 use super::relay::Task;
-use super::table::{contact, now_ms, since, text_of};
+use super::table::{contact, counted, now_ms, since, text_of};
 use super::{print, watch};
 use crate::config::format_size;
 use crate::error::{Error, Kind, Result};
@@ -19,19 +19,19 @@ use crate::error::{Error, Kind, Result};
 /// How long a check may take: everything else waits for it.
 const CHECK_WAIT: Duration = Duration::from_secs(60);
 
-/// Show what a mount holds and how it is
+/// Show a mount's usage, hit ratio, evictions, errors and tenants
 #[derive(Debug, Args)]
 pub(super) struct StatusArgs {
-    /// Where the filesystem is mounted
+    /// Where the filesystem is mounted, or the directory of a tenant in it
     #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
     /// Print one JSON object
     #[arg(long)]
     pub(super) json: bool,
-    /// Have the daemon recompute what it counts, and say what is wrong: exit status 1 where anything is
+    /// Verify the daemon's accounting and print any mismatch; exit status 1 if there is one
     #[arg(long, conflicts_with = "watch")]
     check: bool,
-    /// Repeat every second: with bars on a terminal (NO_COLOR: without colours), as plain text elsewhere
+    /// Refresh every second, with bars on a terminal; NO_COLOR turns colours off
     #[arg(short, long)]
     watch: bool,
 }
@@ -83,13 +83,13 @@ fn told(reply: &Reply) -> Result<(String, bool)> {
         ));
     }
     let mut said: String = faults.iter().filter_map(text_of).map(|fault| format!("{fault}\n")).collect();
-    said.push_str("the daemon counts wrongly: kill it and mount again, so that it looks at the disk; then report this\n");
+    said.push_str("the daemon's accounting is wrong: kill it and mount again, so that it rescans the disk, and report this bug\n");
     Ok((said, false))
 }
 
 fn parsed(text: &str) -> Result<Value> {
     serde_json::from_str(text)
-        .map_err(|e| Error::new(Kind::Corrupt, format!("the status of this mount is no JSON: {e}")))
+        .map_err(|e| Error::new(Kind::Corrupt, format!("the mount's status is not valid JSON: {e}")))
 }
 
 /// Adds the storages of the fleet: the daemon has counted them a while ago.
@@ -128,14 +128,14 @@ fn human(status: &Value, now_ms: u64) -> String {
     row("hits", number("hits").map(|hits| hits_of(hits, number("misses").unwrap_or(0))));
     let evicted = |n| keys(n, text_of(&status["evict"])) + &reasons_of(&status["evictions"]);
     row("evicted", number("evicted_keys").map(evicted));
-    row("not evictable", number("eviction_errors").filter(|n| *n > 0).map(|n| format!("{n} tries failed")));
-    row("set aside", number("quarantined").map(|n| format!("{n} records (they failed validation)")));
+    row("failed evictions", number("eviction_errors").filter(|n| *n > 0).map(|n| n.to_string()));
+    row("quarantined", number("quarantined").map(|n| counted(n, "invalid record")));
     row("attached", attached_of(&status["attached"]));
     row("passthrough", status["passthrough"].as_bool().map(|on| if on { "on" } else { "off" }.to_owned()));
     let apart = status["tells_clients_apart"].as_bool();
     row(
         "clients",
-        apart.filter(|apart| !apart).map(|_| "not told apart: published at the last close".to_owned()),
+        apart.filter(|apart| !apart).map(|_| "not told apart outside the daemon's PID namespace".to_owned()),
     );
     row("coordinator", text_of(&status["coordinator"]));
     row("coordinator is", trouble_of(status, ago("coordinator_error_ms")));
@@ -272,8 +272,7 @@ fn used_of(used_bytes: u64, quota_bytes: Option<u64>) -> String {
 }
 
 fn keys(count: u64, policy: Option<String>) -> String {
-    let unit = if count == 1 { "key" } else { "keys" };
-    policy.map_or(format!("{count} {unit}"), |policy| format!("{count} {unit} ({policy})"))
+    counted(count, "key") + &policy.map_or(String::new(), |policy| format!(" ({policy})"))
 }
 
 #[cfg(test)]
@@ -295,7 +294,7 @@ keys              12
 staged            0 B
 hits              30 of 40 (75 %)
 evicted           3 keys (lru): free space 1, quota 2
-set aside         1 records (they failed validation)
+quarantined       1 invalid record
 passthrough       on
 coordinator       local
 generation        7

@@ -10,6 +10,11 @@ pub(in crate::cli) fn text_of(value: &Value) -> Option<String> {
     value.as_str().map(one_line)
 }
 
+/// `1 key`, `2 keys`.
+pub(in crate::cli) fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 /// When a storage was last heard of, in words.
 pub(in crate::cli) fn contact(state: &str, last_contact_ms: u64, now_ms: u64) -> String {
     match state {

@@ -12,13 +12,13 @@ use super::{closing, mountpoint};
 use crate::config;
 use crate::error::{Error, Kind, Result};
 
-/// Unmount, and return when the store is closed and can be mounted again
+/// Unmount, and wait until the store is closed and can be mounted again
 #[derive(Debug, Args)]
 pub(super) struct UmountArgs {
     /// Where the filesystem is mounted
     #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
-    /// Detach now although files are open; the daemon ends when the last is closed
+    /// Detach now even if files are open; the daemon exits when the last one is closed
     #[arg(short, long)]
     lazy: bool,
     /// How long to wait for the daemon to close the store
@@ -63,7 +63,7 @@ pub(super) fn run(args: &UmountArgs) -> Result<ExitCode> {
     }
     if !elsewhere && closing::was_left_open(&mount.source)? {
         let sentence = format!(
-            "{} is unmounted, but the daemon could not close {} in order: its disk failed, or it died (its log says more). The next mount looks at \
+            "{} is unmounted, but the daemon could not close {} cleanly: its disk failed, or it died (see its log). The next mount scans \
              every record",
             place.display(),
             mount.source.display()

@@ -3,17 +3,18 @@
 //! A frame is made of two status objects and the size of the terminal, and of nothing else. The terminal gets its own screen
 //! back at the end, whatever ends it.
 
-use std::io::{IsTerminal, Write};
+use std::io::{IsTerminal, Read, Write, stdin};
 use std::path::Path;
-use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
+use rustix::termios::{self, LocalModes, OptionalActions, Termios};
 use serde_json::Value;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGWINCH};
 use signal_hook::iterator::Signals;
 
 use super::relay::Task;
-use super::table::text_of;
+use super::table::{counted, text_of};
 use super::{control_client, one_line};
 use crate::config::format_size;
 use crate::error::{Error, Kind, Result};
@@ -77,11 +78,12 @@ pub(super) fn is_possible() -> bool {
     std::io::stdout().is_terminal() && std::env::var("TERM").is_ok_and(|term| term != "dumb")
 }
 
-/// Shows the mount until somebody has seen enough (Ctrl-C), or it is gone.
+/// Shows the mount until somebody has seen enough (Ctrl-C or q), or it is gone.
 pub(super) fn run(mountpoint: &Path) -> Result<()> {
     let signals = Signals::new([SIGINT, SIGTERM, SIGHUP, SIGWINCH]);
     let mut signals = signals.map_err(|e| Error::os("cannot install signal handlers", e))?;
     let (sender, receiver) = channel();
+    let _keys = Keys::listen(sender.clone());
     let listen = move || signals.forever().try_for_each(|signal| sender.send(signal));
     let spawned = std::thread::Builder::new().spawn(listen);
     drop(spawned.map_err(|e| Error::os("cannot start a thread", e))?);
@@ -115,10 +117,43 @@ pub(super) fn run(mountpoint: &Path) -> Result<()> {
     shown
 }
 
+/// The terminal's settings from before it passed on single keys. They are restored on drop.
+struct Keys(Termios);
+
+impl Keys {
+    /// Reports `q` as SIGINT. `None` where stdin is not a terminal that this process may read.
+    fn listen(tell: Sender<i32>) -> Option<Keys> {
+        if termios::tcgetpgrp(stdin()).ok()? != rustix::process::getpgrp() {
+            return None;
+        }
+        let keys = Keys(termios::tcgetattr(stdin()).ok()?);
+        let mut unbuffered = keys.0.clone();
+        unbuffered.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
+        termios::tcsetattr(stdin(), OptionalActions::Now, &unbuffered).ok()?;
+        let wait = move || {
+            stdin()
+                .lock()
+                .bytes()
+                .map_while(|key| key.ok())
+                .find(|key| *key == b'q')
+                .map(|_| tell.send(SIGINT))
+        };
+        std::thread::Builder::new().spawn(wait).ok().map(|_| keys)
+    }
+}
+
+impl Drop for Keys {
+    fn drop(&mut self) {
+        if let Err(e) = termios::tcsetattr(stdin(), OptionalActions::Now, &self.0) {
+            log::debug!("cannot restore the terminal: {e}");
+        }
+    }
+}
+
 fn read(mountpoint: &Path) -> Result<Value> {
     let text = control_client::read(mountpoint, Task::Status)?;
     serde_json::from_str(&text)
-        .map_err(|e| Error::new(Kind::Corrupt, format!("the status of this mount is no JSON: {e}")))
+        .map_err(|e| Error::new(Kind::Corrupt, format!("the mount's status is not valid JSON: {e}")))
 }
 
 /// Columns and rows.
@@ -229,7 +264,7 @@ fn frame(
         layout.wrap("", &format!("{title}  {state}  {copies}, {}, {}", text("evict"), text("version")));
     lines.push(String::new());
     let (used, quota) = (number("used_bytes"), number("quota_bytes"));
-    let holds = format!("{}, {} keys", of(used, quota), number("keys"));
+    let holds = format!("{}, {}", of(used, quota), counted(number("keys"), "key"));
     lines.extend(layout.row("used", Some((share(used, quota), false)), &holds));
     let (hits, misses) = (rates.hits, rates.misses);
     let (asked, since) = if hits + misses > 0.0 {
@@ -268,21 +303,21 @@ fn tenants(status: &Value, rows: usize, layout: Layout) -> Vec<String> {
     let name = |t: &Value| text_of(&t["name"]).unwrap_or_default();
     let row = |t: &Value| {
         let used = t["bytes"].as_u64().unwrap_or(0);
-        // Without a quota of its own, a tenant has what the store has.
+        // The store's quota limits a tenant too.
         let own = t["quota_bytes"].as_u64();
-        let quota = own.or(status["quota_bytes"].as_u64()).unwrap_or(0);
+        let quota = own.into_iter().chain(status["quota_bytes"].as_u64()).min().unwrap_or(0);
         let state = text_of(&t["state"]).unwrap_or_default();
         let state =
             if state == "ready" { String::new() } else { format!("  {}", layout.style.paint(31, &state)) };
         let of = own.map_or_else(|| format_size(used), |own| of(used, own));
-        let keys = t["keys"].as_u64().unwrap_or(0);
-        layout.row(&name(t), Some((share(used, quota), false)), &format!("{of}, {keys} keys{state}"))
+        let keys = counted(t["keys"].as_u64().unwrap_or(0), "key");
+        layout.row(&name(t), Some((share(used, quota), false)), &format!("{of}, {keys}{state}"))
     };
     let mut lines = Vec::new();
     for (shown, tenant) in tenants.iter().enumerate() {
         let (row, left) = (row(tenant), tenants.len() - shown);
         if lines.len() + row.len() + usize::from(left > 1) > rows {
-            lines.push(format!("and {left} tenants more"));
+            lines.push(format!("and {}", counted(left as u64, "more tenant")));
             break;
         }
         lines.extend(row);
@@ -344,7 +379,7 @@ mod tests {
                 "removals   1 pending, generation 7",
                 "",
                 "b          ##################......  75 % (768 B of 1 KiB), 2 keys  removing",
-                "a          ##......................  256 B, 1 keys",
+                "a          ##......................  256 B, 1 key",
                 "Ctrl-C ends this",
             ]
         );
@@ -374,7 +409,7 @@ mod tests {
                 assert_eq!(line.matches("\x1b[0m").count() * 2, line.matches('\x1b').count(), "{line:?}");
             }
         }
-        assert!(frame("/m", &status(), Rates::default(), (80, 9), PLAIN)[7].contains("2 tenants more"));
+        assert!(frame("/m", &status(), Rates::default(), (80, 9), PLAIN)[7].contains("2 more tenants"));
     }
 
     #[test]

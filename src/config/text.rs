@@ -80,6 +80,22 @@ pub fn parse_size(text: &str) -> Result<u64> {
     scale("size", text, number, unit_bytes)
 }
 
+/// A size in bytes, or a percentage of the filesystem that holds the store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DiskAmount {
+    Bytes(u64),
+    Percent(u8),
+}
+
+/// Parses `80%`, `0%`, or a size as [`parse_size`] does.
+pub(crate) fn parse_disk_amount(text: &str) -> Result<DiskAmount> {
+    match typed(text).strip_suffix('%').map(str::trim_end) {
+        Some("0") => Ok(DiskAmount::Bytes(0)),
+        Some(_) => parse_percent(text).map(DiskAmount::Percent),
+        None => parse_size(text).map(DiskAmount::Bytes),
+    }
+}
+
 /// Parses a duration with its units: `500ms`, `1s`, `2m`, `1h`, `7d`, `1m30s`; `0` needs none. A large `M` is months to some programs,
 /// and nothing here.
 pub fn parse_duration(text: &str) -> Result<Duration> {
@@ -243,6 +259,16 @@ fn scale(what: &str, text: &str, number: &str, unit: u128) -> Result<u64> {
 mod tests {
     use super::*;
     use crate::config::tests::refusal;
+
+    #[test]
+    fn a_share_of_the_disk_needs_its_percent_sign() {
+        assert_eq!(parse_disk_amount(" 80 %").unwrap(), DiskAmount::Percent(80));
+        assert_eq!(parse_disk_amount("0%").unwrap(), DiskAmount::Bytes(0));
+        assert_eq!(parse_disk_amount("2G").unwrap(), DiskAmount::Bytes(2 << 30));
+        for wrong in ["80", "101%", "-1%", "%", "1G%"] {
+            refusal(parse_disk_amount(wrong));
+        }
+    }
 
     #[test]
     fn sizes() {

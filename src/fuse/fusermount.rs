@@ -44,7 +44,6 @@ pub fn unmount(mountpoint: &Path, lazy: bool) -> Result<()> {
     }
     let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     let kind = if said.contains("busy") { Kind::Busy } else { Kind::NotPermitted };
-    let advice =
-        if said.contains("not found in") { " (only root and the user who mounted it may)" } else { "" };
-    Err(Error::new(kind, format!("{what}: {said}{advice}")))
+    let why = if said.contains("not found in") { "only root and the user who mounted it may" } else { &said };
+    Err(Error::new(kind, format!("{what}: {why}")))
 }

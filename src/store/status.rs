@@ -215,7 +215,7 @@ impl Store {
 
     /// What statfs(2) tells at a node: the figures of its tenant if that never evicts or is all that the mount shows, else the store's.
     pub fn space_report(&self, at: NodeId, is_view: bool) -> SpaceReport {
-        let disk_bytes = self.disk.data().space().map_or(u64::MAX, |space| space.available_bytes);
+        let disk_bytes = self.usable_space().map_or(u64::MAX, |space| space.available_bytes);
         let (index, store_quota) = (self.index.lock(), self.quota_bytes());
         let tenant = index.tenant_of(at).ok().filter(|tenant| is_view || tenant.never_evicts());
         let quota_bytes = tenant.and_then(|t| t.quota_bytes).map_or(store_quota, |own| own.min(store_quota));

@@ -11,11 +11,11 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args};
 use log::LevelFilter;
 
-use crate::cli::coordinator;
 use crate::cli::coordinator::WordsParser;
+use crate::cli::{coordinator, mountpoint};
 use crate::config::{
-    self, AttachLegacy, Checksum, Coordinator, CoordinatorWords, DirectIo, Durability, EvictOptions,
-    MountSettings, Passthrough, PolicyName, Quota, StoreSettings,
+    self, AttachLegacy, Checksum, Coordinator, CoordinatorWords, DirectIo, DiskAmount, Durability,
+    EvictOptions, MountSettings, Passthrough, PolicyName, Quota, StoreSettings,
 };
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy;
@@ -23,29 +23,38 @@ use crate::fuse::ConnectionInfo;
 use crate::key::Tenant;
 use crate::store::legacy::{TenantMap, TenantRule};
 
-/// Create the store if it is missing, recover it, mount it, and return when it is live
+/// Mount a store, creating it if needed, and return once the mount is ready
 #[derive(Debug, Args)]
 #[command(args_override_self = true, after_help = AFTER_HELP)]
 pub(in crate::cli) struct MountArgs {
-    /// Directory that holds the store; it is created where it is missing
+    /// Directory on one disk that holds the cached data; created if missing
     #[arg(value_name = "STORE")]
     pub(super) store: PathBuf,
     /// Existing directory where the filesystem appears
     #[arg(value_name = "MOUNTPOINT")]
     pub(super) mountpoint: PathBuf,
 
-    /// Make MOUNTPOINT where it is missing, as x-mount.mkdir in fstab does
+    /// Create MOUNTPOINT if it is missing
     #[arg(long)]
     pub(super) make_mountpoint: bool,
     /// Stay in the foreground until the filesystem is unmounted
     #[arg(short, long)]
     pub(in crate::cli) foreground: bool,
-    /// Options in the manner of fstab: every long option below by its name, and ro, noexec and the like
+    /// Options as in fstab: any long option below without its dashes, and ro, noexec, noatime and so on
     #[arg(short = 'o', long = "options", value_name = "OPT,OPT...")]
     options: Vec<String>,
-    /// Stay beside the daemon and start it again when it dies: programs wait meanwhile, and the mount stays (root only)
+    /// Restart the daemon if it dies, without unmounting; programs wait meanwhile (root only)
     #[arg(long)]
     pub(super) supervise: bool,
+    /// With --supervise: if another supervisor has STORE mounted at MOUNTPOINT, take that mount over without unmounting
+    #[arg(long)]
+    pub(super) take_over: bool,
+    /// With --supervise: kill and restart a daemon that has not answered for this long, such as 20s [default: never]
+    #[arg(long, value_name = "TIME", value_parser = watchdog)]
+    pub(super) watchdog: Option<Duration>,
+    /// Mount in this mount namespace, as mount(8) asks with -N
+    #[arg(short = 'N', hide = true)]
+    pub(super) namespace: Option<PathBuf>,
     /// Say on stdout when the mount is live: how the daemon talks to the command that started it
     #[arg(long, hide = true)]
     pub(in crate::cli) ready_pipe: bool,
@@ -61,70 +70,73 @@ pub(in crate::cli) struct MountArgs {
 
     #[command(flatten)]
     quota: QuotaArgs,
-    /// Which key goes when room is needed
+    /// Free space to leave on the store's filesystem, such as 20% or 50G: evict to keep it, and refuse writes below it [default: 0]
+    #[arg(long, value_name = "SIZE|PERCENT", value_parser = config::parse_disk_amount, help_heading = QUOTA)]
+    min_free: Option<DiskAmount>,
+    /// Eviction policy; the -chain policies evict the later blocks of a prompt before its earlier ones
     #[arg(long, value_name = "POLICY", value_parser = named(&PolicyName::NAMES), default_value = "mq-chain", help_heading = QUOTA)]
     evict: PolicyName,
-    /// For mq and mq-chain: queues, by the logarithm of how often a key was used [default: 4]
+    /// For mq and mq-chain: number of queues; a key moves up one each time its use count doubles [default: 4]
     #[arg(long, value_name = "N", value_parser = config::parse_whole::<u8>, help_heading = QUOTA)]
     evict_queues: Option<u8>,
-    /// For mq and mq-chain: uses of other keys after which a key moves down by a queue, in percent of all keys [default: 50]
+    /// For mq and mq-chain: an unused key moves down one queue after this many accesses, in percent of the number of keys [default: 50]
     #[arg(long, value_name = "PERCENT", value_parser = config::parse_whole::<u32>, help_heading = QUOTA)]
     evict_lifetime: Option<u32>,
-    /// For mq and mq-chain: evicted keys whose frequency is remembered, in percent of all keys [default: 200]
+    /// For mq and mq-chain: how many evicted keys keep their use count, in percent of the number of keys [default: 200]
     #[arg(long, value_name = "PERCENT", value_parser = config::parse_whole::<u32>, help_heading = QUOTA)]
     evict_ghosts: Option<u32>,
-    /// How often the eviction order is written while keys are used: what an unclean stop may lose of it [default: 5m]
+    /// How often to save the eviction order; a crash loses the changes since the last save [default: 5m]
     #[arg(long, value_name = "TIME", value_parser = config::parse_order_interval, help_heading = QUOTA)]
     order_interval: Option<Duration>,
 
-    /// What a close promises: namespace order (rename), or to outlast a loss of power (fsync)
+    /// What a closed file survives: a crash of the daemon (rename), or also a power loss (fsync, slower)
     #[arg(long, value_name = "HOW", value_parser = named(&Durability::NAMES), default_value = "rename", help_heading = BEHAVIOUR)]
     durability: Durability,
-    /// Keep a checksum of the content with each record; values are then written through the daemon
+    /// Store a checksum with each value; writes then go through the daemon, which is slower
     #[arg(long, value_name = "WHEN", value_parser = named(&Checksum::NAMES), default_value = "off", help_heading = BEHAVIOUR)]
     checksum: Checksum,
-    /// Whether the kernel moves the bytes itself; `on` fails the mount where it cannot
+    /// Let the kernel read and write values directly, bypassing the daemon; `on` fails the mount if it cannot
     #[arg(long, value_name = "WHEN", value_parser = named(&Passthrough::NAMES), default_value = "auto", help_heading = BEHAVIOUR)]
     passthrough: Passthrough,
     /// Writes with O_DIRECT: `lenient` accepts any length and alignment; `native` is faster, and needs the alignment of the
     /// store's filesystem
     #[arg(long, value_name = "RULES", value_parser = named(&DirectIo::NAMES), default_value = "lenient", help_heading = BEHAVIOUR)]
     pub(super) direct_io: DirectIo,
-    /// Let processors sleep between requests: saves power, and costs time where waking one takes long
+    /// Let processors sleep between requests: saves power, but adds latency
     #[arg(long, help_heading = BEHAVIOUR)]
     no_keep_awake: bool,
-    /// Who keeps the removal requests: local, the store itself, or etcd://HOST:PORT[,HOST:PORT...]/PREFIX, for a fleet
-    /// that shares them; ?ca=FILE&cert=FILE&key=FILE for TLS [default: local]
+    /// Where removal requests are kept: `local` (in the store), or etcd://HOST:PORT[,HOST:PORT...]/PREFIX to share them
+    /// between hosts; append ?ca=FILE&cert=FILE&key=FILE for TLS [default: local]
     #[arg(long, value_parser = WordsParser, value_name = "WHO", help_heading = FLEET)]
     coordinator: Option<CoordinatorWords>,
-    /// A file with lines coordinator=, ca=, cert=, key=, user=, password=, so that no secret is on a command line
+    /// Read the coordinator's settings from a file with lines coordinator=, ca=, cert=, key=, user=, password=
     #[arg(long, value_name = "FILE", help_heading = FLEET)]
     coordinator_file: Option<PathBuf>,
     /// Serve a Mooncake file-per-key directory in place: DIR, or DIR/file_per_key_dir itself; keys move into the store as they
     /// are rewritten
     #[arg(long, value_name = "DIR", help_heading = LEGACY)]
     attach_legacy: Option<PathBuf>,
-    /// The directory of records in it [default: file_per_key_dir]
+    /// Name of Mooncake's data directory inside DIR [default: file_per_key_dir]
     #[arg(long, value_name = "NAME", help_heading = LEGACY)]
     legacy_fsdir: Option<PathBuf>,
     /// Show the keys of Mooncake's tenant OLD as those of NEW; may be given more than once
     #[arg(long, value_name = "OLD=NEW", help_heading = LEGACY)]
     map_tenant: Vec<OsString>,
 
-    /// Refuse every change by programs; the daemon still evicts to keep the quota
+    /// Mount read-only; the daemon still evicts to stay within the quota
     #[arg(long, help_heading = BEHAVIOUR)]
     read_only: bool,
-    /// How long a change waits for a tenant that is being removed
+    /// How long a write waits while its tenant is being cleared, before it fails
     #[arg(long, value_name = "TIME", value_parser = config::parse_fence_wait, default_value = "1s", help_heading = BEHAVIOUR)]
     fence_wait: Duration,
 
-    /// Show the keys of this tenant alone, at the root of the mount
+    /// Mount only this tenant, with its keys at the top of the mount
     #[arg(long, value_name = "NAME", value_parser = tenant, help_heading = ACCESS)]
     tenant: Option<Tenant>,
-    /// Let other users in; permissions are enforced either way [default: when root mounts]
+    /// Let other users access the mount, subject to file permissions [default: on when root mounts]
     #[arg(long, overrides_with = "no_allow_other", help_heading = ACCESS)]
     allow_other: bool,
-    /// Keep other users out
+    /// Let only the mounting user access the mount
     #[arg(long, help_heading = ACCESS)]
     no_allow_other: bool,
     /// Show this user as the owner of everything
@@ -140,14 +152,14 @@ pub(in crate::cli) struct MountArgs {
     #[arg(long, value_name = "MODE", value_parser = config::parse_mode, help_heading = ACCESS)]
     dir_mode: Option<u32>,
 
-    /// What the daemon logs
+    /// Least severe level that is logged
     #[arg(long, value_name = "LEVEL", value_parser = named(&LEVELS), default_value = "warn", help_heading = LOGGING)]
     pub(super) log_level: LevelFilter,
-    /// Where it logs to [default: stderr in the foreground, else syslog or the journal]
+    /// Append the log to this file [default: stderr in the foreground, else syslog or the journal]
     #[arg(long, value_name = "FILE", help_heading = LOGGING)]
     pub(super) log_file: Option<PathBuf>,
 
-    /// Serve the metrics by HTTP at this address and port, to whoever reaches it: http://127.0.0.1:PORT/metrics
+    /// Serve Prometheus metrics at http://ADDRESS:PORT/metrics, without authentication
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = config::parse_address, help_heading = LOGGING)]
     pub(super) metrics_listen: Option<SocketAddr>,
 
@@ -161,24 +173,52 @@ pub(in crate::cli) struct MountArgs {
 /// How much a store may hold.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct QuotaArgs {
-    /// Quota of the whole store, such as 100G or 100GB [default: 90 % of the backing filesystem]
-    #[arg(long, value_name = "SIZE", value_parser = config::parse_size, help_heading = QUOTA)]
-    size: Option<u64>,
-    /// Most keys that the store may hold [default: no limit]
+    /// Quota of the whole store: a size such as 100G, or a share of the store's filesystem such as 80% [default: 90%]
+    #[arg(long, value_name = "SIZE|PERCENT", value_parser = config::parse_disk_amount, help_heading = QUOTA)]
+    size: Option<DiskAmount>,
+    /// Maximum number of keys [default: no limit]
     #[arg(long, value_name = "N", value_parser = config::parse_whole::<u64>, help_heading = QUOTA)]
     max_keys: Option<u64>,
-    /// Percent of the quota where background eviction starts [default: 97]
+    /// Background eviction starts at this percentage of the quota [default: 97, or --low-watermark if that is higher]
     #[arg(long, value_name = "PERCENT", value_parser = config::parse_percent, help_heading = QUOTA)]
     high_watermark: Option<u8>,
-    /// Percent of the quota where background eviction stops [default: 95]
+    /// Background eviction stops at this percentage of the quota [default: 95, or --high-watermark if that is lower]
     #[arg(long, value_name = "PERCENT", value_parser = config::parse_percent, help_heading = QUOTA)]
     low_watermark: Option<u8>,
 }
 
 impl QuotaArgs {
-    /// The quota; values may be right alone and wrong together.
-    pub(in crate::cli) fn quota(&self) -> Result<Quota> {
-        Quota::new(self.size, self.max_keys, self.high_watermark, self.low_watermark)
+    /// The quota of the store at `store`; values may be right alone and wrong together.
+    pub(in crate::cli) fn quota(&self, store: &Path) -> Result<Quota> {
+        let size = self.size.map(|size| bytes_of(size, store)).transpose()?;
+        Quota::new(size, self.max_keys, self.high_watermark, self.low_watermark)
+    }
+}
+
+fn bytes_of(amount: DiskAmount, store: &Path) -> Result<u64> {
+    match amount {
+        DiskAmount::Bytes(bytes) => Ok(bytes),
+        DiskAmount::Percent(percent) => {
+            Ok((u128::from(disk_bytes(store)?) * u128::from(percent) / 100) as u64)
+        }
+    }
+}
+
+/// The size of the filesystem that holds the store, or will hold it.
+fn disk_bytes(store: &Path) -> Result<u64> {
+    let store = mountpoint::resolve_new(store)?;
+    let existing = store.ancestors().find(|dir| dir.exists()).unwrap_or(&store);
+    let disk = rustix::fs::statvfs(existing);
+    let disk = disk.map_err(|e| {
+        Error::os(format!("cannot find the size of the filesystem of {}", store.display()), e)
+    })?;
+    Ok(disk.f_blocks.saturating_mul(disk.f_frsize))
+}
+
+fn watchdog(text: &str) -> Result<Duration> {
+    match config::parse_duration(text)? {
+        time if time < Duration::from_secs(1) => Err(Error::new(Kind::Invalid, "it must be at least 1s")),
+        time => Ok(time),
     }
 }
 
@@ -190,7 +230,7 @@ const LEGACY: &str = "Legacy directory";
 const LOGGING: &str = "Logging and metrics";
 
 const AFTER_HELP: &str = "\
-Sizes: 100G and 100GiB count in 1024, 100GB in 1000; a plain number is bytes.
+Sizes need a unit: 100G and 100GiB are powers of 1024, 100GB is a power of 1000.
 In fstab: /srv/store /mnt/cache fuse.fencefs size=100G,allow_other,nofail 0 0";
 
 /// The largest user or group id; the one above means no id to the kernel.
@@ -241,7 +281,9 @@ impl<T: Copy + Send + Sync + 'static> TypedValueParser for OneOf<T> {
 /// A user's or group's number.
 fn owner(text: &str) -> Result<u32> {
     let number = config::parse_whole(text).ok().filter(|n| *n <= MAX_ID);
-    number.ok_or_else(|| Error::new(Kind::Invalid, "it is no number of a user or group (id NAME shows them)"))
+    number.ok_or_else(|| {
+        Error::new(Kind::Invalid, "it is not a numeric user or group ID (`id NAME` shows them)")
+    })
 }
 
 /// A tenant name from the command line.
@@ -266,10 +308,11 @@ impl MountArgs {
         }
         // Not by the parser: a part of this may be in `-o`, and the rest not.
         if self.attach_legacy.is_none() && (self.legacy_fsdir.is_some() || !self.map_tenant.is_empty()) {
-            return Err(Error::new(
-                Kind::Invalid,
-                "--legacy-fsdir and --map-tenant say something of --attach-legacy, which is not there",
-            ));
+            return Err(Error::new(Kind::Invalid, "--legacy-fsdir and --map-tenant need --attach-legacy"));
+        }
+        // A daemon's arguments lack --supervise, and may have the other two in `-o`.
+        if (self.take_over || self.watchdog.is_some()) && !self.supervise && !self.ready_pipe {
+            return Err(Error::new(Kind::Invalid, "--take-over and --watchdog need --supervise"));
         }
         if let (Some(words), None) = (&self.coordinator, &self.coordinator_file)
             && words.file().is_none()
@@ -278,7 +321,22 @@ impl MountArgs {
         }
         TenantMap::new(self.map_tenant.iter().map(|w| TenantRule::parse(w)).collect::<Result<Vec<_>>>()?)?;
         self.evict_options()?;
-        self.quota.quota().map(drop)
+        self.min_free_bytes()?;
+        self.quota.quota(&self.store).map(drop)
+    }
+
+    /// The bytes of `--min-free`, which must leave something of the disk.
+    pub(super) fn min_free_bytes(&self) -> Result<u64> {
+        let Some(amount) = self.min_free else { return Ok(0) };
+        let (bytes, disk) = (bytes_of(amount, &self.store)?, disk_bytes(&self.store)?);
+        if bytes >= disk {
+            let (bytes, disk) = (config::format_size(bytes), config::format_size(disk));
+            return Err(Error::new(
+                Kind::Invalid,
+                format!("--min-free of {bytes} leaves no room on the store's filesystem of {disk}"),
+            ));
+        }
+        Ok(bytes)
     }
 
     /// Who keeps the removal requests. Reads the file that says more of it, so it is asked for before the daemon changes
@@ -315,7 +373,7 @@ impl MountArgs {
     /// The settings of the store, but for the legacy directory, which is asked for with the mountpoint.
     pub(in crate::cli) fn store_settings(&self) -> Result<StoreSettings> {
         Ok(StoreSettings {
-            quota: self.quota.quota()?,
+            quota: self.quota.quota(&self.store)?,
             policy: self.evict,
             evict: self.evict_options()?,
             order_interval: self.order_interval.unwrap_or(config::DEFAULT_ORDER_INTERVAL),

@@ -62,9 +62,13 @@ pub(super) fn install(level: LevelFilter, file: Option<&File>) -> Result<()> {
     let mut builder = env_logger::Builder::new();
     builder.filter_level(level);
     // One line per record: a key's name must not be able to forge another.
-    builder.format(|out, record| {
+    let is_journal = file.is_none() && stderr_is_journal();
+    builder.format(move |out, record| {
         let (at, said) = (out.timestamp(), record.args().to_string());
         to_syslog(record.level(), &said);
+        if is_journal {
+            write!(out, "<{}>", syslog::severity(record.level()))?;
+        }
         writeln!(out, "[{at} {:<5} {}] {}", record.level(), record.target(), printable::line(&said))
     });
     if level < LevelFilter::Debug {
@@ -76,6 +80,12 @@ pub(super) fn install(level: LevelFilter, file: Option<&File>) -> Result<()> {
         builder.target(env_logger::Target::Pipe(Box::new(file)));
     }
     builder.try_init().map_err(|e| Error::new(Kind::Invalid, format!("cannot start logging: {e}")))
+}
+
+/// Whether stderr leads to systemd's journal, which reads a line's level from a `<N>` prefix (sd-daemon(3)).
+fn stderr_is_journal() -> bool {
+    let stream = std::env::var("JOURNAL_STREAM").ok().zip(rustix::fs::fstat(std::io::stderr()).ok());
+    stream.is_some_and(|(stream, stderr)| stream == format!("{}:{}", stderr.st_dev, stderr.st_ino))
 }
 
 /// Tells a person at a terminal that the daemon just started in the background has nowhere to log.

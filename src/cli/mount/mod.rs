@@ -9,24 +9,28 @@ mod orphan;
 mod privileges;
 mod remount;
 mod sd_notify;
+mod succession;
 mod supervise;
 mod syslog;
 mod trial;
+mod watchdog;
 
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 
 use rustix::process::{Resource, Rlimit};
+use rustix::thread::LinkNameSpaceType;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
 
 use super::mountinfo::{self, MountEntry};
 use super::mountpoint::{self, MountPaths};
 use super::{closing, progress, shrink_warning};
-use crate::config::{AttachLegacy, Coordinator, StoreSettings};
+use crate::config::{Coordinator, StoreSettings};
 use crate::control::metrics_server::Listener;
 use crate::control::removals::Removals;
 use crate::control::report;
@@ -41,6 +45,7 @@ use sd_notify::Service;
 /// Mounts, in this process or in a daemon of its own.
 pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<ExitCode> {
     let inherited = Inherited::note();
+    args.namespace.as_deref().map_or(Ok(()), enter_mount_namespace)?;
     if args.remount {
         return remount::run(&args.mountpoint, &args.kernel_options);
     }
@@ -69,7 +74,7 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<ExitCode
             }
         };
     }
-    let orphan = if args.supervise { orphan::find(&args.store, &args.mountpoint)? } else { None };
+    let orphan = if args.supervise { orphan::find(args)? } else { None };
     let place = match orphan {
         Some(orphan) => orphan.place,
         None => mountpoint::prepare(&args.store, &args.mountpoint)?,
@@ -89,6 +94,14 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<ExitCode
     Ok(ExitCode::SUCCESS)
 }
 
+/// Moves this process, which has no other thread yet, into the mount namespace that `file` stands for.
+fn enter_mount_namespace(file: &Path) -> Result<()> {
+    let entered = File::open(file).and_then(|namespace| {
+        Ok(rustix::thread::move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?)
+    });
+    entered.map_err(|e| Error::os(format!("cannot enter the mount namespace {}", file.display()), e))
+}
+
 /// Opens the store, mounts it, serves until the mount is gone, closes the store.
 fn serve(args: &MountArgs, mut ready: Option<&mut Ready>, inherited: Inherited) -> Result<()> {
     let log_file = logging::start(args)?;
@@ -101,7 +114,8 @@ fn serve(args: &MountArgs, mut ready: Option<&mut Ready>, inherited: Inherited) 
         None => mountpoint::prepare(&args.store, &args.mountpoint)?,
     };
     // By a path from here, before the daemon goes elsewhere.
-    let attach = args.attach(&place.mountpoint)?;
+    let (settings, min_free_bytes) = (args.store_settings()?, args.min_free_bytes()?);
+    let settings = StoreSettings { attach: args.attach(&place.mountpoint)?, ..settings };
     let coordinator = args.coordinator()?;
     // Before the store is touched: a port that is taken is found out at once.
     let metrics = args.metrics_listen.map(Listener::bind).transpose()?;
@@ -113,20 +127,22 @@ fn serve(args: &MountArgs, mut ready: Option<&mut Ready>, inherited: Inherited) 
 
     let removals = match &mut ready {
         Some(ready) => {
-            open(&place, args, (attach, &coordinator), &mut |phase, count| ready.progress(phase, count))?
+            open(&place, args, (&settings, &coordinator), &mut |phase, count| ready.progress(phase, count))?
         }
         None => {
             let mut shown = progress::Progress::new();
-            open(&place, args, (attach, &coordinator), &mut |phase, count| {
+            open(&place, args, (&settings, &coordinator), &mut |phase, count| {
                 shown.update(phase, count);
                 service.opening(phase, count);
             })?
         }
     };
+    removals.store().set_min_free_bytes(min_free_bytes);
     if !namespace::numbers_every_process() {
         log::warn!(
-            "this daemon has process numbers of its own, and cannot tell programs outside of its container apart: what they write is \
-             published at the last close only, also where its writer was killed, and read by nobody before (give the container the host's: hostPID: true, or --pid=host)"
+            "the daemon runs in a PID namespace and cannot identify programs outside it. If one of them is killed while writing, its \
+             partial value is published. Set hostPID: true or --pid=host. If that is set and the node is itself a container, as in \
+             kind, ignore this warning"
         );
     }
     // Not before: a file that was to be read may be one of them.
@@ -255,13 +271,12 @@ fn stop_on_signal(mut signals: Signals, mount: &Stopper, service: &Service, in_b
 fn open(
     place: &MountPaths,
     args: &MountArgs,
-    (attach, coordinator): (Option<AttachLegacy>, &Coordinator),
+    (settings, coordinator): (&StoreSettings, &Coordinator),
     progress: &mut dyn FnMut(&str, u64),
 ) -> Result<Arc<Removals>> {
-    let settings = StoreSettings { attach, ..args.store_settings()? };
     let is_in_the_way = |m: &MountEntry| args.handed.is_none() && place.replaced != Some(m.device.1);
     closing::wait(&place.store, is_in_the_way, || {
-        Removals::open(&place.store, &settings, coordinator, progress)
+        Removals::open(&place.store, settings, coordinator, progress)
     })
 }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use clap::ArgMatches;
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ErrorKind};
 
 use crate::config;
 
@@ -82,8 +82,8 @@ const IGNORED: [&str; 35] = [
 /// Options of other FUSE filesystems that mean nothing here, each with what does what it is asked for.
 const OF_OTHERS: [(&str, &str); 27] = [
     ("debug", "log-level=debug logs every request"),
-    ("allow_root", "allow_other, with permissions enforced as ever"),
-    ("umask", "file-mode and dir-mode, or the modes that files have"),
+    ("allow_root", "use allow_other; file permissions still apply"),
+    ("umask", "use file-mode and dir-mode"),
     ("kernel_cache", CACHES),
     ("writeback_cache", CACHES),
     ("direct_io", CACHES),
@@ -106,11 +106,11 @@ const OF_OTHERS: [(&str, &str); 27] = [
     ("max_idle_threads", SIZES),
     ("clone_fd", SIZES),
     ("hard_remove", "a deleted file that is open is read to its end"),
-    ("intr", "requests can be interrupted"),
+    ("intr", "a request that the daemon has taken cannot be interrupted"),
     ("modules", "there are none"),
 ];
 
-const CACHES: &str = "the kernel keeps what it may, and is told what changes";
+const CACHES: &str = "fencefs manages the kernel's caches itself";
 const SIZES: &str = "the daemon chooses it";
 
 /// The values of every `-o` on a command line, in order.
@@ -123,6 +123,8 @@ pub(in crate::cli) fn expand(root: &mut clap::Command, given: Vec<String>) -> Re
     let known = long_names(root);
     let options: Vec<_> = given.iter().flat_map(|list| split(config::typed(list))).collect();
     let remount = options.iter().any(|option| option == "remount");
+    // `mount -s` asks to skip unknown options. For a remount, mount(8) repeats the options that the kernel lists.
+    let skips_unknown = remount || options.iter().any(|option| option == "sloppy");
     let mut expanded = Expanded { remount, ..Expanded::default() };
     for option in options {
         let (name, value) = match option.split_once('=') {
@@ -147,8 +149,7 @@ pub(in crate::cli) fn expand(root: &mut clap::Command, given: Vec<String>) -> Re
             let value = value.filter(|_| *takes_value || name != "x-mount.mkdir");
             let typed = value.map_or(format!("--{long}"), |value| format!("--{long}={value}"));
             expanded.long_options.push(typed.into());
-        } else if !remount && !IGNORED.contains(&name.as_str()) && !name.starts_with("x-") {
-            // For a remount mount(8) says again what the kernel lists, which has words of its own.
+        } else if !skips_unknown && !IGNORED.contains(&name.as_str()) && !name.starts_with("x-") {
             let sentence = match OF_OTHERS.iter().find(|(other, _)| *other == name) {
                 Some((_, instead)) => format!("leave {name} out of -o: {instead}"),
                 None => format!(
@@ -159,6 +160,36 @@ pub(in crate::cli) fn expand(root: &mut clap::Command, given: Vec<String>) -> Re
         }
     }
     Ok(expanded)
+}
+
+/// Options that people expect of `mount`, each with what to use instead.
+const EXPECTED: [(&str, &str); 6] = [
+    ("--quota", STORE_QUOTA),
+    ("--cache-size", STORE_QUOTA),
+    ("--free-space-ratio", "use --min-free, such as --min-free 20%"),
+    (
+        "--ttl",
+        "a time to live is set for a tenant, after mounting: fencefs quota MOUNTPOINT --tenant NAME --ttl 1h",
+    ),
+    (
+        "--reserve",
+        "a reserve is set for a tenant, after mounting: fencefs quota MOUNTPOINT --tenant NAME --reserve 1G",
+    ),
+    (
+        "--config",
+        "fencefs reads no configuration file; put the options in fstab, or in /etc/fencefs/NAME.conf for the systemd unit",
+    ),
+];
+
+const STORE_QUOTA: &str = "use --size for the store's quota, and `fencefs quota` for a tenant's";
+
+/// Replaces clap's guess at an unknown option of `mount` where the user's intent is known.
+pub(in crate::cli) fn advise(root: &mut clap::Command, error: clap::Error) -> clap::Error {
+    let unknown = error.get(ContextKind::InvalidArg).filter(|_| error.kind() == ErrorKind::UnknownArgument);
+    match EXPECTED.iter().find(|(name, _)| unknown.is_some_and(|unknown| unknown.to_string() == *name)) {
+        Some((name, instead)) => usage(root, &format!("there is no option {name}: {instead}")),
+        None => error,
+    }
 }
 
 /// A usage error of `fencefs mount`.

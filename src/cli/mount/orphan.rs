@@ -2,22 +2,25 @@
 //!
 //! All that a supervisor knows of a connection its daemon has as well: what it was handed stands on its command line, and what it answered
 //! the kernel is in a file in memory. So another one takes a descriptor of the connection from it, and has it let go in order.
+//! With `--take-over` the same is done to a daemon whose supervisor lives ([`super::succession`]).
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, getppid, pidfd_getfd, pidfd_open};
 use rustix::time::Timespec;
 
+use super::args::MountArgs;
+use super::succession::{OFFER, Predecessor};
 use crate::cli::mountinfo;
 use crate::cli::mountpoint::{self, MountPaths};
 use crate::error::{Error, Kind, Result};
-use crate::fuse::{Connection, ConnectionInfo};
+use crate::fuse::{Connection, ConnectionInfo, HELD_THREADS};
 use crate::os::{device, lock_exclusive, memory_file, process};
 use crate::store::Store;
 
@@ -26,7 +29,10 @@ const ANSWER: &str = "fencefs-answer";
 /// And the one by which it tells the next one what the kernel knows, which its supervisor has made.
 const KNOWN: &str = "fencefs-known";
 
-/// A daemon that nobody supervises any more.
+/// How often to look whether the kernel holds the last threads of a daemon.
+const HELD_POLL: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
+
+/// A daemon whose mount this process may take over.
 #[derive(Debug)]
 pub(super) struct Orphan {
     /// Its id.
@@ -40,6 +46,8 @@ pub(super) struct Orphan {
     handed: ConnectionInfo,
     answer: Vec<u8>,
     known: File,
+    /// Its supervisor, if that lives.
+    predecessor: Option<Predecessor>,
 }
 
 impl Orphan {
@@ -52,32 +60,50 @@ impl Orphan {
     ///
     /// # Errors
     /// [`Kind::Busy`] where another one is about to take it.
-    pub(super) fn claim(&self) -> Result<()> {
-        match lock_exclusive(&self.known)? {
-            true => Ok(()),
-            false => Err(Error::new(Kind::Busy, "another process is about to supervise it")),
+    pub(super) fn claim(&mut self) -> Result<()> {
+        match &mut self.predecessor {
+            Some(predecessor) => predecessor.claim()?,
+            None if lock_exclusive(&self.known)? => {}
+            None => return Err(Error::new(Kind::Busy, "another process is about to supervise it")),
+        }
+        // Before the claim, a supervisor may have started a daemon that this process knows nothing of.
+        match self.has_ended(&Timespec::default())? {
+            true => Err(Error::new(Kind::Busy, "its daemon has just ended (try again)")),
+            false => Ok(()),
         }
     }
 
-    /// Waits for its end; whether it came in time.
+    /// Waits for its end; whether it came in time. Threads that the kernel holds end only once the next daemon answers.
     pub(super) fn is_gone_within(&self, time: Duration) -> Result<bool> {
-        let limit = Timespec { tv_sec: time.as_secs().cast_signed(), tv_nsec: 0 };
-        let ready = rustix::event::poll(&mut [PollFd::new(&self.process, PollFlags::IN)], Some(&limit));
-        ready.map(|n| n > 0).map_err(|e| Error::os("cannot wait for the daemon", e))
+        let deadline = Instant::now() + time;
+        while !self.has_ended(&HELD_POLL)? && !process::is_held(self.pid, HELD_THREADS) {
+            if Instant::now() >= deadline {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
-    /// Its connection, to be kept from now on. To be called when it has let go of it.
-    pub(super) fn into_connection(self) -> Connection {
-        Connection::take_up(self.device, self.handed, self.answer, self.known)
+    fn has_ended(&self, wait: &Timespec) -> Result<bool> {
+        match rustix::event::poll(&mut [PollFd::new(&self.process, PollFlags::IN)], Some(wait)) {
+            Err(rustix::io::Errno::INTR) => Ok(false),
+            ready => ready.map(|n| n > 0).map_err(|e| Error::os("cannot wait for the daemon", e)),
+        }
+    }
+
+    /// Its connection, and its supervisor if that stands by. To be called when it has let go of the connection.
+    pub(super) fn into_connection(self) -> Result<(Connection, Option<Predecessor>)> {
+        let predecessor = self.predecessor.map(Predecessor::displace).transpose()?.flatten();
+        Ok((Connection::take_up(self.device, self.handed, self.answer, self.known), predecessor))
     }
 }
 
-/// The daemon of the mount of `store` at `mountpoint`, if it is one whose supervisor is gone.
+/// The daemon that serves the store at the mountpoint, if its supervisor is gone or `--take-over` is given.
 ///
 /// # Errors
 /// [`Kind::Unsupported`] where it can be given to nobody.
-pub(super) fn find(store: &Path, mountpoint: &Path) -> Result<Option<Orphan>> {
-    let (store, mountpoint) = (mountpoint::resolve_new(store)?, mountpoint::resolve(mountpoint)?);
+pub(super) fn find(args: &MountArgs) -> Result<Option<Orphan>> {
+    let (store, mountpoint) = (mountpoint::resolve_new(&args.store)?, mountpoint::resolve(&args.mountpoint)?);
     let mounts = mountinfo::read()?;
     let ours = mountinfo::topmost(&mounts, &mountpoint).filter(|m| m.is_fencefs() && m.source == store);
     let Some(number) = ours.map(|mount| mount.device.1) else { return Ok(None) };
@@ -87,7 +113,8 @@ pub(super) fn find(store: &Path, mountpoint: &Path) -> Result<Option<Orphan>> {
         pids.filter_map(|pid| Some((pid, handed_to(pid).filter(|h| h.connection() == number)?)));
     // Anybody can give himself such a name.
     let Some((pid, handed)) = daemons.find(|(pid, _)| process::is_of_root(*pid)) else { return Ok(None) };
-    if process::parent(pid).is_some_and(|parent| Some(parent) == handed.keeper()) {
+    let supervisor = process::parent(pid).filter(|parent| Some(*parent) == handed.keeper());
+    if supervisor.is_some() && !args.take_over {
         return Ok(None);
     }
     let cannot = |why: &str| {
@@ -96,21 +123,30 @@ pub(super) fn find(store: &Path, mountpoint: &Path) -> Result<Option<Orphan>> {
             format!("the mount at {at} cannot be taken over: {why} (fencefs umount {at}, and mount again)");
         Error::new(Kind::Unsupported, why)
     };
-    let process = Pid::from_raw(pid.cast_signed()).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
-    let process = process.ok_or_else(|| cannot("its daemon has just ended"))?;
-    let known = memory_of(pid, KNOWN).ok_or_else(|| cannot("its daemon does not show what it knows"))?;
+    let process = open_process(pid).ok_or_else(|| cannot("its daemon has just ended"))?;
+    let known = memory_of(pid, KNOWN).ok_or_else(|| cannot("its daemon's hand-over state cannot be read"))?;
     let mut answer = Vec::new();
     let read = memory_of(pid, ANSWER).map(|mut file| file.read_to_end(&mut answer));
     if !matches!(read, Some(Ok(1..))) {
-        return Err(cannot("this kernel hands no mount over, or its daemon is of an older version"));
+        return Err(cannot("its daemon is still starting or too old, or the kernel is older than 6.16"));
     }
     let served = descriptors(pid).find(|(_, of)| *of == Path::new(device::DEVICE));
     let served = served.and_then(|(n, _)| pidfd_getfd(&process, n, PidfdGetfdFlags::empty()).ok());
     let served = served.ok_or_else(|| cannot("the kernel does not let its connection be shared"))?;
     // Of its own: what the daemon has taken and not answered must fail when that dies.
     let device = device::clone_connection(std::os::fd::AsFd::as_fd(&served))?;
+    let predecessor = supervisor.map(|supervisor| match memory_of(supervisor, OFFER) {
+        Some(offer) => Some(Predecessor::with_offer(offer)),
+        None => Some(Predecessor::without_offer(open_process(supervisor)?, memory_of(pid, ANSWER)?)),
+    });
+    let predecessor =
+        predecessor.map(|found| found.ok_or_else(|| cannot("its supervisor has just ended"))).transpose()?;
     let place = MountPaths { store, mountpoint, replaced: Some(number) };
-    Ok(Some(Orphan { pid, process, place, device, handed, answer, known }))
+    Ok(Some(Orphan { pid, process, place, device, handed, answer, known, predecessor }))
+}
+
+fn open_process(pid: u32) -> Option<OwnedFd> {
+    pidfd_open(Pid::from_raw(pid.cast_signed())?, PidfdFlags::empty()).ok()
 }
 
 /// What a process was handed by who supervises it, if it is a daemon that was.
@@ -154,8 +190,8 @@ pub(super) fn watch_supervisor(store: &Arc<Store>, mountpoint: &Path) -> Result<
         {}
         let Some(store) = store.upgrade() else { return };
         let told = format!(
-            "the process {supervisor} that supervised this mount is gone: nobody starts the daemon again when it dies (fencefs mount \
-             --supervise {} {}, with the options of before, takes the mount over)",
+            "the process {supervisor} that supervised this mount is gone: the daemon will not be restarted if it dies (fencefs mount \
+             --supervise {} {}, with the same options, takes the mount over)",
             store.path().display(),
             mountpoint.display()
         );

@@ -14,11 +14,9 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
-use rustix::fs::{AtFlags, CWD, StatxFlags};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
@@ -27,6 +25,8 @@ use super::args::MountArgs;
 use super::background::{Line, Ready, ending};
 use super::orphan::{self, Orphan};
 use super::sd_notify::Service;
+use super::succession::{Offer, Predecessor};
+use super::watchdog::Watchdog;
 use super::{logging, sd_notify};
 use crate::cli::mountpoint::MountPaths;
 use crate::cli::{closing, mount, mountinfo, mountpoint, progress};
@@ -66,6 +66,8 @@ enum Event {
     Replace,
     /// Whether the program that is installed now could serve; if not, why.
     Tried(Result<()>),
+    /// The daemon has not answered for the time of `--watchdog`.
+    Frozen,
 }
 
 /// How the service of one daemon ended.
@@ -76,6 +78,13 @@ struct End {
     live_since: Option<Instant>,
     /// Why it was not, in its words.
     refusal: Option<String>,
+}
+
+impl End {
+    fn cause(&self) -> String {
+        let ending = || self.status.map_or_else(|| "it is blocked in the kernel".to_owned(), ending);
+        self.refusal.clone().unwrap_or_else(ending)
+    }
 }
 
 struct Supervisor<'a> {
@@ -91,8 +100,10 @@ struct Supervisor<'a> {
     events: Receiver<Event>,
     /// The mount was live at least once.
     announced: bool,
-    /// A daemon serves, so the mount must answer.
-    serving: Arc<AtomicBool>,
+    watchdog: Arc<Watchdog>,
+    offer: Offer,
+    /// The supervisor from which the mount was taken over, and which watches this claim.
+    predecessor: Option<Predecessor>,
     stopping: bool,
     /// Until the first daemon has read what it was to.
     inherited: Option<Inherited>,
@@ -115,7 +126,7 @@ pub(super) fn run(
 ) -> Result<()> {
     let service = Arc::new(Service::take());
     logging::start(args)?;
-    let orphan = orphan::find(&args.store, &args.mountpoint)?;
+    let orphan = orphan::find(args)?;
     let place = match &orphan {
         Some(orphan) => orphan.place.clone(),
         None => mountpoint::prepare(&args.store, &args.mountpoint)?,
@@ -126,6 +137,9 @@ pub(super) fn run(
     listen_to_signals(signals, ready.is_some(), sender.clone())?;
     let daemon_argv = argv_of_daemon(daemon_argv, &place, ready.is_some());
     let placed = place.replaced;
+    let frozen = sender.clone();
+    let on_frozen = move || drop(frozen.send(Event::Frozen));
+    let watchdog = Watchdog::start(place.mountpoint.clone(), args.watchdog, Arc::clone(&service), on_frozen)?;
     let mut supervisor = Supervisor {
         args,
         place,
@@ -137,7 +151,9 @@ pub(super) fn run(
         tell: sender,
         events,
         announced: false,
-        serving: Arc::default(),
+        watchdog,
+        offer: Offer::new()?,
+        predecessor: None,
         stopping: false,
         inherited: Some(inherited),
         placed,
@@ -145,13 +161,15 @@ pub(super) fn run(
         failed_starts: 0,
         left_open: None,
     };
-    supervisor.watch()?;
     supervisor.supervise(orphan)
 }
 
 /// The daemon's arguments: the paths as they are from everywhere, and none of what is only the supervisor's.
 fn argv_of_daemon(argv: &[OsString], place: &MountPaths, in_background: bool) -> Vec<OsString> {
-    let mut argv: Vec<OsString> = argv.iter().filter(|arg| *arg != "--supervise").cloned().collect();
+    let is_supervisors = |arg: &&OsString| {
+        *arg == "--supervise" || *arg == "--take-over" || arg.as_encoded_bytes().starts_with(b"--watchdog=")
+    };
+    let mut argv: Vec<OsString> = argv.iter().filter(|arg| !is_supervisors(arg)).cloned().collect();
     argv[1] = place.store.clone().into();
     argv[2] = place.mountpoint.clone().into();
     if !in_background {
@@ -188,13 +206,33 @@ impl Supervisor<'_> {
             let Some(handed) = connection.hand() else {
                 if self.announced {
                     log::warn!(
-                        "the mount cannot be handed over: it is made anew, and what is open in it fails"
+                        "the mount cannot be handed over and is replaced by a new one: open files fail"
                     );
                 }
                 connection = Connection::new(&self.place.store, &settings)?;
                 continue;
             };
             let end = self.serve(&mut connection, &handed)?;
+            if end.live_since.is_none()
+                && self.predecessor.as_ref().is_some_and(|p| !p.is_confirmed())
+                && !connection.is_unseen()
+            {
+                connection.leave();
+                let at = self.place.mountpoint.display();
+                let why = format!(
+                    "the mount at {at} stays with its supervisor, since the new daemon did not start: {}",
+                    end.cause()
+                );
+                return Err(Error::new(Kind::Invalid, why));
+            }
+            if self.offer.is_claimed()? || self.offer.is_taken()? {
+                if self.stand_by()? {
+                    connection.leave();
+                    return self.linger();
+                }
+                // The successor may have used the next daemon number.
+                connection.hand();
+            }
             self.note_end(&end)?;
             if self.is_over(&connection)? {
                 return self.say_how_closed();
@@ -207,6 +245,39 @@ impl Supervisor<'_> {
             if !self.pause(&connection)? {
                 return self.say_how_closed();
             }
+        }
+    }
+
+    /// Waits while a successor starts its daemon. Returns whether the mount is the successor's now.
+    fn stand_by(&mut self) -> Result<bool> {
+        loop {
+            let is_claimed = self.offer.is_claimed()?;
+            if self.offer.is_taken()? || (is_claimed && self.stopping) {
+                log::info!("another supervisor has taken the mount over");
+                return Ok(true);
+            }
+            if !is_claimed {
+                log::warn!("another supervisor failed to take the mount over, so this one keeps it");
+                return Ok(false);
+            }
+            self.wait_for_stop();
+        }
+    }
+
+    /// After a take-over. In the foreground, a supervisor with `--take-over` stays until it is stopped or its successor ends: a
+    /// container that exits is restarted, and would take the mount back.
+    fn linger(&mut self) -> Result<()> {
+        while self.args.take_over && self.ready.is_none() && !self.stopping && self.offer.is_claimed()? {
+            self.wait_for_stop();
+        }
+        Ok(())
+    }
+
+    /// Waits a moment, and notes a request to stop.
+    fn wait_for_stop(&mut self) {
+        if let Ok(Event::Stop) = self.events.recv_timeout(PAUSE_LOOK) {
+            self.stopping = true;
+            self.service.stopping();
         }
     }
 
@@ -223,14 +294,14 @@ impl Supervisor<'_> {
         let Some(how) = &self.left_open else { return Ok(()) };
         let (at, store) = (self.place.mountpoint.display(), self.place.store.display());
         let sentence = format!(
-            "{at} is unmounted, but its daemon has not closed {store} in order ({how}): the next mount looks at every record"
+            "{at} is unmounted, but its daemon has not closed {store} cleanly ({how}): the next mount scans every record"
         );
         Err(Error::new(Kind::Io(libc::EIO), sentence))
     }
 
-    /// Takes a mount over whose supervisor is gone: its daemon lets go of it once the installed program has shown that it could serve.
+    /// Takes a live mount over: its daemon lets go of it once the installed program has shown that it could serve.
     /// An error: that daemon goes on.
-    fn take_up(&mut self, orphan: Orphan) -> Result<Connection> {
+    fn take_up(&mut self, mut orphan: Orphan) -> Result<Connection> {
         let at = self.place.mountpoint.display().to_string();
         let stays = |e: Error| e.context(format!("the mount at {at} is not taken over"));
         orphan.claim().map_err(stays)?;
@@ -244,8 +315,13 @@ impl Supervisor<'_> {
         }
         // From here on nobody else serves it.
         self.announced = true;
-        log::warn!("the mount at {at} had lost its supervisor, and has another one");
-        Ok(orphan.into_connection())
+        let connection;
+        (connection, self.predecessor) = orphan.into_connection()?;
+        if !connection.is_alive() || !self.has_own_mount()? {
+            return Err(stays(Error::new(Kind::NotFound, "it was unmounted meanwhile (mount it again)")));
+        }
+        log::info!("the mount at {at} is taken over from another supervisor");
+        Ok(connection)
     }
 
     /// Whether the mount is over: somebody unmounted it, or told us to. Its daemon may have died after that. As long as it is in another
@@ -267,8 +343,7 @@ impl Supervisor<'_> {
 
     /// Counts a death; an error where the mount was never live.
     fn judge(&mut self, connection: &Connection, end: &End) -> Result<()> {
-        let ending = || end.status.map_or_else(|| "a program held it in the kernel".to_owned(), ending);
-        let how = end.refusal.clone().unwrap_or_else(ending);
+        let how = end.cause();
         let is_in_order = end.status.map_or_else(|| connection.was_let_go(), |status| status.success());
         let let_go = end.live_since.is_some() && is_in_order;
         if !self.announced {
@@ -283,13 +358,13 @@ impl Supervisor<'_> {
         };
         self.failed_starts = if end.live_since.is_some() { 0 } else { self.failed_starts.saturating_add(1) };
         if let_go {
-            log::info!("the daemon has let go of its mount; another one takes it over");
+            log::info!("the daemon has released the mount; a new daemon takes it over");
             return Ok(());
         }
         let (what, pause) =
             (if end.live_since.is_some() { "died" } else { "did not start" }, pause_after(self.deaths));
         let when = if pause.is_zero() { "now".to_owned() } else { format!("in {pause:?}") };
-        log::error!("the daemon {what} ({how}); another one takes its mount over {when}");
+        log::error!("the daemon {what} ({how}); a new daemon takes its mount over {when}");
         self.service.status(&format!("The daemon {what} and is started again: {how}"));
         Ok(())
     }
@@ -349,7 +424,8 @@ impl Supervisor<'_> {
                         connection.attach(&self.place.mountpoint, self.placed)?;
                         self.placed = Some(connection.number());
                     }
-                    self.serving.store(true, Ordering::SeqCst);
+                    self.watchdog.set_serving(true);
+                    self.predecessor.as_mut().map_or(Ok(()), Predecessor::confirm)?;
                     self.live()?;
                     if std::mem::take(&mut replace) {
                         is_trying = true;
@@ -378,8 +454,18 @@ impl Supervisor<'_> {
                 }
                 // One that is starting does not listen yet, and may be of a program that was replaced since.
                 Event::Replace => replace = true,
+                // A daemon that has let go answers nothing while it closes the store.
+                Event::Frozen if self.watchdog.is_frozen() && !connection.was_let_go() => {
+                    log::error!(
+                        "the daemon has not answered for {:.0?} and is killed",
+                        self.watchdog.silence()
+                    );
+                    self.watchdog.set_serving(false);
+                    send(&process, Signal::KILL);
+                }
+                Event::Frozen => {}
                 Event::Ended(status) => {
-                    self.serving.store(false, Ordering::SeqCst);
+                    self.watchdog.set_serving(false);
                     return Ok(End { status, live_since, refusal });
                 }
             }
@@ -503,27 +589,6 @@ impl Supervisor<'_> {
             _ => Ok(()),
         }
     }
-
-    /// Tells a service manager that wants to hear it that the mount answers, or that a daemon is on its way to.
-    fn watch(&self) -> Result<()> {
-        let Some(interval) = self.service.watchdog() else { return Ok(()) };
-        let (service, serving) = (Arc::clone(&self.service), Arc::clone(&self.serving));
-        let mountpoint = self.place.mountpoint.clone();
-        let watch = move || {
-            loop {
-                if serving.load(Ordering::SeqCst) {
-                    // Whatever is answered is an answer. While none comes this thread is held, and the manager hears nothing.
-                    let flags = AtFlags::STATX_FORCE_SYNC;
-                    let answer = rustix::fs::statx(CWD, &mountpoint, flags, StatxFlags::BASIC_STATS);
-                    log::debug!("the mount answers the watchdog: {:?}", answer.err());
-                    service.well();
-                }
-                std::thread::sleep(interval);
-            }
-        };
-        let spawned = std::thread::Builder::new().name("watchdog".into()).spawn(watch);
-        spawned.map(drop).map_err(|e| Error::os("cannot start the watchdog thread", e))
-    }
 }
 
 /// How long to wait after so many deaths in a row: after the first not at all.
@@ -550,13 +615,19 @@ fn try_out(mut command: Command) -> Result<()> {
     let word = receiver.recv_timeout(TRIAL_WAIT);
     if word.is_err() {
         child.kill().map_err(failed)?;
-        return Err(Error::new(Kind::NoAnswer, format!("it does not say so within {TRIAL_WAIT:?}")));
+        return Err(Error::new(
+            Kind::NoAnswer,
+            format!("its self-check did not finish within {TRIAL_WAIT:?}"),
+        ));
     }
     let status = child.wait().map_err(failed)?;
     match word.ok().flatten() {
         Some(Line::Ready) => Ok(()),
         Some(Line::Failed(sentence)) => Err(Error::new(Kind::Invalid, sentence)),
-        _ => Err(Error::new(Kind::Invalid, format!("it ended without a word ({})", ending(status)))),
+        _ => Err(Error::new(
+            Kind::Invalid,
+            format!("its self-check ended without a result ({})", ending(status)),
+        )),
     }
 }
 

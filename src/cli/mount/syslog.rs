@@ -22,6 +22,16 @@ pub(super) fn socket_path() -> Option<PathBuf> {
     (!path.is_empty()).then(|| path.into())
 }
 
+/// The number by which syslog and the journal know a level.
+pub(super) fn severity(level: Level) -> i32 {
+    match level {
+        Level::Error => libc::LOG_ERR,
+        Level::Warn => libc::LOG_WARNING,
+        Level::Info => libc::LOG_INFO,
+        Level::Debug | Level::Trace => libc::LOG_DEBUG,
+    }
+}
+
 /// Sends the messages of one mount.
 pub(super) struct Syslog {
     socket: UnixDatagram,
@@ -41,13 +51,7 @@ impl Syslog {
 
     /// Sends one line. The log daemon adds the time.
     pub(super) fn send(&self, level: Level, message: &str) {
-        let priority = libc::LOG_DAEMON
-            | match level {
-                Level::Error => libc::LOG_ERR,
-                Level::Warn => libc::LOG_WARNING,
-                Level::Info => libc::LOG_INFO,
-                Level::Debug | Level::Trace => libc::LOG_DEBUG,
-            };
+        let priority = libc::LOG_DAEMON | severity(level);
         let lost = self.lost.swap(0, Ordering::Relaxed);
         let gap = if lost > 0 { format!(" ({lost} earlier messages were lost)") } else { String::new() };
         let line = format!(

@@ -125,6 +125,11 @@ impl Connection {
         journal::read(&self.known).is_ok_and(|text| inherited::cookies_of(&text).is_some())
     }
 
+    /// Closes it without ending it, for another supervisor keeps it too.
+    pub(crate) fn leave(mut self) {
+        self.abort = None;
+    }
+
     /// Whether the mount has no place in the tree yet.
     pub fn is_unseen(&self) -> bool {
         self.mount.is_some()

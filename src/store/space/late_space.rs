@@ -41,7 +41,7 @@ impl LateSpace {
 impl Store {
     /// What the disk has. Where that is short, with all that was deleted.
     pub(in crate::store) fn space(&self) -> Result<FsSpace> {
-        let sample = || self.disk.data().space().inspect(|space| self.capacity.headroom.note(space));
+        let sample = || self.usable_space().inspect(|space| self.capacity.headroom.note(space));
         let space = sample()?;
         if space.available_bytes >= free_floor(&space) || !os::frees_late(self.disk.data()) {
             return Ok(space);

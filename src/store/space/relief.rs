@@ -81,6 +81,9 @@ impl Store {
         let Ok(space) = self.space() else { return u64::MAX };
         let after = own();
         let (own, written) = (before.0.max(after.0), before.1.max(after.1));
+        if self.is_below_min_free(written) {
+            return u64::MAX;
+        }
         let others = space.total_bytes.saturating_sub(space.available_bytes).saturating_sub(own);
         let defended = free_floor(&space).max(limits::RELIEF_LEAST_BYTES);
         let used = self.index.lock().charged().bytes;

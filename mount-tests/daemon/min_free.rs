@@ -1,0 +1,42 @@
+//! `--min-free` and `--size N%`: the store leaves part of its disk to other programs.
+
+use crate::space::full_disk::{modes_of, on_disk};
+
+/// Shell functions: the free share of the disk in percent, and a wait until it is at least 40.
+const FREE: &str = r#"free() { echo $(( $(stat -f -c '%a * 100 / %b' $W/disk) )); }
+    recovers() { for i in $(seq 600); do [ $(free) -ge 40 ] && return; sleep 0.05; done; false; }"#;
+
+#[test]
+fn eviction_keeps_the_free_space_from_the_store_and_from_others() {
+    modes_of("80%", |m, mount| {
+        let script = format!(
+            r#"{FREE}
+               [ $(used quota_bytes) = $(( $(stat -f -c '%b * %S * 80 / 100' $W/disk) )) ]
+               for i in $(seq 60); do head -c 1M /dev/zero > $D/k$i; [ $(free) -ge 40 ]; done
+               [ $(used keys) -ge 15 ]
+               # Another program takes more than the evictions for a full disk would give it.
+               for i in 1 2 3 4 5; do fallocate -l 4M $W/disk/other$i; recovers; done
+               echo value > $D/new; [ $(cat $D/new) = value ]"#
+        );
+        on_disk(m, "64M", "", &format!("{mount} --min-free 40%"), &script);
+    });
+}
+
+#[test]
+fn pins_and_large_values_cannot_take_the_free_space() {
+    modes_of("80%", |m, mount| {
+        let script = format!(
+            r#"{FREE}
+               dd if=/dev/zero of=$D/large bs=1M count=36 status=none && exit 1; recovers; [ ! -e $D/large ]
+               python3 - $D 2> $W/said <<'PY' && exit 1
+import os, sys
+for n in range(40):
+    with open(sys.argv[1] + '/k%d' % n, 'wb') as f:
+        os.setxattr(f.fileno(), 'user.fencefs.pin', b'1')
+        f.write(bytes(1 << 20))
+PY
+               grep -q 'No space left' $W/said; recovers; [ $(used keys) -ge 15 ]"#
+        );
+        on_disk(m, "64M", "", &format!("{mount} --min-free 40%"), &script);
+    });
+}

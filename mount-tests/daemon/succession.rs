@@ -1,0 +1,69 @@
+//! `--take-over`: a new supervisor takes a live mount from another one.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::process::{Child, Command, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::supervise::{PATIENCE, kill};
+use crate::harness::{BINARY, Builder, Mount, can_mount, is_linux_at_least, wait_until};
+
+/// Starts a supervisor as a pod does, and returns it once its log has `awaited`.
+fn start(m: &Mount, name: &str, options: &[&str], awaited: &str) -> Child {
+    let log = m.scratch.join(name);
+    let mut command = Command::new(BINARY);
+    command.args(["mount", "-f", "--supervise", "--take-over", "--log-level=info"]).args(options);
+    let child =
+        command.args([&m.store, &m.mnt]).stdin(Stdio::null()).stderr(fs::File::create(&log).unwrap()).spawn();
+    wait_for_log(m, name, awaited);
+    child.unwrap()
+}
+
+#[track_caller]
+fn wait_for_log(m: &Mount, name: &str, awaited: &str) {
+    let said = || fs::read_to_string(m.scratch.join(name)).unwrap();
+    assert!(wait_until(PATIENCE, || said().contains(awaited)), "no {awaited:?} in {}", said());
+}
+
+#[test]
+fn a_successor_takes_the_mount_and_a_failed_one_gives_it_back() {
+    if !can_mount() || !is_linux_at_least(6, 16) {
+        return;
+    }
+    let mut m = Builder::new().prepare();
+    let mut old = start(&m, "old", &["--size=100M"], "serving");
+    assert!(wait_until(PATIENCE, || m.is_mounted()));
+    m.find_again();
+    let device = fs::metadata(&m.mnt).unwrap().dev();
+    let mut writer = m.peer();
+    writer.run("os.mkdir(M + '/d'); os.chdir(M + '/d')");
+    writer.begin(
+        "n = 0\nwhile not os.path.exists(W + '/enough'):\n write('k', b'%d' % n * 999); assert read('k') == b'%d' % n * 999; n += 1",
+    );
+
+    // The trial passes, and the daemon then finds the port taken.
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let listen = format!("--metrics-listen={}", taken.local_addr().unwrap());
+    let mut failed = start(&m, "failed", &[&listen], "stays with its supervisor");
+    assert_eq!(failed.wait().unwrap().code(), Some(1));
+    wait_for_log(&m, "old", "the mount is served again");
+    assert_eq!(m.status_number("quota_bytes"), 100 << 20);
+
+    let mut new = start(&m, "new", &["--size=200M"], "the mount is served again");
+    wait_for_log(&m, "old", "has taken the mount over");
+    assert!(old.try_wait().unwrap().is_none(), "a container that exits would be restarted");
+    kill_process(Pid::from_child(&old), Signal::TERM).unwrap();
+    assert!(old.wait().unwrap().success());
+    m.find_again();
+    assert_eq!(m.status_number("quota_bytes"), 200 << 20);
+    fs::write(m.scratch.join("enough"), "").unwrap();
+    let answer = writer.finish();
+    assert!(answer.get("ok").is_some(), "{answer}");
+
+    kill(&m);
+    writer.run("write('after', b'x'); os.chdir('/')");
+    assert_eq!(fs::metadata(&m.mnt).unwrap().dev(), device, "the same mount");
+    m.umount();
+    assert!(new.wait().unwrap().success());
+}
