@@ -24,9 +24,15 @@ pub(crate) struct Tenant {
     /// `None` while creation is unfinished, or after an operator took the quota away.
     pub(crate) quota_bytes: Option<u64>,
     reserve_bytes: Option<u64>,
+    evict: Option<String>,
 }
 
 impl Tenant {
+    /// A tenant that never evicts reserves its whole quota.
+    fn reserved_bytes(&self) -> Option<u64> {
+        if self.evict.as_deref() == Some("never") { self.quota_bytes } else { self.reserve_bytes }
+    }
+
     /// Why the tenant refuses writes until an operator acts.
     pub(crate) fn fault(&self) -> Option<String> {
         (self.state == "failed")
@@ -54,7 +60,7 @@ impl Cache {
         let at = path.display();
         let absent = || {
             Status::unavailable(format!(
-                "no whole fencefs store is mounted at {at}: start `fencefs mount`, without --tenant"
+                "no fencefs store is mounted at {at}: look at this node's fencefs pod, which must mount without --tenant"
             ))
         };
         let mount = MountTable::read()?.store_at(path).cloned().ok_or_else(absent)?;
@@ -79,7 +85,7 @@ impl Cache {
 
     /// The space that a new tenant can get by evicting others.
     pub(crate) fn unreserved_bytes(&self) -> u64 {
-        let reserves = self.status.tenants.iter().filter_map(|tenant| tenant.reserve_bytes);
+        let reserves = self.status.tenants.iter().filter_map(Tenant::reserved_bytes);
         reserves.fold(self.status.quota_bytes, u64::saturating_sub)
     }
 
@@ -114,21 +120,11 @@ impl Cache {
             .map_err(|e| os_error(format!("cannot set the owner and mode of tenant {id}"), e))?;
         let reserve = parameters.reserve_bytes.map(|bytes| format!("reserve={bytes}B"));
         let ttl = parameters.ttl.as_ref().map(|ttl| format!("ttl={ttl}"));
-        for limit in [ttl, reserve, Some(format!("bytes={quota_bytes}B"))].into_iter().flatten() {
+        let evict = if parameters.never_evicts { " evict=never" } else { "" };
+        for limit in [ttl, reserve, Some(format!("bytes={quota_bytes}B{evict}"))].into_iter().flatten() {
             send(&self.root, &format!("quota tenant={id} {limit}"))?.reply::<IgnoredAny>()?;
         }
         Ok(())
-    }
-
-    /// Opens the tenant's directory to a group, which new entries inherit. Existing keys are not walked.
-    pub(crate) fn grant_group(&self, id: &VolumeId, group: u32) -> Result<()> {
-        let directory = self.directory(id)?;
-        rustix::fs::fchown(&directory, None, Some(Gid::from_raw(group)))
-            .and_then(|()| rustix::fs::fstat(&directory))
-            .and_then(|stat| {
-                rustix::fs::fchmod(&directory, Mode::from(stat.st_mode) | Mode::RWXG | Mode::SGID)
-            })
-            .map_err(|e| os_error(format!("cannot give tenant {id} to group {group}"), e))
     }
 
     /// Removes all values of a tenant, waits until this store has acknowledged that, and removes the tenant.

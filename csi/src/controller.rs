@@ -57,17 +57,17 @@ pub(crate) fn create(
             )));
         }
         unfinished => {
-            let reserve = parameters.reserve_bytes.unwrap_or(0);
-            let quota = range.choose(reserve, cache.status.quota_bytes)?;
+            let quota = range.choose(parameters.reserve_bytes.unwrap_or(0), cache.status.quota_bytes)?;
             let free = cache.unreserved_bytes();
-            if unfinished.is_none() && reserve > free {
+            if unfinished.is_none() && parameters.reserved_of(quota) > free {
                 return Err(Status::resource_exhausted(format!("only {free} bytes are left to reserve")));
             }
             cache.create(&id, quota, &parameters)?;
             quota
         }
     };
-    Ok(csi::CreateVolumeResponse { volume: Some(describe(driver, &id, quota)) })
+    let volume = csi::Volume { volume_context: parameters.attributes(quota), ..describe(driver, &id, quota) };
+    Ok(csi::CreateVolumeResponse { volume: Some(volume) })
 }
 
 pub(crate) fn delete(
@@ -129,7 +129,8 @@ pub(crate) fn capacity(
     driver: &Driver,
     request: csi::GetCapacityRequest,
 ) -> Result<csi::GetCapacityResponse> {
-    let reserve = Parameters::of_claim(&request.parameters)?.reserve_bytes.unwrap_or(0);
+    // An error here would look like a full disk to the scheduler. `create` reports bad parameters, in the claim's events.
+    let reserve = Parameters::of_claim(&request.parameters).unwrap_or_default().reserve_bytes.unwrap_or(0);
     // An incomplete capability rules nothing out.
     let is_unsupported =
         |capability| Access::parse(capability).is_err_and(|e| e.code() == Code::FailedPrecondition);

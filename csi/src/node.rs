@@ -13,7 +13,8 @@ use crate::capability::Access;
 use crate::driver::{Driver, signed};
 use crate::error::{Result, missing, no_such_volume, required};
 use crate::mount_table::{self, MountTable};
-use crate::parameters::Parameters;
+use crate::parameters::KUBERNETES_PREFIX;
+use crate::publication::Publication;
 use crate::volume_id::VolumeId;
 
 /// kubelet sets this to "true" for an inline volume, if the CSIDriver object has `podInfoOnMount`.
@@ -62,13 +63,18 @@ pub(crate) fn publish(
     if is_published(&cache, &id, &target, &access)? {
         return Ok(csi::NodePublishVolumeResponse {});
     }
-    if id.is_inline() && cache.tenant(&id).is_none_or(|tenant| tenant.quota_bytes.is_none()) {
-        create_inline(driver, &cache, &id, &Parameters::of_inline(&request.volume_context)?)?;
-    }
-    let attached = attach(&cache, &id, &target, &access);
-    if attached.is_err() {
+    let of_pod = |what| {
+        request.volume_context.get(&format!("{KUBERNETES_PREFIX}pod.{what}")).map_or("-", String::as_str)
+    };
+    let pod = format!("{}/{}", of_pod("namespace"), of_pod("name"));
+    let publication =
+        Publication::new(request.volume_context, access.group.filter(|_| !access.options.read_only));
+    publication.ensure_tenant(driver, &cache, &id)?;
+    let attached = attach(&cache, &id, &target, &access, &publication);
+    match attached {
+        Ok(()) => log::info!("published {id} to pod {} at {}", pod.escape_debug(), target.display()),
         // kubelet does not unpublish after a final error.
-        delete_unused_inline(driver, &id)?;
+        Err(_) => delete_unused_inline(driver, &id)?,
     }
     attached.map(|()| csi::NodePublishVolumeResponse {})
 }
@@ -94,24 +100,16 @@ fn is_published(cache: &Cache, id: &VolumeId, target: &Path, access: &Access) ->
     }
 }
 
-fn create_inline(driver: &Driver, cache: &Cache, id: &VolumeId, parameters: &Parameters) -> Result<()> {
-    let most = driver.max_inline_bytes.min(cache.status.quota_bytes);
-    let quota = parameters.size_bytes.unwrap_or(most);
-    if quota > most {
-        return Err(Status::invalid_argument(format!(
-            "an inline volume holds at most {most} bytes here: lower its size, or use a claim"
-        )));
-    }
-    cache.create(id, quota, parameters)
-}
-
-fn attach(cache: &Cache, id: &VolumeId, target: &Path, access: &Access) -> Result<()> {
-    if let Some(group) = access.group.filter(|_| !access.options.read_only) {
-        cache.grant_group(id, group)?;
-    }
-    bind::attach(id, &cache.directory(id)?, target, access.options)?;
-    log::info!("published {id} at {}", target.display());
-    Ok(())
+fn attach(
+    cache: &Cache,
+    id: &VolumeId,
+    target: &Path,
+    access: &Access,
+    publication: &Publication,
+) -> Result<()> {
+    publication.grant_group(cache, id)?;
+    publication.note(id, target);
+    bind::attach(id, &cache.directory(id)?, target, access.options)
 }
 
 /// A claim is unpublished without asking the daemon, so that pods can be deleted while it is dead or hung.
@@ -123,6 +121,7 @@ pub(crate) fn unpublish(
     let target = target_path(&request.target_path)?;
     let _lock = driver.locks.try_lock(&id)?;
     bind::detach(&id, &target)?;
+    Publication::forget(&id, &target);
     delete_unused_inline(driver, &id)?;
     Ok(csi::NodeUnpublishVolumeResponse {})
 }

@@ -7,7 +7,9 @@ use tonic::Status;
 use crate::error::Result;
 
 /// Keys that Kubernetes adds on its own.
-const KUBERNETES_PREFIX: &str = "csi.storage.k8s.io/";
+pub(crate) const KUBERNETES_PREFIX: &str = "csi.storage.k8s.io/";
+
+const OF_CLAIM: [&str; 6] = ["uid", "gid", "mode", "ttl", "reserve", "evict"];
 
 #[derive(Debug, Default)]
 pub(crate) struct Parameters {
@@ -18,11 +20,39 @@ pub(crate) struct Parameters {
     pub(crate) size_bytes: Option<u64>,
     /// One word, which the daemon parses.
     pub(crate) ttl: Option<String>,
+    pub(crate) never_evicts: bool,
 }
 
 impl Parameters {
     pub(crate) fn of_claim(given: &HashMap<String, String>) -> Result<Self> {
-        Self::parse(given, &["uid", "gid", "mode", "ttl", "reserve"])
+        Self::parse(given, &OF_CLAIM)
+    }
+
+    /// Reads back [`Parameters::attributes`]. Others add attributes to a PersistentVolume too, so unknown ones are skipped.
+    pub(crate) fn of_volume(attributes: &HashMap<String, String>) -> Result<Self> {
+        let known = [&OF_CLAIM[..], &["size"]].concat();
+        let mut attributes = attributes.clone();
+        attributes.retain(|key, _| known.contains(&key.as_str()));
+        Self::parse(&attributes, &known)
+    }
+
+    /// The attributes of a claim's PersistentVolume: all that is needed to create its tenant again.
+    pub(crate) fn attributes(&self, quota_bytes: u64) -> HashMap<String, String> {
+        let attributes = [
+            ("size", Some(quota_bytes.to_string())),
+            ("uid", self.uid.map(|uid| uid.to_string())),
+            ("gid", self.gid.map(|gid| gid.to_string())),
+            ("mode", self.mode.map(|mode| format!("{mode:04o}"))),
+            ("ttl", self.ttl.clone()),
+            ("reserve", self.reserve_bytes.map(|bytes| bytes.to_string())),
+            ("evict", self.never_evicts.then(|| "never".to_owned())),
+        ];
+        attributes.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
+    }
+
+    /// What a volume of this size takes from other tenants for good.
+    pub(crate) fn reserved_of(&self, quota_bytes: u64) -> u64 {
+        if self.never_evicts { quota_bytes } else { self.reserve_bytes.unwrap_or(0) }
     }
 
     /// A pod's author writes these, and must not reserve space at the expense of other tenants.
@@ -33,7 +63,9 @@ impl Parameters {
     fn parse(given: &HashMap<String, String>, allowed: &[&str]) -> Result<Self> {
         let mut parsed = Self::default();
         for (key, value) in given.iter().filter(|(key, _)| !key.starts_with(KUBERNETES_PREFIX)) {
-            let invalid = |why: &str| Status::invalid_argument(format!("parameter {key}={value:?}: {why}"));
+            let invalid = |why: &str| {
+                Status::invalid_argument(format!("parameter {}={value:?}: {why}", key.escape_debug()))
+            };
             match allowed.iter().copied().find(|name| name == key) {
                 Some("uid") => parsed.uid = Some(parse_id(value).map_err(invalid)?),
                 Some("gid") => parsed.gid = Some(parse_id(value).map_err(invalid)?),
@@ -41,6 +73,7 @@ impl Parameters {
                 Some("reserve") => parsed.reserve_bytes = Some(parse_size(value).map_err(invalid)?),
                 Some("size") => parsed.size_bytes = Some(parse_size(value).map_err(invalid)?),
                 Some("ttl") => parsed.ttl = Some(parse_ttl(value).map_err(invalid)?),
+                Some("evict") => parsed.never_evicts = parse_evict(value).map_err(invalid)?,
                 _ => return Err(invalid(&format!("expected one of {}", allowed.join(", ")))),
             }
         }
@@ -56,7 +89,8 @@ impl Parameters {
     pub(crate) fn canonical(&self) -> String {
         let (uid, gid) = (self.uid.unwrap_or(0), self.gid.unwrap_or(0));
         let (reserve, ttl) = (self.reserve_bytes.unwrap_or(0), self.ttl.as_deref().unwrap_or("none"));
-        format!("{uid} {gid} {:o} {reserve} {ttl}", self.mode())
+        let evict = if self.never_evicts { " never" } else { "" };
+        format!("{uid} {gid} {:o} {reserve} {ttl}{evict}", self.mode())
     }
 }
 
@@ -74,14 +108,23 @@ fn parse_mode(text: &str) -> Parsed<u32> {
         .ok_or("expected an octal mode such as 0770")
 }
 
+fn parse_evict(text: &str) -> Parsed<bool> {
+    match text {
+        "never" => Ok(true),
+        "auto" => Ok(false),
+        _ => Err("expected auto or never"),
+    }
+}
+
 fn parse_ttl(text: &str) -> Parsed<String> {
     let is_word =
         (1..=32).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'.');
     is_word.then(|| text.to_owned()).ok_or("expected a duration such as 24h")
 }
 
-/// A positive quantity as Kubernetes reads it: `Gi` counts in 1024, `G` in 1000.
+/// A positive quantity as Kubernetes reads it: `Gi` counts in 1024, `G` in 1000. `GiB` and `GB` mean the same.
 pub(crate) fn parse_size(text: &str) -> Parsed<u64> {
+    let text = text.strip_suffix('B').unwrap_or(text);
     let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let scale = |base: f64, units: [&str; 6]| {
         (0..).zip(units).find(|(_, unit)| *unit == &text[number.len()..]).map(|(power, _)| base.powi(power))

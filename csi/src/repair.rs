@@ -9,6 +9,7 @@ use crate::cache::Cache;
 use crate::driver::Driver;
 use crate::error::Result;
 use crate::mount_table::MountTable;
+use crate::publication::Publication;
 use crate::volume_id::VolumeId;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -34,13 +35,19 @@ fn rebind_all(driver: &Driver) -> Result<HashSet<String>> {
 }
 
 fn rebind(driver: &Driver, id: &VolumeId, target: &Path) -> Result<()> {
-    let cache = Cache::open(&driver.mountpoint)?;
+    // Without the lock first: a call for this volume must not be refused while the daemon hangs.
+    drop(Cache::open(&driver.mountpoint)?);
     let _lock = driver.locks.try_lock(id)?;
+    let cache = Cache::open(&driver.mountpoint)?;
     // The target may have been unpublished before the lock was taken.
     if let Some(dead) = MountTable::read()?.at(target)
         && dead.is_of(id.as_str())
         && dead.is_superseded_by(&cache.mount)
     {
+        if let Some(publication) = Publication::noted(id, target) {
+            publication.ensure_tenant(driver, &cache, id)?;
+            publication.grant_group(&cache, id)?;
+        }
         bind::attach(id, &cache.directory(id)?, target, BindOptions::of(dead))?;
         log::info!("rebound {id} at {}", target.display());
     }

@@ -18,7 +18,12 @@ pub(crate) struct VolumeId(String);
 
 impl VolumeId {
     pub(crate) fn of_claim(name: &str, parameters: &str) -> Self {
-        Self(format!("{CLAIM}{}.{:08x}", shorten(name), xxh3_64(parameters.as_bytes()) >> 32))
+        Self(format!("{CLAIM}{}.{}", shorten(name), digest(parameters)))
+    }
+
+    /// Whether a claim was created with these parameters.
+    pub(crate) fn has_parameters(&self, parameters: &str) -> bool {
+        self.0.ends_with(&digest(parameters))
     }
 
     /// `handle` is the volume ID that kubelet made up for the pod.
@@ -65,6 +70,10 @@ impl fmt::Display for VolumeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
+}
+
+fn digest(parameters: &str) -> String {
+    format!("{:08x}", xxh3_64(parameters.as_bytes()) >> 32)
 }
 
 /// Keeps a short, plain name readable and hashes any other. Only hashes contain `_`, so the two never collide.

@@ -95,6 +95,8 @@ spec:
     spec:
       nodeSelector:
         fencefs: "yes"
+      tolerations:
+        - operator: Exists
       priorityClassName: system-node-critical
       serviceAccountName: fencefs-csi
       containers:
@@ -106,6 +108,8 @@ spec:
             - --node-id=$(NODE_NAME)
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+          resources:
+            requests: {cpu: 10m, memory: 32Mi}
           securityContext:
             # Required for Bidirectional propagation.
             privileged: true
@@ -118,6 +122,8 @@ spec:
           args:
             - --csi-address=/csi/csi.sock
             - --kubelet-registration-path=/var/lib/kubelet/plugins/csi.fencefs/csi.sock
+          resources:
+            requests: {cpu: 10m, memory: 20Mi}
           securityContext:
             runAsUser: 0
           volumeMounts:
@@ -136,6 +142,8 @@ spec:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+          resources:
+            requests: {cpu: 10m, memory: 64Mi}
           securityContext:
             runAsUser: 0
           volumeMounts:

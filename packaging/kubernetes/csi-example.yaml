@@ -8,7 +8,7 @@ spec:
   accessModes: [ReadWriteOnce]
   resources:
     requests:
-      storage: 20Gi
+      storage: 1Gi
 ---
 apiVersion: v1
 kind: Pod
@@ -32,8 +32,14 @@ spec:
       securityContext:
         allowPrivilegeEscalation: false
         capabilities: {drop: [ALL]}
+      # Restarts the container if its volume is dead, as it is after the node's fencefs pod was deleted or killed.
+      livenessProbe:
+        exec:
+          command: [stat, -f, /cache]
+        periodSeconds: 30
+        timeoutSeconds: 30
       volumeMounts:
-        # With propagation the running container gets its volumes back after the node's fencefs pod was replaced.
+        # With propagation the container gets its volumes back in that case without a restart. An upgrade needs neither.
         - {name: cache, mountPath: /cache, mountPropagation: HostToContainer}
         - {name: scratch, mountPath: /scratch, mountPropagation: HostToContainer}
   volumes:

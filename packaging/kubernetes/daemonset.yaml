@@ -1,11 +1,25 @@
 # A mount on every node that has the label fencefs=yes: the store is /var/lib/fencefs/store of the node, the mount
-# /var/lib/fencefs/mnt, seen by the node and by each pod that mounts it with propagation.
+# /var/lib/fencefs/mnt, seen by the node and by each pod that mounts it with propagation. Give /var/lib/fencefs a disk of
+# its own where you can.
 apiVersion: v1
 kind: Namespace
 metadata:
   name: fencefs
   labels:
     pod-security.kubernetes.io/enforce: privileged
+---
+# GKE admits pods of this priority class only in a namespace whose quota names it.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: critical-pods
+  namespace: fencefs
+spec:
+  hard:
+    pods: "100000"
+  scopeSelector:
+    matchExpressions:
+      - {scopeName: PriorityClass, operator: In, values: [system-node-critical]}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -21,7 +35,9 @@ spec:
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
-      maxUnavailable: 1
+      # The new pod starts beside the old one and takes its mount over.
+      maxSurge: 1
+      maxUnavailable: 0
   template:
     metadata:
       labels:
@@ -32,9 +48,12 @@ spec:
     spec:
       nodeSelector:
         fencefs: "yes"
+      # The label chooses the nodes, and GPU nodes are usually tainted.
+      tolerations:
+        - operator: Exists
       priorityClassName: system-node-critical
       terminationGracePeriodSeconds: 90
-      # The daemon tells by their processes who reads and who still writes a value.
+      # The daemon identifies writers by their process IDs, and a new pod finds the old one's daemon.
       hostPID: true
       containers:
         - name: fencefs
@@ -43,8 +62,13 @@ spec:
             - mount
             - --foreground
             - --supervise
+            - --take-over
+            - --watchdog=20s
             - --make-mountpoint
-            - --size=100GiB
+            - --size=80%
+            # kubelet evicts pods below 10 % (nodefs) and 15 % (imagefs).
+            - --min-free=20%
+            - --direct-io=native
             - --allow-other
             - --metrics-listen=0.0.0.0:9469
             - /srv/fencefs/store
@@ -52,20 +76,27 @@ spec:
           securityContext:
             # For mount(2), and for the kernel to take backing files.
             privileged: true
+          # No limits: every pod's open() waits for this daemon, and its memory grows with the number of keys.
+          resources:
+            requests: {cpu: 250m, memory: 256Mi}
           ports:
             - name: metrics
               containerPort: 9469
+          # Only this pod's own daemon answers here, so the old pod stays until the take-over is done. A scan of the store
+          # after a crash may take a day.
           startupProbe:
-            exec:
-              command: ["fencefs", "status", "/srv/fencefs/mnt", "--json"]
+            httpGet: {path: /metrics, port: metrics}
             periodSeconds: 2
-            failureThreshold: 150
+            timeoutSeconds: 2
+            failureThreshold: 43200
+          # The last resort, after five minutes: the supervisor replaces a frozen daemon without ending the mount.
           livenessProbe:
             exec:
               command: ["fencefs", "status", "/srv/fencefs/mnt", "--json"]
-            periodSeconds: 20
+            periodSeconds: 30
             timeoutSeconds: 15
-            failureThreshold: 3
+            failureThreshold: 10
+            terminationGracePeriodSeconds: 10
           volumeMounts:
             - name: fuse
               mountPath: /dev/fuse

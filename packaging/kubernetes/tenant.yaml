@@ -1,6 +1,6 @@
 # Without the CSI driver: one tenant per namespace, reached through a hostPath volume.
-# The tenant is made once, by the node's administrator: mkdir -m 700 /var/lib/fencefs/mnt/team-a, chown 10001, and
-# fencefs quota /var/lib/fencefs/mnt --tenant team-a 20GiB.
+# The node's administrator creates the tenant once: install -d -m 700 -o 10001 /var/lib/fencefs/mnt/team-a, and
+# kubectl exec -n fencefs POD -- fencefs quota /srv/fencefs/mnt/team-a 20GiB, where POD is the node's fencefs pod.
 apiVersion: v1
 kind: Namespace
 metadata:

@@ -2,12 +2,13 @@ groups:
   - name: fencefs
     rules:
       - alert: FencefsDown
-        expr: up{job="fencefs"} == 0
+        # Any job: the second part matches a target that has exported fencefs metrics within a day.
+        expr: (up{job="fencefs"} == 0) or (up == 0 and on (job, instance) last_over_time(fencefs_quota_bytes[1d]))
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} serves no metrics"
-          action: "systemctl status fencefs@NAME; journalctl -u fencefs@NAME"
+          action: "systemctl status fencefs@NAME; journalctl -u fencefs@NAME; in Kubernetes: kubectl logs -n fencefs POD"
       - alert: FencefsRestarted
         expr: resets(fencefs_publications_total[10m]) > 0
         labels: {severity: warning}

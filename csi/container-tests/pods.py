@@ -27,25 +27,21 @@ def pod_spec(name: str) -> Any:
     return workload["spec"].get("template", workload)["spec"]
 
 
-def options_of(pod: Any, node: Node, targets: dict[str, Path]) -> list[str]:
-    """podman's options for the pod's first container. `targets` are its published CSI volumes."""
+def options_of(pod: Any, node: Node) -> list[str]:
+    """podman's options for the pod's first container."""
     container, security = pod["containers"][0], pod.get("securityContext", {})
     options = ["--privileged" if container.get("securityContext", {}).get("privileged") else "--cap-drop=all"]
     if pod.get("hostPID"):
         options.append("--pid=host")
     if "runAsUser" in security:
         options.append(f"--user={security['runAsUser']}:{security['runAsGroup']}")
-    if "fsGroup" in security:
-        options.append(f"--group-add={security['fsGroup']}")
-    sources = dict(targets)
+    sources = {}
     for volume in pod["volumes"]:
         if path := volume.get("hostPath", {}).get("path"):
             sources[volume["name"]] = path if path == "/dev/fuse" else node.root / path.lstrip("/")
     for mount in container["volumeMounts"]:
         source, propagation = sources[mount["name"]], PROPAGATION[mount.get("mountPropagation")]
-        # kubelet passes a volume's read-only flag on to the runtime, which would otherwise clear it.
-        access = "ro" if os.statvfs(source).f_flag & os.ST_RDONLY else "rw"
-        options.append(f"--volume={source}:{mount['mountPath']}:{access},{propagation}")
+        options.append(f"--volume={source}:{mount['mountPath']}:{propagation}")
     return options
 
 
@@ -103,15 +99,15 @@ class Podman:
         container = pod["containers"][0]
         arguments = [word.replace("$(NODE_NAME)", NODE_NAME) for word in container["args"]]
         log = f"--log-opt=path={node.root}/{time.monotonic_ns()}.log"
-        return self(*RUN, "--detach", log, *options_of(pod, node, {}), container["image"], *arguments)
+        return self(*RUN, "--detach", log, *options_of(pod, node), container["image"], *arguments)
 
-    def shell(self, pod: Any, node: Node, **targets: Path) -> Shell:
+    def shell(self, pod: Any, node: Node) -> Shell:
         """Runs a shell in place of the pod's first container."""
         command = [
             "podman",
             *RUN,
             "--interactive",
-            *options_of(pod, node, targets),
+            *options_of(pod, node),
             "--rootfs",
             str(self.rootfs),
             "/bin/sh",

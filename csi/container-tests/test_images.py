@@ -7,8 +7,8 @@ import signal
 from pathlib import Path
 
 import pytest
-from host import mounts_below, wait_until
-from kubelet import Kubelet, capability, inline_handle, retry
+from host import wait_until
+from kubelet import Kubelet, retry
 from pods import pod_spec
 
 TENANT = "/fencefs/mnt/team-a"
@@ -103,47 +103,21 @@ def test_a_replaced_container_reaches_running_clients(podman, node):
             assert client("cat <&3") == end
 
 
-def test_pods_keep_their_volumes_through_a_new_driver_and_a_new_mount(podman, node):
-    def in_driver(target):
-        return "/" / target.relative_to(node.root)
-
-    driver = podman.start(pod_spec("csi-driver.yaml"), node)
-    mount = start_mount(podman, node)
-    kubelet, pod = Kubelet(node.socket), pod_spec("csi-example.yaml")
-    retry(kubelet.call, "Probe")
-    claim, group = kubelet.create("pvc-1"), str(pod["securityContext"]["fsGroup"])
-    shells, published = [], []
-    for name in ("writer", "reader"):
-        cache, scratch = node.target(f"{name}-cache"), node.target(f"{name}-scratch")
-        kubelet.publish(
-            claim, in_driver(cache), readonly=name == "reader", volume_capability=capability(volume_mount_group=group)
-        )
-        kubelet.publish_inline(
-            inline_handle(name), in_driver(scratch), group, **pod["volumes"][1]["csi"]["volumeAttributes"]
-        )
-        published += [(claim, in_driver(cache)), (inline_handle(name), in_driver(scratch))]
-        shells.append(podman.shell(pod, node, cache=cache, scratch=scratch))
-    writer, reader = shells
-
-    def volumes_work(value):
-        assert writer(f"echo {value} | tee /cache/key /scratch/key; stat -c %g /cache/key") == f"{value}\n{group}"
-        assert reader("cat /cache/key; ls /scratch") == value
-        assert "Read-only" in reader("touch /cache/other")
-
-    podman("rm", "--force", "--time=0", driver)
-    volumes_work("first")
+def test_the_drivers_container_reaches_the_mount(podman, node):
     podman.start(pod_spec("csi-driver.yaml"), node)
-    retry(kubelet.call, "Probe")
-    podman("stop", mount)
-    assert "not connected" in reader("cat /cache/key")
     start_mount(podman, node)
-    wait_until(lambda: not any(kubelet.stats(*each).volume_condition.abnormal for each in published))
-    assert writer("cat /cache/key /scratch/key") == "first\nfirst"
-    volumes_work("second")
+    kubelet = Kubelet(node.socket)
+    retry(kubelet.call, "Probe")
+    assert [kubelet.create("pvc-1")] == list(node.tenants())
 
-    for shell in shells:
-        shell.exit()
-    for each in published:
-        retry(kubelet.unpublish, *each)
-    kubelet.delete(claim)
-    assert node.tenants() == {} and mounts_below(node.pods) == []
+
+def test_a_new_container_takes_the_mount_over(podman, node):
+    if tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < (6, 16):
+        pytest.skip("a hand-over needs Linux 6.16")
+    old = start_mount(podman, node)
+    client = start_client(podman, node)
+    assert client(f"cd {TENANT}; echo value >key") == ""
+    new = start_mount(podman, node)
+    wait_until(lambda: daemon_of(podman, new) and not daemon_of(podman, old) and node.status())
+    podman("stop", old)
+    assert client("cat key; echo new >key; cat key") == "value\nnew"

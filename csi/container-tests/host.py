@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-TOP = Path(__file__).resolve().parent.parent
+TOP = Path(__file__).resolve().parents[2]
 TOOLS = Path(os.environ["FENCEFS_TEST_TOOLS"])
 MIB = 1 << 20
 STORE_BYTES = 256 * MIB

@@ -7,7 +7,7 @@ from pods import MANIFESTS, manifest, pod_spec
 VERSION = "1.34"
 
 
-@pytest.mark.parametrize("name", sorted(path.name for path in MANIFESTS.glob("*.yaml")))
+@pytest.mark.parametrize("name", sorted(path.name for path in MANIFESTS.glob("*.yaml") if path.stem != "kustomization"))
 def test_a_manifest_fits_the_schemas(name):
     for found in manifest(name).values():
         validate(found, VERSION, strict=True)

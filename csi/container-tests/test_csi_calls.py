@@ -115,6 +115,7 @@ def test_a_refused_claim_leaves_nothing(node, kubelet):
         {"mode": "888"},
         {"reserve": "1x"},
         {"size": "1Mi"},
+        {"evict": "no"},
         {"ttl": "soon"},
         {"ttl": "1h\nstatus"},
     ]
@@ -189,11 +190,11 @@ def test_a_second_publication_follows_the_access_mode(node, kubelet):
 
 def test_an_inline_volume_lives_as_long_as_its_publication(node, kubelet):
     volume, target = inline_handle("pod"), node.target("pod")
-    for attributes in ({"size": "9Mi"}, {"size": "0"}, {"reserve": "1Mi"}, {"ttl": "soon"}):
+    for attributes in ({"size": "9Mi"}, {"size": "0"}, {"reserve": "1Mi"}, {"evict": "never"}, {"ttl": "soon"}):
         assert code(kubelet.publish_inline, volume, target, **attributes) == "INVALID_ARGUMENT", attributes
     assert code(kubelet.publish_inline, volume, node.pods / "no/parent") == "INTERNAL"
     assert node.tenants() == {}
-    for attributes, size in (({"size": "2M"}, 2_000_000), ({}, 8 * MIB)):
+    for attributes, size in (({"size": "2M"}, 2_000_000), ({"size": "2MiB"}, 2 * MIB), ({}, 8 * MIB)):
         kubelet.publish_inline(volume, target, **attributes)
         assert kubelet.stats(volume, target).usage[0].total == size
         (target / "key").write_text("private value")

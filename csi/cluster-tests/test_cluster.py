@@ -1,0 +1,151 @@
+"""What happens to pods on a real node: a full disk, a wiped one, a taint, an upgrade, a frozen daemon."""
+
+import shutil
+import time
+
+from cluster import (
+    STATE,
+    WAIT,
+    assert_undisturbed,
+    claim,
+    eventually,
+    get,
+    inline,
+    kubectl,
+    mount,
+    node,
+    of_claim,
+    pod,
+    sh,
+    start,
+    start_sidecars,
+    status,
+    tenants,
+    wait_for_daemon_sets,
+)
+from host import MIB, TOOLS
+from pods import MANIFESTS
+
+PROPAGATED = {"mountPropagation": "HostToContainer"}
+# Puts and gets through a plain mount, a subPath, an inline volume and a working directory. Prints only what fails.
+WRITER = """exec 2>&1; mkdir /cache/work; cd /cache/work; n=0
+while :; do
+    n=$((n + 1))
+    for dir in /cache /sub /scratch .; do
+        echo $n >$dir/tmp && mv $dir/tmp $dir/key && read seen <$dir/key && [ $seen = $n ] || echo "round $n failed in $dir"
+    done
+    read seen </read-only/key || echo "round $n failed in /read-only"
+    sleep 0.01
+done"""
+
+
+def daemon_pid():
+    return node("run", "pgrep", "--full", "--", "^/usr/bin/fencefs .*--handed=")
+
+
+def test_the_example_runs():
+    kubectl("apply", "-f", MANIFESTS / "csi-example.yaml")
+    eventually(lambda: sh("fencefs-example", "cat /cache/key /scratch/key") == "value\nvalue")
+    kubectl("exec", "fencefs-example", "--", *get("pod", "fencefs-example")["spec"]["containers"][0]["livenessProbe"]["exec"]["command"])
+    kubectl("delete", "pod", "fencefs-example", "--now", WAIT)
+
+
+def test_a_full_cache_evicts_no_pod():
+    volumes = [of_claim("cache"), inline("scratch", size="1500Mi")]
+    start(claim("cache", "1500Mi"), pod("filler", "", volumes, [mount("cache"), mount("scratch")]), pod("bystander"))
+    fill = """set -e; for n in $(seq 150); do for dir in /cache /scratch; do
+                  dd if=/dev/zero of=$dir/$n bs=1M count=8 status=none; done; done"""
+    assert sh("filler", fill) == ""
+    assert status()["evictions"]["free_space"] > 0 and status()["used_bytes"] > 1000 * MIB
+    # kubelet looks at the disk every ten seconds, and acts within as many again.
+    for _ in range(30):
+        disk = shutil.disk_usage(STATE / "lib")
+        assert disk.free >= 0.2 * disk.total
+        time.sleep(1)
+    assert_undisturbed()
+    assert not get("node", "node1")["spec"].get("taints")
+
+
+def test_an_upgrade_fails_no_call():
+    mounts = [
+        mount("cache"),
+        mount("cache", "/sub", subPath="part"),
+        mount("cache", "/read-only", readOnly=True, **PROPAGATED),
+        mount("scratch"),
+    ]
+    start(claim("cache", "100Mi"), pod("writer", WRITER, [of_claim("cache"), inline("scratch")], mounts))
+
+    def advances():
+        before = int(eventually(lambda: sh("writer", "cat /cache/key")))
+        eventually(lambda: int(sh("writer", "cat /cache/key")) > before + 10)
+
+    for tag in ("second", "third"):
+        advances()
+        daemon = daemon_pid()
+        node("image", f"fencefs:{tag}", TOOLS / "fencefs")
+        kubectl("-n", "fencefs", "set", "image", "ds/fencefs", f"fencefs=fencefs:{tag}")
+        kubectl("-n", "fencefs", "rollout", "restart", "ds/fencefs-csi")
+        wait_for_daemon_sets()
+        assert daemon_pid() != daemon
+    advances()
+    assert kubectl("logs", "writer") == ""
+    assert "Read-only" in sh("writer", "touch /read-only/other || true")
+    assert_undisturbed()
+    start(pod("late", "", [of_claim("cache")], [mount("cache", subPath="part")]))
+    assert sh("late", "cat /cache/key").isdigit()
+
+
+def test_a_frozen_daemon_is_replaced_within_30_seconds():
+    start(pod("client", "", [inline("scratch")], [mount("scratch")]))
+    sh("client", "echo value >/scratch/key")
+    node("run", "bash", "-c", f"kill -STOP {daemon_pid()}")
+    began = time.monotonic()
+    assert sh("client", "echo new >/scratch/other; cat /scratch/key") == "value"
+    assert 15 < time.monotonic() - began < 30
+    assert_undisturbed()
+
+
+def test_a_tainted_node_gets_new_pods_and_volumes_come_back():
+    start(claim("cache", "100Mi"), pod("writer", "", [of_claim("cache")], [mount("cache", **PROPAGATED)]))
+    start(pod("reader", "", [of_claim("cache", readOnly=True)], [mount("cache", **PROPAGATED)]))
+    sh("writer", "echo first >/cache/key")
+    kubectl("taint", "node", "node1", "nvidia.com/gpu=present:NoSchedule")
+    try:
+        kubectl("-n", "fencefs", "delete", "pods", "--all", WAIT)
+        wait_for_daemon_sets()
+    finally:
+        kubectl("taint", "node", "node1", "nvidia.com/gpu-")
+    eventually(lambda: sh("reader", "cat /cache/key") == sh("writer", "cat /cache/key") == "first")
+    assert sh("writer", "echo second >/cache/key") == "" and sh("reader", "cat /cache/key") == "second"
+    assert "Read-only" in sh("reader", "touch /cache/other || true")
+    assert_undisturbed()
+
+
+def test_another_user_of_the_group_writes_in_existing_directories():
+    volumes, mounts = [of_claim("cache")], [mount("cache")]
+    start(claim("cache", "100Mi"), pod("first", "", volumes, mounts))
+    sh("first", "mkdir -p /cache/model/layer; echo a >/cache/model/layer/a")
+    start(pod("second", "", volumes, mounts, runAsUser=10002))
+    assert sh("second", "cd /cache/model/layer; echo b >b; cat a b") == "a\nb"
+
+
+def test_a_node_with_a_wiped_store_strands_no_pod():
+    storage_class = {
+        "apiVersion": "storage.k8s.io/v1",
+        "kind": "StorageClass",
+        "metadata": {"name": "owned"},
+        "provisioner": "csi.fencefs",
+        "volumeBindingMode": "WaitForFirstConsumer",
+        "parameters": {"uid": "10001", "gid": "7", "mode": "0750", "ttl": "1h"},
+    }
+    start(storage_class, claim("cache", "100Mi", "owned"), pod("client", "", [of_claim("cache")], [mount("cache")], fsGroup=None))
+    sh("client", "echo value >/cache/key")
+    node("stop")
+    shutil.rmtree(STATE / "lib/fencefs")
+    node("start")
+    start_sidecars()
+    assert eventually(lambda: sh("client", "stat -c '%u %g %a' /cache; ls /cache")) == "10001 7 750"
+    assert sh("client", "echo new >/cache/key; cat /cache/key") == "new"
+    (tenant,) = tenants().values()
+    assert (tenant["quota_bytes"], tenant["ttl_seconds"]) == (100 * MIB, 3600)
+    wait_for_daemon_sets()

@@ -1,0 +1,58 @@
+//! A pod's `fsGroup`. kubelet leaves it to the driver, which opens every directory of the volume to the group. Keys keep their
+//! group and mode, so that a pod's start does not write to millions of files.
+
+use std::os::fd::OwnedFd;
+
+use rustix::fs::{Dir, FileType, Gid, Mode, OFlags};
+use rustix::io::Errno;
+
+use crate::error::{Result, os_error};
+use crate::volume_id::VolumeId;
+
+/// Only a failure at `top` is an error: other pods and eviction change the tree meanwhile.
+pub(crate) fn grant(id: &VolumeId, top: &OwnedFd, group: u32) -> Result<()> {
+    grant_one(top, group).map_err(|e| os_error(format!("cannot give tenant {id} to group {group}"), e))?;
+    if let Err(e) = grant_below(top, group) {
+        log::warn!("not every directory of {id} is open to group {group}: {e}");
+    }
+    Ok(())
+}
+
+fn grant_one(directory: &OwnedFd, group: u32) -> rustix::io::Result<()> {
+    let stat = rustix::fs::fstat(directory)?;
+    let mode = Mode::from(stat.st_mode);
+    let wanted = mode | Mode::RWXG | Mode::SGID;
+    if stat.st_gid != group || mode != wanted {
+        rustix::fs::fchown(directory, None, Some(Gid::from_raw(group)))?;
+        rustix::fs::fchmod(directory, wanted)?;
+    }
+    Ok(())
+}
+
+/// Walks by descriptor and follows no link, since a pod controls the names. It holds one listing for each level.
+fn grant_below(top: &OwnedFd, group: u32) -> rustix::io::Result<()> {
+    let (mut listings, mut result) = (vec![Dir::read_from(top)?], Ok(()));
+    while let Some(listing) = listings.last_mut() {
+        match next_subdirectory(listing)
+            .and_then(|found| found.map(|dir| grant_one(&dir, group).and(Dir::new(dir))).transpose())
+        {
+            Ok(Some(below)) => listings.push(below),
+            Ok(None) => drop(listings.pop()),
+            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {}
+            // After an error of its own, a listing is at its end.
+            Err(e) => result = Err(e),
+        }
+    }
+    result
+}
+
+fn next_subdirectory(listing: &mut Dir) -> rustix::io::Result<Option<OwnedFd>> {
+    while let Some(entry) = listing.read().transpose()? {
+        let name = entry.file_name();
+        if entry.file_type() == FileType::Directory && name != c"." && name != c".." {
+            let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            return rustix::fs::openat(listing.fd()?, name, flags, Mode::empty()).map(Some);
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,109 @@
+//! What the driver needs to make a published volume again after the store was lost.
+//!
+//! kubelet sends a volume's settings only when it publishes. For a pod that keeps running, the driver notes them in an extended
+//! attribute of the target's parent, which kubelet deletes with the pod.
+
+use std::collections::HashMap;
+use std::path::Path;
+
+use rustix::fs::XattrFlags;
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use tonic::Status;
+
+use crate::cache::Cache;
+use crate::driver::Driver;
+use crate::error::{Result, no_such_volume};
+use crate::group;
+use crate::parameters::{KUBERNETES_PREFIX, Parameters};
+use crate::volume_id::VolumeId;
+
+/// external-provisioner adds this attribute to every PersistentVolume.
+const PROVISIONER: &str = "storage.kubernetes.io/csiProvisionerIdentity";
+/// What one attribute holds on every usual filesystem.
+const MAX_NOTE_BYTES: usize = 4096;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Publication {
+    /// The volume's attributes, without those that describe the pod.
+    attributes: HashMap<String, String>,
+    /// The pod's `fsGroup`, if it may write.
+    group: Option<u32>,
+}
+
+impl Publication {
+    pub(crate) fn new(mut context: HashMap<String, String>, group: Option<u32>) -> Self {
+        context.retain(|key, _| !key.starts_with(KUBERNETES_PREFIX));
+        Self { attributes: context, group }
+    }
+
+    /// Creates the volume's tenant if it is missing or unfinished. A lost cache is an empty cache.
+    pub(crate) fn ensure_tenant(&self, driver: &Driver, cache: &Cache, id: &VolumeId) -> Result<()> {
+        let tenant = cache.tenant(id);
+        if tenant.is_some_and(|tenant| tenant.quota_bytes.is_some()) {
+            return Ok(());
+        }
+        let most_inline = driver.max_inline_bytes.min(cache.status.quota_bytes);
+        if id.is_inline() {
+            let parameters = Parameters::of_inline(&self.attributes)?;
+            let quota = parameters.size_bytes.unwrap_or(most_inline);
+            if quota > most_inline {
+                return Err(Status::invalid_argument(format!(
+                    "an inline volume holds at most {most_inline} bytes here: lower its size, or use a claim"
+                )));
+            }
+            return cache.create(id, quota, &parameters);
+        }
+        let parameters = Parameters::of_volume(&self.attributes)?;
+        let quota = match parameters.size_bytes {
+            // An operator has taken the quota away from a tenant in use.
+            _ if tenant.is_some_and(|tenant| tenant.keys > 0) => return Ok(()),
+            Some(quota) => quota,
+            None if tenant.is_some() => return Ok(()),
+            // Version 0.1 recorded no settings. The ID tells whether they were the defaults.
+            None if self.attributes.contains_key(PROVISIONER)
+                && id.has_parameters(&parameters.canonical()) =>
+            {
+                most_inline
+            }
+            None => return Err(no_such_volume(id)),
+        };
+        log::warn!("the store has lost {id}; it is created again, empty");
+        cache.create(id, quota, &parameters)
+    }
+
+    pub(crate) fn grant_group(&self, cache: &Cache, id: &VolumeId) -> Result<()> {
+        self.group.map_or(Ok(()), |gid| group::grant(id, &cache.directory(id)?, gid))
+    }
+
+    /// A failure costs only the repair of a running pod, so it is logged.
+    pub(crate) fn note(&self, id: &VolumeId, target: &Path) {
+        let noted = serde_json::to_vec(self).map_err(std::io::Error::from).and_then(|note| {
+            Ok(rustix::fs::setxattr(parent(target), attribute(id), &note, XattrFlags::empty())?)
+        });
+        if let Err(e) = noted {
+            log::warn!("cannot note the settings of {id} beside {}: {e}", target.display());
+        }
+    }
+
+    pub(crate) fn noted(id: &VolumeId, target: &Path) -> Option<Self> {
+        let mut note = [0; MAX_NOTE_BYTES];
+        let length = rustix::fs::getxattr(parent(target), attribute(id), &mut note[..]).ok()?;
+        serde_json::from_slice(&note[..length]).ok()
+    }
+
+    pub(crate) fn forget(id: &VolumeId, target: &Path) {
+        match rustix::fs::removexattr(parent(target), attribute(id)) {
+            Ok(()) | Err(Errno::NODATA | Errno::NOENT | Errno::NOTSUP) => {}
+            Err(e) => log::warn!("cannot remove the settings of {id} beside {}: {e}", target.display()),
+        }
+    }
+}
+
+fn parent(target: &Path) -> &Path {
+    target.parent().unwrap_or(target)
+}
+
+fn attribute(id: &VolumeId) -> String {
+    format!("trusted.fencefs.{id}")
+}
