@@ -1,10 +1,11 @@
 """The storage class of one inference engine, driven as its engine drives it, by lines of JSON: one request, one answer.
 
-    python engine.py NAME DIRECTORY MODEL
+    python engine.py NAME DIRECTORY MODEL [VALUE_BYTES BLOCKS_OF_THE_LONGEST_PROMPT]
 
 Runs in the virtual environment that scripts/clients makes. {"put": KEY, "version": N} answers whether the engine took it;
 {"get": KEY, "versions": [N, ...]} answers the version, null for a miss, or "torn"; what the engine's own code raises, and
-does not handle itself, is {"error": ...}.
+does not handle itself, is {"error": ...}. The engines of tiers.py also take {"prompt": [KEY, ...]}, and answer {"hits": N,
+"wrong": [KEY, ...], "stored": whether the rest was taken}.
 """
 
 import asyncio
@@ -21,14 +22,16 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from storage_modules import only
+from tiers import TIERS, Setup, Tier
 
 # Of one value: what some 16 tokens take of a small model.
 SIZE = 256 << 10
 PAGE = 4096
+SLOTS = 16
 
 
-def value_of(key: str, version: int) -> bytes:
-    return b"".join(hashlib.shake_128(f"{key} {version} {at}".encode()).digest(64) * (PAGE // 64) for at in range(SIZE // PAGE))
+def value_of(key: str, version: int, size: int = SIZE) -> bytes:
+    return b"".join(hashlib.shake_128(f"{key} {version} {at}".encode()).digest(64) * (PAGE // 64) for at in range(size // PAGE))
 
 
 def hash_of(key: str) -> bytes:
@@ -41,72 +44,26 @@ class Engine(Protocol):
     def get(self, key: str) -> bytes | None: ...
 
 
-class SGLang:
-    """HiCache's `file` backend: --hicache-storage-backend file."""
+class Tiered:
+    """A tier of tiers.py, by single blocks or by whole prompts."""
 
-    def __init__(self, directory: str, model: str) -> None:
-        only("sglang", "sglang.srt.environ", "sglang.srt.mem_cache.hicache_storage", "sglang.srt.mem_cache.storage.file",
-             absent=("orjson",))
-        import torch
-        from sglang.srt.mem_cache.hicache_storage import HiCacheFile, HiCacheStorageConfig
-        self.torch = torch
-        config = HiCacheStorageConfig(tp_rank=0, tp_size=1, pp_rank=0, pp_size=1, attn_cp_rank=0, attn_cp_size=1, is_mla_model=False,
-                                      enable_storage_metrics=False, is_page_first_layout=True, model_name=model)
-        self.storage = HiCacheFile(config, directory)
+    def __init__(self, tier: Tier, value_bytes: int) -> None:
+        self.tier, self.value_bytes = tier, value_bytes
 
     def put(self, key: str, value: bytes) -> bool:
-        return bool(self.storage.set(hash_of(key).hex(), self.torch.frombuffer(bytearray(value), dtype=self.torch.uint8)))
+        return self.tier.store([hash_of(key)], [value])
 
     def get(self, key: str) -> bytes | None:
-        # The engine asks whether a page is there first, and what went since then is a miss as well.
-        if not self.storage.exists(hash_of(key).hex()):
-            return None
-        page = self.storage.get(hash_of(key).hex(), self.torch.empty(SIZE, dtype=self.torch.uint8))
-        return None if page is None else page.numpy().tobytes()
+        return next(iter(self.tier.load_prefix([hash_of(key)])), None)
 
-
-class VllmTier:
-    """The file-system tier of vLLM's OffloadingConnector, with O_DIRECT where the filesystem takes it."""
-
-    def __init__(self, directory: str, model: str) -> None:
-        only("vllm", "vllm.v1.kv_offload", "vllm.fs_io_C", absent=("cbor2",))
-        import mmap
-
-        import numpy
-        from vllm.v1.kv_offload import config as c
-        from vllm.v1.kv_offload.base import LookupResult, ReqContext, make_offload_key
-        from vllm.v1.kv_offload.tiering.base import TransferJob
-        from vllm.v1.kv_offload.tiering.fs.manager import FileSystemTierManager
-        self.numpy, self.lookups, self.job, self.key = numpy, LookupResult, TransferJob, make_offload_key
-        config = c.OffloadingConfig(
-            groups=(), worker_kv_bytes_per_block=SIZE, enable_kv_cache_events=False, extra_config={}, engine_id="0",
-            model=c.OffloadingModelConfig(model, "float16"), cache=c.OffloadingCacheConfig(16, 1),
-            parallel=c.OffloadingParallelConfig(0, 1, 1, 1, 1, 1, 1, 0, 1, None, True))
-        self.memory = numpy.frombuffer(mmap.mmap(-1, 2 * SIZE), dtype=numpy.uint8).reshape(2, SIZE)
-        self.tier = FileSystemTierManager(types.SimpleNamespace(config=config, blocks_per_chunk=1), memoryview(self.memory), "fs",
-                                          directory, n_read_threads=2, n_write_threads=2)
-        self.request, self.jobs = ReqContext, 0
-
-    def transfer(self, submit: Callable[[Any], None], key: Any, slot: int) -> bool:
-        self.jobs += 1
-        context = self.request(str(self.jobs))
-        submit(self.job(self.jobs, [key], self.numpy.array([slot]), slot == 1, context))
-        self.tier.drain_jobs()
-        return all(result.success for result in self.tier.get_finished_jobs())
-
-    def put(self, key: str, value: bytes) -> bool:
-        self.memory[0] = self.numpy.frombuffer(value, dtype=self.numpy.uint8)
-        return self.transfer(self.tier.submit_store, self.key(hash_of(key), 0), 0)
-
-    def get(self, key: str) -> bytes | None:
-        name, context = self.key(hash_of(key), 0), self.request(f"look {key} {time.monotonic()}")
-        while (found := self.tier.lookup(name, context)) == self.lookups.RETRY:
-            self.tier.on_schedule_end(None)
-            time.sleep(0.001)
-        self.tier.on_request_finished(context)
-        if found != self.lookups.HIT or not self.transfer(self.tier.submit_load, name, 1):
-            return None
-        return bytes(self.memory[1])
+    def prompt(self, keys: list[str]) -> dict[str, object]:
+        """Loads the leading blocks that are there, and stores the rest."""
+        hashes = [hash_of(key) for key in keys]
+        values = [value_of(key, 1, self.value_bytes) for key in keys]
+        loaded = self.tier.load_prefix(hashes)
+        hits = len(loaded)
+        wrong = [key for key, value, found in zip(keys, values, loaded) if found != value]
+        return {"hits": hits, "wrong": wrong, "stored": hits == len(keys) or self.tier.store(hashes[hits:], values[hits:])}
 
 
 class VllmExample:
@@ -256,11 +213,13 @@ class LlmD:
 
 
 ENGINES: dict[str, Callable[[str, str], Engine]] = {
-    "sglang": SGLang, "vllm-tier": VllmTier, "vllm-example": VllmExample, "lmcache-disk": LMCacheDisk, "lmcache-fs": LMCacheFs, "llm-d": LlmD,
+    "vllm-example": VllmExample, "lmcache-disk": LMCacheDisk, "lmcache-fs": LMCacheFs, "llm-d": LlmD,
 }
 
 
-def answer(engine: Engine, request: dict[str, Any]) -> bool | int | str | None:
+def answer(engine: Engine, request: dict[str, Any]) -> object:
+    if "prompt" in request and isinstance(engine, Tiered):
+        return engine.prompt(request["prompt"])
     if "put" in request:
         return bool(engine.put(request["put"], value_of(request["put"], request["version"])))
     value = engine.get(request["get"])
@@ -270,11 +229,12 @@ def answer(engine: Engine, request: dict[str, Any]) -> bool | int | str | None:
 
 
 def main() -> None:
-    name, directory, model = sys.argv[1:]
+    name, directory, model, *sizes = sys.argv[1:]
+    setup = Setup(directory, model, *map(int, sizes or (SIZE, SLOTS)))
     # What the engines' own code prints is a log.
     answers, sys.stdout = sys.stdout, sys.stderr
     os.makedirs(directory, exist_ok=True)
-    engine = ENGINES[name](directory, model)
+    engine = Tiered(TIERS[name](setup), setup.value_bytes) if name in TIERS else ENGINES[name](directory, model)
     print(json.dumps("ready"), file=answers, flush=True)
     for line in sys.stdin:
         reply: object

@@ -19,8 +19,9 @@ QUOTA = "16MiB"
 class Driver(Worker):
     """One engine process."""
 
-    def __init__(self, python: str, name: str, directory: str, log: str, model: str, environment: Mapping[str, str]) -> None:
-        super().__init__([python, os.path.join(HERE, "engine.py"), name, directory, model], log, {"LMCACHE_TRACK_USAGE": "false", **environment})
+    def __init__(self, python: str, name: str, directory: str, log: str, model: str, environment: Mapping[str, str], *sizes: int) -> None:
+        super().__init__([python, os.path.join(HERE, "engine.py"), name, directory, model, *map(str, sizes)], log,
+                         {"LMCACHE_TRACK_USAGE": "false", **environment})
 
     def put(self, key: str, version: int = 1) -> Any:
         return self.ask(put=key, version=version)
@@ -31,11 +32,11 @@ class Driver(Worker):
 
 class EngineChecks:
     """`remembers`: whether another process finds what one has written. `torn_groups`: whether the engine takes some of a value's
-    files for all of them, and raises where one is gone."""
+    files for all of them, and raises where one is gone. `files`: how many files a value has."""
 
     def __init__(self, python: str, mount: Place, name: str, environment: Mapping[str, str] | None = None, remembers: bool = True,
-                 torn_groups: bool = False) -> None:
-        self.mount, self.remembers, self.torn_groups = mount, remembers, torn_groups
+                 torn_groups: bool = False, files: int = 1) -> None:
+        self.mount, self.remembers, self.torn_groups, self.files = mount, remembers, torn_groups, files
         # A tenant's own directory: one below it would go with a removal, and most engines make theirs only at their start.
         self.start: Callable[[str, str], Driver] = lambda place, model: Driver(
             python, name, os.path.join(mount.mountpoint, place), os.path.join(mount.base, f"{name}.log"), model, environment or {})
@@ -75,7 +76,7 @@ class EngineChecks:
         for n in range(20):
             for version, driver in enumerate(self.drivers):
                 # Files of one value may come from several writers: each is whole.
-                driver.begin(put=f"shared-{n}", version=0 if self.torn_groups else version)
+                driver.begin(put=f"shared-{n}", version=0 if self.files > 1 else version)
             stored += sum(driver.finish() is True for driver in self.drivers)
             for driver in self.drivers:
                 driver.begin(get=f"shared-{n}", versions=[0, 1, 2])
@@ -163,4 +164,4 @@ class EngineChecks:
         longest = max((len(name) for _, dirs, files in os.walk(os.path.join(self.mount.mountpoint, "long")) for name in dirs + files))
         return f"a name of {longest} bytes"
 
-    ALL = (whole, missing, writers, eviction, restart, crash, removal, long_names)
+    ALL: tuple[Callable[[Any], str], ...] = (whole, missing, writers, eviction, restart, crash, removal, long_names)

@@ -13,13 +13,15 @@ from typing import Any
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 # Engines, without what they depend on: most of that is for a GPU, and the storage classes need none of it.
-ALONE = {"torch": "2.14.1", "vllm": "0.35.0", "sglang": "0.5.23", "lmcache": "0.5.7.post1"}
+ALONE = {"torch": "2.14.1", "vllm": "0.35.0", "sglang": "1.0.1", "lmcache": "0.5.7.post1"}
 SMALL = {"numpy": "2.4.6", "safetensors": "0.8.0", "aiofiles": "25.1.0", "sortedcontainers": "2.4.0", "pyyaml": "6.0.5",
          "msgspec": "0.23.0", "psutil": "7.2.2", "sympy": "1.14.0", "jinja2": "3.1.6", "fsspec": "2026.9.0", "filelock": "4.6.1",
          "typing-extensions": "4.16.0", "packaging": "26.4"}
+NIXL = {"nixl": "1.5.1", "nixl-cu13": "1.5.1"}
 HUB = {"huggingface-hub": "2.4.0"}
 UV = {"uv": "0.13.15"}
 MOONCAKE = {"mooncake-transfer-engine-non-cuda": "0.3.13.post1"}
+ENVIRONMENT = os.path.expanduser("~/.cache/fencefs-clients")
 LLMD_SOURCE = "https://github.com/llm-d/llm-d-kv-cache"
 LLMD_COMMIT = "7be76e119ca50c5700b3bca65a19b6a0218a9b62"
 LLMD_FILES = ("backends/fs_io/file_io.cpp", "backends/fs_io/file_io.hpp", "storage_types.hpp", "storage_handler.hpp", "logger.hpp")
@@ -74,6 +76,7 @@ class Environment:
         self.need(SMALL)
         if self.need(ALONE, "--no-deps"):
             self.without_cuda()
+        self.need(NIXL, "--no-deps")
 
     def mooncake(self) -> None:
         program("ip", "iproute2")

@@ -1,5 +1,6 @@
 """Where a client works: a mount of fencefs, with what is done to it under the client's feet, and a plain directory beside it."""
 
+import json
 import os
 import shutil
 import signal
@@ -7,7 +8,7 @@ import subprocess
 import tempfile
 import time
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
 
 class OnlyOnMount(Exception):
@@ -46,6 +47,16 @@ class Place:
         """Begins to remove everything of a tenant."""
         raise OnlyOnMount
 
+    def keep_directories(self, tenant: str) -> None:
+        """Makes removals leave the tenant's directories in place."""
+
+    def status(self) -> dict[str, Any]:
+        raise OnlyOnMount
+
+    def metric(self, name: str) -> int:
+        """`name` includes the labels."""
+        raise OnlyOnMount
+
     def unevicted_tenant(self, name: str, quota: str) -> str:
         """Makes a tenant that fencefs never evicts, and returns its directory."""
         directory = os.path.join(self.mountpoint, name)
@@ -59,11 +70,11 @@ class Place:
 class Mount(Place):
     """Supervised, so that a daemon that dies is replaced; small, so that it has to evict."""
 
-    def __init__(self, binary: str, directory: str | None, size: str) -> None:
+    def __init__(self, binary: str, directory: str | None, size: str, *options: str) -> None:
         super().__init__(directory)
         self.binary = binary
         self.store = os.path.join(self.base, "store")
-        self.options = ["--size", size, "--supervise", "--log-file", os.path.join(self.base, "log")]
+        self.options = ["--size", size, "--supervise", "--log-file", os.path.join(self.base, "log"), *options]
 
     def __enter__(self) -> Self:
         self.start()
@@ -107,6 +118,17 @@ class Mount(Place):
 
     def remove_all(self, tenant: str) -> subprocess.Popen[bytes]:
         return subprocess.Popen([self.binary, "remove-all", self.mountpoint, "--tenant", tenant], stdout=subprocess.DEVNULL)
+
+    def keep_directories(self, tenant: str) -> None:
+        os.setxattr(os.path.join(self.mountpoint, tenant), "user.fencefs.keep_directories", b"1")
+
+    def status(self) -> dict[str, Any]:
+        with open(os.path.join(self.mountpoint, ".fencefs", "status"), encoding="utf-8") as status:
+            return dict(json.load(status))
+
+    def metric(self, name: str) -> int:
+        with open(os.path.join(self.mountpoint, ".fencefs", "metrics"), encoding="utf-8") as metrics:
+            return int(dict(line.rsplit(" ", 1) for line in metrics if not line.startswith("#"))[f"fencefs_{name}"])
 
     def unevicted_tenant(self, name: str, quota: str) -> str:
         directory = super().unevicted_tenant(name, quota)

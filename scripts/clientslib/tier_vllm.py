@@ -1,0 +1,76 @@
+"""A secondary tier of vLLM's OffloadingConnector, called as its scheduler calls it."""
+
+# ruff: noqa: E402 (`only` must run before the engine is imported)
+
+import itertools
+import mmap
+import time
+import types
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import numpy
+from storage_modules import only
+from tiers import Setup
+
+only("vllm", "vllm.v1.kv_offload", "vllm.fs_io_C", absent=("cbor2",))
+
+from vllm.v1.kv_offload import config as offloading
+from vllm.v1.kv_offload.base import LookupResult, ReqContext, make_offload_key
+from vllm.v1.kv_offload.tiering.base import TransferJob
+from vllm.v1.kv_offload.tiering.factory import SecondaryTierFactory
+
+# The pause between two steps of the scheduler, in seconds.
+STEP = 0.0002
+
+
+class VllmTier:
+    def __init__(self, setup: Setup, tier_config: Mapping[str, object]) -> None:
+        config = offloading.OffloadingConfig(
+            groups=(), worker_kv_bytes_per_block=setup.value_bytes, enable_kv_cache_events=False, extra_config={}, engine_id="0",
+            model=offloading.OffloadingModelConfig(setup.model, "float16"), cache=offloading.OffloadingCacheConfig(16, 1),
+            parallel=offloading.OffloadingParallelConfig(0, 1, 1, 1, 1, 1, 1, 0, 1, None, True))
+        events = types.SimpleNamespace(enable_kv_cache_events=False)
+        spec = types.SimpleNamespace(config=config, blocks_per_chunk=1, kv_events_config=events)
+        self.pool = numpy.frombuffer(mmap.mmap(-1, setup.slots * setup.value_bytes), dtype=numpy.uint8).reshape(setup.slots, -1)
+        self.tier = SecondaryTierFactory.create_secondary_tier(dict(tier_config), self.pool.data, spec)
+        self.ids = itertools.count()
+
+    def begin_request(self) -> Any:
+        request = ReqContext(str(next(self.ids)))
+        self.tier.on_new_request(request)
+        return request
+
+    def lookup(self, keys: Sequence[Any], request: Any) -> int:
+        """The number of leading hits. A step asks for every key up to the first miss, so the first step asks for all."""
+        while True:
+            answers = list(itertools.takewhile(lambda found: found != LookupResult.MISS, (self.tier.lookup(key, request) for key in keys)))
+            self.tier.on_schedule_end(None)
+            if LookupResult.RETRY not in answers:
+                return len(answers)
+            time.sleep(STEP)
+
+    def transfer(self, submit: Callable[[Any], None], keys: Sequence[Any], request: Any, is_load: bool) -> int:
+        """Runs one job on the first slots of the pool, and returns how many leading keys it moved."""
+        submit(TransferJob(next(self.ids), list(keys), numpy.arange(len(keys)), is_load, request))
+        self.tier.on_schedule_end(None)
+        self.tier.drain_jobs()
+        (result,) = self.tier.get_finished_jobs()
+        moved = set(keys if result.success else result.successful_keys or ())
+        return len(list(itertools.takewhile(moved.__contains__, keys)))
+
+    def load_prefix(self, keys: Sequence[bytes]) -> list[bytes]:
+        names, request = [make_offload_key(key, 0) for key in keys], self.begin_request()
+        found = self.lookup(names, request)
+        self.pool[:found] = 0
+        loaded = found and self.transfer(self.tier.submit_load, names[:found], request, is_load=True)
+        self.tier.on_request_finished(request)
+        return [row.tobytes() for row in self.pool[:loaded]]
+
+    def store(self, keys: Sequence[bytes], values: Sequence[bytes]) -> bool:
+        for slot, value in enumerate(values):
+            self.pool[slot] = numpy.frombuffer(value, dtype=numpy.uint8)
+        request = self.begin_request()
+        stored = self.transfer(self.tier.submit_store, [make_offload_key(key, 0) for key in keys], request, is_load=False)
+        self.tier.on_request_finished(request)
+        return stored == len(keys)

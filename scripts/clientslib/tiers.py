@@ -1,0 +1,57 @@
+"""The storage tiers of inference engines, each built by its engine's own factory from the configuration in docs/clients.md.
+
+Each engine has a module of its own, because importing it loads that engine. They run in the virtual environment of scripts/clients.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+
+@dataclass(frozen=True)
+class Setup:
+    directory: str
+    model: str
+    # A multiple of 8 KiB, so that K and V are both aligned for O_DIRECT.
+    value_bytes: int
+    # The most blocks of one prompt.
+    slots: int
+
+
+class Tier(Protocol):
+    """The calls that an engine makes for one prompt. A key is a block's hash, of 32 bytes."""
+
+    def load_prefix(self, keys: Sequence[bytes]) -> list[bytes]:
+        """Looks the prompt up, and returns the values of its leading blocks that could be loaded."""
+
+    def store(self, keys: Sequence[bytes], values: Sequence[bytes]) -> bool:
+        """Whether the engine took all of them for stored."""
+
+
+def vllm(setup: Setup, **config: object) -> Tier:
+    from tier_vllm import VllmTier
+    return VllmTier(setup, config)
+
+
+def sglang(setup: Setup, backend: str, **extra_config: object) -> Tier:
+    from tier_sglang import SGLangTier
+    return SGLangTier(setup, backend, extra_config)
+
+
+def lmcache(setup: Setup, **config: object) -> Tier:
+    from tier_lmcache import LMCacheTier
+    return LMCacheTier(setup, config)
+
+
+TIERS: dict[str, Callable[[Setup], Tier]] = {
+    "sglang": lambda setup: sglang(setup, "file"),
+    "sglang-fast-file": lambda setup: sglang(setup, "fast_file"),
+    "sglang-nixl": lambda setup: sglang(setup, "nixl", l3_cleaner_enabled=False),
+    "vllm-tier": lambda setup: vllm(setup, type="fs", root_dir=setup.directory),
+    "lmcache-fs-native": lambda setup: lmcache(setup, type="fs_native", base_path=setup.directory),
+}
+
+
+def files_per_block(tier: str) -> int:
+    """NIXL keeps K and V in files of their own."""
+    return 2 if tier == "sglang-nixl" else 1
