@@ -4,12 +4,14 @@
 //! always tells which moves are still ahead of it.
 
 use crate::error::{Error, Kind, Result};
-use crate::key::{Key, RecordKind};
+use crate::key::{Epoch, Key, RecordKind};
 
 /// On the epoch directory.
 pub const XATTR: &str = "user.fencefs.renamed";
 /// Most bytes of it.
-pub const MAX_BYTES: usize = 6 + 2 * crate::key::MAX_KEY_BYTES;
+pub const MAX_BYTES: usize = EPOCH_TAG.len() + 8 + 6 + 2 * crate::key::MAX_KEY_BYTES;
+/// Precedes the epoch in which the rename was made.
+const EPOCH_TAG: &[u8] = &[0, 0, 3];
 /// Where one of two exchanged directories waits for the other. No path spells it, and it makes no key longer.
 const PARKING: &[u8] = b"\0";
 
@@ -93,7 +95,23 @@ impl DirectoryRename {
         [head, &(from.len() as u16).to_le_bytes(), from, to].concat()
     }
 
-    /// Unpacks it.
+    /// Packs the attribute for the directory of `epoch`. After the first epoch, a tag and the epoch (u64) come first.
+    pub(crate) fn encode_with_epoch(&self, epoch: Epoch) -> Vec<u8> {
+        match epoch {
+            Epoch(0) => self.encode(),
+            Epoch(n) => [EPOCH_TAG, &n.to_le_bytes(), &self.encode()].concat(),
+        }
+    }
+
+    /// Unpacks the attribute, and its epoch if it names one.
+    pub(crate) fn decode_with_epoch(bytes: &[u8]) -> Result<(Self, Option<Epoch>)> {
+        match bytes.strip_prefix(EPOCH_TAG).and_then(<[u8]>::split_first_chunk) {
+            Some((epoch, rest)) => Ok((Self::decode(rest)?, Some(Epoch(u64::from_le_bytes(*epoch))))),
+            None => Ok((Self::decode(bytes)?, None)),
+        }
+    }
+
+    /// Unpacks what [`DirectoryRename::encode`] packs.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         let bad = || Error::new(Kind::Corrupt, format!("the attribute {XATTR} cannot be read"));
         let (target, moves_done, keys) = match bytes {
@@ -125,6 +143,12 @@ mod tests {
             let rename = DirectoryRename { from, to, target, moves_done };
             assert_eq!(rename.encode(), packed);
             assert_eq!(DirectoryRename::decode(packed).unwrap(), rename);
+            assert_eq!(rename.encode_with_epoch(Epoch(0)), packed);
+            let tagged = [b"\0\0\x03\x07\0\0\0\0\0\0\0", packed].concat();
+            assert_eq!(rename.encode_with_epoch(Epoch(7)), tagged);
+            assert_eq!(DirectoryRename::decode_with_epoch(&tagged).unwrap(), (rename, Some(Epoch(7))));
+            (0..tagged.len())
+                .for_each(|n| assert!(DirectoryRename::decode_with_epoch(&tagged[..n]).is_err()));
             (0..packed.len()).for_each(|n| assert!(DirectoryRename::decode(&packed[..n]).is_err(), "{n}"));
         }
         assert!(DirectoryRename::decode(b"\0\0\x01\x03\x03\0a/bc").is_err(), "no move is left");

@@ -5,9 +5,10 @@
 
 use std::sync::Arc;
 
+use super::noted_rename::NotedRename;
 use super::rename::Moved;
 use crate::error::Result;
-use crate::format::renamed_directory::{DirectoryRename, MAX_BYTES, Target, XATTR};
+use crate::format::renamed_directory::{DirectoryRename, Target, XATTR};
 use crate::key::{Key, RecordKind};
 use crate::os::{self, XattrMode};
 use crate::store::Store;
@@ -15,6 +16,7 @@ use crate::store::index::home::TenantEpoch;
 use crate::store::index::relocation::{Plan, Route};
 use crate::store::index::{NOWHERE, NodeId};
 use crate::store::record_file::{RecordLookup, RecordPath};
+use crate::store::removal::ownership::EpochDir;
 
 impl Store {
     /// Takes the record of a locked key through the current move. Unless the rename blocks the key, the record then stands under it.
@@ -91,6 +93,8 @@ impl Store {
     /// Ends the current move if it has taken all its records; whether it has.
     fn end_move(&self, home: &TenantEpoch) -> Result<bool> {
         let Some(rename) = home.relocation.advanced() else { return Ok(false) };
+        // Without a lease the attribute could be written after a removal has cleared the directory.
+        let _lease = home.fence.enter(home.epoch)?;
         if self.durable() {
             self.disk.data().sync_filesystem()?;
         }
@@ -112,7 +116,7 @@ impl Store {
         if rename.moves()?.is_empty() {
             return home.dir.with(|dir| os::xattr_remove(dir, XATTR)).map(drop);
         }
-        home.dir.with(|dir| os::xattr_set(dir, XATTR, &rename.encode(), XattrMode::Set))
+        home.dir.with(|dir| os::xattr_set(dir, XATTR, &rename.encode_with_epoch(home.epoch), XattrMode::Set))
     }
 
     /// [`Store::have_followed`] where nobody waits for it; what is left over is the keeper's.
@@ -137,10 +141,23 @@ impl Store {
     /// Takes up, before the walk of a start, the renames that the last daemon did not end.
     pub(in crate::store) fn take_up_renamed(&self, homes: &[Arc<TenantEpoch>]) -> Result<()> {
         for home in homes {
-            let Some(said) = home.dir.with(|dir| os::xattr_get(dir, XATTR, MAX_BYTES))? else { continue };
-            let rename = match DirectoryRename::decode(&said) {
-                Ok(rename) => rename,
-                Err(e) => {
+            let noted = home.dir.with(|dir| {
+                let at =
+                    EpochDir { dir, tenant: &home.tenant, shards: home.shards, shown: home.tenant.as_str() };
+                NotedRename::read(&at, home.epoch, &self.walkers_at_start())
+            })?;
+            let rename = match noted {
+                None => continue,
+                Some(NotedRename::Pending(rename)) => rename,
+                Some(NotedRename::Leftover) => {
+                    log::warn!(
+                        "a directory rename from before a removal of tenant {} is dropped",
+                        home.tenant
+                    );
+                    self.forget_renamed(std::slice::from_ref(home))?;
+                    continue;
+                }
+                Some(NotedRename::Unreadable(e)) => {
                     log::warn!("a directory of tenant {} may have its old name: {e}", home.tenant);
                     continue;
                 }
@@ -150,6 +167,10 @@ impl Store {
                 "the directory {from} of tenant {} was renamed to {to}: its records follow",
                 home.tenant
             );
+            // An older release's attribute gets its epoch now: the evidence for it may not last until the next start.
+            if let Err(e) = self.note_rename(home, &rename) {
+                log::warn!("cannot note the epoch of a directory rename of tenant {}: {e}", home.tenant);
+            }
             home.relocation.begin(Plan::new(rename)?);
             if target != Target::Replaced {
                 continue;

@@ -5,6 +5,7 @@ mod followers;
 mod longest_key;
 pub(super) mod nameless;
 pub mod names;
+pub(super) mod noted_rename;
 pub(super) mod on_demand;
 mod rename;
 pub mod tenant_limits;

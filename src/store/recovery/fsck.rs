@@ -14,10 +14,11 @@ use super::checkpoint::{count_at_stop, take_mark};
 use super::root::{Held, Ledgered};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
-use crate::format::{layout, layout::Shards, record, record::Record};
+use crate::format::{layout, layout::Shards, record, record::Record, renamed_directory};
 use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
 use crate::os::{self, Attr, Dir, DirEntry, EntryType, RenameHow, Timespec, XattrMode};
 use crate::scope::Generation;
+use crate::store::namespace::noted_rename::NotedRename;
 use crate::store::record_file;
 use crate::store::record_file::is_obstacle;
 use crate::store::removal::ownership::{EpochDir, Visitor};
@@ -44,6 +45,8 @@ pub enum FsckIssue {
     Ledger,
     /// An epoch directory below the applied generation.
     Epoch,
+    /// A directory rename that a removal has left behind.
+    Rename,
     /// A value that was never published.
     Staging,
     /// What a removal took and has not deleted.
@@ -79,6 +82,7 @@ impl FsckIssue {
             FsckIssue::Superblock => "superblock",
             FsckIssue::Ledger => "ledger",
             FsckIssue::Epoch => "epoch",
+            FsckIssue::Rename => "rename",
             FsckIssue::Staging => "staging",
             FsckIssue::Trash => "trash",
             FsckIssue::Record => "record",
@@ -485,6 +489,7 @@ impl Check<'_> {
                 ..self.finding(what, path.clone(), why)
             };
             if epoch == counts {
+                self.area(&path, self.noted_rename(&top, tenant, epoch, &path));
                 self.area(&path, self.epoch(&top, tenant, epoch, &path, places));
             } else if epoch > counts {
                 let why = format!(
@@ -525,6 +530,21 @@ impl Check<'_> {
         top.rename(stale.to_string(), &into, &trashed.name, RenameHow::NoReplace)?;
         self.finish(trash, &trashed, places)?;
         self.prune(trash, trashed.generation.to_string().as_bytes());
+        Ok(())
+    }
+
+    fn noted_rename(&self, top: &Dir, tenant: &Tenant, epoch: Epoch, shown: &str) -> Result<()> {
+        // The walk of the records reports a directory that cannot be opened.
+        let Ok(Some(dir)) = top.open_dir_if_any(epoch.to_string()) else { return Ok(()) };
+        let at = EpochDir { dir: &dir, tenant, shards: self.shards, shown };
+        if let Some(NotedRename::Leftover) = NotedRename::read(&at, epoch, &self.walkers())? {
+            let why = "it notes a directory rename from before the tenant's last removal";
+            let finding = self.finding(FsckIssue::Rename, shown.to_owned(), why);
+            self.tell_repaired(FsckFinding { tenant: Some(tenant.clone()), ..finding }, || {
+                self.step()?;
+                os::xattr_remove(&dir, renamed_directory::XATTR).map(drop)
+            });
+        }
         Ok(())
     }
 

@@ -10,7 +10,7 @@ use super::evidence::Evidence;
 use super::ownership::{EpochDir, Visitor};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
-use crate::format::layout;
+use crate::format::{layout, renamed_directory};
 use crate::key::{Digest, Epoch, RecordKind, Tenant};
 use crate::os::{self, Dir, DirEntry, EntryType, RenameHow, XattrMode};
 use crate::scope::{Generation, Scope};
@@ -96,6 +96,8 @@ fn turn((above, name): (&Dir, &str), dir: &Dir, top: &Dir, next: Epoch) -> Resul
     if !dir.entries()?.is_empty() {
         return Err(Error::new(Kind::NotEmpty, "something came into it during its removal"));
     }
+    // A pending directory rename is about the old epoch's keys.
+    os::xattr_remove(dir, renamed_directory::XATTR)?;
     match above.rename(name, top, next.to_string(), RenameHow::NoReplace) {
         Err(e) if e.kind() == Kind::Exists => above.rmdir(name).map(drop),
         done => done,

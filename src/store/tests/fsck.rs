@@ -23,8 +23,8 @@ impl Report for Heard {
     fn progress(&self, _: &str, _: u64) {}
 }
 
-const LOOK: FsckOptions = FsckOptions { repair: false, verify_data: false };
-const REPAIR: FsckOptions = FsckOptions { repair: true, verify_data: false };
+pub(super) const LOOK: FsckOptions = FsckOptions { repair: false, verify_data: false };
+pub(super) const REPAIR: FsckOptions = FsckOptions { repair: true, verify_data: false };
 
 /// A store with values in two tenants, closed. Its lock is free.
 fn store(checksum: Checksum) -> Bench {
@@ -45,7 +45,7 @@ fn store(checksum: Checksum) -> Bench {
     bench
 }
 
-fn checked(bench: &Bench, options: FsckOptions) -> (FsckSummary, Vec<FsckFinding>) {
+pub(super) fn checked(bench: &Bench, options: FsckOptions) -> (FsckSummary, Vec<FsckFinding>) {
     let heard = Heard::default();
     let summary = check(&bench.root(), options, &heard).unwrap();
     let mut found = heard.0.into_inner();

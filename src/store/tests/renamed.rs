@@ -5,9 +5,13 @@ use std::process::Command;
 
 use fail::FailScenario;
 
+use super::fsck::{LOOK, REPAIR, checked};
+use super::removal::of_tenant;
 use super::*;
+use crate::format::renamed_directory::{DirectoryRename, MAX_BYTES, Target, XATTR};
 use crate::os::RenameHow;
 use crate::step::at_calls;
+use crate::store::recovery::fsck::FsckIssue;
 
 type Tree = BTreeMap<(String, Vec<u8>), Content>;
 
@@ -236,4 +240,83 @@ fn a_directory_with_keys_that_no_path_spells_keeps_its_name() {
     assert_eq!(rename(&bench, b"from", b"from").map_err(|e| e.kind()), Ok(()));
     assert_eq!(tree(&bench), before);
     bench.sound();
+}
+
+fn clear(store: &Store) {
+    let removal = of_tenant("default", 1);
+    store.remove(&removal).unwrap();
+    store.open_scope(&removal.scope, removal.generation).unwrap();
+}
+
+fn noted(store: &Store) -> Option<Vec<u8>> {
+    let home = store.home(&Tenant::default_tenant()).unwrap();
+    home.dir.with(|dir| os::xattr_get(dir, XATTR, MAX_BYTES)).unwrap()
+}
+
+/// Writes the attribute as older releases did, without an epoch.
+fn note_without_epoch(store: &Store, target: Target, moves_done: u8) {
+    let rename = DirectoryRename { from: key(b"from"), to: key(b"to"), target, moves_done };
+    let home = store.home(&Tenant::default_tenant()).unwrap();
+    home.dir.with(|dir| os::xattr_set(dir, XATTR, &rename.encode(), os::XattrMode::Set)).unwrap();
+}
+
+fn fill_both(store: &Arc<Store>) {
+    for name in [&b"from"[..], b"to"] {
+        let dir = store.make_dir(default_dir(store), name, OWNER).unwrap();
+        put_in(store, dir, b"k", name).unwrap();
+    }
+}
+
+#[test]
+fn a_removal_on_a_full_disk_takes_the_pending_rename_along() {
+    let bench = rig();
+    let _scenario = FailScenario::setup();
+    fail::cfg("rename.follow", "return(enospc)").unwrap();
+    fail::cfg("removal.trash", "return(enospc)").unwrap();
+    rename(&bench, b"from", b"to").unwrap();
+    assert!(noted(&bench).is_some());
+    clear(&bench);
+    assert_eq!(noted(&bench), None);
+}
+
+#[test]
+fn a_rename_that_an_older_release_left_behind_is_found_and_not_applied() {
+    let exchanges = (0..3).map(|moves_done| (Target::ExchangedDirectory, moves_done));
+    for (target, moves_done) in exchanges.chain([(Target::Replaced, 0), (Target::ExchangedValue, 0)]) {
+        for options in [LOOK, REPAIR] {
+            let mut bench = Bench::new(StoreSettings::default());
+            clear(&bench);
+            note_without_epoch(&bench, target, moves_done);
+            fill_both(&bench);
+            let expected = tree(&bench);
+            bench.drop_store();
+            let found: Vec<_> = checked(&bench, options).1.iter().map(|f| (f.what, f.repaired)).collect();
+            assert_eq!(found, [(FsckIssue::Rename, options.repair)], "{target:?} {moves_done}");
+            assert_eq!(checked(&bench, LOOK).1.is_empty(), options.repair);
+            bench.open();
+            assert_eq!((tree(&bench), noted(&bench)), (expected, None), "{target:?} {moves_done}");
+        }
+    }
+}
+
+#[test]
+fn a_rename_that_an_older_release_began_after_a_removal_is_finished() {
+    // Each of the two records of `from` moves twice, and those of `to` once.
+    for steps in 1..6 {
+        let mut bench = Bench::new(StoreSettings::default());
+        let _scenario = FailScenario::setup();
+        clear(&bench);
+        fill_both(&bench);
+        let (top, expected) = (default_dir(&bench), exchanged(&tree(&bench), b"to"));
+        fail::cfg("rename.follow", &format!("{steps}*off->return")).unwrap();
+        bench.rename((top, b"from"), (top, b"to"), RenameHow::Exchange).unwrap();
+        note_without_epoch(&bench, Target::ExchangedDirectory, steps / 2);
+        // As after a new shard: only the records show that the rename is of this epoch.
+        let home = bench.home(&Tenant::default_tenant()).unwrap();
+        home.dir.with(|dir| os::set_times(dir, os::SetTime::Keep, os::SetTime::Now)).unwrap();
+        bench.drop_store();
+        assert!(checked(&bench, LOOK).1.iter().all(|f| f.what != FsckIssue::Rename), "{steps}");
+        bench.open();
+        assert_eq!(tree(&bench), expected, "{steps}");
+    }
 }

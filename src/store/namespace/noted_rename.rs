@@ -1,0 +1,86 @@
+//! Reads the directory rename that is noted on an epoch directory, and decides whether it belongs to that epoch.
+//!
+//! On a full disk a removal reuses the emptied epoch directory for the next epoch. Older releases left the attribute on it, and did not
+//! write the epoch into the attribute. Such an attribute counts only with evidence that the rename was made in this epoch.
+
+use std::fs::File;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::nameless::record_of;
+use crate::error::{Error, Result};
+use crate::format::renamed_directory::{DirectoryRename, MAX_BYTES, XATTR};
+use crate::key::{Digest, Epoch, Key, RecordKind};
+use crate::os::{self, Dir, DirEntry};
+use crate::store::removal::ownership::{EpochDir, Visitor};
+use crate::store::threads::walkers::Walkers;
+
+/// What the attribute of an epoch directory holds.
+pub(in crate::store) enum NotedRename {
+    /// A rename whose records have yet to follow.
+    Pending(DirectoryRename),
+    /// A rename of keys that a removal has deleted since. It must not be applied.
+    Leftover,
+    Unreadable(Error),
+}
+
+impl NotedRename {
+    /// Reads the attribute of the directory of `epoch`. `at.dir` must be freshly opened: it may be listed once.
+    pub(in crate::store) fn read(
+        at: &EpochDir<'_>,
+        epoch: Epoch,
+        walkers: &Walkers<'_>,
+    ) -> Result<Option<Self>> {
+        let Some(bytes) = os::xattr_get(at.dir, XATTR, MAX_BYTES)? else { return Ok(None) };
+        let (rename, noted_in) = match DirectoryRename::decode_with_epoch(&bytes) {
+            Ok(decoded) => decoded,
+            Err(e) => return Ok(Some(NotedRename::Unreadable(e))),
+        };
+        let is_pending = match noted_in {
+            Some(noted_in) => noted_in == epoch,
+            // No removal precedes the first epoch.
+            None => epoch == Epoch(0) || is_newer_than_shards(at.dir)? || has_begun(at, &rename, walkers)?,
+        };
+        Ok(Some(if is_pending { NotedRename::Pending(rename) } else { NotedRename::Leftover }))
+    }
+}
+
+/// Whether an attribute was set after the last shard was made. A leftover is older than every shard, since the removal deleted them all.
+/// The times of a copied directory prove nothing.
+fn is_newer_than_shards(dir: &Dir) -> Result<bool> {
+    let attr = dir.attr()?;
+    Ok(attr.ctime > attr.mtime && os::born(dir)? <= attr.mtime && !dir.entries()?.is_empty())
+}
+
+/// Whether a record of this epoch has already followed a renamed directory.
+fn has_begun(at: &EpochDir<'_>, rename: &DirectoryRename, walkers: &Walkers<'_>) -> Result<bool> {
+    let Some(current) = rename.moves()?.into_iter().next() else { return Ok(false) };
+    let digest = Digest::of(at.tenant, current.to.as_bytes(), RecordKind::Directory);
+    let has_target = at.dir.stat(format!("{}/{digest}", at.shards.path(digest)))?.is_some();
+    let search =
+        MovedRecords { unmade_target: (!has_target).then_some(current.to), found: AtomicBool::new(false) };
+    at.walk(walkers, &search)?;
+    Ok(search.found.into_inner())
+}
+
+/// Looks for a record that only a directory rename produces: a directory with an origin, or a key below a directory that nobody made.
+struct MovedRecords {
+    unmade_target: Option<Key>,
+    found: AtomicBool,
+}
+
+impl Visitor for MovedRecords {
+    fn record(&self, _: &Dir, _: &DirEntry, file: &File, kind: RecordKind) -> Result<()> {
+        let Some(record) = record_of(file) else { return Ok(()) };
+        let is_below = |target| record.key.behind(target).is_some_and(|rest| !rest.is_empty());
+        if kind == RecordKind::Directory && record.origin.is_some()
+            || self.unmade_target.as_ref().is_some_and(is_below)
+        {
+            self.found.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    fn stranger(&self, _: &Dir, _: &[u8], _: &str, _: &str) -> Result<()> {
+        Ok(())
+    }
+}
