@@ -8,11 +8,11 @@ use serde::Serialize;
 
 use super::Store;
 use super::counters::Counters;
+use super::index::grants::BLOCK_BYTES;
 use super::index::tenant_entry::Usage;
 use super::index::{NodeId, ROOT};
 use super::legacy::AttachedStatus;
 use super::removal::remove::ScopeState;
-use super::space::hard_quota::BLOCK_BYTES;
 use crate::config::limits;
 use crate::error::Result;
 use crate::key::Tenant;

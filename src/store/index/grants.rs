@@ -8,6 +8,9 @@ use std::collections::HashMap;
 use super::tenant_entry::Usage;
 use super::{Index, NodeId, NodeState};
 
+/// The unit of grants. A file that grows is granted one more, which its record's attributes may take.
+pub(in crate::store) const BLOCK_BYTES: u64 = 4096;
+
 /// Space promised to one file.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct Grant {
@@ -61,10 +64,14 @@ impl Index {
         }
         let tenant = &self.tenants[number as usize];
         let uncounted = by_key.into_iter().map(|(id, bytes)| bytes.saturating_sub(self.counted_bytes(id)));
-        uncounted.fold(tenant.charged_bytes() + tenant.reserved_bytes, u64::saturating_add)
+        // Records that have yet to follow their directory to a longer key may each take a block.
+        let lengthened = if tenant.never_evicts() { tenant.home.relocation.lengthened_left() } else { 0 };
+        let reserved = tenant.reserved_bytes + lengthened * BLOCK_BYTES;
+        uncounted.fold(tenant.charged_bytes() + reserved, u64::saturating_add)
     }
 
-    fn counted_bytes(&self, id: NodeId) -> u64 {
+    /// What usage counts for a node; 0 unless it is linked.
+    pub(in crate::store) fn counted_bytes(&self, id: NodeId) -> u64 {
         self.linked(id).map_or(0, |node| node.blocks * 512)
     }
 

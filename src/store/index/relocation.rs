@@ -21,6 +21,8 @@ pub(in crate::store) struct Plan {
     rename: DirectoryRename,
     /// The first is the *current* move.
     moves: Vec<(Move, Followers)>,
+    /// How many records get a longer key.
+    lengthened: u64,
 }
 
 /// Records by the digest of their key in the index, with that key.
@@ -40,12 +42,17 @@ impl Plan {
     /// A plan without records.
     pub(in crate::store) fn new(rename: DirectoryRename) -> Result<Plan> {
         let moves = rename.moves()?.into_iter().map(|one| (one, Followers::new())).collect();
-        Ok(Plan { rename, moves })
+        Ok(Plan { rename, moves, lengthened: 0 })
+    }
+
+    /// How many records get a longer key.
+    pub(in crate::store) fn lengthened(&self) -> u64 {
+        self.lengthened
     }
 
     /// Adds the record that stands under `key` to the moves that take it, and returns the key that it has after them.
     pub(in crate::store) fn add(&mut self, tenant: &Tenant, mut key: Key, kind: RecordKind) -> Key {
-        let mut taken_by = Vec::new();
+        let (mut taken_by, old_bytes) = (Vec::new(), key.as_bytes().len());
         for (one, followers) in &mut self.moves {
             if let Some(moved) = one.apply(&key, kind) {
                 key = moved;
@@ -55,6 +62,7 @@ impl Plan {
         for followers in taken_by {
             followers.insert(Digest::of(tenant, key.as_bytes(), kind), (key.clone(), kind));
         }
+        self.lengthened += u64::from(key.as_bytes().len() > old_bytes);
         key
     }
 }
@@ -75,6 +83,12 @@ impl Relocation {
         Some(self.0.lock().as_ref()?.moves.iter().map(|(_, followers)| followers.len()).sum())
     }
 
+    /// At most so many records have yet to get a longer key.
+    pub(in crate::store) fn lengthened_left(&self) -> u64 {
+        let left = self.left().unwrap_or(0) as u64;
+        self.0.lock().as_ref().map_or(0, |plan| plan.lengthened.min(left))
+    }
+
     /// The current move.
     pub(in crate::store) fn current(&self) -> Option<Move> {
         Some(self.0.lock().as_ref()?.moves.first()?.0.clone())
@@ -83,7 +97,7 @@ impl Relocation {
     /// The rename with its current move counted as done; `None` unless that move has taken all its records.
     pub(in crate::store) fn advanced(&self) -> Option<DirectoryRename> {
         let plan = self.0.lock();
-        let Plan { rename, moves } = plan.as_ref()?;
+        let Plan { rename, moves, .. } = plan.as_ref()?;
         let is_done = moves.first()?.1.is_empty();
         is_done.then(|| DirectoryRename { moves_done: rename.moves_done + 1, ..rename.clone() })
     }
@@ -91,7 +105,7 @@ impl Relocation {
     /// Begins the next move, or ends the rename after the last.
     pub(in crate::store) fn advance(&self) {
         match &mut *self.0.lock() {
-            Some(Plan { rename, moves }) if moves.len() > 1 => {
+            Some(Plan { rename, moves, .. }) if moves.len() > 1 => {
                 moves.remove(0);
                 rename.moves_done += 1;
             }

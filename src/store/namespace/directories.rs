@@ -12,6 +12,7 @@ use crate::format::renamed_directory::{DirectoryRename, Target};
 use crate::key::{Key, RecordKind};
 use crate::os::Timespec;
 use crate::store::Store;
+use crate::store::index::grants::BLOCK_BYTES;
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::relocation::Plan;
 use crate::store::index::{DirAttr, Directory, Index, NodeId, ROOT};
@@ -241,6 +242,8 @@ impl Store {
         if let Some(other) = exchanged {
             self.plan_subtree(home, &mut plan, other, (to, from))?;
         }
+        // Once the plan has begun, `Index::promised_to` counts these blocks.
+        let _reservation = self.reserve_for_attributes(home.number, plan.lengthened() * BLOCK_BYTES)?;
         step!("rename.directory");
         self.note_rename(home, &rename).map_err(|e| {
             if e.kind() != Kind::NoSpace || self.disk_is_full() {
@@ -262,9 +265,6 @@ impl Store {
     ) -> Result<()> {
         let longest = self.longest_key(&home.tenant);
         let records = self.index.lock().records_of(id)?;
-        if to.as_bytes().len() > from.as_bytes().len() {
-            self.room_for_longer_keys(home.number, records.len())?;
-        }
         for (key, kind) in records {
             if key.as_bytes().len() + to.as_bytes().len() > longest + from.as_bytes().len() {
                 let why = format!("a key in it would be longer than {longest} bytes");

@@ -13,10 +13,10 @@ use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::key::RecordKind;
 use crate::store::Store;
+use crate::store::index::grants::BLOCK_BYTES;
 use crate::store::index::{Index, NodeId};
 use crate::store::record_file::RecordPath;
 use crate::store::recovery::bulk_load::implied_dir;
-use crate::store::space::hard_quota::BLOCK_BYTES;
 use crate::store::writing::publish::Owner;
 use crate::sync::Mutex;
 

@@ -2,7 +2,7 @@
 //!
 //! A rename takes the lease and both key locks in ascending order, writes an attribute that has the new key and the old
 //! one as its origin, renames the file, and links the node anew. Wherever a crash cuts that, the file is sound under
-//! the name that it has. A value that the caller still writes gets another target, and is published there.
+//! the name that it has. An origin that has cost the record a block is dropped after the move. A value that the caller still writes gets another target, and is published there.
 
 use std::fs::File;
 use std::sync::atomic::Ordering;
@@ -14,6 +14,7 @@ use crate::key::RecordKind;
 use crate::os::{self, Attr, RenameHow, Timespec};
 use crate::store::Store;
 use crate::store::evict::Opener;
+use crate::store::index::grants::BLOCK_BYTES;
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::{NodeId, ROOT};
 use crate::store::record_file::{RecordLookup, RecordPath, absent};
@@ -113,6 +114,9 @@ impl Store {
             (Some(other), RenameHow::Exchange) => {
                 // A link and a value may change places: each record is of its own kind.
                 let theirs = RecordPath { kind: self.index.lock().linked(other)?.kind, ..new.clone() };
+                let one_grows = old.key.as_bytes().len() != new.key.as_bytes().len();
+                let _reservation =
+                    self.reserve_for_attributes(home.number, u64::from(one_grows) * BLOCK_BYTES)?;
                 let (a, b, synced) = self.exchange_records(home, (id, old), (other, &theirs))?;
                 self.index.lock().exchange(id, other, Timespec::now())?;
                 self.recount(id, &a)?;
@@ -124,9 +128,11 @@ impl Store {
         if old.kind == RecordKind::Directory {
             return self.rename_dir(home, (id, old), (target, new), to);
         }
-        if target.is_none() && new.key.as_bytes().len() > old.key.as_bytes().len() {
-            self.room_for_longer_keys(home.number, 1)?;
-        }
+        // A longer key may no longer fit in the inode. The value that it replaces may free less than that block.
+        let grows = new.key.as_bytes().len() > old.key.as_bytes().len();
+        let freed = target.map_or(0, |target| self.index.lock().counted_bytes(target));
+        let _reservation =
+            self.reserve_for_attributes(home.number, (u64::from(grows) * BLOCK_BYTES).saturating_sub(freed))?;
         self.retire_first(home, &old.key)?;
         // What fails once the file has moved is told only when the index has followed it.
         let Moved { blocks, payload_bytes, left, synced } =
@@ -153,6 +159,9 @@ impl Store {
             index.set_blocks(id, blocks)?;
         }
         index.published(id, opener, payload_bytes);
+        if self.over_high(&index, home.number) {
+            self.capacity.wake_keeper();
+        }
         drop(index);
         self.tell_moved(replaced, to.0);
         self.counters.renames.fetch_add(1, Ordering::Relaxed);
@@ -201,8 +210,8 @@ impl Store {
         (target, new): (Option<NodeId>, &RecordPath),
         follows: bool,
     ) -> Result<Moved> {
-        let (file, mut record) = match self.open_record(home, old, false)? {
-            RecordLookup::Record(file, _, record) => (file, record),
+        let (file, before, mut record) = match self.open_record(home, old, false)? {
+            RecordLookup::Record(file, attr, record) => (file, attr, record),
             RecordLookup::Absent if old.kind == RecordKind::Directory => {
                 return Ok(Moved { blocks: None, payload_bytes: None, left: None, synced: Ok(()) });
             }
@@ -244,12 +253,10 @@ impl Store {
                 return Err(e);
             }
         };
-        if follows && home.relocation.current().is_some_and(|current| current.from != old.key) {
-            // Many of them would keep a block each for a key that has served. The renamed directory itself keeps it, as a
-            // renamed file does: a shorter name would otherwise change its st_blocks.
-            record.origin = None;
-            let shortened = self.write_record(&file, &record).and_then(|()| os::stat(&file));
-            blocks = shortened.map_or(blocks, |attr| attr.blocks);
+        // A renamed entry otherwise keeps its origin: that saves a write, and a shorter name does not change its st_blocks.
+        let is_inside = follows && home.relocation.current().is_some_and(|current| current.from != old.key);
+        if is_inside || blocks > before.blocks {
+            blocks = self.drop_origin(&file, &record).unwrap_or(blocks);
         }
         if let Ok(attr) = os::stat(&file) {
             self.note_valid(id, &attr);
@@ -265,6 +272,15 @@ impl Store {
         })();
         let payload_bytes = Some(record.payload_bytes);
         Ok(Moved { blocks: Some(blocks), payload_bytes, left: None, synced })
+    }
+
+    /// Rewrites a moved record without its old key, and returns its blocks. If that fails the record stays valid.
+    fn drop_origin(&self, file: &File, record: &Record) -> Option<u64> {
+        let written = self.write_record(file, &Record { origin: None, ..record.clone() });
+        let attr = written.and_then(|()| os::stat(file));
+        attr.inspect_err(|e| log::info!("the record of {} keeps its old key: {e}", record.key))
+            .ok()
+            .map(|attr| attr.blocks)
     }
 
     /// A rename of a record that has no room for both keys: by a copy, so that no step loses the value.
@@ -327,10 +343,10 @@ impl Store {
         (b_id, b): (NodeId, &RecordPath),
     ) -> Result<(File, File, Result<()>)> {
         let open = |place: &RecordPath| match self.open_record(home, place, false)? {
-            RecordLookup::Record(file, attr, record) => Ok((file, attr.ino, record)),
+            RecordLookup::Record(file, attr, record) => Ok((file, attr, record)),
             _ => Err(absent(&place.key)),
         };
-        let ((a_file, a_ino, mut a_rec), (b_file, b_ino, mut b_rec)) = (open(a)?, open(b)?);
+        let ((a_file, a_attr, mut a_rec), (b_file, b_attr, mut b_rec)) = (open(a)?, open(b)?);
         (a_rec.key, a_rec.origin) = (b.key.clone(), Some(a.key.clone()));
         (b_rec.key, b_rec.origin) = (a.key.clone(), Some(b.key.clone()));
         let (a_shard, b_shard) = (self.ensure_shard(home, a.digest)?, self.ensure_shard(home, b.digest)?);
@@ -344,9 +360,14 @@ impl Store {
             self.recount(b_id, &b_file)?;
             return Err(e);
         }
-        for (digest, was, is) in [(a.digest, a_ino, b_ino), (b.digest, b_ino, a_ino)] {
+        for (digest, was, is) in [(a.digest, a_attr.ino, b_attr.ino), (b.digest, b_attr.ino, a_attr.ino)] {
             home.known.take(digest, was);
             home.known.add(digest, is);
+        }
+        for (file, before, record) in [(&a_file, a_attr, &a_rec), (&b_file, b_attr, &b_rec)] {
+            if !os::stat(file).is_ok_and(|attr| attr.blocks <= before.blocks) {
+                self.drop_origin(file, record);
+            }
         }
         let synced = (|| {
             if self.durable() {

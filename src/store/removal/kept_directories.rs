@@ -9,11 +9,11 @@ use crate::error::{Error, Kind, Result};
 use crate::key::{Key, RecordKind, Tenant};
 use crate::os::{self, XattrMode};
 use crate::store::Store;
+use crate::store::index::grants::BLOCK_BYTES;
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::{DirAttr, Index, NodeId};
 use crate::store::record_file::{RecordLookup, RecordPath};
 use crate::store::recovery::bulk_load::implied_dir;
-use crate::store::space::hard_quota::BLOCK_BYTES;
 
 /// The attribute of a tenant's directory, in the mount and on the disk.
 pub(crate) const KEEP_DIRECTORIES: &str = "user.fencefs.keep_directories";

@@ -6,10 +6,10 @@
 use std::time::Instant;
 
 use super::floor::free_inodes_floor;
-use super::hard_quota::BLOCK_BYTES;
 use crate::config::limits;
 use crate::error::Result;
 use crate::store::index::directory_tally::{Cost, DirectoryTally};
+use crate::store::index::grants::BLOCK_BYTES;
 use crate::store::index::tenant_entry::TenantEntry;
 use crate::store::index::{Index, NodeId};
 use crate::store::{Event, Store};

@@ -6,16 +6,14 @@
 use std::cell::Cell;
 use std::fs::File;
 
+use super::quota::Reservation;
 use crate::error::{Error, Kind, Result};
 use crate::os;
 use crate::store::Store;
 use crate::store::counters::Reason;
-use crate::store::index::grants::Grant;
+use crate::store::index::grants::{BLOCK_BYTES, Grant};
 use crate::store::index::tenant_entry::Usage;
 use crate::store::index::{Index, NodeId};
-
-/// The unit of grants. A file that grows is granted one more, which its record's attributes may take.
-pub(in crate::store) const BLOCK_BYTES: u64 = 4096;
 
 fn in_blocks(bytes: u64) -> u64 {
     bytes.div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES)
@@ -78,21 +76,25 @@ impl Store {
         is_granted
     }
 
-    /// Refuses longer keys for so many records of a tenant that never evicts, unless it has a block left for each: a longer key may no
-    /// longer fit in the inode.
-    pub(in crate::store) fn room_for_longer_keys(&self, number: u32, records: usize) -> Result<()> {
-        let index = self.index.lock();
-        let (tenant, more) = (&index.tenants[number as usize], records as u64 * BLOCK_BYTES);
-        if tenant.never_evicts()
-            && tenant.quota_bytes.is_some_and(|quota| index.promised_to(number) + more > quota)
-        {
+    /// Reserves bytes by which the attributes of records may grow, if their tenant never evicts. Evicts nothing, so a key may be locked.
+    pub(in crate::store) fn reserve_for_attributes(
+        &self,
+        number: u32,
+        bytes: u64,
+    ) -> Result<Option<Reservation<'_>>> {
+        let mut index = self.index.lock();
+        let tenant = &index.tenants[number as usize];
+        if bytes == 0 || !tenant.never_evicts() {
+            return Ok(None);
+        }
+        if tenant.quota_bytes.is_some_and(|quota| index.promised_to(number) + bytes > quota) {
             let name = &tenant.home.tenant;
             let sentence = format!(
-                "tenant {name} never evicts, and has no {more} bytes left for longer keys; raise its quota"
+                "tenant {name} never evicts, and has no {bytes} bytes left for longer keys or attributes; raise its quota"
             );
             return Err(Error::new(Kind::TenantQuota, sentence));
         }
-        Ok(())
+        Ok(Some(Reservation::new(self, &mut index, number, Usage { bytes, keys: 0 })))
     }
 
     fn raise_grant(&self, id: NodeId, bytes: u64) -> Result<()> {

@@ -43,6 +43,21 @@ pub(in crate::store) struct Reservation<'a> {
     keys: u64,
 }
 
+impl<'a> Reservation<'a> {
+    /// Counts the reservation; the caller has checked the quotas under this lock of the index.
+    pub(super) fn new(
+        store: &'a Store,
+        index: &mut Index,
+        tenant: u32,
+        Usage { bytes, keys }: Usage,
+    ) -> Self {
+        index.reserved_bytes += bytes;
+        index.reserved_keys += keys;
+        index.tenants[tenant as usize].reserved_bytes += bytes;
+        Reservation { store, tenant, bytes, keys }
+    }
+}
+
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         let mut index = self.store.index.lock();
@@ -176,11 +191,8 @@ impl Store {
                 let keys_full = adds_key && index.promised().keys >= most.keys;
                 let over = index.promised().bytes + bytes > most.bytes || keys_full;
                 if !over && !tenant_over {
-                    let keys = u64::from(adds_key);
-                    index.reserved_bytes += bytes;
-                    index.reserved_keys += keys;
-                    index.tenants[home.number as usize].reserved_bytes += bytes;
-                    return Ok(Reservation { store: self, tenant: home.number, bytes, keys });
+                    let usage = Usage { bytes, keys: u64::from(adds_key) };
+                    return Ok(Reservation::new(self, &mut index, home.number, usage));
                 }
                 let only = tenant_over.then_some(home.number);
                 let reason = if tenant_over { Reason::TenantQuota } else { Reason::Quota };

@@ -202,9 +202,15 @@ impl Store {
     /// Sets the time to live of a linked value, durably; `None` leaves it its tenant's. Whether it had its own.
     pub fn set_ttl(&self, id: NodeId, seconds: Option<u64>) -> Result<bool> {
         self.change_value(id, "only values live for a time, not directories", |file, _| {
-            let had = self.set_ttl_of(file, seconds)?;
+            let (old, before) = (own_ttl(file)?, os::stat(file)?.allocated_bytes());
+            self.set_ttl_of(file, seconds)?;
+            // Whether the attribute fits in the inode is known only once it is written.
+            let grown = os::stat(file)?.allocated_bytes().saturating_sub(before);
+            let reserved = self.reserve_for_attributes(self.home_of(id)?.number, grown);
+            let _reservation = reserved.or_else(|refusal| write_own(file, old).and(Err(refusal)))?;
+            self.recount(id, file)?;
             self.note_change(id, file)?;
-            Ok(had)
+            Ok(old.is_some())
         })
     }
 

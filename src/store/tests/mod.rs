@@ -37,6 +37,7 @@ mod fsck;
 #[cfg(feature = "failpoints")]
 mod gate;
 mod growth;
+mod hard_quota;
 mod horizon;
 mod import;
 mod legacy_tree;

@@ -1,0 +1,69 @@
+//! The quota of a tenant that never evicts, through changes that write no content. Attributes take blocks on ext4.
+
+use super::*;
+use crate::config::TenantEviction;
+use crate::os::RenameHow;
+
+/// Has tenant `default` never evict, with `spare_bytes` of its quota left; the quota.
+fn cap(store: &Store, spare_bytes: u64) -> u64 {
+    let quota = store.usage(None).0 + spare_bytes;
+    let change = |limits: &mut crate::store::namespace::tenant_limits::TenantLimits| {
+        (limits.evict, limits.quota_bytes) = (TenantEviction::Never, Some(quota));
+    };
+    store.change_tenant_limits(&Tenant::default_tenant(), change).unwrap();
+    quota
+}
+
+#[test]
+fn a_rename_to_a_key_that_is_no_longer_takes_no_space() {
+    let bench = Bench::new(StoreSettings::default());
+    let (dir, [a, b, c]) = (default_dir(&bench), [b'a', b'b', b'c'].map(|letter| [letter; 24]));
+    put(&bench, &a, b"a").unwrap();
+    put(&bench, &b, b"b").unwrap();
+    let inner = bench.make_dir(dir, &c, OWNER).unwrap();
+    put_in(&bench, inner, b"k", b"k").unwrap();
+    let quota = cap(&bench, 0);
+    let renames = [
+        (&a, &b[..], RenameHow::Exchange),
+        (&a, &a[..20], RenameHow::Replace),
+        (&c, &c[..20], RenameHow::Replace),
+    ];
+    for (from, to, how) in renames {
+        bench.rename((dir, from), (dir, to), how).unwrap();
+        assert!(bench.usage(None).0 <= quota, "{how:?}");
+        bench.sound();
+    }
+}
+
+#[test]
+fn a_full_tenant_gets_no_block_for_a_longer_key_or_a_time_to_live() {
+    let bench = Bench::new(StoreSettings::default());
+    let (dir, empty, long) = (default_dir(&bench), [b'e'; 28], [b'l'; 200]);
+    let id = put(&bench, &empty, b"").unwrap();
+    put(&bench, &long, b"long").unwrap();
+    put(&bench, b"k", b"k").unwrap();
+    let quota = cap(&bench, 0);
+    for (to, how) in [(&empty[..], RenameHow::Replace), (&long, RenameHow::Exchange)] {
+        assert_eq!(bench.rename((dir, b"k"), (dir, to), how).unwrap_err().kind(), Kind::TenantQuota);
+    }
+    // It is accepted where the inode has room for it.
+    if let Err(e) = bench.set_ttl(id, Some(1_000_000)) {
+        assert_eq!((e.kind(), bench.deadline(id)), (Kind::TenantQuota, None));
+    }
+    assert_eq!(bench.usage(None).0, quota);
+    bench.sound();
+}
+
+#[cfg(feature = "failpoints")]
+#[test]
+fn blocks_stay_reserved_until_the_records_have_their_longer_keys() {
+    let bench = Bench::new(StoreSettings::default());
+    let _scenario = fail::FailScenario::setup();
+    let dir = default_dir(&bench);
+    let inner = bench.make_dir(dir, b"d", OWNER).unwrap();
+    put_in(&bench, inner, b"k", b"k").unwrap();
+    cap(&bench, 2 * 4096);
+    fail::cfg("rename.follow", "return").unwrap();
+    bench.rename((dir, b"d"), (dir, &[b'd'; 200]), RenameHow::Replace).unwrap();
+    assert_eq!(put(&bench, b"new", b"new").unwrap_err().kind(), Kind::TenantQuota);
+}
