@@ -277,3 +277,20 @@ fn what_is_available_is_no_more_than_the_disk_can_hold() {
         );
     });
 }
+
+#[test]
+fn used_space_follows_what_xfs_allocated_ahead_and_freed() {
+    let has_xfs = std::fs::read_to_string("/proc/filesystems").is_ok_and(|known| known.contains("xfs"));
+    if !has_xfs || !has_program("mkfs.xfs") {
+        return eprintln!("skipped: needs XFS and mkfs.xfs");
+    }
+    modes(|m, mount| {
+        // No lookup follows the writes: it would count the value again.
+        let script = "for n in 1 2 3 4; do dd if=/dev/zero of=$D/$n bs=256K count=9 status=none; done
+             on_disk() { find $S/data/t -type f -printf '%b\\n' | awk '{ sum += $1 * 512 } END { print sum }'; }
+             for i in $(seq 300); do [ $(used used_bytes) = $(on_disk) ] && break; sleep 0.1; done
+             [ $(used used_bytes) = $(on_disk) ]
+             $F status $W/mnt --check";
+        on_filesystem(m, "320M", "mkfs.xfs -qf", mount, script);
+    });
+}

@@ -152,6 +152,7 @@ impl Store {
         self.stop_keeper();
         self.leave_writers();
         self.settle_relocations(usize::MAX);
+        self.recount_waiting();
         self.settle_order();
         self.settle_look();
         self.write_stop()?;

@@ -87,6 +87,7 @@ impl Index {
             let (order, is_linked) = self.order_and_links(tenant);
             order.finished((id, tenant), key, by, size_bytes, is_linked);
             self.newest = Some(id);
+            self.watch_allocation(id, size_bytes.unwrap_or(u64::MAX));
         }
     }
 

@@ -17,6 +17,7 @@ pub mod node;
 pub mod open_nodes;
 mod overwritten;
 pub mod pathless_keys;
+pub(super) mod recounts;
 pub mod relocation;
 mod shadows;
 pub mod tenant_entry;
@@ -72,6 +73,8 @@ pub struct Index {
     pub(super) directories: HashMap<u32, DirectoryTally>,
     /// The keys that live for a time only.
     pub(super) deadlines: Deadlines,
+    /// The values whose blocks are to be counted again.
+    pub(super) recounts: recounts::Recounts,
     /// What an attached directory holds of all that.
     pub(super) outside: Outside,
     /// What is open, with a name or without.
@@ -132,6 +135,7 @@ impl Index {
             order,
             directories: HashMap::new(),
             deadlines: Deadlines::default(),
+            recounts: recounts::Recounts::default(),
             outside: Outside::default(),
             open: HashMap::new(),
             overwritten: Overwritten::default(),
@@ -395,6 +399,7 @@ impl Index {
             self.count_keys(slot, -1);
             self.order.removed(slot);
             self.deadlines.forget(id);
+            self.recounts.forget(id);
         }
         self.detach(id, now)?;
         self.nodes[slot as usize].state = NodeState::Orphan;
@@ -625,6 +630,16 @@ impl Index {
             }
         });
         Ok(())
+    }
+
+    /// Schedules recounts of a linked value of this length, if it is counted with blocks beyond its end.
+    pub(in crate::store) fn watch_allocation(&mut self, id: NodeId, size_bytes: u64) {
+        if self
+            .linked(id)
+            .is_ok_and(|node| node.dir.is_none() && recounts::is_allocated_ahead(node.blocks, size_bytes))
+        {
+            self.recounts.begin(id, std::time::Instant::now());
+        }
     }
 
     fn count_keys(&mut self, slot: Slot, n: i64) {

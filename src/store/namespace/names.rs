@@ -90,7 +90,10 @@ impl Store {
         }
         let mut index = self.index.lock();
         match index.linked(id) {
-            Ok(node) if node.blocks != attr.blocks => index.set_blocks(id, attr.blocks)?,
+            Ok(node) if node.blocks != attr.blocks => {
+                index.set_blocks(id, attr.blocks)?;
+                index.watch_allocation(id, attr.size_bytes);
+            }
             Ok(_) => {}
             Err(_) => return Ok(None),
         }

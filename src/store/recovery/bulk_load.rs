@@ -6,6 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use super::order_file::{NO_RANK, Turn};
 use crate::error::{Error, Kind, Result};
@@ -14,6 +15,7 @@ use crate::os::{Attr, Timespec};
 use crate::store::Store;
 use crate::store::evict::Heat;
 use crate::store::index::home::TenantEpoch;
+use crate::store::index::recounts::is_allocated_ahead;
 use crate::store::index::{DirAttr, Directory, Index, NodeId};
 
 /// The nanosecond of a record's last change, not below any rank.
@@ -47,7 +49,7 @@ pub(super) struct LoadRow {
     at: u32,
     length: u16,
     heat: Heat,
-    /// [`PINNED`], [`UNVERIFIED`], [`ATTACHED`], [`DIRECTORY`], [`SYMLINK`].
+    /// [`PINNED`], [`UNVERIFIED`], [`ATTACHED`], [`DIRECTORY`], [`SYMLINK`], [`ALLOCATED_AHEAD`].
     marks: u8,
 }
 
@@ -56,6 +58,7 @@ const UNVERIFIED: u8 = 2;
 const ATTACHED: u8 = 4;
 const DIRECTORY: u8 = 8;
 const SYMLINK: u8 = 16;
+const ALLOCATED_AHEAD: u8 = 32;
 
 impl LoadRow {
     fn recovered(&self) -> Recovered {
@@ -100,6 +103,7 @@ impl Batch {
             marks: (u8::from(seen.pinned) * PINNED)
                 | (u8::from(seen.unverified) * UNVERIFIED)
                 | (u8::from(seen.attached) * ATTACHED)
+                | (u8::from(is_allocated_ahead(seen.attr.blocks, seen.attr.size_bytes)) * ALLOCATED_AHEAD)
                 | match seen.kind {
                     RecordKind::Directory => DIRECTORY,
                     RecordKind::Symlink => SYMLINK,
@@ -200,11 +204,14 @@ fn place(index: &mut Index, batch: &Batch, row: &LoadRow) -> Result<()> {
     let unspelled = index.tenants[batch.home.number as usize].unspelled;
     let what = row.recovered();
     let name = key.path().and_then(Iterator::last);
-    match (directory_of(index, batch, &key, None)?, name) {
+    let id = match (directory_of(index, batch, &key, None)?, name) {
         (Some(parent), Some(name)) if index.entry(parent.slot(), name).is_none() => {
-            link(index, parent, name, &what, None)?;
+            link(index, parent, name, &what, None)?
         }
-        _ => drop(link(index, unspelled, key.as_bytes(), &what, None)?),
+        _ => link(index, unspelled, key.as_bytes(), &what, None)?,
+    };
+    if row.marks & ALLOCATED_AHEAD != 0 && !what.attached {
+        index.recounts.begin(id, Instant::now());
     }
     Ok(())
 }

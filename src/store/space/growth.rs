@@ -239,18 +239,4 @@ impl Store {
         log::warn!("a value of {bytes} bytes grew in place past its quota and is evicted");
         self.evict(id, Reason::Overgrown).is_ok_and(|went| went)
     }
-
-    /// Counts again what a published value occupies: while it is written, backing filesystems allocate ahead, and give
-    /// that back later.
-    pub fn recount(&self, node: NodeId, file: &File) -> Result<()> {
-        let blocks = os::stat(file)?.blocks;
-        let mut index = self.index.lock();
-        if index.linked(node).is_ok_and(|n| n.blocks != blocks) {
-            index.set_blocks(node, blocks)?;
-        }
-        if index.get(node).is_ok_and(|n| self.over_high(&index, n.tenant)) {
-            self.capacity.wake_keeper();
-        }
-        Ok(())
-    }
 }

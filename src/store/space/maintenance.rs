@@ -23,7 +23,7 @@ impl Store {
             let (mut pause, mut directories_due) = (Duration::ZERO, Instant::now());
             while bell.wait(pause) {
                 let Some(store) = store.upgrade() else { return };
-                let next_expiry = store.keep_time();
+                let next_turn = store.keep_time().min(store.recount_due());
                 if Instant::now() >= directories_due {
                     store.reclaim_directories();
                     directories_due = Instant::now() + limits::DIRECTORY_POLL;
@@ -33,7 +33,7 @@ impl Store {
                 store.disk.shards().close_when_due(Instant::now());
                 store.save_order_when_due();
                 store.look_through_when_due();
-                pause = next_expiry.min(if store.writes.are_active() {
+                pause = next_turn.min(if store.writes.are_active() {
                     limits::STAGED_POLL
                 } else {
                     limits::IDLE_POLL

@@ -9,6 +9,7 @@ pub(super) mod headroom;
 mod late_space;
 mod maintenance;
 pub mod quota;
+mod recount;
 mod relief;
 pub mod ttl;
 

@@ -47,6 +47,7 @@ mod order;
 mod packs;
 mod proof;
 mod races;
+mod recount;
 mod recovery;
 mod refusal;
 mod removal;

@@ -1,0 +1,93 @@
+//! Values that were counted with blocks beyond their end, and when to count each of them again.
+//!
+//! XFS allocates ahead of a growing file. It frees the excess at the last close, or minutes later, and tells nobody.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use super::NodeId;
+use super::grants::BLOCK_BYTES;
+
+/// The pause before the first recount. It doubles with each one, up to [`LONGEST_PAUSE`].
+const FIRST_PAUSE: Duration = Duration::from_millis(10);
+const LONGEST_PAUSE: Duration = Duration::from_secs(20);
+/// About a quarter of an hour of recounts; XFS waits five minutes by default. Blocks that last longer were allocated on purpose.
+const MOST_RECOUNTS: u32 = 56;
+
+/// Whether a file has more blocks than its content and its attributes need.
+pub(in crate::store) fn is_allocated_ahead(blocks: u64, size_bytes: u64) -> bool {
+    (blocks * 512).div_ceil(BLOCK_BYTES) > size_bytes.div_ceil(BLOCK_BYTES) + 1
+}
+
+/// The schedule of recounts. INVARIANT: `turns` and `waiting` have the same nodes at the same times.
+#[derive(Debug, Default)]
+pub(in crate::store) struct Recounts {
+    /// The time of each node's next recount, and how many it has had.
+    waiting: BTreeMap<NodeId, (Instant, u32)>,
+    turns: BTreeSet<(Instant, NodeId)>,
+}
+
+impl Recounts {
+    /// Schedules a node's first recount.
+    pub(in crate::store) fn begin(&mut self, id: NodeId, now: Instant) {
+        self.schedule(id, 0, now);
+    }
+
+    fn schedule(&mut self, id: NodeId, done: u32, now: Instant) {
+        self.forget(id);
+        if done < MOST_RECOUNTS {
+            let at = now + FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(done)).min(LONGEST_PAUSE);
+            self.waiting.insert(id, (at, done));
+            self.turns.insert((at, id));
+        }
+    }
+
+    pub(in crate::store) fn forget(&mut self, id: NodeId) {
+        if let Some((at, _)) = self.waiting.remove(&id) {
+            self.turns.remove(&(at, id));
+        }
+    }
+
+    pub(in crate::store) fn contains(&self, id: NodeId) -> bool {
+        self.waiting.contains_key(&id)
+    }
+
+    pub(in crate::store) fn all(&self) -> Vec<NodeId> {
+        self.waiting.keys().copied().collect()
+    }
+
+    /// Up to `most` nodes whose turn has come. Each gets its next turn, which stands unless it is forgotten.
+    pub(in crate::store) fn take_due(&mut self, now: Instant, most: usize) -> Vec<NodeId> {
+        let due: Vec<_> =
+            self.turns.iter().take_while(|(at, _)| *at <= now).take(most).map(|(_, id)| *id).collect();
+        for &id in &due {
+            self.schedule(id, self.waiting[&id].1 + 1, now);
+        }
+        due
+    }
+
+    /// The time of the next recount.
+    pub(in crate::store) fn next(&self) -> Option<Instant> {
+        self.turns.first().map(|(at, _)| *at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recounts_grow_rare_and_end_after_xfs_has_had_its_time() {
+        let (mut recounts, begin) = (Recounts::default(), Instant::now());
+        recounts.begin(NodeId(7), begin);
+        assert_eq!(recounts.take_due(begin, 9), []);
+        let mut times = Vec::new();
+        while let Some(at) = recounts.next() {
+            assert_eq!(recounts.take_due(at, 9), [NodeId(7)]);
+            times.push(at - begin);
+        }
+        assert_eq!(times[..3], [10, 30, 70].map(Duration::from_millis));
+        assert!(times.len() < 60 && times[times.len() - 1] > Duration::from_secs(600), "{times:?}");
+        assert!(!recounts.contains(NodeId(7)));
+    }
+}

@@ -1,0 +1,164 @@
+//! Keeps used space equal to what the records occupy on the disk, and checks that it is.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::time::{Duration, Instant};
+
+use crate::error::Result;
+use crate::key::Tenant;
+use crate::os;
+use crate::store::Store;
+use crate::store::index::grants::BLOCK_BYTES;
+use crate::store::index::recounts::is_allocated_ahead;
+use crate::store::index::{Index, NodeId, ROOT};
+
+/// Recounts in one round of the keeper.
+const RECOUNTS_AT_ONCE: usize = 256;
+/// Extents that an ext4 inode holds. A file with more gets blocks for an extent tree, but only when it is written back.
+const EXTENTS_IN_INODE: u64 = 4;
+
+/// How the count of a record compared with its file.
+enum Comparison {
+    /// They agree, the filesystem itself explains the difference, or the node has no record at rest.
+    Agrees,
+    Differs {
+        counted_bytes: u64,
+        disk_bytes: u64,
+    },
+    Missing,
+}
+
+/// The faults of one tenant.
+#[derive(Default)]
+struct Faults {
+    differing: u64,
+    counted_bytes: u64,
+    disk_bytes: u64,
+    missing: u64,
+    unreadable: Option<String>,
+}
+
+impl Index {
+    /// Whether a node has a record in the store that nobody is writing.
+    fn has_record_at_rest(&self, id: NodeId) -> bool {
+        let is_recorded = self.linked(id).is_ok_and(|node| {
+            node.writers == 0
+                && node.parent != ROOT.slot()
+                && node.dir.as_ref().is_none_or(|dir| dir.recorded)
+        });
+        is_recorded && !self.is_attached(id) && !self.is_hidden(id)
+    }
+}
+
+impl Store {
+    /// Counts again what a published value occupies.
+    pub fn recount(&self, id: NodeId, file: &File) -> Result<()> {
+        let attr = os::stat(file)?;
+        let mut index = self.index.lock();
+        let Ok(node) = index.linked(id) else { return Ok(()) };
+        let tenant = node.tenant;
+        if node.blocks != attr.blocks {
+            index.set_blocks(id, attr.blocks)?;
+        }
+        index.watch_allocation(id, attr.size_bytes);
+        if self.over_high(&index, tenant) {
+            self.capacity.wake_keeper();
+        }
+        Ok(())
+    }
+
+    /// Recounts the values whose turn has come; the time until the next turn.
+    pub(in crate::store) fn recount_due(&self) -> Duration {
+        let due = self.index.lock().recounts.take_due(Instant::now(), RECOUNTS_AT_ONCE);
+        self.recount_each(due);
+        let next = self.index.lock().recounts.next();
+        next.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()))
+    }
+
+    /// Recounts every value that waits for it.
+    pub(in crate::store) fn recount_waiting(&self) {
+        let waiting = self.index.lock().recounts.all();
+        self.recount_each(waiting);
+    }
+
+    fn recount_each(&self, ids: Vec<NodeId>) {
+        for id in ids {
+            if let Err(e) = self.recount_record(id) {
+                log::debug!("a value is recounted later: {e}");
+            }
+        }
+    }
+
+    /// Counts a node as its record stands on the disk.
+    fn recount_record(&self, id: NodeId) -> Result<Comparison> {
+        if !self.index.lock().has_record_at_rest(id) {
+            return Ok(Comparison::Agrees);
+        }
+        let Some((home, place, _key)) = self.lock_place(id)? else { return Ok(Comparison::Agrees) };
+        let file = home.dir.open_file(place.standing(&home).path(), false)?;
+        let attr = file.map(os::stat).transpose()?;
+        let mut index = self.index.lock();
+        if !index.has_record_at_rest(id) {
+            return Ok(Comparison::Agrees);
+        }
+        let Some(attr) = attr else { return Ok(Comparison::Missing) };
+        let (counted_bytes, disk_bytes) = (index.counted_bytes(id), attr.allocated_bytes());
+        let was_waiting = index.recounts.contains(id);
+        index.set_blocks(id, attr.blocks)?;
+        if !is_allocated_ahead(attr.blocks, attr.size_bytes) {
+            index.recounts.forget(id);
+        }
+        let has_extent_tree = counted_bytes > EXTENTS_IN_INODE * BLOCK_BYTES;
+        let tree_bytes = if has_extent_tree { BLOCK_BYTES + counted_bytes / 256 } else { 0 };
+        let agrees = was_waiting || counted_bytes.abs_diff(disk_bytes) <= tree_bytes;
+        Ok(if agrees { Comparison::Agrees } else { Comparison::Differs { counted_bytes, disk_bytes } })
+    }
+
+    /// Compares the count of every record with its file, and corrects the count; what was wrong, as sentences. Other operations go on
+    /// meanwhile. Values that are being written, or that stand in an attached directory, are left out.
+    pub fn check_against_disk(&self) -> Vec<String> {
+        let ids: Vec<NodeId> = {
+            let index = self.index.lock();
+            index.linked_slots().map(|slot| index.id_of(slot)).collect()
+        };
+        let mut by_tenant: BTreeMap<Tenant, Faults> = BTreeMap::new();
+        for id in ids.into_iter().take_while(|_| !self.is_stopping()) {
+            let compared = self.recount_record(id);
+            if matches!(compared, Ok(Comparison::Agrees)) {
+                continue;
+            }
+            let Ok(home) = self.home_of(id) else { continue };
+            let faults = by_tenant.entry(home.tenant.clone()).or_default();
+            match compared {
+                Ok(Comparison::Agrees) => {}
+                Ok(Comparison::Differs { counted_bytes, disk_bytes }) => {
+                    faults.differing += 1;
+                    faults.counted_bytes += counted_bytes;
+                    faults.disk_bytes += disk_bytes;
+                }
+                Ok(Comparison::Missing) => faults.missing += 1,
+                Err(e) => faults.unreadable = Some(e.to_string()),
+            }
+        }
+        self.capacity.wake_keeper();
+        by_tenant.into_iter().flat_map(|(tenant, faults)| faults.sentences(&tenant)).collect()
+    }
+}
+
+impl Faults {
+    fn sentences(self, tenant: &Tenant) -> Vec<String> {
+        let Faults { differing, counted_bytes, disk_bytes, missing, unreadable } = self;
+        let mut found = Vec::new();
+        if differing > 0 {
+            found.push(format!(
+                "{differing} records of tenant {tenant} occupy {disk_bytes} bytes on the disk, and {counted_bytes} were counted; the count is corrected"
+            ));
+        }
+        if missing > 0 {
+            found
+                .push(format!("{missing} records of tenant {tenant} are counted, and missing from the disk"));
+        }
+        found.extend(unreadable.map(|why| format!("a record of tenant {tenant} cannot be compared: {why}")));
+        found
+    }
+}
