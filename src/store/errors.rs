@@ -80,9 +80,13 @@ impl Store {
         }
     }
 
-    /// The removals of a scope, and of what is within it, are done.
-    pub(super) fn end_removal_errors(&self, done: &Scope) {
-        let is_over = |about: &About| matches!(about, About::Removal(scope) if done.includes(scope));
+    /// A scope was cleared or removed: the errors about its keys and its removals are over.
+    pub(super) fn end_errors(&self, done: &Scope) {
+        let is_over = |about: &About| match about {
+            About::Removal(scope) => done.includes(scope),
+            About::Keys(tenant) => done.includes_tenant(tenant),
+            About::Store | About::Work(_) => false,
+        };
         self.errors.lock().of.retain(|about, _| !is_over(about));
     }
 }

@@ -3,6 +3,7 @@
 //!
 //! In a release nothing of this runs but when somebody asks ([`Store::check`], `fencefs status --check`).
 
+use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -128,14 +129,14 @@ impl Index {
     }
 
     fn check_sums(&self, found: &mut Vec<String>) {
-        let hidden = |t: &TenantEntry| Sum { usage: t.hidden, pinned_bytes: 0 };
-        let mut sums: Vec<Sum> = self.tenants.iter().map(hidden).collect();
-        for (number, sum) in (0..).zip(&mut sums) {
+        let hidden = |t: &TenantEntry| (t.home.number, Sum { usage: t.hidden, pinned_bytes: 0 });
+        let mut sums: BTreeMap<u32, Sum> = self.tenants.iter().map(hidden).collect();
+        for (&number, sum) in &mut sums {
             sum.usage.bytes += self.outside.shadow_bytes(number);
         }
         let mut served = Usage::default();
         for node in self.linked_slots().map(|slot| self.at(slot)) {
-            let Some(sum) = sums.get_mut(node.tenant as usize) else { continue };
+            let Some(sum) = sums.get_mut(&node.tenant) else { continue };
             let bytes = node.blocks * 512;
             sum.usage.bytes += bytes;
             sum.usage.keys += u64::from(node.dir.is_none());
@@ -151,7 +152,7 @@ impl Index {
         };
         let mut total = Usage { bytes: self.trash_bytes, keys: 0 };
         let (mut pinned_bytes, mut reserved_bytes) = (0, 0);
-        for (sum, tenant) in sums.iter().zip(&self.tenants) {
+        for (sum, tenant) in sums.values().zip(self.tenants.iter()) {
             let name = &tenant.home.tenant;
             differ(&format!("tenant {name} has"), amount(sum.usage), amount(tenant.usage));
             let bytes = |n: u64| format!("{n} pinned bytes");

@@ -21,6 +21,7 @@ pub(super) mod recounts;
 pub mod relocation;
 mod shadows;
 pub mod tenant_entry;
+pub mod tenants;
 pub mod victims;
 
 use std::collections::HashMap;
@@ -49,8 +50,8 @@ pub struct Index {
     free: Vec<Slot>,
     names: HashTable<Slot>,
     hasher: DefaultHashBuilder,
-    /// Tenants in order of creation; a number is never reused.
-    pub tenants: Vec<TenantEntry>,
+    /// Tenants by number.
+    pub tenants: tenants::Tenants,
     /// What the store holds.
     pub usage: Usage,
     /// What of that removals have taken and not finished.
@@ -123,7 +124,7 @@ impl Index {
             free: Vec::new(),
             names: HashTable::new(),
             hasher: DefaultHashBuilder::default(),
-            tenants: Vec::new(),
+            tenants: tenants::Tenants::default(),
             usage: Usage::default(),
             hidden: Usage::default(),
             trash_bytes: 0,
@@ -284,6 +285,7 @@ impl Index {
         kind: RecordKind,
         dir: Option<Directory>,
     ) -> NodeId {
+        self.tenants.count_node(tenant);
         let slot = self.free.pop().unwrap_or_else(|| {
             self.nodes.push(Node {
                 generation: 0,
@@ -587,11 +589,20 @@ impl Index {
         let node = &mut self.nodes[slot as usize];
         if node.state == NodeState::Orphan && node.refs == 0 && node.writers == 0 {
             self.overwritten.forget(id);
+            self.tenants.uncount_node(node.tenant);
             node.state = NodeState::Free;
             node.generation = NodeId::after(node.generation);
             node.name = Box::default();
             node.dir = None;
             self.free.push(slot);
+        }
+    }
+
+    /// Forgets the removed tenants that nothing refers to any more.
+    pub(in crate::store) fn drop_removed_tenants(&mut self) {
+        for number in self.tenants.drop_unused() {
+            // Drops what the eviction order remembers of searches for this tenant.
+            self.order.unpinned(number);
         }
     }
 

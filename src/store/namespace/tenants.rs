@@ -15,7 +15,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::key::{DEFAULT_TENANT, Epoch, RecordKind, Tenant};
 use crate::os::{Dir, EntryType, Timespec};
-use crate::scope::Generation;
+use crate::scope::{Generation, Scope};
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::{Directory, NodeId, ROOT};
 use crate::store::removal::fence::Fence;
@@ -71,7 +71,7 @@ impl Store {
             self.ttls.note_tenant();
         }
         let mut index = self.index.lock();
-        let number = index.tenants.len() as u32;
+        let number = index.tenants.next_number();
         // Not the pending one's, which is not applied.
         let fence = Fence::new(self.root.storage.epoch_of(tenant));
         let of = (tenant.clone(), number);
@@ -217,15 +217,18 @@ impl Store {
         let result = match emptied {
             true => self.drop_tenant_dirs(&home).and_then(|()| {
                 let mut index = self.index.lock();
-                index.tenants[home.number as usize].live = false;
+                index.tenants.mark_removed(home.number);
                 index.drop_unspelled(home.number);
                 index.unlink(node, Timespec::now())
             }),
             false => Err(Error::new(Kind::NotEmpty, "the tenant holds keys")),
         };
         match &result {
-            // A writer that was admitted before finds its epoch gone, not merely closed.
-            Ok(()) => home.fence.open(Epoch(u64::MAX)),
+            Ok(()) => {
+                // A writer that was admitted before finds its epoch gone, not merely closed.
+                home.fence.open(Epoch(u64::MAX));
+                self.end_errors(&Scope::Tenant(home.tenant.clone()));
+            }
             Err(_) => home.fence.unhold(),
         }
         // Whoever came meanwhile was told that the fence is closed, and waits.

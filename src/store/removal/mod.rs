@@ -37,6 +37,12 @@ impl Removing {
         }
     }
 
+    /// How many epoch directories there is evidence of.
+    #[cfg(test)]
+    pub(super) fn evidence_count(&self) -> usize {
+        self.evidence.lock().len()
+    }
+
     /// The closed scopes. Only this folder can close or open one.
     pub(super) fn scopes(&self) -> MutexGuard<'_, remove::Scopes> {
         self.scopes.lock()

@@ -206,11 +206,6 @@ impl Store {
         self.root.storage.mark(scope, *generation, records)?;
         // A later removal of the scope that was accepted meanwhile counts its own.
         deleted.fetch_sub(records, Ordering::Relaxed);
-        // After a logical removal the trash still needs it.
-        if *mode == Mode::Physical {
-            let mut removed = self.removing.evidence.lock();
-            homes.iter().for_each(|home| drop(removed.remove(&home.under())));
-        }
         step!("removal.counters");
         let mut index = self.index.lock();
         for home in &homes {
@@ -453,8 +448,13 @@ impl Store {
                 home.fence.advance(generation.into());
             }
         }
+        let done = self.homes_in(scope).into_iter().map(|home| home.tenant.clone());
+        let done: HashSet<Tenant> =
+            done.filter(|t| !trash.contains(t) && scopes.epoch_of(t).is_none()).collect();
         drop((scopes, names));
-        self.end_removal_errors(scope);
+        // Only a directory in the trash, or one that a later removal is taking, still needs its evidence.
+        self.removing.evidence.lock().retain(|(tenant, _), _| !done.contains(tenant));
+        self.end_errors(scope);
         self.events.send(Event::Opened);
         self.record_kept(kept);
         Ok(())

@@ -72,6 +72,7 @@ impl Store {
     /// One round: watermarks, tenant quotas, free space.
     pub(in crate::store) fn keep(&self) {
         let quota = &self.settings.quota;
+        self.index.lock().drop_removed_tenants();
         self.evict_tenants_over_quota();
         if self.over_watermark(&self.index.lock()) {
             let target = self.percent_of_quota(quota.low_percent);

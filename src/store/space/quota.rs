@@ -63,7 +63,7 @@ impl Drop for Reservation<'_> {
         let mut index = self.store.index.lock();
         index.reserved_bytes -= self.bytes;
         index.reserved_keys -= self.keys;
-        index.tenants[self.tenant as usize].reserved_bytes -= self.bytes;
+        index.change_tenant(self.tenant, |tenant| tenant.reserved_bytes -= self.bytes);
     }
 }
 

@@ -643,3 +643,32 @@ fn a_full_quarantine_fails_a_removal_and_loses_nothing() {
     assert_eq!(status_of(&bench, "a"), (1, "ready", 0, 0));
     bench.sound();
 }
+
+#[test]
+fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
+    let bench = Bench::new(StoreSettings::default());
+    bench.stop_keeper();
+    let entries = || {
+        bench.keep();
+        bench.index.lock().tenants.iter().count()
+    };
+    let dirs = ["gone", "written", "open"].map(|name| fill(&bench, name));
+    let mut staged = stage(&bench, dirs[1], b"k", b"late").unwrap();
+    let open = bench.child(dirs[2], b"value").unwrap();
+    bench.retain(open).unwrap();
+    bench.note_error_about(crate::store::errors::About::Keys(tenant("gone")), "cannot evict".into());
+    // The second attempt is that of an agent whose acknowledgement failed.
+    bench.remove(&global(1)).unwrap();
+    remove(&bench, &global(1));
+    for name in ["gone", "written", "open"] {
+        bench.remove_tenant(name.as_bytes()).unwrap();
+    }
+    assert_eq!((entries(), bench.removing.evidence_count(), bench.status().last_error), (3, 0, None));
+    assert_eq!(bench.publish(&mut staged, false).unwrap_err().kind(), Kind::Stale);
+    drop(staged);
+    assert_eq!((entries(), bench.home_of(open).unwrap().tenant.as_str()), (2, "open"));
+    bench.release(open, 1);
+    assert_eq!(entries(), 1);
+    fill(&bench, "gone");
+    bench.sound();
+}
