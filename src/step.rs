@@ -56,6 +56,25 @@ pub(crate) fn called(name: &'static str) -> crate::Result<()> {
     errno.map_or(Ok(()), failed)
 }
 
+#[cfg(all(test, feature = "failpoints"))]
+thread_local! {
+    static IS_SINGLE_THREADED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
+/// Has stores on this thread start no background threads, and do their walks on this thread: a test then sees every call of the disk.
+#[cfg(all(test, feature = "failpoints"))]
+pub(crate) fn set_single_threaded(is_single_threaded: bool) {
+    IS_SINGLE_THREADED.set(is_single_threaded);
+}
+
+/// Whether a test has asked for that.
+pub(crate) fn is_single_threaded() -> bool {
+    #[cfg(all(test, feature = "failpoints"))]
+    return IS_SINGLE_THREADED.get();
+    #[cfg(not(all(test, feature = "failpoints")))]
+    false
+}
+
 /// The error that a fail point stands for.
 #[cfg(feature = "failpoints")]
 pub(crate) fn injected(step: &'static str, word: Option<String>) -> crate::Error {

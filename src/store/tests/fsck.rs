@@ -13,7 +13,7 @@ use crate::store::recovery::fsck::{FsckFinding, FsckIssue, FsckOptions, FsckSumm
 use crate::sync::Mutex;
 
 #[derive(Default)]
-struct Heard(Mutex<Vec<FsckFinding>>);
+pub(super) struct Heard(pub(super) Mutex<Vec<FsckFinding>>);
 
 impl Report for Heard {
     fn found(&self, finding: FsckFinding) {

@@ -16,7 +16,6 @@ use crate::format::{layout, superblock::Superblock};
 use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
 use crate::ledger::Pending;
 use crate::os;
-use crate::random::Random;
 use crate::scope::Scope;
 use crate::sync::{Mutex, MutexGuard};
 
@@ -41,7 +40,6 @@ mod hard_quota;
 mod horizon;
 mod import;
 mod legacy_tree;
-mod model;
 mod nearby;
 mod order;
 mod packs;
@@ -59,6 +57,8 @@ mod renames;
 mod reserve;
 mod room;
 mod schedules;
+#[cfg(feature = "failpoints")]
+mod simulation;
 mod ttl;
 mod unspelled;
 mod victims;
@@ -373,11 +373,4 @@ fn names_in(dir: &Path) -> Vec<String> {
         entries.map(|e| e.unwrap().file_name().to_string_lossy().into_owned()).collect();
     names.sort();
     names
-}
-
-impl Random {
-    fn bytes(&mut self, n: usize) -> Vec<u8> {
-        let start = self.next();
-        (0..n as u64).map(|i| (start.wrapping_add(i * i) >> 3) as u8).collect()
-    }
 }

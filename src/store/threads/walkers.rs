@@ -75,7 +75,7 @@ impl<'a> Walkers<'a> {
                 let walk = move || work(&mut walker);
                 std::thread::Builder::new().name("fencefs-walk".into()).spawn_scoped(scope, walk).is_ok()
             };
-            if (0..self.threads).filter(spawn).count() == 0 {
+            if crate::step::is_single_threaded() || (0..self.threads).filter(spawn).count() == 0 {
                 work(&mut walker(None));
             }
             beside();

@@ -7,6 +7,9 @@ use crate::sync::{self, Condvar, Mutex};
 
 /// Starts such a thread.
 pub(in crate::store) fn start_thread(name: &str, run: impl FnOnce() + Send + 'static) -> Result<()> {
+    if crate::step::is_single_threaded() {
+        return Ok(());
+    }
     sync::spawn(name, run).map_err(|e| Error::os(format!("cannot start the thread {name}"), e))
 }
 

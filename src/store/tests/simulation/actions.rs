@@ -1,0 +1,184 @@
+//! Carries out an operation on the store, with the calls that the mount and the removal agent make for it.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
+use super::model::TTL_SECONDS;
+use super::steps::{Data, Op, Path};
+use super::world::{World, Writer};
+use crate::config::limits;
+use crate::error::{Error, Kind, Result};
+use crate::key::RecordKind;
+use crate::ledger::Pending;
+use crate::os::{self, SetTime, Timespec};
+use crate::scope::{Generation, Scope};
+use crate::store::tests::{OWNER, key, tenant};
+use crate::store::{NodeId, SetAttr, Staged, Store};
+
+/// The time of a backdated value.
+pub(super) const LONG_AGO: Timespec = Timespec { sec: 1000, nsec: 0 };
+
+fn gone() -> Error {
+    Error::new(Kind::NotFound, "no such key")
+}
+
+pub(super) fn node(store: &Store, path: &Path) -> Result<NodeId> {
+    match path.key.as_str() {
+        "" => store.tenant_node(&tenant(path.tenant)),
+        spelled => store.find_key(&tenant(path.tenant), &key(spelled.as_bytes()))?.ok_or_else(gone),
+    }
+}
+
+fn write(file: &File, offset: usize, data: Data) -> Result<()> {
+    file.write_all_at(&data.bytes(), offset as u64).map_err(|e| Error::os("cannot write", e))
+}
+
+impl World<'_> {
+    pub(super) fn act(&mut self, op: &Op) -> Result<()> {
+        let store = self.store().clone();
+        let parent = |path: &Path| node(&store, &path.parent());
+        match op {
+            Op::Put { path, data, pinned } => {
+                let mut staged = self.stage(path, *data)?;
+                staged.pinned = *pinned;
+                self.publish(&mut staged, data.tag % 2 == 0)
+            }
+            Op::Get(path) => {
+                let id = node(&store, path)?;
+                store.attr(id).and(store.open_value(id, None)).map(drop)
+            }
+            Op::Edit { path, offset, data } => self.edit(path, *offset, *data),
+            Op::Truncate { path, length } => store.truncate(node(&store, path)?, *length as u64),
+            Op::Rename { from, to, how } => {
+                store.rename((parent(from)?, from.name()), (parent(to)?, to.name()), *how).map(drop)
+            }
+            Op::Unlink(path) => store.unlink(parent(path)?, path.name()),
+            Op::MakeDir(path) => store.make_dir(parent(path)?, path.name(), OWNER).map(drop),
+            Op::RemoveDir(path) => store.remove_dir(parent(path)?, path.name()),
+            Op::MakeLink(path, target) => {
+                store.make_symlink(parent(path)?, path.name(), &target.bytes(), OWNER).map(drop)
+            }
+            Op::Pin(path, pinned) => store.set_pinned(node(&store, path)?, *pinned),
+            Op::SetTtl(path, has_ttl) => {
+                store.set_ttl(node(&store, path)?, has_ttl.then_some(TTL_SECONDS)).map(drop)
+            }
+            Op::Age(path) => {
+                let set = SetAttr {
+                    mode: None,
+                    uid: None,
+                    gid: None,
+                    atime: SetTime::Keep,
+                    mtime: SetTime::At(LONG_AGO),
+                };
+                store.set_attr(node(&store, path)?, &set)
+            }
+            Op::Open { writer, path, data } => {
+                let staged = self.stage(path, *data)?;
+                self.writers[*writer] =
+                    Some(Writer { staged, tenant: path.tenant, data: *data, is_cancelled: false });
+                Ok(())
+            }
+            Op::Sync { writer } => self.writers[*writer].as_mut().map_or(Ok(()), |writer| {
+                // After a failed sync Linux marks the pages clean, and may drop them: what was written reads as zeros.
+                writer.staged.write_out().inspect_err(|_| {
+                    let file = writer.staged.file();
+                    file.set_len(0).and_then(|()| file.set_len(writer.data.length as u64)).unwrap();
+                })
+            }),
+            Op::Close { writer } => {
+                self.writers[*writer].take().map_or(Ok(()), |mut w| self.publish(&mut w.staged, true))
+            }
+            Op::MakeTenant(name) => store.make_tenant(name.as_bytes(), 0o755, 0, 0).map(drop),
+            Op::RemoveTenant(name) => {
+                store.remove_tenant(name.as_bytes()).map(|()| self.cancel_writers(Some(name)))
+            }
+            Op::SetLimits(name, new) => store.change_tenant_limits(&tenant(name), |limits| *limits = *new),
+            Op::Remove { tenant: name, mode, at_once } => {
+                self.generation += 1;
+                let scope = name.map_or(Scope::Global, |name| Scope::Tenant(tenant(name)));
+                let removal = Pending { scope, generation: Generation(self.generation), mode: *mode };
+                store.accept_removal(&removal);
+                self.pending.push(removal);
+                self.cancel_writers(*name);
+                if *at_once { self.finish_removals() } else { Ok(()) }
+            }
+            Op::FinishRemovals => self.finish_removals(),
+            Op::CollectTrash => store.collect_trash().map(drop),
+            Op::Evict { to_percent } => {
+                store.evict_to_percent(*to_percent);
+                Ok(())
+            }
+            Op::Background => {
+                store.look_at_written();
+                store.keep_time();
+                store.settle_relocations(limits::FOLLOWERS_AT_ONCE);
+                store.keep();
+                Ok(())
+            }
+            Op::Restart { is_clean: true, .. } => {
+                self.writers.fill_with(|| None);
+                store.close()
+            }
+            Op::Restart { .. } | Op::FillDisk | Op::FreeDisk | Op::BreakDisk { .. } | Op::RepairDisk => {
+                Ok(())
+            }
+        }
+    }
+
+    fn stage(&self, path: &Path, data: Data) -> Result<Staged> {
+        let store = self.store();
+        let staged = store.stage(node(store, &path.parent())?, path.name(), RecordKind::File, OWNER)?;
+        if data.length > 0 {
+            store.grant(staged.node(), staged.file(), data.length as u64)?;
+            write(staged.file(), 0, data)?;
+        }
+        Ok(staged)
+    }
+
+    /// A close publishes while the file is still open, and the release ends the writing. Or the release does both.
+    fn publish(&self, staged: &mut Staged, still_open: bool) -> Result<()> {
+        let published = self.store().publish(staged, still_open).map(drop);
+        if still_open && staged.is_published() {
+            published.and(self.store().end_writing(staged))
+        } else {
+            published
+        }
+    }
+
+    fn edit(&mut self, path: &Path, offset: usize, data: Data) -> Result<()> {
+        let store = self.store().clone();
+        let (id, end) = (node(&store, path)?, (offset + data.length) as u64);
+        let (file, _) = store.begin_edit(id)?.ok_or_else(gone)?;
+        let room = store
+            .grant(id, &file, end)
+            .and_then(|granted| if granted { Ok(()) } else { store.room_to_edit(id, &file, end) });
+        let written =
+            room.and_then(|()| write(&file, offset, data).inspect_err(|_| self.is_write_cut = true));
+        let closed = store.closes_edit(id, &file);
+        written.and(closed).and(store.end_edit(id, &file))
+    }
+
+    fn cancel_writers(&mut self, of: Option<&str>) {
+        for writer in self.writers.iter_mut().flatten() {
+            writer.is_cancelled |= of.is_none_or(|name| name == writer.tenant);
+        }
+    }
+
+    fn finish_removals(&mut self) -> Result<()> {
+        while let Some(removal) = self.pending.first() {
+            let (store, Pending { scope, generation, .. }) = (self.store(), removal);
+            let applied =
+                if store.storage().covers(scope, *generation) { Ok(()) } else { store.remove(removal) };
+            let opened = applied.and_then(|()| store.open_scope(scope, *generation));
+            opened.inspect_err(|e| store.note_removal_failed(scope, *generation, e))?;
+            self.pending.remove(0);
+        }
+        Ok(())
+    }
+}
+
+/// The attributes of a tenant's epoch directory.
+pub(super) fn epoch_attributes(store: &Store, name: &str) -> Vec<String> {
+    let listed = store.home(&tenant(name)).and_then(|home| home.dir.with(|dir| os::xattr_list(dir)));
+    listed.unwrap_or_default().into_iter().filter(|name| name.starts_with("user.")).collect()
+}

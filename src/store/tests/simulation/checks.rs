@@ -1,0 +1,482 @@
+//! What must hold after every step: the answer, every tenant's values, the quotas, and the counters against the disk.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::Ordering;
+
+use super::Verdict;
+use super::actions::{LONG_AGO, epoch_attributes, node};
+use super::model::{Answer, Entry, Model, TENANTS, Tree, Value};
+use super::steps::{Op, Path};
+use super::world::{IMPLIED_DIR, LOW_WATERMARK_PERCENT, STORE_QUOTA_BYTES, World};
+use crate::config::TenantEviction;
+use crate::error::{Kind, Result};
+use crate::key::RecordKind;
+use crate::store::counters::Reason;
+use crate::store::legacy::OpenValue;
+use crate::store::recovery::fsck::{self, FsckIssue};
+use crate::store::space::ttl::own_ttl;
+use crate::store::tests::fsck::{Heard, LOOK};
+use crate::store::tests::{attach, names_in, tenant};
+use crate::store::{NodeId, Store};
+
+const BLOCK_BYTES: u64 = 4096;
+
+macro_rules! require {
+    ($holds:expr, $($failure:tt)+) => {
+        let holds: bool = $holds;
+        if !holds {
+            return Err(format!($($failure)+));
+        }
+    };
+}
+
+/// What the store counts for a tenant.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Account {
+    pub(super) bytes: u64,
+    keys: u64,
+    /// The part of `bytes` that is in the attached directory.
+    attached_bytes: u64,
+}
+
+/// The store's counters of evictions.
+pub(super) struct Evictions {
+    for_room: u64,
+    expired: u64,
+    failed: u64,
+}
+
+impl Evictions {
+    pub(super) fn since(&self, then: &Evictions) -> Evictions {
+        Evictions {
+            for_room: self.for_room - then.for_room,
+            expired: self.expired - then.expired,
+            failed: self.failed - then.failed,
+        }
+    }
+}
+
+/// What a step should have done, and what is known of how it went.
+pub(super) struct Outcome<'a> {
+    pub(super) op: &'a Op,
+    pub(super) tenant: Option<&'static str>,
+    pub(super) answer: Answer,
+    pub(super) result: Result<()>,
+    /// The model if the operation took effect.
+    pub(super) after: Model,
+    pub(super) evictions: Evictions,
+    /// A quota or the disk may have had too little room.
+    pub(super) is_tight: bool,
+    /// An error was injected.
+    pub(super) is_faulted: bool,
+    pub(super) restarts: bool,
+    /// Records had yet to follow a renamed directory.
+    pub(super) was_moving: bool,
+}
+
+impl World<'_> {
+    pub(super) fn check(&mut self, outcome: Outcome<'_>) -> Verdict {
+        self.check_answer(&outcome)?;
+        let seen = self.observe().map_err(|e| format!("the store cannot be read: {e}"))?;
+        if let (Op::MakeTenant(name) | Op::RemoveTenant(name) | Op::SetLimits(name, _), Err(_)) =
+            (outcome.op, &outcome.result)
+            && (outcome.is_faulted || self.is_full)
+        {
+            self.in_doubt.insert(name);
+        }
+        let accounts = self.read_accounts();
+        let mut verdicts = self
+            .allowed_states(&outcome, &seen)
+            .into_iter()
+            .map(|state| self.compare(&outcome, &state, &seen, &accounts));
+        let first = verdicts.next().expect("one state is always allowed");
+        if first.is_err() && !verdicts.any(|verdict| verdict.is_ok()) {
+            return first.map_err(|failure| format!("{failure} (the answer was {:?})", outcome.result));
+        }
+        self.check_counters(&outcome, &seen)?;
+        self.check_quotas(&outcome, &seen)?;
+        if outcome.restarts {
+            self.in_doubt.clear();
+        }
+        (self.model, self.accounts) = (seen, self.read_accounts());
+        self.check_get(outcome.op)
+    }
+
+    pub(super) fn evictions(&self) -> Evictions {
+        let counters = &self.store().counters;
+        let expired = counters.evictions[Reason::Expired as usize].load(Ordering::Relaxed);
+        Evictions {
+            for_room: counters.evicted_keys() - expired,
+            expired,
+            failed: counters.eviction_errors.load(Ordering::Relaxed),
+        }
+    }
+
+    pub(super) fn read_accounts(&self) -> BTreeMap<&'static str, Account> {
+        let account = |name: &'static str| {
+            let number = self.store().home(&tenant(name)).ok()?.number;
+            let index = self.store().index.lock();
+            let attached = index
+                .linked_slots()
+                .filter(|&s| index.at(s).tenant == number && index.is_attached(index.id_of(s)));
+            let attached_bytes =
+                attached.map(|s| index.at(s).blocks * 512).sum::<u64>() + index.outside.shadow_bytes(number);
+            let entry = &index.tenants[number as usize];
+            Some((
+                name,
+                Account {
+                    bytes: entry.charged_bytes(),
+                    keys: entry.usage.keys - entry.hidden.keys,
+                    attached_bytes,
+                },
+            ))
+        };
+        TENANTS.into_iter().filter_map(account).collect()
+    }
+
+    /// Whether the operation may be refused for lack of room, or evict. It errs towards yes by a few blocks.
+    pub(super) fn is_tight(&self, op: &Op) -> bool {
+        let length_of = |path: &Path| self.model.value(path).map_or(0, |value| value.bytes.len() as u64);
+        // An attached value is copied before it changes.
+        let cost_of =
+            |path: &Path| self.model.within(path).map(|path| length_of(path) + 2 * BLOCK_BYTES).sum::<u64>();
+        let adds = match op {
+            Op::Put { data, .. } | Op::Open { data, .. } => data.length as u64,
+            Op::Edit { path, offset, data } => cost_of(path) + (offset + data.length) as u64,
+            Op::Truncate { path, length } => cost_of(path) + *length as u64,
+            Op::Rename { from, to, .. } => cost_of(from) + cost_of(to),
+            Op::Pin(path, _) | Op::SetTtl(path, _) | Op::Age(path) => cost_of(path),
+            _ => 0,
+        };
+        let written: u64 =
+            self.writers.iter().flatten().map(|writer| writer.data.length as u64 + 2 * BLOCK_BYTES).sum();
+        let moving: usize =
+            self.store().index.lock().tenants.iter().filter_map(|t| t.home.relocation.left()).sum();
+        let needs = adds + written + (3 + moving as u64) * BLOCK_BYTES;
+        let is_near_quota = |(name, account): (&&str, &Account)| {
+            let is_involved = self.tenant_of(op).is_none_or(|own| own == *name);
+            is_involved
+                && self.model.limits_of(name).quota_bytes.is_some_and(|quota| account.bytes + needs > quota)
+        };
+        let used: u64 = self.accounts.values().map(|account| account.bytes).sum();
+        self.is_full
+            || matches!(op, Op::Evict { .. })
+            || used + needs > STORE_QUOTA_BYTES * u64::from(LOW_WATERMARK_PERCENT) / 100
+            || self.accounts.iter().any(is_near_quota)
+            || matches!(op, Op::Close { writer } if self.writers[*writer].as_ref().is_some_and(|w| w.staged.is_doomed()))
+    }
+
+    /// Whether an operation only frees space, so that no lack of room may stop it.
+    fn only_frees(&self, op: &Op) -> bool {
+        let is_own = |path: &Path| self.accounts[path.tenant].attached_bytes == 0;
+        match op {
+            Op::Truncate { path, length } => {
+                is_own(path) && self.model.value(path).is_some_and(|v| *length < v.bytes.len())
+            }
+            Op::Pin(path, false) => is_own(path),
+            Op::Get(_) | Op::Unlink(_) | Op::RemoveDir(_) | Op::RemoveTenant(_) => true,
+            Op::Remove { .. } | Op::FinishRemovals | Op::CollectTrash => true,
+            _ => false,
+        }
+    }
+
+    fn check_answer(&self, outcome: &Outcome<'_>) -> Verdict {
+        let Outcome { op, answer, result, is_faulted, is_tight, evictions, .. } = outcome;
+        require!(
+            *is_faulted || evictions.failed == 0,
+            "an eviction fails on a sound disk: {:?}",
+            self.store().status().last_error
+        );
+        require!(
+            *is_faulted || *is_tight || evictions.for_room == 0,
+            "keys are evicted although there is room"
+        );
+        let Err(e) = result else {
+            require!(
+                !matches!(answer, Answer::Refused(_)),
+                "an operation succeeds that must not: {answer:?}"
+            );
+            return Ok(());
+        };
+        // A value that lost data in an earlier step reports that error at its close.
+        let is_lost = matches!(op, Op::Close { .. }) && *is_tight && self.has_met_errors;
+        if *is_faulted
+            || is_lost
+            || [Answer::Refused(e.kind()), Answer::DoneOrRefused(e.kind())].contains(answer)
+        {
+            return Ok(());
+        }
+        // The operation may have evicted its own key, or its directory, to make room.
+        let lacks_room = matches!(e.kind(), Kind::NoSpace | Kind::TenantQuota)
+            || e.kind() == Kind::NotFound && evictions.for_room > 0;
+        require!(lacks_room, "an operation fails that should not: {e}; expected {answer:?}");
+        require!(!self.only_frees(op), "lack of room blocks what frees space: {e}");
+        require!(*is_tight, "an operation is refused although there is room: {e}");
+        Ok(())
+    }
+
+    /// Reads everything that the store serves, without counting it as used.
+    fn observe(&self) -> Result<Model> {
+        let mut seen = Model::default();
+        for name in TENANTS {
+            let Ok(top) = self.store().tenant_node(&tenant(name)) else { continue };
+            seen.limits.insert(name, self.store().tenant_limits(&tenant(name))?);
+            read_tree(self.store(), top, Path::top(name), &mut seen.tree)?;
+            // A key that lands outside the tree is shown as it is.
+            for entry in self.store().list(self.store().unspelled(&tenant(name))?, 0, usize::MAX)?.iter() {
+                seen.tree.insert(
+                    Path::top(name).join(&format!("?{}", entry.name.escape_ascii())),
+                    Entry::Link(Vec::new()),
+                );
+            }
+        }
+        Ok(seen)
+    }
+
+    /// The states that the answer allows, before evictions.
+    fn allowed_states(&self, outcome: &Outcome<'_>, seen: &Model) -> Vec<Model> {
+        let (before, after) = (self.model.clone(), outcome.after.clone());
+        match outcome.op {
+            _ if outcome.result.is_ok() => vec![after],
+            // It counts from its acceptance.
+            Op::Remove { .. } => vec![after],
+            Op::Edit { path, .. } if self.is_write_cut => {
+                let mut cut = before;
+                cut.tree.extend(seen.tree.get(path).map(|entry| (path.clone(), entry.clone())));
+                vec![cut]
+            }
+            // Its close reports an exceeded quota, but the write has happened.
+            Op::Edit { .. } => vec![before, after],
+            // A rename by a copy leaves both keys if it cannot delete the old one.
+            Op::Rename { from, .. }
+                if outcome.is_faulted && before.tree.get(from).is_some_and(|entry| *entry != Entry::Dir) =>
+            {
+                let mut both = after.clone();
+                both.tree.entry(from.clone()).or_insert_with(|| before.tree[from].clone());
+                vec![before, after, both]
+            }
+            _ if outcome.is_faulted => vec![before, after],
+            _ => vec![before],
+        }
+    }
+
+    /// The store holds what is expected, less what eviction and expiry were entitled to take and have counted.
+    fn compare(
+        &self,
+        outcome: &Outcome<'_>,
+        expected: &Model,
+        seen: &Model,
+        accounts: &BTreeMap<&str, Account>,
+    ) -> Verdict {
+        let is_in_doubt = |name: &str| outcome.restarts && self.in_doubt.contains(name);
+        for (path, entry) in &seen.tree {
+            let wanted = expected.tree.get(path);
+            let is_doubtful_tenant = path.key.is_empty() && is_in_doubt(path.tenant);
+            require!(
+                wanted == Some(entry) || is_doubtful_tenant,
+                "a key has the wrong content: {path:?} is {entry:?}, not {wanted:?}"
+            );
+        }
+        for (name, limits) in seen.limits.iter().filter(|(name, _)| !is_in_doubt(name)) {
+            require!(
+                *limits == expected.limits_of(name),
+                "a tenant has the wrong limits: {name} has {limits:?}"
+            );
+        }
+        let (mut evicted, mut expired) = (0, 0);
+        for (path, entry) in expected.tree.iter().filter(|(path, _)| !seen.tree.contains_key(path)) {
+            let limits = expected.limits_of(path.tenant);
+            if *entry == Entry::Dir {
+                let is_implied = outcome.restarts && path.key == IMPLIED_DIR;
+                require!(
+                    is_implied || path.key.is_empty() && is_in_doubt(path.tenant),
+                    "a directory is lost: {path:?}"
+                );
+            } else if expected.is_expired(path) {
+                expired += 1;
+            } else {
+                evicted += 1;
+                // A value that outgrows every quota in place is evicted whatever protects it.
+                if matches!(outcome.op, Op::Edit { path: edited, .. } if edited == path)
+                    && limits.evict == TenantEviction::Auto
+                {
+                    continue;
+                }
+                require!(
+                    limits.evict == TenantEviction::Auto,
+                    "a tenant that never evicts loses a key: {path:?}"
+                );
+                require!(
+                    !expected.value(path).is_some_and(|value| value.pinned),
+                    "a pinned key is lost: {path:?}"
+                );
+                let (before, now) = (self.accounts[path.tenant].bytes, accounts[path.tenant].bytes);
+                let is_own_pressure = outcome.tenant == Some(path.tenant)
+                    || limits.quota_bytes.is_some_and(|quota| before > quota);
+                let shrinks_anyway =
+                    outcome.evictions.expired > 0 || outcome.was_moving || outcome.is_faulted;
+                let keeps_reserve = now >= limits.reserve_bytes.unwrap_or(0);
+                require!(
+                    is_own_pressure || shrinks_anyway || keeps_reserve,
+                    "a reserve is broken: {path:?} is evicted"
+                );
+            }
+        }
+        let Evictions { for_room, expired: counted_expired, failed } = outcome.evictions;
+        require!(
+            evicted <= for_room + failed && evicted + expired <= for_room + counted_expired + failed,
+            "keys are lost that were not evicted: {:?}",
+            expected.tree.keys().filter(|path| !seen.tree.contains_key(path)).collect::<Vec<_>>()
+        );
+        Ok(())
+    }
+
+    fn check_counters(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
+        let store = self.store();
+        require!(store.check().is_empty(), "the index is inconsistent: {:?}", store.check());
+        store.recount_waiting();
+        // After an injected error a record may be miscounted, since it could not be asked. This corrects it.
+        let differences = store.check_against_disk();
+        require!(outcome.is_faulted || differences.is_empty(), "a record is miscounted: {differences:?}");
+        let accounts = self.read_accounts();
+        for (name, account) in accounts.iter().filter(|(name, _)| !self.is_closed(name)) {
+            let keys = seen
+                .tree
+                .iter()
+                .filter(|(path, entry)| path.tenant == *name && **entry != Entry::Dir)
+                .count();
+            require!(account.keys == keys as u64, "keys are miscounted: {name} has {keys}, {account:?}");
+            let on_disk = bytes_below(&store.path().join("data/t").join(name));
+            require!(
+                account.bytes - account.attached_bytes == on_disk,
+                "usage differs from the disk: {name} has {on_disk}, {account:?}"
+            );
+            let is_new = matches!(outcome.op, Op::Remove { tenant, .. } if tenant.is_none_or(|t| t == *name));
+            let left = if is_new { epoch_attributes(store, name) } else { Vec::new() };
+            require!(left.is_empty(), "a removal leaves something behind: {name} has {left:?}");
+        }
+        if !self.has_met_errors && self.pending.is_empty() {
+            let (used, trash) = (store.usage(None).0, bytes_below(&store.path().join("data/.trash")));
+            let of_tenants: u64 = accounts.values().map(|account| account.bytes).sum();
+            require!(
+                trash > 0 || used == of_tenants,
+                "the store counts what no tenant has: {used} and {of_tenants}"
+            );
+            let (staged, writers) =
+                (names_in(&store.path().join("data/.staging")), self.writers.iter().flatten().count());
+            require!(staged.len() <= writers, "staging is not emptied: {staged:?}");
+        }
+        if matches!(outcome.op, Op::Background) && self.writers.iter().all(Option::is_none) {
+            let entries = store.index.lock().tenants.iter().count();
+            require!(entries == accounts.len(), "removed tenants stay in memory: {entries} entries");
+        }
+        Ok(())
+    }
+
+    fn check_quotas(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
+        if outcome.is_faulted {
+            return Ok(());
+        }
+        let accounts = self.read_accounts();
+        let publishes =
+            matches!(outcome.op, Op::Put { .. } | Op::Close { .. } | Op::MakeDir(_) | Op::MakeLink(..))
+                && !outcome.was_moving;
+        for (name, account) in &accounts {
+            let limits = seen.limits_of(name);
+            let (Some(quota), Some(before)) = (limits.quota_bytes, self.accounts.get(name)) else { continue };
+            let is_hard = limits.evict == TenantEviction::Never;
+            let holds = account.bytes <= quota.max(before.bytes);
+            require!(
+                holds || !is_hard && !publishes,
+                "a tenant passes its quota: {name} has {} of {quota} bytes",
+                account.bytes
+            );
+            let can_evict = |(path, entry): (&Path, &Entry)| {
+                path.tenant == *name
+                    && *entry != Entry::Dir
+                    && !seen.value(path).is_some_and(|value| value.pinned)
+            };
+            let is_stuck = account.bytes > quota && !is_hard && seen.tree.iter().any(can_evict);
+            require!(
+                !(matches!(outcome.op, Op::Background) && is_stuck),
+                "a tenant stays over its quota: {name}"
+            );
+        }
+        let sum =
+            |accounts: &BTreeMap<&str, Account>| accounts.values().map(|account| account.bytes).sum::<u64>();
+        require!(
+            !publishes || sum(&accounts) <= STORE_QUOTA_BYTES.max(sum(&self.accounts)),
+            "the store passes its quota"
+        );
+        Ok(())
+    }
+
+    /// A get returns the value, unless it has expired.
+    fn check_get(&self, op: &Op) -> Verdict {
+        let (Op::Get(path) | Op::Age(path) | Op::Put { path, .. } | Op::Rename { to: path, .. }) = op else {
+            return Ok(());
+        };
+        let Some(value) = self.model.value(path) else { return Ok(()) };
+        let opened = node(self.store(), path).and_then(|id| self.store().open_value(id, None));
+        let got = opened.map_err(|e| format!("a get fails: {e}"))?.map(|opened| content(&opened));
+        require!(
+            got.as_ref() == (!self.model.is_expired(path)).then_some(&*value.bytes),
+            "a get is wrong: {path:?}"
+        );
+        Ok(())
+    }
+
+    /// fsck finds nothing but what a crash or a pending removal leaves.
+    pub(super) fn check_with_fsck(&self) -> Verdict {
+        // The simulation's pending removals are not in the ledger that fsck reads.
+        if !self.pending.is_empty() {
+            return Ok(());
+        }
+        let heard = Heard::default();
+        // A child that another test is starting may hold the store's lock for a moment.
+        while fsck::check(&self.disk.store(), LOOK, &heard).is_err_and(|e| e.kind() == Kind::Locked) {}
+        let mut findings = heard.0.into_inner();
+        findings.retain(|f| {
+            f.what.is_error()
+                && ![FsckIssue::Staging, FsckIssue::Trash, FsckIssue::Unsettled].contains(&f.what)
+        });
+        require!(findings.is_empty(), "fsck finds errors: {findings:?}");
+        Ok(())
+    }
+}
+
+/// Allocated bytes of the files below a directory, if it exists.
+fn bytes_below(dir: &std::path::Path) -> u64 {
+    if dir.exists() { attach::files(dir).iter().map(|(_, bytes)| bytes).sum() } else { 0 }
+}
+
+fn content(OpenValue { file, attr, span }: &OpenValue) -> Vec<u8> {
+    let mut bytes = vec![0; attr.size_bytes as usize];
+    file.read_exact_at(&mut bytes, span.map_or(0, |span| span.offset)).unwrap();
+    bytes
+}
+
+fn read_tree(store: &Store, dir: NodeId, at: Path, tree: &mut Tree) -> Result<()> {
+    for entry in store.list(dir, 0, usize::MAX)?.iter() {
+        let path = at.join(&String::from_utf8_lossy(entry.name));
+        if entry.kind == RecordKind::Directory {
+            read_tree(store, entry.node, path, tree)?;
+            continue;
+        }
+        let Some((home, place, _key)) = store.lock_place(entry.node)? else { continue };
+        let Some(opened) = store.open_kept(&home, &place, entry.node)? else { continue };
+        let found = match entry.kind {
+            RecordKind::Symlink => Entry::Link(content(&opened)),
+            _ => Entry::Value(Value {
+                bytes: content(&opened).into(),
+                pinned: store.is_pinned(entry.node),
+                has_ttl: own_ttl(&opened.file)?.is_some(),
+                is_aged: opened.attr.mtime == LONG_AGO,
+            }),
+        };
+        tree.insert(path, found);
+    }
+    tree.insert(at, Entry::Dir);
+    Ok(())
+}

@@ -1,0 +1,145 @@
+//! The simulation's disk: a real, small filesystem that can be filled, and errors injected into the store's calls of it.
+
+use std::cell::RefCell;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::rc::Rc;
+
+use tempfile::TempDir;
+
+use super::steps::Fault;
+use crate::os;
+
+/// A filesystem on a loop device. Without root it is a plain directory, which cannot be filled.
+pub(super) struct Disk {
+    dir: TempDir,
+    is_mounted: bool,
+}
+
+fn succeeds(command: &mut Command) -> bool {
+    command.output().is_ok_and(|output| output.status.success())
+}
+
+impl Disk {
+    pub(super) fn new() -> Disk {
+        let asked = std::env::var("FENCEFS_TEST_SIMULATION_FS").ok();
+        let (mebibytes, mkfs): (u64, &[&str]) = match asked.as_deref() {
+            // Without a journal ext4 frees blocks at once, so that a history repeats.
+            None | Some("ext4") => {
+                (48, &["mkfs.ext4", "-qF", "-b4096", "-I256", "-m0", "-O", "^has_journal"])
+            }
+            Some("xfs") => (320, &["mkfs.xfs", "-qf"]),
+            Some("btrfs") => (160, &["mkfs.btrfs", "-qf"]),
+            Some(other) => panic!("FENCEFS_TEST_SIMULATION_FS is {other}, not ext4, xfs or btrfs"),
+        };
+        // In memory a sync costs nothing.
+        let memory = os::Dir::open_root(Path::new("/dev/shm")).and_then(|dir| dir.space());
+        let has_memory = memory.is_ok_and(|space| space.available_bytes > 4 * (mebibytes << 20));
+        let image = tempfile::NamedTempFile::new_in(if has_memory {
+            "/dev/shm".into()
+        } else {
+            std::env::temp_dir()
+        })
+        .unwrap();
+        image.as_file().set_len(mebibytes << 20).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let is_mounted = succeeds(Command::new(mkfs[0]).args(&mkfs[1..]).arg(image.path()))
+            && succeeds(Command::new("mount").args(["-o", "loop"]).arg(image.path()).arg(dir.path()));
+        if !is_mounted {
+            assert_eq!(asked, None, "cannot make and mount that filesystem");
+            eprintln!("skipped: the simulation's full disks need root, mkfs.ext4 and a loop device");
+        }
+        Disk { dir, is_mounted }
+    }
+
+    pub(super) fn store(&self) -> PathBuf {
+        self.dir.path().join("store")
+    }
+
+    pub(super) fn legacy(&self) -> PathBuf {
+        self.dir.path().join("legacy")
+    }
+
+    fn filler(&self) -> PathBuf {
+        self.dir.path().join("filler")
+    }
+
+    /// Deletes everything of the last run.
+    pub(super) fn wipe(&self) {
+        self.free();
+        for dir in [self.store(), self.legacy()].into_iter().filter(|dir| dir.exists()) {
+            fs::remove_dir_all(dir).unwrap();
+        }
+    }
+
+    /// Takes every free block, as another program would; whether the disk is full now.
+    pub(super) fn fill(&self) -> bool {
+        if self.is_mounted {
+            let filler = File::options().append(true).create(true).open(self.filler()).unwrap();
+            for bytes in [4 << 20, 128 << 10, 4096] {
+                while os::fallocate(&filler, 0, filler.metadata().unwrap().len(), bytes).is_ok() {}
+            }
+        }
+        self.is_mounted
+    }
+
+    pub(super) fn free(&self) {
+        if self.filler().exists() {
+            fs::remove_file(self.filler()).unwrap();
+            // XFS and btrfs give the space back later.
+            os::Dir::open_root(self.dir.path()).unwrap().sync_filesystem().unwrap();
+        }
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        if self.is_mounted {
+            succeeds(Command::new("umount").arg("--lazy").arg(self.dir.path()));
+        }
+    }
+}
+
+/// What the injected errors have done in one step.
+#[derive(Default)]
+pub(super) struct Injected {
+    pub(super) calls: usize,
+    /// A call was made to fail.
+    pub(super) has_failed: bool,
+    /// The process is dead: no call reaches the disk any more.
+    pub(super) has_crashed: bool,
+}
+
+/// Injects errors into this thread's calls of the disk, until it is dropped.
+pub(super) struct Injector(pub(super) Rc<RefCell<Injected>>);
+
+impl Injector {
+    /// `broken` is a kind of call that always fails, with its errno.
+    pub(super) fn start(fault: Option<Fault>, broken: Option<(&'static str, i32)>) -> Injector {
+        let injected = Rc::new(RefCell::new(Injected::default()));
+        let shared = Rc::clone(&injected);
+        crate::step::at_calls(Some(Box::new(move |call| {
+            let mut injected = shared.borrow_mut();
+            let errno = match fault {
+                Some(Fault::Once { call: nth, errno }) if injected.calls == nth => Some(errno),
+                Some(Fault::From { call: nth, errno }) if injected.calls >= nth => Some(errno),
+                Some(Fault::Crash { call: nth }) if injected.calls >= nth => {
+                    injected.has_crashed = true;
+                    Some(libc::EIO)
+                }
+                _ => broken.filter(|(name, _)| *name == call).map(|(_, errno)| errno),
+            };
+            injected.calls += 1;
+            injected.has_failed |= errno.is_some();
+            errno
+        })));
+        Injector(injected)
+    }
+}
+
+impl Drop for Injector {
+    fn drop(&mut self) {
+        crate::step::at_calls(None);
+    }
+}

@@ -1,0 +1,204 @@
+//! Draws the next step. Each seed has its own mix of operations and faults, so that rare combinations are frequent in some seeds.
+
+use super::model::{Entry, TENANTS, TTL_SECONDS};
+use super::steps::{Data, Fault, Op, Path, Step};
+use super::world::{WRITERS, World};
+use crate::config::TenantEviction;
+use crate::os::RenameHow;
+use crate::random::Random;
+use crate::scope::Mode;
+use crate::store::namespace::tenant_limits::TenantLimits;
+
+/// Names, as a letter and a length. On ext4 one key of 20 to 30 bytes fits in the inode and two do not, one of 150 takes a block, and two of
+/// 2,500 do not fit one record.
+const NAMES: [(&str, usize); 11] = [
+    ("a", 1),
+    ("b", 1),
+    ("\n", 1),
+    ("d", 1),
+    ("e", 1),
+    ("p", 30),
+    ("q", 30),
+    ("r", 26),
+    ("s", 20),
+    ("t", 150),
+    ("u", 150),
+];
+const LONGEST_NAMES: [(&str, usize); 2] = [("x", 2500), ("y", 2500)];
+const LENGTHS: [usize; 8] = [0, 1, 100, 4096, 4097, 9000, 20_000, 50_000];
+const ERRNOS: [i32; 5] = [libc::EIO, libc::EIO, libc::EROFS, libc::ENOSPC, libc::EDQUOT];
+const BREAKABLE: [&str; 8] =
+    ["rename", "unlink", "setxattr", "removexattr", "mkdir", "create", "fsync", "fdatasync"];
+
+type Draw = fn(&mut Generator, &World<'_>) -> Op;
+
+/// The operations, with their usual weights.
+const OPS: [(usize, Draw); 26] = [
+    (24, |g, w| Op::Put { path: g.any_path(w), data: g.data(), pinned: g.one_in(12) }),
+    (3, |g, w| Op::Get(g.value(w))),
+    (5, |g, w| Op::Edit { path: g.value(w), offset: g.random.below(9000), data: g.data() }),
+    (3, |g, w| Op::Truncate { path: g.value(w), length: g.random.below(9000) }),
+    (10, |g, w| {
+        let from = g.value(w);
+        g.rename(w, from)
+    }),
+    (7, |g, w| {
+        let from = g.directory(w);
+        g.rename(w, from)
+    }),
+    (5, |g, w| Op::Unlink(g.existing(w, |_, _| true))),
+    (7, |g, w| Op::MakeDir(g.any_path(w))),
+    (2, |g, w| Op::RemoveDir(if g.one_in(5) { g.any_path(w) } else { g.directory(w) })),
+    (2, |g, w| Op::MakeLink(g.any_path(w), Data { length: 30, ..g.data() })),
+    (3, |g, w| Op::Pin(g.value(w), g.one_in(2))),
+    (2, |g, w| Op::SetTtl(g.value(w), !g.one_in(4))),
+    (3, |g, w| Op::Age(g.value(w))),
+    (10, |g, w| match g.random.below(WRITERS) {
+        writer if !w.has_writer(writer) => Op::Open { writer, path: g.any_path(w), data: g.data() },
+        writer if g.one_in(2) => Op::Sync { writer },
+        writer => Op::Close { writer },
+    }),
+    (2, |g, _| Op::MakeTenant(g.pick(&TENANTS))),
+    (1, |g, _| Op::RemoveTenant(g.pick(&TENANTS))),
+    (4, Generator::limits),
+    (2, |g, _| {
+        let tenant = (!g.one_in(6)).then(|| g.pick(&TENANTS));
+        let mode = if tenant.is_some() && g.one_in(3) { Mode::Logical } else { Mode::Physical };
+        Op::Remove { tenant, mode, at_once: !g.one_in(5) }
+    }),
+    (1, |_, _| Op::CollectTrash),
+    (1, |g, _| Op::Evict { to_percent: g.pick(&[0, 20, 50]) }),
+    (4, |_, _| Op::Background),
+    (1, |g, _| Op::Restart { is_clean: true, runs_fsck: g.one_in(3) }),
+    (2, |g, _| Op::Restart { is_clean: false, runs_fsck: g.one_in(3) }),
+    (2, |_, _| Op::FillDisk),
+    (1, |g, _| Op::BreakDisk { call: g.pick(&BREAKABLE), errno: g.pick(&ERRNOS) }),
+    (1, |g, w| Op::Put { path: g.value(w), data: Data { tag: 0, length: 0 }, pinned: false }),
+];
+
+pub(super) struct Generator {
+    random: Random,
+    steps_left: usize,
+    /// Each operation as often as its weight in this seed.
+    urn: Vec<Draw>,
+    /// One step in so many has a fault.
+    fault_rarity: usize,
+}
+
+impl Generator {
+    pub(super) fn new(seed: u64, steps: usize) -> Generator {
+        let mut generator =
+            Generator { random: Random(!seed), steps_left: steps, urn: Vec::new(), fault_rarity: 0 };
+        for (n, (weight, draw)) in OPS.into_iter().enumerate() {
+            // Every seed has puts.
+            let factor = if n == 0 { 1 } else { generator.pick(&[0, 1, 1, 1, 3]) };
+            generator.urn.extend(std::iter::repeat_n(draw, weight * factor));
+        }
+        generator.fault_rarity = generator.pick(&[usize::MAX, 20, 6, 3]);
+        generator
+    }
+
+    pub(super) fn next(&mut self, world: &World<'_>) -> Option<Step> {
+        self.steps_left = self.steps_left.checked_sub(1)?;
+        // Bad conditions last for some steps.
+        let op = if world.is_full && self.one_in(14) {
+            Op::FreeDisk
+        } else if world.broken.is_some() && self.one_in(8) {
+            Op::RepairDisk
+        } else if !world.pending.is_empty() && self.one_in(4) {
+            Op::FinishRemovals
+        } else {
+            let at = self.random.below(self.urn.len());
+            self.urn[at](self, world)
+        };
+        let fault = self.one_in(self.fault_rarity).then(|| self.fault(&op));
+        Some(Step { op, fault })
+    }
+
+    fn fault(&mut self, op: &Op) -> Fault {
+        // About as many calls as the operation makes.
+        let calls = match op {
+            Op::Sync { .. } => 1,
+            Op::Restart { .. } => self.pick(&[40, 150, 600]),
+            Op::Remove { .. } | Op::FinishRemovals | Op::Rename { .. } => self.pick(&[25, 60, 200]),
+            _ => self.pick(&[8, 20, 30]),
+        };
+        let (call, errno) = (self.random.below(calls), self.pick(&ERRNOS));
+        self.pick(&[
+            Fault::Once { call, errno },
+            Fault::Once { call, errno },
+            Fault::From { call, errno },
+            Fault::Crash { call },
+        ])
+    }
+
+    fn one_in(&mut self, n: usize) -> bool {
+        self.random.below(n) == 0
+    }
+
+    fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
+        choices[self.random.below(choices.len())].clone()
+    }
+
+    fn data(&mut self) -> Data {
+        Data { tag: self.steps_left as u16, length: self.pick(&LENGTHS) }
+    }
+
+    /// A name in a directory that exists, of one tenant or of any.
+    fn path_in(&mut self, world: &World<'_>, tenant: Option<&str>) -> Path {
+        let is_fit =
+            |path: &Path| tenant.is_none_or(|t| t == path.tenant) && path.key.matches('/').count() < 2;
+        let dirs = world.model.tree.iter().filter(|(path, entry)| **entry == Entry::Dir && is_fit(path));
+        let dirs: Vec<&Path> = dirs.map(|(path, _)| path).collect();
+        let (letter, length) = if self.one_in(25) { self.pick(&LONGEST_NAMES) } else { self.pick(&NAMES) };
+        self.pick(&dirs).join(&letter.repeat(length))
+    }
+
+    fn any_path(&mut self, world: &World<'_>) -> Path {
+        self.path_in(world, None)
+    }
+
+    /// An entry below a tenant that `is_fit`; any path if there is none.
+    fn existing(&mut self, world: &World<'_>, is_fit: impl Fn(&Path, &Entry) -> bool) -> Path {
+        let found =
+            world.model.tree.iter().filter(|(path, entry)| !path.key.is_empty() && is_fit(path, entry));
+        let found: Vec<&Path> = found.map(|(path, _)| path).collect();
+        if found.is_empty() { self.any_path(world) } else { self.pick(&found).clone() }
+    }
+
+    fn value(&mut self, world: &World<'_>) -> Path {
+        self.existing(world, |_, entry| matches!(entry, Entry::Value(_)))
+    }
+
+    fn directory(&mut self, world: &World<'_>) -> Path {
+        self.existing(world, |_, entry| *entry == Entry::Dir)
+    }
+
+    fn rename(&mut self, world: &World<'_>, from: Path) -> Op {
+        let how =
+            self.pick(&[RenameHow::Replace, RenameHow::Replace, RenameHow::NoReplace, RenameHow::Exchange]);
+        let to = if self.one_in(20) {
+            self.any_path(world)
+        } else if how == RenameHow::Exchange || self.one_in(5) {
+            self.existing(world, |path, _| path.tenant == from.tenant)
+        } else {
+            self.path_in(world, Some(from.tenant))
+        };
+        Op::Rename { from, to, how }
+    }
+
+    /// Limits near what the tenant uses, so that they bind soon. Those of all tenants together fit the store.
+    fn limits(&mut self, world: &World<'_>) -> Op {
+        let tenant = self.pick(&TENANTS);
+        let used = world.accounts.get(tenant).map_or(0, |account| account.bytes);
+        let quota = (used + self.pick(&[0, 4096, 16_384, 65_536])).clamp(8192, 160 << 10);
+        let evict = self.pick(&[TenantEviction::Auto, TenantEviction::Never]);
+        let limits = TenantLimits {
+            quota_bytes: (evict == TenantEviction::Never || self.one_in(2)).then_some(quota),
+            reserve_bytes: self.one_in(3).then_some(quota / 2),
+            ttl_seconds: self.one_in(3).then_some(TTL_SECONDS),
+            evict,
+        };
+        Op::SetLimits(tenant, limits)
+    }
+}

@@ -1,0 +1,121 @@
+//! A seeded simulation of the whole store: every operation, under full disks, errors and crashes, against a map.
+//!
+//! A seed chooses the settings and a history of steps. The store runs in one thread, and its background work is a step like any other, so a
+//! history repeats. (Eviction reads the clock, so its choice of victims may differ; the checks allow every choice.) A failure prints its
+//! seed and a shortened history.
+//!
+//! | variable | meaning |
+//! |---|---|
+//! | `FENCEFS_TEST_SEED` | runs this seed alone; with a duration, begins there |
+//! | `FENCEFS_TEST_SIMULATION_SECONDS` | runs seed after seed for so long, from the clock's |
+//! | `FENCEFS_TEST_SIMULATION_FS` | `ext4` (the default), `xfs` or `btrfs` |
+
+mod actions;
+mod checks;
+mod disk;
+mod generator;
+mod model;
+mod steps;
+mod world;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::{Duration, Instant};
+
+use disk::Disk;
+use generator::Generator;
+use steps::Step;
+use world::World;
+
+/// Seeds of a run without variables.
+const SEEDS: u64 = 100;
+const STEPS_PER_SEED: usize = 300;
+/// Time spent on shortening a history that failed.
+const SHORTENING: Duration = Duration::from_secs(40);
+
+/// Why a step failed its checks. The text before the first colon names the rule.
+type Verdict = Result<(), String>;
+
+/// Runs the steps that `next` gives on a new store; the history up to the first failure, and that failure.
+fn run(
+    disk: &Disk,
+    seed: u64,
+    mut next: impl FnMut(&World<'_>) -> Option<Step>,
+) -> Option<(Vec<Step>, String)> {
+    let mut history = Vec::new();
+    let ran = catch_unwind(AssertUnwindSafe(|| -> Verdict {
+        let mut world = World::new(disk, seed);
+        while let Some(step) = next(&world) {
+            history.push(step.clone());
+            world.step(&step)?;
+        }
+        Ok(())
+    }));
+    let verdict = ran.unwrap_or_else(|panic| {
+        let text =
+            panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+        Err(format!("panic: {}", text.unwrap_or("without a message")))
+    });
+    verdict.err().map(|failure| (history, failure))
+}
+
+/// Drops ever smaller runs of steps, and then single faults, as long as the same rule fails.
+fn shorten(disk: &Disk, seed: u64, mut failed: (Vec<Step>, String)) -> (Vec<Step>, String) {
+    let deadline = Instant::now() + SHORTENING;
+    let rule = |failure: &str| failure.split(':').next().map(str::to_owned);
+    let broken = rule(&failed.1);
+    let replay = |steps: Vec<Step>| {
+        let mut steps = (Instant::now() < deadline).then_some(steps)?.into_iter();
+        run(disk, seed, |_| steps.next()).filter(|(_, failure)| rule(failure) == broken)
+    };
+    let mut length = failed.0.len().div_ceil(2);
+    while length > 0 {
+        let (before, mut end) = (failed.0.len(), failed.0.len().saturating_sub(1));
+        while end > 0 {
+            let begin = end.saturating_sub(length);
+            failed = replay([&failed.0[..begin], &failed.0[end..]].concat()).unwrap_or(failed);
+            end = begin.min(failed.0.len());
+        }
+        if length > 1 || failed.0.len() == before {
+            length /= 2;
+        }
+    }
+    for at in 0..failed.0.len() {
+        let mut steps = failed.0.clone();
+        if steps.get_mut(at).and_then(|step| step.fault.take()).is_some() {
+            failed = replay(steps).unwrap_or(failed);
+        }
+    }
+    failed
+}
+
+fn number_from(variable: &str) -> Option<u64> {
+    let text = std::env::var(variable).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{variable} must be a whole number")))
+}
+
+#[test]
+fn the_store_agrees_with_a_map_whatever_happens() {
+    let _global = super::GLOBAL.lock();
+    let duration = number_from("FENCEFS_TEST_SIMULATION_SECONDS").map(Duration::from_secs);
+    let seeds = match (number_from("FENCEFS_TEST_SEED"), duration) {
+        (Some(seed), None) => seed..=seed,
+        (first, Some(_)) => first.unwrap_or_else(|| crate::os::Timespec::now().millis())..=u64::MAX,
+        (None, None) => 1..=SEEDS,
+    };
+    let (disk, begin, first) = (Disk::new(), Instant::now(), *seeds.start());
+    let mut count = 0;
+    for seed in seeds.take_while(|_| duration.is_none_or(|most| begin.elapsed() < most)) {
+        let mut generator = Generator::new(seed, STEPS_PER_SEED);
+        if let Some(failed) = run(&disk, seed, |world| generator.next(world)) {
+            let (steps, elapsed) = (failed.0.len(), begin.elapsed());
+            let (history, failure) = shorten(&disk, seed, failed);
+            let history: String = history.iter().map(|step| format!("  {step}\n")).collect();
+            let settings = world::Setup::of(seed);
+            panic!(
+                "FENCEFS_TEST_SEED={seed} fails at step {steps}, after {elapsed:.0?}. {settings:?}\n{history}{failure}"
+            );
+        }
+        count += 1;
+    }
+    eprintln!("{count} seeds from {first} on, of {STEPS_PER_SEED} steps each, in {:.0?}", begin.elapsed());
+}

@@ -1,0 +1,178 @@
+//! What a history is made of. A step names paths and not nodes, so it still means something when earlier steps are dropped.
+
+use std::fmt;
+
+use crate::os::RenameHow;
+use crate::scope::Mode;
+use crate::store::namespace::tenant_limits::TenantLimits;
+
+/// A key of a tenant. The empty key is the tenant's own directory.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Path {
+    pub(super) tenant: &'static str,
+    pub(super) key: String,
+}
+
+impl Path {
+    pub(super) fn top(tenant: &'static str) -> Path {
+        Path { tenant, key: String::new() }
+    }
+
+    pub(super) fn join(&self, name: &str) -> Path {
+        let key = if self.key.is_empty() { name.to_owned() } else { format!("{}/{name}", self.key) };
+        Path { tenant: self.tenant, key }
+    }
+
+    pub(super) fn parent(&self) -> Path {
+        Path { tenant: self.tenant, key: self.key.rsplit_once('/').map_or("", |(above, _)| above).to_owned() }
+    }
+
+    pub(super) fn name(&self) -> &[u8] {
+        self.key.rsplit('/').next().unwrap_or_default().as_bytes()
+    }
+
+    /// Whether this is `dir` or below it.
+    pub(super) fn is_within(&self, dir: &Path) -> bool {
+        let rest = self.key.strip_prefix(&dir.key).filter(|_| self.tenant == dir.tenant);
+        rest.is_some_and(|rest| dir.key.is_empty() || rest.is_empty() || rest.starts_with('/'))
+    }
+}
+
+impl fmt::Debug for Path {
+    /// A long name repeats one letter, and is shown as that letter and its length.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let short = |name: &str| match name.len() {
+            0..8 => name.escape_debug().to_string(),
+            length => format!("{}*{length}", &name[..1]),
+        };
+        write!(f, "{}:{}", self.tenant, self.key.split('/').map(short).collect::<Vec<_>>().join("/"))
+    }
+}
+
+/// Bytes to write: none is zero, and different tags give different bytes.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Data {
+    pub(super) tag: u16,
+    pub(super) length: usize,
+}
+
+impl Data {
+    pub(super) fn bytes(self) -> Vec<u8> {
+        let unit = format!("<{}>", self.tag);
+        unit.repeat(self.length.div_ceil(unit.len())).as_bytes()[..self.length].to_vec()
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum Op {
+    Put {
+        path: Path,
+        data: Data,
+        pinned: bool,
+    },
+    Get(Path),
+    Edit {
+        path: Path,
+        offset: usize,
+        data: Data,
+    },
+    Truncate {
+        path: Path,
+        length: usize,
+    },
+    Rename {
+        from: Path,
+        to: Path,
+        how: RenameHow,
+    },
+    Unlink(Path),
+    MakeDir(Path),
+    RemoveDir(Path),
+    MakeLink(Path, Data),
+    Pin(Path, bool),
+    /// Gives a key a time to live of its own, or takes it away.
+    SetTtl(Path, bool),
+    /// Backdates a value beyond every time to live.
+    Age(Path),
+    /// Creates and writes a value that stays open across other steps.
+    Open {
+        writer: usize,
+        path: Path,
+        data: Data,
+    },
+    Sync {
+        writer: usize,
+    },
+    Close {
+        writer: usize,
+    },
+    MakeTenant(&'static str),
+    RemoveTenant(&'static str),
+    SetLimits(&'static str, TenantLimits),
+    /// Accepts the removal of one tenant or of all. `at_once` also carries it out.
+    Remove {
+        tenant: Option<&'static str>,
+        mode: Mode,
+        at_once: bool,
+    },
+    /// Carries out the pending removals.
+    FinishRemovals,
+    CollectTrash,
+    Evict {
+        to_percent: u8,
+    },
+    /// One round of the background threads.
+    Background,
+    Restart {
+        is_clean: bool,
+        runs_fsck: bool,
+    },
+    /// From now on another program takes every block that becomes free.
+    FillDisk,
+    FreeDisk,
+    /// From now on every call of this kind fails.
+    BreakDisk {
+        call: &'static str,
+        errno: i32,
+    },
+    RepairDisk,
+}
+
+/// An error during one step. Calls of the disk are counted from 0.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Fault {
+    Once {
+        call: usize,
+        errno: i32,
+    },
+    From {
+        call: usize,
+        errno: i32,
+    },
+    /// The process dies before this call, and is started again.
+    Crash {
+        call: usize,
+    },
+}
+
+impl Fault {
+    /// The same fault, for what follows the first `calls` calls.
+    pub(super) fn after(mut self, calls: usize) -> Fault {
+        let (Fault::Once { call, .. } | Fault::From { call, .. } | Fault::Crash { call }) = &mut self;
+        *call = call.saturating_sub(calls);
+        self
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Step {
+    pub(super) op: Op,
+    pub(super) fault: Option<Fault>,
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}", self.op)?;
+        self.fault.map_or(Ok(()), |fault| write!(f, " with {fault:?}"))
+    }
+}

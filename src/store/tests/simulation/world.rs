@@ -1,0 +1,280 @@
+//! One run: the store, its disk and the model, taken through one step after the other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::Verdict;
+use super::checks::{Account, Outcome};
+use super::disk::{Disk, Injector};
+use super::model::{Answer, Entry, Model, TENANTS, Value};
+use super::steps::{Data, Fault, Op, Path, Step};
+use crate::config::{Checksum, Durability, PolicyName, Quota, StoreSettings};
+use crate::error::Kind;
+use crate::ledger::Pending;
+use crate::random::Random;
+use crate::store::tests::{attach, open_pending, packs, tenant};
+use crate::store::{Staged, Store};
+
+/// Values that can be open at once.
+pub(super) const WRITERS: usize = 3;
+pub(super) const STORE_QUOTA_BYTES: u64 = 512 << 10;
+pub(super) const LOW_WATERMARK_PERCENT: u8 = 80;
+/// The directory that attached keys imply. It has no record, so it ends with its last key at a restart.
+pub(super) const IMPLIED_DIR: &str = "m";
+
+/// The settings that a seed chooses.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Setup {
+    durability: Durability,
+    checksum: Checksum,
+    policy: PolicyName,
+    has_buckets: bool,
+}
+
+impl Setup {
+    pub(super) fn of(seed: u64) -> Setup {
+        let mut random = Random(seed);
+        Setup {
+            durability: [Durability::Rename, Durability::Fsync][random.below(2)],
+            checksum: [Checksum::Off, Checksum::On][random.below(2)],
+            policy: [PolicyName::MqChain, PolicyName::Lru, PolicyName::Fifo][random.below(3)],
+            has_buckets: random.below(3) == 0,
+        }
+    }
+}
+
+/// A value that is open for writing.
+pub(super) struct Writer {
+    pub(super) staged: Staged,
+    pub(super) tenant: &'static str,
+    pub(super) data: Data,
+    /// Its tenant was cleared or removed since: it must never be published.
+    pub(super) is_cancelled: bool,
+}
+
+pub(super) struct World<'a> {
+    pub(super) disk: &'a Disk,
+    settings: StoreSettings,
+    pub(super) writers: [Option<Writer>; WRITERS],
+    store: Option<Arc<Store>>,
+    pub(super) model: Model,
+    /// What each tenant used after the last step.
+    pub(super) accounts: BTreeMap<&'static str, Account>,
+    /// The ledger's part: the last generation, and the removals that are not acknowledged.
+    pub(super) generation: u64,
+    pub(super) pending: Vec<Pending>,
+    pub(super) is_full: bool,
+    pub(super) broken: Option<(&'static str, i32)>,
+    /// An error was injected since the last start.
+    pub(super) has_met_errors: bool,
+    /// A write in place met the full disk in this step, and may have written a part.
+    pub(super) is_write_cut: bool,
+    /// Tenants whose mkdir, rmdir or change of limits failed. The next start may find it done, or partly done.
+    pub(super) in_doubt: BTreeSet<&'static str>,
+}
+
+impl<'a> World<'a> {
+    pub(super) fn new(disk: &'a Disk, seed: u64) -> World<'a> {
+        crate::step::set_single_threaded(true);
+        disk.wipe();
+        let Setup { durability, checksum, policy, has_buckets } = Setup::of(seed);
+        let mut model = Model::default();
+        model.tree.extend(TENANTS.map(|name| (Path::top(name), Entry::Dir)));
+        let base = if has_buckets { write_buckets(disk, &mut model) } else { StoreSettings::default() };
+        let quota = Quota::new(Some(STORE_QUOTA_BYTES), None, Some(90), Some(LOW_WATERMARK_PERCENT)).unwrap();
+        let settings = StoreSettings { quota, durability, checksum, policy, keep_awake: false, ..base };
+        let store = open_pending(&disk.store(), &settings, &[]).unwrap();
+        for name in TENANTS.into_iter().filter(|name| store.home(&tenant(name)).is_err()) {
+            store.make_tenant(name.as_bytes(), 0o755, 0, 0).unwrap();
+        }
+        let mut world = World {
+            disk,
+            settings,
+            writers: Default::default(),
+            store: Some(store),
+            model,
+            accounts: BTreeMap::new(),
+            generation: 0,
+            pending: Vec::new(),
+            is_full: false,
+            broken: None,
+            has_met_errors: false,
+            is_write_cut: false,
+            in_doubt: BTreeSet::new(),
+        };
+        world.accounts = world.read_accounts();
+        world
+    }
+
+    pub(super) fn store(&self) -> &Arc<Store> {
+        self.store.as_ref().expect("the store is open between steps")
+    }
+
+    pub(super) fn has_writer(&self, writer: usize) -> bool {
+        self.writers[writer].is_some()
+    }
+
+    /// Whether a pending removal covers the tenant.
+    pub(super) fn is_closed(&self, name: &str) -> bool {
+        self.pending.iter().any(|removal| removal.scope.includes_tenant(&tenant(name)))
+    }
+
+    /// Carries out a step, and checks its answer and everything that the store holds afterwards.
+    pub(super) fn step(&mut self, Step { op, fault }: &Step) -> Verdict {
+        let Some((answer, after)) = self.expect(op) else { return Ok(()) };
+        self.prepare_disk(op);
+        let (evictions_before, was_moving) = (self.evictions(), self.is_moving());
+        let (tenant, is_tight) = (self.tenant_of(op), self.is_tight(op));
+        self.is_write_cut = false;
+        let injector = Injector::start(*fault, self.broken);
+        let result = self.act(op);
+        let evictions = self.evictions().since(&evictions_before);
+        let restarts = injector.0.borrow().has_crashed || matches!(op, Op::Restart { .. });
+        if restarts {
+            self.writers.fill_with(|| None);
+            self.store = None;
+        }
+        let injected = injector.0.take();
+        drop(injector);
+        let mut is_faulted = injected.has_failed;
+        self.has_met_errors |= is_faulted;
+        if restarts {
+            if matches!(op, Op::Restart { runs_fsck: true, .. }) {
+                self.check_with_fsck()?;
+            }
+            // A fault that the stop did not reach is the start's.
+            is_faulted |=
+                self.start(fault.filter(|_| !injected.has_failed).map(|f| f.after(injected.calls)))?;
+        }
+        let outcome = Outcome {
+            op,
+            tenant,
+            answer,
+            result,
+            after,
+            evictions,
+            is_tight,
+            is_faulted,
+            restarts,
+            was_moving,
+        };
+        self.check(outcome)
+    }
+
+    /// The answer and the model after an operation; `None` if the operation makes no sense now.
+    fn expect(&self, op: &Op) -> Option<(Answer, Model)> {
+        let mut after = self.model.clone();
+        let answer = match op {
+            Op::Open { writer, .. } if self.has_writer(*writer) => return None,
+            Op::Sync { writer } if self.writers[*writer].as_ref()?.staged.is_doomed() => return None,
+            Op::Close { writer } => match self.writers[*writer].as_ref()? {
+                Writer { is_cancelled: true, .. } => Answer::Refused(Kind::Stale),
+                Writer { staged, tenant, data, .. } => match self.path_of(staged, tenant) {
+                    Some(path) => after.apply(&Op::Put { path, data: *data, pinned: false })?,
+                    None => Answer::Refused(Kind::NotFound),
+                },
+            },
+            _ => after.apply(op)?,
+        };
+        let waits = matches!(
+            op,
+            Op::Put { .. } | Op::MakeDir(_) | Op::MakeLink(..) | Op::Open { .. } | Op::RemoveTenant(_)
+        );
+        if waits && answer == Answer::Done && self.tenant_of(op).is_some_and(|name| self.is_closed(name)) {
+            return Some((Answer::Refused(Kind::Busy), self.model.clone()));
+        }
+        Some((answer, after))
+    }
+
+    /// The path that a staged value would get now; `None` if its directory is gone.
+    fn path_of(&self, staged: &Staged, tenant: &'static str) -> Option<Path> {
+        let (parent, name) = self.store().last_place(staged.node()).ok()?;
+        let dir = self.store().identity(parent).ok().filter(|_| self.store().is_named(parent))?;
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        Some(Path { tenant, key: text(dir.key.as_bytes()) }.join(&text(&name)))
+    }
+
+    /// The tenant for which an operation works.
+    pub(super) fn tenant_of(&self, op: &Op) -> Option<&'static str> {
+        match op {
+            Op::Put { path, .. }
+            | Op::Edit { path, .. }
+            | Op::Truncate { path, .. }
+            | Op::Open { path, .. }
+            | Op::Rename { from: path, .. }
+            | Op::Get(path)
+            | Op::Unlink(path)
+            | Op::MakeDir(path)
+            | Op::RemoveDir(path)
+            | Op::MakeLink(path, _)
+            | Op::Pin(path, _)
+            | Op::SetTtl(path, _)
+            | Op::Age(path) => Some(path.tenant),
+            Op::Sync { writer } | Op::Close { writer } => {
+                self.writers[*writer].as_ref().map(|writer| writer.tenant)
+            }
+            Op::MakeTenant(name) | Op::RemoveTenant(name) | Op::SetLimits(name, _) => Some(name),
+            _ => None,
+        }
+    }
+
+    /// Whether records have yet to follow a renamed directory.
+    fn is_moving(&self) -> bool {
+        self.store().index.lock().tenants.iter().any(|entry| entry.home.relocation.is_under_way())
+    }
+
+    fn prepare_disk(&mut self, op: &Op) {
+        match op {
+            Op::FreeDisk => {
+                self.disk.free();
+                self.is_full = false;
+            }
+            Op::BreakDisk { call, errno } => self.broken = Some((call, *errno)),
+            Op::RepairDisk => self.broken = None,
+            _ => {}
+        }
+        if self.is_full || matches!(op, Op::FillDisk) {
+            self.is_full = self.disk.fill();
+        }
+    }
+
+    /// Opens the store; whether an error was injected. A start that this makes fail is followed by one on a sound disk.
+    fn start(&mut self, fault: Option<Fault>) -> Result<bool, String> {
+        let open = || open_pending(&self.disk.store(), &self.settings, &self.pending);
+        let injector = Injector::start(fault, self.broken);
+        let first = open().ok().filter(|_| !injector.0.borrow().has_crashed);
+        let is_faulted = injector.0.borrow().has_failed;
+        drop(injector);
+        self.has_met_errors = is_faulted && first.is_some();
+        self.store = Some(first.map_or_else(open, Ok).map_err(|e| format!("the store does not start: {e}"))?);
+        Ok(is_faulted)
+    }
+}
+
+impl Drop for World<'_> {
+    fn drop(&mut self) {
+        crate::step::set_single_threaded(false);
+    }
+}
+
+/// Writes two buckets that all tenants share, and enters their values; the settings that attach them.
+fn write_buckets(disk: &Disk, model: &mut Model) -> StoreSettings {
+    std::fs::create_dir(disk.legacy()).unwrap();
+    let nested = format!("{IMPLIED_DIR}/a");
+    for (bucket, keys) in [(1, ["a", nested.as_str(), "k1"]), (2, ["b", "k2", "k3"])] {
+        let mut values = Vec::new();
+        for (tenant, (n, key)) in
+            TENANTS.into_iter().flat_map(|t| keys.into_iter().enumerate().map(move |key| (t, key)))
+        {
+            let bytes =
+                Data { tag: 1000 * bucket + values.len() as u16, length: [100, 9000, 5000][n] }.bytes();
+            let path = Path { tenant, key: key.to_owned() };
+            model.tree.insert(path.parent(), Entry::Dir);
+            model.tree.insert(path, Entry::Value(Value { bytes: bytes.clone().into(), ..Value::default() }));
+            values.push((format!("{tenant}\0{key}"), bytes));
+        }
+        let values: Vec<_> = values.iter().map(|(key, bytes)| (key.as_bytes(), &bytes[..])).collect();
+        packs::write_bucket(&disk.legacy(), bucket.into(), &values);
+    }
+    attach::attaching(&disk.legacy(), &[])
+}
