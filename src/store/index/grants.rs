@@ -80,7 +80,7 @@ impl Index {
     }
 
     /// The value that a staged one would replace now.
-    fn replaced_by(&self, id: NodeId) -> Option<NodeId> {
+    pub(in crate::store) fn replaced_by(&self, id: NodeId) -> Option<NodeId> {
         let node = self.get(id).ok().filter(|_| self.is_staged(id))?;
         let parent = self.parent_of(node);
         self.dir(parent).ok().and_then(|_| self.child(parent, &node.name))

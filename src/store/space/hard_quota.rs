@@ -39,9 +39,17 @@ impl Store {
         Ok(true)
     }
 
-    /// Grants a new, empty file its key and the block for its record.
+    /// Grants a new, empty file its key and the block for its record. One that replaces a value needs no room while it stays empty:
+    /// O_TRUNC must be able to free space.
     pub(in crate::store) fn grant_new(&self, id: NodeId) -> Result<()> {
-        if self.needs_grant(id) { self.raise_grant(id, BLOCK_BYTES) } else { Ok(()) }
+        if !self.needs_grant(id) {
+            return Ok(());
+        }
+        let replaces = self.index.lock().replaced_by(id).is_some();
+        match self.raise_grant(id, BLOCK_BYTES) {
+            Err(e) if replaces && e.kind() == Kind::NoSpace => self.raise_grant(id, 0),
+            granted => granted,
+        }
     }
 
     /// Has `truncate` set the length of a file that is open for writing. Its grant, if it needs one, follows the length.

@@ -351,6 +351,10 @@ impl Store {
     /// Before a publication: what was written must have found room, and the next value of this size must find it too, unless that
     /// is much of the disk.
     pub(in crate::store) fn keep_free(&self, bytes: u64) -> Result<()> {
+        if bytes == 0 {
+            // An empty value takes no block, and may free those of the value that it replaces.
+            return Ok(());
+        }
         let space = self.space()?;
         if space.available_bytes < limits::FULL_DISK_BYTES {
             // The writer may have met ENOSPC in the kernel and closed all the same.

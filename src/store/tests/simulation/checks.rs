@@ -174,6 +174,15 @@ impl World<'_> {
             Op::Truncate { path, length } => {
                 is_own(path) && self.model.value(path).is_some_and(|v| *length < v.bytes.len())
             }
+            // O_TRUNC. The record of a longer key takes a block.
+            Op::Put { path, data, pinned: false } if data.length == 0 && path.key.len() <= 20 => {
+                let is_within_quota = self
+                    .model
+                    .limits_of(path.tenant)
+                    .quota_bytes
+                    .is_none_or(|quota| self.accounts[path.tenant].bytes <= quota);
+                is_own(path) && self.model.value(path).is_some() && is_within_quota && !self.is_moving()
+            }
             Op::Pin(path, false) => is_own(path),
             Op::Get(_) | Op::Unlink(_) | Op::RemoveDir(_) | Op::RemoveTenant(_) => true,
             Op::Remove { .. } | Op::FinishRemovals | Op::CollectTrash => true,

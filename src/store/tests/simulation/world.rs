@@ -219,7 +219,7 @@ impl<'a> World<'a> {
     }
 
     /// Whether records have yet to follow a renamed directory.
-    fn is_moving(&self) -> bool {
+    pub(super) fn is_moving(&self) -> bool {
         self.store().index.lock().tenants.iter().any(|entry| entry.home.relocation.is_under_way())
     }
 
