@@ -191,6 +191,11 @@ fn lacks_blocks(fd: impl AsFd, attr: &Attr) -> bool {
         && has_no_hole(&fd, attr.size_bytes).unwrap_or(false)
 }
 
+/// Whether a file of this length has a hole, or blocks that are allocated and unwritten.
+pub(crate) fn has_hole(fd: impl AsFd, size_bytes: u64) -> bool {
+    size_bytes > 0 && !has_no_hole(fd, size_bytes).unwrap_or(false)
+}
+
 fn has_no_hole(fd: impl AsFd, size_bytes: u64) -> rustix::io::Result<bool> {
     let before = rustix::fs::tell(&fd)?;
     let hole = rustix::fs::seek(&fd, SeekFrom::Hole(0));

@@ -34,8 +34,13 @@ impl Store {
         if !self.needs_grant(id) {
             return Ok(false);
         }
-        let (has, needs) = (in_blocks(os::stat(file)?.size_bytes), in_blocks(end));
-        self.raise_grant(id, if needs > has { needs.saturating_add(BLOCK_BYTES) } else { has })?;
+        let attr = os::stat(file)?;
+        let (has, needs) = (in_blocks(attr.size_bytes), in_blocks(end));
+        // The block of a record's attributes can hide a hole in its count. A write may fill that hole without making the file longer.
+        let is_first_grant = !self.index.lock().is_granted(id, has);
+        let may_grow = needs > has
+            || is_first_grant && attr.allocated_bytes() <= has && os::has_hole(file, attr.size_bytes);
+        self.raise_grant(id, if may_grow { needs.max(has).saturating_add(BLOCK_BYTES) } else { has })?;
         Ok(true)
     }
 

@@ -67,3 +67,13 @@ fn blocks_stay_reserved_until_the_records_have_their_longer_keys() {
     bench.rename((dir, b"d"), (dir, &[b'd'; 200]), RenameHow::Replace).unwrap();
     assert_eq!(put(&bench, b"new", b"new").unwrap_err().kind(), Kind::TenantQuota);
 }
+
+#[test]
+fn filling_a_hole_beside_a_block_of_attributes_needs_room() {
+    let bench = Bench::new(StoreSettings::default());
+    let id = put(&bench, &[b'l'; 200], b"first block").unwrap();
+    bench.truncate(id, 8192).unwrap();
+    cap(&bench, 0);
+    let (file, _) = bench.begin_edit(id).unwrap().unwrap();
+    assert_eq!(bench.grant(id, &file, 8192).unwrap_err().kind(), Kind::TenantQuota);
+}
