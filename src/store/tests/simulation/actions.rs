@@ -93,6 +93,9 @@ impl World<'_> {
                 store.remove_tenant(name.as_bytes()).map(|()| self.cancel_writers(Some(name)))
             }
             Op::SetLimits(name, new) => store.change_tenant_limits(&tenant(name), |limits| *limits = *new),
+            Op::KeepDirectories(name, keeps) => {
+                store.set_keeps_directories(node(&store, &Path::top(name))?, *keeps)
+            }
             Op::Remove { tenant: name, mode, at_once } => {
                 self.generation += 1;
                 let scope = name.map_or(Scope::Global, |name| Scope::Tenant(tenant(name)));
@@ -112,6 +115,7 @@ impl World<'_> {
                 store.look_at_written();
                 store.keep_time();
                 store.settle_relocations(limits::FOLLOWERS_AT_ONCE);
+                store.reclaim_directories();
                 store.keep();
                 Ok(())
             }

@@ -1,6 +1,6 @@
 //! What must hold after every step: the answer, every tenant's values, the quotas, and the counters against the disk.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
 
@@ -8,7 +8,7 @@ use super::Verdict;
 use super::actions::{LONG_AGO, epoch_attributes, node};
 use super::model::{Answer, Entry, Model, TENANTS, Tree, Value};
 use super::steps::{Op, Path};
-use super::world::{IMPLIED_DIR, LOW_WATERMARK_PERCENT, STORE_QUOTA_BYTES, World};
+use super::world::{LOW_WATERMARK_PERCENT, STORE_QUOTA_BYTES, World};
 use crate::config::TenantEviction;
 use crate::error::{Kind, Result};
 use crate::key::RecordKind;
@@ -76,7 +76,7 @@ pub(super) struct Outcome<'a> {
 }
 
 impl World<'_> {
-    pub(super) fn check(&mut self, outcome: Outcome<'_>) -> Verdict {
+    pub(super) fn check(&mut self, mut outcome: Outcome<'_>) -> Verdict {
         self.check_answer(&outcome)?;
         let seen = self.observe().map_err(|e| format!("the store cannot be read: {e}"))?;
         if let (Op::MakeTenant(name) | Op::RemoveTenant(name) | Op::SetLimits(name, _), Err(_)) =
@@ -85,6 +85,7 @@ impl World<'_> {
         {
             self.in_doubt.insert(name);
         }
+        self.expect_kept_directories(&mut outcome, &seen);
         let accounts = self.read_accounts();
         let mut verdicts = self
             .allowed_states(&outcome, &seen)
@@ -147,6 +148,8 @@ impl World<'_> {
             Op::Truncate { path, length } => cost_of(path) + *length as u64,
             Op::Rename { from, to, .. } => cost_of(from) + cost_of(to),
             Op::Pin(path, _) | Op::SetTtl(path, _) | Op::Age(path) => cost_of(path),
+            // Empty directories are reclaimed a tenth before a limit.
+            Op::Background => STORE_QUOTA_BYTES / 10,
             _ => 0,
         };
         let written: u64 =
@@ -243,13 +246,27 @@ impl World<'_> {
         Ok(seen)
     }
 
+    /// Adds the directories that a removal has made again. It owes them all only if nothing came in between.
+    fn expect_kept_directories(&mut self, outcome: &mut Outcome<'_>, seen: &Model) {
+        let is_undisturbed = matches!(outcome.op, Op::Remove { .. }) && !outcome.is_faulted;
+        let (waiting, done): (BTreeSet<_>, _) =
+            std::mem::take(&mut self.kept_dirs).into_iter().partition(|dir| self.is_closed(dir.tenant));
+        self.kept_dirs = waiting;
+        for dir in done {
+            let is_owed = is_undisturbed && self.model.is_dir(&dir) && !self.unrecorded_dirs.contains(&dir);
+            if is_owed || seen.is_dir(&dir) {
+                outcome.after.tree.insert(dir, Entry::Dir);
+            }
+        }
+    }
+
     /// The states that the answer allows, before evictions.
     fn allowed_states(&self, outcome: &Outcome<'_>, seen: &Model) -> Vec<Model> {
         let (before, after) = (self.model.clone(), outcome.after.clone());
         match outcome.op {
             _ if outcome.result.is_ok() => vec![after],
             // It counts from its acceptance.
-            Op::Remove { .. } => vec![after],
+            Op::Remove { .. } | Op::FinishRemovals => vec![after],
             Op::Edit { path, .. } if self.is_write_cut => {
                 let mut cut = before;
                 cut.tree.extend(seen.tree.get(path).map(|entry| (path.clone(), entry.clone())));
@@ -297,9 +314,13 @@ impl World<'_> {
         for (path, entry) in expected.tree.iter().filter(|(path, _)| !seen.tree.contains_key(path)) {
             let limits = expected.limits_of(path.tenant);
             if *entry == Entry::Dir {
-                let is_implied = outcome.restarts && path.key == IMPLIED_DIR;
+                // By its name, since the step may have renamed a directory above it.
+                let is_it = |dir: &Path| dir.tenant == path.tenant && dir.name() == path.name();
+                let is_implied = outcome.restarts && self.unrecorded_dirs.iter().any(is_it);
+                let is_reclaimed =
+                    outcome.is_tight && limits.evict == TenantEviction::Auto && !path.key.is_empty();
                 require!(
-                    is_implied || path.key.is_empty() && is_in_doubt(path.tenant),
+                    is_implied || is_reclaimed || path.key.is_empty() && is_in_doubt(path.tenant),
                     "a directory is lost: {path:?}"
                 );
             } else if expected.is_expired(path) {

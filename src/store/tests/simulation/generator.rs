@@ -33,7 +33,7 @@ const BREAKABLE: [&str; 8] =
 type Draw = fn(&mut Generator, &World<'_>) -> Op;
 
 /// The operations, with their usual weights.
-const OPS: [(usize, Draw); 26] = [
+const OPS: [(usize, Draw); 27] = [
     (24, |g, w| Op::Put { path: g.any_path(w), data: g.data(), pinned: g.one_in(12) }),
     (3, |g, w| Op::Get(g.value(w))),
     (5, |g, w| Op::Edit { path: g.value(w), offset: g.random.below(9000), data: g.data() }),
@@ -61,6 +61,7 @@ const OPS: [(usize, Draw); 26] = [
     (2, |g, _| Op::MakeTenant(g.pick(&TENANTS))),
     (1, |g, _| Op::RemoveTenant(g.pick(&TENANTS))),
     (4, Generator::limits),
+    (1, |g, _| Op::KeepDirectories(g.pick(&TENANTS), !g.one_in(3))),
     (2, |g, _| {
         let tenant = (!g.one_in(6)).then(|| g.pick(&TENANTS));
         let mode = if tenant.is_some() && g.one_in(3) { Mode::Logical } else { Mode::Physical };

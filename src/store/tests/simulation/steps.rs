@@ -109,6 +109,8 @@ pub(super) enum Op {
     MakeTenant(&'static str),
     RemoveTenant(&'static str),
     SetLimits(&'static str, TenantLimits),
+    /// Whether the tenant's removals keep its directories.
+    KeepDirectories(&'static str, bool),
     /// Accepts the removal of one tenant or of all. `at_once` also carries it out.
     Remove {
         tenant: Option<&'static str>,

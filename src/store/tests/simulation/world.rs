@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::Verdict;
+use super::actions::node;
 use super::checks::{Account, Outcome};
 use super::disk::{Disk, Injector};
 use super::model::{Answer, Entry, Model, TENANTS, Value};
@@ -19,8 +20,6 @@ use crate::store::{Staged, Store};
 pub(super) const WRITERS: usize = 3;
 pub(super) const STORE_QUOTA_BYTES: u64 = 512 << 10;
 pub(super) const LOW_WATERMARK_PERCENT: u8 = 80;
-/// The directory that attached keys imply. It has no record, so it ends with its last key at a restart.
-pub(super) const IMPLIED_DIR: &str = "m";
 
 /// The settings that a seed chooses.
 #[derive(Debug, Clone, Copy)]
@@ -71,6 +70,10 @@ pub(super) struct World<'a> {
     pub(super) is_write_cut: bool,
     /// Tenants whose mkdir, rmdir or change of limits failed. The next start may find it done, or partly done.
     pub(super) in_doubt: BTreeSet<&'static str>,
+    /// Directories that pending removals are to make again.
+    pub(super) kept_dirs: BTreeSet<Path>,
+    /// Directories that had no record before this step. A restart drops those that are empty.
+    pub(super) unrecorded_dirs: Vec<Path>,
 }
 
 impl<'a> World<'a> {
@@ -101,6 +104,8 @@ impl<'a> World<'a> {
             has_met_errors: false,
             is_write_cut: false,
             in_doubt: BTreeSet::new(),
+            kept_dirs: BTreeSet::new(),
+            unrecorded_dirs: Vec::new(),
         };
         world.accounts = world.read_accounts();
         world
@@ -123,6 +128,7 @@ impl<'a> World<'a> {
     pub(super) fn step(&mut self, Step { op, fault }: &Step) -> Verdict {
         let Some((answer, after)) = self.expect(op) else { return Ok(()) };
         self.prepare_disk(op);
+        self.note_directories(op);
         let (evictions_before, was_moving) = (self.evictions(), self.is_moving());
         let (tenant, is_tight) = (self.tenant_of(op), self.is_tight(op));
         self.is_write_cut = false;
@@ -165,6 +171,9 @@ impl<'a> World<'a> {
     fn expect(&self, op: &Op) -> Option<(Answer, Model)> {
         let mut after = self.model.clone();
         let answer = match op {
+            Op::KeepDirectories(name, _) if self.is_closed(name) || !self.model.is_dir(&Path::top(name)) => {
+                return None;
+            }
             Op::Open { writer, .. } if self.has_writer(*writer) => return None,
             Op::Sync { writer } if self.writers[*writer].as_ref()?.staged.is_doomed() => return None,
             Op::Close { writer } => match self.writers[*writer].as_ref()? {
@@ -223,6 +232,23 @@ impl<'a> World<'a> {
         self.store().index.lock().tenants.iter().any(|entry| entry.home.relocation.is_under_way())
     }
 
+    fn note_directories(&mut self, op: &Op) {
+        let store = Arc::clone(self.store());
+        let dirs = || self.model.tree.keys().filter(|path| self.model.is_dir(path) && !path.key.is_empty());
+        let is_recorded = |path: &Path| {
+            node(&store, path).is_ok_and(|id| store.index.lock().dir(id).is_ok_and(|dir| dir.recorded))
+        };
+        let keeps =
+            |name| node(&store, &Path::top(name)).and_then(|top| store.keeps_directories(top)).unwrap();
+        let is_kept = |path: &&Path| {
+            matches!(op, Op::Remove { tenant, .. } if tenant.is_none_or(|name| name == path.tenant))
+                && keeps(path.tenant)
+        };
+        let kept: Vec<Path> = dirs().filter(is_kept).cloned().collect();
+        self.unrecorded_dirs = dirs().filter(|path| !is_recorded(path)).cloned().collect();
+        self.kept_dirs.extend(kept);
+    }
+
     fn prepare_disk(&mut self, op: &Op) {
         match op {
             Op::FreeDisk => {
@@ -260,8 +286,7 @@ impl Drop for World<'_> {
 /// Writes two buckets that all tenants share, and enters their values; the settings that attach them.
 fn write_buckets(disk: &Disk, model: &mut Model) -> StoreSettings {
     std::fs::create_dir(disk.legacy()).unwrap();
-    let nested = format!("{IMPLIED_DIR}/a");
-    for (bucket, keys) in [(1, ["a", nested.as_str(), "k1"]), (2, ["b", "k2", "k3"])] {
+    for (bucket, keys) in [(1, ["a", "m/a", "k1"]), (2, ["b", "k2", "k3"])] {
         let mut values = Vec::new();
         for (tenant, (n, key)) in
             TENANTS.into_iter().flat_map(|t| keys.into_iter().enumerate().map(move |key| (t, key)))
