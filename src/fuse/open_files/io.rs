@@ -1,14 +1,17 @@
 //! Input and output on an open file, where the kernel does not do it by itself: read, write, allocate, seek, copy.
 
 use std::fs::File;
+use std::io::IoSliceMut;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use fuser::{FileHandle, ReplyEmpty, ReplyWrite};
+use rustix::io::{Errno, ReadWriteFlags};
 
 use super::table::{Handle, OpenInode};
 use super::transfer::WriteRequest;
+use crate::at_once::may_wait;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
@@ -75,8 +78,7 @@ impl Fs {
         let mut buf = vec![0; length as usize];
         let mut filled = 0;
         while filled < buf.len() {
-            let n = file.read_at(&mut buf[filled..], offset + filled as u64);
-            match n.map_err(|e| Error::os("cannot read a value", e))? {
+            match read_some(&file, &mut buf[filled..], offset + filled as u64)? {
                 0 => break,
                 n => filled += n,
             }
@@ -251,6 +253,19 @@ impl Fs {
             Err(e) => reply.error(errno(&e)),
         }
     }
+}
+
+/// One read. On the event loop it takes what is in the page cache, and fails with [`Kind::WouldWait`] if that is nothing.
+fn read_some(file: &File, buf: &mut [u8], offset: u64) -> Result<usize> {
+    if let Err(would_wait) = may_wait() {
+        match rustix::io::preadv2(file, &mut [IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT) {
+            Ok(n @ 1..) => return Ok(n),
+            Err(Errno::AGAIN) => return Err(would_wait),
+            // tmpfs refuses the flag, and with it Linux 5.9 and 5.10 may return 0 before the end.
+            Ok(0) | Err(_) => {}
+        }
+    }
+    file.read_at(buf, offset).map_err(|e| Error::os("cannot read a value", e))
 }
 
 /// A stretch of a value, by where it is in the file that holds it: never beyond the value.

@@ -1,6 +1,6 @@
 //! READ and WRITE requests: on which thread they run, and whether they use the page cache.
 //!
-//! Transfers of a descriptor with O_DIRECT wait for the disk, so they run on the pool, in parallel for different files.
+//! Transfers with O_DIRECT and reads that miss the page cache wait for the disk, so they run on the pool, in parallel.
 
 use std::sync::Arc;
 
@@ -9,6 +9,7 @@ use fuser::{FileHandle, ReplyData, ReplyWrite};
 use crate::error::Result;
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
+use crate::fuse::change::{Change, FirstTry};
 use crate::fuse::reply::{answer_data, errno};
 use crate::os::direct::{self, AlignedBuffer};
 
@@ -44,7 +45,13 @@ impl Fs {
         reply: ReplyData,
     ) {
         if flags & libc::O_DIRECT == 0 {
-            return answer_data(reply, self.read(fh, offset, size));
+            let run = move |fs: &Arc<Fs>, _: &ReplyData, []: [&[u8]; 0]| fs.read(fh, offset, size);
+            let answer = |_: &Arc<Fs>, reply, data| answer_data(reply, data);
+            return self.change(
+                Vec::new(),
+                [],
+                Change { waits: false, place: FirstTry::AtOnce, reply, run, answer },
+            );
         }
         let fs = Arc::clone(self);
         self.workers.run(move || match fs.read_direct(fh, offset, size) {
