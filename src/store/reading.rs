@@ -7,17 +7,34 @@ use std::fs::File;
 use std::sync::Arc;
 
 use crate::error::Result;
+use crate::format::legacy::Span;
 use crate::os::{self, Attr};
 use crate::store::Store;
 use crate::store::evict::Opener;
 use crate::store::index::NodeId;
 use crate::store::index::home::TenantEpoch;
-use crate::store::legacy::OpenValue;
 use crate::store::record_file::{RecordLookup, RecordPath};
 use crate::sync::MutexGuard;
 
 /// Where a value stands, and what keeps it there.
 pub(in crate::store) type LockedPlace<'a> = (Arc<TenantEpoch>, RecordPath, MutexGuard<'a, ()>);
+
+/// A value that was opened to be read.
+#[derive(Debug)]
+pub struct OpenValue {
+    /// The file that holds it.
+    pub file: File,
+    /// Attributes; the size is the value's.
+    pub attr: Attr,
+    /// Where in the file it is, where that is not all of it.
+    pub span: Option<Span>,
+}
+
+impl From<(File, Attr)> for OpenValue {
+    fn from((file, attr): (File, Attr)) -> OpenValue {
+        OpenValue { file, attr, span: None }
+    }
+}
 
 impl Store {
     /// Opens a value for reading: validated, and counted as a touch. `None` when the key is gone, or its time is over.
@@ -68,6 +85,19 @@ impl Store {
         let home = Arc::clone(&index.tenant_of(id)?.home);
         let key = index.key_of(id.slot())?;
         Ok((Arc::clone(&home), RecordPath::new(&home, key, node.kind)))
+    }
+
+    /// Opens a linked value whose name is locked, from its record or from the attached directory.
+    pub(in crate::store) fn open_kept(
+        &self,
+        home: &TenantEpoch,
+        place: &RecordPath,
+        id: NodeId,
+    ) -> Result<Option<OpenValue>> {
+        if self.is_attached(id) {
+            return self.open_attached(home, place, id);
+        }
+        Ok(self.open_or_forget(home, place, id, false)?.map(OpenValue::from))
     }
 
     /// Opens the record of a linked node; a key whose record is gone or invalid leaves the index: it is a miss.

@@ -25,10 +25,10 @@ mod take_out;
 mod tenant_map;
 pub mod tree;
 
+pub use super::reading::OpenValue;
 pub use attach::AttachedStatus;
 pub(super) use attach::{Attached, attach};
 pub(super) use copy::copy_span;
 pub use entry::{Layout, LegacyFile, Rejected, TreeEntry, Why};
-pub use serve::OpenValue;
 pub use tenant_map::{TenantMap, TenantRule};
 pub use tree::Tree;

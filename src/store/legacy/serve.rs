@@ -10,24 +10,8 @@ use crate::os::{self, Attr, RangeLock};
 use crate::store::Store;
 use crate::store::index::NodeId;
 use crate::store::index::home::TenantEpoch;
+use crate::store::reading::OpenValue;
 use crate::store::record_file::RecordPath;
-
-/// A value that was opened to be read.
-#[derive(Debug)]
-pub struct OpenValue {
-    /// The file that holds it.
-    pub file: File,
-    /// Attributes; the size is the value's.
-    pub attr: Attr,
-    /// Where in the file it is, where that is not all of it.
-    pub span: Option<Span>,
-}
-
-impl From<(File, Attr)> for OpenValue {
-    fn from((file, attr): (File, Attr)) -> OpenValue {
-        OpenValue { file, attr, span: None }
-    }
-}
 
 /// Whether a value can be read for as long as its file is open: one that stands with others is locked, so that nothing else
 /// takes its place.
@@ -54,17 +38,14 @@ impl Store {
         self.verifies_first(id) || (writes && self.is_attached(id))
     }
 
-    /// Opens a linked value whose name is locked, wherever it is kept. A key whose file is gone or invalid leaves the
-    /// index: it is a miss.
-    pub(in crate::store) fn open_kept(
+    /// Opens an attached value whose name is locked. A key whose file is gone or invalid leaves the index: it is a miss.
+    pub(in crate::store) fn open_attached(
         &self,
         home: &TenantEpoch,
         place: &RecordPath,
         id: NodeId,
     ) -> Result<Option<OpenValue>> {
-        let Some(attached) = self.attached.as_ref().filter(|_| self.is_attached(id)) else {
-            return Ok(self.open_or_forget(home, place, id, false)?.map(OpenValue::from));
-        };
+        let Some(attached) = &self.attached else { return Ok(None) };
         let found = attached.tree.find(&home.tenant, &place.key)?;
         if let Some((file, found)) = found.filter(|(file, found)| stays(file, found)) {
             let attr = Attr { size_bytes: found.value.bytes, ..found.attr };
