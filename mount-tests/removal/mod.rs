@@ -288,7 +288,10 @@ impl Bystander {
         let mut records = m.records();
         records.retain(|(path, _)| path.starts_with(m.store.join("data/t/b")));
         records.sort();
-        Bystander { status: tenant(m, "b"), owner: (meta.uid(), meta.gid(), meta.mode()), records }
+        // Reading the values of B counts hits.
+        let mut status = tenant(m, "b");
+        status.as_object_mut().unwrap().retain(|name, _| name != "hits" && name != "misses");
+        Bystander { status, owner: (meta.uid(), meta.gid(), meta.mode()), records }
     }
 
     /// That nothing of B has changed.
