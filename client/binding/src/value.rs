@@ -1,0 +1,69 @@
+//! Python's buffers as the memory of a value.
+
+use std::io::{IoSlice, IoSliceMut};
+
+use fencefs_client::Buffer;
+use pyo3::buffer::PyUntypedBuffer;
+use pyo3::exceptions::{PyTypeError, PyValueError};
+use pyo3::prelude::*;
+use pyo3::types::{PyList, PyTuple};
+
+/// Contiguous, non-empty pieces. Python neither frees nor resizes their memory while they are held.
+pub(crate) struct Value(Vec<PyUntypedBuffer>);
+
+impl Value {
+    /// Takes one buffer, or a list or tuple of them. `index` is its place in the call, for messages.
+    pub(crate) fn new(object: &Bound<'_, PyAny>, index: usize, is_filled: bool) -> PyResult<Value> {
+        let objects = if object.is_instance_of::<PyList>() || object.is_instance_of::<PyTuple>() {
+            object.extract()?
+        } else {
+            vec![object.clone()]
+        };
+        let mut pieces = Vec::with_capacity(objects.len());
+        for object in &objects {
+            let piece = export(object).map_err(|e| {
+                PyTypeError::new_err(format!("buffers[{index}] is not a buffer or a list of buffers: {e}"))
+            })?;
+            if piece.len_bytes() == 0 {
+                continue;
+            }
+            if !piece.is_c_contiguous() {
+                return Err(PyValueError::new_err(format!("buffers[{index}] is not C-contiguous")));
+            }
+            if is_filled && piece.readonly() {
+                return Err(PyTypeError::new_err(format!(
+                    "buffers[{index}] is read-only, so get cannot fill it"
+                )));
+            }
+            pieces.push(piece);
+        }
+        Ok(Value(pieces))
+    }
+}
+
+/// PyO3 refuses a buffer without strides, as ctypes exports it. A memoryview of it has them.
+fn export(object: &Bound<'_, PyAny>) -> PyResult<PyUntypedBuffer> {
+    PyUntypedBuffer::get(object)
+        .or_else(|_| PyUntypedBuffer::get(pyo3::types::PyMemoryView::from(object)?.as_any()))
+}
+
+#[allow(unsafe_code)]
+impl Buffer for Value {
+    fn pieces(&self) -> Vec<IoSlice<'_>> {
+        let slice = |piece: &PyUntypedBuffer| {
+            // SAFETY: the export keeps `len_bytes` contiguous bytes valid while `self` lives. Only the kernel reads them.
+            IoSlice::new(unsafe { std::slice::from_raw_parts(piece.buf_ptr().cast(), piece.len_bytes()) })
+        };
+        self.0.iter().map(slice).collect()
+    }
+
+    fn pieces_mut(&mut self) -> Vec<IoSliceMut<'_>> {
+        let slice = |piece: &PyUntypedBuffer| {
+            // SAFETY: as in `pieces`. Only a get calls this, and `new` has checked that its pieces are writable.
+            IoSliceMut::new(unsafe {
+                std::slice::from_raw_parts_mut(piece.buf_ptr().cast(), piece.len_bytes())
+            })
+        };
+        self.0.iter().map(slice).collect()
+    }
+}

@@ -1,0 +1,117 @@
+//! Limits the values and bytes in flight on a drive, and lets loads go before stores.
+//!
+//! One load and one store may always run, so that neither starves and a value larger than the budget is still moved.
+
+use parking_lot::{Condvar, Mutex};
+
+pub(crate) struct Budget {
+    max_values: usize,
+    max_bytes: usize,
+    used: Mutex<Used>,
+    released: Condvar,
+}
+
+#[derive(Default)]
+struct Used {
+    bytes: usize,
+    loads: usize,
+    stores: usize,
+    /// Loads that are submitted and have not begun.
+    queued_loads: usize,
+}
+
+impl Budget {
+    pub(crate) fn new(max_values: usize, max_bytes: usize) -> Budget {
+        Budget { max_values, max_bytes, used: Mutex::default(), released: Condvar::new() }
+    }
+
+    fn fits(&self, used: &Used, bytes: usize) -> bool {
+        used.loads + used.stores < self.max_values && used.bytes + bytes <= self.max_bytes
+    }
+
+    /// Announces loads, each of which will call `begin_load`.
+    pub(crate) fn queue_loads(&self, count: usize) {
+        self.used.lock().queued_loads += count;
+    }
+
+    /// Waits until the load may begin.
+    pub(crate) fn begin_load(&self, bytes: usize) {
+        let mut used = self.used.lock();
+        self.released.wait_while(&mut used, |used| used.loads > 0 && !self.fits(used, bytes));
+        used.queued_loads -= 1;
+        used.loads += 1;
+        used.bytes += bytes;
+    }
+
+    pub(crate) fn end_load(&self, bytes: usize) {
+        let mut used = self.used.lock();
+        used.loads -= 1;
+        used.bytes -= bytes;
+        self.released.notify_one();
+    }
+
+    /// Begins the store if it may begin now.
+    pub(crate) fn try_begin_store(&self, bytes: usize) -> bool {
+        let mut used = self.used.lock();
+        let may_begin = used.stores == 0 || used.queued_loads + used.loads == 0 && self.fits(&used, bytes);
+        if may_begin {
+            used.stores += 1;
+            used.bytes += bytes;
+        }
+        may_begin
+    }
+
+    pub(crate) fn end_store(&self, bytes: usize) {
+        let mut used = self.used.lock();
+        used.stores -= 1;
+        used.bytes -= bytes;
+        self.released.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stores_keep_within_both_limits() {
+        let budget = Budget::new(3, 100);
+        assert!(budget.try_begin_store(60));
+        assert!(!budget.try_begin_store(41));
+        assert!(budget.try_begin_store(39) && budget.try_begin_store(1));
+        assert!(!budget.try_begin_store(0));
+        budget.end_store(60);
+        assert!(budget.try_begin_store(60));
+    }
+
+    #[test]
+    fn one_store_runs_while_there_are_loads() {
+        let budget = Budget::new(8, 100);
+        budget.queue_loads(1);
+        assert!(budget.try_begin_store(1));
+        assert!(!budget.try_begin_store(1));
+        budget.begin_load(1);
+        assert!(!budget.try_begin_store(1));
+        budget.end_load(1);
+        assert!(budget.try_begin_store(1));
+    }
+
+    #[test]
+    fn a_value_larger_than_the_budget_runs_alone() {
+        let budget = Budget::new(8, 100);
+        budget.queue_loads(2);
+        budget.begin_load(500);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                budget.begin_load(1);
+                assert_eq!(budget.used.lock().bytes, 1);
+            });
+            // A notification that finds a waiter shows that the second load has blocked.
+            while !budget.released.notify_one() {
+                assert_eq!(budget.used.lock().loads, 1);
+                std::thread::yield_now();
+            }
+            budget.end_load(500);
+        });
+    }
+}

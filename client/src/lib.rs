@@ -1,0 +1,43 @@
+//! Batched, parallel puts and gets of cache values on a fencefs mount.
+//!
+//! The library uses only file calls on the mount, so it needs no privileges. A failure of a mount or disk is a miss or a
+//! refused put, never an error of the call.
+//!
+//! ```no_run
+//! use fencefs_client::{Cache, Options, Request};
+//!
+//! let cache = Cache::open(&["/mnt/cache/team-a"], &Options::default())?;
+//! cache.run(&["block"], Request::Put(vec![vec![7u8; 4096]]))?;
+//! let loaded = cache.run(&["block"], Request::Get(vec![vec![0u8; 4096]]))?;
+//! assert!(loaded.results[0] && loaded.buffers[0][0] == 7);
+//! cache.clear(std::time::Duration::from_secs(60))?;
+//! # Ok::<(), std::io::Error>(())
+//! ```
+//!
+//! A call becomes a job, whose keys are split over the drives. On each drive one thread opens the keys of loads and one
+//! creates and publishes those of stores, both in the caller's order, from which the daemon learns where a prompt ends.
+//! Pools of threads look names up ahead and move the data.
+
+mod budget;
+mod buffer;
+mod cache;
+mod directory;
+mod drive;
+mod epoch;
+mod error;
+mod feed;
+mod job;
+mod load;
+mod lookup;
+mod name;
+mod options;
+mod pool;
+mod removal;
+mod store;
+mod watchdog;
+
+pub use buffer::Buffer;
+pub use cache::{Cache, Request};
+pub use feed::Event;
+pub use job::Completion;
+pub use options::Options;

@@ -1,0 +1,134 @@
+"""A daemon that a test can kill, suspend and restart, and values that can be checked."""
+
+import contextlib
+import hashlib
+import json
+import mmap
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+PROGRAM = os.environ.get("FENCEFS_TEST_PROGRAM", "fencefs")
+PATIENCE = 120
+SIZE = 64 << 10
+
+
+def wait_for(condition):
+    deadline = time.monotonic() + PATIENCE
+    while not (found := condition()):
+        assert time.monotonic() < deadline, "timed out"
+        time.sleep(0.01)
+    return found
+
+
+def collect(take, count):
+    """Calls `take` until it has returned `count` items."""
+    taken = []
+    wait_for(lambda: taken.extend(take()) or len(taken) >= count)
+    return taken
+
+
+def names(prefix, count):
+    return [f"{prefix}-{number}" for number in range(count)]
+
+
+def value(key, size=SIZE):
+    return (hashlib.shake_128(key.encode()).digest(4099) * (size // 4099 + 1))[:size]
+
+
+def aligned(content):
+    buffer = mmap.mmap(-1, len(content))
+    buffer[:] = content
+    return buffer
+
+
+def store(cache, keys, size=SIZE):
+    return cache.put(keys, [aligned(value(key, size)) for key in keys])
+
+
+def load(cache, keys, size=SIZE):
+    """Which keys were hits. A hit must have the right bytes."""
+    buffers = [mmap.mmap(-1, size) for _ in keys]
+    hits = cache.get(keys, buffers)
+    assert all(buffer[:] == value(key, size) for key, buffer, hit in zip(keys, buffers, hits, strict=True) if hit)
+    return hits
+
+
+@contextlib.contextmanager
+def python(code, *arguments):
+    """Another process, with this module's names and `fencefs` imported."""
+    head = f"import sys; sys.path.insert(0, {os.path.dirname(__file__)!r}); import fencefs; from mounts import *\n"
+    with subprocess.Popen([sys.executable, "-c", head + code, *map(str, arguments)], stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def suspend(pid):
+    os.kill(pid, signal.SIGSTOP)
+    wait_until_suspended(pid)
+
+
+def wait_until_suspended(pid):
+    def is_stopped(task):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            return (task / "stat").read_text().rpartition(") ")[2][0] == "T"
+        return True
+
+    wait_for(lambda: all(map(is_stopped, Path(f"/proc/{pid}/task").iterdir())))
+
+
+class Mount:
+    def __init__(self, base, options):
+        self.store, self.root, self.options = base / "store", base / "mnt", options
+        self.tenant = self.root / "default"
+        self.root.mkdir(parents=True)
+
+    def start(self):
+        self.run("mount", self.store, self.root, "--no-keep-awake", *self.options)
+
+    def run(self, *arguments):
+        subprocess.run([PROGRAM, *map(str, arguments)], check=True, timeout=PATIENCE, stdout=subprocess.DEVNULL)
+
+    def pid(self):
+        return int((self.store / "lock").read_text())
+
+    def status(self):
+        return json.loads((self.root / ".fencefs/status").read_text())
+
+    def remove_all(self):
+        self.run("remove-all", self.root, "--tenant", "default", "--timeout", f"{PATIENCE}s")
+
+    def evict_all(self):
+        (self.root / ".fencefs/control").write_text("evict to=0\n")
+
+    def kill(self):
+        pid = self.pid()
+        os.kill(pid, signal.SIGKILL)
+        wait_for(lambda: self.has_ended(pid))
+
+    @staticmethod
+    def has_ended(pid):
+        try:
+            return len(os.listdir(f"/proc/{pid}/task")) == 1 and Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] == "Z"
+        except (FileNotFoundError, ProcessLookupError):
+            return True
+
+    @contextlib.contextmanager
+    def suspended(self):
+        pid = self.pid()
+        suspend(pid)
+        try:
+            yield
+        finally:
+            os.kill(pid, signal.SIGCONT)
+
+    def stop(self):
+        while subprocess.run(["umount", "--lazy", self.root], check=False, capture_output=True).returncode == 0:
+            pass
+        shutil.rmtree(self.store, ignore_errors=True)

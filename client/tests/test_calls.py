@@ -1,0 +1,177 @@
+"""Keys, buffers, arguments and the calls that do not block."""
+
+import array
+import ctypes
+import mmap
+import os
+import select
+import subprocess
+import threading
+
+import fencefs
+import pytest
+from mounts import PATIENCE, SIZE, aligned, load, names, python, store, value, wait_for
+
+
+def test_values_come_back_in_another_cache(mount):
+    keys = names("k", 100)
+    with fencefs.Cache(mount.tenant) as writer, fencefs.Cache(str(mount.tenant)) as reader:
+        assert reader.contains(keys) == load(reader, keys) == [False] * 100
+        assert store(writer, keys[::2]) == [True] * 50
+        assert reader.contains(keys) == load(reader, keys) == [True, False] * 50
+    assert sorted(os.listdir(mount.tenant)) == sorted(keys[::2])
+    assert (mount.tenant / "k-0").read_bytes() == value("k-0")
+
+
+def test_a_key_that_is_there_keeps_its_value(mount):
+    with fencefs.Cache(mount.tenant) as cache:
+        assert cache.put(["k", "k"], [b"first", b"other"]) == [True, True]
+        assert cache.put(["k"], [b"a longer one"]) == [True]
+    assert os.listdir(mount.tenant) == ["k"]
+    assert (mount.tenant / "k").read_bytes() == b"first"
+    wait_for(lambda: mount.status()["staged_bytes"] == 0)
+
+
+def test_another_length_is_a_miss(mount):
+    with fencefs.Cache(mount.tenant) as cache:
+        assert cache.put(["k", "empty"], [b"12345", b""]) == [True, True]
+        buffers = [bytearray(length) for length in (0, 4, 5, 6, 0, 1)]
+        assert cache.get(["k"] * 4 + ["empty"] * 2, buffers) == [False, False, True, False, True, False]
+    assert buffers[1:4] == [bytes(4), b"12345", bytes(6)]
+
+
+def test_any_buffer_and_any_number_of_pieces(mount):
+    content = value("pieces", 4096 * 1500)
+    pages = memoryview(aligned(content))
+    with fencefs.Cache(mount.tenant) as cache:
+        assert cache.put(["many"], [[pages[at : at + 4096] for at in range(0, len(content), 4096)]]) == [True]
+        rest = memoryview(bytearray(len(content) - 48))
+        pieces = (array.array("d", [0, 0]), bytearray(), (ctypes.c_int32 * 4)(), memoryview(bytearray(16)).cast("B", (4, 4)),
+                  *(rest[at : at + 3000] for at in range(0, len(rest), 3000)))
+        assert cache.get(["many"], [pieces]) == [True]
+    assert b"".join(map(bytes, pieces)) == content
+
+
+def test_keys_stay_text(mount):
+    keys = ["", ".", "..", "../escape", "/absolute", "a/b", "a%2Fb", "a", ".fencefs", ".fencefs/control", "nul\0", "line\n", "%", "é漢",
+            "k" * 1024]
+    with fencefs.Cache(mount.tenant / "below") as cache:
+        assert all(store(cache, keys, 4096)) and all(load(cache, keys, 4096))
+    assert os.listdir(mount.tenant) == ["below"]
+    assert len(os.listdir(mount.tenant / "below")) == mount.status()["keys"] == len(keys)
+
+
+@pytest.mark.parametrize(("direct", "offset", "expected"), [(True, 0, 0), (True, 1, SIZE), (False, 0, SIZE)])
+def test_aligned_buffers_bypass_the_page_cache(tmp_path, direct, offset, expected):
+    def cached():
+        command = ["fincore", "--bytes", "--noheadings", "--output", "RES", tmp_path / "k"]
+        return int(subprocess.run(command, check=True, capture_output=True).stdout)
+
+    if subprocess.run(["stat", "-f", "-c", "%T", tmp_path], check=True, capture_output=True, text=True).stdout.strip() == "tmpfs":
+        pytest.skip("tmpfs keeps everything in memory")
+    buffer = memoryview(mmap.mmap(-1, SIZE + 1))[offset : offset + SIZE]
+    with fencefs.Cache(tmp_path, direct=direct) as cache:
+        assert cache.put(["k"], [buffer]) == cache.get(["k"], [buffer]) == [True]
+    assert cached() == expected
+
+
+def test_a_plain_directory_works_but_cannot_be_cleared(tmp_path):
+    with fencefs.Cache(tmp_path, namespace="model/one") as cache:
+        assert store(cache, ["k"]) == load(cache, ["k"]) == cache.contains(["k"]) == [True]
+        with pytest.raises(OSError, match="not on a fencefs mount"):
+            cache.clear()
+    assert os.listdir(tmp_path / "model%2Fone") == ["k"]
+
+
+def test_submitted_jobs_are_announced_on_the_descriptor(mount):
+    def finish(job):
+        assert select.select([cache], [], [], PATIENCE)[0]
+        (done,) = cache.completions()
+        assert (done.id, done.error) == (job, None) and not select.select([cache], [], [], 0)[0]
+        return done.results
+
+    buffer = bytearray(5)
+    with fencefs.Cache(mount.tenant) as cache:
+        assert finish(cache.submit_put(["k"], [b"value"])) == [True]
+        assert finish(cache.submit_contains(["none", "k"])) == [False, True]
+        assert finish(cache.submit_get(["k"], [buffer])) == [True]
+        assert finish(cache.submit_put([], [])) == []
+        buffer += b" is the caller's again"
+    assert buffer.startswith(b"value")
+
+
+def test_submitting_does_not_wait_for_the_daemon_nor_waiting_hold_the_gil(mount):
+    with fencefs.Cache(mount.tenant, timeout=PATIENCE) as cache:
+        buffer, results = bytearray(b"value"), []
+        with mount.suspended():
+            waiter = threading.Thread(target=lambda: results.extend(store(cache, ["blocking"])))
+            waiter.start()
+            job = cache.submit_put(["k"], [buffer])
+            waiter.join(0.1)
+            assert waiter.is_alive() and cache.completions() == []
+            with pytest.raises(BufferError):
+                buffer += b"!"
+        waiter.join()
+        cache.drain()
+        assert results == [True] and [(done.id, done.results) for done in cache.completions()] == [(job, [True])]
+
+
+def test_close_waits_for_jobs_and_ends_the_threads(mount):
+    code = """
+before = os.listdir("/proc/self/task"), os.listdir("/proc/self/fd")
+with fencefs.Cache(sys.argv[1], depth=2, bytes_in_flight=1, events=True) as cache:
+    cache.submit_put(names("k", 50), [b"value"] * 50)
+assert len(os.listdir(sys.argv[1])) == 50
+wait_for(lambda: (os.listdir("/proc/self/task"), os.listdir("/proc/self/fd")) == before)
+"""
+    with python(code, mount.tenant) as process:
+        assert process.wait() == 0
+
+
+def test_a_forked_child_gets_an_error_not_a_hang(tmp_path):
+    code = """
+cache = fencefs.Cache(sys.argv[1])
+cache.submit_put(names("k", 200), [b"value"] * 200)
+if os.fork() == 0:
+    try:
+        cache.contains(["k"])
+    except RuntimeError as error:
+        print(error)
+    sys.exit()
+os.wait()
+"""
+    with python(code, tmp_path) as process:
+        assert "fork" in process.communicate(timeout=PATIENCE)[0] and process.returncode == 0
+
+
+@pytest.mark.parametrize(("call", "error", "message"), [
+    (lambda cache: cache.put("key", [b"v"] * 3), TypeError, "not one str"),
+    (lambda cache: cache.put(["k", b"key"], [b"v"] * 2), TypeError, r"keys\[1\] must be a str"),
+    (lambda cache: cache.put(["k", "x" * 1025], [b"v"] * 2), ValueError, "too long"),
+    (lambda cache: cache.put(["\ud800"], [b"v"]), ValueError, "surrogates"),
+    (lambda cache: cache.put(["k", "l"], [b"v"]), ValueError, "2 keys but 1 buffers"),
+    (lambda cache: cache.put(["k", "l"], [b"v", "text"]), TypeError, r"buffers\[1\] is not a buffer"),
+    (lambda cache: cache.put(["k"], [memoryview(b"value")[::2]]), ValueError, "contiguous"),
+    (lambda cache: cache.get(["k"], [[bytearray(1), b"v"]]), TypeError, "read-only"),
+    (lambda cache: cache.clear(timeout=-1), ValueError, "timeout"),
+    (lambda cache: (cache.close(), cache.close(), cache.contains([])), ValueError, "closed"),
+])
+def test_a_wrong_argument_raises_and_stores_nothing(tmp_path, call, error, message):
+    with fencefs.Cache(tmp_path) as cache, pytest.raises(error, match=message):
+        call(cache)
+    assert os.listdir(tmp_path) == []
+
+
+@pytest.mark.parametrize("option", [{"depth": 0}, {"depth": 1025}, {"bytes_in_flight": -1}, {"timeout": 0}, {"timeout": float("nan")}])
+def test_a_wrong_option_is_named(tmp_path, option):
+    with pytest.raises(ValueError, match=next(iter(option))):
+        fencefs.Cache(tmp_path, **option)
+
+
+def test_a_wrong_directory_raises(tmp_path, mounts):
+    mount = mounts()
+    (tmp_path / "file").touch()
+    for path, error in [([], ValueError), (7, TypeError), (tmp_path / "none", FileNotFoundError), (tmp_path / "file", NotADirectoryError),
+                        (mount.root, ValueError), ("", ValueError)]:
+        with pytest.raises(error):
+            fencefs.Cache(path)
