@@ -133,7 +133,16 @@ impl Store {
         file: &File,
         more_bytes: u64,
     ) -> Result<()> {
-        let owner = os::stat(file)?.uid;
+        self.room_to_pin_for(home, os::stat(file)?.uid, more_bytes)
+    }
+
+    /// The same for a value of this owner.
+    pub(in crate::store) fn room_to_pin_for(
+        &self,
+        home: &TenantEpoch,
+        owner: u32,
+        more_bytes: u64,
+    ) -> Result<()> {
         if owner == 0 || owner == self.disk.daemon_uid() || more_bytes == 0 {
             return Ok(());
         }

@@ -85,21 +85,21 @@ impl Store {
             return Ok(());
         }
         if grown <= self.most_in_place(id) {
-            return self.room_to_stay_pinned(id, file, grown);
+            return self.room_to_stay_pinned(id, attr.uid, grown);
         }
         self.writes.doom_edit(id);
         self.keeps_edit(id)?;
         Err(self.no_space("the value has outgrown the quota"))
     }
 
-    /// Room for a value, if it is pinned, to have so many bytes and stay so.
-    fn room_to_stay_pinned(&self, id: NodeId, file: &File, bytes: u64) -> Result<()> {
+    /// Room for a value, if it is pinned, to have so many bytes and stay so. It does no I/O, so an error is always a refusal.
+    fn room_to_stay_pinned(&self, id: NodeId, owner: u32, bytes: u64) -> Result<()> {
         let (home, pinned_bytes) = {
             let index = self.index.lock();
             let Some(node) = index.linked(id).ok().filter(|node| node.pinned) else { return Ok(()) };
             (Arc::clone(&index.tenants[node.tenant as usize].home), node.blocks * 512)
         };
-        self.room_to_pin(&home, file, bytes.saturating_sub(pinned_bytes))
+        self.room_to_pin_for(&home, owner, bytes.saturating_sub(pinned_bytes))
     }
 
     /// Allocates for the value of a node, which is staged or edited in place.
@@ -125,7 +125,7 @@ impl Store {
             return Err(self.no_space("the value would be larger than the quota"));
         }
         if is_edited {
-            self.room_to_stay_pinned(id, file, leaves)?;
+            self.room_to_stay_pinned(id, attr.uid, leaves)?;
         }
         let more = leaves - has;
         self.look_at_written();
@@ -194,7 +194,7 @@ impl Store {
         // Filesystems allocate ahead of a writer.
         let attr = os::stat(file)?;
         let bytes = attr.allocated_bytes().min(attr.size_bytes.next_multiple_of(4096));
-        let Err(e) = self.room_to_stay_pinned(id, file, bytes) else { return Ok(()) };
+        let Err(e) = self.room_to_stay_pinned(id, attr.uid, bytes) else { return Ok(()) };
         log::warn!("a pinned value that has grown in place is pinned no more: {e}");
         self.writes.lose_pin(id);
         self.set_pinned(id, false)?;
