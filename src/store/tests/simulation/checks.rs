@@ -387,10 +387,10 @@ impl World<'_> {
             require!(left.is_empty(), "a removal leaves something behind: {name} has {left:?}");
         }
         if !self.has_met_errors && self.pending.is_empty() {
-            let (used, trash) = (store.usage(None).0, bytes_below(&store.path().join("data/.trash")));
+            let (used, trash) = (store.usage(None).0, names_in(&store.path().join("data/.trash")));
             let of_tenants: u64 = accounts.values().map(|account| account.bytes).sum();
             require!(
-                trash > 0 || used == of_tenants,
+                !trash.is_empty() || used == of_tenants,
                 "the store counts what no tenant has: {used} and {of_tenants}"
             );
             let (staged, writers) =
