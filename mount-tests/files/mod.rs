@@ -9,6 +9,7 @@ mod locks;
 mod lost_data;
 mod names;
 mod overwrite;
+mod own_value;
 mod posix;
 mod publish;
 mod renamed_directories;

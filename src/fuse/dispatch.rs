@@ -20,23 +20,35 @@ use super::namespace::set_id;
 use super::namespace::setattr::set_time;
 use super::open_files::transfer::WriteRequest;
 use super::reply::{answer_data, answer_empty, answer_entry, errno};
+use super::writes::Flags;
+use super::writes::ticket::{Arrival, Call};
 use super::{Fs, Inode};
 use crate::config::{Durability, Passthrough};
 use crate::error::Result;
 use crate::fuse::inodes::incarnation::REST;
 use crate::store::space::growth::Allocation;
-use crate::store::{NewName, NodeId, SetAttr};
+use crate::store::{NOWHERE, NewName, NodeId, SetAttr};
 
 /// What the event loops call.
 pub(super) struct Dispatcher(pub(super) Arc<Fs>);
 
 impl Dispatcher {
-    /// Who asks; every request is counted that somebody waits for.
+    /// The caller of a request that is never part of a retry.
     fn caller(&self, req: &Request) -> Caller {
+        self.0.arrive(self.sender(req), Call::Other, NOWHERE)
+    }
+
+    /// The caller of a request about `ino`, which may be part of a retry.
+    fn caller_at(&self, req: &Request, call: Call, ino: INodeNo) -> Caller {
+        self.0.arrive(self.sender(req), call, self.0.inodes.node_or_nowhere(ino))
+    }
+
+    /// Counts a request that somebody waits for.
+    fn sender(&self, req: &Request) -> Caller {
         self.0.workers.count_request();
         // They are missing on idmapped mounts alone, which are not offered.
         let (uid, gid) = (req.uid().unwrap_or(u32::MAX), req.gid().unwrap_or(u32::MAX));
-        Caller { uid, gid, tid: req.pid() }
+        Caller { request: req.request_id().0, ..Caller::new(uid, gid, req.pid()) }
     }
 
     /// Runs a change of names: at once, or beside the event loop where it would hold others up.
@@ -117,7 +129,7 @@ impl Dispatcher {
         let run = move |fs: &Arc<Fs>, _: &ReplyEmpty, names: [&[u8]; N]| run(fs, id, names);
         let answer = move |fs: &Arc<Fs>, reply, done: Result<()>| {
             if done.is_ok() {
-                fs.came_back(who);
+                fs.end_retry(who);
             }
             answer_empty(reply, done);
         };
@@ -182,7 +194,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn destroy(&self) {
-        self.0.end_returns();
+        self.0.end_retries();
     }
 
     /// What a caller waits for is done soon, or can be waited for by others: nothing is broken off.
@@ -192,7 +204,7 @@ impl Filesystem for Dispatcher {
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         known!(self, parent, reply);
-        self.0.lookup(self.caller(req), parent, name.as_bytes(), reply);
+        self.0.lookup(self.sender(req), parent, name.as_bytes(), reply);
         self.0.workers.expect_request();
     }
 
@@ -208,15 +220,15 @@ impl Filesystem for Dispatcher {
         }
     }
 
-    fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
-        let who = self.caller(req);
+    fn getattr(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
+        let who = self.caller_at(req, Call::Inspect, ino);
         if self.0.inodes.is_an_earlier_daemons(ino) {
             return match self.0.attr_of_inherited(who, ino) {
                 Ok(attr) => reply.attr(&super::FORGET, &attr),
                 Err(e) => reply.error(errno(&e)),
             };
         }
-        self.0.getattr(who, ino, reply);
+        self.0.getattr(who, ino, fh, reply);
         self.0.workers.expect_request();
     }
 
@@ -241,12 +253,12 @@ impl Filesystem for Dispatcher {
     ) {
         known!(self, ino, reply);
         let set = SetAttr { mode, uid, gid, atime: set_time(atime), mtime: set_time(mtime) };
-        self.0.setattr(self.caller(req), ino, fh, size, set, reply);
+        self.0.setattr(self.caller_at(req, Call::Change, ino), ino, fh, size, set, reply);
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
         known!(self, ino, reply);
-        let who = self.caller(req);
+        let who = self.caller_at(req, Call::Inspect, ino);
         let run = move |fs: &Arc<Fs>, _: &ReplyData, []: [&[u8]; 0]| fs.readlink(who, ino);
         let answer = |_: &Arc<Fs>, reply, target| answer_data(reply, target);
         let look = Change { waits: false, place: FirstTry::AtOnce, reply, run, answer };
@@ -358,11 +370,11 @@ impl Filesystem for Dispatcher {
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
-        let (fs, who) = (Arc::clone(&self.0), self.caller(req));
+        let (fs, who) = (Arc::clone(&self.0), self.caller_at(req, Call::Open(Flags(flags.0)), ino));
         if fs.inodes.is_an_earlier_daemons(ino) {
-            return reply.error(errno(&fs.send_back(who)));
+            return reply.error(errno(&fs.request_retry(who, NOWHERE)));
         }
-        if self.0.is_returning(who) {
+        if who.arrival != Arrival::First {
             // What it comes back for is this daemon's.
             return fs.open(who, ino, flags.0, reply);
         }
@@ -373,7 +385,7 @@ impl Filesystem for Dispatcher {
     /// Only where the kernel checks no permissions: those of root, then.
     fn access(&self, req: &Request, ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
         known!(self, ino, reply);
-        let who = self.caller(req);
+        let who = self.caller_at(req, Call::Inspect, ino);
         let run = move |fs: &Arc<Fs>, _: &ReplyEmpty, []: [&[u8]; 0]| fs.root_may(who, ino, mask);
         let answer = |_: &Arc<Fs>, reply, done| answer_empty(reply, done);
         self.0.change(Vec::new(), [], Change { waits: false, place: FirstTry::AtOnce, reply, run, answer });
@@ -395,8 +407,6 @@ impl Filesystem for Dispatcher {
         let how = if flags & libc::O_EXCL == 0 { NewName::Created } else { NewName::Exclusive };
         self.note_new_name(who, parent, name.as_bytes(), how);
         self.0.store.note_value_created(who.tid);
-        // What is not there is made, whatever was there when the kernel was sent back to look.
-        self.0.came_back(who);
         if self.0.gate.is_closed() {
             let (fs, name) = (Arc::clone(&self.0), Box::<[u8]>::from(name.as_bytes()));
             return self.0.gate.pass(move || fs.create(who, (parent, &name), (mode, umask), flags, reply));
@@ -541,7 +551,7 @@ impl Filesystem for Dispatcher {
         _position: u32,
         reply: ReplyEmpty,
     ) {
-        let who = self.caller(req);
+        let who = self.caller_at(req, Call::Change, ino);
         self.change_node(who, ino, [name.as_bytes(), value], reply, move |fs, id, [name, value]| {
             fs.change_key(who, id, |id| fs.setxattr(who, id, name, value, flags))
         });
@@ -549,17 +559,17 @@ impl Filesystem for Dispatcher {
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         known!(self, ino, reply);
-        self.0.getxattr(self.caller(req), ino, name.as_bytes(), size, reply);
+        self.0.getxattr(self.caller_at(req, Call::Inspect, ino), ino, name.as_bytes(), size, reply);
         self.0.workers.expect_request();
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         known!(self, ino, reply);
-        self.0.listxattr(self.caller(req), ino, size, reply);
+        self.0.listxattr(self.caller_at(req, Call::Inspect, ino), ino, size, reply);
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let who = self.caller(req);
+        let who = self.caller_at(req, Call::Change, ino);
         self.change_node(who, ino, [name.as_bytes()], reply, move |fs, id, [name]| {
             fs.change_key(who, id, |id| fs.removexattr(who, id, name))
         });

@@ -19,6 +19,7 @@ mod takeover;
 mod tests;
 mod threads;
 mod virtual_files;
+mod writes;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -61,8 +62,8 @@ struct Fs {
     workers: threads::Workers,
     opens: open_files::table::OpenFileTable,
     names: open_files::name_locks::NameLocks,
-    /// Threads whose open was sent back to look its path up once more.
-    sent_back: Mutex<open_files::retried_lookups::Returns>,
+    /// Threads whose request was answered with ESTALE, which the kernel retries.
+    sent_back: Mutex<open_files::retried_lookups::Retries>,
     streams: virtual_files::streams::Streams,
     gate: takeover::release::Gate,
     passthrough: AtomicBool,

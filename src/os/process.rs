@@ -3,10 +3,11 @@
 //! INVARIANT: nothing that is read of a caller waits for a caller. A process closes files while it executes another program,
 //! and whoever reads its `stat` in /proc, or follows a link there (`exe`, `fd/N`), waits until it has: for the daemon that
 //! would be for ever. So of callers only `statm`, `status`, `comm` and the names in `task` are read, and `stat` of those that
-//! have given up their memory alone, since these execute nothing any more. The one exception is [`was_given`].
+//! have given up their memory alone, since these execute nothing any more. The exceptions are [`was_given`] and `Program::of_closer`.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 
 use crate::error::{Error, Result};
@@ -25,7 +26,138 @@ pub enum ThreadExit {
     },
 }
 
+/// A process. The inode of its pidfd tells it from a later one with the same id (Linux 6.9).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct Process {
+    pub(crate) pid: u32,
+    pub(crate) identity: Option<u64>,
+}
+
+impl Process {
+    /// Any process in a foreign PID namespace.
+    pub(crate) const UNKNOWN: Process = Process { pid: 0, identity: None };
+
+    pub(crate) fn of_thread(tid: u32) -> Process {
+        ThreadInfo::of(tid).process
+    }
+
+    pub(crate) fn is(self, other: Process) -> bool {
+        self.pid == other.pid && self.identity.zip(other.identity).is_none_or(|(a, b)| a == b)
+    }
+
+    pub(crate) fn is_among(self, processes: &[Process]) -> bool {
+        processes.iter().any(|other| self.is(*other))
+    }
+}
+
+/// What stays true of a thread for its life.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ThreadInfo {
+    pub(crate) process: Process,
+    /// It works for an io_uring, whose files are closed without a FLUSH.
+    pub(crate) is_io_worker: bool,
+}
+
+impl ThreadInfo {
+    /// A thread that /proc no longer has stands for itself.
+    pub(crate) fn of(tid: u32) -> ThreadInfo {
+        let info = |pid, pidfd: Option<OwnedFd>, is_io_worker| {
+            let identity = pidfd.and_then(|fd| rustix::fs::fstat(fd).ok()).map(|stat| stat.st_ino);
+            ThreadInfo { process: Process { pid, identity }, is_io_worker }
+        };
+        // Only the first thread of a process has a pidfd: the cheap test, and nearly always enough.
+        let pidfd = open_pidfd(tid);
+        if pidfd.is_some() || tid == 0 {
+            return info(tid, pidfd, false);
+        }
+        let status = read_proc(tid, "status").unwrap_or_default();
+        let pid = line_of(&status, "Tgid").and_then(|pid| pid.parse().ok()).unwrap_or(tid);
+        info(pid, open_pidfd(pid), line_of(&status, "Name").is_some_and(|name| name.starts_with("iou-")))
+    }
+}
+
+/// Tells how a process ended, even after its parent has reaped it (Linux 6.15).
+#[derive(Debug)]
+pub(crate) struct ExitWatch {
+    pid: u32,
+    pidfd: OwnedFd,
+}
+
+/// `struct pidfd_info` of linux/pidfd.h, in its first version.
+#[repr(C)]
+#[derive(Default)]
+struct PidfdInfo {
+    mask: u64,
+    cgroup: u64,
+    ids: [u32; 11],
+    exit_code: i32,
+}
+
+impl ExitWatch {
+    pub(crate) fn of(process: Process) -> Option<ExitWatch> {
+        open_pidfd(process.pid).map(|pidfd| ExitWatch { pid: process.pid, pidfd })
+    }
+
+    /// Whether a signal has ended the process.
+    #[expect(unsafe_code, reason = "rustix does not have this ioctl")]
+    pub(crate) fn was_killed(&self) -> bool {
+        const GET_INFO: rustix::ioctl::Opcode = rustix::ioctl::opcode::read_write::<PidfdInfo>(0xFF, 11);
+        const INFO_EXIT: u64 = 1 << 3;
+        // /proc knows until the process is reaped, and the pidfd from then on.
+        if is_running(self.pid) == Some(false) && fate(self.pid) != ThreadExit::Ordinary {
+            return true;
+        }
+        let mut info = PidfdInfo { mask: INFO_EXIT, ..PidfdInfo::default() };
+        // SAFETY: PIDFD_GET_INFO reads and writes at most the size in its opcode, which is that of `info`; any bytes are valid there.
+        let asked = unsafe {
+            rustix::ioctl::ioctl(&self.pidfd, rustix::ioctl::Updater::<GET_INFO, _>::new(&mut info))
+        };
+        asked.is_ok() && info.mask & INFO_EXIT != 0 && info.exit_code & 0x7f != 0
+    }
+}
+
+fn open_pidfd(pid: u32) -> Option<OwnedFd> {
+    let pid = rustix::process::Pid::from_raw(i32::try_from(pid).ok()?)?;
+    rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty()).ok()
+}
+
+/// What a process runs.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Program {
+    pub(crate) name: String,
+    /// The process has executed nothing since its fork.
+    pub(crate) is_fork: bool,
+    /// Its standard output or error is the file that it closes. Not asked of a fork.
+    pub(crate) has_file_as_output: bool,
+}
+
+impl Program {
+    /// The program of `process`, whose thread `tid` is waiting in a close of `file_name`.
+    ///
+    /// `None` in the middle of an exec, when `stat` would block: the thread then has memory but no code. No other thread can get that
+    /// far in an exec while this one is alive.
+    pub(crate) fn of_closer(process: Process, tid: u32, file_name: &[u8]) -> Option<Program> {
+        let sizes = read_proc(tid, "statm")?;
+        let mut has_pages = sizes.split(' ').map(|pages| pages != "0");
+        let (has_memory, has_code) = (has_pages.next()?, has_pages.nth(2)?);
+        if has_memory && !has_code {
+            return None;
+        }
+        let stat = Stat::of(process.pid)?;
+        let is_fork = stat.field(9)? & PF_FORKNOEXEC != 0;
+        let is_file = |fd: u32| {
+            let path = std::fs::read_link(format!("/proc/{tid}/fd/{fd}")).unwrap_or_default();
+            let name = path.file_name().unwrap_or_default().as_encoded_bytes();
+            // The kernel drops the entry of a staged file when another process looks its name up.
+            name == file_name || name.strip_suffix(b" (deleted)") == Some(file_name)
+        };
+        let has_file_as_output = has_memory && !is_fork && (is_file(1) || is_file(2));
+        Some(Program { name: stat.program().to_owned(), is_fork, has_file_as_output })
+    }
+}
+
 const PF_EXITING: u64 = 0x4;
+const PF_FORKNOEXEC: u64 = 0x40;
 /// Enough for `statm` and `comm`, which a close reads.
 const FIRST_READ_BYTES: usize = 256;
 
@@ -58,20 +190,16 @@ fn read_proc(tid: u32, what: &str) -> Option<String> {
 
 /// A line of what /proc tells of a thread, by its name.
 fn status(tid: u32, name: &str) -> Option<String> {
-    let status = read_proc(tid, "status")?;
-    let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
-    Some(line.trim().to_owned())
+    line_of(&read_proc(tid, "status")?, name).map(str::to_owned)
+}
+
+fn line_of<'a>(status: &'a str, name: &str) -> Option<&'a str> {
+    status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim)
 }
 
 /// The process of a thread: the id of its first thread. What is not known any more stands for itself.
 pub fn of_thread(tid: u32) -> u32 {
-    let number = i32::try_from(tid).ok();
-    let Some(pid) = number.and_then(rustix::process::Pid::from_raw) else { return tid };
-    // Only a process has a pidfd: the cheap test, and nearly always enough.
-    if rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty()).is_ok() {
-        return tid;
-    }
-    status(tid, "Tgid").and_then(|process| process.parse().ok()).unwrap_or(tid)
+    Process::of_thread(tid).pid
 }
 
 /// Whether threads `a` and `b` belong to one process, as far as /proc tells while `a` lives.
@@ -86,6 +214,13 @@ pub fn has_memory(tid: u32) -> Option<bool> {
     // A caller in a foreign pid namespace is 0.
     let sizes = read_proc(tid, "statm").filter(|_| tid != 0)?;
     Some(!sizes.starts_with("0 "))
+}
+
+/// Whether any thread of a process has its memory: the first one may have left alone by pthread_exit. `None` if the process is unknown.
+pub(crate) fn is_running(pid: u32) -> Option<bool> {
+    let runs = |thread: std::fs::DirEntry| has_memory(thread.file_name().to_str()?.parse().ok()?);
+    let threads = || std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    Some(has_memory(pid)? || threads().any(|thread| runs(thread) == Some(true)))
 }
 
 /// Whether thread `tid` is being ended by a signal. Descriptors of a killed process close like any other's; only
@@ -176,7 +311,7 @@ pub fn is_of_root(pid: u32) -> bool {
 }
 
 /// The processes that have started that of thread `tid`, over at most a few generations.
-fn ancestors(tid: u32) -> impl Iterator<Item = u32> {
+pub(crate) fn ancestors(tid: u32) -> impl Iterator<Item = u32> {
     let mut at = tid;
     let parents = std::iter::from_fn(move || {
         at = status(at, "PPid")?.parse().ok().filter(|parent| *parent != 0)?;

@@ -8,11 +8,10 @@ use super::xattr::kept_access;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
-use crate::key::RecordKind;
 use crate::os;
 use crate::os::access::{Credentials, Guard, READ, WRITE};
 use crate::os::acl::Acl;
-use crate::store::{NodeAttr, NodeId};
+use crate::store::NodeId;
 
 impl Caller {
     /// All that counts when an access is judged.
@@ -35,6 +34,14 @@ pub(in crate::fuse) fn wants(flags: i32) -> u32 {
 }
 
 impl Fs {
+    /// Applies the sticky bit of `dir` to a file of `owner`, where the kernel has not seen one of the two.
+    pub(super) fn check_sticky(&self, who: Caller, dir: NodeId, owner: u32) -> Result<()> {
+        if who.credentials().may_take(guard(&self.attr_of(dir, who)?.0, None), owner) {
+            return Ok(());
+        }
+        Err(Error::new(Kind::NotPermitted, "the directory is sticky, and the file belongs to another user"))
+    }
+
     /// Refuses what ext4 would refuse a caller that opens a node's value to do all that `wants` says
     /// ([`crate::os::access::READ`], `WRITE`): [`Kind::AccessDenied`]. The kernel judged by another value's owner and mode, or
     /// by none.
@@ -44,7 +51,7 @@ impl Fs {
         (id, value): (NodeId, &File),
         wants: u32,
     ) -> Result<()> {
-        let attr = self.file_attr(id, &NodeAttr { kind: RecordKind::File, attr: os::stat(value)?, links: 1 });
+        let attr = self.value_attr(id, os::stat(value)?, true);
         let acl = if self.store.has_acls() { kept_access(value)? } else { None };
         if who.credentials().may(wants, guard(&attr, acl.as_ref())) {
             return Ok(());

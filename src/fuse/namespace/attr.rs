@@ -1,11 +1,13 @@
 //! Attributes as the kernel wants them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use fuser::{AccessFlags, FileAttr, FileType, INodeNo};
 
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
+use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::open_files::stale_retry::tries;
 use crate::fuse::open_files::table::OpenInode;
 use crate::fuse::reply::{kind_of, plain, stale_entry};
@@ -15,19 +17,13 @@ use crate::os::{self};
 use crate::store::{NodeAttr, NodeId};
 
 impl Fs {
-    /// Attributes of a node, as the thread `tid` sees them, and how long they hold.
-    pub(in crate::fuse) fn attr_of(&self, id: NodeId, tid: u32) -> Result<(FileAttr, Duration)> {
-        for writing in self.opens.replacing(id) {
-            if writing.opened_by(tid) && (writing.node == id || !self.has_own_inode(&writing)) {
-                let attr = os::stat(&*writing.file)?;
-                return Ok((
-                    self.file_attr(id, &NodeAttr { kind: RecordKind::File, attr, links: 1 }),
-                    FORGET,
-                ));
-            }
-        }
+    /// The attributes of a node as the caller sees them, and how long they hold.
+    pub(in crate::fuse) fn attr_of(&self, id: NodeId, who: Caller) -> Result<(FileAttr, Duration)> {
         if let Some(open) = self.opens.node(id) {
-            return self.open_attr(&open);
+            return match self.overwrite_through(who, &open) {
+                Some(writing) => self.written_attr(id, &writing),
+                None => self.open_attr(&open),
+            };
         }
         match self.store.attr(id)? {
             Some(attr) => Ok((self.file_attr(id, &attr), self.remembered(id))),
@@ -38,16 +34,33 @@ impl Fs {
             // Who has opened it since, while it had its key, reads through the page cache: another value's length would cut or pad that.
             None => match self.opens.node(id) {
                 Some(open) => self.open_attr(&open),
-                None => Ok((self.file_attr(id, &self.attr_of_lost(id, tid)?), FORGET)),
+                None => Ok((self.file_attr(id, &self.attr_of_lost(id, who)?), FORGET)),
             },
         }
     }
 
+    /// The new value that the caller writes through the inode of the old one, until its last close. While a path leads to the inode, only
+    /// a staged value counts.
+    fn overwrite_through(&self, who: Caller, open: &OpenInode) -> Option<Arc<PendingWrite>> {
+        open.replacements().into_iter().rfind(|writing| {
+            let (process, is_named) = (self.opens.processes.of(who), self.store.is_named(open.node));
+            writing.state(|write| {
+                let is_writer = write.is_opener(process) || process.is_among(&write.heirs);
+                is_writer && (write.is_staged() || write.is_open() && !is_named)
+            })
+        })
+    }
+
+    /// The attributes of a written file, as those of the inode `id`.
+    pub(super) fn written_attr(&self, id: NodeId, writing: &PendingWrite) -> Result<(FileAttr, Duration)> {
+        Ok((self.value_attr(id, os::stat(&*writing.file)?, self.store.is_named(writing.node)), FORGET))
+    }
+
     /// Attributes for who asks about an inode that has lost its key: those of the value that it found there, or of what
     /// stands there now.
-    fn attr_of_lost(&self, id: NodeId, tid: u32) -> Result<NodeAttr> {
-        if let Some((file, kind)) = self.found_by(tid, id) {
-            return Ok(NodeAttr { kind, attr: os::stat(&*file)?, links: 1 });
+    fn attr_of_lost(&self, id: NodeId, who: Caller) -> Result<NodeAttr> {
+        if let Some(held) = self.found(who, id) {
+            return Ok(NodeAttr { kind: held.kind, attr: os::stat(&*held.file)?, links: 1 });
         }
         for _ in tries() {
             let next = self.store.successor(id).ok_or_else(stale_entry)?;
@@ -61,17 +74,19 @@ impl Fs {
     /// Attributes of an open inode, from its file.
     pub(in crate::fuse) fn open_attr(&self, open: &OpenInode) -> Result<(FileAttr, Duration)> {
         let attr = self.content_attr(open)?;
-        let node = open.writing.as_ref().map_or(open.node, |writing| writing.node);
-        let links = u32::from(self.store.is_named(node));
-        let is_written = open.is_written() || !self.opens.replacing(open.node).is_empty();
-        let ttl = if is_written { FORGET } else { self.remembered(open.node) };
-        Ok((self.file_attr(open.node, &NodeAttr { kind: RecordKind::File, attr, links }), ttl))
+        let is_overwritten = !self.opens.replacing(open.node).is_empty() || !open.replacements().is_empty();
+        let ttl = if open.is_written() || is_overwritten { FORGET } else { self.remembered(open.node) };
+        Ok((self.value_attr(open.node, attr, self.store.is_named(open.node)), ttl))
+    }
+
+    pub(in crate::fuse) fn value_attr(&self, id: NodeId, attr: os::Attr, is_named: bool) -> FileAttr {
+        self.file_attr(id, &NodeAttr { kind: RecordKind::File, attr, links: is_named.into() })
     }
 
     /// What access(2) asks for root, who may do anything but run a file that nobody may run.
     pub(in crate::fuse) fn root_may(&self, who: Caller, ino: INodeNo, mask: AccessFlags) -> Result<()> {
         let Inode::Node(id) = self.inode(ino) else { return Ok(()) };
-        let (attr, _) = self.attr_of(id, who.tid)?;
+        let (attr, _) = self.attr_of(id, who)?;
         if mask.contains(AccessFlags::X_OK) && attr.kind == FileType::RegularFile && attr.perm & 0o111 == 0 {
             return Err(Error::new(Kind::AccessDenied, "nobody may run it"));
         }

@@ -106,7 +106,7 @@ impl Fs {
         }
         let credentials = who.credentials();
         while !self.store.is_tenant_dir(at) {
-            let (attr, _) = self.attr_of(at, who.tid)?;
+            let (attr, _) = self.attr_of(at, who)?;
             let acl = self.access_list(who, at)?;
             if !credentials.may(wants, guard(&attr, acl.as_ref())) {
                 return Err(Error::new(Kind::AccessDenied, "a directory of the key's path may not be used"));
@@ -114,18 +114,6 @@ impl Fs {
             (at, wants) = (self.store.parent(at)?, SEARCH);
         }
         Ok(())
-    }
-
-    /// The sticky bit of a directory that the kernel did not see.
-    pub(super) fn may_unlink_by_key(&self, who: Caller, dir: NodeId, id: NodeId) -> Result<()> {
-        if self.store.is_tenant_dir(self.store.governing(dir)) {
-            return Ok(());
-        }
-        let (above, _) = self.attr_of(dir, who.tid)?;
-        if who.credentials().may_take(guard(&above, None), self.attr_of(id, who.tid)?.0.uid) {
-            return Ok(());
-        }
-        Err(Error::new(Kind::NotPermitted, "the directory is sticky, and the value another user's"))
     }
 
     /// Refuses to move what a path spells by its key: the kernel would take the entry at the path for what it was.
@@ -164,7 +152,7 @@ impl Fs {
     pub(in crate::fuse) fn by_key_attr(&self, v: VirtualIno) -> FileAttr {
         let above = self.tenant_of_scope(v).and_then(|tenant| {
             let tenant = tenant.ok_or_else(no_name)?;
-            self.attr_of(self.store.tenant_node(&tenant)?, 0)
+            self.attr_of(self.store.tenant_node(&tenant)?, Caller::new(0, 0, 0))
         });
         let now = Timespec::now();
         let (perm, uid, gid) = above.map_or((0, 0, 0), |(a, _)| (a.perm, a.uid, a.gid));

@@ -8,6 +8,7 @@ use super::entry::{NamedEntry, absent};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
+use crate::fuse::writes::rules::Visibility;
 use crate::key::RecordKind;
 use crate::os::kernel::longest_fuse_name;
 use crate::store::NodeId;
@@ -20,7 +21,7 @@ impl Fs {
         self.cache.listing_changed(dir);
         let taken = |_| Error::new(Kind::Stale, "it was removed as soon as it was made");
         self.store.retain(id).map_err(taken)?;
-        let attr = self.attr_of(id, who.tid).inspect_err(|_| self.store.release(id, 1)).map_err(taken);
+        let attr = self.attr_of(id, who).inspect_err(|_| self.store.release(id, 1)).map_err(taken);
         attr.inspect(|(attr, _)| self.note(id, attr))
     }
 
@@ -94,23 +95,27 @@ impl Fs {
         let NamedEntry { dir, name, by_key } = &self.named(who, parent, name)?;
         let (dir, name) = (*dir, &**name);
         let _name = self.names.lock(&[(dir, name)], None);
+        // `by-key` has the mode of the tenant's directory, and the kernel has seen no other.
+        let is_unchecked = *by_key && !self.store.is_tenant_dir(self.store.governing(dir));
         loop {
-            let mut written = self.opens.writings_at(dir, name);
+            let mut written = self.opens.writes_at(dir, name);
             // First, since nothing has happened yet when it is refused.
             if let Some(id) = self.store.child(dir, name) {
-                if *by_key {
-                    self.may_unlink_by_key(who, dir, id)?;
+                if is_unchecked {
+                    self.check_sticky(who, dir, self.attr_of(id, who)?.0.uid)?;
                 }
                 self.store.unlink(dir, name)?;
                 if *by_key {
                     self.entry_vanished(dir, name, id);
                 }
-                written = self.opens.writings_at(dir, name);
-            } else if !written.iter().any(|writing| writing.is_seen_by(who.tid)) {
+                written = self.opens.writes_at(dir, name);
+            } else if !written.iter().any(|writing| self.visibility(who, writing) != Visibility::Hidden) {
                 return Err(absent());
+            } else if is_unchecked {
+                self.check_sticky_staged(who, dir, &written)?;
             }
             for writing in &written {
-                self.give_up(writing);
+                self.discard(writing);
             }
             // A last close may have been faster than this: then its value is an entry by now, and goes as one.
             if !self.store.child(dir, name).is_some_and(|id| written.iter().any(|w| w.node == id)) {
@@ -126,7 +131,7 @@ impl Fs {
         let dir = self.inodes.node(parent)?;
         self.unreserved(dir, name)?;
         let id = self.store.child(dir, name);
-        self.give_up_unshown(who, id);
+        self.discard_hidden(who, id);
         self.refuse_unfinished(id)?;
         self.store.remove_dir(dir, name)?;
         self.inodes.note_gone(id.as_slice());

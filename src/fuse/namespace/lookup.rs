@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fuser::{FileAttr, FileType, Generation, INodeNo, ReplyAttr, ReplyEntry};
+use fuser::{FileAttr, FileHandle, FileType, Generation, INodeNo, ReplyAttr, ReplyEntry};
 
 use super::entry::LookupResult;
 use crate::error::{Kind, Result};
@@ -12,6 +12,7 @@ use crate::fuse::change::{Change, FirstTry};
 use crate::fuse::inodes::incarnation::of_an_earlier_daemon;
 use crate::fuse::open_files::stale_retry::tries;
 use crate::fuse::reply::{answer_entry, errno, negative};
+use crate::fuse::writes::rules::Visibility;
 use crate::fuse::{FORGET, Fs, Inode, REMEMBER, virtual_files};
 use crate::store::NodeId;
 
@@ -46,15 +47,14 @@ impl Fs {
     /// Answers what stands under a name, to be remembered for `most` at most. Who does not find what is being created there may have been
     /// started to read it.
     fn lookup_in(self: &Arc<Self>, who: Caller, dir: NodeId, name: &[u8], most: Duration, reply: ReplyEntry) {
-        let mut unseen: Vec<_> =
-            self.opens.creating(dir, name).iter().filter_map(|open| open.unsettled().cloned()).collect();
-        unseen.retain(|writing| !writing.is_seen_by(who.tid));
+        let mut unseen = self.opens.creating(dir, name);
+        unseen.retain(|writing| self.visibility(who, writing) == Visibility::Hidden);
         if unseen.is_empty() || who.tid == 0 {
             return self.answer_lookup(who, dir, name, most, reply);
         }
         let (fs, name) = (Arc::clone(self), Box::<[u8]>::from(name));
         self.workers.run_waiting(move || {
-            unseen.iter().for_each(|writing| writing.look_for_reader(who.tid));
+            unseen.iter().for_each(|writing| fs.check_arguments(who, writing));
             fs.answer_lookup(who, dir, &name, most, reply);
         });
     }
@@ -88,12 +88,13 @@ impl Fs {
     /// What a thread sees under a name. A node is counted as referred to.
     pub(in crate::fuse) fn see(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<LookupResult> {
         let creating = self.opens.creating(dir, name);
-        if let Some(open) =
-            creating.iter().rev().find(|o| o.unsettled().is_some_and(|w| w.is_seen_by(who.tid)))
+        if let Some(writing) =
+            creating.iter().rfind(|writing| self.visibility(who, writing) != Visibility::Hidden)
+            && let Ok(node) = self.node_ref(writing.node)
         {
-            self.store.retain(open.node)?;
-            let (attr, _) = self.open_attr(open)?;
-            return Ok(LookupResult::Node(attr, FORGET));
+            let (attr, ttl) = self.written_attr(writing.node, writing)?;
+            node.keep();
+            return Ok(LookupResult::Node(attr, ttl));
         }
         // While somebody creates the name, what others see of it may change with the next close.
         let ttl = if creating.is_empty() { REMEMBER } else { FORGET };
@@ -102,7 +103,7 @@ impl Fs {
             let attr = self
                 .store
                 .retain(id)
-                .and_then(|()| self.attr_of(id, who.tid).inspect_err(|_| self.store.release(id, 1)))
+                .and_then(|()| self.attr_of(id, who).inspect_err(|_| self.store.release(id, 1)))
                 .inspect(|(attr, _)| self.note(id, attr));
             match attr {
                 // Who takes it away there tells the kernel of that place.
@@ -137,7 +138,7 @@ impl Fs {
                 break;
             }
             if let Some(link) = self.found(who, id) {
-                return crate::os::read_all(&link);
+                return crate::os::read_all(&link.file);
             }
             let Some(next) = self.store.successor(id) else { break };
             read = self.store.read_link(next);
@@ -146,12 +147,25 @@ impl Fs {
     }
 
     /// GETATTR.
-    pub(in crate::fuse) fn getattr(self: &Arc<Self>, who: Caller, ino: INodeNo, reply: ReplyAttr) {
+    pub(in crate::fuse) fn getattr(
+        self: &Arc<Self>,
+        who: Caller,
+        ino: INodeNo,
+        fh: Option<FileHandle>,
+        reply: ReplyAttr,
+    ) {
         let id = match self.inode(ino) {
             Inode::Node(id) => id,
             Inode::Virtual(v) => return reply.attr(&FORGET, &self.virtual_attr(v)),
         };
-        let run = move |fs: &Arc<Fs>, _: &ReplyAttr, []: [&[u8]; 0]| fs.attr_of(id, who.tid);
+        let run = move |fs: &Arc<Fs>, _: &ReplyAttr, []: [&[u8]; 0]| {
+            // lseek names its descriptor, which tells the new value from the old one on a shared inode. fstat does not.
+            let shared = fh.and_then(|fh| fs.opens.handle(fh.0)).filter(|handle| handle.replaces());
+            match shared.as_ref().and_then(|handle| handle.writing.as_ref()) {
+                Some(writing) => fs.written_attr(id, writing),
+                None => fs.attr_of(id, who),
+            }
+        };
         let answer = move |fs: &Arc<Fs>, reply: ReplyAttr, got: Result<(FileAttr, Duration)>| match got {
             Ok((attr, ttl)) => reply.attr(&ttl, &attr),
             Err(e) => reply.error(errno(&fs.overtaken(who, id, e))),
@@ -167,6 +181,6 @@ impl Fs {
     /// The attributes of a file that was opened when an earlier daemon served.
     pub(in crate::fuse) fn attr_of_inherited(&self, who: Caller, ino: INodeNo) -> Result<FileAttr> {
         let id = self.inodes.inherited().file(ino.0).ok_or_else(of_an_earlier_daemon)?;
-        Ok(FileAttr { ino, ..self.attr_of(id, who.tid)?.0 })
+        Ok(FileAttr { ino, ..self.attr_of(id, who)?.0 })
     }
 }

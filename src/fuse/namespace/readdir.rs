@@ -18,6 +18,8 @@ use crate::error::Result;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::of_an_earlier_daemon;
 use crate::fuse::reply::{errno, kind_of, negative};
+use crate::fuse::writes::rules::Visibility;
+use crate::fuse::writes::state::Event;
 use crate::fuse::{FORGET, Fs, Inode};
 use crate::store::index::FIRST_COOKIE;
 use crate::store::{ListEntry, NodeId};
@@ -174,9 +176,10 @@ impl Fs {
         self.cache.note_listed_early(id);
         let mut early = BTreeMap::new();
         for writing in created {
-            let name = writing.place.lock().1.clone();
-            if writing.is_listed_for(who.tid)
-                && self.store.child(id, &name).is_none()
+            let name = writing.place().1;
+            if self.visibility(who, &writing) == Visibility::Hidden {
+                writing.step(Event::HiddenFrom(self.opens.processes.of(who)));
+            } else if self.store.child(id, &name).is_none()
                 && let Ok(cookie) = self.store.place_in_listing(writing.node)
             {
                 // Of several who write it one is the file.

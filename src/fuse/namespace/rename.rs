@@ -6,6 +6,7 @@ use super::entry::absent;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::open_files::stale_retry::tries;
+use crate::fuse::writes::rules::Visibility;
 use crate::fuse::{Fs, Inode};
 use crate::os::RenameHow;
 
@@ -24,28 +25,27 @@ impl Fs {
         let how = rename_how(flags)?;
         self.store.give_way(to.0, to.1)?;
         let creating = self.opens.all_creating(from.0, from.1);
-        let own = creating.into_iter().rev().find(|o| o.unsettled().is_some_and(|w| w.is_read_by(who.tid)));
-        let own = own.and_then(|open| open.unsettled().cloned().map(|writing| (open, writing)));
-        let _names = self.names.lock(&[from, to], own.as_ref().map(|(_, writing)| writing.node));
-        for writing in [from, to].into_iter().flat_map(|(dir, name)| self.opens.writings_at(dir, name)) {
+        let own = creating.into_iter().rfind(|writing| self.visibility(who, writing) == Visibility::Readable);
+        let _names = self.names.lock(&[from, to], own.as_ref().map(|writing| writing.node));
+        for writing in [from, to].into_iter().flat_map(|(dir, name)| self.opens.writes_at(dir, name)) {
             // A publication that has begun holds this. It must not replace the renamed file.
             drop(writing.staged.lock());
         }
         if how != RenameHow::Exchange {
             self.refuse_unfinished(self.store.child(to.0, to.1))?;
-            self.refuse_anothers(who, to.0, to.1)?;
+            self.check_sticky_staged(who, to.0, &self.opens.creating(to.0, to.1))?;
         }
         if how == RenameHow::NoReplace {
             self.refuse_taken(to.0, to.1)?;
         }
         let is_directory = || self.store.child(from.0, from.1).is_some_and(|id| self.store.is_directory(id));
-        if how == RenameHow::Replace && !self.opens.writings_at(to.0, to.1).is_empty() && is_directory() {
+        if how == RenameHow::Replace && !self.opens.writes_at(to.0, to.1).is_empty() && is_directory() {
             return Err(Error::new(Kind::NotDirectory, "somebody is writing a file under that name"));
         }
         let id = match (self.store.child(from.0, from.1), &own) {
             (Some(id), _) => id,
-            (None, Some((open, writing))) => {
-                return self.rename_unpublished(open, writing, from, to, (how, who));
+            (None, Some(writing)) => {
+                return self.rename_unpublished(writing, from, to, (how, who));
             }
             (None, None) => return Err(absent()),
         };
@@ -65,8 +65,8 @@ impl Fs {
             Some(other) => self.inodes.exchange_nodes([id, other], rename)?,
             None => self.inodes.move_node(id, to, rename)?,
         }
-        self.move_writings(from, to, how)?;
-        if let Some((_, writing)) = own {
+        self.move_writes(from, to, how)?;
+        if let Some(writing) = own {
             // Somebody else has published another value under the old name.
             self.publish(&writing, true)?;
         }

@@ -45,18 +45,18 @@ impl Fs {
         if who.uid == 0 || set.mode.is_some() || (set.uid.is_none() && set.gid.is_none()) {
             return Ok(*set);
         }
-        let attr = self.attr_of(id, who.tid)?.0;
+        let attr = self.attr_of(id, who)?.0;
         let mode = u32::from(attr.perm);
         let is_taken = attr.kind == FileType::RegularFile && shared_by(who, mode, attr.gid) != mode;
         Ok(SetAttr { mode: is_taken.then(|| changed_by(who, mode, attr.gid)), ..*set })
     }
 
     /// The same for a value that is changed by its name.
-    pub(super) fn drop_set_id(&self, who: Caller, id: NodeId) -> Result<()> {
+    pub(in crate::fuse) fn drop_set_id(&self, who: Caller, id: NodeId) -> Result<()> {
         if who.uid == 0 {
             return Ok(());
         }
-        let attr = self.attr_of(id, who.tid)?.0;
+        let attr = self.attr_of(id, who)?.0;
         let mode = u32::from(attr.perm);
         let left = changed_by(who, mode, attr.gid);
         if left == mode {
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn privileges_go_with_the_content() {
-        let user = Caller { uid: 1, gid: 1, tid: 0 };
+        let user = Caller::new(1, 1, 0);
         for (mode, left) in
             [(0o4755, 0o755), (0o6775, 0o775), (0o2644, 0o2644), (0o6644, 0o2644), (0o644, 0o644)]
         {

@@ -35,13 +35,13 @@ impl Fs {
         };
         let run = move |fs: &Arc<Fs>, _: &ReplyAttr, []: [&[u8]; 0]| {
             // A time in the past may end the key's time to live: it was changed all the same.
-            let before = if set.mtime == SetTime::Keep { None } else { fs.attr_of(id, who.tid).ok() };
+            let before = if set.mtime == SetTime::Keep { None } else { fs.attr_of(id, who).ok() };
             if let Some(size) = size {
                 fs.set_size(who, id, fh, size)?;
                 fs.drop_set_id(who, id)?;
             }
             fs.change_key(who, id, |id| fs.set_attributes(who, id, &set))?;
-            let changed = match (fs.attr_of(id, who.tid), before) {
+            let changed = match (fs.attr_of(id, who), before) {
                 (Err(e), Some((attr, _))) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => {
                     Ok((attr, FORGET))
                 }
@@ -52,7 +52,7 @@ impl Fs {
         type Changed = ((FileAttr, Duration), Option<NodeId>);
         let answer = move |fs: &Arc<Fs>, reply: ReplyAttr, done: Result<Changed>| match done {
             Ok(((attr, ttl), now)) => {
-                fs.came_back(who);
+                fs.end_retry(who);
                 fs.after_forgetting_key(now, Box::new(move || reply.attr(&ttl, &attr)));
             }
             Err(e) => reply.error(errno(&e)),
@@ -65,7 +65,13 @@ impl Fs {
         self.change_node((who, id), [], Change { waits: true, place, reply, run, answer });
     }
 
-    fn set_size(&self, who: Caller, id: NodeId, fh: Option<FileHandle>, size: u64) -> Result<()> {
+    pub(in crate::fuse) fn set_size(
+        &self,
+        who: Caller,
+        id: NodeId,
+        fh: Option<FileHandle>,
+        size: u64,
+    ) -> Result<()> {
         if let Some(handle) = fh.and_then(|fh| self.opens.handle(fh.0)) {
             handle.admitted()?;
             let resized =
@@ -100,27 +106,25 @@ impl Fs {
     /// The unpublished file that a thread's process writes through this inode, or the one of an inode without a name that is
     /// open, or that the thread has just found.
     pub(super) fn own_file(&self, who: Caller, id: NodeId) -> Option<Arc<std::fs::File>> {
-        if let Some(w) = self.opens.replacing(id).into_iter().find(|w| w.opened_by(who.tid)) {
+        if let Some(w) = self.unpublished(who, id) {
             return Some(Arc::clone(&w.file));
         }
         let Some(open) = self.opens.node(id) else {
-            return if self.store.is_named(id) { None } else { self.found(who, id) };
+            return if self.store.is_named(id) { None } else { self.found(who, id).map(|held| held.file) };
         };
         // What was attached is not this mount's to change, not even without its name.
-        let own = open.unsettled().is_some() || (!self.store.is_named(id) && open.span.is_none());
+        let own = !self.store.is_named(id) && open.span.is_none();
         own.then(|| Arc::clone(&open.file))
     }
 
     /// [`crate::Kind::Stale`] where a removal took what a thread would change through a descriptor: the value that it
     /// writes, or an open inode that has no name any more.
     pub(super) fn refuse_removed(&self, who: Caller, id: NodeId) -> Result<()> {
-        if let Some(w) = self.opens.replacing(id).into_iter().find(|w| w.opened_by(who.tid)) {
+        if let Some(w) = self.unpublished(who, id) {
             return w.home.fence.admits(w.home.epoch);
         }
         match self.opens.node(id) {
-            Some(open) if open.unsettled().is_some() || !self.store.is_named(id) => {
-                open.home().fence.admits(open.home().epoch)
-            }
+            Some(open) if !self.store.is_named(id) => open.home().fence.admits(open.home().epoch),
             _ => Ok(()),
         }
     }

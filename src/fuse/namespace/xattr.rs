@@ -20,7 +20,7 @@ use crate::os::acl::Acl;
 use crate::os::{self, XattrMode};
 use crate::store::removal::fence::Lease;
 use crate::store::removal::kept_directories::KEEP_DIRECTORIES;
-use crate::store::writing::attributes;
+use crate::store::writing::attributes::{self, PIN};
 use crate::store::{NodeId, Owner, ROOT, SetAttr, Staged, Store};
 
 const OURS: &str = "user.fencefs";
@@ -289,9 +289,9 @@ impl Fs {
             libc::XATTR_REPLACE => XattrMode::Replace,
             _ => XattrMode::Set,
         };
-        match name {
+        let set = match name {
             ACL_ACCESS | ACL_DEFAULT => self.set_acl(who, id, name, value),
-            "user.fencefs.pin" => self.set_pin(who, id, parse_switch(name, value)?),
+            PIN => self.set_pin(who, id, parse_switch(name, value)?),
             KEEP_DIRECTORIES => self.store.set_keeps_directories(id, parse_switch(name, value)?),
             TTL => self.set_ttl(who, id, parse_ttl(value)?).map(drop),
             "user.fencefs.epoch" => self.expect_epoch(who, id, value),
@@ -301,6 +301,17 @@ impl Fs {
                 self.keep(id, &kept, (name, value), mode)
             }
             _ => Err(Error::new(Kind::Unsupported, "only user.* attributes and ACLs are kept")),
+        };
+        set.map(|()| self.note_setter(who, id, name))
+    }
+
+    /// Records who has changed an attribute last. A staged value keeps its writer's change at publication, and inherits all others.
+    fn note_setter(&self, who: Caller, id: NodeId, name: &str) {
+        match self.unpublished(who, id) {
+            Some(own) => own.integrity.set_own_attribute(name, true),
+            None => {
+                self.written_for(id).iter().for_each(|other| other.integrity.set_own_attribute(name, false))
+            }
         }
     }
 
@@ -385,8 +396,8 @@ impl Fs {
         who: Caller,
         id: NodeId,
     ) -> Option<Arc<crate::fuse::open_files::pending_write::PendingWrite>> {
-        let replacing = self.opens.replacing(id).into_iter().find(|w| w.opened_by(who.tid));
-        replacing.or_else(|| self.opens.node(id)?.unsettled().cloned())
+        let replacing = self.opens.replacing(id).into_iter().find(|w| self.is_opener(who, w));
+        replacing.or_else(|| self.opens.node(id)?.staged_write().cloned())
     }
 
     fn set_acl(&self, who: Caller, id: NodeId, name: &str, value: &[u8]) -> Result<()> {
@@ -422,8 +433,8 @@ impl Fs {
         let set = SetAttr::guard_of(&os::stat(&*writing.file)?);
         let has_acls = self.store.has_acls();
         let acl = if has_acls { os::xattr_get(&*writing.file, KEPT_ACCESS, MAX_VALUE_BYTES)? } else { None };
-        let (parent, name) = writing.place.lock().clone();
-        for other in self.opens.writings_at(parent, &name).iter().filter(|w| !Arc::ptr_eq(w, &writing)) {
+        let (parent, name) = writing.place();
+        for other in self.opens.writes_at(parent, &name).iter().filter(|w| !Arc::ptr_eq(w, &writing)) {
             attributes::apply(&*other.file, &set)?;
             match &acl {
                 Some(acl) => self.store.write_attribute(&other.file, (KEPT_ACCESS, acl), XattrMode::Set)?,
@@ -453,7 +464,12 @@ impl Fs {
         let kept = match name {
             ACL_ACCESS => KEPT_ACCESS,
             ACL_DEFAULT => KEPT_DEFAULT,
-            TTL => return if self.set_ttl(who, id, None)? { Ok(()) } else { Err(unset()) },
+            TTL => {
+                return self
+                    .set_ttl(who, id, None)?
+                    .then(|| self.note_setter(who, id, name))
+                    .ok_or_else(unset);
+            }
             _ if is_ours(name) => return Err(not_ours_to_set()),
             _ if name.starts_with("user.") => name,
             _ => return Err(unset()),
@@ -462,6 +478,7 @@ impl Fs {
         if !self.drop_kept(id, &from, kept)? {
             return Err(unset());
         }
+        self.note_setter(who, id, name);
         if kept == KEPT_ACCESS { self.old_value_follows(who, id) } else { Ok(()) }
     }
 }

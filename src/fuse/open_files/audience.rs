@@ -1,71 +1,71 @@
-//! Who finds a new file before it is published, besides the processes that opened it.
-//!
-//! Only a file made with O_EXCL, as temporary files and locks are. A program that its writer starts with its name may read it. While it is
-//! empty it may be a lock, so everybody sees that it exists; nobody else can read it, since it may also become a value.
+//! What a caller is to a written file: the facts for `writes::rules`, gathered outside the file's lock.
 
-use super::pending_write::{Audience, PendingWrite};
+use std::sync::Arc;
+
+use super::pending_write::PendingWrite;
+use crate::fuse::Fs;
+use crate::fuse::caller::Caller;
+use crate::fuse::writes::Flags;
+use crate::fuse::writes::rules::{self, Relation, Visibility};
+use crate::fuse::writes::state::{Event, Intent};
 use crate::os::process;
-use crate::sync::Mutex;
 
-impl Audience {
-    /// Of a file that is created with `flags`.
-    pub(super) fn of(flags: i32) -> Self {
-        Audience { is_exclusive: flags & libc::O_EXCL != 0, ..Audience::default() }
-    }
-}
-
-fn note(processes: &Mutex<Vec<u32>>, process: u32) {
-    let mut processes = processes.lock();
-    if !processes.contains(&process) {
-        processes.push(process);
-    }
-}
-
-impl PendingWrite {
-    /// Whether what is written so far is for a thread to read by the file's name.
-    pub(in crate::fuse) fn is_read_by(&self, tid: u32) -> bool {
-        let is_lock_file = || self.read_write && self.is_empty();
-        self.is_named_for(tid) || self.is_handed_to(tid) || (is_lock_file() && self.is_inherited_by(tid))
+impl Fs {
+    pub(in crate::fuse) fn is_opener(&self, who: Caller, writing: &PendingWrite) -> bool {
+        let process = self.opens.processes.of(who);
+        writing.state(|write| write.is_opener(process))
     }
 
-    fn is_handed_to(&self, tid: u32) -> bool {
-        let handed_to = self.audience.handed_to.lock();
-        !handed_to.is_empty() && handed_to.contains(&process::of_thread(tid))
+    pub(super) fn descends_from_opener(&self, who: Caller, writing: &PendingWrite) -> bool {
+        let ancestors = self.opens.processes.ancestors(who);
+        writing.state(|write| write.openers.iter().any(|opener| ancestors.contains(&opener.pid)))
     }
 
-    fn is_inherited_by(&self, tid: u32) -> bool {
-        self.openers.lock().iter().any(|&opener| process::descends_from(tid, opener))
+    pub(super) fn relation(&self, who: Caller, writing: &PendingWrite) -> Relation {
+        let process = self.opens.processes.of(who);
+        let known = writing.state(|write| match () {
+            () if who.tid == 0 => Some(Relation::Unknown),
+            () if write.is_opener(process) => Some(Relation::Opener),
+            () if process.is_among(&write.readers) => Some(Relation::GivenName),
+            // Ancestors are costly to read, and no rule asks for them here.
+            () if !write.is_read_write && write.intent != Intent::Exclusive => Some(Relation::Stranger),
+            () => None,
+        });
+        known.unwrap_or_else(|| match self.descends_from_opener(who, writing) {
+            true => Relation::Descendant,
+            false => Relation::Stranger,
+        })
     }
 
-    /// Whether a look-up by a thread finds it.
-    pub(in crate::fuse) fn is_seen_by(&self, tid: u32) -> bool {
-        self.is_read_by(tid) || self.audience.is_exclusive && self.is_empty()
+    pub(in crate::fuse) fn visibility(&self, who: Caller, writing: &PendingWrite) -> Visibility {
+        let relation = self.relation(who, writing);
+        let [with_data, when_empty] =
+            writing.state(|write| [false, true].map(|is_empty| rules::visibility(write, relation, is_empty)));
+        if with_data != when_empty && writing.is_empty() { when_empty } else { with_data }
     }
 
-    /// Whether a thread that has found it was only to see that it is there.
-    pub(super) fn is_only_seen_by(&self, tid: u32) -> bool {
-        self.audience.is_exclusive && !self.is_read_by(tid) && !self.is_inherited_by(tid)
-    }
-
-    /// Looks whether a thread's program was started with its name by who writes it. That may wait for others of that process.
-    pub(in crate::fuse) fn look_for_reader(&self, tid: u32) {
-        let name = self.place.lock().1.clone();
-        if self.audience.is_exclusive && process::was_given(tid, &name) && self.is_inherited_by(tid) {
-            note(&self.audience.handed_to, process::of_thread(tid));
+    /// Records the caller as a reader if an opener started it with the file's name. This can block on the caller's other threads.
+    pub(in crate::fuse) fn check_arguments(&self, who: Caller, writing: &PendingWrite) {
+        if writing.state(|write| write.intent == Intent::Exclusive)
+            && process::was_given(who.tid, &writing.place().1)
+            && self.descends_from_opener(who, writing)
+        {
+            writing.step(Event::GivenTo(self.opens.processes.of(who)));
         }
     }
 
-    /// A thread lists its directory; whether it is shown this.
-    pub(in crate::fuse) fn is_listed_for(&self, tid: u32) -> bool {
-        let is_shown = self.is_seen_by(tid);
-        if !is_shown {
-            note(&self.audience.unshown_to, process::of_thread(tid));
-        }
-        is_shown
-    }
-
-    /// Whether a thread's process has listed its directory without being shown it.
-    pub(in crate::fuse) fn is_unshown_to(&self, tid: u32) -> bool {
-        tid != 0 && self.audience.unshown_to.lock().contains(&process::of_thread(tid))
+    /// The overwrite among `writes` that the caller's open continues.
+    pub(super) fn joinable_overwrite(
+        &self,
+        who: Caller,
+        flags: i32,
+        mut writes: Vec<Arc<PendingWrite>>,
+    ) -> Option<Arc<PendingWrite>> {
+        writes.retain(|writing| !writing.is_created() && !writing.integrity.is_doomed());
+        writes.retain(|writing| {
+            let process = self.opens.processes.of(who);
+            writing.state(|write| rules::joins_overwrite(write, Flags(flags), process, who.tid))
+        });
+        writes.into_iter().max_by_key(|writing| writing.state(|write| write.thread == who.tid))
     }
 }

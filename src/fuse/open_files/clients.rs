@@ -4,16 +4,19 @@
 //! What one program may have open is so many times what is still free, and what one user may is more. So no program takes
 //! the last descriptor, however many there are, and one that has few open is never refused for the sake of another.
 
-use std::time::Instant;
-
 use hashbrown::HashMap;
 use rustix::io::Errno;
 
 use crate::config::limits;
 use crate::error::{Error, Result};
-use crate::fuse::caller::Caller;
-use crate::os::process;
 use crate::sync::Mutex;
+
+/// Whose open file it is. Process 0 is unknown.
+#[derive(Clone, Copy)]
+pub(super) struct Client {
+    pub(super) process: u32,
+    pub(super) uid: u32,
+}
 
 /// Counts by process and by user.
 #[derive(Default)]
@@ -21,12 +24,9 @@ pub(in crate::fuse) struct Clients(Mutex<Counts>);
 
 #[derive(Default)]
 struct Counts {
-    /// Whose each handle is: process and user.
-    handles: HashMap<u64, (u32, u32)>,
+    handles: HashMap<u64, Client>,
     processes: HashMap<u32, u64>,
     users: HashMap<u32, u64>,
-    /// The process of each thread that came lately, and since when that is known: the kernel gives their numbers away again.
-    threads: HashMap<u32, (u32, Instant)>,
 }
 
 fn uncount(counts: &mut HashMap<u32, u64>, of: u32) {
@@ -39,50 +39,27 @@ fn uncount(counts: &mut HashMap<u32, u64>, of: u32) {
 }
 
 impl Clients {
-    /// The process of a thread; 0 is one of which nothing is known.
-    pub(super) fn process(&self, tid: u32) -> u32 {
-        let now = Instant::now();
-        if let Some((process, since)) = self.0.lock().threads.get(&tid)
-            && now.duration_since(*since) < limits::THREAD_REMEMBERED
-        {
-            return *process;
-        }
-        let process = if tid == 0 { 0 } else { process::of_thread(tid) };
-        let mut counts = self.0.lock();
-        if counts.threads.len() >= limits::THREADS_REMEMBERED {
-            counts.threads.clear();
-        }
-        counts.threads.insert(tid, (process, now));
-        process
-    }
-
-    /// The same, checked against the kernel: a remembered number may belong to a thread of another process by now.
-    pub(super) fn checked_process(&self, tid: u32) -> u32 {
-        let remembered = self.process(tid);
-        if process::same_process(remembered, tid) { remembered } else { process::of_thread(tid) }
-    }
-
     /// A handle was opened for somebody.
-    pub(in crate::fuse) fn opened(&self, who: Caller, handle: u64) {
-        let process = self.process(who.tid);
+    pub(super) fn opened(&self, who: Client, handle: u64) {
+        let process = who.process;
         let mut counts = self.0.lock();
-        counts.handles.insert(handle, (process, who.uid));
+        counts.handles.insert(handle, who);
         *counts.processes.entry(process).or_default() += 1;
         *counts.users.entry(who.uid).or_default() += 1;
     }
 
     /// It is closed.
-    pub(in crate::fuse) fn closed(&self, handle: u64) {
+    pub(super) fn closed(&self, handle: u64) {
         let mut counts = self.0.lock();
-        if let Some((process, uid)) = counts.handles.remove(&handle) {
+        if let Some(Client { process, uid }) = counts.handles.remove(&handle) {
             uncount(&mut counts.processes, process);
             uncount(&mut counts.users, uid);
         }
     }
 
     /// Refuses one more open file where so few descriptors are free that they are for others: EMFILE.
-    pub(in crate::fuse) fn may_open(&self, who: Caller, free: u64) -> Result<()> {
-        let process = self.process(who.tid);
+    pub(super) fn may_open(&self, who: Client, free: u64) -> Result<()> {
+        let process = who.process;
         let counts = self.0.lock();
         let has = |counts: &HashMap<u32, u64>, of| counts.get(&of).copied().unwrap_or(0);
         let (by_process, by_user) = (has(&counts.processes, process), has(&counts.users, who.uid));
@@ -105,7 +82,7 @@ mod tests {
     use super::*;
 
     /// Opens for as long as it may, with `total` descriptors; how many it has.
-    fn open_all(clients: &Clients, who: Caller, total: u64) -> u64 {
+    fn open_all(clients: &Clients, who: Client, total: u64) -> u64 {
         let open = || clients.0.lock().handles.len() as u64;
         let before = open();
         while open() < total && clients.may_open(who, total - open()).is_ok() {
@@ -115,17 +92,9 @@ mod tests {
     }
 
     #[test]
-    fn a_reused_thread_number_is_not_taken_for_its_old_process() {
-        let (clients, me) = (Clients::default(), std::process::id());
-        clients.0.lock().threads.insert(me, (process::parent(me).unwrap(), Instant::now()));
-        assert_eq!(clients.checked_process(me), me);
-    }
-
-    #[test]
     fn whoever_has_most_open_leaves_some_to_the_others() {
         let (clients, total) = (Clients::default(), 20_000);
-        // No thread of this machine: each stands for itself.
-        let who = |uid, n: u32| Caller { uid, gid: uid, tid: (1 << 30) + n };
+        let who = |uid, n: u32| Client { uid, process: 1 + n };
         let first = open_all(&clients, who(1, 0), total);
         assert!((17_000..18_000).contains(&first), "{first}");
         let second = open_all(&clients, who(1, 1), total);

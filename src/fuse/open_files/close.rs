@@ -5,6 +5,8 @@ use std::sync::atomic::Ordering;
 
 use fuser::{FileHandle, ReplyEmpty};
 
+use super::pending_write::PendingWrite;
+use super::table::Handle;
 use crate::config::Durability;
 use crate::error::{Kind, Result};
 use crate::fuse::Fs;
@@ -12,6 +14,7 @@ use crate::fuse::caller::Caller;
 use crate::fuse::change::{Change, FirstTry};
 use crate::fuse::kernel_cache::Stale;
 use crate::fuse::reply::{answer_empty, errno};
+use crate::fuse::writes::state::{Action, Event};
 use crate::os;
 
 impl Fs {
@@ -29,7 +32,7 @@ impl Fs {
             let fs = Arc::clone(self);
             self.workers.run(move || {
                 if let Some(writing) = &handle.writing {
-                    fs.give_up(writing);
+                    fs.discard(writing);
                 }
                 reply.error(errno(&e));
             });
@@ -57,9 +60,7 @@ impl Fs {
                 self.publishes_slowly(&writing, || attr) || self.workers.crowd().meets_others(who.tid, None),
             ),
             reply,
-            run: move |fs: &Arc<Fs>, _: &ReplyEmpty, []: [&[u8]; 0]| {
-                fs.flush_writing(&writing, who.tid, attr.size_bytes)
-            },
+            run: move |fs: &Arc<Fs>, _: &ReplyEmpty, []: [&[u8]; 0]| fs.flush_writing(&writing, who, &attr),
             answer: move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<Stale>| match done {
                 Ok(stale) => fs.cache.after_forgetting(stale, Box::new(move || reply.ok())),
                 Err(e) => {
@@ -75,69 +76,83 @@ impl Fs {
     /// RELEASE: the last close of an open file.
     pub(in crate::fuse) fn release_file(self: &Arc<Self>, fh: FileHandle, reply: ReplyEmpty) {
         stall!("close.last");
-        let Some(handle) = self.opens.take_handle(fh.0) else { return reply.ok() };
-        let last_writer = handle.writing.clone().filter(|w| w.handles.fetch_sub(1, Ordering::AcqRel) == 1);
-        let fsyncs = self.store.settings().durability == Durability::Fsync;
-        let settles_slowly = || {
-            let size_bytes = || os::stat(&*handle.file).map_or(0, |a| a.size_bytes);
-            handle.edits.is_some() && (fsyncs || self.is_summed_slowly(size_bytes()))
-        };
-        let slowly =
-            last_writer.as_ref().map_or_else(settles_slowly, |w| self.publishes_slowly(w, || w.attr()));
-        let changes = last_writer.is_some() || handle.edits.is_some();
         let fs = Arc::clone(self);
-        let finish = move || {
-            let mut stale: Stale = None;
-            let replaces_nothing = last_writer.as_ref().map(|w| fs.replaces_nothing(&handle, w));
-            if handle.replaces {
-                // Before the inode loses its key: who names the key next is not taken for somebody who has this one open.
-                fs.leave(&handle.open);
+        self.release_handle(fh.0, move |stale| {
+            fs.cache.after_forgetting(stale, Box::new(move || reply.ok()))
+        });
+    }
+
+    /// Ends a handle, and then tells `done` which entry the kernel must forget.
+    pub(super) fn release_handle(self: &Arc<Self>, number: u64, done: impl FnOnce(Stale) + Send + 'static) {
+        let Some(handle) = self.opens.take_handle(number) else { return done(None) };
+        let (action, slowly) = match &handle.writing {
+            Some(writing) => {
+                let staged = writing.is_staged().then(|| writing.attr());
+                let action = writing.release(staged.as_ref());
+                let attr = || staged.unwrap_or_else(|| writing.attr());
+                (action, action != Action::Nothing && self.publishes_slowly(writing, attr))
             }
-            if let Some((writing, replaces_nothing)) = last_writer.zip(replaces_nothing) {
-                let finished = match replaces_nothing {
-                    Ok(_) if writing.is_forsaken() => {
-                        fs.give_up(&writing);
-                        Ok(None)
-                    }
-                    Ok(true) => {
-                        writing.staged.lock().discard();
-                        fs.opens.settle(&writing);
-                        Ok(None)
-                    }
-                    Ok(false) => fs.publish(&writing, false),
-                    Err(e) => Err(e),
-                };
-                match finished {
-                    Ok(s) => stale = s,
-                    Err(e) => {
-                        fs.give_up(&writing);
-                        if e.kind() == Kind::Stale {
-                            log::debug!("a value was not published at its last close: {e}");
-                        } else {
-                            log::warn!("a value was not published at its last close: {e}");
-                        }
-                    }
-                }
-                writing.ended.store(true, Ordering::Release);
+            None => {
+                let size_bytes = || os::stat(&*handle.file).map_or(0, |a| a.size_bytes);
+                let fsyncs = self.store.settings().durability == Durability::Fsync;
+                (Action::Nothing, handle.edits.is_some() && (fsyncs || self.is_summed_slowly(size_bytes())))
             }
-            if let Some(node) = handle.edits {
-                if let Err(e) = fs.store.end_edit(node, &handle.file)
-                    && handle.admitted().is_ok()
-                {
-                    log::warn!("a value that was edited in place could not be settled: {e}");
-                }
-                handle.open.edits.fetch_sub(1, Ordering::Release);
-            }
-            if !handle.replaces {
-                fs.leave(&handle.open);
-            }
-            fs.cache.after_forgetting(stale, Box::new(move || reply.ok()));
         };
-        if !changes {
-            return finish();
+        if action == Action::Nothing && handle.edits.is_none() {
+            self.leave(&handle.open);
+            return done(None);
         }
         let fs = Arc::clone(self);
-        let finish = move || fs.workers.pace().of(finish);
+        let finish = move || fs.workers.pace().of(|| done(fs.finish(&handle, action)));
         if slowly || !self.workers.pace().is_quick() { self.workers.run(finish) } else { finish() }
+    }
+
+    /// The work of a RELEASE that ends a write or an edit in place.
+    fn finish(&self, handle: &Handle, mut action: Action) -> Stale {
+        let mut stale = None;
+        if let Some(writing) = &handle.writing {
+            let is_void =
+                if action == Action::Publish { self.replaces_nothing(handle, writing) } else { Ok(false) };
+            if handle.replaces() {
+                // Before the inode loses its key, or the next open by path would be taken for a reopen of it.
+                self.leave(&handle.open);
+            }
+            if matches!(is_void, Ok(true)) {
+                // Dropped here so that it does not count as abandoned.
+                writing.staged.lock().discard();
+                action = Action::Discard;
+            }
+            stale = self.end_write(writing, is_void.map(|_| action));
+        }
+        if let Some(node) = handle.edits {
+            if let Err(e) = self.store.end_edit(node, &handle.file)
+                && handle.admitted().is_ok()
+            {
+                log::warn!("a value that was edited in place could not be settled: {e}");
+            }
+            handle.open.edits.fetch_sub(1, Ordering::Release);
+        }
+        if !handle.replaces() {
+            self.leave(&handle.open);
+        }
+        stale
+    }
+
+    /// Nobody can be told of an error any more, so it is logged.
+    fn end_write(&self, writing: &Arc<PendingWrite>, action: Result<Action>) -> Stale {
+        let ended = action.and_then(|action| {
+            if action == Action::Discard {
+                self.discard(writing);
+            }
+            // Of a value that is no longer staged this only ends the writing.
+            self.publish(writing, false)
+        });
+        if let Err(e) = &ended {
+            self.discard(writing);
+            let level = if e.kind() == Kind::Stale { log::Level::Debug } else { log::Level::Warn };
+            log::log!(level, "a value was not published at its last close: {e}");
+        }
+        writing.step(Event::Closed);
+        ended.unwrap_or_default()
     }
 }

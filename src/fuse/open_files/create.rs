@@ -1,14 +1,14 @@
 //! CREATE: a value that becomes a key's, and who shares it until then.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use fuser::{BackingId, INodeNo, ReplyCreate};
+use fuser::{BackingId, FileAttr, INodeNo, ReplyCreate};
 
-use super::open::{OpenReply, OpenedFile};
+use super::guards::OpenRef;
+use super::open::{OpenReply, OpenedFile, Outcome};
 use super::pending_write::PendingWrite;
 use super::stale_retry::tries;
-use super::table::{Handle, OpenInode};
+use super::table::OpenInode;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
@@ -16,9 +16,12 @@ use crate::fuse::change::{Change, FirstTry};
 use crate::fuse::namespace::access::{wants, writes};
 use crate::fuse::namespace::entry::NamedEntry;
 use crate::fuse::reply::stale_entry;
+use crate::fuse::writes::Flags;
+use crate::fuse::writes::rules::{self, Verdict};
+use crate::fuse::writes::state::InodeUse;
 use crate::key::RecordKind;
 use crate::os;
-use crate::store::Staged;
+use crate::store::{NodeId, Staged};
 
 impl Fs {
     /// CREATE: a name that the kernel believes to be free. `mode` comes with the caller's umask.
@@ -39,8 +42,6 @@ impl Fs {
             reply: OpenReply::Create(reply),
             run,
             answer: move |fs: &Arc<Fs>, reply: OpenReply, done: Result<OpenedFile>| {
-                // Its second look-up may have found nothing. Its next call must not be taken for that one's rest.
-                fs.came_back(who);
                 reply.answer(done.inspect(|opened| fs.opens.note_opened(who, opened.handle)));
             },
         };
@@ -62,15 +63,19 @@ impl Fs {
             let is_last = tries.next().is_none();
             let found = self.store.child(named.dir, &named.name);
             let done = self.try_create(who, named, modes, flags, reply);
-            let lost = done.as_ref().is_err_and(|e| matches!(e.kind(), Kind::Stale | Kind::NotFound));
-            if lost {
-                // Not the kernel is to look again.
-                self.came_back(who);
-            }
-            let same = || self.store.child(named.dir, &named.name) == found;
-            let is_stale = done.as_ref().is_err_and(|e| e.kind() == Kind::Stale);
-            if !lost || is_last || (!is_stale && same()) {
-                return done;
+            let is_same = || self.store.child(named.dir, &named.name) == found;
+            match done {
+                Ok(Outcome::Opened(opened)) => {
+                    let id = opened.open.node;
+                    return self
+                        .truncate_for_reader(who, opened, flags)
+                        .inspect_err(|_| self.store.release(id, 1));
+                }
+                Ok(Outcome::Retry(_)) if is_last => return Err(stale_entry()),
+                Ok(Outcome::Retry(_)) => {}
+                Err(e)
+                    if !is_last && (e.kind() == Kind::Stale || e.kind() == Kind::NotFound && !is_same()) => {}
+                Err(e) => return Err(e),
             }
         }
     }
@@ -82,44 +87,47 @@ impl Fs {
         (mode, umask): (u32, u32),
         flags: i32,
         reply: &OpenReply,
-    ) -> Result<OpenedFile> {
+    ) -> Result<Outcome> {
         let (parent, name) = (named.dir, &*named.name);
         let _name = self.names.lock(&[(parent, name)], None);
-        let creating = self.opens.creating(parent, name);
         self.store.give_way(parent, name)?;
         if flags & libc::O_EXCL != 0 {
             self.refuse_taken(parent, name)?;
         }
         // Also what replaces a key that was evicted.
-        let written = self.opens.writings_at(parent, name);
+        let written = self.opens.writes_at(parent, name);
         // The kernel knows of no such file, and has judged nothing.
         if let Some(first) = written.first() {
             self.may_use(who, (first.node, &first.file), wants(flags))?;
         }
-        if let Some(open) = creating.iter().find(|o| o.unsettled().is_some_and(|w| joins(w, who.tid, flags)))
-        {
-            self.store.retain(open.node)?;
-            return self
-                .open_pending(who, Arc::clone(open), flags)
-                .inspect_err(|_| self.store.release(open.node, 1));
+        let verdicts: Vec<_> = (written.iter().filter(|writing| writing.is_created()))
+            .map(|writing| {
+                (writing, rules::create(Flags(flags), self.relation(who, writing), writing.is_empty()))
+            })
+            .collect();
+        let with =
+            |wanted| verdicts.iter().find(|(_, verdict)| *verdict == wanted).map(|(writing, _)| writing.node);
+        // An overwrite on a shared inode is not open as its own node, and is joined through that inode.
+        let own = self.joinable_overwrite(who, flags, written.clone()).map(|writing| writing.node);
+        if let Some(open) = with(Verdict::Join).or(own).and_then(|id| self.opens.node(id)) {
+            return self.with_entry(open.node, || self.open_pending(who, &open, flags).map(Outcome::Opened));
         }
         // Only now: what could not be joined may have been published this very moment.
         let existing = self.store.child(parent, name);
-        if writes(flags)
-            && existing.is_none()
-            && let Some(made) = creating.iter().find(|o| o.unsettled().is_some_and(|w| w.may_be_lock()))
+        if let Some(made) =
+            with(Verdict::StageOnInode).filter(|_| existing.is_none()).and_then(|id| self.opens.node(id))
         {
-            return self.open_beside(who, made, flags, reply);
+            return self
+                .with_entry(made.node, || self.open_inode_of(who, &made, flags, reply).map(Outcome::Opened));
         }
         if let Some(id) = existing {
             if let Some(value) = self.store.open_without_hit(id, None)? {
                 self.may_use(who, (id, &value.file), wants(flags))?;
             }
-            self.store.retain(id)?;
-            return self.open_node(who, id, flags, reply).inspect_err(|_| self.store.release(id, 1));
+            return self.with_entry(id, || self.open_node(who, id, flags, reply));
         }
         let mut staged = match written.first() {
-            Some(first) => self.stage_beside(who, (first.node, &first.file))?,
+            Some(first) => self.stage_beside(who, first)?,
             None => {
                 let owner = self.new_owner(who, parent, mode, umask)?;
                 let mut staged = self.store.stage(parent, name, RecordKind::File, owner.owner)?;
@@ -127,6 +135,7 @@ impl Fs {
                 owner.store_acl(staged.file())?;
                 // Another process may create it too, and be faster.
                 staged.overwrites = Some(0);
+                staged.inherit_at_publication();
                 staged
             }
         };
@@ -138,23 +147,26 @@ impl Fs {
             self.store.publish(&mut staged, false)?;
             self.cache.listing_changed(parent);
             self.entry_appeared(named);
-            self.store.retain(node)?;
-            let opened = self.open_node(who, node, flags & !libc::O_TRUNC, reply);
-            return opened.inspect_err(|_| self.store.release(node, 1));
+            return self.with_entry(node, || self.open_node(who, node, flags & !libc::O_TRUNC, reply));
         }
         let backing = self.back_staged(reply, &staged);
-        let attr = os::stat(&**staged.file())?;
-        self.store.retain(node)?;
-        let writing = self.opens.begin_write(staged, parent, name, who.tid, flags);
-        writing.by_key.store(named.by_key, Ordering::Relaxed);
-        let file = Arc::clone(&writing.file);
+        let attr = self.value_attr(node, os::stat(&**staged.file())?, true);
+        self.node_ref(node)?.keep();
+        let inode = InodeUse::Created { by_key: named.by_key };
+        let writing = self.opens.begin_write(who, staged, (parent, name.into()), inode, flags);
         let open = self.enter_new(&writing, backing);
-        self.opens.add_creating(&writing, &open);
-        let handle = Handle { writing: Some(writing), ..Handle::new(&open, file) };
-        let flags = self.open_flags(&open, flags);
-        let handle = self.opens.add_handle(handle);
-        let node_attr = crate::store::NodeAttr { kind: RecordKind::File, attr, links: 1 };
-        Ok(OpenedFile { attr: self.file_attr(node, &node_attr), handle, flags, open })
+        self.opens.add_write(&writing);
+        Ok(Outcome::Opened(self.add_writer(open, writing, attr, flags)))
+    }
+
+    /// Runs an open of `id` for a CREATE, whose answer also counts as a lookup of the inode that it names.
+    fn with_entry(&self, id: NodeId, open: impl FnOnce() -> Result<Outcome>) -> Result<Outcome> {
+        let node = self.node_ref(id)?;
+        let outcome = open()?;
+        if matches!(&outcome, Outcome::Opened(opened) if opened.open.node == id) {
+            node.keep();
+        }
+        Ok(outcome)
     }
 
     /// Has the kernel write a new value by itself. What is to have a checksum is written through the daemon; its readers are passed
@@ -167,91 +179,50 @@ impl Fs {
     }
 
     /// Counts the first open of a new value's own inode.
-    pub(super) fn enter_new(
-        &self,
-        writing: &Arc<PendingWrite>,
-        backing: Option<BackingId>,
-    ) -> Arc<OpenInode> {
+    pub(super) fn enter_new(&self, writing: &Arc<PendingWrite>, backing: Option<BackingId>) -> OpenRef<'_> {
         let kept = (writing.node, self.store.keep_open(writing.node));
         let (home, file) = (Arc::clone(&writing.home), Arc::clone(&writing.file));
-        self.opens.enter(OpenInode::new(kept, home, (file, None), backing, Some(Arc::clone(writing))))
+        self.open_ref(OpenInode::new(kept, home, (file, None), backing, Some(Arc::clone(writing))))
     }
 
-    /// OPEN of a value that is not published yet. Anybody may get here: the kernel fills the name's negative entry with the new inode
-    /// while others walk past it, and asks nothing for them. So who does not find the name is sent back, which tells a path from a
-    /// descriptor. Where nothing is known of the caller, it is given what CREATE gives another process, and nothing to read. The value
-    /// may be published or given up at any moment, which must not change what the caller is taken for.
-    pub(super) fn open_unfinished(
-        self: &Arc<Self>,
+    /// OPEN of a staged value's own inode. The value may be published or discarded at any moment.
+    pub(super) fn open_staged(
+        &self,
         who: Caller,
-        (open, writing): (Arc<OpenInode>, &PendingWrite),
+        open: &Arc<OpenInode>,
+        writing: &PendingWrite,
         flags: i32,
         reply: &OpenReply,
-    ) -> Result<OpenedFile> {
+    ) -> Result<Outcome> {
         stall!("open.unfinished");
-        let is_known = who.tid != 0;
-        if is_known && (writing.is_read_by(who.tid) || self.has_no_path(who)) {
-            return self.open_pending(who, open, flags);
+        let (relation, is_empty) = (self.relation(who, writing), writing.is_empty());
+        match writing.state(|write| rules::open_staged(write, Flags(flags), relation, who.arrival, is_empty))
+        {
+            Verdict::Join => self.open_pending(who, open, flags).map(Outcome::Opened),
+            Verdict::StageOnInode | Verdict::StageApart => {
+                self.open_inode_of(who, open, flags, reply).map(Outcome::Opened)
+            }
+            Verdict::Retry => Ok(Outcome::Retry(None)),
+            Verdict::Miss => Err(Error::new(Kind::NotFound, "the value is still being written")),
         }
-        if is_known && !writing.is_only_seen_by(who.tid) && !self.has_found(who, open.node) {
-            return Err(self.send_back(who));
-        }
-        if !writes(flags) && (is_known || !writing.is_empty()) {
-            return Err(Error::new(Kind::NotFound, "the value is still being written"));
-        }
-        // Who has looked a second time found it empty, and cannot be sent back again.
-        if is_known && !writing.may_be_lock() && !self.has_found(who, open.node) {
-            return Err(self.send_back(who));
-        }
-        if !joins(writing, who.tid, flags) {
-            return self.open_inode_of(who, &open, flags, reply);
-        }
-        self.open_pending(who, open, flags)
-    }
-
-    /// Counts one more open of an inode that was being created. If it was closed since, whoever has it open now does not write that value.
-    pub(super) fn enter_again(&self, made: &Arc<OpenInode>) -> Result<()> {
-        let open = self.opens.enter_if_open(made.node).ok_or_else(stale_entry)?;
-        if Arc::ptr_eq(&open, made) {
-            return Ok(());
-        }
-        self.leave(&open);
-        Err(stale_entry())
     }
 
     /// One more open of an inode whose value is not published yet.
-    pub(super) fn open_pending(
-        self: &Arc<Self>,
-        who: Caller,
-        open: Arc<OpenInode>,
-        flags: i32,
-    ) -> Result<OpenedFile> {
-        if open.is_cancelled() {
-            return Err(stale_entry());
-        }
-        self.enter_again(&open)?;
-        if let Some(writing) = open.writing.as_ref().filter(|_| flags & libc::O_ACCMODE != libc::O_WRONLY) {
+    fn open_pending(&self, who: Caller, open: &Arc<OpenInode>, flags: i32) -> Result<OpenedFile> {
+        let writing = open.writing.clone().filter(|_| !open.is_cancelled()).ok_or_else(stale_entry)?;
+        let open = self.enter_again(open)?;
+        if flags & libc::O_ACCMODE != libc::O_WRONLY {
             writing.integrity.note_readable();
         }
-        let writing = open.writing.clone().filter(|_| writes(flags));
-        let file = Arc::clone(&open.file);
-        if let Some(writing) = &writing
-            && let Err(e) = writing.join(who.tid, flags)
-        {
-            self.leave(&open);
-            return Err(e);
+        if !writes(flags) {
+            return self.answer(open, Arc::clone(&writing.file), None, flags);
         }
-        self.answer(open, file, writing, None, flags)
+        // Nothing may fail once the handle is counted.
+        let (attr, _) = self.open_attr(&open)?;
+        writing.join(self.opens.processes.of(who), Flags(flags))?;
+        let size = if Flags(flags).truncates() { 0 } else { attr.size };
+        Ok(self.add_writer(open, writing, FileAttr { size, ..attr }, flags))
     }
-}
-
-/// Whether a CREATE by another process shares the value that is being created. Without O_TRUNC it means the file that
-/// is there; a lock file (read-write, still empty) is one file for all who lock it. Whoever truncates writes a value
-/// of his own, and the last close wins; while the other is empty, by the same inode ([`Fs::open_beside`]).
-fn joins(writing: &PendingWrite, tid: u32, flags: i32) -> bool {
-    flags & libc::O_TRUNC == 0
-        || writing.opened_by(tid)
-        || (flags & libc::O_ACCMODE == libc::O_RDWR && writing.is_empty())
 }
 
 /// The kernel's part is played: it opens a new inode for a process that has not looked its name up.
@@ -261,11 +232,12 @@ mod tests {
 
     use super::*;
     use crate::fuse::namespace::entry::LookupResult;
-    use crate::fuse::open_files::retried_lookups::tests::quiet;
+    use crate::fuse::open_files::retried_lookups::tests::{open_inode, quiet};
+    use crate::fuse::writes::ticket::Call;
 
     /// No threads of the system have these numbers, so nothing is found out about them.
-    const MAKER: Caller = Caller { uid: 0, gid: 0, tid: u32::MAX - 1 };
-    const STRANGER: Caller = Caller { uid: 0, gid: 0, tid: u32::MAX - 2 };
+    const MAKER: Caller = Caller::new(0, 0, u32::MAX - 1);
+    const STRANGER: Caller = Caller::new(0, 0, u32::MAX - 2);
 
     fn half_written(fs: &Arc<Fs>) -> Arc<OpenInode> {
         let named = fs.named(MAKER, INodeNo::ROOT, b"key").unwrap();
@@ -276,9 +248,7 @@ mod tests {
     }
 
     fn refusal(fs: &Arc<Fs>, made: &OpenInode, flags: i32) -> Option<Kind> {
-        let done = fs.open_looked_up(STRANGER, made.node, flags, &OpenReply::Nobody);
-        fs.note_open(STRANGER, &done);
-        done.err().map(|e| e.kind())
+        open_inode(fs, STRANGER, made.node, flags).err().map(|e| e.kind())
     }
 
     fn misses(fs: &Arc<Fs>, name: &[u8]) {
@@ -315,7 +285,10 @@ mod tests {
     #[test]
     fn a_value_that_was_given_up_is_not_for_who_was_sent_back_in_an_earlier_call() {
         let (_dir, fs) = quiet();
-        fs.send_back(STRANGER);
+        fs.request_retry(
+            Caller { call: Call::Open(Flags(libc::O_RDONLY)), ..STRANGER },
+            crate::store::NOWHERE,
+        );
         misses(&fs, b"another");
         let made = half_written(&fs);
         fs.unlink(MAKER, INodeNo::ROOT, b"key").unwrap();

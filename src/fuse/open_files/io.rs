@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use fuser::{FileHandle, ReplyEmpty, ReplyWrite};
 use rustix::io::{Errno, ReadWriteFlags};
 
+use super::pending_write::PendingWrite;
 use super::table::{Handle, OpenInode};
 use super::transfer::WriteRequest;
 use crate::at_once::may_wait;
@@ -17,6 +18,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::Fs;
 use crate::fuse::reply::{answer_empty, errno};
+use crate::fuse::writes::state::Event;
 use crate::os::direct::{self, AlignedBuffer};
 use crate::os::{self, Attr};
 use crate::store::space::growth::Allocation;
@@ -93,10 +95,13 @@ impl Fs {
 
     /// READ of a descriptor with O_DIRECT.
     pub(super) fn read_direct(&self, fh: FileHandle, offset: u64, size: u32) -> Result<AlignedBuffer> {
-        let (file, span) = self.content(&*self.handle(fh)?)?;
+        let handle = self.handle(fh)?;
+        let (file, span) = self.content(&handle)?;
         let (offset, length) = within(span, offset, u64::from(size));
         let data = direct::read_at(&file, offset, length as usize)
             .map_err(|e| Error::os("cannot read a value", e))?;
+        handle.check_whole()?;
+        self.keeps_edit(&handle)?;
         self.store.counters.read_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
         Ok(data)
     }
@@ -110,19 +115,19 @@ impl Fs {
         let at = if request.has(libc::O_APPEND) { os::stat(&*handle.file)?.size_bytes } else { offset };
         self.room_to_write(&handle, at, data.len() as u64)?;
         if let Some(writing) = &handle.writing {
-            writing.note_writer(who.tid);
-            writing.passes(at, data);
+            writing.step(Event::Wrote(self.opens.processes.recent(who)));
+            writing.hash_write(at, data);
         }
         let write = if request.is_direct(data.len()) { direct::write_all_at } else { File::write_all_at };
         let written = write(&handle.file, data, at).map_err(|e| Error::os("cannot write a value", e));
         if let (Err(e), Some(writing)) = (&written, &handle.writing) {
-            writing.changes();
+            writing.invalidate_checksum();
             writing.integrity.fail(e);
         }
         written?;
         self.store.counters.written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
-        if handle.replaces && handle.writing.as_ref().is_some_and(|w| !w.is_unsettled()) {
-            self.changed_behind(&handle);
+        if let Some(writing) = handle.writing.as_ref().filter(|w| handle.replaces() && !w.is_staged()) {
+            self.changed_behind(writing);
         }
         Ok(data.len() as u32)
     }
@@ -154,12 +159,10 @@ impl Fs {
         }
     }
 
-    /// A replacing handle went on writing after its publication: the inode that has the value now is another.
-    pub(super) fn changed_behind(&self, handle: &Handle) {
-        if let Some(writing) = &handle.writing {
-            let ino = self.inodes.number(writing.node);
-            self.cache.invalidate(crate::fuse::kernel_cache::invalidate::Invalidation::Inode { ino });
-        }
+    /// Invalidates the inode of a value that was changed through the inode that it has replaced.
+    pub(super) fn changed_behind(&self, writing: &PendingWrite) {
+        let ino = self.inodes.number(writing.node);
+        self.cache.invalidate(crate::fuse::kernel_cache::invalidate::Invalidation::Inode { ino });
     }
 
     /// Whether what a handle writes is kept: [`Kind::Stale`] where a removal took it, [`Kind::NoSpace`] where it was
@@ -184,7 +187,7 @@ impl Fs {
         // It may have to wait for another one, or for evictions.
         self.workers.run(move || {
             if let Some(writing) = &handle.writing {
-                writing.changes();
+                writing.invalidate_checksum();
             }
             let (id, is_edited) = (handle.written_node(), handle.edited().is_some());
             let done = match handle.writing.as_ref().filter(|_| !is_edited) {
@@ -236,7 +239,7 @@ impl Fs {
         match files {
             Ok((file, at, length, b)) => self.workers.run(move || {
                 if let Some(writing) = &b.writing {
-                    writing.changes();
+                    writing.invalidate_checksum();
                 }
                 let copied = copy_between(&file, at, &b.file, to.1, length as usize);
                 // After any other error programs go on with write(2).

@@ -2,7 +2,6 @@
 //! evicted, and a replacement of it that stays empty replaces nothing. The kernel keeps the locks and tells nobody, so
 //! every empty value is taken for one.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::pending_write::PendingWrite;
@@ -23,23 +22,15 @@ impl Fs {
         true
     }
 
-    /// One open of an inode fewer.
-    pub(super) fn leave(&self, open: &Arc<OpenInode>) {
-        if self.opens.leave(open) && open.held.load(Ordering::Acquire) {
-            self.store.let_go(open.node);
-        }
-    }
-
     /// At the last close of a replacement: whether it and what it is to replace are both empty, and nothing else differs.
     /// Then the key keeps its inode, which others may hold a lock on, and only its time changes. If that inode was unlinked meanwhile, the
     /// name may be another lock's by now, and stays as it is.
     pub(super) fn replaces_nothing(&self, handle: &Handle, writing: &PendingWrite) -> Result<bool> {
-        let is_given_up = || writing.is_forsaken() || writing.staged.lock().is_doomed();
-        if !handle.replaces || !writing.is_unsettled() || is_given_up() {
+        if !handle.replaces() || writing.integrity.is_doomed() {
             return Ok(false);
         }
         let (new, old) = (os::stat(&*writing.file)?, os::stat(&*handle.open.file)?);
-        let (parent, name) = writing.place.lock().clone();
+        let (parent, name) = writing.place();
         let node = handle.open.node;
         let is_key = self.store.child(parent, &name) == Some(node);
         let same = new.size_bytes == 0

@@ -4,6 +4,7 @@ mod audience;
 mod clients;
 mod close;
 mod create;
+mod guards;
 mod io;
 mod lock_files;
 pub(super) mod name_locks;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::pending_write::PendingWrite;
-use super::table::EntryName;
+use crate::fuse::writes::EntryName;
 use crate::store::{NodeId, Staged};
 use crate::sync::{Condvar, Mutex, MutexGuard};
 
@@ -49,9 +49,8 @@ impl NameLocks {
         loop {
             let staged = writing.staged.lock();
             let mut held = self.held.lock();
-            let is_in_the_way = |other: &Arc<Held>| {
-                other.own != Some(writing.node) && other.names.contains(&writing.place.lock())
-            };
+            let is_in_the_way =
+                |other: &Arc<Held>| other.own != Some(writing.node) && other.names.contains(&writing.place());
             if !staged.is_staged() || !held.iter().any(is_in_the_way) {
                 return staged;
             }

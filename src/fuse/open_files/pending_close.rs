@@ -20,20 +20,20 @@ const CLOSE_WAIT: Duration = Duration::from_millis(1);
 /// How long it is waited for in all, where somebody is at it, or may be.
 const CLOSE_WAIT_MOST: Duration = Duration::from_secs(1);
 
+fn only_closing(mut writes: Vec<Arc<PendingWrite>>) -> Vec<Arc<PendingWrite>> {
+    writes.retain(|writing| writing.may_be_closing());
+    writes
+}
+
 impl Fs {
-    /// Values that will be a node's, and whose last close may be on its way.
+    /// The writes for a node's key whose last close may be on its way.
     pub(in crate::fuse) fn closing_of(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
-        if !self.opens.are_unsettled() {
-            return Vec::new();
-        }
-        let mut closing = self.written_for(id);
-        closing.retain(|writing| writing.may_be_closing());
-        closing
+        only_closing(self.written_for(id))
     }
 
     /// Values whose last close may be on its way, and that would keep what stands under a name from being removed or replaced.
     pub(in crate::fuse) fn closing_below(&self, dir: NodeId, name: &[u8]) -> Vec<Arc<PendingWrite>> {
-        if !self.opens.are_unsettled() {
+        if !self.opens.has_staged() {
             return Vec::new();
         }
         let mut closing = self.closing_at(dir, name);
@@ -42,24 +42,14 @@ impl Fs {
         closing
     }
 
-    /// The same of all names in a directory.
+    /// The writes in a directory whose last close may be on its way.
     pub(in crate::fuse) fn closing_in(&self, dir: NodeId) -> Vec<Arc<PendingWrite>> {
-        if !self.opens.are_unsettled() {
-            return Vec::new();
-        }
-        let mut closing = self.opens.writings_in(dir);
-        closing.retain(|writing| writing.may_be_closing());
-        closing
+        only_closing(self.opens.writes_in(dir))
     }
 
-    /// The same of a name.
+    /// The writes under a name whose last close may be on its way.
     pub(in crate::fuse) fn closing_at(&self, dir: NodeId, name: &[u8]) -> Vec<Arc<PendingWrite>> {
-        if !self.opens.are_unsettled() {
-            return Vec::new();
-        }
-        let mut closing = self.opens.writings_at(dir, name);
-        closing.retain(|writing| writing.may_be_closing());
-        closing
+        only_closing(self.opens.writes_at(dir, name))
     }
 
     /// Runs something at once, or, while the last close of one of these is on its way, when that is settled.
@@ -114,14 +104,14 @@ impl Fs {
     /// Who asks may have seen close(2) return: then the kernel has sent the last close before the question, and an event loop
     /// has it in hand. So nothing is on its way once no loop has anything in hand.
     fn wait_for_close(self: &Arc<Self>, closing: &[Arc<PendingWrite>]) {
-        for writing in closing.iter().filter(|writing| writing.is_left_behind()) {
+        for writing in closing.iter().filter(|writing| writing.is_orphaned_journal()) {
             match self.publish(writing, true) {
                 Ok(stale) => self.cache.after_forgetting(stale, Box::new(|| ())),
                 Err(e) => log::info!("what a killed process left was not published: {e}"),
             }
         }
         let deadline = Instant::now() + CLOSE_WAIT_MOST;
-        let closes: Vec<u32> = closing.iter().map(|writing| writing.closes()).collect();
+        let closes: Vec<u32> = closing.iter().map(|writing| writing.state(|write| write.flushes)).collect();
         let (mut busy, mut wait) = (None, CLOSE_WAIT);
         while !self.opens.wait_for(closing, wait) && Instant::now() < deadline {
             wait *= 2;
@@ -129,7 +119,7 @@ impl Fs {
             busy.retain(|event_loop| !event_loop.awaits_request());
             if busy.is_empty() && !closing.iter().any(|writing| writing.is_closing()) {
                 for (writing, closes) in closing.iter().zip(closes) {
-                    writing.is_still_open_after(closes);
+                    writing.note_still_open(closes);
                 }
                 return;
             }
@@ -137,19 +127,23 @@ impl Fs {
     }
 
     /// Who removes a directory that it has listed means all that is in it, as `rm -rf` does: what the listing did not show it goes along.
-    pub(in crate::fuse) fn give_up_unshown(&self, who: Caller, dir: Option<NodeId>) {
+    pub(in crate::fuse) fn discard_hidden(&self, who: Caller, dir: Option<NodeId>) {
         let Some(dir) = dir else { return };
-        let created = self.opens.writings_in(dir);
+        let created = self.opens.writes_in(dir);
         let is_empty = || self.store.list(dir, 0, 1).is_ok_and(|listing| listing.is_empty());
-        if created.iter().all(|writing| writing.is_unshown_to(who.tid)) && is_empty() {
-            created.iter().for_each(|writing| self.give_up(writing));
+        let is_hidden = |writing: &Arc<PendingWrite>| {
+            let process = self.opens.processes.of(who);
+            writing.state(|write| process.is_among(&write.hidden_from))
+        };
+        if created.iter().all(is_hidden) && is_empty() {
+            created.iter().for_each(|writing| self.discard(writing));
         }
     }
 
     /// Refuses to take away a directory in which a key is being created.
     pub(in crate::fuse) fn refuse_unfinished(&self, dir: Option<NodeId>) -> Result<()> {
         // Also what replaces a key that is gone.
-        let creating = dir.map(|dir| self.opens.writings_in(dir)).unwrap_or_default();
+        let creating = dir.map(|dir| self.opens.writes_in(dir)).unwrap_or_default();
         // What was published is an entry, or was one, though its close may not have ended yet.
         if creating.iter().any(|writing| self.store.is_pending(writing.node)) {
             return Err(Error::new(Kind::NotEmpty, "a key is being created in the directory"));

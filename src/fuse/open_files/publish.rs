@@ -1,11 +1,4 @@
-//! Close-to-open: when a value that is being written becomes the value of its key.
-//!
-//! It is published when the process that opened it closes it (FLUSH from that process, if it holds anything: a shell
-//! redirect sends an empty one before its first write), when it is renamed, when it is synced and its key is new (FSYNC), else
-//! at the last close (RELEASE).
-//!
-//! A writer that is ended by a signal takes away what was its alone: its unfinished value is given up at the last close, unless
-//! somebody else has opened it as the file that is there, or has written to it since. The files of a database are never given up.
+//! Publishing and discarding a staged value. `writes::state` decides which close does it; a rename and the sync of a new key do too.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,54 +7,68 @@ use super::pending_write::PendingWrite;
 use crate::config::{Durability, limits};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
+use crate::fuse::caller::Caller;
 use crate::fuse::kernel_cache::Stale;
-use crate::os::{self, Attr, process};
-use crate::store::writing::attributes;
+use crate::fuse::writes::state::{Action, Content, Event, Flush, InodeUse};
+use crate::os::process::{self, Program, ThreadExit};
+use crate::os::{self, Attr};
 
 impl Fs {
-    /// What a FLUSH by thread `tid` does to a value being written, which had `size_bytes` when the request came.
+    /// FLUSH of a value that had `attr` when the request came.
     pub(super) fn flush_writing(
         &self,
         writing: &Arc<PendingWrite>,
-        tid: u32,
-        size_bytes: u64,
+        who: Caller,
+        attr: &Attr,
     ) -> Result<Stale> {
-        if !writing.is_unsettled() {
-            writing.staged.lock().is_whole()?;
-            // What was written since the publication went in place, and a close makes it as durable.
-            if self.store.settings().durability == Durability::Fsync {
-                os::sync_file(&*writing.file)?;
-            }
-            // The sync that published it may not have waited for the kernel.
-            let (parent, name) = writing.place.lock().clone();
-            return Ok(self.cache.is_stale(parent, &name).then_some((parent, name)));
-        }
-        if let process::ThreadExit::Killed { signal, program } = process::fate(tid)
-            && !writing.ends_well(signal, &program)
-        {
-            if writing.outlasts(tid) {
+        if writing.is_staged() {
+            let action = writing.step(Event::Flushed(self.flush_facts(writing, who, attr)));
+            if action == Action::Publish {
                 return self.publish(writing, true);
             }
-            writing.forsake();
+        }
+        if writing.is_staged() {
             return Ok(None);
         }
-        if !writing.opened_by(tid) {
-            writing.end_by_heir(tid);
-            return Ok(None);
+        writing.integrity.check_whole()?;
+        // What was written since the publication went in place, and a close makes it as durable.
+        if self.store.settings().durability == Durability::Fsync {
+            os::sync_file(&*writing.file)?;
         }
-        writing.end_by_opener();
-        if size_bytes == 0 && writing.is_empty() && !writing.staged.lock().has_missed_anything() {
-            writing.note_empty_close(tid);
-            return Ok(None);
+        // The sync that published it may not have waited for the kernel.
+        let (parent, name) = writing.place();
+        Ok(self.cache.is_stale(parent, &name).then_some((parent, name)))
+    }
+
+    fn flush_facts(&self, writing: &PendingWrite, who: Caller, attr: &Attr) -> Flush {
+        let process = self.opens.processes.of(who);
+        let content = if attr.size_bytes > 0 { Content::from(attr) } else { Content::from(&writing.attr()) };
+        let signal = match process::fate(who.tid) {
+            ThreadExit::Killed { signal, .. } => Some(signal),
+            ThreadExit::Ordinary => None,
+        };
+        let may_redirect =
+            content.size_bytes == 0 && writing.state(|w| w.flushes == 0 && w.is_opener(process));
+        if may_redirect {
+            // An io_uring may still hold the file.
+            writing.watch_exit(process);
         }
-        self.publish(writing, true)
+        let program = (signal.is_some() || may_redirect)
+            .then(|| Program::of_closer(process, who.tid, &writing.place().1));
+        Flush {
+            process,
+            signal,
+            program: program.flatten(),
+            content,
+            has_failed_call: writing.integrity.has_failed_call(),
+        }
     }
 
     /// Publishes a value. Whatever goes wrong is the close's error, and the value is given up; but for a fence that is
     /// held for a moment, which leaves all as it was. The last close is not `still_open`: it ends the writing of what an earlier
     /// one, a rename or a sync has published.
     pub(in crate::fuse) fn publish(&self, writing: &Arc<PendingWrite>, still_open: bool) -> Result<Stale> {
-        if writing.is_synced() && writing.is_unsettled() {
+        if writing.state(|write| write.is_synced && write.is_staged()) {
             let written_out = writing.staged.lock().write_out();
             written_out.inspect_err(|e| self.fail(writing, e))?;
         }
@@ -71,7 +78,7 @@ impl Fs {
                 let ends = !still_open && staged.is_published();
                 return if ends { self.store.end_writing(&staged).map(|()| None) } else { Ok(None) };
             }
-            let place = writing.place.lock().clone();
+            let place = writing.place();
             (place, self.store.publish(&mut staged, still_open))
         };
         let replaced = match published {
@@ -80,8 +87,8 @@ impl Fs {
             Err(e) if e.kind() == Kind::Busy => return Err(e),
             Err(e) => {
                 // Its key was unlinked and its directory removed while it was opened: as for any file without a name.
-                if e.kind() == Kind::NotFound && self.opens.is_replacement(writing) {
-                    self.give_up(writing);
+                if e.kind() == Kind::NotFound && !writing.is_created() {
+                    self.discard(writing);
                     return Ok(None);
                 }
                 self.fail(writing, &e);
@@ -90,13 +97,11 @@ impl Fs {
         };
         // The kernel may hold the entry as the replaced inode, or as absent while nobody was creating it.
         let created_here = self.opens.node(writing.node).is_some()
-            && !writing.by_key.load(Ordering::Relaxed)
-            && !self.opens.is_replacement(writing);
-        self.opens.settle(writing);
-        self.hand_on(writing);
+            && writing.state(|write| write.inode == InodeUse::Created { by_key: false });
+        self.opens.remove_write(writing);
         self.cache.listing_changed(parent);
         let stale = (replaced.is_some() || !created_here).then_some((parent, name));
-        if writing.is_synced()
+        if writing.state(|write| write.is_synced)
             && self.store.settings().durability != Durability::Fsync
             && let Err(e) = self.store.sync_value(writing.node, &writing.file, false)
         {
@@ -106,21 +111,6 @@ impl Fs {
         Ok(stale)
     }
 
-    /// What was published is the key's value, and all that it has is the key's: whoever still writes another one keeps that.
-    fn hand_on(&self, published: &PendingWrite) {
-        let (parent, name) = published.place.lock().clone();
-        for other in self.opens.writings_at(parent, &name) {
-            // It is locked while it is published itself.
-            let Some(mut staged) = other.staged.try_lock() else { continue };
-            staged.pinned = self.store.is_pinned(published.node);
-            let told = attributes::copy_attributes(&published.file, &other.file);
-            if let Err(e) = told.and_then(|()| self.tell_of_key(published.node, &other)) {
-                log::warn!("a value that is being written cannot have what its key has: {e}");
-                staged.doom(&e);
-            }
-        }
-    }
-
     /// Gives a value up that could not be published. Whoever goes on writing, syncs or closes it gets the same error.
     pub(super) fn fail(&self, writing: &Arc<PendingWrite>, cause: &Error) {
         let mut staged = writing.staged.lock();
@@ -128,18 +118,18 @@ impl Fs {
             staged.doom(cause);
         }
         drop(staged);
-        self.give_up(writing);
+        self.discard(writing);
     }
 
     /// Gives a value up: nothing of it appears.
-    pub(in crate::fuse) fn give_up(&self, writing: &Arc<PendingWrite>) {
+    pub(in crate::fuse) fn discard(&self, writing: &Arc<PendingWrite>) {
         let mut staged = writing.staged.lock();
         if staged.is_staged() {
             self.store.counters.abandoned.fetch_add(1, Ordering::Relaxed);
         }
         staged.discard();
         drop(staged);
-        self.opens.settle(writing);
+        self.opens.remove_write(writing);
     }
 
     /// Whether publishing this value may take long: then it happens beside the event loop.
@@ -147,15 +137,15 @@ impl Fs {
         if self.store.settings().durability == Durability::Fsync {
             return true;
         }
-        if !writing.is_unsettled() && !self.store.keeps_checksums() {
+        if !writing.is_staged() && !self.store.keeps_checksums() {
             return false;
         }
         let attr = attr();
-        if self.is_summed_slowly(attr.size_bytes) && !writing.has_passed(attr.size_bytes) {
+        if self.is_summed_slowly(attr.size_bytes) && !writing.has_checksum(attr.size_bytes) {
             return true;
         }
-        writing.is_unsettled()
-            && (writing.is_synced()
+        writing.is_staged()
+            && (writing.state(|write| write.is_synced)
                 || self.store.must_evict_for(attr.allocated_bytes())
                 || self.store.is_behind_horizon(writing.begun))
     }

@@ -6,16 +6,15 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use fuser::FopenFlags;
-
-use super::open::{OpenReply, OpenedFile};
+use super::open::{OpenReply, OpenedFile, Outcome};
 use super::pending_write::PendingWrite;
-use super::table::{Handle, OpenInode};
+use super::table::OpenInode;
 use crate::error::Result;
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::namespace::access::writes;
-use crate::os::process;
+use crate::fuse::writes::Flags;
+use crate::fuse::writes::state::{Phase, Write};
 use crate::store::NodeId;
 
 /// What a descriptor of an inode writes.
@@ -33,12 +32,12 @@ impl Fs {
             return None;
         }
         let open = self.opens.node(id).filter(|open| !open.is_cancelled())?;
-        let lineage = std::cell::LazyCell::new(|| process::lineage(who.tid));
         let is_inherited = |writing: &Arc<PendingWrite>| {
-            writing.handles.load(Ordering::Acquire) > 0 && writing.is_opened_by_any(&lineage)
+            writing.state(Write::is_open)
+                && (self.is_opener(who, writing) || self.descends_from_opener(who, writing))
         };
         let mut replacements = open.replacements();
-        replacements.retain(|writing| !writing.is_given_up());
+        replacements.retain(|writing| writing.state(|write| write.phase != Phase::Discarded));
         // A background job has lost its parent, and nothing but its descriptor tells whose heir it is.
         let left =
             || replacements.first().filter(|only| replacements.len() == 1 && only.has_outlived_openers());
@@ -49,35 +48,41 @@ impl Fs {
         (flags & libc::O_TRUNC != 0 && self.store.is_named(id) && is_written()).then_some(Written::InPlace)
     }
 
-    /// Opens it for who has come back without a look-up.
+    /// Opens what a descriptor of `id` writes.
     pub(super) fn reopen(
-        self: &Arc<Self>,
+        &self,
         who: Caller,
-        (id, written): (NodeId, Written),
+        id: NodeId,
+        written: Written,
         flags: i32,
         reply: &OpenReply,
+    ) -> Result<Outcome> {
+        match written {
+            Written::Replacement(open, writing) => {
+                self.join_shared(who, &open, writing, flags).map(Outcome::Opened)
+            }
+            Written::InPlace => self.open_edited(who, id, true, flags, reply),
+        }
+    }
+
+    /// One more open of a value that is written through the inode of the old one.
+    pub(super) fn join_shared(
+        &self,
+        who: Caller,
+        open: &Arc<OpenInode>,
+        writing: Arc<PendingWrite>,
+        flags: i32,
     ) -> Result<OpenedFile> {
-        let Written::Replacement(open, writing) = written else {
-            return self.open_emptied(who, id, flags, reply);
-        };
-        let (attr, _) = self.open_attr(&open)?;
-        self.enter_again(&open)?;
+        let (attr, _) = self.open_attr(open)?;
+        let open = self.enter_again(open)?;
         // It may be published by now, and is emptied all the same.
-        writing.join(who.tid, flags & !libc::O_TRUNC).inspect_err(|_| self.leave(&open))?;
-        let file = Arc::clone(&writing.file);
-        let handle =
-            Handle { writing: Some(Arc::clone(&writing)), replaces: true, ..Handle::new(&open, file) };
+        writing.join(self.opens.processes.of(who), Flags(flags & !libc::O_TRUNC))?;
         if flags & libc::O_TRUNC != 0 {
             if let Err(e) = self.store.resize(writing.node, &writing.file, 0, || writing.truncate(0)) {
-                writing.staged.lock().doom(&e);
+                writing.integrity.fail(&e);
             }
-            self.changed_behind(&handle);
+            self.changed_behind(&writing);
         }
-        Ok(OpenedFile {
-            attr,
-            handle: self.opens.add_handle(handle),
-            flags: FopenFlags::FOPEN_DIRECT_IO,
-            open,
-        })
+        Ok(self.add_writer(open, writing, attr, flags))
     }
 }

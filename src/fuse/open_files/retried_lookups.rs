@@ -1,10 +1,10 @@
-//! Threads that were sent back to look their path up once more.
+//! The tickets of threads whose request was answered with ESTALE (`writes::ticket`), and what is held for them.
 //!
-//! The kernel answers ESTALE with a fresh look-up of the path, once in a system call. A busy key is replaced faster than that. So what
-//! the second look-up leads to is kept for the thread that made it: its next request is served from there, whatever has
-//! replaced the value by then. It gets a value that the key had while it was asking, and that the kernel has judged.
+//! The kernel retries a call once, and a busy key is replaced faster than that. So the value that the second lookup finds is held open
+//! for the thread, and serves its request even if it has lost its key by then. The key had that value during the call, and the kernel
+//! has checked its permissions.
 //!
-//! A writer that needs an inode for itself gets it that way as well: its second look-up, and nobody else's, leads there.
+//! An overwriter gets its own inode the same way: its second lookup, and no other, leads there.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -13,309 +13,269 @@ use std::time::{Duration, Instant};
 
 use fuser::FileType;
 
-use super::open::OpenedFile;
+use super::open::{OpenedFile, Reserved};
 use super::pending_write::PendingWrite;
 use super::stale_retry::tries;
-use super::table::{EntryName, admitted};
+use super::table::admitted;
 use crate::error::{Error, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::namespace::access::wants;
 use crate::fuse::namespace::entry::LookupResult;
 use crate::fuse::reply::stale_entry;
+use crate::fuse::writes::EntryName;
+use crate::fuse::writes::rules::Visibility;
+use crate::fuse::writes::state::InodeUse;
+use crate::fuse::writes::ticket::{Arrival, Call, Ticket};
 use crate::fuse::{FORGET, Fs, Inode};
 use crate::key::RecordKind;
 use crate::store::index::home::TenantEpoch;
 use crate::store::{self, NodeId};
 
-/// How long a thread's return is expected.
-const RETURN_WAIT: Duration = Duration::from_secs(5);
+/// How long a ticket lasts if its thread sends nothing that ends it.
+const TICKET_LIFE: Duration = Duration::from_secs(5);
 
-/// The threads whose return is expected, by their numbers.
+/// The pending retries, by thread id.
 #[derive(Default)]
-pub(in crate::fuse) struct Returns {
-    threads: HashMap<u32, SentBack>,
-    /// Somebody will look whether any of them is overdue.
-    is_watched: bool,
+pub(in crate::fuse) struct Retries {
+    threads: HashMap<u32, Retry>,
+    is_timer_set: bool,
 }
 
-struct SentBack {
-    /// How long it is expected.
+struct Retry {
+    ticket: Ticket,
     until: Instant,
-    /// It has looked a name up since.
-    has_looked: bool,
-    /// What it is to write, and will find under the name: open for it already.
-    own: Option<Own>,
-    /// What it has found.
-    found: Option<OpenRecord>,
-    /// Where it has found nothing instead.
-    missed: Option<EntryName>,
+    reserved: Option<Reserved>,
+    held: Option<Held>,
 }
 
-struct Own {
-    writing: Arc<PendingWrite>,
-    opened: OpenedFile,
-}
-
-struct OpenRecord {
-    node: NodeId,
-    kind: RecordKind,
-    sight: Sight,
-    file: Arc<File>,
-    /// It was not published yet, and may never get a record's metadata.
-    is_staged: bool,
-}
-
-/// How a second look-up has found a value.
+/// The value that a second lookup has found.
 #[derive(Clone)]
-pub(super) struct Sight {
+pub(in crate::fuse) struct Held {
+    node: NodeId,
+    pub(in crate::fuse) kind: RecordKind,
+    pub(in crate::fuse) file: Arc<File>,
     home: Arc<TenantEpoch>,
-    /// Otherwise its caller was only to see that it is there (`audience.rs`).
-    pub(super) is_readable: bool,
+    /// How the caller saw it, if it was staged.
+    pub(super) staged: Option<Visibility>,
 }
 
-impl Sight {
-    /// Whether a removal has taken the value since.
+impl Held {
     pub(super) fn is_removed(&self) -> bool {
         admitted(&self.home).is_err()
     }
 }
 
-impl Returns {
-    fn expected(&mut self, tid: u32) -> Option<&mut SentBack> {
-        self.threads.get_mut(&tid).filter(|back| Instant::now() < back.until)
-    }
-}
-
 impl Fs {
-    /// The error that has the kernel look a caller's path up once more; it is remembered that it did.
-    pub(in crate::fuse) fn send_back(self: &Arc<Self>, who: Caller) -> Error {
-        self.expect(who, None)
+    fn with_retry<T>(&self, who: Caller, read: impl FnOnce(&mut Retry) -> T) -> Option<T> {
+        self.sent_back.lock().threads.get_mut(&who.tid).filter(|retry| Instant::now() < retry.until).map(read)
     }
 
-    /// The same for a writer, which will find its own value there.
-    pub(super) fn send_back_to(
+    /// Tells whether a request about `id` is a retry, and drops the thread's ticket if it cannot be part of one.
+    pub(in crate::fuse) fn arrive(&self, who: Caller, call: Call, id: NodeId) -> Caller {
+        let arrival = match self.with_retry(who, |retry| retry.ticket.clone()) {
+            None => Arrival::First,
+            // Callers in a foreign PID namespace share one ticket, and must not end each other's.
+            Some(ticket)
+                if who.tid == 0 || ticket.covers(call, id, self.store.last_place(id).ok().as_ref()) =>
+            {
+                ticket.arrival(id)
+            }
+            Some(_) => {
+                self.drop_ticket(who);
+                Arrival::First
+            }
+        };
+        Caller { call, arrival, ..who }
+    }
+
+    /// Issues a ticket, and returns the ESTALE that makes the kernel walk the path again.
+    pub(in crate::fuse) fn request_retry(self: &Arc<Self>, who: Caller, id: NodeId) -> Error {
+        self.request_retry_to(who, id, None)
+    }
+
+    /// Issues a ticket whose second lookup leads to `reserved`.
+    pub(super) fn request_retry_to(
         self: &Arc<Self>,
         who: Caller,
-        writing: Arc<PendingWrite>,
-        opened: OpenedFile,
+        id: NodeId,
+        reserved: Option<Reserved>,
     ) -> Error {
-        self.expect(who, Some(Own { writing, opened }))
-    }
-
-    fn expect(self: &Arc<Self>, who: Caller, own: Option<Own>) -> Error {
-        let mut returns = self.sent_back.lock();
-        let until = Instant::now() + RETURN_WAIT;
-        let back = SentBack { until, has_looked: false, own, found: None, missed: None };
-        let before = returns.threads.insert(who.tid, back);
-        let is_watched = std::mem::replace(&mut returns.is_watched, true);
-        drop(returns);
-        self.end_return(before);
-        if !is_watched {
+        let ticket = Ticket::new(who.call, id, self.store.last_place(id).ok());
+        let retry = Retry { ticket, until: Instant::now() + TICKET_LIFE, reserved, held: None };
+        let mut retries = self.sent_back.lock();
+        let earlier = retries.threads.insert(who.tid, retry);
+        let is_timer_set = std::mem::replace(&mut retries.is_timer_set, true);
+        drop(retries);
+        self.cancel(earlier.and_then(|retry| retry.reserved));
+        if !is_timer_set {
             self.expire_later();
         }
         stale_entry()
     }
 
-    /// Whether a caller was sent back.
-    pub(in crate::fuse) fn is_returning(&self, who: Caller) -> bool {
-        self.sent_back.lock().expected(who.tid).is_some()
+    /// Ends the ticket of a call that has its final answer.
+    pub(in crate::fuse) fn end_retry(&self, who: Caller) {
+        if who.arrival != Arrival::First {
+            self.drop_ticket(who);
+        }
     }
 
-    /// Whether a caller has looked its path up again: it is not sent back another time.
-    pub(super) fn has_looked(&self, who: Caller) -> bool {
-        self.sent_back.lock().expected(who.tid).is_some_and(|back| back.has_looked)
+    fn drop_ticket(&self, who: Caller) {
+        let retry = self.sent_back.lock().threads.remove(&who.tid);
+        self.cancel(retry.and_then(|retry| retry.reserved));
     }
 
-    /// Whether a caller was sent back and has looked nothing up since: it has no path, but a descriptor.
-    pub(super) fn has_no_path(&self, who: Caller) -> bool {
-        self.sent_back.lock().expected(who.tid).is_some_and(|back| !back.has_looked)
-    }
-
-    /// This caller is not expected any longer; whether it was.
-    pub(in crate::fuse) fn came_back(&self, who: Caller) -> bool {
-        let back = self.sent_back.lock().threads.remove(&who.tid);
-        let is_back = back.is_some();
-        self.end_return(back);
-        is_back
-    }
-
-    fn end_return(&self, ended: Option<SentBack>) {
-        self.give_up_own(ended.and_then(|back| back.own));
-    }
-
-    fn give_up_own(&self, own: Option<Own>) {
-        if let Some(Own { writing, opened }) = own {
-            self.give_up(&writing);
+    /// Undoes an open that the kernel will never hear of.
+    fn cancel(&self, reserved: Option<Reserved>) {
+        if let Some(Reserved { writing, opened }) = reserved {
+            self.discard(&writing);
             self.store.release(writing.node, 1);
             self.opens.take_handle(opened.handle);
             self.leave(&opened.open);
         }
     }
 
-    /// Whether a caller has come back with this inode.
-    pub(super) fn has_found(&self, who: Caller, id: NodeId) -> bool {
-        self.sight_of(who, id).is_some()
-    }
-
-    /// The same, and how it has found it.
-    pub(super) fn sight_of(&self, who: Caller, id: NodeId) -> Option<Sight> {
-        let mut returns = self.sent_back.lock();
-        let found = returns.expected(who.tid)?.found.as_ref().filter(|found| found.node == id)?;
-        Some(found.sight.clone())
-    }
-
-    /// The name that a caller has looked up again in vain. The kernel may lead it to what was created there a moment later all the same.
-    pub(super) fn missed_by(&self, who: Caller) -> Option<EntryName> {
-        self.sent_back.lock().expected(who.tid)?.missed.clone()
-    }
-
-    /// The value of an inode that a caller has come back with, also where the inode has lost its key since. One that would be set
-    /// aside is served to nobody.
-    pub(in crate::fuse) fn found(&self, who: Caller, id: NodeId) -> Option<Arc<File>> {
-        self.found_by(who.tid, id).map(|(file, _)| file)
-    }
-
-    /// The same, and what it is.
-    pub(in crate::fuse) fn found_by(&self, tid: u32, id: NodeId) -> Option<(Arc<File>, RecordKind)> {
-        let mut returns = self.sent_back.lock();
-        let found =
-            returns.expected(tid)?.found.as_ref().filter(|f| f.node == id && !f.sight.is_removed())?;
-        (found.is_staged || store::is_sound(&found.file)).then(|| (Arc::clone(&found.file), found.kind))
-    }
-
-    /// The value that a caller was sent back to write, once it opens its inode.
-    pub(super) fn take_own(&self, who: Caller, id: NodeId) -> Option<OpenedFile> {
-        let mut returns = self.sent_back.lock();
-        let own = returns.expected(who.tid)?.own.take_if(|own| own.writing.node == id)?;
-        self.store.release(id, 1);
-        Some(own.opened)
-    }
-
-    /// What a thread sees under a name that may have been sent back to look there.
-    pub(in crate::fuse) fn see_again(
-        self: &Arc<Self>,
-        who: Caller,
-        dir: NodeId,
-        name: &[u8],
-    ) -> Result<LookupResult> {
-        if !self.notes_look(who) {
-            return self.see(who, dir, name);
+    /// What the caller's second lookup has found, if that is `id`.
+    pub(super) fn held(&self, who: Caller, id: NodeId) -> Option<Held> {
+        if who.arrival == Arrival::First {
+            return None;
         }
-        if let Some(own) = self.own_at(who, dir, name) {
-            self.store.retain(own.node)?;
-            let (attr, _) = self.attr_of(own.node, who.tid)?;
-            return Ok(LookupResult::Node(attr, FORGET));
+        self.with_retry(who, |retry| retry.held.clone())?.filter(|held| held.node == id)
+    }
+
+    /// The held value, unless a removal has taken it or its record is invalid.
+    pub(in crate::fuse) fn found(&self, who: Caller, id: NodeId) -> Option<Held> {
+        let is_sound = |held: &Held| held.staged.is_some() || store::is_sound(&held.file);
+        self.held(who, id).filter(|held| !held.is_removed() && is_sound(held))
+    }
+
+    /// The open that was reserved for the caller, if `id` is its inode.
+    pub(super) fn take_reserved(&self, who: Caller, id: NodeId) -> Option<OpenedFile> {
+        let reserved = self.with_retry(who, |retry| retry.reserved.take_if(|r| r.writing.node == id))??;
+        self.store.release(id, 1);
+        Some(reserved.claim())
+    }
+
+    /// LOOKUP's answer, for a thread that may be retrying.
+    pub(in crate::fuse) fn see_again(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<LookupResult> {
+        let place = || -> EntryName { (dir, name.into()) };
+        let noted = self.with_retry(who, |retry| {
+            retry.held = None;
+            (retry.ticket.look_up(&place()) || who.tid == 0).then_some(retry.ticket.call)
+        });
+        let Some(Some(call)) = noted else {
+            noted.inspect(|_| self.drop_ticket(who));
+            return self.see(who, dir, name);
+        };
+        if let Some(reserved) = self.reserved_at(who, &place()) {
+            let seen = self.see_own(who, &reserved)?;
+            self.with_retry(who, |retry| retry.ticket.end_walk(place(), Some(reserved.node)));
+            return Ok(seen);
         }
         for _ in tries() {
-            let seen = self.see(who, dir, name)?;
-            self.note_path_end(who, &seen);
-            if let (LookupResult::Absent(_), Some(back)) = (&seen, self.sent_back.lock().expected(who.tid)) {
-                back.missed = Some((dir, name.into()));
-            }
-            if self.keeps_found(who, &seen) {
+            let own = self.own_inode_at(who, call, dir, name).and_then(|own| self.see_own(who, &own).ok());
+            let seen = own.map_or_else(|| self.see(who, dir, name), Ok)?;
+            if self.hold_found(who, place(), &seen) {
                 return Ok(seen);
             }
         }
         self.see(who, dir, name)
     }
 
-    /// A caller looks a name up; whether it was sent back to do so.
-    fn notes_look(&self, who: Caller) -> bool {
-        let mut returns = self.sent_back.lock();
-        let Some(back) = returns.expected(who.tid) else { return false };
-        (back.has_looked, back.found, back.missed) = (true, None, None);
+    fn see_own(&self, who: Caller, own: &PendingWrite) -> Result<LookupResult> {
+        let node = self.node_ref(own.node)?;
+        let (attr, _) = self.attr_of(own.node, who)?;
+        node.keep();
+        Ok(LookupResult::Node(attr, FORGET))
+    }
+
+    /// The caller's reservation under a name, even if it was discarded since: the caller then opens a key that has been replaced.
+    fn reserved_at(&self, who: Caller, place: &EntryName) -> Option<Arc<PendingWrite>> {
+        let own = self.with_retry(who, |retry| retry.reserved.as_ref().map(|r| Arc::clone(&r.writing)))??;
+        // The kernel would refuse the inode without telling the daemon, and the caller's next lookup would find it.
+        let access = if own.state(|write| write.is_read_write) { libc::O_RDWR } else { libc::O_WRONLY };
+        (own.place() == *place && self.may_use(who, (own.node, &own.file), wants(access)).is_ok())
+            .then_some(own)
+    }
+
+    /// The overwrite with its own inode that a retried open continues.
+    fn own_inode_at(&self, who: Caller, call: Call, dir: NodeId, name: &[u8]) -> Option<Arc<PendingWrite>> {
+        let Call::Open(flags) = call else { return None };
+        let own = self.joinable_overwrite(who, flags.0, self.opens.writes_at(dir, name))?;
+        own.state(|write| matches!(write.inode, InodeUse::Own { .. })).then_some(own)
+    }
+
+    /// Records the result of a second lookup and holds its value. `false` if that was replaced at this moment.
+    fn hold_found(&self, who: Caller, place: EntryName, seen: &LookupResult) -> bool {
+        let (node, kind) = match seen {
+            LookupResult::Node(attr, _) => match (self.inode(attr.ino), attr.kind) {
+                (Inode::Node(node), FileType::RegularFile) => (Some(node), RecordKind::File),
+                (Inode::Node(node), FileType::Symlink) => (Some(node), RecordKind::Symlink),
+                _ => return true,
+            },
+            LookupResult::Absent(_) => (None, RecordKind::File),
+        };
+        let mut held = None;
+        // An attached value is replaced by a copy. An unverified one may prove to be wrong.
+        if let Some(node) = node.filter(|id| !self.store.is_attached(*id) && !self.store.verifies_first(*id))
+        {
+            held = self.open_found(who, node, kind);
+            if held.is_none() {
+                self.store.release(node, 1);
+                return false;
+            }
+        }
+        let unneeded = self.with_retry(who, |retry| {
+            retry.held = held;
+            (kind == RecordKind::File).then(|| {
+                retry.ticket.end_walk(place, node);
+                // The path ends elsewhere than at the reservation. The kernel may refuse that file, and send no OPEN.
+                retry.reserved.take()
+            })?
+        });
+        self.cancel(unneeded.flatten());
         true
     }
 
-    fn own_at(&self, who: Caller, dir: NodeId, name: &[u8]) -> Option<Arc<PendingWrite>> {
-        let own = Arc::clone(&self.sent_back.lock().expected(who.tid)?.own.as_ref()?.writing);
-        // Also where it was given up since: then its caller has opened the key that somebody has replaced.
-        let is_there = {
-            let (parent, at) = &*own.place.lock();
-            *parent == dir && **at == *name
-        };
-        // The kernel would refuse it without a word to the daemon, and the caller's next calls would find it.
-        let access = if own.read_write { libc::O_RDWR } else { libc::O_WRONLY };
-        (is_there && self.may_use(who, (own.node, &own.file), wants(access)).is_ok()).then_some(own)
-    }
-
-    /// A path that ends elsewhere than at the caller's own value leads there no more: the key was renamed. The kernel may refuse what the
-    /// caller has found instead, and then no open comes to say that the value is not needed.
-    fn note_path_end(&self, who: Caller, seen: &LookupResult) {
-        if !matches!(seen, LookupResult::Node(attr, _) if attr.kind != FileType::RegularFile) {
-            let own = self.sent_back.lock().expected(who.tid).and_then(|back| back.own.take());
-            self.give_up_own(own);
-        }
-    }
-
-    /// Keeps the value that a look-up leads to for its caller; `false` where it was replaced this very moment.
-    fn keeps_found(&self, who: Caller, seen: &LookupResult) -> bool {
-        let LookupResult::Node(attr, _) = seen else { return true };
-        let Inode::Node(node) = self.inode(attr.ino) else { return true };
-        // What is attached is replaced by a copy.
-        if self.store.is_directory(node) || self.store.is_attached(node) {
-            return true;
-        }
-        // It may be published or unlinked before the open comes.
+    fn open_found(&self, who: Caller, node: NodeId, kind: RecordKind) -> Option<Held> {
         if let Some(open) = self.opens.node(node).filter(|_| self.store.is_pending(node)) {
-            let is_readable = open.writing.as_ref().is_some_and(|writing| writing.is_read_by(who.tid));
-            let (sight, file) =
-                (Sight { home: Arc::clone(open.home()), is_readable }, Arc::clone(&open.file));
-            self.keep_found(who, OpenRecord { node, kind: RecordKind::File, sight, file, is_staged: true });
-            return true;
+            let seen =
+                open.writing.as_ref().map_or(Visibility::Hidden, |writing| self.visibility(who, writing));
+            let (file, home) = (Arc::clone(&open.file), Arc::clone(open.home()));
+            return Some(Held { node, kind, file, home, staged: Some(seen) });
         }
-        // Its content may prove to be wrong, and is served to nobody then.
-        if self.store.verifies_first(node) {
-            return true;
-        }
-        let opened = self.store.home_of(node).and_then(|home| Ok((home, self.store.attribute_file(node)?)));
-        let Ok((home, Some(file))) = opened else {
-            self.store.release(node, 1);
-            return false;
-        };
-        let kind = if attr.kind == FileType::Symlink { RecordKind::Symlink } else { RecordKind::File };
-        let sight = Sight { home, is_readable: true };
-        self.keep_found(who, OpenRecord { node, kind, sight, file: Arc::new(file), is_staged: false });
-        true
+        let home = self.store.home_of(node).ok()?;
+        Some(Held { node, kind, file: Arc::new(self.store.attribute_file(node).ok()??), home, staged: None })
     }
 
-    fn keep_found(&self, who: Caller, found: OpenRecord) {
-        if let Some(back) = self.sent_back.lock().expected(who.tid) {
-            back.found = Some(found);
-        }
-    }
-
-    /// Nobody comes back to a mount that ends.
-    pub(in crate::fuse) fn end_returns(&self) {
+    /// Drops all tickets, when the mount ends.
+    pub(in crate::fuse) fn end_retries(&self) {
         let threads = std::mem::take(&mut self.sent_back.lock().threads);
-        threads.into_values().for_each(|back| self.end_return(Some(back)));
+        threads.into_values().for_each(|retry| self.cancel(retry.reserved));
     }
 
     fn expire_later(self: &Arc<Self>) {
         let fs = Arc::downgrade(self);
         let attempt = Box::new(move |last| {
             if let Some(fs) = fs.upgrade().filter(|_| last) {
-                fs.expire_returns();
+                fs.expire_tickets();
             }
             last
         });
-        self.workers.fences().park(self.workers.fences().changes(), Instant::now() + RETURN_WAIT, attempt);
+        self.workers.fences().park(self.workers.fences().changes(), Instant::now() + TICKET_LIFE, attempt);
     }
 
-    /// Whoever has not come back by now was killed, or needed nothing more.
-    fn expire_returns(self: &Arc<Self>) {
-        let mut returns = self.sent_back.lock();
+    fn expire_tickets(self: &Arc<Self>) {
+        let mut retries = self.sent_back.lock();
         let now = Instant::now();
-        let overdue: Vec<_> = returns.threads.extract_if(|_, back| back.until <= now).collect();
-        returns.is_watched = !returns.threads.is_empty();
-        let is_watched = returns.is_watched;
-        drop(returns);
-        if is_watched {
+        let expired: Vec<_> = retries.threads.extract_if(|_, retry| retry.until <= now).collect();
+        retries.is_timer_set = !retries.threads.is_empty();
+        let is_timer_set = retries.is_timer_set;
+        drop(retries);
+        if is_timer_set {
             self.expire_later();
         }
-        for (_, back) in overdue {
-            self.end_return(Some(back));
-        }
+        expired.into_iter().for_each(|(_, retry)| self.cancel(retry.reserved));
     }
 }
 
@@ -336,6 +296,7 @@ pub(in crate::fuse) mod tests {
     use crate::error::Kind;
     use crate::fuse::inodes::Inodes;
     use crate::fuse::open_files::open::OpenReply;
+    use crate::fuse::writes::Flags;
     use crate::key::Tenant;
     use crate::os::RenameHow;
     use crate::store::Owner;
@@ -343,7 +304,7 @@ pub(in crate::fuse) mod tests {
 
     const OWNER: Owner = Owner { mode: 0o644, uid: 0, gid: 0 };
     /// No thread of the system has this number, so nothing is found out about it.
-    const READER: Caller = Caller { uid: 0, gid: 0, tid: u32::MAX - 1 };
+    const READER: Caller = Caller::new(0, 0, u32::MAX - 1);
 
     /// A filesystem that no kernel knows of, with nothing going on by itself.
     pub(in crate::fuse) fn quiet() -> (TempDir, Arc<Fs>) {
@@ -367,6 +328,17 @@ pub(in crate::fuse) mod tests {
         }
     }
 
+    /// One OPEN.
+    pub(in crate::fuse::open_files) fn open_inode(
+        fs: &Arc<Fs>,
+        who: Caller,
+        id: NodeId,
+        flags: i32,
+    ) -> Result<OpenedFile> {
+        let who = fs.arrive(who, Call::Open(Flags(flags)), id);
+        fs.conclude_open(who, id, fs.open_looked_up(who, id, flags, &OpenReply::Nobody))
+    }
+
     /// What open(2) comes to; `looked` is told of each look-up before its inode is opened.
     fn open(fs: &Arc<Fs>, flags: i32, looked: fn(&Fs)) -> Result<OpenedFile> {
         for _ in 0..2 {
@@ -375,8 +347,7 @@ pub(in crate::fuse) mod tests {
             };
             looked(fs);
             let Inode::Node(id) = fs.inode(attr.ino) else { panic!("a value is no virtual file") };
-            let done = fs.open_looked_up(READER, id, flags, &OpenReply::Nobody);
-            fs.note_open(READER, &done);
+            let done = open_inode(fs, READER, id, flags);
             fs.store.release(id, 1);
             if !done.as_ref().is_err_and(|e| e.kind() == Kind::Stale) {
                 return done;
@@ -391,7 +362,7 @@ pub(in crate::fuse) mod tests {
             fs.store.end_edit(id, &handle.file).unwrap();
         }
         if let Some(writing) = &handle.writing {
-            fs.give_up(writing);
+            fs.discard(writing);
         }
         fs.leave(&opened.open);
     }
@@ -436,7 +407,8 @@ pub(in crate::fuse) mod tests {
             fs.store.truncate(id, 2).unwrap();
             fs.store.retain(id).unwrap();
             let theirs = Arc::clone(&fs);
-            let asker = thread::spawn(move || theirs.attr_of(id, READER.tid - 1).unwrap().0.size);
+            let asker =
+                thread::spawn(move || theirs.attr_of(id, Caller::new(0, 0, READER.tid - 1)).unwrap().0.size);
             let opened = open(&fs, libc::O_RDONLY, |_| ()).unwrap();
             replace(&fs, 1, false);
             assert_eq!(asker.join().unwrap(), 2);
@@ -451,7 +423,7 @@ pub(in crate::fuse) mod tests {
         let (_dir, fs) = quiet();
         let forgets = |fs: &Fs| {
             let mut returns = fs.sent_back.lock();
-            returns.threads.values_mut().for_each(|back| back.found = None);
+            returns.threads.values_mut().for_each(|back| back.held = None);
         };
         let found = find(200, move || open_beside_replacements(&fs, forgets));
         assert!(found.contains("sent away twice"), "{found}");

@@ -11,6 +11,7 @@ use crate::fuse::kernel_cache::Stale;
 use crate::fuse::namespace::access::wants;
 use crate::fuse::reply::stale_entry;
 use crate::fuse::threads::pool::Job;
+use crate::fuse::writes::ticket::Arrival;
 use crate::store::NodeId;
 use crate::store::legacy::OpenValue;
 
@@ -29,7 +30,7 @@ pub(in crate::fuse) fn tries() -> impl Iterator<Item = u32> {
     })
 }
 
-/// The same where there is no path to look up, or nothing at its end.
+/// ENOENT, for a request that a second lookup cannot help.
 fn absent() -> Error {
     Error::new(Kind::NotFound, "no such key any more")
 }
@@ -38,12 +39,6 @@ fn absent() -> Error {
 const FORGET_WAIT: Duration = Duration::from_secs(1);
 
 impl Fs {
-    /// An open was overtaken by a replacement: the kernel is to look its path up once more, which leads to the new value's
-    /// inode. Who comes back without having looked opens a descriptor again, and goes on.
-    pub(super) fn look_up_again(self: &Arc<Self>, who: Caller) -> Result<()> {
-        if self.has_no_path(who) { Ok(()) } else { Err(self.send_back(who)) }
-    }
-
     /// Whether a request failed since its inode, no directory, has lost its key.
     pub(super) fn has_lost_key(&self, id: NodeId, e: &Error) -> bool {
         let is_lost = || !self.store.is_named(id) || self.store.has_expired(id);
@@ -56,12 +51,12 @@ impl Fs {
         if !self.has_lost_key(id, &e) {
             return e;
         }
-        match self.has_no_path(who) {
+        match who.arrival == Arrival::ByDescriptor {
             // Who has it open asks about the inode, and not the key.
             true if self.opens.node(id).is_some() => e,
             true => absent(),
-            false if self.sight_of(who, id).is_some_and(|sight| sight.is_removed()) => absent(),
-            false => self.send_back(who),
+            false if self.held(who, id).is_some_and(|held| held.is_removed()) => absent(),
+            false => self.request_retry(who, id),
         }
     }
 
@@ -75,6 +70,8 @@ impl Fs {
         let mut at = self.key_of(who, id);
         let mut done = change(at);
         for _ in tries() {
+            // An overwrite that has read the attributes before this change is linked by the time this returns.
+            self.store.wait_for_publication(at);
             let next = self.key_of(who, id);
             // Overwritten meanwhile: what was changed may be the old value alone.
             let is_overtaken = match &done {

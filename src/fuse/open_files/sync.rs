@@ -10,6 +10,7 @@ use crate::error::Result;
 use crate::fuse::Fs;
 use crate::fuse::change::{Change, FirstTry};
 use crate::fuse::kernel_cache::Stale;
+use crate::fuse::writes::state::Event;
 
 /// How long an FSYNC that has published waits for the kernel to forget the entry. The close waits for the rest.
 const FORGET_WAIT: Duration = Duration::from_millis(50);
@@ -37,9 +38,9 @@ impl Fs {
             return self.store.sync_value(handle.open.node, &handle.file, data_only).map(|()| None);
         };
         // A read-only descriptor, as `sync /dev/fd/3` opens it, publishes nothing.
-        let publishes = handle.writing.is_some() && writing.is_published_by_sync();
+        let publishes = handle.writing.is_some() && writing.is_staged() && writing.staged.lock().is_new();
         if !publishes {
-            writing.note_synced();
+            writing.step(Event::Synced);
         }
         // The lock waits for a publication under way, and keeps the next one from missing a failure of this sync.
         let mut staged = writing.staged.lock();

@@ -13,13 +13,15 @@ use std::time::{Duration, Instant};
 use fuser::BackingId;
 use hashbrown::HashMap;
 
-use super::clients::Clients;
+use super::clients::{Client, Clients};
 use super::pending_write::PendingWrite;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
-use crate::fuse::caller::Caller;
+use crate::fuse::caller::{Caller, Processes};
 use crate::fuse::inodes::incarnation::{Incarnation, of_an_earlier_daemon};
+use crate::fuse::writes::state::{Event, InodeUse, LastClose, Write};
+use crate::fuse::writes::{EntryName, Flags};
 use crate::key::Tenant;
 use crate::os::process::descriptor_limit;
 use crate::os::{self, process};
@@ -87,8 +89,8 @@ impl OpenInode {
     }
 
     /// The value that created this inode, while it is neither published nor given up.
-    pub(in crate::fuse) fn unsettled(&self) -> Option<&Arc<PendingWrite>> {
-        self.writing.as_ref().filter(|w| w.is_unsettled())
+    pub(in crate::fuse) fn staged_write(&self) -> Option<&Arc<PendingWrite>> {
+        self.writing.as_ref().filter(|w| w.is_staged())
     }
 
     pub(super) fn add_replacement(&self, writing: &Arc<PendingWrite>) {
@@ -97,7 +99,7 @@ impl OpenInode {
         replacements.push(Arc::downgrade(writing));
     }
 
-    pub(super) fn replacements(&self) -> Vec<Arc<PendingWrite>> {
+    pub(in crate::fuse) fn replacements(&self) -> Vec<Arc<PendingWrite>> {
         self.replacements.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
@@ -119,10 +121,7 @@ impl OpenInode {
     /// Whether its attributes may change without a request.
     pub(in crate::fuse) fn is_written(&self) -> bool {
         self.edits.load(Ordering::Relaxed) > 0
-            || self
-                .writing
-                .as_ref()
-                .is_some_and(|w| w.handles.load(Ordering::Relaxed) > 0 || !w.ended.load(Ordering::Acquire))
+            || self.writing.as_ref().is_some_and(|w| w.state(|write| write.last_close != LastClose::Done))
     }
 }
 
@@ -134,16 +133,14 @@ pub(in crate::fuse) struct Handle {
     pub(in crate::fuse) file: Arc<File>,
     /// The value that it writes.
     pub(in crate::fuse) writing: Option<Arc<PendingWrite>>,
-    /// It replaces the value of the inode that it was opened on.
-    pub(super) replaces: bool,
     /// The node that it edits in place: its inode's own, or the one that replaced it.
     pub(super) edits: Option<NodeId>,
 }
 
 impl Handle {
-    /// One that reads a file.
-    pub(super) fn new(open: &Arc<OpenInode>, file: Arc<File>) -> Handle {
-        Handle { open: Arc::clone(open), file, writing: None, replaces: false, edits: None }
+    /// Whether it writes a new value through the inode of the old one.
+    pub(in crate::fuse) fn replaces(&self) -> bool {
+        self.writing.as_ref().is_some_and(|writing| writing.node != self.open.node)
     }
 
     pub(super) fn only_reads(&self) -> bool {
@@ -167,7 +164,7 @@ impl Handle {
 
     /// The node whose published value it may change in place.
     pub(super) fn edited(&self) -> Option<NodeId> {
-        let is_published = |w: &PendingWrite| !w.is_unsettled() && w.integrity.is_published();
+        let is_published = |w: &PendingWrite| !w.is_staged() && w.integrity.is_published();
         self.edits.or_else(|| self.writing.as_ref().filter(|w| is_published(w)).map(|w| w.node))
     }
 
@@ -182,19 +179,15 @@ impl Handle {
     }
 }
 
-pub(super) type EntryName = (NodeId, Box<[u8]>);
-
 type WritesByName = HashMap<Box<[u8]>, Vec<Arc<PendingWrite>>>;
 
 #[derive(Default)]
 struct Tables {
     nodes: HashMap<NodeId, Arc<OpenInode>>,
-    creating: HashMap<EntryName, Vec<Arc<OpenInode>>>,
-    replacing: HashMap<NodeId, Vec<Arc<PendingWrite>>>,
-    /// What each of those replaces, by the node that it becomes.
-    replaces: HashMap<NodeId, Vec<NodeId>>,
-    /// Values on their way, by the directory that they will be in.
-    unsettled: HashMap<NodeId, WritesByName>,
+    /// Staged writes, by the directory and the name that they will have.
+    by_name: HashMap<NodeId, WritesByName>,
+    /// Staged overwrites, by the overwritten node and by their own inode.
+    by_inode: HashMap<NodeId, Vec<Arc<PendingWrite>>>,
     handles: HashMap<u64, Arc<Handle>>,
     next_handle: u64,
 }
@@ -216,41 +209,31 @@ impl Tables {
         })
     }
 
-    fn unsettled_in(&self, dir: NodeId) -> impl Iterator<Item = &Arc<PendingWrite>> {
-        self.unsettled.get(&dir).into_iter().flat_map(HashMap::values).flatten()
+    fn staged_in(&self, dir: NodeId) -> impl Iterator<Item = &Arc<PendingWrite>> {
+        self.by_name.get(&dir).into_iter().flat_map(HashMap::values).flatten()
     }
 
-    fn expect(&mut self, writing: &Arc<PendingWrite>) {
-        let (dir, name) = writing.place.lock().clone();
-        let at_name = self.unsettled.entry(dir).or_default().entry(name).or_default();
+    fn add_named(&mut self, writing: &Arc<PendingWrite>) {
+        let (dir, name) = writing.place();
+        let at_name = self.by_name.entry(dir).or_default().entry(name).or_default();
         if !at_name.iter().any(|other| other.node == writing.node) {
             at_name.push(Arc::clone(writing));
         }
     }
 
-    /// Whether it was on its way.
-    fn expect_no_more(&mut self, writing: &PendingWrite) -> bool {
-        let (dir, name) = writing.place.lock().clone();
-        let Some(in_dir) = self.unsettled.get_mut(&dir) else { return false };
+    /// Whether it was in the table.
+    fn remove_named(&mut self, writing: &PendingWrite) -> bool {
+        let (dir, name) = writing.place();
+        let Some(in_dir) = self.by_name.get_mut(&dir) else { return false };
         let Some(at_name) = in_dir.get_mut(&name) else { return false };
         let was_there = at_name.extract_if(.., |other| other.node == writing.node).count() > 0;
         if at_name.is_empty() {
             in_dir.remove(&name);
         }
         if in_dir.is_empty() {
-            self.unsettled.remove(&dir);
+            self.by_name.remove(&dir);
         }
         was_there
-    }
-
-    /// Takes an inode whose value is being created away from a name.
-    fn take_creating(&mut self, place: &EntryName, node: NodeId) -> Option<Arc<OpenInode>> {
-        let opens = self.creating.get_mut(place)?;
-        let taken = opens.iter().position(|open| open.node == node).map(|at| opens.remove(at));
-        if opens.is_empty() {
-            self.creating.remove(place);
-        }
-        taken
     }
 
     fn check(&self) {
@@ -261,6 +244,15 @@ impl Tables {
     }
 }
 
+/// The keys of a write in `Tables::by_inode`.
+fn inodes_of(writing: &PendingWrite) -> Vec<NodeId> {
+    match writing.state(|write| write.inode) {
+        InodeUse::Created { .. } => Vec::new(),
+        InodeUse::Own { old } => vec![writing.node, old],
+        InodeUse::Shared { old } => vec![old],
+    }
+}
+
 /// The tables of everything open.
 #[derive(Default)]
 pub(in crate::fuse) struct OpenFileTable {
@@ -268,6 +260,7 @@ pub(in crate::fuse) struct OpenFileTable {
     settled: Condvar,
     incarnation: Incarnation,
     clients: Clients,
+    pub(in crate::fuse) processes: Processes,
 }
 
 impl OpenFileTable {
@@ -289,29 +282,33 @@ impl OpenFileTable {
                 rustix::io::Errno::MFILE,
             ));
         }
-        self.clients.may_open(who, free)
+        self.clients.may_open(self.client(who), free)
     }
 
-    /// A value that the thread `tid` begins to write.
+    fn client(&self, who: Caller) -> Client {
+        Client { process: self.processes.recent(who).pid, uid: who.uid }
+    }
+
+    /// Begins the write of a staged value. Nobody finds it before [`OpenFileTable::add_write`].
     pub(super) fn begin_write(
         &self,
+        who: Caller,
         staged: Staged,
-        parent: NodeId,
-        name: &[u8],
-        tid: u32,
+        name: EntryName,
+        inode: InodeUse,
         flags: i32,
     ) -> Arc<PendingWrite> {
-        PendingWrite::new(staged, parent, name, (tid, self.clients.checked_process(tid)), flags)
-    }
-
-    /// The process of a thread, as it was at most a second ago.
-    pub(super) fn process_of(&self, tid: u32) -> u32 {
-        self.clients.process(tid)
+        let opener = self.processes.of(who);
+        let writing = PendingWrite::new(staged, Write::new(name, inode, opener, who.tid, Flags(flags)));
+        if self.processes.is_io_worker(who) {
+            writing.watch_exit(opener);
+        }
+        writing
     }
 
     /// A file was opened for somebody.
     pub(in crate::fuse) fn note_opened(&self, who: Caller, handle: u64) {
-        self.clients.opened(who, handle);
+        self.clients.opened(self.client(who), handle);
     }
 
     /// Why there is no handle of this number.
@@ -389,7 +386,8 @@ impl OpenFileTable {
     /// The handles of an inode that write no value of their own. This looks at every open file.
     pub(super) fn sharers_of(&self, id: NodeId) -> Vec<u64> {
         let tables = self.tables.lock();
-        let readers = tables.handles.iter().filter(|(_, handle)| handle.open.node == id && !handle.replaces);
+        let readers =
+            tables.handles.iter().filter(|(_, handle)| handle.open.node == id && !handle.replaces());
         readers.map(|(number, _)| *number).collect()
     }
 
@@ -405,55 +403,52 @@ impl OpenFileTable {
         Some(handle)
     }
 
-    /// Registers an inode whose value is being created under a name.
-    pub(in crate::fuse) fn add_creating(&self, writing: &Arc<PendingWrite>, open: &Arc<OpenInode>) {
+    /// Makes a write follow its name through renames and unlinks.
+    pub(super) fn add_write(&self, writing: &Arc<PendingWrite>) {
         let mut tables = self.tables.lock();
-        tables.expect(writing);
-        let place = writing.place.lock().clone();
-        tables.creating.entry(place).or_default().push(Arc::clone(open));
+        tables.add_named(writing);
+        for id in inodes_of(writing) {
+            tables.by_inode.entry(id).or_default().push(Arc::clone(writing));
+        }
     }
 
-    /// Inodes being created under a name. What a removal cancelled is not among them: nobody may join it.
-    pub(in crate::fuse) fn creating(&self, parent: NodeId, name: &[u8]) -> Vec<Arc<OpenInode>> {
+    /// The new files under a name, except those that a removal has cancelled.
+    pub(in crate::fuse) fn creating(&self, parent: NodeId, name: &[u8]) -> Vec<Arc<PendingWrite>> {
         let mut creating = self.all_creating(parent, name);
-        creating.retain(|open| !open.is_cancelled());
+        creating.retain(|writing| admitted(&writing.home).is_ok());
         creating
     }
 
-    /// The same, with what a removal cancelled.
-    pub(in crate::fuse) fn all_creating(&self, parent: NodeId, name: &[u8]) -> Vec<Arc<OpenInode>> {
+    /// The new files under a name, cancelled or not.
+    pub(in crate::fuse) fn all_creating(&self, parent: NodeId, name: &[u8]) -> Vec<Arc<PendingWrite>> {
         let tables = self.tables.lock();
-        if tables.creating.is_empty() {
-            return Vec::new();
-        }
-        tables.creating.get(&(parent, name.into())).cloned().unwrap_or_default()
+        let at_name = tables.by_name.get(&parent).and_then(|names| names.get(name));
+        at_name.into_iter().flatten().filter(|writing| writing.is_created()).cloned().collect()
     }
 
-    /// Values that are being created in a directory, but for what a removal cancelled.
+    /// The new files in a directory, except those that a removal has cancelled.
     pub(in crate::fuse) fn created_in(&self, dir: NodeId) -> Vec<Arc<PendingWrite>> {
-        let tables = self.tables.lock();
-        let there = tables.unsettled_in(dir);
-        let created = there.filter(|writing| !tables.replaces.contains_key(&writing.node));
-        created.filter(|writing| admitted(&writing.home).is_ok()).cloned().collect()
+        let mut created = self.writes_in(dir);
+        created.retain(|writing| writing.is_created());
+        created
     }
 
-    /// Whether there are any.
     pub(in crate::fuse) fn is_creating_in(&self, dir: NodeId) -> bool {
-        let tables = self.tables.lock();
-        let there = tables.unsettled_in(dir);
-        let mut created = there.filter(|writing| !tables.replaces.contains_key(&writing.node));
-        created.any(|writing| admitted(&writing.home).is_ok())
+        self.tables
+            .lock()
+            .staged_in(dir)
+            .any(|writing| writing.is_created() && admitted(&writing.home).is_ok())
     }
 
     /// Whether any value is on its way to be a key's.
-    pub(super) fn are_unsettled(&self) -> bool {
-        !self.tables.lock().unsettled.is_empty()
+    pub(super) fn has_staged(&self) -> bool {
+        !self.tables.lock().by_name.is_empty()
     }
 
     /// Values that will be entries of a directory, or replace some.
-    pub(super) fn writings_in(&self, dir: NodeId) -> Vec<Arc<PendingWrite>> {
+    pub(super) fn writes_in(&self, dir: NodeId) -> Vec<Arc<PendingWrite>> {
         let tables = self.tables.lock();
-        let there = tables.unsettled_in(dir);
+        let there = tables.staged_in(dir);
         let mut writings: Vec<_> = there.cloned().collect();
         drop(tables);
         writings.retain(|writing| admitted(&writing.home).is_ok());
@@ -462,50 +457,28 @@ impl OpenFileTable {
 
     /// Values that are being written for one name. All who write it at a time mean one file, as on ext4: what becomes of
     /// that, and of its name, becomes of each.
-    pub(in crate::fuse) fn writings_at(&self, dir: NodeId, name: &[u8]) -> Vec<Arc<PendingWrite>> {
-        let at_name = self.tables.lock().unsettled.get(&dir).and_then(|names| names.get(name)).cloned();
+    pub(in crate::fuse) fn writes_at(&self, dir: NodeId, name: &[u8]) -> Vec<Arc<PendingWrite>> {
+        let at_name = self.tables.lock().by_name.get(&dir).and_then(|names| names.get(name)).cloned();
         let mut writings = at_name.unwrap_or_default();
         writings.retain(|writing| admitted(&writing.home).is_ok());
         writings
     }
 
-    /// Registers a value that will replace that of these nodes.
-    pub(super) fn add_replacing(&self, ids: &[NodeId], writing: &Arc<PendingWrite>) {
-        let mut tables = self.tables.lock();
-        tables.expect(writing);
-        for &id in ids {
-            tables.replacing.entry(id).or_default().push(Arc::clone(writing));
-        }
-        tables.replaces.entry(writing.node).or_default().extend(ids);
-    }
-
-    /// Values that will replace a node's.
+    /// The staged overwrites of a node, or the one that it is the inode of.
     pub(in crate::fuse) fn replacing(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
-        let tables = self.tables.lock();
-        if tables.replacing.is_empty() {
-            return Vec::new();
-        }
-        tables.replacing.get(&id).cloned().unwrap_or_default()
+        self.tables.lock().by_inode.get(&id).cloned().unwrap_or_default()
     }
 
-    /// Whether a value was begun to replace one that was there.
-    pub(super) fn is_replacement(&self, writing: &Arc<PendingWrite>) -> bool {
-        self.tables.lock().replaces.contains_key(&writing.node)
-    }
-
-    /// A value is published or given up: it is no longer on its way, and whoever waits for that goes on.
-    pub(super) fn settle(&self, writing: &Arc<PendingWrite>) {
-        writing.unsettled.store(false, Ordering::Release);
+    /// Takes a write out of the table once the store has published or dropped it, and wakes those that wait for that.
+    pub(super) fn remove_write(&self, writing: &Arc<PendingWrite>) {
+        writing.step(if writing.integrity.is_published() { Event::Committed } else { Event::Dropped });
         let mut tables = self.tables.lock();
-        if tables.expect_no_more(writing) {
-            let place = writing.place.lock().clone();
-            tables.take_creating(&place, writing.node);
-            for id in tables.replaces.remove(&writing.node).unwrap_or_default() {
-                if let Some(writings) = tables.replacing.get_mut(&id) {
-                    writings.retain(|w| !Arc::ptr_eq(w, writing));
-                    if writings.is_empty() {
-                        tables.replacing.remove(&id);
-                    }
+        if tables.remove_named(writing) {
+            for id in inodes_of(writing) {
+                let Some(writes) = tables.by_inode.get_mut(&id) else { continue };
+                writes.retain(|other| !Arc::ptr_eq(other, writing));
+                if writes.is_empty() {
+                    tables.by_inode.remove(&id);
                 }
             }
         }
@@ -513,17 +486,13 @@ impl OpenFileTable {
         self.settled.notify_all();
     }
 
-    /// A value will be published under another name.
-    pub(in crate::fuse) fn move_writing(&self, writing: &Arc<PendingWrite>, to: EntryName) {
+    /// Changes the name that a write will be published under.
+    pub(in crate::fuse) fn move_write(&self, writing: &Arc<PendingWrite>, to: EntryName) {
         let mut tables = self.tables.lock();
-        let is_expected = tables.expect_no_more(writing);
-        let from = std::mem::replace(&mut *writing.place.lock(), to.clone());
-        // One that was settled meanwhile is on its way no more.
-        if is_expected {
-            tables.expect(writing);
-            if let Some(open) = tables.take_creating(&from, writing.node) {
-                tables.creating.entry(to).or_default().push(open);
-            }
+        let is_staged = tables.remove_named(writing);
+        writing.step(Event::Renamed(to));
+        if is_staged {
+            tables.add_named(writing);
         }
     }
 
@@ -531,7 +500,7 @@ impl OpenFileTable {
     pub(super) fn wait_for(&self, writings: &[Arc<PendingWrite>], wait: Duration) -> bool {
         let deadline = Instant::now() + wait;
         let mut tables = self.tables.lock();
-        while writings.iter().any(|w| w.is_unsettled()) {
+        while writings.iter().any(|w| w.is_staged()) {
             if self.settled.wait_until(&mut tables, deadline).timed_out() {
                 return false;
             }
@@ -555,11 +524,13 @@ impl OpenFileTable {
     pub(in crate::fuse) fn needing_the_daemon(&self) -> Vec<String> {
         let handles: Vec<_> = self.tables.lock().handles.values().cloned().collect();
         let written = |writing: &PendingWrite| {
-            let name = String::from_utf8_lossy(&writing.place.lock().1).into_owned();
-            let openers = writing.openers.lock();
+            let name = String::from_utf8_lossy(&writing.place().1).into_owned();
+            let openers = writing.state(|write| write.openers.clone());
             let by: Vec<String> = openers
                 .iter()
-                .map(|pid| format!("{pid} ({})", process::program(*pid).unwrap_or_default()))
+                .map(|opener| {
+                    format!("{} ({})", opener.pid, process::program(opener.pid).unwrap_or_default())
+                })
                 .collect();
             format!("{name} of tenant {}, which process {} writes", writing.home.tenant, by.join(", "))
         };

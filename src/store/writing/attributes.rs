@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::sync::Arc;
 
+use super::inherit::attributes_of;
 use super::publish::Owner;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::{self, Record};
@@ -14,6 +15,9 @@ use crate::store::index::home::TenantEpoch;
 use crate::store::index::{DirAttr, NodeId, NodeState};
 use crate::store::namespace::top_mode::{set_top_mode, top_attr};
 use crate::store::record_file::{RecordLookup, RecordPath, absent};
+
+pub(crate) use super::inherit::PIN;
+pub use super::inherit::copy_attributes;
 
 /// Changes of attributes; `None` leaves one as it is.
 #[derive(Debug, Clone, Copy)]
@@ -204,23 +208,15 @@ impl Store {
         }
     }
 
+    /// Waits for a publication that is replacing a node at this moment.
+    pub(crate) fn wait_for_publication(&self, id: NodeId) {
+        drop(self.lock_place(id));
+    }
+
     /// Whether a linked node is pinned.
     pub fn is_pinned(&self, id: NodeId) -> bool {
         self.index.lock().get(id).is_ok_and(|n| n.pinned && n.state == NodeState::Linked)
     }
-}
-
-/// The attributes of a record, ACLs among them; none if it has only its own metadata.
-fn attributes_of(file: &File) -> Result<Vec<(String, Vec<u8>)>> {
-    let mut names = os::xattr_list(file)?;
-    names.retain(|name| name.starts_with("user."));
-    let mut attributes = Vec::new();
-    if names.iter().any(|name| name != record::XATTR) {
-        for name in names {
-            attributes.extend(os::xattr_get(file, &name, 64 * 1024)?.map(|value| (name, value)));
-        }
-    }
-    Ok(attributes)
 }
 
 /// Whether programs have set the same attributes on two records.
@@ -229,23 +225,6 @@ pub fn have_same_attributes(one: &File, other: &File) -> Result<bool> {
         Ok(attributes_of(file)?.into_iter().filter(|(name, _)| name != record::XATTR).collect())
     };
     Ok(set_on(one)? == set_on(other)?)
-}
-
-/// Copies a record's attributes to what is to take its place. In the order in which they are, they have room there as they had here, with the
-/// record's own metadata, which holds the room for what is written over it.
-///
-/// Others may change them meanwhile, and then tell the new value: it ends with the last that they have set. The change time cannot
-/// show that, since reading them moves it where a daemon without root must widen the mode.
-pub fn copy_attributes(from: &File, to: &File) -> Result<()> {
-    let mut copied = Vec::new();
-    loop {
-        let attributes = attributes_of(from)?;
-        if attributes == copied {
-            return Ok(());
-        }
-        attributes.iter().try_for_each(|(name, value)| os::xattr_set(to, name, value, os::XattrMode::Set))?;
-        copied = attributes;
-    }
 }
 
 /// Applies attribute changes to an open file or directory. Owner first: changing it drops set-id bits.

@@ -3,6 +3,7 @@
 pub mod attributes;
 pub mod checksum;
 pub mod edit;
+mod inherit;
 pub(super) mod orphaned_writers;
 pub mod publish;
 mod staged_state;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::checksum::{self, StreamingChecksum, Summed};
+use super::inherit::{self, Inheritance};
 use super::staged_state::StagedState;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
@@ -59,6 +60,7 @@ pub struct Staged {
     /// What stands at its key when it is published is an earlier value of the same file: it keeps owner and mode, less these bits,
     /// which writing took away. `None`: it is a file of its own, and takes the place of another.
     pub overwrites: Option<u32>,
+    inheritance: Inheritance,
     /// All that was written is on the disk before anything that is done now.
     written_out: bool,
     /// Whose run it belongs to, in the eviction order.
@@ -169,6 +171,17 @@ impl Staged {
         self.fate.error()
     }
 
+    /// Copies the attributes of the value that it overwrites, which had `attr` before. Later changes are merged at the publication.
+    pub(crate) fn inherit_from(&mut self, old: &File, attr: &Attr) -> Result<()> {
+        self.inheritance = Inheritance::Copied { ino: attr.ino, ctime: attr.ctime };
+        inherit::copy_attributes(old, &self.file)
+    }
+
+    /// Makes a new key inherit from a value that another writer publishes first.
+    pub(crate) fn inherit_at_publication(&mut self) {
+        self.inheritance = Inheritance::Always;
+    }
+
     /// The part of its state that can be used without access to the value.
     pub(crate) fn state(&self) -> &Arc<StagedState> {
         &self.fate
@@ -275,6 +288,7 @@ impl Store {
             progress: PublishProgress::Staged,
             pinned: false,
             overwrites: None,
+            inheritance: Inheritance::Never,
             written_out: false,
             opener: None,
             store: Arc::clone(self),
@@ -323,7 +337,7 @@ impl Store {
     pub fn publish(&self, staged: &mut Staged, still_open: bool) -> Result<Option<NodeId>> {
         let mut replaced = None;
         while staged.progress == PublishProgress::Staged {
-            // Once more where its directory was renamed meanwhile: the value has another key.
+            // Once more if its directory was renamed meanwhile, or the pin that it inherits has changed.
             replaced = self.publish_once(staged, still_open)?;
         }
         Ok(replaced)
@@ -336,6 +350,7 @@ impl Store {
         let _lease = home.fence.commit(home.epoch)?;
         let _arrival = self.arrive(staged.node)?;
         let (key, old) = self.standing(staged)?;
+        self.inherit_pin(staged, old);
         let _transaction = self.transaction(old);
         let place = RecordPath::new(&home, key, staged.kind);
         if home.relocation.blocks(&place.key, place.kind) {
@@ -382,7 +397,7 @@ impl Store {
         let _key = self.keys.lock(&place);
         // Somebody may have been faster.
         let (key, old) = self.standing(staged)?;
-        if key != place.key || home.relocation.blocks(&key, place.kind) {
+        if key != place.key || home.relocation.blocks(&key, place.kind) || self.inherit_pin(staged, old) {
             return Ok(None);
         }
         self.follow(&home, &place)?;
@@ -390,7 +405,13 @@ impl Store {
             && self.has_record(old)
             && let Some(standing) = shard.stat(place.digest.to_string())?
         {
-            self.keep_owner(&staged.file, &standing, lost_bits)?;
+            inherit::keep_owner(&staged.file, &standing, lost_bits)?;
+            if staged.inheritance.is_outdated(&standing)
+                && let Some(standing) = shard.open_file(place.digest.to_string(), false)?
+            {
+                inherit::merge_attributes(&standing, &staged.file, &staged.fate)?;
+                attr = os::stat(&*staged.file)?;
+            }
         }
         // All that is asked of the disk for the index: once the old value is gone, nothing may fail that the new one needs.
         let now = (attr.blocks, self.life_of(&staged.file, &attr)?);
@@ -429,14 +450,13 @@ impl Store {
         Ok(replaced)
     }
 
-    /// Has a value what the one has whose place it takes, whoever has set that at the last moment.
-    fn keep_owner(&self, file: &File, standing: &Attr, lost_bits: u32) -> Result<()> {
-        let (attr, mode) = (os::stat(file)?, standing.mode & 0o7777 & !lost_bits);
-        let is_another = (attr.uid, attr.gid) != (standing.uid, standing.gid);
-        if is_another {
-            os::chown(file, Some(standing.uid), Some(standing.gid))?;
-        }
-        if is_another || attr.mode & 0o7777 != mode { os::chmod(file, mode) } else { Ok(()) }
+    /// Gives a staged value the pin of the node that it replaces, unless its writer has set one; whether that changed it.
+    fn inherit_pin(&self, staged: &mut Staged, old: Option<NodeId>) -> bool {
+        let inherits = staged.overwrites.is_some()
+            && staged.inheritance != Inheritance::Never
+            && !staged.fate.is_own_attribute(inherit::PIN);
+        let pinned = old.filter(|_| inherits).map_or(staged.pinned, |old| self.is_pinned(old));
+        std::mem::replace(&mut staged.pinned, pinned) != pinned
     }
 
     fn pinned_bytes_of(&self, old: Option<NodeId>) -> u64 {

@@ -1,6 +1,7 @@
 //! What becomes of a value that is being written, in staging or in place: the watch may doom it and take its bytes away, or
 //! a publication claims it. INVARIANT: never both, so no value is emptied on its way into place.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -9,14 +10,14 @@ use crate::error::{Error, Kind, Result};
 use crate::os;
 use crate::store::space::growth::Allocation;
 use crate::store::space::headroom::{AmpleAt, Headroom};
-use crate::sync::{self, AtomicU8};
+use crate::sync::{self, AtomicU8, Mutex};
 
 const DOOMED: u8 = 1;
 const CLAIMED: u8 = 2;
 const EMPTYING: u8 = 4;
 const PUBLISHED: u8 = 8;
 
-/// Whether a value is still whole. It takes no lock, so it can be asked during a sync or a publication.
+/// Whether a value is still whole. It has no lock that is held for long, so it can be used during a sync or a publication.
 #[derive(Debug, Default)]
 pub(crate) struct StagedState {
     marks: AtomicU8,
@@ -32,6 +33,8 @@ pub(crate) struct StagedState {
     preallocated_bytes: AtomicU64,
     /// A descriptor can read the value back.
     is_readable: AtomicBool,
+    /// The extended attributes that its writer has set or removed last.
+    own_attributes: Mutex<BTreeSet<String>>,
 }
 
 impl StagedState {
@@ -107,6 +110,20 @@ impl StagedState {
     /// Records that a descriptor can read the value, which would show zeros after a truncation by the watch.
     pub(crate) fn note_readable(&self) {
         self.is_readable.store(true, Ordering::Release);
+    }
+
+    /// Records whether the last change of an attribute was the writer's own, which the publication does not replace by the key's.
+    pub(crate) fn set_own_attribute(&self, name: &str, is_own: bool) {
+        let mut own = self.own_attributes.lock();
+        if is_own {
+            own.insert(name.to_owned())
+        } else {
+            own.remove(name)
+        };
+    }
+
+    pub(super) fn is_own_attribute(&self, name: &str) -> bool {
+        self.own_attributes.lock().contains(name)
     }
 
     pub(super) fn is_readable(&self) -> bool {

@@ -1,0 +1,276 @@
+//! The tables of docs/semantics.md: who sees a staged file, and what an open gets.
+
+use super::Flags;
+use super::state::{Intent, Phase, Write};
+use super::ticket::Arrival;
+use crate::os::process::Process;
+
+/// Room for a process id, a host name and a time.
+const PID_FILE_BYTES: u64 = 512;
+
+/// What a caller is to a written file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(in crate::fuse) enum Relation {
+    Opener,
+    /// An opener started it with the file's name as an argument.
+    GivenName,
+    /// A child of an opener, or a child's child.
+    Descendant,
+    Stranger,
+    /// It is in a foreign PID namespace.
+    Unknown,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::fuse) enum Visibility {
+    Hidden,
+    /// stat and readdir find it.
+    NameOnly,
+    Readable,
+}
+
+/// "Who can see a new file before it is published".
+pub(in crate::fuse) fn visibility(write: &Write, who: Relation, is_empty: bool) -> Visibility {
+    match who {
+        Relation::Opener | Relation::GivenName => Visibility::Readable,
+        // Unknown callers count as one process, since the writer among them must be able to rename its file.
+        Relation::Unknown if write.openers.contains(&Process::UNKNOWN) => Visibility::Readable,
+        Relation::Descendant if write.is_read_write && is_empty => Visibility::Readable,
+        _ if write.intent == Intent::Exclusive && is_empty => Visibility::NameOnly,
+        _ => Visibility::Hidden,
+    }
+}
+
+/// What an open of a staged file gets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::fuse) enum Verdict {
+    /// The same staged value.
+    Join,
+    /// A separate value on the same inode, which may be a lock file.
+    StageOnInode,
+    /// A separate value on a new inode.
+    StageApart,
+    /// ESTALE, so that the kernel walks the path again.
+    Retry,
+    /// ENOENT.
+    Miss,
+}
+
+/// "Several writers of one key": a CREATE without O_EXCL, while the key is being created.
+pub(in crate::fuse) fn create(flags: Flags, who: Relation, is_empty: bool) -> Verdict {
+    if !flags.truncates() || who == Relation::Opener || flags.is_read_write() && is_empty {
+        Verdict::Join
+    } else if flags.writes() && is_empty {
+        Verdict::StageOnInode
+    } else {
+        Verdict::StageApart
+    }
+}
+
+/// An OPEN of a staged file's inode. It proves no lookup: CREATE fills a negative entry in place while other path walks pass it. A
+/// retry tells such a path from a descriptor.
+pub(in crate::fuse) fn open_staged(
+    write: &Write,
+    flags: Flags,
+    who: Relation,
+    arrival: Arrival,
+    is_empty: bool,
+) -> Verdict {
+    let as_create = match create(flags, who, is_empty) {
+        Verdict::Join => Verdict::Join,
+        // An OPEN cannot answer with another inode.
+        _ => Verdict::StageOnInode,
+    };
+    if who == Relation::Unknown {
+        return if flags.writes() || is_empty { as_create } else { Verdict::Miss };
+    }
+    if visibility(write, who, is_empty) == Visibility::Readable || arrival == Arrival::ByDescriptor {
+        return Verdict::Join;
+    }
+    let saw_name_only = write.intent == Intent::Exclusive && who == Relation::Stranger;
+    match (arrival == Arrival::Found, flags.writes()) {
+        (true, true) => as_create,
+        (false, true) if saw_name_only && is_empty => as_create,
+        (true, false) => Verdict::Miss,
+        (false, false) if saw_name_only => Verdict::Miss,
+        (false, _) => Verdict::Retry,
+    }
+}
+
+/// Whether another open of a key gets the overwrite that the caller's process has staged. O_TRUNC by another thread does not: threads
+/// that each put a whole value must not cut each other's.
+pub(in crate::fuse) fn joins_overwrite(write: &Write, flags: Flags, process: Process, thread: u32) -> bool {
+    let is_own = write.phase == Phase::Staged && write.is_open() && write.is_opener(process);
+    is_own && flags.writes() && (!flags.truncates() || thread == write.thread)
+}
+
+/// The facts of an O_TRUNC open of a published key.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::fuse) struct Overwrite {
+    pub(in crate::fuse) flags: Flags,
+    pub(in crate::fuse) arrival: Arrival,
+    pub(in crate::fuse) via: Via,
+    pub(in crate::fuse) old_bytes: u64,
+    /// Readers of the inode use the page cache.
+    pub(in crate::fuse) is_cached: bool,
+    /// The inode is open for reading, and nobody else overwrites it.
+    pub(in crate::fuse) is_only_read: bool,
+    /// The inode has lost its key to the value that is overwritten.
+    pub(in crate::fuse) is_replaced: bool,
+    /// The caller has a descriptor that writes this inode, and may be opening that again.
+    pub(in crate::fuse) may_reopen: bool,
+}
+
+/// How an overwrite was requested.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::fuse) enum Via {
+    /// CREATE, whose answer can name another inode.
+    Create,
+    Open,
+    /// OPEN from a foreign PID namespace, where a retry cannot be matched to its thread.
+    AnonymousOpen,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::fuse) enum OverwriteVerdict {
+    OwnInode,
+    /// The kernel retries only once, so the new inode is reserved before ESTALE is returned.
+    RetryToOwnInode,
+    Retry,
+    ShareInode,
+    /// The kernel will cut the page cache of the inode, so its readers get time to finish.
+    ShareInodeAfterReaders,
+}
+
+/// "Overwrites". The kernel empties an inode that is opened with O_TRUNC, so a writer gets its own unless the key may be a lock file.
+pub(in crate::fuse) fn overwrite(facts: Overwrite) -> OverwriteVerdict {
+    let Overwrite { flags, arrival, via, old_bytes, is_cached, is_only_read, is_replaced, may_reopen } =
+        facts;
+    let may_be_pid_file =
+        old_bytes <= PID_FILE_BYTES && !(flags.is_read_write() || is_cached || is_only_read || is_replaced);
+    let needs_inode = old_bytes > 0 && !may_be_pid_file;
+    let can_retry = !matches!(arrival, Arrival::ByDescriptor | Arrival::Found);
+    match via {
+        Via::Create if needs_inode => OverwriteVerdict::OwnInode,
+        Via::Open if needs_inode && can_retry => OverwriteVerdict::RetryToOwnInode,
+        _ if may_reopen || is_replaced && can_retry => OverwriteVerdict::Retry,
+        _ if arrival == Arrival::Found && is_cached && old_bytes > 0 => {
+            OverwriteVerdict::ShareInodeAfterReaders
+        }
+        _ => OverwriteVerdict::ShareInode,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use libc::{O_APPEND, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
+
+    use super::Relation::{Descendant, GivenName, Opener, Stranger, Unknown};
+    use super::Visibility::{Hidden, NameOnly, Readable};
+    use super::*;
+    use crate::fuse::writes::state::tests::{OPENER, OTHER, created};
+
+    const FLAGS: [i32; 7] = [
+        O_RDONLY,
+        O_WRONLY,
+        O_RDWR,
+        O_WRONLY | O_TRUNC,
+        O_RDWR | O_TRUNC,
+        O_WRONLY | O_EXCL,
+        O_RDWR | O_EXCL,
+    ];
+    const ARRIVALS: [Arrival; 5] =
+        [Arrival::First, Arrival::ByDescriptor, Arrival::AfterLookup, Arrival::Found, Arrival::AfterMiss];
+
+    #[test]
+    fn who_sees_a_new_file() {
+        for (flags, who, when_empty, with_data) in [
+            (O_WRONLY, Opener, Readable, Readable),
+            (O_RDWR | O_EXCL, GivenName, Readable, Readable),
+            (O_RDWR, Descendant, Readable, Hidden),
+            (O_WRONLY, Descendant, Hidden, Hidden),
+            (O_WRONLY | O_EXCL, Stranger, NameOnly, Hidden),
+            (O_RDWR, Stranger, Hidden, Hidden),
+            (O_RDWR, Unknown, Hidden, Hidden),
+        ] {
+            let seen = [true, false].map(|is_empty| visibility(&created(flags), who, is_empty));
+            assert_eq!(seen, [when_empty, with_data], "{flags:o}, {who:?}");
+        }
+    }
+
+    #[test]
+    fn several_writers_of_one_key() {
+        for (flags, who, when_empty, with_data) in [
+            (O_WRONLY | O_TRUNC, Opener, Verdict::Join, Verdict::Join),
+            (O_WRONLY | O_APPEND, Stranger, Verdict::Join, Verdict::Join),
+            (O_RDWR | O_TRUNC, Stranger, Verdict::Join, Verdict::StageApart),
+            (O_WRONLY | O_TRUNC, Stranger, Verdict::StageOnInode, Verdict::StageApart),
+        ] {
+            let got = [true, false].map(|is_empty| create(Flags(flags), who, is_empty));
+            assert_eq!(got, [when_empty, with_data], "{flags:o}, {who:?}");
+        }
+    }
+
+    #[test]
+    fn in_every_case_an_open_by_path_keeps_staged_data_from_other_processes() {
+        for (first, flags) in FLAGS[1..].iter().flat_map(|first| FLAGS.map(|flags| (*first, Flags(flags)))) {
+            for (who, arrival) in
+                [Descendant, Stranger, Unknown].iter().flat_map(|w| ARRIVALS.map(|a| (*w, a)))
+            {
+                let verdict = open_staged(&created(first), flags, who, arrival, false);
+                let case = format!("{first:o}, {flags:?}, {who:?}, {arrival:?}: {verdict:?}");
+                let has_retried = matches!(arrival, Arrival::ByDescriptor | Arrival::Found);
+                assert!(verdict != Verdict::Retry || !has_retried, "{case}");
+                let appends = flags.writes() && !flags.truncates();
+                assert!(verdict != Verdict::Join || appends || arrival == Arrival::ByDescriptor, "{case}");
+            }
+        }
+    }
+
+    #[test]
+    fn an_overwriter_joins_its_own_value() {
+        for (flags, process, thread, joins) in [
+            (O_WRONLY | O_TRUNC, OPENER, 1, true),
+            (O_RDWR, OPENER, 7, true),
+            (O_WRONLY | O_TRUNC, OPENER, 7, false),
+            (O_RDONLY, OPENER, 1, false),
+            (O_WRONLY, OTHER, 2, false),
+        ] {
+            assert_eq!(
+                joins_overwrite(&created(O_WRONLY), Flags(flags), process, thread),
+                joins,
+                "{flags:o}"
+            );
+        }
+    }
+
+    #[test]
+    fn in_every_case_a_first_open_leaves_the_inode_of_a_value_to_its_readers() {
+        for (bits, old_bytes) in (0..32).flat_map(|bits| [0, 512, 513].map(|bytes| (bits, bytes))) {
+            let [is_cached, is_only_read, is_replaced, may_reopen, maps] =
+                [1, 2, 4, 8, 16].map(|b| bits & b != 0);
+            let flags = Flags(O_TRUNC | if maps { O_RDWR } else { O_WRONLY });
+            let (arrival, via) = (Arrival::First, Via::Open);
+            let facts = Overwrite {
+                flags,
+                arrival,
+                via,
+                old_bytes,
+                is_cached,
+                is_only_read,
+                is_replaced,
+                may_reopen,
+            };
+            let is_pid_file = old_bytes == 512 && !(is_cached || is_only_read || is_replaced || maps);
+            let needs_inode = old_bytes > 0 && !is_pid_file;
+            assert_eq!(overwrite(facts) == OverwriteVerdict::RetryToOwnInode, needs_inode, "{facts:?}");
+            let created = overwrite(Overwrite { via: Via::Create, ..facts });
+            assert_eq!(created == OverwriteVerdict::OwnInode, needs_inode, "{facts:?}");
+            let retried = overwrite(Overwrite { arrival: Arrival::Found, may_reopen: false, ..facts });
+            let waits = retried == OverwriteVerdict::ShareInodeAfterReaders;
+            assert!(
+                waits == (is_cached && old_bytes > 0) && (waits || retried == OverwriteVerdict::ShareInode)
+            );
+        }
+    }
+}

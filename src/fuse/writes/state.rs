@@ -1,0 +1,480 @@
+//! The state of one written file, and [`Write::step`], the only function that changes it. ARCHITECTURE.md has the diagram.
+
+use super::{EntryName, Flags};
+use crate::os::process::{Process, Program};
+use crate::store::NodeId;
+
+/// A file from the open that stages it to its last RELEASE.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(in crate::fuse) struct Write {
+    /// Where it will be published.
+    pub(in crate::fuse) name: EntryName,
+    pub(in crate::fuse) inode: InodeUse,
+    pub(in crate::fuse) intent: Intent,
+    pub(in crate::fuse) is_read_write: bool,
+    /// The thread that began it.
+    pub(in crate::fuse) thread: u32,
+    pub(in crate::fuse) phase: Phase,
+    pub(in crate::fuse) last_close: LastClose,
+    /// A sync left it staged, so its publication must sync.
+    pub(in crate::fuse) is_synced: bool,
+    /// FLUSH requests that published nothing.
+    pub(in crate::fuse) flushes: u32,
+    /// The processes that opened it.
+    pub(in crate::fuse) openers: Vec<Process>,
+    /// Processes that inherited a descriptor and wrote through the daemon.
+    pub(in crate::fuse) heirs: Vec<Process>,
+    /// Programs that an opener started with the file's name as an argument.
+    pub(in crate::fuse) readers: Vec<Process>,
+    /// Processes that listed its directory and were not shown it.
+    pub(in crate::fuse) hidden_from: Vec<Process>,
+    handles: u32,
+    /// The length at the last FLUSH.
+    flushed_bytes: Option<u64>,
+    sharing: Sharing,
+    /// The opener that closed it first, while it was empty: possibly a shell that sets up a redirection.
+    shell: Option<Shell>,
+    /// The kill that no normal close has cancelled yet.
+    kill: Option<Kill>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(in crate::fuse) enum Phase {
+    /// Staged for an open that the kernel has yet to retry.
+    Reserved,
+    Staged,
+    Published,
+    Discarded,
+}
+
+/// The kernel inode that the file is written through.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(in crate::fuse) enum InodeUse {
+    /// A new inode for a new key. The kernel has no entry at the path of a key that is created in `by-key`.
+    Created { by_key: bool },
+    /// A new inode for an overwrite of `old`.
+    Own { old: NodeId },
+    /// The inode of the overwritten value, which keeps its locks.
+    Shared { old: NodeId },
+}
+
+/// What the flags of the first open say about the file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(in crate::fuse) enum Intent {
+    Plain,
+    /// O_EXCL: a temporary file or a lock.
+    Exclusive,
+    /// O_RDWR without O_TRUNC, O_EXCL or O_DIRECT: a database or its journal. Engines put values with O_RDWR|O_DIRECT.
+    Journal,
+}
+
+/// The kernel sends the last RELEASE after close(2) has returned, so any FLUSH may have been the last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(in crate::fuse) enum LastClose {
+    NotInSight,
+    Possible,
+    Running,
+    Done,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Sharing {
+    Alone,
+    /// Another process opened it with O_TRUNC, possibly to lock it.
+    AsLockFile,
+    /// Another process opened it without O_TRUNC.
+    Joined,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct Shell {
+    process: Process,
+    program: Program,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct Kill {
+    content: Content,
+    /// Only processes that are not known to have written were stopped, and by TERM, INT or HUP.
+    is_of_helpers: bool,
+}
+
+/// A sample of the file, which shows the writes that the kernel passes through.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(in crate::fuse) struct Content {
+    pub(in crate::fuse) size_bytes: u64,
+    pub(in crate::fuse) mtime_nanos: i128,
+}
+
+/// The facts of a FLUSH.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(in crate::fuse) struct Flush {
+    pub(in crate::fuse) process: Process,
+    /// The signal that is ending the process.
+    pub(in crate::fuse) signal: Option<i32>,
+    /// Needed only with a signal, and for the first close of an empty file.
+    pub(in crate::fuse) program: Option<Program>,
+    pub(in crate::fuse) content: Content,
+    /// A write, sync or allocation has failed, which the close must report.
+    pub(in crate::fuse) has_failed_call: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(in crate::fuse) enum Event {
+    /// The open that the file was reserved for has arrived.
+    Claimed,
+    /// One more open for writing.
+    Joined(Process, Flags),
+    /// Another process stages a value of its own through this file's inode.
+    Contended,
+    Wrote(Process),
+    GivenTo(Process),
+    HiddenFrom(Process),
+    Synced,
+    Renamed(EntryName),
+    Flushed(Flush),
+    /// No RELEASE followed the first `flushes` FLUSH requests.
+    StillOpen {
+        flushes: u32,
+    },
+    /// An opener was killed while only its io_uring held the file.
+    KilledWithoutFlush(Content),
+    Released(Content),
+    /// The store has published the value.
+    Committed,
+    /// The store has dropped the value.
+    Dropped,
+    /// The work of the last RELEASE is done.
+    Closed,
+}
+
+/// What the caller of [`Write::step`] must do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(in crate::fuse) enum Action {
+    Nothing,
+    /// Fail the open: the last close has begun.
+    Refuse,
+    Publish,
+    Discard,
+    /// End the writing of a value that is published or discarded already.
+    Finish,
+}
+
+fn add(processes: &mut Vec<Process>, process: Process) {
+    if !process.is_among(processes) {
+        processes.push(process);
+    }
+}
+
+impl Write {
+    /// A file with one handle, opened by `thread` of `opener`.
+    pub(in crate::fuse) fn new(
+        name: EntryName,
+        inode: InodeUse,
+        opener: Process,
+        thread: u32,
+        flags: Flags,
+    ) -> Write {
+        let intent = match flags.0 & (libc::O_ACCMODE | libc::O_TRUNC | libc::O_EXCL | libc::O_DIRECT) {
+            libc::O_RDWR => Intent::Journal,
+            bits if bits & libc::O_EXCL != 0 => Intent::Exclusive,
+            _ => Intent::Plain,
+        };
+        Write {
+            name,
+            inode,
+            intent,
+            is_read_write: flags.is_read_write(),
+            thread,
+            phase: if matches!(inode, InodeUse::Own { .. }) { Phase::Reserved } else { Phase::Staged },
+            last_close: LastClose::NotInSight,
+            is_synced: false,
+            flushes: 0,
+            openers: vec![opener],
+            heirs: Vec::new(),
+            readers: Vec::new(),
+            hidden_from: Vec::new(),
+            handles: 1,
+            flushed_bytes: None,
+            sharing: Sharing::Alone,
+            shell: None,
+            kill: None,
+        }
+    }
+
+    /// Whether it is neither published nor discarded.
+    pub(in crate::fuse) fn is_staged(&self) -> bool {
+        matches!(self.phase, Phase::Reserved | Phase::Staged)
+    }
+
+    /// Whether a handle can still write it.
+    pub(in crate::fuse) fn is_open(&self) -> bool {
+        self.handles > 0
+    }
+
+    /// Whether it is staged with data that no close has seen.
+    pub(in crate::fuse) fn has_unflushed(&self, content: Content) -> bool {
+        self.is_staged() && self.flushed_bytes != Some(content.size_bytes)
+    }
+
+    /// Never true of a process in a foreign PID namespace, since those cannot be told apart.
+    pub(in crate::fuse) fn is_opener(&self, process: Process) -> bool {
+        process != Process::UNKNOWN && process.is_among(&self.openers)
+    }
+
+    pub(in crate::fuse) fn step(&mut self, event: Event) -> Action {
+        match event {
+            Event::Claimed if self.phase == Phase::Reserved => self.phase = Phase::Staged,
+            Event::Joined(..) if !self.is_open() => return Action::Refuse,
+            Event::Joined(process, flags) => {
+                self.handles += 1;
+                if !process.is_among(&self.openers) {
+                    self.openers.push(process);
+                    let sharing = if flags.truncates() { Sharing::AsLockFile } else { Sharing::Joined };
+                    self.sharing = self.sharing.max(sharing);
+                }
+            }
+            Event::Contended => self.sharing = self.sharing.max(Sharing::AsLockFile),
+            Event::Wrote(process) if process != Process::UNKNOWN && !self.is_opener(process) => {
+                add(&mut self.heirs, process);
+            }
+            Event::GivenTo(process) => add(&mut self.readers, process),
+            Event::HiddenFrom(process) if process != Process::UNKNOWN => add(&mut self.hidden_from, process),
+            Event::Synced => self.is_synced = true,
+            Event::Renamed(name) => self.name = name,
+            Event::Flushed(flush) if self.is_staged() => return self.flush(flush),
+            Event::StillOpen { flushes } if flushes == self.flushes && self.is_open() => {
+                self.last_close = LastClose::NotInSight;
+            }
+            Event::KilledWithoutFlush(content) => self.kill = Some(Kill { content, is_of_helpers: false }),
+            Event::Released(content) => return self.release(content),
+            Event::Committed => self.phase = Phase::Published,
+            Event::Dropped if self.is_staged() => self.phase = Phase::Discarded,
+            Event::Closed => self.last_close = LastClose::Done,
+            Event::Claimed
+            | Event::Wrote(_)
+            | Event::HiddenFrom(_)
+            | Event::Flushed(_)
+            | Event::StillOpen { .. }
+            | Event::Dropped => {}
+        }
+        Action::Nothing
+    }
+
+    /// "When a value is published" in docs/semantics.md.
+    fn flush(&mut self, flush: Flush) -> Action {
+        let is_opener = self.is_opener(flush.process);
+        let has_written = flush.process.is_among(&self.heirs);
+        let is_empty = flush.content.size_bytes == 0;
+        match flush.signal.filter(|_| !self.is_stopped_redirection(&flush)) {
+            Some(_) if is_opener && self.intent == Intent::Journal => return Action::Publish,
+            // A forked worker that merely held a copy of the descriptor.
+            Some(_) if !is_opener && is_empty && flush.program.as_ref().is_some_and(|p| p.is_fork) => {}
+            Some(signal) => {
+                let is_helper = !is_opener && !has_written && asks_to_stop(signal);
+                let is_of_helpers = is_helper && self.kill.is_none_or(|kill| kill.is_of_helpers);
+                self.kill = Some(Kill { content: flush.content, is_of_helpers });
+            }
+            None if is_opener => {
+                self.kill = None;
+                if !is_empty || flush.has_failed_call {
+                    return Action::Publish;
+                }
+                if self.flushes == 0 {
+                    self.shell = flush.program.map(|program| Shell { process: flush.process, program });
+                }
+            }
+            None => {
+                self.kill.take_if(|kill| has_written || kill.is_of_helpers || kill.content != flush.content);
+            }
+        }
+        self.flushed_bytes = Some(flush.content.size_bytes);
+        self.flushes = self.flushes.wrapping_add(1);
+        if self.is_open() {
+            self.last_close = LastClose::Possible;
+        }
+        Action::Nothing
+    }
+
+    /// Whether the closer is a command that a shell redirected into the file, and that ends the normal way for `tail -f` or a logger.
+    fn is_stopped_redirection(&self, flush: &Flush) -> bool {
+        let (Some(shell), Some(command)) = (&self.shell, &flush.program) else { return false };
+        let is_another_program = command.name != shell.program.name;
+        let has_execed = match flush.process.is(shell.process) {
+            // A new name alone proves no exec: a program can rename itself.
+            true => shell.program.is_fork || shell.program.has_file_as_output && is_another_program,
+            false => is_another_program,
+        };
+        flush.signal.is_some_and(asks_to_stop) && !command.is_fork && has_execed
+    }
+
+    fn release(&mut self, content: Content) -> Action {
+        self.handles = self.handles.saturating_sub(1);
+        if self.is_open() {
+            return Action::Nothing;
+        }
+        self.last_close = LastClose::Running;
+        match self.phase {
+            Phase::Staged if self.kill.is_none() || self.survives_kill(content) => Action::Publish,
+            Phase::Staged | Phase::Reserved => Action::Discard,
+            Phase::Published | Phase::Discarded => Action::Finish,
+        }
+    }
+
+    /// "Killed writers" in docs/semantics.md.
+    fn survives_kill(&self, content: Content) -> bool {
+        match self.sharing {
+            _ if self.intent == Intent::Journal => true,
+            Sharing::Alone => false,
+            Sharing::AsLockFile => content.size_bytes == 0,
+            Sharing::Joined => true,
+        }
+    }
+}
+
+fn asks_to_stop(signal: i32) -> bool {
+    matches!(signal, libc::SIGTERM | libc::SIGINT | libc::SIGHUP)
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use libc::{O_APPEND, O_EXCL, O_RDWR, O_TRUNC, O_WRONLY, SIGKILL, SIGTERM};
+
+    use super::Action::{Discard, Finish, Publish, Refuse};
+    use super::*;
+
+    pub(in crate::fuse::writes) const OPENER: Process = Process { pid: 1, identity: Some(1) };
+    pub(in crate::fuse::writes) const OTHER: Process = Process { pid: 2, identity: Some(2) };
+    const THIRD: Process = Process { pid: 3, identity: Some(3) };
+
+    pub(in crate::fuse::writes) fn created(flags: i32) -> Write {
+        let inode = InodeUse::Created { by_key: false };
+        Write::new((NodeId(1), b"k"[..].into()), inode, OPENER, OPENER.pid, Flags(flags))
+    }
+
+    /// A program by its name. `+` marks a fork that has executed nothing, `>` one whose standard output is the file.
+    fn program(text: &str) -> Option<Program> {
+        let name = text.trim_end_matches(['+', '>']).to_owned();
+        Some(Program { name, is_fork: text.contains('+'), has_file_as_output: text.contains('>') })
+    }
+
+    fn flush(process: Process, name: &str, size_bytes: u64, signal: Option<i32>) -> Event {
+        let content = Content { size_bytes, mtime_nanos: 0 };
+        Event::Flushed(Flush { process, signal, program: program(name), content, has_failed_call: false })
+    }
+
+    fn close(process: Process, name: &str, size_bytes: u64) -> Event {
+        flush(process, name, size_bytes, None)
+    }
+
+    fn kill(process: Process, name: &str, size_bytes: u64, signal: i32) -> Event {
+        flush(process, name, size_bytes, Some(signal))
+    }
+
+    /// Runs the events and then releases every handle; the first action that decides the value.
+    fn outcome(flags: i32, events: Vec<Event>) -> Action {
+        let (mut write, mut content) = (created(flags), Content::default());
+        for event in events {
+            if let Event::Flushed(flush) = &event {
+                content = flush.content;
+            }
+            if write.step(event) == Publish {
+                return Publish;
+            }
+        }
+        std::iter::repeat_with(|| write.step(Event::Released(content)))
+            .find(|a| *a != Action::Nothing)
+            .unwrap()
+    }
+
+    #[test]
+    fn only_an_openers_close_of_data_publishes_at_once() {
+        let reused_pid = Process { identity: Some(9), ..OPENER };
+        for (event, action) in [
+            (close(OPENER, "a", 4), Publish),
+            (close(OPENER, "a", 0), Action::Nothing),
+            (close(OTHER, "a", 4), Action::Nothing),
+            (close(reused_pid, "a", 4), Action::Nothing),
+            (close(Process::UNKNOWN, "a", 4), Action::Nothing),
+            (kill(OPENER, "a", 4, SIGTERM), Action::Nothing),
+        ] {
+            assert_eq!(created(O_WRONLY).step(event.clone()), action, "{event:?}");
+        }
+    }
+
+    #[test]
+    fn what_a_kill_leaves() {
+        let killed = |size_bytes| kill(OPENER, "a", size_bytes, SIGKILL);
+        let joined = |flags| Event::Joined(OTHER, Flags(flags));
+        for (case, flags, events, action) in [
+            ("alone", O_WRONLY, vec![killed(4)], Discard),
+            ("temporary file", O_RDWR | O_EXCL, vec![killed(4)], Discard),
+            ("io_uring", O_WRONLY, vec![Event::KilledWithoutFlush(Content::default())], Discard),
+            ("direct put", O_RDWR | libc::O_DIRECT, vec![killed(4)], Discard),
+            ("journal", O_RDWR, vec![killed(4)], Publish),
+            ("shared log", O_WRONLY, vec![joined(O_WRONLY | O_APPEND), killed(4)], Publish),
+            ("lock file", O_WRONLY, vec![Event::Contended, killed(0)], Publish),
+            ("lock file with data", O_WRONLY, vec![joined(O_RDWR | O_TRUNC), killed(4)], Discard),
+            ("idle heir", O_WRONLY, vec![killed(4), close(OTHER, "b", 4)], Discard),
+            ("heir writes on", O_WRONLY, vec![killed(4), close(OTHER, "b", 8)], Publish),
+            (
+                "heir wrote before",
+                O_WRONLY,
+                vec![Event::Wrote(OTHER), killed(4), close(OTHER, "b", 4)],
+                Publish,
+            ),
+            (
+                "helper stopped after the opener was killed",
+                O_WRONLY,
+                vec![killed(4), kill(THIRD, "c", 4, SIGTERM), close(OTHER, "b", 4)],
+                Discard,
+            ),
+        ] {
+            assert_eq!(outcome(flags, events), action, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_killed_heir_takes_only_what_it_may_have_written() {
+        let job_ends = || close(THIRD, "b", 4);
+        for (case, events, action) in [
+            ("forked worker, empty file", vec![kill(OTHER, "a+", 0, SIGKILL)], Publish),
+            ("forked worker, data", vec![kill(OTHER, "a+", 4, SIGTERM)], Discard),
+            ("job killed before its output", vec![kill(OTHER, "b", 0, SIGKILL)], Discard),
+            ("a job stops its helper", vec![kill(OTHER, "a", 4, SIGTERM), job_ends()], Publish),
+            ("a job's child is killed", vec![kill(OTHER, "a", 4, SIGKILL), job_ends()], Discard),
+            (
+                "its writer is stopped",
+                vec![Event::Wrote(OTHER), kill(OTHER, "a", 4, SIGTERM), job_ends()],
+                Discard,
+            ),
+        ] {
+            assert_eq!(outcome(O_WRONLY, [vec![close(OPENER, "a", 0)], events].concat()), action, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_redirection_needs_an_exec() {
+        for (shell, process, command, signal, action) in [
+            ("bash+>", OPENER, "tail", SIGTERM, Publish),
+            ("bash+>", OPENER, "bash", SIGTERM, Publish),
+            ("sh>", OPENER, "tail", SIGTERM, Publish),
+            ("sh>", OTHER, "tail", SIGTERM, Publish),
+            ("bash+>", OPENER, "tail", SIGKILL, Discard),
+            ("python+", OPENER, "worker+", SIGTERM, Discard),
+            ("python", OPENER, "worker", SIGTERM, Discard),
+            ("python", OTHER, "worker+", SIGTERM, Discard),
+        ] {
+            let events = vec![close(OPENER, shell, 0), kill(process, command, 4, signal)];
+            assert_eq!(outcome(O_WRONLY | O_TRUNC, events), action, "{shell}, then {command}");
+        }
+    }
+
+    #[test]
+    fn nothing_joins_once_the_last_close_runs() {
+        let mut write = created(O_WRONLY);
+        write.step(Event::Committed);
+        assert_eq!(write.step(Event::Released(Content::default())), Finish);
+        assert_eq!(write.step(Event::Joined(OTHER, Flags(O_WRONLY))), Refuse);
+    }
+}

@@ -1,0 +1,147 @@
+//! Which requests belong to the retry of a system call.
+//!
+//! The kernel answers ESTALE by walking the path again, once a call. No request says which call it is part of, and some calls (fstat)
+//! are not retried. So a ticket is kept for the thread, and is dropped at the first request that the retry would not send.
+
+use super::{EntryName, Flags};
+use crate::store::NodeId;
+
+/// The kind of a request, other than LOOKUP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(in crate::fuse) enum Call {
+    Open(Flags),
+    /// SETATTR, SETXATTR or REMOVEXATTR.
+    Change,
+    /// GETATTR, GETXATTR, LISTXATTR, READLINK or ACCESS, which the path walk of any call may send.
+    Inspect,
+    Other,
+}
+
+/// How a request has reached its inode.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(in crate::fuse) enum Arrival {
+    /// It is no retry.
+    First,
+    /// Retried without a lookup, so the call names a descriptor (`/dev/fd/N`).
+    ByDescriptor,
+    /// Retried, and the lookup has led to this inode.
+    Found,
+    /// Retried, and the lookup has found nothing. A CREATE has filled the negative entry since.
+    AfterMiss,
+    /// Retried after lookups that have led elsewhere.
+    AfterLookup,
+}
+
+/// How far the second path walk has come.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+enum Walk {
+    NotStarted,
+    UnderWay,
+    /// It has reached a regular file, or nothing.
+    Ended {
+        at: EntryName,
+        found: Option<NodeId>,
+    },
+}
+
+/// A request that was answered with ESTALE.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(in crate::fuse) struct Ticket {
+    pub(in crate::fuse) call: Call,
+    inode: NodeId,
+    /// The last name of `inode`.
+    name: Option<EntryName>,
+    has_passed_name: bool,
+    walk: Walk,
+}
+
+impl Ticket {
+    pub(in crate::fuse) fn new(call: Call, inode: NodeId, name: Option<EntryName>) -> Ticket {
+        Ticket { call, inode, name, has_passed_name: false, walk: Walk::NotStarted }
+    }
+
+    /// Whether a request about `inode`, last called `name`, can be part of the retry.
+    pub(in crate::fuse) fn covers(&self, call: Call, inode: NodeId, name: Option<&EntryName>) -> bool {
+        // An inspection may have been the permission check of this call. Then the retry has come by the same name, or by none.
+        let was_its_walk =
+            self.call == Call::Inspect && (self.has_passed_name || self.walk == Walk::NotStarted);
+        let is_destination = match &self.walk {
+            Walk::NotStarted => inode == self.inode,
+            Walk::UnderWay => true,
+            Walk::Ended { at, found } => *found == Some(inode) || name == Some(at),
+        };
+        match call {
+            Call::Inspect => true,
+            Call::Open(_) | Call::Change => (call == self.call || was_its_walk) && is_destination,
+            Call::Other => false,
+        }
+    }
+
+    /// How a request that the ticket covers has reached `inode`.
+    pub(in crate::fuse) fn arrival(&self, inode: NodeId) -> Arrival {
+        match self.walk {
+            Walk::NotStarted if inode == self.inode => Arrival::ByDescriptor,
+            Walk::NotStarted => Arrival::First,
+            Walk::Ended { found: Some(found), .. } if found == inode => Arrival::Found,
+            Walk::Ended { found: None, .. } => Arrival::AfterMiss,
+            Walk::Ended { .. } | Walk::UnderWay => Arrival::AfterLookup,
+        }
+    }
+
+    /// Records a LOOKUP; whether it can be part of the retry. The last name may be asked twice: once to revalidate its entry.
+    pub(in crate::fuse) fn look_up(&mut self, name: &EntryName) -> bool {
+        let is_covered = !matches!(&self.walk, Walk::Ended { at, .. } if at != name);
+        self.has_passed_name |= self.name.as_ref() == Some(name);
+        self.walk = Walk::UnderWay;
+        is_covered
+    }
+
+    /// Records that a LOOKUP has found a regular file, or nothing.
+    pub(in crate::fuse) fn end_walk(&mut self, at: EntryName, found: Option<NodeId>) {
+        self.walk = Walk::Ended { at, found };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OVERWRITE: Call = Call::Open(Flags(libc::O_WRONLY | libc::O_TRUNC));
+    const READ: Call = Call::Open(Flags(libc::O_RDONLY));
+
+    fn name(text: &str) -> EntryName {
+        (NodeId(1), text.as_bytes().into())
+    }
+
+    /// ESTALE is returned for inode 10, named `a`. Lookups follow, and then an overwrite of an inode with its name.
+    #[test]
+    fn a_ticket_serves_only_its_own_call() {
+        let (a, new_a, b) = (("a", 10), ("a", 11), ("b", 20));
+        for (case, refused, lookups, (opened, inode), arrival) in [
+            ("/dev/fd/N", OVERWRITE, vec![], a, Arrival::ByDescriptor),
+            ("by path", OVERWRITE, vec![("a", Some(11))], new_a, Arrival::Found),
+            ("revalidated", OVERWRITE, vec![("a", None), ("a", Some(11))], new_a, Arrival::Found),
+            ("entry filled in place", OVERWRITE, vec![("a", None)], new_a, Arrival::AfterMiss),
+            ("its permission check", Call::Inspect, vec![("a", Some(11))], new_a, Arrival::Found),
+            ("fstat, then a cached name", Call::Inspect, vec![], b, Arrival::First),
+            ("fstat, then a lookup", Call::Inspect, vec![("b", Some(20))], b, Arrival::First),
+            ("a miss, then a cached name", OVERWRITE, vec![("a", None)], b, Arrival::First),
+            ("a miss, then a lookup", OVERWRITE, vec![("a", None), ("b", Some(20))], b, Arrival::First),
+            ("other flags", READ, vec![("a", None), ("a", Some(11))], new_a, Arrival::First),
+        ] {
+            let mut ticket = Ticket::new(refused, NodeId(10), Some(name("a")));
+            let survives = lookups.into_iter().all(|(at, found)| {
+                let is_covered = ticket.look_up(&name(at));
+                ticket.end_walk(name(at), found.map(NodeId));
+                is_covered
+            });
+            let is_covered = survives && ticket.covers(OVERWRITE, NodeId(inode), Some(&name(opened)));
+            assert_eq!(
+                if is_covered { ticket.arrival(NodeId(inode)) } else { Arrival::First },
+                arrival,
+                "{case}"
+            );
+            assert!(!ticket.covers(Call::Other, NodeId(inode), None));
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! What a new value inherits from the record that it replaces. It is merged once, at the publication, under the key's lock.
+
+use std::fs::File;
+
+use super::staged_state::StagedState;
+use crate::error::Result;
+use crate::format::record;
+use crate::os::{self, Attr, Timespec, XattrMode};
+
+/// The name under which the pin is set, though the record's metadata keeps it.
+pub(crate) const PIN: &str = "user.fencefs.pin";
+
+/// Whether a staged value inherits the extended attributes and the pin of its key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Inheritance {
+    Never,
+    Always,
+    /// It has copied the attributes that this file had at this change time.
+    Copied {
+        ino: u64,
+        ctime: Timespec,
+    },
+}
+
+impl Inheritance {
+    /// Whether the record that is replaced may have attributes that were not copied.
+    pub(super) fn is_outdated(self, standing: &Attr) -> bool {
+        self != Inheritance::Never && self != Inheritance::Copied { ino: standing.ino, ctime: standing.ctime }
+    }
+}
+
+/// The attributes of a record, ACLs among them; none if it has only its own metadata.
+pub(super) fn attributes_of(file: &File) -> Result<Vec<(String, Vec<u8>)>> {
+    let mut names = os::xattr_list(file)?;
+    names.retain(|name| name.starts_with("user."));
+    let mut attributes = Vec::new();
+    if names.iter().any(|name| name != record::XATTR) {
+        for name in names {
+            attributes.extend(os::xattr_get(file, &name, 64 * 1024)?.map(|value| (name, value)));
+        }
+    }
+    Ok(attributes)
+}
+
+/// Gives `file` the attributes of `standing`, except those that its writer has changed.
+pub(super) fn merge_attributes(standing: &File, file: &File, state: &StagedState) -> Result<()> {
+    let inherited = |file| -> Result<Vec<_>> {
+        let mut attributes = attributes_of(file)?;
+        attributes.retain(|(name, _)| name != record::XATTR && !state.is_own_attribute(name));
+        Ok(attributes)
+    };
+    let (wanted, present) = (inherited(standing)?, inherited(file)?);
+    // Removals come first, since all attributes share one block.
+    for (name, _) in present.iter().filter(|attribute| !wanted.contains(attribute)) {
+        os::xattr_remove(file, name)?;
+    }
+    let mut missing = wanted.iter().filter(|attribute| !present.contains(attribute));
+    missing.try_for_each(|(name, value)| os::xattr_set(file, name, value, XattrMode::Set))
+}
+
+/// Gives `file` the owner and the mode of `standing`, less the set-id bits that writing has cleared.
+pub(super) fn keep_owner(file: &File, standing: &Attr, lost_bits: u32) -> Result<()> {
+    let (attr, mode) = (os::stat(file)?, standing.mode & 0o7777 & !lost_bits);
+    let is_another = (attr.uid, attr.gid) != (standing.uid, standing.gid);
+    if is_another {
+        os::chown(file, Some(standing.uid), Some(standing.gid))?;
+    }
+    if is_another || attr.mode & 0o7777 != mode { os::chmod(file, mode) } else { Ok(()) }
+}
+
+/// Copies a record's attributes to the file that will take its place, until they stop changing. They are copied in order, with the record's
+/// own metadata, so that they have room there as they had here.
+pub fn copy_attributes(from: &File, to: &File) -> Result<()> {
+    let mut copied = Vec::new();
+    loop {
+        let attributes = attributes_of(from)?;
+        if attributes == copied {
+            return Ok(());
+        }
+        attributes.iter().try_for_each(|(name, value)| os::xattr_set(to, name, value, os::XattrMode::Set))?;
+        copied = attributes;
+    }
+}
