@@ -2,7 +2,7 @@
 //!
 //! The index is a protobuf message: field 1 the length of all keys and values, field 2 each storage key, field 3 the
 //! place of each in the same order: 1 where its key begins, 2 the key's length, 3 the value's. Values stand in the order of
-//! the index. Between them there may be gaps, of values that are gone.
+//! the index. Between them there may be gaps, of values that are gone. An index with any other field is refused.
 //!
 //! An entry whose key is all zeros is *erased*, and is no value. Mooncake writes no such key; fencefs does, in place, when the
 //! disk has no room for a new index.
@@ -71,7 +71,8 @@ fn read_values(read: super::fields::ReadAt<'_>, index_bytes: u64, bucket_bytes: 
         match field.number {
             KEY => keys.push((reader.read(field.bytes()?)?.into_boxed_slice(), field.bytes()?)),
             PLACE => places.push(read_place(&reader.read(field.bytes()?)?)?),
-            _ => {}
+            DATA_BYTES => {}
+            field => return Err(Malformed::UnknownField { field }.into()),
         }
     }
     if keys.len() != places.len() {
@@ -102,8 +103,9 @@ fn read_place(message: &[u8]) -> Result<[u64; 3], Stop> {
     let mut reader = FieldReader::<32>::new(&read, Span { offset: 0, bytes: message.len() as u64 });
     let mut place = [0; 3];
     while let Some(field) = reader.next()? {
-        if let PLACE_OFFSET..=PLACE_VALUE_BYTES = field.number {
-            place[field.number as usize - 1] = field.value()?;
+        match field.number {
+            PLACE_OFFSET..=PLACE_VALUE_BYTES => place[field.number as usize - 1] = field.value()?,
+            field => return Err(Malformed::UnknownField { field }.into()),
         }
     }
     Ok(place)

@@ -66,6 +66,11 @@ pub enum Malformed {
         /// That version.
         found: u64,
     },
+    /// A bucket's index has a field that is not known here. It may change what the others mean, or mark a value as deleted.
+    UnknownField {
+        /// Its number.
+        field: u32,
+    },
 }
 
 impl fmt::Display for Malformed {
@@ -92,6 +97,7 @@ impl fmt::Display for Malformed {
             Malformed::OtherKey => f.write_str("another key stands in its place"),
             Malformed::Checksum => f.write_str("its bytes are others than were written"),
             Malformed::Version { found } => write!(f, "it is of version {found}"),
+            Malformed::UnknownField { field } => write!(f, "it has an unknown field, number {field}"),
         }
     }
 }

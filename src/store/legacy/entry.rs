@@ -116,6 +116,7 @@ impl Why {
     pub fn leaves_a_value(&self) -> bool {
         match self {
             Why::Unread(_, part) => *part == Part::Values,
+            Why::BadIndex(_, Malformed::UnknownField { .. }) => true,
             // Mooncake itself deletes a bucket that it cannot read.
             Why::NoIndex(pack) | Why::BadIndex(pack, _) => *pack == Pack::Pool,
             Why::Linked | Why::Unlike | Why::Mount | Why::Unowned(_) => true,
@@ -172,6 +173,12 @@ impl fmt::Display for Why {
                 "it holds values of Mooncake's {}, and their index cannot be read: {why} (let the Mooncake that wrote them serve \
                  them, or write them anew through a mount)",
                 Pack::Pool.descriptor()
+            ),
+            Why::BadIndex(pack, why @ Malformed::UnknownField { .. }) => write!(
+                f,
+                "its index {} may be of a later Mooncake: {why} (let that Mooncake serve the values, or write them anew \
+                 through a mount)",
+                pack.name(Part::Index)
             ),
             Why::BadIndex(pack, why) => write!(
                 f,

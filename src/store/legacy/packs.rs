@@ -5,19 +5,22 @@
 //! before it, so a place that is out of date leads to nothing.
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::io;
 use std::sync::OnceLock;
 
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::entry::{Rejected, Why};
-use crate::error::{Error, Result};
+use crate::error::{Error, Kind, Result};
 use crate::format::legacy::{Malformed, Pack, Packed, Part, Place, StorageKey, bucket, pool};
 use crate::os::{self, Attr, Dir, DirEntry, EntryType};
 use crate::store::threads::jobs;
 use crate::store::threads::walkers::Walkers;
 use crate::sync::Mutex;
+
+/// The file beside its buckets on which a running Mooncake holds an exclusive flock, since 0.3.14.
+pub(super) const LOCK_FILE: &str = ".mooncake_local_disk.lock";
 
 /// A value as the indexes have it: the digest of its storage key, its file, its sequence there, its place.
 type Known = (u128, Pack, u64, Place);
@@ -55,6 +58,19 @@ pub(super) fn reading(e: io::Error) -> Error {
 impl Packs {
     pub(super) fn new(dir: Dir, way: &'static str, in_place: bool) -> Packs {
         Packs { dir, way, in_place, known: OnceLock::new(), unfreed: Mutex::default() }
+    }
+
+    /// Keeps Mooncake from starting on the directory while the result is open; `None` without a lock file. The lock is shared,
+    /// so that imports do not exclude each other.
+    pub(super) fn lock_out_mooncake(&self) -> Result<Option<File>> {
+        let Some(file) = self.dir.read_file(LOCK_FILE)? else { return Ok(None) };
+        match file.try_lock_shared() {
+            Ok(()) => Ok(Some(file)),
+            Err(TryLockError::WouldBlock) => {
+                Err(Error::new(Kind::Locked, format!("a running Mooncake holds {LOCK_FILE} (stop it first)")))
+            }
+            Err(TryLockError::Error(e)) => Err(Error::os(format!("cannot lock {LOCK_FILE}"), e)),
+        }
     }
 
     /// Whether they stand in the fsdir itself.

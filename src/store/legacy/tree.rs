@@ -22,7 +22,7 @@ use crate::store::threads::jobs::JobReporter;
 use crate::store::threads::walkers::Walkers;
 
 use super::entry::{Layout, LegacyFile, Rejected, TreeEntry, Why};
-use super::packs::{Found, Packs, attr_of, entries_of};
+use super::packs::{Found, LOCK_FILE, Packs, attr_of, entries_of};
 use super::recognise;
 use super::tenant_map::TenantMap;
 
@@ -36,6 +36,7 @@ pub struct Tree {
     packs: Packs,
     /// Those of the directory above, where the fsdir has some itself: they are told, and not read.
     above: Option<Packs>,
+    _mooncake_lock: Option<File>,
 }
 
 /// Values of one file after which progress is told.
@@ -70,7 +71,9 @@ impl Tree {
             dir.canonicalize().map_err(|e| Error::os(format!("cannot resolve {}", dir.display()), e))?;
         let open = |at: &Path, way| Ok::<_, Error>(Packs::new(Dir::open_unmarked(at)?, way, in_place));
         let (found, packs, above) = (find_fsdir(&path, fsdir)?, open(&path, "")?, Dir::open_unmarked(&path)?);
+        let lock = |packs: &Packs| packs.lock_out_mooncake().map_err(|e| e.context(path.display()));
         let Some((opened, at)) = found else {
+            let mooncake_lock = lock(&packs)?;
             let (readable, others) = packs.list()?;
             if let Some(Rejected { path: name, why, .. }) = others.first().filter(|_| readable.is_empty()) {
                 let shown = path.join(OsStr::from_bytes(name));
@@ -79,7 +82,14 @@ impl Tree {
             if readable.is_empty() {
                 return Err(no_directory(&path, &above, fsdir)?);
             }
-            return Ok(Tree { fsdir: above, path, tenants, packs, above: None });
+            return Ok(Tree {
+                fsdir: above,
+                path,
+                tenants,
+                packs,
+                above: None,
+                _mooncake_lock: mooncake_lock,
+            });
         };
         let place = |dir: &Dir| dir.attr().map(|attr| (attr.dev, attr.ino));
         // "." is no directory below it: what is in it would be met twice.
@@ -90,7 +100,7 @@ impl Tree {
         } else {
             (open(&at, "")?, Some(open(&path, "../")?))
         };
-        Ok(Tree { fsdir: opened, path: at, tenants, packs, above })
+        Ok(Tree { _mooncake_lock: lock(&packs)?, fsdir: opened, path: at, tenants, packs, above })
     }
 
     /// Where the fsdir is.
@@ -152,7 +162,8 @@ impl Tree {
     ) -> Result<()> {
         let mut entries = entries_of(&self.fsdir).map_err(|e| e.context(self.path.display()))?;
         if self.packs.are_in_fsdir() {
-            entries.retain(|entry| entry.kind != EntryType::File || Pack::of(&entry.name).is_none());
+            let is_of_packs = |name: &[u8]| Pack::of(name).is_some() || name == LOCK_FILE.as_bytes();
+            entries.retain(|entry| entry.kind != EntryType::File || !is_of_packs(&entry.name));
         }
         let (packs, others_of_packs) = self.list_packs()?;
         let canonical = entries.iter().any(|e| is_level(e, true));

@@ -181,6 +181,40 @@ fn damaged_cut_and_foreign_files_are_named_and_the_rest_arrives() {
 }
 
 #[test]
+fn a_bucket_with_unknown_fields_is_not_read() {
+    let dir = tempfile::tempdir().unwrap();
+    // Key `k`, and its place with a fifth field; the same with a fourth field of the index itself.
+    let indexes: [&[u8]; 2] =
+        [b"\x12\x01k\x1a\x06\x10\x01\x18\x01\x28\x01", b"\x12\x01k\x1a\x04\x10\x01\x18\x01\x20\x01"];
+    for (index, field) in indexes.into_iter().zip([5, 4]) {
+        fs::write(dir.path().join("1.bucket"), "kv").unwrap();
+        fs::write(dir.path().join("1.meta"), index).unwrap();
+        let summary = import_from(&Bench::new(settings()), dir.path(), &[]).unwrap();
+        assert_eq!((summary.imported, told(&summary)), (0, vec![("1.bucket".into(), None, "bucket", true)]));
+        let said = summary.findings[0].what.to_string();
+        assert!(said.contains(&format!("unknown field, number {field}")), "{said}");
+    }
+}
+
+#[test]
+fn mooncakes_lock_is_honoured_and_held() {
+    let dir = tempfile::tempdir().unwrap();
+    write_bucket(dir.path(), 1, &[(b"a\0k", b"value")]);
+    let mooncake = File::create(dir.path().join(".mooncake_local_disk.lock")).unwrap();
+    let bench = Bench::new(settings());
+    let serve = || Tree::open_to_serve(dir.path(), Path::new(FSDIR), TenantMap::new([]).unwrap());
+    mooncake.lock().unwrap();
+    for refused in [import_from(&bench, dir.path(), &[]).unwrap_err(), serve().unwrap_err()] {
+        assert!(refused.kind() == Kind::Locked && refused.to_string().contains("Mooncake"), "{refused}");
+    }
+    mooncake.unlock().unwrap();
+    let summary = import_from(&bench, dir.path(), &[]).unwrap();
+    assert_eq!((summary.imported, told(&summary)), (1, vec![]));
+    let _attached = serve().unwrap();
+    assert!(mooncake.try_lock().is_err());
+}
+
+#[test]
 fn a_torn_value_of_a_pool_is_told_and_no_other_is() {
     let unpacked = unpacked("mooncake-offset.tar.gz");
     let dir = unpacked.path().join("mco");
