@@ -9,9 +9,11 @@ mod failure;
 mod fence;
 mod full_disk;
 pub(crate) mod interfaces;
+mod neighbours;
 mod restart;
 mod scope;
 mod strangers;
+mod virtual_files;
 #[cfg(feature = "failpoints")]
 pub(crate) mod wait;
 mod writes;

@@ -122,11 +122,11 @@ fn a_write_that_waits_long_enough_goes_through_under_the_new_epoch() {
     );
 }
 
-/// The answer alone is the boundary: the removal itself has not taken its first step. With the second fail point the kernel
-/// forgets name by name, as before Linux 6.16.
+/// The answer alone is the boundary: the removal itself has not taken its first step. With the other fail points the kernel
+/// is one before Linux 6.16.
 #[test]
 fn an_accepted_removal_holds_before_it_has_begun() {
-    for points in ["removal.fence=pause", "removal.fence=pause;boundary.epoch=return"] {
+    for points in ["removal.fence=pause", "removal.fence=pause;boundary.epoch=return;boundary.prune=return"] {
         each_with(
             |b| b.arg("--fence-wait").arg("300ms").env("FAILPOINTS", points),
             |m| {

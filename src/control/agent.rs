@@ -29,6 +29,9 @@ pub(super) struct Agent {
     changed: Condvar,
     /// Why the ledger cannot be asked.
     asking: Lasting,
+    /// Held while a removal is accepted. Hiding its keys takes time, and until that is over no attempt may begin and no other
+    /// caller may be answered.
+    accepting: Mutex<()>,
 }
 
 #[derive(Debug, Default)]
@@ -175,6 +178,7 @@ impl Agent {
             work: Mutex::new(work),
             changed: Condvar::new(),
             asking: Lasting::default(),
+            accepting: Mutex::default(),
         });
         let running = Arc::clone(&agent);
         spawn("fencefs-removals", move || running.run())?;
@@ -357,8 +361,9 @@ impl Agent {
         Ok(())
     }
 
-    /// What was asked for elsewhere is a boundary here as soon as it is heard of.
-    fn accept(&self, pending: &[Pending]) {
+    /// Makes requests a boundary on this host, wherever they were submitted.
+    pub(super) fn accept(&self, pending: &[Pending]) {
+        let _accepting = self.accepting.lock();
         pending.iter().filter(|p| !self.store.has_accepted(p)).for_each(|p| self.store.accept_removal(p));
     }
 

@@ -181,17 +181,37 @@ pub fn whole_lines(written: &[u8]) -> usize {
     if begun.is_some_and(|line| check_line(line).is_ok()) { end } else { written.len() }
 }
 
-/// The lines of a text that is to be carried out; the last newline may be missing. Lines of blanks alone are
+/// The lines of a text that is to be carried out; the last newline may be missing. Comments (`#` first) and lines of blanks are
 /// skipped: a program that writes its newline by itself writes no command, and makes no error. A text with one
 /// bad byte or one long line is refused as a whole, before any command of it runs.
 pub fn split_lines(written: &[u8]) -> Result<Vec<&str>> {
+    let lines = numbered_lines(written).map_err(|(_, e)| e)?;
+    Ok(lines.into_iter().map(|(_, line)| line).collect())
+}
+
+/// [`split_lines`] with the number of each line, or of the one that is refused. The first is 1.
+pub(crate) fn numbered_lines(written: &[u8]) -> Result<Vec<(usize, &str)>, (usize, Error)> {
     let text = std::str::from_utf8(written).map_err(|e| {
+        let at = e.valid_up_to();
         let advice = if written.contains(&0) { " (it looks like UTF-16: write UTF-8)" } else { "" };
-        invalid(format!("a command is text, and byte {} of this write is not UTF-8{advice}", e.valid_up_to()))
+        let why = format!("a command is text, and byte {at} of this write is not UTF-8{advice}");
+        (newlines(&written[..at]) + 1, invalid(why))
     })?;
-    let lines: Vec<&str> = text.split('\n').filter(|l| words_of(l).next().is_some()).collect();
-    lines.iter().try_for_each(|line| check_line(line))?;
+    let mut lines = Vec::new();
+    for (number, line) in (1..).zip(text.split('\n')) {
+        let Some(first) = words_of(line).next() else { continue };
+        // Comments too: the rest of one that is too long must not run as a command.
+        check_line(line).map_err(|e| (number, e))?;
+        if !first.starts_with('#') {
+            lines.push((number, line));
+        }
+    }
     Ok(lines)
+}
+
+/// How many lines end in a text.
+pub(crate) fn newlines(text: &[u8]) -> usize {
+    text.split(|b| *b == b'\n').count() - 1
 }
 
 /// The command of one line.
@@ -655,6 +675,15 @@ mod tests {
             (long.as_bytes(), 4097),
         ] {
             assert_eq!(whole_lines(written), whole, "{written:?}");
+        }
+    }
+
+    #[test]
+    fn comments_are_skipped_and_counted() {
+        let text = "\u{feff}# limits\n\nstatus\n \t#remove-all scope=global\r\nquery id=#1\n#";
+        assert_eq!(numbered_lines(text.as_bytes()).unwrap(), [(3, "status"), (5, "query id=#1")]);
+        for bad in [&b"# a\n\n\xff\n"[..], b"status\n\n# a\rstatus\n"] {
+            assert_eq!(numbered_lines(bad).unwrap_err().0, 3);
         }
     }
 

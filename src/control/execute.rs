@@ -5,6 +5,7 @@ use uuid::Uuid;
 
 use super::command::{COMMANDS, Command, PrefetchAction, QuotaValue, TtlValue};
 use super::permission::{self, Requester};
+use super::prefetch::PrefetchProgress;
 use super::removals::Removals;
 use super::report::{self, MountFacts};
 use crate::config::TenantEviction;
@@ -88,11 +89,12 @@ pub fn execute(
         }
         Command::Ack { storage, generation, scope } => {
             asker.must_administer()?;
+            permission::may_remove(store, asker, scope)?;
             removals.ack(storage_id(storage)?, scope, Generation(*generation))?;
             removals.request(&RequestName::Generation(Generation(*generation))).map(|r| report::request(&r))
         }
         Command::Forget { storage, forced } => {
-            asker.must_administer()?;
+            of_the_store(asker, "retiring a storage")?;
             removals.forget(storage_id(storage)?, *forced)?;
             Ok(fields([("storage", json!(storage))]))
         }
@@ -102,6 +104,7 @@ pub fn execute(
 fn prefetch(removals: &Removals, asker: &Requester, action: &PrefetchAction) -> Result<Map<String, Value>> {
     asker.must_administer()?;
     let (store, prefetcher) = (removals.store(), &removals.prefetcher);
+    let is_visible = || asker.tenant.as_ref().is_none_or(|tenant| prefetcher.is_within(tenant));
     match action {
         PrefetchAction::Start { path, bounds } => {
             let top = asker.tenant.as_ref().map_or(Ok(ROOT), |tenant| store.tenant_node(tenant))?;
@@ -109,10 +112,11 @@ fn prefetch(removals: &Removals, asker: &Requester, action: &PrefetchAction) -> 
             let at = at.ok_or_else(|| Error::new(Kind::NotFound, "there is no such key or directory"))?;
             prefetcher.start(store, at, *bounds)?;
         }
-        PrefetchAction::Show => {}
-        PrefetchAction::Stop => prefetcher.stop(),
+        PrefetchAction::Stop if is_visible() => prefetcher.stop(),
+        PrefetchAction::Show | PrefetchAction::Stop => {}
     }
-    Ok(json!(prefetcher.progress()).as_object().cloned().unwrap_or_default())
+    let progress = if is_visible() { prefetcher.progress() } else { PrefetchProgress::default() };
+    Ok(json!(progress).as_object().cloned().unwrap_or_default())
 }
 
 /// Refuses whoever does not administer the store, and the control file of a tenant.
@@ -154,7 +158,11 @@ fn query(removals: &Removals, asker: &Requester, name: &RequestName) -> Result<M
 fn retry(removals: &Removals, asker: &Requester, generation: Option<u64>) -> Result<Map<String, Value>> {
     let Some(generation) = generation.map(Generation) else {
         asker.must_administer()?;
-        return Ok(fields([("retried", json!(removals.retry(None)?))]));
+        let retried = match &asker.tenant {
+            Some(tenant) => removals.retry_tenant(tenant),
+            None => removals.retry(None)?,
+        };
+        return Ok(fields([("retried", json!(retried))]));
     };
     let name = RequestName::Generation(generation);
     permission::may_remove(removals.store(), asker, &visible(removals, asker, &name)?.scope)?;

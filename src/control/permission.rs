@@ -1,6 +1,7 @@
 //! Who may ask for what. At the root of the mount a command is judged by its user, in a tenant's directory also by
 //! whose control file it is.
 
+use super::command::Command;
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::os::access::{self, Credentials, Guard};
@@ -80,6 +81,29 @@ pub fn may_remove(store: &Store, asker: &Requester, scope: &Scope) -> Result<()>
             asker.who.uid
         )))
     }
+}
+
+/// Refuses what a tenant's owner may not ask. For uid 0 without `CAP_SYS_ADMIN` in a tenant's control file: root of a container.
+pub(crate) fn must_be_owners(command: &Command) -> Result<()> {
+    let is_owners = matches!(
+        command,
+        Command::Help
+            | Command::Status
+            | Command::Tenants
+            | Command::Requests
+            | Command::Quota { bytes: None, reserve: None, ttl: None, evict: None, .. }
+            | Command::Epoch { .. }
+            | Command::RemoveAll { .. }
+            | Command::Query { .. }
+            | Command::Retry { generation: Some(_) }
+            | Command::Poll { .. }
+    );
+    if is_owners {
+        return Ok(());
+    }
+    let why =
+        "through a tenant's control file root needs CAP_SYS_ADMIN for this (ask at the root of the mount)";
+    Err(denied(why.to_owned()))
 }
 
 fn denied(why: String) -> Error {

@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 
 use crate::error::{Error, Kind, Result};
-use crate::store::{NodeId, Store};
+use crate::key::Tenant;
+use crate::store::{NodeId, ROOT, Store};
 use crate::sync::Mutex;
 
 /// How long a prefetch may run unless told otherwise.
@@ -65,6 +66,8 @@ pub struct PrefetchProgress {
 #[derive(Debug, Default)]
 pub struct Prefetcher {
     progress: Arc<Mutex<PrefetchProgress>>,
+    /// The tenant that the latest prefetch reads; `None` for the whole store.
+    tenant: Mutex<Option<Tenant>>,
     /// The thread stops when the sender is dropped.
     thread: Mutex<Option<(Sender<()>, JoinHandle<()>)>>,
 }
@@ -89,6 +92,7 @@ impl Prefetcher {
             burst_began: now,
             buffer: vec![0; READ_BYTES as usize],
         };
+        *self.tenant.lock() = store.home_of(at).ok().filter(|_| at != ROOT).map(|home| home.tenant.clone());
         // Locked until it is reset: the thread must not see the last run's.
         let mut progress = self.progress.lock();
         let spawned =
@@ -106,6 +110,11 @@ impl Prefetcher {
         if thread.join().is_err() {
             self.progress.lock().state = PrefetchState::Stopped;
         }
+    }
+
+    /// Whether the latest prefetch reads only this tenant's keys.
+    pub(super) fn is_within(&self, tenant: &Tenant) -> bool {
+        self.tenant.lock().as_ref() == Some(tenant)
     }
 
     /// How far the latest prefetch is.

@@ -164,7 +164,7 @@ impl Removals {
         }
         let Submitted { request, fresh } = submitted?;
         if fresh {
-            self.store.accept_removal(&Pending::of(&request));
+            self.agent.accept(&[Pending::of(&request)]);
             self.agent.take_on(&request);
         } else if request.state != RequestState::Complete {
             // Whoever made it may still be on the way to here.
@@ -273,6 +273,11 @@ impl Removals {
     pub fn retry(&self, generation: Option<Generation>) -> Result<usize> {
         let request = generation.map(|g| self.ledger.request(&RequestName::Generation(g))).transpose()?;
         Ok(self.agent.retry(request.as_ref().map(|r| &r.scope)))
+    }
+
+    /// Retries the failed removals that keep one tenant closed; how many there were.
+    pub(super) fn retry_tenant(&self, tenant: &Tenant) -> usize {
+        self.agent.retry(Some(&Scope::Tenant(tenant.clone())))
     }
 
     /// What a storage has not acknowledged; of this one also what it has, as long as that keeps its scope closed.

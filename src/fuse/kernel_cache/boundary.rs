@@ -5,7 +5,8 @@ use std::sync::Arc;
 use super::KernelCache;
 use crate::error::{Error, Result};
 use crate::fuse::Fs;
-use crate::store::NodeId;
+use crate::scope::Scope;
+use crate::store::{NodeId, ROOT};
 
 /// Has the store ask this mount whenever it accepts a removal.
 pub(in crate::fuse) fn start(fs: &Arc<Fs>) {
@@ -15,25 +16,21 @@ pub(in crate::fuse) fn start(fs: &Arc<Fs>) {
 }
 
 impl KernelCache {
-    /// Has the kernel look up every name again before it uses it: one word, which takes no lock there, whatever number of keys
-    /// that is. A look-up that was answered before counts as one from before, too. `false` where the kernel knows no such word
-    /// (before Linux 6.16).
+    /// Invalidates every entry of the mount by raising the connection's epoch, which takes constant time and no lock. Returns
+    /// `false` if the removed nodes must be invalidated one by one instead: before Linux 6.16, and when the mount has other tenants.
+    /// The kernel detaches what is mounted on an invalidated entry, and shows its open files as deleted.
     ///
     /// What is open stays as it is. A listing that the kernel has kept goes with the times of its directory.
     fn forget_names(&self) -> bool {
+        let is_closed = |dir| self.store.home_of(dir).is_ok_and(|home| home.fence.closed_towards().is_some());
         let listed: Vec<NodeId> = self.listed.lock().iter().copied().collect();
-        for dir in listed {
-            if self.store.home_of(dir).is_ok_and(|home| home.fence.closed_towards().is_some()) {
-                self.listing_changed(dir);
-            }
-        }
-        match self.new_epoch() {
-            Err(e) => {
-                log::debug!("the kernel forgets name by name: {e}");
-                false
-            }
-            Ok(()) => true,
-        }
+        listed.into_iter().filter(|dir| is_closed(*dir)).for_each(|dir| self.listing_changed(dir));
+        let covers_mount = match self.inodes.top() {
+            ROOT => self.store.scope_state(&Scope::Global).is_some(),
+            tenant => is_closed(tenant),
+        };
+        covers_mount
+            && self.new_epoch().inspect_err(|e| log::debug!("the kernel forgets name by name: {e}")).is_ok()
     }
 
     fn new_epoch(&self) -> Result<()> {

@@ -2,9 +2,11 @@
 
 pub(super) mod boundary;
 pub(super) mod invalidate;
+mod removed;
 pub(super) mod store_events;
 
 use std::collections::HashSet;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -13,7 +15,7 @@ use fuser::{Filesystem, INodeNo, Notifier, Session};
 
 use super::inodes::Inodes;
 use super::threads::pool::Job;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::store::{NodeId, Store};
 use crate::sync::Mutex;
 use invalidate::{Invalidation, Invalidator};
@@ -31,6 +33,8 @@ pub(super) struct KernelCache {
     inodes: Arc<Inodes>,
     /// For notifications from the caller's own thread.
     notifier: Mutex<Option<Notifier>>,
+    /// The connection, for notifications that fuser lacks.
+    device: Mutex<Option<Arc<OwnedFd>>>,
     /// Invalidations that a request waits for.
     awaited: Queue,
     /// Invalidations that may wait long for a lock in the kernel.
@@ -51,6 +55,7 @@ impl KernelCache {
             store: Arc::clone(store),
             inodes: Arc::clone(inodes),
             notifier: Mutex::default(),
+            device: Mutex::default(),
             awaited: Mutex::default(),
             unawaited: Mutex::default(),
             stale: Arc::default(),
@@ -66,6 +71,9 @@ impl KernelCache {
         *self.awaited.lock() = Some(invalidate::start("fencefs-notify", Invalidator::new(session))?);
         *self.unawaited.lock() = Some(invalidate::start("fencefs-late", Invalidator::new(session))?);
         *self.notifier.lock() = Some(session.notifier());
+        let device = session.as_fd().try_clone_to_owned();
+        *self.device.lock() =
+            Some(Arc::new(device.map_err(|e| Error::os("cannot keep the connection open", e))?));
         Ok(())
     }
 
@@ -73,6 +81,7 @@ impl KernelCache {
         *self.awaited.lock() = None;
         *self.unawaited.lock() = None;
         *self.notifier.lock() = None;
+        *self.device.lock() = None;
     }
 
     fn notifier(&self) -> Option<Notifier> {

@@ -1,5 +1,6 @@
 //! The virtual files of `.fencefs`: control, status, metrics, requests, fleet, and by-key.
 
+mod calling_thread;
 pub(super) mod ioctl;
 pub(super) mod streams;
 
@@ -17,9 +18,9 @@ use super::caller::Caller;
 use super::inodes::incarnation::VIRTUAL_BIT;
 use super::reply::{WRONG, errno};
 use super::{FORGET, Fs};
-use crate::control::command::{Command, parse, split_lines};
+use crate::control::command::{Command, numbered_lines, parse};
 use crate::control::execute::execute;
-use crate::control::permission::Requester;
+use crate::control::permission::{Requester, must_be_owners};
 use crate::control::reply;
 use crate::control::report::{self, MountFacts};
 use crate::error::{Error, Kind, Result};
@@ -28,7 +29,11 @@ use crate::os::{Attr, Timespec, namespace, process};
 use crate::printable;
 use crate::scope;
 use crate::store::NodeId;
-use streams::{Begun, MOST_WAITING_BYTES, Replies};
+use streams::{MOST_WAITING_BYTES, Replies, Written};
+
+/// The size of a text that nobody has open. With 0, sendfile(2) and copy_file_range(2) would copy nothing and report success;
+/// with more they read through the page cache, which is refused, and programs fall back to read(2).
+const UNOPENED_TEXT_BYTES: usize = 4096;
 
 /// What a virtual inode is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -136,9 +141,16 @@ impl Fs {
                 (FileType::RegularFile, 0o444)
             }
         };
+        let size_bytes = match v.what {
+            VirtualFile::Directory => 0,
+            VirtualFile::Control => MOST_WAITING_BYTES,
+            // Programs such as tail(1) believe the size of a file that they have opened.
+            _ => self.streams.longest_text(v.number()).filter(|n| *n > 0).unwrap_or(UNOPENED_TEXT_BYTES),
+        };
         let now = Timespec::now();
         let plain = Attr {
             mode,
+            size_bytes: size_bytes as u64,
             uid: above.uid,
             gid: above.gid,
             atime: now,
@@ -233,7 +245,7 @@ impl Fs {
         };
         match text {
             Ok(text) => {
-                let handle = self.streams.open(who.tid, text);
+                let handle = self.streams.open(who.tid, v.number(), text);
                 let stream = if v.is_control() { FopenFlags::FOPEN_STREAM } else { FopenFlags::empty() };
                 reply.opened(FileHandle(handle), FopenFlags::FOPEN_DIRECT_IO | stream);
             }
@@ -337,9 +349,9 @@ impl Fs {
 
     /// RELEASE of a virtual file: whoever wrote the last line is gone, and so is its end.
     pub(super) fn release_virtual(self: &Arc<Self>, v: VirtualIno, fh: FileHandle, reply: ReplyEmpty) {
-        for Begun { who, text } in self.streams.close(fh.0) {
+        for begun in self.streams.close(fh.0) {
             let fs = Arc::clone(self);
-            self.workers.run(move || drop(fs.ask(who, v, fh, &text)));
+            self.workers.run(move || drop(fs.ask(v, fh, &begun)));
         }
         reply.ok();
     }
@@ -352,10 +364,10 @@ impl Fs {
         fh: FileHandle,
         then: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
     ) {
-        let Some(Begun { text, .. }) = self.streams.take_begun(fh.0, who) else { return then(self, Ok(())) };
+        let Some(begun) = self.streams.take_begun(fh.0, who) else { return then(self, Ok(())) };
         let fs = Arc::clone(self);
         self.workers.run(move || {
-            let ended = fs.ask(who, v, fh, &text);
+            let ended = fs.ask(v, fh, &Written { who, ..begun });
             then(&fs, ended);
         });
     }
@@ -375,24 +387,39 @@ impl Fs {
         // A command may evict: never on the event loop.
         let (fs, data) = (Arc::clone(self), data.to_vec());
         self.workers.run(move || {
-            let lines = fs.streams.take_lines(fh.0, who, &data);
-            let done = if lines.is_empty() { Ok(()) } else { fs.ask(who, v, fh, &lines) };
+            let (length, is_confined) = (data.len() as u32, fs.is_confined(who, v));
+            let lines = fs.streams.take_lines(fh.0, Written { who, is_confined, text: data });
+            let done = if lines.text.is_empty() { Ok(()) } else { fs.ask(v, fh, &lines) };
             match done {
-                Ok(()) => reply.written(data.len() as u32),
+                Ok(()) => reply.written(length),
                 Err(e) => reply.error(errno(&e)),
             }
         });
     }
 
+    /// Whether a writer is uid 0 and has only the rights of the tenant's owner. One that the daemon cannot see counts as such,
+    /// except in a view, which has no other control file.
+    fn is_confined(&self, who: Caller, v: VirtualIno) -> bool {
+        let is_view = self.settings.tenant.is_some();
+        who.uid == 0
+            && (v.scope != 0 || is_view)
+            && !calling_thread::has_sys_admin(who.tid).unwrap_or(is_view)
+    }
+
     /// Carries lines out, and gives the replies to whom they belong.
-    fn ask(&self, who: Caller, v: VirtualIno, fh: FileHandle, lines: &[u8]) -> Result<()> {
-        let (replies, failed) = self.carry_out(who, v, lines);
+    fn ask(&self, v: VirtualIno, fh: FileHandle, lines: &Written) -> Result<()> {
+        let (mut replies, lines_before) = (Replies::default(), self.streams.count_lines(fh.0, &lines.text));
+        let done = self.carry_out(v, lines, &mut replies).map_err(|(line, e)| {
+            let line = Map::from_iter([("line".to_owned(), Value::from(lines_before + line))]);
+            replies.text.extend_from_slice(reply::failure_of(&e, &line).as_bytes());
+            e
+        });
         let awaited = replies.removals.clone();
-        self.streams.add(fh.0, (who.uid, v.number()), replies);
+        self.streams.add(fh.0, (lines.who.uid, v.number()), replies);
         for generation in awaited {
             self.tell_if_ended(generation);
         }
-        failed.map_or(Ok(()), Err)
+        done
     }
 
     /// Who asks, through this control file.
@@ -401,36 +428,36 @@ impl Fs {
         Ok(Requester { who: who.credentials(), daemon_uid, tenant: self.tenant_of_scope(v)? })
     }
 
-    /// Carries the lines of one write out; stops at the first that fails.
-    fn carry_out(&self, who: Caller, v: VirtualIno, data: &[u8]) -> (Replies, Option<Error>) {
-        let mut replies = Replies::default();
-        let done = split_lines(data).and_then(|lines| {
-            let asker = self.asker(who, v)?;
-            for line in lines {
-                // Of one command the answer may be as long as it is.
-                if replies.text.len() > MOST_WAITING_BYTES {
-                    return Err(Error::new(
-                        Kind::Invalid,
-                        "too many commands in one write: the replies are too long; this one and the next were not carried out",
-                    ));
-                }
-                let command = parse(line)?;
-                let fields = execute(&self.removals, self.facts(asker.tenant.as_ref()), &asker, &command)?;
-                replies.text.extend_from_slice(reply::ok(&fields).as_bytes());
-                if let (Command::RemoveAll { .. }, Some(n)) =
-                    (&command, fields.get("generation").and_then(Value::as_u64))
-                {
-                    replies.removals.push(scope::Generation(n));
-                }
+    /// Carries the lines of one write out. Stops at the first that fails, and returns its number with the error.
+    fn carry_out(
+        &self,
+        v: VirtualIno,
+        written: &Written,
+        replies: &mut Replies,
+    ) -> Result<(), (usize, Error)> {
+        let lines = numbered_lines(&written.text)?;
+        let asker = self.asker(written.who, v).map_err(|e| (1, e))?;
+        let mut run = |line| {
+            // Of one command the answer may be as long as it is.
+            if replies.text.len() > MOST_WAITING_BYTES {
+                return Err(Error::new(
+                    Kind::Invalid,
+                    "too many commands in one write: the replies are too long; this one and the next were not carried out",
+                ));
+            }
+            let command = parse(line)?;
+            if written.is_confined {
+                must_be_owners(&command)?;
+            }
+            let fields = execute(&self.removals, self.facts(asker.tenant.as_ref()), &asker, &command)?;
+            replies.text.extend_from_slice(reply::ok(&fields).as_bytes());
+            if let (Command::RemoveAll { .. }, Some(n)) =
+                (&command, fields.get("generation").and_then(Value::as_u64))
+            {
+                replies.removals.push(scope::Generation(n));
             }
             Ok(())
-        });
-        match done {
-            Ok(()) => (replies, None),
-            Err(e) => {
-                replies.text.extend_from_slice(reply::failure(&e).as_bytes());
-                (replies, Some(e))
-            }
-        }
+        };
+        lines.into_iter().try_for_each(|(number, line)| run(line).map_err(|e| (number, e)))
     }
 }

@@ -16,7 +16,7 @@ use fuser::{Errno, PollEvents, PollNotifier, ReplyData};
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
-use crate::control::command::whole_lines;
+use crate::control::command::{newlines, whole_lines};
 use crate::control::{reply, report};
 use crate::error::{Error, Kind};
 use crate::fuse::Fs;
@@ -39,11 +39,13 @@ const MOST_USERS: usize = 1024;
 /// reach the daemon.
 const READ_WAIT: Duration = Duration::from_secs(1);
 
-/// A line without its end.
+/// Text that was written to a control file and has not run yet.
 #[derive(Debug, Clone)]
-pub(super) struct Begun {
+pub(super) struct Written {
     /// Who wrote of it last.
     pub(super) who: Caller,
+    /// Some of it is from a root that has only the rights of the tenant's owner.
+    pub(super) is_confined: bool,
     pub(super) text: Vec<u8>,
 }
 
@@ -71,8 +73,12 @@ impl Replies {
 struct Stream {
     /// The thread that opened it.
     opener: u32,
+    /// The number of its virtual inode.
+    file: u64,
     /// What each user has begun to write.
-    begun_lines: Vec<Begun>,
+    begun_lines: Vec<Written>,
+    /// Newlines that were written so far.
+    lines: usize,
     /// What is still to be read, and to come.
     replies: Replies,
     /// This open file has asked something itself, or was given the latest replies.
@@ -144,14 +150,29 @@ impl Streams {
     }
 
     /// A new open file with this text; one without is a stream.
-    pub(super) fn open(&self, opener: u32, text: Option<Vec<u8>>) -> u64 {
+    pub(super) fn open(&self, opener: u32, file: u64, text: Option<Vec<u8>>) -> u64 {
         let mut tables = self.tables.lock();
         tables.next += 1;
         let handle = self.incarnation.mark(tables.next);
         let begun = text.is_some();
         let replies = Replies { text: text.unwrap_or_default(), removals: Vec::new() };
-        tables.streams.insert(handle, Stream { opener, replies, begun, ..Stream::default() });
+        tables.streams.insert(handle, Stream { opener, file, replies, begun, ..Stream::default() });
         handle
+    }
+
+    /// The length of the longest text that is open under a virtual inode.
+    pub(super) fn longest_text(&self, file: u64) -> Option<usize> {
+        let tables = self.tables.lock();
+        tables.streams.values().filter(|s| s.file == file).map(|s| s.replies.text.len()).max()
+    }
+
+    /// Counts the lines of a text that is about to run; how many the open file had before.
+    pub(super) fn count_lines(&self, handle: u64, text: &[u8]) -> usize {
+        let mut tables = self.tables.lock();
+        let Some(stream) = tables.streams.get_mut(&handle) else { return 0 };
+        let before = stream.lines;
+        stream.lines += newlines(text);
+        before
     }
 
     /// Whether any virtual file is open.
@@ -160,26 +181,28 @@ impl Streams {
     }
 
     /// Nobody has the file open any more; the lines that were begun and not carried out.
-    pub(super) fn close(&self, handle: u64) -> Vec<Begun> {
+    pub(super) fn close(&self, handle: u64) -> Vec<Written> {
         self.tables.lock().streams.remove(&handle).map(|s| s.begun_lines).unwrap_or_default()
     }
 
     /// Adds what somebody writes to what he has begun; the lines that are whole by that.
-    pub(super) fn take_lines(&self, handle: u64, who: Caller, written: &[u8]) -> Vec<u8> {
+    pub(super) fn take_lines(&self, handle: u64, mut written: Written) -> Written {
         let mut tables = self.tables.lock();
-        let Some(stream) = tables.streams.get_mut(&handle) else { return written.to_vec() };
-        let at = stream.begun_lines.iter().position(|begun| begun.who.uid == who.uid);
-        let mut text = at.map_or_else(Vec::new, |at| stream.begun_lines.swap_remove(at).text);
-        text.extend_from_slice(written);
-        let rest = text.split_off(whole_lines(&text));
-        if !rest.is_empty() {
-            stream.begun_lines.push(Begun { who, text: rest });
+        let Some(stream) = tables.streams.get_mut(&handle) else { return written };
+        if let Some(at) = stream.begun_lines.iter().position(|begun| begun.who.uid == written.who.uid) {
+            let begun = stream.begun_lines.swap_remove(at);
+            written.text.splice(..0, begun.text);
+            written.is_confined |= begun.is_confined;
         }
-        text
+        let rest = written.text.split_off(whole_lines(&written.text));
+        if !rest.is_empty() {
+            stream.begun_lines.push(Written { text: rest, ..written });
+        }
+        written
     }
 
     /// Takes the line that somebody has begun, as the whole that it is now.
-    pub(super) fn take_begun(&self, handle: u64, who: Caller) -> Option<Begun> {
+    pub(super) fn take_begun(&self, handle: u64, who: Caller) -> Option<Written> {
         let mut tables = self.tables.lock();
         let lines = &mut tables.streams.get_mut(&handle)?.begun_lines;
         let at = lines.iter().position(|begun| begun.who.uid == who.uid)?;
@@ -380,7 +403,7 @@ mod tests {
     #[test]
     fn an_end_is_told_once_for_each_time_it_is_awaited() {
         let streams = Streams::new(Incarnation::default(), &Timer::start().unwrap());
-        let (one, other) = (streams.open(0, None), streams.open(0, None));
+        let (one, other) = (streams.open(0, 1, None), streams.open(0, 1, None));
         streams.add(one, (7, 1), waiting("a\n", &[1, 2, 1]));
         streams.add(other, (8, 1), waiting("b\n", &[2]));
         assert!(streams.awaits(Generation(1)));
@@ -415,7 +438,7 @@ mod tests {
     #[test]
     fn a_stream_is_readable_while_a_line_waits_and_writable_always() {
         let streams = Streams::new(Incarnation::default(), &Timer::start().unwrap());
-        let handle = streams.open(0, None);
+        let handle = streams.open(0, 1, None);
         let both = PollEvents::POLLIN | PollEvents::POLLOUT;
         assert_eq!(streams.poll(handle, both, None), both, "the latest replies can be read");
         streams.add(handle, (0, 1), waiting("", &[1]));

@@ -1,0 +1,118 @@
+//! Invalidating the entries that a removal took, and no others.
+//!
+//! The tenant's own entry stays, since it may be a working directory or the source of a bind mount. Invalidating an entry below it takes
+//! the lock of its directory, which a call that waits for this removal may hold. So unused entries are pruned, which takes no such lock,
+//! and the others lose their attributes first, so that the kernel asks about them.
+
+use std::collections::HashSet;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use fuser::INodeNo;
+
+use super::KernelCache;
+use super::invalidate::{Invalidation, Invalidator};
+use crate::error::{Error, Result};
+use crate::fuse::threads::pool::Job;
+use crate::key::Tenant;
+use crate::store::{NodeId, ROOT};
+
+/// How long one entry may take before its directory counts as locked.
+const ENTRY_WAIT: Duration = Duration::from_millis(50);
+/// How long a removal waits for all its entries.
+const ENTRIES_WAIT: Duration = Duration::from_secs(1);
+/// How long no node is let go of until a removal takes the rest for held.
+const FORGETS_WAIT: Duration = Duration::from_millis(2);
+
+/// `FUSE_NOTIFY_PRUNE`, since Linux 6.18.
+const NOTIFY_PRUNE: i32 = 9;
+const PRUNED_AT_ONCE: usize = 4096;
+
+impl KernelCache {
+    /// Invalidates the nodes below the directories of tenants. `known` has each directory after its entries.
+    pub(super) fn forget_removed(
+        &self,
+        invalidator: &Invalidator,
+        directories: &[(NodeId, Tenant)],
+        known: Vec<NodeId>,
+    ) {
+        self.drop_notes(&known);
+        for (directory, _) in directories {
+            self.listed.lock().remove(directory);
+            self.forget_attributes(*directory);
+        }
+        let is_pruned = self.prune(&known).inspect_err(|e| log::debug!("{e}")).is_ok();
+        let held = if is_pruned { self.still_held(known) } else { known };
+        held.iter().for_each(|id| self.forget_attributes(*id));
+        if !self.forget_entries(&held) {
+            log::debug!("a directory of a removed tenant is locked: its entries are forgotten later");
+            if !is_pruned && self.inodes.top() == ROOT {
+                // The tenant's entry takes all below it along, and no waiting call holds the root's lock. The kernel
+                // reattaches it at the next look-up.
+                for (_, tenant) in directories {
+                    invalidator.entry(INodeNo(ROOT.0), tenant.as_str().as_bytes().into());
+                }
+            }
+            // A look-up that was answered before the removal may have brought them back.
+            held.iter().for_each(|id| self.forget_attributes(*id));
+        }
+        self.inodes.note_gone(&held);
+    }
+
+    /// Has the kernel drop the entries of those nodes that no process uses.
+    fn prune(&self, nodes: &[NodeId]) -> Result<()> {
+        step!("boundary.prune");
+        let Some(device) = self.device.lock().clone() else { return Ok(()) };
+        for nodes in nodes.chunks(PRUNED_AT_ONCE) {
+            // fuse_out_header (length, code, 0), fuse_notify_prune_out (count, padding), the inode numbers.
+            let mut message = vec![0; 32];
+            message.extend(nodes.iter().flat_map(|id| self.inodes.number(*id).0.to_ne_bytes()));
+            let length = message.len() as u32;
+            message[..4].copy_from_slice(&length.to_ne_bytes());
+            message[4..8].copy_from_slice(&NOTIFY_PRUNE.to_ne_bytes());
+            message[16..20].copy_from_slice(&(nodes.len() as u32).to_ne_bytes());
+            rustix::io::write(&*device, &message).map_err(|e| Error::os("cannot prune entries", e))?;
+        }
+        Ok(())
+    }
+
+    /// Waits while the kernel releases pruned nodes, and returns the others.
+    fn still_held(&self, mut known: Vec<NodeId>) -> Vec<NodeId> {
+        let mut before = usize::MAX;
+        while !known.is_empty() && known.len() < before {
+            before = known.len();
+            std::thread::sleep(FORGETS_WAIT);
+            known.retain(|id| self.store.exists(*id));
+        }
+        known
+    }
+
+    /// Invalidates the entries of nodes, directories first; whether that was done in time. It also ends look-ups that were
+    /// answered before.
+    fn forget_entries(&self, nodes: &[NodeId]) -> bool {
+        let (sender, forgotten) = mpsc::channel();
+        for (parent, name) in nodes.iter().rev().filter_map(|id| self.store.last_place(*id).ok()) {
+            if self.store.child(parent, &name).is_none() {
+                let sender = sender.clone();
+                let then = Some(Box::new(move || _ = sender.send(())) as Job);
+                self.invalidate_later(Invalidation::Entry { parent: self.inodes.number(parent), name, then });
+            }
+        }
+        drop(sender);
+        let deadline = Instant::now() + ENTRIES_WAIT;
+        loop {
+            match forgotten.recv_timeout(ENTRY_WAIT.min(deadline.saturating_duration_since(Instant::now()))) {
+                Ok(()) => {}
+                Err(e) => return e == mpsc::RecvTimeoutError::Disconnected,
+            }
+        }
+    }
+
+    /// Drops what the mount noted about nodes that are no more.
+    fn drop_notes(&self, gone: &[NodeId]) {
+        let gone: HashSet<NodeId> = gone.iter().copied().collect();
+        self.replaced.lock().retain(|id| !gone.contains(id));
+        self.listed.lock().retain(|id| !gone.contains(id));
+        self.stale.lock().retain(|(parent, _)| !gone.contains(parent));
+    }
+}

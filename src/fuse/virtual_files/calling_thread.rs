@@ -1,0 +1,35 @@
+//! What /proc says of a thread that waits in a read or write of a virtual file.
+
+use std::fs;
+
+const CAP_SYS_ADMIN: u32 = 21;
+
+/// Bit masks of `/proc/TID/status`; `None` for a caller in another pid namespace, or one that is gone.
+fn masks<const N: usize>(tid: u32, names: [&str; N]) -> Option<[u64; N]> {
+    let status = fs::read(format!("/proc/{tid}/status")).ok()?;
+    let status = String::from_utf8_lossy(&status);
+    let mut masks = [0; N];
+    for (mask, name) in masks.iter_mut().zip(names) {
+        let digits = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+        *mask = u64::from_str_radix(digits.trim(), 16).ok()?;
+    }
+    Some(masks)
+}
+
+/// Whether a thread has `CAP_SYS_ADMIN` in the daemon's user namespace; `None` if that cannot be known.
+///
+/// Not for a FLUSH: its caller may be in execve(2), for which the link of a namespace can wait.
+pub(super) fn has_sys_admin(tid: u32) -> Option<bool> {
+    let [effective] = masks(tid, ["CapEff"])?;
+    if effective >> CAP_SYS_ADMIN & 1 == 0 {
+        return Some(false);
+    }
+    // In a user namespace of its own, any process has every capability.
+    let processes = [format!("/proc/{tid}"), "/proc/self".to_owned()];
+    if let [Ok(caller), Ok(own)] = processes.each_ref().map(|at| fs::read_link(format!("{at}/ns/user"))) {
+        return Some(caller == own);
+    }
+    // A daemon that may not trace the caller can still read its map of users.
+    let [caller, own] = processes.map(|at| fs::read(format!("{at}/uid_map")).ok());
+    Some(caller == own)
+}
