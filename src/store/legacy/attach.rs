@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Serialize;
 
+use super::deferred::Deferred;
 use super::entry::{Layout, LegacyFile, Rejected, TreeEntry, Why};
 use super::tenant_map::{TenantMap, TenantRule};
 use super::tree::Tree;
@@ -45,6 +46,7 @@ const TOLD_REJECTED: u64 = 100;
 pub(in crate::store) struct Attached {
     /// The directory. Its descriptor holds the flock.
     pub(super) tree: Tree,
+    pub(super) deferred: Deferred,
     /// Entries that are no records that count, nor stand behind one.
     pub(super) rejected: AtomicU64,
     /// Files that should have been retired and are still there.
@@ -100,6 +102,7 @@ impl Attached {
         }
         Ok(Attached {
             tree,
+            deferred: Deferred::default(),
             rejected: AtomicU64::new(0),
             failed_retirements: AtomicU64::new(0),
             migrated: AtomicU64::new(0),

@@ -11,8 +11,10 @@
 //! name its shadow goes, or the operation fails. Of several files of a key the one that counts goes last.
 
 mod attach;
+mod batch;
 mod clear;
 mod copy;
+mod deferred;
 mod entry;
 pub mod import;
 mod migrate;

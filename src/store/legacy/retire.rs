@@ -101,7 +101,9 @@ impl Store {
 
     /// The same, of a record that is about to lose its name: it keeps it when this fails.
     pub(in crate::store) fn retire_first(&self, home: &TenantEpoch, key: &Key) -> Result<()> {
-        if self.attached.is_none() || !self.index.lock().has_shadow(home.number, key) {
+        let Some(attached) = &self.attached else { return Ok(()) };
+        attached.flush_key(&home.tenant, key)?;
+        if !self.index.lock().has_shadow(home.number, key) {
             return Ok(());
         }
         step!("retire.begin");
@@ -119,10 +121,10 @@ impl Store {
         place: &RecordPath,
     ) -> Result<Result<()>> {
         self.retire_first(home, &place.key)?;
-        if self.is_attached(id) {
-            self.unlink_attached(&home.tenant, &place.key).map(Ok)
-        } else {
-            self.delete_record(home, place)
+        match self.attached.as_ref().filter(|_| self.is_attached(id)) {
+            Some(attached) if attached.defer(&home.tenant, &place.key)? => Ok(Ok(())),
+            Some(_) => self.unlink_attached(&home.tenant, &place.key).map(Ok),
+            None => self.delete_record(home, place),
         }
     }
 }

@@ -52,7 +52,7 @@ impl Packs {
         let kept: Vec<Packed> = kept.into_iter().map(|(value, _)| value).collect();
         let values = gone.len() as u64;
         if kept.is_empty() {
-            self.unlink(pack)?;
+            self.unlink_files(pack)?;
             unfreed.remove(&pack);
             return Ok(Taken { values, is_open: false });
         }
@@ -154,8 +154,16 @@ impl Packs {
         Ok(())
     }
 
-    /// Unlinks a bucket, whatever is in it: first the values, so that no index is missed.
+    /// Unlinks a bucket, whatever is in it.
     pub(super) fn unlink(&self, pack: Pack) -> Result<()> {
+        let mut unfreed = self.unfreed.lock();
+        self.unlink_files(pack)?;
+        unfreed.remove(&pack);
+        Ok(())
+    }
+
+    /// First the values, so that no index is missed.
+    fn unlink_files(&self, pack: Pack) -> Result<()> {
         self.dir.unlink(pack.name(Part::Values))?;
         self.dir.unlink(pack.name(Part::Index))?;
         self.dir.unlink(pack.name(Part::Index) + UNFINISHED)?;

@@ -84,6 +84,7 @@ impl Store {
 
     fn evict_tenants_over_quota(&self) {
         let mut stuck = Vec::new();
+        let _batch = self.batch_evictions();
         while stuck.len() < limits::STUCK_VICTIMS {
             let victim = {
                 let mut index = self.index.lock();

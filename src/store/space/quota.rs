@@ -184,6 +184,7 @@ impl Store {
             self.most_beside(&index, tenant, bytes)
         };
         let mut stuck = Vec::new();
+        let _batch = self.batch_evictions();
         loop {
             let (victim, reason) = {
                 let mut index = self.index.lock();

@@ -302,6 +302,7 @@ impl Store {
     fn expire_some(&self) -> bool {
         let now = Timespec::now();
         let due = self.index.lock().deadlines.due(now, limits::EXPIRED_AT_ONCE);
+        let _batch = self.batch_evictions();
         for id in &due {
             let closed = {
                 let index = self.index.lock();

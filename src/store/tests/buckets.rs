@@ -275,6 +275,43 @@ mod crashes {
     }
 
     #[test]
+    fn the_victims_in_a_bucket_share_one_new_index() {
+        use std::sync::atomic::{AtomicU32, Ordering};
+        let dir = tempfile::tempdir().unwrap();
+        let keys: Vec<String> = (0..100).map(|n| format!("a\0{n:02}")).collect();
+        let values: Vec<(&[u8], &[u8])> = keys.iter().map(|key| (key.as_bytes(), &[7; 20_000][..])).collect();
+        write_bucket(dir.path(), 1, &values);
+        let mut bench = Bench::new(attaching(dir.path(), &[]));
+        let (_scenario, indexes) = (FailScenario::setup(), Arc::new(AtomicU32::new(0)));
+        let count = Arc::clone(&indexes);
+        fail::cfg_callback("bucket.index", move || _ = count.fetch_add(1, Ordering::Relaxed)).unwrap();
+        assert_eq!((bench.evict_some(60), indexes.load(Ordering::Relaxed)), (60, 1));
+        assert!(allocated(dir.path()) < 50 * 20_000 + 40 * 8192);
+        bench.reopen();
+        assert_eq!(status(&bench).records, 40);
+    }
+
+    /// The batch cannot be written, as if the process had died within it.
+    #[test]
+    fn an_evicted_value_never_comes_back_in_place_of_a_newer_one() {
+        let dir = shared();
+        let mut bench = Bench::new(attaching(dir.path(), &[]));
+        let (_scenario, tenant_a) = (FailScenario::setup(), bench.tenant_node(&tenant("a")).unwrap());
+        fail::cfg("bucket.index", "return").unwrap();
+        let batch = bench.batch_evictions();
+        assert!(bench.evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap());
+        drop(batch);
+        assert_eq!(bench.evict_some(1), 0, "nothing more is given up while no space comes of it");
+        put_in(&bench, tenant_a, b"one", b"newer").unwrap();
+        bench.unlink(tenant_a, b"one").unwrap_err();
+        fail::remove("bucket.index");
+        bench.unlink(tenant_a, b"one").unwrap();
+        bench.reopen();
+        assert_eq!(get_of(&bench, "a", b"one"), None);
+        assert_all_of_b(&bench);
+    }
+
+    #[test]
     fn values_leave_their_bucket_on_a_disk_without_room_for_a_new_index() {
         for step in ["bucket.index", "bucket.rename"] {
             let dir = shared();

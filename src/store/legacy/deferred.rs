@@ -1,0 +1,100 @@
+//! Evicted values that are still in their buckets, until the batch of evictions ends.
+//!
+//! A crash in between brings them back. That never uncovers an outdated value: before a newer record of the key loses its name,
+//! the value is taken out.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::thread::ThreadId;
+
+use super::packs::Packs;
+use crate::error::Result;
+use crate::format::legacy::{Pack, Place};
+use crate::sync::{Mutex, turn};
+
+/// A batch is flushed at this size. More would look to the defence of free space like another program that fills the disk.
+const MOST_BYTES: u64 = 8 << 20;
+/// What a value counts at least, which bounds their number.
+const LEAST_VALUE_BYTES: u64 = 4096;
+
+#[derive(Debug, Default)]
+pub(super) struct Deferred(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    values: BTreeMap<Pack, BTreeSet<Place>>,
+    /// The threads that are in a batch, and the bytes that each has deferred since its last flush.
+    batches: HashMap<(ThreadId, usize), u64>,
+    /// The last flush failed. Until one succeeds nothing is deferred, so that evictions report their errors.
+    has_failed: bool,
+}
+
+fn this_thread() -> (ThreadId, usize) {
+    (std::thread::current().id(), turn())
+}
+
+impl Deferred {
+    /// Begins a batch on this thread; false if it is in one.
+    pub(super) fn begin(&self) -> bool {
+        let mut state = self.0.lock();
+        !state.batches.contains_key(&this_thread()) && state.batches.insert(this_thread(), 0).is_none()
+    }
+
+    /// Ends this thread's batch, and flushes if it has deferred anything.
+    pub(super) fn end(&self, packs: &Packs) -> Result<()> {
+        let bytes = self.0.lock().batches.remove(&this_thread());
+        if bytes.is_some_and(|bytes| bytes > 0) { self.flush(packs) } else { Ok(()) }
+    }
+
+    /// Leaves a value in its bucket until this thread's batch ends; false if the caller must take it out now.
+    pub(super) fn defer(&self, packs: &Packs, pack: Pack, place: Place) -> bool {
+        let (bytes, has_failed) = {
+            let state = self.0.lock();
+            (state.batches.get(&this_thread()).copied(), state.has_failed)
+        };
+        let Some(mut bytes) = bytes else { return false };
+        if has_failed || bytes >= MOST_BYTES {
+            if self.flush(packs).is_err() {
+                return false;
+            }
+            bytes = 0;
+        }
+        let mut state = self.0.lock();
+        state.batches.insert(this_thread(), bytes + place.value.bytes.max(LEAST_VALUE_BYTES));
+        state.values.entry(pack).or_default().insert(place);
+        true
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.lock().values.is_empty()
+    }
+
+    /// Takes a value out now if it is deferred, with the others of its bucket.
+    pub(super) fn flush_value(&self, packs: &Packs, pack: Pack, place: Place) -> Result<()> {
+        let is_deferred = self.0.lock().values.get(&pack).is_some_and(|places| places.contains(&place));
+        if is_deferred { self.flush_bucket(packs, pack) } else { Ok(()) }
+    }
+
+    fn flush(&self, packs: &Packs) -> Result<()> {
+        let buckets: Vec<Pack> = self.0.lock().values.keys().copied().collect();
+        let mut flushed = Ok(());
+        for pack in buckets {
+            flushed = flushed.and(self.flush_bucket(packs, pack));
+        }
+        self.0.lock().has_failed = flushed.is_err();
+        flushed
+    }
+
+    fn flush_bucket(&self, packs: &Packs, pack: Pack) -> Result<()> {
+        // They count as deferred until they are out, so that `flush_value` waits for that.
+        let Some(places) = self.0.lock().values.get(&pack).cloned() else { return Ok(()) };
+        packs.take_out(pack, false, &|value| places.contains(&value.place))?;
+        let mut state = self.0.lock();
+        if let Some(left) = state.values.get_mut(&pack) {
+            left.retain(|place| !places.contains(place));
+            if left.is_empty() {
+                state.values.remove(&pack);
+            }
+        }
+        Ok(())
+    }
+}
