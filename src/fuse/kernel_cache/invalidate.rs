@@ -2,7 +2,7 @@
 //!
 //! A notification can wait for a directory's lock that some program holds while the daemon works for it. So the event loop
 //! never notifies, and no operation waits for a notification but by leaving its reply behind. Where the program may
-//! wait for a fence meanwhile, the notification goes to a second thread, for which nobody waits.
+//! wait for a fence meanwhile, the notification goes to a second queue, for which nobody waits.
 //!
 //! No signal ends such a wait. A daemon that dies within one would keep all that it has open, and so the program's request as well, which
 //! nobody answers. So the one who waits is a thread that has nothing open but a descriptor of its own of the connection: all else
@@ -32,27 +32,6 @@ pub(in crate::fuse) enum Invalidation {
     Settled { _tell: mpsc::Sender<()> },
 }
 
-/// A thread that notifies. It owns nothing that an operation needs.
-pub(super) fn start(name: &str, invalidator: Invalidator) -> Result<mpsc::Sender<Invalidation>> {
-    let (sender, receiver) = mpsc::channel();
-    thread(name, move || {
-        while let Ok(notice) = receiver.recv() {
-            match notice {
-                Invalidation::Entry { parent, name, then } => {
-                    invalidator.entry(parent, name);
-                    if let Some(then) = then {
-                        then();
-                    }
-                }
-                Invalidation::Inode { ino } => invalidator.inode(ino),
-                // Dropped with the notice.
-                Invalidation::Settled { .. } => {}
-            }
-        }
-    })?;
-    Ok(sender)
-}
-
 type Ask = Box<dyn FnOnce(&Notifier) -> std::io::Result<()> + Send>;
 
 /// Tells the kernel what may take a lock there, and waits for it.
@@ -68,10 +47,28 @@ pub(in crate::fuse) enum Invalidator {
 impl Invalidator {
     /// One for a thread.
     pub(in crate::fuse) fn new<F: Filesystem>(session: &Session<F>) -> Self {
-        Self::apart(session.notifier(), Number::of(session.as_fd())).unwrap_or_else(|e| {
+        Self::of(session.notifier(), Number::of(session.as_fd()))
+    }
+
+    pub(super) fn of(notifier: Notifier, connection: Number) -> Self {
+        Self::apart(notifier.clone(), connection).unwrap_or_else(|e| {
             log::info!("a crash may leave the store locked: {e}");
-            Invalidator::Here(session.notifier())
+            Invalidator::Here(notifier)
         })
+    }
+
+    pub(super) fn run(&self, invalidation: Invalidation) {
+        match invalidation {
+            Invalidation::Entry { parent, name, then } => {
+                self.entry(parent, name);
+                if let Some(then) = then {
+                    then();
+                }
+            }
+            Invalidation::Inode { ino } => self.inode(ino),
+            // Dropped with the invalidation.
+            Invalidation::Settled { .. } => {}
+        }
     }
 
     fn apart(notifier: Notifier, connection: Number) -> Result<Self> {

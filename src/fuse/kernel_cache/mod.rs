@@ -2,6 +2,7 @@
 
 pub(super) mod boundary;
 pub(super) mod invalidate;
+mod lanes;
 mod removed;
 pub(super) mod store_events;
 
@@ -16,16 +17,18 @@ use fuser::{Filesystem, INodeNo, Notifier, Session};
 use super::inodes::Inodes;
 use super::threads::pool::Job;
 use crate::error::{Error, Result};
+use crate::os::device::Number;
 use crate::store::{NodeId, Store};
 use crate::sync::Mutex;
 use invalidate::{Invalidation, Invalidator};
+use lanes::{Lane, Sink};
 
 /// A directory, and a name in it.
 type Dentry = (NodeId, Box<[u8]>);
 /// An entry that the kernel must forget before a request is answered.
 pub(super) type Stale = Option<Dentry>;
-/// The way to a thread that notifies; none without a kernel.
-type Queue = Mutex<Option<mpsc::Sender<Invalidation>>>;
+/// The way to the threads that notify; none without a kernel.
+type Queue = Mutex<Option<Sink>>;
 
 /// What the mount knows of the kernel's caches, and its ways to invalidate them.
 pub(super) struct KernelCache {
@@ -68,8 +71,9 @@ impl KernelCache {
 
     /// Starts the threads that notify. Until then, and after [`KernelCache::disconnect`], there is nothing to forget.
     pub(super) fn connect<F: Filesystem>(&self, session: &Session<F>) -> Result<()> {
-        *self.awaited.lock() = Some(invalidate::start("fencefs-notify", Invalidator::new(session))?);
-        *self.unawaited.lock() = Some(invalidate::start("fencefs-late", Invalidator::new(session))?);
+        let start = |name| lanes::start(name, session.notifier(), Number::of(session.as_fd()));
+        *self.awaited.lock() = Some(start("fencefs-notify")?);
+        *self.unawaited.lock() = Some(start("fencefs-late")?);
         *self.notifier.lock() = Some(session.notifier());
         let device = session.as_fd().try_clone_to_owned();
         *self.device.lock() =
@@ -88,8 +92,8 @@ impl KernelCache {
         self.notifier.lock().clone()
     }
 
-    /// Queues an invalidation. In a tenant that is being removed a directory may be locked for as long as that takes, and others' closes
-    /// must not wait behind it.
+    /// Queues an invalidation. In a tenant that is being removed a directory may be locked for as long as that takes, and no close
+    /// waits for that.
     pub(super) fn invalidate(&self, invalidation: Invalidation) {
         match invalidation {
             Invalidation::Entry { parent, name, then } if self.is_being_removed(parent) => {
@@ -98,13 +102,29 @@ impl KernelCache {
                     then();
                 }
             }
-            invalidation => send(&self.awaited, invalidation),
+            invalidation => self.send(&self.awaited, invalidation),
         }
     }
 
     /// Queues an invalidation that nobody waits for, or not for long.
     pub(super) fn invalidate_later(&self, invalidation: Invalidation) {
-        send(&self.unawaited, invalidation);
+        self.send(&self.unawaited, invalidation);
+    }
+
+    fn send(&self, queue: &Queue, invalidation: Invalidation) {
+        let sink = queue.lock().clone();
+        match (sink, invalidation) {
+            (Some(sink), invalidation) => sink(self.lane_of(&invalidation), invalidation),
+            (None, Invalidation::Entry { then: Some(then), .. }) => then(),
+            (None, _) => {}
+        }
+    }
+
+    fn lane_of(&self, invalidation: &Invalidation) -> Lane {
+        let (Invalidation::Entry { parent: ino, .. } | Invalidation::Inode { ino }) = invalidation else {
+            return None;
+        };
+        self.inodes.node(*ino).and_then(|id| self.store.home_of(id)).ok().map(|home| home.number)
     }
 
     /// Waits for the invalidations that requests wait for, at most `wait`.
@@ -232,16 +252,6 @@ impl KernelCache {
     }
 }
 
-fn send(queue: &Queue, invalidation: Invalidation) {
-    let unsent = match &*queue.lock() {
-        Some(sender) => sender.send(invalidation).err().map(|e| e.0),
-        None => Some(invalidation),
-    };
-    if let Some(Invalidation::Entry { then: Some(then), .. }) = unsent {
-        then();
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -251,7 +261,7 @@ mod tests {
 
     fn listen(queue: &Queue) -> mpsc::Receiver<Invalidation> {
         let (sender, receiver) = mpsc::channel();
-        *queue.lock() = Some(sender);
+        *queue.lock() = Some(Arc::new(move |_, invalidation| sender.send(invalidation).unwrap()));
         receiver
     }
 

@@ -1,0 +1,118 @@
+//! A queue of invalidations with one lane for each tenant.
+//!
+//! An invalidation can wait long for a directory's lock in the kernel. Lanes keep their order and run on separate threads, so only
+//! that directory's tenant waits behind it.
+
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+use fuser::Notifier;
+use parking_lot::Mutex;
+
+use super::invalidate::{Invalidation, Invalidator};
+use crate::error::Result;
+use crate::fuse::threads::pool::Pool;
+use crate::os::device::Number;
+
+/// Most lanes that run at once.
+const MOST_THREADS: usize = 32;
+
+/// The number of a tenant; `None` for inodes of no tenant.
+pub(super) type Lane = Option<u32>;
+/// Queues an invalidation.
+pub(super) type Sink = Arc<dyn Fn(Lane, Invalidation) + Send + Sync>;
+
+struct Lanes {
+    /// The lanes that a thread drains, or is about to.
+    waiting: Mutex<HashMap<Lane, VecDeque<Invalidation>>>,
+    run: Box<dyn Fn(Invalidation) + Send + Sync>,
+    pool: Pool,
+}
+
+/// Starts a queue whose invalidations go to a connection.
+pub(super) fn start(name: &str, notifier: Notifier, connection: Number) -> Result<Sink> {
+    let idle = Mutex::new(vec![Invalidator::of(notifier.clone(), connection)]);
+    sink(name, move |invalidation| {
+        let reused = idle.lock().pop();
+        let invalidator = reused.unwrap_or_else(|| Invalidator::of(notifier.clone(), connection));
+        invalidator.run(invalidation);
+        // One that has no thread of its own is kept only as the last resort.
+        let mut idle = idle.lock();
+        if idle.is_empty() || matches!(invalidator, Invalidator::Apart { .. }) {
+            idle.push(invalidator);
+        }
+    })
+}
+
+fn sink(name: &str, run: impl Fn(Invalidation) + Send + Sync + 'static) -> Result<Sink> {
+    let pool = Pool::start(name, MOST_THREADS)?;
+    let lanes = Arc::new(Lanes { waiting: Mutex::default(), run: Box::new(run), pool });
+    Ok(Arc::new(move |lane, invalidation| lanes.push(lane, invalidation)))
+}
+
+impl Lanes {
+    fn push(self: &Arc<Self>, lane: Lane, invalidation: Invalidation) {
+        let mut waiting = self.waiting.lock();
+        if let Invalidation::Settled { _tell: tell } = &invalidation {
+            // It waits for every lane.
+            return waiting
+                .values_mut()
+                .for_each(|lane| lane.push_back(Invalidation::Settled { _tell: tell.clone() }));
+        }
+        match waiting.entry(lane) {
+            Entry::Occupied(busy) => busy.into_mut().push_back(invalidation),
+            Entry::Vacant(idle) => {
+                idle.insert(VecDeque::from([invalidation]));
+                drop(waiting);
+                let lanes = Arc::clone(self);
+                self.pool.run(move || std::iter::from_fn(|| lanes.next(lane)).for_each(&lanes.run));
+            }
+        }
+    }
+
+    /// The next invalidation of a lane. A lane that has none is closed.
+    fn next(&self, lane: Lane) -> Option<Invalidation> {
+        let mut waiting = self.waiting.lock();
+        let next = waiting.get_mut(&lane)?.pop_front();
+        if next.is_none() {
+            waiting.remove(&lane);
+        }
+        next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Barrier, mpsc};
+    use std::time::Duration;
+
+    use fuser::INodeNo;
+
+    use super::*;
+
+    #[test]
+    fn a_lane_that_is_stuck_keeps_its_order_and_holds_up_no_other() {
+        let (sender, done) = mpsc::channel();
+        let lock = Arc::new(Barrier::new(2));
+        let locked = Arc::clone(&lock);
+        let queue = sink("lanes", move |invalidation| {
+            let Invalidation::Inode { ino } = invalidation else { return };
+            if ino.0 == 1 {
+                locked.wait();
+            }
+            sender.send(ino.0).unwrap();
+        })
+        .unwrap();
+        for (tenant, ino) in [(7, 1), (7, 2), (8, 3)] {
+            queue(Some(tenant), Invalidation::Inode { ino: INodeNo(ino) });
+        }
+        let (tell, settled) = mpsc::channel();
+        queue(None, Invalidation::Settled { _tell: tell });
+        assert_eq!(done.recv_timeout(Duration::from_secs(60)), Ok(3));
+        assert_eq!(settled.try_recv(), Err(mpsc::TryRecvError::Empty));
+        lock.wait();
+        settled.recv().unwrap_err();
+        assert_eq!(done.try_iter().collect::<Vec<_>>(), [1, 2]);
+    }
+}
