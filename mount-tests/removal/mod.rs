@@ -6,6 +6,7 @@ mod control;
 mod crash;
 #[cfg(feature = "failpoints")]
 mod failure;
+mod feed;
 mod fence;
 mod full_disk;
 pub(crate) mod interfaces;

@@ -19,6 +19,7 @@ mod bump;
 mod closing;
 mod control_client;
 mod coordinator;
+mod events;
 mod evict;
 mod forget;
 mod fsck;
@@ -72,6 +73,7 @@ enum Command {
     Status(status::StatusArgs),
     RemoveAll(remove_all::RemoveAllArgs),
     Requests(requests::RequestsArgs),
+    Events(events::EventsArgs),
     Retry(retry::RetryArgs),
     Quota(quota::QuotaArgs),
     Evict(evict::EvictArgs),
@@ -204,6 +206,7 @@ fn carry_out(parsed: Parsed) -> Result<ExitCode> {
         Command::Status(args) => status::run(&args),
         Command::RemoveAll(args) => remove_all::run(&args),
         Command::Requests(args) => requests::run(&args),
+        Command::Events(args) => events::run(&args),
         Command::Retry(args) => retry::run(&args),
         Command::Quota(args) => quota::run(&args),
         Command::Evict(args) => evict::run(&args),

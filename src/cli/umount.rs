@@ -8,9 +8,12 @@ use clap::Args;
 
 use super::holders::{self, Holder};
 use super::mountinfo::{self, MountEntry};
-use super::{closing, mountpoint};
+use super::{closing, events, mountpoint};
 use crate::config;
 use crate::error::{Error, Kind, Result};
+
+/// How long readers of the event feed get to close it.
+const FEED_WAIT: Duration = Duration::from_secs(2);
 
 /// Unmount, and wait until the store is closed and can be mounted again
 #[derive(Debug, Args)]
@@ -104,7 +107,7 @@ fn ours<'a>(mounts: &'a [MountEntry], place: &Path) -> Result<&'a MountEntry> {
 /// Unmounts. What earlier commands of fencefs have left behind there is waited for: nobody else can end it, and the daemon will.
 fn unmount(place: &Path, mount: &MountEntry, wait: Duration) -> Result<()> {
     let deadline = Instant::now() + wait;
-    let mut refusal = None;
+    let (mut refusal, mut feed_deadline) = (None, None);
     loop {
         match mountpoint::unmount(place) {
             Err(e) if e.kind() == Kind::Busy => {}
@@ -117,7 +120,10 @@ fn unmount(place: &Path, mount: &MountEntry, wait: Duration) -> Result<()> {
         // What this process holds it inherited; whoever gave it is listed.
         holders.retain(|holder| holder.pid != std::process::id());
         let (left_behind, others): (Vec<_>, Vec<_>) = holders.into_iter().partition(|h| h.is_left_behind);
-        if others.is_empty() && !left_behind.is_empty() && Instant::now() < deadline {
+        feed_deadline =
+            feed_deadline.or_else(|| events::end_feed(place, &others).then(|| Instant::now() + FEED_WAIT));
+        let is_feed_closing = feed_deadline.is_some_and(|until| Instant::now() < until);
+        if is_feed_closing || others.is_empty() && !left_behind.is_empty() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(50));
         } else {
             // Once more: they may have gone while they were looked for.

@@ -14,8 +14,8 @@ use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::ledger::{Applied, Lasting, Ledger, Pending, Request, StorageProgress, Trouble};
 use crate::scope::{Generation, Mode, Scope};
-use crate::store::Store;
 use crate::store::removal::remove::ScopeState;
+use crate::store::{FeedEvent, Store};
 
 /// What the status says of a ledger that cannot be asked.
 const LOOKING: &str = "cannot look for pending removals";
@@ -364,7 +364,13 @@ impl Agent {
     /// Makes requests a boundary on this host, wherever they were submitted.
     pub(super) fn accept(&self, pending: &[Pending]) {
         let _accepting = self.accepting.lock();
-        pending.iter().filter(|p| !self.store.has_accepted(p)).for_each(|p| self.store.accept_removal(p));
+        for removal in pending.iter().filter(|p| !self.store.has_accepted(p)) {
+            self.store.accept_removal(removal);
+            // Not if it was applied before.
+            if self.store.has_accepted(removal) {
+                self.store.publish_event(FeedEvent::Removed(removal.scope.clone(), removal.generation));
+            }
+        }
     }
 
     /// Starts what is due.

@@ -16,7 +16,7 @@ pub const MAX_LINE_BYTES: usize = 4096;
 const MAX_SHOWN_CHARS: usize = 64;
 
 /// Every command, with the words that it takes.
-pub const COMMANDS: [(&str, &str); 15] = [
+pub const COMMANDS: [(&str, &str); 16] = [
     ("help", ""),
     ("status", ""),
     ("tenants", ""),
@@ -24,6 +24,7 @@ pub const COMMANDS: [(&str, &str); 15] = [
     ("evict", "to=PERCENT"),
     ("prefetch", "[action=start|show|stop] [path=PATH] [bytes=SIZE] [time=DURATION] [share=PERCENT]"),
     ("check", ""),
+    ("events", "action=end"),
     ("epoch", "tenant=NAME"),
     ("remove-all", "scope=global|tenant=NAME [mode=physical|logical] [id=TEXT]"),
     ("query", "generation=N|id=TEXT"),
@@ -45,6 +46,8 @@ pub enum Command {
     Tenants,
     /// Recomputes what the store counts.
     Check,
+    /// Gives every reader of the event feed end of file.
+    EndEvents,
     /// Every removal request.
     Requests,
     /// Sets or shows a quota.
@@ -226,6 +229,10 @@ pub fn parse(line: &str) -> Result<Command> {
         "tenants" => words.only(&[]).map(|_| Command::Tenants),
         "requests" => words.only(&[]).map(|_| Command::Requests),
         "check" => words.only(&[]).map(|_| Command::Check),
+        "events" => match words.only(&["action"])?.need("action")? {
+            "end" => Ok(Command::EndEvents),
+            other => Err(invalid(format!("action={} is not end", shown(other)))),
+        },
         "quota" => {
             let words = words.only(&["tenant", "bytes", "reserve", "ttl", "evict"])?;
             let value = |name| words.get(name).map(quota_value).transpose();

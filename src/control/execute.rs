@@ -13,7 +13,7 @@ use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::ledger::{Request, RequestName};
 use crate::scope::Generation;
-use crate::store::{ROOT, Store};
+use crate::store::{FeedEvent, ROOT, Store};
 
 /// Does what a command says; the fields of the reply.
 pub fn execute(
@@ -46,6 +46,11 @@ pub fn execute(
             let faults = store.check();
             faults.iter().for_each(|fault| log::error!("check: {fault}"));
             Ok(fields([("keys", json!(store.usage(None).1)), ("faults", json!(faults))]))
+        }
+        Command::EndEvents => {
+            of_the_store(asker, "the feed")?;
+            store.publish_event(FeedEvent::End);
+            Ok(Map::new())
         }
         Command::Evict { to_percent } => {
             of_the_store(asker, "eviction")?;

@@ -42,6 +42,7 @@ mod threads;
 pub mod writing;
 
 pub use events::Event;
+pub(crate) use events::{Eviction, FeedEvent};
 pub use evict::Opener;
 pub(crate) use hits::NewName;
 pub use index::listing::{ListEntry, Listing};

@@ -33,3 +33,9 @@ pub(super) fn has_sys_admin(tid: u32) -> Option<bool> {
     let [caller, own] = processes.map(|at| fs::read(format!("{at}/uid_map")).ok());
     Some(caller == own)
 }
+
+/// Whether a thread has a signal to handle, or was killed; `None` if that cannot be known.
+pub(super) fn has_signal(tid: u32) -> Option<bool> {
+    let [own, shared, blocked] = masks(tid, ["SigPnd", "ShdPnd", "SigBlk"])?;
+    Some((own | shared) & !blocked != 0)
+}

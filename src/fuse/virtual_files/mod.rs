@@ -1,6 +1,8 @@
-//! The virtual files of `.fencefs`: control, status, metrics, requests, fleet, and by-key.
+//! The virtual files of `.fencefs`: control, status, metrics, requests, fleet, events, and by-key.
 
 mod calling_thread;
+mod feed;
+mod feed_readers;
 pub(super) mod ioctl;
 pub(super) mod streams;
 
@@ -45,14 +47,16 @@ enum VirtualFile {
     Requests = 4,
     ByKey = 5,
     Fleet = 6,
+    Events = 7,
 }
 
-const NAMES: [(&[u8], VirtualFile); 6] = [
+const NAMES: [(&[u8], VirtualFile); 7] = [
     (b"control", VirtualFile::Control),
     (b"status", VirtualFile::Status),
     (b"metrics", VirtualFile::Metrics),
     (b"requests", VirtualFile::Requests),
     (b"fleet", VirtualFile::Fleet),
+    (b"events", VirtualFile::Events),
     (b"by-key", VirtualFile::ByKey),
 ];
 
@@ -81,6 +85,7 @@ impl VirtualIno {
             4 => VirtualFile::Requests,
             5 => VirtualFile::ByKey,
             6 => VirtualFile::Fleet,
+            7 => VirtualFile::Events,
             _ => VirtualFile::Directory,
         };
         VirtualIno { what, scope: (number >> 8) as u32 }
@@ -137,13 +142,15 @@ impl Fs {
                 let writers = above.mode & 0o222;
                 (FileType::RegularFile, 0o600 | writers | writers << 1)
             }
-            VirtualFile::Status | VirtualFile::Metrics | VirtualFile::Requests | VirtualFile::Fleet => {
-                (FileType::RegularFile, 0o444)
-            }
+            VirtualFile::Status
+            | VirtualFile::Metrics
+            | VirtualFile::Requests
+            | VirtualFile::Fleet
+            | VirtualFile::Events => (FileType::RegularFile, 0o444),
         };
         let size_bytes = match v.what {
             VirtualFile::Directory => 0,
-            VirtualFile::Control => MOST_WAITING_BYTES,
+            VirtualFile::Control | VirtualFile::Events => MOST_WAITING_BYTES,
             // Programs such as tail(1) believe the size of a file that they have opened.
             _ => self.streams.longest_text(v.number()).filter(|n| *n > 0).unwrap_or(UNOPENED_TEXT_BYTES),
         };
@@ -221,15 +228,26 @@ impl Fs {
 
     pub(super) fn open_virtual(self: &Arc<Self>, who: Caller, v: VirtualIno, reply: ReplyOpen) {
         // The ledger is asked for these, and its coordinator or disk may be slow to answer: never on the event loop.
-        if matches!(v.what, VirtualFile::Requests | VirtualFile::Fleet | VirtualFile::Metrics) {
+        // The feed reads its caller's credentials and starts a thread.
+        if matches!(
+            v.what,
+            VirtualFile::Requests | VirtualFile::Fleet | VirtualFile::Metrics | VirtualFile::Events
+        ) {
             let fs = Arc::clone(self);
             return self.workers.run(move || fs.opened_virtual(who, v, reply));
         }
         self.opened_virtual(who, v, reply);
     }
 
-    fn opened_virtual(&self, who: Caller, v: VirtualIno, reply: ReplyOpen) {
+    fn opened_virtual(self: &Arc<Self>, who: Caller, v: VirtualIno, reply: ReplyOpen) {
         let text = match v.what {
+            VirtualFile::Events => {
+                let flags = FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_STREAM;
+                return match self.tenant_of_scope(v).and_then(|tenant| self.open_feed(who, tenant)) {
+                    Ok(handle) => reply.opened(FileHandle(handle), flags),
+                    Err(e) => reply.error(errno(&e)),
+                };
+            }
             VirtualFile::Control => Ok(None),
             VirtualFile::Status => {
                 self.tenant_of_scope(v).and_then(|t| self.status_text(t.as_ref())).map(Some)
@@ -292,13 +310,16 @@ impl Fs {
         flags: i32,
         reply: ReplyData,
     ) {
+        let waits = flags & libc::O_NONBLOCK == 0;
+        if v.what == VirtualFile::Events {
+            return self.read_feed(who.tid, fh.0, size, waits, reply);
+        }
         if !v.is_control() {
             return self.streams.read_at(fh.0, offset, size, reply);
         }
         self.once_ended(who, v, fh, move |fs, ended| match ended {
             Err(e) => reply.error(errno(&e)),
             Ok(()) => {
-                let waits = flags & libc::O_NONBLOCK == 0;
                 // A tenant's own file speaks of it alone; of one that is gone there is nothing to say.
                 let status = || fs.tenant_of_scope(v).and_then(|t| fs.status_text(t.as_ref()));
                 let fresh = || status().unwrap_or_default();
@@ -317,6 +338,9 @@ impl Fs {
         notifier: Option<PollNotifier>,
         reply: ReplyPoll,
     ) {
+        if v.what == VirtualFile::Events {
+            return reply.poll(self.streams.feed.poll(fh.0, notifier));
+        }
         self.once_ended(who, v, fh, move |fs, _| reply.poll(fs.streams.poll(fh.0, events, notifier)));
     }
 
@@ -349,6 +373,7 @@ impl Fs {
 
     /// RELEASE of a virtual file: whoever wrote the last line is gone, and so is its end.
     pub(super) fn release_virtual(self: &Arc<Self>, v: VirtualIno, fh: FileHandle, reply: ReplyEmpty) {
+        self.close_feed(fh.0);
         for begun in self.streams.close(fh.0) {
             let fs = Arc::clone(self);
             self.workers.run(move || drop(fs.ask(v, fh, &begun)));

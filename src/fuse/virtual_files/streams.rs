@@ -16,6 +16,7 @@ use fuser::{Errno, PollEvents, PollNotifier, ReplyData};
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
+use super::feed_readers::Readers;
 use crate::control::command::{newlines, whole_lines};
 use crate::control::{reply, report};
 use crate::error::{Error, Kind};
@@ -130,18 +131,23 @@ impl Tables {
 pub(in crate::fuse) struct Streams {
     tables: Arc<Mutex<Tables>>,
     /// Reads that wait for a line.
-    reads: Parked,
+    pub(super) reads: Parked,
+    /// They do not count as open files: no hand-over waits for them.
+    pub(super) feed: Readers,
     incarnation: Incarnation,
 }
 
 impl Streams {
     pub(in crate::fuse) fn new(incarnation: Incarnation, timer: &Arc<Timer>) -> Streams {
-        Streams { tables: Arc::default(), reads: Parked::new("fencefs-line", 1, timer), incarnation }
+        let reads = Parked::new("fencefs-line", 1, timer);
+        Streams { tables: Arc::default(), reads, feed: Readers::default(), incarnation }
     }
 
     /// Another daemon is asked: nobody who waits is answered.
     pub(in crate::fuse) fn abandon(&self, wait: Duration) {
         self.reads.abandon(wait);
+        // They poll the next daemon, whose answer to their read is ESTALE.
+        self.tell(self.feed.take_polled());
     }
 
     /// The mount is gone: so are those who wait.
@@ -149,11 +155,16 @@ impl Streams {
         self.reads.end();
     }
 
-    /// A new open file with this text; one without is a stream.
-    pub(super) fn open(&self, opener: u32, file: u64, text: Option<Vec<u8>>) -> u64 {
+    pub(super) fn new_handle(&self) -> u64 {
         let mut tables = self.tables.lock();
         tables.next += 1;
-        let handle = self.incarnation.mark(tables.next);
+        self.incarnation.mark(tables.next)
+    }
+
+    /// A new open file with this text; one without is a stream.
+    pub(super) fn open(&self, opener: u32, file: u64, text: Option<Vec<u8>>) -> u64 {
+        let handle = self.new_handle();
+        let mut tables = self.tables.lock();
         let begun = text.is_some();
         let replies = Replies { text: text.unwrap_or_default(), removals: Vec::new() };
         tables.streams.insert(handle, Stream { opener, file, replies, begun, ..Stream::default() });
@@ -312,7 +323,7 @@ impl Streams {
     }
 
     /// A line has come: whoever reads or polls goes on.
-    fn tell(&self, polled: impl IntoIterator<Item = PollNotifier>) {
+    pub(super) fn tell(&self, polled: impl IntoIterator<Item = PollNotifier>) {
         self.reads.change();
         for notifier in polled {
             if let Err(e) = notifier.notify() {

@@ -59,6 +59,7 @@ impl Store {
 
     pub(super) fn evict_while(&self, is_over: impl Fn(&Index) -> bool, reason: Reason, waited: bool) -> u64 {
         let (mut stuck, mut evicted) = (Vec::new(), 0);
+        let _batch = self.batch_evictions();
         while stuck.len() < limits::STUCK_VICTIMS {
             let victim = {
                 let mut index = self.index.lock();
@@ -144,15 +145,17 @@ impl Store {
                 return Err(Error::new(e.kind(), format!("a key of tenant {}: {e}", home.tenant)));
             }
         }
-        let (parent, name, bytes) = {
+        let (parent, name, bytes, report) = {
             let mut index = self.index.lock();
             let node = index.linked(id)?;
             let (parent, name, bytes) = (node.parent, node.name.clone(), node.blocks * 512);
             let parent = index.id_of(parent);
+            let report = self.events.eviction(&index, id, reason);
             index.unlink_for_later(id, os::Timespec::now())?;
-            (parent, name, bytes)
+            (parent, name, bytes, report)
         };
         self.events.gone(parent, &name, id);
+        self.events.publish(report);
         Ok(Some(bytes))
     }
 }

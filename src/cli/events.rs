@@ -1,0 +1,78 @@
+//! `fencefs events`: print a mount's event feed.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Args;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use super::control_client::{self, ControlClient};
+use super::holders::Holder;
+use super::patience::ANSWER_WAIT;
+use super::relay::Task;
+use super::{complain, print};
+use crate::error::{Error, Result};
+
+const FEED: &str = ".fencefs/events";
+/// Longer than any line, so that each read returns whole lines.
+const BUFFER_BYTES: usize = 1 << 20;
+/// A daemon that crashes wakes nobody: the feed is read at least this often.
+const POLL_WAIT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
+
+/// Print evictions, expiries and removals as they happen, one JSON object a line
+#[derive(Debug, Args)]
+pub(super) struct EventsArgs {
+    /// Where the filesystem is mounted, or a tenant's directory in it
+    #[arg(value_name = "MOUNTPOINT")]
+    mountpoint: PathBuf,
+}
+
+/// Prints the feed until it ends, also across a change of the daemon.
+pub(super) fn run(args: &EventsArgs) -> Result<ExitCode> {
+    let path = args.mountpoint.join(FEED);
+    loop {
+        // This explains a path that is no mount, and a daemon that does not answer.
+        control_client::read(&args.mountpoint, Task::Status)?;
+        let feed = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&path);
+        let feed = feed.map_err(|e| Error::os(format!("cannot open {}", path.display()), e))?;
+        match print_feed(feed)? {
+            Ok(()) => return Ok(ExitCode::SUCCESS),
+            Err(e) if matches!(e.raw_os_error(), Some(libc::ESTALE | libc::ECONNABORTED)) => {
+                complain("the daemon has changed; events may be missing here");
+            }
+            Err(e) => return Err(Error::os(format!("cannot read {}", path.display()), e)),
+        }
+    }
+}
+
+/// Copies a feed to stdout. The outer error is stdout's, the inner one the feed's.
+fn print_feed(mut feed: File) -> Result<io::Result<()>> {
+    let mut buffer = vec![0; BUFFER_BYTES];
+    loop {
+        match feed.read(&mut buffer) {
+            Ok(0) => return Ok(Ok(())),
+            Ok(length) => print(String::from_utf8_lossy(&buffer[..length]))?,
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
+                match poll(&mut [PollFd::new(&feed, PollFlags::IN)], Some(&POLL_WAIT)) {
+                    Ok(_) | Err(rustix::io::Errno::INTR) => {}
+                    Err(e) => return Ok(Err(e.into())),
+                }
+            }
+            Err(e) => return Ok(Err(e)),
+        }
+    }
+}
+
+/// Gives the readers of a mount's feed end of file, if one of its holders is a reader; whether it did.
+pub(super) fn end_feed(mountpoint: &Path, holders: &[Holder]) -> bool {
+    let descriptors =
+        holders.iter().filter_map(|holder| fs::read_dir(format!("/proc/{}/fd", holder.pid)).ok());
+    let mut files = descriptors.flatten().filter_map(|fd| fs::read_link(fd.ok()?.path()).ok());
+    let end = || {
+        ControlClient::open(mountpoint, ANSWER_WAIT)?.ask("events action=end", ANSWER_WAIT)?.check("events")
+    };
+    files.any(|file| file.ends_with(FEED)) && end().is_ok()
+}

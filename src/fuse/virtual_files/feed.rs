@@ -1,0 +1,200 @@
+//! `.fencefs/events`: a JSON line for each eviction, expiry and removal, from the open on.
+//!
+//! While the file has a reader, the store queues its events without waiting, and a thread copies each to the readers who may list
+//! its key. A read that finds nothing is parked. FUSE interrupts are off on this mount, so a parked read checks its caller for signals.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use fuser::{Errno, ReplyData};
+use serde_json::{Value, json};
+
+use super::calling_thread::has_signal;
+use super::feed_readers::{Backlog, Reader};
+use crate::error::{Error, Kind, Result};
+use crate::fuse::Fs;
+use crate::fuse::caller::Caller;
+use crate::fuse::namespace::access::guard;
+use crate::fuse::threads::pool::thread;
+use crate::key::{RecordKind, Tenant};
+use crate::os::access::{Credentials, READ, SEARCH};
+use crate::printable;
+use crate::scope::{Generation, Scope};
+use crate::store::counters::Reason;
+use crate::store::{Eviction, FeedEvent, NodeAttr};
+
+/// Most events that wait for the feed's thread. Every reader misses those beyond.
+const MOST_QUEUED: usize = 16_384;
+/// Most readers that one user has on one feed.
+const MOST_READERS: usize = 64;
+/// How often a parked read looks for a signal.
+const SIGNAL_POLL: Duration = Duration::from_millis(250);
+
+fn line(object: &Value) -> Arc<[u8]> {
+    printable::lines(&format!("{object}\n")).as_bytes().into()
+}
+
+fn eviction_line(Eviction { tenant, key, reason, .. }: &Eviction) -> Arc<[u8]> {
+    let key = key.as_bytes();
+    let mut object = json!({
+        "event": if *reason == Reason::Expired { "expired" } else { "evicted" },
+        "tenant": tenant.as_str(),
+        "key": String::from_utf8_lossy(key),
+        "reason": Reason::WORDS[*reason as usize],
+    });
+    if std::str::from_utf8(key).is_err() {
+        object["key_hex"] = key.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat().into();
+    }
+    line(&object)
+}
+
+fn removal_line(tenant: Option<&Tenant>, generation: Generation) -> Arc<[u8]> {
+    let mut object = json!({ "event": "removed", "generation": generation.0 });
+    if let Some(tenant) = tenant {
+        object["tenant"] = tenant.as_str().into();
+    }
+    line(&object)
+}
+
+impl Fs {
+    /// Adds a reader, and returns its handle. The first one starts the feed.
+    pub(super) fn open_feed(self: &Arc<Self>, who: Caller, tenant: Option<Tenant>) -> Result<u64> {
+        let (who, handle) = (who.credentials(), self.streams.new_handle());
+        let mut readers = self.streams.feed.0.lock();
+        if readers.values().filter(|r| r.who.uid == who.uid && r.tenant == tenant).count() >= MOST_READERS {
+            let why = format!("user {} has this feed open {MOST_READERS} times", who.uid);
+            return Err(Error::new(Kind::Busy, why));
+        }
+        if readers.is_empty() {
+            self.start_feed()?;
+        }
+        readers.insert(
+            handle,
+            Reader { who, tenant, backlog: Backlog::default(), has_ended: false, polled: None },
+        );
+        Ok(handle)
+    }
+
+    /// Removes a reader. The last one stops the feed, and with it its thread.
+    pub(super) fn close_feed(&self, handle: u64) {
+        let mut readers = self.streams.feed.0.lock();
+        if readers.remove(&handle).is_some() && readers.is_empty() {
+            self.store.set_feed(None);
+        }
+    }
+
+    fn start_feed(self: &Arc<Self>) -> Result<()> {
+        let (sender, events) = mpsc::sync_channel(MOST_QUEUED);
+        let dropped = Arc::new(AtomicU64::new(0));
+        let (fs, missed) = (Arc::downgrade(self), Arc::clone(&dropped));
+        thread("fencefs-feed", move || {
+            while let Ok(event) = events.recv() {
+                let Some(fs) = fs.upgrade() else { return };
+                match event {
+                    FeedEvent::Evicted(eviction) => fs.feed_eviction(&eviction),
+                    FeedEvent::Removed(scope, generation) => fs.feed_removal(&scope, generation),
+                    FeedEvent::End => fs.update_readers(|reader| reader.has_ended = true),
+                }
+                if let count @ 1.. = missed.swap(0, Ordering::Relaxed) {
+                    fs.update_readers(|reader| reader.backlog.miss(count));
+                }
+            }
+        })?;
+        self.store.set_feed(Some(Box::new(move |event| {
+            if sender.try_send(event).is_err() {
+                dropped.fetch_add(1, Ordering::Relaxed);
+            }
+        })));
+        Ok(())
+    }
+
+    /// Changes every reader that has not ended, and wakes those that have become ready.
+    fn update_readers(&self, change: impl Fn(&mut Reader)) {
+        let (mut wakes, mut polled) = (false, Vec::new());
+        for reader in self.streams.feed.0.lock().values_mut().filter(|reader| !reader.has_ended) {
+            let was_ready = reader.is_ready();
+            change(reader);
+            if reader.is_ready() && !was_ready {
+                wakes = true;
+                // The notifier stays: epoll does not ask again after a read.
+                polled.extend(reader.polled.clone());
+            }
+        }
+        if wakes {
+            self.streams.tell(polled);
+        }
+    }
+
+    fn feed_eviction(&self, eviction: &Eviction) {
+        // A reader that is told must not find the key in the kernel's cache.
+        self.cache.forget_attributes(eviction.node);
+        let (may_list, line) = (self.may_list(eviction), eviction_line(eviction));
+        self.update_readers(|reader| {
+            if reader.tenant.as_ref().is_none_or(|own| *own == eviction.tenant) && may_list(&reader.who) {
+                reader.backlog.push(Arc::clone(&line));
+            }
+        });
+    }
+
+    fn feed_removal(&self, scope: &Scope, generation: Generation) {
+        self.update_readers(|reader| {
+            if reader.tenant.as_ref().is_none_or(|own| scope.includes_tenant(own)) {
+                reader.backlog.push(removal_line(scope.tenant().or(reader.tenant.as_ref()), generation));
+            }
+        });
+    }
+
+    /// Who could list an evicted key: reading its directory, and searching those above.
+    fn may_list(&self, eviction: &Eviction) -> impl Fn(&Credentials) -> bool + use<> {
+        let daemon = Caller { uid: 0, gid: 0, tid: 0 };
+        let directories = eviction.directories.iter().map(|&(id, attr)| {
+            let mut attr = self.file_attr(id, &NodeAttr { kind: RecordKind::Directory, attr, links: 2 });
+            let acl = self.access_list(daemon, id);
+            if acl.is_err() || self.store.has_acls() && !self.store.is_named(id) {
+                // An ACL that cannot be read may have excluded anybody but the owner.
+                attr.perm &= 0o700;
+            }
+            (attr, acl.ok().flatten())
+        });
+        let directories: Vec<_> = directories.collect();
+        move |who| {
+            let wants = std::iter::once(READ).chain(std::iter::repeat(SEARCH));
+            directories
+                .iter()
+                .zip(wants)
+                .all(|((attr, acl), wants)| who.may(wants, guard(attr, acl.as_ref())))
+        }
+    }
+
+    /// READ of a feed.
+    pub(super) fn read_feed(
+        self: &Arc<Self>,
+        tid: u32,
+        handle: u64,
+        size: u32,
+        blocks: bool,
+        reply: ReplyData,
+    ) {
+        let seen = self.streams.reads.changes();
+        match self.streams.feed.take(handle, size) {
+            Some(text) => return reply.data(&text),
+            None if !blocks => return reply.error(Errno::EAGAIN),
+            None => {}
+        }
+        let (fs, mut reply) = (Arc::downgrade(self), Some(reply));
+        let attempt = move |is_due: bool| {
+            let Some(fs) = fs.upgrade() else { return true };
+            let text = fs.streams.feed.take(handle, size);
+            let Some(reply) = reply.take_if(|_| is_due || text.is_some()) else { return false };
+            match text {
+                Some(text) => reply.data(&text),
+                // A caller that the daemon cannot see is interrupted each time, so that it can be killed.
+                None if has_signal(tid).unwrap_or(true) => reply.error(Errno::EINTR),
+                None => fs.read_feed(tid, handle, size, blocks, reply),
+            }
+            true
+        };
+        self.streams.reads.park(seen, Instant::now() + SIGNAL_POLL, Box::new(attempt));
+    }
+}
