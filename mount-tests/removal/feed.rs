@@ -27,10 +27,10 @@ fn reader(m: &Mount) -> Peer {
     peer
 }
 
-/// Waits until a process is in a read of the mount.
-fn wait_for_read(pid: i64) {
-    let stat = || std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
-    assert!(wait_until(PATIENCE, || stat().contains(") D ")));
+/// Waits until a process is in a read of this descriptor.
+fn wait_for_read(pid: i64, fd: i64) {
+    let call = || std::fs::read_to_string(format!("/proc/{pid}/syscall")).unwrap();
+    assert!(wait_until(PATIENCE, || call().starts_with(&format!("{} {fd:#x} ", libc::SYS_read))));
 }
 
 #[test]
@@ -101,9 +101,9 @@ fn a_blocked_reader_takes_signals_and_holds_up_no_hand_over() {
     let [mut killed, mut blocked, mut polling] = [(); 3].map(|()| reader(&m));
     for peer in [&mut killed, &mut blocked] {
         let pid = peer.int("os.getpid()");
-        peer.run("fd = feed(R)");
+        let fd = peer.int("(fd := feed(R))");
         peer.begin("os.read(fd, 4096)");
-        wait_for_read(pid);
+        wait_for_read(pid, fd);
     }
     killed.kill();
     polling.run(

@@ -43,7 +43,7 @@ pub fn execute(
         }
         Command::Check => {
             of_the_store(asker, "a check")?;
-            let faults = store.check();
+            let faults = [store.check(), store.check_against_disk()].concat();
             faults.iter().for_each(|fault| log::error!("check: {fault}"));
             Ok(fields([("keys", json!(store.usage(None).1)), ("faults", json!(faults))]))
         }

@@ -177,6 +177,16 @@ impl KernelCache {
         }
     }
 
+    /// Gives a file that bypasses the page cache a size in the kernel, until its next attributes, by storing one byte. That locks a page
+    /// far from any that a reader could hold, so any thread may call it.
+    pub(super) fn mark_not_empty(&self, ino: INodeNo) {
+        // Not at the start of a page, which the kernel would then take for valid.
+        const OFFSET: u64 = (64 << 20) + 1;
+        if let Some(Err(e)) = self.notifier().map(|kernel| kernel.store(ino, OFFSET, &[0])) {
+            log::debug!("the kernel takes a virtual file for empty: {e}");
+        }
+    }
+
     /// Drops what an earlier daemon said of directories: attributes and listings are not forgotten with the entries. The listing of one
     /// that is gone, and of any after a crash, may be wrong although its time has not changed.
     pub(super) fn forget_inherited(&self, invalidator: &Invalidator) {

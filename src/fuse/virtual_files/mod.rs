@@ -33,10 +33,6 @@ use crate::scope;
 use crate::store::NodeId;
 use streams::{MOST_WAITING_BYTES, Replies, Written};
 
-/// The size of a text that nobody has open. With 0, sendfile(2) and copy_file_range(2) would copy nothing and report success;
-/// with more they read through the page cache, which is refused, and programs fall back to read(2).
-const UNOPENED_TEXT_BYTES: usize = 4096;
-
 /// What a virtual inode is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum VirtualFile {
@@ -148,11 +144,12 @@ impl Fs {
             | VirtualFile::Fleet
             | VirtualFile::Events => (FileType::RegularFile, 0o444),
         };
-        let size_bytes = match v.what {
-            VirtualFile::Directory => 0,
-            VirtualFile::Control | VirtualFile::Events => MOST_WAITING_BYTES,
+        // An open file is never empty: sendfile(2) would copy nothing and report success. With a size it reads through the
+        // page cache, which is refused, and programs fall back to read(2).
+        let size_bytes = match (v.what, self.streams.longest_text(v.number())) {
+            (VirtualFile::Events, _) | (VirtualFile::Control, Some(_)) => MOST_WAITING_BYTES,
             // Programs such as tail(1) believe the size of a file that they have opened.
-            _ => self.streams.longest_text(v.number()).filter(|n| *n > 0).unwrap_or(UNOPENED_TEXT_BYTES),
+            (_, open) => open.map_or(0, |bytes| bytes.max(1)),
         };
         let now = Timespec::now();
         let plain = Attr {
@@ -264,6 +261,7 @@ impl Fs {
         match text {
             Ok(text) => {
                 let handle = self.streams.open(who.tid, v.number(), text);
+                self.cache.mark_not_empty(self.virtual_ino(v));
                 let stream = if v.is_control() { FopenFlags::FOPEN_STREAM } else { FopenFlags::empty() };
                 reply.opened(FileHandle(handle), FopenFlags::FOPEN_DIRECT_IO | stream);
             }
