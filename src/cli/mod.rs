@@ -42,6 +42,7 @@ mod remove_all;
 mod requests;
 mod retry;
 mod shrink_warning;
+mod sizing;
 mod status;
 mod table;
 mod umount;

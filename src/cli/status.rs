@@ -12,7 +12,7 @@ use super::control_client::{self, ControlClient, Reply};
 use super::patience::ANSWER_WAIT;
 use super::relay::Task;
 use super::table::{contact, counted, now_ms, since, text_of};
-use super::{print, watch};
+use super::{print, sizing, watch};
 use crate::config::format_size;
 use crate::error::{Error, Kind, Result};
 
@@ -34,12 +34,19 @@ pub(super) struct StatusArgs {
     /// Refresh every second, with bars on a terminal; NO_COLOR turns colours off
     #[arg(short, long)]
     watch: bool,
+    /// Estimate the hit ratio at half, twice, four and eight times the quota, from the traffic so far
+    #[arg(long, conflicts_with_all = ["watch", "check"])]
+    sizing: bool,
 }
 
 /// Shows the status.
 pub(super) fn run(args: &StatusArgs) -> Result<ExitCode> {
     if args.check {
         return check(args);
+    }
+    if args.sizing {
+        let status = parsed(&control_client::read(&args.mountpoint, Task::Status)?)?;
+        return print(sizing::shown(&status, args.json)?).map(|()| ExitCode::SUCCESS);
     }
     if args.watch && !args.json && watch::is_possible() {
         return watch::run(&args.mountpoint).map(|()| ExitCode::SUCCESS);

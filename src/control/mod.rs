@@ -13,3 +13,4 @@ mod prometheus;
 pub mod removals;
 pub mod reply;
 pub mod report;
+mod sizing_metrics;

@@ -39,6 +39,7 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
     if let Ok(Value::Object(fields)) = serde_json::to_value(&of_store) {
         object.extend(fields);
     }
+    object.insert("sizing".into(), json!(store.sizing(tenant)));
     object.insert("coordinator".into(), json!(removals.coordinator()));
     object.insert("passthrough".into(), json!(facts.passthrough));
     object.insert("unlinked_bytes".into(), json!(facts.unlinked_bytes));
@@ -297,6 +298,7 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
     tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.epoch));
     let mut family = m.gauges("fencefs_tenant_ready", "Whether a tenant takes writes: no removal holds it.");
     tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.state == "ready"));
+    super::sizing_metrics::add(&mut m, removals.store(), tenant);
     m.finish()
 }
 

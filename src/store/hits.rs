@@ -65,6 +65,7 @@ impl Store {
     pub(super) fn count_hit(&self, id: NodeId) {
         if let Some(tenant) = self.counters_of(id) {
             self.count(&tenant, |c| &c.hits);
+            self.sample_hit(&self.index.lock(), id);
         }
     }
 
@@ -96,6 +97,7 @@ impl Store {
     /// creates in place is given the entry only at its second look-up.
     pub(crate) fn note_missing(&self, tid: u32, dir: NodeId, name: &[u8]) -> bool {
         let Some(tenant) = self.counters_of(dir) else { return true };
+        self.sizing.miss(&self.index.lock(), dir, name);
         let entry = self.undecided.hasher.hash_one((dir, name));
         self.with_thread(tid, |thread| {
             let is_repeated = thread.miss.as_ref().is_some_and(|miss| miss.entry == entry);

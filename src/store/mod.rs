@@ -34,6 +34,7 @@ mod reading;
 pub mod record_file;
 pub(super) mod recovery;
 pub mod removal;
+pub(crate) mod sizing;
 pub mod space;
 pub mod status;
 #[cfg(test)]
@@ -78,6 +79,7 @@ pub struct Store {
     /// What went wrong last beside an operation, for the status.
     errors: Mutex<errors::LastErrors>,
     undecided: hits::Undecided,
+    sizing: sizing::Sizing,
     makers: namespace::on_demand::Makers,
     /// Counters since the store was opened.
     pub counters: counters::Counters,
@@ -128,6 +130,7 @@ impl Store {
             events: events::Events::default(),
             errors: Mutex::default(),
             undecided: hits::Undecided::default(),
+            sizing: sizing::Sizing::new(settings),
             makers: namespace::on_demand::Makers::default(),
             counters: counters::Counters::default(),
             disk,

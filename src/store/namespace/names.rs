@@ -277,6 +277,7 @@ impl Store {
         step!("unlink.record");
         let synced = self.delete_copies(id, &home, &place)?;
         self.index.lock().unlink(id, Timespec::now())?;
+        self.sizing.unlinked(place.name);
         synced
     }
 }

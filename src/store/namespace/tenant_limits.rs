@@ -238,6 +238,9 @@ impl Store {
                 entry.evict = limits.evict;
             });
         }
+        if limits.quota_bytes != old.quota_bytes {
+            self.sizing.quota_changed(Some(home.number));
+        }
         if limits.ttl_seconds != old.ttl_seconds {
             self.ttls.note_tenant();
             self.ttls.start_round();

@@ -219,6 +219,7 @@ impl Store {
                 let mut index = self.index.lock();
                 index.tenants.mark_removed(home.number);
                 index.drop_unspelled(home.number);
+                self.sizing.tenant_removed(home.number);
                 index.unlink(node, Timespec::now())
             }),
             false => Err(Error::new(Kind::NotEmpty, "the tenant holds keys")),

@@ -417,6 +417,7 @@ impl Store {
         let mut index = self.index.lock();
         for home in older {
             index.tenants[home.number as usize].home = Arc::new(home.after(epoch));
+            self.sizing.tenant_removed(home.number);
         }
         Ok(())
     }

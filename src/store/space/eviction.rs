@@ -154,6 +154,9 @@ impl Store {
             index.unlink_for_later(id, os::Timespec::now())?;
             (parent, name, bytes, report)
         };
+        if matches!(reason, Reason::Expired | Reason::Command) {
+            self.sizing.unlinked(place.name);
+        }
         self.events.gone(parent, &name, id);
         self.events.publish(report);
         Ok(Some(bytes))

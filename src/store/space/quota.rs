@@ -83,6 +83,9 @@ impl Store {
                 format!("{pinned} bytes are pinned, more than a quota of {bytes} bytes; unpin some first");
             return Err(Error::new(Kind::Invalid, sentence));
         }
+        if bytes != self.quota_bytes() {
+            self.sizing.quota_changed(None);
+        }
         self.capacity.set_quota(bytes);
         self.tell_of_small_disk();
         self.capacity.wake_keeper();

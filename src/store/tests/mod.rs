@@ -59,6 +59,7 @@ mod room;
 mod schedules;
 #[cfg(feature = "failpoints")]
 mod simulation;
+mod sizing;
 mod ttl;
 mod unspelled;
 mod victims;

@@ -1,0 +1,248 @@
+//! Samples keys by their digest and plays their uses through simulated stores of other sizes.
+//!
+//! The sampling is that of SHARDS (Waldspurger et al., FAST '15). Its reuse distances hold for LRU only, so each size
+//! gets a miniature simulation of the store's own policy instead (Waldspurger et al., USENIX ATC '17).
+//!
+//! A client reads a prompt's blocks up to the first miss and puts the rest without asking for them. So a *use* is a hit
+//! or a put: those are the same at every size, whereas the misses are not. A put of a key that a simulated store still
+//! holds would have been a hit there.
+
+use hashbrown::HashMap;
+
+use super::miniature::{Arrival, Miniature, Room, Value};
+use super::tally::{Estimates, FACTORS, Missed, Tally};
+use crate::config::{EvictOptions, PolicyName};
+use crate::store::evict::{self, Slot};
+
+/// Keys in the sample. Beyond that the sampling rate is halved.
+pub(super) const MOST_KEYS: usize = 1 << 15;
+/// A full simulation with fewer keys was sampled for values much smaller than today's, and starts over.
+const FEWEST_KEYS: usize = MOST_KEYS / 16;
+
+/// A use of a key, with the limits that apply to it now.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Access {
+    pub(super) digest: u64,
+    pub(super) tenant: u32,
+    /// What the value is charged.
+    pub(super) bytes: u64,
+    /// What eviction lets the store and the tenant hold.
+    pub(super) room: Room,
+    pub(super) is_evictable: bool,
+}
+
+/// A key that at least one simulated store holds.
+struct Sampled {
+    slot: Slot,
+    tenant: u32,
+    last: LastUse,
+}
+
+#[derive(Clone, Copy)]
+enum LastUse {
+    Hit,
+    /// The put that follows belongs to the same use.
+    Miss,
+    /// With what it was counted as, in case it turns out to be a temporary file.
+    Put(Missed),
+}
+
+pub(super) struct Estimator {
+    policy: (PolicyName, EvictOptions),
+    /// Keys whose digest begins with so many zero bits are sampled.
+    zero_bits: u32,
+    keys: HashMap<u64, Sampled>,
+    free_slots: Vec<Slot>,
+    miniatures: [Miniature; FACTORS.len()],
+    store: Tally,
+    tenants: HashMap<u32, Tally>,
+}
+
+impl Estimator {
+    pub(super) fn new(name: PolicyName, options: EvictOptions) -> Estimator {
+        Estimator {
+            policy: (name, options),
+            zero_bits: 0,
+            keys: HashMap::new(),
+            free_slots: Vec::new(),
+            miniatures: FACTORS.map(|_| Miniature::new(evict::new(name, options))),
+            store: Tally::default(),
+            tenants: HashMap::new(),
+        }
+    }
+
+    /// A value was opened for reading.
+    pub(super) fn hit(&mut self, access: Access) {
+        self.tallies(access.tenant).into_iter().for_each(Tally::count_hit);
+        if !self.is_sampled(access.digest) {
+            return;
+        }
+        let lacking = self.lacking(access.digest);
+        // A key from before the daemon's start is in no simulation, but any larger store would have it too.
+        let is_known = self.keys.contains_key(&access.digest);
+        let simulated = std::array::from_fn(|at| lacking[at] && (is_known || FACTORS[at] < 1.0));
+        self.count(access.tenant, Missed { really: false, simulated });
+        self.touch(access.digest);
+        self.store_in(lacking, access, Arrival::Written, LastUse::Hit);
+    }
+
+    /// A key was looked up and not found. That counts only if a simulated store has it, and once until it is put again:
+    /// the kernel answers repeated look-ups itself, and creates and renames look names up too.
+    pub(super) fn miss(&mut self, digest: u64) {
+        if !self.is_sampled(digest) {
+            return;
+        }
+        let Some(key) = self.keys.get_mut(&digest) else { return };
+        let tenant = key.tenant;
+        if !matches!(std::mem::replace(&mut key.last, LastUse::Miss), LastUse::Miss) {
+            self.count(tenant, Missed { really: true, simulated: self.lacking(digest) });
+            self.touch(digest);
+        }
+    }
+
+    /// A value was published. If it `replaces` one, it would be written at any size.
+    pub(super) fn put(&mut self, access: Access, replaces: bool) {
+        self.named(access, replaces, Arrival::Written);
+    }
+
+    /// A value moved from the name with this digest to another. If nobody has read it under the old name, that was a
+    /// temporary file, and its put counts for the new name only.
+    pub(super) fn renamed(&mut self, from: u64, access: Access, replaces: bool) {
+        if self.is_sampled(from) {
+            if let Some(&Sampled { tenant, last: LastUse::Put(missed), .. }) = self.keys.get(&from) {
+                let weight = self.weight();
+                self.tallies(tenant).into_iter().for_each(|tally| tally.take_back(missed, weight));
+            }
+            self.unlinked(from);
+        }
+        self.named(access, replaces, Arrival::Renamed);
+    }
+
+    fn named(&mut self, access: Access, replaces: bool, arrival: Arrival) {
+        if !self.is_sampled(access.digest) {
+            return;
+        }
+        let simulated = self.lacking(access.digest).map(|lacks| lacks || replaces);
+        let missed = Missed { really: true, simulated };
+        if !self.keys.get(&access.digest).is_some_and(|key| matches!(key.last, LastUse::Miss)) {
+            self.count(access.tenant, missed);
+            if !replaces {
+                self.touch(access.digest);
+            }
+        }
+        self.store_in(simulated, access, arrival, LastUse::Put(missed));
+    }
+
+    /// A key was deleted for a reason that no quota changes.
+    pub(super) fn unlinked(&mut self, digest: u64) {
+        if let Some(key) = self.keys.remove(&digest) {
+            self.miniatures.iter_mut().for_each(|miniature| miniature.remove(key.slot));
+            self.free_slots.push(key.slot);
+        }
+    }
+
+    /// All keys of a tenant were removed.
+    pub(super) fn tenant_removed(&mut self, tenant: u32) {
+        // A removal of all tenants comes here for each one, and most have nothing in the sample.
+        if self.miniatures.iter().any(|miniature| miniature.used_by(Some(tenant)) > 0) {
+            self.drop_keys(|_, key| key.tenant == tenant);
+        }
+        self.miniatures.iter_mut().for_each(|miniature| miniature.forget_tenant(tenant));
+        self.tenants.remove(&tenant);
+    }
+
+    /// The estimates of a tenant, or of the store.
+    pub(super) fn estimates(&self, tenant: Option<u32>, quota_bytes: u64) -> Estimates {
+        let tally = tenant.map_or(Some(&self.store), |tenant| self.tenants.get(&tenant));
+        tally.unwrap_or(&Tally::default()).estimates(quota_bytes)
+    }
+
+    /// The counts of a tenant, or all counts, were made under another quota.
+    pub(super) fn quota_changed(&mut self, tenant: Option<u32>) {
+        match tenant {
+            Some(tenant) => drop(self.tenants.remove(&tenant)),
+            None => (self.store, self.tenants) = Default::default(),
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn sampled_keys(&self) -> usize {
+        self.keys.len()
+    }
+
+    fn is_sampled(&self, digest: u64) -> bool {
+        digest.leading_zeros() >= self.zero_bits
+    }
+
+    /// How many keys a sampled one stands for.
+    fn weight(&self) -> f64 {
+        f64::from(self.zero_bits).exp2()
+    }
+
+    fn tallies(&mut self, tenant: u32) -> [&mut Tally; 2] {
+        [&mut self.store, self.tenants.entry(tenant).or_default()]
+    }
+
+    fn count(&mut self, tenant: u32, missed: Missed) {
+        let weight = self.weight();
+        self.tallies(tenant).into_iter().for_each(|tally| tally.count_sampled(missed, weight));
+    }
+
+    /// Which simulated stores do not hold a key.
+    fn lacking(&self, digest: u64) -> [bool; FACTORS.len()] {
+        let key = self.keys.get(&digest);
+        self.miniatures.each_ref().map(|miniature| !key.is_some_and(|key| miniature.holds(key.slot)))
+    }
+
+    fn touch(&mut self, digest: u64) {
+        if let Some(key) = self.keys.get(&digest) {
+            self.miniatures.iter_mut().for_each(|miniature| miniature.touch(key.slot));
+        }
+    }
+
+    /// Writes a value into the `chosen` simulated stores.
+    fn store_in(&mut self, chosen: [bool; FACTORS.len()], access: Access, arrival: Arrival, last: LastUse) {
+        let Access { digest, tenant, bytes, room, is_evictable } = access;
+        let next_slot = self.keys.len() as Slot;
+        let new = || Sampled { slot: self.free_slots.pop().unwrap_or(next_slot), tenant, last };
+        let key = self.keys.entry(digest).or_insert_with(new);
+        key.last = last;
+        let (slot, value) = (key.slot, Value { digest, tenant, bytes, is_evictable });
+        let (mut evicted, mut is_largest_full) = (Vec::new(), false);
+        for at in (0..FACTORS.len()).filter(|at| chosen[*at]) {
+            let scaled = |bytes: u64| (bytes as f64 * FACTORS[at] / self.weight()) as u64;
+            let room =
+                Room { store_bytes: scaled(room.store_bytes), tenant_bytes: room.tenant_bytes.map(scaled) };
+            let before = evicted.len();
+            self.miniatures[at].put(slot, value, room, arrival, &mut evicted);
+            for (_, victim) in &evicted[before..] {
+                self.tallies(victim.tenant).into_iter().for_each(|tally| tally.filled[at] = true);
+                is_largest_full |= at + 1 == FACTORS.len();
+            }
+        }
+        for (slot, victim) in evicted {
+            if !self.miniatures.iter().any(|miniature| miniature.holds(slot)) {
+                self.unlinked(victim.digest);
+            }
+        }
+        self.adjust_rate(is_largest_full);
+    }
+
+    fn adjust_rate(&mut self, is_largest_full: bool) {
+        while self.keys.len() > MOST_KEYS {
+            self.zero_bits += 1;
+            let zero_bits = self.zero_bits;
+            self.drop_keys(|digest, _| digest.leading_zeros() < zero_bits);
+        }
+        if is_largest_full && self.zero_bits > 0 && self.keys.len() < FEWEST_KEYS {
+            *self = Estimator::new(self.policy.0, self.policy.1);
+        }
+    }
+
+    fn drop_keys(&mut self, is_dropped: impl Fn(u64, &Sampled) -> bool) {
+        let dropped = self.keys.iter().filter(|(digest, key)| is_dropped(**digest, key));
+        for digest in dropped.map(|(digest, _)| *digest).collect::<Vec<_>>() {
+            self.unlinked(digest);
+        }
+    }
+}

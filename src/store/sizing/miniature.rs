@@ -1,0 +1,129 @@
+//! One simulated store: the real eviction policy over the sampled keys, with quotas scaled down by the sampling rate.
+
+use hashbrown::HashMap;
+
+use crate::store::evict::{Admission, Heat, Policy, SearchScope, Slot, VictimVerdict};
+
+/// A sampled key, as a simulated store holds it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Value {
+    pub(super) digest: u64,
+    pub(super) tenant: u32,
+    pub(super) bytes: u64,
+    pub(super) is_evictable: bool,
+}
+
+/// How a value got its name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Arrival {
+    Written,
+    Renamed,
+}
+
+/// What a value must fit into.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Room {
+    pub(super) store_bytes: u64,
+    pub(super) tenant_bytes: Option<u64>,
+}
+
+pub(super) struct Miniature {
+    policy: Box<dyn Policy>,
+    /// By slot of the sample.
+    values: Vec<Option<Value>>,
+    used_bytes: u64,
+    /// Only tenants that use any.
+    tenant_bytes: HashMap<u32, u64>,
+}
+
+impl Miniature {
+    pub(super) fn new(policy: Box<dyn Policy>) -> Miniature {
+        Miniature { policy, values: Vec::new(), used_bytes: 0, tenant_bytes: HashMap::new() }
+    }
+
+    fn get(&self, slot: Slot) -> Option<Value> {
+        self.values.get(slot as usize).copied().flatten()
+    }
+
+    pub(super) fn holds(&self, slot: Slot) -> bool {
+        self.get(slot).is_some()
+    }
+
+    pub(super) fn touch(&mut self, slot: Slot) {
+        self.policy.touch(slot, None);
+    }
+
+    /// Stores a value, in place of the slot's old one. Adds what it evicts for that to `evicted`.
+    pub(super) fn put(
+        &mut self,
+        slot: Slot,
+        value: Value,
+        room: Room,
+        arrival: Arrival,
+        evicted: &mut Vec<(Slot, Value)>,
+    ) {
+        self.evict(slot);
+        let scope = Some(value.tenant);
+        for (scope, limit) in [(scope, room.tenant_bytes), (None, Some(room.store_bytes))] {
+            while limit.is_some_and(|limit| self.used_by(scope).saturating_add(value.bytes) > limit)
+                && let Some(victim) = self.victim(scope)
+                && let Some(gone) = self.evict(victim)
+            {
+                evicted.push((victim, gone));
+            }
+        }
+        if self.values.len() <= slot as usize {
+            self.values.resize(slot as usize + 1, None);
+        }
+        self.values[slot as usize] = Some(value);
+        self.used_bytes += value.bytes;
+        *self.tenant_bytes.entry(value.tenant).or_default() += value.bytes;
+        if value.is_evictable {
+            if arrival == Arrival::Renamed {
+                // The temporary file has advanced the policy's clock. Inserting a known slot does not do so again.
+                self.policy.restore(slot, Heat::default());
+            }
+            self.policy.insert(slot, Admission { key: value.digest, after: None });
+        }
+    }
+
+    /// Drops a key without leaving the policy a ghost of it.
+    pub(super) fn remove(&mut self, slot: Slot) {
+        self.policy.remove(slot);
+        self.take(slot);
+    }
+
+    /// Drops what the policy keeps to speed up a tenant's searches.
+    pub(super) fn forget_tenant(&mut self, tenant: u32) {
+        self.policy.forget_passed(Some(tenant));
+    }
+
+    pub(super) fn used_by(&self, scope: SearchScope) -> u64 {
+        scope.map_or(self.used_bytes, |tenant| self.tenant_bytes.get(&tenant).copied().unwrap_or(0))
+    }
+
+    fn victim(&mut self, scope: SearchScope) -> Option<Slot> {
+        let found = self.policy.victim(scope, &mut |slot| match (scope, self.get(slot)) {
+            (Some(tenant), Some(value)) if value.tenant != tenant => VictimVerdict::Passed,
+            _ => VictimVerdict::Goes,
+        });
+        self.policy.note_passed(scope, found.passed);
+        found.slot
+    }
+
+    fn evict(&mut self, slot: Slot) -> Option<Value> {
+        let value = self.take(slot)?;
+        self.policy.evicted(slot, value.digest);
+        Some(value)
+    }
+
+    fn take(&mut self, slot: Slot) -> Option<Value> {
+        let value = self.values.get_mut(slot as usize)?.take()?;
+        self.used_bytes -= value.bytes;
+        match self.used_by(Some(value.tenant)) - value.bytes {
+            0 => self.tenant_bytes.remove(&value.tenant),
+            left => self.tenant_bytes.insert(value.tenant, left),
+        };
+        Some(value)
+    }
+}

@@ -1,0 +1,96 @@
+//! The counts behind the estimates of the store or of one tenant.
+
+use serde::Serialize;
+
+/// The multiples of the quotas that are simulated.
+pub(super) const FACTORS: [f64; 4] = [0.5, 2.0, 4.0, 8.0];
+/// With fewer uses of sampled keys, the sampling error alone exceeds about two points.
+const LEAST_SAMPLED_USES: u64 = 2000;
+/// After so many uses of sampled keys all counts are halved, so that the estimates follow a changing load.
+const HALVE_AFTER_SAMPLED_USES: u64 = 1 << 18;
+
+/// What the hit ratio of the store or of a tenant would be with other quotas.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub(crate) struct Estimates {
+    /// The quota that applies now.
+    pub(crate) quota_bytes: u64,
+    /// Hits as a share of hits and puts; `None` while there is too little traffic to tell.
+    pub(crate) hit_ratio: Option<f64>,
+    /// Empty while there is too little traffic to tell.
+    pub(crate) estimates: Vec<Estimate>,
+}
+
+/// The hit ratio with all quotas multiplied by `factor`.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+pub(crate) struct Estimate {
+    pub(crate) factor: f64,
+    pub(crate) hit_ratio: f64,
+    /// Whether a store of that size would have evicted any of these keys yet. Until then its ratio may still rise.
+    pub(crate) filled: bool,
+}
+
+/// Hits are counted for all keys, and misses are scaled up from the sample. Sampled hits would not do: one popular
+/// key, such as the first block of a system prompt, would distort them by being in the sample or not.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Tally {
+    hits: f64,
+    misses: f64,
+    simulated_misses: [f64; FACTORS.len()],
+    sampled_uses: u64,
+    pub(super) filled: [bool; FACTORS.len()],
+}
+
+/// Where one use of a sampled key was a miss.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Missed {
+    pub(super) really: bool,
+    pub(super) simulated: [bool; FACTORS.len()],
+}
+
+impl Tally {
+    pub(super) fn count_hit(&mut self) {
+        self.hits += 1.0;
+    }
+
+    /// Counts a use of a sampled key, which stands for `weight` keys.
+    pub(super) fn count_sampled(&mut self, missed: Missed, weight: f64) {
+        self.add_misses(missed, weight);
+        self.sampled_uses += 1;
+        if self.sampled_uses >= HALVE_AFTER_SAMPLED_USES {
+            self.sampled_uses /= 2;
+            for count in [&mut self.hits, &mut self.misses].into_iter().chain(&mut self.simulated_misses) {
+                *count /= 2.0;
+            }
+        }
+    }
+
+    /// Undoes [`Tally::count_sampled`].
+    pub(super) fn take_back(&mut self, missed: Missed, weight: f64) {
+        self.add_misses(missed, -weight);
+        self.sampled_uses = self.sampled_uses.saturating_sub(1);
+    }
+
+    fn add_misses(&mut self, missed: Missed, weight: f64) {
+        let simulated = self.simulated_misses.iter_mut().zip(missed.simulated);
+        for (count, is_miss) in simulated.chain([(&mut self.misses, missed.really)]) {
+            if is_miss {
+                *count = (*count + weight).max(0.0);
+            }
+        }
+    }
+
+    pub(super) fn estimates(&self, quota_bytes: u64) -> Estimates {
+        let uses = self.hits + self.misses;
+        if self.sampled_uses < LEAST_SAMPLED_USES || uses <= 0.0 {
+            return Estimates { quota_bytes, hit_ratio: None, estimates: Vec::new() };
+        }
+        let ratio = |misses: f64| ((1.0 - misses / uses).max(0.0) * 1e4).round() / 1e4;
+        let estimate = |at: usize| Estimate {
+            factor: FACTORS[at],
+            hit_ratio: ratio(self.simulated_misses[at]),
+            filled: self.filled[at],
+        };
+        let estimates = (0..FACTORS.len()).map(estimate).collect();
+        Estimates { quota_bytes, hit_ratio: Some(ratio(self.misses)), estimates }
+    }
+}

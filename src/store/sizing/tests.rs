@@ -1,0 +1,186 @@
+//! The estimator against caches that really have the estimated sizes.
+
+use super::estimator::{Access, Estimator, MOST_KEYS};
+use super::miniature::Room;
+use super::tally::FACTORS;
+use crate::config::{EvictOptions, PolicyName};
+use crate::random::Random;
+use crate::store::evict::{self, Admission, Slot, VictimVerdict};
+
+const BYTES: u64 = 4096;
+
+fn estimator(policy: PolicyName) -> Estimator {
+    Estimator::new(policy, EvictOptions::default())
+}
+
+/// A use of a block in a store with room for `store_keys`.
+fn access(tenant: u32, block: u64, store_keys: u64) -> Access {
+    let room = Room { store_bytes: store_keys * BYTES, tenant_bytes: None };
+    let digest = Random(u64::from(tenant) << 40 | block).next();
+    Access { digest, tenant, bytes: BYTES, room, is_evictable: true }
+}
+
+fn ratios(estimator: &Estimator, tenant: Option<u32>) -> Vec<f64> {
+    estimator.estimates(tenant, 0).estimates.iter().map(|estimate| estimate.hit_ratio).collect()
+}
+
+/// Conversations that share their first block and grow with each turn. Recent ones are likelier to go on.
+fn conversations(requests: usize) -> Vec<Vec<u64>> {
+    let (mut random, mut blocks) = (Random(7), 1..);
+    let mut all: Vec<Vec<u64>> = Vec::new();
+    for _ in 0..requests {
+        let reach = 1 << (7 + random.below(6));
+        let earlier = all.len().checked_sub(1 + random.below(reach)).filter(|_| random.below(2) == 0);
+        let mut prompt = earlier.map_or_else(|| vec![0], |at| all[at].clone());
+        prompt.extend(blocks.by_ref().take(1 + random.below(16)));
+        all.push(prompt);
+    }
+    all
+}
+
+/// Plays requests through a cache of `keys` blocks, as an engine does, and returns its share of prefix hits.
+fn play(requests: &[Vec<u64>], name: PolicyName, keys: u64, mut watching: Option<&mut Estimator>) -> f64 {
+    let mut policy = evict::new(name, EvictOptions::default());
+    let (mut hits, mut uses) = (0, 0);
+    for request in requests {
+        let prefix = request.iter().take_while(|block| policy.heat(**block as Slot).is_some()).count();
+        hits += prefix;
+        for (at, &block) in request.iter().enumerate() {
+            uses += 1;
+            let (used, slot) = (access(0, block, keys), block as Slot);
+            let is_there = policy.heat(slot).is_some();
+            if is_there {
+                policy.touch(slot, at.checked_sub(1).map(|before| request[before] as Slot));
+            } else {
+                if policy.len() as u64 >= keys {
+                    let victim = policy.victim(None, &mut |_| VictimVerdict::Goes).slot.unwrap();
+                    policy.evicted(victim, access(0, victim.into(), keys).digest);
+                }
+                let after = at.checked_sub(1).map(|before| request[before] as Slot);
+                policy.insert(slot, Admission { key: used.digest, after });
+            }
+            match watching.as_deref_mut() {
+                None => {}
+                Some(estimator) if at < prefix => estimator.hit(used),
+                Some(estimator) => {
+                    if at == prefix {
+                        estimator.miss(used.digest);
+                    }
+                    let temporary = access(0, (1 << 32) + uses, keys);
+                    estimator.put(temporary, false);
+                    estimator.renamed(temporary.digest, used, is_there);
+                }
+            }
+        }
+    }
+    hits as f64 / uses as f64
+}
+
+#[test]
+fn sampled_estimates_are_within_two_points_of_real_caches() {
+    let (requests, keys, policy) = (conversations(8000), 5000, PolicyName::MqChain);
+    let mut estimator = estimator(policy);
+    let now = play(&requests, policy, keys, Some(&mut estimator));
+    assert!(estimator.sampled_keys() <= MOST_KEYS, "fewer than the 40,000 keys of the largest size");
+    assert!((estimator.estimates(None, 0).hit_ratio.unwrap() - now).abs() < 0.01);
+    let real = FACTORS.map(|factor| play(&requests, policy, (keys as f64 * factor) as u64, None));
+    let estimated = ratios(&estimator, None);
+    assert!(real[3] - real[0] > 0.15, "the sizes must differ: {real:?}");
+    assert!((0..4).all(|at| (real[at] - estimated[at]).abs() < 0.02), "{real:?} {estimated:?}");
+}
+
+/// Ten rounds over 300 keys. Under LRU, a cache that holds them all hits nine times in ten, and a smaller one never.
+fn cycle(mut each: impl FnMut(u64)) {
+    (0..3000).for_each(|n| each(n % 300));
+}
+
+#[test]
+fn a_tenant_s_own_quota_is_scaled_too() {
+    let mut estimator = estimator(PolicyName::Lru);
+    cycle(|block| {
+        for (tenant, quota_keys) in [(1, 100), (2, 200)] {
+            let mut used = access(tenant, block, 10_000);
+            used.room.tenant_bytes = Some(quota_keys * BYTES);
+            estimator.put(used, false);
+        }
+    });
+    assert_eq!(ratios(&estimator, Some(1)), [0.0, 0.0, 0.9, 0.9]);
+    assert_eq!(ratios(&estimator, Some(2)), [0.0, 0.9, 0.9, 0.9]);
+    assert_eq!(ratios(&estimator, None), [0.0, 0.45, 0.9, 0.9]);
+    let filled: Vec<bool> = estimator.estimates(Some(1), 0).estimates.iter().map(|e| e.filled).collect();
+    assert_eq!(filled, [true, true, false, false]);
+}
+
+#[test]
+fn little_traffic_tells_nothing() {
+    let mut estimator = estimator(PolicyName::Lru);
+    cycle(|block| estimator.put(access(1, block, 100), false));
+    estimator.put(access(2, 0, 100), false);
+    assert_eq!([1, 2, 3].map(|t| estimator.estimates(Some(t), 0).hit_ratio), [Some(0.0), None, None]);
+    estimator.quota_changed(None);
+    assert_eq!(estimator.estimates(None, 0).hit_ratio, None);
+}
+
+#[test]
+fn what_is_deleted_or_overwritten_is_a_hit_at_no_size() {
+    let ways: [fn(&mut Estimator, Access); 3] = [
+        |estimator, used| estimator.put(used, true),
+        |estimator, used| {
+            estimator.put(used, false);
+            estimator.unlinked(used.digest);
+        },
+        |estimator, used| {
+            estimator.tenant_removed(used.tenant);
+            estimator.put(used, false);
+        },
+    ];
+    for way in ways {
+        let mut estimator = estimator(PolicyName::Lru);
+        cycle(|block| way(&mut estimator, access(1, block, 1000)));
+        assert_eq!(ratios(&estimator, None), [0.0; 4]);
+    }
+}
+
+#[test]
+fn a_miss_counts_once_whether_or_not_a_put_follows() {
+    let mut estimator = estimator(PolicyName::Lru);
+    cycle(|block| {
+        let used = access(1, block, 100);
+        estimator.miss(used.digest);
+        estimator.miss(used.digest);
+        estimator.put(used, false);
+    });
+    assert_eq!(ratios(&estimator, None), [0.0, 0.0, 0.9, 0.9]);
+    (0..300).for_each(|block| estimator.miss(access(1, block, 100).digest));
+    assert_eq!(ratios(&estimator, None)[3], 0.9091);
+}
+
+#[test]
+fn keys_from_before_the_start_hit_in_larger_stores() {
+    let mut estimator = estimator(PolicyName::Lru);
+    cycle(|block| estimator.hit(access(1, block, 300)));
+    assert_eq!(ratios(&estimator, None), [0.0, 1.0, 1.0, 1.0]);
+}
+
+#[test]
+fn a_tenant_that_never_evicts_keeps_its_room() {
+    let mut estimator = estimator(PolicyName::Lru);
+    (0..200).for_each(|block| estimator.put(Access { is_evictable: false, ..access(2, block, 200) }, false));
+    cycle(|block| estimator.put(access(1, block, 200), false));
+    assert_eq!(ratios(&estimator, Some(1)), [0.0, 0.0, 0.9, 0.9]);
+}
+
+#[test]
+fn the_sample_is_bounded_and_recovers_when_values_grow() {
+    let mut estimator = estimator(PolicyName::Lru);
+    for block in 0..3 * MOST_KEYS as u64 {
+        estimator.put(access(1, block, 20_000), false);
+        assert!(estimator.sampled_keys() <= MOST_KEYS);
+    }
+    // 100 of these fill the store. Only an unsampled simulation gives the exact figures.
+    let large = |block| Access { bytes: 200 * BYTES, ..access(2, block, 20_000) };
+    (1000..3000).for_each(|block| estimator.put(large(block), false));
+    estimator.quota_changed(None);
+    cycle(|block| estimator.put(large(block), false));
+    assert_eq!(ratios(&estimator, None), [0.0, 0.0, 0.9, 0.9]);
+}

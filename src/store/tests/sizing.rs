@@ -1,0 +1,44 @@
+//! What the store tells its estimator of sizes.
+
+use super::*;
+use crate::config::{PolicyName, Quota};
+use crate::os::RenameHow;
+
+const VALUE: [u8; 64 << 10] = [7; 64 << 10];
+
+fn ratios(store: &Store) -> (Option<f64>, Vec<f64>) {
+    let report = store.sizing(Some(&Tenant::default_tenant())).whole;
+    (report.hit_ratio, report.estimates.iter().map(|estimate| estimate.hit_ratio).collect())
+}
+
+/// Gets a key, or puts it as an engine does.
+fn get_or_put(store: &Arc<Store>, name: &str) {
+    if get(store, name.as_bytes()).is_none() {
+        let dir = default_dir(store);
+        store.note_missing(1, dir, name.as_bytes());
+        put(store, b"tmp", &VALUE).unwrap();
+        store.rename((dir, b"tmp"), (dir, name.as_bytes()), RenameHow::Replace).unwrap();
+    }
+}
+
+#[test]
+fn gets_and_renamed_puts_give_the_ratios_of_other_quotas() {
+    // Room for about 15 values.
+    let quota = Quota::new(Some(1 << 20), None, None, None).unwrap();
+    let store =
+        Bench::in_memory(StoreSettings { quota, policy: PolicyName::Lru, ..StoreSettings::default() });
+    // Five rounds over 40 keys, which fit into four times the quota. Each is read nine times right after its put.
+    for turn in 0..2000 {
+        assert_eq!(ratios(&store).0, None, "after {turn} uses");
+        get_or_put(&store, &format!("k{}", turn / 10 % 40));
+    }
+    assert_eq!(ratios(&store), (Some(0.9), vec![0.9, 0.9, 0.98, 0.98]));
+    // A deleted key would be missing at any size.
+    for _ in 0..20 {
+        store.unlink(default_dir(&store), b"k39").unwrap();
+        get_or_put(&store, "k39");
+    }
+    assert_eq!(ratios(&store).1[3], 0.9703);
+    store.set_quota_bytes(2 << 20).unwrap();
+    assert_eq!(ratios(&store), (None, Vec::new()));
+}
