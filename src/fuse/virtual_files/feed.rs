@@ -147,7 +147,7 @@ impl Fs {
 
     /// Who could list an evicted key: reading its directory, and searching those above.
     fn may_list(&self, eviction: &Eviction) -> impl Fn(&Credentials) -> bool + use<> {
-        let daemon = Caller { uid: 0, gid: 0, tid: 0 };
+        let daemon = Caller::new(0, 0, 0);
         let directories = eviction.directories.iter().map(|&(id, attr)| {
             let mut attr = self.file_attr(id, &NodeAttr { kind: RecordKind::Directory, attr, links: 2 });
             let acl = self.access_list(daemon, id);
