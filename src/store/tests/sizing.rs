@@ -4,7 +4,7 @@ use super::*;
 use crate::config::{PolicyName, Quota};
 use crate::os::RenameHow;
 
-const VALUE: [u8; 64 << 10] = [7; 64 << 10];
+static VALUE: [u8; 64 << 10] = [7; 64 << 10];
 
 fn ratios(store: &Store) -> (Option<f64>, Vec<f64>) {
     let report = store.sizing(Some(&Tenant::default_tenant())).whole;
