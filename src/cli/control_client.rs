@@ -29,7 +29,7 @@ fn unanswered(line: &str, e: &std::io::Error) -> String {
     match e.raw_os_error() {
         Some(libc::ENOTCONN | libc::ECONNABORTED) => {
             format!(
-                "the daemon ended before it answered {line:?}, and may not have done it; mount again and ask"
+                "the daemon ended before it answered {line:?}, so the command may not have been carried out; mount again and check"
             )
         }
         _ => format!("the daemon refused {line:?}"),
@@ -159,7 +159,7 @@ fn no_mount(mountpoint: &Path, error: io::Error) -> Error {
         }
         Some(libc::EROFS) => {
             let sentence = format!(
-                "the mount at {at} is read-only, and takes no commands (mount -o remount,rw {at}; fencefs status {at} works as it is)"
+                "the mount at {at} is read-only, and takes no commands (mount -o remount,rw {at}; fencefs status {at} still works)"
             );
             Error::os(sentence, error)
         }

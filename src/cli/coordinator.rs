@@ -25,7 +25,7 @@ impl TypedValueParser for WordsParser {
         value: &OsStr,
     ) -> std::result::Result<CoordinatorWords, clap::Error> {
         let words = value.to_str().map_or_else(
-            || Err(Error::new(Kind::Invalid, "a coordinator is named in UTF-8")),
+            || Err(Error::new(Kind::Invalid, "it is not valid UTF-8")),
             str::parse::<CoordinatorWords>,
         );
         let said = |e: Error| {

@@ -69,7 +69,7 @@ impl Relay {
     /// Gives it a line for the control file.
     pub(super) fn say(&mut self, line: &str) -> Result<()> {
         if self.is_behind {
-            return Err(Error::new(Kind::NoAnswer, "an earlier answer of the daemon did not come"));
+            return Err(Error::new(Kind::NoAnswer, "the daemon has not answered an earlier request"));
         }
         let relay = self.process.stdin.as_mut().expect("stdin is piped");
         writeln!(relay, "{line}").map_err(|e| Error::os("cannot ask the daemon", e))
@@ -111,7 +111,7 @@ fn no_answer(limit: Duration, mountpoint: &Path) -> Error {
     Error::new(
         Kind::NoAnswer,
         format!(
-            "{at}: the daemon did not answer within {limit:?} (is it stopped, or does its disk hang, or its coordinator? to \
+            "{at}: the daemon did not answer within {limit:?} (it may be stopped, or waiting for its disk or coordinator; to \
              detach the mount: fencefs umount --lazy {at})"
         ),
     )

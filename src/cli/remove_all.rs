@@ -92,8 +92,8 @@ fn unfinished(last: &Reply, args: &RemoveAllArgs) -> String {
     let id = last.get("id").and_then(Value::as_str).map_or(String::new(), |id| format!(" (id {id})"));
     let at = args.mountpoint.display();
     format!(
-        "request {generation}{id} is durable, and not complete{waited}; it goes on by itself, also after a restart: fencefs \
-         requests {at} shows how far it is and what keeps it, fencefs retry {at} ends the pause after a failure"
+        "request {generation}{id} is durable, and not complete{waited}; it continues, also after a restart: fencefs \
+         requests {at} shows its progress, and fencefs retry {at} retries a failure now"
     )
 }
 
@@ -105,7 +105,7 @@ fn lost(asked: &Reply, e: Error, args: &RemoveAllArgs) -> Result<ExitCode> {
     }
     let generation = asked.get("generation").map_or(Value::Null, Clone::clone);
     let then = match e.kind() {
-        Kind::NoAnswer => "is carried out when the daemon goes on, or at the next mount",
+        Kind::NoAnswer => "is carried out when the daemon resumes, or at the next mount",
         _ => "is finished at the next mount",
     };
     let e = e.context(format!("request {generation} is durable and {then}"));

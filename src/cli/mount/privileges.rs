@@ -29,7 +29,7 @@ pub(super) fn keep_what_a_daemon_uses(is_supervised: bool) {
     if is_root() {
         keep(if is_supervised { USED | USED_TO_HAND_ON } else { USED });
     }
-    tell("leaves a core when it dies", rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable));
+    tell("may leave a core dump", rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable));
 }
 
 /// Whether this process may call mount(2) itself.
