@@ -50,13 +50,17 @@ fn a_successor_takes_the_mount_and_a_failed_one_gives_it_back() {
     wait_for_log(&m, "old", "the mount is served again");
     assert_eq!(m.status_number("quota_bytes"), 100 << 20);
 
-    let mut new = start(&m, "new", &["--size=200M"], "the mount is served again");
-    wait_for_log(&m, "old", "has taken the mount over");
-    assert!(old.try_wait().unwrap().is_none(), "a container that exits would be restarted");
-    kill_process(Pid::from_child(&old), Signal::TERM).unwrap();
-    assert!(old.wait().unwrap().success());
-    m.find_again();
-    assert_eq!(m.status_number("quota_bytes"), 200 << 20);
+    // The second successor follows one that was a successor itself.
+    for (previous, name, mib) in [("old", "second", 200), ("second", "third", 300)] {
+        let new = start(&m, name, &[&format!("--size={mib}M")], "the mount is served again");
+        wait_for_log(&m, previous, "has taken the mount over");
+        assert!(old.try_wait().unwrap().is_none(), "a container that exits would be restarted");
+        kill_process(Pid::from_child(&old), Signal::TERM).unwrap();
+        assert!(old.wait().unwrap().success());
+        m.find_again();
+        assert_eq!(m.status_number("quota_bytes"), mib << 20);
+        old = new;
+    }
     fs::write(m.scratch.join("enough"), "").unwrap();
     let answer = writer.finish();
     assert!(answer.get("ok").is_some(), "{answer}");
@@ -65,5 +69,5 @@ fn a_successor_takes_the_mount_and_a_failed_one_gives_it_back() {
     writer.run("write('after', b'x'); os.chdir('/')");
     assert_eq!(fs::metadata(&m.mnt).unwrap().dev(), device, "the same mount");
     m.umount();
-    assert!(new.wait().unwrap().success());
+    assert!(old.wait().unwrap().success());
 }

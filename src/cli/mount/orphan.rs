@@ -16,7 +16,7 @@ use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, getppid, pidfd_getfd, pi
 use rustix::time::Timespec;
 
 use super::args::MountArgs;
-use super::succession::{OFFER, Predecessor};
+use super::succession::{Predecessor, offer_name};
 use crate::cli::mountinfo;
 use crate::cli::mountpoint::{self, MountPaths};
 use crate::error::{Error, Kind, Result};
@@ -135,7 +135,7 @@ pub(super) fn find(args: &MountArgs) -> Result<Option<Orphan>> {
     let served = served.ok_or_else(|| cannot("the kernel does not let its connection be shared"))?;
     // Of its own: what the daemon has taken and not answered must fail when that dies.
     let device = device::clone_connection(std::os::fd::AsFd::as_fd(&served))?;
-    let predecessor = supervisor.map(|supervisor| match memory_of(supervisor, OFFER) {
+    let predecessor = supervisor.map(|supervisor| match memory_of(supervisor, &offer_name(supervisor)) {
         Some(offer) => Some(Predecessor::with_offer(offer)),
         None => Some(Predecessor::without_offer(open_process(supervisor)?, memory_of(pid, ANSWER)?)),
     });

@@ -16,15 +16,17 @@ use rustix::process::{Signal, pidfd_send_signal};
 use crate::error::{Error, Kind, Result};
 use crate::os::{self, lock_exclusive, memory_file};
 
-/// The name of the offer among a supervisor's descriptors.
-pub(super) const OFFER: &str = "fencefs-offer";
+/// The name of a supervisor's own offer among its descriptors, which may include its predecessor's.
+pub(super) fn offer_name(supervisor: u32) -> String {
+    format!("fencefs-offer-{supervisor}")
+}
 
 /// The old supervisor's side.
 pub(super) struct Offer(File);
 
 impl Offer {
     pub(super) fn new() -> Result<Offer> {
-        memory_file(OFFER).map(Offer)
+        memory_file(&offer_name(std::process::id())).map(Offer)
     }
 
     /// Whether a successor is taking the mount over, or has taken it and still runs.
