@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from clientslib.engine_checks import MODEL, Driver
-from clientslib.install import ENVIRONMENT, Environment, Unavailable
+from clientslib.install import CLIENT, ENVIRONMENT, Environment, Unavailable
 from clientslib.mount import Mount
-from clientslib.tiers import TIERS, files_per_block
+from clientslib.tiers import TIERS, files_per_block, needs_client
 
 Prompts = list[list[int]]
 # The prefix hits, in percent, that the policy code gets on these prompts with so many keys.
@@ -46,6 +46,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     group.add_argument("--turnovers", type=float, default=20, metavar="N", help="stop when N times the quota was evicted (20)")
     group.add_argument("--value-kib", type=int, default=128, metavar="N", help="the size of a block, a multiple of 8 (128)")
     group.add_argument("--environment", metavar="DIR", default=ENVIRONMENT, help="the virtual environment of scripts/clients")
+    group.add_argument("--client", metavar="WHEEL", default=CLIENT, help="this build of the package fencefs instead of one of client/")
 
 
 def play(mount: Mount, driver: Driver, prompts: Prompts, capacity: int, files: int, turnovers: float) -> Played:
@@ -68,10 +69,11 @@ def play(mount: Mount, driver: Driver, prompts: Prompts, capacity: int, files: i
     raise ReplayError(f"the trace ended after {played.turnovers:.1f} turnovers: give a smaller --size or fewer --turnovers")
 
 
-def play_in_engine(args: argparse.Namespace, python: str, mount: Mount, prompts: Prompts, capacity: int) -> Played:
+def play_in_engine(args: argparse.Namespace, environment: Environment, mount: Mount, prompts: Prompts, capacity: int) -> Played:
+    variables = environment.client(args.client) if needs_client(args.engine) else {}
     log = os.path.join(mount.base, "engine.log")
-    driver = Driver(python, args.engine, os.path.join(mount.mountpoint, TENANT), log, MODEL, {}, args.value_kib << 10,
-                    max(map(len, prompts)))
+    driver = Driver(environment.python, args.engine, os.path.join(mount.mountpoint, TENANT), log, MODEL, variables,
+                    args.value_kib << 10, max(map(len, prompts)))
     try:
         driver.finish()
         return play(mount, driver, prompts, capacity, files_per_block(args.engine), args.turnovers)
@@ -89,7 +91,7 @@ def measure(args: argparse.Namespace, binary: str, options: Sequence[str], promp
     environment = Environment(args.environment)
     environment.engines()
     with Mount(binary, args.mount, f"{capacity * args.value_kib}KiB", *options) as mount:
-        played = play_in_engine(args, environment.python, mount, prompts, capacity)
+        played = play_in_engine(args, environment, mount, prompts, capacity)
         status = mount.status()
     held, files = statistics.mean(played.held), files_per_block(args.engine)
     return {

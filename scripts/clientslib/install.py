@@ -22,6 +22,7 @@ HUB = {"huggingface-hub": "2.4.0"}
 UV = {"uv": "0.13.15"}
 MOONCAKE = {"mooncake-transfer-engine-non-cuda": "0.3.13.post1"}
 ENVIRONMENT = os.path.expanduser("~/.cache/fencefs-clients")
+CLIENT = os.path.join(os.path.dirname(os.path.dirname(HERE)), "client")
 LLMD_SOURCE = "https://github.com/llm-d/llm-d-kv-cache"
 LLMD_COMMIT = "7be76e119ca50c5700b3bca65a19b6a0218a9b62"
 LLMD_FILES = ("backends/fs_io/file_io.cpp", "backends/fs_io/file_io.hpp", "storage_types.hpp", "storage_handler.hpp", "logger.hpp")
@@ -60,6 +61,7 @@ class Environment:
     def __init__(self, directory: str) -> None:
         self.directory = os.path.abspath(directory)
         self.python = os.path.join(self.directory, "bin", "python")
+        self.has_client = False
 
     def need(self, packages: Mapping[str, str], *options: str) -> list[str]:
         """Installs what is not there in that version."""
@@ -77,6 +79,16 @@ class Environment:
         if self.need(ALONE, "--no-deps"):
             self.without_cuda()
         self.need(NIXL, "--no-deps")
+
+    def client(self, source: str) -> dict[str, str]:
+        """Installs this project's own package, anew in each run. Returns the variables by which a process finds it."""
+        target = os.path.join(self.directory, "fencefs-client")
+        if not self.has_client:
+            print(f"clients: installing {source}", file=sys.stderr)
+            shutil.rmtree(target, ignore_errors=True)
+            run(self.python, "-m", "pip", "install", "--disable-pip-version-check", "--target", target, os.path.abspath(source))
+            self.has_client = True
+        return {"PYTHONPATH": target}
 
     def mooncake(self) -> None:
         program("ip", "iproute2")

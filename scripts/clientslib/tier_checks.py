@@ -7,6 +7,7 @@ import select
 import signal
 import stat
 import time
+from collections.abc import Mapping
 
 from clientslib.engine_checks import Driver, EngineChecks
 from clientslib.mount import Place
@@ -55,8 +56,9 @@ def file_sizes(directory: str) -> dict[str, int]:
 class TierChecks(EngineChecks):
     """`keep_directories`: whether the engine makes its directories only at its start, so that removals must leave them."""
 
-    def __init__(self, python: str, mount: Place, name: str, keep_directories: bool = False) -> None:
-        super().__init__(python, mount, name, files=files_per_block(name))
+    def __init__(self, python: str, mount: Place, name: str, environment: Mapping[str, str] | None = None,
+                 keep_directories: bool = False) -> None:
+        super().__init__(python, mount, name, environment, files=files_per_block(name))
         self.directory = os.path.join(mount.mountpoint, TENANT)
         self.file_bytes = VALUE_BYTES // self.files
         if keep_directories:

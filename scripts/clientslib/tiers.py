@@ -49,7 +49,17 @@ TIERS: dict[str, Callable[[Setup], Tier]] = {
     "sglang-nixl": lambda setup: sglang(setup, "nixl", l3_cleaner_enabled=False),
     "vllm-tier": lambda setup: vllm(setup, type="fs", root_dir=setup.directory),
     "lmcache-fs-native": lambda setup: lmcache(setup, type="fs_native", base_path=setup.directory),
+    "vllm-fencefs": lambda setup: vllm(setup, type="FencefsTier", module_path="fencefs.vllm", path=setup.directory),
+    "sglang-fencefs": lambda setup: sglang(setup, "dynamic", backend_name="fencefs", module_path="fencefs.sglang",
+                                           class_name="FencefsStorage", interface_v1=1, path=setup.directory),
+    "lmcache-fencefs": lambda setup: lmcache(setup, type="native_plugin", module_path="fencefs.lmcache", class_name="FencefsConnector",
+                                             adapter_params={"path": setup.directory}),
 }
+
+
+def needs_client(tier: str) -> bool:
+    """Whether the tier is an adapter of the package in client/."""
+    return tier.endswith("-fencefs")
 
 
 def files_per_block(tier: str) -> int:
