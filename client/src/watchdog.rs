@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::io::{Error, ErrorKind};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
@@ -58,13 +58,18 @@ impl<B> Watchdog<B> {
     }
 
     pub(crate) fn watch(&self, drives: &[Arc<Drive>], timeout: Duration) {
-        let mut last_moved: Vec<_> = drives.iter().map(|drive| (drive.progress(), Instant::now())).collect();
+        // Checks are counted rather than timed, so that a pause of this process is not blamed on a drive.
+        let mut seen = vec![(0, 0); drives.len()];
         while let Some(jobs) = self.jobs_after(timeout / CHECKS_PER_TIMEOUT) {
-            for (index, (drive, last)) in drives.iter().zip(&mut last_moved).enumerate() {
+            for (index, (drive, (last_progress, idle_checks))) in drives.iter().zip(&mut seen).enumerate() {
                 let progress = drive.progress();
-                if progress != last.0 || !drive.is_stalled() && !jobs.iter().any(|job| job.waits_for(index)) {
-                    *last = (progress, Instant::now());
-                } else if last.1.elapsed() >= timeout {
+                if progress != *last_progress
+                    || !drive.is_stalled() && !jobs.iter().any(|job| job.waits_for(index))
+                {
+                    (*last_progress, *idle_checks) = (progress, 0);
+                } else if *idle_checks < CHECKS_PER_TIMEOUT {
+                    *idle_checks += 1;
+                } else {
                     drive.mark_stalled(progress);
                     jobs.iter().for_each(|job| job.abandon(index, stalled(drive)));
                 }
