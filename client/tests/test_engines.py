@@ -102,7 +102,7 @@ def test_sglang_side_pools_follow_their_hit_policies(mounts, has_addresses):
     assert hits(PoolHitPolicy.ALL_PAGES) == (2, 2, [1, 2])
     assert hits(PoolHitPolicy.TRAILING_PAGES) == (4, 4, [1, 2, 4])
     assert hits(PoolHitPolicy.TRAILING_PAGES, 2) == (2, 2, [1, 2])
-    assert hits(PoolHitPolicy.BLOCK_GROUPS, block_pages=2) == (4, 4, [2, 4])
+    assert hits(PoolHitPolicy.BLOCK_GROUPS, block_pages=2) == (4, 4, [1, 2, 3, 4])
     backend.close()
 
 
