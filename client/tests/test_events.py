@@ -1,0 +1,44 @@
+"""The event feed, as the library and the adapters' common part pass it on."""
+
+import fencefs
+from fencefs import Event
+from fencefs._residency import Residency
+from mounts import collect, store
+
+
+def test_a_cache_hears_of_its_own_keys_only(mounts):
+    mount = mounts()
+    with fencefs.Cache(mount.tenant / "below", namespace="n", events=True) as cache, fencefs.Cache(mount.tenant) as other:
+        assert all(store(other, ["other"]) + store(cache, ["../a key%"]))
+        mount.evict_all()
+        cache.clear()
+        assert collect(cache.events, 2) == [Event("evicted", "../a key%", "command"), Event("removed", None, None)]
+        mount.run("quota", mount.root, "--tenant", "default", "--ttl", "1s")
+        assert store(cache, ["brief"]) == [True]
+        assert collect(cache.events, 1) == [Event("expired", "brief", None)]
+        assert other.events() == []
+
+
+def test_the_feed_is_opened_again_after_a_restart(mounts):
+    mount = mounts()
+    with fencefs.Cache(mount.tenant, events=True) as cache:
+        mount.kill()
+        mount.start()
+        assert collect(cache.events, 1) == [Event("missed", None, None)]
+        mount.remove_all()
+        assert collect(cache.events, 1) == [Event("removed", None, None)]
+
+
+def test_residency_reports_exactly_the_keys_that_are_gone(mounts):
+    drives, keys = [mounts(), mounts()], list("abcdefgh")
+    with fencefs.Cache([drive.tenant for drive in drives], events=True) as cache:
+        residency = Residency(cache)
+        assert all(store(cache, keys))
+        residency.add((key, key) for key in [*keys, "gone before it was added"])
+        assert collect(residency.take, 10)[8:] == [(True, "gone before it was added"), (False, "gone before it was added")]
+        shares = [sorted(path.name for path in drive.tenant.iterdir()) for drive in drives]
+        drives[0].remove_all()
+        assert sorted(collect(residency.take, len(shares[0]))) == [(False, key) for key in shares[0]]
+        drives[1].evict_all()
+        assert sorted(collect(residency.take, len(shares[1]))) == [(False, key) for key in shares[1]]
+        residency.close()
