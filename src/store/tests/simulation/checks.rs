@@ -9,7 +9,7 @@ use super::actions::{LONG_AGO, epoch_attributes, node};
 use super::model::{Answer, Entry, Model, TENANTS, Tree, Value};
 use super::steps::{Op, Path};
 use super::world::{LOW_WATERMARK_PERCENT, STORE_QUOTA_BYTES, World};
-use crate::config::TenantEviction;
+use crate::config::{Checksum, TenantEviction};
 use crate::error::{Kind, Result};
 use crate::key::RecordKind;
 use crate::store::counters::Reason;
@@ -412,11 +412,13 @@ impl World<'_> {
         let publishes =
             matches!(outcome.op, Op::Put { .. } | Op::Close { .. } | Op::MakeDir(_) | Op::MakeLink(..))
                 && !outcome.was_moving;
+        // The checksum is added at the release, and may take a block. Background eviction makes up for that.
+        let slack = if self.store().settings().checksum == Checksum::On { BLOCK_BYTES } else { 0 };
         for (name, account) in &accounts {
             let limits = seen.limits_of(name);
             let (Some(quota), Some(before)) = (limits.quota_bytes, self.accounts.get(name)) else { continue };
             let is_hard = limits.evict == TenantEviction::Never;
-            let holds = account.bytes <= quota.max(before.bytes);
+            let holds = account.bytes <= quota.max(before.bytes) + if is_hard { 0 } else { slack };
             require!(
                 holds || !is_hard && !publishes,
                 "a tenant passes its quota: {name} has {} of {quota} bytes",
@@ -436,7 +438,7 @@ impl World<'_> {
         let sum =
             |accounts: &BTreeMap<&str, Account>| accounts.values().map(|account| account.bytes).sum::<u64>();
         require!(
-            !publishes || sum(&accounts) <= STORE_QUOTA_BYTES.max(sum(&self.accounts)),
+            !publishes || sum(&accounts) <= STORE_QUOTA_BYTES.max(sum(&self.accounts)) + slack,
             "the store passes its quota"
         );
         Ok(())
