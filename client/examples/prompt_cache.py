@@ -1,6 +1,6 @@
 """Keeps the KV cache of a long prompt on fencefs, with a real model on the CPU.
 
-    pip install torch transformers ./client
+    pip install torch 'transformers>=5.27.1' ./client
     python client/examples/prompt_cache.py /mnt/cache/demo
 
 One process computes the prompt and stores its cache. A second loads it. A third clears the tenant, and so must compute again.
@@ -43,7 +43,8 @@ def serve(args: argparse.Namespace) -> dict[str, Any]:
     keys = block_keys(tokens)
 
     # A warm-up, which also tells the shape of a block: layers, K and V, batch, heads, tokens, head size.
-    layers = model(torch.tensor([tokens[:2]]), use_cache=True).past_key_values.layers
+    model(torch.tensor([tokens[:2]]), cache=(warm_up := DynamicCache()))
+    layers = warm_up.layers
     _, heads, _, head_size = layers[0].keys.shape
     pool = torch.zeros(len(keys), len(layers), 2, 1, heads, BLOCK_TOKENS, head_size)
     blocks = list(pool.numpy())
@@ -59,7 +60,7 @@ def serve(args: argparse.Namespace) -> dict[str, Any]:
             past.update(key_states, value_states, index)
 
         def next_token(new: list[int]) -> int:
-            return int(model(torch.tensor([new]), past_key_values=past, logits_to_keep=1).logits[0, -1].argmax())
+            return int(model(torch.tensor([new]), cache=past, logits_to_keep=1).logits[0, -1].argmax())
 
         output = [next_token(tokens[hits * BLOCK_TOKENS :])]
         seconds = time.perf_counter() - start
