@@ -19,6 +19,8 @@ const MAX_QUEUED_EVENTS: usize = 1 << 16;
 const READ_BYTES: usize = 1 << 16;
 /// How soon a thread notices that the cache is closed, or that a mount is back.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// End of file means that `fencefs umount` wants the mount, which an open feed would keep busy.
+const UNMOUNT_PAUSE: Duration = Duration::from_secs(5);
 
 /// Why keys of the cache are gone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,8 +78,11 @@ impl Reader {
         let mut bytes = vec![0; READ_BYTES];
         while self.queue.strong_count() > 0 {
             if let Some(open) = &file {
-                if self.read(open, &mut bytes).is_err() {
+                if let Err(e) = self.read(open, &mut bytes) {
                     file = None;
+                    if e.kind() == ErrorKind::UnexpectedEof {
+                        std::thread::sleep(UNMOUNT_PAUSE);
+                    }
                 }
             } else {
                 std::thread::sleep(CHECK_INTERVAL);

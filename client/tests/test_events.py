@@ -29,6 +29,15 @@ def test_the_feed_is_opened_again_after_a_restart(mounts):
         assert collect(cache.events, 1) == [Event("removed", None, None)]
 
 
+def test_the_feed_lets_the_mount_be_unmounted(mounts):
+    mount = mounts()
+    with fencefs.Cache(mount.tenant, events=True) as cache:
+        mount.run("umount", mount.root)
+        assert not mount.root.is_mount()
+        mount.start()
+        assert collect(cache.events, 1) == [Event("missed", None, None)]
+
+
 def test_residency_reports_exactly_the_keys_that_are_gone(mounts):
     drives, keys = [mounts(), mounts()], list("abcdefgh")
     with fencefs.Cache([drive.tenant for drive in drives], events=True) as cache:
