@@ -14,7 +14,7 @@ fn summed(builder: Builder) -> Builder {
     builder.arg("--checksum").arg("on")
 }
 
-/// Flags and checksum of a record, as docs/format.md says.
+/// Flags and checksum of a record, as docs/dev/format.md says.
 fn metadata(record: &Path) -> (u8, Option<u64>) {
     let mut bytes = vec![0; 4096];
     let length = rustix::fs::getxattr(record, "user.fencefs", &mut bytes[..]).unwrap();

@@ -124,7 +124,7 @@ fn killed_after_the_acknowledgement() {
     }
 }
 
-/// Puts a sound record of tenant A into its epoch directory, as docs/format.md has it, while nothing is mounted: it
+/// Puts a sound record of tenant A into its epoch directory, as docs/dev/format.md has it, while nothing is mounted: it
 /// stands for what a second deletion would take.
 #[track_caller]
 fn plant_value(m: &Mount, key: &str, number: u64) {

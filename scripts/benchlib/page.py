@@ -6,7 +6,7 @@ import subprocess
 
 from benchlib.shapes import KEY_BYTES
 
-INTRODUCTION = "# Performance\n\nWritten by `scripts/bench`; run it again rather than editing this page. Each section is one run, and names its machine and method.\n[speed.md](speed.md) explains the figures.\n"
+INTRODUCTION = "# Performance\n\nWritten by `scripts/bench`; run it again rather than editing this page. Each section is one run, and names its machine and method.\n[speed.md](dev/speed.md) explains the figures.\n"
 HEADINGS = {
     "engines": "## The engines' puts and gets\n",
     "neighbours": "## Neighbours\n",

@@ -1,4 +1,4 @@
-"""The result in docs/testing.md: what ran, and what is expected to fail, by reason."""
+"""The result in docs/dev/testing.md: what ran, and what is expected to fail, by reason."""
 
 import os
 import platform
@@ -7,7 +7,7 @@ from collections import Counter, namedtuple
 
 from suiteslib.mount import ROOT
 
-PAGE = os.path.join(ROOT, "docs", "testing.md")
+PAGE = os.path.join(ROOT, "docs", "dev", "testing.md")
 BEGIN, END = "<!-- written by scripts/suites --write -->", "<!-- end -->"
 
 
