@@ -1,4 +1,4 @@
-//! What docs/threats.md says of whom a mount does not trust: other users of it, names that they choose, and whoever could
+//! What mount-tests/threats.md says of whom a mount does not trust: other users of it, names that they choose, and whoever could
 //! write the store's directory beside the daemon.
 
 use std::ffi::OsStr;

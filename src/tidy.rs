@@ -248,7 +248,7 @@ fn check_test(at: &str, word: &str, mounted: &str) {
 
 #[test]
 fn the_removal_matrix_names_what_there_is() {
-    const MATRIX: &str = "docs/removal-matrix.md";
+    const MATRIX: &str = "mount-tests/removal-matrix.md";
     let (tests, names, rows) = check_matrix(MATRIX);
     // The matrix, the invariants, the timelines, the acceptance criteria.
     for (letter, count) in [("M", 16), ("I", 13), ("T", 4), ("A", 6)] {
@@ -259,7 +259,7 @@ fn the_removal_matrix_names_what_there_is() {
 
 #[test]
 fn the_recovery_matrix_names_what_there_is() {
-    const MATRIX: &str = "docs/recovery-matrix.md";
+    const MATRIX: &str = "mount-tests/recovery-matrix.md";
     let (tests, names, rows) = check_matrix(MATRIX);
     // The design, the ordering contract, the operational behaviour, the validation, the tenants.
     for (letter, count) in [("D", 6), ("O", 5), ("C", 5), ("V", 11), ("T", 4)] {
@@ -270,7 +270,7 @@ fn the_recovery_matrix_names_what_there_is() {
 
 #[test]
 fn the_page_on_threats_names_what_there_is() {
-    const PAGE: &str = "docs/threats.md";
+    const PAGE: &str = "mount-tests/threats.md";
     let (tests, names, rows) = check_matrix(PAGE);
     // The mount, beside the mount, the daemon.
     for (letter, count) in [("W", 5), ("B", 3), ("D", 4)] {
@@ -281,7 +281,7 @@ fn the_page_on_threats_names_what_there_is() {
 
 #[test]
 fn the_cases_have_one_test_each() {
-    const CASES: &str = "docs/cases.md";
+    const CASES: &str = "mount-tests/cases/README.md";
     let of_row = |line: &str| {
         let id = line.strip_prefix("| U")?.split(' ').next()?.to_owned();
         let test = line.rsplit('`').nth(1)?.to_owned();

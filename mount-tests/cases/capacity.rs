@@ -124,7 +124,7 @@ fn whole(m: &Mount, key: &str) -> (usize, u8) {
 
 /// A replacement that cannot fit beside the old value fails before it touches that. What is asked for by `mv` of a
 /// temporary file is another thing: the temporary file is a key, and its publication may evict any other, the target too.
-/// docs/cases.md, "Departures".
+/// mount-tests/cases/README.md, "Departures".
 #[test]
 fn u007_a_replacement_is_all_or_nothing() {
     case(|m| {

@@ -192,7 +192,7 @@ fn parse(text: &str) -> Vec<Family> {
     families
 }
 
-/// Prometheus text, in the mount and by HTTP, without histograms of requests: "Departures" in docs/cases.md says why; JSON that lasts; a view for people. (`status --watch` is what was asked for as `top`.)
+/// Prometheus text, in the mount and by HTTP, without histograms of requests: "Departures" in mount-tests/cases/README.md says why; JSON that lasts; a view for people. (`status --watch` is what was asked for as `top`.)
 #[test]
 fn u109_metrics_and_status() {
     let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();

@@ -74,7 +74,7 @@ fn u032_a_victim_that_cannot_go_stops_nothing() {
 }
 
 /// Files of one entry go independently; a half that is missing is a plain miss.
-/// docs/cases.md, "Departures".
+/// mount-tests/cases/README.md, "Departures".
 #[test]
 fn u034_companion_files_go_independently() {
     case(|m| {

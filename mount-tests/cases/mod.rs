@@ -1,7 +1,7 @@
 //! What users of this and of neighbouring systems ran into: one test a case, named by the case's number.
 //!
-//! docs/cases.md lists the cases with what is right in each; where that is not what was asked for, the test says so and
-//! "Departures" in docs/cases.md says why. A case tries what its user did, on a store and a mount of its own, with and without
+//! mount-tests/cases/README.md lists the cases with what is right in each; where that is not what was asked for, the test says so and
+//! "Departures" in mount-tests/cases/README.md says why. A case tries what its user did, on a store and a mount of its own, with and without
 //! passthrough; the machinery is that of the other tests.
 
 mod attributes;

@@ -49,7 +49,7 @@ impl EtcdLedger {
             let (one, two) = (self.name_of(&other), &self.name);
             format!(
                 "the fleets {one} and {two} have one prefix within the other, and so each other's keys among their own: move one of them \
-                 (docs/fleet.md says how)"
+                 (docs/removals.md says how)"
             )
         });
         let mut known = self.advice.lock();

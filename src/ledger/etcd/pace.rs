@@ -1,7 +1,7 @@
 //! How often a daemon asks, so that all of a fleet together ask no more than a cluster answers with ease; and what has it
 //! ask at once.
 //!
-//! The figures, and what they cost a cluster of three, stand in docs/fleet-sizing.md.
+//! The figures, and what they cost a cluster of three, stand in docs/removals.md.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 //!
 //! A policy orders slots of the index and proposes the coldest. It never frees anything: the caller says which
 //! slots may go (pinned, open and fenced keys may not), deletes the key, and then says so.
-//! Pure values without I/O; the index lock guards them. `docs/eviction.md` has the whole picture.
+//! Pure values without I/O; the index lock guards them. `docs/capacity.md` has the whole picture.
 
 use crate::config::{EvictOptions, PolicyName};
 
