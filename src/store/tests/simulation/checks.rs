@@ -412,6 +412,19 @@ impl World<'_> {
         let publishes =
             matches!(outcome.op, Op::Put { .. } | Op::Close { .. } | Op::MakeDir(_) | Op::MakeLink(..))
                 && !outcome.was_moving;
+        // A key that gets no longer takes no more space. An attached value is copied first, and may.
+        if let Op::Rename { from, to, how } = outcome.op
+            && *how != crate::os::RenameHow::Exchange
+            && to.key.len() <= from.key.len()
+            && !outcome.was_moving
+            && self.model.value(from).is_some()
+            && let (Some(before), Some(now)) = (self.accounts.get(from.tenant), accounts.get(from.tenant))
+        {
+            require!(
+                before.attached_bytes > 0 || now.bytes <= before.bytes,
+                "a rename takes space: {before:?}, then {now:?}"
+            );
+        }
         // The checksum is added at the release, and may take a block. Background eviction makes up for that.
         let slack = if self.store().settings().checksum == Checksum::On { BLOCK_BYTES } else { 0 };
         for (name, account) in &accounts {

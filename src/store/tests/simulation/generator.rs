@@ -9,22 +9,17 @@ use crate::random::Random;
 use crate::scope::Mode;
 use crate::store::namespace::tenant_limits::TenantLimits;
 
-/// Names, as a letter and a length. On ext4 one key of 20 to 30 bytes fits in the inode and two do not, one of 150 takes a block, and two of
-/// 2,500 do not fit one record.
-const NAMES: [(&str, usize); 11] = [
-    ("a", 1),
-    ("b", 1),
-    ("\n", 1),
-    ("d", 1),
-    ("e", 1),
-    ("p", 30),
-    ("q", 30),
-    ("r", 26),
-    ("s", 20),
-    ("t", 150),
-    ("u", 150),
+/// A name, as a letter and a length.
+type Name = (&'static str, usize);
+
+/// Short, medium and long names. On ext4 one key of 20 to 30 bytes fits in the inode and two do not, and one of 150 takes a block.
+const NAMES: [&[Name]; 3] = [
+    &[("a", 1), ("b", 1), ("\n", 1), ("d", 1), ("e", 1)],
+    &[("o", 30), ("p", 30), ("q", 26), ("r", 26), ("s", 20)],
+    &[("t", 150), ("u", 150)],
 ];
-const LONGEST_NAMES: [(&str, usize); 2] = [("x", 2500), ("y", 2500)];
+/// Two of these do not fit one record.
+const LONGEST_NAMES: [Name; 2] = [("x", 2500), ("y", 2500)];
 const LENGTHS: [usize; 8] = [0, 1, 100, 4096, 4097, 9000, 20_000, 50_000];
 const ERRNOS: [i32; 5] = [libc::EIO, libc::EIO, libc::EROFS, libc::ENOSPC, libc::EDQUOT];
 const BREAKABLE: [&str; 8] =
@@ -63,9 +58,8 @@ const OPS: [(usize, Draw); 27] = [
     (4, Generator::limits),
     (1, |g, _| Op::KeepDirectories(g.pick(&TENANTS), !g.one_in(3))),
     (2, |g, _| {
-        let tenant = (!g.one_in(6)).then(|| g.pick(&TENANTS));
-        let mode = if tenant.is_some() && g.one_in(3) { Mode::Logical } else { Mode::Physical };
-        Op::Remove { tenant, mode, at_once: !g.one_in(5) }
+        let tenant = g.pick(&TENANTS);
+        g.removal(tenant)
     }),
     (1, |_, _| Op::CollectTrash),
     (1, |g, _| Op::Evict { to_percent: g.pick(&[0, 20, 50]) }),
@@ -82,18 +76,32 @@ pub(super) struct Generator {
     steps_left: usize,
     /// Each operation as often as its weight in this seed.
     urn: Vec<Draw>,
+    /// Each name as often as the weight of its length in this seed.
+    names: Vec<Name>,
+    /// The tenant from which this step takes its paths; any if `None`.
+    focus: Option<&'static str>,
     /// One step in so many has a fault.
     fault_rarity: usize,
 }
 
 impl Generator {
     pub(super) fn new(seed: u64, steps: usize) -> Generator {
-        let mut generator =
-            Generator { random: Random(!seed), steps_left: steps, urn: Vec::new(), fault_rarity: 0 };
+        let mut generator = Generator {
+            random: Random(!seed),
+            steps_left: steps,
+            urn: Vec::new(),
+            names: Vec::new(),
+            focus: None,
+            fault_rarity: 0,
+        };
         for (n, (weight, draw)) in OPS.into_iter().enumerate() {
             // Every seed has puts.
             let factor = if n == 0 { 1 } else { generator.pick(&[0, 1, 1, 1, 3]) };
             generator.urn.extend(std::iter::repeat_n(draw, weight * factor));
+        }
+        for names in NAMES {
+            let factor = generator.pick(&[1, 1, 5]);
+            generator.names.extend(names.repeat(factor));
         }
         generator.fault_rarity = generator.pick(&[usize::MAX, 20, 6, 3]);
         generator
@@ -101,9 +109,17 @@ impl Generator {
 
     pub(super) fn next(&mut self, world: &World<'_>) -> Option<Step> {
         self.steps_left = self.steps_left.checked_sub(1)?;
+        // Rare states get more than their share of the steps: a full tenant, and a directory rename that is pending.
+        self.focus = world.full_tenant().filter(|_| self.one_in(2));
         // Bad conditions last for some steps.
         let op = if world.is_full && self.one_in(14) {
             Op::FreeDisk
+        } else if let Some(tenant) = world.moving_tenant().filter(|_| self.one_in(3)) {
+            match self.random.below(4) {
+                0 => Op::Restart { is_clean: self.one_in(2), runs_fsck: self.one_in(3) },
+                1 => Op::FillDisk,
+                _ => self.removal(tenant),
+            }
         } else if world.broken.is_some() && self.one_in(8) {
             Op::RepairDisk
         } else if !world.pending.is_empty() && self.one_in(4) {
@@ -151,19 +167,24 @@ impl Generator {
             |path: &Path| tenant.is_none_or(|t| t == path.tenant) && path.key.matches('/').count() < 2;
         let dirs = world.model.tree.iter().filter(|(path, entry)| **entry == Entry::Dir && is_fit(path));
         let dirs: Vec<&Path> = dirs.map(|(path, _)| path).collect();
-        let (letter, length) = if self.one_in(25) { self.pick(&LONGEST_NAMES) } else { self.pick(&NAMES) };
+        let (letter, length) = if self.one_in(25) {
+            self.pick(&LONGEST_NAMES)
+        } else {
+            self.names[self.random.below(self.names.len())]
+        };
         self.pick(&dirs).join(&letter.repeat(length))
     }
 
     fn any_path(&mut self, world: &World<'_>) -> Path {
-        self.path_in(world, None)
+        self.path_in(world, self.focus)
     }
 
     /// An entry below a tenant that `is_fit`; any path if there is none.
     fn existing(&mut self, world: &World<'_>, is_fit: impl Fn(&Path, &Entry) -> bool) -> Path {
         let found =
             world.model.tree.iter().filter(|(path, entry)| !path.key.is_empty() && is_fit(path, entry));
-        let found: Vec<&Path> = found.map(|(path, _)| path).collect();
+        let is_in_focus = |path: &&Path| self.focus.is_none_or(|tenant| tenant == path.tenant);
+        let found: Vec<&Path> = found.map(|(path, _)| path).filter(is_in_focus).collect();
         if found.is_empty() { self.any_path(world) } else { self.pick(&found).clone() }
     }
 
@@ -186,6 +207,13 @@ impl Generator {
             self.path_in(world, Some(from.tenant))
         };
         Op::Rename { from, to, how }
+    }
+
+    /// The removal of this tenant, or now and then of all.
+    fn removal(&mut self, tenant: &'static str) -> Op {
+        let tenant = (!self.one_in(6)).then_some(tenant);
+        let mode = if tenant.is_some() && self.one_in(3) { Mode::Logical } else { Mode::Physical };
+        Op::Remove { tenant, mode, at_once: !self.one_in(5) }
     }
 
     /// Limits near what the tenant uses, so that they bind soon. Those of all tenants together fit the store.

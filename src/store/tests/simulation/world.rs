@@ -9,7 +9,7 @@ use super::checks::{Account, Outcome};
 use super::disk::{Disk, Injector};
 use super::model::{Answer, Entry, Model, TENANTS, Value};
 use super::steps::{Data, Fault, Op, Path, Step};
-use crate::config::{Checksum, Durability, PolicyName, Quota, StoreSettings};
+use crate::config::{Checksum, Durability, PolicyName, Quota, StoreSettings, TenantEviction};
 use crate::error::Kind;
 use crate::ledger::Pending;
 use crate::random::Random;
@@ -230,6 +230,24 @@ impl<'a> World<'a> {
     /// Whether records have yet to follow a renamed directory.
     pub(super) fn is_moving(&self) -> bool {
         self.store().index.lock().tenants.iter().any(|entry| entry.home.relocation.is_under_way())
+    }
+
+    /// A tenant whose records have yet to follow a renamed directory.
+    pub(super) fn moving_tenant(&self) -> Option<&'static str> {
+        let is_moving =
+            |name| self.store().home(&tenant(name)).is_ok_and(|home| home.relocation.is_under_way());
+        TENANTS.into_iter().find(|name| is_moving(*name))
+    }
+
+    /// A tenant that never evicts and has reached its quota.
+    pub(super) fn full_tenant(&self) -> Option<&'static str> {
+        TENANTS.into_iter().find(|name| {
+            let (limits, top) = (self.model.limits_of(name), Path::top(name));
+            let used = self.accounts.get(name).map_or(0, |account| account.bytes);
+            limits.evict == TenantEviction::Never
+                && self.model.is_dir(&top)
+                && limits.quota_bytes.is_some_and(|quota| used >= quota)
+        })
     }
 
     fn note_directories(&mut self, op: &Op) {
