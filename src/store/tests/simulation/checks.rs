@@ -184,7 +184,10 @@ impl World<'_> {
                     .limits_of(path.tenant)
                     .quota_bytes
                     .is_none_or(|quota| self.accounts[path.tenant].bytes <= quota);
-                is_own(path) && self.model.value(path).is_some() && is_within_quota && !self.is_moving()
+                // An empty value, or one that is all hole, has no block to free.
+                let has_data =
+                    self.model.value(path).is_some_and(|value| value.bytes.iter().any(|b| *b != 0));
+                is_own(path) && has_data && is_within_quota && !self.is_moving()
             }
             Op::Pin(path, false) => is_own(path),
             Op::Get(_) | Op::Unlink(_) | Op::RemoveDir(_) | Op::RemoveTenant(_) => true,

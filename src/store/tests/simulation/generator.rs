@@ -117,7 +117,7 @@ impl Generator {
         } else if let Some(tenant) = world.moving_tenant().filter(|_| self.one_in(3)) {
             match self.random.below(4) {
                 0 => Op::Restart { is_clean: self.one_in(2), runs_fsck: self.one_in(3) },
-                1 => Op::FillDisk,
+                1 | 2 if !world.is_full => Op::FillDisk,
                 _ => self.removal(tenant),
             }
         } else if world.broken.is_some() && self.one_in(8) {

@@ -9,7 +9,7 @@ use super::checks::{Account, Outcome};
 use super::disk::{Disk, Injector};
 use super::model::{Answer, Entry, Model, TENANTS, Value};
 use super::steps::{Data, Fault, Op, Path, Step};
-use crate::config::{Checksum, Durability, PolicyName, Quota, StoreSettings, TenantEviction};
+use crate::config::{Checksum, Durability, PolicyName, Quota, StoreSettings, TenantEviction, limits};
 use crate::error::Kind;
 use crate::ledger::Pending;
 use crate::random::Random;
@@ -28,6 +28,7 @@ pub(super) struct Setup {
     checksum: Checksum,
     policy: PolicyName,
     has_buckets: bool,
+    has_large_directory: bool,
 }
 
 impl Setup {
@@ -38,6 +39,7 @@ impl Setup {
             checksum: [Checksum::Off, Checksum::On][random.below(2)],
             policy: [PolicyName::MqChain, PolicyName::Lru, PolicyName::Fifo][random.below(3)],
             has_buckets: random.below(3) == 0,
+            has_large_directory: random.below(5) == 0,
         }
     }
 }
@@ -80,7 +82,7 @@ impl<'a> World<'a> {
     pub(super) fn new(disk: &'a Disk, seed: u64) -> World<'a> {
         crate::step::set_single_threaded(true);
         disk.wipe();
-        let Setup { durability, checksum, policy, has_buckets } = Setup::of(seed);
+        let Setup { durability, checksum, policy, has_buckets, has_large_directory } = Setup::of(seed);
         let mut model = Model::default();
         model.tree.extend(TENANTS.map(|name| (Path::top(name), Entry::Dir)));
         let base = if has_buckets { write_buckets(disk, &mut model) } else { StoreSettings::default() };
@@ -107,8 +109,23 @@ impl<'a> World<'a> {
             kept_dirs: BTreeSet::new(),
             unrecorded_dirs: Vec::new(),
         };
+        if has_large_directory {
+            world.write_large_directory();
+        }
         world.accounts = world.read_accounts();
         world
+    }
+
+    /// Writes a directory of so many empty values that its rename is left to the background.
+    fn write_large_directory(&mut self) {
+        let (dir, data) = (Path::top("a").join("d"), Data { tag: 0, length: 0 });
+        let put = |n: usize| Op::Put { path: dir.join(&n.to_string()), data, pinned: false };
+        for op in
+            std::iter::once(Op::MakeDir(dir.clone())).chain((0..limits::FOLLOWERS_AT_ONCE + 20).map(put))
+        {
+            self.act(&op).unwrap();
+            assert_eq!(self.model.apply(&op), Some(Answer::Done));
+        }
     }
 
     pub(super) fn store(&self) -> &Arc<Store> {
