@@ -86,6 +86,7 @@ impl World<'_> {
             self.in_doubt.insert(name);
         }
         self.expect_kept_directories(&mut outcome, &seen);
+        self.expect_left_in_buckets(&mut outcome, &seen);
         let accounts = self.read_accounts();
         let mut verdicts = self
             .allowed_states(&outcome, &seen)
@@ -259,6 +260,36 @@ impl World<'_> {
             let is_owed = is_undisturbed && self.model.is_dir(&dir) && !self.unrecorded_dirs.contains(&dir);
             if is_owed || seen.is_dir(&dir) {
                 outcome.after.tree.insert(dir, Entry::Dir);
+            }
+        }
+    }
+
+    /// Adds the evicted values that a start has found in their buckets. One whose key was written or removed since must not come back.
+    fn expect_left_in_buckets(&mut self, outcome: &mut Outcome<'_>, seen: &Model) {
+        let is_removed = |path: &Path| match outcome.op {
+            Op::Remove { tenant, .. } => tenant.is_none_or(|name| name == path.tenant),
+            _ => false,
+        };
+        self.left_in_buckets.retain(|path| !is_removed(path) && !self.model.tree.contains_key(path));
+        if outcome.restarts {
+            for path in std::mem::take(&mut self.left_in_buckets) {
+                if seen.tree.get(&path) != self.in_buckets.get(&path) {
+                    continue;
+                }
+                for tree in [&mut self.model.tree, &mut outcome.after.tree] {
+                    tree.entry(path.parent()).or_insert(Entry::Dir);
+                    tree.entry(path.clone()).or_insert_with(|| self.in_buckets[&path].clone());
+                }
+            }
+        } else if outcome.is_faulted {
+            let expected = if outcome.result.is_ok() { &outcome.after } else { &self.model };
+            let evicted = self.in_buckets.iter().filter(|(path, entry)| {
+                **entry != Entry::Dir
+                    && expected.tree.get(path) == Some(entry)
+                    && !seen.tree.contains_key(path)
+            });
+            if outcome.evictions.for_room + outcome.evictions.expired > 0 {
+                self.left_in_buckets.extend(evicted.map(|(path, _)| path.clone()));
             }
         }
     }

@@ -27,7 +27,7 @@ use steps::Step;
 use world::World;
 
 /// Seeds of a run without variables.
-const SEEDS: std::ops::RangeInclusive<u64> = 1..=41;
+const SEEDS: std::ops::RangeInclusive<u64> = 1..=72;
 const STEPS_PER_SEED: usize = 300;
 /// Time spent on shortening a history that failed.
 const SHORTENING: Duration = Duration::from_secs(40);

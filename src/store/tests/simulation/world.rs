@@ -7,7 +7,7 @@ use super::Verdict;
 use super::actions::node;
 use super::checks::{Account, Outcome};
 use super::disk::{Disk, Injector};
-use super::model::{Answer, Entry, Model, TENANTS, Value};
+use super::model::{Answer, Entry, Model, TENANTS, Tree, Value};
 use super::steps::{Data, Fault, Op, Path, Step};
 use crate::config::{Checksum, Durability, PolicyName, Quota, StoreSettings, TenantEviction, limits};
 use crate::error::Kind;
@@ -76,6 +76,10 @@ pub(super) struct World<'a> {
     pub(super) kept_dirs: BTreeSet<Path>,
     /// Directories that had no record before this step. A restart drops those that are empty.
     pub(super) unrecorded_dirs: Vec<Path>,
+    /// What the buckets held at the beginning.
+    pub(super) in_buckets: Tree,
+    /// Values that were evicted in a step with an error, and may still be in their buckets.
+    pub(super) left_in_buckets: BTreeSet<Path>,
 }
 
 impl<'a> World<'a> {
@@ -97,6 +101,8 @@ impl<'a> World<'a> {
             settings,
             writers: Default::default(),
             store: Some(store),
+            in_buckets: model.tree.clone(),
+            left_in_buckets: BTreeSet::new(),
             model,
             accounts: BTreeMap::new(),
             generation: 0,
