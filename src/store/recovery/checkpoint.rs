@@ -230,7 +230,11 @@ impl Store {
                 let home = Arc::clone(&self.index.lock().tenant_of(id)?.home);
                 home.top.with(|top| os::set_times(top, set.0, set.1))?;
             } else {
-                os::set_times(&self.directory_record(id)?, set.0, set.1)?;
+                match self.directory_record(id) {
+                    // A removal has closed its tenant, and will delete the directory.
+                    Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale) => {}
+                    record => os::set_times(&record?, set.0, set.1)?,
+                }
             }
         }
         Ok(())
