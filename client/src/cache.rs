@@ -5,7 +5,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::event::{EventfdFlags, eventfd};
@@ -20,7 +20,7 @@ use crate::job::{Completion, Entry, Job};
 use crate::options::Options;
 use crate::pool::spawn;
 use crate::store::StoreQueue;
-use crate::watchdog::{Watchdog, stalled};
+use crate::watchdog::Watchdog;
 use crate::{load, lookup, name, removal};
 
 const MAX_DEPTH: usize = 1024;
@@ -59,11 +59,12 @@ struct Completed<B> {
 
 impl<B: Buffer> Cache<B> {
     /// Opens a cache in tenants' directories, directories below them, or plain directories. A key's drive depends on its
-    /// hash and on the order of `directories`. A missing directory is created only on a fencefs mount.
+    /// hash and on the order of `directories`. A missing directory is created only on a fencefs mount. A drive that does
+    /// not answer within [`Options::timeout`] is accepted, and works once it answers.
     pub fn open(directories: &[impl AsRef<Path>], options: &Options) -> Result<Self> {
         check(directories.len(), options)?;
         let namespace = options.namespace.as_deref().map(name::encode).transpose()?.unwrap_or_default();
-        let drive = |path: &Path| Ok(Arc::new(Drive::new(Directory::open(path, &namespace)?, options)?));
+        let drive = |path: &Path| Ok(Arc::new(Drive::new(Directory::new(path, &namespace)?, options)?));
         let drives: Vec<_> = directories.iter().map(|path| drive(path.as_ref())).collect::<Result<_>>()?;
         let eventfd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         let cache = Cache {
@@ -75,12 +76,30 @@ impl<B: Buffer> Cache<B> {
             allows_direct: options.direct,
             next_id: AtomicU64::new(1),
         };
-        if options.events {
-            drives.iter().try_for_each(|drive| cache.feed.follow(&drive.directory))?;
-        }
+        cache.connect(options)?;
         let (watchdog, timeout) = (Arc::clone(&cache.watchdog), options.timeout);
         spawn("fencefs-watch", move || watchdog.watch(&drives, timeout))?;
         Ok(cache)
+    }
+
+    /// Checks each drive, opens its feed and reads its epoch. A drive that is late goes on with that in the background.
+    fn connect(&self, options: &Options) -> Result<()> {
+        let (start, timeout) = (Instant::now(), options.timeout);
+        let mut outcomes = Vec::new();
+        for drive in &self.drives {
+            let (drive, feed) = (Arc::clone(drive), options.events.then(|| self.feed.clone()));
+            let (sender, outcome) = mpsc::channel();
+            outcomes.push(outcome);
+            spawn("fencefs-connect", move || {
+                let checked = drive.directory.check();
+                let followed = feed.map_or(Ok(()), |feed| feed.follow(&drive.directory));
+                let _ = drive.epoch.wait(drive.epoch.ask(), timeout);
+                let _ = sender.send(checked.and(followed));
+            })?;
+        }
+        outcomes.iter().try_for_each(|outcome| {
+            outcome.recv_timeout(timeout.saturating_sub(start.elapsed())).unwrap_or(Ok(()))
+        })
     }
 
     /// Runs a job and waits for it. Only a wrong argument is an error.
@@ -174,7 +193,7 @@ impl<B: Buffer> Cache<B> {
             let keys = job.keys_on(index);
             match request {
                 _ if keys.is_empty() => {}
-                _ if drive.is_stalled() => job.abandon(index, stalled(drive)),
+                _ if drive.is_stalled() => job.abandon(index, drive.directory.no_answer()),
                 Request::Contains => lookup::contains(drive, keys),
                 Request::Get(_) => load::submit(drive, keys),
                 Request::Put(_) => puts.push((index, keys, drive.epoch.ask())),
@@ -183,7 +202,8 @@ impl<B: Buffer> Cache<B> {
         for (index, keys, question) in puts {
             match self.drives[index].epoch.wait(question, patience) {
                 Ok(epoch) => self.stores[index].submit(keys, epoch),
-                Err(e) => self.drives[index].refuse(&keys, e),
+                // Not `Drive::refuse`, which the watchdog would take for an answer of the drive.
+                Err(e) => job.abandon(index, e),
             }
         }
         Ok(id)

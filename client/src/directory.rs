@@ -6,20 +6,23 @@ use std::fs;
 use std::io::{Error, ErrorKind, Result};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::Value;
 
 use crate::error::{cannot, invalid};
 
 const FUSE_SUPER_MAGIC: rustix::fs::FsWord = 0x6573_5546;
+const TENANT_NAME_RULE: &str =
+    "a tenant's name is 1 to 64 characters of A-Z a-z 0-9 . _ - and does not start with a dot";
 
 pub(crate) struct Directory {
     /// As the caller named it.
     path: PathBuf,
     /// The encoded namespace, or empty.
     namespace: String,
-    /// False if a mount was there at the start: the directory that it covers is never written to.
-    may_be_plain: bool,
+    /// True if `check` found no mount. The directory that a mount covers is never written to.
+    may_be_plain: AtomicBool,
     tenant: OnceLock<Tenant>,
 }
 
@@ -31,17 +34,30 @@ pub(crate) struct Tenant {
 }
 
 impl Directory {
-    /// Fails if the path is unusable. A mount whose daemon is dead is accepted, since it may come back.
-    pub(crate) fn open(path: &Path, namespace: &str) -> Result<Directory> {
+    /// Makes no call to the mount.
+    pub(crate) fn new(path: &Path, namespace: &str) -> Result<Directory> {
         let path = std::path::absolute(path).map_err(|e| cannot("use", path, e))?;
-        let mut directory =
-            Directory { path, namespace: namespace.to_owned(), may_be_plain: true, tenant: OnceLock::new() };
-        directory.may_be_plain = match directory.tenant() {
-            Ok(tenant) => tenant.is_none(),
-            Err(e) if matches!(e.kind(), ErrorKind::NotConnected | ErrorKind::ConnectionAborted) => false,
-            Err(e) => return Err(e),
-        };
-        Ok(directory)
+        Ok(Directory {
+            path,
+            namespace: namespace.to_owned(),
+            may_be_plain: false.into(),
+            tenant: OnceLock::new(),
+        })
+    }
+
+    /// Fails if the path is unusable. A mount whose daemon is dead is accepted, since it may come back.
+    pub(crate) fn check(&self) -> Result<()> {
+        match self.find_tenant() {
+            Ok(Some(tenant)) => drop(self.tenant.set(tenant)),
+            Ok(None) => self.may_be_plain.store(true, Ordering::Relaxed),
+            Err(e) if matches!(e.kind(), ErrorKind::NotConnected | ErrorKind::ConnectionAborted) => {}
+            Err(e) => return Err(cannot("use", &self.path, e)),
+        }
+        Ok(())
+    }
+
+    pub(crate) fn no_answer(&self) -> Error {
+        Error::new(ErrorKind::TimedOut, format!("{:?} does not answer", self.path))
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -59,14 +75,16 @@ impl Directory {
         }
         match self.find_tenant().map_err(|e| cannot("use", &self.path, e))? {
             Some(tenant) => Ok(Some(self.tenant.get_or_init(|| tenant))),
-            None if self.may_be_plain => Ok(None),
+            None if self.may_be_plain.load(Ordering::Relaxed) => Ok(None),
             None => Err(Error::new(ErrorKind::NotConnected, format!("{:?} is not mounted", self.path))),
         }
     }
 
     fn find_tenant(&self) -> Result<Option<Tenant>> {
         if !self.path.try_exists()? && is_below_fencefs(&self.path) {
-            fs::create_dir_all(&self.path)?;
+            fs::create_dir_all(&self.path).map_err(|e| {
+                if e.kind() == ErrorKind::InvalidInput { invalid(TENANT_NAME_RULE) } else { e }
+            })?;
         }
         let path = self.path.canonicalize()?;
         if !path.metadata()?.is_dir() {

@@ -39,7 +39,8 @@ fn read(directory: &Directory) -> Result<Option<u64>> {
 
 impl EpochReader {
     pub(crate) fn new(directory: Arc<Directory>) -> Result<EpochReader> {
-        let state = State { last_known: read(&directory), asked: 0, answered: 0, reading_since: None };
+        let state =
+            State { last_known: Err(directory.no_answer()), asked: 0, answered: 0, reading_since: None };
         let shared = Arc::new(Shared { directory, state: Mutex::new(state), answered: Condvar::new() });
         Ok(EpochReader { shared, thread: Pool::new("fencefs-epoch", 1)? })
     }
@@ -61,7 +62,11 @@ impl EpochReader {
         let mut state = self.shared.state.lock();
         while state.answered < question
             && let Some(since) = state.reading_since
-            && !self.shared.answered.wait_until(&mut state, since + patience).timed_out()
+            && !self
+                .shared
+                .answered
+                .wait_for(&mut state, patience.saturating_sub(since.elapsed()))
+                .timed_out()
         {}
         state.last_known.as_ref().copied().map_err(|e| Error::new(e.kind(), e.to_string()))
     }

@@ -43,8 +43,8 @@ pub enum Event {
     Missed,
 }
 
-/// The threads end when this is dropped.
-#[derive(Default)]
+/// The threads end when the last clone is dropped.
+#[derive(Default, Clone)]
 pub(crate) struct Feed {
     queue: Arc<Mutex<Vec<Event>>>,
 }

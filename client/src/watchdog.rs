@@ -1,7 +1,6 @@
 //! Keeps the list of unfinished jobs, and fails the keys of a drive that answers nothing for too long.
 
 use std::collections::HashMap;
-use std::io::{Error, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,10 +21,6 @@ pub(crate) struct Watchdog<B> {
 struct State<B> {
     jobs: HashMap<u64, Arc<Job<B>>>,
     is_closed: bool,
-}
-
-pub(crate) fn stalled(drive: &Drive) -> Error {
-    Error::new(ErrorKind::TimedOut, format!("{:?} does not answer", drive.directory.path()))
 }
 
 impl<B> Watchdog<B> {
@@ -71,7 +66,7 @@ impl<B> Watchdog<B> {
                     *idle_checks += 1;
                 } else {
                     drive.mark_stalled(progress);
-                    jobs.iter().for_each(|job| job.abandon(index, stalled(drive)));
+                    jobs.iter().for_each(|job| job.abandon(index, drive.directory.no_answer()));
                 }
             }
         }

@@ -5,6 +5,7 @@ import ctypes
 import mmap
 import os
 import select
+import signal
 import subprocess
 import threading
 
@@ -166,6 +167,44 @@ def test_a_wrong_argument_raises_and_stores_nothing(tmp_path, call, error, messa
 def test_a_wrong_option_is_named(tmp_path, option):
     with pytest.raises(ValueError, match=next(iter(option))):
         fencefs.Cache(tmp_path, **option)
+
+
+@pytest.mark.parametrize("option", [{"depth": "3"}, {"bytes_in_flight": 1.5}, {"direct": 1}, {"timeout": "1"}, {"events": None},
+                                    {"namespace": 1}, {"path": {"a", "b"}}, {"path": iter("ab")}])
+def test_an_option_of_a_wrong_type_is_named(tmp_path, option):
+    with pytest.raises(TypeError, match=f"{next(iter(option))} must be"):
+        fencefs.Cache(**{"path": tmp_path, **option})
+
+
+def test_a_negative_timeout_and_a_wrong_tenant_name_get_their_rule(mounts):
+    mount = mounts()
+    with pytest.raises(ValueError, match="timeout must be a positive"):
+        fencefs.Cache(mount.tenant, timeout=-1)
+    with pytest.raises(ValueError, match=r"team a.*1 to 64 characters"):
+        fencefs.Cache(mount.root / "team a")
+
+
+@pytest.mark.parametrize("call", ["cache.clear(1e6)", "cache.submit_put(['k'], [b'v']); cache.drain()",
+                                  "fencefs.Cache(sys.argv[1], timeout=1e6)"])
+def test_ctrl_c_interrupts_a_wait(mounts, call):
+    code = f"""
+import threading
+signal.signal(signal.SIGINT, signal.default_int_handler)
+cache = fencefs.Cache(sys.argv[1], timeout=1e6)
+suspend(int(sys.argv[2]))
+try:
+    threading.Timer(0.5, os.kill, [os.getpid(), signal.SIGINT]).start()
+    {call}
+except KeyboardInterrupt:
+    print("interrupted", flush=True)
+"""
+    mount = mounts()
+    with python(code, mount.tenant, mount.pid()) as process:
+        try:
+            assert select.select([process.stdout], [], [], PATIENCE)[0] and process.stdout.readline() == "interrupted\n"
+        finally:
+            os.kill(mount.pid(), signal.SIGCONT)
+        assert process.wait(PATIENCE) == 0
 
 
 def test_a_wrong_directory_raises(tmp_path, mounts):

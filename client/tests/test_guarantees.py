@@ -265,3 +265,20 @@ def test_a_drive_that_does_not_answer_is_given_up_and_taken_back(mounts):
         assert buffers == [bytes(SIZE)] * len(stuck), "a buffer was filled after its call had returned"
         with drives[0].suspended(), pytest.raises(TimeoutError):
             cache.clear(timeout=0.2)
+
+
+def test_a_drive_that_does_not_answer_at_the_start_costs_only_its_own_keys(mounts):
+    drives, keys = [mounts() for _ in range(2)], names("k", 40)
+    paths = [drive.tenant for drive in drives]
+    with fencefs.Cache(paths, timeout=PATIENCE) as cache:
+        assert all(store(cache, keys))
+    alive = [(paths[1] / key).exists() for key in keys]
+    with drives[0].suspended():
+        cache = fencefs.Cache(paths, timeout=1, events=True)
+        # Refused puts must not keep the watchdog from ending a get.
+        cache.submit_get(keys, [bytearray(SIZE) for _ in keys])
+        wait_for(lambda: store(cache, keys) and cache.completions())
+        wait_for(lambda: store(cache, keys) == load(cache, keys) == alive)
+    with cache:
+        wait_for(lambda: all(load(cache, keys) + store(cache, names("new", 40))))
+        wait_for(lambda: drives[0].remove_all() or any(event.kind == "removed" for event in cache.events()))

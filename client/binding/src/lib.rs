@@ -5,6 +5,7 @@ mod value;
 use std::io::ErrorKind;
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::PathBuf;
+use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -14,6 +15,8 @@ use pyo3::prelude::*;
 use pyo3::types::PyString;
 
 use value::Value;
+
+const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 type Inner = fencefs_client::Cache<Value>;
 /// The id, the results, the first error and the seconds.
@@ -39,8 +42,27 @@ fn to_python(error: std::io::Error) -> PyErr {
 
 fn duration(seconds: f64) -> PyResult<Duration> {
     Duration::try_from_secs_f64(seconds).map_err(|_| {
-        PyValueError::new_err(format!("timeout must be a finite number of seconds, not {seconds}"))
+        PyValueError::new_err(format!("timeout must be a positive, finite number of seconds, not {seconds}"))
     })
+}
+
+/// Waits for `call` on another thread, and runs Python's signal handlers meanwhile. If one raises, the call goes on
+/// in the background, so this is not for calls that use the caller's buffers.
+fn interruptible<T: Send + 'static>(
+    py: Python<'_>,
+    call: impl FnOnce() -> T + Send + 'static,
+) -> PyResult<T> {
+    let (sender, mut outcome) = channel();
+    std::thread::Builder::new().name("fencefs-call".to_owned()).spawn(move || drop(sender.send(call())))?;
+    loop {
+        // A receiver is `Send` but not `Sync`, so `detach` needs the unique reference.
+        let outcome = &mut outcome;
+        match py.detach(move || outcome.recv_timeout(SIGNAL_CHECK_INTERVAL)) {
+            Ok(result) => return Ok(result),
+            Err(RecvTimeoutError::Timeout) => py.check_signals()?,
+            Err(e) => return Err(PyRuntimeError::new_err(e.to_string())),
+        }
+    }
 }
 
 fn flatten(done: Completion<Value>) -> CompletionTuple {
@@ -111,7 +133,7 @@ impl Cache {
             [depth, bytes_in_flight].map(|number| usize::try_from(number).unwrap_or(0));
         let options =
             Options { namespace, depth, bytes_in_flight, direct, timeout: duration(timeout)?, events };
-        let inner = py.detach(|| Inner::open(&directories, &options)).map_err(to_python)?;
+        let inner = interruptible(py, move || Inner::open(&directories, &options))?.map_err(to_python)?;
         Ok(Cache { inner: Mutex::new(Some(Arc::new(inner))), pid: std::process::id() })
     }
 
@@ -140,8 +162,7 @@ impl Cache {
 
     fn drain(&self, py: Python<'_>) -> PyResult<()> {
         let inner = self.inner()?;
-        py.detach(move || inner.drain());
-        Ok(())
+        interruptible(py, move || inner.drain())
     }
 
     fn events(&self) -> PyResult<Vec<EventTuple>> {
@@ -156,7 +177,7 @@ impl Cache {
 
     fn clear(&self, py: Python<'_>, timeout: f64) -> PyResult<()> {
         let (inner, timeout) = (self.inner()?, duration(timeout)?);
-        Ok(py.detach(move || inner.clear(timeout))?)
+        Ok(interruptible(py, move || inner.clear(timeout))??)
     }
 
     fn close(&self, py: Python<'_>) {

@@ -4,7 +4,7 @@ import logging
 import os
 import time
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Literal, NamedTuple, Self, TypeAlias
+from typing import TYPE_CHECKING, Literal, NamedTuple, Self, SupportsFloat, SupportsIndex, TypeAlias
 
 from fencefs import _native
 
@@ -36,6 +36,11 @@ class Event(NamedTuple):
     reason: str | None
 
 
+def _check_type(name: str, value: object, kind: type | tuple[type, ...], rule: str) -> None:
+    if not isinstance(value, kind):
+        raise TypeError(f"{name} must be {rule}, not {type(value).__name__}")
+
+
 class Cache:
     """A cache in a tenant's directory, or in one directory for each drive.
 
@@ -65,8 +70,13 @@ class Cache:
         events: whether to read the mount's event feed, for `events()`.
         """
         paths = [path] if isinstance(path, str | bytes | os.PathLike) else path
-        if not isinstance(paths, Iterable):
-            raise TypeError(f"path must be a directory or a list of directories, not {type(path).__name__}")
+        _check_type("path", paths, Sequence, "a directory, or a list of them that has the same order in every process")
+        _check_type("namespace", namespace, (str, type(None)), "a str or None")
+        _check_type("depth", depth, SupportsIndex, "an int")
+        _check_type("bytes_in_flight", bytes_in_flight, SupportsIndex, "an int")
+        _check_type("direct", direct, bool, "True or False")
+        _check_type("timeout", timeout, SupportsFloat, "a number of seconds")
+        _check_type("events", events, bool, "True or False")
         self._native = _native.Cache([os.fsdecode(each) for each in paths], namespace, depth, bytes_in_flight, direct, timeout, events)
         self._next_warning = 0.0
 
@@ -87,6 +97,7 @@ class Cache:
 
         Raises OSError otherwise: TimeoutError after `timeout` seconds. No put that was submitted earlier appears afterwards.
         """
+        _check_type("timeout", timeout, SupportsFloat, "a number of seconds")
         self._native.clear(timeout)
 
     def submit_put(self, keys: Iterable[str], buffers: Iterable[Value]) -> int:
