@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::supervise::{PATIENCE, kill};
-use crate::harness::{BINARY, Builder, Mount, can_mount, is_linux_at_least, wait_until};
+use crate::harness::{BINARY, Builder, Mount, can_mount, is_linux_at_least, run, wait_until};
 
 /// Starts a supervisor as a pod does, and returns it once its log has `awaited`.
 fn start(m: &Mount, name: &str, options: &[&str], awaited: &str) -> Child {
@@ -70,4 +70,24 @@ fn a_successor_takes_the_mount_and_a_failed_one_gives_it_back() {
     assert_eq!(fs::metadata(&m.mnt).unwrap().dev(), device, "the same mount");
     m.umount();
     assert!(old.wait().unwrap().success());
+}
+
+#[test]
+fn a_view_is_taken_over_only_for_its_own_tenant() {
+    if !can_mount() || !is_linux_at_least(6, 16) {
+        return;
+    }
+    let mut m = Builder::new().tenant("a").arg("--supervise").mount();
+    let take_over = |m: &Mount, options: &[&str]| {
+        run(Command::new(BINARY)
+            .args(["mount", "--supervise", "--take-over"])
+            .args(options)
+            .args([&m.store, &m.mnt]))
+    };
+    for options in [&["--tenant", "b"][..], &[]] {
+        let (_, said) = take_over(&m, options).failed();
+        assert!(said.contains("--tenant differs"), "{said}");
+    }
+    take_over(&m, &["--tenant", "a"]).ok();
+    m.find_again();
 }

@@ -124,6 +124,10 @@ pub(super) fn find(args: &MountArgs) -> Result<Option<Orphan>> {
         Error::new(Kind::Unsupported, why)
     };
     let process = open_process(pid).ok_or_else(|| cannot("its daemon has just ended"))?;
+    let shown = option_of(pid, "--tenant=").and_then(|name| super::args::tenant(&name).ok());
+    if shown != args.mount_settings(true).tenant {
+        return Err(cannot("--tenant differs, and its users would see other tenants' keys"));
+    }
     let known = memory_of(pid, KNOWN).ok_or_else(|| cannot("its daemon's hand-over state cannot be read"))?;
     let mut answer = Vec::new();
     let read = memory_of(pid, ANSWER).map(|mut file| file.read_to_end(&mut answer));
@@ -151,9 +155,14 @@ fn open_process(pid: u32) -> Option<OwnedFd> {
 
 /// What a process was handed by who supervises it, if it is a daemon that was.
 fn handed_to(pid: u32) -> Option<ConnectionInfo> {
+    option_of(pid, "--handed=")?.parse().ok()
+}
+
+/// The value of an option on a daemon's command line, where each is one word.
+fn option_of(pid: u32, prefix: &str) -> Option<String> {
     let line = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
     let mut words = line.split(|b| *b == 0).filter_map(|word| std::str::from_utf8(word).ok());
-    words.find_map(|word| word.strip_prefix("--handed=")?.parse().ok())
+    words.find_map(|word| word.strip_prefix(prefix).map(str::to_owned))
 }
 
 fn descriptors(pid: u32) -> impl Iterator<Item = (i32, std::path::PathBuf)> {
