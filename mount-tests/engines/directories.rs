@@ -104,3 +104,20 @@ fn a_removal_keeps_the_directories_of_a_tenant_that_asks_for_it() {
         assert_eq!(a.text("str(os.listdir(M))"), "[]");
     });
 }
+
+#[test]
+fn kept_directories_outlast_removals_that_follow_each_other_and_a_crash() {
+    if !can_mount() {
+        return;
+    }
+    let mut m = Builder::new().mount();
+    let mut a = engine(&m);
+    a.run(FIXED_SET);
+    a.run("os.setxattr(M, 'user.fencefs.keep_directories', b'1')");
+    for _ in 0..4 {
+        m.control("remove-all tenant=default").0.unwrap();
+        remove_all(&m, "--tenant=default");
+    }
+    m.crash();
+    assert_eq!(a.int("sum(map(os.path.isdir, fixed))"), 256);
+}

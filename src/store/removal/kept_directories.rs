@@ -3,7 +3,7 @@
 //! The removal takes the directories like everything else. Their names, owners, modes and ACLs are remembered in memory, and they are
 //! made again before the tenant opens. Directories without a record were made on demand, and are not kept.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, RecordKind, Tenant};
@@ -19,9 +19,11 @@ use crate::store::recovery::bulk_load::implied_dir;
 pub(crate) const KEEP_DIRECTORIES: &str = "user.fencefs.keep_directories";
 const ACLS: [&str; 2] = ["user.fencefs.acl", "user.fencefs.dacl"];
 
-/// What removals under way will make again, by tenant; each directory after its parent.
-pub(super) type KeptDirectories = HashMap<Tenant, Vec<KeptDirectory>>;
+/// What removals under way will make again, by tenant and key, so each directory after its parent. An entry stays until its tenant opens,
+/// because another removal may come first.
+pub(super) type KeptDirectories = HashMap<Tenant, BTreeMap<Vec<u8>, KeptDirectory>>;
 
+#[derive(Clone)]
 pub(super) struct KeptDirectory {
     key: Key,
     attr: DirAttr,
@@ -60,7 +62,8 @@ impl Store {
         if self.has_acls() {
             kept.retain_mut(|dir| self.acls_of(home, &dir.key).map(|acls| dir.acls = acls).is_ok());
         }
-        self.removing.kept_directories.lock().entry(home.tenant.clone()).or_default().extend(kept);
+        let by_key = kept.into_iter().map(|dir| (dir.key.as_bytes().to_vec(), dir));
+        self.removing.kept_directories.lock().entry(home.tenant.clone()).or_default().extend(by_key);
     }
 
     fn recorded_directories(&self, home: &TenantEpoch) -> Vec<KeptDirectory> {
@@ -89,27 +92,25 @@ impl Store {
         ACLS.into_iter().map(read).filter_map(Result::transpose).collect()
     }
 
-    /// Links the remembered directories again, while the fence is still closed. [`Store::record_kept`] follows once it is open.
-    pub(super) fn link_kept(&self, home: &TenantEpoch) -> Vec<(NodeId, KeptDirectory)> {
-        let kept = self.removing.kept_directories.lock().remove(&home.tenant).unwrap_or_default();
-        kept.into_iter()
-            .filter_map(|dir| Some((link(&mut self.index.lock(), home, &dir).ok()?, dir)))
-            .collect()
-    }
-
-    /// Gives linked directories their records. One that cannot have its record exists until the next crash.
-    pub(super) fn record_kept(&self, linked: Vec<(NodeId, KeptDirectory)>) {
-        for (id, dir) in linked {
-            let recorded = self.directory_record(id).and_then(|file| {
-                dir.acls
-                    .iter()
-                    .try_for_each(|(name, acl)| os::xattr_set(&file, name, acl, XattrMode::Set))?;
-                self.recount(id, &file)
-            });
-            if let Err(e) = recorded {
-                log::info!("the directory {} was kept, but has no record: {e}", dir.key);
+    /// Makes the remembered directories again, while the fence is still closed. One that cannot have a record exists until the next crash.
+    pub(super) fn restore_directories(&self, home: &TenantEpoch) {
+        let kept = self.removing.kept_directories.lock().get(&home.tenant).cloned().unwrap_or_default();
+        for dir in kept.values() {
+            if let Err(e) = self.restore_directory(home, dir) {
+                log::info!("the directory {} of tenant {} is not kept: {e}", dir.key, home.tenant);
             }
         }
+    }
+
+    fn restore_directory(&self, home: &TenantEpoch, dir: &KeptDirectory) -> Result<()> {
+        let id = link(&mut self.index.lock(), home, dir)?;
+        if !self.is_implied(id) {
+            return Ok(());
+        }
+        let place = RecordPath::new(home, dir.key.clone(), RecordKind::Directory);
+        let file = self.record_directory_at(id, home, &place)?;
+        dir.acls.iter().try_for_each(|(name, acl)| os::xattr_set(&file, name, acl, XattrMode::Set))?;
+        self.recount(id, &file)
     }
 }
 

@@ -426,13 +426,17 @@ impl Store {
     pub fn open_scope(&self, scope: &Scope, generation: Generation) -> Result<()> {
         step!("removal.open");
         let trash: HashSet<Tenant> = self.list_trash()?.into_iter().map(|trashed| trashed.tenant).collect();
+        for home in self.homes_in(scope) {
+            if home.fence.closed_towards() == Some(home.epoch) && home.epoch == generation.into() {
+                self.restore_directories(&home);
+            }
+        }
         let names = self.tenant_changes.lock();
         let mut scopes = self.removing.scopes();
         // A global removal is done with what earlier requests of its tenants were about.
         let opens =
             |other: &Scope, state: &ScopeState| scope.includes(other) && state.generation <= generation;
         scopes.closed.retain(|other, state| !opens(other, state));
-        let mut kept = Vec::new();
         for home in self.homes_in(scope) {
             if scopes.epoch_of(&home.tenant).is_none() {
                 // Once more: an attempt that failed between the marker and its counters did not come to it.
@@ -443,7 +447,7 @@ impl Store {
                     false => index.forget_hidden(home.number),
                 }
                 drop(index);
-                kept.extend(self.link_kept(&home));
+                self.removing.kept_directories.lock().remove(&home.tenant);
                 home.fence.open(home.epoch);
             } else {
                 home.fence.advance(generation.into());
@@ -457,7 +461,6 @@ impl Store {
         self.removing.evidence.lock().retain(|(tenant, _), _| !done.contains(tenant));
         self.end_errors(scope);
         self.events.send(Event::Opened);
-        self.record_kept(kept);
         Ok(())
     }
 

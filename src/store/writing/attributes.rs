@@ -104,8 +104,18 @@ impl Store {
             drop(key);
             self.have_followed(&home, usize::MAX)?;
         };
+        self.record_directory_at(id, &home, &place)
+    }
+
+    /// Gives an implied directory its record. Nothing else may change its key meanwhile.
+    pub(in crate::store) fn record_directory_at(
+        &self,
+        id: NodeId,
+        home: &TenantEpoch,
+        place: &RecordPath,
+    ) -> Result<File> {
         let name = format!("{}.{}", place.digest, self.disk.next_serial());
-        let made = self.make_directory_record(id, (&home, &place), &name);
+        let made = self.make_directory_record(id, (home, place), &name);
         if made.is_err() {
             // After the rename it has that name no more.
             self.disk.staging().unlink(&name)?;
