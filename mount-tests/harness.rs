@@ -508,6 +508,16 @@ impl Mount {
         Peer::start([&self.keys(), &self.mnt, &self.scratch])
     }
 
+    /// The status without the tenants' hits and misses, which reading changes and a start resets.
+    #[track_caller]
+    pub(crate) fn holdings(&self) -> Value {
+        let mut status = self.status();
+        for tenant in status["tenants"].as_array_mut().unwrap() {
+            tenant.as_object_mut().unwrap().retain(|name, _| name != "hits" && name != "misses");
+        }
+        status
+    }
+
     /// Runs a shell script with `M`, `R`, `W` and `S` (the store) set.
     #[track_caller]
     pub(crate) fn shell(&self, script: &str) -> Output {

@@ -32,10 +32,10 @@ fn a_clean_restart_keeps_everything() {
         )
         .ok();
         m.settle_blocks();
-        let before = m.status();
+        let before = m.holdings();
         m.remount();
         assert_recovered(m);
-        let after = m.status();
+        let after = m.holdings();
         for same in ["storage_id", "used_bytes", "keys", "quota_bytes", "tenants"] {
             assert_eq!(before[same], after[same], "{same}");
         }
@@ -287,7 +287,8 @@ fn a_daemon_killed_in_the_kernels_arms_holds_nobody() {
             let mut creator = m.peer();
             // Held open, so that it is still known when the tenant's own entry has been forgotten.
             creator.run("fd = os.open(M + '/k', os.O_RDONLY)");
-            m.control("remove-all tenant=default").0.unwrap();
+            // Global, because a tenant's removal has the kernel forget its entries when it is accepted.
+            m.control("remove-all scope=global").0.unwrap();
             // Before that its fence may be open still, and the creation would not wait.
             assert!(wait_until(Duration::from_secs(30), || m.status()["state"] == "failed"), "hiding fails");
             // Keeps the directory locked in the kernel, which the notice that `k` is gone then waits for.

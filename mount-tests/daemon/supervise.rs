@@ -470,7 +470,7 @@ fn a_daemon_killed_in_the_kernels_arms_is_followed() {
             m.shell("echo value > $M/k; cat $M/k").ok();
             let (mut creator, device) = (m.peer(), fs::metadata(&m.mnt).unwrap().dev());
             creator.run("fd = os.open(M + '/k', os.O_RDONLY)");
-            m.control("remove-all tenant=default").0.unwrap();
+            m.control("remove-all scope=global").0.unwrap();
             assert!(wait_until(PATIENCE, || m.status()["state"] == "failed"), "hiding fails");
             creator.begin("os.open(M + '/new', os.O_CREAT | os.O_WRONLY)");
             let daemon = m.supervised();

@@ -67,7 +67,7 @@ fn a_tenant_removal_with_a_stranger_is_unsupported_before_anything_changes() {
         let b = Bystander::look(m);
         for stranger in STRANGERS {
             let planted = plant(m, stranger);
-            let (before, listed) = (m.status(), requests(m));
+            let (before, listed) = (m.holdings(), requests(m));
             for words in ["tenant=a", "tenant=a id=stranger"] {
                 let (errno, reply) = Control::open(m).refused(&format!("remove-all {words}"));
                 assert_eq!(errno, libc::EOPNOTSUPP, "{reply}");
@@ -77,7 +77,7 @@ fn a_tenant_removal_with_a_stranger_is_unsupported_before_anything_changes() {
             m.shell("diff -r --no-dereference $W/copy-a $R/a; echo x > $R/a/write; rm $R/a/write").ok();
             assert_eq!(requests(m), listed);
             for same in ["generation", "pending_requests", "keys", "used_bytes", "tenants"] {
-                assert_eq!(m.status()[same], before[same], "{same}");
+                assert_eq!(m.holdings()[same], before[same], "{same}");
             }
             b.assert_untouched(m);
             assert!(planted.at.symlink_metadata().is_ok(), "the stranger stays");
