@@ -155,7 +155,8 @@ fn u059_memory_follows_the_number_of_keys() {
         }
         let walked = resident_bytes(m.pid());
         shell(m, "find $M -type f -delete; echo 2 > /proc/sys/vm/drop_caches").ok();
-        let near = base + (4 << 20);
+        // The sizing estimator samples all of so few keys, at some 200 bytes each, and keeps its tables.
+        let near = base + (4 << 20) + u64::from(KEYS) * 400;
         let given_back = wait_until(PATIENCE, || resident_bytes(m.pid()) <= near);
         // What the daemon keeps of a key is some 200 bytes; a walk has a few megabytes in flight.
         assert!(

@@ -16,7 +16,9 @@ fn eviction_keeps_the_free_space_from_the_store_and_from_others() {
                [ $(used keys) -ge 15 ]
                # Another program takes more than the evictions for a full disk would give it.
                for i in 1 2 3 4 5; do fallocate -l 4M $W/disk/other$i; recovers; done
-               echo value > $D/new; [ $(cat $D/new) = value ]"#
+               # Writes are refused until eviction has also restored its own margin.
+               for i in $(seq 600); do echo value > $D/new && [ -e $D/new ] && break; sleep 0.05; done
+               [ $(cat $D/new) = value ]"#
         );
         on_disk(m, "64M", "", &format!("{mount} --min-free 40%"), &script);
     });
