@@ -30,6 +30,8 @@ IMAGE_BYTES = 4 << 30
 # With the small journal that an image gets by default, puts would wait for checkpoints.
 JOURNAL = ("-J", "size=256")
 
+def size_name(kib: int) -> str:
+    return f"{kib >> 10} MiB" if kib >= 1024 else f"{kib} KiB"
 
 class Row(NamedTuple):
     backend: Backend
@@ -39,10 +41,8 @@ class Row(NamedTuple):
     in_processes: bool = False
 
     def __str__(self) -> str:
-        size = f"{self.kib >> 10} MiB" if self.kib >= 1024 else f"{self.kib} KiB"
         workers = "processes" if self.in_processes else "threads" if self.workers > 1 else "thread"
-        return f"{self.backend.name} {self.operation} {size}, {self.workers} {workers}"
-
+        return f"{self.backend.name} {self.operation} {size_name(self.kib)}, {self.workers} {workers}"
 
 # Each put, with the get that reads its values back.
 WARM: dict[Row, Row | None] = {
@@ -57,11 +57,9 @@ COLD = [
 ]
 ROWS = [*WARM, *filter(None, WARM.values()), *COLD]
 
-
 class Place(NamedTuple):
     directory: str
     daemon: int | None = None
-
 
 class Bench:
     """Times rows, and collects microseconds a value: elapsed, and of the daemon's processor time."""
@@ -117,10 +115,8 @@ class Bench:
             one_round()
             print(f"engines: {what} round {number + 1} of {self.args.rounds} took {time.monotonic() - begun:.0f} s", file=sys.stderr)
 
-
 def common_places(device: Device) -> dict[str, Place]:
     return {"native": Place(device.native), "fencefs": Place(device.targets()["fencefs"], device.daemon())}
-
 
 def warm_places(bench: Bench, device: Device, puts: list[Row], there: dict[str, peers.Peer]) -> dict[Row, dict[str, Place]]:
     """Mounts what each put runs on. There is a full store for each size, so that a put evicts one value."""
@@ -141,7 +137,6 @@ def warm_places(bench: Bench, device: Device, puts: list[Row], there: dict[str, 
         else:
             of_put |= (direct if put.backend.flags & os.O_DIRECT else {}) | {FULL: full[put.kib]}
     return places
-
 
 def measure_warm(bench: Bench, device: Device, puts: list[Row], there: dict[str, peers.Peer]) -> None:
     places = warm_places(bench, device, puts, there)
@@ -165,7 +160,6 @@ def measure_warm(bench: Bench, device: Device, puts: list[Row], there: dict[str,
     bench.elapsed.clear()
     bench.processor.clear()
     bench.rounds("warm", one_round)
-
 
 def measure_cold(bench: Bench, device: Device, rows: list[Row]) -> None:
     places = common_places(device)
@@ -192,7 +186,6 @@ def measure_cold(bench: Bench, device: Device, rows: list[Row]) -> None:
 
     bench.rounds("cold", one_round)
 
-
 def table(measured: dict[str, Any]) -> str:
     rows = measured["rows"]
     columns = [name for name in ("fencefs", DIRECT, FULL, *peers.NAMES) if any(name in of for of in rows.values())]
@@ -200,29 +193,31 @@ def table(measured: dict[str, Any]) -> str:
               f"{measured['processor'][row]['fencefs'][0]:,.0f}"] for row, of in rows.items()]
     return markdown_table(["work", "ext4, us a value", *columns, "daemon, us a value"], lines)
 
+def method(measured: dict[str, Any], command: str) -> str:
+    return f"""- **vLLM** (`fs` tier): O_DIRECT, in 4,096 x 256 directories. The tree is young, so most puts make two of them.
+- **SGLang** (`file`, `fast_file`): buffered, in one directory. A get that is not cold is served from the page cache.
+- **LMCache** (`fs_native` with O_DIRECT): one directory.
+- A put is a look-up, a temporary file, one write, close and rename. Names have 64 digits and the engine's prefix or suffix.
+- The full store has `--direct-io native` and a quota of {FULL_MIB} MiB, so that each put evicts.
+- Cold gets read a simulated disk with {READ_US / 1000:g} ms a request, after the caches were dropped.
+  All else runs on a loop image in memory.
+- Median of {measured["rounds"]} rounds, all mounts interleaved in a shuffled order (seed {measured["seed"]}).
+  A round puts {measured["round_mib"]} MiB or {MOST_KEYS} values, whichever is less; a cold one reads half as many MiB.
+  Command: `{command}`.
+{measured["about"]}
+- peers: {"; ".join(measured["peers"]) or "none"}"""
 
 def section(measured: dict[str, Any], plot_name: str) -> str:
+    command = f"scripts/bench --parts engines --rounds {measured['rounds']} --round-mib {measured['round_mib']}"
     return f"""Time as a multiple of plain ext4's on the same device; less is better.
 The last column is the processor time of the daemon with default options.
 
 {table(measured)}
 
-- **vLLM** (`fs` tier): O_DIRECT, in 4,096 x 256 directories. The tree is young, so most puts make two of them.
-- **SGLang** (`file`, `fast_file`): buffered, in one directory. A get that is not cold is served from the page cache.
-- **LMCache** (`fs_native` with O_DIRECT): one directory.
-- A put is a look-up, a temporary file, one write, close and rename. Names have 64 digits and the engine's prefix or suffix.
-- "{FULL}" has `--direct-io native` and a quota of {FULL_MIB} MiB, so that each put evicts.
-- Cold gets read a simulated disk with {READ_US / 1000:g} ms a request, after the caches were dropped.
-  All else runs on a loop image in memory.
-- Median of {measured["rounds"]} rounds, the columns interleaved in a shuffled order (seed {measured["seed"]}).
-  A round puts {measured["round_mib"]} MiB or {MOST_KEYS} values, whichever is less; a cold one reads half as many MiB.
-  Command: `scripts/bench --parts engines --rounds {measured["rounds"]} --round-mib {measured["round_mib"]}`.
-{measured["about"]}
-- peers: {"; ".join(measured["peers"]) or "none"}
+{method(measured, command)}
 
 ![The table as bars]({plot_name})
 """
-
 
 def run_engines(args: argparse.Namespace) -> str:
     bench = Bench(args)
@@ -247,7 +242,6 @@ def run_engines(args: argparse.Namespace) -> str:
         "rows": {str(row): elapsed[str(row)] for row in ROWS if str(row) in elapsed}, "processor": summed_up(bench.processor),
     }
     record(args, "engines", measured)
-    drawn = "performance.svg" if args.output == "-" else f"{os.path.splitext(args.output)[0]}.svg"
     if args.output != "-" and not args.check:
-        plot.draw(measured["rows"], drawn)
-    return section(measured, os.path.basename(drawn))
+        plot.draw(measured["rows"], args.plot)
+    return section(measured, os.path.relpath(args.plot, os.path.dirname(os.path.abspath(args.output))))

@@ -6,7 +6,11 @@ import subprocess
 
 from benchlib.shapes import KEY_BYTES
 
-INTRODUCTION = "# Performance\n\nWritten by `scripts/bench`; run it again rather than editing this page. Each section is one run, and names its machine and method.\n[speed.md](dev/speed.md) explains the figures.\n"
+INTRODUCTION = """# Results of scripts/bench
+
+Written by `scripts/bench`; run it again rather than editing this page. Each section is one run, and names its machine and method.
+[Performance](../../docs/performance.md) has the summary, and [speed.md](../../docs/dev/speed.md) explains the figures.
+"""
 HEADINGS = {
     "engines": "## The engines' puts and gets\n",
     "neighbours": "## Neighbours\n",

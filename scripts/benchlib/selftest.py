@@ -5,8 +5,9 @@ import os
 import tempfile
 from typing import Any
 
-from benchlib import counts, engines, figures, neighbours, operations, peers, plot, targets, throughput, trace, values
+from benchlib import counts, engines, figures, manual, neighbours, operations, peers, plot, targets, throughput, trace, values
 from benchlib.clients import seconds_in_threads, seconds_together
+from benchlib.devices import ROOT
 from benchlib.page import page
 
 
@@ -76,6 +77,25 @@ def test_engines() -> None:
         plot.draw(measured(140)["rows"], os.path.join(scratch, "plot.svg"))
         with open(os.path.join(scratch, "plot.svg"), encoding="ascii") as drawn:
             expect(drawn.read().count("<rect") == 1 + 2 + 2 * len(engines.ROWS), "a bar for each figure")
+
+
+def test_manual() -> None:
+    rows = {str(row): {"native": [500, 500], "fencefs": [1000, 1000]} for row in engines.ROWS}
+    rows["vLLM put 2 MiB, 8 threads"][targets.DIRECT] = [700, 700]
+    measured = {"about": "- machine: made up", "rounds": 7, "seed": 1, "round_mib": 8, "peers": [], "rows": rows}
+    beside = "latencies\n- machine: made up"
+    both = manual.blocks(measured, beside, "COMMAND")
+    expect("| Put into memory | 2.0 | 1.4 to 2.0 | 2.0 |" in both["headline"], "the headline is the range over the engines")
+    expect("native` |  | **1.40** (0.50 ms) |  |" in both["summary"], "the summary has each figure under its size")
+    expect(both["neighbours"] == "latencies", "one run names its machine once")
+    expect("did not measure" in manual.blocks(measured, None, "")["neighbours"], "no older latencies stay beside a new summary")
+    expect(list(manual.blocks(None, beside, "")) == ["neighbours"], "latencies alone leave the summary")
+    pages = ""
+    for name in ("README.md", "docs/performance.md"):
+        with open(os.path.join(ROOT, name), encoding="utf-8") as text:
+            pages += manual.filled(text.read(), both)
+    expect(all(block in pages for block in both.values()), "the manual has a place for each block")
+    expect(manual.filled(pages, both) == pages, "a second run replaces the first one's blocks")
 
 
 def test_neighbours() -> None:
@@ -148,6 +168,7 @@ def run_all():
     test_check()
     test_page()
     test_engines()
+    test_manual()
     test_neighbours()
     test_cold()
     test_puts()
