@@ -34,13 +34,11 @@ MOUNT_OPTIONS = ("--direct-io", "native")
 HEADINGS = [*COLUMNS, "fio"]
 Row = tuple[str, int, dict[str, list[Sample]]]
 
-
 @contextlib.contextmanager
 def slow_disk(args: argparse.Namespace) -> Iterator[Place]:
     request_bytes = min(args.request_mib * MIB, VALUES * max(args.kib) * KIB)
     with Devices(["ext4"], args, 2 * GIB + 8 * request_bytes, device=SlowDevice) as (device,):
         yield Place(device.native, *device.add_store("library", *MOUNT_OPTIONS))
-
 
 @contextlib.contextmanager
 def own_disk(args: argparse.Namespace) -> Iterator[Place]:
@@ -54,11 +52,9 @@ def own_disk(args: argparse.Namespace) -> Iterator[Place]:
     finally:
         shutil.rmtree(base)
 
-
 def settle(place: Place) -> None:
     """Writes out what the last column left in the page cache."""
     subprocess.run(["sync", "--file-system", place.plain], check=True)
-
 
 def measure(place: Place, value_bytes: int, count: int, is_load: bool, rounds: int) -> dict[str, list[Sample]]:
     columns: dict[str, Column] = {}
@@ -95,13 +91,11 @@ def measure(place: Place, value_bytes: int, count: int, is_load: bool, rounds: i
             order = order[1:] + order[:1]
     return samples
 
-
 def table(rows: list[Row], cell: Callable[[int, list[Sample]], str]) -> str:
     lines = [["Request", *HEADINGS], ["---", *["---:"] * len(HEADINGS)]]
     for name, request_bytes, samples in rows:
         lines.append([name, *(cell(request_bytes, samples[heading]) if heading in samples else "" for heading in HEADINGS)])
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
-
 
 def page(rows: list[Row], args: argparse.Namespace) -> str:
     def milliseconds(_: int, samples: list[Sample]) -> str:
@@ -115,7 +109,6 @@ def page(rows: list[Row], args: argparse.Namespace) -> str:
             f"{'.'.join(platform.release().split('.')[:2])}. The machine's own disk has {filesystem.strip()}.\n\n"
             f"{table(rows, milliseconds)}\n\nProcessor seconds for each GiB, of the client and the daemon:\n\n{table(rows, cpu)}\n")
 
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--binary", default=str(ROOT / "target/release/fencefs"), help="the daemon (%(default)s)")
@@ -124,7 +117,7 @@ def main() -> None:
     parser.add_argument("--kib", type=int, nargs="+", default=[128, 512, 2048, 8192], help="the sizes of a value, multiples of 8")
     parser.add_argument("--request-mib", type=int, default=1024, help="use fewer than 128 values where they would exceed this")
     parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--write", action="store_true", help="put the tables into docs/library.md")
+    parser.add_argument("--write", action="store_true", help="put the tables into client/bench/results.md")
     args = parser.parse_args()
     if os.geteuid() != 0 or not shutil.which("fio") or not os.path.exists(args.binary):
         parser.error(f"this needs root, fio (package fio) and {args.binary} (cargo build --release)")
@@ -142,9 +135,8 @@ def main() -> None:
     text = page(rows, args)
     print(text)
     if args.write:
-        manual = ROOT / "docs/library.md"
+        manual = ROOT / "client/bench/results.md"
         manual.write_text(re.sub(r"(?s)(?<=<!-- table -->\n).*(?=<!-- /table -->)", lambda _: text, manual.read_text()))
-
 
 if __name__ == "__main__":
     main()

@@ -1,4 +1,4 @@
-"""The result in docs/dev/testing.md: what ran, and what is expected to fail, by reason."""
+"""The result in scripts/suiteslib/results.md: what ran, and what is expected to fail, by reason."""
 
 import os
 import platform
@@ -7,9 +7,8 @@ from collections import Counter, namedtuple
 
 from suiteslib.mount import ROOT
 
-PAGE = os.path.join(ROOT, "docs", "dev", "testing.md")
+PAGE = os.path.join(ROOT, "scripts", "suiteslib", "results.md")
 BEGIN, END = "<!-- written by scripts/suites --write -->", "<!-- end -->"
-
 
 class Row(namedtuple("Row", "suite version mode outcomes seconds")):
     """One suite with one setting of passthrough."""
@@ -17,17 +16,14 @@ class Row(namedtuple("Row", "suite version mode outcomes seconds")):
     def count(self, verdict):
         return sum(outcome.verdict == verdict for outcome in self.outcomes)
 
-
 def line(row):
     counts = " | ".join(str(row.count(verdict)) for verdict in ("PASS", "FAIL", "EXPECTED", "SKIP"))
     return f"| {row.version} | {row.mode} | {counts} | {row.seconds / 60:.0f} |"
-
 
 def key(text):
     """The suite and the mode of a line of the table."""
     version, mode = text.split("|")[1:3]
     return version.split()[0], mode.strip()
-
 
 def text(rows, old, expected):
     """Suites that did not run now keep the lines that they have."""
@@ -41,7 +37,6 @@ def text(rows, old, expected):
         "| expected to fail in | tests | because |", "|---|---:|---|",
         *(f"| {suite} | {count} | {reason} |" for (suite, reason), count in reasons.items()),
     ])
-
 
 def write(rows, expected):
     with open(PAGE, encoding="utf-8") as file:
