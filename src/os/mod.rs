@@ -19,6 +19,7 @@ pub mod namespace;
 mod owner;
 pub mod process;
 mod reopen;
+mod spare;
 mod waited;
 mod write_out;
 
@@ -34,5 +35,6 @@ pub use handle::{FileHandle, Handles};
 pub use in_place::{frees_late, is_moved_by_changes, keep_in_place};
 pub use lease::{RangeLock, is_open_elsewhere, is_written, lock_range};
 pub use reopen::{read_all, reopen_to_write};
+pub(crate) use spare::{hold_blocks, needs_spare_blocks};
 pub use waited::Pace;
 pub use write_out::write_out;

@@ -36,6 +36,7 @@ pub(super) mod recovery;
 pub mod removal;
 pub(crate) mod sizing;
 pub mod space;
+mod spare;
 pub mod status;
 #[cfg(test)]
 mod tests;
@@ -106,7 +107,7 @@ impl Store {
         let data = root.data()?;
         root.note_closed(false);
         let stopped_at = root.dir.stat(layout::CHECKPOINT)?.map(|file| file.mtime).unwrap_or_default();
-        let stop = recovery::checkpoint::take_mark(&data)?;
+        let stop = root.spare.retry(|| recovery::checkpoint::take_mark(&data))?;
         let disk = disk::Disk::open(data)?;
         let space = disk.data().space()?;
         let quota = settings.quota.size_bytes.unwrap_or(space.total_bytes / 10 * 9);
@@ -124,7 +125,7 @@ impl Store {
             capacity: space::Capacity::new(quota, &space),
             ttls: space::ttl::Ttls::of(disk.data())?,
             removing: removal::Removing::new(pending),
-            recovery: recovery::Recovery::open(disk.data())?,
+            recovery: root.spare.retry(|| recovery::Recovery::open(disk.data()))?,
             attached,
             stopping: AtomicBool::new(false),
             events: events::Events::default(),

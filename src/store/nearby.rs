@@ -12,7 +12,7 @@ use super::Store;
 use super::index::NodeId;
 use super::index::home::TenantEpoch;
 use super::index::node::Stamp;
-use super::record_file::{RecordLookup, RecordPath, judge};
+use super::record_file::{RecordLookup, RecordPath, judge_as};
 use crate::at_once::{at_once, may_wait};
 use crate::error::Result;
 use crate::os::{self, Attr, Dir, FileHandle, Handles, Pace, Timespec};
@@ -130,7 +130,7 @@ impl Store {
         if self.is_known_valid(id, &file, &attr)? {
             return Ok(Some((file, attr)));
         }
-        Ok(match judge(file, home, place.digest)? {
+        Ok(match judge_as(file, attr, home, place.digest)? {
             (RecordLookup::Record(file, attr, record), Some(key))
                 if key == place.key && record.kind == place.kind =>
             {

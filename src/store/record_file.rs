@@ -80,7 +80,18 @@ const MISPLACED: &str = "its key does not belong to its name";
 
 /// Judges an open file: is it the record that its name says.
 pub fn judge(file: File, home: &TenantEpoch, digest: Digest) -> Result<(RecordLookup, Option<Key>)> {
-    Ok(match judge_file(&file, &home.tenant, home.epoch, digest)? {
+    let attr = os::stat(&file)?;
+    judge_as(file, attr, home, digest)
+}
+
+/// [`judge`] with attributes that the caller has just read.
+pub(super) fn judge_as(
+    file: File,
+    attr: Attr,
+    home: &TenantEpoch,
+    digest: Digest,
+) -> Result<(RecordLookup, Option<Key>)> {
+    Ok(match judge_file(&file, attr, &home.tenant, home.epoch, digest)? {
         Ok((attr, record, key)) => (RecordLookup::Record(file, attr, record), Some(key)),
         Err(why) => (RecordLookup::Invalid(why), None),
     })
@@ -89,11 +100,11 @@ pub fn judge(file: File, home: &TenantEpoch, digest: Digest) -> Result<(RecordLo
 /// The same of a file below a tenant's epoch directory: attributes, metadata and key, or why it is no record.
 pub(super) fn judge_file(
     file: &File,
+    attr: Attr,
     tenant: &Tenant,
     epoch: Epoch,
     digest: Digest,
 ) -> Result<Result<(Attr, Record, Key), &'static str>> {
-    let attr = os::stat(file)?;
     if !attr.is_file() {
         return Ok(Err("it is not a regular file"));
     }
@@ -205,7 +216,12 @@ impl Store {
         self.write_attribute(file, (record::XATTR, &rec.encode()?), XattrMode::Set)
     }
 
-    /// The same of a value that is whole now: without its checksum where its attributes leave no room for that.
+    /// Rewrites the flags or the length in a record's metadata. That takes no space, so a full disk must not refuse it.
+    pub(super) fn update_record(&self, file: &File, rec: &Record) -> Result<()> {
+        self.root.spare.retry(|| self.write_record(file, rec))
+    }
+
+    /// [`Store::write_record`] of a value that is whole now: without its checksum where its attributes leave no room for that.
     pub(super) fn write_settled(&self, file: &File, rec: &Record) -> Result<()> {
         match self.write_record(file, rec) {
             Err(e) if e.kind() == Kind::AttributesFull && rec.checksum.is_some() => {

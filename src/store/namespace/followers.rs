@@ -114,7 +114,7 @@ impl Store {
     /// Writes a rename to the epoch directory, or removes it there when no move is left.
     pub(super) fn note_rename(&self, home: &TenantEpoch, rename: &DirectoryRename) -> Result<()> {
         if rename.moves()?.is_empty() {
-            return home.dir.with(|dir| os::xattr_remove(dir, XATTR)).map(drop);
+            return self.forget_rename_of(home);
         }
         home.dir.with(|dir| os::xattr_set(dir, XATTR, &rename.encode_with_epoch(home.epoch), XattrMode::Set))
     }
@@ -187,7 +187,11 @@ impl Store {
 
     /// A checkpoint tells every name: whatever an epoch directory says of a rename is older.
     pub(in crate::store) fn forget_renamed(&self, homes: &[Arc<TenantEpoch>]) -> Result<()> {
-        homes.iter().try_for_each(|home| home.dir.with(|dir| os::xattr_remove(dir, XATTR)).map(drop))
+        homes.iter().try_for_each(|home| self.forget_rename_of(home))
+    }
+
+    fn forget_rename_of(&self, home: &TenantEpoch) -> Result<()> {
+        self.root.spare.retry(|| home.dir.with(|dir| os::xattr_remove(dir, XATTR))).map(drop)
     }
 
     /// The key that a record has by now which a walk found under `key`; `None` where a copy of it has followed already.

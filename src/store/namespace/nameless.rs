@@ -25,7 +25,7 @@ impl Store {
     /// Before the length of a value without a name changes: whoever found it earlier must not take that for damage.
     pub fn flag_nameless(&self, file: &File) -> Result<()> {
         match record_of(file).filter(|record| !record.editing) {
-            Some(record) => self.write_record(file, &Record { editing: true, checksum: None, ..record }),
+            Some(record) => self.update_record(file, &Record { editing: true, checksum: None, ..record }),
             None => Ok(()),
         }
     }

@@ -229,7 +229,10 @@ impl Store {
             let reserved = others.saturating_add(limits.guaranteed_bytes());
             self.fits_reserves(self.quota_bytes(), reserved)?;
         }
-        home.top.with(|top| limits.write(top, &old).and_then(|()| os::sync_file(top)))?;
+        // A lower quota frees space.
+        self.root
+            .spare
+            .retry(|| home.top.with(|top| limits.write(top, &old).and_then(|()| os::sync_file(top))))?;
         {
             self.index.lock().change_tenant(home.number, |entry| {
                 entry.quota_bytes = limits.quota_bytes;

@@ -690,7 +690,7 @@ impl Visitor for EpochCheck<'_> {
         let count = self.check.sums.records.fetch_add(1, Ordering::Relaxed) + 1;
         self.check.report.progress("records", count);
         let Some(digest) = Digest::parse(&entry.name) else { return Ok(()) };
-        match record_file::judge_file(file, self.tenant, self.epoch, digest)? {
+        match record_file::judge_file(file, os::stat(file)?, self.tenant, self.epoch, digest)? {
             Ok(found) => self.sound(shard, digest, file, found),
             Err(why) => {
                 self.bad(FsckIssue::Record, shard, digest, decoded(file).map(|r| r.key), why);

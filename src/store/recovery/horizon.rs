@@ -168,7 +168,7 @@ impl Store {
         }
         if !says_synced(file)? {
             os::write_out(file)?;
-            let note = |file: &File, record| self.write_record(file, &Record { synced: true, ..record });
+            let note = |file: &File, record| self.update_record(file, &Record { synced: true, ..record });
             match self.change_value(id, "a directory has no value", note) {
                 // Without a name nothing outlasts anything.
                 Err(e) if e.kind() == Kind::NotFound => {}
@@ -191,7 +191,7 @@ impl Store {
     fn write_horizon(&self, at: Timespec) -> Result<()> {
         let life = os::process::life_of_cache(os::stat(self.disk.data())?.dev);
         let text = format!("{}.{} {life}", at.sec, at.nsec);
-        os::xattr_set(self.disk.data(), XATTR, text.as_bytes(), XattrMode::Set)
+        self.root.spare.retry(|| os::xattr_set(self.disk.data(), XATTR, text.as_bytes(), XattrMode::Set))
     }
 
     /// The store is recovered: from now on what is in the disk's cache is this daemon's to lose.
@@ -238,6 +238,6 @@ impl Store {
         }
         // The walk settles it, as after any edit that was cut off.
         record.editing = true;
-        self.write_record(file, &record)
+        self.update_record(file, &record)
     }
 }

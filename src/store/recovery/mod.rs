@@ -95,7 +95,7 @@ impl Store {
                 return Ok(());
             }
         }
-        os::xattr_remove(self.disk.data(), UNCLEAN_XATTR).map(drop)
+        self.root.spare.retry(|| os::xattr_remove(self.disk.data(), UNCLEAN_XATTR)).map(drop)
     }
 }
 

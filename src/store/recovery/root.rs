@@ -24,6 +24,7 @@ use super::ledger_file::{open_ledger, without_ledger};
 use super::{copied, permissions};
 use crate::store::namespace::tenants::older_than_the_data;
 use crate::store::removal::trash;
+use crate::store::spare::Spare;
 
 /// A store that this process holds, and has not recovered yet.
 #[derive(Debug)]
@@ -36,6 +37,7 @@ pub struct StoreRoot {
     pub(in crate::store) shards: Shards,
     /// Whether a record can say that it was synced.
     pub(in crate::store) notes_syncs: bool,
+    pub(in crate::store) spare: Spare,
     /// XXH3-64 of the format file.
     pub(super) superblock_sum: u64,
     /// Holds the flock for as long as the store is open. Given back last: who gets it finds the ledger free too.
@@ -90,11 +92,12 @@ impl StoreRoot {
         permissions::restrict_modes(&dir, &path)?;
         require_renames(&dir, &path)?;
         judge_ledger(&dir, &path, superblock.storage_id, judge)?;
+        let spare = Spare::open(&dir)?;
         let ledger = open_ledger(&dir, &path, superblock.storage_id)?;
         let storage = Arc::new(StorageFile::open(Arc::clone(&ledger))?);
         let superblock_sum = xxh3_64(text.as_bytes());
         let (shards, notes_syncs) = (superblock.shards(), superblock.notes_syncs());
-        Ok(StoreRoot { dir, path, storage, ledger, shards, notes_syncs, superblock_sum, _lock: lock })
+        Ok(StoreRoot { dir, path, storage, ledger, shards, notes_syncs, spare, superblock_sum, _lock: lock })
     }
 
     /// The identity of a store that somebody may have in use. Changes nothing.
@@ -111,7 +114,7 @@ impl StoreRoot {
     /// Notes whether a daemon has the store, or has closed it in order. Nobody else can know: who unmounts is not who closes.
     pub(in crate::store) fn note_closed(&self, closed: bool) {
         let (word, mode) = if closed { (b"1", XattrMode::Replace) } else { (b"0", XattrMode::Set) };
-        if let Err(e) = os::xattr_set(&self._lock, layout::CLOSED_XATTR, word, mode) {
+        if let Err(e) = self.spare.retry(|| os::xattr_set(&self._lock, layout::CLOSED_XATTR, word, mode)) {
             log::debug!("nobody is told how the store is closed: {e}");
             // No word is better than an old one.
             drop(os::xattr_remove(&self._lock, layout::CLOSED_XATTR));
@@ -136,7 +139,7 @@ impl StoreRoot {
     /// The managed root, made where a first start got no further than the ledger.
     pub(in crate::store) fn data(&self) -> Result<Dir> {
         let data = self.dir.ensure_dir(layout::DATA, 0o700)?;
-        require_xattrs(&data, &self.path)?;
+        self.spare.retry(|| require_xattrs(&data, &self.path))?;
         Ok(data)
     }
 }

@@ -302,7 +302,7 @@ impl StoreWalk<'_> {
         record.payload_bytes = attr.size_bytes;
         record.checksum = None;
         step!("recover.settle");
-        self.store.write_record(file, &record)?;
+        self.store.update_record(file, &record)?;
         os::stat(file)
     }
 }

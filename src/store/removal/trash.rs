@@ -245,7 +245,10 @@ impl Store {
         let Some(dir) = top.open_dir_if_any(epoch.to_string())? else { return Ok(()) };
         log::info!("{shown} is deleted where it is: the disk is full");
         self.delete_within(&dir, (tenant, epoch), &shown, (deleted, None))?;
-        turn((top, &epoch.to_string()), &dir, top, next).map_err(|e| e.context(&shown))
+        self.root
+            .spare
+            .retry(|| turn((top, &epoch.to_string()), &dir, top, next))
+            .map_err(|e| e.context(&shown))
     }
 
     /// The same with what a closed tenant has in the trash, from before the disk was full.
@@ -262,7 +265,10 @@ impl Store {
             let Some((above, dir)) = self.open_trashed(&trashed)? else { continue };
             let shown = trashed.shown();
             self.delete_within(&dir, (tenant, trashed.epoch), &shown, (deleted, None))?;
-            turn((&above, &trashed.name), &dir, top, next).map_err(|e| e.context(&shown))?;
+            self.root
+                .spare
+                .retry(|| turn((&above, &trashed.name), &dir, top, next))
+                .map_err(|e| e.context(&shown))?;
         }
         self.drop_empty_generations();
         Ok(())

@@ -80,6 +80,7 @@ impl Store {
             self.evict_down_to(target, keys, Reason::Quota);
         }
         self.defend_free_space();
+        self.root.spare.refill();
     }
 
     fn evict_tenants_over_quota(&self) {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::error::Result;
 use crate::key::Tenant;
-use crate::os;
+use crate::os::{self, Attr};
 use crate::store::Store;
 use crate::store::index::grants::BLOCK_BYTES;
 use crate::store::index::recounts::is_allocated_ahead;
@@ -53,7 +53,11 @@ impl Index {
 impl Store {
     /// Counts again what a published value occupies.
     pub fn recount(&self, id: NodeId, file: &File) -> Result<()> {
-        let attr = os::stat(file)?;
+        self.recount_as(id, &os::stat(file)?)
+    }
+
+    /// [`Store::recount`] with attributes that the caller has just read.
+    pub(in crate::store) fn recount_as(&self, id: NodeId, attr: &Attr) -> Result<()> {
         let mut index = self.index.lock();
         let Ok(node) = index.linked(id) else { return Ok(()) };
         let tenant = node.tenant;

@@ -181,7 +181,7 @@ impl Store {
                 self.room_to_pin(&home, file, os::stat(file)?.allocated_bytes())?;
             }
             record.pinned = pinned;
-            self.write_record(file, &record)?;
+            self.update_record(file, &record)?;
             {
                 let mut index = self.index.lock();
                 if index.linked(id).is_ok() {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use super::checksum::Summed;
 use crate::error::{Error, Kind, Result};
+use crate::format::record::{self, Record};
 use crate::os::{self, Attr};
 use crate::store::Store;
 use crate::store::evict::Opener;
@@ -52,7 +53,7 @@ impl Store {
                     record.editing = true;
                     record.checksum = None;
                     record.key = place.standing(&home).key.clone();
-                    self.write_record(&file, &record)?;
+                    self.update_record(&file, &record)?;
                 }
                 {
                     let mut index = self.index.lock();
@@ -139,11 +140,10 @@ impl Store {
                 return Ok(());
             }
         }
-        let packed =
-            os::xattr_get(file, crate::format::record::XATTR, crate::format::record::MAX_XATTR_BYTES + 64)?;
+        let packed = os::xattr_get(file, record::XATTR, record::MAX_XATTR_BYTES + 64)?;
         let Some(packed) = packed else { return Err(absent(&place.key)) };
-        let mut record = crate::format::record::Record::decode(&packed)?;
-        let attr = os::stat(file)?;
+        let mut record = Record::decode(&packed)?;
+        let mut attr = os::stat(file)?;
         if record.editing || record.payload_bytes != attr.size_bytes {
             record.editing = false;
             record.payload_bytes = attr.size_bytes;
@@ -156,10 +156,17 @@ impl Store {
             if self.durable() {
                 os::sync_file(file)?;
             }
-            self.write_settled(file, &record)?;
+            match self.write_settled(file, &record) {
+                // The edit has taken effect. The checksum may need a new block, and the record is valid without it.
+                Err(e) if e.is_full_disk() => {
+                    self.update_record(file, &Record { checksum: None, ..record })?
+                }
+                written => written?,
+            }
+            attr = os::stat(file)?;
         }
-        self.recount(id, file)?;
-        self.note_valid(id, &os::stat(file)?);
+        self.recount_as(id, &attr)?;
+        self.note_valid(id, &attr);
         self.note_change(id, file)
     }
 

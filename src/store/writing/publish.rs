@@ -89,8 +89,9 @@ impl Staged {
     }
 
     fn passed(&self) -> Option<Summed> {
+        let passing = self.passing.as_ref()?;
         let size_bytes = os::stat(&*self.file).ok()?.size_bytes;
-        let value = self.passing.as_ref()?.sum(size_bytes)?;
+        let value = passing.sum(size_bytes)?;
         Some(Summed { value, size_bytes, edits: self.edits })
     }
 
@@ -174,7 +175,7 @@ impl Staged {
     /// Copies the attributes of the value that it overwrites, which had `attr` before. Later changes are merged at the publication.
     pub(crate) fn inherit_from(&mut self, old: &File, attr: &Attr) -> Result<()> {
         self.inheritance = Inheritance::Copied { ino: attr.ino, ctime: attr.ctime };
-        inherit::copy_attributes(old, &self.file)
+        self.store.root.spare.retry(|| inherit::copy_attributes(old, &self.file))
     }
 
     /// Makes a new key inherit from a value that another writer publishes first.
@@ -241,11 +242,11 @@ impl Store {
         kind: RecordKind,
         owner: Owner,
     ) -> Result<Staged> {
-        let home = {
+        let (home, replaces) = {
             let index = self.index.lock();
             index.dir(parent)?;
             self.refuse_long_key(&index, parent, name)?;
-            Arc::clone(&index.tenant_of(parent)?.home)
+            (Arc::clone(&index.tenant_of(parent)?.home), index.child(parent, name).is_some())
         };
         // Through the creation, so that a removal finds every file that it must give up.
         let _lease = home.fence.enter(home.epoch)?;
@@ -253,7 +254,7 @@ impl Store {
         let staged_name = format!("{}.{n}", Digest::of(&home.tenant, name, kind));
         step!("stage.create");
         let create = || self.disk.staging().create_file(&staged_name, owner.mode & 0o7777);
-        let file = self.with_room(|| self.disk.restoring(create))?;
+        let file = self.with_room_to_replace(replaces, || self.disk.restoring(create))?;
         let made = (|| {
             self.disk.own(&file, owner.uid, owner.gid)?;
             // The owner change drops set-id bits, and the daemon's umask may have taken others.
@@ -300,6 +301,11 @@ impl Store {
             self.grant_new(node)?;
         }
         Ok(staged)
+    }
+
+    /// [`Store::with_room`] for a step of O_TRUNC, if `may_free` says that it can be one. That frees space, so it gets the spare blocks.
+    fn with_room_to_replace<T>(&self, may_free: bool, run: impl Fn() -> Result<T>) -> Result<T> {
+        self.with_room(|| if may_free { self.root.spare.retry(&run) } else { run() })
     }
 
     /// fallocate on a staged value. A refusal leaves the value as it was.
@@ -370,7 +376,8 @@ impl Store {
             ..home.record(staged.kind, place.key.clone())
         };
         step!("publish.metadata");
-        self.with_room(|| self.write_settled(&staged.file, &record))?;
+        let empties = old.is_some() && payload_bytes == 0;
+        self.with_room_to_replace(empties, || self.write_settled(&staged.file, &record))?;
         let shard = self.with_room(|| self.ensure_shard(&home, place.digest))?;
         let mut attr = os::stat(&*staged.file)?;
         let needs = SpaceRequest { bytes: attr.allocated_bytes(), key: staged.kind != RecordKind::Directory };
@@ -409,7 +416,7 @@ impl Store {
             if staged.inheritance.is_outdated(&standing)
                 && let Some(standing) = shard.open_file(place.digest.to_string(), false)?
             {
-                inherit::merge_attributes(&standing, &staged.file, &staged.fate)?;
+                self.root.spare.retry(|| inherit::merge_attributes(&standing, &staged.file, &staged.fate))?;
                 attr = os::stat(&*staged.file)?;
             }
         }

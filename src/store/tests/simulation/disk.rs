@@ -24,14 +24,18 @@ fn succeeds(command: &mut Command) -> bool {
 impl Disk {
     pub(super) fn new() -> Disk {
         let asked = std::env::var("FENCEFS_TEST_SIMULATION_FS").ok();
-        let (mebibytes, mkfs): (u64, &[&str]) = match asked.as_deref() {
+        let disk = Disk::of(asked.as_deref().unwrap_or("ext4"));
+        assert!(disk.is_mounted || asked.is_none(), "cannot make and mount that filesystem");
+        disk
+    }
+
+    pub(super) fn of(filesystem: &str) -> Disk {
+        let (mebibytes, mkfs): (u64, &[&str]) = match filesystem {
             // Without a journal ext4 frees blocks at once, so that a history repeats.
-            None | Some("ext4") => {
-                (48, &["mkfs.ext4", "-qF", "-b4096", "-I256", "-m0", "-O", "^has_journal"])
-            }
-            Some("xfs") => (320, &["mkfs.xfs", "-qf"]),
-            Some("btrfs") => (160, &["mkfs.btrfs", "-qf"]),
-            Some(other) => panic!("FENCEFS_TEST_SIMULATION_FS is {other}, not ext4, xfs or btrfs"),
+            "ext4" => (48, &["mkfs.ext4", "-qF", "-b4096", "-I256", "-m0", "-O", "^has_journal"]),
+            "xfs" => (320, &["mkfs.xfs", "-qf"]),
+            "btrfs" => (160, &["mkfs.btrfs", "-qf"]),
+            other => panic!("FENCEFS_TEST_SIMULATION_FS is {other}, not ext4, xfs or btrfs"),
         };
         // In memory a sync costs nothing.
         let memory = os::Dir::open_root(Path::new("/dev/shm")).and_then(|dir| dir.space());
@@ -47,8 +51,7 @@ impl Disk {
         let is_mounted = succeeds(Command::new(mkfs[0]).args(&mkfs[1..]).arg(image.path()))
             && succeeds(Command::new("mount").args(["-o", "loop"]).arg(image.path()).arg(dir.path()));
         if !is_mounted {
-            assert_eq!(asked, None, "cannot make and mount that filesystem");
-            eprintln!("skipped: the simulation's full disks need root, mkfs.ext4 and a loop device");
+            eprintln!("skipped: the simulation's full disks need root, {} and a loop device", mkfs[0]);
         }
         Disk { dir, is_mounted }
     }

@@ -15,6 +15,7 @@ mod checks;
 mod disk;
 mod generator;
 mod model;
+mod regressions;
 mod steps;
 mod world;
 
@@ -118,22 +119,4 @@ fn the_store_agrees_with_a_map_whatever_happens() {
         count += 1;
     }
     eprintln!("{count} seeds from {first} on, of {STEPS_PER_SEED} steps each, in {:.0?}", begin.elapsed());
-}
-
-#[test]
-fn a_clean_stop_succeeds_while_a_changed_directory_awaits_its_removal() {
-    use steps::{Data, Op, Path};
-
-    let _global = super::GLOBAL.lock();
-    let dir = Path::top("b").join("e");
-    let mut ops = [
-        Op::MakeDir(dir.clone()),
-        Op::Put { path: dir.join("s"), data: Data { tag: 1, length: 100 }, pinned: false },
-        Op::Remove { tenant: Some("b"), mode: crate::scope::Mode::Physical, at_once: false },
-        Op::Restart { is_clean: true, runs_fsck: false },
-        Op::FinishRemovals,
-    ]
-    .into_iter();
-    let failed = run(&Disk::new(), 1, |_| ops.next().map(|op| Step { op, fault: None }));
-    assert_eq!(failed.map(|(_, failure)| failure), None);
 }

@@ -1,0 +1,29 @@
+//! Holding free blocks in a file, for a filesystem that cannot change an attribute without any.
+
+use std::fs::File;
+use std::os::fd::AsFd;
+
+use rustix::fs::FallocateFlags;
+
+/// The magic number of XFS.
+const XFS: u64 = 0x5846_5342;
+const LEAST_STEP_BYTES: u64 = 4096;
+
+/// Whether setting or removing any attribute fails on a full disk. XFS first reserves blocks for the worst case.
+pub(crate) fn needs_spare_blocks(fd: impl AsFd) -> bool {
+    rustix::fs::fstatfs(fd).is_ok_and(|found| found.f_type as u64 == XFS)
+}
+
+/// Extends a file to `bytes` allocated bytes, as far as the disk has room; whether it has them all.
+pub(crate) fn hold_blocks(file: &File, bytes: u64) -> bool {
+    let Ok(mut held) = file.metadata().map(|found| found.len()) else { return false };
+    let mut step = bytes;
+    while held < bytes && step >= LEAST_STEP_BYTES {
+        let length = step.min(bytes - held);
+        match rustix::fs::fallocate(file, FallocateFlags::empty(), held, length) {
+            Ok(()) => held += length,
+            Err(_) => step /= 2,
+        }
+    }
+    held >= bytes
+}

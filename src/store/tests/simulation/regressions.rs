@@ -1,0 +1,72 @@
+//! Histories with which the simulation has found faults, shortened.
+
+use super::disk::Disk;
+use super::steps::{Data, Op, Path, Step};
+use crate::scope::Mode;
+
+/// Runs operations under the settings of a seed, with all checks of the simulation.
+fn passes(filesystem: &str, seed: u64, steps: impl IntoIterator<Item = impl Into<Step>>) {
+    let _global = crate::store::tests::GLOBAL.lock();
+    let mut steps = steps.into_iter().map(Into::into);
+    if let Some((history, failure)) = super::run(&Disk::of(filesystem), seed, |_| steps.next()) {
+        panic!("step {} fails: {failure}", history.len());
+    }
+}
+
+impl From<Op> for Step {
+    fn from(op: Op) -> Step {
+        Step { op, fault: None }
+    }
+}
+
+fn put(path: &Path, length: usize) -> Op {
+    Op::Put { path: path.clone(), data: Data { tag: 1, length }, pinned: false }
+}
+
+#[test]
+fn a_clean_stop_succeeds_while_a_changed_directory_awaits_its_removal() {
+    let dir = Path::top("b").join("e");
+    let ops = [
+        Op::MakeDir(dir.clone()),
+        put(&dir.join("s"), 100),
+        Op::Remove { tenant: Some("b"), mode: Mode::Physical, at_once: false },
+        Op::Restart { is_clean: true, runs_fsck: false },
+        Op::FinishRemovals,
+    ];
+    passes("ext4", 1, ops);
+}
+
+#[test]
+fn a_full_xfs_blocks_neither_a_start_nor_what_frees_space() {
+    let [cut, emptied, pinned] = ["cut", "emptied", "pinned"].map(|name| Path::top("a").join(name));
+    let ops = [
+        put(&cut, 9000),
+        put(&emptied, 9000),
+        put(&pinned, 9000),
+        Op::Pin(pinned.clone(), true),
+        Op::Restart { is_clean: true, runs_fsck: false },
+        Op::FillDisk,
+        Op::Restart { is_clean: false, runs_fsck: true },
+        Op::Truncate { path: cut, length: 8999 },
+        put(&emptied, 0),
+        Op::Pin(pinned, false),
+        Op::Restart { is_clean: true, runs_fsck: false },
+        Op::Remove { tenant: Some("b"), mode: Mode::Physical, at_once: true },
+        Op::Remove { tenant: None, mode: Mode::Physical, at_once: false },
+        Op::Restart { is_clean: false, runs_fsck: false },
+        Op::FinishRemovals,
+    ];
+    passes("xfs", 1, ops);
+}
+
+#[test]
+fn a_truncate_succeeds_when_a_full_disk_has_no_block_for_the_checksum() {
+    // With this key the record fills the inode, and the seed turns checksums on.
+    let path = Path::top("default").join("m").join(&"r".repeat(26));
+    let edit = Op::Edit { path: path.clone(), offset: 3534, data: Data { tag: 2, length: 1 } };
+    passes(
+        "ext4",
+        1_798_275_991_056,
+        [Op::FillDisk, put(&path, 0), edit, Op::Truncate { path, length: 8914 }],
+    );
+}
