@@ -61,7 +61,15 @@ impl Backend {
 
     /// Blocks up to `len`, which is not the file's length yet: what stops half-way leaves a length that redb knows.
     fn reserve(&self, len: u64) -> Result<(), Errno> {
-        rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, 0, len)
+        let from = |offset| rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, offset, len - offset);
+        match from(0) {
+            // XFS wants free blocks for the whole range, also for the part that the file owns already.
+            Err(Errno::NOSPC) => {
+                let owned = rustix::fs::fstat(&self.file)?.st_blocks as u64 * 512;
+                if owned < len { from(owned) } else { Ok(()) }
+            }
+            reserved => reserved,
+        }
     }
 
     /// Where tests let one of the calls that change the file fail.

@@ -23,6 +23,8 @@ pub(in crate::store) struct Plan {
     moves: Vec<(Move, Followers)>,
     /// How many records get a longer key.
     lengthened: u64,
+    /// The digest and the blocks of the record of the empty directory that the rename replaces, while that is still on the disk.
+    replaced: Option<(Digest, u64)>,
 }
 
 /// Records by the digest of their key in the index, with that key.
@@ -42,7 +44,7 @@ impl Plan {
     /// A plan without records.
     pub(in crate::store) fn new(rename: DirectoryRename) -> Result<Plan> {
         let moves = rename.moves()?.into_iter().map(|one| (one, Followers::new())).collect();
-        Ok(Plan { rename, moves, lengthened: 0 })
+        Ok(Plan { rename, moves, lengthened: 0, replaced: None })
     }
 
     /// How many records get a longer key.
@@ -146,6 +148,20 @@ impl Relocation {
             Some(plan) => plan.add(tenant, key, kind),
             None => key,
         }
+    }
+
+    /// Sets or clears what [`Relocation::replaced`] says.
+    pub(in crate::store) fn set_replaced(&self, replaced: Option<(Digest, u64)>) {
+        if let Some(plan) = self.0.lock().as_mut() {
+            plan.replaced = replaced;
+        }
+    }
+
+    /// The digest and the blocks of a replaced directory's record, until the renamed directory's own record takes its place.
+    pub(in crate::store) fn replaced(&self) -> Option<(Digest, u64)> {
+        let plan = self.0.lock();
+        let Plan { moves, replaced, .. } = plan.as_ref()?;
+        replaced.filter(|(digest, _)| moves.first().is_some_and(|(_, followers)| followers.contains_key(digest)))
     }
 
     /// The current move has taken the record of this digest, or found it gone.

@@ -187,6 +187,8 @@ impl Packs {
                 "its filesystem cannot free a part of a file, so nothing could be evicted from buckets there (copy them into a \
                  store with fencefs import)",
             )),
+            // btrfs can punch holes, but not on a full disk.
+            Err(e) if e.is_full_disk() => Ok(()),
             done => done,
         }
     }

@@ -87,6 +87,17 @@ impl Index {
         Ok((dir.children.is_empty() && dir.arrivals == 0).then_some(found))
     }
 
+    /// Counts a node with the blocks of its record. A renamed directory also counts the record that it has yet to replace.
+    pub(in crate::store) fn set_record_blocks(&mut self, id: NodeId, blocks: u64) -> Result<()> {
+        let node = self.linked(id)?;
+        let home = &self.tenants[node.tenant as usize].home;
+        let replaced = match node.dir.as_ref().and_then(|_| home.relocation.replaced()) {
+            Some((digest, blocks)) if digest == RecordPath::new(home, self.key_of(id.slot())?, node.kind).digest => blocks,
+            _ => 0,
+        };
+        if node.blocks == blocks + replaced { Ok(()) } else { self.set_blocks(id, blocks + replaced) }
+    }
+
     /// Links a directory again whose record is where it was.
     fn restore_dir(&mut self, home: &TenantEpoch, was: Empty) {
         let dir = Directory::new(was.attr, true);
@@ -153,6 +164,7 @@ impl Store {
         let (home, _) = self.place_of(id)?;
         let _lease = home.fence.enter(home.epoch)?;
         let Some((_, place, _key)) = self.lock_place(id)? else { return Ok(false) };
+        self.delete_replaced(&home, id, &place)?;
         let was = {
             let mut index = self.index.lock();
             if !condition(&index) {
@@ -168,6 +180,18 @@ impl Store {
         }
         let deleted = self.delete_record(&home, &place);
         deleted.inspect_err(|_| self.index.lock().restore_dir(&home, was)).flatten().map(|()| true)
+    }
+
+    /// Deletes the record of the empty directory that a renamed one has replaced, if an error has left it at `place`.
+    pub(super) fn delete_replaced(&self, home: &TenantEpoch, id: NodeId, place: &RecordPath) -> Result<()> {
+        let Some((_, blocks)) = home.relocation.replaced().filter(|(digest, _)| *digest == place.digest) else {
+            return Ok(());
+        };
+        let synced = self.delete_record(home, &place.resolved(home, place.key.clone(), place.kind))?;
+        let mut index = self.index.lock();
+        home.relocation.set_replaced(None);
+        let own = index.linked(id)?.blocks.saturating_sub(blocks);
+        index.set_blocks(id, own).and(synced)
     }
 
     /// Migrates the attached values of a subtree before it is renamed: a legacy file cannot change its key.
@@ -191,13 +215,18 @@ impl Store {
         (target, new): (Option<NodeId>, &RecordPath),
         to: (NodeId, &[u8]),
     ) -> Result<Option<NodeId>> {
-        if let Some(target) = target
-            && self.index.lock().empty_dir(target)?.is_none()
-        {
-            return Err(Error::new(Kind::NotEmpty, "the target directory is not empty"));
-        }
+        let not_empty = || Error::new(Kind::NotEmpty, "the target directory is not empty");
+        let replaced = target.map(|target| self.index.lock().empty_dir(target)?.ok_or_else(not_empty)).transpose()?;
         let synced = self.commit_rename(home, (id, &old.key), (None, &new.key))?;
-        self.index.lock().relink(id, to.0, to.1, Timespec::now())?;
+        {
+            let mut index = self.index.lock();
+            index.relink(id, to.0, to.1, Timespec::now())?;
+            if let Some(Empty { blocks, .. }) = replaced.filter(|replaced| replaced.recorded) {
+                home.relocation.set_replaced(Some((new.digest, blocks)));
+                let own = index.linked(id)?.blocks;
+                index.set_record_blocks(id, own)?;
+            }
+        }
         // At once: it takes the place of the record that an empty directory had there.
         if let Err(e) = self.follow(home, new) {
             log::info!("the record of the directory {} has yet to follow it: {e}", new.key);

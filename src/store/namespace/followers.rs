@@ -40,7 +40,8 @@ impl Store {
             {
                 home.known.take(new.digest, copy.ino);
             }
-            return Err(e);
+            // It had taken the place of whatever stood there.
+            return self.delete_replaced(home, id, place).and(Err(e));
         }
         let mut index = self.index.lock();
         home.relocation.followed(place.digest);

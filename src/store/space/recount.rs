@@ -61,9 +61,7 @@ impl Store {
         let mut index = self.index.lock();
         let Ok(node) = index.linked(id) else { return Ok(()) };
         let tenant = node.tenant;
-        if node.blocks != attr.blocks {
-            index.set_blocks(id, attr.blocks)?;
-        }
+        index.set_record_blocks(id, attr.blocks)?;
         index.watch_allocation(id, attr.size_bytes);
         if self.over_high(&index, tenant) {
             self.capacity.wake_keeper();
@@ -106,9 +104,9 @@ impl Store {
             return Ok(Comparison::Agrees);
         }
         let Some(attr) = attr else { return Ok(Comparison::Missing) };
-        let (counted_bytes, disk_bytes) = (index.counted_bytes(id), attr.allocated_bytes());
-        let was_waiting = index.recounts.contains(id);
-        index.set_blocks(id, attr.blocks)?;
+        let (counted_bytes, was_waiting) = (index.counted_bytes(id), index.recounts.contains(id));
+        index.set_record_blocks(id, attr.blocks)?;
+        let disk_bytes = index.counted_bytes(id);
         if !is_allocated_ahead(attr.blocks, attr.size_bytes) {
             index.recounts.forget(id);
         }

@@ -2,7 +2,11 @@
 
 use super::disk::Disk;
 use super::steps::{Data, Op, Path, Step};
+use crate::os::RenameHow;
 use crate::scope::Mode;
+
+/// A seed with these settings.
+const WITH_BUCKETS_AND_CHECKSUMS: u64 = 1_798_275_991_056;
 
 /// Runs operations under the settings of a seed, with all checks of the simulation.
 fn passes(filesystem: &str, seed: u64, steps: impl IntoIterator<Item = impl Into<Step>>) {
@@ -61,12 +65,42 @@ fn a_full_xfs_blocks_neither_a_start_nor_what_frees_space() {
 
 #[test]
 fn a_truncate_succeeds_when_a_full_disk_has_no_block_for_the_checksum() {
-    // With this key the record fills the inode, and the seed turns checksums on.
+    // With this key the record fills the inode.
     let path = Path::top("default").join("m").join(&"r".repeat(26));
     let edit = Op::Edit { path: path.clone(), offset: 3534, data: Data { tag: 2, length: 1 } };
     passes(
         "ext4",
-        1_798_275_991_056,
+        WITH_BUCKETS_AND_CHECKSUMS,
         [Op::FillDisk, put(&path, 0), edit, Op::Truncate { path, length: 8914 }],
     );
+}
+
+#[test]
+fn the_ledger_grows_into_its_reserve_on_a_full_xfs() {
+    let remove = |name| Op::Remove { tenant: Some(name), mode: Mode::Logical, at_once: true };
+    let restart = |is_clean| Op::Restart { is_clean, runs_fsck: is_clean };
+    passes("xfs", 1, [remove("b"), restart(false), Op::FillDisk, restart(true), remove("default")]);
+}
+
+#[test]
+fn a_store_with_buckets_starts_on_a_full_btrfs() {
+    passes("btrfs", WITH_BUCKETS_AND_CHECKSUMS, [Op::FillDisk, Op::Restart { is_clean: false, runs_fsck: false }]);
+}
+
+#[test]
+fn a_replaced_directory_is_counted_until_its_record_is_gone_and_never_returns() {
+    // The record of so long a key takes a block.
+    let (from, to) = (Path::top("a").join("d"), Path::top("a").join(&"u".repeat(150)));
+    let ops = [
+        Op::MakeDir(from.clone()),
+        Op::MakeDir(to.clone()),
+        Op::BreakDisk { call: "rename", errno: libc::EIO },
+        Op::Rename { from, to: to.clone(), how: RenameHow::Replace },
+        Op::Background,
+        Op::RepairDisk,
+        Op::RemoveDir(to),
+        Op::Background,
+        Op::Restart { is_clean: false, runs_fsck: true },
+    ];
+    passes("ext4", 1, ops);
 }
