@@ -61,7 +61,8 @@ impl Backend {
 
     /// Blocks up to `len`, which is not the file's length yet: what stops half-way leaves a length that redb knows.
     fn reserve(&self, len: u64) -> Result<(), Errno> {
-        let from = |offset| rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, offset, len - offset);
+        let from =
+            |offset| rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, offset, len - offset);
         match from(0) {
             // XFS wants free blocks for the whole range, also for the part that the file owns already.
             Err(Errno::NOSPC) => {

@@ -72,7 +72,7 @@ fn read_values(read: super::fields::ReadAt<'_>, index_bytes: u64, bucket_bytes: 
             KEY => keys.push((reader.read(field.bytes()?)?.into_boxed_slice(), field.bytes()?)),
             PLACE => places.push(read_place(&reader.read(field.bytes()?)?)?),
             DATA_BYTES => {}
-            field => return Err(Malformed::UnknownField { field }.into()),
+            _ => return Err(field.other_type()),
         }
     }
     if keys.len() != places.len() {
@@ -97,6 +97,20 @@ fn read_values(read: super::fields::ReadAt<'_>, index_bytes: u64, bucket_bytes: 
     Ok(index)
 }
 
+/// The number of the unknown field for which an index was refused, if that was why. Such a field may change what the others mean, or
+/// mark a value as deleted.
+pub(crate) fn unknown_field(why: Malformed) -> Option<u32> {
+    match why {
+        // The other wire types are damage.
+        Malformed::WireType { field, wire_type: 0 | 1 | 2 | 5, .. }
+            if field > PLACE.max(PLACE_VALUE_BYTES) =>
+        {
+            Some(field)
+        }
+        _ => None,
+    }
+}
+
 /// Offset, length of the key, length of the value.
 fn read_place(message: &[u8]) -> Result<[u64; 3], Stop> {
     let read = |buf: &mut [u8], at| Ok(read_memory(message, buf, at));
@@ -105,7 +119,7 @@ fn read_place(message: &[u8]) -> Result<[u64; 3], Stop> {
     while let Some(field) = reader.next()? {
         match field.number {
             PLACE_OFFSET..=PLACE_VALUE_BYTES => place[field.number as usize - 1] = field.value()?,
-            field => return Err(Malformed::UnknownField { field }.into()),
+            _ => return Err(field.other_type()),
         }
     }
     Ok(place)

@@ -72,7 +72,8 @@ pub(super) struct Field {
 }
 
 impl Field {
-    fn other_type(self) -> Stop {
+    /// The refusal of a field that the message cannot have, with this type or at all.
+    pub(super) fn other_type(self) -> Stop {
         Malformed::WireType { at: self.at, field: self.number, wire_type: self.wire_type }.into()
     }
 

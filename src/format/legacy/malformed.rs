@@ -34,7 +34,7 @@ pub enum Malformed {
         /// The field's offset.
         at: u64,
     },
-    /// Key or value of another type than bytes, or a group or an unknown type in any field.
+    /// Key or value of another type than bytes, or a group or an unknown type in any field. In a bucket's index also an unknown field.
     WireType {
         /// The field's offset.
         at: u64,
@@ -66,11 +66,6 @@ pub enum Malformed {
         /// That version.
         found: u64,
     },
-    /// A bucket's index has a field that is not known here. It may change what the others mean, or mark a value as deleted.
-    UnknownField {
-        /// Its number.
-        field: u32,
-    },
 }
 
 impl fmt::Display for Malformed {
@@ -97,7 +92,6 @@ impl fmt::Display for Malformed {
             Malformed::OtherKey => f.write_str("another key stands in its place"),
             Malformed::Checksum => f.write_str("its bytes are others than were written"),
             Malformed::Version { found } => write!(f, "it is of version {found}"),
-            Malformed::UnknownField { field } => write!(f, "it has an unknown field, number {field}"),
         }
     }
 }

@@ -21,7 +21,7 @@ pub(super) mod recounts;
 pub mod relocation;
 mod shadows;
 pub mod tenant_entry;
-pub mod tenants;
+mod tenant_numbers;
 pub mod victims;
 
 use std::collections::HashMap;
@@ -50,8 +50,9 @@ pub struct Index {
     free: Vec<Slot>,
     names: HashTable<Slot>,
     hasher: DefaultHashBuilder,
-    /// Tenants by number.
-    pub tenants: tenants::Tenants,
+    /// Tenants by number. The entry of a removed one is not `live`, and is reused once nothing refers to it.
+    pub tenants: Vec<TenantEntry>,
+    tenant_numbers: tenant_numbers::TenantNumbers,
     /// What the store holds.
     pub usage: Usage,
     /// What of that removals have taken and not finished.
@@ -124,7 +125,8 @@ impl Index {
             free: Vec::new(),
             names: HashTable::new(),
             hasher: DefaultHashBuilder::default(),
-            tenants: tenants::Tenants::default(),
+            tenants: Vec::new(),
+            tenant_numbers: Default::default(),
             usage: Usage::default(),
             hidden: Usage::default(),
             trash_bytes: 0,
@@ -285,7 +287,7 @@ impl Index {
         kind: RecordKind,
         dir: Option<Directory>,
     ) -> NodeId {
-        self.tenants.count_node(tenant);
+        self.tenant_numbers.count_node(tenant);
         let slot = self.free.pop().unwrap_or_else(|| {
             self.nodes.push(Node {
                 generation: 0,
@@ -589,20 +591,12 @@ impl Index {
         let node = &mut self.nodes[slot as usize];
         if node.state == NodeState::Orphan && node.refs == 0 && node.writers == 0 {
             self.overwritten.forget(id);
-            self.tenants.uncount_node(node.tenant);
+            self.tenant_numbers.uncount_node(node.tenant);
             node.state = NodeState::Free;
             node.generation = NodeId::after(node.generation);
             node.name = Box::default();
             node.dir = None;
             self.free.push(slot);
-        }
-    }
-
-    /// Forgets the removed tenants that nothing refers to any more.
-    pub(in crate::store) fn drop_removed_tenants(&mut self) {
-        for number in self.tenants.drop_unused() {
-            // Drops what the eviction order remembers of searches for this tenant.
-            self.order.unpinned(number);
         }
     }
 

@@ -161,7 +161,8 @@ impl Relocation {
     pub(in crate::store) fn replaced(&self) -> Option<(Digest, u64)> {
         let plan = self.0.lock();
         let Plan { moves, replaced, .. } = plan.as_ref()?;
-        replaced.filter(|(digest, _)| moves.first().is_some_and(|(_, followers)| followers.contains_key(digest)))
+        replaced
+            .filter(|(digest, _)| moves.first().is_some_and(|(_, followers)| followers.contains_key(digest)))
     }
 
     /// The current move has taken the record of this digest, or found it gone.

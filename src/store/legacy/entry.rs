@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::format::legacy::{self, Malformed, Pack, Part, Place, Span, StorageKey, Unowned};
+use crate::format::legacy::{self, Malformed, Pack, Part, Place, Span, StorageKey, Unowned, bucket};
 use crate::key::{Key, Tenant};
 use crate::os::Attr;
 
@@ -116,7 +116,7 @@ impl Why {
     pub fn leaves_a_value(&self) -> bool {
         match self {
             Why::Unread(_, part) => *part == Part::Values,
-            Why::BadIndex(_, Malformed::UnknownField { .. }) => true,
+            Why::BadIndex(_, why) if bucket::unknown_field(*why).is_some() => true,
             // Mooncake itself deletes a bucket that it cannot read.
             Why::NoIndex(pack) | Why::BadIndex(pack, _) => *pack == Pack::Pool,
             Why::Linked | Why::Unlike | Why::Mount | Why::Unowned(_) => true,
@@ -174,17 +174,19 @@ impl fmt::Display for Why {
                  them, or write them anew through a mount)",
                 Pack::Pool.descriptor()
             ),
-            Why::BadIndex(pack, why @ Malformed::UnknownField { .. }) => write!(
+            Why::BadIndex(pack, why) => match bucket::unknown_field(*why) {
+            Some(field) => write!(
                 f,
-                "its index {} may be of a later Mooncake: {why} (let that Mooncake serve the values, or write them anew \
-                 through a mount)",
+                "its index {} may be of a later Mooncake: it has an unknown field, number {field} (let that Mooncake serve the values, \
+                 or write them anew through a mount)",
                 pack.name(Part::Index)
             ),
-            Why::BadIndex(pack, why) => write!(
+            None => write!(
                 f,
                 "it cannot be read by its index {}: {why}; Mooncake does not serve it either (delete both)",
                 pack.name(Part::Index)
             ),
+            },
             Why::Stranger => f.write_str("no layout has this path"),
             Why::Mount => f.write_str(
                 "something else is mounted here; nothing in it is read (umount it, copy what values it holds into the directory, and \

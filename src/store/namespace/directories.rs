@@ -92,7 +92,11 @@ impl Index {
         let node = self.linked(id)?;
         let home = &self.tenants[node.tenant as usize].home;
         let replaced = match node.dir.as_ref().and_then(|_| home.relocation.replaced()) {
-            Some((digest, blocks)) if digest == RecordPath::new(home, self.key_of(id.slot())?, node.kind).digest => blocks,
+            Some((digest, blocks))
+                if digest == RecordPath::new(home, self.key_of(id.slot())?, node.kind).digest =>
+            {
+                blocks
+            }
             _ => 0,
         };
         if node.blocks == blocks + replaced { Ok(()) } else { self.set_blocks(id, blocks + replaced) }
@@ -184,7 +188,8 @@ impl Store {
 
     /// Deletes the record of the empty directory that a renamed one has replaced, if an error has left it at `place`.
     pub(super) fn delete_replaced(&self, home: &TenantEpoch, id: NodeId, place: &RecordPath) -> Result<()> {
-        let Some((_, blocks)) = home.relocation.replaced().filter(|(digest, _)| *digest == place.digest) else {
+        let Some((_, blocks)) = home.relocation.replaced().filter(|(digest, _)| *digest == place.digest)
+        else {
             return Ok(());
         };
         let synced = self.delete_record(home, &place.resolved(home, place.key.clone(), place.kind))?;
@@ -216,7 +221,8 @@ impl Store {
         to: (NodeId, &[u8]),
     ) -> Result<Option<NodeId>> {
         let not_empty = || Error::new(Kind::NotEmpty, "the target directory is not empty");
-        let replaced = target.map(|target| self.index.lock().empty_dir(target)?.ok_or_else(not_empty)).transpose()?;
+        let replaced =
+            target.map(|target| self.index.lock().empty_dir(target)?.ok_or_else(not_empty)).transpose()?;
         let synced = self.commit_rename(home, (id, &old.key), (None, &new.key))?;
         {
             let mut index = self.index.lock();

@@ -71,7 +71,7 @@ impl Store {
             self.ttls.note_tenant();
         }
         let mut index = self.index.lock();
-        let number = index.tenants.next_number();
+        let number = index.next_tenant_number();
         // Not the pending one's, which is not applied.
         let fence = Fence::new(self.root.storage.epoch_of(tenant));
         let of = (tenant.clone(), number);
@@ -83,7 +83,7 @@ impl Store {
         let node =
             index.add_pending(ROOT, name, number, RecordKind::Directory, Some(Directory::new(attr, true)));
         let unspelled = index.add_unspelled(number, attr)?;
-        index.tenants.push(crate::store::index::tenant_entry::TenantEntry {
+        index.add_tenant(crate::store::index::tenant_entry::TenantEntry {
             home,
             node,
             unspelled,
@@ -217,7 +217,7 @@ impl Store {
         let result = match emptied {
             true => self.drop_tenant_dirs(&home).and_then(|()| {
                 let mut index = self.index.lock();
-                index.tenants.mark_removed(home.number);
+                index.mark_tenant_removed(home.number);
                 index.drop_unspelled(home.number);
                 self.sizing.tenant_removed(home.number);
                 index.unlink(node, Timespec::now())

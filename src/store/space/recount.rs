@@ -118,7 +118,7 @@ impl Store {
 
     /// Compares the count of every record with its file, and corrects the count; what was wrong, as sentences. Other operations go on
     /// meanwhile. Values that are being written, or that stand in an attached directory, are left out.
-    pub fn check_against_disk(&self) -> Vec<String> {
+    pub(crate) fn check_against_disk(&self) -> Vec<String> {
         let ids: Vec<NodeId> = {
             let index = self.index.lock();
             index.linked_slots().map(|slot| index.id_of(slot)).collect()

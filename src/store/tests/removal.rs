@@ -650,7 +650,7 @@ fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
     bench.stop_keeper();
     let entries = || {
         bench.keep();
-        bench.index.lock().tenants.iter().count()
+        bench.index.lock().tenants_in_use()
     };
     let dirs = ["gone", "written", "open"].map(|name| fill(&bench, name));
     let mut staged = stage(&bench, dirs[1], b"k", b"late").unwrap();
@@ -671,4 +671,21 @@ fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
     assert_eq!(entries(), 1);
     fill(&bench, "gone");
     bench.sound();
+}
+
+#[test]
+fn the_table_of_tenants_does_not_grow_with_those_that_come_and_go() {
+    let bench = Bench::new(StoreSettings::default());
+    bench.stop_keeper();
+    for n in 0..20 {
+        // Each begins before the last one ends, so the end of the table is often in use.
+        fill(&bench, &format!("pod-{}", n + 1));
+        if n > 0 {
+            remove(&bench, &of_tenant(&format!("pod-{n}"), n));
+            bench.remove_tenant(format!("pod-{n}").as_bytes()).unwrap();
+        }
+        bench.keep();
+        assert!(bench.index.lock().tenants.len() <= 3);
+        bench.sound();
+    }
 }

@@ -432,7 +432,7 @@ impl World<'_> {
             require!(staged.len() <= writers, "staging is not emptied: {staged:?}");
         }
         if matches!(outcome.op, Op::Background) && self.writers.iter().all(Option::is_none) {
-            let entries = store.index.lock().tenants.iter().count();
+            let entries = store.index.lock().tenants_in_use();
             require!(entries == accounts.len(), "removed tenants stay in memory: {entries} entries");
         }
         Ok(())

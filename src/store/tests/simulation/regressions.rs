@@ -84,7 +84,11 @@ fn the_ledger_grows_into_its_reserve_on_a_full_xfs() {
 
 #[test]
 fn a_store_with_buckets_starts_on_a_full_btrfs() {
-    passes("btrfs", WITH_BUCKETS_AND_CHECKSUMS, [Op::FillDisk, Op::Restart { is_clean: false, runs_fsck: false }]);
+    passes(
+        "btrfs",
+        WITH_BUCKETS_AND_CHECKSUMS,
+        [Op::FillDisk, Op::Restart { is_clean: false, runs_fsck: false }],
+    );
 }
 
 #[test]

@@ -1,0 +1,85 @@
+//! Which entries of `Index::tenants` can be reused, so that the table does not grow with tenants that come and go.
+//!
+//! A tenant that was removed by rmdir keeps its entry and its number while a node or an operation still refers to it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+
+use super::Index;
+use super::tenant_entry::{TenantEntry, Usage};
+
+/// What refers to the numbers of tenants.
+#[derive(Debug, Default)]
+pub(super) struct TenantNumbers {
+    /// How many nodes each tenant has, in any state.
+    nodes: HashMap<u32, u32>,
+    /// Removed tenants that may still be referred to.
+    removed: Vec<u32>,
+    /// Removed tenants that nothing refers to.
+    free: BTreeSet<u32>,
+}
+
+impl TenantNumbers {
+    pub(super) fn count_node(&mut self, number: u32) {
+        *self.nodes.entry(number).or_default() += 1;
+    }
+
+    pub(super) fn uncount_node(&mut self, number: u32) {
+        if let Some(nodes) = self.nodes.get_mut(&number) {
+            *nodes -= 1;
+            if *nodes == 0 {
+                self.nodes.remove(&number);
+            }
+        }
+    }
+}
+
+impl Index {
+    /// The number for a new tenant: the lowest that is free. [`Index::add_tenant`] takes it.
+    pub(in crate::store) fn next_tenant_number(&self) -> u32 {
+        self.tenant_numbers.free.first().copied().unwrap_or(self.tenants.len() as u32)
+    }
+
+    /// Enters a tenant under the number of its home.
+    pub(in crate::store) fn add_tenant(&mut self, entry: TenantEntry) {
+        let number = entry.home.number;
+        match self.tenant_numbers.free.remove(&number) {
+            true => self.tenants[number as usize] = entry,
+            false => self.tenants.push(entry),
+        }
+    }
+
+    /// Marks a tenant as removed by rmdir.
+    pub(in crate::store) fn mark_tenant_removed(&mut self, number: u32) {
+        self.tenants[number as usize].live = false;
+        self.tenant_numbers.removed.push(number);
+    }
+
+    /// Frees the numbers of removed tenants that nothing refers to any more, and drops the free entries at the end of the table.
+    pub(in crate::store) fn drop_removed_tenants(&mut self) {
+        let TenantNumbers { nodes, removed, free } = &mut self.tenant_numbers;
+        let is_unused = |number: &mut u32| {
+            let TenantEntry { home, usage, reserved_bytes, .. } = &self.tenants[*number as usize];
+            // The homes of earlier epochs, and leases, share the fence.
+            let is_held = Arc::strong_count(home) > 1 || Arc::strong_count(&home.fence) > 1;
+            !is_held && !nodes.contains_key(&*number) && *usage == Usage::default() && *reserved_bytes == 0
+        };
+        for number in removed.extract_if(.., is_unused) {
+            // Drops what the eviction order remembers of searches for this tenant.
+            self.order.unpinned(number);
+            free.insert(number);
+        }
+        while free.last().is_some_and(|last| *last as usize + 1 == self.tenants.len()) {
+            free.pop_last();
+            self.tenants.pop();
+        }
+    }
+
+    /// How many entries are of tenants that exist or are still referred to.
+    #[cfg(test)]
+    pub(in crate::store) fn tenants_in_use(&self) -> usize {
+        self.tenants.len() - self.tenant_numbers.free.len()
+    }
+}
