@@ -1,45 +1,99 @@
-//! Who answers many may not wait for one.
+//! Keeps blocking work off the event loop, which serves every tenant.
 //!
-//! An event loop tries a request *at once*: what would wait for the disk, or for a thread that does, fails with
-//! [`Kind::WouldWait`] before it has changed anything. Then it is tried on a thread that may wait.
+//! The loop runs a request under a limit. Work that the limit forbids fails with [`Kind::WouldWait`] before it has changed anything, and
+//! the request runs again on a thread that may block. In a test build, blocking work that reaches an event loop aborts the daemon.
 
 use std::cell::RefCell;
 
 use crate::error::{Error, Kind, Result};
 use crate::sync::turn;
 
-thread_local! {
-    /// Who is in a hurry: this thread, or those of a test's schedule, which take turns on it.
-    static HURRIED: RefCell<Vec<usize>> = const { RefCell::new(Vec::new()) };
+/// The FUSE library names its event loops so.
+pub(crate) const EVENT_LOOPS: &str = "fuser-";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Limit {
+    /// Nothing that reads the disk or waits for a lock.
+    InMemory,
+    /// Single changes of metadata, which the kernel writes back later. No eviction, sync or copy.
+    Brief,
 }
 
-/// Does something at once or not at all.
-pub fn at_once<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
-    HURRIED.with_borrow_mut(|hurried| hurried.push(turn()));
+thread_local! {
+    /// The limits in force, by `turn()`: the threads of a test's schedule share one system thread.
+    static LIMITS: RefCell<Vec<(usize, Limit)>> = const { RefCell::new(Vec::new()) };
+}
+
+fn under<T>(limit: Limit, run: impl FnOnce() -> Result<T>) -> Result<T> {
+    let entry = (turn(), limit);
+    LIMITS.with_borrow_mut(|limits| limits.push(entry));
     let done = run();
-    HURRIED.with_borrow_mut(|hurried| hurried.retain(|who| *who != turn()));
+    LIMITS.with_borrow_mut(|limits| {
+        limits.iter().rposition(|other| *other == entry).map(|at| limits.remove(at))
+    });
     done
 }
 
-/// Whether this is to be done at once.
-pub fn is_at_once() -> bool {
-    HURRIED.with_borrow(|hurried| hurried.contains(&turn()))
+fn is_under(limit: Limit) -> bool {
+    LIMITS.with_borrow(|limits| limits.contains(&(turn(), limit)))
 }
 
-/// [`Kind::WouldWait`] where nobody may: called before what may take its time.
+/// Runs something from memory, or not at all.
+pub fn at_once<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
+    under(Limit::InMemory, run)
+}
+
+/// Runs a change unless it needs blocking work.
+pub(crate) fn briefly<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
+    under(Limit::Brief, run)
+}
+
+/// Whether this thread is inside [`at_once`].
+pub fn is_at_once() -> bool {
+    is_under(Limit::InMemory)
+}
+
+/// Call before a read of the disk or a wait for a lock. Fails inside [`at_once`].
 pub fn may_wait() -> Result<()> {
     if is_at_once() { Err(Error::new(Kind::WouldWait, "it is not in memory")) } else { Ok(()) }
+}
+
+/// Call before blocking work, while the request can still be run again. Fails inside [`at_once`] and [`briefly`].
+pub(crate) fn may_block(work: &'static str) -> Result<()> {
+    if is_at_once() || is_under(Limit::Brief) {
+        return Err(Error::new(Kind::WouldWait, work));
+    }
+    blocks(work);
+    Ok(())
+}
+
+/// Marks blocking work. In a test build it aborts the daemon if this thread is an event loop.
+pub(crate) fn blocks(work: &str) {
+    if cfg!(feature = "failpoints")
+        && std::thread::current().name().is_some_and(|name| name.starts_with(EVENT_LOOPS))
+    {
+        log::error!(
+            "blocking work on the event loop: {work}\n{}",
+            std::backtrace::Backtrace::force_capture()
+        );
+        std::process::abort();
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn is_refused(done: Result<()>) -> bool {
+        done.is_err_and(|e| e.kind() == Kind::WouldWait)
+    }
+
     #[test]
-    fn only_what_is_done_at_once_may_not_wait() {
-        assert!(may_wait().is_ok());
-        assert!(at_once(may_wait).is_err_and(|e| e.kind() == Kind::WouldWait));
-        assert!(at_once(|| std::thread::spawn(may_wait).join().unwrap()).is_ok(), "another thread may");
-        assert!(may_wait().is_ok());
+    fn each_limit_refuses_its_own_work_on_its_own_thread() {
+        assert!(is_refused(at_once(may_wait)) && is_refused(at_once(|| may_block("sync"))));
+        assert!(briefly(may_wait).is_ok() && is_refused(briefly(|| may_block("sync"))));
+        assert!(is_refused(briefly(|| at_once(|| Ok(())).and_then(|()| may_block("sync")))));
+        assert!(at_once(|| std::thread::spawn(may_wait).join().unwrap()).is_ok());
+        assert!(may_wait().is_ok() && may_block("sync").is_ok());
     }
 }

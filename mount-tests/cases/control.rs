@@ -175,7 +175,7 @@ fn parse(text: &str) -> Vec<Family> {
         } else if let Some(rest) = line.strip_prefix("# TYPE ") {
             let (name, kind) = rest.split_once(' ').unwrap();
             assert_eq!(name, help, "each type follows its help");
-            assert!(["gauge", "counter"].contains(&kind), "{line}");
+            assert!(["gauge", "counter", "histogram"].contains(&kind), "{line}");
             assert!(families.iter().all(|f| f.0 != name), "{name} is there twice");
             assert!(kind != "counter" || name.ends_with("_total"), "{name}");
             families.push((name.to_owned(), kind.to_owned(), Vec::new()));
@@ -183,7 +183,8 @@ fn parse(text: &str) -> Vec<Family> {
             let (sample, value) = line.rsplit_once(' ').unwrap_or_else(|| panic!("{line:?}"));
             let family = families.last_mut().expect("a sample has a family");
             let name = sample.split('{').next().unwrap();
-            assert_eq!(name, family.0, "{line}");
+            let suffixes: &[_] = if family.1 == "histogram" { &["_bucket", "_sum", "_count"] } else { &[""] };
+            assert!(name.strip_prefix(&family.0).is_some_and(|rest| suffixes.contains(&rest)), "{line}");
             assert!(family.2.iter().all(|(known, _)| known != sample), "{sample} is there twice");
             family.2.push((sample.to_owned(), value.parse().unwrap_or_else(|e| panic!("{line}: {e}"))));
         }
@@ -192,7 +193,7 @@ fn parse(text: &str) -> Vec<Family> {
     families
 }
 
-/// Prometheus text, in the mount and by HTTP, without histograms of requests: "Departures" in mount-tests/cases/README.md says why; JSON that lasts; a view for people. (`status --watch` is what was asked for as `top`.)
+/// Prometheus text, in the mount and by HTTP; JSON that lasts; a view for people. (`status --watch` is what was asked for as `top`.)
 #[test]
 fn u109_metrics_and_status() {
     let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
@@ -225,6 +226,7 @@ fn u109_metrics_and_status() {
                 ("fencefs_misses_total", 1.0),
                 ("fencefs_publications_total", 80.0),
                 ("fencefs_abandoned_total", 1.0),
+                ("fencefs_request_duration_seconds_count{operation=\"create\"}", 80.0),
                 ("fencefs_evictions_total{reason=\"quota\"}", 10.0),
                 ("fencefs_removal_requests{state=\"complete\"}", 1.0),
                 ("fencefs_removed_records_total", 1.0),

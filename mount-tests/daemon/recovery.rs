@@ -281,18 +281,18 @@ fn a_daemon_killed_in_the_kernels_arms_holds_nobody() {
     // The fence closes, and stays closed: first hiding fails, until a program waits at it, later the deletion.
     let steps = "removal.hide=7*return->off;removal.delete=return";
     each_with(
-        |b: Builder| b.env("FAILPOINTS", steps).arg("--fence-wait=10min"),
+        |b: Builder| b.env("FAILPOINTS", steps).arg("--fence-wait=10min").arg("--no-allow-other"),
         |m| {
             m.shell("echo value > $M/k; cat $M/k").ok();
             let mut creator = m.peer();
             // Held open, so that it is still known when the tenant's own entry has been forgotten.
-            creator.run("fd = os.open(M + '/k', os.O_RDONLY)");
+            creator.run("os.chdir(M); fd = os.open('k', os.O_RDONLY)");
             // Global, because a tenant's removal has the kernel forget its entries when it is accepted.
             m.control("remove-all scope=global").0.unwrap();
             // Before that its fence may be open still, and the creation would not wait.
             assert!(wait_until(Duration::from_secs(30), || m.status()["state"] == "failed"), "hiding fails");
-            // Keeps the directory locked in the kernel, which the notice that `k` is gone then waits for.
-            creator.begin("os.open(M + '/new', os.O_CREAT | os.O_WRONLY)");
+            // With these options a bare name waits with its directory locked, which the notice that `k` is gone then waits for.
+            creator.begin("os.open('new', os.O_CREAT | os.O_WRONLY)");
             let daemon = m.pid();
             assert!(
                 wait_until(Duration::from_secs(30), || is_held_in_the_kernel(daemon)),

@@ -465,14 +465,16 @@ fn an_end_without_a_closed_store_is_no_success() {
 fn a_daemon_killed_in_the_kernels_arms_is_followed() {
     let steps = "removal.hide=7*return->off;removal.delete=return";
     each_with(
-        |b: Builder| b.env("FAILPOINTS", steps).arg("--fence-wait=10min").arg("--supervise"),
+        |b: Builder| {
+            b.env("FAILPOINTS", steps).arg("--fence-wait=10min").arg("--no-allow-other").arg("--supervise")
+        },
         |m| {
             m.shell("echo value > $M/k; cat $M/k").ok();
             let (mut creator, device) = (m.peer(), fs::metadata(&m.mnt).unwrap().dev());
-            creator.run("fd = os.open(M + '/k', os.O_RDONLY)");
+            creator.run("os.chdir(M); fd = os.open('k', os.O_RDONLY)");
             m.control("remove-all scope=global").0.unwrap();
             assert!(wait_until(PATIENCE, || m.status()["state"] == "failed"), "hiding fails");
-            creator.begin("os.open(M + '/new', os.O_CREAT | os.O_WRONLY)");
+            creator.begin("os.open('new', os.O_CREAT | os.O_WRONLY)");
             let daemon = m.supervised();
             assert!(wait_until(PATIENCE, || is_held_in_the_kernel(daemon)), "nothing waits in the kernel");
             kill_process(daemon, Signal::KILL).unwrap();

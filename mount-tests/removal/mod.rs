@@ -11,6 +11,8 @@ mod fence;
 mod full_disk;
 pub(crate) mod interfaces;
 mod neighbours;
+#[cfg(feature = "failpoints")]
+mod queued;
 mod restart;
 mod scope;
 mod strangers;

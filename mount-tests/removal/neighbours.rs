@@ -40,19 +40,19 @@ fn a_removal_leaves_mounts_open_files_and_working_directories() {
     }
 }
 
-/// Calls that wait for the removal hold the tenant directory's lock in the kernel. Its old entries go all the same.
+/// With these options a bare name waits for the removal with the tenant's directory locked. Its old entries go all the same.
 #[test]
 #[cfg(feature = "failpoints")]
 fn old_entries_go_while_a_writer_waits_in_their_directory() {
     for points in ["", ";boundary.prune=return"] {
         let points = format!("removal.fence=sleep(1000);removal.closed=sleep(500){points}");
         each_with(
-            |b: Builder| b.arg("--fence-wait").arg("60s").env("FAILPOINTS", &points),
+            |b: Builder| b.arg("--fence-wait").arg("60s").arg("--no-allow-other").env("FAILPOINTS", &points),
             |m| {
                 m.shell("mkdir $R/a; echo v > $R/a/key; ln -s key $R/a/link; cat $R/a/link").ok();
                 let [mut writer, mut reader] = [m.peer(), m.peer()];
                 writer.begin(
-                    "while b'removing' not in read(R + '/.fencefs/status'): pass\nwrite(R + '/a/new', b'x')",
+                    "os.chdir(R + '/a')\nwhile b'removing' not in read(R + '/.fencefs/status'): pass\nwrite('new', b'x')",
                 );
                 reader.run("old = os.open(R + '/a', os.O_PATH)");
                 Control::open(m).ask("remove-all tenant=a");

@@ -13,4 +13,5 @@ mod prometheus;
 pub mod removals;
 pub mod reply;
 pub mod report;
+pub(crate) mod request_times;
 mod sizing_metrics;

@@ -76,6 +76,11 @@ impl Metrics {
         self.family(name, help, "counter")
     }
 
+    /// Histograms with one label: give each to what this returns.
+    pub fn histograms<'a>(&'a mut self, name: &'a str, help: &str) -> Family<'a> {
+        self.family(name, help, "histogram")
+    }
+
     /// The finished text; every line ends in a newline.
     pub fn finish(self) -> String {
         self.text
@@ -105,7 +110,22 @@ pub struct Family<'a> {
 impl Family<'_> {
     /// Adds the sample of one set of labels, which must be new to this metric.
     pub fn sample(&mut self, labels: &[(&str, &str)], value: impl Into<Number>) -> &mut Self {
+        self.series("", labels, value)
+    }
+
+    /// Adds one histogram. `buckets` are upper bounds that end with infinity, each with its own count alone.
+    pub fn histogram(&mut self, label: (&str, &str), buckets: impl Iterator<Item = (f64, u64)>, sum: f64) {
+        let mut total = 0;
+        for (bound, count) in buckets {
+            total += count;
+            self.series("_bucket", &[label, ("le", &Number::from(bound).to_string())], total);
+        }
+        self.series("_sum", &[label], sum).series("_count", &[label], total);
+    }
+
+    fn series(&mut self, suffix: &str, labels: &[(&str, &str)], value: impl Into<Number>) -> &mut Self {
         self.text.push_str(self.name);
+        self.text.push_str(suffix);
         for (at, (label, text)) in labels.iter().enumerate() {
             debug_assert!(is_name(label) && !label.starts_with("__"), "{label:?} is no label name");
             self.text.push(if at == 0 { '{' } else { ',' });

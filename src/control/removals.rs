@@ -37,6 +37,8 @@ pub struct Removals {
     questions: Questions,
     /// Here because it must stop before the store is closed.
     pub(super) prefetcher: Prefetcher,
+    /// The mount records into it, and the metrics show it.
+    pub(crate) request_times: Arc<super::request_times::RequestTimes>,
 }
 
 impl Removals {
@@ -66,6 +68,7 @@ impl Removals {
             agent,
             questions: Questions::default(),
             prefetcher: Prefetcher::default(),
+            request_times: Arc::default(),
         }))
     }
 

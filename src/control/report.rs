@@ -299,6 +299,9 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
     let mut family = m.gauges("fencefs_tenant_ready", "Whether a tenant takes writes: no removal holds it.");
     tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.state == "ready"));
     super::sizing_metrics::add(&mut m, removals.store(), tenant);
+    if tenant.is_none() {
+        removals.request_times.add_to(&mut m);
+    }
     m.finish()
 }
 

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use super::Fs;
 use super::open_files::pending_write::PendingWrite;
 use super::threads::parked::Waited;
-use crate::at_once::at_once;
+use crate::at_once::{at_once, briefly};
 use crate::error::{Kind, Result};
 
 /// Where a request is tried first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FirstTry {
-    /// In the event loop, and there to its end; beside it while such requests have to wait for the disk.
+    /// In the event loop, unless it needs blocking work or other changes are slow.
     Here,
     /// In the event loop if all that it reads is in memory, else beside it. It changes nothing before it has read that.
     AtOnce,
@@ -62,11 +62,12 @@ impl Fs {
         let seen = self.workers.fences().changes();
         let done = match place {
             FirstTry::AtOnce => Some(at_once(|| run(self, &reply, names))),
-            FirstTry::Here if self.workers.pace().is_quick() => {
-                Some(self.workers.pace().of(|| run(self, &reply, names)))
+            FirstTry::Here if self.workers.is_quick() => {
+                Some(self.workers.pace().of(|| briefly(|| run(self, &reply, names))))
             }
             FirstTry::Here | FirstTry::Beside => None,
         };
+        let is_slow = place == FirstTry::Beside || place == FirstTry::Here && done.is_some();
         let beside = match done {
             None => true,
             Some(Err(e)) if e.kind() == Kind::WouldWait => true,
@@ -86,8 +87,9 @@ impl Fs {
             unanswered.is_none()
         });
         if beside {
-            let fs = Arc::clone(self);
+            let (fs, slow) = (Arc::clone(self), is_slow.then(|| self.workers.begin_slow_change()));
             self.workers.run(move || {
+                let _slow = slow;
                 let seen = fs.workers.fences().changes();
                 let is_done = match place {
                     FirstTry::Here => fs.workers.pace().of(|| attempt(!waits)),

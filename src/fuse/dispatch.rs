@@ -16,14 +16,18 @@ use fuser::{
 
 use super::caller::Caller;
 use super::change::{Change, FirstTry};
+use super::locked_dirs::Locked;
 use super::namespace::set_id;
 use super::namespace::setattr::set_time;
 use super::open_files::transfer::WriteRequest;
 use super::reply::{answer_data, answer_empty, answer_entry, errno};
+use super::threads::Workers;
+use super::threads::timing::{Entered, Timing};
 use super::writes::Flags;
 use super::writes::ticket::{Arrival, Call};
 use super::{Fs, Inode};
 use crate::config::{Durability, Passthrough};
+use crate::control::request_times::Operation;
 use crate::error::Result;
 use crate::fuse::inodes::incarnation::REST;
 use crate::store::space::growth::Allocation;
@@ -32,7 +36,47 @@ use crate::store::{NOWHERE, NewName, NodeId, SetAttr};
 /// What the event loops call.
 pub(super) struct Dispatcher(pub(super) Arc<Fs>);
 
+/// What a change of names does, as far as its backlog depends on that.
+#[derive(Clone, Copy)]
+enum NameChange {
+    Mkdir,
+    Rename { exchanges: bool },
+    Other,
+}
+
+/// A request in the hands of an event loop.
+struct InHand<'a> {
+    timing: Option<Entered>,
+    operation: Operation,
+    workers: &'a Workers,
+}
+
+impl Drop for InHand<'_> {
+    fn drop(&mut self) {
+        use Operation::{Create, Flush, Getattr, Getxattr, Lookup, Open, Release, Rename, Unlink};
+        self.timing = None;
+        // These make up a put or a get.
+        if matches!(
+            self.operation,
+            Lookup | Getattr | Getxattr | Open | Create | Flush | Release | Rename | Unlink
+        ) {
+            self.workers.expect_request();
+        }
+    }
+}
+
 impl Dispatcher {
+    fn begin(&self, operation: Operation) -> InHand<'_> {
+        let timing = Some(Timing::begin(&self.0.removals.request_times, operation).enter());
+        InHand { timing, operation, workers: &self.0.workers }
+    }
+
+    /// The caller of a request for which the kernel has locked `dirs`.
+    fn locker(&self, req: &Request, dirs: [INodeNo; 2]) -> Locked {
+        let who = self.sender(req);
+        Locked { may_retry: !self.0.has_ticket(who), who: self.0.arrive(who, Call::Other, NOWHERE), dirs }
+    }
+
     /// The caller of a request that is never part of a retry.
     fn caller(&self, req: &Request) -> Caller {
         self.0.arrive(self.sender(req), Call::Other, NOWHERE)
@@ -54,8 +98,8 @@ impl Dispatcher {
     /// Runs a change of names: at once, or beside the event loop where it would hold others up.
     fn change_names<const N: usize, R, T>(
         &self,
-        who: Caller,
-        parents: &[INodeNo],
+        locked: Locked,
+        operation: NameChange,
         names: [&[u8]; N],
         reply: R,
         run: impl Fn(&Arc<Fs>, [&[u8]; N]) -> Result<T> + Send + 'static,
@@ -63,17 +107,27 @@ impl Dispatcher {
     ) where
         R: Send + 'static,
     {
+        let is_rename = matches!(operation, NameChange::Rename { .. });
+        let (who, parents) = (locked.who, &locked.dirs[..1 + usize::from(is_rename)]);
+        let name = |n: usize| (self.0.inodes.node_or_nowhere(parents[n]), names[n]);
+        let backlog = match operation {
+            NameChange::Mkdir => self.0.store.backlog_of_mkdir(name(0)),
+            NameChange::Rename { exchanges } => self.0.store.backlog_of_rename(name(0), name(1), exchanges),
+            NameChange::Other => None,
+        };
+        let waits = parents.iter().all(|dir| self.0.may_wait_in(*dir));
         let is_synced = self.0.store.settings().durability == Durability::Fsync;
         let is_crowded = self.0.workers.crowd().meets_others(who.tid, parents.first().copied());
         let is_cold = || parents.iter().zip(names).any(|(dir, name)| self.0.is_cold_at(*dir, name));
         let change = Change {
-            waits: parents.iter().all(|dir| self.0.may_wait_in(*dir)),
-            // The rename of a directory counts what is in it.
+            waits,
+            // Making or removing a tenant syncs, and the rename of a directory counts what is in it.
             place: FirstTry::beside_if(
                 is_synced
+                    || !waits
                     || is_crowded
                     || is_cold()
-                    || parents.len() == 2
+                    || is_rename
                         && parents.iter().zip(names).any(|(dir, name)| self.0.is_directory_at(*dir, name)),
             ),
             reply,
@@ -85,7 +139,7 @@ impl Dispatcher {
             Inode::Virtual(_) => Vec::new(),
         };
         let closing = parents.iter().zip(&names).flat_map(at).collect();
-        self.0.change(closing, names, change);
+        self.0.change_locked(locked, backlog, closing, names, change);
     }
 
     /// Tells the store of a name that the request makes, so that the kernel's look-up of it counts as no miss.
@@ -103,14 +157,14 @@ impl Dispatcher {
     /// Runs a change of names that makes an entry.
     fn make<const N: usize>(
         &self,
-        who: Caller,
-        parent: INodeNo,
+        locked: Locked,
+        operation: NameChange,
         names: [&[u8]; N],
         reply: ReplyEntry,
         run: impl Fn(&Arc<Fs>, [&[u8]; N]) -> Result<(FileAttr, Duration)> + Send + 'static,
     ) {
-        self.note_new_name(who, parent, names[0], NewName::Exclusive);
-        self.change_names(who, &[parent], names, reply, run, |_, reply, made| answer_entry(reply, made));
+        self.note_new_name(locked.who, locked.dirs[0], names[0], NewName::Exclusive);
+        self.change_names(locked, operation, names, reply, run, |_, reply, made| answer_entry(reply, made));
     }
 
     /// A change of what a node is, not of names.
@@ -203,9 +257,16 @@ impl Filesystem for Dispatcher {
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let _request = self.begin(Operation::Lookup);
         known!(self, parent, reply);
-        self.0.lookup(self.sender(req), parent, name.as_bytes(), reply);
-        self.0.workers.expect_request();
+        let who = self.sender(req);
+        if self.0.must_wait_unlocked(who.tid) {
+            let name = Box::<[u8]>::from(name.as_bytes());
+            return self
+                .0
+                .wait_unlocked(who.tid, Some(parent), move |fs| fs.lookup(who, parent, &name, reply));
+        }
+        self.0.lookup(who, parent, name.as_bytes(), reply);
     }
 
     fn forget(&self, _req: &Request, ino: INodeNo, n: u64) {
@@ -221,6 +282,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
+        let _request = self.begin(Operation::Getattr);
         let who = self.caller_at(req, Call::Inspect, ino);
         if self.0.inodes.is_an_earlier_daemons(ino) {
             return match self.0.attr_of_inherited(who, ino) {
@@ -228,8 +290,10 @@ impl Filesystem for Dispatcher {
                 Err(e) => reply.error(errno(&e)),
             };
         }
+        if self.0.must_wait_unlocked(who.tid) {
+            return self.0.wait_unlocked(who.tid, None, move |fs| fs.getattr(who, ino, fh, reply));
+        }
         self.0.getattr(who, ino, fh, reply);
-        self.0.workers.expect_request();
     }
 
     fn setattr(
@@ -251,12 +315,14 @@ impl Filesystem for Dispatcher {
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
+        let _request = self.begin(Operation::Setattr);
         known!(self, ino, reply);
         let set = SetAttr { mode, uid, gid, atime: set_time(atime), mtime: set_time(mtime) };
         self.0.setattr(self.caller_at(req, Call::Change, ino), ino, fh, size, set, reply);
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
+        let _request = self.begin(Operation::Other);
         known!(self, ino, reply);
         let who = self.caller_at(req, Call::Inspect, ino);
         let run = move |fs: &Arc<Fs>, _: &ReplyData, []: [&[u8]; 0]| fs.readlink(who, ino);
@@ -276,8 +342,9 @@ impl Filesystem for Dispatcher {
         _owner: Owner,
         reply: ReplyEntry,
     ) {
-        let who = self.caller(req);
-        self.make(who, parent, [name.as_bytes()], reply, move |fs, [name]| {
+        let _request = self.begin(Operation::Other);
+        let locked @ Locked { who, .. } = self.locker(req, [parent; 2]);
+        self.make(locked, NameChange::Other, [name.as_bytes()], reply, move |fs, [name]| {
             fs.mknod(who, parent, name, mode, umask)
         });
     }
@@ -292,25 +359,27 @@ impl Filesystem for Dispatcher {
         _owner: Owner,
         reply: ReplyEntry,
     ) {
-        let who = self.caller(req);
-        self.make(who, parent, [name.as_bytes()], reply, move |fs, [name]| {
+        let _request = self.begin(Operation::Mkdir);
+        let locked @ Locked { who, .. } = self.locker(req, [parent; 2]);
+        self.make(locked, NameChange::Mkdir, [name.as_bytes()], reply, move |fs, [name]| {
             fs.mkdir(who, parent, name, mode, umask)
         });
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let who = self.caller(req);
+        let _request = self.begin(Operation::Unlink);
+        let locked @ Locked { who, .. } = self.locker(req, [parent; 2]);
         let run = move |fs: &Arc<Fs>, [name]: [&[u8]; 1]| fs.unlink(who, parent, name);
         let answer = |_: &Arc<Fs>, reply, done| answer_empty(reply, done);
-        self.change_names(who, &[parent], [name.as_bytes()], reply, run, answer);
-        self.0.workers.expect_request();
+        self.change_names(locked, NameChange::Other, [name.as_bytes()], reply, run, answer);
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let who = self.caller(req);
+        let _request = self.begin(Operation::Rmdir);
+        let locked @ Locked { who, .. } = self.locker(req, [parent; 2]);
         let run = move |fs: &Arc<Fs>, [name]: [&[u8]; 1]| fs.rmdir(who, parent, name);
         let answer = |_: &Arc<Fs>, reply, done| answer_empty(reply, done);
-        self.change_names(who, &[parent], [name.as_bytes()], reply, run, answer);
+        self.change_names(locked, NameChange::Other, [name.as_bytes()], reply, run, answer);
     }
 
     fn symlink(
@@ -322,9 +391,12 @@ impl Filesystem for Dispatcher {
         _owner: Owner,
         reply: ReplyEntry,
     ) {
-        let who = self.caller(req);
+        let _request = self.begin(Operation::Other);
+        let locked @ Locked { who, .. } = self.locker(req, [parent; 2]);
         let names = [name.as_bytes(), target.as_os_str().as_bytes()];
-        self.make(who, parent, names, reply, move |fs, [name, target]| fs.symlink(who, parent, name, target));
+        self.make(locked, NameChange::Other, names, reply, move |fs, [name, target]| {
+            fs.symlink(who, parent, name, target)
+        });
     }
 
     fn rename(
@@ -338,7 +410,8 @@ impl Filesystem for Dispatcher {
         _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let who = self.caller(req);
+        let _request = self.begin(Operation::Rename);
+        let locked @ Locked { who, .. } = self.locker(req, [parent, newparent]);
         let run = move |fs: &Arc<Fs>, [name, newname]: [&[u8]; 2]| {
             let (from, to) = ((parent, name), (newparent, newname));
             fs.rename(who, from, to, flags)?;
@@ -356,8 +429,8 @@ impl Filesystem for Dispatcher {
         };
         let names = [name.as_bytes(), newname.as_bytes()];
         self.note_new_name(who, newparent, newname.as_bytes(), NewName::Exclusive);
-        self.change_names(who, &[parent, newparent], names, reply, run, answer);
-        self.0.workers.expect_request();
+        let exchanges = flags.contains(RenameFlags::RENAME_EXCHANGE);
+        self.change_names(locked, NameChange::Rename { exchanges }, names, reply, run, answer);
     }
 
     /// There are no hard links. A link into another directory stands for a copy, which programs make on EXDEV. Within one
@@ -370,6 +443,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
+        let _request = self.begin(Operation::Open);
         let (fs, who) = (Arc::clone(&self.0), self.caller_at(req, Call::Open(Flags(flags.0)), ino));
         if fs.inodes.is_an_earlier_daemons(ino) {
             return reply.error(errno(&fs.request_retry(who, NOWHERE)));
@@ -379,11 +453,11 @@ impl Filesystem for Dispatcher {
             return fs.open(who, ino, flags.0, reply);
         }
         self.0.gate.pass(move || fs.open(who, ino, flags.0, reply));
-        self.0.workers.expect_request();
     }
 
     /// Only where the kernel checks no permissions: those of root, then.
     fn access(&self, req: &Request, ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
+        let _request = self.begin(Operation::Other);
         known!(self, ino, reply);
         let who = self.caller_at(req, Call::Inspect, ino);
         let run = move |fs: &Arc<Fs>, _: &ReplyEmpty, []: [&[u8]; 0]| fs.root_may(who, ino, mask);
@@ -403,16 +477,16 @@ impl Filesystem for Dispatcher {
         _owner: Owner,
         reply: ReplyCreate,
     ) {
-        let who = self.caller(req);
+        let _request = self.begin(Operation::Create);
+        let locked @ Locked { who, .. } = self.locker(req, [parent; 2]);
         let how = if flags & libc::O_EXCL == 0 { NewName::Created } else { NewName::Exclusive };
         self.note_new_name(who, parent, name.as_bytes(), how);
         self.0.store.note_value_created(who.tid);
         if self.0.gate.is_closed() {
             let (fs, name) = (Arc::clone(&self.0), Box::<[u8]>::from(name.as_bytes()));
-            return self.0.gate.pass(move || fs.create(who, (parent, &name), (mode, umask), flags, reply));
+            return self.0.gate.pass(move || fs.create(locked, &name, (mode, umask), flags, reply));
         }
-        self.0.create(who, (parent, name.as_bytes()), (mode, umask), flags, reply);
-        self.0.workers.expect_request();
+        self.0.create(locked, name.as_bytes(), (mode, umask), flags, reply);
     }
 
     fn read(
@@ -426,6 +500,7 @@ impl Filesystem for Dispatcher {
         lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
+        let _request = self.begin(Operation::Read);
         match self.0.inode(ino) {
             Inode::Node(_) => {
                 self.0.workers.count_request();
@@ -449,6 +524,7 @@ impl Filesystem for Dispatcher {
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
+        let _request = self.begin(Operation::Write);
         match self.0.inode(ino) {
             Inode::Node(_) => {
                 let who = self.caller(req);
@@ -467,11 +543,11 @@ impl Filesystem for Dispatcher {
     }
 
     fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, _lock_owner: LockOwner, reply: ReplyEmpty) {
+        let _request = self.begin(Operation::Flush);
         match self.0.inode(ino) {
             Inode::Node(_) => self.0.flush(self.caller(req), fh, reply),
             Inode::Virtual(v) => self.0.flush_virtual(self.caller(req), v, fh, reply),
         }
-        self.0.workers.expect_request();
     }
 
     fn release(
@@ -484,14 +560,15 @@ impl Filesystem for Dispatcher {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
+        let _request = self.begin(Operation::Release);
         match self.0.inode(ino) {
             Inode::Node(_) => self.0.release_file(fh, reply),
             Inode::Virtual(v) => self.0.release_virtual(v, fh, reply),
         }
-        self.0.workers.expect_request();
     }
 
     fn fsync(&self, _req: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
+        let _request = self.begin(Operation::Fsync);
         match self.0.inode(ino) {
             Inode::Node(_) => self.0.fsync(fh, datasync, |done| answer_empty(reply, done)),
             Inode::Virtual(_) => reply.ok(),
@@ -504,6 +581,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn readdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, offset: u64, reply: ReplyDirectory) {
+        let _request = self.begin(Operation::Readdir);
         known!(self, ino, reply);
         let who = self.caller(req);
         self.0.once_whole(ino, move |fs| {
@@ -523,6 +601,7 @@ impl Filesystem for Dispatcher {
         offset: u64,
         reply: ReplyDirectoryPlus,
     ) {
+        let _request = self.begin(Operation::Readdir);
         known!(self, ino, reply);
         let who = self.caller(req);
         // It looks each entry up, and those may be on the disk.
@@ -533,11 +612,13 @@ impl Filesystem for Dispatcher {
     }
 
     fn fsyncdir(&self, _req: &Request, _ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+        let _request = self.begin(Operation::Fsync);
         let fs = Arc::clone(&self.0);
         self.0.workers.run(move || answer_empty(reply, fs.store.sync_names()));
     }
 
     fn statfs(&self, _req: &Request, ino: INodeNo, reply: ReplyStatfs) {
+        let _request = self.begin(Operation::Other);
         self.0.statfs(ino, reply);
     }
 
@@ -551,6 +632,7 @@ impl Filesystem for Dispatcher {
         _position: u32,
         reply: ReplyEmpty,
     ) {
+        let _request = self.begin(Operation::Other);
         let who = self.caller_at(req, Call::Change, ino);
         self.change_node(who, ino, [name.as_bytes(), value], reply, move |fs, id, [name, value]| {
             fs.change_key(who, id, |id| fs.setxattr(who, id, name, value, flags))
@@ -558,17 +640,19 @@ impl Filesystem for Dispatcher {
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        let _request = self.begin(Operation::Getxattr);
         known!(self, ino, reply);
         self.0.getxattr(self.caller_at(req, Call::Inspect, ino), ino, name.as_bytes(), size, reply);
-        self.0.workers.expect_request();
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
+        let _request = self.begin(Operation::Other);
         known!(self, ino, reply);
         self.0.listxattr(self.caller_at(req, Call::Inspect, ino), ino, size, reply);
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let _request = self.begin(Operation::Other);
         let who = self.caller_at(req, Call::Change, ino);
         self.change_node(who, ino, [name.as_bytes()], reply, move |fs, id, [name]| {
             fs.change_key(who, id, |id| fs.removexattr(who, id, name))
@@ -621,6 +705,7 @@ impl Filesystem for Dispatcher {
         mode: i32,
         reply: ReplyEmpty,
     ) {
+        let _request = self.begin(Operation::Other);
         match self.0.inode(ino) {
             Inode::Node(_) => self.0.fallocate(fh, Allocation { mode, offset, length }, reply),
             Inode::Virtual(_) => reply.error(Errno::EPERM),
@@ -658,6 +743,7 @@ impl Filesystem for Dispatcher {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
+        let _request = self.begin(Operation::Other);
         match (self.0.inode(ino_in), self.0.inode(ino_out)) {
             (Inode::Node(_), Inode::Node(_)) => {
                 self.0.copy_range((fh_in, offset_in), (fh_out, offset_out), len, reply);

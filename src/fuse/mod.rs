@@ -10,6 +10,7 @@ pub mod fusermount;
 pub mod fuzz;
 mod inodes;
 mod kernel_cache;
+mod locked_dirs;
 mod mount;
 mod namespace;
 mod open_files;
@@ -64,6 +65,7 @@ struct Fs {
     names: open_files::name_locks::NameLocks,
     /// Threads whose request was answered with ESTALE, which the kernel retries.
     sent_back: Mutex<open_files::retried_lookups::Retries>,
+    locked: locked_dirs::LockedDirs,
     streams: virtual_files::streams::Streams,
     gate: takeover::release::Gate,
     passthrough: AtomicBool,

@@ -148,6 +148,7 @@ impl Fs {
             opens: table::OpenFileTable::new(inodes.incarnation()),
             names: NameLocks::default(),
             sent_back: Mutex::default(),
+            locked: super::locked_dirs::LockedDirs::new(),
             streams: Streams::new(inodes.incarnation(), workers.timer()),
             gate: Gate::default(),
             passthrough: AtomicBool::new(false),

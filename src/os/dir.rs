@@ -336,12 +336,14 @@ impl Dir {
 
     /// Makes the directory's entries durable.
     pub fn sync(&self) -> Result<()> {
+        crate::at_once::blocks("fsync");
         call!("fsync");
         rustix::fs::fsync(&self.0).map_err(|e| failed("cannot sync directory", self, e))
     }
 
     /// Makes everything durable that is on the filesystem of this directory.
     pub fn sync_filesystem(&self) -> Result<()> {
+        crate::at_once::blocks("syncfs");
         call!("syncfs");
         rustix::fs::syncfs(&self.0).map_err(|e| failed("cannot sync the filesystem of", self, e))
     }

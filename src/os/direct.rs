@@ -89,6 +89,9 @@ fn is_misaligned(e: &io::Error) -> bool {
 pub(crate) fn write_all_at(file: &File, data: &[u8], offset: u64) -> io::Result<()> {
     let Some(direct) = reopen(file, OFlags::WRONLY) else { return file.write_all_at(data, offset) };
     let Range { start, end } = whole_blocks(offset, data.len());
+    if start < end {
+        crate::at_once::blocks("a direct write");
+    }
     file.write_all_at(&data[..start], offset)?;
     let rest = match direct.write_all_at(&data[start..end], offset + start as u64) {
         Ok(()) => end,
@@ -100,6 +103,7 @@ pub(crate) fn write_all_at(file: &File, data: &[u8], offset: u64) -> io::Result<
 
 /// Reads `length` bytes, or up to the end of the file.
 pub(crate) fn read_at(file: &File, offset: u64, length: usize) -> io::Result<AlignedBuffer> {
+    crate::at_once::blocks("a direct read");
     let (mut buffer, head) = (AlignedBuffer::new(offset, length), within_block(offset));
     let first = buffer.content.start - head;
     let blocks = &mut buffer.memory[first..first + (head + length).next_multiple_of(BLOCK)];

@@ -262,6 +262,7 @@ pub fn seek_hole(fd: impl AsFd, what: Hole, offset: u64) -> Result<u64> {
 
 /// Copies up to `length` bytes inside the kernel; the number copied.
 pub fn copy_range(from: &File, from_offset: u64, to: &File, to_offset: u64, length: usize) -> Result<usize> {
+    crate::at_once::blocks("copy");
     call!("copy");
     let (mut a, mut b) = (from_offset, to_offset);
     rustix::fs::copy_file_range(from, Some(&mut a), to, Some(&mut b), length)
@@ -270,12 +271,14 @@ pub fn copy_range(from: &File, from_offset: u64, to: &File, to_offset: u64, leng
 
 /// Makes content and metadata durable.
 pub fn sync_file(fd: impl AsFd) -> Result<()> {
+    crate::at_once::blocks("fsync");
     call!("fsync");
     rustix::fs::fsync(&fd).map_err(|e| failed("cannot sync", &fd, e))
 }
 
 /// Makes content durable.
 pub fn sync_data(fd: impl AsFd) -> Result<()> {
+    crate::at_once::blocks("fdatasync");
     call!("fdatasync");
     rustix::fs::fdatasync(&fd).map_err(|e| failed("cannot sync", &fd, e))
 }

@@ -19,6 +19,7 @@ pub fn write_out(fd: impl AsFd) -> Result<()> {
     if !JOURNALED.contains(&(kind as i64)) {
         return sync_data(fd);
     }
+    crate::at_once::blocks("fdatasync");
     call!("fdatasync");
     let all =
         libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;

@@ -49,6 +49,7 @@ pub use evict::Opener;
 pub(crate) use hits::NewName;
 pub use index::listing::{ListEntry, Listing};
 pub use index::{NOWHERE, NodeId, ROOT};
+pub(crate) use namespace::backlog::Backlog;
 pub use namespace::nameless::is_sound;
 pub use namespace::names::NodeAttr;
 pub use recovery::root::StoreRoot;
@@ -117,7 +118,7 @@ impl Store {
         let store = Arc::new(Store {
             settings: settings.clone(),
             index: index::check::Checked::new(index::Index::new(order, root_attr)),
-            keys: key_locks::KeyLocks::new(),
+            keys: key_locks::KeyLocks::default(),
             tenant_changes: Mutex::new(()),
             nearby: nearby::Nearby::on(disk.data(), stopped_at),
             read_ahead: threads::chore::Chore::new("fencefs-ahead"),
@@ -156,7 +157,7 @@ impl Store {
     pub fn close(&self) -> Result<()> {
         self.stop_keeper();
         self.leave_writers();
-        self.settle_relocations(usize::MAX);
+        self.settle_relocations(crate::config::limits::FOLLOWERS_AT_ONCE);
         self.recount_waiting();
         self.settle_order();
         self.settle_look();

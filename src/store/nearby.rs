@@ -40,6 +40,12 @@ impl Nearby {
 }
 
 impl Store {
+    /// Whether a value is so large that deleting it takes milliseconds, since its cached pages are dropped one by one.
+    pub(crate) fn is_large(&self, id: NodeId) -> bool {
+        const LARGE_BYTES: u64 = 16 << 20;
+        self.index.lock().get(id).is_ok_and(|node| node.blocks * 512 > LARGE_BYTES)
+    }
+
     /// Whether a change of this node is likely to wait: its record is not in memory, or another thread holds its key.
     pub fn is_cold(&self, id: NodeId) -> bool {
         {

@@ -13,11 +13,11 @@ use crate::store::Store;
 use crate::store::evict::Opener;
 use crate::store::index::NodeId;
 use crate::store::index::home::TenantEpoch;
+use crate::store::key_locks::KeyGuard;
 use crate::store::record_file::{RecordLookup, RecordPath};
-use crate::sync::MutexGuard;
 
 /// Where a value stands, and what keeps it there.
-pub(in crate::store) type LockedPlace<'a> = (Arc<TenantEpoch>, RecordPath, MutexGuard<'a, ()>);
+pub(in crate::store) type LockedPlace<'a> = (Arc<TenantEpoch>, RecordPath, KeyGuard<'a>);
 
 /// A value that was opened to be read.
 #[derive(Debug)]
@@ -66,7 +66,7 @@ impl Store {
     pub(in crate::store) fn lock_place(&self, id: NodeId) -> Result<Option<LockedPlace<'_>>> {
         loop {
             let Ok((home, place)) = self.place_of(id) else { return Ok(None) };
-            let lock = self.keys.lock_now(&place)?;
+            let lock = self.keys.lock_now(&home, &place)?;
             let index = self.index.lock();
             if index.linked(id).is_err() {
                 return Ok(None);

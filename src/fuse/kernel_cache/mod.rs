@@ -16,6 +16,7 @@ use fuser::{Filesystem, INodeNo, Notifier, Session};
 
 use super::inodes::Inodes;
 use super::threads::pool::Job;
+use super::threads::timing::carry;
 use crate::error::{Error, Result};
 use crate::os::device::Number;
 use crate::store::{NodeId, Store};
@@ -146,7 +147,7 @@ impl KernelCache {
         let Some(entry) = stale else { return then() };
         let (parent, name) = (self.inodes.number(entry.0), entry.1.clone());
         self.stale.lock().push(entry.clone());
-        let stale = Arc::clone(&self.stale);
+        let (stale, then) = (Arc::clone(&self.stale), carry(then));
         let then = Box::new(move || {
             let mut stale = stale.lock();
             if let Some(at) = stale.iter().position(|s| *s == entry) {

@@ -95,7 +95,7 @@ impl Fs {
 
     /// How long the kernel may remember a node: never past the end of its time.
     fn remembered(&self, id: NodeId) -> Duration {
-        if self.cache.is_listed_early(id, || self.opens.is_creating_in(id)) {
+        if self.cache.is_listed_early(id, || self.opens.is_creating_in(id)) || self.expects_retry_in(id) {
             return FORGET;
         }
         self.store.time_left(id).map_or(REMEMBER, |left| left.saturating_sub(CLOCK_TICK).min(REMEMBER))

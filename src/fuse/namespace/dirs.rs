@@ -146,7 +146,7 @@ impl Fs {
 
     /// Whether changing the entry of this name is likely to wait for the disk.
     pub(in crate::fuse) fn is_cold_at(&self, parent: INodeNo, name: &[u8]) -> bool {
-        self.entry_at(parent, name).is_some_and(|id| self.store.is_cold(id))
+        self.entry_at(parent, name).is_some_and(|id| self.store.is_large(id) || self.store.is_cold(id))
     }
 
     fn entry_at(&self, parent: INodeNo, name: &[u8]) -> Option<NodeId> {

@@ -59,7 +59,12 @@ impl Fs {
         };
         // A value that is cut may have to be read: all of it before, or what is left for its checksum. One that is being written
         // may be on its way into place.
-        let reads = || self.store.keeps_checksums() || self.store.verifies_first(id);
+        let reads = || {
+            self.store.keeps_checksums()
+                || self.store.verifies_first(id)
+                || self.store.needs_grant(id)
+                || self.store.is_large(id)
+        };
         let cuts = size.is_some() && (reads() || (fh.is_none() && self.unpublished(who, id).is_some()));
         let place = FirstTry::beside_if(cuts || self.store.is_attached(id));
         self.change_node((who, id), [], Change { waits: true, place, reply, run, answer });

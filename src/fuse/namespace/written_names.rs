@@ -60,6 +60,7 @@ impl Fs {
         (how, who): (RenameHow, Caller),
     ) -> Result<()> {
         // Before anything is changed; while it is refused nothing has happened.
+        crate::at_once::may_block("a publication by rename")?;
         drop(writing.home.fence.commit(writing.home.epoch)?);
         let taken = self.store.child(to.0, to.1);
         match how {

@@ -90,7 +90,11 @@ impl Fs {
                 let staged = writing.is_staged().then(|| writing.attr());
                 let action = writing.release(staged.as_ref());
                 let attr = || staged.unwrap_or_else(|| writing.attr());
-                (action, action != Action::Nothing && self.publishes_slowly(writing, attr))
+                (
+                    action,
+                    action == Action::Publish
+                        || action != Action::Nothing && self.publishes_slowly(writing, attr),
+                )
             }
             None => {
                 let size_bytes = || os::stat(&*handle.file).map_or(0, |a| a.size_bytes);
@@ -104,7 +108,7 @@ impl Fs {
         }
         let fs = Arc::clone(self);
         let finish = move || fs.workers.pace().of(|| done(fs.finish(&handle, action)));
-        if slowly || !self.workers.pace().is_quick() { self.workers.run(finish) } else { finish() }
+        if slowly || !self.workers.is_quick() { self.workers.run(finish) } else { finish() }
     }
 
     /// The work of a RELEASE that ends a write or an edit in place.

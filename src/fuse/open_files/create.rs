@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use fuser::{BackingId, FileAttr, INodeNo, ReplyCreate};
+use fuser::{BackingId, FileAttr, ReplyCreate};
 
 use super::guards::OpenRef;
 use super::open::{OpenReply, OpenedFile, Outcome};
@@ -13,6 +13,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::change::{Change, FirstTry};
+use crate::fuse::locked_dirs::Locked;
 use crate::fuse::namespace::access::{wants, writes};
 use crate::fuse::namespace::entry::NamedEntry;
 use crate::fuse::reply::stale_entry;
@@ -27,12 +28,13 @@ impl Fs {
     /// CREATE: a name that the kernel believes to be free. `mode` comes with the caller's umask.
     pub(in crate::fuse) fn create(
         self: &Arc<Self>,
-        who: Caller,
-        (parent, name): (INodeNo, &[u8]),
+        locked: Locked,
+        name: &[u8],
         mode: (u32, u32),
         flags: i32,
         reply: ReplyCreate,
     ) {
+        let Locked { who, dirs: [parent, _], .. } = locked;
         let run = move |fs: &Arc<Fs>, reply: &OpenReply, [name]: [&[u8]; 1]| {
             fs.create_in(who, &fs.named(who, parent, name)?, mode, flags, reply)
         };
@@ -45,7 +47,7 @@ impl Fs {
                 reply.answer(done.inspect(|opened| fs.opens.note_opened(who, opened.handle)));
             },
         };
-        self.change(Vec::new(), [name], change);
+        self.change_locked(locked, None, Vec::new(), [name], change);
     }
 
     /// A create holds the lock of its directory in the kernel, and whoever it would wait for may wait for that lock. So where
@@ -229,6 +231,8 @@ impl Fs {
 #[cfg(test)]
 mod tests {
     use std::io::Write;
+
+    use fuser::INodeNo;
 
     use super::*;
     use crate::fuse::namespace::entry::LookupResult;

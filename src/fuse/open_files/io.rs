@@ -226,35 +226,27 @@ impl Fs {
         length: u64,
         reply: ReplyWrite,
     ) {
-        let files = self.handle(from.0).and_then(|a| {
-            let b = self.handle(to.0)?;
-            b.admitted()?;
-            a.check_whole()?;
-            let (file, span) = self.content(&a)?;
-            let (at, length) = within(span, from.1, length.min(1 << 30));
-            let there = os::stat(&*file)?.size_bytes.saturating_sub(at).min(length);
-            self.room_to_write(&b, to.1, there)?;
-            Ok((file, at, length, b))
-        });
-        match files {
-            Ok((file, at, length, b)) => self.workers.run(move || {
-                if let Some(writing) = &b.writing {
-                    writing.invalidate_checksum();
-                }
-                let copied = copy_between(&file, at, &b.file, to.1, length as usize);
-                // After any other error programs go on with write(2).
-                if let (Err(e), Some(writing)) = (&copied, &b.writing)
-                    && e.is_of_disk()
-                {
-                    writing.integrity.fail(e);
-                }
-                match copied {
-                    Ok(n) => reply.written(n as u32),
-                    Err(e) => reply.error(errno(&e)),
-                }
-            }),
+        let fs = Arc::clone(self);
+        self.workers.run(move || match fs.copy(from, to, length) {
+            Ok(n) => reply.written(n as u32),
             Err(e) => reply.error(errno(&e)),
-        }
+        });
+    }
+
+    fn copy(&self, from: (FileHandle, u64), to: (FileHandle, u64), length: u64) -> Result<usize> {
+        let (source, target) = (self.handle(from.0)?, self.handle(to.0)?);
+        target.admitted()?;
+        source.check_whole()?;
+        let (file, span) = self.content(&source)?;
+        let (at, length) = within(span, from.1, length.min(1 << 30));
+        self.room_to_write(&target, to.1, os::stat(&*file)?.size_bytes.saturating_sub(at).min(length))?;
+        target.writing.iter().for_each(|writing| writing.invalidate_checksum());
+        copy_between(&file, at, &target.file, to.1, length as usize).inspect_err(|e| {
+            // After any other error programs go on with write(2).
+            if let Some(writing) = target.writing.as_ref().filter(|_| e.is_of_disk()) {
+                writing.integrity.fail(e);
+            }
+        })
     }
 }
 

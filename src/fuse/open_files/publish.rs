@@ -84,7 +84,7 @@ impl Fs {
         let replaced = match published {
             Ok(replaced) => replaced,
             // Nothing has happened: it may be tried again.
-            Err(e) if e.kind() == Kind::Busy => return Err(e),
+            Err(e) if matches!(e.kind(), Kind::Busy | Kind::WouldWait) => return Err(e),
             Err(e) => {
                 // Its key was unlinked and its directory removed while it was opened: as for any file without a name.
                 if e.kind() == Kind::NotFound && !writing.is_created() {

@@ -70,6 +70,11 @@ impl Fs {
         self.sent_back.lock().threads.get_mut(&who.tid).filter(|retry| Instant::now() < retry.until).map(read)
     }
 
+    /// Whether the caller's call may have used its one retry.
+    pub(in crate::fuse) fn has_ticket(&self, who: Caller) -> bool {
+        self.with_retry(who, |_| ()).is_some()
+    }
+
     /// Tells whether a request about `id` is a retry, and drops the thread's ticket if it cannot be part of one.
     pub(in crate::fuse) fn arrive(&self, who: Caller, call: Call, id: NodeId) -> Caller {
         let arrival = match self.with_retry(who, |retry| retry.ticket.clone()) {

@@ -67,7 +67,10 @@ impl Fs {
         data: &[u8],
         reply: ReplyWrite,
     ) {
-        if !request.is_direct(data.len()) {
+        // A grant may evict.
+        let needs_grant =
+            || self.handle(request.fh).is_ok_and(|handle| self.store.needs_grant(handle.written_node()));
+        if !request.is_direct(data.len()) && !needs_grant() {
             return self.write_and_answer(request, data, reply);
         }
         let (fs, data) = (Arc::clone(self), AlignedBuffer::copy_of(data, request.offset));

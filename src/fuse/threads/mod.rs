@@ -8,6 +8,7 @@ pub(super) mod parked;
 pub(super) mod pool;
 pub(super) mod proc_task;
 pub(super) mod timer;
+pub(super) mod timing;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +37,8 @@ pub(super) struct Workers {
     waiters: Pool,
     fences: Parked,
     pace: Pace,
+    /// Has one more reference for each slow change under way.
+    slow_changes: Arc<()>,
     crowd: Crowd,
     awake: Awake,
     busy_poll: BusyPoll,
@@ -50,6 +53,7 @@ impl Workers {
             waiters: Pool::on_demand("fencefs-close", pool::MOST),
             fences: Parked::new("fencefs-fence", FENCE_THREADS, &timer),
             pace: Pace::new(BRIEF_CHANGE),
+            slow_changes: Arc::default(),
             crowd: Crowd::new(std::thread::available_parallelism().map_or(1, usize::from)),
             awake: Awake::new(keep_awake),
             busy_poll: BusyPoll::default(),
@@ -60,12 +64,12 @@ impl Workers {
 
     /// Runs a job that may wait for the disk.
     pub(super) fn run(&self, job: impl FnOnce() + Send + 'static) {
-        self.pool.run(job);
+        self.pool.run(timing::carry(job));
     }
 
     /// Runs a job that waits for another request, apart from the threads which that request may need.
     pub(super) fn run_waiting(&self, job: impl FnOnce() + Send + 'static) {
-        self.waiters.run(job);
+        self.waiters.run(timing::carry(job));
     }
 
     /// Requests that wait for a fence to open.
@@ -76,6 +80,16 @@ impl Workers {
     /// Whether changes had to wait for the disk lately.
     pub(super) fn pace(&self) -> &Pace {
         &self.pace
+    }
+
+    /// Whether the event loop may run a change itself: the last ones did not wait, and no slow one holds a lock that it may need.
+    pub(super) fn is_quick(&self) -> bool {
+        self.pace.is_quick() && Arc::strong_count(&self.slow_changes) == 1
+    }
+
+    /// Keeps changes off the event loop until the result is dropped.
+    pub(super) fn begin_slow_change(&self) -> Arc<()> {
+        Arc::clone(&self.slow_changes)
     }
 
     /// Which clients have made changes lately.

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 
 use super::pool::Pool;
 use super::timer::{Alarm, Timer};
+use super::timing::Timing;
 
 /// Something to be tried until it says that it is done; with `true` for the last time, and then it must be.
 pub(in crate::fuse) type Waited = Box<dyn FnMut(bool) -> bool + Send>;
@@ -67,8 +68,13 @@ impl Parked {
     }
 
     /// Has a job wait that was tried when `seen` had changed.
-    pub(in crate::fuse) fn park(&self, seen: u64, deadline: Instant, attempt: Waited) {
-        self.0.park(seen, deadline, attempt);
+    pub(in crate::fuse) fn park(&self, seen: u64, deadline: Instant, mut attempt: Waited) {
+        let timing = Timing::current();
+        let timed = move |is_last| {
+            let _request = timing.clone().enter();
+            attempt(is_last)
+        };
+        self.0.park(seen, deadline, Box::new(timed));
     }
 
     /// Has no job tried any more, and answers none: somebody else is asked. Waits for those that run, at most `wait`.

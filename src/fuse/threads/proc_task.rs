@@ -3,8 +3,7 @@
 use std::fs::{read_dir, read_to_string};
 use std::path::PathBuf;
 
-/// How the FUSE library calls its event loops.
-pub(in crate::fuse) const EVENT_LOOPS: &str = "fuser-";
+pub(in crate::fuse) use crate::at_once::EVENT_LOOPS;
 
 /// A thread.
 pub(in crate::fuse) struct Thread(PathBuf);

@@ -19,6 +19,7 @@ use super::attach::Attached;
 use super::copy::copy_span;
 use super::entry::LegacyFile;
 
+use crate::at_once::may_block;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::{self, Record};
 use crate::key::RecordKind;
@@ -40,6 +41,7 @@ impl Store {
             let Some(attached) = self.attached.as_ref().filter(|_| self.is_attached(id)) else {
                 return Ok(());
             };
+            may_block("copying an attached value")?;
             if self.migrate_once(attached, id)? {
                 return Ok(());
             }

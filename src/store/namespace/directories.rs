@@ -15,7 +15,7 @@ use crate::store::Store;
 use crate::store::index::grants::BLOCK_BYTES;
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::relocation::Plan;
-use crate::store::index::{DirAttr, Directory, Index, NodeId, ROOT};
+use crate::store::index::{DirAttr, Directory, Index, Node, NodeId, ROOT};
 use crate::store::record_file::RecordPath;
 use crate::store::writing::publish::Owner;
 
@@ -29,16 +29,13 @@ struct Empty {
 }
 
 impl Index {
-    /// A linked node and everything below it.
-    fn subtree(&self, id: NodeId) -> Result<Vec<NodeId>> {
+    /// A linked node and everything below it. Refused if that is more than `most` entries.
+    pub(super) fn subtree(&self, id: NodeId, most: usize) -> Result<Vec<NodeId>> {
         self.linked(id)?;
         let (mut nodes, mut next) = (Vec::new(), vec![id.slot()]);
         while let Some(slot) = next.pop() {
-            if nodes.len() > limits::RENAMED_ENTRIES {
-                let why = format!(
-                    "a directory with more than {} entries below it is not renamed",
-                    limits::RENAMED_ENTRIES
-                );
+            if nodes.len() > most {
+                let why = format!("a directory with more than {most} entries below it is not renamed");
                 return Err(Error::new(Kind::Unsupported, why));
             }
             nodes.push(self.id_of(slot));
@@ -47,11 +44,11 @@ impl Index {
         Ok(nodes)
     }
 
-    /// The keys of the records of a subtree. An implied directory has none.
-    fn records_of(&self, id: NodeId) -> Result<Vec<(Key, RecordKind)>> {
-        let slots = self.subtree(id)?.into_iter().map(|id| id.slot());
-        let recorded = slots.filter(|slot| self.at(*slot).dir.as_ref().is_none_or(|dir| dir.recorded));
-        recorded.map(|slot| Ok((self.key_of(slot)?, self.at(slot).kind))).collect()
+    /// The keys of the records of those nodes that are still linked. An implied directory has none.
+    fn records_of(&self, nodes: &[NodeId]) -> Result<Vec<(Key, RecordKind)>> {
+        let has_record = |node: &Node| node.dir.as_ref().is_none_or(|dir| dir.recorded);
+        let recorded = nodes.iter().filter(|id| self.linked(**id).is_ok_and(has_record));
+        recorded.map(|id| Ok((self.key_of(id.slot())?, self.at(id.slot()).kind))).collect()
     }
 
     /// Refuses a rename whose moves would meet a key that no path spells: the index has those outside the tree.
@@ -199,16 +196,21 @@ impl Store {
         index.set_blocks(id, own).and(synced)
     }
 
-    /// Migrates the attached values of a subtree before it is renamed: a legacy file cannot change its key.
-    pub(super) fn migrate_subtree(&self, id: NodeId) -> Result<()> {
-        let nodes = {
+    /// The attached values of a subtree. A rename migrates them first: a legacy file cannot change its key.
+    pub(super) fn attached_below(&self, id: NodeId) -> Result<Vec<NodeId>> {
+        let mut nodes = {
             let index = self.index.lock();
             if index.outside.served.keys == 0 || index.linked(id).is_err() {
-                return Ok(());
+                return Ok(Vec::new());
             }
-            index.subtree(id)?
+            index.subtree(id, limits::RENAMED_ENTRIES)?
         };
-        nodes.into_iter().try_for_each(|id| self.migrate(id))
+        nodes.retain(|id| !self.is_directory(*id) && self.is_attached(*id));
+        Ok(nodes)
+    }
+
+    pub(super) fn migrate_subtree(&self, id: NodeId) -> Result<()> {
+        self.attached_below(id)?.into_iter().try_for_each(|id| self.migrate(id))
     }
 
     /// Renames a directory with what is in it, all keys being locked, to a name that is free or an empty directory's; that one
@@ -299,8 +301,8 @@ impl Store {
         (from, to): (&Key, &Key),
     ) -> Result<()> {
         let longest = self.longest_key(&home.tenant);
-        let records = self.index.lock().records_of(id)?;
-        for (key, kind) in records {
+        let nodes = self.index.lock().subtree(id, limits::RENAMED_ENTRIES)?;
+        self.each_record(&nodes, |key, kind| {
             if key.as_bytes().len() + to.as_bytes().len() > longest + from.as_bytes().len() {
                 let why = format!("a key in it would be longer than {longest} bytes");
                 return Err(Error::new(Kind::NameTooLong, why));
@@ -308,6 +310,20 @@ impl Store {
             // An older copy in an attached directory would come back under the old name.
             self.retire_first(home, &key)?;
             plan.add(&home.tenant, key, kind);
+            Ok(())
+        })
+    }
+
+    /// Visits the records of nodes whose keys cannot change. Other tenants get the index between batches.
+    pub(super) fn each_record(
+        &self,
+        nodes: &[NodeId],
+        mut visit: impl FnMut(Key, RecordKind) -> Result<()>,
+    ) -> Result<()> {
+        const BATCH: usize = 512;
+        for batch in nodes.chunks(BATCH) {
+            let records = self.index.lock().records_of(batch)?;
+            records.into_iter().try_for_each(|(key, kind)| visit(key, kind))?;
         }
         Ok(())
     }

@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use super::noted_rename::NotedRename;
 use super::rename::Moved;
+use crate::at_once::may_block;
 use crate::error::Result;
-use crate::format::renamed_directory::{DirectoryRename, Target, XATTR};
+use crate::format::renamed_directory::{DirectoryRename, MAX_BYTES, Target, XATTR};
 use crate::key::{Key, RecordKind};
 use crate::os::{self, XattrMode};
 use crate::store::Store;
@@ -64,6 +65,7 @@ impl Store {
 
     /// Has up to `most` records of a tenant follow. The last one ends the rename.
     pub(in crate::store) fn have_followed(&self, home: &TenantEpoch, mut most: usize) -> Result<()> {
+        may_block("moving the records of a renamed directory")?;
         loop {
             let followed = self.follow_some(home, most)?;
             most -= followed;
@@ -82,7 +84,7 @@ impl Store {
             let _lease = home.fence.enter(home.epoch)?;
             let place = RecordPath::new(home, key, kind);
             let followed = self.with_room(|| {
-                let _key = self.keys.lock(&place);
+                let _key = self.keys.lock(home, &place);
                 self.follow(home, &place)
             });
             failed = failed.or(followed.err());
@@ -99,7 +101,7 @@ impl Store {
         if self.durable() {
             self.disk.data().sync_filesystem()?;
         }
-        let _key = self.keys.exclude_directory_renames();
+        let _key = self.keys.exclude_directory_renames(home);
         if home.relocation.advanced().as_ref() == Some(&rename) {
             step!("rename.followed");
             self.note_rename(home, &rename)?;
@@ -186,7 +188,39 @@ impl Store {
         Ok(())
     }
 
-    /// A checkpoint tells every name: whatever an epoch directory says of a rename is older.
+    /// Takes up the renames that a clean stop left pending. The index has the new names from the checkpoint, and the disk tells which
+    /// records have followed.
+    pub(in crate::store) fn resume_renamed(&self, homes: &[Arc<TenantEpoch>]) -> Result<()> {
+        for home in homes {
+            let Some(bytes) = home.dir.with(|dir| os::xattr_get(dir, XATTR, MAX_BYTES))? else { continue };
+            let (rename, _) = DirectoryRename::decode_with_epoch(&bytes)?;
+            let (moves, mut plan) = (rename.moves()?, Plan::new(rename.clone())?);
+            let Some((current, later)) = moves.split_first() else { continue };
+            let mut tops = vec![rename.to];
+            tops.extend((rename.target != Target::Replaced).then_some(rename.from));
+            let nodes = tops.into_iter().flat_map(|key| {
+                [RecordKind::Directory, RecordKind::File, RecordKind::Symlink]
+                    .map(|kind| self.node_at(home, &RecordPath::new(home, key.clone(), kind)))
+            });
+            for top in nodes.filter(|id| *id != NOWHERE) {
+                let subtree = self.index.lock().subtree(top, usize::MAX)?;
+                self.each_record(&subtree, |key, kind| {
+                    let moved = later.iter().rfold(key, |key, one| one.undo(&key, kind).unwrap_or(key));
+                    let old = current.undo(&moved, kind).map(|key| RecordPath::new(home, key, kind));
+                    let standing = match old {
+                        Some(old) if home.dir.with(|dir| dir.stat(old.path()))?.is_some() => old.key,
+                        _ => moved,
+                    };
+                    plan.add(&home.tenant, standing, kind);
+                    Ok(())
+                })?;
+            }
+            home.relocation.begin(plan);
+        }
+        Ok(())
+    }
+
+    /// A checkpoint without pending renames tells every name: whatever an epoch directory says of a rename is older.
     pub(in crate::store) fn forget_renamed(&self, homes: &[Arc<TenantEpoch>]) -> Result<()> {
         homes.iter().try_for_each(|home| self.forget_rename_of(home))
     }

@@ -1,5 +1,6 @@
 //! Names, directories and tenants, on the disk and in the index.
 
+pub(super) mod backlog;
 mod directories;
 mod followers;
 mod longest_key;

@@ -98,7 +98,7 @@ impl Store {
             (Arc::clone(&index.tenant_of(parent)?.home), index.key_in(parent, name)?)
         };
         let _lease = home.fence.enter(home.epoch)?;
-        let _key = self.keys.lock(&RecordPath::new(&home, key, RecordKind::Directory));
+        let _key = self.keys.lock(&home, &RecordPath::new(&home, key, RecordKind::Directory));
         let mut index = self.index.lock();
         if index.child(parent, name).is_some() {
             return Err(Error::new(Kind::Exists, "the name is taken"));

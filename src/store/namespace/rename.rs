@@ -68,7 +68,7 @@ impl Store {
             if must_wait() {
                 self.have_followed(&home, usize::MAX)?;
             }
-            let keys = self.keys.lock_renamed(&old, &new);
+            let keys = self.keys.lock_renamed(&home, &old, &new);
             let is_unchanged = {
                 let index = self.index.lock();
                 index.child(from.0, from.1) == Some(id)

@@ -301,6 +301,11 @@ impl Store {
         Ok(Arc::clone(&index.tenant_of(id)?.home))
     }
 
+    /// Whether the fence of a node's tenant refuses changes for now.
+    pub(crate) fn is_fenced(&self, id: NodeId) -> bool {
+        self.home_of(id).is_ok_and(|home| home.fence.enter(home.epoch).is_err_and(|e| e.kind() == Kind::Busy))
+    }
+
     /// The directory node of a tenant.
     pub fn tenant_node(&self, tenant: &Tenant) -> Result<NodeId> {
         let home = self.home(tenant)?;

@@ -33,8 +33,27 @@ const MARK_XATTR: &str = "user.fencefs.stopped";
 /// Entries between two words of progress.
 const TOLD_EVERY: u64 = 1 << 14;
 
+/// Names one clean stop.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::store) struct Mark {
+    pub(super) stop: u128,
+    /// Records have yet to follow a renamed directory. Releases that cannot resume that do not accept such a mark, and scan.
+    pub(super) has_pending_renames: bool,
+}
+
+impl Mark {
+    fn encode(self) -> Vec<u8> {
+        self.stop.to_le_bytes().into_iter().chain(self.has_pending_renames.then_some(1)).collect()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Mark> {
+        let (stop, rest @ ([] | [1])) = bytes.split_first_chunk()? else { return None };
+        Some(Mark { stop: u128::from_le_bytes(*stop), has_pending_renames: !rest.is_empty() })
+    }
+}
+
 /// Takes the mark of a clean stop away, for good, before anything changes; what it said, if it was there.
-pub(in crate::store) fn take_mark(data: &Dir) -> Result<Option<u128>> {
+pub(in crate::store) fn take_mark(data: &Dir) -> Result<Option<Mark>> {
     let mark = os::xattr_get(data, MARK_XATTR, 64)?;
     if mark.is_none() {
         return Ok(None);
@@ -43,15 +62,15 @@ pub(in crate::store) fn take_mark(data: &Dir) -> Result<Option<u128>> {
     os::xattr_remove(data, MARK_XATTR)?;
     data.sync()?;
     step!("checkpoint.unmarked");
-    Ok(mark.and_then(|m| m.try_into().ok()).map(u128::from_le_bytes))
+    Ok(mark.and_then(|bytes| Mark::decode(&bytes)))
 }
 
 /// Records that the last clean stop left, where nobody has opened the store since and that can still be told.
 pub(super) fn count_at_stop(root: &Dir, data: &Dir, storage_id: Uuid) -> Option<u64> {
-    let mark = os::xattr_get(data, MARK_XATTR, 64).ok()??;
+    let mark = Mark::decode(&os::xattr_get(data, MARK_XATTR, 64).ok()??)?;
     let bytes = read(root.open_file(layout::CHECKPOINT, false).ok()??).ok()?;
     let found = Checkpoint::decode(&bytes).ok()?;
-    let is_of_it = found.head.storage_id == storage_id && mark == found.head.stop.to_le_bytes();
+    let is_of_it = found.head.storage_id == storage_id && mark.stop == found.head.stop;
     is_of_it.then(|| records_of(&found))
 }
 
@@ -209,7 +228,9 @@ impl Store {
         step!("checkpoint.write");
         self.replace_root_file(layout::CHECKPOINT, &bytes)?;
         step!("checkpoint.mark");
-        os::xattr_set(self.disk.data(), MARK_XATTR, &stop.to_le_bytes(), XattrMode::Set)?;
+        let mark =
+            Mark { stop, has_pending_renames: tops.iter().any(|(_, home)| home.relocation.is_under_way()) };
+        os::xattr_set(self.disk.data(), MARK_XATTR, &mark.encode(), XattrMode::Set)?;
         step!("checkpoint.marked");
         self.disk.data().sync()
     }
@@ -287,8 +308,8 @@ impl Store {
         if self.recovery.checkpoint_invalid.load(Ordering::Relaxed) {
             return Some("something failed halfway".to_owned());
         }
-        if index.tenants.iter().any(|t| t.home.relocation.is_under_way()) {
-            return Some("records have yet to follow a directory that was renamed".to_owned());
+        if index.tenants.iter().any(|t| t.home.relocation.replaced().is_some()) {
+            return Some("a renamed directory has yet to replace the record of its target".to_owned());
         }
         if index.linked_slots().any(|s| index.at(s).writers > 0) {
             return Some("values are being written".to_owned());

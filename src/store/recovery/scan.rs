@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::bulk_load::{Batch, ScannedRecord};
+use super::checkpoint::Mark;
 use super::copied;
 use super::horizon::is_told;
 use super::order_file::Turns;
@@ -47,16 +48,20 @@ impl Store {
     /// be believed, else by a walk.
     pub(in crate::store) fn recover(
         &self,
-        stop: Option<u128>,
+        mark: Option<Mark>,
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<()> {
         self.empty_staging()?;
         // Of a directory that others may have written to, no checkpoint tells.
-        let stop = stop.filter(|_| self.attached.is_none());
+        let stop = mark.filter(|_| self.attached.is_none()).map(|mark| mark.stop);
         let mut left = None;
         let homes: Vec<_> = self.index.lock().tenants.iter().map(|t| Arc::clone(&t.home)).collect();
         if self.restore(stop, &mut left, progress) {
-            self.forget_renamed(&homes)?;
+            if mark.is_some_and(|mark| mark.has_pending_renames) {
+                self.resume_renamed(&homes)?;
+            } else {
+                self.forget_renamed(&homes)?;
+            }
             self.read_evidence();
             self.recovery.from_checkpoint.store(true, Ordering::Relaxed);
             return Ok(());

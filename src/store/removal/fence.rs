@@ -115,6 +115,7 @@ impl Fence {
 
     /// Waits for every lease in progress.
     pub fn drain(&self) {
+        crate::at_once::blocks("waiting for leases");
         let mut state = self.state.lock();
         while state.leases > 0 {
             self.changed.wait(&mut state);

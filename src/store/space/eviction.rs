@@ -6,6 +6,7 @@
 use std::sync::atomic::Ordering;
 
 use super::relief::RoomFor;
+use crate::at_once::blocks;
 use crate::config::limits;
 use crate::error::{Error, Result};
 use crate::os;
@@ -58,6 +59,7 @@ impl Store {
     }
 
     pub(super) fn evict_while(&self, is_over: impl Fn(&Index) -> bool, reason: Reason, waited: bool) -> u64 {
+        blocks("eviction");
         let (mut stuck, mut evicted) = (Vec::new(), 0);
         let _batch = self.batch_evictions();
         while stuck.len() < limits::STUCK_VICTIMS {

@@ -7,6 +7,7 @@ use std::cell::Cell;
 use std::fs::File;
 
 use super::quota::Reservation;
+use crate::at_once::may_block;
 use crate::error::{Error, Kind, Result};
 use crate::os;
 use crate::store::Store;
@@ -167,7 +168,10 @@ impl Store {
             was_over.set(promised.bytes > most_bytes || promised.keys > most_keys);
             was_over.get()
         };
-        self.evict_while(is_over, Reason::Quota, true);
+        if is_over(&self.index.lock()) {
+            may_block("eviction")?;
+            self.evict_while(is_over, Reason::Quota, true);
+        }
         if was_over.get() {
             return Err(self.no_space("nothing can be evicted for the write"));
         }

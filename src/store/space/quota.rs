@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 
 use super::floor::{free_ahead, free_floor, nearly_full_bytes};
 use super::relief::RoomFor;
+use crate::at_once::may_block;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::store::Store;
@@ -198,6 +199,7 @@ impl Store {
                     let usage = Usage { bytes, keys: u64::from(adds_key) };
                     return Ok(Reservation::new(self, &mut index, home.number, usage));
                 }
+                may_block("eviction")?;
                 let only = tenant_over.then_some(home.number);
                 let reason = if tenant_over { Reason::TenantQuota } else { Reason::Quota };
                 let mut victim = index.victim_of(only, old, &stuck);
@@ -312,7 +314,7 @@ impl Store {
     pub(in crate::store) fn with_room<T>(&self, mut run: impl FnMut() -> Result<T>) -> Result<T> {
         for _ in 0..limits::ROOM_TRIES {
             match run() {
-                Err(e) if e.kind() == Kind::NoSpace && self.make_room() => {}
+                Err(e) if e.kind() == Kind::NoSpace && self.make_room()? => {}
                 done => return done,
             }
         }
@@ -320,11 +322,12 @@ impl Store {
     }
 
     /// Gives inodes and blocks back to the backing filesystem; whether any were.
-    fn make_room(&self) -> bool {
+    fn make_room(&self) -> Result<bool> {
+        may_block("eviction")?;
         let is_short = self.space().is_ok_and(|space| space.available_bytes < free_floor(&space));
         let helps = !is_short || self.relieving_bytes(RoomFor::Writing) > 0;
         let evicted = if helps { self.evict_keys(limits::EVICTED_FOR_ROOM, true) } else { 0 };
-        self.prune_shards() > 0 || evicted > 0
+        Ok(self.prune_shards() > 0 || evicted > 0)
     }
 
     /// Removes the shard directories that are empty, of all tenants; how many.
@@ -367,6 +370,7 @@ impl Store {
         }
         let floor = free_ahead(&space, bytes);
         if space.available_bytes < floor {
+            may_block("eviction")?;
             // Where much is missing the keeper frees the rest.
             self.capacity.wake_keeper();
             let most =
@@ -390,7 +394,10 @@ impl Store {
         };
         if space.available_bytes.saturating_add(can_go) >= least {
             let floor = free_floor(&space).saturating_add(bytes);
-            self.evict_until_free(floor, (RoomFor::Allocation, true));
+            if space.available_bytes < floor {
+                may_block("eviction")?;
+                self.evict_until_free(floor, (RoomFor::Allocation, true));
+            }
             if self.space()?.available_bytes >= least {
                 return Ok(());
             }

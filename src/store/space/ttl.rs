@@ -227,6 +227,7 @@ impl Store {
     /// From now on records may have their own. Durable before the first does: a start without the mark looks for none.
     fn note_own(&self) -> Result<()> {
         if !self.ttls.own.load(Ordering::Relaxed) {
+            crate::at_once::may_block("a sync")?;
             os::xattr_set(self.disk.data(), OWN_MARK_XATTR, b"1", XattrMode::Set)?;
             self.disk.data().sync()?;
             self.ttls.own.store(true, Ordering::Relaxed);

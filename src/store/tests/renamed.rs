@@ -151,6 +151,9 @@ fn at_every_step_of_an_exchange_a_key_leads_to_its_own_record() {
         expected.insert(path(b"other/k"), Content::Value { bytes: b"va".to_vec(), pinned: false });
         expected.remove(&path(b"from/k"));
         assert_eq!(tree(&bench), expected, "{steps}");
+        bench.close_and_reopen();
+        assert!(bench.recovery.is_from_checkpoint() && !is_settled(&bench));
+        assert_eq!(tree(&bench), expected, "{steps}, after a stop");
         bench.reopen();
         assert_eq!(tree(&bench), expected, "{steps}, after a crash");
         fail::remove("rename.follow");
@@ -227,7 +230,9 @@ fn a_large_directory_is_renamed_while_it_is_used() {
     assert_eq!(tree(&bench), found);
     bench.close_and_reopen();
     assert_eq!(tree(&bench), found);
-    assert!(is_settled(&bench), "a stop ends it");
+    bench.settle_relocations(usize::MAX);
+    assert!(is_settled(&bench));
+    assert_eq!(tree(&bench), found);
     bench.sound();
 }
 

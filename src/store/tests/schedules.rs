@@ -248,7 +248,7 @@ fn an_eviction_that_does_not_look_again_is_found() {
         let Some(id) = store.child(default_dir(store), b"a") else { return };
         let Ok((home, place)) = store.place_of(id) else { return };
         point();
-        let _key = store.keys.lock(&place);
+        let _key = store.keys.lock(&home, &place);
         store.delete_record(&home, &place).flatten().unwrap();
         drop(store.index.lock().unlink_for_later(id, os::Timespec::now()));
     };
@@ -284,20 +284,16 @@ fn in_every_order_renames_that_cross_come_to_an_end() {
 }
 
 #[test]
-fn key_locks_that_are_taken_in_any_order_are_found() {
-    let descending = |store: &Arc<Store>| {
-        let places = [b"a", b"b"]
-            .map(|name| store.place_of(store.child(default_dir(store), name).unwrap()).unwrap().1);
-        let [low, high] = match places {
-            [a, b] if a.name.low() % 256 > b.name.low() % 256 => [b, a],
-            places => places,
-        };
-        let _second = store.keys.lock(&high);
-        let _first = store.keys.lock(&low);
+fn a_thread_that_holds_two_key_locks_is_found() {
+    let one_by_one = |store: &Arc<Store>| {
+        let [(home, a), (_, b)] =
+            [b"a", b"b"].map(|name| store.place_of(store.child(default_dir(store), name).unwrap()).unwrap());
+        let _first = store.keys.lock(&home, &a);
+        let _second = store.keys.lock(&home, &b);
     };
     let bench = quiet(3);
     let store = Arc::clone(&bench);
-    let found = find(1000, move || renames_that_cross(&store, descending));
+    let found = find(1000, move || renames_that_cross(&store, one_by_one));
     assert!(found.contains("max_steps"), "{found}");
 }
 

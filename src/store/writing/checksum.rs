@@ -39,6 +39,9 @@ pub fn read_sum(file: &File) -> Result<(u64, u64)> {
             Ok(n) => {
                 hasher.update(&buf[..n]);
                 at += n as u64;
+                if at > limits::SUMMED_INLINE_BYTES {
+                    crate::at_once::blocks("reading a value for its checksum");
+                }
             }
             Err(e) if e.kind() == std::io::ErrorKind::Interrupted => {}
             Err(e) => return Err(Error::os("cannot read a record", e)),

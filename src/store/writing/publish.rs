@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 use super::checksum::{self, StreamingChecksum, Summed};
 use super::inherit::{self, Inheritance};
 use super::staged_state::StagedState;
+use crate::at_once::may_block;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
 use crate::key::{Digest, Epoch, Key, RecordKind};
@@ -396,12 +397,13 @@ impl Store {
         let _reservation = if is_granted { None } else { Some(self.reserve(&home, needs, old)?) };
         let is_on_disk = staged.written_out || staged.kind == RecordKind::Directory;
         if self.durable() || !is_on_disk && self.syncs(&staged.file)? {
+            may_block("a sync")?;
             step!("publish.sync");
             staged.sync_with(|file| os::sync_file(file))?;
             // Placing the content may have taken blocks.
             attr = os::stat(&*staged.file)?;
         }
-        let _key = self.keys.lock(&place);
+        let _key = self.keys.lock(&home, &place);
         // Somebody may have been faster.
         let (key, old) = self.standing(staged)?;
         if key != place.key || home.relocation.blocks(&key, place.kind) || self.inherit_pin(staged, old) {

@@ -1,0 +1,212 @@
+//! Requests for which the kernel holds a directory's lock, and for a rename perhaps the whole mount's.
+//!
+//! If such a request waited, every look-up and change in the directory would wait behind it, each for its own turn. So it is answered with
+//! ESTALE. The kernel drops its locks and walks the path again, and the first request of that walk waits instead. A call that names no
+//! directory on its way (a bare name, on a mount whose permissions the kernel does not check) sends no such request, and waits locked.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use fuser::INodeNo;
+
+use super::Fs;
+use super::caller::Caller;
+use super::change::Change;
+use super::open_files::pending_write::PendingWrite;
+use crate::error::{Error, Kind, Result};
+use crate::store::{Backlog, NodeId};
+use crate::sync::Mutex;
+
+/// How long a retry is expected after its ESTALE or its wait. A call that fails on its second walk sends none.
+const RETRY_LIFE: Duration = Duration::from_secs(5);
+/// A backlog has no deadline: each of its steps makes progress.
+const NEVER: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// The locks of one request.
+#[derive(Clone, Copy)]
+pub(super) struct Locked {
+    pub(super) who: Caller,
+    /// One directory twice, or the two of a rename.
+    pub(super) dirs: [INodeNo; 2],
+    /// The kernel retries a call only once.
+    pub(super) may_retry: bool,
+}
+
+enum Obstacle {
+    /// The fence of this directory's tenant.
+    Fence(INodeNo),
+    Backlog(Backlog),
+}
+
+enum Stage {
+    Sent(Obstacle),
+    Waited,
+    /// The retry has locked the directory without a request that could wait.
+    Unwaited,
+}
+
+struct Retry {
+    dirs: [INodeNo; 2],
+    stage: Stage,
+    until: Instant,
+}
+
+pub(super) struct LockedDirs {
+    /// By thread id.
+    retries: Mutex<HashMap<u32, Retry>>,
+    /// Spares most requests the lock of `retries`.
+    has_retries: AtomicBool,
+    /// Directories in which a locked wait has timed out, and until when nothing waits there: the calls behind it have waited already.
+    timed_out: Mutex<HashMap<INodeNo, Instant>>,
+    begun: Instant,
+}
+
+impl LockedDirs {
+    pub(super) fn new() -> LockedDirs {
+        let has_retries = AtomicBool::new(false);
+        LockedDirs {
+            retries: Mutex::default(),
+            has_retries,
+            timed_out: Mutex::default(),
+            begun: Instant::now(),
+        }
+    }
+
+    fn with_retries<T>(&self, change: impl FnOnce(&mut HashMap<u32, Retry>) -> Option<T>) -> Option<T> {
+        if !self.has_retries.load(Ordering::Acquire) {
+            return None;
+        }
+        let (mut retries, now) = (self.retries.lock(), Instant::now());
+        retries.retain(|_, retry| now < retry.until);
+        self.has_retries.store(!retries.is_empty(), Ordering::Release);
+        change(&mut retries)
+    }
+
+    fn expect(&self, tid: u32, dirs: [INodeNo; 2], stage: Stage) {
+        let mut retries = self.retries.lock();
+        retries.insert(tid, Retry { dirs, stage, until: Instant::now() + RETRY_LIFE });
+        self.has_retries.store(true, Ordering::Release);
+    }
+
+    fn has_timed_out(&self, dir: INodeNo) -> bool {
+        let mut timed_out = self.timed_out.lock();
+        timed_out.retain(|_, until| Instant::now() < *until);
+        timed_out.contains_key(&dir)
+    }
+}
+
+impl Fs {
+    /// Runs a request as [`Fs::change`] does, and waits for its fence and its `backlog` without the kernel's locks if it can.
+    pub(super) fn change_locked<const N: usize, R, T, Run, Answer>(
+        self: &Arc<Self>,
+        locked: Locked,
+        backlog: Option<Backlog>,
+        closing: Vec<Arc<PendingWrite>>,
+        names: [&[u8]; N],
+        change: Change<R, Run, Answer>,
+    ) where
+        R: Send + 'static,
+        Run: Fn(&Arc<Fs>, &R, [&[u8]; N]) -> Result<T> + Send + 'static,
+        Answer: FnOnce(&Arc<Fs>, R, Result<T>) + Send + 'static,
+    {
+        let (Change { waits, place, reply, run, answer }, [dir, _]) = (change, locked.dirs);
+        let stage =
+            self.locked.with_retries(|retries| retries.remove(&locked.who.tid)).map(|retry| retry.stage);
+        // Calls that the last daemon sent into their retry are not known, and may queue for one wait.
+        let may_be_inherited = self.inodes.follows_another_daemon()
+            && self.locked.begun.elapsed() < self.settings.fence_wait + RETRY_LIFE;
+        let may_retry = stage.is_none() && locked.may_retry && locked.who.tid != 0 && !may_be_inherited;
+        let backlog = match backlog {
+            Some(backlog) if may_retry => {
+                return answer(self, reply, Err(self.retry_unlocked(locked, Obstacle::Backlog(backlog))));
+            }
+            backlog => backlog,
+        };
+        let waits = waits && !matches!(stage, Some(Stage::Waited)) && !self.locked.has_timed_out(dir);
+        let answer = move |fs: &Arc<Fs>, reply: R, done: Result<T>| match done {
+            Err(e) if e.kind() == Kind::Busy && waits && may_retry => {
+                answer(fs, reply, Err(fs.retry_unlocked(locked, Obstacle::Fence(dir))));
+            }
+            done => {
+                if waits && done.as_ref().is_err_and(|e| e.kind() == Kind::Busy) {
+                    fs.locked.timed_out.lock().insert(dir, Instant::now() + fs.settings.fence_wait);
+                }
+                answer(fs, reply, done);
+            }
+        };
+        let change = Change { waits: waits && !may_retry, place, reply, run, answer };
+        let Some(backlog) = backlog else { return self.change(closing, names, change) };
+        let names = names.map(Box::<[u8]>::from);
+        self.once_cleared(Obstacle::Backlog(backlog), move |fs| {
+            fs.change(closing, names.each_ref().map(|name| &**name), change);
+        });
+    }
+
+    /// The ESTALE that makes the kernel drop its locks and walk the path again.
+    fn retry_unlocked(&self, locked: Locked, obstacle: Obstacle) -> Error {
+        self.locked.expect(locked.who.tid, locked.dirs, Stage::Sent(obstacle));
+        // The permission check of the walk then sends a GETATTR.
+        if let Ok(dir) = self.inodes.node(locked.dirs[0]) {
+            self.cache.forget_attributes(dir);
+        }
+        Error::new(Kind::Stale, "the call waits without its directory's lock")
+    }
+
+    /// Whether a retry is about to walk to a directory, whose attributes the kernel must therefore not cache.
+    pub(super) fn expects_retry_in(&self, dir: NodeId) -> bool {
+        let is_sent =
+            |retry: &Retry| matches!(retry.stage, Stage::Sent(_)) && retry.dirs[0] == self.inodes.number(dir);
+        self.locked.with_retries(|retries| retries.values().any(is_sent).then_some(())).is_some()
+    }
+
+    /// Whether a thread's LOOKUP or GETATTR must go through [`Fs::wait_unlocked`].
+    pub(super) fn must_wait_unlocked(&self, tid: u32) -> bool {
+        self.locked.with_retries(|retries| Some(matches!(retries.get(&tid)?.stage, Stage::Sent(_))))
+            == Some(true)
+    }
+
+    /// Runs the first request of a retry once its obstacle is gone. `parent` is the directory of a LOOKUP.
+    pub(super) fn wait_unlocked(
+        self: &Arc<Self>,
+        tid: u32,
+        parent: Option<INodeNo>,
+        then: impl FnOnce(&Arc<Fs>) + Send + 'static,
+    ) {
+        match self.locked.with_retries(|retries| retries.remove(&tid)) {
+            Some(Retry { dirs, stage: Stage::Sent(obstacle), .. })
+                if parent.is_none_or(|dir| !dirs.contains(&dir)) =>
+            {
+                self.once_cleared(obstacle, move |fs| {
+                    fs.locked.expect(tid, dirs, Stage::Waited);
+                    then(fs);
+                });
+            }
+            retry => {
+                retry.into_iter().for_each(|retry| self.locked.expect(tid, retry.dirs, Stage::Unwaited));
+                then(self);
+            }
+        }
+    }
+
+    /// Parks `then` until a fence opens or `--fence-wait` is over, or until a backlog is worked off. A hand-over waits for neither.
+    fn once_cleared(self: &Arc<Self>, mut obstacle: Obstacle, then: impl FnOnce(&Arc<Fs>) + Send + 'static) {
+        let wait = if matches!(obstacle, Obstacle::Fence(_)) { self.settings.fence_wait } else { NEVER };
+        let (fs, mut then) = (Arc::clone(self), Some(then));
+        let attempt = move |is_last: bool| {
+            let is_cleared = match &mut obstacle {
+                Obstacle::Fence(dir) => !fs.inodes.node(*dir).is_ok_and(|dir| fs.store.is_fenced(dir)),
+                // After an error the request itself meets it.
+                Obstacle::Backlog(backlog) => {
+                    fs.workers.fences().change();
+                    fs.store.work_off(backlog).unwrap_or(true)
+                }
+            };
+            then.take_if(|_| is_cleared || is_last).map(|then| then(&fs)).is_some()
+        };
+        let fences = self.workers.fences();
+        // An outdated count of changes has it tried at once.
+        fences.park(fences.changes().wrapping_sub(1), Instant::now() + wait, Box::new(attempt));
+    }
+}
