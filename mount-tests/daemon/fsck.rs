@@ -149,7 +149,7 @@ fn records_that_a_copy_left_out_are_missed() {
     let (code, object) = fsck_json(&m.store, &[]);
     assert_eq!((code, object["records"].as_u64(), kinds(&object)), (0, Some(6), vec!["missing"]), "{object}");
     let what = object["findings"][0]["what"].as_str().unwrap();
-    assert!(what.starts_with("1 of the 7 records that the last clean stop left are gone"), "{what}");
+    assert!(what.starts_with("1 of the 7 records that existed at the last clean stop are gone"), "{what}");
     fs::remove_dir_all(m.store.join("data/t")).unwrap();
     assert_eq!(kinds(&fsck_json(&m.store, &[]).1), ["missing"]);
 }
@@ -215,7 +215,7 @@ fn a_mount_tells_that_a_copy_was_cut_off() {
             told() { python3 -c "import json; d = json.load(open('$W/at/.fencefs/status')); print(d['state'], d['last_error'])"; }
             $F umount $R; mkdir -p $W/at; cp -a $S $W/whole; cp -a $S $W/part
             find $W/part/data/t -type f -name '[0-7]*' > $W/gone; xargs rm < $W/gone; gone=$(wc -l < $W/gone); [ $gone -gt 100 ]
-            mount_copy part; told | grep "^ready $gone of the 301 records that the last clean stop left are gone"
+            mount_copy part; told | grep "^ready $gone of the 301 records that existed at the last clean stop are gone"
             grep "$gone of the 301 records" $W/part.log
             left=$(ls $W/at/default/d | wc -l); [ $left -ge $((300 - gone)) ]; [ $(cat $W/at/default/d/* | wc -l) = $left ]
             $F umount $W/at; mount_copy part; told | grep -x 'ready None'; $F umount $W/at

@@ -166,7 +166,7 @@ fn values_of_every_backend_arrive_or_are_named() {
     let found = &object["findings"][0];
     assert_eq!((&found["path"], &found["kind"]), (&"../kv_cache.data".into(), &"offset-allocator".into()));
     let said = import(&store, both.path(), &[]).stdout;
-    assert!(said.contains("without a kv_cache.meta nothing says which of them are alive (let"), "{said}");
+    assert!(said.contains("kv_cache.meta, which lists the live ones, is missing (serve"), "{said}");
 }
 
 /// Values that Mooncake would find behind a link, or that stand below another directory than the one that was given.
@@ -529,5 +529,9 @@ fn any_bytes_of_a_directory_are_told_in_ascii() {
     fs::write(top.join(OsStr::from_bytes(b"new\nline\xff")), "x").unwrap();
     let place = tempfile::tempdir().unwrap();
     let said = import(&place.path().join("store"), dir.path(), &[]).ok();
-    assert_eq!(said.lines().next(), Some("stranger: new\\nline\\xff: no layout has this path"), "{said}");
+    assert_eq!(
+        said.lines().next(),
+        Some("stranger: new\\nline\\xff: this path is not part of any Mooncake layout"),
+        "{said}"
+    );
 }

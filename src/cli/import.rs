@@ -212,7 +212,7 @@ mod tests {
         };
         assert_eq!(
             human(&summary),
-            "differs: j/p/x (tenant default, key a/\\xffb): the store has another content for its key, and keeps it\n\
+            "differs: j/p/x (tenant default, key a/\\xffb): the store has a different value for its key, and keeps that\n\
              symlink: line\\n: it is a symbolic link\n\
              3 imported (12 bytes), 2 already there, 1 differing, 1 rejected\n\
              take the directory's contents with --replace\n\

@@ -263,7 +263,7 @@ mod tests {
         removals.store().miscount(Tenant::default_tenant());
         let said = Value::Object(ask(&root).unwrap()).to_string();
         assert!(
-            said.contains("tenant default has 0 keys with 0 bytes, and 1 keys with 0 bytes are"),
+            said.contains("tenant default has 0 keys with 0 bytes, but the accounting says 1 keys with"),
             "{said}"
         );
         let own = Requester { tenant: Some(Tenant::default_tenant()), ..root.clone() };

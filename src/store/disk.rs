@@ -62,7 +62,10 @@ impl Disk {
             if !dir.attr()?.named {
                 Number::of(dir.as_fd()).becomes(ensure_dir(&self.data, name)?.as_fd())?;
                 self.data.sync()?;
-                log::warn!("{}/{name} was deleted under the mount and is made again, empty", layout::DATA);
+                log::warn!(
+                    "{}/{name} was deleted while the store was mounted; it has been recreated empty",
+                    layout::DATA
+                );
                 is_restored = true;
             }
         }
@@ -137,7 +140,10 @@ impl Disk {
         if !self.has_acls.swap(true, Ordering::Relaxed)
             && let Err(e) = os::xattr_set(&self.data, ACLS_XATTR, b"1", XattrMode::Set)
         {
-            log::warn!("ACLs are in force until the next start only: {e}");
+            log::warn!(
+                "cannot record that the store uses ACLs, so they are enforced only until the next start: \
+                 {e}"
+            );
         }
     }
 }
@@ -172,8 +178,9 @@ fn probe_record_bytes(staging: &Dir) -> Result<usize> {
             if fits(middle)? { least = middle } else { most = middle }
         }
         log::warn!(
-            "the store's filesystem keeps {least} bytes of attributes with a file, and keys cannot be longer: statfs tells how long names \
-             may be (ext4 has room for all with blocks of 4 KiB: mkfs.ext4 -b 4096)"
+            "the store's filesystem allows only {least} bytes of extended attributes on a file, which \
+             limits the length of keys. statfs on the mount reports the longest name. For full-length keys \
+             use ext4 with 4 KiB blocks (mkfs.ext4 -b 4096)"
         );
         Ok(least)
     });

@@ -91,7 +91,7 @@ impl Events {
         if let Some(subscriber) = &*self.subscriber.lock()
             && subscriber.send(event).is_err()
         {
-            log::debug!("nobody caches the namespace any more");
+            log::debug!("a store event was dropped: the mount no longer listens");
         }
     }
 

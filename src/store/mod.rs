@@ -145,7 +145,7 @@ impl Store {
         store.ttls.start_round();
         // A wrong sum is no reason to keep the store shut.
         if let Err(e) = store.count_removed() {
-            store.note_error(format!("cannot count what removals have yet to delete: {e}"));
+            store.note_error(format!("cannot count the bytes that removals have yet to delete: {e}"));
         }
         store.start_watch()?;
         store.start_keeper()?;

@@ -76,7 +76,7 @@ pub enum RecordLookup {
 }
 
 /// Why a record of another key is none where it stands.
-const MISPLACED: &str = "its key does not belong to its name";
+const MISPLACED: &str = "its file name does not match its key";
 
 /// Judges an open file: is it the record that its name says.
 pub fn judge(file: File, home: &TenantEpoch, digest: Digest) -> Result<(RecordLookup, Option<Key>)> {
@@ -111,7 +111,7 @@ pub(super) fn judge_file(
     let packed = match os::xattr_get(file, record::XATTR, record::MAX_XATTR_BYTES + 64) {
         Ok(Some(packed)) => packed,
         Ok(None) => return Ok(Err("it has no record metadata")),
-        Err(e) if e.kind() == Kind::Range => return Ok(Err("its record metadata is longer than any")),
+        Err(e) if e.kind() == Kind::Range => return Ok(Err("its record metadata is too long")),
         Err(e) => return Err(e),
     };
     let Ok(rec) = Record::decode(&packed) else {
@@ -121,10 +121,10 @@ pub(super) fn judge_file(
         return Ok(Err("it belongs to another tenant"));
     }
     if rec.epoch != epoch {
-        return Ok(Err("it was published under another epoch"));
+        return Ok(Err("it was published in another epoch"));
     }
     if !rec.editing && rec.payload_bytes != attr.size_bytes {
-        return Ok(Err("its length is not what was published"));
+        return Ok(Err("its length has changed since it was published"));
     }
     let Some(key) = rec.key_at(digest).cloned() else {
         return Ok(Err(MISPLACED));
@@ -270,7 +270,10 @@ impl Store {
         if shard.stat(&canonical)?.is_some_and(|a| a.is_dir()) {
             // No rename replaces a directory by a file. It is kept, like anything that stands in a record's place.
             let name = format!("{}.{canonical}.{}", home.tenant, self.disk.next_serial());
-            log::warn!("a directory stood in the place of {}; moved to .quarantine/{name}", place.key);
+            log::warn!(
+                "a directory was where the record of {} belongs; moved to .quarantine/{name}",
+                place.key
+            );
             return shard.rename(&canonical, self.disk.quarantine(), name, RenameHow::NoReplace);
         }
         let Ok(Some(file)) = home.dir.open_file(place.path(), false) else { return Ok(()) };
@@ -280,7 +283,7 @@ impl Store {
             && self.index.lock().linked(id).is_ok_and(|n| n.kind == record.kind)
         {
             log::warn!(
-                "the keys {key} and {} of tenant {} have one digest; the first is a miss now",
+                "the keys {key} and {} of tenant {} have the same digest; the first is a miss now",
                 place.key,
                 home.tenant
             );

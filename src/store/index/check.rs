@@ -147,7 +147,7 @@ impl Index {
         }
         let mut differ = |what: &str, is: String, counted: String| {
             if is != counted {
-                found.push(format!("{what} {is}, and {counted} are counted"));
+                found.push(format!("{what} {is}, but the accounting says {counted}"));
             }
         };
         let mut total = Usage { bytes: self.trash_bytes, keys: 0 };
@@ -165,14 +165,14 @@ impl Index {
         let bytes = |n: u64| format!("{n} pinned bytes");
         differ("the store has", bytes(pinned_bytes), bytes(self.pinned_bytes));
         let held = self.tenants.iter().map(TenantEntry::held_bytes).sum::<u64>();
-        let bytes = |n: u64| format!("{n} bytes from each other's pressure");
+        let bytes = |n: u64| format!("{n} bytes in reserve");
         differ("the tenants keep", bytes(held), bytes(self.held_bytes));
-        let bytes = |n: u64| format!("{n} bytes for what is being published");
+        let bytes = |n: u64| format!("{n} bytes for values being published");
         differ("the tenants keep", bytes(reserved_bytes), bytes(self.reserved_bytes));
         differ("the attached directory serves", amount(served), amount(self.outside.served));
-        let bytes = |n: u64| format!("{n} bytes without a name");
+        let bytes = |n: u64| format!("{n} bytes");
         let nameless = self.open.keys().map(|id| self.nameless_bytes_of(*id)).sum();
-        differ("what is open has", bytes(nameless), bytes(self.nameless_bytes));
+        differ("deleted files that are still open hold", bytes(nameless), bytes(self.nameless_bytes));
     }
 
     /// Each linked node is found by its name, and is in the list of its directory and in no other.
@@ -187,7 +187,7 @@ impl Index {
                     subdirs += u32::from(child.dir.is_some());
                 }
                 if (children, subdirs) != (dir.children.slots().count(), dir.subdirs) {
-                    found.push(format!("the directory of node {slot} lists what is not in it"));
+                    found.push(format!("the directory of node {slot} lists an entry that is not in it"));
                 }
                 listed += children;
             }
@@ -216,7 +216,7 @@ impl Index {
                 .get(*slot as usize)
                 .is_some_and(|n| n.state == NodeState::Linked && n.dir.is_none())
             {
-                found.push(format!("node {slot} is in eviction order and no key"));
+                found.push(format!("node {slot} is in the eviction order but is not a key"));
             }
         }
         let named = self.usage.keys.saturating_sub(self.hidden.keys);

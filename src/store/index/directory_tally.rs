@@ -151,7 +151,10 @@ impl Index {
             [sum[0] + tally.count, sum[1] + empty as u64, sum[2] + tally.bytes]
         });
         (found != counted).then(|| {
-            format!("directories, empty ones and their bytes are {found:?}, and {counted:?} are counted")
+            format!(
+                "the numbers of directories, empty directories and their bytes are {found:?}, but the \
+                 accounting says {counted:?}"
+            )
         })
     }
 }

@@ -75,14 +75,18 @@ impl Deadlines {
         let mut found = Vec::new();
         for (id, (_, turn)) in &self.lives {
             if !is_value(*id) {
-                found.push(format!("node {} has a time to live and is no key", id.slot()));
+                found.push(format!("node {} has a time to live but is not a key", id.slot()));
             }
             if !self.turns.contains(&(*turn, *id)) {
-                found.push(format!("node {} lives for a time and has no turn", id.slot()));
+                found.push(format!("node {} has a time to live but is not in the expiry queue", id.slot()));
             }
         }
         if self.lives.len() != self.turns.len() {
-            found.push(format!("{} keys live for a time, with {} turns", self.lives.len(), self.turns.len()));
+            found.push(format!(
+                "{} keys have a time to live, but the expiry queue has {} entries",
+                self.lives.len(),
+                self.turns.len()
+            ));
         }
         found
     }
@@ -198,7 +202,7 @@ mod tests {
         deadlines.forget(b);
         assert_eq!((deadlines.of(b), deadlines.of(a)), (None, Some(life)));
         assert_eq!(deadlines.check(|_| true), [""; 0]);
-        assert_eq!(deadlines.check(|id| id != a), ["node 1 has a time to live and is no key"]);
+        assert_eq!(deadlines.check(|id| id != a), ["node 1 has a time to live but is not a key"]);
     }
 
     #[test]

@@ -274,7 +274,7 @@ impl Index {
     pub fn tenant_of(&self, id: NodeId) -> Result<&TenantEntry> {
         let node = self.get(id)?;
         self.tenants.get(node.tenant as usize).ok_or_else(|| {
-            Error::new(Kind::NotPermitted, "only tenant directories stand at the root of the mount")
+            Error::new(Kind::NotPermitted, "the root of the mount can hold only tenant directories")
         })
     }
 

@@ -84,7 +84,7 @@ impl Index {
                 (Some(id), true) if !is_last => at = id,
                 (_, false) if is_last => return Ok((at, part.into())),
                 (None, _) => {
-                    return Err(Error::new(Kind::NotFound, format!("the directory of {key} is not there")));
+                    return Err(Error::new(Kind::NotFound, format!("the directory of {key} does not exist")));
                 }
                 // A directory where the value would be, or a value where its directory would be.
                 _ => break,

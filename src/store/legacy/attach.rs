@@ -153,13 +153,15 @@ pub(in crate::store) fn attach(
     if !pending.is_empty() {
         let what = match &noted {
             Some(noted) => format!(
-                "removals are pending that cover a legacy directory too: mount with it as before, {}, until they are \
-                 complete",
+                "removals are pending that cover a legacy directory too: mount with {}, as before, until \
+                 they are complete",
                 shown(noted)
             ),
-            None => "removals are pending that are not about the legacy directory: mount without it until they are \
-                     complete, then attach it"
-                .to_owned(),
+            None => {
+                "pending removals were requested without the legacy directory: mount without it until they \
+                 are complete, then attach it"
+                    .to_owned()
+            }
         };
         return Err(Error::new(Kind::Busy, what));
     }
@@ -251,7 +253,8 @@ impl Store {
         if rejected > 0 {
             let at = attached.tree.path().display();
             log::warn!(
-                "{rejected} entries in or beside {at} are no records, or nobody's here; they are not served"
+                "{rejected} entries in or beside {at} are not valid records or belong to no tenant; they \
+                 are not served"
             );
         }
         Ok(found)
@@ -361,9 +364,9 @@ impl Scan<'_> {
                     let path = self.attached.tree.display_path(&path);
                     match why {
                         Why::NoIndex(Pack::Bucket(_)) | Why::NoValues(Pack::Bucket(_)) => log::warn!(
-                            "{path} is deleted, as Mooncake would: its bucket lacks the other file"
+                            "deleting {path}, as Mooncake would: the other file of its bucket is missing"
                         ),
-                        _ => log::warn!("{path} is left alone: {why}"),
+                        _ => log::warn!("{path} is ignored: {why}"),
                     }
                 }
                 Ok(())

@@ -14,7 +14,7 @@ impl Drop for EvictionBatch<'_> {
         if let Some((store, attached)) = self.0
             && let Err(e) = attached.deferred.end(attached.tree.packs())
         {
-            let sentence = format!("evicted values stay in their buckets for now: {e}");
+            let sentence = format!("cannot yet delete evicted values from their legacy buckets: {e}");
             log::warn!("{sentence}");
             store.note_error(sentence);
         }

@@ -62,7 +62,8 @@ impl Attached {
         }
         let Some(pack) = open else { return Ok(()) };
         let path = self.tree.display_path(&packs.path(pack, Part::Values));
-        let why = format!("{path} has values of it that are open still: it goes on when they are closed");
+        let why =
+            format!("{path} holds values that are still open; the removal continues when they are closed");
         Err(Error::new(Kind::Busy, why))
     }
 
@@ -73,7 +74,7 @@ impl Attached {
         Err(Error::new(
             Kind::UnsupportedCleanup,
             format!(
-                "{} cannot be cleared: {why}; delete it, or take it away, and clear again",
+                "{} cannot be cleared: {why}; delete it or move it away, then repeat the removal",
                 self.tree.display_path(&path)
             ),
         ))
@@ -90,9 +91,9 @@ impl Store {
             TreeEntry::Rejected(Rejected { path, why, .. }) => Err(Error::new(
                 Kind::UnprovenOwnership,
                 format!(
-                    "{} may belong to tenant {tenant} ({why}); nothing was removed: take it away, or give its \
-                         tenant a name with --map-tenant, or hide the tenant's keys instead: --logical, in the control \
-                         file mode=logical",
+                    "{} may belong to tenant {tenant} ({why}); nothing was removed. Move it away, map its \
+                     tenant with --map-tenant, or only hide the tenant's keys with --logical (mode=logical \
+                     in the control file)",
                     attached.tree.display_path(&path)
                 ),
             )),
@@ -148,7 +149,7 @@ impl Store {
             let found = attached.record_of(entry)?.filter(|f| removal.scope.includes_tenant(&f.tenant));
             let Some(found) = found else { return Ok(()) };
             let path = attached.tree.display_path(&attached.tree.path_of(found.layout, &found.storage_key));
-            Err(Error::new(Kind::NotEmpty, format!("{path} is left after the removal")))
+            Err(Error::new(Kind::NotEmpty, format!("{path} still exists after the removal")))
         };
         attached.tree.walk(&self.walkers(), &visit, &mut |_| {})?;
         attached.rejected.store(rejected.into_inner(), Ordering::Relaxed);

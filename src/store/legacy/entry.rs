@@ -138,14 +138,16 @@ impl fmt::Display for Why {
         match self {
             Why::Symlink => f.write_str("it is a symbolic link"),
             Why::Linked => f.write_str(
-                "it is a symbolic link, and none is followed; values may be behind it (put what it leads to in its place, and do \
-                 this again)",
+                "it is a symbolic link, which is not followed and may lead to values (replace it with its \
+                 target, and try again)",
             ),
             Why::Special => f.write_str("it is a device, socket or FIFO"),
-            Why::Directory => f.write_str("no layout has this directory; nothing below it is read"),
+            Why::Directory => {
+                f.write_str("this directory is not part of any Mooncake layout; nothing below it is read")
+            }
             Why::Unlike => f.write_str(
-                "no layout has this directory, nor anything beside it: if values are below it, give the directory that Mooncake \
-                 stores in, and its fsdir",
+                "neither this directory nor anything beside it matches a Mooncake layout: if it holds \
+                 values, give Mooncake's storage directory and its fsdir",
             ),
             Why::Unread(pack, Part::Values) => write!(
                 f,
@@ -155,48 +157,49 @@ impl fmt::Display for Why {
             Why::Unread(pack, Part::Index) => write!(f, "it is an index of Mooncake's {}", pack.descriptor()),
             Why::NoIndex(Pack::Pool) => write!(
                 f,
-                "it holds values of Mooncake's {}, and without a kv_cache.meta nothing says which of them are alive (let the \
-                 Mooncake that wrote them serve them, or write them anew through a mount; with \
-                 MOONCAKE_OFFSET_PERSIST_MODE=strict it writes that file)",
+                "it holds values of Mooncake's {}, but kv_cache.meta, which lists the live ones, is \
+                 missing (serve them with the Mooncake that wrote them, or write them again through a \
+                 mount; Mooncake writes that file with MOONCAKE_OFFSET_PERSIST_MODE=strict)",
                 Pack::Pool.descriptor()
             ),
             Why::NoIndex(pack) => write!(
                 f,
-                "it has no {}: Mooncake was writing it when it ended, and does not serve it either (delete it)",
+                "its index {} is missing: Mooncake stopped while writing it, and does not serve it either \
+                 (delete it)",
                 pack.name(Part::Index)
             ),
             Why::NoValues(pack) => {
-                write!(f, "it is the index of {}, which is not there (delete it)", pack.name(Part::Values))
+                write!(f, "it is the index of {}, which is missing (delete it)", pack.name(Part::Values))
             }
             Why::BadIndex(Pack::Pool, why) => write!(
                 f,
-                "it holds values of Mooncake's {}, and their index cannot be read: {why} (let the Mooncake that wrote them serve \
-                 them, or write them anew through a mount)",
+                "it holds values of Mooncake's {}, but their index cannot be read: {why} (serve them with \
+                 the Mooncake that wrote them, or write them again through a mount)",
                 Pack::Pool.descriptor()
             ),
             Why::BadIndex(pack, why) => match bucket::unknown_field(*why) {
             Some(field) => write!(
                 f,
-                "its index {} may be of a later Mooncake: it has an unknown field, number {field} (let that Mooncake serve the values, \
-                 or write them anew through a mount)",
+                "its index {} may come from a newer Mooncake: it has an unknown field, number {field} (serve the values with that Mooncake, \
+                 or write them again through a mount)",
                 pack.name(Part::Index)
             ),
             None => write!(
                 f,
-                "it cannot be read by its index {}: {why}; Mooncake does not serve it either (delete both)",
+                "its index {} cannot be used: {why}; Mooncake does not serve it either (delete both files)",
                 pack.name(Part::Index)
             ),
             },
-            Why::Stranger => f.write_str("no layout has this path"),
+            Why::Stranger => f.write_str("this path is not part of any Mooncake layout"),
             Why::Mount => f.write_str(
-                "something else is mounted here; nothing in it is read (umount it, copy what values it holds into the directory, and \
-                 do this again)",
+                "another filesystem is mounted here, and is not read (umount it, copy any values that it \
+                 holds into the directory, and try again)",
             ),
-            Why::Staging => f.write_str("values that were never published are in it"),
-            Why::Malformed(why) => write!(f, "it is no whole record: {why}"),
-            Why::Misplaced(key) => write!(f, "its key {key:?} belongs elsewhere"),
+            Why::Staging => f.write_str("it holds values that were never published"),
+            Why::Malformed(why) => write!(f, "it is not a complete record: {why}"),
+            Why::Misplaced(key) => write!(f, "its key {key:?} does not match its path"),
             Why::Unowned(why) => write!(f, "{why}"),
-            Why::Shadow { by } => write!(f, "{} is of the same key and counts before it", by.escape_ascii()),
+            Why::Shadow { by } => write!(f, "{} has the same key and takes precedence", by.escape_ascii()),
         }
     }
 }

@@ -88,14 +88,17 @@ impl std::fmt::Display for ImportIssue {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             ImportIssue::Rejected(why) => why.fmt(f),
-            ImportIssue::Differs => f.write_str("the store has another content for its key, and keeps it"),
+            ImportIssue::Differs => {
+                f.write_str("the store has a different value for its key, and keeps that")
+            }
             ImportIssue::Changed => f.write_str(
-                "it came or changed during the import: stop what writes the directory, and import again",
+                "it was created or changed during the import: stop the program that writes to the \
+                 directory, and import again",
             ),
             ImportIssue::Expired { seconds } => write!(
                 f,
-                "keys of its tenant live {seconds} s after their last change, and it is older: the store would delete it at once (give \
-                 the tenant a longer --ttl with fencefs quota, and import again)"
+                "it is older than its tenant's time to live of {seconds} s, so the store would delete it \
+                 at once (give the tenant a longer --ttl with fencefs quota, and import again)"
             ),
             ImportIssue::KeyTooLong { longest } => {
                 write!(f, "the store's filesystem has no room for a key of more than {longest} bytes")
@@ -167,7 +170,7 @@ pub fn import(
         // Directories may be there without what was to be in them: the next start looks at the disk.
         store.recovery.invalidate_checkpoint();
         let copied = import.counts.imported.load(Ordering::Relaxed);
-        return Err(e.context(format!("the import ended after {copied} values (run it again to go on)")));
+        return Err(e.context(format!("the import stopped after {copied} values (run it again to continue)")));
     }
     step!("import.sync");
     store.sync_names()?;
@@ -305,7 +308,7 @@ impl Import<'_> {
             if seen.insert(tenant.clone()) && self.store.home(&tenant).is_err() {
                 step!("import.tenant");
                 let made = self.store.make_tenant(tenant.as_str().as_bytes(), mode, uid, gid);
-                made.map_err(|e| e.context(format!("cannot make the tenant {tenant}")))?;
+                made.map_err(|e| e.context(format!("cannot create the tenant {tenant}")))?;
             }
         }
         Ok(())

@@ -86,7 +86,10 @@ impl Store {
             copy_span(source, found.value, staged, passing.as_deref())
         };
         if !self.with_room(copy)? {
-            return Err(Error::new(Kind::Corrupt, "the legacy record was cut while it was copied"));
+            return Err(Error::new(
+                Kind::Corrupt,
+                "the legacy record was truncated while it was being copied",
+            ));
         }
         let record = Record {
             payload_bytes: found.value.bytes,

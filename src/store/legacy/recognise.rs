@@ -33,8 +33,8 @@ pub(super) fn below(dir: &Dir, fsdir: &Path) -> Result<Option<String>> {
     let is_level = |name: &[u8]| Shards::MANY.is_level(name) || matches!(name, [b'a'..=b'p']);
     if !dirs.is_empty() && dirs.iter().all(|entry| is_level(&entry.name)) {
         return Ok(Some(
-            "it holds records of Mooncake's file_per_key_storage_backend itself; give the directory above it, and its own name \
-             as the fsdir"
+            "it is the fsdir of Mooncake's file_per_key_storage_backend; give its parent directory, and \
+             its name as the fsdir"
                 .into(),
         ));
     }

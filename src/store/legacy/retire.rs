@@ -94,8 +94,8 @@ impl Store {
             if let Some(attached) = &self.attached {
                 attached.failed_retirements.fetch_add(1, Ordering::Relaxed);
             }
-            log::warn!("the older copy of {key} of tenant {} stays for now: {e}", home.tenant);
-            self.note_error(format!("an older copy stays for now: {e}"));
+            log::warn!("cannot yet delete the older legacy copy of {key} of tenant {}: {e}", home.tenant);
+            self.note_error(format!("cannot yet delete an older legacy copy: {e}"));
         }
     }
 

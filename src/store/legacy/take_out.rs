@@ -184,8 +184,8 @@ impl Packs {
         match os::fallocate(&file, PUNCH, behind, 4096) {
             Err(e) if e.errno() == libc::EOPNOTSUPP => Err(Error::new(
                 Kind::Unsupported,
-                "its filesystem cannot free a part of a file, so nothing could be evicted from buckets there (copy them into a \
-                 store with fencefs import)",
+                "its filesystem cannot punch holes in files, so nothing could be evicted from its buckets \
+                 (copy them into a store with fencefs import)",
             )),
             // btrfs can punch holes, but not on a full disk.
             Err(e) if e.is_full_disk() => Ok(()),

@@ -23,7 +23,10 @@ impl TenantRule {
         let Some(at) = bytes.iter().rposition(|b| *b == b'=') else {
             return Err(Error::new(
                 Kind::Invalid,
-                format!("\"{}\" is not OLD=NEW, the name of a tenant there and here", bytes.escape_ascii()),
+                format!(
+                    "\"{}\" is not OLD=NEW, a tenant's name in Mooncake and its name in fencefs",
+                    bytes.escape_ascii()
+                ),
             ));
         };
         Ok(TenantRule { old: bytes[..at].into(), new: Tenant::new(&bytes[at + 1..])? })
@@ -52,7 +55,7 @@ impl TenantMap {
             {
                 return Err(Error::new(
                     Kind::Invalid,
-                    format!("tenant \"{}\" cannot be both {before} and {new}", old.escape_ascii()),
+                    format!("tenant \"{}\" cannot be mapped to both {before} and {new}", old.escape_ascii()),
                 ));
             }
             map.insert(old, new);
@@ -114,7 +117,10 @@ mod tests {
             let refused = TenantRule::parse(OsStr::new(word)).unwrap_err();
             assert_eq!(refused.kind(), Kind::Invalid, "{word}");
         }
-        assert_eq!(map(&["a=b", "a=c"]).unwrap_err().to_string(), "tenant \"a\" cannot be both b and c");
+        assert_eq!(
+            map(&["a=b", "a=c"]).unwrap_err().to_string(),
+            "tenant \"a\" cannot be mapped to both b and c"
+        );
         assert!(map(&["a=b", "a=b", "c=b"]).is_ok());
     }
 

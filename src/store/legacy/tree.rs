@@ -310,12 +310,12 @@ fn find_fsdir(path: &Path, fsdir: &Path) -> Result<Option<(Dir, PathBuf)>> {
 fn no_directory(path: &Path, dir: &Dir, fsdir: &Path) -> Result<Error> {
     let hint = recognise::below(dir, fsdir)?.unwrap_or_else(|| {
         format!(
-            "no directory {} is in it, no ID.bucket and no kv_cache.data; give the directory that Mooncake stores in, and \
-             its fsdir where that has another name",
+            "it has no directory {}, no ID.bucket and no kv_cache.data; give Mooncake's storage directory, \
+             and its fsdir if that has another name",
             fsdir.display()
         )
     });
-    Ok(Error::new(Kind::NotFound, format!("{} is no directory of Mooncake: {hint}", path.display())))
+    Ok(Error::new(Kind::NotFound, format!("{} is not a Mooncake storage directory: {hint}", path.display())))
 }
 
 /// Whether a directory is the upper level of a layout.

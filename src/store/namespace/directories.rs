@@ -35,7 +35,7 @@ impl Index {
         let (mut nodes, mut next) = (Vec::new(), vec![id.slot()]);
         while let Some(slot) = next.pop() {
             if nodes.len() > most {
-                let why = format!("a directory with more than {most} entries below it is not renamed");
+                let why = format!("cannot rename a directory with more than {most} entries below it");
                 return Err(Error::new(Kind::Unsupported, why));
             }
             nodes.push(self.id_of(slot));
@@ -65,7 +65,7 @@ impl Index {
         {
             return Err(Error::new(
                 Kind::CrossTenant,
-                "a directory with keys that no path spells is not renamed",
+                "cannot rename a directory that holds keys which are reachable only through by-key",
             ));
         }
         Ok(())
@@ -104,7 +104,10 @@ impl Index {
         let dir = Directory::new(was.attr, true);
         let again = self.add_pending(was.parent, &was.name, home.number, RecordKind::Directory, Some(dir));
         if let Err(e) = self.link(again, was.blocks, Timespec::now()) {
-            log::warn!("{} is back after the next start: {e}", was.name.escape_ascii());
+            log::warn!(
+                "cannot restore the empty directory {}; it reappears at the next start: {e}",
+                was.name.escape_ascii()
+            );
         }
     }
 }
@@ -237,7 +240,7 @@ impl Store {
         }
         // At once: it takes the place of the record that an empty directory had there.
         if let Err(e) = self.follow(home, new) {
-            log::info!("the record of the directory {} has yet to follow it: {e}", new.key);
+            log::info!("cannot yet move the record of the renamed directory {}: {e}", new.key);
         }
         self.tell_moved(target, to.0);
         self.counters.renames.fetch_add(1, Ordering::Relaxed);
@@ -265,7 +268,7 @@ impl Store {
         (exchanged, to): (Option<NodeId>, &Key),
     ) -> Result<Result<()>> {
         if to.behind(from).or(from.behind(to)).is_some() {
-            return Err(Error::new(Kind::Invalid, "a directory cannot become a part of itself"));
+            return Err(Error::new(Kind::Invalid, "cannot move a directory into itself"));
         }
         let target = match exchanged {
             None => Target::Replaced,
@@ -286,7 +289,10 @@ impl Store {
             if e.kind() != Kind::NoSpace || self.disk_is_full() {
                 return e;
             }
-            Error::new(Kind::CrossTenant, "the two keys of the directory are too long together to be noted")
+            Error::new(
+                Kind::CrossTenant,
+                "the directory's old and new paths together are too long to record the rename",
+            )
         })?;
         home.relocation.begin(plan);
         Ok(if self.durable() { home.dir.sync() } else { Ok(()) })

@@ -127,7 +127,10 @@ impl Store {
         match self.have_followed(home, most) {
             Ok(()) if home.relocation.is_under_way() => self.capacity.wake_keeper(),
             Ok(()) => {}
-            Err(e) => log::info!("records of tenant {} have yet to follow their directory: {e}", home.tenant),
+            Err(e) => log::info!(
+                "cannot yet move the records of a renamed directory of tenant {}: {e}",
+                home.tenant
+            ),
         }
     }
 
@@ -154,25 +157,26 @@ impl Store {
                 Some(NotedRename::Pending(rename)) => rename,
                 Some(NotedRename::Leftover) => {
                     log::warn!(
-                        "a directory rename from before a removal of tenant {} is dropped",
+                        "discarding a directory rename that predates a removal of tenant {}",
                         home.tenant
                     );
                     self.forget_renamed(std::slice::from_ref(home))?;
                     continue;
                 }
                 Some(NotedRename::Unreadable(e)) => {
-                    log::warn!("a directory of tenant {} may have its old name: {e}", home.tenant);
+                    log::warn!(
+                        "cannot read an unfinished directory rename of tenant {}, so the directory may \
+                         have its old name: {e}",
+                        home.tenant
+                    );
                     continue;
                 }
             };
             let DirectoryRename { from, to, target, .. } = rename.clone();
-            log::info!(
-                "the directory {from} of tenant {} was renamed to {to}: its records follow",
-                home.tenant
-            );
+            log::info!("finishing the rename of directory {from} of tenant {} to {to}", home.tenant);
             // An older release's attribute gets its epoch now: the evidence for it may not last until the next start.
             if let Err(e) = self.note_rename(home, &rename) {
-                log::warn!("cannot note the epoch of a directory rename of tenant {}: {e}", home.tenant);
+                log::warn!("cannot record the epoch of a directory rename of tenant {}: {e}", home.tenant);
             }
             home.relocation.begin(Plan::new(rename)?);
             if target != Target::Replaced {
@@ -182,7 +186,11 @@ impl Store {
             let kind = RecordKind::Directory;
             let own = RecordPath::new(home, home.relocation.add(&home.tenant, from, kind), kind);
             if let Err(e) = self.follow(home, &own) {
-                log::warn!("the directory {to} of tenant {} has the attributes of another: {e}", home.tenant);
+                log::warn!(
+                    "the renamed directory {to} of tenant {} has the attributes of the directory that it \
+                     replaced: {e}",
+                    home.tenant
+                );
             }
         }
         Ok(())

@@ -33,7 +33,7 @@ impl Store {
             return Ok(());
         }
         let why =
-            if longest < MAX_KEY_BYTES { ": the filesystem of the store has no room for more" } else { "" };
+            if longest < MAX_KEY_BYTES { ", the most that the store's filesystem has room for" } else { "" };
         Err(Error::new(Kind::NameTooLong, format!("a key of {bytes} bytes is longer than {longest}{why}")))
     }
 }

@@ -61,7 +61,7 @@ impl Store {
             Some(Made::Path(last)) if last != parent => {
                 // No put followed, so that directory may begin a fixed set.
                 if let Err(e) = self.record_if_implied(last) {
-                    log::debug!("a directory stays without a record: {e}");
+                    log::debug!("cannot write the record of a directory: {e}");
                 }
                 false
             }

@@ -151,7 +151,7 @@ impl Store {
             }
             return back.and(Err(Error::new(
                 Kind::NotFound,
-                format!("the directory of {} moved meanwhile", new.key),
+                format!("the directory of {} was renamed meanwhile", new.key),
             )));
         }
         let replaced = index.relink(id, to.0, to.1, Timespec::now())?;
@@ -196,7 +196,7 @@ impl Store {
                 }
                 (Some(_), RecordKind::Directory) | (None, RecordKind::File | RecordKind::Symlink) => {}
                 (Some(_), _) => return Err(Error::new(Kind::IsDirectory, "the target is a directory")),
-                (None, _) => return Err(Error::new(Kind::NotDirectory, "the target is no directory")),
+                (None, _) => return Err(Error::new(Kind::NotDirectory, "the target is not a directory")),
             }
         }
         there()
@@ -229,7 +229,8 @@ impl Store {
                 return Err(Error::new(
                     Kind::Locked,
                     format!(
-                        "{} is open for writing, and its record has no room for two keys: rename it once it is closed",
+                        "{} is open for writing, and its record has no room for both the old and the new \
+                         key: rename it once it is closed",
                         old.key
                     ),
                 ));
@@ -279,9 +280,11 @@ impl Store {
     fn drop_origin(&self, file: &File, record: &Record) -> Option<u64> {
         let written = self.write_record(file, &Record { origin: None, ..record.clone() });
         let attr = written.and_then(|()| os::stat(file));
-        attr.inspect_err(|e| log::info!("the record of {} keeps its old key: {e}", record.key))
-            .ok()
-            .map(|attr| attr.blocks)
+        attr.inspect_err(|e| {
+            log::info!("cannot drop the old key from the record of {}, which stays valid: {e}", record.key)
+        })
+        .ok()
+        .map(|attr| attr.blocks)
     }
 
     /// A rename of a record that has no room for both keys: by a copy, so that no step loses the value.

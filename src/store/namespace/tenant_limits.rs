@@ -59,7 +59,8 @@ impl TenantLimits {
                 )
             }
             (TenantEviction::Never, Some(quota)) if quota < used => format!(
-                "tenant {tenant} uses {used} bytes, more than a quota of {quota} bytes, and is never to evict; delete some keys first"
+                "tenant {tenant} uses {used} bytes, more than a quota of {quota} bytes, and would never \
+                 evict; delete some keys first"
             ),
             _ => return Ok(()),
         };
@@ -111,7 +112,9 @@ fn read<T: FromStr>(top: &Dir, tenant: &Tenant, name: &str, what: &str) -> Resul
     let Some(text) = os::xattr_get(top, name, 64)? else { return Ok(None) };
     let parsed = std::str::from_utf8(&text).ok().and_then(|t| t.parse().ok());
     if parsed.is_none() {
-        log::warn!("the {what} of tenant {tenant} cannot be read and is taken as none; set it again");
+        log::warn!(
+            "the {what} of tenant {tenant} cannot be read and is ignored; set it again with fencefs quota"
+        );
     }
     Ok(parsed)
 }
@@ -163,7 +166,8 @@ impl Store {
             return Ok(());
         }
         let sentence = format!(
-            "tenant {} has {pinned} bytes pinned, and may pin {most}: the rest is for what others write; unpin some first",
+            "tenant {} has {pinned} bytes pinned, and may pin {most}, which leaves room for other writes; \
+             unpin some first",
             home.tenant
         );
         Err(Error::new(Kind::TenantQuota, sentence))
@@ -200,7 +204,8 @@ impl Store {
         limits.ttl_seconds = limits.ttl_seconds.filter(|n| *n > 0);
         if limits.quota_bytes == Some(0) && old.quota_bytes != Some(0) {
             let sentence = format!(
-                "a quota of 0 would evict every key of tenant {tenant}; remove them with remove-all, or say none for no quota"
+                "a quota of 0 would evict every key of tenant {tenant}; use remove-all to remove them, or \
+                 `none` for no quota"
             );
             return Err(Error::new(Kind::Invalid, sentence));
         }

@@ -25,8 +25,8 @@ pub(in crate::store) fn older_than_the_data(path: &str, known: Epoch) -> Error {
     Error::new(
         Kind::Corrupt,
         format!(
-            "{path} is of a removal that {} does not know (it knows {known}): the file is older than the data; \
-             restore the newest one",
+            "{path} comes from a removal that {} does not know (its latest is {known}): the ledger is \
+             older than the data; restore the newest one",
             layout::LEDGER
         ),
     )
@@ -114,7 +114,9 @@ impl Store {
     /// Begins at the start with what a pending removal will do, as the disk has no block for the directory that comes
     /// next: a full disk must not keep a store from the removal that would free it.
     fn delete_older_epochs(&self, top: &Dir, tenant: &Tenant, epoch: Epoch) -> Result<()> {
-        log::info!("the disk is full: what is to be removed of tenant {tenant} is deleted before the mount");
+        log::info!(
+            "the disk is full, so the pending removal of tenant {tenant} deletes its data before mounting"
+        );
         let older = top.entries()?.into_iter().filter(|e| e.kind == EntryType::Dir);
         let mut older = older.filter_map(|e| layout::parse_epoch(&e.name)).filter(|found| *found < epoch);
         older.try_for_each(|found| self.turn_epoch(top, tenant, found, epoch, &AtomicU64::new(0)))?;
@@ -133,7 +135,7 @@ impl Store {
                 return Err(older_than_the_data(&format!("data/t/{tenant}/{found}"), epoch));
             }
             if found < epoch && !is_pending {
-                log::info!("data/t/{tenant}/{found} is below the applied generation {epoch} and is deleted");
+                log::info!("deleting data/t/{tenant}/{found}: it predates the applied removal {epoch}");
                 self.take_epoch(top, tenant, found, Generation(epoch.0), &AtomicU64::new(0))?;
             }
         }
@@ -165,7 +167,10 @@ impl Store {
             let tenant = &index.tenants[home.number as usize];
             (index.dir(tenant.node)?.attr, TenantLimits::of(tenant))
         };
-        log::warn!("the directory of tenant {} was missing and is made again, empty", home.tenant);
+        log::warn!(
+            "the directory of tenant {} was missing from the store; it has been recreated empty",
+            home.tenant
+        );
         let top = self
             .disk
             .restoring(|| self.disk.tenants().ensure_dir(home.tenant.as_str(), attr.mode | 0o700))?;
@@ -190,7 +195,8 @@ impl Store {
             top.sync()?;
         }
         log::warn!(
-            "the records of tenant {} were taken away under the mount; what it had is a miss",
+            "the records of tenant {} were deleted from the store while it was mounted; its keys are \
+             misses now",
             home.tenant
         );
         Ok(())
@@ -243,7 +249,7 @@ impl Store {
             let name = name.escape_ascii();
             Err(Error::new(
                 Kind::NotEmpty,
-                format!("data/t/{} holds {name}, which is no record", home.tenant),
+                format!("data/t/{} holds {name}, which is not a record", home.tenant),
             ))
         };
         for epoch in top.entries()? {

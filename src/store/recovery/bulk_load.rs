@@ -93,7 +93,7 @@ impl Batch {
 
     pub(in crate::store) fn push(&mut self, seen: &ScannedRecord<'_>) -> Result<()> {
         let key = seen.key.as_bytes();
-        let too_much = |_| Error::new(Kind::TooMany, "there are more keys in it than can be counted");
+        let too_much = |_| Error::new(Kind::TooMany, "the store has more keys than the index can hold");
         let row = LoadRow {
             blocks: seen.attr.blocks,
             warmth: if seen.turn.rank == NO_RANK { changed(seen.attr) } else { seen.turn.rank.into() },
@@ -145,7 +145,7 @@ impl Store {
             let key = Key::new(batch.key(row))?;
             if directory_of(&mut index, batch, &key, Some((row, *attr)))?.is_none() {
                 log::warn!(
-                    "no path spells the directory {key} of tenant {}: it is not shown",
+                    "the directory {key} of tenant {} is not shown: its key is not a valid path",
                     batch.home.tenant
                 );
             }

@@ -113,16 +113,16 @@ impl Store {
         };
         // It has had its day, used or not. What cannot be removed does no harm without its mark.
         if let Err(e) = self.root.dir.unlink(layout::CHECKPOINT) {
-            log::warn!("the file `{}` stays: {e}", layout::CHECKPOINT);
+            log::warn!("cannot delete the store's file `{}`: {e}", layout::CHECKPOINT);
         }
         match restored {
             Ok(None) => false,
             Ok(Some(entries)) => {
-                log::info!("{entries} entries are as the last clean stop left them");
+                log::info!("loaded {entries} entries from the checkpoint of the last clean stop");
                 true
             }
             Err(e) => {
-                log::warn!("the checkpoint is of no use ({e}); every record is looked at instead");
+                log::warn!("cannot use the checkpoint ({e}); scanning every record instead");
                 false
             }
         }
@@ -135,12 +135,12 @@ impl Store {
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Option<u64>> {
         let file = self.root.dir.open_file(layout::CHECKPOINT, false)?;
-        let file = file.ok_or_else(|| unusable("it is gone"))?;
+        let file = file.ok_or_else(|| unusable("it is missing"))?;
         let stopped = os::stat(&file)?.mtime;
         let bytes = read(file)?;
         let found = Checkpoint::decode(&bytes)?;
         if found.head != self.head(stop) {
-            return Err(unusable("it is of another store, of another stop, or from before a removal"));
+            return Err(unusable("it belongs to another store or another stop, or predates a removal"));
         }
         let is_copy = os::born(self.disk.data())? > stopped;
         let restored = if is_copy { Ok(None) } else { self.restore_found(&found, progress).map(Some) };
@@ -149,7 +149,8 @@ impl Store {
         }
         if is_copy {
             log::info!(
-                "the store was copied since its last stop, perhaps not to the end: every record is looked at"
+                "the store was copied since its last stop, and the copy may be incomplete: scanning every \
+                 record"
             );
         }
         restored
@@ -165,7 +166,7 @@ impl Store {
         here.sort_by(by_name);
         there.sort_by(by_name);
         if here != there || tops.iter().any(|(_, home)| home.fence.closed_towards().is_some()) {
-            return Err(unusable("the tenants are not what they were"));
+            return Err(unusable("the tenants have changed since it was written"));
         }
         let mut index = self.index.lock();
         // A copy's files are others.
@@ -217,13 +218,19 @@ impl Store {
         // With a checkpoint or without: what counts as verified from now on must not be lost with the power.
         self.sync_names()?;
         if let Err(e) = held {
-            log::info!("no checkpoint, a removal is under way ({e}): the next start looks at every record");
+            log::info!(
+                "no checkpoint is written, because a removal is in progress ({e}): the next start scans \
+                 every record"
+            );
             return Ok(());
         }
         let stop = Uuid::new_v4().as_u128();
         let Some(bytes) = self.encode(stop, &tops)? else { return Ok(()) };
         if let Err(e) = self.write_evidence() {
-            log::warn!("the next removal of a tenant looks into its records: {e}");
+            log::warn!(
+                "cannot save which records are verified, so each tenant's next removal checks them again: \
+                 {e}"
+            );
         }
         step!("checkpoint.write");
         self.replace_root_file(layout::CHECKPOINT, &bytes)?;
@@ -267,7 +274,7 @@ impl Store {
         let index = self.index.lock();
         let doubts = self.doubts(&index);
         if let Some(doubt) = doubts {
-            log::info!("no checkpoint, {doubt}: the next start looks at every record");
+            log::info!("no checkpoint is written, because {doubt}: the next start scans every record");
             return Ok(None);
         }
         for (part, (_, home)) in parts.iter_mut().zip(tops) {
@@ -303,10 +310,10 @@ impl Store {
     /// Why the index should not be believed by the next start.
     fn doubts(&self, index: &Index) -> Option<String> {
         if self.attached.is_some() {
-            return Some("a directory is attached, and others may write to it".to_owned());
+            return Some("a legacy directory is attached, which other programs may change".to_owned());
         }
         if self.recovery.checkpoint_invalid.load(Ordering::Relaxed) {
-            return Some("something failed halfway".to_owned());
+            return Some("an operation failed halfway".to_owned());
         }
         if index.tenants.iter().any(|t| t.home.relocation.replaced().is_some()) {
             return Some("a renamed directory has yet to replace the record of its target".to_owned());
@@ -327,7 +334,7 @@ fn read(mut file: File) -> Result<Vec<u8>> {
         return Err(unusable("it is not a regular file"));
     }
     let mut bytes = Vec::new();
-    bytes.try_reserve_exact(attr.size_bytes as usize).map_err(|_| unusable("it is larger than memory"))?;
+    bytes.try_reserve_exact(attr.size_bytes as usize).map_err(|_| unusable("it does not fit in memory"))?;
     file.read_to_end(&mut bytes).map_err(|e| Error::os("cannot read it", e))?;
     Ok(bytes)
 }
@@ -366,9 +373,9 @@ fn place_all(
     for (entry, count) in found.entries().zip(1..) {
         let entry = entry?;
         let parent = dirs.get(entry.parent as usize).copied();
-        let parent = parent.ok_or_else(|| unusable("an entry of it is in no directory"))?;
+        let parent = parent.ok_or_else(|| unusable("one of its entries has no parent directory"))?;
         if index.entry(parent.slot(), entry.name).is_some() {
-            return Err(unusable("it has a name twice"));
+            return Err(unusable("it lists a name twice"));
         }
         let moment = |(sec, nsec): Moment| Timespec { sec, nsec };
         let dir = entry.directory.map(|d| {
@@ -400,12 +407,12 @@ fn place_all(
         }
     }
     if !index.seat(elsewhere) {
-        return Err(unusable("two entries of it have one place"));
+        return Err(unusable("two of its entries have the same record"));
     }
     for part in &found.tenants {
         let here = index.tenants.iter().find(|t| t.home.tenant == part.tenant).map(|t| t.usage);
         if here.is_none_or(|u| (u.keys, u.bytes) != (part.keys, part.bytes)) {
-            return Err(unusable("its sums are wrong"));
+            return Err(unusable("its totals are wrong"));
         }
     }
     Ok(())

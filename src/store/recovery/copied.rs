@@ -32,8 +32,8 @@ pub(super) fn refuse_without_attributes(store: &Dir, path: &Path) -> Result<()> 
     Err(Error::new(
         Kind::Corrupt,
         format!(
-            "{} was copied without extended attributes: its records lack {}, by which they are known. Nothing there was \
-             changed; copy the store again with them: {HOW}",
+            "{} was copied without extended attributes: its records lack {}, which holds their keys. \
+             Nothing was changed; copy the store again with {HOW}",
             path.display(),
             record::XATTR
         ),

@@ -297,7 +297,8 @@ impl Check<'_> {
 
     /// Something where a mount needs a directory of its own.
     fn in_the_way(&self, path: String) -> FsckFinding {
-        let why = "it is no directory, and a mount needs one there: put the one back that was there, or move this away";
+        let why = "it is not a directory, but a mount needs one here: restore the original directory, or move \
+             this away";
         self.finding(FsckIssue::Unreadable, path, why)
     }
 
@@ -331,7 +332,7 @@ impl Check<'_> {
                     shown(&entry.name),
                     None,
                     data.stat(&entry.name)?,
-                    "it is none of the store's",
+                    "it is not part of the store",
                 );
             }
         }
@@ -370,8 +371,8 @@ impl Check<'_> {
             && !self.is_blind.load(Ordering::Relaxed)
         {
             let why = format!(
-                "{gone} of the {before} records that the last clean stop left are gone: the store was copied in part, or files \
-                 in it were deleted; a mount serves the others"
+                "{gone} of the {before} records that existed at the last clean stop are gone: the store \
+                 was copied in part, or files in it were deleted; a mount serves the others"
             );
             self.tell(self.finding(FsckIssue::Missing, layout::DATA.to_owned(), why));
         }
@@ -385,7 +386,7 @@ impl Check<'_> {
                 dir.open_file(&entry.name, false).ok().flatten().filter(|_| entry.kind == EntryType::File);
             let record = file.as_ref().and_then(decoded);
             let (tenant, key) = record.map(|r| (r.tenant, r.key)).unzip();
-            let finding = self.finding(FsckIssue::Quarantined, path, "it was set aside earlier");
+            let finding = self.finding(FsckIssue::Quarantined, path, "it was quarantined earlier");
             self.tell(FsckFinding { tenant, key, ..finding });
         }
         Ok(())
@@ -395,7 +396,7 @@ impl Check<'_> {
         for entry in dir.entries()? {
             let path = format!("{}/{}/{}", layout::DATA, layout::STAGING, entry.name.escape_ascii());
             if entry.kind != EntryType::File {
-                self.report_foreign_file(path, None, dir.stat(&entry.name)?, "it is no staged value");
+                self.report_foreign_file(path, None, dir.stat(&entry.name)?, "it is not a staged value");
                 continue;
             }
             let finding = self.finding(FsckIssue::Staging, path, "it was never published");
@@ -405,11 +406,15 @@ impl Check<'_> {
     }
 
     fn trash(&self, dir: &Dir, places: &FsckPlaces<'_>) -> Result<()> {
-        let trashed =
-            trash::list(dir, &mut |path| self.report_foreign_file(path, None, None, "it is no removal's"))?;
+        let trashed = trash::list(dir, &mut |path| {
+            self.report_foreign_file(path, None, None, "no removal put it in the trash")
+        })?;
         for trashed in &trashed {
-            let finding =
-                self.finding(FsckIssue::Trash, trashed.shown(), "a removal took it and has not deleted it");
+            let finding = self.finding(
+                FsckIssue::Trash,
+                trashed.shown(),
+                "a removal moved it to the trash and has not deleted it yet",
+            );
             let finding = FsckFinding { tenant: Some(trashed.tenant.clone()), ..finding };
             self.tell_repaired(finding, || self.finish(dir, trashed, places));
         }
@@ -448,7 +453,7 @@ impl Check<'_> {
                     path,
                     None,
                     dir.stat(&entry.name)?,
-                    "it is no tenant's directory",
+                    "it is not a tenant directory",
                 ),
             }
         }
@@ -479,7 +484,12 @@ impl Check<'_> {
             if epoch == Some(counts) {
                 self.tell(FsckFinding { tenant: Some(tenant.clone()), ..self.in_the_way(path) });
             } else {
-                self.report_foreign_file(path, Some(tenant), top.stat(&name)?, "it is no epoch directory");
+                self.report_foreign_file(
+                    path,
+                    Some(tenant),
+                    top.stat(&name)?,
+                    "it is not an epoch directory",
+                );
             }
         }
         for epoch in epochs {
@@ -493,14 +503,14 @@ impl Check<'_> {
                 self.area(&path, self.epoch(&top, tenant, epoch, &path, places));
             } else if epoch > counts {
                 let why = format!(
-                    "it is of a removal that {} does not know: restore the newest one",
+                    "it comes from a removal that {} does not know: restore the newest one",
                     layout::LEDGER
                 );
                 self.tell(of(FsckIssue::Ledger, why));
             } else if pending.is_some() {
-                self.tell(of(FsckIssue::Pending, format!("removal {counts}, which is pending, takes it")));
+                self.tell(of(FsckIssue::Pending, format!("the pending removal {counts} will delete it")));
             } else if ledger.is_some() {
-                let why = format!("it is below the applied generation {counts}");
+                let why = format!("it predates the applied removal {counts}");
                 self.tell_repaired(of(FsckIssue::Epoch, why), || {
                     self.discard(&top, tenant, (epoch, counts), places)
                 });
@@ -538,7 +548,7 @@ impl Check<'_> {
         let Ok(Some(dir)) = top.open_dir_if_any(epoch.to_string()) else { return Ok(()) };
         let at = EpochDir { dir: &dir, tenant, shards: self.shards, shown };
         if let Some(NotedRename::Leftover) = NotedRename::read(&at, epoch, &self.walkers())? {
-            let why = "it notes a directory rename from before the tenant's last removal";
+            let why = "it records a directory rename that predates the tenant's last removal";
             let finding = self.finding(FsckIssue::Rename, shown.to_owned(), why);
             self.tell_repaired(FsckFinding { tenant: Some(tenant.clone()), ..finding }, || {
                 self.step()?;
@@ -585,7 +595,7 @@ impl Check<'_> {
     /// Removes a directory if it is empty.
     fn prune(&self, above: &Dir, name: &[u8]) {
         if let Err(e) = above.rmdir(name) {
-            log::debug!("a directory stays: {e}");
+            log::debug!("cannot remove a directory: {e}");
         }
     }
 }
@@ -652,7 +662,7 @@ impl EpochCheck<'_> {
         if record.kind == RecordKind::Directory {
             let value = Digest::of(self.tenant, key.as_bytes(), RecordKind::File);
             if self.dir.stat(format!("{}/{value}", self.check.shards.path(value)))?.is_some() {
-                self.check.tell(of(FsckIssue::Duplicate, "the key is a directory and a value"));
+                self.check.tell(of(FsckIssue::Duplicate, "the key is both a directory and a value"));
             }
             return Ok(());
         }
@@ -675,7 +685,7 @@ impl EpochCheck<'_> {
             Some(sum) => match read_sum(file) {
                 Ok((found, _)) if found == sum => drop(count(&self.check.sums.verified)),
                 Ok(_) => {
-                    let why = "its content does not have its checksum";
+                    let why = "its content does not match its checksum";
                     self.bad(FsckIssue::Content, shard, digest, Some(key), why);
                 }
                 Err(e) => self.check.tell(of(FsckIssue::Unreadable, &e.to_string())),

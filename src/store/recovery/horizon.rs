@@ -208,7 +208,8 @@ impl Store {
         let lost = self.recovery.horizon.lost.load(Ordering::Relaxed);
         if lost > 0 {
             let told = format!(
-                "the disk was cut off, by a loss of power maybe: {lost} of the last values may not have reached it and are gone"
+                "the disk went offline uncleanly, perhaps in a power loss: {lost} recently written values \
+                 may have been incomplete and were deleted"
             );
             log::warn!("{told}");
             self.note_error(told);
@@ -218,7 +219,10 @@ impl Store {
             while shared.bell.wait(limits::SYNC_INTERVAL) {
                 let Some(store) = store.upgrade() else { return };
                 if shared.behind.load(Ordering::Relaxed) {
-                    store.note_work("what was written lately may not be on the disk", &store.sync_names());
+                    store.note_work(
+                        "cannot sync the store, so recent writes may not be on the disk",
+                        &store.sync_names(),
+                    );
                 }
             }
         };

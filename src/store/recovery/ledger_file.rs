@@ -19,8 +19,8 @@ pub(super) fn without_ledger(path: &Path) -> Error {
     Error::new(
         Kind::Corrupt,
         format!(
-            "{} has data and no {}: what was removed is not known any more; restore that file from a backup of this \
-             store, or begin a new store",
+            "{} has data but no {}, so its removals are unknown; restore that file from a backup of this \
+             store, or start a new store",
             path.display(),
             layout::LEDGER
         ),
@@ -48,8 +48,8 @@ pub(super) fn open_ledger(root: &Dir, path: &Path, storage_id: Uuid) -> Result<A
             return e;
         }
         e.context(format!(
-            "the disk of the store {} is full, and its ledger needs room there to be opened: make some by deleting what is \
-             not the store's, and mount again",
+            "the disk of the store {} is full, and opening the ledger needs free space: delete files that \
+             are not part of the store, and mount again",
             path.display()
         ))
     })
@@ -72,7 +72,10 @@ fn settle(root: &Dir, found: &File) {
         root.sync()
     });
     if let Err(e) = settled {
-        log::info!("the ledger's file is not written in place, and needs room for each change: {e}");
+        log::info!(
+            "cannot turn off copy-on-write for the ledger's file, so each change to it needs free space: \
+             {e}"
+        );
     }
 }
 

@@ -80,7 +80,10 @@ impl Store {
     pub(super) fn read_order(&self) -> Turns {
         let Ok(Some(file)) = self.root.dir.open_file(layout::ORDER, false) else { return Turns(Vec::new()) };
         Turns::read(BufReader::new(file)).unwrap_or_else(|| {
-            log::warn!("the file `order` cannot be read; eviction order starts from the records' times");
+            log::warn!(
+                "the store's file `order` cannot be read; the eviction order is rebuilt from the records' \
+                 timestamps"
+            );
             Turns(Vec::new())
         })
     }

@@ -28,7 +28,8 @@ pub(super) fn check_owner(store: &Dir, path: &Path) -> Result<()> {
         // Not corrected: it may be another name of a file that is not the store's.
         if attr.is_file() && attr.mode & 0o022 != 0 {
             let sentence = format!(
-                "others may write {0}, which the store believes: chmod go-w {0}, if nobody has written there",
+                "other users may write to {0}, which fencefs must be able to trust: if nobody has changed \
+                 it, run chmod go-w {0}",
                 path.display()
             );
             return Err(Error::new(Kind::AccessDenied, sentence));
@@ -52,8 +53,8 @@ fn belongs_to_us(attr: &Attr, path: &Path) -> Result<()> {
         return Ok(());
     }
     let sentence = format!(
-        "{} belongs to user {}, who could change it under a daemon of user {own}: give the whole store to {own} with chown -R, \
-         if what is there is to be trusted",
+        "{} belongs to user {}, who could change it while the daemon runs as user {own}: if you trust its \
+         contents, give the whole store to {own} with chown -R",
         path.display(),
         attr.uid
     );
@@ -69,11 +70,14 @@ fn restrict(dir: &Dir, denied: u32, path: &Path) -> Result<()> {
     }
     match os::chmod(dir, mode) {
         Ok(()) => {
-            log::warn!("{} had mode {was:o}, and has {mode:o} now: it is its daemon's alone", path.display())
+            log::warn!(
+                "changed the mode of {} from {was:o} to {mode:o}, to protect the store from other users",
+                path.display()
+            )
         }
         // Another's names cannot be replaced there.
         Err(_) if was & libc::S_ISVTX != 0 => {}
-        Err(e) => return Err(e.context(format!("others may write {}", path.display()))),
+        Err(e) => return Err(e.context(format!("other users may write to {}", path.display()))),
     }
     Ok(())
 }

@@ -115,7 +115,7 @@ impl StoreRoot {
     pub(in crate::store) fn note_closed(&self, closed: bool) {
         let (word, mode) = if closed { (b"1", XattrMode::Replace) } else { (b"0", XattrMode::Set) };
         if let Err(e) = self.spare.retry(|| os::xattr_set(&self._lock, layout::CLOSED_XATTR, word, mode)) {
-            log::debug!("nobody is told how the store is closed: {e}");
+            log::debug!("cannot record whether the store is closed: {e}");
             // No word is better than an old one.
             drop(os::xattr_remove(&self._lock, layout::CLOSED_XATTR));
         }
@@ -158,7 +158,8 @@ fn judge_ledger(
         None if known.registered => Err(Error::new(
             Kind::Corrupt,
             format!(
-                "{} has a {} and no {}: put that directory back (is its filesystem mounted?), or begin a new store elsewhere",
+                "{} has a {} but no {}: restore that directory (is its filesystem mounted?), or start a \
+                 new store elsewhere",
                 path.display(),
                 layout::LEDGER,
                 layout::DATA
@@ -353,7 +354,9 @@ fn not_made(root: &Path, e: std::io::Error) -> Error {
     let what = format!("cannot create the store {}", root.display());
     let nearest = root.ancestors().find(|path| path.symlink_metadata().is_ok());
     match nearest.filter(|path| !path.is_dir()) {
-        Some(path) => Error::new(Kind::NotDirectory, format!("{what}: {} is no directory", path.display())),
+        Some(path) => {
+            Error::new(Kind::NotDirectory, format!("{what}: {} is not a directory", path.display()))
+        }
         None => Error::os(what, e),
     }
 }
@@ -362,8 +365,8 @@ fn not_made(root: &Path, e: std::io::Error) -> Error {
 fn on_read_only_disk(root: &Path) -> Error {
     let shown = root.display();
     let mut sentence = format!(
-        "the disk of the store {shown} is mounted read-only, and a store needs one that can be written to: mount it again with rw (where \
-         it has turned read-only by itself, the kernel's log says why)"
+        "the disk of the store {shown} is mounted read-only: remount it with rw (if it turned read-only by \
+         itself, the kernel's log says why)"
     );
     if root.join(layout::SUPERBLOCK).exists() {
         sentence += &format!("; fencefs fsck {shown} checks the store as it is");
@@ -383,7 +386,8 @@ fn refuse_what_is_no_store(root: &Dir, path: &Path) -> Result<()> {
         return Err(Error::new(
             Kind::Corrupt,
             format!(
-                "{} has a {name} but no {} file: it is not a store, or has lost that (restore it from a backup)",
+                "{} has a {name} but no {} file: it is not a store, or that file was lost (restore it from \
+                 a backup)",
                 path.display(),
                 layout::SUPERBLOCK
             ),
@@ -397,8 +401,8 @@ fn refuse_what_is_no_store(root: &Dir, path: &Path) -> Result<()> {
         return Err(Error::new(
             Kind::NotEmpty,
             format!(
-                "{} is no store, and not empty (there is {}): a new store begins in a directory of its own, which is made \
-                 where it is missing",
+                "{} is not a store and is not empty (it holds {}): for a new store, give an empty \
+                 directory or one that does not exist yet",
                 path.display(),
                 other.name.escape_ascii()
             ),
@@ -421,7 +425,9 @@ fn without_superblock(path: &Path) -> Error {
     let (path, name) = (path.display(), layout::SUPERBLOCK);
     Error::new(
         Kind::Corrupt,
-        format!("{path} has no {name} file: it is not a store, or has lost that (restore it from a backup)"),
+        format!(
+            "{path} has no {name} file: it is not a store, or that file was lost (restore it from a backup)"
+        ),
     )
 }
 
@@ -469,8 +475,9 @@ fn require_renames(root: &Dir, path: &Path) -> Result<()> {
     Err(Error::new(
         Kind::Unsupported,
         format!(
-            "the filesystem of {} cannot rename without replacing, which a store needs (bindfs and some network filesystems cannot): give \
-             the directory that it shows, or put the store on ext4, XFS, btrfs or tmpfs",
+            "the filesystem of {} cannot rename without replacing (RENAME_NOREPLACE), which a store needs. \
+             bindfs and some network filesystems lack it: give the underlying directory, or put the store \
+             on ext4, XFS, btrfs or tmpfs",
             path.display()
         ),
     ))
@@ -481,8 +488,8 @@ fn require_xattrs(data: &Dir, path: &Path) -> Result<()> {
         Kind::Unsupported | Kind::Io(libc::EPERM) => Error::new(
             Kind::Unsupported,
             format!(
-                "the filesystem of {} has no user extended attributes for a store; put it on ext4, XFS, btrfs or tmpfs (Linux 6.6), and not \
-                 within another mount of fencefs",
+                "the filesystem of {} has no user extended attributes, which a store needs; put it on \
+                 ext4, XFS, btrfs or tmpfs (Linux 6.6), and not inside a fencefs mount",
                 path.display()
             ),
         ),

@@ -79,8 +79,9 @@ impl Store {
     fn tell_missing(&self, left: u64, met: u64) {
         let Some(gone @ 1..) = left.checked_sub(met) else { return };
         let told = format!(
-            "{gone} of the {left} records that the last clean stop left are gone: the store was copied in part, or files in it were \
-             deleted. The others are served; for all of them copy it again, into an empty directory"
+            "{gone} of the {left} records that existed at the last clean stop are gone: the store was \
+             copied in part, or files in it were deleted. The others are served. If it is a copy, copy it \
+             again into an empty directory"
         );
         log::warn!("{told}");
         self.note_error(told);
@@ -92,7 +93,7 @@ impl Store {
             if entry.kind == EntryType::File {
                 self.take_away_staged(&entry.name).map_err(|e| e.context(path))?;
             } else {
-                log::warn!("{path} is no staged value; it is left where it is");
+                log::warn!("{path} is not a staged value; it is left where it is");
             }
         }
         Ok(())
@@ -225,7 +226,11 @@ impl StoreWalk<'_> {
             (RecordLookup::Record(file, attr, record), Some(key)) => {
                 let Some(key) = self.store.key_by_now(home, key, record.kind)? else {
                     let _one = self.quarantine.lock();
-                    return self.store.quarantine(home, digest, "a copy of it has followed its directory");
+                    return self.store.quarantine(
+                        home,
+                        digest,
+                        "a directory rename has already copied it to its new key",
+                    );
                 };
                 let (kind, pinned) = (record.kind, record.pinned);
                 let unverified =
@@ -277,8 +282,8 @@ impl StoreWalk<'_> {
         let left = self.left.load(Ordering::Relaxed);
         if left > 0 {
             let told = format!(
-                "{left} files lack the attribute {} of a record, and {}/{} is full: they are left where they are, and not \
-                 served (was the store copied without attributes? Copy it with {})",
+                "{left} files lack the record attribute {}, and {}/{} is full: they are left where they \
+                 are, and not served (was the store copied without attributes? Copy it with {})",
                 record::XATTR,
                 layout::DATA,
                 layout::QUARANTINE,
@@ -346,5 +351,5 @@ fn shown(home: &TenantEpoch, at: &str) -> String {
 }
 
 fn stranger(home: &TenantEpoch, at: &str, name: &[u8]) {
-    log::warn!("{}/{} is no record; it is left where it is", shown(home, at), name.escape_ascii());
+    log::warn!("{}/{} is not a record; it is left where it is", shown(home, at), name.escape_ascii());
 }

@@ -49,7 +49,8 @@ impl Store {
         let read = std::io::Read::read_to_end(&mut &file, &mut bytes);
         let Some(mut found) = read.ok().and_then(|_| decode(&bytes)) else {
             log::warn!(
-                "the file `{}` cannot be read: a tenant's removal looks into its records",
+                "the store's file `{}` cannot be read, so each tenant's next removal checks its records \
+                 again",
                 layout::PROVEN
             );
             return;

@@ -41,7 +41,7 @@ pub struct Lease(Arc<Fence>);
 fn stale(admitted: Epoch, now: Epoch) -> Error {
     Error::new(
         Kind::Stale,
-        format!("this write was admitted under epoch {admitted}, the tenant has gone on to {now}"),
+        format!("this write began in epoch {admitted}, before a removal; the tenant is now in epoch {now}"),
     )
 }
 

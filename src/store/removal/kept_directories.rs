@@ -97,7 +97,11 @@ impl Store {
         let kept = self.removing.kept_directories.lock().get(&home.tenant).cloned().unwrap_or_default();
         for dir in kept.values() {
             if let Err(e) = self.restore_directory(home, dir) {
-                log::info!("the directory {} of tenant {} is not kept: {e}", dir.key, home.tenant);
+                log::info!(
+                    "cannot recreate the directory {} of tenant {} after a removal: {e}",
+                    dir.key,
+                    home.tenant
+                );
             }
         }
     }

@@ -54,7 +54,10 @@ impl Store {
             epoch.walk(&walkers, &Learn(&home.known))
         };
         if let Err(e) = home.dir.with(look) {
-            log::debug!("a removal of tenant {} will look through it itself: {e}", home.tenant);
+            log::debug!(
+                "cannot check the records of tenant {} in advance; its next removal will: {e}",
+                home.tenant
+            );
         }
     }
 

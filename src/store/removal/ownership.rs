@@ -82,7 +82,7 @@ impl EpochDir<'_> {
     fn upper(&self, entry: &DirEntry, walker: &Walker<'_>, visitor: &impl Visitor) -> Result<()> {
         let name = entry.name.as_slice();
         if entry.kind != EntryType::Dir || !self.shards.is_level(name) {
-            return visitor.stranger(self.dir, name, self.shown, "it is no shard directory");
+            return visitor.stranger(self.dir, name, self.shown, "it is not a shard directory");
         }
         let Some(upper) = self.open_level(self.dir, name, self.shown)? else { return Ok(()) };
         let at = format!("{}/{}", self.shown, name.escape_ascii());
@@ -92,7 +92,7 @@ impl EpochDir<'_> {
             let done = if entry.kind == EntryType::Dir && self.shards.is_level(&entry.name) {
                 self.lower(&upper, [name, &entry.name], &at, walker, visitor)
             } else {
-                visitor.stranger(&upper, &entry.name, &at, "it is no shard directory")
+                visitor.stranger(&upper, &entry.name, &at, "it is not a shard directory")
             };
             failed = failed.or(done.err());
         }
@@ -172,7 +172,7 @@ impl EpochDir<'_> {
     fn judge(&self, dir: &Dir, entry: &DirEntry, shard: u16) -> Result<Verdict> {
         let name = entry.name.as_slice();
         let Some(digest) = Digest::parse(name).filter(|d| self.shards.of(*d) == shard) else {
-            return Ok(Verdict::Stranger("its name is no record's here"));
+            return Ok(Verdict::Stranger("its name is not that of a record in this shard"));
         };
         if entry.kind != EntryType::File {
             return Ok(Verdict::Stranger("it is not a regular file"));
@@ -187,7 +187,7 @@ impl EpochDir<'_> {
             Ok(Some(packed)) => packed,
             Ok(None) => return Ok(Verdict::Stranger("it has no record metadata")),
             Err(e) if e.kind() == Kind::Range => {
-                return Ok(Verdict::Stranger("its record metadata is longer than any"));
+                return Ok(Verdict::Stranger("its record metadata is too long"));
             }
             Err(e) => return Err(e),
         };
@@ -195,7 +195,7 @@ impl EpochDir<'_> {
             Err(_) => Verdict::Stranger("its record metadata cannot be read"),
             Ok(record) if record.tenant != *self.tenant => Verdict::Stranger("it belongs to another tenant"),
             Ok(record) if record.key_at(digest).is_none() => {
-                Verdict::Stranger("its key does not belong to its name")
+                Verdict::Stranger("its file name does not match its key")
             }
             Ok(record) => Verdict::Proven(file, record.kind),
         })
@@ -232,9 +232,9 @@ fn unproven(tenant: &Tenant, path: &str, why: &str) -> Error {
     Error::new(
         Kind::UnprovenOwnership,
         format!(
-            "{path} is not proven to belong to tenant {tenant} ({why}); nothing was removed: take it out of the store \
-             (what is mounted there: umount) and try again, or hide the tenant's keys instead: --logical, in the control \
-             file mode=logical"
+            "{path} is not proven to belong to tenant {tenant} ({why}); nothing was removed. Move it out \
+             of the store (umount it if it is a mount) and try again, or only hide the tenant's keys with \
+             --logical (mode=logical in the control file)"
         ),
     )
 }
@@ -255,7 +255,7 @@ impl Store {
         for entry in top.entries()? {
             let at = format!("{shown}/{}", entry.name.escape_ascii());
             if entry.kind != EntryType::Dir || layout::parse_epoch(&entry.name).is_none() {
-                return Err(unproven(tenant, &at, "it is no epoch directory"));
+                return Err(unproven(tenant, &at, "it is not an epoch directory"));
             }
             let dir = match top.open_dir_if_any(&entry.name) {
                 Ok(Some(dir)) => dir,

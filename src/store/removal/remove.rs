@@ -163,8 +163,8 @@ impl Store {
         if e.errno() != libc::EPERM {
             return e;
         }
-        let advice = "lsattr -a shows whether it or its directory is immutable or append-only, chattr -i -a takes that away; it \
-                      is tried again by itself, at once by fencefs retry";
+        let advice = "it or its directory may be immutable or append-only: check with lsattr -a, and clear \
+                      that with chattr -i -a. The removal is retried automatically, or at once by fencefs retry";
         Error::new(e.kind(), format!("{e} ({advice})"))
     }
 
@@ -295,7 +295,7 @@ impl Store {
 
     fn keep_beside_epochs(&self, top: &Dir, tenant: &Tenant, name: &[u8]) -> Result<()> {
         let at = format!("{}/{}/{tenant}", layout::DATA, layout::TENANTS);
-        self.keep_stranger(tenant, top, name, &at, "it is no epoch directory")
+        self.keep_stranger(tenant, top, name, &at, "it is not an epoch directory")
     }
 
     /// Hides what the scope's tenants held: nobody finds any of it any more, nor believes in it. Before the disk is
@@ -322,7 +322,8 @@ impl Store {
         if wait.recv_timeout(limits::FORGET_WAIT) == Err(mpsc::RecvTimeoutError::Timeout) {
             let (tenant, others) = (&first.tenant, older.len() - 1);
             log::warn!(
-                "the kernel is slow to forget the removed keys of tenant {tenant} and {others} others"
+                "the kernel is slow to drop its cached entries for the removed keys of tenant {tenant} and \
+                 {others} other tenants"
             );
         }
     }
@@ -363,7 +364,7 @@ impl Store {
     /// Looks again, at the disk and in memory.
     fn verify_removed(&self, removal: &Removal) -> Result<()> {
         let left =
-            |what: String| Err(Error::new(Kind::NotEmpty, format!("{what} is left after the removal")));
+            |what: String| Err(Error::new(Kind::NotEmpty, format!("{what} still exists after the removal")));
         let Removal { scope, generation, mode } = removal;
         if *mode == Mode::Physical
             && let Some(trashed) = self.trash_of(scope, *generation)?.first()
@@ -379,7 +380,7 @@ impl Store {
                 }
             }
             if home.epoch < (*generation).into() && !self.index.lock().is_empty(home.number) {
-                return left(format!("a name of tenant {}", home.tenant));
+                return left(format!("an entry of tenant {}", home.tenant));
             }
         }
         let older: Vec<_> = older(&homes, *generation).cloned().collect();
@@ -403,7 +404,7 @@ impl Store {
             }
             let top = self.ensure_top(home).map_err(|e| e.context(shown(home)))?;
             top.ensure_dir(epoch.to_string(), 0o700).map_err(|e| {
-                let advice = if e.is_full_disk() { " (the disk is full: make some room on it)" } else { "" };
+                let advice = if e.is_full_disk() { " (the disk is full: free some space on it)" } else { "" };
                 e.context(format!("{}{advice}", shown(home)))
             })?;
             step!("removal.epoch.sync");
@@ -536,6 +537,6 @@ fn hide_one(index: &mut Index, id: NodeId, known: &mut Vec<NodeId>) {
         known.push(id);
     }
     if let Err(e) = index.hide(id, Timespec::now()) {
-        log::debug!("already gone: {e}");
+        log::debug!("a removed entry was already gone: {e}");
     }
 }

@@ -94,7 +94,7 @@ fn owner_of_aside(file: &File) -> Option<Tenant> {
 /// Renames the emptied directory `dir`, which is `name` of `above`, to an epoch's; where that is there, removes it.
 fn turn((above, name): (&Dir, &str), dir: &Dir, top: &Dir, next: Epoch) -> Result<()> {
     if !dir.entries()?.is_empty() {
-        return Err(Error::new(Kind::NotEmpty, "something came into it during its removal"));
+        return Err(Error::new(Kind::NotEmpty, "a file appeared in it during its removal"));
     }
     // A pending directory rename is about the old epoch's keys.
     os::xattr_remove(dir, renamed_directory::XATTR)?;
@@ -243,7 +243,7 @@ impl Store {
     ) -> Result<()> {
         let shown = format!("{}/{}/{tenant}/{epoch}", layout::DATA, layout::TENANTS);
         let Some(dir) = top.open_dir_if_any(epoch.to_string())? else { return Ok(()) };
-        log::info!("{shown} is deleted where it is: the disk is full");
+        log::info!("the disk is full, so {shown} is deleted in place and not moved to the trash");
         self.delete_within(&dir, (tenant, epoch), &shown, (deleted, None))?;
         self.root
             .spare
@@ -302,7 +302,9 @@ impl Store {
     }
 
     pub(super) fn list_trash(&self) -> Result<Vec<Trashed>> {
-        list(self.disk.trash(), &mut |path| log::warn!("{path} is no removal's; it is left where it is"))
+        list(self.disk.trash(), &mut |path| {
+            log::warn!("{path} was not put in the trash by a removal; it is left where it is")
+        })
     }
 
     /// Deletes epoch directories of the trash. What fails does not keep the others; the first error is returned.
@@ -381,7 +383,7 @@ impl Store {
         if let Ok(Some(file)) = home.dir.open_file(place.path(), true)
             && let Err(e) = os::xattr_set(&file, OWNER_XATTR, home.tenant.as_str().as_bytes(), XattrMode::Set)
         {
-            log::info!("nothing on the record of {} says whose it was: {e}", place.key);
+            log::info!("cannot mark the record of {} with its tenant: {e}", place.key);
         }
         self.quarantine(home, place.digest, why)
     }
@@ -421,7 +423,7 @@ impl Store {
 
     /// Has the status name a file that a removal leaves, since it may hold a value all the same.
     fn tell_of_unproven(&self, path: &str, tenant: &Tenant) {
-        let left = format!("{path} is left: it is not proven to be a record of tenant {tenant}");
+        let left = format!("{path} is left in place: it is not proven to be a record of tenant {tenant}");
         log::warn!("{left}");
         self.note_error(left);
     }
@@ -440,7 +442,8 @@ impl Store {
             return Err(Error::new(
                 Kind::NotEmpty,
                 format!(
-                    "{path} is no record of tenant {tenant} ({why}), and data/.quarantine is full: empty it"
+                    "{path} is not a record of tenant {tenant} ({why}), and data/.quarantine is full: \
+                     empty it"
                 ),
             ));
         }
@@ -451,7 +454,7 @@ impl Store {
             done => done.map_err(|e| e.context(&path))?,
         }
         log::warn!(
-            "{path} is no record of tenant {tenant} ({why}); moved to data/{}/{kept}",
+            "{path} is not a record of tenant {tenant} ({why}); moved to data/{}/{kept}",
             layout::QUARANTINE
         );
         self.tell_of_unproven(&format!("{}/{}/{kept}", layout::DATA, layout::QUARANTINE), tenant);

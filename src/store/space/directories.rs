@@ -95,7 +95,7 @@ impl Store {
         for candidate in candidates.iter().take(count.min(limits::DIRECTORY_SAMPLE / 2)) {
             match self.reclaim_if_unused(candidate.id) {
                 Ok(went) => reclaimed += usize::from(went),
-                Err(e) => log::debug!("an empty directory is not reclaimed now: {e}"),
+                Err(e) => log::debug!("cannot reclaim an empty directory now: {e}"),
             }
         }
         reclaimed

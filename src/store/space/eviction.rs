@@ -138,7 +138,7 @@ impl Store {
         step!("evict.record");
         match self.delete_copies(id, home, &place) {
             Ok(Ok(())) => {}
-            Ok(Err(e)) => self.note_error(format!("what was evicted may be back after a loss of power: {e}")),
+            Ok(Err(e)) => self.note_error(format!("an evicted key may reappear after a power loss: {e}")),
             Err(e) => {
                 // Under the lock of its key: it is linked.
                 self.index.lock().order.postpone(id.slot(), home.number);

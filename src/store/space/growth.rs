@@ -131,7 +131,7 @@ impl Store {
         self.look_at_written();
         let written = self.writes.staged_bytes() + self.index.lock().nameless_bytes;
         if written.saturating_add(more) > self.quota_bytes() {
-            return Err(self.no_space("all that is being written would be larger than the quota"));
+            return Err(self.no_space("the values being written would together exceed the quota"));
         }
         self.free_for(more)?;
         os::fallocate(file, mode, offset, length)
@@ -175,7 +175,7 @@ impl Store {
         }
         Err(Error::new(
             Kind::AttributesFull,
-            "the attributes of a key share one block of the store's filesystem, and it is full",
+            "the key's extended attributes do not fit: the store's filesystem gives them one block",
         ))
     }
 
@@ -195,10 +195,10 @@ impl Store {
         let attr = os::stat(file)?;
         let bytes = attr.allocated_bytes().min(attr.size_bytes.next_multiple_of(4096));
         let Err(e) = self.room_to_stay_pinned(id, attr.uid, bytes) else { return Ok(()) };
-        log::warn!("a pinned value that has grown in place is pinned no more: {e}");
+        log::warn!("a pinned value grew in place and was unpinned: {e}");
         self.writes.lose_pin(id);
         self.set_pinned(id, false)?;
-        Err(e.context("the value is kept, and pinned no more"))
+        Err(e.context("the value is kept, but no longer pinned"))
     }
 
     /// [`Kind::NoSpace`] where a value that is edited in place has outgrown the quota: then it is gone.
@@ -223,7 +223,7 @@ impl Store {
         match of_tenant {
             Some((Some(quota), home)) if bytes > quota => Err(Error::new(
                 Kind::TenantQuota,
-                format!("the value has outgrown the {quota} bytes of tenant {}", home.tenant),
+                format!("the value has outgrown the quota of {quota} bytes of tenant {}", home.tenant),
             )),
             _ if bytes > self.most_in_place(id) => Err(self.no_space("the value has outgrown the quota")),
             _ => Ok(()),

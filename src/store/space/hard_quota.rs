@@ -173,7 +173,7 @@ impl Store {
             self.evict_while(is_over, Reason::Quota, true);
         }
         if was_over.get() {
-            return Err(self.no_space("nothing can be evicted for the write"));
+            return Err(self.no_space("no key can be evicted to make room for the write"));
         }
         if after.bytes > before.bytes { self.free_for(after.bytes - before.bytes) } else { Ok(()) }
     }

@@ -50,7 +50,7 @@ impl Store {
             && space.total_bytes < quota
         {
             log::warn!(
-                "the quota of {} is more than the {} of the disk that the store is on: the disk is what bounds it",
+                "the quota of {} is more than the {} of the store's disk, so the disk's size is the limit",
                 format_size(quota),
                 format_size(space.total_bytes)
             );
@@ -62,7 +62,7 @@ impl Store {
         let (used, _, quota) = self.usage(None);
         if used / 2 > quota {
             log::warn!(
-                "the store holds {}, and its quota is {}: most of it is evicted now",
+                "the store holds {}, but its quota is {}: most of it will be evicted now",
                 format_size(used),
                 format_size(quota)
             );

@@ -106,8 +106,9 @@ impl Store {
         Err(Error::new(
             Kind::Invalid,
             format!(
-                "the reserves of all tenants would add up to {reserved} bytes, more than the {quota_bytes} bytes of the \
-                 store's quota (a tenant that never evicts reserves its whole quota); reserve less, or give the store more"
+                "the reserves of all tenants would add up to {reserved} bytes, more than the {quota_bytes} \
+                 bytes of the store's quota (a tenant that never evicts reserves its whole quota); reserve \
+                 less, or raise the store's quota"
             ),
         ))
     }
@@ -163,8 +164,10 @@ impl Store {
         let most = {
             let index = self.index.lock();
             if index.nameless_bytes > quota {
-                let why =
-                    format!("{} bytes are open and have no name any more; close them", index.nameless_bytes);
+                let why = format!(
+                    "{} bytes are held by deleted files that are still open; close them",
+                    index.nameless_bytes
+                );
                 drop(index);
                 return Err(self.no_space(&why));
             }
@@ -172,9 +175,7 @@ impl Store {
                 old.and_then(|id| index.linked(id).ok()).filter(|n| !n.pinned).map_or(0, |n| n.blocks * 512);
             if bytes + index.held_from(home.number) + index.granted().bytes + old_bytes > quota {
                 drop(index);
-                return Err(
-                    self.no_space("the value cannot be made to fit beside what is pinned or reserved")
-                );
+                return Err(self.no_space("the value does not fit beside the pinned and reserved bytes"));
             }
             let tenant = &index.tenants[home.number as usize];
             if let Some(limit) = tenant.quota_bytes
@@ -182,7 +183,7 @@ impl Store {
             {
                 return Err(Error::new(
                     Kind::TenantQuota,
-                    format!("the value cannot be made to fit the {limit} bytes of tenant {}", home.tenant),
+                    format!("the value does not fit the quota of {limit} bytes of tenant {}", home.tenant),
                 ));
             }
             self.most_beside(&index, tenant, bytes)
@@ -223,9 +224,12 @@ impl Store {
                     return Err(match reason {
                         Reason::TenantQuota => Error::new(
                             Kind::TenantQuota,
-                            format!("nothing of tenant {} can be evicted for the value", home.tenant),
+                            format!(
+                                "no key of tenant {} can be evicted to make room for the value",
+                                home.tenant
+                            ),
                         ),
-                        _ => self.no_space("nothing can be evicted for the value"),
+                        _ => self.no_space("no key can be evicted to make room for the value"),
                     });
                 }
             };
@@ -366,7 +370,7 @@ impl Store {
         if space.available_bytes < limits::FULL_DISK_BYTES {
             // The writer may have met ENOSPC in the kernel and closed all the same.
             self.capacity.wake_keeper();
-            return Err(self.no_space("the backing filesystem is full, and the value may lack its end"));
+            return Err(self.no_space("the store's filesystem is full, so the value may be incomplete"));
         }
         let floor = free_ahead(&space, bytes);
         if space.available_bytes < floor {
@@ -402,6 +406,6 @@ impl Store {
                 return Ok(());
             }
         }
-        Err(self.no_space("the store's filesystem has no room for what is to be allocated"))
+        Err(self.no_space("the store's filesystem has no room for the allocation"))
     }
 }

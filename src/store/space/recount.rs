@@ -86,7 +86,7 @@ impl Store {
     fn recount_each(&self, ids: Vec<NodeId>) {
         for id in ids {
             if let Err(e) = self.recount_record(id) {
-                log::debug!("a value is recounted later: {e}");
+                log::debug!("cannot measure a value now; it is recounted later: {e}");
             }
         }
     }

@@ -118,10 +118,12 @@ impl Store {
 }
 
 /// Why evictions are in vain.
-const OTHERS_TAKE_ALL: &str = "another program fills the disk of the store as fast as eviction frees it, so less is evicted for that; make room there";
+const OTHERS_TAKE_ALL: &str = "another program fills the store's disk as fast as eviction frees it, so \
+                               fencefs evicts less for it; free some space on that disk";
 /// Why the rest of the keys stays.
-const DOES_NOT_FIT: &str = "what is being written through the mount does not fit the disk of the store beside an eighth that the keys there \
-                            keep; write smaller values, allocate them first, or give the store a larger disk";
+const DOES_NOT_FIT: &str = "the values being written do not fit on the store's disk, and eviction leaves an \
+                            eighth of it to existing keys; write smaller values, preallocate them, or use a \
+                            larger disk";
 
 #[cfg(test)]
 mod tests {

@@ -81,7 +81,7 @@ pub fn own_ttl(file: &File) -> Result<Option<u64>> {
     let Some(text) = os::xattr_get(file, OWN_XATTR, 64)? else { return Ok(None) };
     let seconds = parse_own(&text);
     if seconds.is_none() {
-        log::warn!("the time to live of a key cannot be read and is taken as none; set it again");
+        log::warn!("the time to live of a key cannot be read and is ignored; set it again");
     }
     Ok(seconds)
 }
@@ -201,7 +201,7 @@ impl Store {
 
     /// Sets the time to live of a linked value, durably; `None` leaves it its tenant's. Whether it had its own.
     pub fn set_ttl(&self, id: NodeId, seconds: Option<u64>) -> Result<bool> {
-        self.change_value(id, "only values live for a time, not directories", |file, _| {
+        self.change_value(id, "only values can have a time to live, not directories", |file, _| {
             let (old, before) = (own_ttl(file)?, os::stat(file)?.allocated_bytes());
             self.set_ttl_of(file, seconds)?;
             // Whether the attribute fits in the inode is known only once it is written.
@@ -314,7 +314,7 @@ impl Store {
                 && let Err(e) = self.evict(*id, Reason::Expired)
                 && e.kind() != Kind::Busy
             {
-                log::warn!("cannot delete a key whose time is over: {e}");
+                log::warn!("cannot delete an expired key: {e}");
             }
             let until = Timespec { sec: now.sec.saturating_add(limits::EXPIRE_AGAIN_SECONDS), ..now };
             self.index.lock().deadlines.postpone(*id, now, until);

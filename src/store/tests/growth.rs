@@ -77,7 +77,10 @@ fn what_is_open_without_a_name_counts_as_being_written() {
     }
     assert_eq!(bench.usage(None), (0, 0, 256 * KIB));
     let refused = put(&bench, b"f", b"small").unwrap_err();
-    assert!(refused.kind() == Kind::NoSpace && refused.to_string().contains("have no name"), "{refused}");
+    assert!(
+        refused.kind() == Kind::NoSpace && refused.to_string().contains("deleted files that are still open"),
+        "{refused}"
+    );
     open.truncate(4);
     put(&bench, b"f", b"small").unwrap();
     // They and this one do not fit.

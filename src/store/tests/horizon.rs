@@ -56,7 +56,7 @@ fn what_was_not_synced_is_gone_after_a_loss_of_power_and_only_then() {
     assert_eq!(bench.status().last_error, None);
     cut_off(&mut bench);
     assert_eq!(sorted(&bench), ["dir", "synced"]);
-    assert!(bench.status().last_error.unwrap().contains("1 of the last values"));
+    assert!(bench.status().last_error.unwrap().contains("1 recently written values"));
     bench.sound();
     // What is left is believed from then on.
     bench.reopen();

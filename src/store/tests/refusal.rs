@@ -25,7 +25,7 @@ fn a_file_in_the_place_of_a_store_is_named() {
     fs::write(&file, "mine").unwrap();
     for root in [&file, &file.join("store")] {
         let told = refused(root).to_string();
-        assert!(told.ends_with(&format!("{} is no directory", file.display())), "{told}");
+        assert!(told.ends_with(&format!("{} is not a directory", file.display())), "{told}");
     }
 }
 

@@ -169,7 +169,7 @@ fn a_lease_that_no_removal_waits_for_is_found() {
     let store = Arc::clone(&bench);
     let found = find(1000, move || put_beside_removal(&store, remove_and_open, other_fence));
     // Before the removal looks again, or after that.
-    assert!(found.contains("is left after the removal") || found.contains("outlives it"), "{found}");
+    assert!(found.contains("still exists after the removal") || found.contains("outlives it"), "{found}");
 }
 
 /// The scope is opened as soon as its names are gone, before the marker.

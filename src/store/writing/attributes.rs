@@ -176,7 +176,7 @@ impl Store {
     /// Pins or unpins a linked value, durably.
     pub fn set_pinned(&self, id: NodeId, pinned: bool) -> Result<()> {
         let home = self.home_of(id)?;
-        self.change_value(id, "only values are pinned, not directories", |file, mut record| {
+        self.change_value(id, "only values can be pinned, not directories", |file, mut record| {
             if pinned && !record.pinned {
                 self.room_to_pin(&home, file, os::stat(file)?.allocated_bytes())?;
             }

@@ -142,7 +142,7 @@ impl Store {
         match read_sum(file) {
             Ok((value, size_bytes)) => Some(Summed { value, size_bytes, edits }),
             Err(e) => {
-                log::warn!("a value gets no checksum: {e}");
+                log::warn!("cannot compute a value's checksum, so it has none: {e}");
                 None
             }
         }
@@ -197,7 +197,7 @@ impl Store {
     }
 
     fn reject_content(&self, home: &TenantEpoch, place: &RecordPath) -> Result<()> {
-        self.quarantine(home, place.standing(home).digest, "its content does not have its checksum")
+        self.quarantine(home, place.standing(home).digest, "its content does not match its checksum")
     }
 
     fn note_verified(&self, id: NodeId) -> Result<()> {

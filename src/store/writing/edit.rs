@@ -117,7 +117,7 @@ impl Store {
         if self.is_pinned(id)
             && let Err(e) = self.keeps_pin(id, file)
         {
-            log::debug!("nobody is left to be told: {e}");
+            log::debug!("a value lost its pin after its last close: {e}");
         }
         stall!("edit.settle");
         let settled = self.settle(id, file, passed);

@@ -53,7 +53,10 @@ impl Store {
         for Interrupted { tenant, key, is_written, has_grown } in interrupted {
             let Some(id) = self.find_key(&tenant, &key)? else { continue };
             if is_written && let Some((file, _)) = self.edit(id, None)? {
-                log::warn!("{key} of tenant {tenant} is still written by a program from before this start");
+                log::warn!(
+                    "{key} of tenant {tenant} is still open for writing by a program that opened it before \
+                     this daemon started"
+                );
                 self.watch_left(file, Some(id));
             }
             if has_grown && self.settings.evicts && self.is_beyond_quota(id) {
@@ -87,7 +90,7 @@ impl Store {
         if let Some(id) = left.edits
             && let Err(e) = self.end_edit(id, &left.file)
         {
-            log::warn!("a value that was edited in place could not be settled: {e}");
+            log::warn!("cannot update the record of a value that was edited in place: {e}");
         }
     }
 

@@ -216,7 +216,9 @@ impl Staged {
             self.progress = PublishProgress::Discarded;
             // Who has it open may go on writing: it is watched until then.
             if let Err(e) = self.store.disk.staging().unlink(&self.name) {
-                log::warn!("a value that was given up stays in staging until the next start: {e}");
+                log::warn!(
+                    "cannot delete a discarded value; it stays in data/.staging until the next start: {e}"
+                );
             }
             self.store.index.lock().abandon(self.node);
         }
@@ -390,7 +392,7 @@ impl Store {
             self.keep_free(needs.bytes)?;
             if staged.fate.may_have_met_full_disk(payload_bytes, &self.capacity.headroom) {
                 return Err(
-                    self.no_space("the backing filesystem was nearly full, and the value may lack its end")
+                    self.no_space("the store's filesystem was nearly full, so the value may be incomplete")
                 );
             }
         }
@@ -518,7 +520,7 @@ impl Store {
         if index.key_of(staged.node.slot())? != place.key {
             return Err(Error::new(
                 Kind::NotFound,
-                format!("the directory of {} moved meanwhile", place.key),
+                format!("the directory of {} was renamed meanwhile", place.key),
             ));
         }
         let replaced = index.join(staged.node, blocks, Timespec::now())?;

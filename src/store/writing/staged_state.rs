@@ -75,8 +75,11 @@ impl StagedState {
     pub(super) fn error(&self) -> Error {
         let kind = if self.is_doomed() { self.loss.get() } else { self.refusal.get() };
         let kind = kind.copied().unwrap_or(Kind::NoSpace);
-        let lost =
-            Error::new(kind, "the value is larger than the quota, missed a write, or could not be published");
+        let lost = Error::new(
+            kind,
+            "the value was discarded: it is larger than the quota, a write to it failed, or it could \
+                 not be published",
+        );
         match kind {
             // The status repeats what the disk has said.
             Kind::Io(errno) if lost.is_of_disk() => {
@@ -197,7 +200,7 @@ impl StagedState {
                 if remove()
                     && let Err(e) = os::truncate(&*file, 0)
                 {
-                    log::warn!("cannot empty a value that can never be published: {e}");
+                    log::warn!("cannot truncate a discarded value: {e}");
                 }
                 fate.marks.fetch_and(!EMPTYING, Ordering::AcqRel);
             }

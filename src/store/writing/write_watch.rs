@@ -56,7 +56,7 @@ impl Store {
     pub(in crate::store) fn has_pin(&self, id: NodeId) -> Result<()> {
         if self.writes.has_lost_pin(id) && !self.is_pinned(id) {
             let sentence =
-                "the value has grown past what may be pinned of its tenant: it is kept, and pinned no more";
+                "the value has grown past its tenant's limit for pins: it is kept, but no longer pinned";
             return Err(Error::new(Kind::TenantQuota, sentence));
         }
         Ok(())
