@@ -57,7 +57,7 @@ fn a_forgotten_host_is_waived_and_refused_until_its_store_is_wiped() {
     forget(&mounts[0], &ids[2]);
 
     let why = refused(&mounts[2]);
-    assert!(why.contains("retired for good"), "{why}");
+    assert!(why.contains("permanently retired"), "{why}");
     assert!(!records_of(&mounts[2], "default").is_empty(), "it has removed nothing");
     let refused_ack = mounts[0]
         .control(&format!("ack storage={} generation={generation} scope=tenant tenant=default", ids[2]));
@@ -66,7 +66,7 @@ fn a_forgotten_host_is_waived_and_refused_until_its_store_is_wiped() {
     let store = mounts[2].store.clone();
     let (_, why) =
         fencefs([Path::new("forget"), &store, Path::new("--storage"), Path::new(&ids[0])]).failed();
-    assert!(why.contains("takes part in the ledger"), "{why}");
+    assert!(why.contains("is a member of the ledger"), "{why}");
 
     fs::remove_dir_all(&store).unwrap();
     mounts[2].mount();
@@ -120,7 +120,7 @@ fn a_host_that_is_forgotten_while_it_runs_says_so() {
     let id = storage_id(&mounts[1]);
     let (code, why) =
         fencefs([Path::new("forget"), &mounts[0].mnt, Path::new("--storage"), Path::new(&id)]).failed();
-    assert!(code == 1 && why.contains("its daemon runs at the host") && why.contains("--force"), "{why}");
+    assert!(code == 1 && why.contains("its daemon is running on host") && why.contains("--force"), "{why}");
     assert_eq!(mounts[1].status()["last_error"], Value::Null);
     fencefs([
         Path::new("forget"),
@@ -131,7 +131,11 @@ fn a_host_that_is_forgotten_while_it_runs_says_so() {
     ])
     .ok();
     let says = |m: &Mount| m.status()["last_error"].as_str().unwrap_or_default().to_owned();
-    assert!(wait_until(PATIENCE, || says(&mounts[1]).contains("retired for good")), "{}", mounts[1].status());
+    assert!(
+        wait_until(PATIENCE, || says(&mounts[1]).contains("permanently retired")),
+        "{}",
+        mounts[1].status()
+    );
     let (done, reply) = mounts[1].control("remove-all scope=global");
     assert_eq!(done, Err(libc::ESTALE), "{reply}");
     assert!(has(&mounts[1], "default"));

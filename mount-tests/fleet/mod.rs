@@ -445,7 +445,7 @@ fn offline_commands_know_a_store_of_a_fleet() {
     fs::create_dir_all(from.join("file_per_key_dir")).unwrap();
     let import = [Path::new("import"), &store, Path::new("--from"), &from];
     let (_, why) = fencefs(import).failed();
-    assert!(why.contains("takes part in the ledger"), "{why}");
+    assert!(why.contains("is a member of the ledger"), "{why}");
     let pending = submit(&mounts[0], "tenant=default");
     let url = cluster.coordinator();
     fencefs(import.into_iter().chain([Path::new("--coordinator"), Path::new(&url)])).ok();

@@ -118,7 +118,7 @@ fn tls_users_and_expiring_tokens() {
     let wrong = words(dir.path(), "wrong", &lines("ca.pem", "client", "wr0ng-password"));
     let m = Builder::new().arg("--coordinator-file").arg(&wrong).prepare();
     let (_, why) = m.try_mount().failed();
-    assert!(why.contains("does not let us in") && !why.contains("wr0ng"), "{why}");
+    assert!(why.contains("denies access") && !why.contains("wr0ng"), "{why}");
     drop(m);
     fs::set_permissions(&wrong, fs::Permissions::from_mode(0o644)).unwrap();
     let m = Builder::new().arg("--coordinator-file").arg(&wrong).prepare();
@@ -155,7 +155,7 @@ fn tls_users_and_expiring_tokens() {
     };
     let mounts = logs.each_ref().map(|log| builder(log).mount());
     let began = Instant::now();
-    let renewed = || fs::read_to_string(&logs[0]).unwrap().matches("a new token for the user fleet").count();
+    let renewed = || fs::read_to_string(&logs[0]).unwrap().matches("a new token for user fleet").count();
     let mut renewals = Vec::new();
     // Used until they have expired twice.
     while began.elapsed().as_secs() < 5 * TOKEN_SECONDS / 2 || renewals.len() < 3 {

@@ -71,7 +71,7 @@ fn a_ledger_without_room_says_so_and_takes_no_harm() {
              $F remove-all $W/mnt --tenant default --no-wait >/dev/null 2>$W/said || break
              if [ $i = 1000 ]; then echo 'every request was taken'; exit 1; fi
          done
-         grep -q \"the ledger $(realpath $S)/ledger.redb needs more room than its disk has (make some\" $W/said
+         grep -q \"the disk of the ledger $(realpath $S)/ledger.redb is full (delete files\" $W/said
          grep -q 'No space left' $W/said
          $F requests $W/mnt > /dev/null
          rm $W/disk/other; sync -f $W/disk

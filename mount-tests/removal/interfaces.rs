@@ -200,7 +200,7 @@ fn the_command_fails_while_the_removal_does() {
         let json: Value = serde_json::from_str(&fencefs(["retry", &mnt, "--json"]).ok()).unwrap();
         assert_eq!(json["ok"], true);
         let (code, text) = fencefs(["retry", &mnt, "--generation", "9"]).failed();
-        assert!(code == 1 && text.contains("generation 9 was never given"), "{text}");
+        assert!(code == 1 && text.contains("no request has generation 9"), "{text}");
     });
 }
 

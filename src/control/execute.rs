@@ -299,13 +299,13 @@ mod tests {
         );
         // At the root of the mount all requests are seen, and a tenant sees those of everything.
         let told = ask(1502, None, of_ta.clone(), "nightly").unwrap_err().to_string();
-        assert!(told.contains("generation 1: physical of tenant tb"), "{told}");
+        assert!(told.contains("generation 1, a physical removal of tenant tb"), "{told}");
         ask(0, None, Scope::Global, "all").unwrap();
         let told = ask(1502, Some(&ta), of_ta.clone(), "all").unwrap_err().to_string();
-        assert!(told.contains("generation 2: physical of "), "{told}");
+        assert!(told.contains("generation 2, a physical removal of "), "{told}");
         // What is wrong with an id itself is said as before.
         let told = ask(1502, Some(&ta), of_ta, "a b").unwrap_err().to_string();
-        assert!(told.contains("an id has no blanks"), "{told}");
+        assert!(told.contains("an id must not contain spaces"), "{told}");
         removals.close().unwrap();
     }
 

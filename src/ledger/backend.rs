@@ -33,7 +33,7 @@ impl Backend {
     /// Takes the file; what a failed sync may have left in the page cache, and not on the disk, is not believed.
     pub(super) fn new(file: File) -> Self {
         if let Err(errno) = rustix::fs::fadvise(&file, 0, None, Advice::DontNeed) {
-            log::debug!("the page cache of the ledger's file stays: {errno}");
+            log::debug!("cannot drop the ledger's file from the page cache: {errno}");
         }
         let backend = Backend {
             file,
@@ -55,7 +55,7 @@ impl Backend {
             Err(_) => true,
         };
         if self.is_short.swap(is_short, Ordering::Relaxed) != is_short {
-            log::debug!("room for the ledger's next growth is kept: {}", !is_short);
+            log::debug!("space is reserved for the ledger's next growth: {}", !is_short);
         }
     }
 

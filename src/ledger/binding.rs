@@ -35,7 +35,8 @@ fn binding(tx: &ReadTransaction) -> Result<Option<Binding>> {
     };
     let text = |name: &str| -> Result<Option<String>> { Ok(table.get(name)?.map(|e| e.value().to_owned())) };
     let Some(ledger) = text("ledger")? else { return Ok(None) };
-    let ledger = Uuid::parse_str(&ledger).map_err(|_| corrupt(format!("its coordinator is {ledger:?}")))?;
+    let ledger =
+        Uuid::parse_str(&ledger).map_err(|_| corrupt(format!("its ledger ID {ledger:?} is invalid")))?;
     let name = text("name")?.unwrap_or_default();
     let bumped = text("bumped")?.and_then(|text| text.parse().ok()).map(Generation).unwrap_or_default();
     Ok(Some(Binding { ledger, name, registered: text("registered")?.is_some(), bumped }))
@@ -56,16 +57,17 @@ impl StorageFile {
             (None, Some(bound)) => Err(Error::new(
                 Kind::Invalid,
                 format!(
-                    "this store takes part in the ledger {}: mount it with --coordinator {0}, or begin with an empty \
-                     store",
+                    "this store is a member of the ledger {}: mount it with --coordinator {0}, or start \
+                     with an empty store",
                     bound.name
                 ),
             )),
             (Some(id), Some(bound)) if bound.ledger != id => Err(Error::new(
                 Kind::Stale,
                 format!(
-                    "the ledger at {} is another than the one that this store takes part in (that of {}, {}): it was \
-                     emptied, or this is another fleet; use the right one, or begin with an empty store",
+                    "the ledger at {} is not the one that this store is a member of ({}, ID {}): it was \
+                     emptied, or belongs to another fleet; use the right coordinator, or start with an \
+                     empty store",
                     ledger.coordinator(),
                     bound.name,
                     bound.ledger
@@ -147,7 +149,7 @@ impl StorageFile {
         let known = self.highest_known()?;
         if standing.highest < known {
             let what =
-                format!("it has given {} generations, and this store knows of {known}", standing.highest);
+                format!("its latest generation is {}, but this store has seen {known}", standing.highest);
             return Err(went_backwards(ledger, &what));
         }
         Ok(())
@@ -162,7 +164,8 @@ impl StorageFile {
             Ok(pending) => Err(Error::new(
                 Kind::Invalid,
                 format!(
-                    "this store has {} removals of its own to carry out first: mount it once with --coordinator local",
+                    "this store has {} pending removals in its local ledger: mount it once with \
+                     --coordinator local to finish them",
                     pending.len()
                 ),
             )),

@@ -59,9 +59,9 @@ impl Database {
     /// # Errors
     /// [`Kind::Exists`] where the file is not empty; the disk's errors.
     pub fn initialise(file: File, storage: Uuid) -> Result<()> {
-        let length = file.metadata().map_err(|e| Error::os("cannot look at the new ledger", e))?.len();
+        let length = file.metadata().map_err(|e| Error::os("cannot stat the new ledger", e))?.len();
         if length > 0 {
-            return Err(Error::new(Kind::Exists, "a ledger is only made in an empty file"));
+            return Err(Error::new(Kind::Exists, "a new ledger needs an empty file"));
         }
         let database = builder().create_with_backend(Backend::new(file))?;
         let tx = begin(&database)?;
@@ -134,7 +134,7 @@ impl Database {
         let opened = self.file.get().copied();
         match (self.source)().and_then(|file| identity_of(&file)) {
             Ok(named) if opened.is_none_or(|opened| opened == named) => Ok(()),
-            Ok(_) => Err(self.replaced("another file has its name")),
+            Ok(_) => Err(self.replaced("another file has replaced it")),
             Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Corrupt) => Err(self.replaced("it is gone")),
             Err(e) => Err(e),
         }
@@ -142,8 +142,9 @@ impl Database {
 
     fn replaced(&self, what: &str) -> Error {
         corrupt(format!(
-            "the ledger {} was taken away under the running daemon ({what}): no removal is recorded or acknowledged any \
-             more; put that very file back, or unmount, restore the newest copy of it and mount again",
+            "the ledger {} was taken away while the daemon was running ({what}), so removals cannot be \
+             recorded or acknowledged; move the same file back, or unmount, restore its newest copy and \
+             mount again",
             self.path.display()
         ))
     }
@@ -209,7 +210,7 @@ impl Database {
         let file = (self.source)()?;
         let identity = identity_of(&file)?;
         // redb would begin a new ledger in an empty file, and forget every removal.
-        if file.metadata().map_err(|e| Error::os("cannot look at the ledger", e))?.len() == 0 {
+        if file.metadata().map_err(|e| Error::os("cannot stat the ledger", e))?.len() == 0 {
             return Err(corrupt("it is empty"));
         }
         #[allow(unused_mut)]
@@ -239,8 +240,8 @@ impl Database {
 
     fn out_of_room(&self, e: Error) -> Error {
         e.context(format!(
-            "the ledger {} needs more room than its disk has (make some on that filesystem, by deleting what is not the \
-             store's or by evict in the control file, and ask again)",
+            "the disk of the ledger {} is full (delete files that are not part of the store, or run \
+             fencefs evict, and try again)",
             self.path.display()
         ))
     }
@@ -252,14 +253,14 @@ impl Database {
 
 pub(super) fn damaged(path: &Path, what: &Error) -> Error {
     corrupt(format!(
-        "the ledger {} is damaged or not this store's: {what}; restore the file from a backup of this same store, and \
-         do not delete it: it holds which removals were asked for and applied",
+        "the ledger {} is damaged or not this store's: {what}; restore the file from a backup of this same \
+         store, and do not delete it: it records which removals were requested and applied",
         path.display()
     ))
 }
 
 fn identity_of(file: &File) -> Result<(u64, u64)> {
-    let found = file.metadata().map_err(|e| Error::os("cannot look at the ledger", e))?;
+    let found = file.metadata().map_err(|e| Error::os("cannot stat the ledger", e))?;
     Ok((found.dev(), found.ino()))
 }
 

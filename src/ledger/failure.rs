@@ -12,7 +12,7 @@ pub(super) fn corrupt(what: impl Into<String>) -> Error {
 }
 
 /// What everybody else is told once a transaction has met an error.
-const CUT_OFF: &str = "the ledger's file failed a moment ago, and is opened again for the next use";
+const CUT_OFF: &str = "the ledger's file had an I/O error a moment ago, and is reopened at its next use";
 
 /// Whether an error is that of another transaction.
 pub(super) fn is_of_another(e: &Error) -> bool {

@@ -78,8 +78,8 @@ impl StorageFile {
             };
             if !is_there {
                 let what = format!(
-                    "it has given {} generations, and not the request {generation} for {scope} that this store was \
-                     asked for",
+                    "its latest generation is {}, and it lacks request {generation} for {scope}, which \
+                     this store has seen",
                     standing.highest
                 );
                 return Err(went_backwards(ledger, &what));
@@ -94,9 +94,9 @@ pub(super) fn went_backwards(ledger: &dyn Ledger, what: &str) -> Error {
     Error::new(
         Kind::Stale,
         format!(
-            "the ledger at {} went backwards: {what}; it was restored from a backup that is older than what it has lost. \
-             Restore a newer one; or, if there is none, say that it counts as it is (fencefs bump), start this daemon \
-             again, and ask again for the removals since",
+            "the ledger at {} went backwards: {what}. It was restored from an outdated backup. Restore a \
+             newer one. If there is none, accept the ledger as it is with fencefs bump, restart this \
+             daemon, and repeat the removals made since the backup",
             ledger.coordinator()
         ),
     )

@@ -303,7 +303,7 @@ fn by_id<T: ReadableTable<u64, &'static str>>(
             return Ok(Some(request));
         }
     }
-    Err(corrupt(format!("the id {id:?} stands for request {generation}, which is not there")))
+    Err(corrupt(format!("the id {id:?} refers to request {generation}, which is missing")))
 }
 
 pub(super) fn now_ms() -> u64 {

@@ -52,7 +52,7 @@ pub(super) fn of_request(request: &Request) -> String {
 pub(super) fn to_request(generation: u64, text: &str) -> Result<Request> {
     let row: RequestRow = from_text(text)?;
     let scope = Scope::from_words(&row.scope, row.tenant.as_deref())
-        .ok_or_else(|| corrupt(format!("request {generation} has no scope that is one: {text}")))?;
+        .ok_or_else(|| corrupt(format!("request {generation} has an invalid scope: {text}")))?;
     Ok(Request {
         generation: Generation(generation),
         scope,

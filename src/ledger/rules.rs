@@ -24,12 +24,12 @@ impl Member {
         match before {
             Some(member) if member.retired => Err(Error::new(
                 Kind::Stale,
-                "this storage identity was retired for good: start with an empty store",
+                "this store was permanently retired from the ledger: start with an empty store",
             )),
             Some(member) if !known.contains(&member.token) => Err(Error::new(
                 Kind::Stale,
-                "this storage is a copy, or an older state, of the one that registered last: use that one, or \
-                 start with an empty store",
+                "this store is a copy, or an older state, of the one that registered last: use that one, \
+                 or start with an empty store",
             )),
             _ => Ok(Member { token: next, retired: false }),
         }
@@ -39,7 +39,10 @@ impl Member {
     pub(super) fn live(member: Option<Member>, storage: Uuid) -> Result<Member> {
         let member = Member::known(member, storage)?;
         if member.retired {
-            return Err(Error::new(Kind::Stale, format!("storage {storage} was retired for good")));
+            return Err(Error::new(
+                Kind::Stale,
+                format!("storage {storage} was permanently retired from the ledger"),
+            ));
         }
         Ok(member)
     }
@@ -48,7 +51,7 @@ impl Member {
     pub(super) fn known(member: Option<Member>, storage: Uuid) -> Result<Member> {
         member.ok_or_else(|| {
             let why = format!(
-                "storage {storage} never registered (fencefs status shows the identities of those that did)"
+                "storage {storage} never registered (fencefs status shows the IDs of those that did)"
             );
             Error::new(Kind::NotFound, why)
         })
@@ -115,13 +118,16 @@ pub(super) fn advances(
     let covered = marks.covers(scope, generation);
     if kept.map_or(!covered, |request| request.scope != *scope) {
         let of = kept.map_or_else(|| "another scope".to_owned(), |request| request.scope.to_string());
-        return Err(Error::new(Kind::Invalid, format!("generation {generation} is of {of}, not of {scope}")));
+        return Err(Error::new(
+            Kind::Invalid,
+            format!("generation {generation} is a removal of {of}, not of {scope}"),
+        ));
     }
     if generation < marks.of(scope) {
         return Err(Error::new(
             Kind::StaleGeneration,
             format!(
-                "generation {generation} of {scope} is older than {}, acknowledged before",
+                "generation {generation} of {scope} is older than {}, which is already acknowledged",
                 marks.of(scope)
             ),
         ));
@@ -130,12 +136,12 @@ pub(super) fn advances(
 }
 
 pub(super) fn no_such(generation: Generation) -> Error {
-    let why = format!("generation {generation} was never given (fencefs requests shows those that were)");
+    let why = format!("no request has generation {generation} (fencefs requests lists them)");
     Error::new(Kind::NotFound, why)
 }
 
 pub(super) fn no_such_id(id: &str) -> Error {
-    let why = format!("no request is known by the id {id:?} (fencefs requests shows those that are kept)");
+    let why = format!("no request has the id {id:?} (fencefs requests lists those that are kept)");
     Error::new(Kind::NotFound, why)
 }
 
@@ -151,14 +157,17 @@ pub(super) fn check_id(id: Option<&str>) -> Result<()> {
     if id.is_some_and(|id| id.contains(is_unseen)) {
         return Err(Error::new(
             Kind::Invalid,
-            "an id has no blanks, control characters or marks that change how text is shown",
+            "an id must not contain spaces, control characters or invisible formatting characters",
         ));
     }
     match id.map(str::len) {
         None | Some(1..=limits::REQUEST_ID_BYTES) => Ok(()),
         Some(length) => Err(Error::new(
             Kind::Invalid,
-            format!("an id of {length} bytes is not 1 to {} bytes long", limits::REQUEST_ID_BYTES),
+            format!(
+                "an id of {length} bytes is invalid: it must be 1 to {} bytes long",
+                limits::REQUEST_ID_BYTES
+            ),
         )),
     }
 }
@@ -175,7 +184,7 @@ pub(super) fn answered(request: Request, scope: &Scope, mode: Mode) -> Result<Su
         return Err(Error::new(
             Kind::Invalid,
             format!(
-                "this id was used for generation {}: {} of {}; a request never changes, take another id",
+                "this id was already used for generation {}, a {} removal of {}; use another id",
                 request.generation,
                 request.mode.word(),
                 request.scope

@@ -32,7 +32,7 @@ pub struct LedgerSummary {
 /// [`Kind::Corrupt`] where the file is not, or not wholly, the ledger of this storage.
 pub fn look(path: &Path, storage: Uuid, file: &File) -> Result<LedgerSummary> {
     let seen = caught(|| {
-        let length = file.metadata().map_err(|e| Error::os("cannot look at the ledger", e))?.len();
+        let length = file.metadata().map_err(|e| Error::os("cannot stat the ledger", e))?.len();
         if length < HEADER_BYTES as u64 {
             return Err(corrupt("it is empty"));
         }

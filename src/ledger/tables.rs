@@ -94,7 +94,10 @@ pub(super) fn check(tx: &ReadTransaction, storage: Uuid) -> Result<()> {
         let (scope, floor) = entry?;
         let (physical, logical) = floor.value();
         if physical.max(logical) > highest.0 {
-            return Err(corrupt(format!("{} was requested beyond {highest}", to_scope(scope.value())?)));
+            return Err(corrupt(format!(
+                "a request for {} is newer than the latest generation, {highest}",
+                to_scope(scope.value())?
+            )));
         }
     }
     for entry in tx.open_table(WATERMARKS)?.iter()? {
@@ -120,7 +123,9 @@ fn check_identity(tx: &ReadTransaction, storage: Uuid) -> Result<()> {
     };
     let (format, owner) = (text("format")?, text("storage")?);
     if format != FORMAT {
-        return Err(corrupt(format!("it has format {format}, of a newer fencefs; this one knows {FORMAT}")));
+        return Err(corrupt(format!(
+            "it has format {format}, written by a newer fencefs; this one supports {FORMAT}"
+        )));
     }
     if owner != storage.to_string() {
         return Err(corrupt(format!("it belongs to storage {owner}, not to {storage}")));
@@ -130,7 +135,7 @@ fn check_identity(tx: &ReadTransaction, storage: Uuid) -> Result<()> {
 
 /// The highest generation given.
 pub(super) fn sequence(table: &impl ReadableTable<(), u64>) -> Result<Generation> {
-    let entry = table.get(())?.ok_or_else(|| corrupt("it has no sequence"))?;
+    let entry = table.get(())?.ok_or_else(|| corrupt("it has no generation counter"))?;
     Ok(Generation(entry.value()))
 }
 

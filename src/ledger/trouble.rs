@@ -54,7 +54,7 @@ impl Lasting {
 
     fn end(&self, what: &str) {
         if let Some(over) = self.0.lock().take() {
-            log::warn!("over after {} s: {what}", now_ms().saturating_sub(over.since_ms) / 1000);
+            log::warn!("resolved after {} s: {what}", now_ms().saturating_sub(over.since_ms) / 1000);
         }
     }
 

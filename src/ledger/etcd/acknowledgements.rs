@@ -35,7 +35,9 @@ impl EtcdLedger {
         ];
         let standing = match self.read_unless(same.unwrap_or_default(), ranges)? {
             Some(found) => self.stands(storage, &found)?,
-            None => known.ok_or_else(|| corrupt("etcd compared what it was not asked to"))?,
+            None => {
+                known.ok_or_else(|| corrupt("etcd reported a failed comparison that was not requested"))?
+            }
         };
         // Afterwards: whoever asks a cluster that is silent is told so by the first call, not by the last.
         self.keep_session(storage);
@@ -163,7 +165,7 @@ impl EtcdLedger {
     /// The same, where what it notes follows from what is recorded: whoever comes next notes it.
     pub(super) fn settle_quietly(&self, scope: &Scope, last: Generation, by: Option<Uuid>) {
         if let Err(e) = self.settle(scope, last, by) {
-            log::warn!("cannot note which requests are complete: {e}");
+            log::warn!("cannot record which requests are complete: {e}");
             self.unsettled.store(true, Ordering::Relaxed);
         }
     }
@@ -299,5 +301,5 @@ impl EtcdLedger {
 }
 
 fn unreadable(entry: &KeyValue) -> Error {
-    corrupt(format!("{} is not as fencefs writes it", String::from_utf8_lossy(&entry.key.0)))
+    corrupt(format!("{} has an invalid format", String::from_utf8_lossy(&entry.key.0)))
 }

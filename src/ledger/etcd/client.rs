@@ -141,7 +141,7 @@ impl Client {
                     Err(Attempt::Elsewhere(_)) if misfits > 0 => {}
                     Err(Attempt::Elsewhere(why)) => last = format!("{}: {why}", endpoint.name),
                     Err(Attempt::Token) => {
-                        last = format!("{}: the user's token does not last", endpoint.name)
+                        last = format!("{}: etcd keeps rejecting the user's token", endpoint.name)
                     }
                 }
             }
@@ -175,7 +175,7 @@ impl Client {
             Ok(renewed) => renewed,
             Err(e) => {
                 if !std::mem::replace(&mut self.state.lock().is_unreadable, true) {
-                    log::warn!("what lets this host into etcd cannot be read again: {e}");
+                    log::warn!("cannot reread the credentials for etcd: {e}");
                 }
                 return false;
             }
@@ -261,18 +261,18 @@ impl Client {
         let refused =
             |message: String| Attempt::Final(Failure::Auth { endpoint: endpoint.name.clone(), message });
         let Some(user) = self.access.lock().user.clone() else {
-            return Err(refused("it wants a user, and none is given".into()));
+            return Err(refused("it requires a user, and none is given".into()));
         };
         let body = json!({ "name": user.name, "password": user.password.expose() }).to_string();
         let answer = match self.send(endpoint, "/v3/auth/authenticate", body.as_bytes(), None) {
             Err(Attempt::Final(Failure::Refused { code: code::FAILED_PRECONDITION, .. })) => return Ok(None),
             Err(Attempt::Final(Failure::Refused { message, .. })) => return Err(refused(message)),
-            Err(Attempt::Token) => return Err(refused("it refuses user and password".into())),
+            Err(Attempt::Token) => return Err(refused("it rejects the user name or password".into())),
             other => other?,
         };
         let answer: Authenticated =
             serde_json::from_value(answer).map_err(|e| Attempt::Final(garbled(endpoint, e)))?;
-        log::debug!("a new token for the user {} of etcd at {}", user.name, endpoint.name);
+        log::debug!("got a new token for user {} from etcd at {}", user.name, endpoint.name);
         let token: Arc<str> = answer.token.into();
         self.state.lock().token = Some(Arc::clone(&token));
         Ok(Some(token))
@@ -305,9 +305,9 @@ impl Client {
         }
         match (status, answer) {
             (200, Ok(answer)) if is_of_etcd(&answer) => Ok(answer),
-            (200, Ok(_)) => Err(Attempt::Elsewhere("an answer that is not etcd's".to_owned())),
+            (200, Ok(_)) => Err(Attempt::Elsewhere("the answer is not from etcd".to_owned())),
             // Cut off, or written by what stands in between.
-            (200, Err(e)) => Err(Attempt::Elsewhere(format!("an answer that is no JSON ({e})"))),
+            (200, Err(e)) => Err(Attempt::Elsewhere(format!("the answer is not valid JSON ({e})"))),
             (404, _) => Err(Attempt::Misfit(self.without_gateway(endpoint)?)),
             (401, _) => Err(Attempt::Token),
             // In plain words: a certificate with a name, HTTP where TLS is spoken.
@@ -328,7 +328,7 @@ impl Client {
         Ok(match serde_json::from_str::<Version>(&text.map_err(elsewhere)?) {
             Ok(version) if version.is_at_least(OLDEST) => Failure::GatewayOff { endpoint: name },
             Ok(version) => Failure::TooOld { endpoint: name, version: version.etcdserver },
-            Err(_) => Failure::Garbled { endpoint: name, what: "it knows neither /v3 nor /version".into() },
+            Err(_) => Failure::Garbled { endpoint: name, what: "it serves neither /v3 nor /version".into() },
         })
     }
 }
@@ -403,7 +403,7 @@ fn said(e: &ureq::Error) -> String {
 /// How TLS is spoken, by files whose content is added to `papers`.
 fn tls_config(tls: &EtcdTls, papers: &mut Vec<Vec<u8>>) -> Result<TlsConfig> {
     let bad = |path: &std::path::Path, what: &str| {
-        Error::new(Kind::Invalid, format!("{} {what}, in PEM form", path.display()))
+        Error::new(Kind::Invalid, format!("{} {what} (PEM format is required)", path.display()))
     };
     let papers = RefCell::new(papers);
     let read = |path: &std::path::Path| {
@@ -411,7 +411,7 @@ fn tls_config(tls: &EtcdTls, papers: &mut Vec<Vec<u8>>) -> Result<TlsConfig> {
             std::fs::read(path).map_err(|e| Error::os(format!("cannot read {}", path.display()), e))?;
         // The other form that tools write begins with a mark of ASN.1.
         if saved.starts_with(&[0x30]) && !saved.is_ascii() {
-            return Err(bad(path, "is in DER form (openssl converts it); it is to be"));
+            return Err(bad(path, "is in DER format, which openssl can convert"));
         }
         papers.borrow_mut().push(saved.clone());
         Ok(saved_text(&saved).into_bytes())
@@ -421,7 +421,7 @@ fn tls_config(tls: &EtcdTls, papers: &mut Vec<Vec<u8>>) -> Result<TlsConfig> {
         let items = parse_pem(&pem).filter_map(|item| match item {
             Ok(PemItem::Certificate(certificate)) => Some(Ok(certificate)),
             Ok(_) => None,
-            Err(_) => Some(Err(bad(path, "is no file of certificates"))),
+            Err(_) => Some(Err(bad(path, "is not a valid certificate file"))),
         });
         let found = items.collect::<Result<Vec<_>>>()?;
         if found.is_empty() {

@@ -27,7 +27,7 @@ pub(super) const UNREADABLE: Kind = Kind::Coordinator(libc::EIO);
 
 /// A record in etcd, or an answer of it, that is not as it must be.
 pub(super) fn corrupt(what: impl Display) -> Error {
-    Error::new(UNREADABLE, format!("what etcd has of the ledger is damaged, or was changed by hand: {what}"))
+    Error::new(UNREADABLE, format!("the ledger in etcd is damaged, or was changed by hand: {what}"))
 }
 
 /// Codes of gRPC.
@@ -48,7 +48,8 @@ impl From<Failure> for Error {
             Failure::Unreachable { endpoints, silent, last } => (
                 Kind::Unreachable,
                 format!(
-                    "no etcd answers at {} (for {} s; the last said: {last}): is it running, and does it have a quorum?",
+                    "no etcd answers at {} (for {} s; last error: {last}): is it running, and does it have \
+                     a quorum?",
                     endpoints.join(", "),
                     silent.as_secs()
                 ),
@@ -78,12 +79,12 @@ impl From<Failure> for Error {
             Failure::Auth { endpoint, message } => (
                 Kind::AccessDenied,
                 format!(
-                    "etcd at {endpoint} does not let us in: {message} (give user and password in --coordinator-file, \
-                     and the user a role that may read and write below the prefix)"
+                    "etcd at {endpoint} denies access: {message} (put user and password in \
+                     --coordinator-file, and give the user a role that may read and write below the prefix)"
                 ),
             ),
             Failure::Garbled { endpoint, what } => {
-                (UNREADABLE, format!("what answers at {endpoint} does not answer as etcd does: {what}"))
+                (UNREADABLE, format!("the server at {endpoint} does not answer like etcd: {what}"))
             }
         };
         Error::new(kind, sentence)

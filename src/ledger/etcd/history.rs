@@ -50,7 +50,7 @@ impl EtcdLedger {
                         self.read([Range::one(&self.keys.numbered("past", generation)), rid.clone()])?;
                     if past.one().is_none() && again.one().is_some() {
                         return Err(corrupt(format!(
-                            "the id {id:?} stands for request {generation}, which is not there"
+                            "the id {id:?} refers to request {generation}, which is missing"
                         )));
                     }
                     Ok(None)

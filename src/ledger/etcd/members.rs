@@ -96,7 +96,7 @@ impl EtcdLedger {
             if Member::known(rows::member(&found, &retired)?, storage)?.retired {
                 return Ok(Some(()));
             }
-            let entry = found.one().ok_or_else(|| corrupt("a member without a record"))?;
+            let entry = found.one().ok_or_else(|| corrupt("a member's entry is missing"))?;
             let StorageRow { token, first, host, registered_ms, .. } = rows::record(entry)?;
             if must_be_absent && session.one().is_some_and(|entry| entry.mod_revision != left_behind) {
                 return Err(runs(storage, &host));
@@ -356,8 +356,9 @@ fn runs(storage: Uuid, host: &str) -> Error {
     Error::new(
         Kind::Busy,
         format!(
-            "storage {storage} is in use: its daemon runs at the host {host}, and would go on serving values that the next removals are \
-             told to have removed. Unmount it there first, or forget it all the same: --force (force=yes in the control file)"
+            "storage {storage} is in use: its daemon is running on host {host}. If it is forgotten, it \
+             keeps serving values that later removals report as removed. Unmount it there first, or use \
+             --force (force=yes in the control file)"
         ),
     )
 }

@@ -29,8 +29,8 @@ impl EtcdLedger {
         Err(Error::new(
             Kind::Invalid,
             format!(
-                "no fleet can begin at {}: the fleet {} is there, and one prefix within the other mixes their keys (take a prefix \
-                 beside it, such as {}-2)",
+                "cannot create a fleet at {}: the fleet {} is there, and nested prefixes would mix their \
+                 keys (use a separate prefix, such as {}-2)",
                 self.name,
                 self.name_of(&other),
                 self.name_of(other.split('/').next().unwrap_or(&other))
@@ -48,8 +48,8 @@ impl EtcdLedger {
         let advice = other.map(|other| {
             let (one, two) = (self.name_of(&other), &self.name);
             format!(
-                "the fleets {one} and {two} have one prefix within the other, and so each other's keys among their own: move one of them \
-                 (docs/removals.md says how)"
+                "the prefixes of the fleets {one} and {two} overlap, so their keys are mixed: move one of \
+                 them (docs/removals.md says how)"
             )
         });
         let mut known = self.advice.lock();
@@ -66,7 +66,7 @@ impl EtcdLedger {
         if !self.has_warned.swap(true, Ordering::Relaxed) {
             let key = String::from_utf8_lossy(&entry.key.0);
             log::warn!(
-                "{key} is no key of the fleet {}: it is passed over, as are others like it",
+                "ignoring the etcd key {key} and others like it: they do not belong to the fleet {}",
                 self.name
             );
         }

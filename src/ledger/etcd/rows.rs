@@ -116,8 +116,9 @@ impl RequestRow {
     }
 
     pub(super) fn scope(&self) -> Result<Scope> {
-        Scope::from_words(&self.scope, self.tenant.as_deref())
-            .ok_or_else(|| corrupt(format!("a request's scope is none: {} {:?}", self.scope, self.tenant)))
+        Scope::from_words(&self.scope, self.tenant.as_deref()).ok_or_else(|| {
+            corrupt(format!("a request has an invalid scope: {} {:?}", self.scope, self.tenant))
+        })
     }
 
     /// The request without its targets: complete where it says so.
@@ -147,7 +148,8 @@ pub(super) fn record<T: serde::de::DeserializeOwned>(entry: &KeyValue) -> Result
 }
 
 fn text(entry: &KeyValue) -> Result<String> {
-    String::from_utf8(entry.value.0.clone()).map_err(|_| corrupt(format!("{} is no text", shown(entry))))
+    String::from_utf8(entry.value.0.clone())
+        .map_err(|_| corrupt(format!("{} is not UTF-8 text", shown(entry))))
 }
 
 fn shown(entry: &KeyValue) -> String {
@@ -157,13 +159,14 @@ fn shown(entry: &KeyValue) -> String {
 /// The number that a key holds; 0 where there is none.
 pub(super) fn number(found: &RangeResponse) -> Result<Generation> {
     found.one().map_or(Ok(Generation(0)), |entry| {
-        keys::to_number(&entry.value.0).ok_or_else(|| corrupt(format!("{} holds no number", shown(entry))))
+        keys::to_number(&entry.value.0)
+            .ok_or_else(|| corrupt(format!("{} does not hold a number", shown(entry))))
     })
 }
 
 /// A time as it is kept.
 pub(super) fn milliseconds(entry: &KeyValue) -> Result<u64> {
-    text(entry)?.parse().map_err(|_| corrupt(format!("{} holds no time", shown(entry))))
+    text(entry)?.parse().map_err(|_| corrupt(format!("{} does not hold a timestamp", shown(entry))))
 }
 
 /// Up to where an operator has vouched for the ledger.
@@ -186,7 +189,7 @@ pub(super) fn to_floor(entry: &KeyValue) -> Result<(Floor, Uuid)> {
         let mark = Uuid::parse_str(part()?).ok()?;
         part().is_none().then_some((Floor { physical, logical }, mark))
     })();
-    floor.ok_or_else(|| corrupt(format!("{} holds no two numbers and a mark", shown(entry))))
+    floor.ok_or_else(|| corrupt(format!("{} does not hold two numbers and a UUID", shown(entry))))
 }
 
 /// What the rules know of a storage.

@@ -150,7 +150,7 @@ impl EtcdLedger {
             let key = self.keys.numbered("past", *generation);
             compare.push(Compare::unchanged(&key, found.revision()));
             change.push(Op::delete(&key));
-            let entry = found.one().ok_or_else(|| corrupt("a key without itself"))?;
+            let entry = found.one().ok_or_else(|| corrupt("an old request's entry is missing"))?;
             if let Some(id) = rows::record::<RequestRow>(entry)?.id {
                 change.push(Op::delete(&self.keys.rid(&id)));
             }

@@ -16,13 +16,13 @@ impl EtcdLedger {
     /// What these ranges hold, all at one moment: linearizable, never a stale member's word.
     pub(super) fn read<const N: usize>(&self, ranges: [Range; N]) -> Result<[RangeResponse; N]> {
         let found = self.read_all(ranges.into())?;
-        found.try_into().map_err(|_| corrupt("etcd answered another number of questions than it was asked"))
+        found.try_into().map_err(|_| corrupt("etcd returned the wrong number of results"))
     }
 
     /// The same of any number of ranges, of which etcd takes [`limits::ETCD_QUESTIONS`] at once.
     pub(super) fn read_all(&self, ranges: Vec<Range>) -> Result<Vec<RangeResponse>> {
         let found = self.ask(Vec::new(), ranges)?;
-        found.ok_or_else(|| corrupt("etcd compared what it was not asked to"))
+        found.ok_or_else(|| corrupt("etcd reported a failed comparison that was not requested"))
     }
 
     /// The same, unless everything is as it was when these comparisons were made: then nothing.
@@ -32,8 +32,8 @@ impl EtcdLedger {
         ranges: [Range; N],
     ) -> Result<Option<[RangeResponse; N]>> {
         let found = self.ask(same, ranges.into())?;
-        let found =
-            found.map(|found| found.try_into().map_err(|_| corrupt("etcd answered another question")));
+        let found = found
+            .map(|found| found.try_into().map_err(|_| corrupt("etcd returned the wrong number of results")));
         found.transpose()
     }
 
@@ -53,7 +53,7 @@ impl EtcdLedger {
             answer.responses.into_iter().map(|r| r.response_range).collect();
         let mut found = found
             .filter(|found| answer.succeeded != (compares && !is_same) && found.len() == expected)
-            .ok_or_else(|| corrupt("etcd answered something else than it was asked"))?;
+            .ok_or_else(|| corrupt("etcd's response does not match the request"))?;
         let id = found.pop().unwrap_or_default();
         self.require_same_ledger(knew, &id)?;
         Ok((!is_same).then_some(found))
@@ -94,7 +94,7 @@ impl EtcdLedger {
             Err(e) => e.kind() != Kind::Unreachable,
         };
         if says {
-            self.recording.note("cannot record anything at the coordinator", &answer);
+            self.recording.note("cannot write to the coordinator", &answer);
         }
         Ok(answer?.succeeded)
     }
@@ -109,7 +109,7 @@ impl EtcdLedger {
             if began.elapsed() >= limits::ETCD_CONTENTION_WAIT {
                 return Err(Error::new(
                     Kind::Busy,
-                    format!("{}: others were always faster to change the ledger; try again", self.name),
+                    format!("{}: too many concurrent changes to the ledger; try again", self.name),
                 ));
             }
             // Of random length, or those who met would meet again.
@@ -147,7 +147,7 @@ impl EtcdLedger {
         let id = found.one().map(|entry| {
             let text = std::str::from_utf8(&entry.value.0).ok();
             text.and_then(|text| Uuid::parse_str(text).ok())
-                .ok_or_else(|| corrupt(format!("{} holds no identity", self.keys.ledger_id())))
+                .ok_or_else(|| corrupt(format!("{} does not hold a valid ledger ID", self.keys.ledger_id())))
         });
         match (knew, id.transpose()?) {
             (None, None) => Ok(()),
@@ -156,8 +156,8 @@ impl EtcdLedger {
             _ => Err(Error::new(
                 Kind::Stale,
                 format!(
-                    "the ledger at {} is gone, or another one than this daemon knew: it was emptied or restored; \
-                     nothing is recorded there until the daemon is started again",
+                    "the ledger at {} is gone, or is not the one that this daemon knew: it was emptied or \
+                     restored. Nothing is recorded there until the daemon is restarted",
                     self.name
                 ),
             )),

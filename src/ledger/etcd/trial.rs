@@ -16,7 +16,7 @@ impl EtcdLedger {
         let mine = self.keys.storage(storage);
         let [found] = self.read([Range::one(&mine)])?;
         if found.one().is_none() {
-            let why = format!("storage {storage} does not take part in the ledger {}", self.name);
+            let why = format!("storage {storage} is not a member of the ledger {}", self.name);
             return Err(Error::new(Kind::NotFound, why));
         }
         // Where the storage was registered again in between, that was written as well.

@@ -22,7 +22,7 @@ impl Serialize for Bytes {
 impl<'de> Deserialize<'de> for Bytes {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let text = String::deserialize(from)?;
-        STANDARD.decode(&text).map(Bytes).map_err(|_| D::Error::custom("bytes that are no base64"))
+        STANDARD.decode(&text).map(Bytes).map_err(|_| D::Error::custom("invalid base64"))
     }
 }
 
@@ -43,7 +43,7 @@ impl<'de> Deserialize<'de> for Int {
             Value::Number(number) => number.as_i64(),
             _ => None,
         };
-        number.map(Int).ok_or_else(|| D::Error::custom("a number that is none"))
+        number.map(Int).ok_or_else(|| D::Error::custom("invalid number"))
     }
 }
 
@@ -327,7 +327,7 @@ impl Refusal {
         };
         let number = |name: &str| inner.get(name).and_then(Value::as_i64);
         let text = |name: &str| inner.get(name).and_then(Value::as_str);
-        let message = text("message").or_else(|| text("error")).unwrap_or("an error without a word");
+        let message = text("message").or_else(|| text("error")).unwrap_or("an error without a message");
         // 2 is "unknown".
         let code = number("code").or_else(|| number("grpc_code")).unwrap_or(2);
         Some(Refusal { code, message: message.to_owned() })

@@ -29,7 +29,7 @@ fn a_storage_takes_part_in_one_ledger_for_good() {
     assert!(refused.contains("--coordinator etcd://"), "{refused}");
     let other = etcd(&server.settings());
     let refused = said(storage(&bench).take_part(&other), Kind::Stale);
-    assert!(refused.contains("another than"), "{refused}");
+    assert!(refused.contains("is not the one"), "{refused}");
     storage(&bench).take_part(&etcd(&settings)).unwrap();
 }
 

@@ -182,7 +182,7 @@ fn a_newer_format_is_refused() {
     drop(raw);
     let refused = open(&path, bench.storage).unwrap_err();
     assert_eq!(refused.kind(), Kind::Corrupt);
-    assert!(refused.to_string().contains("format 2, of a newer fencefs"), "{refused}");
+    assert!(refused.to_string().contains("format 2, written by a newer fencefs"), "{refused}");
 }
 
 #[test]

@@ -42,7 +42,7 @@ fn a_storage_whose_daemon_runs_is_forgotten_only_by_force() {
     let storage = join(&daemon);
     let e = whose_leases_have(server, &settings, &[22, 21, 30]).forget_absent(storage).unwrap_err();
     assert_eq!(e.kind(), Kind::Busy, "{e}");
-    assert!(e.to_string().contains("its daemon runs") && e.to_string().contains("--force"), "{e}");
+    assert!(e.to_string().contains("its daemon is running") && e.to_string().contains("--force"), "{e}");
     assert_eq!(daemon.storages().unwrap()[0].presence, Presence::Present);
     daemon.submit(&Scope::Global, Mode::Physical, None).unwrap();
     assert_eq!(daemon.poll(storage).unwrap().len(), 1, "the next removal waits for it");

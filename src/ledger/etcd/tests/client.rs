@@ -187,7 +187,7 @@ fn a_token_that_ran_out_is_renewed_and_a_wrong_password_is_said() {
     assert_eq!(tokens, [None, None, Some("t.1".into()), Some("t.1".into())]);
     let e = Error::from(call(&client(&[&endpoint], "")).unwrap_err());
     assert_eq!(e.kind(), Kind::AccessDenied);
-    assert!(e.to_string().contains("wants a user"), "{e}");
+    assert!(e.to_string().contains("requires a user"), "{e}");
 
     let (endpoint, _) = serving(|asked| match asked.path.as_str() {
         "/v3/auth/authenticate" => this(
