@@ -194,13 +194,13 @@ fn bad(what: &'static str) -> Error {
 }
 
 fn take<'a>(rest: &mut &'a [u8], n: usize) -> Result<&'a [u8]> {
-    let (head, tail) = rest.split_at_checked(n).ok_or_else(|| bad("it is cut short"))?;
+    let (head, tail) = rest.split_at_checked(n).ok_or_else(|| bad("it is truncated"))?;
     *rest = tail;
     Ok(head)
 }
 
 fn array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N]> {
-    take(rest, N)?.try_into().map_err(|_| bad("it is cut short"))
+    take(rest, N)?.try_into().map_err(|_| bad("it is truncated"))
 }
 
 fn u32_of(rest: &mut &[u8]) -> Result<u32> {
@@ -224,11 +224,11 @@ fn directory_of(rest: &mut &[u8], recorded: bool) -> Result<DirectoryPart> {
     for time in &mut times {
         *time = (array(rest).map(i64::from_le_bytes)?, u32_of(rest)?);
         if time.1 >= 1_000_000_000 {
-            return Err(bad("a time in it is none"));
+            return Err(bad("it has an invalid timestamp"));
         }
     }
     if mode & !0o7777 != 0 {
-        return Err(bad("a mode in it is none"));
+        return Err(bad("it has an invalid mode"));
     }
     Ok(DirectoryPart { recorded, mode, uid, gid, times })
 }
@@ -253,18 +253,18 @@ impl Directories {
 fn entry_of<'a>(rest: &mut &'a [u8], directories: &mut Directories) -> Result<CheckpointEntry<'a>> {
     let parent = u32_of(rest)?;
     if parent >= directories.count {
-        return Err(bad("an entry of it is in no directory"));
+        return Err(bad("one of its entries has no parent directory"));
     }
     let [kind, flags] = array(rest)?;
     let kind = match kind {
         0 => RecordKind::File,
         1 => RecordKind::Symlink,
         2 => RecordKind::Directory,
-        _ => return Err(bad("an entry of it is of an unknown kind")),
+        _ => return Err(bad("one of its entries is of an unknown kind")),
     };
     let is_dir = kind == RecordKind::Directory;
     if flags & !(PINNED | RECORDED) != 0 || (flags & RECORDED != 0 && !is_dir) {
-        return Err(bad("an entry of it has unknown flags"));
+        return Err(bad("one of its entries has unknown flags"));
     }
     let length = array(rest).map(u16::from_le_bytes)?;
     let (blocks, cookie) = (u64_of(rest)?, u64_of(rest)?);
@@ -278,10 +278,10 @@ fn entry_of<'a>(rest: &mut &'a [u8], directories: &mut Directories) -> Result<Ch
     let is_whole_key = directories.unspelled.contains(&parent) && !is_dir;
     let is_no_name = matches!(name, b"" | b"." | b"..") || name.iter().any(|b| matches!(b, 0 | b'/'));
     if is_no_name && !is_whole_key {
-        return Err(bad("an entry of it has a name that is none"));
+        return Err(bad("one of its entries has an invalid name"));
     }
     if blocks > u64::MAX / 512 / (1 << 20) {
-        return Err(bad("an entry of it is larger than any file"));
+        return Err(bad("one of its entries has an impossible size"));
     }
     if is_dir {
         let count = directories.count.checked_add(1);
@@ -294,7 +294,7 @@ fn entry_of<'a>(rest: &mut &'a [u8], directories: &mut Directories) -> Result<Ch
 impl<'a> Checkpoint<'a> {
     /// Reads the file, to its last byte. Anything else than what [`Writer::seal`] made is [`Kind::Corrupt`].
     pub fn decode(bytes: &'a [u8]) -> Result<Checkpoint<'a>> {
-        let body = bytes.len().checked_sub(SUM_BYTES).ok_or_else(|| bad("it is cut short"))?;
+        let body = bytes.len().checked_sub(SUM_BYTES).ok_or_else(|| bad("it is truncated"))?;
         let (body, mut sum) = bytes.split_at(body);
         if u64_of(&mut sum)? != xxh3_64(body) {
             return Err(bad("its checksum is wrong"));

@@ -88,7 +88,10 @@ impl Record {
         out.extend_from_slice(key);
         out.extend_from_slice(origin);
         if out.len() > MAX_XATTR_BYTES {
-            return Err(Error::new(Kind::NameTooLong, "the two keys of this rename do not fit one record"));
+            return Err(Error::new(
+                Kind::NameTooLong,
+                "the old and the new key of this rename together do not fit in one record",
+            ));
         }
         Ok(out)
     }

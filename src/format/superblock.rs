@@ -58,7 +58,8 @@ impl Superblock {
             return Err(Error::new(
                 Kind::Unsupported,
                 format!(
-                    "the store is of format {}, this fencefs knows those up to {FORMAT}: use the version that wrote it",
+                    "the store has format {}, but this fencefs supports formats up to {FORMAT}: use the \
+                     version that wrote it",
                     head.format
                 ),
             ));

@@ -72,25 +72,25 @@ impl fmt::Display for Malformed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Malformed::Empty => f.write_str("the file is empty"),
-            Malformed::NoKey => f.write_str("no key is in it"),
+            Malformed::NoKey => f.write_str("it holds no key"),
             Malformed::KeyTooLong { bytes } => {
                 write!(f, "its key of {bytes} bytes is longer than {MAX_STORAGE_KEY_BYTES}")
             }
             Malformed::Cut { at } => write!(f, "it ends inside the field at byte {at}"),
             Malformed::Varint { at } => write!(f, "the field at byte {at} has a number that is too long"),
-            Malformed::FieldNumber { at } => write!(f, "no field can be what stands at byte {at}"),
+            Malformed::FieldNumber { at } => write!(f, "the field number at byte {at} is invalid"),
             Malformed::WireType { at, field, wire_type } => {
-                write!(f, "field {field} at byte {at} is of type {wire_type}")
+                write!(f, "field {field} at byte {at} has the unexpected wire type {wire_type}")
             }
             Malformed::TooManyFields => write!(f, "it has more than {MAX_FIELDS} fields"),
             Malformed::Uneven { keys, places } => {
-                write!(f, "it names {keys} keys, and {places} places for them")
+                write!(f, "it lists {keys} keys but {places} locations")
             }
             Malformed::Misplaced { at } => {
-                write!(f, "it places a value at byte {at}, behind the end of the file or in another value")
+                write!(f, "it places a value at byte {at}, past the end of the file or inside another value")
             }
-            Malformed::OtherKey => f.write_str("another key stands in its place"),
-            Malformed::Checksum => f.write_str("its bytes are others than were written"),
+            Malformed::OtherKey => f.write_str("another key is stored at its location"),
+            Malformed::Checksum => f.write_str("its content does not match its checksum"),
             Malformed::Version { found } => write!(f, "it is of version {found}"),
         }
     }

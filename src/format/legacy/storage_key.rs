@@ -125,7 +125,7 @@ impl fmt::Display for TenantFault {
             TenantFault::Empty => f.write_str("is empty"),
             TenantFault::TooLong => write!(f, "is longer than {MAX_TENANT_BYTES} bytes"),
             TenantFault::LeadingDot => f.write_str("begins with a dot"),
-            TenantFault::Alphabet => f.write_str("has other characters than A-Z a-z 0-9 . _ -"),
+            TenantFault::Alphabet => f.write_str("has characters other than A-Z a-z 0-9 . _ -"),
         }
     }
 }
@@ -169,7 +169,7 @@ mod tests {
             assert_eq!(owner(bytes), Err(Unowned::Tenant { name: name.into(), fault }));
         }
         let told = owner(b"team:1\n\0k").unwrap_err().to_string();
-        assert_eq!(told, "tenant name \"team:1\\n\" has other characters than A-Z a-z 0-9 . _ -");
+        assert_eq!(told, "tenant name \"team:1\\n\" has characters other than A-Z a-z 0-9 . _ -");
     }
 
     #[test]
