@@ -204,7 +204,7 @@ fn parse_entry(&[t0, t1, p0, p1, i0, i1, i2, i3]: &[u8; ENTRY_BYTES]) -> Result<
     let bits = u16::from_le_bytes([t0, t1]);
     let perm = u16::from_le_bytes([p0, p1]);
     let id = u32::from_le_bytes([i0, i1, i2, i3]);
-    let tag = Tag::from_bits(bits).ok_or_else(|| invalid(format!("{bits:#x} is no tag")))?;
+    let tag = Tag::from_bits(bits).ok_or_else(|| invalid(format!("{bits:#x} is not a valid tag")))?;
     if perm > 0o7 {
         return Err(invalid(format!("permissions {perm:#o} are more than rwx")));
     }

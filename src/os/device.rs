@@ -81,7 +81,7 @@ impl Number {
     fn clone_connection(self) -> Result<OwnedFd> {
         let device = open_device()?;
         ioctl(device.as_fd(), CLONE, self.0 as u32)
-            .map_err(|e| Error::os("cannot take one more descriptor of the FUSE connection", e))?;
+            .map_err(|e| Error::os("cannot clone the FUSE connection's descriptor", e))?;
         Ok(device)
     }
 
@@ -94,7 +94,7 @@ impl Number {
         reason = "rustix has no close_range, and leaves it to the caller who knows the descriptors"
     )]
     pub fn part_from_process(self) -> Result<()> {
-        let failed = |e| Error::os("cannot part a thread from the descriptors of its process", e);
+        let failed = |e| Error::os("cannot give a thread its own descriptor table", e);
         // SAFETY: the table is copied, for this thread only; whoever owns a descriptor has it in theirs.
         unsafe { unshare_unsafe(UnshareFlags::FILES) }.map_err(|e| failed(e.into()))?;
         self.becomes(self.clone_connection()?.as_fd())?;
@@ -139,7 +139,7 @@ impl Inherited {
     pub fn close(self) {
         for number in self.0 {
             if let Err(e) = close((number, number)) {
-                log::debug!("an inherited descriptor stays open: {e}");
+                log::debug!("cannot close an inherited descriptor: {e}");
             }
         }
     }

@@ -90,7 +90,7 @@ impl Dir {
         let open = |flags| as_owner(file, || rustix::fs::open(&*path, flags, Mode::empty()));
         unmarked(OFlags::RDONLY | OFlags::CLOEXEC, open)
             .map(File::from)
-            .map_err(|e| Error::os("cannot open a value once more", e))
+            .map_err(|e| Error::os("cannot reopen a value", e))
     }
 
     /// Opens the root of a store by its path; the path itself may hold links, what is below may not.

@@ -25,7 +25,7 @@ pub fn is_stacked(fd: impl AsFd) -> Result<bool> {
     const OVERLAYFS: u64 = 0x794c_7630;
     const ECRYPTFS: u64 = 0xf15f;
     const FUSE: u64 = 0x6573_5546;
-    let fs = rustix::fs::fstatfs(fd).map_err(|e| Error::os("cannot ask for the filesystem", e))?;
+    let fs = rustix::fs::fstatfs(fd).map_err(|e| Error::os("cannot query the filesystem", e))?;
     Ok([OVERLAYFS, ECRYPTFS, FUSE].contains(&(fs.f_type as u64)))
 }
 

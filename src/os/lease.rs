@@ -26,7 +26,7 @@ fn conflicts(file: &File, lease: libc::c_int) -> bool {
         Err(e) => e.raw_os_error() == Some(libc::EAGAIN),
         Ok(()) => {
             if let Err(e) = fcntl(file, libc::F_SETLEASE, libc::F_UNLCK) {
-                log::warn!("a lease stays until its file is closed: {e}");
+                log::warn!("cannot release a file lease; it ends when the file is closed: {e}");
             }
             false
         }

@@ -165,7 +165,7 @@ const FIRST_READ_BYTES: usize = 256;
 /// before them, where that is permitted.
 pub fn stand_back(nice: i32) {
     if let Err(e) = rustix::process::setpriority_process(Some(rustix::thread::gettid()), nice) {
-        log::debug!("a thread keeps its priority: {e}");
+        log::debug!("cannot change a thread's priority: {e}");
     }
 }
 

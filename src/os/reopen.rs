@@ -15,7 +15,7 @@ pub fn reopen_to_write(file: &File) -> Result<File> {
     let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     as_owner(file, || rustix::fs::open(format!("/proc/self/fd/{}", file.as_raw_fd()), flags, Mode::empty()))
         .map(File::from)
-        .map_err(|e| Error::os("cannot open a value once more", e))
+        .map_err(|e| Error::os("cannot reopen a value", e))
 }
 
 /// Reads a small file as a whole, wherever others read it.

@@ -14,8 +14,7 @@ const JOURNALED: [i64; 2] = [0xEF53, 0x5846_5342];
 /// committed for that where one journal orders both; elsewhere the content is made durable.
 #[expect(unsafe_code, reason = "rustix does not have this call")]
 pub fn write_out(fd: impl AsFd) -> Result<()> {
-    let kind =
-        rustix::fs::fstatfs(&fd).map_err(|e| failed("cannot look at the filesystem of", &fd, e))?.f_type;
+    let kind = rustix::fs::fstatfs(&fd).map_err(|e| failed("cannot query the filesystem of", &fd, e))?.f_type;
     if !JOURNALED.contains(&(kind as i64)) {
         return sync_data(fd);
     }
@@ -26,6 +25,8 @@ pub fn write_out(fd: impl AsFd) -> Result<()> {
     // SAFETY: the call takes a descriptor, which is open, and numbers.
     match unsafe { libc::sync_file_range(fd.as_fd().as_raw_fd(), 0, 0, all) } {
         0 => Ok(()),
-        _ => Err(crate::error::Error::os("cannot write a value out", std::io::Error::last_os_error())),
+        _ => {
+            Err(crate::error::Error::os("cannot flush a value to the disk", std::io::Error::last_os_error()))
+        }
     }
 }
