@@ -511,7 +511,7 @@ fn a_global_clear_leaves_what_is_no_record() {
             assert_eq!((&ended["left_alone"], attached(m, "rejected")), (&1.into(), 1), "{ended}");
             assert_eq!(files(at), [odd]);
             let said = fencefs([OsStr::new("remove-all"), m.mnt.as_os_str(), OsStr::new("--global")]).ok();
-            assert!(said.contains("1 entries of the attached legacy directory are no records"), "{said}");
+            assert!(said.contains("1 entries of the attached legacy directory are not records"), "{said}");
             m.crash();
             assert_eq!(m.status_number("keys"), 0);
         },

@@ -200,7 +200,8 @@ pub(super) fn human(reply: &Reply) -> String {
     let note = reply.get("note").and_then(Value::as_str).map_or(String::new(), |note| format!(" ({note})"));
     let left = match reply.get("left_alone").and_then(Value::as_u64) {
         Some(left @ 1..) => format!(
-            "; {left} entries of the attached legacy directory are no records, and are still there (the log names them)"
+            "; {left} entries of the attached legacy directory are not records and were left alone (the \
+             log names them)"
         ),
         _ => String::new(),
     };

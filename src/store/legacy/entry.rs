@@ -178,17 +178,17 @@ impl fmt::Display for Why {
                 Pack::Pool.descriptor()
             ),
             Why::BadIndex(pack, why) => match bucket::unknown_field(*why) {
-            Some(field) => write!(
-                f,
-                "its index {} may come from a newer Mooncake: it has an unknown field, number {field} (serve the values with that Mooncake, \
+                Some(field) => write!(
+                    f,
+                    "its index {} may come from a newer Mooncake: it has an unknown field, number {field} (serve the values with that Mooncake, \
                  or write them again through a mount)",
-                pack.name(Part::Index)
-            ),
-            None => write!(
-                f,
-                "its index {} cannot be used: {why}; Mooncake does not serve it either (delete both files)",
-                pack.name(Part::Index)
-            ),
+                    pack.name(Part::Index)
+                ),
+                None => write!(
+                    f,
+                    "its index {} cannot be used: {why}; Mooncake does not serve it either (delete both files)",
+                    pack.name(Part::Index)
+                ),
             },
             Why::Stranger => f.write_str("this path is not part of any Mooncake layout"),
             Why::Mount => f.write_str(
