@@ -57,7 +57,18 @@ pub(super) fn list(paths: &[PathBuf]) -> Result<ExitCode> {
         let what = || format!("cannot list the pins in {}", path.display());
         loop {
             let said = relay.hear(ANSWER_WAIT, path)?.and_then(|said| Ok(serde_json::from_str(&said)?));
-            match said.map_err(|e| Error::os(what(), e))? {
+            let failed = |e: io::Error| match e.raw_os_error() {
+                // Every key has the pin attribute; only the files in .fencefs lack it.
+                Some(libc::ENODATA) => Error::new(
+                    Kind::Invalid,
+                    format!(
+                        "{}: the files in .fencefs are not keys (give the mountpoint or a tenant's directory)",
+                        what()
+                    ),
+                ),
+                _ => Error::os(what(), e),
+            };
+            match said.map_err(failed)? {
                 Value::Array(files) => print(
                     files
                         .iter()
@@ -83,11 +94,12 @@ fn check(file: &Path, pinned: bool, said: io::Result<String>) -> Result<()> {
     match said {
         Ok(is_ours) if is_ours == "true" => Ok(()),
         Ok(_) => Err(Error::new(Kind::Unsupported, format!("{what}: it is not on a fencefs mount"))),
-        Err(e) if matches!(e.raw_os_error(), Some(libc::EISDIR | libc::EPERM)) => {
-            Err(Error::new(Kind::Invalid, format!("{what}: only files can be pinned (name those in it)")))
-        }
+        Err(e) if matches!(e.raw_os_error(), Some(libc::EISDIR | libc::EPERM)) => Err(Error::new(
+            Kind::Invalid,
+            format!("{what}: only keys can be pinned, not directories or the files in .fencefs"),
+        )),
         Err(e) if e.raw_os_error() == Some(libc::EACCES) => {
-            Err(Error::os(format!("{what}, which takes write permission on the file"), e))
+            Err(Error::os(format!("{what}, which needs write permission on the file"), e))
         }
         Err(e) => Err(Error::os(what, e)),
     }
