@@ -63,7 +63,7 @@ impl Quota {
         let high = high_percent.unwrap_or(DEFAULT_HIGH_PERCENT.max(low_percent.unwrap_or(0)));
         let low = low_percent.unwrap_or(DEFAULT_LOW_PERCENT.min(high));
         if !(1..=100).contains(&low) || !(1..=100).contains(&high) {
-            return Err(invalid(format!("watermarks {high} and {low} are not both 1 to 100 percent")));
+            return Err(invalid(format!("both watermarks must be 1 to 100 percent, not {high} and {low}")));
         }
         if high < low {
             return Err(invalid(format!(

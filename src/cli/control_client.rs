@@ -73,7 +73,7 @@ impl Reply {
             Ok(Value::Object(object)) => Ok(Reply { object }),
             _ => Err(Error::new(
                 Kind::Corrupt,
-                format!("the daemon's reply is no JSON object: {:?}", line.trim_end()),
+                format!("the daemon's reply is not a JSON object: {:?}", line.trim_end()),
             )),
         }
     }
@@ -159,13 +159,15 @@ fn no_mount(mountpoint: &Path, error: io::Error) -> Error {
         }
         Some(libc::EROFS) => {
             let sentence = format!(
-                "the mount at {at} is read-only, and takes no commands (mount -o remount,rw {at}; fencefs status {at} still works)"
+                "the mount at {at} is read-only and accepts no commands (mount -o remount,rw {at} changes \
+                 that; fencefs status {at} still works)"
             );
             Error::os(sentence, error)
         }
         Some(libc::EACCES) => {
             let sentence = format!(
-                "cannot reach the daemon at {at} (run this as the user who mounted it; without --allow-other not even root is let in)"
+                "cannot reach the daemon at {at} (run this as the user who mounted it; without \
+                 --allow-other even root has no access)"
             );
             Error::os(sentence, error)
         }

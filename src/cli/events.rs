@@ -41,7 +41,7 @@ pub(super) fn run(args: &EventsArgs) -> Result<ExitCode> {
         match print_feed(feed)? {
             Ok(()) => return Ok(ExitCode::SUCCESS),
             Err(e) if matches!(e.raw_os_error(), Some(libc::ESTALE | libc::ECONNABORTED)) => {
-                complain("the daemon has changed; events may be missing here");
+                complain("a new daemon has taken over the mount; some events may be missing");
             }
             Err(e) => return Err(Error::os(format!("cannot read {}", path.display()), e)),
         }

@@ -108,7 +108,8 @@ fn keep_apart(store: &Path, fsdir: &Path) -> Result<()> {
         return Err(Error::new(
             Kind::Invalid,
             format!(
-                "{} and {} are one inside the other; give a store beside it",
+                "the store {} and {} are one inside the other; put the store outside the directory that is \
+                 imported",
                 store.display(),
                 fsdir.display()
             ),
@@ -165,16 +166,16 @@ fn human(summary: &ImportSummary) -> String {
     let differing = summary.differing();
     text.push_str(&format!("{imported} imported ({imported_bytes} bytes)"));
     if *replaced > 0 {
-        text.push_str(&format!(", {replaced} of them replaced another content"));
+        text.push_str(&format!(", {replaced} of them replaced a different value"));
     }
     let rejected = findings.len() - differing;
     text.push_str(&format!(", {already_there} already there, {differing} differing, {rejected} rejected\n"));
     if differing > 0 {
-        text.push_str("take the directory's contents with --replace\n");
+        text.push_str("add --replace to overwrite the store's differing values\n");
     }
     if summary.left() > 0 {
         text.push_str(&format!(
-            "not complete: the store lacks what {} of these entries hold\n",
+            "not complete: the values in {} of these entries were not imported\n",
             summary.left()
         ));
     }
@@ -215,8 +216,8 @@ mod tests {
             "differs: j/p/x (tenant default, key a/\\xffb): the store has a different value for its key, and keeps that\n\
              symlink: line\\n: it is a symbolic link\n\
              3 imported (12 bytes), 2 already there, 1 differing, 1 rejected\n\
-             take the directory's contents with --replace\n\
-             not complete: the store lacks what 1 of these entries hold\n"
+             add --replace to overwrite the store's differing values\n\
+             not complete: the values in 1 of these entries were not imported\n"
         );
     }
 

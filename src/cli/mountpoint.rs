@@ -120,7 +120,7 @@ pub(super) fn refuse_a_mount(store: &Path) -> Result<()> {
     Err(Error::new(
         Kind::Invalid,
         format!(
-            "{} is in the mount of {source} (fencefs umount {there}, and give the store itself)",
+            "{} is inside the mount of {source} (run fencefs umount {there}, and give the store itself)",
             store.display()
         ),
     ))
@@ -205,7 +205,7 @@ fn end_abandoned(mountpoint: &Path) -> Result<bool> {
         return Ok(false);
     }
     let aborted = device::abort_file(mount.device.1)?.write_all(b"1");
-    aborted.map_err(|e| Error::os(format!("cannot end the dead mount at {}", mountpoint.display()), e))?;
+    aborted.map_err(|e| Error::os(format!("cannot abort the dead mount at {}", mountpoint.display()), e))?;
     Ok(true)
 }
 
@@ -215,7 +215,7 @@ pub(super) fn is_free(store: &Path) -> Result<Option<bool>> {
     match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockShared) {
         Ok(()) => Ok(Some(true)),
         Err(Errno::WOULDBLOCK) => Ok(Some(false)),
-        Err(e) => Err(Error::os(format!("cannot see whether {} is closed", store.display()), e)),
+        Err(e) => Err(Error::os(format!("cannot check whether the store {} is closed", store.display()), e)),
     }
 }
 
@@ -237,7 +237,13 @@ fn dead_mount(mountpoint: &Path) -> Result<Option<u32>> {
             (None, _) => return Ok(None),
         }
     }
-    Err(Error::new(Kind::Busy, format!("{}: dead mounts keep coming back", mountpoint.display())))
+    Err(Error::new(
+        Kind::Busy,
+        format!(
+            "cannot mount at {}: each time a dead mount is removed there, another appears",
+            mountpoint.display()
+        ),
+    ))
 }
 
 fn dead_stranger(mountpoint: &Path, mount: &MountEntry) -> Error {

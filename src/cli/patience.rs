@@ -43,7 +43,7 @@ impl Drop for Relay {
 
 impl Relay {
     pub(super) fn start(task: Task, paths: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Result<Self> {
-        let failed = |e| Error::os("cannot start what asks the daemon", e);
+        let failed = |e| Error::os("cannot start the helper process that talks to the daemon", e);
         let task = task.to_possible_value().expect("no task is skipped");
         let mut process = Command::new("/proc/self/exe")
             .arg0("fencefs")
@@ -72,7 +72,7 @@ impl Relay {
             return Err(Error::new(Kind::NoAnswer, "the daemon has not answered an earlier request"));
         }
         let relay = self.process.stdin.as_mut().expect("stdin is piped");
-        writeln!(relay, "{line}").map_err(|e| Error::os("cannot ask the daemon", e))
+        writeln!(relay, "{line}").map_err(|e| Error::os("cannot send the request to the daemon", e))
     }
 
     /// What it says next: a reply, or the error that it met at `place`.

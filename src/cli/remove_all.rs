@@ -64,7 +64,9 @@ pub(super) fn run(args: &RemoveAllArgs) -> Result<ExitCode> {
     };
     let mut control = ControlClient::open(&args.mountpoint, limit)?;
     let asked = control.ask(&command(&scope, args)?, limit).map_err(|e| match e.kind() {
-        Kind::NoAnswer => e.context("whether the request was accepted is not known (fencefs requests tells)"),
+        Kind::NoAnswer => {
+            e.context("the request may or may not have been accepted (check with fencefs requests)")
+        }
         _ => e,
     })?;
     if let Some(refused) = asked.refusal("cannot remove", args.json)? {
@@ -136,7 +138,7 @@ fn command(scope: &str, args: &RemoveAllArgs) -> Result<String> {
     }
     if let Some(id) = &args.id {
         if id.is_empty() || id.contains(|c: char| c.is_whitespace() || c.is_control()) {
-            return Err(Error::new(Kind::Invalid, "an id is one word, without blanks"));
+            return Err(Error::new(Kind::Invalid, "an id must be one word, without spaces"));
         }
         line.push_str(&format!(" id={id}"));
     }
@@ -152,7 +154,7 @@ fn wait(asked: &Reply, args: &RemoveAllArgs) -> Result<Reply> {
     let generation = asked
         .get("generation")
         .and_then(Value::as_u64)
-        .ok_or_else(|| Error::new(Kind::Corrupt, "the daemon's reply names no generation"))?;
+        .ok_or_else(|| Error::new(Kind::Corrupt, "the daemon's reply has no generation number"))?;
     let (mut progress, mut told, mut last, mut was_silent) = (Progress::new(), None, asked.clone(), false);
     loop {
         let began = Instant::now();

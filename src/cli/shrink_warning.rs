@@ -17,7 +17,7 @@ const SECOND_THOUGHTS: Duration = Duration::from_secs(5);
 pub(super) fn warn(used_bytes: u64, quota_bytes: u64) {
     let Some(warning) = loss(used_bytes, quota_bytes) else { return };
     if std::io::stderr().is_terminal() {
-        complain(&format!("{warning}, in {} seconds (Ctrl-C keeps it)", SECOND_THOUGHTS.as_secs()));
+        complain(&format!("{warning}, in {} seconds (press Ctrl-C to cancel)", SECOND_THOUGHTS.as_secs()));
         std::thread::sleep(SECOND_THOUGHTS);
     } else {
         complain(&warning);

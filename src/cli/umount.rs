@@ -48,7 +48,8 @@ pub(super) fn run(args: &UmountArgs) -> Result<ExitCode> {
     }
     // It may have taken long to answer.
     if ours(&mountinfo::read()?, &place)?.id != mount.id {
-        let sentence = format!("cannot unmount {}: another mount has come there", place.display());
+        let sentence =
+            format!("cannot unmount {}: another filesystem was mounted there meanwhile", place.display());
         return Err(Error::new(Kind::Busy, sentence));
     }
     unmount(&place, mount, args.timeout)?;
@@ -56,8 +57,8 @@ pub(super) fn run(args: &UmountArgs) -> Result<ExitCode> {
     let elsewhere = mountinfo::read()?.iter().any(|m| m.device == mount.device && m.source == mount.source);
     if !elsewhere && !closed(&mount.source, args.timeout)? {
         let sentence = format!(
-            "{} is unmounted, but the daemon has not closed {} after {:?}: its disk may be slow, or a container that was started \
-             meanwhile has the mount as well",
+            "{} is unmounted, but the daemon has not closed {} after {:?}: its disk may be slow, or a \
+             container that was started while it was mounted still holds the mount",
             place.display(),
             mount.source.display(),
             args.timeout
@@ -134,14 +135,17 @@ fn unmount(place: &Path, mount: &MountEntry, wait: Duration) -> Result<()> {
 
 fn busy(place: &Path, holders: &[Holder], is_asked: bool) -> Error {
     let by = match holders {
-        [] if is_asked => "the daemon has yet to answer an earlier command of fencefs, and its disk may hang".to_owned(),
-        [] => "in use by a process or mount that cannot be seen from here (a bind mount of it, or one on top of it, is \
-               taken away with umount)"
+        [] if is_asked => {
+            "the daemon has not answered an earlier fencefs command, perhaps because its disk hangs"
+                .to_owned()
+        }
+        [] => "in use by a process or mount that cannot be seen from here, such as a bind mount of it or a \
+             mount on top of it"
             .to_owned(),
         holders => format!("in use by {}", holders::describe(holders)),
     };
     let at = place.display();
-    let then = if holders.is_empty() && is_asked { "try again" } else { "end it" };
+    let then = if holders.is_empty() && is_asked { "try again" } else { "stop using it" };
     let sentence = format!("cannot unmount {at}: {by} ({then}, or detach now: fencefs umount --lazy {at})");
     Error::new(Kind::Busy, sentence)
 }

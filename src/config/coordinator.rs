@@ -173,7 +173,8 @@ impl FromStr for CoordinatorWords {
         words.url(text)?;
         if words.value("password").is_some() {
             return Err(invalid(
-                "a password on a command line is everybody's to read: put it into a file, --coordinator-file FILE",
+                "other users can read a password on the command line: put it in a file and use \
+                 --coordinator-file FILE",
             ));
         }
         Ok(words)
@@ -198,16 +199,18 @@ impl CoordinatorWords {
             let is_name = |name: &str| name.bytes().all(|b| b.is_ascii_alphanumeric());
             let named = line.strip_prefix("export ").unwrap_or(line).split_once('=');
             let Some((name, value)) = named.filter(|(name, _)| is_name(name.trim())) else {
-                return Err(of_line(invalid("it is no NAME=VALUE (a comment begins with #)")));
+                return Err(of_line(invalid("it is not NAME=VALUE (a comment begins with #)")));
             };
             let name = name.trim().to_ascii_lowercase();
             if value.contains(char::REPLACEMENT_CHARACTER) {
                 return Err(of_line(invalid(format!(
-                    "the value of {name} is not UTF-8: save the file as that"
+                    "the value of {name} is not UTF-8: save the file as UTF-8"
                 ))));
             }
             match (name.as_str(), value_of(&name, value.trim()).map_err(of_line)?) {
-                ("config", _) => return Err(of_line(invalid("a file names no other one"))),
+                ("config", _) => {
+                    return Err(of_line(invalid("config= cannot be used in a coordinator file")));
+                }
                 ("coordinator", _) if self.url.is_some() || self.local => {}
                 ("coordinator", value) => self.url(value).map_err(of_line)?,
                 (name, value) => self.option(name, value).map_err(of_line)?,
@@ -228,21 +231,23 @@ impl CoordinatorWords {
                 return Ok(Coordinator::Local);
             }
             let what =
-                if self.options.is_empty() { "the file names" } else { "options of a coordinator, and" };
+                if self.options.is_empty() { "the file names" } else { "there are coordinator options but" };
             return Err(invalid(format!(
-                "{what} no coordinator: name it, coordinator=etcd://HOST:PORT/PREFIX (or coordinator=local)"
+                "{what} no coordinator: add coordinator=etcd://HOST:PORT/PREFIX (or coordinator=local)"
             )));
         };
         let path = |name: &str| self.value(name).map(PathBuf::from);
         let identity = match (path("cert"), path("key")) {
             (Some(certificate), Some(key)) => Some((certificate, key)),
             (None, None) => None,
-            _ => return Err(invalid("cert= and key= go together")),
+            _ => return Err(invalid("cert= and key= must be given together")),
         };
         let tls = match (path("ca"), identity) {
             (Some(ca), identity) => Some(EtcdTls { ca, identity }),
             (None, None) => None,
-            (None, Some(_)) => return Err(invalid("cert= and key= need ca=: whom to believe")),
+            (None, Some(_)) => {
+                return Err(invalid("cert= and key= need ca=, the certificate authority that verifies etcd"));
+            }
         };
         let user = match (self.value("user"), self.value("password")) {
             (Some(name), Some(password)) => {
@@ -290,13 +295,14 @@ impl CoordinatorWords {
         // Whoever is used to URLs writes user and password before it.
         if place.contains('@') {
             return Err(invalid(
-                "a coordinator's URL has no user in it: put user= and password= into a file, --coordinator-file FILE",
+                "a coordinator's URL cannot contain a user: put user= and password= in a file and use \
+                 --coordinator-file FILE",
             ));
         }
         let (hosts, prefix) = place.split_once('/').unwrap_or((place, ""));
         let endpoints: Vec<String> = hosts.split(',').map(|host| host.trim().to_owned()).collect();
         if let Some(bad) = endpoints.iter().find(|endpoint| !is_endpoint(endpoint)) {
-            return Err(invalid(format!("{bad:?} is no HOST:PORT: a coordinator is {form}")));
+            return Err(invalid(format!("{bad:?} is not HOST:PORT: a coordinator is {form}")));
         }
         let prefix = prefix.trim_end_matches('/');
         let is_name = |part: &str| {
@@ -305,7 +311,8 @@ impl CoordinatorWords {
         };
         if !prefix.split('/').all(is_name) {
             return Err(invalid(format!(
-                "the prefix {prefix:?} is not made of A-Z a-z 0-9 . _ - with slashes between: a coordinator is {form}"
+                "the prefix {prefix:?} must consist of A-Z a-z 0-9 . _ - with slashes between: a \
+                 coordinator is {form}"
             )));
         }
         for option in options.split('&').filter(|option| !option.is_empty()) {
@@ -328,7 +335,7 @@ fn value_of<'a>(name: &str, text: &'a str) -> Result<&'a str> {
         match rest.split_once(quote) {
             Some((value, rest)) if is_comment(rest) => return Ok(value),
             _ if is_password => {}
-            _ => return Err(invalid(format!("the value of {name} does not end with its quote"))),
+            _ => return Err(invalid(format!("the value of {name} has no closing quote, or text after it"))),
         }
     }
     let mut marks = text.match_indices('#').map(|(at, _)| at);

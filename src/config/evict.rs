@@ -111,7 +111,7 @@ impl EvictOptions {
             ghosts_percent: ghosts.unwrap_or(default.ghosts_percent),
         };
         if !(1..=MAX_QUEUES).contains(&options.queues) {
-            return Err(invalid(format!("evict-queues {} is not 1 to {MAX_QUEUES}", options.queues)));
+            return Err(invalid(format!("evict-queues must be 1 to {MAX_QUEUES}, not {}", options.queues)));
         }
         for (name, percent) in
             [("evict-lifetime", options.lifetime_percent), ("evict-ghosts", options.ghosts_percent)]
@@ -150,8 +150,8 @@ mod tests {
         assert_eq!(EvictOptions::new(Some(5), Some(0), Some(10_000)).unwrap(), given);
         assert_eq!(EvictOptions::new(None, None, None).unwrap(), EvictOptions::default());
         for (queues, lifetime, ghosts, named) in [
-            (Some(0), None, None, "evict-queues 0 is not 1 to 5"),
-            (Some(6), None, None, "evict-queues 6 is not 1 to 5"),
+            (Some(0), None, None, "evict-queues must be 1 to 5, not 0"),
+            (Some(6), None, None, "evict-queues must be 1 to 5, not 6"),
             (None, Some(10_001), None, "evict-lifetime 10001"),
             (None, None, Some(10_001), "evict-ghosts 10001"),
         ] {

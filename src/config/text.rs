@@ -73,7 +73,8 @@ pub fn parse_size(text: &str) -> Result<u64> {
         "pb" => 1000_u128.pow(5),
         _ => {
             return Err(invalid(format!(
-                "size {text:?}: unknown unit {unit:?} (K, M, G, T, P or KiB.. count in 1024, KB.. in 1000)"
+                "size {text:?}: unknown unit {unit:?} (K, M, G, T, P and KiB, MiB, ... are powers of 1024; \
+                 KB, MB, ... of 1000)"
             )));
         }
     };
@@ -137,7 +138,7 @@ fn nanoseconds(text: &str, number: &str, unit: &str) -> Result<u64> {
 pub fn parse_ttl(text: &str) -> Result<u64> {
     let time = parse_duration(text)?;
     if time.subsec_nanos() > 0 {
-        return Err(invalid(format!("duration {text:?}: a time to live is whole seconds")));
+        return Err(invalid(format!("duration {text:?}: a time to live must be whole seconds")));
     }
     Ok(time.as_secs())
 }
@@ -167,12 +168,13 @@ pub fn parse_whole<T: TryFrom<u64>>(text: &str) -> Result<T> {
     let number = typed(text);
     let digits = !number.is_empty() && number.bytes().all(|b| b.is_ascii_digit());
     let whole = number.parse::<u64>().ok().filter(|_| digits).and_then(|n| n.try_into().ok());
-    whole.ok_or_else(|| invalid("it is not a whole number such as 1000, in digits alone, or too large"))
+    whole.ok_or_else(|| invalid("it is too large, or not a whole number in plain digits such as 1000"))
 }
 
 /// Parses where to listen: `127.0.0.1:9469`, `[::1]:9469`, `localhost:9469`, and `:9469` for all addresses of the machine.
 pub fn parse_address(text: &str) -> Result<SocketAddr> {
-    let sentence = "it is no ADDRESS:PORT such as 127.0.0.1:9469 (this machine alone) or 0.0.0.0:9469 (all of its addresses)";
+    let sentence = "it is not an ADDRESS:PORT such as 127.0.0.1:9469 (this machine only) or \
+                    0.0.0.0:9469 (all of its addresses)";
     let text = typed(text);
     let address = match text.rsplit_once(':') {
         Some(("", port)) => format!("0.0.0.0:{port}"),
@@ -221,7 +223,9 @@ fn split_number<'a>(what: &str, text: &'a str) -> Result<(&'a str, &'a str)> {
         return Err(not_number(what, text));
     }
     if unit.starts_with(',') {
-        return Err(invalid(format!("{what} {text:?} has a comma: a fraction has a point, as 1.5")));
+        return Err(invalid(format!(
+            "{what} {text:?} has a comma: write a fraction with a point, such as 1.5"
+        )));
     }
     Ok((number, unit.trim_start_matches(is_blank)))
 }

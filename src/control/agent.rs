@@ -18,7 +18,7 @@ use crate::store::removal::remove::ScopeState;
 use crate::store::{FeedEvent, Store};
 
 /// What the status says of a ledger that cannot be asked.
-const LOOKING: &str = "cannot look for pending removals";
+const LOOKING: &str = "cannot check the ledger for pending removals";
 
 #[derive(Debug)]
 pub(super) struct Agent {
@@ -215,7 +215,7 @@ impl Agent {
         let open = self.ledger.unfinished();
         let is_complete = open.as_ref().is_ok_and(|open| !open.contains_key(&request.generation));
         if let Err(e) = open {
-            log::warn!("cannot look at request {} again: {e}", request.generation);
+            log::warn!("cannot recheck request {} in the ledger: {e}", request.generation);
         }
         let mut work = self.work.lock();
         work.heard = work.heard.map(|heard| heard.max(request.generation));
@@ -478,7 +478,7 @@ impl Agent {
                 log::error!("removal {generation} of {scope} failed and will be tried again: {e}");
                 self.store.note_removal_failed(scope, generation, e);
                 if let Err(e) = self.ledger.note_failure(generation, &e.to_string()) {
-                    log::warn!("cannot note the failure of removal {generation}: {e}");
+                    log::warn!("cannot record the failure of removal {generation}: {e}");
                 }
             }
         }
@@ -515,7 +515,7 @@ impl Agent {
             Ok(_) => work.collect_after = None,
             Err(_) if self.store.is_stopping() => {}
             Err(e) => {
-                log::warn!("what was removed logically cannot be deleted yet: {e}");
+                log::warn!("cannot yet delete the files of a logical removal: {e}");
                 work.collect_after = Some(Pause::after(work.collect_after));
                 work.garbage = true;
             }
@@ -536,7 +536,7 @@ fn watch(agent: &Weak<Agent>, ledger: &dyn Ledger) {
     };
     while !is_over() {
         if let Err(e) = ledger.watch(&heard) {
-            log::debug!("nobody tells of requests: {e}");
+            log::debug!("cannot watch the ledger for new requests: {e}");
             std::thread::sleep(limits::LEDGER_RETRY);
         }
     }

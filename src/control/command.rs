@@ -197,7 +197,7 @@ pub(crate) fn numbered_lines(written: &[u8]) -> Result<Vec<(usize, &str)>, (usiz
     let text = std::str::from_utf8(written).map_err(|e| {
         let at = e.valid_up_to();
         let advice = if written.contains(&0) { " (it looks like UTF-16: write UTF-8)" } else { "" };
-        let why = format!("a command is text, and byte {at} of this write is not UTF-8{advice}");
+        let why = format!("commands must be UTF-8 text, and byte {at} of this write is not UTF-8{advice}");
         (newlines(&written[..at]) + 1, invalid(why))
     })?;
     let mut lines = Vec::new();
@@ -221,7 +221,7 @@ pub(crate) fn newlines(text: &[u8]) -> usize {
 pub fn parse(line: &str) -> Result<Command> {
     check_line(line)?;
     let mut parts = words_of(line);
-    let Some(name) = parts.next() else { return Err(invalid("an empty line is no command")) };
+    let Some(name) = parts.next() else { return Err(invalid("an empty line is not a command")) };
     let words = Words::new(name, parts)?;
     match name {
         "help" => words.only(&[]).map(|_| Command::Help),
@@ -231,7 +231,9 @@ pub fn parse(line: &str) -> Result<Command> {
         "check" => words.only(&[]).map(|_| Command::Check),
         "events" => match words.only(&["action"])?.need("action")? {
             "end" => Ok(Command::EndEvents),
-            other => Err(invalid(format!("action={} is not end", shown(other)))),
+            other => {
+                Err(invalid(format!("action={} is invalid: events takes only action=end", shown(other))))
+            }
         },
         "quota" => {
             let words = words.only(&["tenant", "bytes", "reserve", "ttl", "evict"])?;
@@ -269,7 +271,7 @@ pub fn parse(line: &str) -> Result<Command> {
         other => {
             let known = COMMANDS.map(|(name, _)| name).join(", ");
             Err(invalid(format!(
-                "unknown command {}: there are {known} (help shows their words; all in small letters)",
+                "unknown command {}: the commands are {known} (all lower case; help shows their arguments)",
                 shown(other)
             )))
         }
@@ -282,7 +284,7 @@ fn prefetch(words: Words<'_>) -> Result<PrefetchAction> {
         Some("show") => return words.only(&["action"]).map(|_| PrefetchAction::Show),
         Some("stop") => return words.only(&["action"]).map(|_| PrefetchAction::Stop),
         Some(other) => {
-            return Err(invalid(format!("action={} is none of start, show and stop", shown(other))));
+            return Err(invalid(format!("action={} is not start, show or stop", shown(other))));
         }
     }
     let decode = |name: &str| {
@@ -308,9 +310,7 @@ fn remove_all(words: &Words<'_>) -> Result<Command> {
     let mode = match (words.get("mode"), &scope) {
         (None, _) => Mode::Physical,
         (Some(_), Scope::Global) => {
-            return Err(invalid(
-                "remove-all: the word mode goes with tenant=NAME; a global removal is physical",
-            ));
+            return Err(invalid("remove-all: mode needs tenant=NAME; a global removal is always physical"));
         }
         (Some("physical"), Scope::Tenant(_)) => Mode::Physical,
         (Some("logical"), Scope::Tenant(_)) => Mode::Logical,
@@ -456,7 +456,7 @@ fn check_line(line: &str) -> Result<()> {
         return Err(invalid(sentence));
     }
     match bare(line).chars().find(|c| c.is_control() && *c != '\t') {
-        Some(c) => Err(invalid(format!("a command is text without control characters such as {c:?}"))),
+        Some(c) => Err(invalid(format!("a command must not contain control characters such as {c:?}"))),
         None => Ok(()),
     }
 }

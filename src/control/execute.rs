@@ -42,18 +42,18 @@ pub fn execute(
             quota(store, asker, tenant.as_ref(), *bytes, (*reserve, *ttl, *evict))
         }
         Command::Check => {
-            of_the_store(asker, "a check")?;
+            of_the_store(asker, "check")?;
             let faults = [store.check(), store.check_against_disk()].concat();
             faults.iter().for_each(|fault| log::error!("check: {fault}"));
             Ok(fields([("keys", json!(store.usage(None).1)), ("faults", json!(faults))]))
         }
         Command::EndEvents => {
-            of_the_store(asker, "the feed")?;
+            of_the_store(asker, "ending the event feed")?;
             store.publish_event(FeedEvent::End);
             Ok(Map::new())
         }
         Command::Evict { to_percent } => {
-            of_the_store(asker, "eviction")?;
+            of_the_store(asker, "evict")?;
             let evicted = store.evict_to_percent(*to_percent);
             let (used, keys, quota) = store.usage(None);
             let reached = u128::from(used) * 100 <= u128::from(quota) * u128::from(*to_percent);
@@ -65,7 +65,8 @@ pub fn execute(
                 ("reached", json!(reached)),
             ]);
             if !reached {
-                let note = "what is left is pinned, reserved or being written, or could not be deleted: last_error of the status";
+                let note = "the remaining keys are pinned, reserved or being written, or could not be \
+                            deleted: see last_error in the status";
                 reply.insert("note".into(), json!(note));
             }
             Ok(reply)
@@ -99,7 +100,7 @@ pub fn execute(
             removals.request(&RequestName::Generation(Generation(*generation))).map(|r| report::request(&r))
         }
         Command::Forget { storage, forced } => {
-            of_the_store(asker, "retiring a storage")?;
+            of_the_store(asker, "forget")?;
             removals.forget(storage_id(storage)?, *forced)?;
             Ok(fields([("storage", json!(storage))]))
         }
@@ -130,7 +131,10 @@ fn of_the_store(asker: &Requester, what: &str) -> Result<()> {
     if asker.tenant.is_none() {
         return Ok(());
     }
-    Err(Error::new(Kind::NotPermitted, format!("{what} is of the whole store; ask at the root of the mount")))
+    Err(Error::new(
+        Kind::NotPermitted,
+        format!("{what} applies to the whole store; use the root of the mount, not a tenant's directory"),
+    ))
 }
 
 /// The request that a command names, where it may be seen through this control file.
@@ -139,7 +143,7 @@ fn visible(removals: &Removals, asker: &Requester, name: &RequestName) -> Result
     if asker.may_see(&request.scope) {
         Ok(request)
     } else {
-        Err(Error::new(Kind::NotFound, "there is no such request of this tenant"))
+        Err(Error::new(Kind::NotFound, "this tenant has no such request"))
     }
 }
 
@@ -178,7 +182,7 @@ fn retry(removals: &Removals, asker: &Requester, generation: Option<u64>) -> Res
 fn storage_id(text: &str) -> Result<Uuid> {
     Uuid::parse_str(text).map_err(|_| {
         let why =
-            format!("storage={text} is no storage identity: that is a UUID, as `storage_id` of the status");
+            format!("storage={text} is not a storage ID, which is a UUID like `storage_id` in the status");
         Error::new(Kind::Invalid, why)
     })
 }
@@ -206,18 +210,20 @@ fn quota(
         }
         Some(_) => {}
         None if reserve.is_some() => {
-            return Err(Error::new(Kind::Invalid, "a reserve is a tenant's; give tenant=NAME"));
+            return Err(Error::new(Kind::Invalid, "a reserve applies to a tenant; give tenant=NAME"));
         }
         None if evict.is_some() => {
-            return Err(Error::new(Kind::Invalid, "the eviction mode is a tenant's; give tenant=NAME"));
+            return Err(Error::new(Kind::Invalid, "the eviction mode applies to a tenant; give tenant=NAME"));
         }
         None if ttl.is_some() => {
-            let sentence = "a time to live is a tenant's, or a key's (user.fencefs.ttl); give tenant=NAME";
+            let sentence =
+                "a time to live applies to a tenant, or to a key (user.fencefs.ttl); give tenant=NAME";
             return Err(Error::new(Kind::Invalid, sentence));
         }
         None => match bytes {
             Some(QuotaValue::Bytes(0)) => {
-                let sentence = "a quota of 0 would evict every key; if that is meant: echo 'evict to=0' > MOUNTPOINT/.fencefs/control";
+                let sentence = "a quota of 0 would evict every key; to do that, run fencefs evict \
+                                MOUNTPOINT 0 (evict to=0 in the control file)";
                 return Err(Error::new(Kind::Invalid, sentence));
             }
             Some(QuotaValue::Bytes(n)) => store.set_quota_bytes(n)?,
@@ -317,7 +323,7 @@ mod tests {
         let asker = Requester { who: Credentials::plain(0, 0), daemon_uid: 0, tenant: None };
         let refused = quota(removals.store(), &asker, None, Some(QuotaValue::Bytes(0)), (None, None, None));
         let told = refused.unwrap_err().to_string();
-        assert!(told.ends_with("echo 'evict to=0' > MOUNTPOINT/.fencefs/control"), "{told}");
+        assert!(told.ends_with("fencefs evict MOUNTPOINT 0 (evict to=0 in the control file)"), "{told}");
         removals.close().unwrap();
     }
 }

@@ -127,10 +127,10 @@ fn answer(mut stream: TcpStream, text: &impl Fn() -> String) -> io::Result<()> {
         ScrapeRequest::Metrics { body } => reply(&mut stream, "200 OK", &text(), !body),
         ScrapeRequest::Other => reply(&mut stream, "404 Not Found", "the metrics are at /metrics\n", false),
         ScrapeRequest::Change => {
-            reply(&mut stream, "405 Method Not Allowed", "metrics are only read\n", false)
+            reply(&mut stream, "405 Method Not Allowed", "only GET and HEAD are supported\n", false)
         }
         ScrapeRequest::Nonsense => {
-            reply(&mut stream, "400 Bad Request", "this is no request of HTTP\n", false)
+            reply(&mut stream, "400 Bad Request", "this is not a valid HTTP request\n", false)
         }
     }
 }

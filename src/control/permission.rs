@@ -32,7 +32,7 @@ impl Requester {
         } else {
             let daemon = match self.daemon_uid {
                 0 => String::new(),
-                uid => format!(", and user {uid}, whose daemon it is"),
+                uid => format!(", and so may user {uid}, who runs the daemon"),
             };
             Err(denied(format!("user {} may not administer this store (root may{daemon})", self.who.uid)))
         }
@@ -54,7 +54,7 @@ impl Requester {
 }
 
 fn of_one(own: &Tenant) -> Error {
-    denied(format!("this control file is of tenant {own} alone (ask at the root of the mount)"))
+    denied(format!("this control file serves only tenant {own} (use the one at the root of the mount)"))
 }
 
 /// Whether a scope may be removed by whoever asks: a tenant by those who could take every name in its directory away (with the
@@ -77,7 +77,7 @@ pub fn may_remove(store: &Store, asker: &Requester, scope: &Scope) -> Result<()>
         Ok(())
     } else {
         Err(denied(format!(
-            "user {} may not take names away from the directory of tenant {tenant}, and so not clear it",
+            "user {} may not delete entries in the directory of tenant {tenant}, and so may not clear it",
             asker.who.uid
         )))
     }
@@ -101,8 +101,8 @@ pub(crate) fn must_be_owners(command: &Command) -> Result<()> {
     if is_owners {
         return Ok(());
     }
-    let why =
-        "through a tenant's control file root needs CAP_SYS_ADMIN for this (ask at the root of the mount)";
+    let why = "root needs CAP_SYS_ADMIN to do this through a tenant's control file (use the one at the \
+               root of the mount)";
     Err(denied(why.to_owned()))
 }
 

@@ -323,8 +323,9 @@ impl Removals {
                 return Err(Error::new(
                     Kind::Invalid,
                     format!(
-                        "storage {storage} has not acknowledged generation {generation} of {scope}, and only its own daemon knows when \
-                         it has removed that: start it, or waive it if it never comes back (forget storage={storage})"
+                        "storage {storage} has not acknowledged generation {generation} of {scope}, and \
+                         only its own daemon can do so: start that daemon, or, if it will never return, \
+                         run fencefs forget (forget storage={storage} in the control file)"
                     ),
                 ));
             }
@@ -416,7 +417,7 @@ pub fn forget_at(root: &Path, storage: Uuid) -> Result<()> {
         return Err(Error::new(
             Kind::Invalid,
             format!(
-                "this store takes part in the ledger {coordinator}: forget it at a mount that does as well"
+                "this store is a member of the ledger {coordinator}: run forget on a mount of that fleet"
             ),
         ));
     }

@@ -103,7 +103,8 @@ pub fn submitted(submitted: &Submitted) -> Map<String, Value> {
         let Request { id, generation, submitted_ms, .. } = &submitted.request;
         let id = id.as_deref().unwrap_or_default();
         let note = format!(
-            "{id} was asked for before, at {} (generation {generation}): nothing was removed now; another id asks anew",
+            "request {id} was asked for before, at {} (generation {generation}), so nothing was removed now; \
+             use another id for a new removal",
             utc(*submitted_ms)
         );
         object.insert("note".into(), json!(note));
@@ -196,16 +197,20 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
     m.gauge("fencefs_used_bytes", "Allocated bytes of all records.", status.used_bytes);
     m.gauge(
         "fencefs_staged_bytes",
-        "Allocated bytes of values being written, in place too, that are not used bytes.",
+        "Allocated bytes of values being written or edited in place, not yet counted as used.",
         status.staged_bytes,
     );
-    let help = "Allocated bytes of what is open and has lost its name.";
+    let help = "Allocated bytes of deleted files that are still open.";
     m.gauge("fencefs_unlinked_bytes", help, facts.unlinked_bytes);
-    m.gauge("fencefs_pinned_bytes", "Bytes out of the reach of eviction.", status.pinned_bytes);
+    m.gauge("fencefs_pinned_bytes", "Bytes of pinned values, which are never evicted.", status.pinned_bytes);
     m.gauge("fencefs_keys", "Keys in the store.", status.keys);
     m.gauge("fencefs_directories", "Directories below the tenants.", status.directories);
-    m.gauge("fencefs_directory_bytes", "Allocated bytes of their records.", status.directory_bytes);
-    m.gauge("fencefs_passthrough", "Whether the kernel moves the bytes.", facts.passthrough);
+    m.gauge("fencefs_directory_bytes", "Allocated bytes of directory records.", status.directory_bytes);
+    m.gauge(
+        "fencefs_passthrough",
+        "Whether the kernel reads and writes values directly (passthrough).",
+        facts.passthrough,
+    );
     m.counter("fencefs_hits_total", "Values opened for reading.", load(&counters.hits));
     m.counter(
         "fencefs_misses_total",
@@ -224,31 +229,51 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
             "Evictions that an operation waited for.",
             &counters.evictions_inline,
         ),
-        ("fencefs_abandoned_total", "Values being written that were given up.", &counters.abandoned),
+        ("fencefs_abandoned_total", "Staged values that were discarded.", &counters.abandoned),
         ("fencefs_published_bytes_total", "Allocated bytes of published values.", &counters.published_bytes),
         ("fencefs_read_bytes_total", "Bytes read through the daemon.", &counters.read_bytes),
         ("fencefs_written_bytes_total", "Bytes written through the daemon.", &counters.written_bytes),
         ("fencefs_evicted_bytes_total", "Allocated bytes of evicted values.", &counters.evicted_bytes),
-        ("fencefs_eviction_errors_total", "Victims that could not be removed.", &counters.eviction_errors),
+        (
+            "fencefs_eviction_errors_total",
+            "Keys chosen for eviction that could not be deleted.",
+            &counters.eviction_errors,
+        ),
         ("fencefs_quarantined_total", "Records that failed validation.", &counters.quarantined),
         ("fencefs_removed_records_total", "Records that removals deleted.", &counters.removed_records),
-        ("fencefs_removal_failures_total", "Attempts at a removal that failed.", &counters.removal_failures),
+        ("fencefs_removal_failures_total", "Failed removal attempts.", &counters.removal_failures),
     ] {
         m.counter(name, help, load(counter));
     }
     if let Some(attached) = &status.attached {
         for (name, help, value) in [
             ("fencefs_attached_records", "Values served from the legacy directory.", attached.records),
-            ("fencefs_attached_bytes", "Allocated bytes of their files.", attached.bytes),
-            ("fencefs_attached_rejected", "Entries there that are left alone.", attached.rejected),
-            ("fencefs_attached_shadows", "Keys with files behind the one that counts.", attached.shadows),
-            ("fencefs_attached_shadow_bytes", "Allocated bytes of these.", attached.shadow_bytes),
+            (
+                "fencefs_attached_bytes",
+                "Allocated bytes of the files in the legacy directory.",
+                attached.bytes,
+            ),
+            (
+                "fencefs_attached_rejected",
+                "Entries of the legacy directory that are not served.",
+                attached.rejected,
+            ),
+            (
+                "fencefs_attached_shadows",
+                "Keys that also have older copies in the legacy directory.",
+                attached.shadows,
+            ),
+            (
+                "fencefs_attached_shadow_bytes",
+                "Allocated bytes of older copies of keys in the legacy directory.",
+                attached.shadow_bytes,
+            ),
         ] {
             m.gauge(name, help, value);
         }
         let help = "Legacy values copied into records of the store.";
         m.counter("fencefs_attached_migrated_total", help, attached.migrated);
-        let help = "Legacy files that could not be unlinked behind a newer record.";
+        let help = "Older legacy copies that could not be deleted.";
         m.counter("fencefs_attached_retire_errors_total", help, attached.failed_retirements);
     }
     // Left out where the ledger cannot be asked: no number is better than a wrong one.
@@ -258,10 +283,11 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
     if removals.is_shared() {
         let help = "Whether the coordinator answered when it was last asked.";
         m.gauge("fencefs_coordinator_up", help, u64::from(removals.highest().is_some()));
-        let help = "Whether the coordinator records what it is told: 0 as well where it is full, or lets this host only read.";
+        let help =
+            "Whether the coordinator accepts writes: 0 also if it is full or lets this host only read.";
         m.gauge("fencefs_coordinator_writable", help, removals.is_recorded());
         if let Some(census) = removals.census() {
-            let help = "Storages that take part in the fleet, by whether their daemon runs, as last counted.";
+            let help = "Members of the fleet, by whether their daemon runs, as last counted.";
             m.gauges("fencefs_fleet_storages", help)
                 .sample(&[("state", "present")], census.present as u64)
                 .sample(&[("state", "absent")], census.absent as u64);
@@ -276,10 +302,12 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
     let tenants = &status.tenants;
     let mut family = m.gauges("fencefs_tenant_used_bytes", "Allocated bytes, by tenant.");
     tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.bytes));
-    let mut family = m.gauges("fencefs_tenant_quota_bytes", "Quota of a tenant of its own; 0 is none.");
+    let mut family = m.gauges("fencefs_tenant_quota_bytes", "The tenant's own quota; 0 is none.");
     tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.quota_bytes.unwrap_or(0)));
-    let mut family =
-        m.gauges("fencefs_tenant_reserve_bytes", "What others' pressure leaves a tenant; 0 is none.");
+    let mut family = m.gauges(
+        "fencefs_tenant_reserve_bytes",
+        "Bytes of the tenant that other tenants' writes cannot evict; 0 is none.",
+    );
     tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.reserve_bytes.unwrap_or(0)));
     let mut family = m.gauges(
         "fencefs_tenant_ttl_seconds",
@@ -296,7 +324,8 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
     tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.misses));
     let mut family = m.gauges("fencefs_tenant_epoch", "Epoch of new writes, by tenant.");
     tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.epoch));
-    let mut family = m.gauges("fencefs_tenant_ready", "Whether a tenant takes writes: no removal holds it.");
+    let mut family =
+        m.gauges("fencefs_tenant_ready", "Whether a tenant accepts writes: 0 while a removal blocks it.");
     tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.state == "ready"));
     super::sizing_metrics::add(&mut m, removals.store(), tenant);
     if tenant.is_none() {

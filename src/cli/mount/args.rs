@@ -112,8 +112,8 @@ pub(in crate::cli) struct MountArgs {
     /// Read the coordinator's settings from a file with lines coordinator=, ca=, cert=, key=, user=, password=
     #[arg(long, value_name = "FILE", help_heading = FLEET)]
     coordinator_file: Option<PathBuf>,
-    /// Serve a Mooncake file-per-key directory in place: DIR, or DIR/file_per_key_dir itself; keys move into the store as they
-    /// are rewritten
+    /// Serve the files or buckets of a Mooncake storage directory in place; keys move into the store as
+    /// they are rewritten
     #[arg(long, value_name = "DIR", help_heading = LEGACY)]
     attach_legacy: Option<PathBuf>,
     /// Name of Mooncake's data directory inside DIR [default: file_per_key_dir]

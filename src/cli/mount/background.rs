@@ -42,7 +42,7 @@ impl Ready {
     /// nobody would know of it.
     pub(super) fn take() -> Result<Self> {
         end_with_parent(Some(Signal::TERM))?;
-        let failed = |e| Error::os("cannot keep the ready pipe", e);
+        let failed = |e| Error::os("cannot open the pipe to the mount command", e);
         let pipe = std::io::stdout().as_fd().try_clone_to_owned().map_err(failed)?;
         rustix::stdio::dup2_stdout(dev_null()?).map_err(|e| failed(e.into()))?;
         Ok(Ready { pipe: pipe.into(), is_waiting: true })
@@ -67,7 +67,7 @@ impl Ready {
 
     /// Leaves the terminal and says that the mount is live; an error if nobody is there to hear it.
     pub(super) fn live(&mut self, log_file: Option<File>) -> Result<()> {
-        let failed = |e: rustix::io::Errno| Error::os("cannot leave the terminal", e);
+        let failed = |e: rustix::io::Errno| Error::os("cannot detach from the terminal", e);
         let stderr = log_file.map_or_else(dev_null, |file| Ok(file.into()))?;
         rustix::stdio::dup2_stderr(stderr).map_err(failed)?;
         rustix::process::setsid().map_err(failed)?;
@@ -79,8 +79,9 @@ impl Ready {
         if std::mem::take(&mut self.is_waiting) {
             end_with_parent(None)?;
             self.pipe.write_all(b"ready\n").map_err(|e| {
-                let sentence =
-                    format!("cannot say that the mount is live, the command that asked is gone: {e}");
+                let sentence = format!(
+                    "cannot report that the mount is ready, because the mount command has exited: {e}"
+                );
                 Error::new(Kind::NotFound, sentence)
             })?;
         }
@@ -92,14 +93,14 @@ impl Ready {
         if std::mem::take(&mut self.is_waiting)
             && let Err(e) = writeln!(self.pipe, "error: {}", one_line(&error.to_string()))
         {
-            log::error!("{error} (and nobody hears it: {e})");
+            log::error!("{error} (cannot report this to the mount command: {e})");
         }
     }
 }
 
 fn end_with_parent(signal: Option<Signal>) -> Result<()> {
     set_parent_process_death_signal(signal)
-        .map_err(|e| Error::os("cannot arrange what the end of the parent does", e))
+        .map_err(|e| Error::os("cannot set the daemon's parent-death signal", e))
 }
 
 /// One line of a daemon.
@@ -215,7 +216,7 @@ fn died(status: ExitStatus, stderr: &[u8]) -> Error {
     let text = String::from_utf8_lossy(stderr);
     // Two lines: the first of a panic says only where.
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).take(2).collect();
-    let words = if lines.is_empty() { "it said nothing".to_owned() } else { lines.join(" ") };
+    let words = if lines.is_empty() { "it printed no message".to_owned() } else { lines.join(" ") };
     let sentence =
         format!("the daemon died before the mount was live ({how}): {words} (run it with -f to see more)");
     Error::new(Kind::Invalid, sentence)
@@ -231,9 +232,10 @@ fn answers(place: &MountPaths) -> Result<()> {
     let is_ours = |m: &MountEntry| m.is_fencefs() && m.mountpoint == place.mountpoint;
     match receive.recv_timeout(ANSWER_WAIT) {
         Ok(Ok(_)) if mountinfo::read()?.iter().any(is_ours) => Ok(()),
-        Ok(Ok(_)) => {
-            Err(Error::new(Kind::NotFound, format!("the mount at {at} is gone again: somebody unmounted it")))
-        }
+        Ok(Ok(_)) => Err(Error::new(
+            Kind::NotFound,
+            format!("the mount at {at} was unmounted by another process just after it was made"),
+        )),
         Ok(Err(e)) => Err(Error::os(format!("the mount at {at} does not answer"), e)),
         Err(_) => Err(Error::new(
             Kind::Busy,

@@ -89,7 +89,7 @@ pub(super) fn start_patient(mountpoint: &Path, connection: u32) {
 fn tell<T>(started: Result<T>) -> Option<T> {
     started
         .inspect_err(|e| {
-            log::info!("no guard for this mount: programs may hang when the daemon is killed ({e})")
+            log::info!("cannot start the guard process, so programs may hang if the daemon is killed ({e})")
         })
         .ok()
 }
@@ -155,12 +155,12 @@ pub(in crate::cli) fn run(args: &GuardArgs) -> Result<ExitCode> {
     privileges::keep_none();
     // Whoever ends every process by the daemon's name leaves this one, which then ends what those leave behind.
     if let Err(e) = rustix::thread::set_name(c"fuse-guard") {
-        log::debug!("this process keeps its name: {e}");
+        log::debug!("cannot rename the guard process: {e}");
     }
     let mut signals = Signals::new([SIGUSR1, SIGTERM, SIGINT, SIGHUP])
         .map_err(|e| Error::os("cannot install signal handlers", e))?;
     set_parent_process_death_signal(Some(Signal::USR1))
-        .map_err(|e| Error::os("cannot ask for the daemon's death", e))?;
+        .map_err(|e| Error::os("cannot watch for the daemon's exit", e))?;
     std::env::set_current_dir("/").map_err(|e| Error::os("cannot change to the root directory", e))?;
     // Before they can die: their numbers may be others' later.
     let process = |pid| pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok();
@@ -174,8 +174,8 @@ pub(in crate::cli) fn run(args: &GuardArgs) -> Result<ExitCode> {
     {
         return Ok(ExitCode::SUCCESS);
     }
-    let abort =
-        rustix::io::dup(std::io::stdin()).map_err(|e| Error::os("cannot use what to abort with", e))?;
+    let abort = rustix::io::dup(std::io::stdin())
+        .map_err(|e| Error::os("cannot open the FUSE connection's abort file", e))?;
     // Not there any more: the mount ended before its daemon did.
     if let Err(e) = File::from(abort).write_all(b"1") {
         log::debug!("nothing to abort: {e}");

@@ -76,7 +76,8 @@ pub(super) fn install(level: LevelFilter, file: Option<&File>) -> Result<()> {
         builder.filter_module("fuser", LevelFilter::Off);
     }
     if let Some(file) = file {
-        let file = file.try_clone().map_err(|e| Error::os("cannot keep the log file open", e))?;
+        let file =
+            file.try_clone().map_err(|e| Error::os("cannot duplicate the log file's descriptor", e))?;
         builder.target(env_logger::Target::Pipe(Box::new(file)));
     }
     builder.try_init().map_err(|e| Error::new(Kind::Invalid, format!("cannot start logging: {e}")))

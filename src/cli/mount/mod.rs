@@ -174,7 +174,7 @@ impl Live<'_> {
 
 /// The connection on stdin, which is nothing's any more then.
 fn take_connection(handed: ConnectionInfo) -> Result<Takeover> {
-    let failed = |e: rustix::io::Errno| Error::os("cannot take the connection from stdin", e);
+    let failed = |e: rustix::io::Errno| Error::os("cannot receive the FUSE connection on stdin", e);
     let kept = rustix::io::fcntl_dupfd_cloexec(std::io::stdin(), 3).map_err(failed)?;
     rustix::stdio::dup2_stdin(background::dev_null()?).map_err(failed)?;
     handed.take(kept)
@@ -285,7 +285,8 @@ fn check_fuse(args: &MountArgs) -> Result<()> {
     if !Path::new("/dev/fuse").exists() {
         return Err(Error::new(
             Kind::Unsupported,
-            "cannot mount: /dev/fuse does not exist (load the module: modprobe fuse; into a container: --device /dev/fuse)",
+            "cannot mount: /dev/fuse does not exist (load the module: modprobe fuse; for a container: \
+             --device /dev/fuse)",
         ));
     }
     if !privileges::can_mount() {

@@ -93,9 +93,9 @@ const OF_OTHERS: [(&str, &str); 27] = [
     ("ac_attr_timeout", CACHES),
     ("noforget", CACHES),
     ("remember", CACHES),
-    ("auto_unmount", "fencefs mount and fencefs umount clear a dead daemon's mount away"),
-    ("fsname", "the source is the store"),
-    ("subtype", "the type is fuse.fencefs"),
+    ("auto_unmount", "fencefs mount and fencefs umount remove a dead daemon's mount"),
+    ("fsname", "the mount's source is always the store's path"),
+    ("subtype", "the type is always fuse.fencefs"),
     ("max_read", SIZES),
     ("max_write", SIZES),
     ("max_readahead", SIZES),
@@ -105,9 +105,9 @@ const OF_OTHERS: [(&str, &str); 27] = [
     ("max_threads", SIZES),
     ("max_idle_threads", SIZES),
     ("clone_fd", SIZES),
-    ("hard_remove", "a deleted file that is open is read to its end"),
+    ("hard_remove", "a deleted file always stays readable while it is open"),
     ("intr", "a request that the daemon has taken cannot be interrupted"),
-    ("modules", "there are none"),
+    ("modules", "fencefs has no modules"),
 ];
 
 const CACHES: &str = "fencefs manages the kernel's caches itself";

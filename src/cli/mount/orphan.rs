@@ -136,7 +136,7 @@ pub(super) fn find(args: &MountArgs) -> Result<Option<Orphan>> {
     }
     let served = descriptors(pid).find(|(_, of)| *of == Path::new(device::DEVICE));
     let served = served.and_then(|(n, _)| pidfd_getfd(&process, n, PidfdGetfdFlags::empty()).ok());
-    let served = served.ok_or_else(|| cannot("the kernel does not let its connection be shared"))?;
+    let served = served.ok_or_else(|| cannot("the kernel does not allow access to its FUSE connection"))?;
     // Of its own: what the daemon has taken and not answered must fail when that dies.
     let device = device::clone_connection(std::os::fd::AsFd::as_fd(&served))?;
     let predecessor = supervisor.map(|supervisor| match memory_of(supervisor, &offer_name(supervisor)) {
@@ -183,13 +183,14 @@ fn memory_of(pid: u32, name: &str) -> Option<File> {
 pub(super) fn keep(answer: Option<&[u8]>) -> Result<Option<File>> {
     let Some(answer) = answer else { return Ok(None) };
     let mut file = memory_file(ANSWER)?;
-    file.write_all(answer).map_err(|e| Error::os("cannot keep what the kernel was answered", e))?;
+    file.write_all(answer)
+        .map_err(|e| Error::os("cannot save the FUSE connection's settings for a later take-over", e))?;
     Ok(Some(file))
 }
 
 /// Says, in the log and in the status, when the supervisor of this daemon dies. To be called by the daemon.
 pub(super) fn watch_supervisor(store: &Arc<Store>, mountpoint: &Path) -> Result<()> {
-    let failed = |e| Error::os("cannot watch the process that supervises this one", e);
+    let failed = |e| Error::os("cannot watch the supervisor process", e);
     let Some(supervisor) = getppid() else { return Ok(()) };
     let watched = pidfd_open(supervisor, PidfdFlags::empty()).map_err(|e| failed(e.into()))?;
     let (store, mountpoint) = (Arc::downgrade(store), mountpoint.to_owned());

@@ -29,7 +29,7 @@ pub(super) fn keep_what_a_daemon_uses(is_supervised: bool) {
     if is_root() {
         keep(if is_supervised { USED | USED_TO_HAND_ON } else { USED });
     }
-    tell("may leave a core dump", rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable));
+    tell("cannot turn off core dumps", rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable));
 }
 
 /// Whether this process may call mount(2) itself.
@@ -45,13 +45,13 @@ pub(super) fn keep_none() {
 
 /// No program that is started later gets more either.
 fn keep(used: CapabilitySet) {
-    tell("may gain privileges", rustix::thread::set_no_new_privs(true));
+    tell("cannot set no_new_privs", rustix::thread::set_no_new_privs(true));
     let kept = rustix::thread::capabilities(None).and_then(|has| {
         let kept = has.permitted & used;
         let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() };
         rustix::thread::set_capabilities(None, sets)
     });
-    tell("keeps all of its privileges", kept);
+    tell("cannot drop its unneeded capabilities", kept);
 }
 
 /// A mount is worth more than any of this.

@@ -43,7 +43,7 @@ impl Service {
         let socket = name.filter(|name| !name.is_empty()).and_then(|name| match connect(&name) {
             Ok(socket) => Some(socket),
             Err(e) => {
-                log::warn!("cannot tell the service manager anything at {}: {e}", name.display());
+                log::warn!("cannot connect to the service manager at {}: {e}", name.display());
                 None
             }
         });
@@ -89,7 +89,7 @@ impl Service {
         if let Some((socket, address)) = &self.socket
             && let Err(e) = socket.send_to_addr(message.as_bytes(), address)
         {
-            log::warn!("cannot tell the service manager {message:?}: {e}");
+            log::warn!("cannot send {message:?} to the service manager: {e}");
         }
     }
 }

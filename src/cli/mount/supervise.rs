@@ -206,7 +206,8 @@ impl Supervisor<'_> {
             let Some(handed) = connection.hand() else {
                 if self.announced {
                     log::warn!(
-                        "the mount cannot be handed over and is replaced by a new one: open files fail"
+                        "the mount cannot be handed over, so it is replaced by a new one: programs must \
+                         reopen their files"
                     );
                 }
                 connection = Connection::new(&self.place.store, &settings)?;
@@ -310,7 +311,8 @@ impl Supervisor<'_> {
         try_out(trial).and_then(|()| self.refuse_mounts_inside(orphan.connection())).map_err(stays)?;
         send(&orphan.process, Signal::USR1);
         if !orphan.is_gone_within(LETTING_GO_WAIT)? {
-            let why = format!("its daemon {} does not let go of it within {LETTING_GO_WAIT:?}", orphan.pid);
+            let why =
+                format!("its daemon (process {}) did not release it within {LETTING_GO_WAIT:?}", orphan.pid);
             return Err(stays(Error::new(Kind::Busy, why)));
         }
         // From here on nobody else serves it.
@@ -483,7 +485,9 @@ impl Supervisor<'_> {
             }
             Some(other) => {
                 let (at, what) = (self.place.mountpoint.display(), &other.fstype);
-                let why = format!("the mount at {at} cannot be made anew: a {what} was mounted over it");
+                let why = format!(
+                    "the mount at {at} cannot be recreated: a filesystem of type {what} was mounted over it"
+                );
                 Err(Error::new(Kind::Busy, why))
             }
         }
