@@ -10,8 +10,15 @@ mod circles;
 /// Files that may hold the keyword, relative to src/.
 /// `os/device.rs`: two ioctls of the FUSE device, a descriptor that a library owns, and a thread with descriptors of its own. `os/lease.rs`: four of fcntl's commands. `os/handle.rs`, `os/waited.rs`,
 /// `os/write_out.rs`: four calls that rustix does not have. `os/process.rs`: one ioctl of a pidfd.
-const UNSAFE_ALLOWED: [&str; 6] =
-    ["os/device.rs", "os/process.rs", "os/lease.rs", "os/handle.rs", "os/waited.rs", "os/write_out.rs"];
+const UNSAFE_ALLOWED: [&str; 7] = [
+    "os/device.rs",
+    "os/process.rs",
+    "os/lease.rs",
+    "os/handle.rs",
+    "os/idmap.rs",
+    "os/waited.rs",
+    "os/write_out.rs",
+];
 /// Names that say nothing of what is inside.
 const EMPTY_NAMES: [&str; 6] = ["util", "utils", "common", "helpers", "manager", "handler"];
 /// What modules of the lowest layer may take from each other: there is nothing below them.

@@ -4,6 +4,7 @@ mod at_rest;
 mod awake;
 mod disk_faults;
 mod fsck;
+mod idmap;
 mod logs;
 mod min_free;
 mod ordinary_user;

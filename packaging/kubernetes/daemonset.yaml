@@ -70,6 +70,8 @@ spec:
             - --min-free=20%
             - --direct-io=native
             - --allow-other
+            # For pods with hostUsers: false.
+            - --allow-idmap
             - --metrics-listen=0.0.0.0:9469
             - /srv/fencefs/store
             - /srv/fencefs/mnt

@@ -8,6 +8,7 @@ use lru::LruCache;
 
 use super::writes::ticket::{Arrival, Call};
 use crate::config::limits;
+use crate::os::idmap::{self, Container, UNKNOWN_ID};
 use crate::os::process::{self, Process, ThreadInfo};
 use crate::sync::Mutex;
 
@@ -16,6 +17,7 @@ use crate::sync::Mutex;
 pub(in crate::fuse) struct Caller {
     pub(in crate::fuse) uid: u32,
     pub(in crate::fuse) gid: u32,
+    pub(in crate::fuse) ids: Ids,
     /// 0 in a foreign PID namespace.
     pub(in crate::fuse) tid: u32,
     /// The kernel's number of the request.
@@ -24,9 +26,24 @@ pub(in crate::fuse) struct Caller {
     pub(in crate::fuse) arrival: Arrival,
 }
 
+/// What a caller's `uid` and `gid` are (`identify.rs`).
+#[derive(Debug, Clone, Copy)]
+pub(in crate::fuse) enum Ids {
+    OfHost,
+    /// Unknown, or the owner of the file that the request creates.
+    Withheld {
+        connection: u32,
+    },
+    /// The host's. The container's mounts of this connection may translate them.
+    InContainer {
+        container: Container,
+        connection: u32,
+    },
+}
+
 impl Caller {
     pub(in crate::fuse) const fn new(uid: u32, gid: u32, tid: u32) -> Caller {
-        Caller { uid, gid, tid, request: 0, call: Call::Other, arrival: Arrival::First }
+        Caller { uid, gid, ids: Ids::OfHost, tid, request: 0, call: Call::Other, arrival: Arrival::First }
     }
 }
 
@@ -41,6 +58,8 @@ struct Thread {
     /// The request for which `info` was checked and `ancestors` were read.
     request: u64,
     ancestors: Option<Arc<[u32]>>,
+    /// Only where the kernel withholds it.
+    uid: Option<u32>,
 }
 
 impl Default for Processes {
@@ -54,6 +73,17 @@ impl Processes {
     /// The caller's process as last seen: good enough for counting, and free of system calls.
     pub(in crate::fuse) fn recent(&self, who: Caller) -> Process {
         self.thread(who).info.process
+    }
+
+    /// The caller's user as last seen: only for counting.
+    pub(in crate::fuse) fn recent_user(&self, who: Caller) -> u32 {
+        let Ids::Withheld { .. } = who.ids else { return who.uid };
+        let thread = self.thread(who);
+        thread.uid.unwrap_or_else(|| {
+            let uid = idmap::ids_of(who.tid).map_or(UNKNOWN_ID, |(uid, _)| uid);
+            self.remember(who, Thread { uid: Some(uid), ..thread });
+            uid
+        })
     }
 
     /// The caller's process, checked against the kernel.
@@ -95,7 +125,10 @@ impl Processes {
 
     fn read(&self, who: Caller) -> Thread {
         let info = ThreadInfo::of(who.tid);
-        self.remember(who, Thread { info, since: Instant::now(), request: who.request, ancestors: None })
+        self.remember(
+            who,
+            Thread { info, since: Instant::now(), request: who.request, ancestors: None, uid: None },
+        )
     }
 
     fn remember(&self, who: Caller, thread: Thread) -> Thread {
@@ -112,7 +145,8 @@ mod tests {
     fn a_reused_thread_number_is_not_taken_for_its_old_process() {
         let (processes, me) = (Processes::default(), Caller::new(0, 0, std::process::id()));
         let info = ThreadInfo::of(process::parent(me.tid).unwrap());
-        processes.remember(me, Thread { info, since: Instant::now(), request: 1, ancestors: None });
+        processes
+            .remember(me, Thread { info, since: Instant::now(), request: 1, ancestors: None, uid: None });
         assert_eq!(processes.of(Caller { request: 2, ..me }).pid, me.tid);
     }
 }

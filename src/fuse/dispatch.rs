@@ -90,9 +90,13 @@ impl Dispatcher {
     /// Counts a request that somebody waits for.
     fn sender(&self, req: &Request) -> Caller {
         self.0.workers.count_request();
-        // They are missing on idmapped mounts alone, which are not offered.
-        let (uid, gid) = (req.uid().unwrap_or(u32::MAX), req.gid().unwrap_or(u32::MAX));
-        Caller { request: req.request_id().0, ..Caller::new(uid, gid, req.pid()) }
+        self.0.idmap.caller(req)
+    }
+
+    /// The caller of a request that creates a file, with the owner that the file gets.
+    fn creator(&self, req: &Request, parent: INodeNo, owner: Owner) -> Locked {
+        let locked = self.locker(req, [parent; 2]);
+        Locked { who: Caller { uid: owner.uid, gid: owner.gid, ..locked.who }, ..locked }
     }
 
     /// Runs a change of names: at once, or beside the event loop where it would hold others up.
@@ -234,6 +238,7 @@ impl Filesystem for Dispatcher {
                 self.0.cache.note_maps_uncached();
             }
         }
+        self.0.idmap.negotiate(config);
         if config.set_max_write(MAX_WRITE_BYTES).is_err() {
             log::info!("writes stay at the kernel's default size");
         }
@@ -339,11 +344,11 @@ impl Filesystem for Dispatcher {
         mode: u32,
         umask: u32,
         _rdev: u32,
-        _owner: Owner,
+        owner: Owner,
         reply: ReplyEntry,
     ) {
         let _request = self.begin(Operation::Other);
-        let locked @ Locked { who, .. } = self.locker(req, [parent; 2]);
+        let locked @ Locked { who, .. } = self.creator(req, parent, owner);
         self.make(locked, NameChange::Other, [name.as_bytes()], reply, move |fs, [name]| {
             fs.mknod(who, parent, name, mode, umask)
         });
@@ -356,11 +361,11 @@ impl Filesystem for Dispatcher {
         name: &OsStr,
         mode: u32,
         umask: u32,
-        _owner: Owner,
+        owner: Owner,
         reply: ReplyEntry,
     ) {
         let _request = self.begin(Operation::Mkdir);
-        let locked @ Locked { who, .. } = self.locker(req, [parent; 2]);
+        let locked @ Locked { who, .. } = self.creator(req, parent, owner);
         self.make(locked, NameChange::Mkdir, [name.as_bytes()], reply, move |fs, [name]| {
             fs.mkdir(who, parent, name, mode, umask)
         });
@@ -388,11 +393,11 @@ impl Filesystem for Dispatcher {
         parent: INodeNo,
         name: &OsStr,
         target: &Path,
-        _owner: Owner,
+        owner: Owner,
         reply: ReplyEntry,
     ) {
         let _request = self.begin(Operation::Other);
-        let locked @ Locked { who, .. } = self.locker(req, [parent; 2]);
+        let locked @ Locked { who, .. } = self.creator(req, parent, owner);
         let names = [name.as_bytes(), target.as_os_str().as_bytes()];
         self.make(locked, NameChange::Other, names, reply, move |fs, [name, target]| {
             fs.symlink(who, parent, name, target)
@@ -474,11 +479,11 @@ impl Filesystem for Dispatcher {
         umask: u32,
         flags: i32,
         _kill_suid_gid: bool,
-        _owner: Owner,
+        owner: Owner,
         reply: ReplyCreate,
     ) {
         let _request = self.begin(Operation::Create);
-        let locked @ Locked { who, .. } = self.locker(req, [parent; 2]);
+        let locked @ Locked { who, .. } = self.creator(req, parent, owner);
         let how = if flags & libc::O_EXCL == 0 { NewName::Created } else { NewName::Exclusive };
         self.note_new_name(who, parent, name.as_bytes(), how);
         self.0.store.note_value_created(who.tid);

@@ -8,6 +8,7 @@ mod dispatch;
 pub mod fusermount;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
+mod identify;
 mod inodes;
 mod kernel_cache;
 mod locked_dirs;
@@ -68,6 +69,7 @@ struct Fs {
     locked: locked_dirs::LockedDirs,
     streams: virtual_files::streams::Streams,
     gate: takeover::release::Gate,
+    idmap: identify::Idmap,
     passthrough: AtomicBool,
     /// `--direct-io native`.
     has_native_direct_io: AtomicBool,

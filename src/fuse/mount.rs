@@ -10,6 +10,7 @@ use fuser::{BackingId, Config, MountOption, Session, SessionACL};
 
 use super::Fs;
 use super::dispatch::Dispatcher;
+use super::identify::Idmap;
 use super::inodes::Inodes;
 use super::kernel_cache::KernelCache;
 use super::kernel_cache::invalidate::Invalidator;
@@ -17,7 +18,7 @@ use super::kernel_cache::{boundary, store_events};
 use super::open_files::name_locks::NameLocks;
 use super::open_files::table;
 pub use super::takeover::connection::detach;
-use super::takeover::connection::{detached, number_at, put_in_place};
+use super::takeover::connection::{detached, number_at, number_of, put_in_place};
 use super::takeover::release::{Gate, ReleasePlan};
 use super::takeover::take::{Takeover, close_backings};
 use super::threads::Workers;
@@ -28,7 +29,7 @@ use crate::config::{DirectIo, MountSettings, Passthrough};
 use crate::control::removals::Removals;
 use crate::control::report::MountFacts;
 use crate::error::{Error, Kind, Result};
-use crate::os::device;
+use crate::os::{device, idmap};
 use crate::store::{ROOT, Store};
 
 /// How long a mount that was told to stop waits for files that are still open.
@@ -137,6 +138,22 @@ fn options(store: &Store, settings: &MountSettings, is_handed: bool) -> Config {
     config
 }
 
+/// Whether to allow idmapped mounts. A connection keeps what its first daemon chose.
+fn choose_idmap(is_wanted: bool, takeover: Option<&Takeover>) -> Result<bool> {
+    let is_allowed = takeover.and_then(Takeover::allows_idmap).unwrap_or(is_wanted);
+    if is_allowed != is_wanted {
+        let state = if is_allowed { "on" } else { "off" };
+        log::warn!(
+            "--allow-idmap stays {state}, as in the mount that was taken over; unmount and mount again to change it"
+        );
+    }
+    if is_allowed && !idmap::has_own_proc() {
+        let why = "--allow-idmap needs the /proc of the daemon's own PID namespace to identify users; mount that at /proc";
+        return Err(Error::new(Kind::Unsupported, why));
+    }
+    Ok(is_allowed)
+}
+
 impl Fs {
     /// The filesystem, before any kernel asks it.
     pub(super) fn new(removals: Arc<Removals>, settings: &MountSettings, inodes: Inodes) -> Result<Arc<Fs>> {
@@ -151,6 +168,7 @@ impl Fs {
             locked: super::locked_dirs::LockedDirs::new(),
             streams: Streams::new(inodes.incarnation(), workers.timer()),
             gate: Gate::default(),
+            idmap: Idmap::default(),
             passthrough: AtomicBool::new(false),
             has_native_direct_io: AtomicBool::new(false),
             is_greeted: AtomicBool::new(false),
@@ -178,10 +196,22 @@ impl Mount {
     /// connection that was handed over; live when this returns.
     pub fn new(
         removals: Arc<Removals>,
-        (mountpoint, replaced): (&Path, Option<u32>),
+        place: (&Path, Option<u32>),
         settings: &MountSettings,
         takeover: Option<Takeover>,
     ) -> Result<Mount> {
+        Mount::with_idmap(removals, place, settings, takeover, false)
+    }
+
+    /// The same, with `--allow-idmap` or without.
+    pub(crate) fn with_idmap(
+        removals: Arc<Removals>,
+        (mountpoint, replaced): (&Path, Option<u32>),
+        settings: &MountSettings,
+        takeover: Option<Takeover>,
+        wants_idmap: bool,
+    ) -> Result<Mount> {
+        let allows_idmap = choose_idmap(wants_idmap, takeover.as_ref())?;
         let store = Arc::clone(removals.store());
         let top = match &settings.tenant {
             Some(tenant) => match store.tenant_node(tenant) {
@@ -203,6 +233,9 @@ impl Mount {
             None => Inodes::new(&store, top),
         };
         let fs = Fs::new(removals, settings, inodes)?;
+        if allows_idmap {
+            fs.idmap.allow();
+        }
         let requests = Dispatcher(Arc::clone(&fs));
         let failed = |e| Error::os(format!("cannot mount at {}", mountpoint.display()), e);
         let mut unseen = None;
@@ -217,6 +250,11 @@ impl Mount {
                 (Session::from_fd(requests, device, acl, config).map_err(failed)?, None)
             }
         };
+        if allows_idmap {
+            let number = connection
+                .map_or_else(|| unseen.as_ref().map_or_else(|| number_at(mountpoint), number_of), Ok);
+            fs.idmap.set_connection(number.map_err(|e| failed(e.into()))?);
+        }
         let mount = Mount {
             session,
             fs,

@@ -5,6 +5,7 @@
 //! it asks here. The rules are those of Linux' generic_permission().
 
 use super::acl::Acl;
+use super::idmap::Mapping;
 
 /// What an access wants, as the bits of one class of a mode.
 pub const READ: u32 = 0o4;
@@ -28,6 +29,8 @@ pub struct Credentials {
     groups: Option<Vec<u32>>,
     /// Effective capabilities. Those of other users than root are not counted: they may hold in a user namespace alone.
     capabilities: u64,
+    /// That of an idmapped mount. The IDs above are the host's, and count for files as it translates them.
+    mapping: Option<Mapping>,
 }
 
 /// What a file says of who may use it.
@@ -46,6 +49,11 @@ pub struct Guard<'a> {
 impl Credentials {
     /// Those of a thread that a request came from.
     pub fn of(uid: u32, gid: u32, tid: u32) -> Credentials {
+        Credentials::through(None, uid, gid, tid)
+    }
+
+    /// The same for a request that may have come through an idmapped mount.
+    pub(crate) fn through(mapping: Option<Mapping>, uid: u32, gid: u32, tid: u32) -> Credentials {
         // "status" takes no lock that a program in execve(2) could hold.
         let status = match tid {
             0 => String::new(),
@@ -57,13 +65,28 @@ impl Credentials {
         let groups =
             line("Groups:").and_then(|ids| ids.split_ascii_whitespace().map(|id| id.parse().ok()).collect());
         let effective = line("CapEff:").and_then(|bits| u64::from_str_radix(bits, 16).ok());
-        let capabilities = if uid == 0 { effective.unwrap_or(u64::MAX) } else { 0 };
-        Credentials { uid, gid, groups, capabilities }
+        let capabilities = match &mapping {
+            None if uid == 0 => effective.unwrap_or(u64::MAX),
+            Some(mapping) if mapping.users.on_files(uid) == 0 => effective.unwrap_or(0),
+            _ => 0,
+        };
+        Credentials { uid, gid, groups, capabilities, mapping }
     }
 
     /// A user with one group and no others.
     pub fn plain(uid: u32, gid: u32) -> Credentials {
-        Credentials { uid, gid, groups: Some(Vec::new()), capabilities: if uid == 0 { u64::MAX } else { 0 } }
+        let capabilities = if uid == 0 { u64::MAX } else { 0 };
+        Credentials { uid, gid, groups: Some(Vec::new()), capabilities, mapping: None }
+    }
+
+    fn uid_on_files(&self) -> u32 {
+        self.mapping.as_ref().map_or(self.uid, |mapping| mapping.users.on_files(self.uid))
+    }
+
+    /// Whether capabilities apply to a file of this owner. Those of a container's root end where its mapping does.
+    fn reaches(&self, uid: u32, gid: Option<u32>) -> bool {
+        let covers = |map: &Mapping| map.users.covers(uid) && gid.is_none_or(|gid| map.groups.covers(gid));
+        self.mapping.as_ref().is_none_or(covers)
     }
 
     fn has(&self, capability: u32) -> bool {
@@ -72,7 +95,8 @@ impl Credentials {
 
     /// Whether this is a member of a group. Where that cannot be known: `unless_known`.
     fn is_in(&self, gid: u32, unless_known: bool) -> bool {
-        self.gid == gid || self.groups.as_ref().map_or(unless_known, |groups| groups.contains(&gid))
+        let is_it = |own: &u32| self.mapping.as_ref().map_or(*own, |map| map.groups.on_files(*own)) == gid;
+        is_it(&self.gid) || self.groups.as_ref().map_or(unless_known, |groups| groups.iter().any(is_it))
     }
 
     /// Whether this is surely a member of a group.
@@ -83,18 +107,19 @@ impl Credentials {
     /// Whether all that `wants` says is allowed. Where the groups cannot be known, only if it is allowed either way.
     pub fn may(&self, wants: u32, guard: Guard<'_>) -> bool {
         self.by_mode(wants, guard, false) && (self.groups.is_some() || self.by_mode(wants, guard, true))
-            || self.overrides(wants, guard.mode)
+            || self.overrides(wants, guard.mode) && self.reaches(guard.uid, Some(guard.gid))
     }
 
     fn by_mode(&self, wants: u32, Guard { mode, uid, gid, acl }: Guard<'_>, unless_known: bool) -> bool {
         let allows = |class: u32| mode >> (3 * class) & wants == wants;
-        if self.uid == uid {
+        let user = self.uid_on_files();
+        if user == uid {
             return allows(2);
         }
         let is_member = |id| self.is_in(id, unless_known);
         match acl {
             // Without bits for the group class the list grants nobody anything, and the kernel does not look at it.
-            Some(acl) if mode & 0o070 != 0 => acl.grants(self.uid, |id| is_member(id.unwrap_or(gid)), wants),
+            Some(acl) if mode & 0o070 != 0 => acl.grants(user, |id| is_member(id.unwrap_or(gid)), wants),
             _ if is_member(gid) => allows(1),
             _ => allows(0),
         }
@@ -110,8 +135,8 @@ impl Credentials {
     /// Whether the sticky bit of a directory lets this take away or replace a name in it.
     pub fn may_take(&self, directory: Guard<'_>, owner: u32) -> bool {
         directory.mode & libc::S_ISVTX == 0
-            || [directory.uid, owner].contains(&self.uid)
-            || self.has(CAP_FOWNER)
+            || [directory.uid, owner].contains(&self.uid_on_files())
+            || self.has(CAP_FOWNER) && self.reaches(owner, None)
     }
 }
 
@@ -153,6 +178,19 @@ mod tests {
         assert!(root.may(READ | WRITE, guard(0)) && !root.may(SEARCH, guard(0o644)));
         assert!(!nobody.may(READ, guard(0o600)) && nobody.may(READ, guard(0o644)));
         assert!(reads.may(READ, guard(0)) && !reads.may(WRITE, guard(0)));
+    }
+
+    #[test]
+    fn an_idmapped_mount_translates_users_and_groups() {
+        let map = crate::os::idmap::IdMap(vec![[0, 100_000, 2000]]);
+        let mapping = Some(Mapping { users: map.clone(), groups: map });
+        let mapped = |who| Credentials { mapping: mapping.clone(), ..who };
+        assert!(mapped(user(101_000, 7, &[])).may(WRITE, guard(0o600)));
+        assert!(mapped(user(7, 7, &[100_050])).may(WRITE, guard(0o060)));
+        assert!(!mapped(user(1000, 50, &[50])).may(READ, guard(0o660)), "outside the mapping");
+        let root = mapped(Credentials { capabilities: u64::MAX, ..user(100_000, 100_000, &[]) });
+        assert!(root.may(WRITE, guard(0)) && !root.may(WRITE, Guard { uid: 2000, ..guard(0) }));
+        assert!(root.may_take(guard(0o1777), 1999) && !root.may_take(guard(0o1777), 2000));
     }
 
     #[test]

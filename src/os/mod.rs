@@ -12,6 +12,7 @@ pub(crate) mod direct;
 mod failed;
 mod file;
 mod handle;
+pub(crate) mod idmap;
 mod in_place;
 pub mod kernel;
 mod lease;

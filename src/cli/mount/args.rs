@@ -139,6 +139,9 @@ pub(in crate::cli) struct MountArgs {
     /// Let only the mounting user access the mount
     #[arg(long, help_heading = ACCESS)]
     no_allow_other: bool,
+    /// Allow idmapped mounts of this filesystem, which pods with hostUsers: false need; the daemon must see its clients' process IDs
+    #[arg(long, help_heading = ACCESS)]
+    pub(super) allow_idmap: bool,
     /// Show this user as the owner of everything
     #[arg(long, value_name = "N", value_parser = owner, help_heading = ACCESS)]
     uid: Option<u32>,

@@ -198,7 +198,13 @@ fn mount_and_run(
     let handle = signals.handle();
     let settings = args.mount_settings(is_root());
     let replaced = replaced(place)?;
-    let mount = Mount::new(Arc::clone(removals), (&place.mountpoint, replaced), &settings, takeover)?;
+    let mount = Mount::with_idmap(
+        Arc::clone(removals),
+        (&place.mountpoint, replaced),
+        &settings,
+        takeover,
+        args.allow_idmap,
+    )?;
     mount.set_direct_io(args.direct_io);
     // Held until the mount is over.
     let _answer = orphan::keep(mount.answer())?;

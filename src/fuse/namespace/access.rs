@@ -9,16 +9,9 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::os;
-use crate::os::access::{Credentials, Guard, READ, WRITE};
+use crate::os::access::{Guard, READ, WRITE};
 use crate::os::acl::Acl;
 use crate::store::NodeId;
-
-impl Caller {
-    /// All that counts when an access is judged.
-    pub(in crate::fuse) fn credentials(self) -> Credentials {
-        Credentials::of(self.uid, self.gid, self.tid)
-    }
-}
 
 /// What a node says of who may use it, as the kernel was told.
 pub(in crate::fuse) fn guard<'a>(attr: &FileAttr, acl: Option<&'a Acl>) -> Guard<'a> {

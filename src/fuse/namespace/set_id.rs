@@ -15,12 +15,13 @@ use crate::store::{NodeId, SetAttr};
 /// execution is no privilege among members.
 pub(in crate::fuse) fn changed_by(who: Caller, mode: u32, gid: u32) -> u32 {
     let group = if mode & libc::S_IXGRP == 0 { 0 } else { libc::S_ISGID };
-    if who.uid == 0 { mode } else { shared_by(who, mode, gid) & !(libc::S_ISUID | group) }
+    let stays = mode & (libc::S_ISUID | libc::S_ISGID) == 0 || who.with_host_ids().uid == 0;
+    if stays { mode } else { shared_by(who, mode, gid) & !(libc::S_ISUID | group) }
 }
 
 /// What is left of it once this caller has set an ACL: who is not of the file's group gives nobody its privileges.
 pub(super) fn shared_by(who: Caller, mode: u32, gid: u32) -> u32 {
-    if who.uid == 0 || mode & libc::S_ISGID == 0 || who.gid == gid || who.credentials().is_member(gid) {
+    if mode & libc::S_ISGID == 0 || who.with_host_ids().uid == 0 || who.credentials().is_member(gid) {
         mode
     } else {
         mode & !libc::S_ISGID

@@ -286,7 +286,7 @@ impl OpenFileTable {
     }
 
     fn client(&self, who: Caller) -> Client {
-        Client { process: self.processes.recent(who).pid, uid: who.uid }
+        Client { process: self.processes.recent(who).pid, uid: self.processes.recent_user(who) }
     }
 
     /// Begins the write of a staged value. Nobody finds it before [`OpenFileTable::add_write`].

@@ -228,7 +228,7 @@ fn root_of(mountpoint: &Path) -> rustix::io::Result<OwnedFd> {
 }
 
 /// The same of a mount. Its daemon is not asked: there may be none.
-pub(super) fn number_of(mount: &OwnedFd) -> rustix::io::Result<u32> {
+pub(in crate::fuse) fn number_of(mount: &OwnedFd) -> rustix::io::Result<u32> {
     let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
     let stat = rustix::fs::statx(mount, "", flags, StatxFlags::TYPE)?;
     // What has a disk has another first number.

@@ -16,7 +16,7 @@ use std::str::FromStr;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use fuser::{Config, Filesystem, Session};
+use fuser::{Config, Filesystem, InitFlags, Session};
 
 use crate::error::{Error, Kind, Result};
 use crate::fuse::inodes::incarnation::Incarnation;
@@ -144,6 +144,12 @@ impl Takeover {
         self.handed.connection
     }
 
+    /// Whether the connection allows idmapped mounts; `None` if no daemon has served it yet.
+    pub(in crate::fuse) fn allows_idmap(&self) -> Option<bool> {
+        let high_flags = u32::from_ne_bytes(self.handed.answer.as_ref()?.get(HIGH_FLAGS)?.try_into().ok()?);
+        Some(InitFlags::from_bits_retain(u64::from(high_flags) << 32).contains(InitFlags::FUSE_ALLOW_IDMAP))
+    }
+
     /// Where to write down what the next daemon is to know.
     pub(in crate::fuse) fn known_file(&self) -> Result<File> {
         self.known.try_clone().map_err(|e| Error::os("cannot keep a file open", e))
@@ -177,6 +183,8 @@ impl Takeover {
 
 /// Where an answer to the first message says which minor version of the interface the daemon speaks: behind its header and the major one.
 const MINOR: std::ops::Range<usize> = 20..24;
+/// Where it has the upper half of its flags.
+const HIGH_FLAGS: std::ops::Range<usize> = 48..52;
 /// Where it says on how many filesystems the mount may stand. That of the first daemon holds, and serves the next one as well.
 const STACK_DEPTH: std::ops::Range<usize> = 52..56;
 /// Versions that differ in features which a daemon must ask for: the messages are the same.

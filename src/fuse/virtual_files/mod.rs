@@ -315,6 +315,7 @@ impl Fs {
         if !v.is_control() {
             return self.streams.read_at(fh.0, offset, size, reply);
         }
+        let who = who.with_host_ids();
         self.once_ended(who, v, fh, move |fs, ended| match ended {
             Err(e) => reply.error(errno(&e)),
             Ok(()) => {
@@ -339,7 +340,9 @@ impl Fs {
         if v.what == VirtualFile::Events {
             return reply.poll(self.streams.feed.poll(fh.0, notifier));
         }
-        self.once_ended(who, v, fh, move |fs, _| reply.poll(fs.streams.poll(fh.0, events, notifier)));
+        self.once_ended(who.with_host_ids(), v, fh, move |fs, _| {
+            reply.poll(fs.streams.poll(fh.0, events, notifier))
+        });
     }
 
     /// FLUSH of a virtual file.
@@ -350,6 +353,7 @@ impl Fs {
         fh: FileHandle,
         reply: ReplyEmpty,
     ) {
+        let who = who.with_host_ids();
         let is_his =
             || self.streams.opener(fh.0).is_some_and(|opener| process::same_process(who.tid, opener));
         if !self.streams.has_begun(fh.0, who) {
@@ -390,7 +394,8 @@ impl Fs {
         let Some(begun) = self.streams.take_begun(fh.0, who) else { return then(self, Ok(())) };
         let fs = Arc::clone(self);
         self.workers.run(move || {
-            let ended = fs.ask(v, fh, &Written { who, ..begun });
+            // The container is that of the write: a close cannot look it up.
+            let ended = fs.ask(v, fh, &Written { who: Caller { ids: begun.who.ids, ..who }, ..begun });
             then(&fs, ended);
         });
     }
@@ -410,6 +415,8 @@ impl Fs {
         // A command may evict: never on the event loop.
         let (fs, data) = (Arc::clone(self), data.to_vec());
         self.workers.run(move || {
+            // Now: an unfinished line may be carried out when its writer is gone.
+            let who = who.identified();
             let (length, is_confined) = (data.len() as u32, fs.is_confined(who, v));
             let lines = fs.streams.take_lines(fh.0, Written { who, is_confined, text: data });
             let done = if lines.text.is_empty() { Ok(()) } else { fs.ask(v, fh, &lines) };

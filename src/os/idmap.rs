@@ -1,0 +1,172 @@
+//! Finds out who a thread is, for a FUSE connection that allows idmapped mounts: its requests name no user.
+
+use std::fs::File;
+use std::os::fd::{AsRawFd, FromRawFd};
+use std::os::unix::fs::MetadataExt;
+
+use linux_raw_sys::general::{
+    __NR_listmount, __NR_statmount, LSMT_ROOT, MNT_ID_REQ_SIZE_VER1, STATMOUNT_MNT_GIDMAP,
+    STATMOUNT_MNT_UIDMAP, STATMOUNT_SB_BASIC, mnt_id_req, statmount,
+};
+
+/// The ID of a user or group that is not known. No file has it.
+pub(crate) const UNKNOWN_ID: u32 = u32::MAX;
+/// A container with more mounts gets no mapping.
+const MOST_MOUNTS: usize = 1024;
+/// Room for about a hundred ranges of IDs.
+const MOST_MAP_BYTES: usize = 4096;
+
+/// The user and group with which a thread accesses files; `None` if it is gone or outside this PID namespace.
+///
+/// Also `None` for a kernel thread. Those of the NFS server, for one, act for other users while /proc shows root.
+pub(crate) fn ids_of(tid: u32) -> Option<(u32, u32)> {
+    let status = std::fs::read(format!("/proc/{tid}/status")).ok()?;
+    let status = String::from_utf8_lossy(&status);
+    let number = |name: &str, column: usize| -> Option<u32> {
+        let line = status.lines().find_map(|line| line.strip_prefix(name))?;
+        line.split_ascii_whitespace().nth(column)?.parse().ok()
+    };
+    // The columns are the real, effective, saved and filesystem ID.
+    number("Uid:", 3).zip(number("Gid:", 3)).filter(|_| number("Kthread:", 0) == Some(0))
+}
+
+/// Whether /proc numbers threads as this process's PID namespace does. Otherwise [`ids_of`] would read of another thread.
+pub(crate) fn has_own_proc() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let numbers = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
+    numbers.is_some_and(|numbers| numbers.split_ascii_whitespace().count() == 1)
+}
+
+/// The mount namespace of a container that root started in a user namespace of its own.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Container(u64);
+
+impl Container {
+    /// The container of a thread. A namespace that another user made is none: that user could hide the mount that a request came
+    /// through, and so choose the mapping.
+    ///
+    /// Blocks while the thread is in execve(2), so it must not be called for a close.
+    #[expect(unsafe_code, reason = "rustix does not have these ioctls")]
+    pub(crate) fn of(tid: u32) -> Option<Container> {
+        let mounts = File::open(format!("/proc/{tid}/ns/mnt")).ok()?;
+        // SAFETY: NS_GET_USERNS takes no argument.
+        let fd = unsafe { libc::ioctl(mounts.as_raw_fd(), libc::NS_GET_USERNS) };
+        // SAFETY: the ioctl has returned a new descriptor, which nothing else owns.
+        let users = (fd >= 0).then(|| unsafe { File::from_raw_fd(fd) })?;
+        if users.metadata().ok()?.ino() == std::fs::metadata("/proc/self/ns/user").ok()?.ino() {
+            return None;
+        }
+        let (mut creator, mut id) = (UNKNOWN_ID, 0_u64);
+        // SAFETY: NS_GET_OWNER_UID writes one uid_t and NS_GET_MNTNS_ID one u64, each to a variable of that type.
+        let is_answered = unsafe {
+            libc::ioctl(users.as_raw_fd(), libc::NS_GET_OWNER_UID, &raw mut creator) == 0
+                && libc::ioctl(mounts.as_raw_fd(), libc::NS_GET_MNTNS_ID, &raw mut id) == 0
+        };
+        (is_answered && creator == 0).then_some(Container(id))
+    }
+
+    /// The mapping of the container's mounts of the FUSE connection with this number, if all have the same one (Linux 6.15). A request
+    /// does not say which mount it came through.
+    pub(crate) fn mapping(self, connection: u32) -> Option<Mapping> {
+        let mut found = None;
+        for mount in self.mounts()? {
+            let device = self.describe(mount, STATMOUNT_SB_BASIC)?.head;
+            if (device.sb_dev_major, device.sb_dev_minor) == (0, connection) {
+                let mapping = self.describe(mount, STATMOUNT_MNT_UIDMAP | STATMOUNT_MNT_GIDMAP)?.mapping()?;
+                if *found.get_or_insert_with(|| mapping.clone()) != mapping {
+                    return None;
+                }
+            }
+        }
+        found
+    }
+
+    fn request(self, mount: u64, param: u64) -> mnt_id_req {
+        mnt_id_req { size: MNT_ID_REQ_SIZE_VER1, spare: 0, mnt_id: mount, param, mnt_ns_id: self.0 }
+    }
+
+    #[expect(unsafe_code, reason = "rustix does not have listmount(2)")]
+    fn mounts(self) -> Option<Vec<u64>> {
+        let (request, mut ids) =
+            (self.request(i64::from(LSMT_ROOT).cast_unsigned(), 0), vec![0_u64; MOST_MOUNTS]);
+        // SAFETY: listmount reads the request, and writes at most the given number of IDs.
+        let count =
+            unsafe { libc::syscall(__NR_listmount as _, &raw const request, ids.as_mut_ptr(), ids.len(), 0) };
+        ids.truncate(usize::try_from(count).ok().filter(|count| *count < MOST_MOUNTS)?);
+        Some(ids)
+    }
+
+    #[expect(unsafe_code, reason = "rustix does not have statmount(2)")]
+    fn describe(self, mount: u64, wanted: u32) -> Option<Description> {
+        let request = self.request(mount, wanted.into());
+        // SAFETY: a Description consists of integers, so any bytes are valid. statmount writes at most the given size.
+        unsafe {
+            let mut reply: Description = std::mem::zeroed();
+            let done = libc::syscall(
+                __NR_statmount as _,
+                &raw const request,
+                &raw mut reply,
+                size_of::<Description>(),
+                0,
+            );
+            (done == 0).then_some(reply)
+        }
+    }
+}
+
+/// A reply of statmount(2).
+#[repr(C)]
+struct Description {
+    head: statmount,
+    strings: [u8; MOST_MAP_BYTES],
+}
+
+impl Description {
+    /// `None` for a mount that is not idmapped.
+    fn mapping(&self) -> Option<Mapping> {
+        let map = |offset: u32, count: u32| {
+            let ranges = self.strings.get(offset as usize..)?.split(|byte| *byte == 0).take(count as usize);
+            IdMap::parse(ranges).filter(|_| count > 0)
+        };
+        Some(Mapping {
+            users: map(self.head.mnt_uidmap, self.head.mnt_uidmap_num)?,
+            groups: map(self.head.mnt_gidmap, self.head.mnt_gidmap_num)?,
+        })
+    }
+}
+
+/// How an idmapped mount translates between the IDs that files have and those of the host's processes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Mapping {
+    pub(super) users: IdMap,
+    pub(super) groups: IdMap,
+}
+
+/// Ranges of IDs: the first on files, the first on the host, and how many.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct IdMap(pub(super) Vec<[u32; 3]>);
+
+impl IdMap {
+    fn parse<'a>(ranges: impl Iterator<Item = &'a [u8]>) -> Option<IdMap> {
+        let range = |text| {
+            let numbers = str::from_utf8(text).ok()?.split(' ').map(|number| number.parse().ok());
+            numbers.collect::<Option<Vec<u32>>>()?.try_into().ok()
+        };
+        ranges.map(range).collect::<Option<_>>().map(IdMap)
+    }
+
+    /// The ID that files have for this one of the host.
+    pub(super) fn on_files(&self, host_id: u32) -> u32 {
+        let translate = |&[on_files, on_host, count]: &[u32; 3]| {
+            on_files.checked_add(host_id.checked_sub(on_host).filter(|offset| *offset < count)?)
+        };
+        self.0.iter().find_map(translate).unwrap_or(UNKNOWN_ID)
+    }
+
+    /// Whether this ID of a file has one on the host.
+    pub(super) fn covers(&self, file_id: u32) -> bool {
+        self.0
+            .iter()
+            .any(|&[on_files, _, count]| file_id.checked_sub(on_files).is_some_and(|offset| offset < count))
+    }
+}
