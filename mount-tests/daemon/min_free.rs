@@ -1,5 +1,6 @@
 //! `--min-free` and `--size N%`: the store leaves part of its disk to other programs.
 
+use crate::harness::BINARY;
 use crate::space::full_disk::{modes_of, on_disk};
 
 /// Shell functions: the free share of the disk in percent, and a wait until it is at least 40.
@@ -22,6 +23,22 @@ fn eviction_keeps_the_free_space_from_the_store_and_from_others() {
         );
         on_disk(m, "64M", "", &format!("{mount} --min-free 40%"), &script);
     });
+}
+
+#[test]
+fn a_refusal_is_explained_in_the_status_and_once_in_the_log() {
+    for write in ["dd if=/dev/zero of=$D/k bs=64K count=1", "fallocate -l 1M $D/k"] {
+        modes_of("80%", |m, mount| {
+            let script = format!(
+                r#"fallocate -l $(( $(stat -f -c '%a * %S' $W/disk) - (16 << 20) )) $W/disk/other
+                   for i in 1 2 3; do {write} && exit 1; done
+                   said='--min-free keeps 20 MiB of the store.s filesystem free'
+                   {BINARY} status $D | grep -e "$said"
+                   [ $(grep -c -e "$said" $W/log) = 1 ]; : > $W/log"#
+            );
+            on_disk(m, "64M", "", &format!("{mount} --min-free 20M --log-file $W/log"), &script);
+        });
+    }
 }
 
 #[test]

@@ -24,8 +24,7 @@ use crate::sync::Mutex;
 #[derive(Default)]
 pub(super) struct Capacity {
     quota: AtomicU64,
-    /// Bytes of the backing filesystem that the store leaves free for other programs.
-    min_free_bytes: AtomicU64,
+    min_free: floor::MinFree,
     /// Held through each allocation: it counts those before it.
     allocations: Mutex<()>,
     /// Whether the disk has room for writes that nobody sees.

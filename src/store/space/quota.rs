@@ -370,7 +370,7 @@ impl Store {
         if space.available_bytes < limits::FULL_DISK_BYTES {
             // The writer may have met ENOSPC in the kernel and closed all the same.
             self.capacity.wake_keeper();
-            return Err(self.no_space("the store's filesystem is full, so the value may be incomplete"));
+            return Err(self.no_disk_space("the store's filesystem is full, so the value may be incomplete"));
         }
         let floor = free_ahead(&space, bytes);
         if space.available_bytes < floor {
@@ -406,6 +406,6 @@ impl Store {
                 return Ok(());
             }
         }
-        Err(self.no_space("the store's filesystem has no room for the allocation"))
+        Err(self.no_disk_space("the store's filesystem has no room for the allocation"))
     }
 }

@@ -391,9 +391,9 @@ impl Store {
             }
             self.keep_free(needs.bytes)?;
             if staged.fate.may_have_met_full_disk(payload_bytes, &self.capacity.headroom) {
-                return Err(
-                    self.no_space("the store's filesystem was nearly full, so the value may be incomplete")
-                );
+                return Err(self.no_disk_space(
+                    "the store's filesystem was nearly full, so the value may be incomplete",
+                ));
             }
         }
         let _reservation = if is_granted { None } else { Some(self.reserve(&home, needs, old)?) };

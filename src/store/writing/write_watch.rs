@@ -158,6 +158,9 @@ impl Store {
             let outgrown = allocated_bytes > counted.most.unwrap_or(largest);
             let doomed = counted.most.is_some() && fate.is_doomed();
             let is_granted = self.index.lock().is_granted(node, attr.size_bytes);
+            if (missed || is_suspect) && !is_granted && !fate.is_doomed() {
+                self.explain_min_free();
+            }
             if is_suspect && !is_granted && !fate.is_doomed() && fate.doom_unclaimed() {
                 log::warn!(
                     "a value will not be published: the disk was nearly full while the kernel wrote it"
