@@ -285,7 +285,7 @@ fn a_store_checks_itself_when_asked() {
                 let words = ["status".as_ref(), m.mnt.as_os_str(), "--check".as_ref()];
                 fencefs(words.into_iter().chain(more.iter().map(AsRef::as_ref))).ok()
             };
-            assert!(check(&[]).ends_with("keys, and all that is counted agrees\n"));
+            assert!(check(&[]).ends_with("keys checked: the accounting is correct\n"));
             let reply: Value = serde_json::from_str(&check(&["--json"])).unwrap();
             assert_eq!((&reply["ok"], &reply["faults"]), (&true.into(), &serde_json::json!([])), "{reply}");
             assert_eq!(reply["keys"], m.status()["keys"]);

@@ -40,7 +40,7 @@ def test_lost_volumes_come_back_empty_with_their_settings(node, kubelet):
         (target / "key").write_text("value")
     before = settings(node)
     lose_store(node)
-    wait_until(lambda: node.driver_log.read_text().count("rebound") == len(targets))
+    wait_until(lambda: node.driver_log.read_text().count("again at") == len(targets))
     targets.append(kubelet.publish(stopped, node.target("c"), volume_context=stopped_context))
     assert settings(node) == before
     assert [list(target.iterdir()) for target in targets] == [[], [], []]

@@ -50,7 +50,10 @@ pub(crate) fn attach(id: &VolumeId, directory: &OwnedFd, target: &Path, options:
     let mut attached = attach();
     if attached == Err(Errno::NOENT) {
         // The kernel has dropped the dead directory's entry and mounts nothing on it.
-        log::warn!("the dead mount at {} cannot be covered: restart the pod that uses it", target.display());
+        log::warn!(
+            "the running pod cannot get its volume at {} back after the fencefs mount was replaced: restart that pod",
+            target.display()
+        );
         unmount(id, target, UnmountFlags::DETACH)?;
         attached = attach();
     }

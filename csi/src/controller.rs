@@ -60,7 +60,9 @@ pub(crate) fn create(
             let quota = range.choose(parameters.reserve_bytes.unwrap_or(0), cache.status.quota_bytes)?;
             let free = cache.unreserved_bytes();
             if unfinished.is_none() && parameters.reserved_of(quota) > free {
-                return Err(Status::resource_exhausted(format!("only {free} bytes are left to reserve")));
+                return Err(Status::resource_exhausted(format!(
+                    "only {free} bytes of the node's store are left to reserve: ask for less, or delete other claims"
+                )));
             }
             cache.create(&id, quota, &parameters)?;
             quota

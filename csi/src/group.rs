@@ -13,7 +13,9 @@ use crate::volume_id::VolumeId;
 pub(crate) fn grant(id: &VolumeId, top: &OwnedFd, group: u32) -> Result<()> {
     grant_one(top, group).map_err(|e| os_error(format!("cannot give tenant {id} to group {group}"), e))?;
     if let Err(e) = grant_below(top, group) {
-        log::warn!("not every directory of {id} is open to group {group}: {e}");
+        log::warn!(
+            "cannot give every directory of {id} to the fsGroup {group}: {e}; the pod may get EACCES in some"
+        );
     }
     Ok(())
 }

@@ -150,7 +150,9 @@ pub(crate) fn stats(
     let (usage, fault) = match Cache::open(&driver.mountpoint) {
         Ok(cache) => {
             let tenant = cache.tenant(&id).ok_or_else(|| no_such_volume(&id))?;
-            let dead = mount.is_superseded_by(&cache.mount).then(|| "the mount was replaced".to_owned());
+            let dead = mount.is_superseded_by(&cache.mount).then(|| {
+                "the node's fencefs mount was replaced, and the volume is not mounted again yet".to_owned()
+            });
             (usage(tenant, cache.status.quota_bytes), dead.or_else(|| tenant.fault()))
         }
         // kubelet discards a response that has no usage, and the condition with it.

@@ -68,7 +68,9 @@ impl Publication {
             }
             None => return Err(no_such_volume(id)),
         };
-        log::warn!("the store has lost {id}; it is created again, empty");
+        log::warn!(
+            "volume {id} is missing from the node's store, as after a wiped disk; creating it again, empty"
+        );
         cache.create(id, quota, &parameters)
     }
 
@@ -82,7 +84,10 @@ impl Publication {
             Ok(rustix::fs::setxattr(parent(target), attribute(id), &note, XattrFlags::empty())?)
         });
         if let Err(e) = noted {
-            log::warn!("cannot note the settings of {id} beside {}: {e}", target.display());
+            log::warn!(
+                "cannot save the mount options of {id} on the parent of {}: {e}; if the fencefs mount is replaced, restart the pod",
+                target.display()
+            );
         }
     }
 
@@ -95,7 +100,10 @@ impl Publication {
     pub(crate) fn forget(id: &VolumeId, target: &Path) {
         match rustix::fs::removexattr(parent(target), attribute(id)) {
             Ok(()) | Err(Errno::NODATA | Errno::NOENT | Errno::NOTSUP) => {}
-            Err(e) => log::warn!("cannot remove the settings of {id} beside {}: {e}", target.display()),
+            Err(e) => log::warn!(
+                "cannot remove the saved mount options of {id} from the parent of {}: {e}",
+                target.display()
+            ),
         }
     }
 }

@@ -19,7 +19,7 @@ pub(crate) fn watch(driver: &Driver) -> ! {
     let mut logged = HashSet::new();
     loop {
         let failures = rebind_all(driver).unwrap_or_else(|e| [e.message().to_owned()].into());
-        failures.difference(&logged).for_each(|failure| log::warn!("cannot rebind a volume: {failure}"));
+        failures.difference(&logged).for_each(|failure| log::warn!("cannot mount a volume again after the fencefs mount was replaced (retrying every second): {failure}"));
         logged = failures;
         std::thread::sleep(INTERVAL);
     }
@@ -49,7 +49,7 @@ fn rebind(driver: &Driver, id: &VolumeId, target: &Path) -> Result<()> {
             publication.grant_group(&cache, id)?;
         }
         bind::attach(id, &cache.directory(id)?, target, BindOptions::of(dead))?;
-        log::info!("rebound {id} at {}", target.display());
+        log::info!("mounted {id} again at {} after the fencefs mount was replaced", target.display());
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ groups:
         expr: resets(fencefs_publications_total[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "the daemon on {{ $labels.instance }} was started again"
+          summary: "the daemon on {{ $labels.instance }} has restarted"
           action: "its log says why the last one died; programs that had files open for writing were told ESTALE"
       - alert: FencefsOverQuota
         expr: fencefs_used_bytes > fencefs_quota_bytes
@@ -33,7 +33,7 @@ groups:
         expr: increase(fencefs_eviction_errors_total[15m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "victims on {{ $labels.instance }} cannot be removed"
+          summary: "eviction on {{ $labels.instance }} fails to delete keys"
           action: "the log names the files; is one immutable, or the disk read-only?"
       - alert: FencefsQuarantine
         expr: increase(fencefs_quarantined_total[1h]) > 0
@@ -46,14 +46,14 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "a removal on {{ $labels.instance }} does not get done"
-          action: "fencefs requests MOUNTPOINT says why; mend that, then fencefs retry MOUNTPOINT"
+          summary: "a removal on {{ $labels.instance }} keeps failing"
+          action: "fencefs requests MOUNTPOINT says why; fix that, then fencefs retry MOUNTPOINT"
       - alert: FencefsRemovalWaits
         expr: sum by (instance) (fencefs_removal_requests{state!~"complete|failed"}) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "a removal that {{ $labels.instance }} knows of is not complete"
+          summary: "a removal is still waiting for acknowledgements, as seen from {{ $labels.instance }}"
           action: "fencefs requests MOUNTPOINT names the hosts that it waits for: start them, or, where one never comes back, fencefs forget"
       - alert: FencefsHostAbsent
         expr: fencefs_fleet_storages{state="absent"} > 0
@@ -67,14 +67,14 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} hears nothing of its coordinator: no removal is accepted or carried out there"
+          summary: "{{ $labels.instance }} cannot reach its coordinator: no removal is accepted or carried out there"
           action: "fencefs status MOUNTPOINT says why; bring etcd back, or the network to it"
       - alert: FencefsCoordinatorRecordsNothing
         expr: fencefs_coordinator_writable == 0 and fencefs_coordinator_up == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "the coordinator of {{ $labels.instance }} answers and records nothing: no removal is accepted or acknowledged"
+          summary: "the coordinator of {{ $labels.instance }} answers but cannot store anything: no removal is accepted or acknowledged"
           action: "fencefs status MOUNTPOINT says why; a full etcd: compact and defragment it, then etcdctl alarm disarm"
       - alert: FencefsTenantFull
         expr: fencefs_tenant_used_bytes > 0.98 * fencefs_tenant_quota_bytes and fencefs_tenant_quota_bytes > 0
@@ -82,11 +82,11 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "tenant {{ $labels.tenant }} on {{ $labels.instance }} is at its quota"
-          action: "expected of a cache that is in use; more helps where its hit ratio is low"
+          action: "normal for a cache in use; fencefs status --sizing estimates what a larger quota would give"
       - alert: FencefsNoPassthrough
         expr: fencefs_passthrough == 0
         for: 10m
         labels: {severity: info}
         annotations:
-          summary: "the daemon on {{ $labels.instance }} copies every byte"
+          summary: "{{ $labels.instance }} has no kernel passthrough, so reads and writes are slower"
           action: "it needs Linux 6.9 and root; mount with --passthrough on to be told why not"

@@ -82,10 +82,15 @@ fn check(args: &StatusArgs) -> Result<ExitCode> {
 /// What a check found, for people, and whether it was nothing.
 fn told(reply: &Reply) -> Result<(String, bool)> {
     let faults = reply.get("faults").and_then(Value::as_array);
-    let faults = faults.ok_or_else(|| Error::new(Kind::Corrupt, "the daemon's reply names no faults"))?;
+    let faults = faults.ok_or_else(|| {
+        Error::new(Kind::Corrupt, "the daemon's reply to `check` lacks the member `faults`")
+    })?;
     if faults.is_empty() {
         return Ok((
-            format!("{} keys, and all that is counted agrees\n", reply.get("keys").unwrap_or(&Value::Null)),
+            format!(
+                "{} keys checked: the accounting is correct\n",
+                reply.get("keys").unwrap_or(&Value::Null)
+            ),
             true,
         ));
     }
@@ -96,7 +101,7 @@ fn told(reply: &Reply) -> Result<(String, bool)> {
 
 fn parsed(text: &str) -> Result<Value> {
     serde_json::from_str(text)
-        .map_err(|e| Error::new(Kind::Corrupt, format!("the mount's status is not valid JSON: {e}")))
+        .map_err(|e| Error::new(Kind::Corrupt, format!("the mount's .fencefs/status is not valid JSON: {e}")))
 }
 
 /// Adds the storages of the fleet: the daemon has counted them a while ago.
@@ -142,7 +147,7 @@ fn human(status: &Value, now_ms: u64) -> String {
     let apart = status["tells_clients_apart"].as_bool();
     row(
         "clients",
-        apart.filter(|apart| !apart).map(|_| "not told apart outside the daemon's PID namespace".to_owned()),
+        apart.filter(|apart| !apart).map(|_| "not told apart outside the daemon's PID namespace; if there are any, run it with --pid host or hostPID: true".to_owned()),
     );
     row("coordinator", text_of(&status["coordinator"]));
     row("coordinator is", trouble_of(status, ago("coordinator_error_ms")));
@@ -320,7 +325,7 @@ a-long-name  removing      7     0    0 B  1 KiB  never evicts
     fn a_check_says_what_is_wrong_and_what_to_do() {
         let told = |text: &str| told(&Reply::parse(text).unwrap());
         let sound = told(r#"{"ok":true,"keys":3,"faults":[]}"#).unwrap();
-        assert_eq!(sound, ("3 keys, and all that is counted agrees\n".to_owned(), true));
+        assert_eq!(sound, ("3 keys checked: the accounting is correct\n".to_owned(), true));
         let (said, sound) = told(r#"{"ok":true,"keys":3,"faults":["a is 1, not 2","b"]}"#).unwrap();
         assert!(said.starts_with("a is 1, not 2\nb\n") && said.contains("mount again") && !sound, "{said}");
         assert!(told(r#"{"ok":true}"#).is_err());

@@ -70,13 +70,16 @@ impl Stopper {
         if !self.end.told.swap(true, Ordering::SeqCst) {
             match detach(&self.mountpoint, self.number) {
                 Ok(true) => {}
-                Ok(false) => log::info!("{} has another mount, which stays", self.mountpoint.display()),
+                Ok(false) => log::info!(
+                    "not unmounting {}: another filesystem is mounted there now",
+                    self.mountpoint.display()
+                ),
                 Err(rustix::io::Errno::PERM) => {
                     if let Err(e) = super::fusermount::unmount(&self.mountpoint, true) {
                         log::warn!("{e}");
                     }
                 }
-                Err(e) => log::info!("cannot detach {}: {e}", self.mountpoint.display()),
+                Err(e) => log::info!("cannot unmount {}: {e}", self.mountpoint.display()),
             }
         }
         self.end.changed.notify_all();
@@ -85,7 +88,11 @@ impl Stopper {
     /// Lets go of the connection, for another daemon to take over, and ends; `run` returns soon after. A mount that
     /// cannot be handed on goes on.
     pub fn leave(&self) {
-        let Some(hold) = &self.hold else { return log::warn!("this mount cannot be handed on") };
+        let Some(hold) = &self.hold else {
+            return log::warn!(
+                "SIGUSR1 is ignored: a hand-over to a new daemon needs --supervise and Linux 6.16"
+            );
+        };
         match hold.let_go() {
             Ok(()) => {
                 self.end.left.store(true, Ordering::SeqCst);
@@ -282,7 +289,9 @@ impl Mount {
     fn probe_passthrough(&self) -> Result<()> {
         let wanted = self.fs.settings.passthrough;
         if wanted == Passthrough::Off {
-            log::info!("no kernel passthrough (--passthrough off); the daemon copies");
+            log::info!(
+                "no kernel passthrough (--passthrough off): all reads and writes go through the daemon"
+            );
             return Ok(());
         }
         let offered = self.fs.is_passthrough();
@@ -291,7 +300,7 @@ impl Mount {
             // The id is not given back: one file without a name, for as long as the mount lives.
             BackingId::create_raw(&self.session, &file).map_err(|e| e.to_string())
         } else {
-            Err("this kernel does not offer it; Linux 6.9 does".to_owned())
+            Err("it needs Linux 6.9, built with CONFIG_FUSE_PASSTHROUGH".to_owned())
         };
         match tried {
             Ok(id) if self.fs.inodes.follows_another_daemon() => close_backings(&self.session, id),
@@ -303,7 +312,9 @@ impl Mount {
                 ),
             )),
             Err(why) => {
-                log::info!("no kernel passthrough ({why}); the daemon copies");
+                log::info!(
+                    "no kernel passthrough ({why}): all reads and writes go through the daemon, which is slower"
+                );
                 self.fs.passthrough.store(false, Ordering::Relaxed);
                 Ok(())
             }
@@ -323,7 +334,7 @@ impl Mount {
         });
         let (end, mountpoint) = (Arc::clone(&self.end), self.mountpoint.clone());
         let number = self.connection.map_or_else(|| number_at(&mountpoint), Ok);
-        let number = number.map_err(|e| Error::os("cannot look at the new mount", e))?;
+        let number = number.map_err(|e| Error::os("cannot read the device number of the new mount", e))?;
         Ok(Stopper { end, mountpoint, number, hold: hold.transpose()? })
     }
 
@@ -348,7 +359,9 @@ impl Mount {
             if end.told.load(Ordering::SeqCst) {
                 let until = *deadline.get_or_insert_with(|| Instant::now() + STOP_GRACE);
                 if end.changed.wait_until(&mut over, until).timed_out() {
-                    log::info!("files are still open; the mount is detached and ends now");
+                    log::info!(
+                        "unmounted while files were still open; the daemon exits, and those files may fail"
+                    );
                     break;
                 }
             } else {

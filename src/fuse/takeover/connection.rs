@@ -56,31 +56,28 @@ impl Connection {
         let mount = detached(&device, store, settings).map_err(|e| match e {
             Errno::PERM => Error::new(
                 Kind::NotPermitted,
-                "cannot mount with --supervise: only root can (without it, fusermount3 mounts)",
+                "cannot mount with --supervise: only root can; run as root, or leave --supervise out",
             ),
             e => Error::os("cannot mount", e),
         })?;
-        let number = number_of(&mount).map_err(|e| Error::os("cannot look at the new mount", e))?;
+        let number =
+            number_of(&mount).map_err(|e| Error::os("cannot read the device number of the new mount", e))?;
         let mut first_message = vec![0; FIRST_MESSAGE_BYTES];
         let length = rustix::io::read(&device, &mut first_message)
-            .map_err(|e| Error::os("cannot read the kernel's first message", e))?;
+            .map_err(|e| Error::os("cannot read the FUSE handshake from the kernel", e))?;
         first_message.truncate(length);
         let next = Some(Incarnation::default());
         let known = memory_file("fencefs-known")?;
         // As long as its keeper lives: nobody else keeps it as well.
         lock_exclusive(&known)?;
-        let abort = device::abort_file(number);
-        let abort =
-            abort.inspect_err(|e| log::info!("programs may hang when this mount is given up: {e}")).ok();
+        let abort = abort_file(number);
         Ok(Connection { device, mount: Some(mount), number, first_message, answer: None, next, known, abort })
     }
 
     /// Keeps a connection whose keeper is gone. `handed` is what its last daemon was given, and `answer` what that answered the kernel.
     pub fn take_up(device: OwnedFd, handed: ConnectionInfo, answer: Vec<u8>, known: File) -> Connection {
         let ConnectionInfo { incarnation, connection: number, first_message, .. } = handed;
-        let abort = device::abort_file(number);
-        let abort =
-            abort.inspect_err(|e| log::info!("programs may hang when this mount is given up: {e}")).ok();
+        let abort = abort_file(number);
         let next = incarnation.next();
         Connection { device, mount: None, number, first_message, answer: Some(answer), next, known, abort }
     }
@@ -141,6 +138,11 @@ impl Connection {
     }
 }
 
+fn abort_file(connection: u32) -> Option<File> {
+    let lost = "if the supervisor stops restarting the daemon, programs that use the mount may hang";
+    device::abort_file(connection).inspect_err(|e| log::info!("{e}; {lost}")).ok()
+}
+
 /// Gives a mount its place, over what is there, or instead of the dead mount of the connection `replaced`. Nobody sees the directory
 /// below meanwhile, where the kernel can exchange them (Linux 6.5).
 pub(in crate::fuse) fn put_in_place(mount: OwnedFd, mountpoint: &Path, replaced: Option<u32>) -> Result<()> {
@@ -179,7 +181,7 @@ impl Drop for Connection {
     fn drop(&mut self) {
         // Gone already: it was unmounted.
         if let Some(Err(e)) = self.abort.as_ref().map(|mut abort| abort.write_all(b"1")) {
-            log::debug!("nothing to abort: {e}");
+            log::debug!("the FUSE connection has ended already: {e}");
         }
     }
 }

@@ -135,7 +135,8 @@ impl ReleasePlan {
         loops: usize,
     ) -> Result<Self> {
         let kernel = session.as_fd().try_clone_to_owned();
-        let kernel = kernel.map_err(|e| Error::os("cannot keep the connection open", e))?;
+        let kernel =
+            kernel.map_err(|e| Error::os("cannot duplicate the descriptor of the FUSE connection", e))?;
         Ok(ReleasePlan {
             fs: Arc::downgrade(fs),
             read: Number::of(session.as_fd()),
@@ -157,7 +158,8 @@ impl ReleasePlan {
         let root = rustix::fs::openat(CWD, &self.mountpoint, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
             .map_err(|e| Error::os(format!("cannot open {}", self.mountpoint.display()), e))?;
         if number_of(&root) != Ok(self.connection) {
-            let sentence = format!("another mount covers {}", self.mountpoint.display());
+            let sentence =
+                format!("another mount covers {}; unmount that one first", self.mountpoint.display());
             return Err(Error::new(Kind::Busy, sentence));
         }
         let root = Arc::new(root);
@@ -197,7 +199,7 @@ impl ReleasePlan {
     /// Has all loops rest and all answers given; whether it stays so. What was opened at the last moment is a reason to
     /// go back, unless there is no more time.
     fn divert_loops(&self, fs: &Arc<Fs>, root: &Arc<OwnedFd>, is_last: bool) -> Result<bool> {
-        let failed = |e| Error::os("cannot make a socket", e);
+        let failed = |e| Error::os("cannot create the socket for the hand-over", e);
         let (loops, answers) = UnixDatagram::pair().map_err(failed)?;
         // More than anybody is allowed by default, for reads that are answered through it.
         set_socket_send_buffer_size_force(&loops, MOST_ANSWER_BYTES).map_err(|e| failed(e.into()))?;
@@ -215,7 +217,7 @@ impl ReleasePlan {
             // One that nobody takes any more is the next daemon's, and ends with this process.
             thread("fencefs-leave", move || {
                 if let Err(e) = rustix::fs::statx(&*root, "", ASKING, StatxFlags::TYPE) {
-                    log::debug!("a request to lead a loop away: {e}");
+                    log::debug!("the request that wakes an event loop for the hand-over failed: {e}");
                 }
             })
         });
@@ -233,7 +235,9 @@ impl ReleasePlan {
         }
         loops.send(END).map_err(failed)?;
         if relay.join().is_err() {
-            log::error!("the relay of answers panicked");
+            log::error!(
+                "the thread that forwards replies during a hand-over panicked; please report this bug"
+            );
         }
         rest.map(|()| stays)
     }
@@ -242,7 +246,7 @@ impl ReleasePlan {
     fn ask_again(&self) -> Result<()> {
         let told =
             [RAISE_EPOCH, ASK_AGAIN].into_iter().try_for_each(|code| notify(self.kernel.as_fd(), code));
-        told.map_err(|e| Error::os("cannot have the kernel ask again", e))
+        told.map_err(|e| Error::os("cannot make the kernel resend its open requests to the next daemon", e))
     }
 }
 
@@ -256,8 +260,8 @@ fn tell_given_up(open: &[String]) {
     }
     let more = if open.len() > NAMED { format!("; and {} more", open.len() - NAMED) } else { String::new() };
     log::warn!(
-        "the mount is handed on though files are open that only this daemon can serve, after {DRAIN_WAIT:?} of waiting: their programs \
-         get ESTALE, and what they were writing is given up: {}{more}",
+        "the hand-over waited {DRAIN_WAIT:?} for these files to be closed, and goes ahead; their programs get ESTALE, and values \
+         that they had not finished are dropped: {}{more}",
         open[..open.len().min(NAMED)].join("; ")
     );
 }
@@ -279,7 +283,7 @@ fn relay_answers(answers: &UnixDatagram, kernel: &OwnedFd) {
             END => return,
             answer => {
                 if let Err(e) = rustix::io::write(kernel, answer) {
-                    log::debug!("what was answered is not asked any more: {e}");
+                    log::debug!("the kernel no longer waits for a forwarded reply: {e}");
                 }
             }
         }

@@ -52,7 +52,12 @@ impl FromStr for ConnectionInfo {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let wrong = || Error::new(Kind::Invalid, "no description of a connection");
+        let wrong = || {
+            Error::new(
+                Kind::Invalid,
+                "it does not describe a FUSE connection; only the supervisor passes this option",
+            )
+        };
         let [incarnation, connection, first, answer, known] =
             <[&str; 5]>::try_from(text.split(':').collect::<Vec<_>>()).map_err(|_| wrong())?;
         let bytes = |text: &str| STANDARD_NO_PAD.decode(text).map_err(|_| wrong());
@@ -84,11 +89,14 @@ impl ConnectionInfo {
         let own = device::clone_connection(kept.as_fd())?;
         if self.answer.is_some() {
             // It looks every entry up again before it uses it.
-            notify(own.as_fd(), RAISE_EPOCH)
-                .map_err(|e| Error::os("cannot take the mount over: the kernel forgets nothing", e))?;
+            notify(own.as_fd(), RAISE_EPOCH).map_err(|e| {
+                Error::os("cannot take the mount over: the kernel did not drop its cached names", e)
+            })?;
         }
         let known = OpenOptions::new().read(true).write(true).open(&self.known);
-        let known = known.map_err(|e| Error::os("cannot open what the last daemon knew", e))?;
+        let known = known.map_err(|e| {
+            Error::os("cannot take the mount over: the supervisor's list of inodes cannot be opened", e)
+        })?;
         Ok(Takeover { handed: self, kept, own, known })
     }
 
@@ -152,7 +160,9 @@ impl Takeover {
 
     /// Where to write down what the next daemon is to know.
     pub(in crate::fuse) fn known_file(&self) -> Result<File> {
-        self.known.try_clone().map_err(|e| Error::os("cannot keep a file open", e))
+        self.known
+            .try_clone()
+            .map_err(|e| Error::os("cannot duplicate the descriptor of the supervisor's list of inodes", e))
     }
 
     /// A session that serves it, and the answer that the next daemon must give as well: none where there cannot be one.
@@ -163,7 +173,7 @@ impl Takeover {
     ) -> Result<(Session<F>, Option<Vec<u8>>)> {
         let (session, answer) = self.handed.greet(fs, config)?;
         if !self.handed.permits(&answer) {
-            let why = "cannot take the mount over: it was made with other settings, or by another version";
+            let why = "cannot take the mount over: it was made with another --passthrough or --allow-other, or by an incompatible version; unmount it and mount again";
             return Err(Error::new(Kind::Unsupported, why));
         }
         let mut forgets = true;
@@ -172,7 +182,9 @@ impl Takeover {
             told.map_err(|e| Error::os("cannot take the mount over", e))?;
             // Probe only now: newer kernels refuse every notification until their first message is answered.
             if let Err(e) = notify(self.own.as_fd(), RAISE_EPOCH) {
-                log::info!("this kernel cannot hand a mount over ({e}); Linux 6.16 can");
+                log::info!(
+                    "this kernel cannot hand a mount over ({e}), so a restart of the daemon replaces the mount; a hand-over needs Linux 6.16"
+                );
                 forgets = false;
             }
         }
@@ -207,10 +219,11 @@ fn agree(first: &[u8], answer: &[u8]) -> bool {
 /// evicted. Their ids are below `first`, this daemon's own first one; files that are open keep theirs.
 pub(in crate::fuse) fn close_backings<F: Filesystem>(session: &Session<F>, first: u32) -> Result<()> {
     let device = session.as_fd().try_clone_to_owned();
-    let device = device.map_err(|e| Error::os("cannot keep the connection open", e))?;
+    let device =
+        device.map_err(|e| Error::os("cannot duplicate the descriptor of the FUSE connection", e))?;
     pool::thread("fencefs-backing", move || {
         let closed = (1..first).filter(|id| device::close_backing(device.as_fd(), *id).is_ok()).count();
-        log::info!("{closed} backing files of earlier daemons were closed");
+        log::info!("released {closed} files that earlier daemons had registered for passthrough");
     })
 }
 
