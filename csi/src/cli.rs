@@ -20,19 +20,19 @@ use crate::{mount_table, parameters, repair, server};
 #[command(name = "fencefs-csi", version)]
 #[command(after_help = "Example:\n  fencefs-csi --endpoint unix:///csi/csi.sock --mount /mnt/cache")]
 struct Args {
-    /// The socket to listen on
+    /// The socket to listen on; only its owner can connect
     #[arg(long, env = "CSI_ENDPOINT", value_name = "unix:///PATH", value_parser = parse_endpoint)]
     endpoint: PathBuf,
     /// The mountpoint of the node's store; it may be mounted later
     #[arg(long, value_name = "MOUNTPOINT")]
     mount: PathBuf,
-    /// The node's name (default: the host name)
+    /// The node's name, at most 63 characters; the value of the topology key DRIVER-NAME/node [default: the host name]
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     node_id: Option<String>,
     /// The name in the CSIDriver and StorageClass objects; one per store on a node
     #[arg(long, value_name = "NAME", default_value = "csi.fencefs", value_parser = parse_name)]
     driver_name: String,
-    /// The default and largest size of an inline volume
+    /// The default and largest size of an inline volume; as in Kubernetes, Gi counts in 1024 and G in 1000
     #[arg(long, value_name = "SIZE", default_value = "10Gi", value_parser = parameters::parse_size)]
     max_inline_size: u64,
     /// error, warn, info or debug; the log goes to stderr

@@ -14,6 +14,19 @@
 //! | `bind`, `group`, `parameters` | bind mounts; a pod's `fsGroup`; volume parameters |
 //! | `control`, `mount_table`, `volume_id` | the control file; /proc/self/mountinfo; tenant names |
 //! | `error` | gRPC statuses |
+//!
+//! It serves Identity, Controller (create, delete, validate, list, capacity) and Node (publish, unpublish, statistics).
+//!
+//! | status | when |
+//! |---|---|
+//! | `INVALID_ARGUMENT` | a missing field, a bad setting, or a claim with an unsupported capability |
+//! | `NOT_FOUND` | no such volume, or not at that path; deleting or unpublishing a missing volume succeeds |
+//! | `ALREADY_EXISTS` | the name or the target is in use with other arguments |
+//! | `FAILED_PRECONDITION` | deleting a published volume, or publishing beyond its access mode or capabilities |
+//! | `OUT_OF_RANGE` | the size is above the store's quota or below the reserve |
+//! | `RESOURCE_EXHAUSTED` | the claim is for another node, or its reserve does not fit |
+//! | `ABORTED` | another operation on the volume is in progress |
+//! | `UNAVAILABLE` | the mount is missing or dead, or a removal keeps failing; claims can still be unpublished |
 
 #![allow(clippy::result_large_err, reason = "every error is a tonic::Status on its way to the caller")]
 
