@@ -16,7 +16,7 @@ pub const PROVEN: &str = "proven";
 pub const CHECKPOINT: &str = "checkpoint";
 /// While a legacy directory is attached: its path. Removals that are pending then are about it too.
 pub const ATTACHED: &str = "attached";
-/// On XFS: free blocks that the store holds for a full disk. It has no content.
+/// On XFS and btrfs: free blocks that the store holds for a full disk. It has no content.
 pub(crate) const SPARE: &str = "spare";
 /// Storage identity, removal requests, applied markers: outside the managed data.
 pub const LEDGER: &str = "ledger.redb";

@@ -1,7 +1,7 @@
 //! The ledger's file as redb sees it.
 //!
 //! A removal is what people ask for when the disk is full. So the file owns blocks beyond its end, as much again as it
-//! holds, which is what redb next grows it by: they are its own whatever else fills the disk, and nothing has to be
+//! holds, which is what redb next grows it by, and some more: they are its own whatever else fills the disk, and nothing has to be
 //! given up and won back. Nobody sees them but du; a copy of the file does without, until it is opened.
 
 use std::fs::{File, TryLockError};
@@ -18,6 +18,10 @@ use rustix::io::Errno;
 
 use super::commit_slot::{HEADER_BYTES, follow_newest};
 use crate::error::Result;
+
+/// Kept beyond twice the length. A small ledger shrinks to half its size between commits, and then grows twice.
+const MORE_ROOM_BYTES: u64 = 256 << 10;
+const BLOCK_BYTES: u64 = 4096;
 
 /// An open file. Its space is reserved before it grows, so that a commit on a full disk has room for what it writes.
 #[derive(Debug)]
@@ -51,7 +55,9 @@ impl Backend {
             // It is being made: how long it will be is not known yet.
             Ok(0) => false,
             // A filesystem that reserves nothing is not asked again.
-            Ok(len) => self.reserve(len.saturating_mul(2)).is_err_and(|errno| errno != Errno::OPNOTSUPP),
+            Ok(len) => self
+                .reserve(len.saturating_mul(2).saturating_add(MORE_ROOM_BYTES))
+                .is_err_and(|errno| errno != Errno::OPNOTSUPP),
             Err(_) => true,
         };
         if self.is_short.swap(is_short, Ordering::Relaxed) != is_short {
@@ -61,16 +67,23 @@ impl Backend {
 
     /// Blocks up to `len`, which is not the file's length yet: what stops half-way leaves a length that redb knows.
     fn reserve(&self, len: u64) -> Result<(), Errno> {
-        let from =
-            |offset| rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, offset, len - offset);
-        match from(0) {
-            // XFS wants free blocks for the whole range, also for the part that the file owns already.
-            Err(Errno::NOSPC) => {
-                let owned = rustix::fs::fstat(&self.file)?.st_blocks as u64 * 512;
-                if owned < len { from(owned) } else { Ok(()) }
-            }
-            reserved => reserved,
+        let allocate =
+            |offset, bytes| rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, offset, bytes);
+        let whole = allocate(0, len);
+        if whole != Err(Errno::NOSPC) {
+            return whole;
         }
+        // XFS wants free blocks for the whole range, also for the part that the file owns already, and gives all or nothing.
+        let mut owned = rustix::fs::fstat(&self.file)?.st_blocks as u64 * 512;
+        let mut step = len.saturating_sub(owned).next_multiple_of(BLOCK_BYTES);
+        while owned < len {
+            match allocate(owned, step) {
+                Ok(()) => owned += step,
+                Err(Errno::NOSPC) if step > BLOCK_BYTES => step = (step / 2).next_multiple_of(BLOCK_BYTES),
+                Err(errno) => return Err(errno),
+            }
+        }
+        Ok(())
     }
 
     /// Where tests let one of the calls that change the file fail.

@@ -1,17 +1,19 @@
-//! Holding free blocks in a file, for a filesystem that cannot change an attribute without any.
+//! Holding free blocks in a file, for a filesystem that cannot free space without any.
 
 use std::fs::File;
 use std::os::fd::AsFd;
 
 use rustix::fs::FallocateFlags;
 
+use super::in_place::frees_late;
+
 /// The magic number of XFS.
 const XFS: u64 = 0x5846_5342;
 const LEAST_STEP_BYTES: u64 = 4096;
 
-/// Whether setting or removing any attribute fails on a full disk. XFS first reserves blocks for the worst case.
+/// Whether changes that take no space fail on a full disk. XFS first reserves blocks for the worst case, and btrfs copies on write.
 pub(crate) fn needs_spare_blocks(fd: impl AsFd) -> bool {
-    rustix::fs::fstatfs(fd).is_ok_and(|found| found.f_type as u64 == XFS)
+    frees_late(&fd) || rustix::fs::fstatfs(&fd).is_ok_and(|found| found.f_type as u64 == XFS)
 }
 
 /// Extends a file to `bytes` allocated bytes, as far as the disk has room; whether it has them all.

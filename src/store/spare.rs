@@ -1,9 +1,11 @@
-//! Spare blocks, so that a full XFS blocks neither a start nor an operation that frees space.
+//! Spare blocks, so that a full XFS or btrfs blocks neither a start nor an operation that frees space.
 //!
-//! XFS reserves blocks for every create and every change of an attribute, though it seldom uses them. The file `STORE/spare` holds a few.
-//! They are released for one such operation and taken back right after it. Other filesystems have no such file.
+//! XFS reserves blocks for every create and every change of an attribute, though it seldom uses them. btrfs needs a new block for every
+//! write, also for one that takes a value out of a bucket. The file `STORE/spare` holds a few blocks. They are released for one such
+//! operation and taken back right after it. Other filesystems have no such file.
 
 use std::fs::File;
+use std::sync::Arc;
 
 use crate::error::Result;
 use crate::format::layout;
@@ -14,8 +16,8 @@ use crate::sync::Mutex;
 const SPARE_BYTES: u64 = 2 << 20;
 
 /// The spare blocks of one store.
-#[derive(Debug, Default)]
-pub(super) struct Spare(Option<Mutex<State>>);
+#[derive(Debug, Default, Clone)]
+pub(super) struct Spare(Option<Arc<Mutex<State>>>);
 
 #[derive(Debug)]
 struct State {
@@ -39,12 +41,12 @@ impl Spare {
                 created => created?,
             },
         };
-        let spare = Spare(Some(Mutex::new(State { file, users: 0, is_complete: false })));
+        let spare = Spare(Some(Arc::new(Mutex::new(State { file, users: 0, is_complete: false }))));
         spare.refill();
         Ok(spare)
     }
 
-    /// Runs an operation that keeps no new block. If it meets a full disk, runs it again with the spare blocks released.
+    /// Runs an operation that frees space or takes none. If it meets a full disk, runs it again with the spare blocks released.
     pub(super) fn retry<T>(&self, mut run: impl FnMut() -> Result<T>) -> Result<T> {
         let first = run();
         let is_full = first.as_ref().is_err_and(|e| e.is_full_disk());
@@ -63,7 +65,7 @@ impl Spare {
 
     /// Takes back the blocks that the file lacks, unless an operation is using them.
     pub(super) fn refill(&self) {
-        let Some(mut state) = self.0.as_ref().map(Mutex::lock) else { return };
+        let Some(mut state) = self.0.as_deref().map(Mutex::lock) else { return };
         if state.users == 0 && !state.is_complete {
             state.is_complete = os::hold_blocks(&state.file, SPARE_BYTES);
         }

@@ -77,13 +77,14 @@ pub struct AttachedStatus {
 }
 
 impl Attached {
-    fn open(settings: &AttachLegacy, store: &Path) -> Result<Attached> {
+    fn open(settings: &AttachLegacy, root: &StoreRoot) -> Result<Attached> {
         let rules =
             settings.tenants.iter().map(|word| TenantRule::parse(word)).collect::<Result<Vec<_>>>()?;
         let cannot = |e: Error| e.context(format!("cannot attach {}", settings.dir.display()));
-        let tree =
+        let mut tree =
             Tree::open_to_serve(&settings.dir, &settings.fsdir, TenantMap::new(rules)?).map_err(cannot)?;
-        let path = tree.path();
+        tree.use_spare(&root.spare);
+        let (path, store) = (tree.path(), &root.path);
         let nested = if path.starts_with(store) {
             Some("it is inside the store")
         } else if store.starts_with(path) {
@@ -144,7 +145,7 @@ pub(in crate::store) fn attach(
     settings: Option<&AttachLegacy>,
     pending: &[Pending],
 ) -> Result<Option<Attached>> {
-    let attached = settings.map(|s| Attached::open(s, &root.path)).transpose()?;
+    let attached = settings.map(|s| Attached::open(s, root)).transpose()?;
     let noted = read_note(root)?;
     let note = attached.as_ref().zip(settings).map(|(a, s)| note_of(a.tree.path(), &s.tenants));
     if noted == note {

@@ -15,6 +15,7 @@ use super::entry::{Rejected, Why};
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::{Malformed, Pack, Packed, Part, Place, StorageKey, bucket, pool};
 use crate::os::{self, Attr, Dir, DirEntry, EntryType};
+use crate::store::spare::Spare;
 use crate::store::threads::jobs;
 use crate::store::threads::walkers::Walkers;
 use crate::sync::Mutex;
@@ -41,6 +42,8 @@ pub(super) struct Packs {
     way: &'static str,
     /// They are served in place, and may be changed.
     in_place: bool,
+    /// The store's spare blocks, once it has attached the directory.
+    pub(super) spare: Spare,
     known: OnceLock<Box<[Known]>>,
     /// Values that were taken out and whose bytes are still in their bucket: they are open, or an error came in between.
     pub(super) unfreed: Mutex<BTreeMap<Pack, Vec<Packed>>>,
@@ -57,7 +60,14 @@ pub(super) fn reading(e: io::Error) -> Error {
 
 impl Packs {
     pub(super) fn new(dir: Dir, way: &'static str, in_place: bool) -> Packs {
-        Packs { dir, way, in_place, known: OnceLock::new(), unfreed: Mutex::default() }
+        Packs {
+            dir,
+            way,
+            in_place,
+            spare: Spare::default(),
+            known: OnceLock::new(),
+            unfreed: Mutex::default(),
+        }
     }
 
     /// Keeps Mooncake from starting on the directory while the result is open; `None` without a lock file. The lock is shared,

@@ -72,7 +72,7 @@ impl Packs {
             match self.replace_index(pack, &of_index, &kept) {
                 Err(e) if e.is_full_disk() => {
                     self.dir.unlink(&unfinished)?;
-                    self.erase_keys(pack, &gone_keys)?;
+                    self.spare.retry(|| self.erase_keys(pack, &gone_keys))?;
                 }
                 done => done?,
             }
@@ -143,7 +143,7 @@ impl Packs {
             }
             step!("bucket.punch");
             if lock(&file, gap)? {
-                os::fallocate(&file, PUNCH, gap.offset, gap.bytes)?;
+                self.spare.retry(|| os::fallocate(&file, PUNCH, gap.offset, gap.bytes))?;
             } else {
                 open.extend(inside.cloned());
             }

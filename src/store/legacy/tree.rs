@@ -17,6 +17,7 @@ use crate::format::legacy::{self, LegacyPath, Malformed, Pack, Packed, Part, Pla
 use crate::key::{Key, Tenant};
 use crate::os::{self, Dir, DirEntry, EntryType};
 use crate::store::record_file::is_obstacle;
+use crate::store::spare::Spare;
 use crate::store::threads::jobs;
 use crate::store::threads::jobs::JobReporter;
 use crate::store::threads::walkers::Walkers;
@@ -64,6 +65,11 @@ impl Tree {
         os::chown(&made, Some(above.uid), Some(above.gid))?;
         tree.fsdir.sync()?;
         Tree::open_packs(dir, fsdir, tenants, true)
+    }
+
+    /// Lets changes of buckets use a store's spare blocks.
+    pub(super) fn use_spare(&mut self, spare: &Spare) {
+        self.packs.spare = spare.clone();
     }
 
     fn open_packs(dir: &Path, fsdir: &Path, tenants: TenantMap, in_place: bool) -> Result<Tree> {
