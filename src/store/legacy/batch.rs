@@ -27,6 +27,12 @@ impl Store {
         let attached = self.attached.as_ref().filter(|attached| attached.deferred.begin());
         EvictionBatch(attached.map(|attached| (self, attached)))
     }
+
+    /// Takes all evicted values out of their buckets, before a directory loses its name: a crash would bring them back under it.
+    pub(in crate::store) fn flush_evictions(&self) -> Result<()> {
+        let attached = self.attached.as_ref().filter(|attached| !attached.deferred.is_empty());
+        attached.map_or(Ok(()), |attached| attached.deferred.flush(attached.tree.packs()))
+    }
 }
 
 impl Attached {

@@ -1,7 +1,7 @@
 //! Evicted values that are still in their buckets, until the batch of evictions ends.
 //!
 //! A crash in between brings them back. That never uncovers an outdated value: before a newer record of the key loses its name,
-//! the value is taken out.
+//! the value is taken out. Nor do they come back in a directory or a tenant that was removed or renamed: all are taken out before that.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::thread::ThreadId;
@@ -74,7 +74,8 @@ impl Deferred {
         if is_deferred { self.flush_bucket(packs, pack) } else { Ok(()) }
     }
 
-    fn flush(&self, packs: &Packs) -> Result<()> {
+    /// Takes all deferred values out now.
+    pub(super) fn flush(&self, packs: &Packs) -> Result<()> {
         let buckets: Vec<Pack> = self.0.lock().values.keys().copied().collect();
         let mut flushed = Ok(());
         for pack in buckets {

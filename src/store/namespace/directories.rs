@@ -155,8 +155,14 @@ impl Store {
             return self.remove_tenant(name);
         }
         let id = self.child(parent, name).ok_or_else(|| Error::new(Kind::NotFound, "no such directory"))?;
+        self.flush_evictions()?;
         let went = self.remove_dir_if(id, |index| index.child(parent, name) == Some(id))?;
-        if went { Ok(()) } else { Err(Error::new(Kind::NotFound, "no such directory any more")) }
+        // Once more: its last key may have been evicted meanwhile.
+        if went {
+            self.flush_evictions()
+        } else {
+            Err(Error::new(Kind::NotFound, "no such directory any more"))
+        }
     }
 
     /// Removes an empty directory if a condition holds at that moment; whether it did.
@@ -282,6 +288,7 @@ impl Store {
         if let Some(other) = exchanged {
             self.plan_subtree(home, &mut plan, other, (to, from))?;
         }
+        self.flush_evictions()?;
         // Once the plan has begun, `Index::promised_to` counts these blocks.
         let _reservation = self.reserve_for_attributes(home.number, plan.lengthened() * BLOCK_BYTES)?;
         step!("rename.directory");

@@ -221,7 +221,7 @@ impl Store {
         home.fence.hold()?;
         let emptied = self.index.lock().is_empty(home.number);
         let result = match emptied {
-            true => self.drop_tenant_dirs(&home).and_then(|()| {
+            true => self.flush_evictions().and_then(|()| self.drop_tenant_dirs(&home)).and_then(|()| {
                 let mut index = self.index.lock();
                 index.mark_tenant_removed(home.number);
                 index.drop_unspelled(home.number);

@@ -268,6 +268,10 @@ impl World<'_> {
     fn expect_left_in_buckets(&mut self, outcome: &mut Outcome<'_>, seen: &Model) {
         let is_removed = |path: &Path| match outcome.op {
             Op::Remove { tenant, .. } => tenant.is_none_or(|name| name == path.tenant),
+            _ if outcome.result.is_err() => false,
+            Op::RemoveTenant(name) => *name == path.tenant,
+            Op::RemoveDir(dir) => path.is_within(dir),
+            Op::Rename { from, to, .. } => from != to && path.is_within(from),
             _ => false,
         };
         self.left_in_buckets.retain(|path| !is_removed(path) && !self.model.tree.contains_key(path));

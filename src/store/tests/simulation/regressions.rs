@@ -79,16 +79,22 @@ fn a_truncate_succeeds_when_a_full_disk_has_no_block_for_the_checksum() {
 fn the_ledger_grows_into_its_reserve_on_a_full_xfs() {
     let remove = |name| Op::Remove { tenant: Some(name), mode: Mode::Logical, at_once: true };
     let restart = |is_clean| Op::Restart { is_clean, runs_fsck: is_clean };
-    passes("xfs", 1, [remove("b"), restart(false), Op::FillDisk, restart(true), remove("default")]);
+    let round = |n| [restart(n % 3 == 0), remove("default"), remove("a")];
+    passes("xfs", 1, [remove("b"), restart(false), Op::FillDisk].into_iter().chain((0..12).flat_map(round)));
 }
 
 #[test]
-fn a_store_with_buckets_starts_on_a_full_btrfs() {
-    passes(
-        "btrfs",
-        WITH_BUCKETS_AND_CHECKSUMS,
-        [Op::FillDisk, Op::Restart { is_clean: false, runs_fsck: false }],
-    );
+fn a_full_btrfs_blocks_neither_a_start_nor_taking_values_out_of_buckets() {
+    let restart = || Op::Restart { is_clean: false, runs_fsck: false };
+    let ops = [
+        Op::Unlink(Path::top("a").join("k1")),
+        Op::FillDisk,
+        restart(),
+        Op::Unlink(Path::top("b").join("k1")),
+        Op::Remove { tenant: Some("default"), mode: Mode::Physical, at_once: true },
+        restart(),
+    ];
+    passes("btrfs", WITH_BUCKETS_AND_CHECKSUMS, ops);
 }
 
 #[test]
@@ -107,4 +113,25 @@ fn a_replaced_directory_is_counted_until_its_record_is_gone_and_never_returns() 
         Op::Restart { is_clean: false, runs_fsck: true },
     ];
     passes("ext4", 1, ops);
+}
+
+#[test]
+fn an_evicted_value_does_not_come_back_after_its_directory_has_lost_its_name() {
+    let dir = Path::top("a").join("m");
+    let rename = Op::Rename { from: dir.clone(), to: Path::top("a").join("n"), how: RenameHow::Replace };
+    let unlink = |name| Op::Unlink(Path::top("a").join(name));
+    for last in [Op::RemoveDir(dir.clone()), rename, Op::RemoveTenant("a")] {
+        let mut ops = match last {
+            Op::RemoveTenant(_) => vec![unlink("m/a"), Op::RemoveDir(dir.clone())],
+            _ => Vec::new(),
+        };
+        // The batch cannot unlink the buckets, so the values stay in them.
+        ops.extend([
+            Op::BreakDisk { call: "unlink", errno: libc::EIO },
+            Op::Evict { to_percent: 0 },
+            Op::RepairDisk,
+        ]);
+        ops.extend([last, Op::Restart { is_clean: false, runs_fsck: false }]);
+        passes("ext4", WITH_BUCKETS_AND_CHECKSUMS, ops);
+    }
 }
