@@ -12,7 +12,7 @@
 //! | `removal.delete` | delete what is in the trash, record by record | (a logical removal leaves this for later) |
 //! | `removal.verify` | look again: trash, staging, names | physically and internally empty |
 //! | `removal.sync` | syncfs | stays deleted when power is lost |
-//! | `removal.epoch` | make the new epoch's directories | there is a place for what comes next |
+//! | `removal.epoch` | make the new epoch's directories durable (they are made before `removal.delete`) | there is a place for what comes next |
 //! | `ledger.marker` | the applied marker | this generation is never applied again |
 //! | `removal.counters` | usage of the scope is zero | |
 //!
@@ -181,6 +181,7 @@ impl Store {
         self.removing.evidence.lock().extend(known);
         self.delete_set_aside(scope, &deleted)?;
         self.trash_scope(scope, *generation, &deleted)?;
+        older(&homes, *generation).try_for_each(|home| self.make_next_epoch(home, *generation, &deleted))?;
         self.clear_attached(scope, &deleted)?;
         if *mode == Mode::Physical {
             self.delete_all_trashed(&self.trash_of(scope, *generation)?, &deleted)?;
@@ -291,6 +292,19 @@ impl Store {
         }
         step!("removal.trashed");
         Ok(())
+    }
+
+    /// Makes the directory of a tenant's next epoch before the old one is deleted: afterwards another program may take its block.
+    fn make_next_epoch(&self, home: &TenantEpoch, generation: Generation, deleted: &AtomicU64) -> Result<()> {
+        let epoch = Epoch::from(generation);
+        let made = self.disk.tenants().open_dir_if_any(home.tenant.as_str()).and_then(|top| {
+            let Some(top) = top else { return Ok(()) };
+            match top.ensure_dir(epoch.to_string(), 0o700) {
+                Err(e) if e.is_full_disk() => self.turn_trashed(&top, &home.tenant, epoch, deleted),
+                made => made.map(drop),
+            }
+        });
+        made.map_err(|e| e.context(format!("{}/{}/{}/{epoch}", layout::DATA, layout::TENANTS, home.tenant)))
     }
 
     fn keep_beside_epochs(&self, top: &Dir, tenant: &Tenant, name: &[u8]) -> Result<()> {

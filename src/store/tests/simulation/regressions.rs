@@ -1,7 +1,7 @@
 //! Histories with which the simulation has found faults, shortened.
 
 use super::disk::Disk;
-use super::steps::{Data, Op, Path, Step};
+use super::steps::{Data, Fault, Op, Path, Step};
 use crate::os::RenameHow;
 use crate::scope::Mode;
 
@@ -134,4 +134,14 @@ fn an_evicted_value_does_not_come_back_after_its_directory_has_lost_its_name() {
         ops.extend([last, Op::Restart { is_clean: false, runs_fsck: false }]);
         passes("ext4", WITH_BUCKETS_AND_CHECKSUMS, ops);
     }
+}
+
+#[test]
+fn a_removal_that_has_failed_at_any_call_ends_on_a_full_disk() {
+    let remove = |call| Step {
+        op: Op::Remove { tenant: Some("a"), mode: Mode::Physical, at_once: true },
+        fault: Some(Fault::From { call, errno: libc::EIO }),
+    };
+    let round = |call| [remove(call), Op::FillDisk.into(), Op::FinishRemovals.into(), Op::FreeDisk.into()];
+    passes("ext4", 1, (0..60).flat_map(round));
 }
