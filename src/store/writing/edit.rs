@@ -52,7 +52,11 @@ impl Store {
                 if !record.editing {
                     record.editing = true;
                     record.checksum = None;
-                    record.key = place.standing(&home).key.clone();
+                    let standing = place.standing(&home);
+                    if record.key != standing.key {
+                        // A rename wrote its new key and failed. The origin is the key, and may not fit twice.
+                        (record.key, record.origin) = (standing.key.clone(), None);
+                    }
                     self.update_record(&file, &record)?;
                 }
                 {

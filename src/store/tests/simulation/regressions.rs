@@ -145,3 +145,16 @@ fn a_removal_that_has_failed_at_any_call_ends_on_a_full_disk() {
     let round = |call| [remove(call), Op::FillDisk.into(), Op::FinishRemovals.into(), Op::FreeDisk.into()];
     passes("ext4", 1, (0..60).flat_map(round));
 }
+
+#[test]
+fn a_value_with_a_long_key_is_edited_after_its_rename_has_failed() {
+    let from = Path::top("a").join(&"x".repeat(2500));
+    let ops = [
+        put(&from, 100),
+        Op::BreakDisk { call: "rename", errno: libc::EIO },
+        Op::Rename { from: from.clone(), to: Path::top("a").join("b"), how: RenameHow::Replace },
+        Op::RepairDisk,
+        Op::Truncate { path: from, length: 50 },
+    ];
+    passes("ext4", 1, ops);
+}
