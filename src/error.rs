@@ -37,7 +37,7 @@ pub enum Kind {
     Busy,
     /// It would have to wait where nobody may (`at_once`). Nothing has happened.
     WouldWait,
-    /// The write was admitted before a removal; its generation is gone.
+    /// What the request refers to is no longer valid, such as a write that was admitted before a removal.
     Stale,
     /// A rename that leaves its tenant, or a directory with entries.
     CrossTenant,
@@ -80,19 +80,59 @@ pub struct Error {
     kind: Kind,
     context: Cow<'static, str>,
     source: Option<io::Error>,
+    remedy: Remedy,
+}
+
+/// What can still make a failed request succeed. It is no [`Kind`], since users of the crate match those exhaustively.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Remedy {
+    /// Nothing that the daemon does: a removal or a restart came in between, or the error is an ordinary one.
+    None,
+    /// The inode has lost its key, and the path must be looked up again.
+    Lookup,
+    /// The request lost a race, and can be repeated as it is.
+    Repeat,
 }
 
 impl Error {
     /// An error of `kind`; `context` is the sentence a person reads.
     pub fn new(kind: Kind, context: impl Into<Cow<'static, str>>) -> Self {
-        Error { kind, context: context.into(), source: None }
+        Error { kind, context: context.into(), source: None, remedy: Remedy::None }
+    }
+
+    /// ENOENT for a key.
+    pub(crate) fn no_key() -> Self {
+        Error::new(Kind::NotFound, "no such key")
+    }
+
+    /// ESTALE for an inode that has lost its key. The kernel answers it with a fresh lookup of the path.
+    pub(crate) fn lost_key() -> Self {
+        Error { remedy: Remedy::Lookup, ..Error::new(Kind::Stale, "no such key any more") }
+    }
+
+    /// A lost race. It ends as ESTALE if every repetition loses too.
+    pub(crate) fn raced() -> Self {
+        Error::new(Kind::Stale, "the key was changed at the same moment").repeatable()
+    }
+
+    /// The same error, of a request that is worth repeating.
+    pub(crate) fn repeatable(self) -> Self {
+        Error { remedy: Remedy::Repeat, ..self }
+    }
+
+    pub(crate) fn is_repeatable(&self) -> bool {
+        self.remedy == Remedy::Repeat
+    }
+
+    pub(crate) fn needs_lookup(&self) -> bool {
+        self.remedy == Remedy::Lookup
     }
 
     /// Wraps an operating system error met while doing `context`.
     pub fn os(context: impl Into<Cow<'static, str>>, source: impl Into<io::Error>) -> Self {
         let source = source.into();
         let kind = kind_of_errno(source.raw_os_error().unwrap_or(libc::EIO));
-        Error { kind, context: context.into(), source: Some(source) }
+        Error { kind, context: context.into(), source: Some(source), remedy: Remedy::None }
     }
 
     /// The same error, said of something, where it does not name that itself.

@@ -10,25 +10,26 @@ use super::writes::ticket::{Arrival, Call};
 use crate::config::limits;
 use crate::os::idmap::{self, Container, UNKNOWN_ID};
 use crate::os::process::{self, Process, ThreadInfo};
+use crate::store::Opener;
 use crate::sync::Mutex;
 
 /// The credentials and the thread of a request.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::fuse) struct Caller {
-    pub(in crate::fuse) uid: u32,
-    pub(in crate::fuse) gid: u32,
-    pub(in crate::fuse) ids: Ids,
+pub(crate) struct Caller {
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    pub(crate) ids: Ids,
     /// 0 in a foreign PID namespace.
-    pub(in crate::fuse) tid: u32,
+    pub(crate) tid: u32,
     /// The kernel's number of the request.
-    pub(in crate::fuse) request: u64,
-    pub(in crate::fuse) call: Call,
-    pub(in crate::fuse) arrival: Arrival,
+    pub(crate) request: u64,
+    pub(crate) call: Call,
+    pub(crate) arrival: Arrival,
 }
 
 /// What a caller's `uid` and `gid` are (`identify.rs`).
 #[derive(Debug, Clone, Copy)]
-pub(in crate::fuse) enum Ids {
+pub(crate) enum Ids {
     OfHost,
     /// Unknown, or the owner of the file that the request creates.
     Withheld {
@@ -42,13 +43,13 @@ pub(in crate::fuse) enum Ids {
 }
 
 impl Caller {
-    pub(in crate::fuse) const fn new(uid: u32, gid: u32, tid: u32) -> Caller {
+    pub(crate) const fn new(uid: u32, gid: u32, tid: u32) -> Caller {
         Caller { uid, gid, ids: Ids::OfHost, tid, request: 0, call: Call::Other, arrival: Arrival::First }
     }
 }
 
 /// The process of each recent thread. /proc is read at most once a request for each fact, and never under the lock.
-pub(in crate::fuse) struct Processes(Mutex<LruCache<u32, Thread>>);
+pub(crate) struct Processes(Mutex<LruCache<u32, Thread>>);
 
 #[derive(Clone)]
 struct Thread {
@@ -71,12 +72,12 @@ impl Default for Processes {
 
 impl Processes {
     /// The caller's process as last seen: good enough for counting, and free of system calls.
-    pub(in crate::fuse) fn recent(&self, who: Caller) -> Process {
+    pub(crate) fn recent(&self, who: Caller) -> Process {
         self.thread(who).info.process
     }
 
     /// The caller's user as last seen: only for counting.
-    pub(in crate::fuse) fn recent_user(&self, who: Caller) -> u32 {
+    pub(crate) fn recent_user(&self, who: Caller) -> u32 {
         let Ids::Withheld { .. } = who.ids else { return who.uid };
         let thread = self.thread(who);
         thread.uid.unwrap_or_else(|| {
@@ -87,16 +88,21 @@ impl Processes {
     }
 
     /// The caller's process, checked against the kernel.
-    pub(in crate::fuse) fn of(&self, who: Caller) -> Process {
+    pub(crate) fn of(&self, who: Caller) -> Process {
         self.checked(who).info.process
     }
 
-    pub(in crate::fuse) fn is_io_worker(&self, who: Caller) -> bool {
+    /// A caller as the eviction order knows it; `None` for one outside the daemon's PID namespace.
+    pub(crate) fn opener(&self, who: Caller) -> Option<Opener> {
+        (who.tid != 0).then(|| Opener::thread_of(self.recent(who).pid, who.tid))
+    }
+
+    pub(crate) fn is_io_worker(&self, who: Caller) -> bool {
         self.thread(who).info.is_io_worker
     }
 
     /// The ids of the processes whose descriptors the caller may have inherited.
-    pub(in crate::fuse) fn ancestors(&self, who: Caller) -> Arc<[u32]> {
+    pub(crate) fn ancestors(&self, who: Caller) -> Arc<[u32]> {
         let thread = self.checked(who);
         thread.ancestors.clone().unwrap_or_else(|| {
             let ancestors: Arc<[u32]> = process::ancestors(who.tid).collect();

@@ -39,6 +39,23 @@ pub(super) struct Change<R, Run, Answer> {
     pub(super) answer: Answer,
 }
 
+/// How often a request that loses races is tried: a tenth of a second in all.
+const MOST_TRIES: u32 = 128;
+/// After these tries the request pauses, since the winner's thread may have no processor.
+const QUICK_TRIES: u32 = 8;
+const PAUSE: Duration = Duration::from_micros(10);
+
+/// Repeats an attempt while it loses a race. Not for the event loop.
+pub(super) fn repeat<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
+    for tries in 1..MOST_TRIES {
+        match attempt() {
+            Err(e) if e.is_repeatable() => std::thread::sleep(PAUSE * tries.saturating_sub(QUICK_TRIES)),
+            done => return done,
+        }
+    }
+    attempt()
+}
+
 impl Fs {
     /// Tries a request once the last closes that are on their way are over, again whenever a fence has opened while it is refused
     /// with [`Kind::Busy`], a last time when `--fence-wait` is over, and answers it.
@@ -70,7 +87,7 @@ impl Fs {
         let is_slow = place == FirstTry::Beside || place == FirstTry::Here && done.is_some();
         let beside = match done {
             None => true,
-            Some(Err(e)) if e.kind() == Kind::WouldWait => true,
+            Some(Err(e)) if e.kind() == Kind::WouldWait || e.is_repeatable() => true,
             Some(Err(e)) if waits && e.kind() == Kind::Busy => false,
             Some(done) => return answer(self, reply, done),
         };
@@ -80,7 +97,7 @@ impl Fs {
         let fs = Arc::clone(self);
         let mut attempt: Waited = Box::new(move |last| {
             let Some((reply, answer)) = unanswered.take() else { return true };
-            match run(&fs, &reply, names.each_ref().map(|name| &**name)) {
+            match repeat(|| run(&fs, &reply, names.each_ref().map(|name| &**name))) {
                 Err(e) if !last && e.kind() == Kind::Busy => unanswered = Some((reply, answer)),
                 done => answer(&fs, reply, done),
             }

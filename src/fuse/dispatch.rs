@@ -16,7 +16,12 @@ use fuser::{
 
 use super::caller::Caller;
 use super::change::{Change, FirstTry};
+use super::kernel_cache::invalidate::Invalidation;
 use super::locked_dirs::Locked;
+use super::namespace::access::NewMode;
+use super::namespace::dirs::NewEntry;
+use super::namespace::entry::RequestName;
+use super::namespace::readdir::Listing;
 use super::namespace::set_id;
 use super::namespace::setattr::set_time;
 use super::open_files::transfer::WriteRequest;
@@ -26,7 +31,7 @@ use super::threads::timing::{Entered, Timing};
 use super::writes::Flags;
 use super::writes::ticket::{Arrival, Call};
 use super::{Fs, Inode};
-use crate::config::{Durability, Passthrough};
+use crate::config::Passthrough;
 use crate::control::request_times::Operation;
 use crate::error::Result;
 use crate::fuse::inodes::incarnation::REST;
@@ -120,7 +125,7 @@ impl Dispatcher {
             NameChange::Other => None,
         };
         let waits = parents.iter().all(|dir| self.0.may_wait_in(*dir));
-        let is_synced = self.0.store.settings().durability == Durability::Fsync;
+        let is_synced = self.0.always_syncs();
         let is_crowded = self.0.workers.crowd().meets_others(who.tid, parents.first().copied());
         let is_cold = || parents.iter().zip(names).any(|(dir, name)| self.0.is_cold_at(*dir, name));
         let change = Change {
@@ -151,8 +156,8 @@ impl Dispatcher {
         match self.0.inode(parent) {
             Inode::Node(dir) => self.0.store.note_new_name(who.tid, dir, name, how),
             Inode::Virtual(_) => {
-                if let Ok(entry) = self.0.named(who, parent, name) {
-                    self.0.store.note_new_name(who.tid, entry.dir, &entry.name, how);
+                if let Ok(entry) = self.0.named(who, RequestName { parent, name }) {
+                    self.0.store.note_new_name(who.tid, entry.at.dir, &entry.at.name, how);
                 }
             }
         }
@@ -192,7 +197,7 @@ impl Dispatcher {
             answer_empty(reply, done);
         };
         let change = Change { waits: true, place: FirstTry::Here, reply, run, answer };
-        self.0.change_node((who, id), names, change);
+        self.0.change_node(who, id, names, change);
     }
 }
 
@@ -223,6 +228,8 @@ const WANTED: [InitFlags; 13] = [
     InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
 ];
 const MAX_WRITE_BYTES: u32 = 1 << 20;
+/// From this many background requests on, the kernel reads no further ahead.
+const READS_AHEAD: u16 = 12;
 
 impl Filesystem for Dispatcher {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
@@ -241,6 +248,10 @@ impl Filesystem for Dispatcher {
         self.0.idmap.negotiate(config);
         if config.set_max_write(MAX_WRITE_BYTES).is_err() {
             log::info!("writes stay at the kernel's default size");
+        }
+        // RELEASE is a background request, and a wait for a last close counts on its having been sent. Read-ahead keeps its own limit.
+        if config.set_max_background(u16::MAX).and(config.set_congestion_threshold(READS_AHEAD)).is_err() {
+            log::info!("background requests stay at the library's limit");
         }
         // The mount counts as standing on this many filesystems, of two that the kernel allows: only where the store is on an
         // overlay itself does that leave none for an overlay over the mount.
@@ -350,7 +361,7 @@ impl Filesystem for Dispatcher {
         let _request = self.begin(Operation::Other);
         let locked @ Locked { who, .. } = self.creator(req, parent, owner);
         self.make(locked, NameChange::Other, [name.as_bytes()], reply, move |fs, [name]| {
-            fs.mknod(who, parent, name, mode, umask)
+            fs.make(who, RequestName { parent, name }, NewEntry::Node, NewMode { mode, umask })
         });
     }
 
@@ -367,14 +378,14 @@ impl Filesystem for Dispatcher {
         let _request = self.begin(Operation::Mkdir);
         let locked @ Locked { who, .. } = self.creator(req, parent, owner);
         self.make(locked, NameChange::Mkdir, [name.as_bytes()], reply, move |fs, [name]| {
-            fs.mkdir(who, parent, name, mode, umask)
+            fs.make(who, RequestName { parent, name }, NewEntry::Directory, NewMode { mode, umask })
         });
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let _request = self.begin(Operation::Unlink);
         let locked @ Locked { who, .. } = self.locker(req, [parent; 2]);
-        let run = move |fs: &Arc<Fs>, [name]: [&[u8]; 1]| fs.unlink(who, parent, name);
+        let run = move |fs: &Arc<Fs>, [name]: [&[u8]; 1]| fs.unlink(who, RequestName { parent, name });
         let answer = |_: &Arc<Fs>, reply, done| answer_empty(reply, done);
         self.change_names(locked, NameChange::Other, [name.as_bytes()], reply, run, answer);
     }
@@ -382,7 +393,7 @@ impl Filesystem for Dispatcher {
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let _request = self.begin(Operation::Rmdir);
         let locked @ Locked { who, .. } = self.locker(req, [parent; 2]);
-        let run = move |fs: &Arc<Fs>, [name]: [&[u8]; 1]| fs.rmdir(who, parent, name);
+        let run = move |fs: &Arc<Fs>, [name]: [&[u8]; 1]| fs.rmdir(who, RequestName { parent, name });
         let answer = |_: &Arc<Fs>, reply, done| answer_empty(reply, done);
         self.change_names(locked, NameChange::Other, [name.as_bytes()], reply, run, answer);
     }
@@ -400,7 +411,8 @@ impl Filesystem for Dispatcher {
         let locked @ Locked { who, .. } = self.creator(req, parent, owner);
         let names = [name.as_bytes(), target.as_os_str().as_bytes()];
         self.make(locked, NameChange::Other, names, reply, move |fs, [name, target]| {
-            fs.symlink(who, parent, name, target)
+            let mode = NewMode { mode: 0o777, umask: 0 };
+            fs.make(who, RequestName { parent, name }, NewEntry::Symlink(target), mode)
         });
     }
 
@@ -418,17 +430,13 @@ impl Filesystem for Dispatcher {
         let _request = self.begin(Operation::Rename);
         let locked @ Locked { who, .. } = self.locker(req, [parent, newparent]);
         let run = move |fs: &Arc<Fs>, [name, newname]: [&[u8]; 2]| {
-            let (from, to) = ((parent, name), (newparent, newname));
-            fs.rename(who, from, to, flags)?;
-            let stale = fs.moved_stale_entry(from, to);
-            Ok(stale.then(|| [name, newname].map(Box::<[u8]>::from)))
+            let new = RequestName { parent: newparent, name: newname };
+            fs.rename(who, RequestName { parent, name }, new, flags)
         };
-        let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<Option<[Box<[u8]>; 2]>>| match done {
-            Ok(stale) => {
+        let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<Vec<Invalidation>>| match done {
+            Ok(moved) => {
                 reply.ok();
-                if let Some([name, newname]) = stale {
-                    fs.forget_moved((parent, &name), (newparent, &newname));
-                }
+                moved.into_iter().for_each(|entry| fs.cache.invalidate(entry));
             }
             Err(e) => reply.error(errno(&e)),
         };
@@ -455,9 +463,9 @@ impl Filesystem for Dispatcher {
         }
         if who.arrival != Arrival::First {
             // What it comes back for is this daemon's.
-            return fs.open(who, ino, flags.0, reply);
+            return fs.open(who, ino, Flags(flags.0), reply);
         }
-        self.0.gate.pass(move || fs.open(who, ino, flags.0, reply));
+        self.0.gate.pass(move || fs.open(who, ino, Flags(flags.0), reply));
     }
 
     /// Only where the kernel checks no permissions: those of root, then.
@@ -487,11 +495,12 @@ impl Filesystem for Dispatcher {
         let how = if flags & libc::O_EXCL == 0 { NewName::Created } else { NewName::Exclusive };
         self.note_new_name(who, parent, name.as_bytes(), how);
         self.0.store.note_value_created(who.tid);
+        let (mode, flags) = (NewMode { mode, umask }, Flags(flags));
         if self.0.gate.is_closed() {
             let (fs, name) = (Arc::clone(&self.0), Box::<[u8]>::from(name.as_bytes()));
-            return self.0.gate.pass(move || fs.create(locked, &name, (mode, umask), flags, reply));
+            return self.0.gate.pass(move || fs.create(locked, &name, mode, flags, reply));
         }
-        self.0.create(locked, name.as_bytes(), (mode, umask), flags, reply);
+        self.0.create(locked, name.as_bytes(), mode, flags, reply);
     }
 
     fn read(
@@ -588,14 +597,7 @@ impl Filesystem for Dispatcher {
     fn readdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, offset: u64, reply: ReplyDirectory) {
         let _request = self.begin(Operation::Readdir);
         known!(self, ino, reply);
-        let who = self.caller(req);
-        self.0.once_whole(ino, move |fs| {
-            if fs.inodes.node(ino).is_ok_and(|dir| fs.opens.is_creating_in(dir)) {
-                let beside = Arc::clone(fs);
-                return fs.workers.run(move || beside.readdir(who, ino, offset, reply));
-            }
-            fs.readdir(who, ino, offset, reply);
-        });
+        self.0.readdir(self.caller(req), ino, offset, Listing::Plain(reply));
     }
 
     fn readdirplus(
@@ -608,12 +610,7 @@ impl Filesystem for Dispatcher {
     ) {
         let _request = self.begin(Operation::Readdir);
         known!(self, ino, reply);
-        let who = self.caller(req);
-        // It looks each entry up, and those may be on the disk.
-        self.0.once_whole(ino, move |fs| {
-            let beside = Arc::clone(fs);
-            fs.workers.run(move || beside.readdirplus(who, ino, offset, reply));
-        });
+        self.0.readdir(self.caller(req), ino, offset, Listing::Plus(reply));
     }
 
     fn fsyncdir(&self, _req: &Request, _ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
@@ -647,13 +644,13 @@ impl Filesystem for Dispatcher {
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let _request = self.begin(Operation::Getxattr);
         known!(self, ino, reply);
-        self.0.getxattr(self.caller_at(req, Call::Inspect, ino), ino, name.as_bytes(), size, reply);
+        self.0.getxattr(self.caller_at(req, Call::Inspect, ino), ino, Some(name.as_bytes()), size, reply);
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let _request = self.begin(Operation::Other);
         known!(self, ino, reply);
-        self.0.listxattr(self.caller_at(req, Call::Inspect, ino), ino, size, reply);
+        self.0.getxattr(self.caller_at(req, Call::Inspect, ino), ino, None, size, reply);
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {

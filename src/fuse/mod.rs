@@ -34,7 +34,6 @@ use crate::control::removals::Removals;
 use crate::error::{Error, Kind, Result};
 use crate::key::RESERVED;
 use crate::store::{NodeId, Store};
-use crate::sync::Mutex;
 
 pub use inodes::incarnation::Incarnation;
 pub use kernel_cache::invalidate::HELD_THREADS;
@@ -63,9 +62,9 @@ struct Fs {
     cache: kernel_cache::KernelCache,
     workers: threads::Workers,
     opens: open_files::table::OpenFileTable,
-    names: open_files::name_locks::NameLocks,
+    writes: Arc<open_files::pending_write::Writes>,
     /// Threads whose request was answered with ESTALE, which the kernel retries.
-    sent_back: Mutex<open_files::retried_lookups::Retries>,
+    retries: open_files::retried_lookups::Retries,
     locked: locked_dirs::LockedDirs,
     streams: virtual_files::streams::Streams,
     gate: takeover::release::Gate,

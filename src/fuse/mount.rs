@@ -15,7 +15,6 @@ use super::inodes::Inodes;
 use super::kernel_cache::KernelCache;
 use super::kernel_cache::invalidate::Invalidator;
 use super::kernel_cache::{boundary, store_events};
-use super::open_files::name_locks::NameLocks;
 use super::open_files::table;
 pub use super::takeover::connection::detach;
 use super::takeover::connection::{detached, number_at, number_of, put_in_place};
@@ -170,8 +169,8 @@ impl Fs {
             settings: settings.clone(),
             cache: KernelCache::new(&store, &inodes),
             opens: table::OpenFileTable::new(inodes.incarnation()),
-            names: NameLocks::default(),
-            sent_back: Mutex::default(),
+            writes: Arc::default(),
+            retries: Default::default(),
             locked: super::locked_dirs::LockedDirs::new(),
             streams: Streams::new(inodes.incarnation(), workers.timer()),
             gate: Gate::default(),

@@ -71,12 +71,6 @@ pub(in crate::fuse) fn negative() -> FileAttr {
     }
 }
 
-/// The inode lost its key. The kernel answers ESTALE with a fresh look-up of the path, so that a program sees the new
-/// value of a replaced key, and ENOENT where there is none.
-pub(in crate::fuse) fn stale_entry() -> Error {
-    Error::new(Kind::Stale, "no such key any more")
-}
-
 /// Attributes without any of the mount's overrides.
 pub(in crate::fuse) fn plain(ino: INodeNo, kind: FileType, a: &Attr) -> FileAttr {
     let mtime = a.mtime.to_system_time();

@@ -3,7 +3,7 @@
 //! INVARIANT: nothing that is read of a caller waits for a caller. A process closes files while it executes another program,
 //! and whoever reads its `stat` in /proc, or follows a link there (`exe`, `fd/N`), waits until it has: for the daemon that
 //! would be for ever. So of callers only `statm`, `status`, `comm` and the names in `task` are read, and `stat` of those that
-//! have given up their memory alone, since these execute nothing any more. The exceptions are [`was_given`] and `Program::of_closer`.
+//! have given up their memory alone, since these execute nothing any more. The exceptions are [`was_given`] and `Closer::program`.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -131,16 +131,45 @@ pub(crate) struct Program {
     pub(crate) has_file_as_output: bool,
 }
 
-impl Program {
-    /// The program of `process`, whose thread `tid` is waiting in a close of `file_name`.
+/// A thread that waits in a close.
+pub(crate) struct Closer {
+    tid: u32,
+    /// `None` where nothing is known of the thread.
+    has_memory: Option<bool>,
+    has_code: bool,
+}
+
+impl Closer {
+    pub(crate) fn of(tid: u32) -> Closer {
+        // A caller in a foreign pid namespace is 0.
+        let sizes = read_proc(tid, "statm").filter(|_| tid != 0);
+        let has_pages =
+            |field| sizes.as_ref().and_then(|sizes| sizes.split(' ').nth(field)).map(|pages| pages != "0");
+        Closer { tid, has_memory: has_pages(0), has_code: has_pages(3) == Some(true) }
+    }
+
+    fn fate(&self) -> ThreadExit {
+        let is_dying = self.has_memory == Some(false);
+        let Some(stat) = is_dying.then(|| Stat::of(self.tid)).flatten() else { return ThreadExit::Ordinary };
+        let (flags, signal) = (stat.field(9).unwrap_or(0), (stat.field(52).unwrap_or(0) & 0x7f) as i32);
+        if flags & PF_EXITING == 0 || signal == 0 {
+            return ThreadExit::Ordinary;
+        }
+        ThreadExit::Killed { signal, program: stat.program().to_owned() }
+    }
+
+    /// The signal that is ending the thread.
+    pub(crate) fn signal(&self) -> Option<i32> {
+        if let ThreadExit::Killed { signal, .. } = self.fate() { Some(signal) } else { None }
+    }
+
+    /// The program of the thread's `process`, which closes `file_name`.
     ///
     /// `None` in the middle of an exec, when `stat` would block: the thread then has memory but no code. No other thread can get that
     /// far in an exec while this one is alive.
-    pub(crate) fn of_closer(process: Process, tid: u32, file_name: &[u8]) -> Option<Program> {
-        let sizes = read_proc(tid, "statm")?;
-        let mut has_pages = sizes.split(' ').map(|pages| pages != "0");
-        let (has_memory, has_code) = (has_pages.next()?, has_pages.nth(2)?);
-        if has_memory && !has_code {
+    pub(crate) fn program(&self, process: Process, file_name: &[u8]) -> Option<Program> {
+        let (tid, has_memory) = (self.tid, self.has_memory?);
+        if has_memory && !self.has_code {
             return None;
         }
         let stat = Stat::of(process.pid)?;
@@ -158,8 +187,8 @@ impl Program {
 
 const PF_EXITING: u64 = 0x4;
 const PF_FORKNOEXEC: u64 = 0x40;
-/// Enough for `statm` and `comm`, which a close reads.
-const FIRST_READ_BYTES: usize = 256;
+/// Enough for `statm` and `stat`, which a close reads.
+const FIRST_READ_BYTES: usize = 1024;
 
 /// How far the calling thread stands back for every other one of the machine from now on, as in nice(1): below 0 it goes
 /// before them, where that is permitted.
@@ -211,9 +240,7 @@ pub fn same_process(a: u32, b: u32) -> bool {
 /// Whether a thread still has its memory: who begins to exit gives that up before anything is closed. `None` where nothing is
 /// known of the thread.
 pub fn has_memory(tid: u32) -> Option<bool> {
-    // A caller in a foreign pid namespace is 0.
-    let sizes = read_proc(tid, "statm").filter(|_| tid != 0)?;
-    Some(!sizes.starts_with("0 "))
+    Closer::of(tid).has_memory
 }
 
 /// Whether any thread of a process has its memory: the first one may have left alone by pthread_exit. `None` if the process is unknown.
@@ -226,13 +253,7 @@ pub(crate) fn is_running(pid: u32) -> Option<bool> {
 /// Whether thread `tid` is being ended by a signal. Descriptors of a killed process close like any other's; only
 /// this tells the difference.
 pub fn fate(tid: u32) -> ThreadExit {
-    let is_dying = has_memory(tid) == Some(false);
-    let Some(stat) = is_dying.then(|| Stat::of(tid)).flatten() else { return ThreadExit::Ordinary };
-    let (flags, signal) = (stat.field(9).unwrap_or(0), (stat.field(52).unwrap_or(0) & 0x7f) as i32);
-    if flags & PF_EXITING == 0 || signal == 0 {
-        return ThreadExit::Ordinary;
-    }
-    ThreadExit::Killed { signal, program: stat.program().to_owned() }
+    Closer::of(tid).fate()
 }
 
 /// What /proc tells of a thread in one line.

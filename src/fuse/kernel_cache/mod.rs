@@ -17,6 +17,7 @@ use fuser::{Filesystem, INodeNo, Notifier, Session};
 use super::inodes::Inodes;
 use super::threads::pool::Job;
 use super::threads::timing::carry;
+use super::writes::EntryName;
 use crate::error::{Error, Result};
 use crate::os::device::Number;
 use crate::store::{NodeId, Store};
@@ -24,10 +25,8 @@ use crate::sync::Mutex;
 use invalidate::{Invalidation, Invalidator};
 use lanes::{Lane, Sink};
 
-/// A directory, and a name in it.
-type Dentry = (NodeId, Box<[u8]>);
 /// An entry that the kernel must forget before a request is answered.
-pub(super) type Stale = Option<Dentry>;
+pub(super) type Stale = Option<EntryName>;
 /// The way to the threads that notify; none without a kernel.
 type Queue = Mutex<Option<Sink>>;
 
@@ -44,7 +43,7 @@ pub(super) struct KernelCache {
     /// Invalidations that may wait long for a lock in the kernel.
     unawaited: Queue,
     /// Entries that the kernel is about to forget: until then it may take them for what they were.
-    stale: Arc<Mutex<Vec<Dentry>>>,
+    stale: Arc<Mutex<Vec<EntryName>>>,
     /// Directories that were listed since their listing last changed.
     listed: Mutex<HashSet<NodeId>>,
     /// Those that were listed while a key was being created there. It gets its name at its last close, which close(2) does not wait for.
@@ -145,7 +144,7 @@ impl KernelCache {
     /// Runs `then` once the kernel has forgotten a stale entry; at once if there is none.
     pub(super) fn after_forgetting(&self, stale: Stale, then: Job) {
         let Some(entry) = stale else { return then() };
-        let (parent, name) = (self.inodes.number(entry.0), entry.1.clone());
+        let (parent, name) = (self.inodes.number(entry.dir), entry.name.clone());
         self.stale.lock().push(entry.clone());
         let (stale, then) = (Arc::clone(&self.stale), carry(then));
         let then = Box::new(move || {
@@ -161,7 +160,7 @@ impl KernelCache {
 
     /// Whether the kernel may still take an entry for what it was.
     pub(super) fn is_stale(&self, parent: NodeId, name: &[u8]) -> bool {
-        self.stale.lock().iter().any(|(p, n)| *p == parent && **n == *name)
+        self.stale.lock().iter().any(|at| at.dir == parent && *at.name == *name)
     }
 
     /// Drops a node's attributes at once, and its entry soon.
@@ -280,7 +279,7 @@ mod tests {
     fn close(cache: &KernelCache) -> mpsc::Receiver<()> {
         let (reply, answer) = mpsc::channel();
         cache.after_forgetting(
-            Some((cache.inodes.top(), b"k"[..].into())),
+            Some(EntryName::new(cache.inodes.top(), *b"k")),
             Box::new(move || reply.send(()).unwrap()),
         );
         answer

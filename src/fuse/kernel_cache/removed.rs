@@ -113,6 +113,6 @@ impl KernelCache {
         let gone: HashSet<NodeId> = gone.iter().copied().collect();
         self.replaced.lock().retain(|id| !gone.contains(id));
         self.listed.lock().retain(|id| !gone.contains(id));
-        self.stale.lock().retain(|(parent, _)| !gone.contains(parent));
+        self.stale.lock().retain(|at| !gone.contains(&at.dir));
     }
 }

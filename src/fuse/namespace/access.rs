@@ -1,32 +1,116 @@
-//! What the kernel has not judged: whether a caller may use a value that it did not know when it looked the path up.
+//! Permissions that the kernel has not checked, and the permissions of new files.
+//!
+//! ACLs are kept as attributes of the record, since a directory's record is a file and could not hold a default ACL of its own.
 
 use std::fs::File;
+use std::sync::Arc;
 
 use fuser::{FileAttr, FileType};
 
-use super::xattr::kept_access;
+use super::subject::{KEPT_ACCESS, MAX_VALUE_BYTES};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
-use crate::os;
-use crate::os::access::{Guard, READ, WRITE};
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::writes::{EntryName, Flags};
+use crate::key::RecordKind;
+use crate::os::access::Guard;
 use crate::os::acl::Acl;
-use crate::store::NodeId;
+use crate::os::{self, XattrMode};
+use crate::store::{NodeId, Owner, Staged, Store};
+
+/// The attribute of a directory's record that keeps its default ACL.
+pub(super) const KEPT_DEFAULT: &str = "user.fencefs.dacl";
+
+/// The mode that a caller asks for something new.
+#[derive(Clone, Copy)]
+pub(crate) struct NewMode {
+    pub(crate) mode: u32,
+    pub(crate) umask: u32,
+}
+
+/// Owner, mode and ACLs of something new.
+pub(crate) struct NewOwner {
+    pub(super) owner: Owner,
+    access: Option<Acl>,
+    default: Option<Acl>,
+    /// The set-group-id bit of the directory above.
+    inherited_bits: u32,
+}
+
+impl NewOwner {
+    /// Stages a new value.
+    pub(crate) fn stage(&self, store: &Arc<Store>, at: &EntryName) -> Result<Staged> {
+        let staged = store.stage(at.dir, &at.name, RecordKind::File, self.owner)?;
+        write_acl(staged.file(), KEPT_ACCESS, self.access.as_ref()).map(|()| staged)
+    }
+
+    /// Makes a directory for thread `tid`.
+    pub(super) fn make_dir(&self, store: &Arc<Store>, tid: u32, at: &EntryName) -> Result<NodeId> {
+        let owner = Owner { mode: self.owner.mode | self.inherited_bits, ..self.owner };
+        let id = store.make_dir_for(tid, at.dir, &at.name, owner)?;
+        step!("mkdir.unnoted");
+        if self.default.is_some()
+            && let Some(file) = store.attribute_file(id)?
+        {
+            write_acl(&file, KEPT_ACCESS, self.access.as_ref())?;
+            write_acl(&file, KEPT_DEFAULT, self.default.as_ref())?;
+            store.recount(id, &file)?;
+        }
+        Ok(id)
+    }
+}
+
+pub(super) fn read_acl(file: &File, name: &str) -> Result<Option<Acl>> {
+    os::xattr_get(file, name, MAX_VALUE_BYTES)?.map(|value| Acl::parse(&value)).transpose()
+}
+
+pub(super) fn write_acl(file: &File, name: &str, acl: Option<&Acl>) -> Result<()> {
+    acl.map_or(Ok(()), |acl| os::xattr_set(file, name, &acl.encode(), XattrMode::Set))
+}
 
 /// What a node says of who may use it, as the kernel was told.
-pub(in crate::fuse) fn guard<'a>(attr: &FileAttr, acl: Option<&'a Acl>) -> Guard<'a> {
+pub(crate) fn guard<'a>(attr: &FileAttr, acl: Option<&'a Acl>) -> Guard<'a> {
     let kind = if attr.kind == FileType::Directory { libc::S_IFDIR } else { libc::S_IFREG };
     Guard { mode: kind | u32::from(attr.perm), uid: attr.uid, gid: attr.gid, acl }
 }
 
-/// What an open asks of a file that is there.
-pub(in crate::fuse) fn wants(flags: i32) -> u32 {
-    let read = if flags & libc::O_ACCMODE == libc::O_WRONLY { 0 } else { READ };
-    let write = if writes(flags) || flags & libc::O_TRUNC != 0 { WRITE } else { 0 };
-    read | write
-}
-
 impl Fs {
+    /// Owner and mode of something that the caller makes in a directory. A default ACL there takes the place of the umask.
+    pub(crate) fn new_owner(
+        &self,
+        who: Caller,
+        dir: NodeId,
+        NewMode { mode, umask }: NewMode,
+    ) -> Result<NewOwner> {
+        let dir = self.store.governing(dir);
+        let above = self
+            .store
+            .attr(dir)?
+            .ok_or_else(|| Error::new(Kind::NotFound, "no such directory any more"))?
+            .attr;
+        let (inherited_bits, default) = (above.mode & libc::S_ISGID, self.kept_acl(who, dir, KEPT_DEFAULT)?);
+        let (access, mode) =
+            default.as_ref().map_or((None, mode & !umask), |default| Acl::inherit(default, mode & 0o7777));
+        let gid = if inherited_bits == 0 { who.gid } else { above.gid };
+        Ok(NewOwner {
+            owner: Owner { mode: mode & 0o7777, uid: who.uid, gid },
+            access,
+            default,
+            inherited_bits,
+        })
+    }
+
+    fn kept_acl(&self, who: Caller, id: NodeId, name: &str) -> Result<Option<Acl>> {
+        let file = if self.store.has_acls() { self.attributes(who, id)? } else { None };
+        file.map_or(Ok(None), |file| read_acl(&file, name))
+    }
+
+    /// The access list of a node, where its mode is not all that decides who may use it.
+    pub(crate) fn access_list(&self, who: Caller, id: NodeId) -> Result<Option<Acl>> {
+        self.kept_acl(who, id, KEPT_ACCESS)
+    }
+
     /// Applies the sticky bit of `dir` to a file of `owner`, where the kernel has not seen one of the two.
     pub(super) fn check_sticky(&self, who: Caller, dir: NodeId, owner: u32) -> Result<()> {
         if who.credentials().may_take(guard(&self.attr_of(dir, who)?.0, None), owner) {
@@ -35,24 +119,24 @@ impl Fs {
         Err(Error::new(Kind::NotPermitted, "the directory is sticky, and the file belongs to another user"))
     }
 
-    /// Refuses what ext4 would refuse a caller that opens a node's value to do all that `wants` says
-    /// ([`crate::os::access::READ`], `WRITE`): [`Kind::AccessDenied`]. The kernel judged by another value's owner and mode, or
-    /// by none.
-    pub(in crate::fuse) fn may_use(
+    /// Applies the sticky bit of `dir` to staged files, whose owner the kernel may not know.
+    pub(super) fn check_sticky_staged(
         &self,
         who: Caller,
-        (id, value): (NodeId, &File),
-        wants: u32,
+        dir: NodeId,
+        staged: &[Arc<PendingWrite>],
     ) -> Result<()> {
+        let Some(theirs) = staged.iter().find(|writing| !writing.is_opener(who)) else { return Ok(()) };
+        self.check_sticky(who, dir, self.written_attr(theirs.node, theirs)?.uid)
+    }
+
+    /// Refuses an open of a node's `value` that ext4 would refuse. The kernel has checked another value's permissions, or none.
+    pub(crate) fn may_use(&self, who: Caller, id: NodeId, value: &File, flags: Flags) -> Result<()> {
         let attr = self.value_attr(id, os::stat(value)?, true);
-        let acl = if self.store.has_acls() { kept_access(value)? } else { None };
-        if who.credentials().may(wants, guard(&attr, acl.as_ref())) {
+        let acl = if self.store.has_acls() { read_acl(value, KEPT_ACCESS)? } else { None };
+        if who.credentials().may(flags.wants(), guard(&attr, acl.as_ref())) {
             return Ok(());
         }
         Err(Error::new(Kind::AccessDenied, "the value may not be used so"))
     }
-}
-
-pub(in crate::fuse) fn writes(flags: i32) -> bool {
-    flags & libc::O_ACCMODE != libc::O_RDONLY
 }

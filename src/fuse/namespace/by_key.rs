@@ -6,25 +6,22 @@
 //! may hold the other one.
 
 use std::borrow::Cow;
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 
-use fuser::{FileAttr, FileType, INodeNo, ReplyDirectory, ReplyDirectoryPlus};
+use fuser::{FileAttr, FileType};
 
 use super::access::guard;
-use super::entry::{LookupResult, NamedEntry, bare};
+use super::entry::{NamedEntry, RequestName};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::kernel_cache::invalidate::Invalidation;
-use crate::fuse::reply::errno;
 use crate::fuse::virtual_files::VirtualIno;
-use crate::fuse::{FORGET, Fs, Inode};
+use crate::fuse::writes::EntryName;
+use crate::fuse::{Fs, Inode};
 use crate::key::Key;
 use crate::os::access::{SEARCH, WRITE};
 use crate::os::{Attr, Timespec};
 use crate::percent;
 use crate::store::NodeId;
-use crate::store::index::FIRST_COOKIE;
 
 /// The empty key's name, since no entry can be called nothing. It is no encoding of any key.
 const EMPTY_KEY: &str = "%";
@@ -39,6 +36,11 @@ fn encode(key: &[u8]) -> String {
         b"." | b".." => "%2E".repeat(key.len()),
         key => percent::encode(key),
     }
+}
+
+/// The name under which a key is listed, unless that is too long.
+pub(super) fn listed_name(key: &[u8]) -> Option<Cow<'_, [u8]>> {
+    Some(encode(key).into_bytes()).filter(|name| name.len() <= MAX_LISTED_BYTES).map(Cow::Owned)
 }
 
 /// The key of a name that [`encode`] made.
@@ -57,34 +59,29 @@ fn no_name() -> Error {
 
 impl Fs {
     /// The entry that a change is about; [`Kind::NotPermitted`] where there is none to be changed.
-    pub(in crate::fuse) fn named<'a>(
-        &self,
-        who: Caller,
-        parent: INodeNo,
-        name: &'a [u8],
-    ) -> Result<NamedEntry<'a>> {
-        match self.inode(parent) {
-            Inode::Virtual(v) if v.is_by_key() => self.entry_by_key(who, v, name, SEARCH | WRITE),
-            _ => {
-                let dir = self.inodes.node(parent)?;
-                self.unreserved(dir, name)?;
-                Ok(NamedEntry { dir, name: Cow::Borrowed(name), by_key: false })
+    pub(crate) fn named(&self, who: Caller, name: RequestName) -> Result<NamedEntry> {
+        Ok(match self.inode(name.parent) {
+            Inode::Virtual(v) if v.is_by_key() => {
+                NamedEntry { at: self.entry_by_key(who, v, name.name, SEARCH | WRITE)?, by_key: true }
             }
-        }
+            _ => NamedEntry { at: self.named_by_path(name)?, by_key: false },
+        })
     }
 
-    /// The entry that a look-up below `by-key` is about.
-    pub(super) fn seen_by_key(&self, who: Caller, v: VirtualIno, name: &[u8]) -> Result<NamedEntry<'static>> {
-        self.entry_by_key(who, v, name, SEARCH)
+    /// The entry of a change that `by-key` does not offer.
+    pub(super) fn named_by_path(&self, RequestName { parent, name }: RequestName) -> Result<EntryName> {
+        let dir = self.inodes.node(parent)?;
+        self.unreserved(dir, name).map(|()| EntryName::new(dir, name))
     }
 
-    fn entry_by_key(
+    /// The entry that a name below `by-key` stands for, if the caller has the permissions that it `wants` on its directory.
+    pub(super) fn entry_by_key(
         &self,
         who: Caller,
         v: VirtualIno,
         name: &[u8],
         wants: u32,
-    ) -> Result<NamedEntry<'static>> {
+    ) -> Result<EntryName> {
         let tenant = self.tenant_of_scope(v)?.ok_or_else(no_name)?;
         let is_empty = name == EMPTY_KEY.as_bytes();
         let key = Key::new(decode(name).ok_or_else(no_name)?)?;
@@ -93,8 +90,7 @@ impl Fs {
             // Nobody makes that one: a name that is no encoding is a mistake, unless an import brought the empty key.
             return Err(no_name());
         }
-        self.may_enter(who, dir, wants)?;
-        Ok(NamedEntry { dir, name: Cow::Owned(name.into()), by_key: true })
+        self.may_enter(who, dir, wants).map(|()| EntryName::new(dir, name))
     }
 
     /// Whether a caller may use a directory that the kernel did not walk through, and those above it. The tenant's own it has
@@ -117,10 +113,10 @@ impl Fs {
     }
 
     /// Refuses to move what a path spells by its key: the kernel would take the entry at the path for what it was.
-    pub(super) fn movable_by_key(&self, from: &NamedEntry<'_>, to: &NamedEntry<'_>) -> Result<()> {
-        let spelled = |at: &NamedEntry<'_>| at.by_key && self.store.governing(at.dir) == at.dir;
-        let is_dir = |at: &NamedEntry<'_>| {
-            self.store.child(at.dir, &at.name).is_some_and(|id| self.store.is_directory(id))
+    pub(super) fn movable_by_key(&self, from: &NamedEntry, to: &NamedEntry) -> Result<()> {
+        let spelled = |it: &NamedEntry| it.by_key && self.store.governing(it.at.dir) == it.at.dir;
+        let is_dir = |it: &NamedEntry| {
+            self.store.child(it.at.dir, &it.at.name).is_some_and(|id| self.store.is_directory(id))
         };
         if spelled(from) || spelled(to) {
             return Err(Error::new(Kind::CrossTenant, "a key that a path spells is renamed by its path"));
@@ -132,24 +128,15 @@ impl Fs {
     }
 
     /// A value was made: where it was made by its key, the kernel may remember that its path leads nowhere.
-    pub(in crate::fuse) fn entry_appeared(&self, named: &NamedEntry<'_>) {
+    pub(crate) fn entry_appeared(&self, named: &NamedEntry) {
         if named.by_key {
-            self.cache.invalidate_later(Invalidation::Entry {
-                parent: self.inodes.number(named.dir),
-                name: named.name.as_ref().into(),
-                then: None,
-            });
+            let (parent, name) = (self.inodes.number(named.at.dir), named.at.name.clone());
+            self.cache.invalidate_later(Invalidation::Entry { parent, name, then: None });
         }
     }
 
-    /// A value was unlinked by its key: the kernel may remember its path.
-    pub(super) fn entry_vanished(&self, dir: NodeId, name: &[u8], id: NodeId) {
-        // Without attributes it asks, and is told that there is nothing.
-        self.cache.forget_entry(dir, name.into(), id);
-    }
-
     /// Attributes of `by-key`: who may use the tenant's directory may use it.
-    pub(in crate::fuse) fn by_key_attr(&self, v: VirtualIno) -> FileAttr {
+    pub(crate) fn by_key_attr(&self, v: VirtualIno) -> FileAttr {
         let above = self.tenant_of_scope(v).and_then(|tenant| {
             let tenant = tenant.ok_or_else(no_name)?;
             self.attr_of(self.store.tenant_node(&tenant)?, Caller::new(0, 0, 0))
@@ -164,55 +151,9 @@ impl Fs {
         attr
     }
 
-    fn each_by_key(
-        &self,
-        v: VirtualIno,
-        offset: u64,
-        mut add: impl FnMut(u64, INodeNo, FileType, &[u8], &[u8]) -> bool,
-    ) -> Result<()> {
-        let tenant = self.tenant_of_scope(v)?.ok_or_else(no_name)?;
-        let dots = [v, v.above()].map(|v| self.virtual_ino(v));
-        self.each_entry(self.store.unspelled(&tenant)?, (dots, Vec::new()), offset, |at, ino, kind, name| {
-            let shown =
-                if at < FIRST_COOKIE { Cow::Borrowed(name) } else { encode(name).into_bytes().into() };
-            shown.len() <= MAX_LISTED_BYTES && add(at, ino, kind, name, &shown)
-        })
-    }
-
-    /// READDIR of `by-key`: the keys that no path spells.
-    pub(super) fn readdir_by_key(&self, v: VirtualIno, offset: u64, mut reply: ReplyDirectory) {
-        let done = self.each_by_key(v, offset, |at, ino, kind, _, shown| {
-            reply.add(ino, at, kind, OsStr::from_bytes(shown))
-        });
-        match done {
-            Ok(()) => reply.ok(),
-            Err(e) => reply.error(errno(&e)),
-        }
-    }
-
-    /// READDIRPLUS of `by-key`.
-    pub(super) fn readdirplus_by_key(
-        &self,
-        who: Caller,
-        v: VirtualIno,
-        offset: u64,
-        mut reply: ReplyDirectoryPlus,
-    ) {
-        let dir = self.tenant_of_scope(v).and_then(|t| self.store.unspelled(&t.ok_or_else(no_name)?));
-        let done = dir.and_then(|dir| {
-            self.each_by_key(v, offset, |at, ino, kind, name, shown| {
-                let seen = bare(at, ino, kind).unwrap_or_else(|| self.see(who, dir, name));
-                let seen = match seen {
-                    Ok(LookupResult::Node(attr, _)) => Ok(LookupResult::Node(attr, FORGET)),
-                    other => other,
-                };
-                self.add_seen(&mut reply, (at, ino, kind, shown), seen)
-            })
-        });
-        match done {
-            Ok(()) => reply.ok(),
-            Err(e) => reply.error(errno(&e)),
-        }
+    /// The directory of the keys that no path spells.
+    pub(super) fn pathless_keys(&self, v: VirtualIno) -> Result<NodeId> {
+        self.store.unspelled(&self.tenant_of_scope(v)?.ok_or_else(no_name)?)
     }
 }
 

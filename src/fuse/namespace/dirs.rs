@@ -1,151 +1,151 @@
 //! The entries of a directory: making and removing them, and the room that is left for more.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use fuser::{FileAttr, INodeNo, ReplyStatfs};
 
-use super::entry::{NamedEntry, absent};
+use super::access::NewMode;
+use super::entry::{NamedEntry, RequestName};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::Visibility;
-use crate::key::RecordKind;
+use crate::fuse::writes::table::NameGuard;
 use crate::os::kernel::longest_fuse_name;
 use crate::store::NodeId;
 use crate::store::status::SpaceReport;
 
+/// What MKDIR, MKNOD and SYMLINK make.
+pub(crate) enum NewEntry<'a> {
+    Directory,
+    /// An empty value. Devices, FIFOs and sockets are refused.
+    Node,
+    Symlink(&'a [u8]),
+}
+
 impl Fs {
-    /// The entry of something that was made just now, counted as referred to. If a removal was so quick as to take it
-    /// already, the kernel is told to come again.
-    fn made(&self, who: Caller, dir: NodeId, id: NodeId) -> Result<(FileAttr, Duration)> {
-        self.cache.listing_changed(dir);
-        let taken = |_| Error::new(Kind::Stale, "it was removed as soon as it was made");
-        self.store.retain(id).map_err(taken)?;
-        let attr = self.attr_of(id, who).inspect_err(|_| self.store.release(id, 1)).map_err(taken);
-        attr.inspect(|(attr, _)| self.note(id, attr))
-    }
-
-    /// MKDIR.
-    pub(in crate::fuse) fn mkdir(
+    /// MKDIR, MKNOD or SYMLINK. The new entry is counted as referred to.
+    pub(crate) fn make(
         &self,
         who: Caller,
-        parent: INodeNo,
-        name: &[u8],
-        mode: u32,
-        umask: u32,
+        name: RequestName,
+        what: NewEntry,
+        mode: NewMode,
     ) -> Result<(FileAttr, Duration)> {
-        let dir = self.inodes.node(parent)?;
-        self.unreserved(dir, name)?;
-        let owner = self.new_owner(who, dir, mode & 0o7777, umask)?;
-        let owner = owner.for_directory();
-        self.store.give_way(dir, name)?;
-        self.refuse_taken(dir, name)?;
-        let id = self.store.make_dir_for(who.tid, dir, name, owner.owner)?;
-        step!("mkdir.unnoted");
-        owner.store_dir_acl(&self.store, id)?;
-        self.made(who, dir, id)
-    }
-
-    /// MKNOD: an empty value; devices, FIFOs and sockets are no values.
-    pub(in crate::fuse) fn mknod(
-        &self,
-        who: Caller,
-        parent: INodeNo,
-        name: &[u8],
-        mode: u32,
-        umask: u32,
-    ) -> Result<(FileAttr, Duration)> {
-        let dir = self.inodes.node(parent)?;
-        self.unreserved(dir, name)?;
-        if mode & libc::S_IFMT != libc::S_IFREG && mode & libc::S_IFMT != 0 {
+        let at = self.named_by_path(name)?;
+        if matches!(what, NewEntry::Node) && !matches!(mode.mode & libc::S_IFMT, 0 | libc::S_IFREG) {
             return Err(Error::new(
                 Kind::NotPermitted,
                 "only values, symbolic links and directories are kept",
             ));
         }
-        self.store.give_way(dir, name)?;
-        self.refuse_taken(dir, name)?;
-        let owner = self.new_owner(who, dir, mode & 0o7777, umask)?;
-        let mut staged = self.store.stage(dir, name, RecordKind::File, owner.owner)?;
-        owner.store_acl(staged.file())?;
-        self.store.publish(&mut staged, false)?;
-        self.made(who, dir, staged.node())
+        let owner = self.new_owner(who, at.dir, mode)?;
+        self.store.give_way(at.dir, &at.name)?;
+        self.refuse_taken(&at)?;
+        let id = match what {
+            NewEntry::Directory => owner.make_dir(&self.store, who.tid, &at)?,
+            NewEntry::Symlink(target) => self.store.make_symlink(at.dir, &at.name, target, owner.owner)?,
+            NewEntry::Node => {
+                let mut staged = owner.stage(&self.store, &at)?;
+                self.store.publish(&mut staged, false).map(|_| staged.node())?
+            }
+        };
+        self.cache.listing_changed(at.dir);
+        self.entry_of(who, id).map_err(|_| Error::new(Kind::Stale, "it was removed as soon as it was made"))
     }
 
-    /// SYMLINK.
-    pub(in crate::fuse) fn symlink(
-        &self,
-        who: Caller,
-        parent: INodeNo,
-        name: &[u8],
-        target: &[u8],
-    ) -> Result<(FileAttr, Duration)> {
-        let dir = self.inodes.node(parent)?;
-        self.unreserved(dir, name)?;
-        let owner = self.new_owner(who, dir, 0o777, 0)?;
-        self.store.give_way(dir, name)?;
-        self.refuse_taken(dir, name)?;
-        let id = self.store.make_symlink(dir, name, target, owner.owner)?;
-        self.made(who, dir, id)
-    }
-
-    /// UNLINK. What is being written under the name is given up with it. A value that nobody has published yet is there for those alone
-    /// who see it.
-    pub(in crate::fuse) fn unlink(&self, who: Caller, parent: INodeNo, name: &[u8]) -> Result<()> {
-        let NamedEntry { dir, name, by_key } = &self.named(who, parent, name)?;
-        let (dir, name) = (*dir, &**name);
-        let _name = self.names.lock(&[(dir, name)], None);
-        // `by-key` has the mode of the tenant's directory, and the kernel has seen no other.
-        let is_unchecked = *by_key && !self.store.is_tenant_dir(self.store.governing(dir));
-        loop {
-            let mut written = self.opens.writes_at(dir, name);
-            // First, since nothing has happened yet when it is refused.
-            if let Some(id) = self.store.child(dir, name) {
-                if is_unchecked {
-                    self.check_sticky(who, dir, self.attr_of(id, who)?.0.uid)?;
-                }
-                self.store.unlink(dir, name)?;
-                if *by_key {
-                    self.entry_vanished(dir, name, id);
-                }
-                written = self.opens.writes_at(dir, name);
-            } else if !written.iter().any(|writing| self.visibility(who, writing) != Visibility::Hidden) {
-                return Err(absent());
-            } else if is_unchecked {
-                self.check_sticky_staged(who, dir, &written)?;
-            }
-            for writing in &written {
-                self.discard(writing);
-            }
-            // A last close may have been faster than this: then its value is an entry by now, and goes as one.
-            if !self.store.child(dir, name).is_some_and(|id| written.iter().any(|w| w.node == id)) {
-                break;
-            }
+    /// Refuses a name that a key has, or is about to have. A publication links the key before it ends the write, so the write is
+    /// asked for first.
+    pub(crate) fn refuse_taken(&self, at: &EntryName) -> Result<()> {
+        if !self.writes.at(at.dir, &*at.name).is_empty() || self.store.child(at.dir, &at.name).is_some() {
+            return Err(Error::new(Kind::Exists, "the key exists, or somebody is writing it"));
         }
-        self.cache.listing_changed(dir);
         Ok(())
     }
 
-    /// RMDIR.
-    pub(in crate::fuse) fn rmdir(&self, who: Caller, parent: INodeNo, name: &[u8]) -> Result<()> {
-        let dir = self.inodes.node(parent)?;
-        self.unreserved(dir, name)?;
-        let id = self.store.child(dir, name);
-        self.discard_hidden(who, id);
+    /// Locks names, and waits for the publications that have begun under them. Afterwards only `own` can be published there.
+    pub(super) fn lock_names<'a>(
+        &'a self,
+        names: &'a [&'a EntryName],
+        own: Option<NodeId>,
+    ) -> NameGuard<'a, PendingWrite> {
+        let guard = self.writes.lock(names, own);
+        names
+            .iter()
+            .flat_map(|at| self.writes.at(at.dir, &*at.name))
+            .for_each(|writing| drop(writing.staged.lock()));
+        guard
+    }
+
+    /// UNLINK. What is being written under the name is discarded with it. A staged value exists only for callers that see it.
+    pub(crate) fn unlink(&self, who: Caller, name: RequestName) -> Result<()> {
+        let NamedEntry { at, by_key } = self.named(who, name)?;
+        let names = [&at];
+        let _name = self.lock_names(&names, None);
+        let written = self.writes.at(at.dir, &*at.name);
+        // `by-key` has the mode of the tenant's directory, and the kernel has seen no other.
+        let is_unchecked = by_key && !self.store.is_tenant_dir(self.store.governing(at.dir));
+        // The key first, since nothing has happened yet when it is refused.
+        if let Some(id) = self.store.child(at.dir, &at.name) {
+            if is_unchecked {
+                self.check_sticky(who, at.dir, self.attr_of(id, who)?.0.uid)?;
+            }
+            self.store.unlink(at.dir, &at.name)?;
+            if by_key {
+                // The kernel may remember the key's path.
+                self.cache.forget_entry(at.dir, at.name.clone(), id);
+            }
+        } else if written.iter().all(|writing| writing.visibility(who) == Visibility::Hidden) {
+            return Err(Error::no_key());
+        } else if is_unchecked {
+            self.check_sticky_staged(who, at.dir, &written)?;
+        }
+        written.iter().for_each(|writing| self.discard(writing));
+        self.cache.listing_changed(at.dir);
+        Ok(())
+    }
+
+    /// RMDIR. A caller that has listed the directory means all that is in it, as `rm -rf` does, so what was hidden from it is discarded.
+    pub(crate) fn rmdir(&self, who: Caller, name: RequestName) -> Result<()> {
+        let at = self.named_by_path(name)?;
+        let id = self.store.child(at.dir, &at.name);
+        let is_hidden = |writing: &Arc<PendingWrite>| {
+            let process = self.opens.processes.of(who);
+            writing.state(|write| process.is_among(&write.hidden_from))
+        };
+        let is_empty = |dir: &NodeId| self.store.list(*dir, 0, 1).is_ok_and(|listing| listing.is_empty());
+        let written = id.filter(is_empty).map(|dir| self.writes.at(dir, None)).unwrap_or_default();
+        if written.iter().all(is_hidden) {
+            written.iter().for_each(|writing| self.discard(writing));
+        }
         self.refuse_unfinished(id)?;
-        self.store.remove_dir(dir, name)?;
+        self.store.remove_dir(at.dir, &at.name)?;
         self.inodes.note_gone(id.as_slice());
-        self.cache.listing_changed(dir);
+        self.cache.listing_changed(at.dir);
+        Ok(())
+    }
+
+    /// Refuses to take away a directory in which a value is staged: its close must have somewhere to put it.
+    pub(super) fn refuse_unfinished(&self, dir: Option<NodeId>) -> Result<()> {
+        // What was published is an entry, or was one, though its close may not have ended yet.
+        if dir.is_some_and(|dir| {
+            self.writes.at(dir, None).iter().any(|writing| self.store.is_pending(writing.node))
+        }) {
+            return Err(Error::new(Kind::NotEmpty, "a key is being created in the directory"));
+        }
         Ok(())
     }
 
     /// Whether a directory stands under a name.
-    pub(in crate::fuse) fn is_directory_at(&self, parent: INodeNo, name: &[u8]) -> bool {
+    pub(crate) fn is_directory_at(&self, parent: INodeNo, name: &[u8]) -> bool {
         self.entry_at(parent, name).is_some_and(|id| self.store.is_directory(id))
     }
 
     /// Whether changing the entry of this name is likely to wait for the disk.
-    pub(in crate::fuse) fn is_cold_at(&self, parent: INodeNo, name: &[u8]) -> bool {
+    pub(crate) fn is_cold_at(&self, parent: INodeNo, name: &[u8]) -> bool {
         self.entry_at(parent, name).is_some_and(|id| self.store.is_large(id) || self.store.is_cold(id))
     }
 
@@ -154,7 +154,7 @@ impl Fs {
     }
 
     /// STATFS: of the disk itself only how much it has left. The longest name is that of this directory.
-    pub(in crate::fuse) fn statfs(&self, ino: INodeNo, reply: ReplyStatfs) {
+    pub(crate) fn statfs(&self, ino: INodeNo, reply: ReplyStatfs) {
         const BLOCK: u64 = 4096;
         let node = self.inodes.node(ino).unwrap_or(self.inodes.top());
         let SpaceReport { quota_bytes, used_bytes, available_bytes, keys } =
@@ -164,15 +164,7 @@ impl Fs {
         let most_keys = self.store.settings().quota.max_keys.unwrap_or_else(|| (keys + free).max(1));
         let available = free.min(available_bytes / BLOCK);
         let longest = self.store.longest_name(node).min(longest_fuse_name());
-        reply.statfs(
-            blocks,
-            free,
-            available,
-            most_keys,
-            most_keys.saturating_sub(keys),
-            BLOCK as u32,
-            longest as u32,
-            BLOCK as u32,
-        );
+        let (free_keys, block) = (most_keys.saturating_sub(keys), BLOCK as u32);
+        reply.statfs(blocks, free, available, most_keys, free_keys, block, longest as u32, block);
     }
 }

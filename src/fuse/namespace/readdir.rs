@@ -10,10 +10,12 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use fuser::{FileAttr, FileType, Generation, INodeNo, ReplyDirectory, ReplyDirectoryPlus};
 
-use super::entry::{LookupResult, bare};
+use super::by_key::listed_name;
+use super::entry::LookupResult;
 use crate::error::Result;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::of_an_earlier_daemon;
@@ -27,61 +29,102 @@ use crate::store::{ListEntry, NodeId};
 /// Most entries that one listing request gathers.
 const LIST_BATCH: usize = 128;
 
+/// The reply to READDIR, or to READDIRPLUS, which looks each entry up.
+pub(crate) enum Listing {
+    Plain(ReplyDirectory),
+    Plus(ReplyDirectoryPlus),
+}
+
+impl Listing {
+    /// Adds an entry; whether the reply was full.
+    fn add(&mut self, cookie: u64, name: &[u8], attr: &FileAttr, ttl: Duration) -> bool {
+        match self {
+            Listing::Plain(reply) => reply.add(attr.ino, cookie, attr.kind, OsStr::from_bytes(name)),
+            Listing::Plus(reply) => {
+                reply.add(attr.ino, cookie, OsStr::from_bytes(name), &ttl, attr, Generation(0))
+            }
+        }
+    }
+}
+
 /// A file that is listed before it is published.
-pub(super) struct EarlyEntry {
+struct EarlyEntry {
     cookie: u64,
     node: NodeId,
     name: Box<[u8]>,
 }
 
 impl Fs {
-    /// READDIR. The kernel keeps the listing, so it is asked for again only when it changed.
-    pub(in crate::fuse) fn readdir(&self, who: Caller, ino: INodeNo, offset: u64, mut reply: ReplyDirectory) {
-        let id = match self.inode(ino) {
-            Inode::Node(id) => id,
-            Inode::Virtual(v) if v.is_by_key() => return self.readdir_by_key(v, offset, reply),
-            Inode::Virtual(v) => return self.readdir_virtual(v, offset, reply),
-        };
-        let early = self.note_listing(who, id);
-        let done = self.each_entry(id, (self.dots(id), early), offset, |at, ino, kind, name| {
-            reply.add(ino, at, kind, OsStr::from_bytes(name))
+    /// READDIR and READDIRPLUS, once the last closes that may be on their way in the directory have ended.
+    pub(crate) fn readdir(self: &Arc<Self>, who: Caller, ino: INodeNo, offset: u64, mut reply: Listing) {
+        let dir = self.inodes.node(ino).ok();
+        self.once_closed(dir.map(|dir| self.closing_at(dir, None)).unwrap_or_default(), move |fs| {
+            // A lookup may wait for the disk, and the listing of a new file for the kernel.
+            let is_slow = matches!(reply, Listing::Plus(_))
+                || dir.is_some_and(|dir| !fs.writes.creating(dir, None).is_empty());
+            let lister = Arc::clone(fs);
+            let list = move || match (lister.list(who, ino, offset, &mut reply), reply) {
+                (Ok(()), Listing::Plain(reply)) => reply.ok(),
+                (Ok(()), Listing::Plus(reply)) => reply.ok(),
+                (Err(e), Listing::Plain(reply)) => reply.error(errno(&e)),
+                (Err(e), Listing::Plus(reply)) => reply.error(errno(&e)),
+            };
+            if is_slow { fs.workers.run(list) } else { list() }
         });
-        match done {
-            Ok(()) => reply.ok(),
-            Err(e) => reply.error(errno(&e)),
-        }
     }
 
-    /// Adds a directory's entries behind `offset`, itself and what is above it first, and those that are `early` among them, until `add`
-    /// says that the answer is full. A place in a listing that an earlier daemon has begun means nothing to this one.
-    pub(super) fn each_entry(
-        &self,
-        id: NodeId,
-        (dots, early): ([INodeNo; 2], Vec<EarlyEntry>),
-        offset: u64,
-        mut add: impl FnMut(u64, INodeNo, FileType, &[u8]) -> bool,
-    ) -> Result<()> {
-        // Tenants stand in the order in which the start found them.
-        let cookies = self.inodes.cookies_of(id);
-        let mut at = match cookies.unmark(offset) {
-            _ if offset < FIRST_COOKIE => offset,
-            Some(cookie) => cookie,
-            None => return Err(of_an_earlier_daemon()),
+    /// Adds a directory's entries behind `offset` until the reply is full.
+    fn list(&self, who: Caller, ino: INodeNo, offset: u64, reply: &mut Listing) -> Result<()> {
+        let (dir, above, early) = match self.inode(ino) {
+            Inode::Node(id) => {
+                let above = self.store.parent(id).ok().filter(|_| id != self.inodes.top());
+                (id, self.inodes.number(above.unwrap_or(self.inodes.top())), self.note_listing(who, id))
+            }
+            Inode::Virtual(v) if v.is_by_key() => {
+                (self.pathless_keys(v)?, self.virtual_ino(v.above()), Vec::new())
+            }
+            Inode::Virtual(v) => {
+                let mut rows = self.rows(v).into_iter().zip(1..).skip(offset as usize);
+                _ = rows.any(|((name, v), cookie)| reply.add(cookie, name, &self.virtual_attr(v), FORGET));
+                return Ok(());
+            }
         };
-        for (cookie, ino, name) in [(1, dots[0], b".".as_slice()), (2, dots[1], b"..")] {
-            if at < cookie {
-                if add(cookie, ino, FileType::Directory, name) {
-                    return Ok(());
-                }
-                at = cookie;
+        // Tenants stand in the order in which the start found them.
+        let (cookies, by_key) = (self.inodes.cookies_of(dir), self.inodes.virtual_number(ino).is_some());
+        let mut at = if offset < FIRST_COOKIE {
+            offset
+        } else {
+            cookies.unmark(offset).ok_or_else(of_an_earlier_daemon)?
+        };
+        for (cookie, ino, name) in [(1, ino, b".".as_slice()), (2, above, b"..")] {
+            if at < cookie
+                && reply.add(cookie, name, &FileAttr { ino, kind: FileType::Directory, ..negative() }, FORGET)
+            {
+                return Ok(());
             }
         }
-        let begin = at;
-        let mut early = early.into_iter().skip_while(|entry| entry.cookie <= begin).peekable();
-        let mut add =
-            |cookie, node, kind, name: &[u8]| add(cookies.mark(cookie), self.inodes.number(node), kind, name);
+        let mut early = early.into_iter().peekable();
+        while early.next_if(|entry| entry.cookie <= at).is_some() {}
+        let mut add = |cookie, node, kind, name: &[u8]| {
+            let Some(shown) = (if by_key { listed_name(name) } else { Some(name.into()) }) else {
+                return false;
+            };
+            let bare = FileAttr { ino: self.inodes.number(node), kind, ..negative() };
+            let seen = match reply {
+                Listing::Plain(_) => return reply.add(cookies.mark(cookie), &shown, &bare, FORGET),
+                Listing::Plus(_) => self.see(who, dir, name).or_else(|_| self.unreadable(node, bare)),
+            };
+            // If it vanished, the listing goes on without it.
+            let Ok(LookupResult::Node(attr, ttl)) = seen else { return false };
+            let is_full = reply.add(cookies.mark(cookie), &shown, &attr, if by_key { FORGET } else { ttl });
+            if is_full {
+                // The kernel did not get it, and has no reference to give back.
+                self.inodes.release(self.inodes.node_or_nowhere(attr.ino), 1);
+            }
+            is_full
+        };
         loop {
-            let batch = self.store.list(id, at.max(FIRST_COOKIE - 1), LIST_BATCH)?;
+            let batch = self.store.list(dir, at.max(FIRST_COOKIE - 1), LIST_BATCH)?;
             for ListEntry { cookie, node, kind, name, expired } in batch.iter() {
                 while let Some(entry) = early.next_if(|entry| entry.cookie <= cookie) {
                     // One with the same place was published just now.
@@ -103,105 +146,34 @@ impl Fs {
         }
     }
 
-    /// A directory, and the one above it.
-    fn dots(&self, id: NodeId) -> [INodeNo; 2] {
-        let above =
-            if id == self.inodes.top() { id } else { self.store.parent(id).unwrap_or(self.inodes.top()) };
-        [self.inodes.number(id), self.inodes.number(above)]
-    }
-
-    /// READDIRPLUS: each entry is looked up as it is listed.
-    pub(in crate::fuse) fn readdirplus(
-        &self,
-        who: Caller,
-        ino: INodeNo,
-        offset: u64,
-        mut reply: ReplyDirectoryPlus,
-    ) {
-        let id = match self.inode(ino) {
-            Inode::Node(id) => id,
-            Inode::Virtual(v) if v.is_by_key() => return self.readdirplus_by_key(who, v, offset, reply),
-            Inode::Virtual(v) => return self.readdirplus_virtual(v, offset, reply),
-        };
-        let early = self.note_listing(who, id);
-        let done = self.each_entry(id, (self.dots(id), early), offset, |at, ino, kind, name| {
-            self.add_seen(
-                &mut reply,
-                (at, ino, kind, name),
-                bare(at, ino, kind).unwrap_or_else(|| self.see(who, id, name)),
-            )
-        });
-        match done {
-            Ok(()) => reply.ok(),
-            Err(e) => reply.error(errno(&e)),
-        }
-    }
-
-    /// Adds an entry that was looked up to a listing; whether the listing is full.
-    pub(super) fn add_seen(
-        &self,
-        reply: &mut ReplyDirectoryPlus,
-        (at, ino, kind, name): (u64, INodeNo, FileType, &[u8]),
-        seen: Result<LookupResult>,
-    ) -> bool {
-        // If it vanished, the listing goes on without it.
-        let Some(LookupResult::Node(attr, ttl)) = seen.ok().or_else(|| self.unreadable(ino, kind)) else {
-            return false;
-        };
-        let full = reply.add(attr.ino, at, OsStr::from_bytes(name), &ttl, &attr, Generation(0));
-        if full && attr.nlink > 0 {
-            // The kernel did not get it: it has no reference to give back.
-            if let Inode::Node(id) = self.inode(attr.ino) {
-                self.inodes.release(id, 1);
-            }
-        }
-        full
-    }
-
     /// An entry that is there, but whose attributes cannot be read. The kernel lists one with an impossible length, keeps nothing of it,
     /// and gives the reference back (`parse_dirplusfile`). Inode number 0 would say the same, but older C libraries skip such entries.
-    fn unreadable(&self, ino: INodeNo, kind: FileType) -> Option<LookupResult> {
-        self.store.retain(self.inodes.node(ino).ok()?).ok()?;
-        Some(LookupResult::Node(FileAttr { ino, kind, size: u64::MAX, nlink: 1, ..negative() }, FORGET))
+    fn unreadable(&self, node: NodeId, bare: FileAttr) -> Result<LookupResult> {
+        self.with_lookup(node, || {
+            Ok(LookupResult::Node(FileAttr { size: u64::MAX, nlink: 1, ..bare }, FORGET))
+        })
     }
 
-    /// The kernel is about to keep the listing of a directory; what is on its way there and listed for this caller already. For others
-    /// it is not, so then the kernel is to keep nothing.
+    /// Notes that a directory is listed; the new files there that this caller sees. While there are any, the kernel keeps no listing.
     fn note_listing(&self, who: Caller, id: NodeId) -> Vec<EarlyEntry> {
         self.cache.note_listed(id);
-        let created = self.opens.created_in(id);
-        if created.is_empty() {
-            return Vec::new();
+        let (created, mut early) = (self.writes.creating(id, None), BTreeMap::new());
+        if !created.is_empty() {
+            self.cache.note_listed_early(id);
         }
-        self.cache.note_listed_early(id);
-        let mut early = BTreeMap::new();
         for writing in created {
-            let name = writing.place().1;
-            if self.visibility(who, &writing) == Visibility::Hidden {
+            let name = writing.place().name;
+            if writing.visibility(who) == Visibility::Hidden {
                 writing.step(Event::HiddenFrom(self.opens.processes.of(who)));
             } else if self.store.child(id, &name).is_none()
                 && let Ok(cookie) = self.store.place_in_listing(writing.node)
             {
                 // Of several who write it one is the file.
-                early.insert(name, (cookie, writing.node));
+                early.insert(name.clone(), EarlyEntry { cookie, node: writing.node, name });
             }
         }
-        let mut early: Vec<_> =
-            early.into_iter().map(|(name, (cookie, node))| EarlyEntry { cookie, node, name }).collect();
+        let mut early: Vec<_> = early.into_values().collect();
         early.sort_unstable_by_key(|entry| entry.cookie);
         early
-    }
-
-    /// Lists a directory at once, or, while the last close of a value in it is on its way, when that is settled.
-    pub(in crate::fuse) fn once_whole(
-        self: &Arc<Self>,
-        dir: INodeNo,
-        then: impl FnOnce(&Arc<Self>) + Send + 'static,
-    ) {
-        let closing = match self.inode(dir) {
-            Inode::Node(id) => self.closing_in(id),
-            Inode::Virtual(_) => Vec::new(),
-        };
-        self.once_closed(closing, then);
     }
 }

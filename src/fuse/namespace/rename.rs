@@ -1,113 +1,143 @@
-//! RENAME, and the entries that the kernel must forget after it.
+//! RENAME. The values that are being written under a name go where it goes, and are discarded when it is replaced.
 
-use fuser::{INodeNo, RenameFlags};
+use std::sync::Arc;
 
-use super::entry::absent;
+use fuser::RenameFlags;
+
+use super::entry::RequestName;
+use crate::at_once::may_block;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
-use crate::fuse::open_files::stale_retry::tries;
+use crate::fuse::kernel_cache::invalidate::Invalidation;
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::Visibility;
+use crate::fuse::writes::state::Event;
 use crate::fuse::{Fs, Inode};
 use crate::os::RenameHow;
 
+/// A rename of one name to another.
+#[derive(Clone, Copy)]
+struct Move<'a> {
+    from: &'a EntryName,
+    to: &'a EntryName,
+    how: RenameHow,
+}
+
 impl Fs {
-    /// RENAME. A value that the caller's process is still writing, or was handed, is published under its new name.
-    pub(in crate::fuse) fn rename(
+    /// RENAME. A value that the caller's process is still writing, or was handed, is published under its new name. Returns the entries
+    /// that the kernel must forget once it has moved them.
+    pub(crate) fn rename(
         &self,
         who: Caller,
-        from: (INodeNo, &[u8]),
-        to: (INodeNo, &[u8]),
+        old: RequestName,
+        new: RequestName,
         flags: RenameFlags,
-    ) -> Result<()> {
-        let (from, to) = (self.named(who, from.0, from.1)?, self.named(who, to.0, to.1)?);
+    ) -> Result<Vec<Invalidation>> {
+        let (from, to) = (self.named(who, old)?, self.named(who, new)?);
         self.movable_by_key(&from, &to)?;
-        let (from, to) = ((from.dir, &*from.name), (to.dir, &*to.name));
-        let how = rename_how(flags)?;
-        self.store.give_way(to.0, to.1)?;
-        let creating = self.opens.all_creating(from.0, from.1);
-        let own = creating.into_iter().rfind(|writing| self.visibility(who, writing) == Visibility::Readable);
-        let _names = self.names.lock(&[from, to], own.as_ref().map(|writing| writing.node));
-        for writing in [from, to].into_iter().flat_map(|(dir, name)| self.opens.writes_at(dir, name)) {
-            // A publication that has begun holds this. It must not replace the renamed file.
-            drop(writing.staged.lock());
+        let how = match flags {
+            RenameFlags::RENAME_NOREPLACE => RenameHow::NoReplace,
+            RenameFlags::RENAME_EXCHANGE => RenameHow::Exchange,
+            _ if flags.is_empty() => RenameHow::Replace,
+            _ => return Err(Error::new(Kind::Invalid, "no such way of renaming")),
+        };
+        self.rename_entry(who, Move { from: &from.at, to: &to.at, how })?;
+        // The kernel may move the entry of a replaced value. Nothing below `by-key` is cached, but what is moved there was.
+        let is_stale = [&from, &to]
+            .iter()
+            .any(|named| named.by_key || self.cache.is_stale(named.at.dir, &named.at.name));
+        let exchanged = matches!(self.inode(old.parent), Inode::Virtual(_)).then_some(old);
+        let moved = exchanged.into_iter().chain([new]).filter(|_| is_stale);
+        Ok(moved
+            .map(|at| Invalidation::Entry { parent: at.parent, name: at.name.into(), then: None })
+            .collect())
+    }
+
+    fn rename_entry(&self, who: Caller, change: Move) -> Result<()> {
+        let (Move { from, to, how }, names) = (change, [change.from, change.to]);
+        self.store.give_way(to.dir, &to.name)?;
+        // Also one that a removal has cancelled, whose writer is to get ESTALE.
+        let mut staged = self.writes.staged(from.dir, Some(&from.name)).into_iter();
+        let own =
+            staged.rfind(|writing| writing.is_created() && writing.visibility(who) == Visibility::Readable);
+        if own.is_some() {
+            may_block("a publication by rename")?;
         }
+        let _names = self.lock_names(&names, own.as_ref().map(|writing| writing.node));
+        let (source, target) = (self.store.child(from.dir, &from.name), self.store.child(to.dir, &to.name));
         if how != RenameHow::Exchange {
-            self.refuse_unfinished(self.store.child(to.0, to.1))?;
-            self.check_sticky_staged(who, to.0, &self.opens.creating(to.0, to.1))?;
+            self.refuse_unfinished(target)?;
+            self.check_sticky_staged(who, to.dir, &self.writes.creating(to.dir, &*to.name))?;
         }
+        let is_directory = source.is_some_and(|id| self.store.is_directory(id));
         if how == RenameHow::NoReplace {
-            self.refuse_taken(to.0, to.1)?;
-        }
-        let is_directory = || self.store.child(from.0, from.1).is_some_and(|id| self.store.is_directory(id));
-        if how == RenameHow::Replace && !self.opens.writes_at(to.0, to.1).is_empty() && is_directory() {
+            self.refuse_taken(to)?;
+        } else if how == RenameHow::Replace && is_directory && !self.writes.at(to.dir, &*to.name).is_empty() {
             return Err(Error::new(Kind::NotDirectory, "somebody is writing a file under that name"));
         }
-        let id = match (self.store.child(from.0, from.1), &own) {
-            (Some(id), _) => id,
-            (None, Some(writing)) => {
-                return self.rename_unpublished(writing, from, to, (how, who));
-            }
-            (None, None) => return Err(absent()),
+        let Some(id) = source else {
+            return self.rename_staged(who, &own.ok_or_else(Error::no_key)?, change);
         };
         let rename = || {
-            let mut tries = tries();
-            // A file that must be copied may only seem open: its last close does not hold close(2) up, and another thread may be at it.
-            while let Err(e) = self.store.rename_by(from, to, how, self.opener(who)) {
-                if e.kind() != Kind::Locked || tries.next().is_none() {
-                    return Err(e);
-                }
-            }
+            self.rename_key(who, change)?;
             step!("rename.unnoted");
             Ok(())
         };
-        let exchanged = if how == RenameHow::Exchange { self.store.child(to.0, to.1) } else { None };
-        match exchanged {
+        match target.filter(|_| how == RenameHow::Exchange) {
             Some(other) => self.inodes.exchange_nodes([id, other], rename)?,
-            None => self.inodes.move_node(id, to, rename)?,
+            None => self.inodes.move_node(id, (to.dir, &to.name), rename)?,
         }
-        self.move_writes(from, to, how)?;
-        if let Some(writing) = own {
-            // Somebody else has published another value under the old name.
-            self.publish(&writing, true)?;
-        }
-        self.cache.listing_changed(from.0);
-        self.cache.listing_changed(to.0);
+        self.move_writes(change)?;
+        // Another process has published a value under the old name, which the caller's own replaces.
+        own.map(|writing| self.publish(&writing, true)).transpose()?;
+        self.cache.listing_changed(from.dir);
+        self.cache.listing_changed(to.dir);
         step!("rename.answer");
         Ok(())
     }
 
-    /// Whether the kernel moves an entry that it should have forgotten: it may be of a value that was replaced.
-    pub(in crate::fuse) fn moved_stale_entry(&self, from: (INodeNo, &[u8]), to: (INodeNo, &[u8])) -> bool {
-        let stale = |at: (INodeNo, &[u8])| match self.inode(at.0) {
-            Inode::Node(dir) => self.cache.is_stale(dir, at.1),
-            // Nothing below `by-key` is remembered, but what was moved there was.
-            Inode::Virtual(_) => true,
-        };
-        stale(from) || stale(to)
+    fn rename_key(&self, who: Caller, Move { from, to, how }: Move) -> Result<()> {
+        let renamed = self.store.rename_by(
+            (from.dir, &from.name),
+            (to.dir, &to.name),
+            how,
+            self.opens.processes.opener(who),
+        );
+        // A file that must be copied may only seem open: its last close does not hold close(2) up.
+        renamed.map(drop).map_err(|e| if e.kind() == Kind::Locked { e.repeatable() } else { e })
     }
 
-    /// Has the kernel forget an entry at its new name, and below `by-key` also what was exchanged for it, once whatever
-    /// it is doing there is done.
-    pub(in crate::fuse) fn forget_moved(&self, from: (INodeNo, &[u8]), to: (INodeNo, &[u8])) {
-        let exchanged = Some(from).filter(|at| matches!(self.inode(at.0), Inode::Virtual(_)));
-        for (parent, name) in exchanged.into_iter().chain([to]) {
-            self.cache.invalidate(crate::fuse::kernel_cache::invalidate::Invalidation::Entry {
-                parent,
-                name: name.into(),
-                then: None,
-            });
+    /// Publishes a value that its writer renames.
+    fn rename_staged(&self, who: Caller, writing: &Arc<PendingWrite>, change: Move) -> Result<()> {
+        // Before anything is changed; while it is refused nothing has happened.
+        drop(writing.home.fence.commit(writing.home.epoch)?);
+        if change.how == RenameHow::Exchange {
+            return Err(Error::new(Kind::Invalid, "a value that is still being written cannot be exchanged"));
         }
+        self.retarget(writing, change.to)?;
+        writing.staged.lock().overwrites = None;
+        // The kernel moves its entry by itself: nothing is stale.
+        self.publish(writing, true)?;
+        if self.store.child(change.from.dir, &change.from.name) == Some(writing.node) {
+            // Another thread's close published it under its old name meanwhile.
+            self.rename_key(who, change)?;
+        }
+        self.move_writes(change)
     }
-}
 
-fn rename_how(flags: RenameFlags) -> Result<RenameHow> {
-    if flags.is_empty() {
-        Ok(RenameHow::Replace)
-    } else if flags == RenameFlags::RENAME_NOREPLACE {
-        Ok(RenameHow::NoReplace)
-    } else if flags == RenameFlags::RENAME_EXCHANGE {
-        Ok(RenameHow::Exchange)
-    } else {
-        Err(Error::new(Kind::Invalid, "no such way of renaming"))
+    fn retarget(&self, writing: &PendingWrite, to: &EntryName) -> Result<()> {
+        self.store.retarget(&writing.staged.lock(), to.dir, &to.name)?;
+        writing.step(Event::Renamed(to.clone()));
+        Ok(())
+    }
+
+    /// Has the writes for a renamed key follow it, and discards those for the key that it has replaced.
+    fn move_writes(&self, Move { from, to, how }: Move) -> Result<()> {
+        let (moved, replaced) = (self.writes.at(from.dir, &*from.name), self.writes.at(to.dir, &*to.name));
+        for writing in replaced {
+            if how == RenameHow::Exchange { self.retarget(&writing, from)? } else { self.discard(&writing) }
+        }
+        moved.iter().try_for_each(|writing| self.retarget(writing, to))
     }
 }

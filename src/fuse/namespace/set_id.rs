@@ -3,17 +3,13 @@
 
 use std::fs::File;
 
-use fuser::FileType;
-
 use crate::error::Result;
-use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
-use crate::os::{self, SetTime};
-use crate::store::{NodeId, SetAttr};
+use crate::os;
 
 /// What is left of the mode of a file of group `gid` once the content was changed by this caller. Set-group-id without
 /// execution is no privilege among members.
-pub(in crate::fuse) fn changed_by(who: Caller, mode: u32, gid: u32) -> u32 {
+pub(crate) fn changed_by(who: Caller, mode: u32, gid: u32) -> u32 {
     let group = if mode & libc::S_IXGRP == 0 { 0 } else { libc::S_ISGID };
     let stays = mode & (libc::S_ISUID | libc::S_ISGID) == 0 || who.with_host_ids().uid == 0;
     if stays { mode } else { shared_by(who, mode, gid) & !(libc::S_ISUID | group) }
@@ -29,7 +25,7 @@ pub(super) fn shared_by(who: Caller, mode: u32, gid: u32) -> u32 {
 }
 
 /// Takes them from a file whose content this caller changes.
-pub(in crate::fuse) fn drop_from(who: Caller, file: &File) -> Result<()> {
+pub(crate) fn drop_from(who: Caller, file: &File) -> Result<()> {
     if who.uid == 0 {
         return Ok(());
     }
@@ -37,35 +33,6 @@ pub(in crate::fuse) fn drop_from(who: Caller, file: &File) -> Result<()> {
     let mode = attr.mode & 0o7777;
     let left = changed_by(who, mode, attr.gid);
     if left == mode { Ok(()) } else { os::chmod(file, left) }
-}
-
-impl Fs {
-    /// A change of attributes with what it takes from the mode of a file. Of a new owner or group the kernel does that below, as for
-    /// root: what is left to say is that this caller gives nobody the privileges of a group that it is not in.
-    pub(super) fn with_set_id(&self, who: Caller, id: NodeId, set: &SetAttr) -> Result<SetAttr> {
-        if who.uid == 0 || set.mode.is_some() || (set.uid.is_none() && set.gid.is_none()) {
-            return Ok(*set);
-        }
-        let attr = self.attr_of(id, who)?.0;
-        let mode = u32::from(attr.perm);
-        let is_taken = attr.kind == FileType::RegularFile && shared_by(who, mode, attr.gid) != mode;
-        Ok(SetAttr { mode: is_taken.then(|| changed_by(who, mode, attr.gid)), ..*set })
-    }
-
-    /// The same for a value that is changed by its name.
-    pub(in crate::fuse) fn drop_set_id(&self, who: Caller, id: NodeId) -> Result<()> {
-        if who.uid == 0 {
-            return Ok(());
-        }
-        let attr = self.attr_of(id, who)?.0;
-        let mode = u32::from(attr.perm);
-        let left = changed_by(who, mode, attr.gid);
-        if left == mode {
-            return Ok(());
-        }
-        let (uid, gid, keep) = (None, None, SetTime::Keep);
-        self.set_attributes(who, id, &SetAttr { mode: Some(left), uid, gid, atime: keep, mtime: keep })
-    }
 }
 
 #[cfg(test)]

@@ -1,22 +1,33 @@
-//! SETATTR: length, owner, mode and times, of a key and of the values that are being written for it.
+//! SETATTR: length, owner, mode and times.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use fuser::{Errno, FileAttr, FileHandle, INodeNo, ReplyAttr, TimeOrNow};
+use fuser::{Errno, FileAttr, FileHandle, FileType, INodeNo, ReplyAttr, TimeOrNow};
 
+use super::access::{read_acl, write_acl};
+use super::set_id;
+use super::subject::{KEPT_ACCESS, Subject};
 use crate::error::{Kind, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::change::{Change, FirstTry};
+use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::reply::errno;
 use crate::fuse::{FORGET, Fs, Inode};
-use crate::os::{SetTime, Timespec};
+use crate::os::{self, SetTime, Timespec};
 use crate::store::writing::attributes;
 use crate::store::{NodeId, SetAttr};
 
+/// How long a SETATTR waits for the kernel to forget an entry.
+const FORGET_WAIT: Duration = Duration::from_secs(1);
+
+/// A change of nothing.
+pub(super) const UNCHANGED: SetAttr =
+    SetAttr { mode: None, uid: None, gid: None, atime: SetTime::Keep, mtime: SetTime::Keep };
+
 impl Fs {
     /// SETATTR: length first, then owner, mode and times.
-    pub(in crate::fuse) fn setattr(
+    pub(crate) fn setattr(
         self: &Arc<Self>,
         who: Caller,
         ino: INodeNo,
@@ -27,8 +38,8 @@ impl Fs {
     ) {
         let id = match self.inode(ino) {
             Inode::Node(id) => id,
+            // `> control` truncates first; that means nothing to a stream.
             Inode::Virtual(v) if size.is_some() && v.is_control() => {
-                // `> control` truncates first; that means nothing to a stream.
                 return reply.attr(&FORGET, &self.virtual_attr(v));
             }
             Inode::Virtual(_) => return reply.error(Errno::EPERM),
@@ -36,26 +47,27 @@ impl Fs {
         let run = move |fs: &Arc<Fs>, _: &ReplyAttr, []: [&[u8]; 0]| {
             // A time in the past may end the key's time to live: it was changed all the same.
             let before = if set.mtime == SetTime::Keep { None } else { fs.attr_of(id, who).ok() };
-            if let Some(size) = size {
-                fs.set_size(who, id, fh, size)?;
-                fs.drop_set_id(who, id)?;
-            }
+            size.map_or(Ok(()), |size| fs.set_size(who, id, fh, size))?;
             fs.change_key(who, id, |id| fs.set_attributes(who, id, &set))?;
-            let changed = match (fs.attr_of(id, who), before) {
+            match (fs.attr_of(id, who), before) {
                 (Err(e), Some((attr, _))) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => {
                     Ok((attr, FORGET))
                 }
                 (found, _) => found,
-            };
-            Ok((changed?, fs.store.overwritten_by(id)))
-        };
-        type Changed = ((FileAttr, Duration), Option<NodeId>);
-        let answer = move |fs: &Arc<Fs>, reply: ReplyAttr, done: Result<Changed>| match done {
-            Ok(((attr, ttl), now)) => {
-                fs.end_retry(who);
-                fs.after_forgetting_key(now, Box::new(move || reply.attr(&ttl, &attr)));
             }
-            Err(e) => reply.error(errno(&e)),
+        };
+        let answer = move |fs: &Arc<Fs>, reply: ReplyAttr, done: Result<(FileAttr, Duration)>| {
+            let (attr, ttl) = match done {
+                Ok(changed) => changed,
+                Err(e) => return reply.error(errno(&e)),
+            };
+            fs.end_retry(who);
+            // If the inode was overwritten, a lookup of its key may be under way with the attributes from before the change.
+            let (key, later) = (fs.store.overwritten_by(id), Arc::clone(fs));
+            fs.after_forgetting_or(FORGET_WAIT, key.and_then(|key| fs.last_name(key)), move || {
+                key.inspect(|key| later.cache.forget_attributes(*key));
+                reply.attr(&ttl, &attr);
+            });
         };
         // A value that is cut may have to be read: all of it before, or what is left for its checksum. One that is being written
         // may be on its way into place.
@@ -67,111 +79,84 @@ impl Fs {
         };
         let cuts = size.is_some() && (reads() || (fh.is_none() && self.unpublished(who, id).is_some()));
         let place = FirstTry::beside_if(cuts || self.store.is_attached(id));
-        self.change_node((who, id), [], Change { waits: true, place, reply, run, answer });
+        self.change_node(who, id, [], Change { waits: true, place, reply, run, answer });
     }
 
-    pub(in crate::fuse) fn set_size(
-        &self,
-        who: Caller,
-        id: NodeId,
-        fh: Option<FileHandle>,
-        size: u64,
-    ) -> Result<()> {
+    /// Sets the length of a file, which takes its set-id bits unless root does it.
+    pub(crate) fn set_size(&self, who: Caller, id: NodeId, fh: Option<FileHandle>, size: u64) -> Result<()> {
+        self.resize(who, id, fh, size)?;
+        let Some((attr, _)) = (who.uid != 0).then(|| self.attr_of(id, who)).transpose()? else {
+            return Ok(());
+        };
+        let left = set_id::changed_by(who, attr.perm.into(), attr.gid);
+        self.set_attributes(
+            who,
+            id,
+            &SetAttr { mode: Some(left).filter(|left| *left != u32::from(attr.perm)), ..UNCHANGED },
+        )
+    }
+
+    fn resize(&self, who: Caller, id: NodeId, fh: Option<FileHandle>, size: u64) -> Result<()> {
+        let resize = |writing: &PendingWrite| {
+            let resized = self.store.resize(writing.node, &writing.file, size, || writing.truncate(size));
+            resized.inspect_err(|e| writing.integrity.note_refusal(e))
+        };
         if let Some(handle) = fh.and_then(|fh| self.opens.handle(fh.0)) {
             handle.admitted()?;
-            let resized =
-                self.store.resize(handle.written_node(), &handle.file, size, || match &handle.writing {
-                    Some(writing) => writing.truncate(size),
-                    None => crate::os::truncate(&*handle.file, size),
-                });
-            if let (Err(e), Some(writing)) = (&resized, &handle.writing) {
-                writing.integrity.note_refusal(e);
-            }
-            return resized;
+            let in_place = || self.store.resize(id, &handle.file, size, || os::truncate(&*handle.file, size));
+            return handle.writing.as_deref().map_or_else(in_place, resize);
         }
-        if let Some(writing) = self.unpublished(who, id) {
-            // A publication notes the length, and whoever changes it by path has nothing open that would settle it later.
-            let mut staged = writing.staged.lock();
-            if !staged.is_published() {
-                let resized = self.store.resize(writing.node, &writing.file, size, || writing.truncate(size));
-                return resized.inspect_err(|e| staged.note_refusal(e));
-            }
-        }
-        self.refuse_removed(who, id)?;
-        match self.own_file(who, id) {
-            // It was opened to be read.
-            Some(file) => {
+        match self.subject_to_change(who, id)? {
+            // A publication notes the length, and a caller by path has nothing open that would settle it later.
+            Subject::Staged(writing) => writing
+                .unless_published(|_| resize(&writing))
+                .unwrap_or_else(|| self.store.truncate(writing.node, size)),
+            Subject::Nameless(file) => {
                 self.store.flag_nameless(&file)?;
-                crate::os::truncate(&crate::os::reopen_to_write(&file)?, size)
+                os::truncate(&os::reopen_to_write(&file)?, size)
             }
-            None => self.store.truncate(id, size),
+            Subject::Key => self.store.truncate(id, size),
         }
     }
 
-    /// The unpublished file that a thread's process writes through this inode, or the one of an inode without a name that is
-    /// open, or that the thread has just found.
-    pub(super) fn own_file(&self, who: Caller, id: NodeId) -> Option<Arc<std::fs::File>> {
-        if let Some(w) = self.unpublished(who, id) {
-            return Some(Arc::clone(&w.file));
-        }
-        let Some(open) = self.opens.node(id) else {
-            return if self.store.is_named(id) { None } else { self.found(who, id).map(|held| held.file) };
-        };
-        // What was attached is not this mount's to change, not even without its name.
-        let own = !self.store.is_named(id) && open.span.is_none();
-        own.then(|| Arc::clone(&open.file))
-    }
-
-    /// [`crate::Kind::Stale`] where a removal took what a thread would change through a descriptor: the value that it
-    /// writes, or an open inode that has no name any more.
-    pub(super) fn refuse_removed(&self, who: Caller, id: NodeId) -> Result<()> {
-        if let Some(w) = self.unpublished(who, id) {
-            return w.home.fence.admits(w.home.epoch);
-        }
-        match self.opens.node(id) {
-            Some(open) if !self.store.is_named(id) => open.home().fence.admits(open.home().epoch),
-            _ => Ok(()),
-        }
-    }
-
-    /// Sets attributes of a key, and whose it is of the values that will replace it as well: one may be published, or begun, at this
-    /// moment, so these are told before and after.
-    pub(super) fn set_for_all(&self, who: Caller, id: NodeId, set: &SetAttr) -> Result<()> {
-        let owner = SetAttr { atime: SetTime::Keep, mtime: SetTime::Keep, ..*set };
-        let is_owner = owner.mode.is_some() || owner.uid.is_some() || owner.gid.is_some();
-        let tell = || match is_owner {
-            true => self.each_replacement(id, |writing| attributes::apply(&*writing.file, &owner)),
-            false => Ok(()),
-        };
-        tell()?;
-        match self.own_file(who, id) {
-            Some(file) => attributes::apply(&*file, set)?,
-            None => self.store.set_attr(id, set)?,
-        }
-        tell()
-    }
-
+    /// Sets owner, mode and times, and brings the ACL in line with the mode.
     pub(super) fn set_attributes(&self, who: Caller, id: NodeId, set: &SetAttr) -> Result<()> {
-        let only_times = set.mode.is_none() && set.uid.is_none() && set.gid.is_none();
+        let (mut set, changes_owner) = (*set, set.uid.or(set.gid).is_some());
+        let only_times = set.mode.is_none() && !changes_owner;
         if only_times && (set.atime, set.mtime) == (SetTime::Keep, SetTime::Keep) {
             return Ok(());
         }
-        self.refuse_removed(who, id)?;
-        let set = &self.with_set_id(who, id, set)?;
-        self.set_for_all(who, id, set)?;
+        let subject = self.subject_to_change(who, id)?;
+        if who.uid != 0 && set.mode.is_none() && changes_owner {
+            // The store's filesystem clears set-id bits as it does for root. That leaves the bit of a group that the caller is not in.
+            let (attr, _) = self.attr_of(id, who)?;
+            let mode = u32::from(attr.perm);
+            let is_taken =
+                attr.kind == FileType::RegularFile && set_id::shared_by(who, mode, attr.gid) != mode;
+            set.mode = is_taken.then(|| set_id::changed_by(who, mode, attr.gid));
+        }
+        subject
+            .file()
+            .map_or_else(|| self.store.set_attr(id, &set), |file| attributes::apply(&*file, &set))?;
         if only_times && set.mtime == SetTime::Keep {
             // Some clients mark a key as used by its access time alone.
-            self.store.mark_used(id, self.opener(who));
+            self.store.mark_used(id, self.opens.processes.opener(who));
         }
-        if let Some(mode) = set.mode {
-            self.acl_follows_mode(who, id, mode)?;
+        if let Some(mode) = set.mode.filter(|_| self.store.has_acls())
+            && let Some(file) = self.attributes(who, id)?
+        {
+            write_acl(
+                &file,
+                KEPT_ACCESS,
+                read_acl(&file, KEPT_ACCESS)?.map(|acl| acl.with_mode(mode)).as_ref(),
+            )?;
         }
-        if only_times { Ok(()) } else { self.old_value_follows(who, id) }
+        if only_times { Ok(()) } else { self.share_permissions(who, id) }
     }
 }
 
 /// A time of SETATTR.
-pub(in crate::fuse) fn set_time(t: Option<TimeOrNow>) -> SetTime {
+pub(crate) fn set_time(t: Option<TimeOrNow>) -> SetTime {
     match t {
         None => SetTime::Keep,
         Some(TimeOrNow::Now) => SetTime::Now,

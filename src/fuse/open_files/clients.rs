@@ -1,78 +1,65 @@
-//! Who has how many files open. Nearly every one costs the daemon a descriptor, and of those it has a number: whoever has most of
-//! them gets no more while that leaves few for the others.
+//! Shares the daemon's descriptors among clients. Nearly every open file costs one.
 //!
-//! What one program may have open is so many times what is still free, and what one user may is more. So no program takes
-//! the last descriptor, however many there are, and one that has few open is never refused for the sake of another.
+//! A process may hold a multiple of what is still free, and a user a larger multiple. So no client takes the last descriptor, and one
+//! that has few open is never refused for the sake of another.
+
+use std::fs::File;
+use std::os::fd::AsRawFd;
 
 use hashbrown::HashMap;
 use rustix::io::Errno;
 
 use crate::config::limits;
 use crate::error::{Error, Result};
-use crate::sync::Mutex;
+use crate::os::process::descriptor_limit;
 
-/// Whose open file it is. Process 0 is unknown.
+/// The owner of an open file. Process 0 is unknown.
 #[derive(Clone, Copy)]
 pub(super) struct Client {
     pub(super) process: u32,
     pub(super) uid: u32,
 }
 
-/// Counts by process and by user.
+/// Open files by process and by user.
 #[derive(Default)]
-pub(in crate::fuse) struct Clients(Mutex<Counts>);
-
-#[derive(Default)]
-struct Counts {
-    handles: HashMap<u64, Client>,
+pub(super) struct Clients {
     processes: HashMap<u32, u64>,
     users: HashMap<u32, u64>,
 }
 
-fn uncount(counts: &mut HashMap<u32, u64>, of: u32) {
-    if let Some(n) = counts.get_mut(&of) {
-        *n -= 1;
-        if *n == 0 {
-            counts.remove(&of);
-        }
+/// How many descriptors are left after `newest`, besides those that are kept for closes; EMFILE if none.
+pub(super) fn free_descriptors(newest: &File) -> Result<u64> {
+    let limit = descriptor_limit();
+    // The lowest free number is taken first: all below it are in use.
+    let in_use = u64::try_from(newest.as_raw_fd()).unwrap_or(u64::MAX);
+    match (limit - limits::SPARE_DESCRIPTORS.min(limit / 4)).saturating_sub(in_use) {
+        0 => Err(Error::os(format!("the daemon may have {limit} files open, and has"), Errno::MFILE)),
+        free => Ok(free),
     }
 }
 
 impl Clients {
-    /// A handle was opened for somebody.
-    pub(super) fn opened(&self, who: Client, handle: u64) {
-        let process = who.process;
-        let mut counts = self.0.lock();
-        counts.handles.insert(handle, who);
-        *counts.processes.entry(process).or_default() += 1;
-        *counts.users.entry(who.uid).or_default() += 1;
-    }
-
-    /// It is closed.
-    pub(super) fn closed(&self, handle: u64) {
-        let mut counts = self.0.lock();
-        if let Some(Client { process, uid }) = counts.handles.remove(&handle) {
-            uncount(&mut counts.processes, process);
-            uncount(&mut counts.users, uid);
+    /// Counts an open (1) or a close (-1).
+    pub(super) fn count(&mut self, who: Client, change: i64) {
+        for (counts, of) in [(&mut self.processes, who.process), (&mut self.users, who.uid)] {
+            let count = counts.remove(&of).unwrap_or(0).saturating_add_signed(change);
+            counts.extend((count > 0).then_some((of, count)));
         }
     }
 
     /// Refuses one more open file where so few descriptors are free that they are for others: EMFILE.
     pub(super) fn may_open(&self, who: Client, free: u64) -> Result<()> {
-        let process = who.process;
-        let counts = self.0.lock();
         let has = |counts: &HashMap<u32, u64>, of| counts.get(&of).copied().unwrap_or(0);
-        let (by_process, by_user) = (has(&counts.processes, process), has(&counts.users, who.uid));
-        let (of, open) = if process != 0 && by_process > free.saturating_mul(limits::OPEN_OF_PROGRAM) {
-            (format!("process {process}"), by_process)
+        let (by_process, by_user) = (has(&self.processes, who.process), has(&self.users, who.uid));
+        let holder = if who.process != 0 && by_process > free.saturating_mul(limits::OPEN_OF_PROGRAM) {
+            format!("process {} has {by_process}", who.process)
         } else if by_user > free.saturating_mul(limits::OPEN_OF_USER) {
-            (format!("user {}", who.uid), by_user)
+            format!("user {} has {by_user}", who.uid)
         } else {
             return Ok(());
         };
-        let told = format!(
-            "{of} has {open} files open, and the {free} that the daemon can still open are for others"
-        );
+        let told =
+            format!("{holder} files open, and the {free} that the daemon can still open are for others");
         Err(Error::os(told, Errno::MFILE))
     }
 }
@@ -81,34 +68,32 @@ impl Clients {
 mod tests {
     use super::*;
 
-    /// Opens for as long as it may, with `total` descriptors; how many it has.
-    fn open_all(clients: &Clients, who: Client, total: u64) -> u64 {
-        let open = || clients.0.lock().handles.len() as u64;
-        let before = open();
-        while open() < total && clients.may_open(who, total - open()).is_ok() {
-            clients.opened(who, open());
-        }
-        open() - before
-    }
-
     #[test]
     fn whoever_has_most_open_leaves_some_to_the_others() {
-        let (clients, total) = (Clients::default(), 20_000);
+        let (mut clients, mut open) = (Clients::default(), Vec::new());
         let who = |uid, n: u32| Client { uid, process: 1 + n };
-        let first = open_all(&clients, who(1, 0), total);
+        // Opens for as long as it may, of 20,000 descriptors; how many it has.
+        let mut open_all = |who| {
+            let before = open.len();
+            while open.len() < 20_000 && clients.may_open(who, 20_000 - open.len() as u64).is_ok() {
+                clients.count(who, 1);
+                open.push(who);
+            }
+            open.len() - before
+        };
+        let first = open_all(who(1, 0));
         assert!((17_000..18_000).contains(&first), "{first}");
-        let second = open_all(&clients, who(1, 1), total);
+        let second = open_all(who(1, 1));
         assert!(second > 1000, "another program of the same user: {second}");
         for n in 2..50 {
-            open_all(&clients, who(1, n), total);
+            open_all(who(1, n));
         }
-        let other = open_all(&clients, who(2, 100), total);
+        let other = open_all(who(2, 100));
         assert!(other > 500, "another user: {other}");
-        assert!(open_all(&clients, who(3, 101), total) > 20);
+        assert!(open_all(who(3, 101)) > 20);
         assert!(clients.may_open(who(1, 0), 100).is_err());
-        (0..total).for_each(|handle| clients.closed(handle));
+        open.into_iter().for_each(|who| clients.count(who, -1));
         assert!(clients.may_open(who(1, 0), 0).is_ok(), "it has nothing open");
-        let counts = clients.0.lock();
-        assert!(counts.handles.is_empty() && counts.processes.is_empty() && counts.users.is_empty());
+        assert!(clients.processes.is_empty() && clients.users.is_empty());
     }
 }

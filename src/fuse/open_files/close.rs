@@ -7,74 +7,114 @@ use fuser::{FileHandle, ReplyEmpty};
 
 use super::pending_write::PendingWrite;
 use super::table::Handle;
-use crate::config::Durability;
+use crate::config::limits;
 use crate::error::{Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::change::{Change, FirstTry};
 use crate::fuse::kernel_cache::Stale;
 use crate::fuse::reply::{answer_empty, errno};
-use crate::fuse::writes::state::{Action, Event};
-use crate::os;
+use crate::fuse::writes::state::{Action, Content, Event, Flush};
+use crate::os::process::Closer;
+use crate::os::{self, Attr, SetTime};
+use crate::store::SetAttr;
+use crate::store::writing::attributes::have_same_attributes;
 
 impl Fs {
     /// FLUSH: one close(2) of a descriptor.
-    pub(in crate::fuse) fn flush(self: &Arc<Self>, who: Caller, fh: FileHandle, reply: ReplyEmpty) {
-        let Some(handle) = self.opens.handle(fh.0) else {
+    pub(crate) fn flush(self: &Arc<Self>, who: Caller, fh: FileHandle, reply: ReplyEmpty) {
+        let handle = match self.handle(fh) {
+            Ok(handle) => handle,
             // What was written for an earlier daemon was not published, and its writer must know.
-            return match self.opens.missing(fh.0) {
-                e if e.kind() == Kind::Stale => reply.error(errno(&e)),
-                _ => reply.ok(),
-            };
+            Err(e) => return answer_empty(reply, if e.kind() == Kind::Stale { Err(e) } else { Ok(()) }),
         };
         if let Err(e) = handle.admitted() {
             // Its lock may be held through a publication that is about to fail as well.
             let fs = Arc::clone(self);
-            self.workers.run(move || {
-                if let Some(writing) = &handle.writing {
-                    fs.discard(writing);
-                }
+            return self.workers.run(move || {
+                handle.writing.iter().for_each(|writing| fs.discard(writing));
                 reply.error(errno(&e));
             });
-            return;
         }
-        if let Some(id) = handle.edited()
-            && let Err(e) = self.store.closes_edit(id, &handle.file)
-        {
+        if let Some(Err(e)) = handle.edited().map(|id| self.store.closes_edit(id, &handle.file)) {
             log::info!("what was written in place is not kept: {e}");
             return reply.error(errno(&e));
         }
-        let fsyncs = self.store.settings().durability == Durability::Fsync;
         let Some(writing) = handle.writing.clone() else {
-            if handle.edits.is_some() && fsyncs {
-                self.workers.run(move || answer_empty(reply, os::sync_file(&*handle.file)));
-            } else {
-                reply.ok();
+            if handle.edits.is_some() && self.always_syncs() {
+                return self.workers.run(move || answer_empty(reply, os::sync_file(&*handle.file)));
             }
-            return;
+            return reply.ok();
         };
         let (value, attr) = (Arc::clone(&writing), writing.attr());
-        let change = Change {
-            waits: true,
-            place: FirstTry::beside_if(
-                self.publishes_slowly(&writing, || attr) || self.workers.crowd().meets_others(who.tid, None),
-            ),
-            reply,
-            run: move |fs: &Arc<Fs>, _: &ReplyEmpty, []: [&[u8]; 0]| fs.flush_writing(&writing, who, &attr),
-            answer: move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<Stale>| match done {
-                Ok(stale) => fs.cache.after_forgetting(stale, Box::new(move || reply.ok())),
-                Err(e) => {
-                    log::info!("a value was not published: {e}");
-                    fs.fail(&value, &e);
-                    reply.error(errno(&e));
-                }
-            },
+        let is_slow =
+            self.closes_slowly(&handle, Some(attr)) || self.workers.crowd().meets_others(who.tid, None);
+        let run = move |fs: &Arc<Fs>, _: &ReplyEmpty, []: [&[u8]; 0]| fs.flush_write(who, &writing, &attr);
+        let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<Stale>| match done {
+            Ok(stale) => fs.cache.after_forgetting(stale, Box::new(move || reply.ok())),
+            Err(e) => {
+                log::info!("a value was not published: {e}");
+                fs.fail(&value, &e);
+                reply.error(errno(&e));
+            }
         };
-        self.change(Vec::new(), [], change);
+        self.change(
+            Vec::new(),
+            [],
+            Change { waits: true, place: FirstTry::beside_if(is_slow), reply, run, answer },
+        );
+    }
+
+    /// FLUSH of a value that had `attr` when the request came.
+    fn flush_write(&self, who: Caller, writing: &PendingWrite, attr: &Attr) -> Result<Stale> {
+        if writing.is_staged()
+            && writing.step(Event::Flushed(self.flush_facts(who, writing, attr))) == Action::Publish
+        {
+            return self.publish(writing, true);
+        }
+        if writing.is_staged() {
+            return Ok(None);
+        }
+        writing.integrity.check_whole()?;
+        // What was written since the publication went in place, and a close makes it as durable.
+        if self.always_syncs() {
+            os::sync_file(&*writing.file)?;
+        }
+        // The sync that published it may not have waited for the kernel.
+        Ok(Some(writing.place()).filter(|at| self.cache.is_stale(at.dir, &at.name)))
+    }
+
+    fn flush_facts(&self, who: Caller, writing: &PendingWrite, attr: &Attr) -> Flush {
+        let (process, closer) = (self.opens.processes.of(who), Closer::of(who.tid));
+        let may_redirect = attr.size_bytes == 0 && writing.state(|w| w.flushes == 0 && w.is_opener(process));
+        if may_redirect {
+            // An io_uring may still hold the file.
+            writing.watch_exit(process);
+        }
+        let (signal, has_failed_call) = (closer.signal(), writing.integrity.has_failed_call());
+        let program =
+            (signal.is_some() || may_redirect).then(|| closer.program(process, &writing.place().name));
+        Flush { process, signal, program: program.flatten(), content: Content::from(attr), has_failed_call }
+    }
+
+    /// Whether a close may take long: then it happens beside the event loop. `attr` is that of the handle's file, if known.
+    fn closes_slowly(&self, handle: &Handle, attr: Option<Attr>) -> bool {
+        let attr = || attr.unwrap_or_else(|| os::stat(&*handle.file).unwrap_or_default());
+        let checksum = handle.writing.as_ref().and_then(|writing| writing.checksum.as_ref());
+        let is_read_back =
+            |bytes| bytes > limits::SUMMED_INLINE_BYTES && checksum.is_none_or(|c| c.sum(bytes).is_none());
+        let publishes_slowly = |writing: &PendingWrite| {
+            writing.state(|write| write.is_synced)
+                || self.store.must_evict_for(attr().allocated_bytes())
+                || self.store.is_behind_horizon(writing.begun)
+        };
+        self.always_syncs()
+            || self.store.keeps_checksums() && is_read_back(attr().size_bytes)
+            || handle.writing.as_ref().is_some_and(|writing| writing.is_staged() && publishes_slowly(writing))
     }
 
     /// RELEASE: the last close of an open file.
-    pub(in crate::fuse) fn release_file(self: &Arc<Self>, fh: FileHandle, reply: ReplyEmpty) {
+    pub(crate) fn release_file(self: &Arc<Self>, fh: FileHandle, reply: ReplyEmpty) {
         stall!("close.last");
         let fs = Arc::clone(self);
         self.release_handle(fh.0, move |stale| {
@@ -85,78 +125,69 @@ impl Fs {
     /// Ends a handle, and then tells `done` which entry the kernel must forget.
     pub(super) fn release_handle(self: &Arc<Self>, number: u64, done: impl FnOnce(Stale) + Send + 'static) {
         let Some(handle) = self.opens.take_handle(number) else { return done(None) };
-        let (action, slowly) = match &handle.writing {
-            Some(writing) => {
-                let staged = writing.is_staged().then(|| writing.attr());
-                let action = writing.release(staged.as_ref());
-                let attr = || staged.unwrap_or_else(|| writing.attr());
-                (
-                    action,
-                    action == Action::Publish
-                        || action != Action::Nothing && self.publishes_slowly(writing, attr),
-                )
-            }
-            None => {
-                let size_bytes = || os::stat(&*handle.file).map_or(0, |a| a.size_bytes);
-                let fsyncs = self.store.settings().durability == Durability::Fsync;
-                (Action::Nothing, handle.edits.is_some() && (fsyncs || self.is_summed_slowly(size_bytes())))
-            }
-        };
+        let attr =
+            handle.writing.as_ref().filter(|writing| writing.is_staged()).map(|writing| writing.attr());
+        let action =
+            handle.writing.as_ref().map_or(Action::Nothing, |writing| writing.release(attr.as_ref()));
         if action == Action::Nothing && handle.edits.is_none() {
             self.leave(&handle.open);
             return done(None);
         }
-        let fs = Arc::clone(self);
+        let (fs, is_slow) =
+            (Arc::clone(self), action == Action::Publish || self.closes_slowly(&handle, attr));
         let finish = move || fs.workers.pace().of(|| done(fs.finish(&handle, action)));
-        if slowly || !self.workers.is_quick() { self.workers.run(finish) } else { finish() }
+        if is_slow || !self.workers.is_quick() { self.workers.run(finish) } else { finish() }
     }
 
-    /// The work of a RELEASE that ends a write or an edit in place.
-    fn finish(&self, handle: &Handle, mut action: Action) -> Stale {
-        let mut stale = None;
-        if let Some(writing) = &handle.writing {
-            let is_void =
-                if action == Action::Publish { self.replaces_nothing(handle, writing) } else { Ok(false) };
-            if handle.replaces() {
-                // Before the inode loses its key, or the next open by path would be taken for a reopen of it.
-                self.leave(&handle.open);
-            }
-            if matches!(is_void, Ok(true)) {
-                // Dropped here so that it does not count as abandoned.
-                writing.staged.lock().discard();
-                action = Action::Discard;
-            }
-            stale = self.end_write(writing, is_void.map(|_| action));
-        }
-        if let Some(node) = handle.edits {
-            if let Err(e) = self.store.end_edit(node, &handle.file)
+    /// The work of a RELEASE that ends a write or an edit in place. Nobody can be told of an error any more, so it is logged.
+    fn finish(&self, handle: &Handle, action: Action) -> Stale {
+        let Some(writing) = &handle.writing else {
+            if let Err(e) = self.store.end_edit(handle.open.node, &handle.file)
                 && handle.admitted().is_ok()
             {
                 log::warn!("a value that was edited in place could not be settled: {e}");
             }
-            handle.open.edits.fetch_sub(1, Ordering::Release);
-        }
-        if !handle.replaces() {
+            handle.open.uses.edits.fetch_sub(1, Ordering::Release);
+            self.leave(&handle.open);
+            return None;
+        };
+        let kept = if action == Action::Publish { self.keep_lock_file(handle, writing) } else { Ok(()) };
+        if handle.replaces() {
+            // Before the inode loses its key, or the next open by path would be taken for a reopen of it.
             self.leave(&handle.open);
         }
-        stale
-    }
-
-    /// Nobody can be told of an error any more, so it is logged.
-    fn end_write(&self, writing: &Arc<PendingWrite>, action: Result<Action>) -> Stale {
-        let ended = action.and_then(|action| {
-            if action == Action::Discard {
-                self.discard(writing);
-            }
-            // Of a value that is no longer staged this only ends the writing.
-            self.publish(writing, false)
-        });
+        // Of a value that is no longer staged, `publish` only ends the writing.
+        let ended = kept
+            .and_then(|()| if action == Action::Discard { Ok(None) } else { self.publish(writing, false) });
+        self.discard(writing);
         if let Err(e) = &ended {
-            self.discard(writing);
             let level = if e.kind() == Kind::Stale { log::Level::Debug } else { log::Level::Warn };
             log::log!(level, "a value was not published at its last close: {e}");
         }
         writing.step(Event::Closed);
+        if !handle.replaces() {
+            self.leave(&handle.open);
+        }
         ended.unwrap_or_default()
+    }
+
+    /// Drops an empty overwrite of an equal empty value, so that the key keeps its inode and its locks, and only its time changes. If that
+    /// inode was unlinked meanwhile, the name may be another lock's by now, and stays as it is.
+    fn keep_lock_file(&self, handle: &Handle, writing: &PendingWrite) -> Result<()> {
+        if !handle.replaces() || writing.integrity.is_doomed() || handle.open.span.is_some() {
+            return Ok(());
+        }
+        let (new, old, at) = (os::stat(&*writing.file)?, os::stat(&*handle.open.file)?, writing.place());
+        if (new.size_bytes, old.size_bytes, old.mode, old.uid, old.gid) != (0, 0, new.mode, new.uid, new.gid)
+            || !have_same_attributes(&writing.file, &handle.open.file)?
+        {
+            return Ok(());
+        }
+        let now = SetAttr { mode: None, uid: None, gid: None, atime: SetTime::Keep, mtime: SetTime::Now };
+        let key = self.store.child(at.dir, &at.name).filter(|id| *id == handle.open.node);
+        let touched = key.map_or(Ok(()), |id| self.store.set_attr(id, &now));
+        // Dropped here so that it does not count as abandoned.
+        writing.staged.lock().discard();
+        touched.or_else(|e| if e.kind() == Kind::NotFound { Ok(()) } else { Err(e) })
     }
 }

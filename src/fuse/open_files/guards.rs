@@ -5,30 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::table::OpenInode;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::fuse::Fs;
-use crate::fuse::reply::stale_entry;
-use crate::store::{NodeId, Store};
-
-/// One lookup count of a node.
-#[must_use]
-pub(in crate::fuse) struct NodeRef<'a> {
-    store: &'a Store,
-    id: NodeId,
-}
-
-impl NodeRef<'_> {
-    /// Passes the count to the kernel, which returns it with FORGET.
-    pub(in crate::fuse) fn keep(self) {
-        std::mem::forget(self);
-    }
-}
-
-impl Drop for NodeRef<'_> {
-    fn drop(&mut self) {
-        self.store.release(self.id, 1);
-    }
-}
+use crate::store::NodeId;
 
 /// One open of an inode.
 #[must_use]
@@ -61,27 +40,33 @@ impl Drop for OpenRef<'_> {
 }
 
 impl Fs {
-    pub(in crate::fuse) fn node_ref(&self, id: NodeId) -> Result<NodeRef<'_>> {
-        self.store.retain(id).map(|()| NodeRef { store: &self.store, id })
+    /// Makes an answer that counts as a lookup of a node. The kernel returns the count with FORGET; an error returns it here.
+    pub(crate) fn with_lookup<T>(&self, id: NodeId, answer: impl FnOnce() -> Result<T>) -> Result<T> {
+        self.store.retain(id)?;
+        answer().inspect_err(|_| self.store.release(id, 1))
     }
 
-    /// Counts an open of `fresh`'s node, through `fresh` unless the node is open already.
-    pub(super) fn open_ref(&self, fresh: Arc<OpenInode>) -> OpenRef<'_> {
-        OpenRef { fs: Some(self), open: self.opens.enter(fresh) }
-    }
-
-    pub(super) fn enter_if_open(&self, id: NodeId) -> Option<OpenRef<'_>> {
-        self.opens.enter_if_open(id).map(|open| OpenRef { fs: Some(self), open })
+    /// Counts an open of a node, through `fresh` unless it is open already.
+    pub(super) fn open_ref(&self, id: NodeId, fresh: Option<&Arc<OpenInode>>) -> Result<OpenRef<'_>> {
+        self.opens.enter(id, fresh).map(|open| OpenRef { fs: Some(self), open }).ok_or_else(Error::raced)
     }
 
     /// Counts one more open of `open`. Fails if it was closed since: a later open of the node has another file.
     pub(super) fn enter_again(&self, open: &Arc<OpenInode>) -> Result<OpenRef<'_>> {
-        self.enter_if_open(open.node).filter(|now| Arc::ptr_eq(now, open)).ok_or_else(stale_entry)
+        Some(self.open_ref(open.node, None)?).filter(|now| Arc::ptr_eq(now, open)).ok_or_else(Error::raced)
+    }
+
+    /// Keeps an empty value from eviction until its inode's last close; whether it still has its key. The kernel does not tell
+    /// which files are locked, so every empty value is treated as a lock file.
+    pub(super) fn hold(&self, open: &OpenInode) -> bool {
+        let is_held = open.uses.is_held.swap(true, Ordering::AcqRel) || self.store.hold(open.node);
+        open.uses.is_held.fetch_and(is_held, Ordering::AcqRel);
+        is_held
     }
 
     /// Returns the count of a handle.
-    pub(super) fn leave(&self, open: &Arc<OpenInode>) {
-        if self.opens.leave(open) && open.held.load(Ordering::Acquire) {
+    pub(super) fn leave(&self, open: &OpenInode) {
+        if self.opens.leave(open) && open.uses.is_held.load(Ordering::Acquire) {
             self.store.let_go(open.node);
         }
     }

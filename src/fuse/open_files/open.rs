@@ -1,508 +1,294 @@
-//! OPEN: what a descriptor is opened on, and how the kernel is to use it.
+//! OPEN: which value a descriptor is opened on.
+//!
+//! An open through a descriptor that writes (`/dev/stdout`, `/dev/fd/N`) must write the same value, but looks like an open by name. So
+//! a caller that may have such a descriptor is retried, and has one if it returns without a lookup.
 
-use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use fuser::{BackingId, FileAttr, FileHandle, FopenFlags, Generation, INodeNo, ReplyCreate, ReplyOpen};
+use fuser::{FileAttr, INodeNo, ReplyOpen};
 
-use super::guards::OpenRef;
-use super::pending_write::PendingWrite;
-use super::stale_retry::tries;
-use super::table::{Handle, OpenInode};
+use super::handles::{Access, OpenReply, OpenedFile, Opening};
+use super::pending_write::{PendingWrite, Writes};
+use super::table::OpenInode;
 use crate::error::{Error, Kind, Result};
-use crate::format::legacy::Span;
 use crate::fuse::caller::Caller;
 use crate::fuse::change::{Change, FirstTry};
-use crate::fuse::namespace::access::writes;
 use crate::fuse::namespace::set_id;
-use crate::fuse::reply::{errno, stale_entry};
-use crate::fuse::writes::rules::Visibility;
-use crate::fuse::writes::state::{Event, InodeUse};
+use crate::fuse::writes::Flags;
+use crate::fuse::writes::rules::{self, Verdict, Visibility};
+use crate::fuse::writes::state::{InodeUse, Phase, Write};
 use crate::fuse::writes::ticket::Arrival;
-use crate::fuse::{FORGET, Fs, Inode};
+use crate::fuse::{Fs, Inode};
 use crate::os;
-use crate::store::legacy::OpenValue;
-use crate::store::{NodeId, Opener, ROOT};
+use crate::store::NodeId;
 
-/// The reply to an open or a create: the two differ in the attributes that a create carries.
-pub(super) enum OpenReply {
-    Open(ReplyOpen),
-    Create(ReplyCreate),
-    /// An open without a kernel that asks.
-    #[cfg(test)]
-    Nobody,
+/// What a descriptor of an inode writes.
+enum Written {
+    /// A value that replaces the inode's own.
+    Replacement(Arc<PendingWrite>),
+    /// The inode's own value, which is to be emptied.
+    InPlace,
 }
 
-impl OpenReply {
-    fn back(&self, file: &File) -> std::io::Result<BackingId> {
-        match self {
-            OpenReply::Open(r) => r.open_backing(file),
-            OpenReply::Create(r) => r.open_backing(file),
-            #[cfg(test)]
-            OpenReply::Nobody => Err(std::io::ErrorKind::Unsupported.into()),
-        }
-    }
-
-    /// Whether the kernel makes the entry of what is opened from the answer.
-    pub(super) fn makes_entry(&self) -> bool {
-        matches!(self, OpenReply::Create(_))
-    }
-
-    pub(super) fn answer(self, opened: Result<OpenedFile>) {
-        let OpenedFile { attr, handle, flags, open } = match opened {
-            Ok(opened) => opened,
-            Err(e) => {
-                return match self {
-                    OpenReply::Open(r) => r.error(errno(&e)),
-                    OpenReply::Create(r) => r.error(errno(&e)),
-                    #[cfg(test)]
-                    OpenReply::Nobody => {}
-                };
-            }
-        };
-        let fh = FileHandle(handle);
-        // The entry holds for one look-up only: whether the value is published decides who may see it.
-        match (self, open.backing.as_ref()) {
-            (OpenReply::Open(r), None) => r.opened(fh, flags),
-            (OpenReply::Open(r), Some(id)) => r.opened_passthrough(fh, flags, id),
-            (OpenReply::Create(r), None) => r.created(&FORGET, &attr, Generation(0), fh, flags),
-            (OpenReply::Create(r), Some(id)) => {
-                r.created_passthrough(&FORGET, &attr, Generation(0), fh, flags, id)
-            }
-            #[cfg(test)]
-            (OpenReply::Nobody, _) => {}
-        }
-    }
-}
-
-/// A file that was opened, for the kernel.
-pub(super) struct OpenedFile {
-    pub(super) attr: FileAttr,
-    pub(super) handle: u64,
-    pub(super) flags: FopenFlags,
-    pub(super) open: Arc<OpenInode>,
-}
-
-/// An overwrite that is open on its own inode before the kernel knows of it.
-pub(super) struct Reserved {
-    pub(super) writing: Arc<PendingWrite>,
-    pub(super) opened: OpenedFile,
-}
-
-impl Reserved {
-    pub(super) fn claim(self) -> OpenedFile {
-        self.writing.step(Event::Claimed);
-        self.opened
-    }
-}
-
-/// What an attempt to open came to. A lost race is an error of [`Kind::Stale`] instead, and may be tried again at once.
-pub(super) enum Outcome {
-    Opened(OpenedFile),
-    /// The kernel must walk the path again.
-    Retry(Option<Reserved>),
+fn miss<T>(why: &'static str) -> Result<T> {
+    Err(Error::new(Kind::NotFound, why))
 }
 
 impl Fs {
-    /// Whether a request on a directory's names may wait: it holds the directory's lock in the kernel meanwhile, and
-    /// with the root's it would be in every tenant's way.
-    pub(in crate::fuse) fn may_wait_in(&self, dir: INodeNo) -> bool {
-        match self.inode(dir) {
-            Inode::Node(id) => id != ROOT,
-            Inode::Virtual(v) => v.is_by_key(),
-        }
-    }
-
-    /// A caller as the eviction order knows it; `None` for one outside the daemon's PID namespace.
-    pub(in crate::fuse) fn opener(&self, who: Caller) -> Option<Opener> {
-        (who.tid != 0).then(|| Opener::thread_of(self.opens.processes.recent(who).pid, who.tid))
-    }
-
-    /// Registers a file with the kernel for passthrough. Where that fails, the daemon copies from then on.
-    pub(super) fn back(&self, reply: &OpenReply, file: &File) -> Option<BackingId> {
-        if !self.is_passthrough() {
-            return None;
-        }
-        match reply.back(file) {
-            Ok(id) => Some(id),
-            Err(e) if matches!(e.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM)) => None,
-            Err(e) => {
-                if self.gate.is_closed() {
-                    return None;
-                }
-                log::warn!("kernel passthrough does not work here ({e}); the daemon copies from now on");
-                self.passthrough.store(false, Ordering::Relaxed);
-                None
-            }
-        }
-    }
-
-    /// How the kernel is to do an ordinary open with `flags`.
-    pub(super) fn open_flags(&self, open: &OpenInode, flags: i32) -> FopenFlags {
-        let reads_only = !writes(flags);
-        let mut flags = match &open.backing {
-            Some(_) if !reads_only && self.must_see_writes(open, flags) => FopenFlags::FOPEN_DIRECT_IO,
-            Some(_) => FopenFlags::empty(),
-            None if self.is_uncached(open, flags) => FopenFlags::FOPEN_DIRECT_IO,
-            None => {
-                // The kernel's cache does not see what passes it by at other times.
-                let passed_by =
-                    self.is_passthrough() && open.span.is_none() || !self.store.is_named(open.node);
-                if passed_by { FopenFlags::empty() } else { FopenFlags::FOPEN_KEEP_CACHE }
-            }
-        };
-        if reads_only {
-            flags |= FopenFlags::FOPEN_NOFLUSH;
-        }
-        flags
-    }
-
-    /// Whether a descriptor's writes go through the daemon although its inode is passed through.
-    fn must_see_writes(&self, open: &OpenInode, flags: i32) -> bool {
-        // With passthrough, O_DIRECT has the alignment rules of the store's filesystem and cannot be switched off.
-        let any_length = flags & libc::O_DIRECT != 0 && !self.has_native_direct_io.load(Ordering::Relaxed);
-        open.staged_write().is_some_and(|writing| any_length || !writing.integrity.is_left_to_kernel())
-            // A published value that is opened with O_RDWR may only be read, as NIXL does, and keeps passthrough.
-            || any_length && flags & libc::O_ACCMODE == libc::O_WRONLY
-            // A sync publishes, and is noted in the record.
-            || flags & libc::O_DSYNC != 0
-            // Each write must be refused in time.
-            || self.store.needs_grant(open.node)
-    }
-
-    /// Whether the kernel's cache must not stand between an open file and the daemon. The kernel gives a page that was changed free
-    /// before the daemon has the change: who reads it anew at that moment would leave the old bytes there.
-    fn is_uncached(&self, open: &OpenInode, flags: i32) -> bool {
-        let only_makes =
-            flags & (libc::O_ACCMODE | libc::O_APPEND) == libc::O_WRONLY && open.staged_write().is_some();
-        // An inode without a key may have been told the length of its successor.
-        let may_mislead = || open.is_written() && !only_makes || !self.store.is_named(open.node);
-        self.cache.is_replaced(open.node) || self.cache.maps_uncached() && may_mislead()
-    }
-
     /// OPEN.
-    pub(in crate::fuse) fn open(self: &Arc<Self>, who: Caller, ino: INodeNo, flags: i32, reply: ReplyOpen) {
+    pub(crate) fn open(self: &Arc<Self>, who: Caller, ino: INodeNo, flags: Flags, reply: ReplyOpen) {
         let id = match self.inode(ino) {
             Inode::Node(id) => id,
             Inode::Virtual(v) => return self.open_virtual(who, v, reply),
         };
-        let place = match flags & (libc::O_ACCMODE | libc::O_TRUNC) {
-            _ if self.store.prepares_first(id, writes(flags) || flags & libc::O_TRUNC != 0) => {
-                FirstTry::Beside
-            }
-            libc::O_RDONLY => FirstTry::AtOnce,
-            // It may wait for readers.
-            _ if flags & libc::O_TRUNC != 0 && who.arrival == Arrival::Found => FirstTry::Beside,
-            _ => FirstTry::beside_if(self.store.is_cold(id)),
+        let changes = flags.writes() || flags.truncates();
+        let place = match () {
+            () if self.store.prepares_first(id, changes) => FirstTry::Beside,
+            () if !changes => FirstTry::AtOnce,
+            // A retried overwrite may wait for readers.
+            () => FirstTry::beside_if(
+                flags.truncates() && who.arrival == Arrival::Found || self.store.is_cold(id),
+            ),
         };
-        let change = Change {
-            waits: true,
-            place,
-            reply: OpenReply::Open(reply),
-            run: move |fs: &Arc<Fs>, reply: &OpenReply, []: [&[u8]; 0]| {
-                fs.open_looked_up(who, id, flags, reply)
-            },
-            answer: move |fs: &Arc<Fs>, reply: OpenReply, done: Result<Outcome>| {
-                let done = fs.conclude_open(who, id, done);
-                reply.answer(done.inspect(|opened| fs.opens.note_opened(who, opened.handle)));
-            },
+        let run = move |fs: &Arc<Fs>, reply: &_, []: [&[u8]; 0]| {
+            fs.open_looked_up(Opening { who, flags, reply }, id)
         };
-        self.change(self.closing_of(id), [], change);
+        let answer =
+            move |fs: &Arc<Fs>, reply: OpenReply, done| reply.answer(fs.conclude_open(who, id, done));
+        let reply = OpenReply::Open(reply);
+        self.change(self.closing_of(id), [], Change { waits: true, place, reply, run, answer });
     }
 
-    /// Opens what a lookup led to. The kernel retries only once, so a race that a retry loses is tried again here.
-    pub(super) fn open_looked_up(
-        self: &Arc<Self>,
-        who: Caller,
-        id: NodeId,
-        flags: i32,
-        reply: &OpenReply,
-    ) -> Result<Outcome> {
-        let miss = |why| Err(Error::new(Kind::NotFound, why));
-        let (mut tries, held) = (tries(), self.held(who, id).filter(|_| !writes(flags)));
-        let was_unreadable =
-            held.as_ref().and_then(|held| held.staged).is_some_and(|seen| seen != Visibility::Readable);
-        if was_unreadable && !self.store.is_named(id) {
+    /// Opens what a lookup led to. A retry is the kernel's last, so a key that is gone by then is a miss.
+    pub(super) fn open_looked_up(self: &Arc<Self>, op: Opening, id: NodeId) -> Result<OpenedFile> {
+        let (who, only_reads) = (op.who, !op.flags.writes());
+        let held = self.retries.held(who, id).filter(|_| only_reads);
+        let seen = held.as_ref().and_then(|held| held.staged);
+        if seen.is_some_and(|seen| seen != Visibility::Readable) && !self.store.is_named(id) {
             return miss("the value was still being written");
         }
-        let is_last_chance = match who.arrival {
-            Arrival::First => false,
-            // A staged value that is opened through a descriptor may be closed at this moment.
-            Arrival::ByDescriptor => {
-                self.opens.node(id).is_some_and(|open| open.staged_write().is_some() && !open.is_cancelled())
+        let has_no_key = || self.last_name(id).is_some_and(|at| self.store.child(at.dir, &at.name).is_none());
+        match self.open_node(op, id) {
+            Ok(opened) => self.truncate_for_reader(op, opened),
+            Err(e) if e.kind() != Kind::Stale => Err(e),
+            Err(_) if held.is_some_and(|held| held.is_removed()) => miss("a removal has taken the key"),
+            Err(_) if who.arrival == Arrival::AfterMiss && only_reads && has_no_key() => {
+                miss("the key was created after it was looked up")
             }
-            Arrival::Found | Arrival::AfterMiss | Arrival::AfterLookup => true,
-        };
-        loop {
-            let done = match self.open_node(who, id, flags, reply) {
-                Ok(Outcome::Opened(opened)) => {
-                    return self.truncate_for_reader(who, opened, flags).map(Outcome::Opened);
-                }
-                Err(e) if e.kind() != Kind::Stale => return Err(e),
-                lost => lost,
-            };
-            if held.as_ref().is_some_and(|held| held.is_removed()) {
-                return miss("a removal has taken the key");
-            }
-            if who.arrival == Arrival::AfterMiss && !writes(flags) && self.has_no_key_at_name(id) {
-                return miss("the key was created after it was looked up");
-            }
-            if done.is_ok() || !is_last_chance || tries.next().is_none() {
-                return done;
-            }
+            Err(e) => Err(e),
         }
-    }
-
-    fn has_no_key_at_name(&self, id: NodeId) -> bool {
-        self.store.last_place(id).is_ok_and(|(dir, name)| self.store.child(dir, &name).is_none())
     }
 
     /// O_RDONLY|O_TRUNC empties the file in place, as truncate(2) does.
     pub(super) fn truncate_for_reader(
         self: &Arc<Self>,
-        who: Caller,
+        op: Opening,
         mut opened: OpenedFile,
-        flags: i32,
     ) -> Result<OpenedFile> {
-        if !writes(flags) && flags & libc::O_TRUNC != 0 && opened.attr.size > 0 {
-            let id = opened.open.node;
-            let emptied = self.set_size(who, id, None, 0).and_then(|()| self.drop_set_id(who, id));
-            emptied.inspect_err(|_| self.release_handle(opened.handle, drop))?;
+        if !op.flags.writes() && op.flags.truncates() && opened.attr.size > 0 {
+            let emptied = self.set_size(op.who, opened.node(), None, 0);
+            emptied.inspect_err(|_| self.release_handle(opened.fh.0, drop))?;
             opened.attr.size = 0;
         }
         Ok(opened)
     }
 
-    /// Ends the caller's retry, or begins one, before an open is answered.
+    /// Ends the caller's retry, or begins one. A file that is open on another inode than `id` is reserved for that retry.
     pub(super) fn conclude_open(
         self: &Arc<Self>,
         who: Caller,
         id: NodeId,
-        done: Result<Outcome>,
+        done: Result<OpenedFile>,
     ) -> Result<OpenedFile> {
-        let done = match done {
-            Ok(Outcome::Retry(reserved)) => return Err(self.request_retry_to(who, id, reserved)),
-            Err(e) if e.kind() == Kind::Stale => return Err(self.request_retry(who, id)),
-            Ok(Outcome::Opened(opened)) => Ok(opened),
-            Err(e) => Err(e),
-        };
-        self.end_retry(who);
-        done
+        match done {
+            Ok(opened) if opened.node() != id => Err(self.request_retry_to(who, id, Some(opened))),
+            Err(e) if e.kind() == Kind::Stale => Err(self.request_retry(who, id)),
+            done => {
+                self.end_retry(who);
+                done
+            }
+        }
     }
 
-    pub(super) fn open_node(
-        &self,
-        who: Caller,
-        id: NodeId,
-        flags: i32,
-        reply: &OpenReply,
-    ) -> Result<Outcome> {
+    pub(super) fn open_node(&self, op: Opening, id: NodeId) -> Result<OpenedFile> {
+        let Opening { who, flags, .. } = op;
         if who.arrival == Arrival::Found
-            && flags & libc::O_TRUNC != 0
-            && let Some(opened) = self.take_reserved(who, id)
+            && flags.truncates()
+            && let Some(reserved) = self.retries.take_reserved(who, id)
         {
-            return Ok(Outcome::Opened(opened));
+            self.store.release(id, 1);
+            return Ok(reserved.claim());
         }
-        let mut written = self.written_through(who, id, flags).filter(|_| !reply.makes_entry());
-        if let Some(written) = written.take_if(|_| who.arrival == Arrival::ByDescriptor) {
-            return self.reopen(who, id, written, flags, reply);
-        }
-        if let Some(open) = self.opens.node(id)
-            && let Some(writing) = open.staged_write()
+        let open = self.opens.node(id);
+        let written = open.as_ref().and_then(|open| self.written_through(op, open));
+        match (&open, &written, who.arrival) {
+            (Some(open), Some(Written::Replacement(writing)), Arrival::ByDescriptor) => {
+                return self.join_shared(op, open, writing);
+            }
+            (_, Some(Written::InPlace), Arrival::ByDescriptor) => return self.open_edited(op, id),
             // From its publication on it is a value like any other, though its close may not have ended yet.
-            && self.store.is_pending(id)
-        {
-            return self.open_staged(who, &open, writing, flags, reply);
+            (Some(open), ..) if self.store.is_pending(id) => return self.open_staged(op, open),
+            _ if self.store.has_expired(id) && self.retries.found(who, id).is_none() => {
+                return Err(Error::lost_key());
+            }
+            _ if !flags.writes() => return self.open_to_read(op, id),
+            _ => {}
         }
-        if self.store.has_expired(id) && self.found(who, id).is_none() {
-            return Err(stale_entry());
-        }
-        if !writes(flags) {
-            return self.open_to_read(who, id, flags, reply);
-        }
-        if let Some(own) = self.joinable_overwrite(who, flags, self.written_for(id)) {
-            match (own.state(|write| write.inode), self.opens.node(id)) {
+        if let Some(own) = Writes::joinable(who, flags, &self.written_for(id)) {
+            match (own.state(|write| write.inode), &open) {
                 (InodeUse::Shared { old }, Some(open)) if old == id => {
-                    return self.join_shared(who, &open, own, flags).map(Outcome::Opened);
+                    return self.join_shared(op, open, own);
                 }
                 // The second lookup leads to its inode.
-                (InodeUse::Own { .. }, _) if who.arrival == Arrival::First => {
-                    return Ok(Outcome::Retry(None));
-                }
+                (InodeUse::Own { .. }, _) if who.arrival == Arrival::First => return Err(Error::lost_key()),
                 _ => {}
             }
         }
         let may_reopen = written.is_some() && who.arrival == Arrival::First;
-        if flags & libc::O_TRUNC != 0 {
-            return self.open_replacing(who, id, flags, may_reopen, reply);
+        if flags.truncates() && self.unpublished_file(who, id).is_none() {
+            return self.open_replacing(op, id, may_reopen);
         }
-        if may_reopen {
-            return Ok(Outcome::Retry(None));
-        }
-        self.open_edited(who, id, false, flags, reply)
+        if may_reopen { Err(Error::lost_key()) } else { self.open_edited(op, id) }
     }
 
-    fn open_to_read(&self, who: Caller, id: NodeId, flags: i32, reply: &OpenReply) -> Result<Outcome> {
-        if let Some(open) = self.enter_if_open(id) {
-            if self.store.is_named(id) {
-                self.store.touch(id, self.opener(who));
-            } else if open.is_cancelled() || !self.may_share_nameless(who, &open) {
-                // Who has it open goes on; nobody else finds it any more. After a last close, or an unlink in `by-key`, a path may still lead here.
-                return Err(stale_entry());
-            }
-            let file = Arc::clone(&open.file);
-            return self.answer(open, file, None, flags).map(Outcome::Opened);
+    /// What a caller's descriptor of this inode writes, if it has one, and if an open by name would not write that.
+    fn written_through(&self, op: Opening, open: &OpenInode) -> Option<Written> {
+        if op.who.tid == 0 || !op.flags.writes() || op.is_create() || open.admitted().is_err() {
+            return None;
         }
-        let (file, span) = match (self.store.open_value(id, self.opener(who))?, self.found(who, id)) {
-            (Some(OpenValue { file, span, .. }), _) => (Arc::new(file), span),
-            (None, Some(held)) => (held.file, None),
-            (None, None) if who.arrival != Arrival::ByDescriptor => return Ok(Outcome::Retry(None)),
-            (None, None) => {
-                let OpenValue { file, span, .. } = self.open_successor(who, id, flags)?.1;
-                (Arc::new(file), span)
-            }
+        let is_inherited = |writing: &Arc<PendingWrite>| {
+            writing.state(Write::is_open)
+                && (writing.is_opener(op.who) || writing.descends_from_opener(op.who))
         };
-        self.open_record(who, id, (&file, span), flags, reply, None).map(Outcome::Opened)
-    }
-
-    /// Whether an open inode without a key is served to a caller. A discarded value is not whole, so only a descriptor or the caller's own
-    /// lookup leads to it.
-    fn may_share_nameless(&self, who: Caller, open: &OpenInode) -> bool {
-        match who.arrival {
-            Arrival::First => false,
-            Arrival::ByDescriptor | Arrival::Found => true,
-            Arrival::AfterMiss | Arrival::AfterLookup => {
-                open.writing.as_ref().is_none_or(|writing| writing.integrity.is_published())
-            }
-        }
-    }
-
-    /// Begins editing the value of an inode, also where that has lost its key since its caller found it, or has it open.
-    /// `None` if the path must be walked again.
-    fn begin_edit(&self, who: Caller, id: NodeId, flags: i32) -> Result<Option<Arc<File>>> {
-        let reads = flags & (libc::O_ACCMODE | libc::O_TRUNC) == libc::O_RDWR;
-        if let Some((file, _)) = self.store.begin_edit_by(id, self.opener(who), reads)? {
-            return Ok(Some(file));
-        }
-        let by_descriptor = || self.nameless_file(id).filter(|_| who.arrival == Arrival::ByDescriptor);
-        let Some(nameless) = self.found(who, id).map(|held| held.file).or_else(by_descriptor) else {
-            return Ok(None);
+        let shared = self.writes.overwrites(open.node, |w| w.shares_inode() && w.phase != Phase::Discarded);
+        // A background job has lost its parent, and nothing but its descriptor tells whose heir it is.
+        let is_left = |only: &&Arc<PendingWrite>| {
+            shared.len() == 1 && only.state(Write::is_open) && only.does_opener_run() != Some(true)
         };
-        let file = Arc::new(os::reopen_to_write(&nameless)?);
-        self.store.begin_nameless_edit(id, &file)?;
-        Ok(Some(file))
-    }
-
-    /// Opens a value to edit it in place. It `empties` for O_TRUNC through a descriptor.
-    pub(super) fn open_edited(
-        &self,
-        who: Caller,
-        id: NodeId,
-        empties: bool,
-        flags: i32,
-        reply: &OpenReply,
-    ) -> Result<Outcome> {
-        let Some(file) = self.begin_edit(who, id, flags)? else { return Ok(Outcome::Retry(None)) };
-        let done = (if empties { os::truncate(&*file, 0) } else { Ok(()) })
-            // Its holes may be filled through a mapping, unseen.
-            .and_then(|()| self.store.grant(id, &file, 0))
-            .and_then(|_| set_id::drop_from(who, &file))
-            .and_then(|()| self.open_record(who, id, (&file, None), flags, reply, Some(id)));
-        if done.is_err() {
-            self.store.end_edit(id, &file)?;
-        }
-        done.map(Outcome::Opened)
-    }
-
-    /// Counts one more open of an inode; the first has the kernel back it with `file`, unless the daemon `copies`.
-    pub(super) fn enter(
-        &self,
-        id: NodeId,
-        (file, span): (&Arc<File>, Option<Span>),
-        reply: &OpenReply,
-        copies: bool,
-    ) -> Result<OpenRef<'_>> {
-        if let Some(open) = self.enter_if_open(id) {
-            return Ok(open);
-        }
-        let home = self.store.home_of(id)?;
-        let backing = if copies || span.is_some() { None } else { self.back(reply, file) };
-        let kept = (id, self.store.keep_open(id));
-        Ok(self.open_ref(OpenInode::new(kept, home, (Arc::clone(file), span), backing, None)))
-    }
-
-    /// Opens the record of an inode that `file` was opened for.
-    fn open_record(
-        &self,
-        who: Caller,
-        id: NodeId,
-        (file, span): (&Arc<File>, Option<Span>),
-        flags: i32,
-        reply: &OpenReply,
-        edits: Option<NodeId>,
-    ) -> Result<OpenedFile> {
-        self.opens.spare_descriptors(who, file)?;
-        let open = self.enter(id, (file, span), reply, edits.is_some() && self.store.keeps_checksums())?;
-        if let Some(node) = edits
-            && open.backing.is_some()
-            && self.store.keeps_checksums()
+        if let Some(writing) =
+            shared.iter().rfind(|w| is_inherited(w)).or_else(|| shared.iter().find(is_left))
         {
-            // The kernel lets the file be mapped, and does not say for how long: also after the last close.
-            self.store.note_unseen(node);
+            return Some(Written::Replacement(Arc::clone(writing)));
         }
-        // Somebody may have opened it in between, with another value: a reader reads what the inode is open with.
-        let file = Arc::clone(if edits.is_some() { file } else { &open.file });
-        self.answer(open, file, edits, flags)
+        let is_written =
+            || open.uses.edits.load(Ordering::Relaxed) > 0 || open.writing.iter().any(is_inherited);
+        (op.flags.truncates() && self.store.is_named(open.node) && is_written()).then_some(Written::InPlace)
     }
 
-    /// Adds a handle that reads, or that `edits` in place.
-    pub(super) fn answer(
+    /// One more open of a value that is written through the inode of the old one.
+    fn join_shared(
         &self,
-        open: OpenRef<'_>,
-        file: Arc<File>,
-        edits: Option<NodeId>,
-        flags: i32,
+        op: Opening,
+        open: &Arc<OpenInode>,
+        writing: &Arc<PendingWrite>,
     ) -> Result<OpenedFile> {
+        let ((attr, _), open) = (self.open_attr(open)?, self.enter_again(open)?);
+        // It may be published by now, and is emptied all the same.
+        writing.join(op.who, op.flags.without_truncation())?;
+        if op.flags.truncates() {
+            if let Err(e) = self.store.resize(writing.node, &writing.file, 0, || writing.truncate(0)) {
+                writing.integrity.fail(&e);
+            }
+            self.changed_behind(writing);
+        }
+        Ok(self.add_handle(op, open, Access::Write(Arc::clone(writing)), attr))
+    }
+
+    /// OPEN of a staged value's own inode. The value may be published or discarded at any moment.
+    fn open_staged(&self, op: Opening, open: &Arc<OpenInode>) -> Result<OpenedFile> {
+        stall!("open.unfinished");
+        let writing = open.writing.as_ref().ok_or_else(Error::raced)?;
+        let (relation, is_empty) = (writing.relation(op.who), writing.is_empty());
+        match writing.state(|write| rules::open_staged(write, op.flags, relation, op.who.arrival, is_empty)) {
+            Verdict::Join => self.join_staged(op, open),
+            Verdict::StageOnInode | Verdict::StageApart => self.stage_on_inode(op, open),
+            Verdict::Retry => Err(Error::lost_key()),
+            Verdict::Miss => miss("the value is still being written"),
+        }
+    }
+
+    /// One more open of an inode whose value is not published yet.
+    pub(super) fn join_staged(&self, op: Opening, open: &Arc<OpenInode>) -> Result<OpenedFile> {
+        open.admitted()?;
+        let (writing, open) = (open.writing.clone().ok_or_else(Error::raced)?, self.enter_again(open)?);
+        if op.flags.reads() {
+            writing.integrity.note_readable();
+        }
+        if !op.flags.writes() {
+            return self.open_existing(op, open, Access::Read);
+        }
+        // Nothing may fail once the handle is counted.
         let (attr, _) = self.open_attr(&open)?;
-        if attr.nlink == 0 {
-            // What the kernel knows of the inode may be the value that it had before its key was replaced; whoever opens
-            // it asks for its length next.
-            self.cache.forget_attributes(open.node);
-        } else if attr.size == 0
-            && edits.is_none()
-            // What is not published yet is no key that could go.
-            && open.staged_write().is_none()
-            && !self.hold(&open)
-        {
-            return Err(stale_entry());
-        }
-        if edits.is_some() {
-            open.edits.fetch_add(1, Ordering::Relaxed);
-            // Until its last close the kernel asks each time: it does not see what is written through a map.
-            self.cache.forget_attributes(open.node);
-        }
-        Ok(self.add_handle(Handle { open: open.keep(), file, writing: None, edits }, attr, flags))
+        writing.join(op.who, op.flags)?;
+        let size = if op.flags.truncates() { 0 } else { attr.size };
+        Ok(self.add_handle(op, open, Access::Write(writing), FileAttr { size, ..attr }))
     }
 
-    /// Adds a handle that `writing` has counted already.
-    pub(super) fn add_writer(
-        &self,
-        open: OpenRef<'_>,
-        writing: Arc<PendingWrite>,
-        attr: FileAttr,
-        flags: i32,
-    ) -> OpenedFile {
-        let file = Arc::clone(&writing.file);
-        self.add_handle(Handle { open: open.keep(), file, writing: Some(writing), edits: None }, attr, flags)
+    fn open_to_read(&self, op: Opening, id: NodeId) -> Result<OpenedFile> {
+        let (who, opener) = (op.who, self.opens.processes.opener(op.who));
+        if let Ok(open) = self.open_ref(id, None) {
+            if self.store.is_named(id) {
+                self.store.touch(id, opener);
+            } else {
+                // After a last close, or an unlink in `by-key`, a path may still lead here.
+                open.admitted()?;
+                let is_whole = open.writing.as_ref().is_none_or(|writing| writing.integrity.is_published());
+                rules::may_read_nameless(who.arrival, is_whole).then_some(()).ok_or_else(Error::lost_key)?;
+            }
+            return self.open_existing(op, open, Access::Read);
+        }
+        let (file, span) = match (self.store.open_value(id, opener)?, self.retries.found(who, id)) {
+            (Some(value), _) => (Arc::new(value.file), value.span),
+            (None, Some(held)) => (held.file, None),
+            (None, None) if who.arrival != Arrival::ByDescriptor => return Err(Error::lost_key()),
+            (None, None) => self.open_successor(op, id).map(|next| (next.file, next.span))?,
+        };
+        self.opens.spare_descriptors(who, &file)?;
+        self.open_existing(op, self.enter(op, id, &file, span, true)?, Access::Read)
     }
 
-    fn add_handle(&self, handle: Handle, attr: FileAttr, flags: i32) -> OpenedFile {
-        let (open, replaces) = (Arc::clone(&handle.open), handle.replaces());
-        // In this order, a reader that is given the page cache is among those whom an overwrite waits for.
-        let handle = self.opens.add_handle(handle);
-        // The backing file and the page cache of a shared inode hold the old value.
-        let flags = if replaces { FopenFlags::FOPEN_DIRECT_IO } else { self.open_flags(&open, flags) };
-        OpenedFile { attr, handle, flags, open }
+    /// The file of an inode without a published value, for a caller that opens it again through a descriptor.
+    fn unpublished_file(&self, who: Caller, id: NodeId) -> Option<Arc<std::fs::File>> {
+        let open = (who.arrival == Arrival::ByDescriptor).then(|| self.opens.node(id))??;
+        let is_usable = open.span.is_none()
+            && open.admitted().is_ok()
+            && (!self.store.is_named(id) || self.store.is_pending(id));
+        is_usable.then(|| Arc::clone(&open.file))
+    }
+
+    /// Opens a value to edit it in place, also one that has lost its key since the caller found or opened it. O_TRUNC comes here only
+    /// through a descriptor.
+    fn open_edited(&self, op: Opening, id: NodeId) -> Result<OpenedFile> {
+        let (who, reads) = (op.who, op.flags.is_read_write() && !op.flags.truncates());
+        let file = match self.store.begin_edit_by(id, self.opens.processes.opener(who), reads)? {
+            Some((file, _)) => file,
+            None => {
+                let nameless = self
+                    .retries
+                    .found(who, id)
+                    .map(|held| held.file)
+                    .or_else(|| self.unpublished_file(who, id));
+                let file = Arc::new(os::reopen_to_write(&*nameless.ok_or_else(Error::lost_key)?)?);
+                self.store.begin_nameless_edit(id, &file)?;
+                file
+            }
+        };
+        let open = || {
+            if op.flags.truncates() {
+                os::truncate(&*file, 0)?;
+            }
+            // Its holes may be filled through a mapping, unseen.
+            self.store.grant(id, &file, 0)?;
+            set_id::drop_from(who, &file)?;
+            self.opens.spare_descriptors(who, &file)?;
+            let open = self.enter(op, id, &file, None, !self.store.keeps_checksums())?;
+            if open.backing.is_some() && self.store.keeps_checksums() {
+                // The kernel lets the file be mapped, and does not say for how long: also after the last close.
+                self.store.note_unseen(id);
+            }
+            self.open_existing(op, open, Access::Edit(Arc::clone(&file)))
+        };
+        open().or_else(|e| self.store.end_edit(id, &file).and(Err(e)))
     }
 }

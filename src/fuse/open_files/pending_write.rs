@@ -1,11 +1,14 @@
-//! A file that is being written: its resources, and its [`Write`] state under one lock.
+//! A file that is being written: its resources, and the facts about it that `writes::rules` asks for.
 
 use std::fs::File;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use crate::error::{Error, Kind, Result};
-use crate::fuse::writes::state::{Action, Content, Event, InodeUse, Intent, LastClose, Write};
+use crate::error::{Error, Result};
+use crate::fuse::caller::{Caller, Processes};
+use crate::fuse::writes::rules::{self, Relation, Visibility};
+use crate::fuse::writes::state::{Action, Content, Event, Intent, LastClose, Write};
+use crate::fuse::writes::table::WriteTable;
 use crate::fuse::writes::{EntryName, Flags};
 use crate::os::process::{self, ExitWatch, Process};
 use crate::os::{self, Attr, Timespec};
@@ -17,26 +20,33 @@ use crate::sync::Mutex;
 /// How long a process may wait for a processor between its FLUSH and the RELEASE.
 const CLOSE_TAKES: Duration = Duration::from_millis(100);
 
-/// A value being written, shared by every handle that writes it.
-#[derive(Debug)]
-pub(in crate::fuse) struct PendingWrite {
+pub(crate) type Writes = WriteTable<PendingWrite>;
+
+/// A value being written, shared by every handle that writes it. Its state is in the table.
+pub(crate) struct PendingWrite {
+    table: Arc<Writes>,
+    processes: Arc<Processes>,
     /// The value. Locked through a sync or a publication; the fields below stay usable meanwhile.
-    pub(in crate::fuse) staged: Mutex<Staged>,
+    pub(crate) staged: Mutex<Staged>,
     /// Whether it is still whole.
-    pub(in crate::fuse) integrity: Arc<StagedState>,
-    pub(in crate::fuse) file: Arc<File>,
+    pub(crate) integrity: Arc<StagedState>,
+    pub(crate) file: Arc<File>,
     /// The node that it becomes.
-    pub(in crate::fuse) node: NodeId,
+    pub(crate) node: NodeId,
     /// The tenant and epoch that admitted it.
-    pub(in crate::fuse) home: Arc<TenantEpoch>,
+    pub(crate) home: Arc<TenantEpoch>,
     /// A moment after its file was created.
     pub(super) begun: Timespec,
-    checksum: Option<Arc<StreamingChecksum>>,
-    /// Never held during I/O, or while another lock is taken.
-    state: Mutex<Write>,
+    pub(super) checksum: Option<Arc<StreamingChecksum>>,
     flushed_at: Mutex<Instant>,
     /// Set once an opener may be writing without a descriptor, so that no FLUSH would report its death.
     opener_exit: OnceLock<Option<ExitWatch>>,
+}
+
+impl Drop for PendingWrite {
+    fn drop(&mut self) {
+        self.table.remove(self.node);
+    }
 }
 
 impl From<&Attr> for Content {
@@ -46,12 +56,20 @@ impl From<&Attr> for Content {
     }
 }
 
-impl PendingWrite {
-    pub(super) fn new(staged: Staged, state: Write) -> Arc<Self> {
+impl Writes {
+    /// Begins the write of a staged value.
+    pub(super) fn begin(
+        self: &Arc<Self>,
+        staged: Staged,
+        state: Write,
+        of: &Arc<Processes>,
+    ) -> Arc<PendingWrite> {
         if state.is_read_write {
             staged.state().note_readable();
         }
-        Arc::new(PendingWrite {
+        let writing = Arc::new(PendingWrite {
+            table: Arc::clone(self),
+            processes: Arc::clone(of),
             integrity: Arc::clone(staged.state()),
             file: Arc::clone(staged.file()),
             node: staged.node(),
@@ -59,38 +77,79 @@ impl PendingWrite {
             begun: Timespec::now(),
             checksum: staged.passing().cloned(),
             staged: Mutex::new(staged),
-            state: Mutex::new(state),
             flushed_at: Mutex::new(Instant::now()),
             opener_exit: OnceLock::new(),
-        })
+        });
+        self.insert(writing.node, state, &writing);
+        writing
     }
 
-    /// Reads the state. `read` must not block.
-    pub(in crate::fuse) fn state<T>(&self, read: impl FnOnce(&Write) -> T) -> T {
-        read(&self.state.lock())
+    /// The staged writes under a name, or in all of `dir`, that no removal has cancelled. Those of one name act as one file.
+    pub(crate) fn at<'a>(&self, dir: NodeId, name: impl Into<Option<&'a [u8]>>) -> Vec<Arc<PendingWrite>> {
+        self.staged(dir, name.into()).into_iter().filter(|writing| writing.admitted().is_ok()).collect()
+    }
+
+    /// Those of [`Writes::at`] that were begun as new keys.
+    pub(crate) fn creating<'a>(
+        &self,
+        dir: NodeId,
+        name: impl Into<Option<&'a [u8]>>,
+    ) -> Vec<Arc<PendingWrite>> {
+        self.at(dir, name).into_iter().filter(|writing| writing.is_created()).collect()
+    }
+
+    /// The overwrite among those under a name that the caller's open continues.
+    pub(crate) fn joinable(
+        who: Caller,
+        flags: Flags,
+        writes: &[Arc<PendingWrite>],
+    ) -> Option<&Arc<PendingWrite>> {
+        let joins = |writing: &&Arc<PendingWrite>| {
+            let process = writing.processes.of(who);
+            writing.state(|write| rules::joins_overwrite(write, flags, process, who.tid))
+        };
+        let whole = writes.iter().filter(|writing| !writing.is_created() && !writing.integrity.is_doomed());
+        whole.filter(joins).max_by_key(|writing| writing.state(|write| write.thread == who.tid))
+    }
+}
+
+impl PendingWrite {
+    /// Reads the state. `read` must not block, or use the table.
+    pub(crate) fn state<T>(&self, read: impl FnOnce(&Write) -> T) -> T {
+        self.table.read(self.node, read)
     }
 
     /// Changes the state.
-    pub(in crate::fuse) fn step(&self, event: Event) -> Action {
+    pub(crate) fn step(&self, event: Event) -> Action {
         if matches!(event, Event::Flushed(_)) {
             *self.flushed_at.lock() = Instant::now();
         }
-        self.state.lock().step(event)
+        self.table.step(self.node, event)
     }
 
     /// Where it will be published.
-    pub(in crate::fuse) fn place(&self) -> EntryName {
+    pub(crate) fn place(&self) -> EntryName {
         self.state(|write| write.name.clone())
     }
 
     /// Whether it is neither published nor discarded.
-    pub(super) fn is_staged(&self) -> bool {
+    pub(crate) fn is_staged(&self) -> bool {
         self.state(Write::is_staged)
     }
 
     /// Whether it was begun as a new key.
-    pub(super) fn is_created(&self) -> bool {
-        self.state(|write| matches!(write.inode, InodeUse::Created { .. }))
+    pub(crate) fn is_created(&self) -> bool {
+        self.state(|write| write.inode.old().is_none())
+    }
+
+    /// Fails once a removal has cancelled it.
+    pub(crate) fn admitted(&self) -> Result<()> {
+        self.home.fence.admits(self.home.epoch)
+    }
+
+    /// Changes the value, unless it is published. This waits for a publication that is under way.
+    pub(crate) fn unless_published<T>(&self, change: impl FnOnce(&mut Staged) -> T) -> Option<T> {
+        Some(self.staged.lock()).filter(|staged| !staged.is_published()).map(|mut staged| change(&mut staged))
     }
 
     /// The attributes of its file; zeros where they cannot be read.
@@ -102,23 +161,52 @@ impl PendingWrite {
         os::stat(&*self.file).is_ok_and(|a| a.size_bytes == 0)
     }
 
-    /// For each opener that /proc still has, whether it is running rather than exiting.
-    fn openers_run(&self) -> Vec<bool> {
-        let openers = self.state(|write| write.openers.clone());
-        openers.iter().filter_map(|opener| process::is_running(opener.pid)).collect()
+    pub(crate) fn is_opener(&self, who: Caller) -> bool {
+        let process = self.processes.of(who);
+        self.state(|write| write.is_opener(process))
     }
 
-    /// Whether only processes that inherited it still have it open.
-    pub(super) fn has_outlived_openers(&self) -> bool {
-        self.state(Write::is_open) && !self.openers_run().contains(&true)
+    pub(super) fn descends_from_opener(&self, who: Caller) -> bool {
+        let ancestors = self.processes.ancestors(who);
+        self.state(|write| write.openers.iter().any(|opener| ancestors.contains(&opener.pid)))
+    }
+
+    pub(super) fn relation(&self, who: Caller) -> Relation {
+        let process = self.processes.of(who);
+        let known = self.state(|write| rules::relation(write, process));
+        known.unwrap_or_else(|| {
+            if self.descends_from_opener(who) { Relation::Descendant } else { Relation::Stranger }
+        })
+    }
+
+    pub(crate) fn visibility(&self, who: Caller) -> Visibility {
+        let relation = self.relation(who);
+        let [with_data, when_empty] =
+            self.state(|write| [false, true].map(|is_empty| rules::visibility(write, relation, is_empty)));
+        if with_data != when_empty && self.is_empty() { when_empty } else { with_data }
+    }
+
+    /// Records the caller as a reader if an opener started it with the file's name. This can block on the caller's other threads.
+    pub(crate) fn check_arguments(&self, who: Caller) {
+        if self.state(|write| write.intent == Intent::Exclusive)
+            && process::was_given(who.tid, &self.place().name)
+            && self.descends_from_opener(who)
+        {
+            self.step(Event::GivenTo(self.processes.of(who)));
+        }
+    }
+
+    /// Whether any opener is running rather than exiting; `None` if /proc has none of them.
+    pub(super) fn does_opener_run(&self) -> Option<bool> {
+        let openers = self.state(|write| write.openers.clone());
+        openers.iter().filter_map(|opener| process::is_running(opener.pid)).max()
     }
 
     /// Whether it is a journal whose openers are all exiting. Their locks may be released before their closes, and the next holder
     /// looks for the journal.
     pub(super) fn is_orphaned_journal(&self) -> bool {
-        let are_exiting = |run: Vec<bool>| !run.is_empty() && !run.contains(&true);
         self.state(|write| write.intent == Intent::Journal && write.is_staged())
-            && are_exiting(self.openers_run())
+            && self.does_opener_run() == Some(false)
     }
 
     /// Whether a last close that decides the value may be on its way.
@@ -154,18 +242,18 @@ impl PendingWrite {
         self.step(Event::Released(content))
     }
 
-    /// Adds a handle. [`Kind::Stale`] once the last close has begun: the caller must open the key instead.
-    pub(super) fn join(&self, process: Process, flags: Flags) -> Result<()> {
-        let closed = || Error::new(Kind::Stale, "its last writer has just closed it");
+    /// Adds a handle. Once the last close has begun, the open must be repeated on the key.
+    pub(super) fn join(&self, who: Caller, flags: Flags) -> Result<()> {
         if flags.truncates() {
             // A publication holds this lock, and its readers must not see the value emptied.
             let staged = self.staged.lock();
             if !staged.is_staged() || self.is_closing() {
-                return Err(closed());
+                return Err(Error::raced());
             }
             self.truncate(0)?;
         }
-        if self.step(Event::Joined(process, flags)) == Action::Refuse { Err(closed()) } else { Ok(()) }
+        let action = self.step(Event::Joined(self.processes.of(who), flags));
+        if action == Action::Refuse { Err(Error::raced()) } else { Ok(()) }
     }
 
     /// Hashes bytes that are about to be written.
@@ -173,17 +261,12 @@ impl PendingWrite {
         self.checksum.iter().for_each(|checksum| checksum.passed(offset, bytes));
     }
 
-    /// Whether the checksum of a value of this length is known without reading it back.
-    pub(super) fn has_checksum(&self, size_bytes: u64) -> bool {
-        self.checksum.as_ref().is_some_and(|checksum| checksum.sum(size_bytes).is_some())
-    }
-
     /// The file changes other than by a complete write, so its checksum must be read back.
     pub(super) fn invalidate_checksum(&self) {
         self.checksum.iter().for_each(|checksum| checksum.changed());
     }
 
-    pub(in crate::fuse) fn truncate(&self, size_bytes: u64) -> Result<()> {
+    pub(crate) fn truncate(&self, size_bytes: u64) -> Result<()> {
         self.checksum.iter().for_each(|checksum| checksum.cut(size_bytes));
         self.integrity.note_deallocation(size_bytes);
         os::truncate(&*self.file, size_bytes)

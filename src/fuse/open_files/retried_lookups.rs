@@ -9,92 +9,135 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use fuser::FileType;
-
-use super::open::{OpenedFile, Reserved};
+use super::handles::OpenedFile;
 use super::pending_write::PendingWrite;
-use super::stale_retry::tries;
-use super::table::admitted;
-use crate::error::{Error, Result};
+use crate::error::Error;
+use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
-use crate::fuse::namespace::access::wants;
-use crate::fuse::namespace::entry::LookupResult;
-use crate::fuse::reply::stale_entry;
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::Visibility;
-use crate::fuse::writes::state::InodeUse;
 use crate::fuse::writes::ticket::{Arrival, Call, Ticket};
-use crate::fuse::{FORGET, Fs, Inode};
 use crate::key::RecordKind;
 use crate::store::index::home::TenantEpoch;
 use crate::store::{self, NodeId};
+use crate::sync::Mutex;
 
 /// How long a ticket lasts if its thread sends nothing that ends it.
 const TICKET_LIFE: Duration = Duration::from_secs(5);
 
 /// The pending retries, by thread id.
 #[derive(Default)]
-pub(in crate::fuse) struct Retries {
-    threads: HashMap<u32, Retry>,
-    is_timer_set: bool,
+pub(crate) struct Retries {
+    threads: Mutex<HashMap<u32, Retry>>,
+    is_timer_set: AtomicBool,
 }
 
 struct Retry {
     ticket: Ticket,
     until: Instant,
-    reserved: Option<Reserved>,
+    /// An overwrite that is open on its own inode before the kernel knows of it.
+    reserved: Option<OpenedFile>,
     held: Option<Held>,
 }
 
 /// The value that a second lookup has found.
 #[derive(Clone)]
-pub(in crate::fuse) struct Held {
-    node: NodeId,
-    pub(in crate::fuse) kind: RecordKind,
-    pub(in crate::fuse) file: Arc<File>,
-    home: Arc<TenantEpoch>,
+pub(crate) struct Held {
+    pub(crate) node: NodeId,
+    pub(crate) kind: RecordKind,
+    pub(crate) file: Arc<File>,
+    pub(crate) home: Arc<TenantEpoch>,
     /// How the caller saw it, if it was staged.
-    pub(super) staged: Option<Visibility>,
+    pub(crate) staged: Option<Visibility>,
 }
 
 impl Held {
     pub(super) fn is_removed(&self) -> bool {
-        admitted(&self.home).is_err()
+        self.home.fence.admits(self.home.epoch).is_err()
+    }
+}
+
+impl Retries {
+    fn with<T>(&self, who: Caller, read: impl FnOnce(&mut Retry) -> Option<T>) -> Option<T> {
+        self.threads.lock().get_mut(&who.tid).filter(|retry| Instant::now() < retry.until).and_then(read)
+    }
+
+    /// What the caller's second lookup has found, if that is `id`.
+    pub(super) fn held(&self, who: Caller, id: NodeId) -> Option<Held> {
+        (who.arrival != Arrival::First)
+            .then(|| self.with(who, |r| r.held.clone()))?
+            .filter(|held| held.node == id)
+    }
+
+    /// The held value, unless a removal has taken it or its record is invalid.
+    pub(crate) fn found(&self, who: Caller, id: NodeId) -> Option<Held> {
+        let is_sound = |held: &Held| held.staged.is_some() || store::is_sound(&held.file);
+        self.held(who, id).filter(|held| !held.is_removed() && is_sound(held))
+    }
+
+    /// The write that was reserved for the caller, even if it was discarded since: the caller then opens a key that has been replaced.
+    pub(crate) fn reserved(&self, who: Caller) -> Option<Arc<PendingWrite>> {
+        self.with(who, |retry| retry.reserved.as_ref()?.handle.writing.clone())
+    }
+
+    /// Takes the open that was reserved for the caller, if `id` is its inode.
+    pub(super) fn take_reserved(&self, who: Caller, id: NodeId) -> Option<OpenedFile> {
+        self.with(who, |retry| retry.reserved.take_if(|reserved| reserved.node() == id))
     }
 }
 
 impl Fs {
-    fn with_retry<T>(&self, who: Caller, read: impl FnOnce(&mut Retry) -> T) -> Option<T> {
-        self.sent_back.lock().threads.get_mut(&who.tid).filter(|retry| Instant::now() < retry.until).map(read)
-    }
-
     /// Whether the caller's call may have used its one retry.
-    pub(in crate::fuse) fn has_ticket(&self, who: Caller) -> bool {
-        self.with_retry(who, |_| ()).is_some()
+    pub(crate) fn has_ticket(&self, who: Caller) -> bool {
+        self.retries.with(who, |_| Some(())).is_some()
     }
 
     /// Tells whether a request about `id` is a retry, and drops the thread's ticket if it cannot be part of one.
-    pub(in crate::fuse) fn arrive(&self, who: Caller, call: Call, id: NodeId) -> Caller {
-        let arrival = match self.with_retry(who, |retry| retry.ticket.clone()) {
-            None => Arrival::First,
-            // Callers in a foreign PID namespace share one ticket, and must not end each other's.
-            Some(ticket)
-                if who.tid == 0 || ticket.covers(call, id, self.store.last_place(id).ok().as_ref()) =>
-            {
-                ticket.arrival(id)
-            }
-            Some(_) => {
-                self.drop_ticket(who);
-                Arrival::First
-            }
-        };
-        Caller { call, arrival, ..who }
+    pub(crate) fn arrive(&self, who: Caller, call: Call, id: NodeId) -> Caller {
+        let mut ticket = self.retries.with(who, |retry| Some(retry.ticket.clone()));
+        // Callers in a foreign PID namespace share one ticket, and must not end each other's.
+        if ticket.take_if(|t| who.tid != 0 && !t.covers(call, id, self.last_name(id).as_ref())).is_some() {
+            self.drop_ticket(who);
+        }
+        Caller { call, arrival: ticket.map_or(Arrival::First, |ticket| ticket.arrival(id)), ..who }
+    }
+
+    /// Records a LOOKUP; the call whose retry it is part of.
+    pub(crate) fn begin_second_lookup(&self, who: Caller, dir: NodeId, name: &[u8]) -> Option<Call> {
+        let call = self.retries.with(who, |retry| {
+            retry.held = None;
+            Some(
+                (retry.ticket.look_up(&EntryName::new(dir, name)) || who.tid == 0)
+                    .then_some(retry.ticket.call),
+            )
+        })?;
+        if call.is_none() {
+            self.drop_ticket(who);
+        }
+        call
+    }
+
+    /// Holds what a second lookup has found. The walk ends there unless that is a symbolic link.
+    pub(crate) fn end_second_lookup(
+        &self,
+        who: Caller,
+        at: Option<EntryName>,
+        found: Option<NodeId>,
+        held: Option<Held>,
+    ) {
+        self.cancel(self.retries.with(who, |retry| {
+            retry.held = held;
+            retry.ticket.end_walk(at?, found);
+            // The path ends elsewhere than at the reservation. The kernel may refuse that file, and send no OPEN.
+            retry.reserved.take_if(|reserved| Some(reserved.node()) != found)
+        }));
     }
 
     /// Issues a ticket, and returns the ESTALE that makes the kernel walk the path again.
-    pub(in crate::fuse) fn request_retry(self: &Arc<Self>, who: Caller, id: NodeId) -> Error {
+    pub(crate) fn request_retry(self: &Arc<Self>, who: Caller, id: NodeId) -> Error {
         self.request_retry_to(who, id, None)
     }
 
@@ -103,194 +146,73 @@ impl Fs {
         self: &Arc<Self>,
         who: Caller,
         id: NodeId,
-        reserved: Option<Reserved>,
+        reserved: Option<OpenedFile>,
     ) -> Error {
-        let ticket = Ticket::new(who.call, id, self.store.last_place(id).ok());
+        let ticket = Ticket::new(who.call, id, self.last_name(id));
         let retry = Retry { ticket, until: Instant::now() + TICKET_LIFE, reserved, held: None };
-        let mut retries = self.sent_back.lock();
-        let earlier = retries.threads.insert(who.tid, retry);
-        let is_timer_set = std::mem::replace(&mut retries.is_timer_set, true);
-        drop(retries);
+        let earlier = self.retries.threads.lock().insert(who.tid, retry);
         self.cancel(earlier.and_then(|retry| retry.reserved));
-        if !is_timer_set {
-            self.expire_later();
-        }
-        stale_entry()
+        self.expire_later();
+        Error::lost_key()
     }
 
     /// Ends the ticket of a call that has its final answer.
-    pub(in crate::fuse) fn end_retry(&self, who: Caller) {
+    pub(crate) fn end_retry(&self, who: Caller) {
         if who.arrival != Arrival::First {
             self.drop_ticket(who);
         }
     }
 
     fn drop_ticket(&self, who: Caller) {
-        let retry = self.sent_back.lock().threads.remove(&who.tid);
+        let retry = self.retries.threads.lock().remove(&who.tid);
         self.cancel(retry.and_then(|retry| retry.reserved));
     }
 
     /// Undoes an open that the kernel will never hear of.
-    fn cancel(&self, reserved: Option<Reserved>) {
-        if let Some(Reserved { writing, opened }) = reserved {
-            self.discard(&writing);
-            self.store.release(writing.node, 1);
-            self.opens.take_handle(opened.handle);
-            self.leave(&opened.open);
+    pub(super) fn cancel(&self, reserved: Option<OpenedFile>) {
+        if let Some(handle) = reserved.and_then(|reserved| self.opens.take_handle(reserved.fh.0)) {
+            handle.writing.iter().for_each(|writing| self.discard(writing));
+            self.store.release(handle.open.node, 1);
+            self.leave(&handle.open);
         }
-    }
-
-    /// What the caller's second lookup has found, if that is `id`.
-    pub(super) fn held(&self, who: Caller, id: NodeId) -> Option<Held> {
-        if who.arrival == Arrival::First {
-            return None;
-        }
-        self.with_retry(who, |retry| retry.held.clone())?.filter(|held| held.node == id)
-    }
-
-    /// The held value, unless a removal has taken it or its record is invalid.
-    pub(in crate::fuse) fn found(&self, who: Caller, id: NodeId) -> Option<Held> {
-        let is_sound = |held: &Held| held.staged.is_some() || store::is_sound(&held.file);
-        self.held(who, id).filter(|held| !held.is_removed() && is_sound(held))
-    }
-
-    /// The open that was reserved for the caller, if `id` is its inode.
-    pub(super) fn take_reserved(&self, who: Caller, id: NodeId) -> Option<OpenedFile> {
-        let reserved = self.with_retry(who, |retry| retry.reserved.take_if(|r| r.writing.node == id))??;
-        self.store.release(id, 1);
-        Some(reserved.claim())
-    }
-
-    /// LOOKUP's answer, for a thread that may be retrying.
-    pub(in crate::fuse) fn see_again(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<LookupResult> {
-        let place = || -> EntryName { (dir, name.into()) };
-        let noted = self.with_retry(who, |retry| {
-            retry.held = None;
-            (retry.ticket.look_up(&place()) || who.tid == 0).then_some(retry.ticket.call)
-        });
-        let Some(Some(call)) = noted else {
-            noted.inspect(|_| self.drop_ticket(who));
-            return self.see(who, dir, name);
-        };
-        if let Some(reserved) = self.reserved_at(who, &place()) {
-            let seen = self.see_own(who, &reserved)?;
-            self.with_retry(who, |retry| retry.ticket.end_walk(place(), Some(reserved.node)));
-            return Ok(seen);
-        }
-        for _ in tries() {
-            let own = self.own_inode_at(who, call, dir, name).and_then(|own| self.see_own(who, &own).ok());
-            let seen = own.map_or_else(|| self.see(who, dir, name), Ok)?;
-            if self.hold_found(who, place(), &seen) {
-                return Ok(seen);
-            }
-        }
-        self.see(who, dir, name)
-    }
-
-    fn see_own(&self, who: Caller, own: &PendingWrite) -> Result<LookupResult> {
-        let node = self.node_ref(own.node)?;
-        let (attr, _) = self.attr_of(own.node, who)?;
-        node.keep();
-        Ok(LookupResult::Node(attr, FORGET))
-    }
-
-    /// The caller's reservation under a name, even if it was discarded since: the caller then opens a key that has been replaced.
-    fn reserved_at(&self, who: Caller, place: &EntryName) -> Option<Arc<PendingWrite>> {
-        let own = self.with_retry(who, |retry| retry.reserved.as_ref().map(|r| Arc::clone(&r.writing)))??;
-        // The kernel would refuse the inode without telling the daemon, and the caller's next lookup would find it.
-        let access = if own.state(|write| write.is_read_write) { libc::O_RDWR } else { libc::O_WRONLY };
-        (own.place() == *place && self.may_use(who, (own.node, &own.file), wants(access)).is_ok())
-            .then_some(own)
-    }
-
-    /// The overwrite with its own inode that a retried open continues.
-    fn own_inode_at(&self, who: Caller, call: Call, dir: NodeId, name: &[u8]) -> Option<Arc<PendingWrite>> {
-        let Call::Open(flags) = call else { return None };
-        let own = self.joinable_overwrite(who, flags.0, self.opens.writes_at(dir, name))?;
-        own.state(|write| matches!(write.inode, InodeUse::Own { .. })).then_some(own)
-    }
-
-    /// Records the result of a second lookup and holds its value. `false` if that was replaced at this moment.
-    fn hold_found(&self, who: Caller, place: EntryName, seen: &LookupResult) -> bool {
-        let (node, kind) = match seen {
-            LookupResult::Node(attr, _) => match (self.inode(attr.ino), attr.kind) {
-                (Inode::Node(node), FileType::RegularFile) => (Some(node), RecordKind::File),
-                (Inode::Node(node), FileType::Symlink) => (Some(node), RecordKind::Symlink),
-                _ => return true,
-            },
-            LookupResult::Absent(_) => (None, RecordKind::File),
-        };
-        let mut held = None;
-        // An attached value is replaced by a copy. An unverified one may prove to be wrong.
-        if let Some(node) = node.filter(|id| !self.store.is_attached(*id) && !self.store.verifies_first(*id))
-        {
-            held = self.open_found(who, node, kind);
-            if held.is_none() {
-                self.store.release(node, 1);
-                return false;
-            }
-        }
-        let unneeded = self.with_retry(who, |retry| {
-            retry.held = held;
-            (kind == RecordKind::File).then(|| {
-                retry.ticket.end_walk(place, node);
-                // The path ends elsewhere than at the reservation. The kernel may refuse that file, and send no OPEN.
-                retry.reserved.take()
-            })?
-        });
-        self.cancel(unneeded.flatten());
-        true
-    }
-
-    fn open_found(&self, who: Caller, node: NodeId, kind: RecordKind) -> Option<Held> {
-        if let Some(open) = self.opens.node(node).filter(|_| self.store.is_pending(node)) {
-            let seen =
-                open.writing.as_ref().map_or(Visibility::Hidden, |writing| self.visibility(who, writing));
-            let (file, home) = (Arc::clone(&open.file), Arc::clone(open.home()));
-            return Some(Held { node, kind, file, home, staged: Some(seen) });
-        }
-        let home = self.store.home_of(node).ok()?;
-        Some(Held { node, kind, file: Arc::new(self.store.attribute_file(node).ok()??), home, staged: None })
     }
 
     /// Drops all tickets, when the mount ends.
-    pub(in crate::fuse) fn end_retries(&self) {
-        let threads = std::mem::take(&mut self.sent_back.lock().threads);
-        threads.into_values().for_each(|retry| self.cancel(retry.reserved));
+    pub(crate) fn end_retries(&self) {
+        self.expire(Instant::now() + TICKET_LIFE);
     }
 
+    /// Drops the tickets that end by `due`.
+    fn expire(&self, due: Instant) {
+        let expired: Vec<_> = self.retries.threads.lock().extract_if(|_, retry| retry.until <= due).collect();
+        expired.into_iter().for_each(|(_, retry)| self.cancel(retry.reserved));
+    }
+
+    /// Sets the timer, while there are tickets.
     fn expire_later(self: &Arc<Self>) {
+        if self.retries.threads.lock().is_empty() || self.retries.is_timer_set.swap(true, Ordering::SeqCst) {
+            return;
+        }
         let fs = Arc::downgrade(self);
-        let attempt = Box::new(move |last| {
-            if let Some(fs) = fs.upgrade().filter(|_| last) {
-                fs.expire_tickets();
+        let attempt = Box::new(move |is_due| {
+            if let Some(fs) = fs.upgrade().filter(|_| is_due) {
+                fs.retries.is_timer_set.store(false, Ordering::SeqCst);
+                fs.expire(Instant::now());
+                fs.expire_later();
             }
-            last
+            is_due
         });
         self.workers.fences().park(self.workers.fences().changes(), Instant::now() + TICKET_LIFE, attempt);
-    }
-
-    fn expire_tickets(self: &Arc<Self>) {
-        let mut retries = self.sent_back.lock();
-        let now = Instant::now();
-        let expired: Vec<_> = retries.threads.extract_if(|_, retry| retry.until <= now).collect();
-        retries.is_timer_set = !retries.threads.is_empty();
-        let is_timer_set = retries.is_timer_set;
-        drop(retries);
-        if is_timer_set {
-            self.expire_later();
-        }
-        expired.into_iter().for_each(|(_, retry)| self.cancel(retry.reserved));
     }
 }
 
 /// Opens beside replacements, in the orders that a scheduler chooses. The kernel's part is played: it looks a path up and opens what it
 /// was led to, and does both once more where that was ESTALE.
 #[cfg(test)]
-pub(in crate::fuse) mod tests {
+pub(crate) mod tests {
     use std::io::Write;
     use std::os::unix::fs::FileExt;
-    use std::sync::atomic::{AtomicU32, Ordering};
+    use std::sync::atomic::AtomicU32;
 
     use shuttle::thread;
     use tempfile::TempDir;
@@ -298,9 +220,12 @@ pub(in crate::fuse) mod tests {
     use super::*;
     use crate::config::{Coordinator, MountSettings, StoreSettings};
     use crate::control::removals::Removals;
-    use crate::error::Kind;
+    use crate::error::{Kind, Result};
+    use crate::fuse::Inode;
+    use crate::fuse::change::repeat;
     use crate::fuse::inodes::Inodes;
-    use crate::fuse::open_files::open::OpenReply;
+    use crate::fuse::namespace::entry::LookupResult;
+    use crate::fuse::open_files::handles::{OpenReply, Opening};
     use crate::fuse::writes::Flags;
     use crate::key::Tenant;
     use crate::os::RenameHow;
@@ -312,7 +237,7 @@ pub(in crate::fuse) mod tests {
     const READER: Caller = Caller::new(0, 0, u32::MAX - 1);
 
     /// A filesystem that no kernel knows of, with nothing going on by itself.
-    pub(in crate::fuse) fn quiet() -> (TempDir, Arc<Fs>) {
+    pub(crate) fn quiet() -> (TempDir, Arc<Fs>) {
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let (path, settings) = (dir.path().join("store"), StoreSettings::default());
         let removals = Removals::open(&path, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();
@@ -341,13 +266,15 @@ pub(in crate::fuse) mod tests {
         flags: i32,
     ) -> Result<OpenedFile> {
         let who = fs.arrive(who, Call::Open(Flags(flags)), id);
-        fs.conclude_open(who, id, fs.open_looked_up(who, id, flags, &OpenReply::Nobody))
+        let op = Opening { who, flags: Flags(flags), reply: &OpenReply::Nobody };
+        fs.conclude_open(who, id, repeat(|| fs.open_looked_up(op, id)))
     }
 
     /// What open(2) comes to; `looked` is told of each look-up before its inode is opened.
     fn open(fs: &Arc<Fs>, flags: i32, looked: fn(&Fs)) -> Result<OpenedFile> {
         for _ in 0..2 {
-            let LookupResult::Node(attr, _) = fs.see_again(READER, fs.inodes.top(), b"key")? else {
+            let LookupResult::Node(attr, _) = repeat(|| fs.see_again(READER, fs.inodes.top(), b"key"))?
+            else {
                 panic!("a key that is always there was not found");
             };
             looked(fs);
@@ -358,18 +285,18 @@ pub(in crate::fuse) mod tests {
                 return done;
             }
         }
-        Err(stale_entry())
+        Err(Error::lost_key())
     }
 
     fn close(fs: &Fs, opened: &OpenedFile) {
-        let handle = fs.opens.take_handle(opened.handle).unwrap();
+        let handle = fs.opens.take_handle(opened.fh.0).unwrap();
         if let Some(id) = handle.edits {
             fs.store.end_edit(id, &handle.file).unwrap();
         }
         if let Some(writing) = &handle.writing {
             fs.discard(writing);
         }
-        fs.leave(&opened.open);
+        fs.leave(&handle.open);
     }
 
     /// Opens a key that another program replaces: each open gets a value, and none that had gone before.
@@ -387,12 +314,12 @@ pub(in crate::fuse) mod tests {
             let before = newest.load(Ordering::SeqCst);
             let opened = open(fs, flags, looked).expect("an open was sent away twice");
             let mut value = [0; 4];
-            fs.opens.handle(opened.handle).unwrap().file.read_exact_at(&mut value, 0).unwrap();
+            fs.opens.handle(opened.fh.0).unwrap().file.read_exact_at(&mut value, 0).unwrap();
             assert!(u32::from_le_bytes(value) >= before, "{value:?} is older than {before}");
             close(fs, &opened);
         }
         writer.join().unwrap();
-        assert!(fs.sent_back.lock().threads.is_empty(), "somebody is expected who was served");
+        assert!(fs.retries.threads.lock().is_empty(), "somebody is expected who was served");
         assert_eq!(fs.store.check(), [""; 0]);
     }
 
@@ -427,8 +354,7 @@ pub(in crate::fuse) mod tests {
     fn an_open_that_is_overtaken_again_and_again_is_found() {
         let (_dir, fs) = quiet();
         let forgets = |fs: &Fs| {
-            let mut returns = fs.sent_back.lock();
-            returns.threads.values_mut().for_each(|back| back.held = None);
+            fs.retries.threads.lock().values_mut().for_each(|retry| retry.held = None);
         };
         let found = find(200, move || open_beside_replacements(&fs, forgets));
         assert!(found.contains("sent away twice"), "{found}");

@@ -1,116 +1,91 @@
 //! Requests that another program's replacement overtakes: the inode that they are about has lost its key.
 
-use std::fs::File;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
+use crate::fuse::change::{Change, FirstTry};
 use crate::fuse::kernel_cache::Stale;
-use crate::fuse::namespace::access::wants;
-use crate::fuse::reply::stale_entry;
-use crate::fuse::threads::pool::Job;
 use crate::fuse::writes::ticket::Arrival;
 use crate::store::NodeId;
-use crate::store::legacy::OpenValue;
-
-/// How often one request is overtaken before it is given up.
-pub(super) const MOST_OVERTAKES: u32 = 128;
-/// After how many tries whoever replaces the value is waited for: its thread may have no processor just now.
-const QUICK_TRIES: u32 = 8;
-const PAUSE: Duration = Duration::from_micros(10);
-
-/// The tries of a request that others overtake; a tenth of a second at most.
-pub(in crate::fuse) fn tries() -> impl Iterator<Item = u32> {
-    (1..=MOST_OVERTAKES).inspect(|n| {
-        if *n > QUICK_TRIES {
-            std::thread::sleep(PAUSE * *n);
-        }
-    })
-}
-
-/// ENOENT, for a request that a second lookup cannot help.
-fn absent() -> Error {
-    Error::new(Kind::NotFound, "no such key any more")
-}
-
-/// How long a SETATTR waits for the kernel to forget an entry.
-const FORGET_WAIT: Duration = Duration::from_secs(1);
 
 impl Fs {
+    /// Runs a request about an inode, which may lose its key to a close that the request waits for.
+    pub(crate) fn change_node<const N: usize, R, T, Run, Answer>(
+        self: &Arc<Self>,
+        who: Caller,
+        id: NodeId,
+        names: [&[u8]; N],
+        change: Change<R, Run, Answer>,
+    ) where
+        R: Send + 'static,
+        Run: Fn(&Arc<Fs>, &R, [&[u8]; N]) -> Result<T> + Send + 'static,
+        Answer: FnOnce(&Arc<Fs>, R, Result<T>) + Send + 'static,
+    {
+        let Change { waits, place, reply, run, answer } = change;
+        let place = if place == FirstTry::Here { FirstTry::beside_if(self.store.is_cold(id)) } else { place };
+        let run = move |fs: &Arc<Fs>, reply: &R, names: [&[u8]; N]| {
+            let is_kept = || fs.opens.node(id).is_some() || fs.retries.found(who, id).is_some();
+            // If it has just lost its key and is still open or held, the request applies to that file.
+            run(fs, reply, names).or_else(|e| {
+                if fs.has_lost_key(id, &e) && is_kept() { run(fs, reply, names) } else { Err(e) }
+            })
+        };
+        let answer = move |fs: &Arc<Fs>, reply, done: Result<T>| {
+            answer(fs, reply, done.map_err(|e| fs.overtaken(who, id, e)));
+        };
+        self.change(self.closing_of(id), names, Change { waits, place, reply, run, answer });
+    }
+
     /// Whether a request failed since its inode, no directory, has lost its key.
-    pub(super) fn has_lost_key(&self, id: NodeId, e: &Error) -> bool {
+    fn has_lost_key(&self, id: NodeId, e: &Error) -> bool {
         let is_lost = || !self.store.is_named(id) || self.store.has_expired(id);
         matches!(e.kind(), Kind::Stale | Kind::NotFound) && is_lost() && !self.store.is_directory(id)
     }
 
-    /// What a request by path is told whose inode has lost its key: the kernel looks the path up once more, and judges
-    /// permissions anew. Who comes back without having looked has a descriptor of it, and no key.
-    pub(in crate::fuse) fn overtaken(self: &Arc<Self>, who: Caller, id: NodeId, e: Error) -> Error {
-        if !self.has_lost_key(id, &e) {
-            return e;
-        }
+    /// The answer to a request whose inode has lost its key. By path, the kernel looks it up once more and checks permissions anew.
+    pub(crate) fn overtaken(self: &Arc<Self>, who: Caller, id: NodeId, e: Error) -> Error {
         match who.arrival == Arrival::ByDescriptor {
-            // Who has it open asks about the inode, and not the key.
+            _ if !self.has_lost_key(id, &e) => e,
+            // A caller that has it open asks about the inode, and not the key.
             true if self.opens.node(id).is_some() => e,
-            true => absent(),
-            false if self.held(who, id).is_some_and(|held| held.is_removed()) => absent(),
-            false => self.request_retry(who, id),
+            false if !self.retries.held(who, id).is_some_and(|held| held.is_removed()) => {
+                self.request_retry(who, id)
+            }
+            true | false => Error::no_key(),
         }
     }
 
-    /// Changes what a key says of itself, asked for of an inode that may have been overwritten: on ext4 it is the key's all the same.
-    pub(in crate::fuse) fn change_key<T>(
+    /// Changes an attribute of a key through an inode that may have been overwritten: on ext4 it is the key's all the same.
+    pub(crate) fn change_key(
         &self,
         who: Caller,
         id: NodeId,
-        change: impl Fn(NodeId) -> Result<T>,
-    ) -> Result<T> {
-        let mut at = self.key_of(who, id);
-        let mut done = change(at);
-        for _ in tries() {
-            // An overwrite that has read the attributes before this change is linked by the time this returns.
-            self.store.wait_for_publication(at);
-            let next = self.key_of(who, id);
-            // Overwritten meanwhile: what was changed may be the old value alone.
-            let is_overtaken = match &done {
-                Ok(_) => true,
-                Err(e) => self.has_lost_key(at, e),
-            };
-            if next == at || !is_overtaken {
-                break;
-            }
-            at = next;
-            done = change(at);
+        change: impl Fn(NodeId) -> Result<()>,
+    ) -> Result<()> {
+        let at = self.key_of(who, id);
+        let done = change(at);
+        // An overwrite that has read the attributes before this change is linked by the time this returns.
+        self.store.wait_for_publication(at);
+        // What was changed may be the old value alone.
+        if self.key_of(who, id) != at && done.as_ref().err().is_none_or(|e| self.has_lost_key(at, e)) {
+            return Err(Error::raced());
         }
-        // Who has the old inode, or is still led to it by the kernel, sees the same there.
+        // Whoever has the old inode, or is still led to it by the kernel, sees the same there.
         if at != id
             && done.is_ok()
             && let Err(e) = change(id)
         {
-            log::debug!("what was overwritten does not say what its key says: {e}");
+            log::debug!("an overwritten value keeps an attribute that its key has changed: {e}");
         }
         done
     }
 
-    /// Runs `then` once the kernel asks for what a key says of itself, which was changed by a request about the inode that it had before.
-    /// Somebody may be looking its name up at this moment, with the answer from before the change: that has ended once the name is
-    /// forgotten.
-    pub(in crate::fuse) fn after_forgetting_key(self: &Arc<Self>, key: Option<NodeId>, then: Job) {
-        let Some((id, name)) = key.and_then(|id| Some((id, self.store.place(id).ok()?))) else {
-            return then();
-        };
-        let fs = Arc::clone(self);
-        self.after_forgetting_or(FORGET_WAIT, Some(name), move || {
-            fs.cache.forget_attributes(id);
-            then();
-        });
-    }
-
     /// Runs `then` once the kernel has forgotten an entry, or after `wait`: for a request that holds its inode's lock in the kernel. The
     /// invalidation takes the directory's lock, which an unlink or a rename may hold while it waits for that inode.
-    pub(super) fn after_forgetting_or(
+    pub(crate) fn after_forgetting_or(
         &self,
         wait: Duration,
         stale: Stale,
@@ -127,39 +102,5 @@ impl Fs {
             }
             then();
         });
-    }
-
-    /// The node that stands for an inode's key, where that was overwritten.
-    pub(in crate::fuse) fn key_of(&self, who: Caller, id: NodeId) -> NodeId {
-        if self.store.is_named(id) || self.unpublished(who, id).is_some() {
-            return id;
-        }
-        self.store.overwritten_by(id).unwrap_or(id)
-    }
-
-    /// The file of an inode that has lost its key, for who has it open and opens it again through its descriptor.
-    pub(super) fn nameless_file(&self, id: NodeId) -> Option<Arc<File>> {
-        let open = self.opens.node(id).filter(|open| open.span.is_none() && !open.is_cancelled())?;
-        Some(Arc::clone(&open.file))
-    }
-
-    /// The value that stands now where an inode lost its key.
-    pub(super) fn successor_value(&self, id: NodeId) -> Result<(NodeId, OpenValue)> {
-        // The successor may be overtaken as well.
-        for _ in tries() {
-            let next = self.store.successor(id).ok_or_else(absent)?;
-            if let Some(value) = self.store.open_without_hit(next, None)? {
-                return Ok((next, value));
-            }
-        }
-        Err(stale_entry())
-    }
-
-    /// The same for who names the inode by a descriptor that never opened it (O_PATH): the old value is gone, and the kernel
-    /// judged nothing but that one's permissions.
-    pub(super) fn open_successor(&self, who: Caller, id: NodeId, flags: i32) -> Result<(NodeId, OpenValue)> {
-        let (next, value) = self.successor_value(id)?;
-        self.may_use(who, (next, &value.file), wants(flags))?;
-        Ok((next, value))
     }
 }

@@ -195,6 +195,8 @@ impl Takeover {
 
 /// Where an answer to the first message says which minor version of the interface the daemon speaks: behind its header and the major one.
 const MINOR: std::ops::Range<usize> = 20..24;
+/// Where it limits background requests. The limits of the first daemon hold.
+const BACKGROUND_LIMITS: std::ops::Range<usize> = 32..36;
 /// Where it has the upper half of its flags.
 const HIGH_FLAGS: std::ops::Range<usize> = 48..52;
 /// Where it says on how many filesystems the mount may stand. That of the first daemon holds, and serves the next one as well.
@@ -207,7 +209,7 @@ fn agree(first: &[u8], answer: &[u8]) -> bool {
     let split = |answer: &[u8]| {
         let mut rest = answer.to_vec();
         let minor = u32::from_ne_bytes(rest.get(MINOR)?.try_into().ok()?);
-        for range in [MINOR, STACK_DEPTH] {
+        for range in [MINOR, BACKGROUND_LIMITS, STACK_DEPTH] {
             rest.get_mut(range)?.fill(0);
         }
         ALIKE.contains(&minor).then_some(rest)

@@ -8,21 +8,37 @@ pub(in crate::fuse) use crate::at_once::EVENT_LOOPS;
 /// A thread.
 pub(in crate::fuse) struct Thread(PathBuf);
 
+/// What a thread is doing.
+#[derive(PartialEq)]
+enum Activity {
+    Running,
+    AwaitingRequest,
+    Waiting,
+}
+
 impl Thread {
-    /// The number of the system call that it sleeps in, or "running".
-    fn call(&self) -> Option<String> {
-        let call = read_to_string(self.0.join("syscall")).ok()?;
-        call.split_whitespace().next().map(str::to_owned)
+    /// A daemon that is neither root nor dumpable cannot open its own `syscall`. `wchan` then names the kernel function that it sleeps in.
+    fn activity(&self) -> Option<Activity> {
+        let text =
+            read_to_string(self.0.join("syscall")).or_else(|_| read_to_string(self.0.join("wchan"))).ok()?;
+        Some(match text.split_once(' ').map_or(text.trim(), |(call, _)| call) {
+            "running" => Activity::Running,
+            "0" if !text.contains(' ') => Activity::Running,
+            call if call == libc::SYS_read.to_string() || call.starts_with("fuse_dev") => {
+                Activity::AwaitingRequest
+            }
+            _ => Activity::Waiting,
+        })
     }
 
     /// Of an event loop: whether it waits for the next request.
     pub(in crate::fuse) fn awaits_request(&self) -> bool {
-        self.call().is_none_or(|call| call == libc::SYS_read.to_string())
+        self.activity().is_none_or(|activity| activity == Activity::AwaitingRequest)
     }
 
     /// Whether it waits for something else than a request, and not only for a processor.
     pub(super) fn is_held_up(&self) -> bool {
-        self.call().is_some_and(|call| call != "running" && call != libc::SYS_read.to_string())
+        self.activity() == Some(Activity::Waiting)
     }
 }
 
@@ -32,4 +48,26 @@ pub(in crate::fuse) fn named(prefix: &str) -> Vec<Thread> {
         read_dir("/proc/self/task").into_iter().flatten().flatten().map(|thread| Thread(thread.path()));
     let is_named = |t: &Thread| read_to_string(t.0.join("comm")).is_ok_and(|name| name.starts_with(prefix));
     threads.filter(is_named).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_loop_is_seen_without_its_syscall_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let thread = Thread(dir.path().to_owned());
+        for (file, text, awaits, is_held_up) in [
+            ("wchan", "0".to_owned(), false, false),
+            ("wchan", "fuse_dev_do_read".to_owned(), true, false),
+            ("wchan", "jbd2_log_wait_commit".to_owned(), false, true),
+            ("syscall", "running\n".to_owned(), false, false),
+            ("syscall", format!("{} 0x3 0x7f00\n", libc::SYS_read), true, false),
+            ("syscall", format!("{} 0x3 0x7f00\n", libc::SYS_fsync), false, true),
+        ] {
+            std::fs::write(dir.path().join(file), &text).unwrap();
+            assert_eq!((thread.awaits_request(), thread.is_held_up()), (awaits, is_held_up), "{text}");
+        }
+    }
 }

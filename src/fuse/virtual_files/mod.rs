@@ -6,20 +6,18 @@ mod feed_readers;
 pub(super) mod ioctl;
 pub(super) mod streams;
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
 use fuser::{
-    FileAttr, FileHandle, FileType, FopenFlags, Generation, PollEvents, PollNotifier, ReplyData,
-    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyOpen, ReplyPoll, ReplyWrite,
+    FileAttr, FileHandle, FileType, FopenFlags, PollEvents, PollNotifier, ReplyData, ReplyEmpty, ReplyOpen,
+    ReplyPoll, ReplyWrite,
 };
 use serde_json::{Map, Value};
 
+use super::Fs;
 use super::caller::Caller;
 use super::inodes::incarnation::VIRTUAL_BIT;
 use super::reply::{WRONG, errno};
-use super::{FORGET, Fs};
 use crate::control::command::{Command, numbered_lines, parse};
 use crate::control::execute::execute;
 use crate::control::permission::{Requester, must_be_owners};
@@ -187,40 +185,13 @@ impl Fs {
         }
     }
 
-    fn rows(&self, dir: VirtualIno) -> Vec<(&'static [u8], VirtualIno)> {
+    pub(super) fn rows(&self, dir: VirtualIno) -> Vec<(&'static [u8], VirtualIno)> {
         let mut rows: Vec<(&[u8], VirtualIno)> = vec![(b".", dir), (b"..", dir.above())];
         if dir.what == VirtualFile::Directory {
             let files = NAMES.iter().map(|(name, what)| (*name, VirtualIno { what: *what, ..dir }));
             rows.extend(files.filter(|(_, v)| self.is_there(*v)));
         }
         rows
-    }
-
-    pub(super) fn readdir_virtual(&self, dir: VirtualIno, offset: u64, mut reply: ReplyDirectory) {
-        for (at, (name, v)) in self.rows(dir).into_iter().enumerate().skip(offset as usize) {
-            let kind = self.virtual_attr(v).kind;
-            if reply.add(self.virtual_ino(v), at as u64 + 1, kind, OsStr::from_bytes(name)) {
-                break;
-            }
-        }
-        reply.ok();
-    }
-
-    pub(super) fn readdirplus_virtual(&self, dir: VirtualIno, offset: u64, mut reply: ReplyDirectoryPlus) {
-        for (at, (name, v)) in self.rows(dir).into_iter().enumerate().skip(offset as usize) {
-            let attr = self.virtual_attr(v);
-            if reply.add(
-                self.virtual_ino(v),
-                at as u64 + 1,
-                OsStr::from_bytes(name),
-                &FORGET,
-                &attr,
-                Generation(0),
-            ) {
-                break;
-            }
-        }
-        reply.ok();
     }
 
     pub(super) fn open_virtual(self: &Arc<Self>, who: Caller, v: VirtualIno, reply: ReplyOpen) {

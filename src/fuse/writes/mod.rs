@@ -1,4 +1,4 @@
-//! The decisions about files that are being written, as plain values and pure functions: no file, lock or clock.
+//! The state of files that are being written, and the decisions about them. Nothing here touches a file or /proc.
 //!
 //! `open_files` gathers the facts of a request, asks here, and acts on the answer.
 
@@ -6,27 +6,56 @@
 mod model;
 pub(super) mod rules;
 pub(super) mod state;
+pub(super) mod table;
 pub(super) mod ticket;
 
+use crate::os::access::{READ, WRITE};
 use crate::store::NodeId;
 
 /// A directory and a name in it.
-pub(super) type EntryName = (NodeId, Box<[u8]>);
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct EntryName {
+    pub(crate) dir: NodeId,
+    pub(crate) name: Box<[u8]>,
+}
+
+impl EntryName {
+    pub(crate) fn new(dir: NodeId, name: impl Into<Box<[u8]>>) -> EntryName {
+        EntryName { dir, name: name.into() }
+    }
+}
 
 /// The flags of open(2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Flags(pub(super) i32);
+pub(crate) struct Flags(pub(crate) i32);
 
 impl Flags {
-    pub(super) fn writes(self) -> bool {
+    pub(crate) fn has(self, flag: i32) -> bool {
+        self.0 & flag != 0
+    }
+
+    pub(crate) fn reads(self) -> bool {
+        self.0 & libc::O_ACCMODE != libc::O_WRONLY
+    }
+
+    pub(crate) fn writes(self) -> bool {
         self.0 & libc::O_ACCMODE != libc::O_RDONLY
     }
 
-    pub(super) fn is_read_write(self) -> bool {
+    pub(crate) fn is_read_write(self) -> bool {
         self.0 & libc::O_ACCMODE == libc::O_RDWR
     }
 
-    pub(super) fn truncates(self) -> bool {
-        self.0 & libc::O_TRUNC != 0
+    pub(crate) fn truncates(self) -> bool {
+        self.has(libc::O_TRUNC)
+    }
+
+    pub(crate) fn without_truncation(self) -> Flags {
+        Flags(self.0 & !libc::O_TRUNC)
+    }
+
+    /// The permissions that the open needs on an existing file.
+    pub(crate) fn wants(self) -> u32 {
+        (if self.reads() { READ } else { 0 }) | if self.writes() || self.truncates() { WRITE } else { 0 }
     }
 }

@@ -15,7 +15,7 @@ const OVERWRITE: Flags = Flags(libc::O_WRONLY | libc::O_TRUNC);
 const APPEND: Flags = Flags(libc::O_WRONLY | libc::O_APPEND);
 
 fn name(key: usize) -> EntryName {
-    (NodeId(0), [key as u8].into())
+    EntryName::new(NodeId(0), [key as u8])
 }
 
 /// The names of the properties that some history breaks.

@@ -10,7 +10,7 @@ const PID_FILE_BYTES: u64 = 512;
 
 /// What a caller is to a written file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(in crate::fuse) enum Relation {
+pub(crate) enum Relation {
     Opener,
     /// An opener started it with the file's name as an argument.
     GivenName,
@@ -21,8 +21,18 @@ pub(in crate::fuse) enum Relation {
     Unknown,
 }
 
+/// What a process is to a write; `None` if that depends on its ancestors, which are costly to read.
+pub(crate) fn relation(write: &Write, process: Process) -> Option<Relation> {
+    match () {
+        () if process == Process::UNKNOWN => Some(Relation::Unknown),
+        () if write.is_opener(process) => Some(Relation::Opener),
+        () if process.is_among(&write.readers) => Some(Relation::GivenName),
+        () => (!write.is_read_write && write.intent != Intent::Exclusive).then_some(Relation::Stranger),
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::fuse) enum Visibility {
+pub(crate) enum Visibility {
     Hidden,
     /// stat and readdir find it.
     NameOnly,
@@ -30,7 +40,7 @@ pub(in crate::fuse) enum Visibility {
 }
 
 /// "Who can see a new file before it is published".
-pub(in crate::fuse) fn visibility(write: &Write, who: Relation, is_empty: bool) -> Visibility {
+pub(crate) fn visibility(write: &Write, who: Relation, is_empty: bool) -> Visibility {
     match who {
         Relation::Opener | Relation::GivenName => Visibility::Readable,
         // Unknown callers count as one process, since the writer among them must be able to rename its file.
@@ -43,7 +53,7 @@ pub(in crate::fuse) fn visibility(write: &Write, who: Relation, is_empty: bool) 
 
 /// What an open of a staged file gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::fuse) enum Verdict {
+pub(crate) enum Verdict {
     /// The same staged value.
     Join,
     /// A separate value on the same inode, which may be a lock file.
@@ -57,7 +67,7 @@ pub(in crate::fuse) enum Verdict {
 }
 
 /// "Several writers of one key": a CREATE without O_EXCL, while the key is being created.
-pub(in crate::fuse) fn create(flags: Flags, who: Relation, is_empty: bool) -> Verdict {
+pub(crate) fn create(flags: Flags, who: Relation, is_empty: bool) -> Verdict {
     if !flags.truncates() || who == Relation::Opener || flags.is_read_write() && is_empty {
         Verdict::Join
     } else if flags.writes() && is_empty {
@@ -69,7 +79,7 @@ pub(in crate::fuse) fn create(flags: Flags, who: Relation, is_empty: bool) -> Ve
 
 /// An OPEN of a staged file's inode. It proves no lookup: CREATE fills a negative entry in place while other path walks pass it. A
 /// retry tells such a path from a descriptor.
-pub(in crate::fuse) fn open_staged(
+pub(crate) fn open_staged(
     write: &Write,
     flags: Flags,
     who: Relation,
@@ -97,33 +107,39 @@ pub(in crate::fuse) fn open_staged(
     }
 }
 
+/// Whether a reader gets an open inode that has no key. A discarded value is not whole, so only a descriptor or the caller's own lookup
+/// leads to it.
+pub(crate) fn may_read_nameless(arrival: Arrival, is_whole: bool) -> bool {
+    matches!(arrival, Arrival::ByDescriptor | Arrival::Found) || arrival != Arrival::First && is_whole
+}
+
 /// Whether another open of a key gets the overwrite that the caller's process has staged. O_TRUNC by another thread does not: threads
 /// that each put a whole value must not cut each other's.
-pub(in crate::fuse) fn joins_overwrite(write: &Write, flags: Flags, process: Process, thread: u32) -> bool {
+pub(crate) fn joins_overwrite(write: &Write, flags: Flags, process: Process, thread: u32) -> bool {
     let is_own = write.phase == Phase::Staged && write.is_open() && write.is_opener(process);
     is_own && flags.writes() && (!flags.truncates() || thread == write.thread)
 }
 
 /// The facts of an O_TRUNC open of a published key.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::fuse) struct Overwrite {
-    pub(in crate::fuse) flags: Flags,
-    pub(in crate::fuse) arrival: Arrival,
-    pub(in crate::fuse) via: Via,
-    pub(in crate::fuse) old_bytes: u64,
+pub(crate) struct Overwrite {
+    pub(crate) flags: Flags,
+    pub(crate) arrival: Arrival,
+    pub(crate) via: Via,
+    pub(crate) old_bytes: u64,
     /// Readers of the inode use the page cache.
-    pub(in crate::fuse) is_cached: bool,
+    pub(crate) is_cached: bool,
     /// The inode is open for reading, and nobody else overwrites it.
-    pub(in crate::fuse) is_only_read: bool,
+    pub(crate) is_only_read: bool,
     /// The inode has lost its key to the value that is overwritten.
-    pub(in crate::fuse) is_replaced: bool,
+    pub(crate) is_replaced: bool,
     /// The caller has a descriptor that writes this inode, and may be opening that again.
-    pub(in crate::fuse) may_reopen: bool,
+    pub(crate) may_reopen: bool,
 }
 
 /// How an overwrite was requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::fuse) enum Via {
+pub(crate) enum Via {
     /// CREATE, whose answer can name another inode.
     Create,
     Open,
@@ -132,18 +148,18 @@ pub(in crate::fuse) enum Via {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::fuse) enum OverwriteVerdict {
+pub(crate) enum OverwriteVerdict {
     OwnInode,
     /// The kernel retries only once, so the new inode is reserved before ESTALE is returned.
     RetryToOwnInode,
     Retry,
     ShareInode,
-    /// The kernel will cut the page cache of the inode, so its readers get time to finish.
+    /// The kernel will cut the page cache of the inode, so its readers must finish first.
     ShareInodeAfterReaders,
 }
 
 /// "Overwrites". The kernel empties an inode that is opened with O_TRUNC, so a writer gets its own unless the key may be a lock file.
-pub(in crate::fuse) fn overwrite(facts: Overwrite) -> OverwriteVerdict {
+pub(crate) fn overwrite(facts: Overwrite) -> OverwriteVerdict {
     let Overwrite { flags, arrival, via, old_bytes, is_cached, is_only_read, is_replaced, may_reopen } =
         facts;
     let may_be_pid_file =

@@ -6,28 +6,28 @@ use crate::store::NodeId;
 
 /// A file from the open that stages it to its last RELEASE.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(in crate::fuse) struct Write {
+pub(crate) struct Write {
     /// Where it will be published.
-    pub(in crate::fuse) name: EntryName,
-    pub(in crate::fuse) inode: InodeUse,
-    pub(in crate::fuse) intent: Intent,
-    pub(in crate::fuse) is_read_write: bool,
+    pub(crate) name: EntryName,
+    pub(crate) inode: InodeUse,
+    pub(crate) intent: Intent,
+    pub(crate) is_read_write: bool,
     /// The thread that began it.
-    pub(in crate::fuse) thread: u32,
-    pub(in crate::fuse) phase: Phase,
-    pub(in crate::fuse) last_close: LastClose,
+    pub(crate) thread: u32,
+    pub(crate) phase: Phase,
+    pub(crate) last_close: LastClose,
     /// A sync left it staged, so its publication must sync.
-    pub(in crate::fuse) is_synced: bool,
+    pub(crate) is_synced: bool,
     /// FLUSH requests that published nothing.
-    pub(in crate::fuse) flushes: u32,
+    pub(crate) flushes: u32,
     /// The processes that opened it.
-    pub(in crate::fuse) openers: Vec<Process>,
+    pub(crate) openers: Vec<Process>,
     /// Processes that inherited a descriptor and wrote through the daemon.
-    pub(in crate::fuse) heirs: Vec<Process>,
+    pub(crate) heirs: Vec<Process>,
     /// Programs that an opener started with the file's name as an argument.
-    pub(in crate::fuse) readers: Vec<Process>,
+    pub(crate) readers: Vec<Process>,
     /// Processes that listed its directory and were not shown it.
-    pub(in crate::fuse) hidden_from: Vec<Process>,
+    pub(crate) hidden_from: Vec<Process>,
     handles: u32,
     /// The length at the last FLUSH.
     flushed_bytes: Option<u64>,
@@ -39,7 +39,7 @@ pub(in crate::fuse) struct Write {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(in crate::fuse) enum Phase {
+pub(crate) enum Phase {
     /// Staged for an open that the kernel has yet to retry.
     Reserved,
     Staged,
@@ -49,7 +49,7 @@ pub(in crate::fuse) enum Phase {
 
 /// The kernel inode that the file is written through.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(in crate::fuse) enum InodeUse {
+pub(crate) enum InodeUse {
     /// A new inode for a new key. The kernel has no entry at the path of a key that is created in `by-key`.
     Created { by_key: bool },
     /// A new inode for an overwrite of `old`.
@@ -58,9 +58,19 @@ pub(in crate::fuse) enum InodeUse {
     Shared { old: NodeId },
 }
 
+impl InodeUse {
+    /// The node that is overwritten.
+    pub(crate) fn old(self) -> Option<NodeId> {
+        match self {
+            InodeUse::Created { .. } => None,
+            InodeUse::Own { old } | InodeUse::Shared { old } => Some(old),
+        }
+    }
+}
+
 /// What the flags of the first open say about the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(in crate::fuse) enum Intent {
+pub(crate) enum Intent {
     Plain,
     /// O_EXCL: a temporary file or a lock.
     Exclusive,
@@ -70,7 +80,7 @@ pub(in crate::fuse) enum Intent {
 
 /// The kernel sends the last RELEASE after close(2) has returned, so any FLUSH may have been the last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(in crate::fuse) enum LastClose {
+pub(crate) enum LastClose {
     NotInSight,
     Possible,
     Running,
@@ -101,26 +111,26 @@ struct Kill {
 
 /// A sample of the file, which shows the writes that the kernel passes through.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(in crate::fuse) struct Content {
-    pub(in crate::fuse) size_bytes: u64,
-    pub(in crate::fuse) mtime_nanos: i128,
+pub(crate) struct Content {
+    pub(crate) size_bytes: u64,
+    pub(crate) mtime_nanos: i128,
 }
 
 /// The facts of a FLUSH.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(in crate::fuse) struct Flush {
-    pub(in crate::fuse) process: Process,
+pub(crate) struct Flush {
+    pub(crate) process: Process,
     /// The signal that is ending the process.
-    pub(in crate::fuse) signal: Option<i32>,
+    pub(crate) signal: Option<i32>,
     /// Needed only with a signal, and for the first close of an empty file.
-    pub(in crate::fuse) program: Option<Program>,
-    pub(in crate::fuse) content: Content,
+    pub(crate) program: Option<Program>,
+    pub(crate) content: Content,
     /// A write, sync or allocation has failed, which the close must report.
-    pub(in crate::fuse) has_failed_call: bool,
+    pub(crate) has_failed_call: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(in crate::fuse) enum Event {
+pub(crate) enum Event {
     /// The open that the file was reserved for has arrived.
     Claimed,
     /// One more open for writing.
@@ -150,7 +160,7 @@ pub(in crate::fuse) enum Event {
 
 /// What the caller of [`Write::step`] must do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(in crate::fuse) enum Action {
+pub(crate) enum Action {
     Nothing,
     /// Fail the open: the last close has begun.
     Refuse,
@@ -168,13 +178,7 @@ fn add(processes: &mut Vec<Process>, process: Process) {
 
 impl Write {
     /// A file with one handle, opened by `thread` of `opener`.
-    pub(in crate::fuse) fn new(
-        name: EntryName,
-        inode: InodeUse,
-        opener: Process,
-        thread: u32,
-        flags: Flags,
-    ) -> Write {
+    pub(crate) fn new(name: EntryName, inode: InodeUse, opener: Process, thread: u32, flags: Flags) -> Write {
         let intent = match flags.0 & (libc::O_ACCMODE | libc::O_TRUNC | libc::O_EXCL | libc::O_DIRECT) {
             libc::O_RDWR => Intent::Journal,
             bits if bits & libc::O_EXCL != 0 => Intent::Exclusive,
@@ -203,26 +207,31 @@ impl Write {
     }
 
     /// Whether it is neither published nor discarded.
-    pub(in crate::fuse) fn is_staged(&self) -> bool {
+    pub(crate) fn is_staged(&self) -> bool {
         matches!(self.phase, Phase::Reserved | Phase::Staged)
     }
 
+    /// Whether it is written through the inode of the old value.
+    pub(crate) fn shares_inode(&self) -> bool {
+        matches!(self.inode, InodeUse::Shared { .. })
+    }
+
     /// Whether a handle can still write it.
-    pub(in crate::fuse) fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.handles > 0
     }
 
     /// Whether it is staged with data that no close has seen.
-    pub(in crate::fuse) fn has_unflushed(&self, content: Content) -> bool {
+    pub(crate) fn has_unflushed(&self, content: Content) -> bool {
         self.is_staged() && self.flushed_bytes != Some(content.size_bytes)
     }
 
     /// Never true of a process in a foreign PID namespace, since those cannot be told apart.
-    pub(in crate::fuse) fn is_opener(&self, process: Process) -> bool {
+    pub(crate) fn is_opener(&self, process: Process) -> bool {
         process != Process::UNKNOWN && process.is_among(&self.openers)
     }
 
-    pub(in crate::fuse) fn step(&mut self, event: Event) -> Action {
+    pub(crate) fn step(&mut self, event: Event) -> Action {
         match event {
             Event::Claimed if self.phase == Phase::Reserved => self.phase = Phase::Staged,
             Event::Joined(..) if !self.is_open() => return Action::Refuse,
@@ -349,7 +358,7 @@ pub(super) mod tests {
 
     pub(in crate::fuse::writes) fn created(flags: i32) -> Write {
         let inode = InodeUse::Created { by_key: false };
-        Write::new((NodeId(1), b"k"[..].into()), inode, OPENER, OPENER.pid, Flags(flags))
+        Write::new(EntryName::new(NodeId(1), *b"k"), inode, OPENER, OPENER.pid, Flags(flags))
     }
 
     /// A program by its name. `+` marks a fork that has executed nothing, `>` one whose standard output is the file.

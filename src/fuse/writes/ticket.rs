@@ -8,7 +8,7 @@ use crate::store::NodeId;
 
 /// The kind of a request, other than LOOKUP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(in crate::fuse) enum Call {
+pub(crate) enum Call {
     Open(Flags),
     /// SETATTR, SETXATTR or REMOVEXATTR.
     Change,
@@ -19,7 +19,7 @@ pub(in crate::fuse) enum Call {
 
 /// How a request has reached its inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(in crate::fuse) enum Arrival {
+pub(crate) enum Arrival {
     /// It is no retry.
     First,
     /// Retried without a lookup, so the call names a descriptor (`/dev/fd/N`).
@@ -46,8 +46,8 @@ enum Walk {
 
 /// A request that was answered with ESTALE.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(in crate::fuse) struct Ticket {
-    pub(in crate::fuse) call: Call,
+pub(crate) struct Ticket {
+    pub(crate) call: Call,
     inode: NodeId,
     /// The last name of `inode`.
     name: Option<EntryName>,
@@ -56,12 +56,12 @@ pub(in crate::fuse) struct Ticket {
 }
 
 impl Ticket {
-    pub(in crate::fuse) fn new(call: Call, inode: NodeId, name: Option<EntryName>) -> Ticket {
+    pub(crate) fn new(call: Call, inode: NodeId, name: Option<EntryName>) -> Ticket {
         Ticket { call, inode, name, has_passed_name: false, walk: Walk::NotStarted }
     }
 
     /// Whether a request about `inode`, last called `name`, can be part of the retry.
-    pub(in crate::fuse) fn covers(&self, call: Call, inode: NodeId, name: Option<&EntryName>) -> bool {
+    pub(crate) fn covers(&self, call: Call, inode: NodeId, name: Option<&EntryName>) -> bool {
         // An inspection may have been the permission check of this call. Then the retry has come by the same name, or by none.
         let was_its_walk =
             self.call == Call::Inspect && (self.has_passed_name || self.walk == Walk::NotStarted);
@@ -78,7 +78,7 @@ impl Ticket {
     }
 
     /// How a request that the ticket covers has reached `inode`.
-    pub(in crate::fuse) fn arrival(&self, inode: NodeId) -> Arrival {
+    pub(crate) fn arrival(&self, inode: NodeId) -> Arrival {
         match self.walk {
             Walk::NotStarted if inode == self.inode => Arrival::ByDescriptor,
             Walk::NotStarted => Arrival::First,
@@ -89,7 +89,7 @@ impl Ticket {
     }
 
     /// Records a LOOKUP; whether it can be part of the retry. The last name may be asked twice: once to revalidate its entry.
-    pub(in crate::fuse) fn look_up(&mut self, name: &EntryName) -> bool {
+    pub(crate) fn look_up(&mut self, name: &EntryName) -> bool {
         let is_covered = !matches!(&self.walk, Walk::Ended { at, .. } if at != name);
         self.has_passed_name |= self.name.as_ref() == Some(name);
         self.walk = Walk::UnderWay;
@@ -97,7 +97,7 @@ impl Ticket {
     }
 
     /// Records that a LOOKUP has found a regular file, or nothing.
-    pub(in crate::fuse) fn end_walk(&mut self, at: EntryName, found: Option<NodeId>) {
+    pub(crate) fn end_walk(&mut self, at: EntryName, found: Option<NodeId>) {
         self.walk = Walk::Ended { at, found };
     }
 }
@@ -110,7 +110,7 @@ mod tests {
     const READ: Call = Call::Open(Flags(libc::O_RDONLY));
 
     fn name(text: &str) -> EntryName {
-        (NodeId(1), text.as_bytes().into())
+        EntryName::new(NodeId(1), text.as_bytes())
     }
 
     /// ESTALE is returned for inode 10, named `a`. Lookups follow, and then an overwrite of an inode with its name.

@@ -1,0 +1,163 @@
+//! Which file a caller means by an inode, and the other files that count as the same one.
+//!
+//! A key and the values that are staged under its name act as one file, as on ext4. A publication merges the key's attributes into its
+//! value (`store/writing/inherit.rs`). Until then, and if the key is evicted first, each file needs its own copy of a change.
+
+use std::fs::File;
+use std::sync::Arc;
+
+use crate::error::{Kind, Result};
+use crate::fuse::Fs;
+use crate::fuse::caller::Caller;
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::writes::EntryName;
+use crate::fuse::writes::state::Write;
+use crate::os::{self, XattrMode};
+use crate::store::writing::attributes;
+use crate::store::{NodeId, SetAttr};
+
+/// The attribute of a record that keeps its access ACL.
+pub(super) const KEPT_ACCESS: &str = "user.fencefs.acl";
+/// Longest value of an attribute (Linux's own limit).
+pub(super) const MAX_VALUE_BYTES: usize = 64 * 1024;
+
+/// What a request about an inode applies to.
+pub(super) enum Subject {
+    /// The value that created the inode, or the caller's overwrite of it. It may be published at any moment.
+    Staged(Arc<PendingWrite>),
+    /// A file without a key that is open, or that the caller's lookup has just found.
+    Nameless(Arc<File>),
+    /// What the store has under the node.
+    Key,
+}
+
+impl Subject {
+    /// Its file, unless the store must be asked for that.
+    pub(super) fn file(self) -> Option<Arc<File>> {
+        match self {
+            Subject::Staged(writing) => Some(Arc::clone(&writing.file)),
+            Subject::Nameless(file) => Some(file),
+            Subject::Key => None,
+        }
+    }
+}
+
+impl Fs {
+    /// Where a node stands, or stood when it lost its name.
+    pub(crate) fn last_name(&self, id: NodeId) -> Option<EntryName> {
+        self.store.last_place(id).ok().map(|(dir, name)| EntryName { dir, name })
+    }
+
+    /// The staged value that the caller means by an inode.
+    pub(super) fn unpublished(&self, who: Caller, id: NodeId) -> Option<Arc<PendingWrite>> {
+        let own = self.writes.overwrites(id, Write::is_staged).into_iter().find(|w| w.is_opener(who));
+        own.or_else(|| self.opens.node(id)?.staged_write().cloned())
+    }
+
+    pub(super) fn subject(&self, who: Caller, id: NodeId) -> Subject {
+        let nameless = || match self.opens.node(id) {
+            _ if self.store.is_named(id) => None,
+            // An attached file is not this mount's to change, not even without its name.
+            Some(open) => open.span.is_none().then(|| Arc::clone(&open.file)),
+            None => self.retries.found(who, id).map(|held| held.file),
+        };
+        self.unpublished(who, id)
+            .map(Subject::Staged)
+            .or_else(|| nameless().map(Subject::Nameless))
+            .unwrap_or(Subject::Key)
+    }
+
+    /// The subject of a change. Fails if a removal has taken the staged or nameless file.
+    pub(super) fn subject_to_change(&self, who: Caller, id: NodeId) -> Result<Subject> {
+        let subject = self.subject(who, id);
+        match (&subject, self.opens.node(id)) {
+            (Subject::Staged(writing), _) => writing.admitted().map(|()| subject),
+            (_, Some(open)) if !self.store.is_named(id) => open.admitted().map(|()| subject),
+            _ => Ok(subject),
+        }
+    }
+
+    /// The node that stands for an inode's key, where that was overwritten.
+    pub(crate) fn key_of(&self, who: Caller, id: NodeId) -> NodeId {
+        self.store.overwritten_by(id).filter(|_| self.unpublished(who, id).is_none()).unwrap_or(id)
+    }
+
+    /// The file that holds the attributes of a node's key, for this caller; `None` for a directory without a record.
+    pub(super) fn attributes(&self, who: Caller, id: NodeId) -> Result<Option<Arc<File>>> {
+        let id = self.key_of(who, id);
+        match self.subject(who, id).file() {
+            None if !self.store.is_implied(id) => Ok(self.store.attribute_file(id)?.map(Arc::new)),
+            own => Ok(own),
+        }
+    }
+
+    /// The staged writes under a node's name; if it has lost that, under the name that its overwrites have.
+    pub(crate) fn written_for(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
+        let at = match () {
+            () if !self.writes.has_staged() => None,
+            () if self.store.is_named(id) => self.last_name(id),
+            () => self.writes.overwrites(id, Write::is_staged).first().map(|writing| writing.place()),
+        };
+        at.map(|at| self.writes.at(at.dir, &*at.name)).unwrap_or_default()
+    }
+
+    /// Sets or removes an attribute of a file that is no record.
+    fn copy_attribute(&self, to: &File, name: &str, value: Option<&[u8]>) -> Result<()> {
+        match value {
+            Some(value) => self.store.write_attribute(to, (name, value), XattrMode::Set),
+            None => os::xattr_remove(to, name).map(drop),
+        }
+    }
+
+    /// Follows up a change of one attribute. A writer's change stays its own through the publication; a key's goes to its staged values.
+    pub(super) fn share_attribute(
+        &self,
+        who: Caller,
+        id: NodeId,
+        name: &str,
+        value: Option<&[u8]>,
+    ) -> Result<()> {
+        if let Some(own) = self.unpublished(who, id) {
+            own.integrity.set_own_attribute(name, true);
+            return Ok(());
+        }
+        self.written_for(id).iter().try_for_each(|other| {
+            other.integrity.set_own_attribute(name, false);
+            self.copy_attribute(&other.file, name, value)
+        })
+    }
+
+    /// Gives the owner, mode and ACL that the caller has just changed to all files under that name.
+    pub(super) fn share_permissions(&self, who: Caller, id: NodeId) -> Result<()> {
+        let own = self.unpublished(who, id);
+        let written = self.written_for(own.as_ref().map_or(id, |own| own.node));
+        let Some(from) =
+            (own.is_some() || !written.is_empty()).then(|| self.attributes(who, id)).transpose()?.flatten()
+        else {
+            return Ok(());
+        };
+        let (set, has_acls) = (SetAttr::guard_of(&os::stat(&*from)?), self.store.has_acls());
+        let acl = if has_acls { os::xattr_get(&*from, KEPT_ACCESS, MAX_VALUE_BYTES)? } else { None };
+        for other in written.iter().filter(|other| !Arc::ptr_eq(&other.file, &from)) {
+            attributes::apply(&*other.file, &set)?;
+            has_acls.then(|| self.copy_attribute(&other.file, KEPT_ACCESS, acl.as_deref())).transpose()?;
+        }
+        let Some(key) = own.map(|own| own.place()).and_then(|at| self.store.child(at.dir, &at.name)) else {
+            return Ok(());
+        };
+        let shared = self.store.set_attr(key, &set).and_then(|()| {
+            match (if has_acls { self.store.attribute_file(key)? } else { None }, &acl) {
+                (Some(file), Some(acl)) => {
+                    self.store.set_attribute(key, &file, (KEPT_ACCESS, acl), XattrMode::Set)
+                }
+                (Some(file), None) => {
+                    os::xattr_remove(&file, KEPT_ACCESS).and_then(|_| self.store.recount(key, &file))
+                }
+                (None, _) => Ok(()),
+            }
+        });
+        self.cache.forget_attributes(key);
+        // The key was evicted or replaced meanwhile.
+        shared.or_else(|e| if e.kind() == Kind::NotFound { Ok(()) } else { Err(e) })
+    }
+}

@@ -1,0 +1,237 @@
+//! The end of every open: the inode's backing file, the new handle, and how the kernel is to use it.
+
+use std::fs::File;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use fuser::{BackingId, FileAttr, FileHandle, FopenFlags, Generation, ReplyCreate, ReplyOpen};
+
+use super::guards::OpenRef;
+use super::pending_write::PendingWrite;
+use super::table::{Handle, OpenInode};
+use crate::error::{Error, Result};
+use crate::format::legacy::Span;
+use crate::fuse::caller::Caller;
+use crate::fuse::reply::errno;
+use crate::fuse::writes::state::{Event, InodeUse, Write};
+use crate::fuse::writes::{EntryName, Flags};
+use crate::fuse::{FORGET, Fs};
+use crate::store::index::home::TenantEpoch;
+use crate::store::{NodeId, Staged};
+
+/// The reply to an open or a create: the two differ in the attributes that a create carries.
+pub(super) enum OpenReply {
+    Open(ReplyOpen),
+    Create(ReplyCreate),
+    /// An open without a kernel that asks.
+    #[cfg(test)]
+    Nobody,
+}
+
+impl OpenReply {
+    pub(super) fn answer(self, opened: Result<OpenedFile>) {
+        let backing = opened.as_ref().ok().and_then(|opened| opened.handle.open.backing.as_ref());
+        // The entry holds for one look-up only: whether the value is published decides who may see it.
+        match (self, &opened, backing) {
+            (OpenReply::Open(r), Err(e), _) => r.error(errno(e)),
+            (OpenReply::Open(r), Ok(o), None) => r.opened(o.fh, o.flags),
+            (OpenReply::Open(r), Ok(o), Some(id)) => r.opened_passthrough(o.fh, o.flags, id),
+            (OpenReply::Create(r), Err(e), _) => r.error(errno(e)),
+            (OpenReply::Create(r), Ok(o), None) => r.created(&FORGET, &o.attr, Generation(0), o.fh, o.flags),
+            (OpenReply::Create(r), Ok(o), Some(id)) => {
+                r.created_passthrough(&FORGET, &o.attr, Generation(0), o.fh, o.flags, id)
+            }
+            #[cfg(test)]
+            (OpenReply::Nobody, ..) => {}
+        }
+    }
+}
+
+/// An OPEN or a CREATE.
+#[derive(Clone, Copy)]
+pub(super) struct Opening<'a> {
+    pub(super) who: Caller,
+    pub(super) flags: Flags,
+    pub(super) reply: &'a OpenReply,
+}
+
+impl Opening<'_> {
+    pub(super) fn is_create(self) -> bool {
+        matches!(self.reply, OpenReply::Create(_))
+    }
+}
+
+/// A file that was opened, for the kernel.
+pub(super) struct OpenedFile {
+    pub(super) attr: FileAttr,
+    pub(super) fh: FileHandle,
+    flags: FopenFlags,
+    pub(super) handle: Arc<Handle>,
+}
+
+impl OpenedFile {
+    /// The inode that it is open on.
+    pub(super) fn node(&self) -> NodeId {
+        self.handle.open.node
+    }
+
+    /// Marks an overwrite on its own inode as known to the kernel.
+    pub(super) fn claim(self) -> OpenedFile {
+        self.handle.writing.as_ref().map(|writing| writing.step(Event::Claimed));
+        self
+    }
+}
+
+/// What a new handle does.
+pub(super) enum Access {
+    Read,
+    /// It edits this file in place.
+    Edit(Arc<File>),
+    /// It writes a value that has counted it already.
+    Write(Arc<PendingWrite>),
+}
+
+impl Fs {
+    /// Registers a file with the kernel for passthrough. Where that fails, the daemon copies from then on.
+    fn back(&self, op: Opening, file: &File) -> Option<BackingId> {
+        let backing = match op.reply {
+            _ if !self.is_passthrough() => return None,
+            OpenReply::Open(r) => r.open_backing(file),
+            OpenReply::Create(r) => r.open_backing(file),
+            #[cfg(test)]
+            OpenReply::Nobody => return None,
+        };
+        if let Err(e) = &backing
+            && !matches!(e.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
+            && !self.gate.is_closed()
+        {
+            log::warn!("kernel passthrough does not work here ({e}); the daemon copies from now on");
+            self.passthrough.store(false, Ordering::Relaxed);
+        }
+        backing.ok()
+    }
+
+    fn new_inode(&self, node: NodeId, home: Arc<TenantEpoch>, file: &Arc<File>) -> OpenInode {
+        let (_kept_open, file) = (self.store.keep_open(node), Arc::clone(file));
+        let (span, moved, backing, writing, uses) = Default::default();
+        OpenInode { node, _kept_open, home, file, span, moved, backing, writing, uses }
+    }
+
+    /// Counts one more open of an inode. The first has the kernel back it with `file`, if that `may_pass` through.
+    pub(super) fn enter(
+        &self,
+        op: Opening,
+        id: NodeId,
+        file: &Arc<File>,
+        span: Option<Span>,
+        may_pass: bool,
+    ) -> Result<OpenRef<'_>> {
+        self.open_ref(id, None).or_else(|_| {
+            let inode = self.new_inode(id, self.store.home_of(id)?, file);
+            let backing = if may_pass && span.is_none() { self.back(op, file) } else { None };
+            self.open_ref(id, Some(&Arc::new(OpenInode { span, backing, ..inode })))
+        })
+    }
+
+    /// Begins the write of a staged value.
+    pub(super) fn begin_write(
+        &self,
+        op: Opening,
+        staged: Staged,
+        name: EntryName,
+        inode: InodeUse,
+    ) -> Arc<PendingWrite> {
+        let processes = &self.opens.processes;
+        let opener = processes.of(op.who);
+        let writing =
+            self.writes.begin(staged, Write::new(name, inode, opener, op.who.tid, op.flags), processes);
+        if processes.is_io_worker(op.who) {
+            writing.watch_exit(opener);
+        }
+        writing
+    }
+
+    /// Opens a new value on an inode of its own, which counts as looked up. A value with a checksum is written through the daemon.
+    pub(super) fn open_new(&self, op: Opening, writing: &Arc<PendingWrite>) -> Result<OpenedFile> {
+        let (id, file) = (writing.node, &writing.file);
+        let attr = self.value_attr(id, crate::os::stat(&**file)?, true);
+        let backing = if self.store.keeps_checksums() { None } else { self.back(op, file) };
+        backing.as_ref().inspect(|_| writing.staged.lock().leave_to_kernel());
+        let inode = self.new_inode(id, Arc::clone(&writing.home), file);
+        let inode = Arc::new(OpenInode { backing, writing: Some(Arc::clone(writing)), ..inode });
+        let open = self.with_lookup(id, || self.open_ref(id, Some(&inode)))?;
+        Ok(self.add_handle(op, open, Access::Write(Arc::clone(writing)), attr))
+    }
+
+    /// Adds a handle that reads, or edits in place.
+    pub(super) fn open_existing(&self, op: Opening, open: OpenRef, access: Access) -> Result<OpenedFile> {
+        let ((attr, _), edits) = (self.open_attr(&open)?, matches!(access, Access::Edit(_)));
+        // A staged value is no key that could be evicted.
+        if attr.nlink > 0 && attr.size == 0 && !edits && open.staged_write().is_none() && !self.hold(&open) {
+            return Err(Error::raced());
+        }
+        open.uses.edits.fetch_add(edits.into(), Ordering::Relaxed);
+        if edits || attr.nlink == 0 {
+            // The kernel does not see what is written through a map, and may know a replaced inode by its successor's length.
+            self.cache.forget_attributes(open.node);
+        }
+        Ok(self.add_handle(op, open, access, attr))
+    }
+
+    pub(super) fn add_handle(
+        &self,
+        op: Opening,
+        open: OpenRef,
+        access: Access,
+        attr: FileAttr,
+    ) -> OpenedFile {
+        let (file, writing, edits) = match access {
+            Access::Read => (Arc::clone(&open.file), None, None),
+            Access::Edit(file) => (file, None, Some(open.node)),
+            Access::Write(writing) => (Arc::clone(&writing.file), Some(writing), None),
+        };
+        let handle =
+            Arc::new(Handle { open: open.keep(), file, writing, edits, client: self.opens.client(op.who) });
+        // In this order, a reader that is given the page cache is among those whom an overwrite waits for.
+        let fh = FileHandle(self.opens.add_handle(&handle));
+        let flush = if op.flags.writes() { FopenFlags::empty() } else { FopenFlags::FOPEN_NOFLUSH };
+        OpenedFile { attr, fh, flags: self.cache_flags(&handle, op.flags) | flush, handle }
+    }
+
+    /// Whether a handle bypasses passthrough and the page cache, or keeps what is cached.
+    fn cache_flags(&self, handle: &Handle, flags: Flags) -> FopenFlags {
+        let open = &handle.open;
+        // The kernel's cache does not see what passes it by at other times.
+        let is_passed_by = || self.is_passthrough() && open.span.is_none() || !self.store.is_named(open.node);
+        match open.backing {
+            // The backing file and the page cache of a shared inode hold the old value.
+            _ if handle.replaces() => FopenFlags::FOPEN_DIRECT_IO,
+            Some(_) if flags.writes() && self.must_see_writes(open, flags) => FopenFlags::FOPEN_DIRECT_IO,
+            None if self.is_uncached(open, flags) => FopenFlags::FOPEN_DIRECT_IO,
+            None if !is_passed_by() => FopenFlags::FOPEN_KEEP_CACHE,
+            Some(_) | None => FopenFlags::empty(),
+        }
+    }
+
+    /// Whether a descriptor's writes go through the daemon although its inode is passed through.
+    fn must_see_writes(&self, open: &OpenInode, flags: Flags) -> bool {
+        // With passthrough, O_DIRECT has the alignment rules of the store's filesystem and cannot be switched off.
+        let any_length = flags.has(libc::O_DIRECT) && !self.has_native_direct_io.load(Ordering::Relaxed);
+        open.staged_write().is_some_and(|writing| any_length || !writing.integrity.is_left_to_kernel())
+            // A published value that is opened with O_RDWR may only be read, as NIXL does, and keeps passthrough.
+            || any_length && !flags.reads()
+            // A sync publishes, and is noted in the record.
+            || flags.has(libc::O_DSYNC)
+            // Each write must be refused in time.
+            || self.store.needs_grant(open.node)
+    }
+
+    /// Whether a descriptor must bypass the page cache. The kernel unlocks a changed page before the daemon has the change, and a
+    /// read at that moment would cache the old bytes.
+    fn is_uncached(&self, open: &OpenInode, flags: Flags) -> bool {
+        let only_makes = !flags.reads() && !flags.has(libc::O_APPEND) && open.staged_write().is_some();
+        // An inode without a key may have been told the length of its successor.
+        let may_mislead = || open.is_written() && !only_makes || !self.store.is_named(open.node);
+        self.cache.is_replaced(open.node) || self.cache.maps_uncached() && may_mislead()
+    }
+}

@@ -1,0 +1,170 @@
+//! The one owner of every [`Write`]: their states, their names, and the locks on names.
+//!
+//! A create, an unlink or a rename changes the key and then the writes under its name, and no publication may come in between. The
+//! kernel's lock on the directory keeps out neither a close nor a request through `by-key`, so the table locks names itself.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use super::EntryName;
+use super::state::{Action, Event, Write};
+use crate::store::NodeId;
+use crate::sync::{Condvar, Mutex, MutexGuard};
+
+/// The writes by the node that each becomes. `F` holds the resources of one, and removes it when dropped.
+///
+/// The lock is never held during I/O, and no `F` is dropped under it.
+pub(crate) struct WriteTable<F> {
+    inner: Mutex<Inner<F>>,
+    /// A write has left its name, or a name was unlocked.
+    changed: Condvar,
+}
+
+struct Inner<F> {
+    writes: HashMap<NodeId, Row<F>>,
+    /// Staged writes, oldest first.
+    by_name: BTreeMap<EntryName, Vec<NodeId>>,
+    /// Overwrites by the node that they replace, until they are dropped.
+    by_old: BTreeMap<NodeId, Vec<NodeId>>,
+    /// Locked names, each with the write that the lock's holder publishes itself.
+    locked: HashMap<EntryName, Option<NodeId>>,
+}
+
+struct Row<F> {
+    write: Write,
+    file: Weak<F>,
+}
+
+/// Locked names.
+pub(crate) struct NameGuard<'a, F>(&'a WriteTable<F>, &'a [&'a EntryName]);
+
+impl<F> Drop for NameGuard<'_, F> {
+    fn drop(&mut self) {
+        self.0.inner.lock().locked.retain(|name, _| !self.1.contains(&name));
+        self.0.changed.notify_all();
+    }
+}
+
+/// Removes a node from an index; whether it was there.
+fn unlist<K: Ord>(index: &mut BTreeMap<K, Vec<NodeId>>, key: &K, node: NodeId) -> bool {
+    let Some(nodes) = index.get_mut(key) else { return false };
+    let was_listed = nodes.extract_if(.., |other| *other == node).count() > 0;
+    if nodes.is_empty() {
+        index.remove(key);
+    }
+    was_listed
+}
+
+impl<F> Inner<F> {
+    fn files<'a>(&self, lists: impl IntoIterator<Item = &'a Vec<NodeId>>) -> Vec<Arc<F>> {
+        lists.into_iter().flatten().filter_map(|node| self.writes[node].file.upgrade()).collect()
+    }
+}
+
+impl<F> Default for WriteTable<F> {
+    fn default() -> Self {
+        let (writes, by_name, by_old, locked) = Default::default();
+        WriteTable { inner: Mutex::new(Inner { writes, by_name, by_old, locked }), changed: Condvar::new() }
+    }
+}
+
+impl<F> WriteTable<F> {
+    /// Adds a write. It is found by name only after [`WriteTable::list`].
+    pub(crate) fn insert(&self, node: NodeId, write: Write, file: &Arc<F>) {
+        self.inner.lock().writes.insert(node, Row { write, file: Arc::downgrade(file) });
+    }
+
+    /// Makes a write visible, so that it follows its name through renames and unlinks.
+    pub(crate) fn list(&self, node: NodeId) {
+        let Inner { writes, by_name, by_old, .. } = &mut *self.inner.lock();
+        let write = &writes[&node].write;
+        by_name.entry(write.name.clone()).or_default().push(node);
+        write.inode.old().into_iter().for_each(|old| by_old.entry(old).or_default().push(node));
+    }
+
+    pub(crate) fn remove(&self, node: NodeId) {
+        let mut inner = self.inner.lock();
+        let Some(Row { write, .. }) = inner.writes.remove(&node) else { return };
+        write.inode.old().map(|old| unlist(&mut inner.by_old, &old, node));
+        if unlist(&mut inner.by_name, &write.name, node) {
+            self.changed.notify_all();
+        }
+    }
+
+    /// Reads the state of a write. `read` must not block.
+    pub(crate) fn read<T>(&self, node: NodeId, read: impl FnOnce(&Write) -> T) -> T {
+        read(&self.inner.lock().writes[&node].write)
+    }
+
+    /// Changes the state of a write, and the index of names with it.
+    pub(crate) fn step(&self, node: NodeId, event: Event) -> Action {
+        let Inner { writes, by_name, .. } = &mut *self.inner.lock();
+        let Some(Row { write, .. }) = writes.get_mut(&node) else { return Action::Nothing };
+        let leaves_name = matches!(event, Event::Renamed(_) | Event::Committed | Event::Dropped);
+        let was_listed = leaves_name && unlist(by_name, &write.name, node);
+        let action = write.step(event);
+        if was_listed && write.is_staged() {
+            by_name.entry(write.name.clone()).or_default().push(node);
+        } else if was_listed {
+            self.changed.notify_all();
+        }
+        action
+    }
+
+    pub(crate) fn has_staged(&self) -> bool {
+        !self.inner.lock().by_name.is_empty()
+    }
+
+    /// The staged writes under a name, or under any name in `dir`.
+    pub(crate) fn staged(&self, dir: NodeId, name: Option<&[u8]>) -> Vec<Arc<F>> {
+        let inner = self.inner.lock();
+        if inner.by_name.is_empty() {
+            return Vec::new();
+        }
+        let from = inner.by_name.range(EntryName::new(dir, name.unwrap_or_default())..);
+        let found = from.take_while(|(at, _)| at.dir == dir && name.is_none_or(|name| *at.name == *name));
+        inner.files(found.map(|(_, nodes)| nodes))
+    }
+
+    /// The overwrites of a node whose state passes `filter`.
+    pub(crate) fn overwrites(&self, old: NodeId, filter: impl Fn(&Write) -> bool) -> Vec<Arc<F>> {
+        let inner = self.inner.lock();
+        let rows = inner.by_old.get(&old).into_iter().flatten().map(|node| &inner.writes[node]);
+        rows.filter(|row| filter(&row.write)).filter_map(|row| row.file.upgrade()).collect()
+    }
+
+    /// Waits until none of these is staged, at most `wait`; whether that came.
+    pub(crate) fn wait_for(&self, nodes: &[NodeId], wait: Duration) -> bool {
+        let (deadline, mut inner) = (Instant::now() + wait, self.inner.lock());
+        while nodes.iter().any(|node| inner.writes[node].write.is_staged()) {
+            if self.changed.wait_until(&mut inner, deadline).timed_out() {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Locks names, all at once. Meanwhile no publication under them begins but that of `own`.
+    pub(crate) fn lock<'a>(&'a self, names: &'a [&'a EntryName], own: Option<NodeId>) -> NameGuard<'a, F> {
+        let mut inner = self.inner.lock();
+        while names.iter().any(|name| inner.locked.contains_key(name)) {
+            self.changed.wait(&mut inner);
+        }
+        inner.locked.extend(names.iter().map(|&name| (name.clone(), own)));
+        NameGuard(self, names)
+    }
+
+    /// Locks the `value` of a write for its publication, once its name is not locked against that.
+    pub(crate) fn lock_to_publish<'a, T>(&self, node: NodeId, value: &'a Mutex<T>) -> MutexGuard<'a, T> {
+        loop {
+            let (value, mut inner) = (value.lock(), self.inner.lock());
+            let write = &inner.writes[&node].write;
+            if !write.is_staged() || inner.locked.get(&write.name).is_none_or(|own| *own == Some(node)) {
+                return value;
+            }
+            drop(value);
+            self.changed.wait(&mut inner);
+        }
+    }
+}
