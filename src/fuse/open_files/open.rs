@@ -241,7 +241,7 @@ impl Fs {
         let (file, span) = match (self.store.open_value(id, opener)?, self.retries.found(who, id)) {
             (Some(value), _) => (Arc::new(value.file), value.span),
             (None, Some(held)) => (held.file, None),
-            (None, None) if who.arrival != Arrival::ByDescriptor => return Err(Error::lost_key()),
+            (None, None) if !rules::reads_successor(who.arrival) => return Err(Error::lost_key()),
             (None, None) => self.open_successor(op, id).map(|next| (next.file, next.span))?,
         };
         self.opens.spare_descriptors(who, &file)?;

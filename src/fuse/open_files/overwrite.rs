@@ -55,11 +55,10 @@ impl Fs {
 
     /// The value that stands where an inode lost its key.
     pub(super) fn open_successor(&self, op: Opening, id: NodeId) -> Result<Value> {
-        let by_descriptor = op.who.arrival == Arrival::ByDescriptor;
-        let absent = if by_descriptor { Error::no_key } else { Error::lost_key };
+        let absent = if op.who.arrival == Arrival::ByDescriptor { Error::no_key } else { Error::lost_key };
         let next = self.value(self.store.successor(id).ok_or_else(absent)?)?.ok_or_else(Error::raced)?;
-        if by_descriptor {
-            // The descriptor is O_PATH, and the kernel has checked only the old value's permissions.
+        if rules::reads_successor(op.who.arrival) {
+            // The kernel has checked only the old value's permissions.
             self.may_use(op.who, next.node, &next.file, op.flags)?;
         }
         Ok(next)

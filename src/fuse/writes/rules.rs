@@ -113,6 +113,12 @@ pub(crate) fn may_read_nameless(arrival: Arrival, is_whole: bool) -> bool {
     matches!(arrival, Arrival::ByDescriptor | Arrival::Found) || arrival != Arrival::First && is_whole
 }
 
+/// Whether a reader of a replaced inode that nobody has open gets the key's present value. It has no retry left, and nothing was held
+/// for it: it came by an O_PATH descriptor, or through a negative entry that a CREATE has filled.
+pub(crate) fn reads_successor(arrival: Arrival) -> bool {
+    matches!(arrival, Arrival::ByDescriptor | Arrival::AfterMiss)
+}
+
 /// Whether another open of a key gets the overwrite that the caller's process has staged. O_TRUNC by another thread does not: threads
 /// that each put a whole value must not cut each other's.
 pub(crate) fn joins_overwrite(write: &Write, flags: Flags, process: Process, thread: u32) -> bool {
