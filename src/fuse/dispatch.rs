@@ -247,7 +247,7 @@ impl Filesystem for Dispatcher {
         }
         self.0.idmap.negotiate(config);
         if config.set_max_write(MAX_WRITE_BYTES).is_err() {
-            log::info!("writes stay at the kernel's default size");
+            log::info!("cannot raise the maximum size of a FUSE write; using the kernel's default");
         }
         // RELEASE is a background request, and a wait for a last close counts on its having been sent. Read-ahead keeps its own limit.
         if config.set_max_background(u16::MAX).and(config.set_congestion_threshold(READS_AHEAD)).is_err() {

@@ -17,7 +17,8 @@ pub fn find() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("FUSERMOUNT_PATH").map(PathBuf::from) {
         // A bare name is looked for when it is run.
         if path.components().count() > 1 && !can_run(&path) {
-            let sentence = format!("FUSERMOUNT_PATH is {}, which is no program (unset it)", path.display());
+            let sentence =
+                format!("FUSERMOUNT_PATH is {}, which is not an executable file (unset it)", path.display());
             return Err(Error::new(Kind::NotFound, sentence));
         }
         return Ok(path);
@@ -25,8 +26,9 @@ pub fn find() -> Result<PathBuf> {
     let search_path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin".into());
     let dirs = std::env::split_paths(&search_path).chain(["/sbin", "/bin"].map(PathBuf::from));
     dirs.flat_map(|dir| NAMES.map(|name| dir.join(name))).find(can_run).ok_or_else(|| {
-        let sentence = "neither fusermount3 nor fusermount is installed, and without them it takes root with CAP_SYS_ADMIN \
-                        (install the package fuse3, or run as root; in a container: --cap-add SYS_ADMIN)";
+        let sentence = "neither fusermount3 nor fusermount is installed, and mounting without them needs \
+                        root with CAP_SYS_ADMIN (install the package fuse3, or run as root; in a container: \
+                        --cap-add SYS_ADMIN)";
         Error::new(Kind::NotPermitted, sentence)
     })
 }
@@ -44,6 +46,10 @@ pub fn unmount(mountpoint: &Path, lazy: bool) -> Result<()> {
     }
     let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     let kind = if said.contains("busy") { Kind::Busy } else { Kind::NotPermitted };
-    let why = if said.contains("not found in") { "only root and the user who mounted it may" } else { &said };
+    let why = if said.contains("not found in") {
+        "only root and the user who mounted it may unmount it"
+    } else {
+        &said
+    };
     Err(Error::new(kind, format!("{what}: {why}")))
 }

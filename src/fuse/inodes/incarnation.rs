@@ -48,7 +48,7 @@ impl Incarnation {
 
 /// What a handle, a directory or a file of an earlier daemon's is.
 pub(in crate::fuse) fn of_an_earlier_daemon() -> Error {
-    Error::new(Kind::Stale, "opened before the daemon died and was started again (open it once more)")
+    Error::new(Kind::Stale, "the file was opened before the daemon restarted (open it again)")
 }
 
 /// The inode number by which a loop is told to rest: the kernel has no such inode.

@@ -68,7 +68,8 @@ impl Pages {
     fn append(&mut self, text: &str) {
         if let Err(e) = self.file.write_all_at(text.as_bytes(), self.length) {
             log::warn!(
-                "the next daemon is not told all that is open ({e}): programs may have to open it again"
+                "cannot record an open file for the next daemon ({e}): after a hand-over, programs may \
+                 have to reopen their files"
             );
         }
         self.length += text.len() as u64;
@@ -85,7 +86,7 @@ impl Pages {
             if length == 0 { Ok(()) } else { Ok(fallocate(&self.file, unused, HEAD_BYTES, length)?) }
         });
         if let Err(e) = replaced {
-            log::warn!("what the next daemon is told is not brought up to date ({e})");
+            log::warn!("cannot update the list of open files for the next daemon ({e})");
         }
     }
 }

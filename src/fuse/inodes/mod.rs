@@ -40,7 +40,8 @@ impl Inodes {
         incarnation: Incarnation,
         file: File,
     ) -> Result<Self> {
-        let text = journal::read(&file).map_err(|e| Error::os("cannot read what the last daemon knew", e))?;
+        let text = journal::read(&file)
+            .map_err(|e| Error::os("cannot read the previous daemon's list of open files", e))?;
         let inodes =
             Self::with(store, top, incarnation, InheritedInodes::adopt(store, top, &text), Some(file));
         inodes.begin_journal();
@@ -100,7 +101,7 @@ impl Inodes {
     /// The node of a number. A virtual file is EPERM, and a number that only an earlier daemon knew is ESTALE.
     pub(super) fn node(&self, ino: INodeNo) -> Result<NodeId> {
         if self.virtual_number(ino).is_some() {
-            return Err(Error::new(Kind::NotPermitted, "not inside .fencefs"));
+            return Err(Error::new(Kind::NotPermitted, "this operation is not permitted inside .fencefs"));
         }
         Some(self.node_or_nowhere(ino)).filter(|id| *id != NOWHERE).ok_or_else(of_an_earlier_daemon)
     }

@@ -30,13 +30,18 @@ impl KernelCache {
             tenant => is_closed(tenant),
         };
         covers_mount
-            && self.new_epoch().inspect_err(|e| log::debug!("the kernel forgets name by name: {e}")).is_ok()
+            && self
+                .new_epoch()
+                .inspect_err(|e| log::debug!("invalidating cached entries one by one: {e}"))
+                .is_ok()
     }
 
     fn new_epoch(&self) -> Result<()> {
         step!("boundary.epoch");
         match self.notifier() {
-            Some(notifier) => notifier.inc_epoch().map_err(|e| Error::os("cannot begin a new epoch", e)),
+            Some(notifier) => {
+                notifier.inc_epoch().map_err(|e| Error::os("cannot invalidate all cached entries", e))
+            }
             // Nobody is left who remembers.
             None => Ok(()),
         }

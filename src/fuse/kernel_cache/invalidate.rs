@@ -52,7 +52,7 @@ impl Invalidator {
 
     pub(super) fn of(notifier: Notifier, connection: Number) -> Self {
         Self::apart(notifier.clone(), connection).unwrap_or_else(|e| {
-            log::info!("a crash may leave the store locked: {e}");
+            log::info!("cannot isolate an invalidation thread, so a crash may leave the store locked: {e}");
             Invalidator::Here(notifier)
         })
     }
@@ -102,7 +102,7 @@ impl Invalidator {
         };
         if let Err(e) = answer {
             // ENOTEMPTY, ENOTDIR: the kernel has something else there already. ENOTCONN: the mount is gone.
-            log::debug!("the kernel did not forget {what}: {e}");
+            log::debug!("cannot invalidate {what} in the kernel's cache: {e}");
         }
     }
 

@@ -76,8 +76,9 @@ impl KernelCache {
         *self.unawaited.lock() = Some(start("fencefs-late")?);
         *self.notifier.lock() = Some(session.notifier());
         let device = session.as_fd().try_clone_to_owned();
-        *self.device.lock() =
-            Some(Arc::new(device.map_err(|e| Error::os("cannot keep the connection open", e))?));
+        *self.device.lock() = Some(Arc::new(
+            device.map_err(|e| Error::os("cannot duplicate the FUSE connection's descriptor", e))?,
+        ));
         Ok(())
     }
 
@@ -132,7 +133,7 @@ impl KernelCache {
         let (sender, receiver) = mpsc::channel();
         self.invalidate(Invalidation::Settled { _tell: sender });
         if receiver.recv_timeout(wait) == Err(mpsc::RecvTimeoutError::Timeout) {
-            log::warn!("a close waits longer than {wait:?} for a directory: it is cut off");
+            log::warn!("gave up after {wait:?} on a close that waits for a locked directory");
         }
     }
 
@@ -173,7 +174,7 @@ impl KernelCache {
     pub(super) fn forget_attributes(&self, id: NodeId) {
         if let Some(Err(e)) = self.notifier().map(|kernel| kernel.inval_inode(self.inodes.number(id), -1, 0))
         {
-            log::debug!("the kernel did not forget attributes: {e}");
+            log::debug!("cannot invalidate attributes in the kernel's cache: {e}");
         }
     }
 
@@ -183,7 +184,7 @@ impl KernelCache {
         // Not at the start of a page, which the kernel would then take for valid.
         const OFFSET: u64 = (64 << 20) + 1;
         if let Some(Err(e)) = self.notifier().map(|kernel| kernel.store(ino, OFFSET, &[0])) {
-            log::debug!("the kernel takes a virtual file for empty: {e}");
+            log::debug!("cannot tell the kernel that a file in .fencefs is not empty: {e}");
         }
     }
 
@@ -220,7 +221,7 @@ impl KernelCache {
         }
         if let Some(Err(e)) = self.notifier().map(|kernel| kernel.inval_inode(self.inodes.number(dir), 0, 0))
         {
-            log::debug!("the kernel did not forget a listing: {e}");
+            log::debug!("cannot invalidate a listing in the kernel's cache: {e}");
         }
     }
 

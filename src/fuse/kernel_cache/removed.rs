@@ -45,7 +45,9 @@ impl KernelCache {
         let held = if is_pruned { self.still_held(known) } else { known };
         held.iter().for_each(|id| self.forget_attributes(*id));
         if !self.forget_entries(&held) {
-            log::debug!("a directory of a removed tenant is locked: its entries are forgotten later");
+            log::debug!(
+                "a directory of a removed tenant is locked; its cached entries are invalidated later"
+            );
             if !is_pruned && self.inodes.top() == ROOT {
                 // The tenant's entry takes all below it along, and no waiting call holds the root's lock. The kernel
                 // reattaches it at the next look-up.

@@ -137,6 +137,6 @@ impl Fs {
         if who.credentials().may(flags.wants(), guard(&attr, acl.as_ref())) {
             return Ok(());
         }
-        Err(Error::new(Kind::AccessDenied, "the value may not be used so"))
+        Err(Error::new(Kind::AccessDenied, "the file's permissions do not allow this access"))
     }
 }

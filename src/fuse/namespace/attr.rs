@@ -78,7 +78,7 @@ impl Fs {
         let Inode::Node(id) = self.inode(ino) else { return Ok(()) };
         let (attr, _) = self.attr_of(id, who)?;
         if mask.contains(AccessFlags::X_OK) && attr.kind == FileType::RegularFile && attr.perm & 0o111 == 0 {
-            return Err(Error::new(Kind::AccessDenied, "nobody may run it"));
+            return Err(Error::new(Kind::AccessDenied, "the file has no execute permission"));
         }
         Ok(())
     }

@@ -105,7 +105,10 @@ impl Fs {
             let (attr, _) = self.attr_of(at, who)?;
             let acl = self.access_list(who, at)?;
             if !credentials.may(wants, guard(&attr, acl.as_ref())) {
-                return Err(Error::new(Kind::AccessDenied, "a directory of the key's path may not be used"));
+                return Err(Error::new(
+                    Kind::AccessDenied,
+                    "the permissions of a directory in the key's path do not allow this access",
+                ));
             }
             (at, wants) = (self.store.parent(at)?, SEARCH);
         }
@@ -119,10 +122,13 @@ impl Fs {
             self.store.child(it.at.dir, &it.at.name).is_some_and(|id| self.store.is_directory(id))
         };
         if spelled(from) || spelled(to) {
-            return Err(Error::new(Kind::CrossTenant, "a key that a path spells is renamed by its path"));
+            return Err(Error::new(
+                Kind::CrossTenant,
+                "a key that has a path must be renamed by that path, not through by-key",
+            ));
         }
         if (from.by_key || to.by_key) && (is_dir(from) || is_dir(to)) {
-            return Err(Error::new(Kind::NotPermitted, "below by-key are only values and symbolic links"));
+            return Err(Error::new(Kind::NotPermitted, "by-key can hold only values and symbolic links"));
         }
         Ok(())
     }

@@ -39,7 +39,7 @@ impl Fs {
         if matches!(what, NewEntry::Node) && !matches!(mode.mode & libc::S_IFMT, 0 | libc::S_IFREG) {
             return Err(Error::new(
                 Kind::NotPermitted,
-                "only values, symbolic links and directories are kept",
+                "only regular files, symbolic links and directories can be created",
             ));
         }
         let owner = self.new_owner(who, at.dir, mode)?;

@@ -40,7 +40,7 @@ impl Fs {
             RenameFlags::RENAME_NOREPLACE => RenameHow::NoReplace,
             RenameFlags::RENAME_EXCHANGE => RenameHow::Exchange,
             _ if flags.is_empty() => RenameHow::Replace,
-            _ => return Err(Error::new(Kind::Invalid, "no such way of renaming")),
+            _ => return Err(Error::new(Kind::Invalid, "these rename flags are not supported")),
         };
         self.rename_entry(who, Move { from: &from.at, to: &to.at, how })?;
         // The kernel may move the entry of a replaced value. Nothing below `by-key` is cached, but what is moved there was.

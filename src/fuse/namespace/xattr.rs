@@ -33,7 +33,7 @@ fn unset() -> Error {
 }
 
 fn not_ours_to_set() -> Error {
-    Error::new(Kind::NotPermitted, "the attributes user.fencefs.* are read-only, but for pin and ttl")
+    Error::new(Kind::NotPermitted, "the attributes user.fencefs.* are read-only, except pin and ttl")
 }
 
 fn is_ours(name: &str) -> bool {
@@ -44,7 +44,7 @@ fn parse_switch(name: &str, value: &[u8]) -> Result<bool> {
     match value {
         b"1" => Ok(true),
         b"0" => Ok(false),
-        _ => Err(Error::new(Kind::Invalid, format!("{name} is 0 or 1"))),
+        _ => Err(Error::new(Kind::Invalid, format!("{name} must be 0 or 1"))),
     }
 }
 
@@ -128,8 +128,8 @@ impl Fs {
         flags: i32,
     ) -> Result<()> {
         let subject = self.subject_to_change(who, id)?;
-        let name =
-            std::str::from_utf8(name).map_err(|_| Error::new(Kind::Invalid, "attribute names are UTF-8"))?;
+        let name = std::str::from_utf8(name)
+            .map_err(|_| Error::new(Kind::Invalid, "attribute names must be UTF-8"))?;
         let mode = match flags {
             libc::XATTR_CREATE => XattrMode::Create,
             libc::XATTR_REPLACE => XattrMode::Replace,
@@ -148,7 +148,8 @@ impl Fs {
                 staged.map_or_else(|| self.store.set_pinned(writing.node, pinned), Ok)
             }
             TTL => {
-                let invalid = || Error::new(Kind::Invalid, "user.fencefs.ttl is a decimal number of seconds");
+                let invalid =
+                    || Error::new(Kind::Invalid, "user.fencefs.ttl must be a decimal number of seconds");
                 self.set_ttl(who, id, subject, ttl::parse_own(value).ok_or_else(invalid)?).map(drop)
             }
             _ if is_ours(name) => Err(not_ours_to_set()),
@@ -156,7 +157,7 @@ impl Fs {
                 self.write_kept(id, subject, name, value, mode)?;
                 self.share_attribute(who, id, name, Some(value))
             }
-            _ => Err(Error::new(Kind::Unsupported, "only user.* attributes and ACLs are kept")),
+            _ => Err(Error::new(Kind::Unsupported, "only user.* attributes and ACLs are supported")),
         }
     }
 
@@ -203,7 +204,7 @@ impl Fs {
         let Some(file) = subject.file() else {
             let written =
                 self.change_record(id, |file| self.store.set_attribute(id, &file, (name, value), mode))?;
-            let why = "the root and tenant directories keep no user attributes";
+            let why = "the root and tenant directories cannot have user attributes";
             return written.ok_or_else(|| Error::new(Kind::Unsupported, why));
         };
         // Its publication counts the space.
@@ -255,7 +256,7 @@ impl Fs {
     fn expect_epoch(&self, id: NodeId, subject: Subject, value: &[u8]) -> Result<()> {
         let epoch = std::str::from_utf8(value).ok().and_then(|t| t.parse().ok()).map(Epoch);
         let epoch =
-            epoch.ok_or_else(|| Error::new(Kind::Invalid, "user.fencefs.epoch is a decimal number"))?;
+            epoch.ok_or_else(|| Error::new(Kind::Invalid, "user.fencefs.epoch must be a decimal number"))?;
         let now = match subject {
             Subject::Staged(writing)
                 if writing.unless_published(|staged| staged.expect_epoch(epoch)).is_some() =>
@@ -266,8 +267,12 @@ impl Fs {
             // What is edited in place is visible as it happens: its writer is refused before it has done anything.
             _ => self.opens.node(id).filter(|open| open.is_written()).ok_or_else(not_ours_to_set)?.home.epoch,
         };
-        let moved_on =
-            || Error::new(Kind::Stale, format!("the work was taken under epoch {epoch}, and this is {now}"));
+        let moved_on = || {
+            Error::new(
+                Kind::Stale,
+                format!("the writer expects epoch {epoch}, but the value belongs to epoch {now}"),
+            )
+        };
         if now == epoch { Ok(()) } else { Err(moved_on()) }
     }
 }

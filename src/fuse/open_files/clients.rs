@@ -33,7 +33,7 @@ pub(super) fn free_descriptors(newest: &File) -> Result<u64> {
     // The lowest free number is taken first: all below it are in use.
     let in_use = u64::try_from(newest.as_raw_fd()).unwrap_or(u64::MAX);
     match (limit - limits::SPARE_DESCRIPTORS.min(limit / 4)).saturating_sub(in_use) {
-        0 => Err(Error::os(format!("the daemon may have {limit} files open, and has"), Errno::MFILE)),
+        0 => Err(Error::os(format!("the daemon has reached its limit of {limit} open files"), Errno::MFILE)),
         free => Ok(free),
     }
 }
@@ -58,8 +58,10 @@ impl Clients {
         } else {
             return Ok(());
         };
-        let told =
-            format!("{holder} files open, and the {free} that the daemon can still open are for others");
+        let told = format!(
+            "{holder} files open and may open no more: the daemon's last {free} descriptors are \
+             kept for others"
+        );
         Err(Error::os(told, Errno::MFILE))
     }
 }

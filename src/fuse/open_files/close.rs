@@ -37,7 +37,7 @@ impl Fs {
             });
         }
         if let Some(Err(e)) = handle.edited().map(|id| self.store.closes_edit(id, &handle.file)) {
-            log::info!("what was written in place is not kept: {e}");
+            log::info!("an edit in place failed at its close: {e}");
             return reply.error(errno(&e));
         }
         let Some(writing) = handle.writing.clone() else {
@@ -145,7 +145,7 @@ impl Fs {
             if let Err(e) = self.store.end_edit(handle.open.node, &handle.file)
                 && handle.admitted().is_ok()
             {
-                log::warn!("a value that was edited in place could not be settled: {e}");
+                log::warn!("cannot update the record of a value that was edited in place: {e}");
             }
             handle.open.uses.edits.fetch_sub(1, Ordering::Release);
             self.leave(&handle.open);

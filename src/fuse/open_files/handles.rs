@@ -105,7 +105,7 @@ impl Fs {
             && !matches!(e.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
             && !self.gate.is_closed()
         {
-            log::warn!("kernel passthrough does not work here ({e}); the daemon copies from now on");
+            log::warn!("kernel passthrough does not work here ({e}); the daemon copies the data from now on");
             self.passthrough.store(false, Ordering::Relaxed);
         }
         backing.ok()

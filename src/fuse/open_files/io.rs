@@ -204,7 +204,7 @@ impl Fs {
         let what = match whence {
             libc::SEEK_HOLE => os::Hole::Hole,
             libc::SEEK_DATA => os::Hole::Data,
-            _ => return Err(Error::new(Kind::Invalid, "only holes and data are sought here")),
+            _ => return Err(Error::new(Kind::Invalid, "only SEEK_HOLE and SEEK_DATA are supported")),
         };
         let offset = u64::try_from(offset).map_err(|_| outside())?;
         let handle = self.handle(fh)?;

@@ -72,7 +72,7 @@ impl Fs {
         match self.open_node(op, id) {
             Ok(opened) => self.truncate_for_reader(op, opened),
             Err(e) if e.kind() != Kind::Stale => Err(e),
-            Err(_) if held.is_some_and(|held| held.is_removed()) => miss("a removal has taken the key"),
+            Err(_) if held.is_some_and(|held| held.is_removed()) => miss("the key was deleted by a removal"),
             Err(_) if who.arrival == Arrival::AfterMiss && only_reads && has_no_key() => {
                 miss("the key was created after it was looked up")
             }

@@ -56,7 +56,7 @@ impl Fs {
         for writing in closing.iter().filter(|writing| writing.is_orphaned_journal()) {
             match self.publish(writing, true) {
                 Ok(stale) => self.cache.after_forgetting(stale, Box::new(|| ())),
-                Err(e) => log::info!("what a killed process left was not published: {e}"),
+                Err(e) => log::info!("the file of a killed process was not published: {e}"),
             }
         }
         let (nodes, flushes): (Vec<_>, Vec<_>) =

@@ -78,7 +78,7 @@ impl Fs {
             && done.is_ok()
             && let Err(e) = change(id)
         {
-            log::debug!("an overwritten value keeps an attribute that its key has changed: {e}");
+            log::debug!("cannot apply a key's change to its overwritten value: {e}");
         }
         done
     }
@@ -98,7 +98,7 @@ impl Fs {
         self.cache.after_forgetting(stale, Box::new(move || drop(sender)));
         self.workers.run_waiting(move || {
             if forgotten.recv_timeout(wait) == Err(mpsc::RecvTimeoutError::Timeout) {
-                log::debug!("a directory is locked: an entry is forgotten after the answer");
+                log::debug!("a directory is locked; its cached entry is invalidated after the reply");
             }
             then();
         });

@@ -53,7 +53,10 @@ impl Awake {
             if hold.is_none() {
                 let held = os::process::keep_processors_awake();
                 hold = Some(
-                    held.inspect_err(|e| log::info!("requests may take longer than they need: {e}")).ok()?,
+                    held.inspect_err(|e| {
+                        log::info!("cannot keep processors out of deep sleep, so requests may be slower: {e}")
+                    })
+                    .ok()?,
                 );
             } else if served - before < BURST {
                 seen.may_begin.store(true, Ordering::Relaxed);

@@ -31,7 +31,8 @@ pub(in crate::fuse) fn start(
     acl: SessionACL,
 ) -> Result<()> {
     let device = session.as_fd().try_clone_to_owned();
-    let device = Arc::new(device.map_err(|e| Error::os("cannot keep the connection open", e))?);
+    let device =
+        Arc::new(device.map_err(|e| Error::os("cannot duplicate the FUSE connection's descriptor", e))?);
     // Of several loops, the kernel would wake one that sleeps.
     let is_alone = loops == 1;
     let has_processors = std::thread::available_parallelism().is_ok_and(|n| n.get() > 1);

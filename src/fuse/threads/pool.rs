@@ -94,7 +94,7 @@ impl Pool {
         drop(state);
         self.shared.given.notify_one();
         if is_short && let Err(e) = self.spawn(threads, self.linger) {
-            log::warn!("requests wait for each other: {e}");
+            log::warn!("cannot start another worker thread, so requests are queued: {e}");
             if self.has_resident {
                 self.shared.state.lock().threads -= 1;
             } else {
@@ -114,7 +114,7 @@ impl Pool {
         let is_unsettled =
             |state: &mut State| state.unfinished.first_key_value().is_some_and(|(first, _)| *first <= last);
         if self.shared.done.wait_while_for(&mut state, is_unsettled, wait).timed_out() {
-            log::warn!("something takes longer than {wait:?}: it is cut off");
+            log::warn!("gave up after {wait:?} on requests that are still running");
         }
     }
 }

@@ -63,7 +63,10 @@ impl Fs {
         let (who, handle) = (who.credentials(), self.streams.new_handle());
         let mut readers = self.streams.feed.0.lock();
         if readers.values().filter(|r| r.who.uid == who.uid && r.tenant == tenant).count() >= MOST_READERS {
-            let why = format!("user {} has this feed open {MOST_READERS} times", who.uid);
+            let why = format!(
+                "user {} already has the events file open {MOST_READERS} times, which is the limit",
+                who.uid
+            );
             return Err(Error::new(Kind::Busy, why));
         }
         if readers.is_empty() {

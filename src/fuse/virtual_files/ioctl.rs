@@ -53,25 +53,28 @@ fn long_word(bytes: &[u8; BYTES], at: usize) -> u64 {
 
 impl Call {
     fn parse(bytes: &[u8]) -> Result<Call> {
-        let bytes: [u8; BYTES] =
-            bytes.try_into().map_err(|_| invalid(format!("the argument has {BYTES} bytes")))?;
+        let bytes: [u8; BYTES] = bytes
+            .try_into()
+            .map_err(|_| invalid(format!("the ioctl's argument must be {BYTES} bytes long")))?;
         if word(&bytes, 0) != VERSION {
-            return Err(invalid("only version 1 of the argument exists"));
+            return Err(invalid("the ioctl's argument must be of version 1"));
         }
         let flags = word(&bytes, 8);
         if flags & !FLAG_LOGICAL != 0 || long_word(&bytes, RESERVED_AT) != 0 {
-            return Err(invalid("unknown flags, or something in what is reserved"));
+            return Err(invalid(
+                "the ioctl's argument has unknown flags or a reserved field that is not zero",
+            ));
         }
         let mode = if flags & FLAG_LOGICAL == 0 { Mode::Physical } else { Mode::Logical };
         let tenant = &bytes[TENANT_AT..GENERATION_AT];
         let end = tenant.iter().position(|b| *b == 0);
-        let name = &tenant[..end.ok_or_else(|| invalid("the tenant's name does not end"))?];
+        let name = &tenant[..end.ok_or_else(|| invalid("the tenant's name has no terminating NUL"))?];
         let scope = match word(&bytes, 4) {
-            0 if !name.is_empty() => return Err(invalid("the global scope names no tenant")),
-            0 if mode == Mode::Logical => return Err(invalid("the global scope is removed physically")),
+            0 if !name.is_empty() => return Err(invalid("the global scope takes no tenant name")),
+            0 if mode == Mode::Logical => return Err(invalid("a global removal cannot be logical")),
             0 => Scope::Global,
             1 => Scope::Tenant(Tenant::new(name)?),
-            other => return Err(invalid(format!("{other} is no scope"))),
+            other => return Err(invalid(format!("{other} is not a valid scope"))),
         };
         let generation = Generation(long_word(&bytes, GENERATION_AT));
         Ok(Call { bytes, scope, mode, generation })
@@ -149,7 +152,7 @@ impl Fs {
         let request = self.removals.request(&RequestName::Generation(call.generation))?;
         if request.scope != call.scope {
             let generation = request.generation;
-            return Err(invalid(format!("generation {generation} is of the scope {}", request.scope)));
+            return Err(invalid(format!("generation {generation} belongs to the scope {}", request.scope)));
         }
         Ok(call.answer(request.generation, request.state))
     }

@@ -443,7 +443,8 @@ impl Fs {
             if replies.text.len() > MOST_WAITING_BYTES {
                 return Err(Error::new(
                     Kind::Invalid,
-                    "too many commands in one write: the replies are too long; this one and the next were not carried out",
+                    "too many commands in one write: the replies are too long; this command and those \
+                     after it were not carried out",
                 ));
             }
             let command = parse(line)?;

@@ -327,7 +327,7 @@ impl Streams {
         self.reads.change();
         for notifier in polled {
             if let Err(e) = notifier.notify() {
-                log::debug!("nobody polls any more: {e}");
+                log::debug!("cannot wake a polling reader: {e}");
             }
         }
     }
@@ -397,7 +397,7 @@ fn report_outcome(fs: &Fs, generation: Generation) {
     }
     match fs.removals.request(&RequestName::Generation(generation)) {
         Ok(request) => fs.streams.add_end(generation, &end_line(&request, fs.removals.done_here(&request))),
-        Err(e) => log::warn!("what became of generation {generation} cannot be told: {e}"),
+        Err(e) => log::warn!("cannot look up the outcome of removal {generation}: {e}"),
     }
 }
 
