@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+mod calls;
 mod circles;
 
 /// Files that may hold the keyword, relative to src/.
