@@ -95,7 +95,9 @@ fn a_mount_does_what_the_model_does() {
         driver.run(DRIVER);
         let mut replayed = 0;
         for line in include_str!("histories.txt").lines() {
-            let [mode, before, steps, after] = line.split(" | ").collect::<Vec<_>>()[..] else { panic!("{line}") };
+            let [mode, before, steps, after] = line.split(" | ").collect::<Vec<_>>()[..] else {
+                panic!("{line}")
+            };
             if mode == "any" || mode == passthrough {
                 assert_eq!(driver.text(&format!("replay({before:?}, {steps:?}, {after:?})")), "", "{line}");
                 replayed += 1;

@@ -3,6 +3,7 @@
 pub(crate) mod differential;
 mod exclusive;
 mod finished;
+mod histories;
 mod reopened;
 mod replaced;
 mod unknown;

@@ -1,397 +1,831 @@
-//! (tests) The real state machine, rules and tickets against two small models of the kernel, in every order.
+//! (tests) The real state machine, rules and tickets against a model of the kernel, in every order.
 //!
-//! [`Closes`] has FLUSH, a late RELEASE, forks and kills. [`Retries`] has cached entries, queued invalidations, eviction and ESTALE.
+//! Three processes run short programs on two keys. The kernel has cached entries that are invalidated late, a CREATE that fills a negative
+//! entry in place, one retry a call, a FLUSH for each close and a late RELEASE. An eviction, a removal and a kill can come at any moment.
+//! `mount-tests/together/histories.rs` replays histories of this model on a real mount.
 
+use std::collections::{BTreeSet, HashSet};
+
+use libc::{O_APPEND, O_CREAT, O_EXCL, O_PATH, O_RDONLY, O_TRUNC, O_WRONLY, SIGKILL, SIGTERM};
 use stateright::{Checker, Model, Property};
 
 use super::rules::{self, Overwrite, OverwriteVerdict, Relation, Verdict, Via, Visibility};
-use super::state::{Action, Content, Event, Flush, InodeUse, Phase, Write};
+use super::state::{Action, Content, Event, Flush, InodeUse, LastClose, Phase, Write};
 use super::ticket::{Arrival, Call, Ticket};
 use super::{EntryName, Flags};
 use crate::os::process::{Process, Program};
 use crate::store::NodeId;
 
-const OVERWRITE: Flags = Flags(libc::O_WRONLY | libc::O_TRUNC);
-const APPEND: Flags = Flags(libc::O_WRONLY | libc::O_APPEND);
+const PUT: i32 = O_WRONLY | O_CREAT | O_TRUNC;
+const APPEND: i32 = O_WRONLY | O_CREAT | O_APPEND;
+const EXCLUSIVE: i32 = O_WRONLY | O_CREAT | O_EXCL;
+/// One write. It is more than a pid file has, so that an overwrite gets its own inode with and without passthrough.
+const WRITE_BYTES: u64 = 1000;
+
+/// A system call. A process has one descriptor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Syscall {
+    Open(usize, i32),
+    Write,
+    Read,
+    Fstat,
+    /// Sets an attribute that is named after the process.
+    Mark,
+    CloseDuplicate,
+    Close,
+    /// Starts the next process, which inherits the descriptor.
+    Fork,
+    /// Executes a program of the same name, with the descriptor as its output.
+    Exec,
+    RenameSelf,
+    Unlink(usize),
+    /// As another user, below a sticky directory.
+    UnlinkByKey(usize),
+}
+
+/// Programs, and what else may happen once while they run.
+struct Scenario {
+    /// Which keys have a value at first.
+    keys: [bool; 2],
+    programs: [&'static [Syscall]; 3],
+    events: &'static [Move],
+    /// Whether the daemon sees writes, in a scenario where that matters.
+    passthrough: Option<bool>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Move {
+    /// The next request of a process.
+    Run(usize),
+    Kill(usize, i32),
+    /// Evicts every key that is not in use.
+    Evict,
+    Remove,
+    Release,
+    Invalidate(usize),
+}
+
+const SCENARIOS: [Scenario; 10] = {
+    use Move::{Evict, Kill, Remove};
+    use Syscall::*;
+    const fn on(keys: [bool; 2], programs: [&'static [Syscall]; 3], events: &'static [Move]) -> Scenario {
+        Scenario { keys, programs, events, passthrough: None }
+    }
+    const GET: &[Syscall] = &[Open(0, O_RDONLY), Read, Close];
+    const WRITER: &[Syscall] = &[Open(0, PUT), Write, Close];
+    const APPENDER: &[Syscall] = &[Open(0, APPEND), Write, Close];
+    const FORKS: [&[Syscall]; 3] =
+        [&[Open(0, PUT), CloseDuplicate, Fork, Write, Close], &[Write, Close], GET];
+    const KILLS: &[Move] = &[Kill(0, SIGKILL), Kill(1, SIGKILL)];
+    [
+        on([true, false], [WRITER, WRITER, GET], &[Evict, Remove, Kill(0, SIGKILL)]),
+        on([false, false], [WRITER, WRITER, GET], &[Remove, Kill(0, SIGKILL)]),
+        on([false, false], [APPENDER, APPENDER, &[Unlink(0)]], &[Kill(0, SIGKILL)]),
+        Scenario { passthrough: Some(true), ..on([true, false], FORKS, KILLS) },
+        Scenario { passthrough: Some(false), ..on([false, false], FORKS, KILLS) },
+        on([false, false], [&[Open(0, PUT), Fork, Close], &[Close], GET], &[Kill(1, SIGKILL)]),
+        on([true, true], [&[Open(1, O_PATH), Fstat, Close, Open(0, PUT), Close], &[Unlink(1)], GET], &[]),
+        on([true, false], [WRITER, &[Open(0, PUT), Mark, Write, Close], &[]], &[Evict]),
+        on([false, false], [&[Open(0, EXCLUSIVE), Write, Close], &[UnlinkByKey(0)], GET], &[]),
+        on(
+            [false, false],
+            [
+                &[Fork, Open(1, PUT), CloseDuplicate, RenameSelf, Write],
+                &[Open(0, PUT), CloseDuplicate, Exec, Write],
+                &[],
+            ],
+            &[Kill(0, SIGTERM), Kill(1, SIGTERM)],
+        ),
+    ]
+};
+
+/// The faults that the write path once had.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    TicketOutlivesCall,
+    PublicationHandsOnAttributes,
+    StickyBitOnlyForKeys,
+    RedirectionNeedsNewName,
+    NewNameProvesExec,
+    EveryHolderWrites,
+    OpenProvesLookup,
+    CloseIgnoresRemoval,
+}
+
+/// A value, staged or published. Its index is its inode.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+struct Node {
+    key: usize,
+    /// One letter a write: `o` for an old value, else the number of the process.
+    data: String,
+    /// A bit for each process's attribute, and those that its own writer has set.
+    marks: u8,
+    own_marks: u8,
+    write: Option<Write>,
+    is_removed: bool,
+    /// A process that wrote it was killed, and no writer has finished it since.
+    is_torn: bool,
+    /// Something has happened that the manual allows to discard it.
+    may_be_lost: bool,
+}
+
+/// An open file of the kernel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct File {
+    inode: usize,
+    /// The node whose data it reads and writes.
+    value: usize,
+    flags: Flags,
+    /// The process that opened it, which tells it from an equal one.
+    opener: usize,
+}
+
+/// How far an open(2) has come.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+enum Walk {
+    #[default]
+    NotStarted,
+    /// It has passed a negative entry, when there were so many nodes.
+    Missed(usize),
+    At(usize),
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+struct Task {
+    next_call: usize,
+    walk: Walk,
+    is_retry: bool,
+    file: Option<File>,
+    ticket: Option<Ticket>,
+    reserved: Option<usize>,
+    is_waiting_for_fork: bool,
+    is_fork: bool,
+    has_execed: bool,
+    is_renamed: bool,
+    has_written: bool,
+    is_dead: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+struct World {
+    scenario: usize,
+    nodes: Vec<Node>,
+    keys: [Option<usize>; 2],
+    /// The kernel's positive entries.
+    entries: [Option<usize>; 2],
+    tasks: [Task; 3],
+    releases: Vec<File>,
+    /// A bit for each of the scenario's events that has happened.
+    happened: u8,
+    broken: Option<&'static str>,
+}
+
+/// What a system call returns: a text, or the name of an errno.
+type Outcome = Result<String, &'static str>;
 
 fn name(key: usize) -> EntryName {
     EntryName::new(NodeId(0), [key as u8])
-}
-
-/// The names of the properties that some history breaks.
-fn broken<M>(model: M) -> Vec<&'static str>
-where
-    M: Model + Send + Sync + 'static,
-    M::State: std::hash::Hash + Send + Sync + Clone + PartialEq + std::fmt::Debug,
-    M::Action: Clone + PartialEq + std::fmt::Debug,
-{
-    let checker = model.checker().spawn_bfs().join();
-    let mut broken: Vec<_> = checker.discoveries().into_iter().collect();
-    broken.sort_by_key(|(name, _)| *name);
-    broken
-        .into_iter()
-        .inspect(|(name, path)| println!("{name}: {:?}", path.clone().into_actions()))
-        .map(|b| b.0)
-        .collect()
-}
-
-const CREATOR: usize = 0;
-const CHILD: usize = 1;
-const APPENDER: usize = 2;
-
-/// One new file. Its creator may fork a child, and a third process may open it to append. The kernel passes writes through.
-struct Closes {
-    flags: Flags,
-    /// Falsifies the facts of a FLUSH.
-    fault: fn(&mut Flush),
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct File {
-    write: Write,
-    size_bytes: u64,
-    /// The descriptors of each process. Creator and child share an open file.
-    descriptors: [u8; 3],
-    has_started: [bool; 3],
-    has_duplicated: bool,
-    /// RELEASE requests that the kernel has queued.
-    releases: u8,
-    /// A process has closed the file normally since it was last killed or written.
-    is_vouched_for: bool,
-    is_killed: [bool; 3],
-    is_unlinked: bool,
-    published_bytes: Option<u64>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
-    Duplicate,
-    Fork,
-    Append,
-    Write(usize),
-    Close(usize),
-    Kill(usize, i32),
-    Release,
-    Unlink,
 }
 
 fn process(n: usize) -> Process {
     Process { pid: n as u32 + 1, identity: None }
 }
 
-impl File {
-    fn content(&self) -> Content {
-        Content { size_bytes: self.size_bytes, mtime_nanos: 0 }
+fn id(node: usize) -> NodeId {
+    NodeId(node as u64)
+}
+
+/// A world, and the fault that its daemon has.
+struct Machine(World, Option<Fault>);
+
+/// The daemon: what `open_files` and `namespace` do around the real decisions.
+impl Machine {
+    fn has(&self, fault: Fault) -> bool {
+        self.1 == Some(fault)
     }
 
-    fn step(&mut self, event: Event) {
-        match self.write.step(event) {
-            Action::Publish => {
-                self.published_bytes = Some(self.size_bytes);
-                self.write.step(Event::Committed);
+    fn require(&mut self, holds: bool, guarantee: &'static str) {
+        self.0.broken = self.0.broken.or((!holds).then_some(guarantee));
+    }
+
+    fn write(&self, node: usize) -> &Write {
+        self.0.nodes[node].write.as_ref().expect("a written node")
+    }
+
+    fn is_staged(&self, node: usize) -> bool {
+        self.0.nodes[node].write.as_ref().is_some_and(Write::is_staged)
+    }
+
+    fn is_empty(&self, node: usize) -> bool {
+        self.0.nodes[node].data.is_empty()
+    }
+
+    fn staged_at(&self, key: usize) -> Vec<usize> {
+        let is_there = |node: &usize| self.0.nodes[*node].key == key && !self.0.nodes[*node].is_removed;
+        (0..self.0.nodes.len()).filter(|node| is_there(node) && self.is_staged(*node)).collect()
+    }
+
+    fn created_at(&self, key: usize) -> Vec<usize> {
+        self.staged_at(key).into_iter().filter(|node| self.write(*node).inode.old().is_none()).collect()
+    }
+
+    fn files(&self) -> impl Iterator<Item = File> {
+        self.0.tasks.iter().filter_map(|task| task.file).chain(self.0.releases.iter().copied())
+    }
+
+    fn relation(&self, who: usize, node: usize) -> Relation {
+        let descends = self.0.tasks[who].is_fork && self.write(node).is_opener(process(who - 1));
+        let by_ancestors = if descends { Relation::Descendant } else { Relation::Stranger };
+        rules::relation(self.write(node), process(who)).unwrap_or(by_ancestors)
+    }
+
+    fn sees(&self, who: usize, node: usize) -> bool {
+        rules::visibility(self.write(node), self.relation(who, node), self.is_empty(node))
+            != Visibility::Hidden
+    }
+
+    fn content(&self, node: usize) -> Content {
+        Content { size_bytes: self.0.nodes[node].data.len() as u64 * WRITE_BYTES, mtime_nanos: 0 }
+    }
+
+    /// Whether a request about a key waits for a last close.
+    fn awaits_close(&self, key: usize) -> bool {
+        let is_closing = |node: usize| self.write(node).last_close != LastClose::NotInSight;
+        self.0.releases.iter().any(|file| self.staged_at(key).contains(&file.value) && is_closing(file.value))
+    }
+
+    fn step(&mut self, node: usize, event: Event) {
+        match self.0.nodes[node].write.as_mut().map(|write| write.step(event)) {
+            Some(Action::Publish) => self.publish(node),
+            Some(Action::Discard) => {
+                self.require(self.0.nodes[node].may_be_lost, "no finished value is lost");
+                self.step(node, Event::Dropped);
             }
-            Action::Discard => self.step(Event::Dropped),
-            Action::Nothing | Action::Refuse | Action::Finish => {}
+            _ => {}
         }
     }
 
-    fn close(&mut self, who: usize, signal: Option<i32>, fault: fn(&mut Flush)) {
-        // No process here executes anything, and each has renamed itself by the time that it is killed.
-        let name = if signal.is_some() { "worker" } else { "python" }.to_owned();
-        let program = Some(Program { name, is_fork: who == CHILD, has_file_as_output: false });
-        let mut flush =
-            Flush { process: process(who), signal, program, content: self.content(), has_failed_call: false };
-        fault(&mut flush);
-        if self.write.is_staged() {
-            self.is_vouched_for = signal.is_none();
+    fn discard(&mut self, node: usize) {
+        self.step(node, Event::Dropped);
+    }
+
+    fn publish(&mut self, node: usize) {
+        let Node { key, marks, own_marks, is_removed, is_torn, .. } = self.0.nodes[node];
+        let keeps_lock_file =
+            matches!(self.write(node).inode, InodeUse::Shared { old } if self.is_empty(old.0 as usize));
+        if is_removed && !self.has(Fault::CloseIgnoresRemoval) || keeps_lock_file && self.is_empty(node) {
+            return self.discard(node);
         }
-        self.step(Event::Flushed(flush));
-        self.descriptors[who] -= 1;
-        let sharers =
-            if who == APPENDER { &self.descriptors[APPENDER..] } else { &self.descriptors[..APPENDER] };
-        self.releases += u8::from(sharers.iter().all(|n| *n == 0));
-    }
-
-    fn has_ended(&self) -> bool {
-        self.descriptors == [0; 3] && self.releases == 0
-    }
-}
-
-impl Model for Closes {
-    type State = File;
-    type Action = Step;
-
-    fn init_states(&self) -> Vec<File> {
-        let inode = InodeUse::Created { by_key: false };
-        vec![File {
-            write: Write::new(name(0), inode, process(CREATOR), 1, self.flags),
-            size_bytes: 0,
-            descriptors: [1, 0, 0],
-            has_started: [true, false, false],
-            has_duplicated: false,
-            releases: 0,
-            is_vouched_for: false,
-            is_killed: [false; 3],
-            is_unlinked: false,
-            published_bytes: None,
-        }]
-    }
-
-    fn actions(&self, file: &File, steps: &mut Vec<Step>) {
-        let (creator_holds, is_staged) = (file.descriptors[CREATOR] > 0, file.write.is_staged());
-        let mut offer = |is_possible: bool, step| steps.extend(is_possible.then_some(step));
-        offer(creator_holds && !file.has_duplicated, Step::Duplicate);
-        offer(creator_holds && !file.has_started[CHILD], Step::Fork);
-        offer(is_staged && !file.has_started[APPENDER], Step::Append);
-        offer(is_staged, Step::Unlink);
-        offer(file.releases > 0, Step::Release);
-        for who in (0..3).filter(|who| file.descriptors[*who] > 0) {
-            offer(file.size_bytes < 2, Step::Write(who));
-            for step in [Step::Close(who), Step::Kill(who, libc::SIGKILL), Step::Kill(who, libc::SIGTERM)] {
-                offer(true, step);
-            }
+        let inherited = self.0.keys[key].map_or(marks, |old| self.0.nodes[old].marks);
+        self.0.nodes[node].marks = inherited & !own_marks | marks & own_marks;
+        self.require(!is_removed, "removed data never returns");
+        self.require(!is_torn || self.write(node).openers.len() > 1, "no half value is published");
+        self.require(own_marks & !self.0.nodes[node].marks == 0, "a writer keeps its attributes");
+        self.0.keys[key] = Some(node);
+        self.step(node, Event::Committed);
+        if self.has(Fault::PublicationHandsOnAttributes) {
+            self.staged_at(key)
+                .into_iter()
+                .for_each(|other| self.0.nodes[other].marks = self.0.nodes[node].marks);
         }
     }
 
-    fn next_state(&self, file: &File, step: Step) -> Option<File> {
-        let mut file = file.clone();
-        match step {
-            Step::Duplicate => (file.has_duplicated, file.descriptors[CREATOR]) = (true, 2),
-            Step::Fork => (file.has_started[CHILD], file.descriptors[CHILD]) = (true, 1),
-            Step::Append => {
-                assert_eq!(rules::create(APPEND, Relation::Stranger, file.size_bytes == 0), Verdict::Join);
-                file.write.step(Event::Joined(process(APPENDER), APPEND));
-                (file.has_started[APPENDER], file.descriptors[APPENDER]) = (true, 1);
-            }
-            Step::Write(_) => {
-                file.size_bytes += 1;
-                file.is_vouched_for &= !file.write.is_staged();
-            }
-            Step::Close(who) => file.close(who, None, self.fault),
-            Step::Kill(who, signal) => {
-                file.is_killed[who] = true;
-                (0..file.descriptors[who]).for_each(|_| file.close(who, Some(signal), self.fault));
-            }
-            Step::Release => {
-                file.releases -= 1;
-                file.step(Event::Released(file.content()));
-            }
-            Step::Unlink => {
-                file.is_unlinked = true;
-                file.step(Event::Dropped);
+    fn stage(&mut self, who: usize, key: usize, flags: Flags, inode: InodeUse) -> usize {
+        let write = Some(Write::new(name(key), inode, process(who), who as u32 + 1, flags));
+        let marks = inode.old().map_or(0, |old| self.0.nodes[old.0 as usize].marks);
+        self.0.nodes.push(Node { key, marks, write, ..Node::default() });
+        self.0.nodes.len() - 1
+    }
+
+    fn drop_ticket(&mut self, who: usize) {
+        self.0.tasks[who].ticket = None;
+        self.0.tasks[who].reserved.take().into_iter().for_each(|node| self.discard(node));
+    }
+
+    fn arrive(&mut self, who: usize, call: Call, inode: usize) -> Arrival {
+        let Some(ticket) = self.0.tasks[who].ticket.clone() else { return Arrival::First };
+        if ticket.covers(call, id(inode), Some(&name(self.0.nodes[inode].key))) {
+            return ticket.arrival(id(inode));
+        }
+        if self.has(Fault::TicketOutlivesCall) {
+            return Arrival::ByDescriptor;
+        }
+        self.drop_ticket(who);
+        Arrival::First
+    }
+
+    fn request_retry<T>(&mut self, who: usize, call: Call, inode: usize) -> Result<T, &'static str> {
+        self.drop_ticket(who);
+        self.0.tasks[who].ticket = Some(Ticket::new(call, id(inode), Some(name(self.0.nodes[inode].key))));
+        Err("ESTALE")
+    }
+
+    fn lookup(&mut self, who: usize, key: usize) -> Option<usize> {
+        let is_covered = self.0.tasks[who].ticket.as_mut().is_none_or(|ticket| ticket.look_up(&name(key)));
+        if !is_covered && !self.has(Fault::TicketOutlivesCall) {
+            self.drop_ticket(who);
+        }
+        let (reserved, creating) = (self.0.tasks[who].reserved, self.created_at(key));
+        let found =
+            reserved.or(creating.iter().copied().rfind(|node| self.sees(who, *node))).or(self.0.keys[key]);
+        self.0.tasks[who].ticket.iter_mut().for_each(|ticket| ticket.end_walk(name(key), found.map(id)));
+        self.0.entries[key] = found.filter(|_| reserved.is_none() && creating.is_empty());
+        found
+    }
+
+    fn join(&mut self, who: usize, node: usize, flags: Flags) -> usize {
+        if flags.writes() {
+            self.step(node, Event::Joined(process(who), flags));
+        }
+        self.require(
+            flags.writes() || self.write(node).is_opener(process(who)),
+            "no stranger reads staged data",
+        );
+        node
+    }
+
+    fn stage_on_inode(&mut self, who: usize, inode: usize, flags: Flags) -> usize {
+        self.step(inode, Event::Contended);
+        self.stage(who, self.0.nodes[inode].key, flags, InodeUse::Shared { old: id(inode) })
+    }
+
+    /// The file that a CREATE opens.
+    fn create(&mut self, who: usize, key: usize, flags: Flags) -> Result<File, &'static str> {
+        let file = |inode, value| Ok(File { inode, value, flags, opener: who });
+        if !self.has(Fault::TicketOutlivesCall) {
+            self.drop_ticket(who);
+        }
+        if flags.has(O_EXCL) && (self.0.keys[key].is_some() || !self.staged_at(key).is_empty()) {
+            return Err("EEXIST");
+        }
+        let verdict = |node: &usize| rules::create(flags, self.relation(who, *node), self.is_empty(*node));
+        let with = |wanted| self.created_at(key).into_iter().find(|node| verdict(node) == wanted);
+        match (with(Verdict::Join), self.0.keys[key], with(Verdict::StageOnInode)) {
+            (Some(node), ..) => file(node, self.join(who, node, flags)),
+            (None, Some(old), _) => self.open(who, old, flags, Arrival::First, Via::Create),
+            (None, None, Some(node)) => file(node, self.stage_on_inode(who, node, flags)),
+            (None, None, None) => {
+                let marks = self.staged_at(key).first().map_or(0, |first| self.0.nodes[*first].marks);
+                let node = self.stage(who, key, flags, InodeUse::Created { by_key: false });
+                self.0.nodes[node].marks = marks;
+                file(node, node)
             }
         }
-        Some(file)
     }
 
-    fn properties(&self) -> Vec<Property<Self>> {
-        vec![
-            Property::always("no half value", |_, file: &File| {
-                file.published_bytes.is_none_or(|bytes| bytes == 0)
-                    || file.is_vouched_for
-                    || file.has_started[APPENDER]
-            }),
-            Property::always("an unlink is final", |_, file: &File| {
-                !file.is_unlinked || file.published_bytes.is_none()
-            }),
-            Property::always("nothing stays staged", |_, file: &File| {
-                !file.has_ended() || !file.write.is_staged()
-            }),
-            Property::always("no finished value is lost", |_, file: &File| {
-                let is_spared = !file.is_killed[CREATOR] && (!file.is_killed[CHILD] || file.size_bytes == 0);
-                file.write.phase != Phase::Discarded
-                    || file.is_unlinked
-                    || !(is_spared || file.has_started[APPENDER])
-            }),
-            Property::always("no stranger reads staged data", |_, file: &File| {
-                rules::visibility(&file.write, Relation::Stranger, file.size_bytes == 0)
-                    != Visibility::Readable
-            }),
-        ]
+    /// The file that an OPEN opens.
+    fn open(
+        &mut self,
+        who: usize,
+        inode: usize,
+        flags: Flags,
+        arrival: Arrival,
+        via: Via,
+    ) -> Result<File, &'static str> {
+        let file = |inode, value| Ok(File { inode, value, flags, opener: who });
+        let (call, Node { key, is_removed, .. }) = (Call::Open(flags), self.0.nodes[inode].clone());
+        if arrival == Arrival::Found && self.0.tasks[who].reserved.take_if(|node| *node == inode).is_some() {
+            self.step(inode, Event::Claimed);
+            return file(inode, inode);
+        }
+        if is_removed {
+            return if arrival == Arrival::Found && !flags.writes() {
+                Err("ENOENT")
+            } else {
+                self.request_retry(who, call, inode)
+            };
+        }
+        if self.is_staged(inode) {
+            let arrival = if self.has(Fault::OpenProvesLookup) { Arrival::ByDescriptor } else { arrival };
+            return match rules::open_staged(
+                self.write(inode),
+                flags,
+                self.relation(who, inode),
+                arrival,
+                self.is_empty(inode),
+            ) {
+                Verdict::Join => file(inode, self.join(who, inode, flags)),
+                Verdict::StageOnInode | Verdict::StageApart => {
+                    file(inode, self.stage_on_inode(who, inode, flags))
+                }
+                Verdict::Retry if arrival == Arrival::AfterMiss && !flags.writes() => Err("ENOENT"),
+                Verdict::Retry => self.request_retry(who, call, inode),
+                Verdict::Miss => Err("ENOENT"),
+            };
+        }
+        let is_whole = self.0.nodes[inode].write.as_ref().is_none_or(|write| write.phase == Phase::Published);
+        let is_kept = self.0.keys[key] == Some(inode) || arrival == Arrival::Found;
+        if !flags.truncates() {
+            let is_shared = !flags.writes() && self.files().any(|file| file.inode == inode);
+            return match () {
+                () if !flags.writes() && !is_whole && arrival != Arrival::First => Err("ENOENT"),
+                () if is_kept || is_shared && rules::may_read_nameless(arrival, is_whole) => {
+                    file(inode, inode)
+                }
+                () if !flags.writes() && rules::reads_successor(arrival) => {
+                    file(inode, self.0.keys[key].ok_or("ENOENT")?)
+                }
+                () => self.request_retry(who, call, inode),
+            };
+        }
+        let Some(old) = is_kept.then_some(inode).or(self.0.keys[key]) else {
+            return self.request_retry(who, call, inode);
+        };
+        let is_read = self.files().any(|file| file.inode == inode && file.flags == Flags(O_RDONLY));
+        let (old_bytes, is_replaced) = (self.content(old).size_bytes, old != inode);
+        let facts = Overwrite {
+            flags,
+            arrival,
+            via,
+            old_bytes,
+            is_cached: true,
+            is_only_read: is_read,
+            is_replaced,
+            may_reopen: false,
+        };
+        match rules::overwrite(facts) {
+            OverwriteVerdict::OwnInode => {
+                let node = self.stage(who, key, flags, InodeUse::Own { old: id(old) });
+                self.step(node, Event::Claimed);
+                file(node, node)
+            }
+            OverwriteVerdict::RetryToOwnInode => {
+                let retry = self.request_retry(who, call, inode);
+                self.0.tasks[who].reserved =
+                    Some(self.stage(who, key, flags, InodeUse::Own { old: id(old) }));
+                retry
+            }
+            OverwriteVerdict::Retry => self.request_retry(who, call, inode),
+            OverwriteVerdict::ShareInodeAfterReaders if is_read => Err("EBUSY"),
+            OverwriteVerdict::ShareInode | OverwriteVerdict::ShareInodeAfterReaders => {
+                self.require(!is_read || self.is_empty(inode), "no reader is cut off");
+                file(inode, self.stage(who, key, flags, InodeUse::Shared { old: id(inode) }))
+            }
+        }
+    }
+
+    fn flush(&mut self, who: usize, file: File, signal: Option<i32>) -> Outcome {
+        let (task, node) = (self.0.tasks[who].clone(), file.value);
+        if file.flags.writes() && !self.has(Fault::TicketOutlivesCall) {
+            self.drop_ticket(who);
+        }
+        if file.flags.writes() && self.0.nodes[node].is_removed && !self.has(Fault::CloseIgnoresRemoval) {
+            self.discard(node);
+            return Err("ESTALE");
+        }
+        if !file.flags.writes() || !self.is_staged(node) {
+            return Ok(String::new());
+        }
+        // What the manual promises, stated without the state machine.
+        let (is_opener, is_stopped) =
+            (self.write(node).is_opener(process(who)), task.has_execed && signal == Some(SIGTERM));
+        let value = &mut self.0.nodes[node];
+        match signal.filter(|_| !is_stopped) {
+            Some(_) => {
+                value.is_torn |= task.has_written;
+                value.may_be_lost |= is_opener || !value.data.is_empty();
+            }
+            None => value.is_torn &= !(is_opener || task.has_written),
+        }
+        let program = Program {
+            name: if task.is_renamed { "worker" } else { "python" }.to_owned(),
+            is_fork: task.is_fork
+                && !task.has_execed
+                && !(is_opener && self.has(Fault::RedirectionNeedsNewName)),
+            has_file_as_output: task.has_execed || self.has(Fault::NewNameProvesExec),
+        };
+        let program = Some(program).filter(|_| !self.has(Fault::EveryHolderWrites) || is_opener);
+        let content = self.content(node);
+        self.step(
+            node,
+            Event::Flushed(Flush { process: process(who), signal, program, content, has_failed_call: false }),
+        );
+        Ok(String::new())
+    }
+
+    fn unlink(&mut self, who: usize, key: usize, is_other_user: bool) -> Outcome {
+        let found = self.lookup(who, key).ok_or("ENOENT")?;
+        if is_other_user && !(self.has(Fault::StickyBitOnlyForKeys) && self.is_staged(found)) {
+            return Err("EPERM");
+        }
+        self.require(!is_other_user, "the sticky bit holds");
+        (self.0.keys[key], self.0.entries[key]) = (None, None);
+        self.staged_at(key).into_iter().for_each(|node| self.discard(node));
+        Ok(String::new())
     }
 }
 
-#[test]
-fn in_every_order_of_closes_and_kills_a_value_is_whole_or_absent() {
-    for flags in [OVERWRITE, Flags(libc::O_RDWR | libc::O_EXCL)] {
-        assert_eq!(broken(Closes { flags, fault: |_| () }), [""; 0]);
-    }
-}
-
-#[test]
-fn planted_faults_of_closes_are_found() {
-    let name_proves_exec =
-        |flush: &mut Flush| flush.program.iter_mut().for_each(|p| p.has_file_as_output = true);
-    assert_eq!(broken(Closes { flags: OVERWRITE, fault: name_proves_exec }), ["no half value"]);
-    let every_holder_writes = |flush: &mut Flush| flush.program = None;
-    assert_eq!(
-        broken(Closes { flags: OVERWRITE, fault: every_holder_writes }),
-        ["no finished value is lost"]
-    );
-}
-
-/// One thread makes two calls on two keys, which other processes read, replace and evict meanwhile.
-struct Retries {
-    /// The planted fault: a ticket lasts until an open succeeds.
-    keeps_tickets: bool,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Mount {
-    /// The node of each key. Node `n` belongs to key `n % 2`.
-    keys: [Option<u64>; 2],
-    /// The kernel's positive entries. Invalidations are late, so they may be outdated.
-    entries: [Option<u64>; 2],
-    ticket: Option<Ticket>,
-    open: Option<Open>,
-    calls_left: u8,
-    changes_left: u8,
-    was_evicted: [bool; 2],
-    cut_key: Option<usize>,
-    has_seen_estale: bool,
-}
-
-/// An open(2) with O_TRUNC that is under way.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct Open {
-    key: usize,
-    /// Where its path walk has led.
-    inode: Option<u64>,
-    is_retry: bool,
-    is_reserved: bool,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Move {
-    /// fstat of an O_PATH descriptor of the first value of key 0.
-    Fstat,
-    Begin(usize),
-    Continue,
-    Put(usize),
-    Evict(usize),
-    Invalidate(usize),
-}
-
-impl Retries {
-    fn walk(&self, mount: &mut Mount, open: Open) -> Option<Open> {
-        let Open { key, is_retry, is_reserved, .. } = open;
-        if is_retry || mount.entries[key].is_none() {
-            mount.ticket.take_if(|ticket| !ticket.look_up(&name(key)) && !self.keeps_tickets);
-            if is_reserved && mount.ticket.take().is_some() {
+/// The kernel.
+impl Machine {
+    /// One request of an open(2); its outcome if that was the last.
+    fn walk(&mut self, who: usize, key: usize, flags: Flags) -> Option<Outcome> {
+        let Task { walk, is_retry, .. } = self.0.tasks[who];
+        let opened = match walk {
+            Walk::NotStarted => {
+                let found = self.0.entries[key].filter(|_| !is_retry).or_else(|| self.lookup(who, key));
+                self.0.tasks[who].walk = found.map_or(Walk::Missed(self.0.nodes.len()), Walk::At);
                 return None;
             }
-            mount.entries[key] = mount.keys[key];
-            mount
-                .ticket
-                .iter_mut()
-                .for_each(|ticket| ticket.end_walk(name(key), mount.keys[key].map(NodeId)));
-        }
-        mount.entries[key].map(|inode| Open { inode: Some(inode), ..open })
-    }
-
-    fn open(&self, mount: &mut Mount, open: Open, inode: u64) -> Option<Open> {
-        let (call, id, name) = (Call::Open(OVERWRITE), NodeId(inode), Some(name(open.key)));
-        let ticket = mount.ticket.take().filter(|t| self.keeps_tickets || t.covers(call, id, name.as_ref()));
-        let arrival = ticket.map_or(Arrival::First, |ticket| ticket.arrival(id));
-        let standing = if arrival == Arrival::Found { Some(inode) } else { mount.keys[open.key] };
-        let verdict = standing.map_or(OverwriteVerdict::Retry, |old| {
-            rules::overwrite(Overwrite {
-                flags: OVERWRITE,
-                arrival,
-                via: Via::Open,
-                old_bytes: 4096,
-                is_cached: true,
-                is_only_read: true,
-                is_replaced: old != inode,
-                may_reopen: false,
-            })
-        });
-        if !matches!(verdict, OverwriteVerdict::Retry | OverwriteVerdict::RetryToOwnInode) {
-            mount.cut_key = Some(open.key);
+            Walk::Missed(nodes) => match self.created_at(key).into_iter().find(|node| *node >= nodes) {
+                // With O_CREAT the kernel looks again under the directory's lock.
+                _ if flags.has(O_CREAT) => self.create(who, key, flags),
+                Some(filled) => {
+                    self.0.tasks[who].walk = Walk::At(filled);
+                    return None;
+                }
+                None => Err("ENOENT"),
+            },
+            Walk::At(_) if flags.has(O_EXCL) => Err("EEXIST"),
+            Walk::At(inode) if flags.has(O_PATH) => Ok(File { inode, value: inode, flags, opener: who }),
+            Walk::At(inode) => {
+                let arrival = self.arrive(who, Call::Open(flags), inode);
+                let opened = self.open(who, inode, flags, arrival, Via::Open);
+                if opened != Err("ESTALE") {
+                    self.drop_ticket(who);
+                }
+                opened
+            }
+        };
+        let retries = opened == Err("ESTALE") && !is_retry;
+        (self.0.tasks[who].walk, self.0.tasks[who].is_retry) = (Walk::NotStarted, retries);
+        if retries {
             return None;
         }
-        mount.ticket = Some(Ticket::new(call, id, name));
-        mount.has_seen_estale |= open.is_retry;
-        let is_reserved = verdict == OverwriteVerdict::RetryToOwnInode;
-        (!open.is_retry).then_some(Open { inode: None, is_retry: true, is_reserved, ..open })
+        let is_explained = self.0.nodes.iter().any(|node| node.is_removed);
+        self.require(opened != Err("ESTALE") || is_explained, "only a removal fails an open with ESTALE");
+        self.0.tasks[who].file = opened.ok();
+        Some(opened.map(|_| String::new()))
+    }
+
+    fn close(&mut self, who: usize, signal: Option<i32>) -> Outcome {
+        let file = self.0.tasks[who].file.take().ok_or("EBADF")?;
+        let flushed = self.flush(who, file, signal);
+        if file.flags.writes() && self.0.tasks.iter().all(|task| task.file != Some(file)) {
+            self.0.releases.push(file);
+        }
+        flushed
+    }
+
+    fn call(&mut self, who: usize, call: Syscall) -> Outcome {
+        let file = self.0.tasks[who].file.ok_or("EBADF");
+        match call {
+            Syscall::Open(..) => unreachable!("an open takes several steps"),
+            Syscall::Close => return self.close(who, None),
+            Syscall::CloseDuplicate => return self.flush(who, file?, None),
+            Syscall::Read => return Ok(self.0.nodes[file?.value].data.clone()),
+            Syscall::Unlink(key) => return self.unlink(who, key, false),
+            Syscall::UnlinkByKey(key) => return self.unlink(who, key, true),
+            Syscall::Write => {
+                let node = file?.value;
+                self.0.nodes[node].data.push_str(&who.to_string());
+                self.0.tasks[who].has_written = true;
+                if SCENARIOS[self.0.scenario].passthrough == Some(false) {
+                    self.step(node, Event::Wrote(process(who)));
+                }
+            }
+            // The kernel does not retry this ESTALE.
+            Syscall::Fstat if self.0.keys[self.0.nodes[file?.inode].key].is_none() => {
+                return self.request_retry(who, Call::Inspect, file?.inode);
+            }
+            Syscall::Fstat => {}
+            Syscall::Mark => {
+                let node = &mut self.0.nodes[file?.value];
+                (node.marks, node.own_marks) = (node.marks | 1 << who, node.own_marks | 1 << who);
+            }
+            Syscall::Fork => {
+                self.0.tasks[who + 1] = Task { file: file.ok(), is_fork: true, ..Task::default() }
+            }
+            Syscall::Exec => self.0.tasks[who].has_execed = true,
+            Syscall::RenameSelf => self.0.tasks[who].is_renamed = true,
+        }
+        Ok(String::new())
+    }
+
+    fn next_call(&self, who: usize) -> Option<Syscall> {
+        let task = &self.0.tasks[who];
+        let call = SCENARIOS[self.0.scenario].programs[who].get(task.next_call);
+        call.copied().filter(|_| !task.is_dead && !task.is_waiting_for_fork)
+    }
+
+    fn moves(&self) -> Vec<Move> {
+        let can_run = |who: &usize| match self.next_call(*who) {
+            Some(Syscall::Open(key, _) | Syscall::Unlink(key) | Syscall::UnlinkByKey(key)) => {
+                !self.awaits_close(key)
+            }
+            call => call.is_some(),
+        };
+        let can_happen = |(n, event): &(usize, &Move)| match event {
+            _ if self.0.happened & 1 << n != 0 => false,
+            Move::Kill(who, _) => self.0.tasks[*who].file.is_some(),
+            _ => true,
+        };
+        let events =
+            SCENARIOS[self.0.scenario].events.iter().enumerate().filter(can_happen).map(|(_, event)| *event);
+        let outdated =
+            (0..2).filter(|key| self.0.entries[*key].is_some_and(|node| self.0.keys[*key] != Some(node)));
+        let release = (!self.0.releases.is_empty()).then_some(Move::Release);
+        (0..3)
+            .filter(can_run)
+            .map(Move::Run)
+            .chain(events)
+            .chain(outdated.map(Move::Invalidate))
+            .chain(release)
+            .collect()
+    }
+
+    /// Makes a move; the outcome of the system call that it ends.
+    fn make(&mut self, step: Move) -> Option<Outcome> {
+        let event = SCENARIOS[self.0.scenario].events.iter().position(|event| *event == step);
+        self.0.happened |= event.map_or(0, |n| 1 << n);
+        match step {
+            Move::Run(who) => {
+                let outcome = match self.next_call(who)? {
+                    Syscall::Open(key, flags) => self.walk(who, key, Flags(flags))?,
+                    call => self.call(who, call),
+                };
+                self.0.tasks[who].next_call += 1;
+                return Some(outcome);
+            }
+            Move::Kill(who, signal) => {
+                self.0.tasks[who].is_dead = true;
+                // Nobody is left to get the result.
+                self.close(who, Some(signal)).ok();
+            }
+            Move::Evict => {
+                let is_used = |node: usize| {
+                    self.files().any(|f| {
+                        f.value == node && f.flags.writes() || f.inode == node && self.is_empty(node)
+                    })
+                };
+                self.0.keys = self.0.keys.map(|key| key.filter(|node| is_used(*node)));
+            }
+            Move::Remove => {
+                self.0.nodes.iter_mut().for_each(|node| (node.is_removed, node.may_be_lost) = (true, true));
+                (self.0.keys, self.0.entries) = ([None; 2], [None; 2]);
+            }
+            Move::Release => {
+                let node = self.0.releases.remove(0).value;
+                self.step(node, Event::Released(self.content(node)));
+            }
+            Move::Invalidate(key) => self.0.entries[key] = None,
+        }
+        None
     }
 }
 
-impl Model for Retries {
-    type State = Mount;
+/// The model, with a planted fault or without.
+struct WritePath(Option<Fault>);
+
+impl Model for WritePath {
+    type State = World;
     type Action = Move;
 
-    fn init_states(&self) -> Vec<Mount> {
-        let keys = [Some(100), Some(101)];
-        vec![Mount {
-            keys,
-            entries: keys,
-            ticket: None,
-            open: None,
-            calls_left: 2,
-            changes_left: 3,
-            was_evicted: [false; 2],
-            cut_key: None,
-            has_seen_estale: false,
-        }]
+    fn init_states(&self) -> Vec<World> {
+        let begin = |(scenario, Scenario { keys, programs, .. }): (usize, &Scenario)| {
+            let nodes = [0, 1].map(|key| Node { key, data: "o".to_owned(), ..Node::default() }).into();
+            let keys = [0, 1].map(|key| keys[key].then_some(key));
+            let mut world = World { scenario, nodes, keys, entries: keys, ..World::default() };
+            world.tasks[1].is_waiting_for_fork = programs[0].contains(&Syscall::Fork);
+            world
+        };
+        SCENARIOS.iter().enumerate().map(begin).collect()
     }
 
-    fn actions(&self, mount: &Mount, moves: &mut Vec<Move>) {
-        match mount.open {
-            Some(_) => moves.push(Move::Continue),
-            None if mount.calls_left > 0 => moves.extend([Move::Fstat, Move::Begin(0), Move::Begin(1)]),
-            None => return,
-        }
-        moves.extend([Move::Invalidate(0), Move::Invalidate(1)]);
-        if mount.changes_left > 0 {
-            moves.extend([Move::Put(0), Move::Put(1), Move::Evict(0), Move::Evict(1)]);
+    fn actions(&self, world: &World, moves: &mut Vec<Move>) {
+        if world.broken.is_none() {
+            moves.extend(Machine(world.clone(), self.0).moves());
         }
     }
 
-    fn next_state(&self, mount: &Mount, action: Move) -> Option<Mount> {
-        let mut mount = mount.clone();
-        mount.calls_left -= u8::from(matches!(action, Move::Fstat | Move::Begin(_)));
-        mount.changes_left -= u8::from(matches!(action, Move::Put(_) | Move::Evict(_)));
-        match action {
-            // The kernel does not retry this ESTALE.
-            Move::Fstat if mount.keys[0].is_none() => {
-                mount.ticket = Some(Ticket::new(Call::Inspect, NodeId(100), Some(name(0))))
-            }
-            Move::Fstat => {}
-            Move::Begin(key) => {
-                mount.open = Some(Open { key, inode: None, is_retry: false, is_reserved: false })
-            }
-            Move::Continue => {
-                let open = mount.open?;
-                mount.open = match open.inode {
-                    None => self.walk(&mut mount, open),
-                    Some(inode) => self.open(&mut mount, open, inode),
-                };
-            }
-            Move::Put(key) => mount.keys[key] = Some(2 * u64::from(mount.changes_left) + key as u64),
-            Move::Evict(key) => (mount.keys[key], mount.was_evicted[key]) = (None, true),
-            Move::Invalidate(key) => mount.entries[key] = None,
-        }
-        Some(mount)
+    fn next_state(&self, world: &World, step: Move) -> Option<World> {
+        let mut machine = Machine(world.clone(), self.0);
+        machine.make(step);
+        Some(machine.0)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![
-            // The known deviation: the key itself has vanished and come back.
-            Property::always("no reader is cut off", |_, mount: &Mount| {
-                mount.cut_key.is_none_or(|key| mount.was_evicted[key])
-            }),
-            Property::always("no open fails with ESTALE", |_, mount: &Mount| !mount.has_seen_estale),
-        ]
+        vec![Property::always("the guarantees hold", |_, world: &World| {
+            let is_open = |node: usize| {
+                let mut holders =
+                    world.tasks.iter().flat_map(|task| [task.file.map(|file| file.value), task.reserved]);
+                holders.any(|held| held == Some(node)) || world.releases.iter().any(|file| file.value == node)
+            };
+            let is_staged = |node: &usize| world.nodes[*node].write.as_ref().is_some_and(Write::is_staged);
+            // Nothing stays staged without a handle.
+            world.broken.is_none() && (0..world.nodes.len()).filter(is_staged).all(is_open)
+        })]
+    }
+}
+
+/// The first guarantee that some history breaks.
+fn broken(fault: Option<Fault>) -> Option<&'static str> {
+    let checker = WritePath(fault).checker().spawn_bfs().join();
+    println!("{fault:?}: {} states", checker.unique_state_count());
+    let path = checker.discovery("the guarantees hold")?;
+    let world = path.last_state().clone();
+    println!("scenario {}: {:?}", world.scenario, path.into_actions());
+    Some(world.broken.unwrap_or("nothing stays staged"))
+}
+
+#[test]
+fn in_every_order_the_guarantees_hold() {
+    assert_eq!(broken(None), None);
+}
+
+#[test]
+fn planted_faults_are_found() {
+    for (fault, guarantee) in [
+        (Fault::TicketOutlivesCall, "no reader is cut off"),
+        (Fault::PublicationHandsOnAttributes, "a writer keeps its attributes"),
+        (Fault::StickyBitOnlyForKeys, "the sticky bit holds"),
+        (Fault::RedirectionNeedsNewName, "no finished value is lost"),
+        (Fault::NewNameProvesExec, "no half value is published"),
+        (Fault::EveryHolderWrites, "no finished value is lost"),
+        (Fault::OpenProvesLookup, "no stranger reads staged data"),
+        (Fault::CloseIgnoresRemoval, "removed data never returns"),
+    ] {
+        assert_eq!(broken(Some(fault)), Some(guarantee), "{fault:?}");
+    }
+}
+
+/// Collects histories in which each system call ends before the next begins. One is kept if it shows a call with a new outcome, or a
+/// new end.
+#[derive(Default)]
+struct Histories {
+    visited: HashSet<World>,
+    shown: BTreeSet<String>,
+    lines: String,
+}
+
+impl Histories {
+    fn explore(&mut self, world: World, steps: Vec<String>) {
+        if !self.visited.insert(world.clone()) {
+            return;
+        }
+        let moves = Machine(world.clone(), None).moves();
+        if !moves.iter().any(|step| matches!(step, Move::Run(_))) {
+            self.keep(&world, &steps);
+        }
+        for step in moves {
+            let mut machine = Machine(world.clone(), None);
+            let text = match step {
+                Move::Run(who) => {
+                    let call = machine.next_call(who).map(|call| format!("{call:?}")).unwrap_or_default();
+                    let outcome =
+                        std::iter::repeat_with(|| machine.make(step)).flatten().next().expect("calls end");
+                    // After a removal a write fails only if the daemon sees it.
+                    let is_known = call != "Write" || !machine.0.nodes.iter().any(|node| node.is_removed);
+                    format!(
+                        "{who} {call}={}",
+                        if is_known { outcome.unwrap_or_else(str::to_owned) } else { "?".to_owned() }
+                    )
+                }
+                event => {
+                    machine.make(event);
+                    let left = machine.0.keys.map(|key| if key.is_some() { "k" } else { "-" }).concat();
+                    format!("- {event:?}={}", if event == Move::Evict { &left } else { "" })
+                }
+            };
+            while let Some(late) =
+                machine.moves().into_iter().find(|m| matches!(m, Move::Release | Move::Invalidate(_)))
+            {
+                machine.make(late);
+            }
+            self.explore(machine.0, [steps.clone(), vec![text]].concat());
+        }
+    }
+
+    fn keep(&mut self, world: &World, steps: &[String]) {
+        let value = |key: Option<usize>| {
+            key.map_or("-".to_owned(), |n| format!("{}+{}", world.nodes[n].data, world.nodes[n].marks))
+        };
+        let end = world.keys.map(value).join(" ");
+        let features = steps.iter().cloned().chain([format!("{end} {}", world.happened)]);
+        if features.filter(|feature| self.shown.insert(format!("{} {feature}", world.scenario))).count() > 0 {
+            let Scenario { keys, passthrough, .. } = &SCENARIOS[world.scenario];
+            let passthrough = passthrough.map_or("any", |is_on| if is_on { "on" } else { "off" });
+            let keys = keys.map(|is_there| if is_there { "o+0" } else { "-" }).join(" ");
+            self.lines += &format!("{passthrough} | {keys} | {} | {end}\n", steps.join("; "));
+        }
     }
 }
 
 #[test]
-fn in_every_order_a_retry_belongs_to_its_own_call() {
-    assert_eq!(broken(Retries { keeps_tickets: false }), [""; 0]);
-}
-
-#[test]
-fn a_ticket_that_outlives_its_call_is_found() {
-    assert_eq!(broken(Retries { keeps_tickets: true }), ["no reader is cut off"]);
+fn the_replayed_histories_are_those_of_the_model() {
+    let mut histories = Histories::default();
+    WritePath(None).init_states().into_iter().for_each(|world| histories.explore(world, Vec::new()));
+    // Flags by name, since their numbers depend on the processor.
+    let names =
+        [(PUT, "put"), (APPEND, "append"), (EXCLUSIVE, "exclusive"), (O_PATH, "path"), (O_RDONLY, "read")];
+    let lines = names.iter().fold(histories.lines, |text, (flags, name)| {
+        text.replace(&format!(", {flags})"), &format!(", {name})"))
+    });
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/mount-tests/together/histories.txt");
+    if std::env::var_os("FENCEFS_TEST_WRITE_HISTORIES").is_some() {
+        std::fs::write(path, &lines).unwrap();
+    }
+    assert!(
+        std::fs::read_to_string(path).unwrap() == lines,
+        "run this test with FENCEFS_TEST_WRITE_HISTORIES=1"
+    );
 }
