@@ -193,3 +193,22 @@ while not os.path.exists(W + '/stop'): n += 1; write(M + '/.t', b'x%d' % n); os.
         assert!(answer.get("ok").is_some(), "{answer}");
     });
 }
+
+/// Two processes go through the same pages, one with a map and one with write(2), as xfstests' generic/346 does.
+#[test]
+fn a_map_and_a_write_change_one_page_at_the_same_time() {
+    each(|m| {
+        m.peer().run(
+            "pages = 600
+for _ in range(4):
+    write(M + '/k', bytes(4096 * pages)); fd = os.open(M + '/k', os.O_RDWR); turn = mmap.mmap(-1, 8)
+    if not (child := os.fork()):
+        x = mmap.mmap(fd, 0); x.madvise(mmap.MADV_RANDOM)
+        while (n := int.from_bytes(turn, 'little')) < pages: x[4096 * n] = 1
+        x.flush(); os._exit(0)
+    for n in range(pages): turn[:] = n.to_bytes(8, 'little'); os.pwrite(fd, b'w', 4096 * n + 9)
+    turn[:] = pages.to_bytes(8, 'little'); os.waitpid(child, 0); os.close(fd)
+    assert (lost := read(M + '/k')[9::4096].count(0)) == 0, lost",
+        );
+    });
+}

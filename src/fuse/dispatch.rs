@@ -24,6 +24,7 @@ use super::namespace::entry::RequestName;
 use super::namespace::readdir::Listing;
 use super::namespace::set_id;
 use super::namespace::setattr::set_time;
+use super::open_files::mapped_pages::Source;
 use super::open_files::transfer::WriteRequest;
 use super::reply::{answer_data, answer_empty, answer_entry, errno};
 use super::threads::Workers;
@@ -518,7 +519,7 @@ impl Filesystem for Dispatcher {
         match self.0.inode(ino) {
             Inode::Node(_) => {
                 self.0.workers.count_request();
-                self.0.serve_read(fh, offset, size, flags.0, reply);
+                self.0.serve_read(fh, offset, size, lock_owner.map(|_| flags.0), reply);
             }
             // Only read(2) names a lock owner. The page cache (sendfile, splice) cannot hold a text that differs for each open.
             Inode::Virtual(_) if lock_owner.is_none() => reply.error(Errno::EINVAL),
@@ -535,7 +536,7 @@ impl Filesystem for Dispatcher {
         data: &[u8],
         write_flags: WriteFlags,
         flags: OpenFlags,
-        _lock_owner: Option<LockOwner>,
+        lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
         let _request = self.begin(Operation::Write);
@@ -548,9 +549,13 @@ impl Filesystem for Dispatcher {
                 {
                     return reply.error(errno(&e));
                 }
-                // A page that the kernel writes back comes with the flags of any descriptor.
-                let flags = if write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) { 0 } else { flags.0 };
-                self.0.serve_write(WriteRequest { who, fh, offset, flags }, data, reply);
+                let (source, flags) = match lock_owner {
+                    // A page that the kernel writes back comes with the flags of any descriptor.
+                    _ if write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) => (Source::WriteBack, 0),
+                    Some(_) => (Source::Uncached, flags.0),
+                    None => (Source::Cached, flags.0),
+                };
+                self.0.serve_write(WriteRequest { who, fh, offset, flags, source }, data, reply);
             }
             Inode::Virtual(v) => self.0.write_virtual(self.caller(req), v, fh, data, reply),
         }

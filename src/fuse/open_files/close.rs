@@ -156,9 +156,11 @@ impl Fs {
             // Before the inode loses its key, or the next open by path would be taken for a reopen of it.
             self.leave(&handle.open);
         }
+        if action == Action::Discard {
+            self.discard(writing);
+        }
         // Of a value that is no longer staged, `publish` only ends the writing.
-        let ended = kept
-            .and_then(|()| if action == Action::Discard { Ok(None) } else { self.publish(writing, false) });
+        let ended = kept.and_then(|()| self.publish(writing, false));
         self.discard(writing);
         if let Err(e) = &ended {
             let level = if e.kind() == Kind::Stale { log::Level::Debug } else { log::Level::Warn };

@@ -73,8 +73,23 @@ impl Fs {
     }
 
     /// READ, where the kernel does not read by itself.
-    pub(in crate::fuse) fn read(&self, fh: FileHandle, offset: u64, size: u32) -> Result<Vec<u8>> {
+    pub(in crate::fuse) fn read(
+        &self,
+        fh: FileHandle,
+        offset: u64,
+        size: u32,
+        fills_cache: bool,
+    ) -> Result<Vec<u8>> {
         let handle = self.handle(fh)?;
+        let pages = &handle.open.uses.cached_pages;
+        let tracked =
+            fills_cache.then(|| pages.try_lock().map_or_else(|| may_wait().map(|()| pages.lock()), Ok));
+        // The lock is kept through the read only where a write can race with it.
+        let mut tracked =
+            tracked.transpose()?.filter(|tracked| tracked.is_some() || handle.open.is_written());
+        if let Some(tracked) = &mut tracked {
+            self.opens.mapped.note_fill(tracked, offset, size as usize);
+        }
         let (file, span) = self.content(&handle)?;
         let (offset, length) = within(span, offset, u64::from(size));
         let mut buf = vec![0; length as usize];
@@ -114,6 +129,17 @@ impl Fs {
         handle.admitted()?;
         let at = if request.has(libc::O_APPEND) { os::stat(&*handle.file)?.size_bytes } else { offset };
         self.room_to_write(&handle, at, data.len() as u64)?;
+        let tracked = handle.open.backing.is_none().then(|| handle.open.uses.cached_pages.lock());
+        let merged = self.opens.mapped.merge(
+            tracked.as_deref().copied().flatten(),
+            &handle.file,
+            request.source,
+            at,
+            data,
+        );
+        let merged = merged.map_err(|e| Error::os("cannot read a mapped page", e));
+        let data =
+            &*merged.inspect_err(|e| handle.writing.iter().for_each(|writing| writing.integrity.fail(e)))?;
         if let Some(writing) = &handle.writing {
             writing.step(Event::Wrote(self.opens.processes.recent(who)));
             writing.hash_write(at, data);
@@ -124,6 +150,7 @@ impl Fs {
             writing.invalidate_checksum();
             writing.integrity.fail(e);
         }
+        drop(tracked);
         written?;
         self.store.counters.written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
         if let Some(writing) = handle.writing.as_ref().filter(|w| handle.replaces() && !w.is_staged()) {

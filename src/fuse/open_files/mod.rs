@@ -6,6 +6,7 @@ pub(super) mod create;
 mod guards;
 mod handles;
 mod io;
+pub(super) mod mapped_pages;
 mod open;
 mod overwrite;
 mod pending_close;

@@ -11,6 +11,7 @@ use fuser::BackingId;
 use hashbrown::HashMap;
 
 use super::clients::{Client, Clients, free_descriptors};
+use super::mapped_pages::{MappedPages, Tracked};
 use super::pending_write::PendingWrite;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
@@ -53,6 +54,7 @@ pub(super) struct Uses {
     pub(super) edits: AtomicU32,
     /// Its value was empty when it was opened, and is kept from eviction.
     pub(super) is_held: AtomicBool,
+    pub(super) cached_pages: Mutex<Tracked>,
 }
 
 impl OpenInode {
@@ -162,11 +164,17 @@ pub(crate) struct OpenFileTable {
     tables: Mutex<Tables>,
     incarnation: Incarnation,
     pub(crate) processes: Arc<Processes>,
+    pub(super) mapped: MappedPages,
 }
 
 impl OpenFileTable {
     pub(crate) fn new(incarnation: Incarnation) -> Self {
-        OpenFileTable { incarnation, tables: Mutex::default(), processes: Arc::default() }
+        OpenFileTable {
+            incarnation,
+            tables: Mutex::default(),
+            processes: Arc::default(),
+            mapped: MappedPages::default(),
+        }
     }
 
     /// Refuses an open that has taken `file` from descriptors that are kept for closes, or for other clients.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use fuser::{FileHandle, ReplyData, ReplyWrite};
 
+use super::mapped_pages::Source;
 use crate::error::Result;
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
@@ -21,6 +22,7 @@ pub(in crate::fuse) struct WriteRequest {
     pub(in crate::fuse) offset: u64,
     /// The descriptor's current flags; 0 for pages that the kernel writes back.
     pub(in crate::fuse) flags: i32,
+    pub(in crate::fuse) source: Source,
 }
 
 impl WriteRequest {
@@ -35,17 +37,18 @@ impl WriteRequest {
 }
 
 impl Fs {
-    /// READ. `flags` are the descriptor's current ones.
+    /// READ. `flags` are the descriptor's current ones; `None` for a read that fills the page cache.
     pub(in crate::fuse) fn serve_read(
         self: &Arc<Self>,
         fh: FileHandle,
         offset: u64,
         size: u32,
-        flags: i32,
+        flags: Option<i32>,
         reply: ReplyData,
     ) {
-        if flags & libc::O_DIRECT == 0 {
-            let run = move |fs: &Arc<Fs>, _: &ReplyData, []: [&[u8]; 0]| fs.read(fh, offset, size);
+        if flags.is_none_or(|flags| flags & libc::O_DIRECT == 0) {
+            let run =
+                move |fs: &Arc<Fs>, _: &ReplyData, []: [&[u8]; 0]| fs.read(fh, offset, size, flags.is_none());
             let answer = |_: &Arc<Fs>, reply, data| answer_data(reply, data);
             return self.change(
                 Vec::new(),

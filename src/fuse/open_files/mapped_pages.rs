@@ -1,0 +1,150 @@
+//! Keeps the write-back of a mapped page from undoing a write(2), where the daemon copies the data.
+//!
+//! The kernel drops cached pages before a write that bypasses the cache, but a map can read a page again before the daemon has that
+//! write. Writing the whole page back would then restore the old bytes. So the daemon keeps a copy of the page as the kernel has it, and
+//! takes from a write-back only the bytes that differ from the copy.
+
+use std::borrow::Cow;
+use std::fs::File;
+use std::num::NonZeroUsize;
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use lru::LruCache;
+
+use crate::sync::Mutex;
+
+const PAGE_BYTES: usize = 4096;
+/// How many pages are tracked, the most recently used ones: at most 64 MiB of copies.
+const MOST_PAGES: NonZeroUsize = NonZeroUsize::new(16_384).unwrap();
+
+/// Where the data of a WRITE comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Source {
+    /// A write(2) that bypasses the page cache.
+    Uncached,
+    /// A write(2) that has changed the cached pages too.
+    Cached,
+    /// Pages that were changed through a map.
+    WriteBack,
+}
+
+/// Names the tracked pages of one open inode, once it has any. Its lock orders the inode's writes and the reads that fill its cache.
+pub(super) type Tracked = Option<u64>;
+
+#[derive(PartialEq, Eq, Hash)]
+struct Page {
+    inode: u64,
+    number: u64,
+}
+
+/// Pages that the kernel may have cached while their file was written, with a copy of each that an uncached write has changed since.
+pub(super) struct MappedPages {
+    pages: Mutex<LruCache<Page, Option<Vec<u8>>>>,
+    inodes: AtomicU64,
+}
+
+impl Default for MappedPages {
+    fn default() -> Self {
+        // `LruCache::new` would allocate all of its table now.
+        let mut pages = LruCache::unbounded();
+        pages.resize(MOST_PAGES);
+        MappedPages { pages: Mutex::new(pages), inodes: AtomicU64::new(0) }
+    }
+}
+
+fn pages(inode: u64, offset: u64, length: usize) -> impl Iterator<Item = Page> {
+    let end = offset.saturating_add(length as u64).div_ceil(PAGE_BYTES as u64);
+    (offset / PAGE_BYTES as u64..end).map(move |number| Page { inode, number })
+}
+
+/// A page of a file, with zeros past its end.
+fn read_page(file: &File, page: &Page) -> std::io::Result<Vec<u8>> {
+    let mut bytes = vec![0; PAGE_BYTES];
+    file.read_at(&mut bytes, page.number * PAGE_BYTES as u64).map(|_| bytes)
+}
+
+impl MappedPages {
+    /// Records a READ that fills the page cache.
+    pub(super) fn note_fill(&self, tracked: &mut Tracked, offset: u64, length: usize) {
+        let inode = *tracked.get_or_insert_with(|| self.inodes.fetch_add(1, Ordering::Relaxed));
+        let mut known = self.pages.lock();
+        pages(inode, offset, length).for_each(|page| drop(known.put(page, None)));
+    }
+
+    /// Records a WRITE that is about to happen; the bytes to write for it.
+    pub(super) fn merge<'a>(
+        &self,
+        tracked: Tracked,
+        file: &File,
+        source: Source,
+        offset: u64,
+        data: &'a [u8],
+    ) -> std::io::Result<Cow<'a, [u8]>> {
+        let mut merged = Cow::Borrowed(data);
+        for page in tracked.into_iter().flat_map(|inode| pages(inode, offset, data.len())) {
+            let Some(copy) = self.pages.lock().pop(&page) else { continue };
+            let copy = match (source, copy) {
+                (Source::Uncached, None) => Some(read_page(file, &page)?),
+                (Source::Uncached, copy) => copy,
+                (Source::WriteBack, Some(mut copy)) => {
+                    // A write-back begins with a whole page.
+                    let start = (page.number * PAGE_BYTES as u64).saturating_sub(offset) as usize;
+                    let bytes =
+                        merged.to_mut()[start..].iter_mut().zip(&mut copy).zip(read_page(file, &page)?);
+                    for ((byte, cached), stored) in bytes {
+                        if std::mem::replace(cached, *byte) == *byte {
+                            *byte = stored;
+                        }
+                    }
+                    Some(copy)
+                }
+                (Source::WriteBack | Source::Cached, _) => None,
+            };
+            self.pages.lock().put(page, copy);
+        }
+        Ok(merged)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Source::{Cached, Uncached, WriteBack};
+    use super::*;
+
+    /// The second page of a file holds `aaaa` and is cached. A step without a source reads it into the cache again.
+    #[test]
+    fn a_write_back_changes_only_what_the_map_has_changed() {
+        let (write, fill) = ((Some(Uncached), "W"), (None, ""));
+        for (case, steps, stored) in [
+            ("the map has missed a write", vec![write, (Some(WriteBack), "aaaM")], "WaaM"),
+            (
+                "and is written back twice",
+                vec![write, (Some(WriteBack), "aaaM"), (Some(WriteBack), "aaMa")],
+                "WaMa",
+            ),
+            ("the map has seen it, and undoes it", vec![write, fill, (Some(WriteBack), "aaaM")], "aaaM"),
+            (
+                "the page was cached by a write",
+                vec![write, (Some(Cached), "CCCC"), (Some(WriteBack), "aCCC")],
+                "aCCC",
+            ),
+        ] {
+            let (pages, file, mut tracked) = (MappedPages::default(), tempfile::tempfile().unwrap(), None);
+            file.write_all_at(b"aaaa", 4096).unwrap();
+            for (source, data) in [fill].into_iter().chain(steps) {
+                let Some(source) = source else {
+                    pages.note_fill(&mut tracked, 0, 8192);
+                    continue;
+                };
+                file.write_all_at(&pages.merge(tracked, &file, source, 4096, data.as_bytes()).unwrap(), 4096)
+                    .unwrap();
+            }
+            assert_eq!(
+                &read_page(&file, &Page { inode: 0, number: 1 }).unwrap()[..4],
+                stored.as_bytes(),
+                "{case}"
+            );
+        }
+    }
+}
