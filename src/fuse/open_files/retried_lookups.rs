@@ -349,6 +349,23 @@ pub(crate) mod tests {
         });
     }
 
+    /// The open has spent its retry on a key that was unlinked, and finds it created again.
+    #[test]
+    fn an_overwrite_that_cannot_get_its_own_inode_cuts_no_reader_off() {
+        let (_dir, fs) = quiet();
+        let (flags, writer) = (libc::O_WRONLY | libc::O_TRUNC, Caller::new(0, 0, READER.tid - 1));
+        replace(&fs, 0, false);
+        let reader = open(&fs, libc::O_RDONLY, |_| ()).unwrap();
+        let overwrite = || {
+            fs.request_retry(Caller { call: Call::Open(Flags(flags)), ..writer }, store::NOWHERE);
+            fs.see_again(writer, fs.inodes.top(), b"key").unwrap();
+            open_inode(&fs, writer, reader.node(), flags).err().map(|e| e.errno())
+        };
+        assert_eq!(overwrite(), Some(libc::EBUSY));
+        close(&fs, &reader);
+        assert_eq!(overwrite(), None);
+    }
+
     /// What the second look-up has led to is not kept.
     #[test]
     fn an_open_that_is_overtaken_again_and_again_is_found() {
