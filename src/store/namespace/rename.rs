@@ -235,6 +235,7 @@ impl Store {
                     ),
                 ));
             }
+            crate::at_once::may_block("a rename that copies its record")?;
             return self.copy_record(home, (&file, record), old, (target, new));
         }
         let moved = written.and_then(|()| {
