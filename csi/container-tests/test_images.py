@@ -20,7 +20,8 @@ BEGIN_WRITE = (
 
 def start_mount(podman, node, **changes):
     pod = pod_spec("daemonset.yaml") | changes
-    pod["containers"][0]["args"].append("--no-keep-awake")
+    # The machine's disk may have less free space than the manifest keeps.
+    pod["containers"][0]["args"] += ["--no-keep-awake", "--min-free=1%"]
     container = podman.start(pod, node)
     wait_until(node.status)
     return container
