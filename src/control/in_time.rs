@@ -12,6 +12,7 @@ pub(super) struct Questions(Arc<AtomicUsize>);
 impl Questions {
     /// The answer, if it comes soon. While too many have none nothing more is asked.
     pub(super) fn ask<T: Send + 'static>(&self, question: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        crate::at_once::blocks("a question to the ledger");
         let under_way = Arc::clone(&self.0);
         if under_way.fetch_add(1, Ordering::Relaxed) >= limits::QUESTIONS_AT_ONCE {
             under_way.fetch_sub(1, Ordering::Relaxed);

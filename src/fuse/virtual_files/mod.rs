@@ -204,6 +204,11 @@ impl Fs {
             let fs = Arc::clone(self);
             return self.workers.run(move || fs.opened_virtual(who, v, reply));
         }
+        if v.what == VirtualFile::Status {
+            // It grows with the number of tenants, and must answer even when the whole pool waits for the disk.
+            let fs = Arc::clone(self);
+            return self.workers.run_waiting(move || fs.opened_virtual(who, v, reply));
+        }
         self.opened_virtual(who, v, reply);
     }
 
