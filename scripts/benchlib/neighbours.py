@@ -162,6 +162,7 @@ class Load(NamedTuple):
 LOADS = {
     "nothing": Load(idle),
     "32 O_DIRECT writers": Load(lambda scene: writers(scene, 32, VLLM)),
+    "32 O_DIRECT writers, `--direct-io native`": Load(lambda scene: writers(scene, 32, VLLM), options=("--direct-io", "native")),
     "8 cold readers": Load(cold_readers),
     "8 cold readers, no passthrough": Load(cold_readers, options=("--passthrough", "off")),
     "8 cold readers of attached values": Load(lambda scene: read_all(scene, scene.directory), has_plain=False, attaches=True),
