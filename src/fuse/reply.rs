@@ -35,7 +35,7 @@ pub(in crate::fuse) fn answer_empty(reply: ReplyEmpty, done: Result<()>) {
     }
 }
 
-pub(in crate::fuse) fn answer_data(reply: ReplyData, read: Result<Vec<u8>>) {
+pub(in crate::fuse) fn answer_data(reply: ReplyData, read: Result<impl std::ops::Deref<Target = [u8]>>) {
     match read {
         Ok(data) => reply.data(&data),
         Err(e) => reply.error(errno(&e)),

@@ -1,18 +1,21 @@
 //! READ and WRITE requests: on which thread they run, and whether they use the page cache.
 //!
-//! Transfers with O_DIRECT and reads that miss the page cache wait for the disk, so they run on the pool, in parallel.
+//! Transfers with O_DIRECT, long reads and reads that miss the page cache run on the pool, in parallel.
 
 use std::sync::Arc;
 
 use fuser::{FileHandle, ReplyData, ReplyWrite};
 
 use super::mapped_pages::Source;
-use crate::error::Result;
+use crate::at_once::at_once;
+use crate::error::{Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
-use crate::fuse::change::{Change, FirstTry};
 use crate::fuse::reply::{answer_data, errno};
 use crate::os::direct::{self, AlignedBuffer};
+
+/// The longest read that the event loop copies itself. Read-ahead sends many longer ones at once, and every other request would queue behind them.
+const INLINE_READ_BYTES: u32 = 64 << 10;
 
 /// A WRITE without its data.
 #[derive(Debug, Clone, Copy)]
@@ -46,20 +49,18 @@ impl Fs {
         flags: Option<i32>,
         reply: ReplyData,
     ) {
-        if flags.is_none_or(|flags| flags & libc::O_DIRECT == 0) {
-            let run =
-                move |fs: &Arc<Fs>, _: &ReplyData, []: [&[u8]; 0]| fs.read(fh, offset, size, flags.is_none());
-            let answer = |_: &Arc<Fs>, reply, data| answer_data(reply, data);
-            return self.change(
-                Vec::new(),
-                [],
-                Change { waits: false, place: FirstTry::AtOnce, reply, run, answer },
-            );
+        let (is_direct, fills_cache) =
+            (flags.is_some_and(|flags| flags & libc::O_DIRECT != 0), flags.is_none());
+        if !is_direct && size <= INLINE_READ_BYTES {
+            match at_once(|| self.read(fh, offset, size, fills_cache)) {
+                Err(e) if e.kind() == Kind::WouldWait => {}
+                read => return answer_data(reply, read),
+            }
         }
         let fs = Arc::clone(self);
-        self.workers.run(move || match fs.read_direct(fh, offset, size) {
-            Ok(data) => reply.data(&data),
-            Err(e) => reply.error(errno(&e)),
+        self.workers.run(move || match is_direct {
+            true => answer_data(reply, fs.read_direct(fh, offset, size)),
+            false => answer_data(reply, fs.read(fh, offset, size, fills_cache)),
         });
     }
 
