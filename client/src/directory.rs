@@ -102,7 +102,7 @@ impl Directory {
         }
         if is_fencefs(&path)? {
             return Err(invalid(
-                "it is on a fencefs mount, but not in a tenant's directory whose .fencefs is visible",
+                "it is on a fencefs mount, but not in a tenant; give a tenant's directory, such as MOUNTPOINT/default",
             ));
         }
         Ok(None)

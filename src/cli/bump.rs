@@ -12,11 +12,11 @@ use crate::config::{Coordinator, CoordinatorWords};
 use crate::control::removals::bump_at;
 use crate::error::{Error, Kind, Result};
 
-/// Accept a fleet's ledger in etcd as valid after it was restored from an older backup
+/// After restoring etcd from a backup, let the hosts of a fleet use it again
 #[derive(Debug, Args)]
 pub(super) struct BumpArgs {
     /// Where the ledger is: etcd://HOST:PORT[,HOST:PORT...]/PREFIX
-    #[arg(long, value_parser = WordsParser, value_name = "WHO", required_unless_present = "coordinator_file")]
+    #[arg(long, value_parser = WordsParser, value_name = "LEDGER", required_unless_present = "coordinator_file")]
     coordinator: Option<CoordinatorWords>,
     /// Read the coordinator's settings from a file, as for mount
     #[arg(long, value_name = "FILE")]

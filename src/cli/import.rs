@@ -40,10 +40,10 @@ pub(super) struct ImportArgs {
     #[command(flatten)]
     quota: QuotaArgs,
     /// Store a checksum with each value
-    #[arg(long, value_name = "WHEN", value_parser = named(&Checksum::NAMES), ignore_case = true, default_value = "off")]
+    #[arg(long, value_name = "MODE", value_parser = named(&Checksum::NAMES), ignore_case = true, default_value = "off")]
     checksum: Checksum,
     /// The coordinator of a store that is in a fleet, as for mount
-    #[arg(long, value_parser = WordsParser, value_name = "WHO")]
+    #[arg(long, value_parser = WordsParser, value_name = "LEDGER")]
     coordinator: Option<CoordinatorWords>,
     /// Read the coordinator's settings from a file, as for mount
     #[arg(long, value_name = "FILE")]

@@ -79,10 +79,10 @@ pub(in crate::cli) struct MountArgs {
     /// For mq and mq-chain: number of queues; a key moves up one each time its use count doubles [default: 4]
     #[arg(long, value_name = "N", value_parser = config::parse_whole::<u8>, help_heading = QUOTA)]
     evict_queues: Option<u8>,
-    /// For mq and mq-chain: an unused key moves down one queue after this many accesses, in percent of the number of keys [default: 50]
+    /// For mq and mq-chain: demote a key that went unused during N accesses to the store, where N is PERCENT of the number of keys [default: 50]
     #[arg(long, value_name = "PERCENT", value_parser = config::parse_whole::<u32>, help_heading = QUOTA)]
     evict_lifetime: Option<u32>,
-    /// For mq and mq-chain: how many evicted keys keep their use count, in percent of the number of keys [default: 200]
+    /// For mq and mq-chain: remember the use counts of evicted keys; 200 remembers twice as many keys as are stored [default: 200]
     #[arg(long, value_name = "PERCENT", value_parser = config::parse_whole::<u32>, help_heading = QUOTA)]
     evict_ghosts: Option<u32>,
     /// How often to save the eviction order; a crash loses the changes since the last save [default: 5m]
@@ -93,13 +93,13 @@ pub(in crate::cli) struct MountArgs {
     #[arg(long, value_name = "HOW", value_parser = named(&Durability::NAMES), default_value = "rename", help_heading = BEHAVIOUR)]
     durability: Durability,
     /// Store a checksum with each value; writes then go through the daemon, which is slower
-    #[arg(long, value_name = "WHEN", value_parser = named(&Checksum::NAMES), default_value = "off", help_heading = BEHAVIOUR)]
+    #[arg(long, value_name = "MODE", value_parser = named(&Checksum::NAMES), default_value = "off", help_heading = BEHAVIOUR)]
     checksum: Checksum,
-    /// Let the kernel read and write values directly, bypassing the daemon; `on` fails the mount if it cannot
+    /// Let the kernel read and write values directly, bypassing the daemon; `on` refuses to mount without that
     #[arg(long, value_name = "WHEN", value_parser = named(&Passthrough::NAMES), default_value = "auto", help_heading = BEHAVIOUR)]
     passthrough: Passthrough,
-    /// Writes with O_DIRECT: `lenient` accepts any length and alignment; `native` is faster, and needs the alignment of the
-    /// store's filesystem
+    /// Writes with O_DIRECT: `lenient` accepts any length and alignment; `native` is faster, but an unaligned write can
+    /// fail with EINVAL
     #[arg(long, value_name = "RULES", value_parser = named(&DirectIo::NAMES), default_value = "lenient", help_heading = BEHAVIOUR)]
     pub(super) direct_io: DirectIo,
     /// Let processors sleep between requests: saves power, but adds latency
@@ -107,7 +107,7 @@ pub(in crate::cli) struct MountArgs {
     no_keep_awake: bool,
     /// Where removal requests are kept: `local` (in the store), or etcd://HOST:PORT[,HOST:PORT...]/PREFIX to share them
     /// between hosts; append ?ca=FILE&cert=FILE&key=FILE for TLS [default: local]
-    #[arg(long, value_parser = WordsParser, value_name = "WHO", help_heading = FLEET)]
+    #[arg(long, value_parser = WordsParser, value_name = "LEDGER", help_heading = FLEET)]
     coordinator: Option<CoordinatorWords>,
     /// Read the coordinator's settings from a file with lines coordinator=, ca=, cert=, key=, user=, password=
     #[arg(long, value_name = "FILE", help_heading = FLEET)]

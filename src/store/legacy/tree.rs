@@ -73,8 +73,9 @@ impl Tree {
     }
 
     fn open_packs(dir: &Path, fsdir: &Path, tenants: TenantMap, in_place: bool) -> Result<Tree> {
-        let path =
-            dir.canonicalize().map_err(|e| Error::os(format!("cannot resolve {}", dir.display()), e))?;
+        let path = dir
+            .canonicalize()
+            .map_err(|e| Error::os(format!("cannot find the legacy directory {}", dir.display()), e))?;
         let open = |at: &Path, way| Ok::<_, Error>(Packs::new(Dir::open_unmarked(at)?, way, in_place));
         let (found, packs, above) = (find_fsdir(&path, fsdir)?, open(&path, "")?, Dir::open_unmarked(&path)?);
         let lock = |packs: &Packs| packs.lock_out_mooncake().map_err(|e| e.context(path.display()));

@@ -223,7 +223,9 @@ impl Store {
             return Err(Error::new(
                 Kind::Invalid,
                 format!(
-                    "a reserve of {reserve} bytes is more than the quota of tenant {tenant}, {quota} bytes"
+                    "a reserve of {} is more than the quota of tenant {tenant}, {}; reserve less, or raise the quota",
+                    crate::config::format_size(reserve),
+                    crate::config::format_size(quota)
                 ),
             ));
         }
