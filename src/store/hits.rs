@@ -12,34 +12,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use hashbrown::{DefaultHashBuilder, HashMap};
 
 use super::Store;
+use super::client_threads::{ClientThread, PendingMiss};
 use super::counters::Counters;
-use super::index::NodeId;
-use crate::config::limits;
+use super::index::{Index, NodeId};
+use crate::key::{Digest, RecordKind};
 use crate::os::{self, Timespec};
 use crate::sync::Mutex;
 
-/// Look-ups and opens that may yet count.
+/// Opens that may yet count as hits, and the hasher of pending misses.
 #[derive(Default)]
 pub(super) struct Undecided {
-    threads: Mutex<HashMap<u32, Thread>>,
     /// The modification time of each value that is open for reading and writing, as of that open.
     read_write: Mutex<HashMap<NodeId, Timespec>>,
     hasher: DefaultHashBuilder,
-}
-
-#[derive(Default)]
-struct Thread {
-    miss: Option<PendingMiss>,
-    /// Its last create had no O_EXCL, and no rename followed.
-    creates_in_place: bool,
-}
-
-struct PendingMiss {
-    /// A hash of directory and name.
-    entry: u64,
-    /// Whether the name was looked up more than once in a row. A create accounts for the last look-up only.
-    is_repeated: bool,
-    tenant: Arc<Counters>,
 }
 
 /// How a name is made.
@@ -58,21 +43,28 @@ impl Store {
         }
     }
 
-    fn counters_of(&self, id: NodeId) -> Option<Arc<Counters>> {
-        self.index.lock().tenant_of(id).ok().map(|tenant| Arc::clone(&tenant.home.counters))
+    /// Counts a read of a value.
+    pub(super) fn count_hit(&self, id: NodeId) {
+        let index = self.index.lock();
+        let Ok(tenant) = index.tenant_of(id) else { return };
+        self.count(&tenant.home.counters, |c| &c.hits);
+        if let Ok(key) = index.key_of(id.slot()) {
+            self.sample_hit(&index, id, Digest::of(&tenant.home.tenant, key.as_bytes(), RecordKind::File));
+        }
     }
 
-    pub(super) fn count_hit(&self, id: NodeId) {
-        if let Some(tenant) = self.counters_of(id) {
-            self.count(&tenant, |c| &c.hits);
-            self.sample_hit(&self.index.lock(), id);
+    /// [`Store::count_hit`] for a caller that has the index and the digest of the key.
+    pub(super) fn count_hit_locked(&self, index: &Index, id: NodeId, digest: Digest) {
+        if let Ok(tenant) = index.tenant_of(id) {
+            self.count(&tenant.home.counters, |c| &c.hits);
+            self.sample_hit(index, id, digest);
         }
     }
 
     /// Counts a look-up of a key that does not exist in a directory. What the root lacks is a tenant, and no key.
     pub fn count_miss(&self, dir: NodeId) {
-        if let Some(tenant) = self.counters_of(dir) {
-            self.count(&tenant, |c| &c.misses);
+        if let Ok(tenant) = self.index.lock().tenant_of(dir) {
+            self.count(&tenant.home.counters, |c| &c.misses);
         }
     }
 
@@ -82,13 +74,11 @@ impl Store {
         }
     }
 
-    /// Changes what is known of a thread. When there are too many, all are forgotten and their misses count.
-    fn with_thread<T>(&self, tid: u32, change: impl FnOnce(&mut Thread) -> T) -> T {
-        let mut threads = self.undecided.threads.lock();
-        if threads.len() >= limits::THREADS_REMEMBERED {
-            threads.drain().for_each(|(_, thread)| self.commit_miss(thread.miss));
-        }
-        change(threads.entry(tid).or_default())
+    /// Changes what is known of a thread. The pending miss of a thread that is forgotten counts.
+    pub(super) fn with_thread<T>(&self, tid: u32, change: impl FnOnce(&mut ClientThread) -> T) -> T {
+        let (result, forgotten) = self.clients.change(tid, change);
+        self.commit_miss(forgotten.and_then(|thread| thread.miss));
+        result
     }
 
     /// Notes a thread's look-up of a missing name, and says whether the kernel may cache the negative entry.
@@ -96,8 +86,12 @@ impl Store {
     /// With a cached entry, a miss and the create that follows it would send the same requests as a create alone. So a thread that
     /// creates in place is given the entry only at its second look-up.
     pub(crate) fn note_missing(&self, tid: u32, dir: NodeId, name: &[u8]) -> bool {
-        let Some(tenant) = self.counters_of(dir) else { return true };
-        self.sizing.miss(&self.index.lock(), dir, name);
+        let tenant = {
+            let index = self.index.lock();
+            let Ok(tenant) = index.tenant_of(dir) else { return true };
+            self.sizing.miss(&index, dir, name);
+            Arc::clone(&tenant.home.counters)
+        };
         let entry = self.undecided.hasher.hash_one((dir, name));
         self.with_thread(tid, |thread| {
             let is_repeated = thread.miss.as_ref().is_some_and(|miss| miss.entry == entry);
@@ -118,7 +112,7 @@ impl Store {
 
     /// Counts all pending misses, before the counters are shown.
     pub(super) fn commit_misses(&self) {
-        self.undecided.threads.lock().values_mut().for_each(|thread| self.commit_miss(thread.miss.take()));
+        self.clients.for_each(|thread| self.commit_miss(thread.miss.take()));
     }
 
     /// Notes an open for reading and writing. It is a hit if the value is unchanged at the close.

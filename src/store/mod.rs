@@ -14,6 +14,7 @@ use crate::ledger::{Pending, StorageFile};
 use crate::os::{self};
 use crate::sync::Mutex;
 
+mod client_threads;
 pub mod counters;
 mod disk;
 mod errors;
@@ -82,7 +83,7 @@ pub struct Store {
     errors: Mutex<errors::LastErrors>,
     undecided: hits::Undecided,
     sizing: sizing::Sizing,
-    makers: namespace::on_demand::Makers,
+    clients: client_threads::ClientThreads,
     /// Counters since the store was opened.
     pub counters: counters::Counters,
     /// Dropped last: the next holder of the store's lock finds nothing open, and can unmount the disk.
@@ -133,7 +134,7 @@ impl Store {
             errors: Mutex::default(),
             undecided: hits::Undecided::default(),
             sizing: sizing::Sizing::new(settings),
-            makers: namespace::on_demand::Makers::default(),
+            clients: client_threads::ClientThreads::default(),
             counters: counters::Counters::default(),
             disk,
             root,

@@ -39,11 +39,15 @@ impl From<(File, Attr)> for OpenValue {
 impl Store {
     /// Opens a value for reading: validated, and counted as a touch. `None` when the key is gone, or its time is over.
     pub fn open_value(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<OpenValue>> {
-        Ok(self.open_without_hit(id, opener)?.inspect(|_| self.count_hit(id)))
+        self.open_and_count(id, opener, true)
     }
 
     /// Opens a value for another purpose than a get, such as an overwrite. That is a use of the key, and no hit.
     pub(crate) fn open_without_hit(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<OpenValue>> {
+        self.open_and_count(id, opener, false)
+    }
+
+    fn open_and_count(&self, id: NodeId, opener: Option<Opener>, is_hit: bool) -> Result<Option<OpenValue>> {
         if self.is_hidden(id) {
             return Ok(None);
         }
@@ -56,7 +60,11 @@ impl Store {
             return Ok(None);
         }
         if let Some(value) = &opened {
-            self.index.lock().opened(id, opener, Some(value.attr.size_bytes));
+            let mut index = self.index.lock();
+            index.opened(id, opener, Some(value.attr.size_bytes));
+            if is_hit {
+                self.count_hit_locked(&index, id, place.name);
+            }
         }
         Ok(opened)
     }

@@ -7,45 +7,21 @@
 
 use std::sync::Arc;
 
-use hashbrown::HashMap;
-
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::key::RecordKind;
 use crate::store::Store;
+use crate::store::client_threads::Made;
 use crate::store::index::grants::BLOCK_BYTES;
 use crate::store::index::{Index, NodeId};
 use crate::store::record_file::RecordPath;
 use crate::store::recovery::bulk_load::implied_dir;
 use crate::store::writing::publish::Owner;
-use crate::sync::Mutex;
-
-/// What a thread made last.
-#[derive(Debug, Clone, Copy)]
-enum Made {
-    Value,
-    /// A directory of a path that it began after a value.
-    Path(NodeId),
-}
-
-/// The threads whose next directory may be one on demand.
-#[derive(Default)]
-pub(in crate::store) struct Makers(Mutex<HashMap<u32, Made>>);
-
-impl Makers {
-    fn note(&self, tid: u32, made: Made) {
-        let mut threads = self.0.lock();
-        if threads.len() >= limits::THREADS_REMEMBERED {
-            threads.clear();
-        }
-        threads.insert(tid, made);
-    }
-}
 
 impl Store {
     /// Notes that a thread creates a value.
     pub(crate) fn note_value_created(&self, tid: u32) {
-        self.makers.note(tid, Made::Value);
+        self.with_thread(tid, |thread| thread.made = Some(Made::Value));
     }
 
     /// [`Store::make_dir`] for a thread of a client.
@@ -56,7 +32,7 @@ impl Store {
         name: &[u8],
         owner: Owner,
     ) -> Result<NodeId> {
-        let last = self.makers.0.lock().remove(&tid);
+        let last = self.with_thread(tid, |thread| thread.made.take());
         let is_on_demand = match last {
             Some(Made::Path(last)) if last != parent => {
                 // No put followed, so that directory may begin a fixed set.
@@ -72,7 +48,7 @@ impl Store {
             if is_implied { self.make_implied(parent, name)? } else { self.make_dir(parent, name, owner)? };
         self.index.lock().note_new_directory(id);
         if is_on_demand {
-            self.makers.note(tid, Made::Path(id));
+            self.with_thread(tid, |thread| thread.made = Some(Made::Path(id)));
         }
         Ok(id)
     }

@@ -162,7 +162,7 @@ impl Store {
         if self.over_high(&index, home.number) {
             self.capacity.wake_keeper();
         }
-        self.sample_rename(&index, old.name, id, replaced.is_some());
+        self.sample_rename(&index, (old.name, new.name), id, replaced.is_some());
         drop(index);
         self.tell_moved(replaced, to.0);
         self.counters.renames.fetch_add(1, Ordering::Relaxed);

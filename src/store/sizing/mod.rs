@@ -16,7 +16,7 @@ use serde::Serialize;
 use super::Store;
 use super::index::{Index, NodeId};
 use crate::config::StoreSettings;
-use crate::key::{Digest, Key, RecordKind, Tenant};
+use crate::key::{Digest, RecordKind, Tenant};
 use estimator::{Access, Estimator};
 use miniature::Room;
 pub(crate) use tally::Estimates;
@@ -33,10 +33,6 @@ pub(crate) struct SizingReport {
     pub(crate) tenants: BTreeMap<String, Estimates>,
 }
 
-fn digest_of(tenant: &Tenant, key: &Key) -> u64 {
-    Digest::of(tenant, key.as_bytes(), RecordKind::File).low()
-}
-
 impl Sizing {
     pub(super) fn new(settings: &StoreSettings) -> Sizing {
         Sizing(Mutex::new(Estimator::new(settings.policy, settings.evict)))
@@ -45,7 +41,8 @@ impl Sizing {
     /// A look-up found no entry `name` in a directory.
     pub(super) fn miss(&self, index: &Index, dir: NodeId, name: &[u8]) {
         if let (Ok(tenant), Ok(key)) = (index.tenant_of(dir), index.key_in(dir, name)) {
-            self.0.lock().miss(digest_of(&tenant.home.tenant, &key));
+            let digest = Digest::of(&tenant.home.tenant, key.as_bytes(), RecordKind::File);
+            self.0.lock().miss(digest.low());
         }
     }
 
@@ -65,35 +62,41 @@ impl Sizing {
 
 impl Store {
     /// Tells the estimator that a value was opened for reading.
-    pub(super) fn sample_hit(&self, index: &Index, id: NodeId) {
-        if let Some(access) = self.access(index, id) {
+    pub(super) fn sample_hit(&self, index: &Index, id: NodeId, digest: Digest) {
+        if let Some(access) = self.access(index, id, digest) {
             self.sizing.0.lock().hit(access);
         }
     }
 
     /// Tells the estimator that a value was published, perhaps in place of another one.
-    pub(super) fn sample_put(&self, index: &Index, id: NodeId, replaces: bool) {
-        if let Some(access) = self.access(index, id) {
+    pub(super) fn sample_put(&self, index: &Index, id: NodeId, digest: Digest, replaces: bool) {
+        if let Some(access) = self.access(index, id, digest) {
             self.sizing.0.lock().put(access, replaces);
         }
     }
 
-    /// Tells the estimator that a value has moved from the key with this digest, perhaps in place of another one.
-    pub(super) fn sample_rename(&self, index: &Index, from: Digest, id: NodeId, replaces: bool) {
-        if let Some(access) = self.access(index, id) {
+    /// Tells the estimator that a value has moved between the keys with these digests, perhaps in place of another one.
+    pub(super) fn sample_rename(
+        &self,
+        index: &Index,
+        (from, digest): (Digest, Digest),
+        id: NodeId,
+        replaces: bool,
+    ) {
+        if let Some(access) = self.access(index, id, digest) {
             self.sizing.0.lock().renamed(from.low(), access, replaces);
         }
     }
 
-    fn access(&self, index: &Index, id: NodeId) -> Option<Access> {
+    fn access(&self, index: &Index, id: NodeId, digest: Digest) -> Option<Access> {
         let node = index.linked(id).ok().filter(|node| node.kind == RecordKind::File)?;
-        let (tenant, key) = (index.tenant_of(id).ok()?, index.key_of(id.slot()).ok()?);
+        let tenant = index.tenant_of(id).ok()?;
         // A full store moves between its watermarks.
         let quota = &self.settings.quota;
         let store_bytes =
             self.quota_bytes() / 200 * (u64::from(quota.low_percent) + u64::from(quota.high_percent));
         Some(Access {
-            digest: digest_of(&tenant.home.tenant, &key),
+            digest: digest.low(),
             tenant: node.tenant,
             // The estimator tells by their bytes which tenants have keys.
             bytes: (node.blocks * 512).max(1),

@@ -529,7 +529,7 @@ impl Store {
             index.overwritten.note(old, staged.node, is_referred_to);
         }
         index.finished(staged.node, staged.opener, Some(payload_bytes));
-        self.sample_put(&index, staged.node, replaced.is_some());
+        self.sample_put(&index, staged.node, place.name, replaced.is_some());
         if staged.pinned {
             index.set_pinned(staged.node, true)?;
         }
