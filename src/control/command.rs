@@ -15,8 +15,8 @@ pub const MAX_LINE_BYTES: usize = 4096;
 /// Most of a bad word that a message repeats.
 const MAX_SHOWN_CHARS: usize = 64;
 
-/// Every command, with the words that it takes.
-pub const COMMANDS: [(&str, &str); 16] = [
+/// Every [`Command`], with the words that it takes.
+pub const COMMANDS: [(&str, &str); 15] = [
     ("help", ""),
     ("status", ""),
     ("tenants", ""),
@@ -24,7 +24,6 @@ pub const COMMANDS: [(&str, &str); 16] = [
     ("evict", "to=PERCENT"),
     ("prefetch", "[action=start|show|stop] [path=PATH] [bytes=SIZE] [time=DURATION] [share=PERCENT]"),
     ("check", ""),
-    ("events", "action=end"),
     ("epoch", "tenant=NAME"),
     ("remove-all", "scope=global|tenant=NAME [mode=physical|logical] [id=TEXT]"),
     ("query", "generation=N|id=TEXT"),
@@ -34,6 +33,19 @@ pub const COMMANDS: [(&str, &str); 16] = [
     ("ack", "storage=ID generation=N scope=global|tenant [tenant=NAME]"),
     ("forget", "storage=ID [force=yes]"),
 ];
+
+/// Every command of the control file, with the words that it takes.
+pub(crate) fn all_commands() -> impl Iterator<Item = (&'static str, &'static str)> {
+    COMMANDS.into_iter().chain([("events", "action=end")])
+}
+
+/// What a line of the control file asks for. A new command goes here: programs may match [`Command`] exhaustively.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Line {
+    Command(Command),
+    /// Gives every reader of the event feed end of file.
+    EndEvents,
+}
 
 /// One command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,8 +58,6 @@ pub enum Command {
     Tenants,
     /// Recomputes what the store counts.
     Check,
-    /// Gives every reader of the event feed end of file.
-    EndEvents,
     /// Every removal request.
     Requests,
     /// Sets or shows a quota.
@@ -219,18 +229,26 @@ pub(crate) fn newlines(text: &[u8]) -> usize {
 
 /// The command of one line.
 pub fn parse(line: &str) -> Result<Command> {
+    match parse_line(line)? {
+        Line::Command(command) => Ok(command),
+        Line::EndEvents => Err(invalid("only the control file of a mount takes the command events")),
+    }
+}
+
+/// [`parse`] of any line that the control file takes.
+pub(crate) fn parse_line(line: &str) -> Result<Line> {
     check_line(line)?;
     let mut parts = words_of(line);
     let Some(name) = parts.next() else { return Err(invalid("an empty line is not a command")) };
     let words = Words::new(name, parts)?;
-    match name {
+    let command = match name {
         "help" => words.only(&[]).map(|_| Command::Help),
         "status" => words.only(&[]).map(|_| Command::Status),
         "tenants" => words.only(&[]).map(|_| Command::Tenants),
         "requests" => words.only(&[]).map(|_| Command::Requests),
         "check" => words.only(&[]).map(|_| Command::Check),
         "events" => match words.only(&["action"])?.need("action")? {
-            "end" => Ok(Command::EndEvents),
+            "end" => return Ok(Line::EndEvents),
             other => {
                 Err(invalid(format!("action={} is invalid: events takes only action=end", shown(other))))
             }
@@ -269,13 +287,14 @@ pub fn parse(line: &str) -> Result<Command> {
         }
         "ack" => ack(&words.only(&["storage", "generation", "scope", "tenant"])?),
         other => {
-            let known = COMMANDS.map(|(name, _)| name).join(", ");
+            let known = all_commands().map(|(name, _)| name).collect::<Vec<_>>().join(", ");
             Err(invalid(format!(
                 "unknown command {}: the commands are {known} (all lower case; help shows their arguments)",
                 shown(other)
             )))
         }
-    }
+    };
+    command.map(Line::Command)
 }
 
 fn prefetch(words: Words<'_>) -> Result<PrefetchAction> {
@@ -514,7 +533,7 @@ mod tests {
 
     #[test]
     fn help_knows_every_command_and_no_other() {
-        for (name, words) in COMMANDS {
+        for (name, words) in all_commands() {
             let refused = parse(&format!("{name} x=1")).unwrap_err().to_string();
             assert!(refused.starts_with(&format!("{name}: unknown word")), "{refused}");
             let (_, known) = refused.trim_end_matches(')').split_once(" (").unwrap();

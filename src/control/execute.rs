@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
-use super::command::{COMMANDS, Command, PrefetchAction, QuotaValue, TtlValue};
+use super::command::{Command, Line, PrefetchAction, QuotaValue, TtlValue, all_commands};
 use super::permission::{self, Requester};
 use super::prefetch::PrefetchProgress;
 use super::removals::Removals;
@@ -25,7 +25,8 @@ pub fn execute(
     let store = removals.store();
     match command {
         Command::Help => {
-            let commands = COMMANDS.map(|(name, words)| format!("{name} {words}").trim_end().to_owned());
+            let commands: Vec<_> =
+                all_commands().map(|(name, words)| format!("{name} {words}").trim_end().to_owned()).collect();
             Ok(fields([("commands", json!(commands))]))
         }
         Command::Status => report::status(removals, facts, asker.tenant.as_ref()),
@@ -46,11 +47,6 @@ pub fn execute(
             let faults = [store.check(), store.check_against_disk()].concat();
             faults.iter().for_each(|fault| log::error!("check: {fault}"));
             Ok(fields([("keys", json!(store.usage(None).1)), ("faults", json!(faults))]))
-        }
-        Command::EndEvents => {
-            of_the_store(asker, "ending the event feed")?;
-            store.publish_event(FeedEvent::End);
-            Ok(Map::new())
         }
         Command::Evict { to_percent } => {
             of_the_store(asker, "evict")?;
@@ -103,6 +99,23 @@ pub fn execute(
             of_the_store(asker, "forget")?;
             removals.forget(storage_id(storage)?, *forced)?;
             Ok(fields([("storage", json!(storage))]))
+        }
+    }
+}
+
+/// [`execute`] of any line that the control file takes.
+pub(crate) fn execute_line(
+    removals: &Removals,
+    facts: MountFacts,
+    asker: &Requester,
+    line: &Line,
+) -> Result<Map<String, Value>> {
+    match line {
+        Line::Command(command) => execute(removals, facts, asker, command),
+        Line::EndEvents => {
+            of_the_store(asker, "ending the event feed")?;
+            removals.store().publish_event(FeedEvent::End);
+            Ok(Map::new())
         }
     }
 }

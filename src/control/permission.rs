@@ -1,7 +1,7 @@
 //! Who may ask for what. At the root of the mount a command is judged by its user, in a tenant's directory also by
 //! whose control file it is.
 
-use super::command::Command;
+use super::command::{Command, Line};
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::os::access::{self, Credentials, Guard};
@@ -84,19 +84,21 @@ pub fn may_remove(store: &Store, asker: &Requester, scope: &Scope) -> Result<()>
 }
 
 /// Refuses what a tenant's owner may not ask. For uid 0 without `CAP_SYS_ADMIN` in a tenant's control file: root of a container.
-pub(crate) fn must_be_owners(command: &Command) -> Result<()> {
+pub(crate) fn must_be_owners(line: &Line) -> Result<()> {
     let is_owners = matches!(
-        command,
-        Command::Help
-            | Command::Status
-            | Command::Tenants
-            | Command::Requests
-            | Command::Quota { bytes: None, reserve: None, ttl: None, evict: None, .. }
-            | Command::Epoch { .. }
-            | Command::RemoveAll { .. }
-            | Command::Query { .. }
-            | Command::Retry { generation: Some(_) }
-            | Command::Poll { .. }
+        line,
+        Line::Command(
+            Command::Help
+                | Command::Status
+                | Command::Tenants
+                | Command::Requests
+                | Command::Quota { bytes: None, reserve: None, ttl: None, evict: None, .. }
+                | Command::Epoch { .. }
+                | Command::RemoveAll { .. }
+                | Command::Query { .. }
+                | Command::Retry { generation: Some(_) }
+                | Command::Poll { .. }
+        )
     );
     if is_owners {
         return Ok(());

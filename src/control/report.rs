@@ -11,6 +11,7 @@ use crate::error::Result;
 use crate::key::Tenant;
 use crate::ledger::{Pending, Request, RequestState, StorageStatus, Submitted, Trouble};
 use crate::scope::Scope;
+use crate::store::status::TenantCounts;
 
 /// What only the mount knows.
 #[derive(Debug, Clone, Copy)]
@@ -39,6 +40,16 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
     if let Ok(Value::Object(fields)) = serde_json::to_value(&of_store) {
         object.extend(fields);
     }
+    let counts = store.tenant_counts(&of_store);
+    let (directories, directory_bytes) = directories(&counts);
+    object.insert("directories".into(), json!(directories));
+    object.insert("directory_bytes".into(), json!(directory_bytes));
+    let lines = object.get_mut("tenants").and_then(Value::as_array_mut).into_iter().flatten();
+    for (line, counts) in lines.zip(counts) {
+        if let (Value::Object(line), Value::Object(counts)) = (line, json!(counts)) {
+            line.extend(counts);
+        }
+    }
     object.insert("sizing".into(), json!(store.sizing(tenant)));
     object.insert("coordinator".into(), json!(removals.coordinator()));
     object.insert("passthrough".into(), json!(facts.passthrough));
@@ -53,6 +64,11 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
         object.extend(coordinator(removals));
     }
     Ok(object)
+}
+
+/// The directories of these tenants, and the bytes of their records.
+fn directories(counts: &[TenantCounts]) -> (u64, u64) {
+    (counts.iter().map(|c| c.directories).sum(), counts.iter().map(|c| c.directory_bytes).sum())
 }
 
 /// How the coordinator is, and who takes part, as last heard.
@@ -190,6 +206,7 @@ fn of_scope(scope: &Scope) -> Map<String, Value> {
 /// The metrics, in the Prometheus text format; for a tenant's own control directory without those of others.
 pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -> String {
     let (mut status, counters) = (removals.store().status(), &removals.store().counters);
+    let (directories, directory_bytes) = directories(&removals.store().tenant_counts(&status));
     status.tenants.retain(|t| tenant.is_none_or(|own| t.name == own.as_str()));
     let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
     let mut m = Metrics::new();
@@ -204,8 +221,8 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
     m.gauge("fencefs_unlinked_bytes", help, facts.unlinked_bytes);
     m.gauge("fencefs_pinned_bytes", "Bytes of pinned values, which are never evicted.", status.pinned_bytes);
     m.gauge("fencefs_keys", "Keys in the store.", status.keys);
-    m.gauge("fencefs_directories", "Directories below the tenants.", status.directories);
-    m.gauge("fencefs_directory_bytes", "Allocated bytes of directory records.", status.directory_bytes);
+    m.gauge("fencefs_directories", "Directories below the tenants.", directories);
+    m.gauge("fencefs_directory_bytes", "Allocated bytes of directory records.", directory_bytes);
     m.gauge(
         "fencefs_passthrough",
         "Whether the kernel reads and writes values directly (passthrough).",
@@ -300,6 +317,7 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
         }
     }
     let tenants = &status.tenants;
+    let counts: Vec<_> = tenants.iter().zip(removals.store().tenant_counts(&status)).collect();
     let mut family = m.gauges("fencefs_tenant_used_bytes", "Allocated bytes, by tenant.");
     tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.bytes));
     let mut family = m.gauges("fencefs_tenant_quota_bytes", "The tenant's own quota; 0 is none.");
@@ -317,11 +335,11 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
     let mut family = m.gauges("fencefs_tenant_keys", "Keys, by tenant.");
     tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.keys));
     let mut family = m.gauges("fencefs_tenant_directories", "Directories, by tenant.");
-    tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.directories));
+    counts.iter().for_each(|(t, c)| _ = family.sample(&[("tenant", &t.name)], c.directories));
     let mut family = m.counters("fencefs_tenant_hits_total", "Values opened for reading, by tenant.");
-    tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.hits));
+    counts.iter().for_each(|(t, c)| _ = family.sample(&[("tenant", &t.name)], c.hits));
     let mut family = m.counters("fencefs_tenant_misses_total", "Look-ups of missing keys, by tenant.");
-    tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.misses));
+    counts.iter().for_each(|(t, c)| _ = family.sample(&[("tenant", &t.name)], c.misses));
     let mut family = m.gauges("fencefs_tenant_epoch", "Epoch of new writes, by tenant.");
     tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.epoch));
     let mut family =

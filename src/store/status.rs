@@ -38,14 +38,18 @@ pub struct TenantStatus {
     pub ttl_seconds: Option<u64>,
     /// `auto` or `never`.
     pub evict: &'static str,
+}
+
+/// More members of a tenant's line. They are apart because programs may build and destructure a [`TenantStatus`].
+#[derive(Debug, Clone, Copy, Default, Serialize)]
+pub(crate) struct TenantCounts {
     /// Values opened for reading since the store was opened.
-    pub hits: u64,
+    pub(crate) hits: u64,
     /// Look-ups of missing keys since then.
-    pub misses: u64,
-    /// Directories.
-    pub directories: u64,
-    /// The part of `bytes` that their records take.
-    pub directory_bytes: u64,
+    pub(crate) misses: u64,
+    pub(crate) directories: u64,
+    /// The part of the tenant's bytes that the records of its directories take.
+    pub(crate) directory_bytes: u64,
 }
 
 /// Size and use of the store or of one tenant.
@@ -74,10 +78,6 @@ pub struct StoreStatus {
     pub used_bytes: u64,
     /// Values and symlinks.
     pub keys: u64,
-    /// Directories below the tenants.
-    pub directories: u64,
-    /// The part of `used_bytes` that their records take.
-    pub directory_bytes: u64,
     /// Policy.
     pub evict: &'static str,
     /// Keys evicted since the store was opened.
@@ -144,8 +144,6 @@ impl Store {
         status.tenants.retain(|t| t.name == tenant.as_str());
         status.state = status.tenants.first().map_or("ready", |t| t.state);
         (status.used_bytes, status.keys, status.quota_bytes) = self.usage(Some(tenant));
-        (status.directories, status.directory_bytes) =
-            status.tenants.first().map_or((0, 0), |t| (t.directories, t.directory_bytes));
         status.staged_bytes = self.written_bytes_of(home.number);
         status.pinned_bytes = self.index.lock().tenants[home.number as usize].pinned_bytes;
         (status.last_error, status.last_error_ms) = self.errors.lock().last(Some(tenant)).unzip();
@@ -177,10 +175,6 @@ impl Store {
                 reserve_bytes: (t.reserve_bytes > 0).then_some(t.reserve_bytes),
                 ttl_seconds: t.ttl_seconds,
                 evict: t.evict.as_str(),
-                directories: index.directories.get(&t.home.number).map_or(0, |tally| tally.count),
-                directory_bytes: index.directories.get(&t.home.number).map_or(0, |tally| tally.bytes),
-                hits: t.home.counters.hits.load(Ordering::Relaxed),
-                misses: t.home.counters.misses.load(Ordering::Relaxed),
             })
             .collect();
         tenants.sort_by(|a, b| a.name.cmp(&b.name));
@@ -190,8 +184,6 @@ impl Store {
             quota_bytes: self.quota_bytes(),
             used_bytes: index.usage.bytes,
             keys: index.usage.keys,
-            directories: tenants.iter().map(|t| t.directories).sum(),
-            directory_bytes: tenants.iter().map(|t| t.directory_bytes).sum(),
             evict: self.settings.policy.as_str(),
             evicted_keys: 0,
             evictions_inline: 0,
@@ -211,6 +203,22 @@ impl Store {
         };
         status.count(&self.counters);
         status
+    }
+
+    /// The counts of the tenants of a status, in its order.
+    pub(crate) fn tenant_counts(&self, status: &StoreStatus) -> Vec<TenantCounts> {
+        let index = self.index.lock();
+        let counts = |line: &TenantStatus| {
+            let home = &index.tenant_of(index.child(ROOT, line.name.as_bytes())?).ok()?.home;
+            let tally = index.directories.get(&home.number);
+            Some(TenantCounts {
+                hits: home.counters.hits.load(Ordering::Relaxed),
+                misses: home.counters.misses.load(Ordering::Relaxed),
+                directories: tally.map_or(0, |tally| tally.count),
+                directory_bytes: tally.map_or(0, |tally| tally.bytes),
+            })
+        };
+        status.tenants.iter().map(|line| counts(line).unwrap_or_default()).collect()
     }
 
     /// What statfs(2) tells at a node: the figures of its tenant if that never evicts or is all that the mount shows, else the store's.

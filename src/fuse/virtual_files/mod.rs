@@ -18,8 +18,8 @@ use super::Fs;
 use super::caller::Caller;
 use super::inodes::incarnation::VIRTUAL_BIT;
 use super::reply::{WRONG, errno};
-use crate::control::command::{Command, numbered_lines, parse};
-use crate::control::execute::execute;
+use crate::control::command::{Command, Line, numbered_lines, parse_line};
+use crate::control::execute::execute_line;
 use crate::control::permission::{Requester, must_be_owners};
 use crate::control::reply;
 use crate::control::report::{self, MountFacts};
@@ -452,13 +452,13 @@ impl Fs {
                      after it were not carried out",
                 ));
             }
-            let command = parse(line)?;
+            let command = parse_line(line)?;
             if written.is_confined {
                 must_be_owners(&command)?;
             }
-            let fields = execute(&self.removals, self.facts(asker.tenant.as_ref()), &asker, &command)?;
+            let fields = execute_line(&self.removals, self.facts(asker.tenant.as_ref()), &asker, &command)?;
             replies.text.extend_from_slice(reply::ok(&fields).as_bytes());
-            if let (Command::RemoveAll { .. }, Some(n)) =
+            if let (Line::Command(Command::RemoveAll { .. }), Some(n)) =
                 (&command, fields.get("generation").and_then(Value::as_u64))
             {
                 replies.removals.push(scope::Generation(n));
