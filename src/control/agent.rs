@@ -4,11 +4,11 @@
 //! threads of their own, so that one tenant's long or failing removal holds up no other. A global removal runs alone.
 //! A failed attempt is repeated with growing pauses until it succeeds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
@@ -29,9 +29,10 @@ pub(super) struct Agent {
     changed: Condvar,
     /// Why the ledger cannot be asked.
     asking: Lasting,
-    /// Held while a removal is accepted. Hiding its keys takes time, and until that is over no attempt may begin and no other
-    /// caller may be answered.
-    accepting: Mutex<()>,
+    /// The scopes whose removal is being accepted. Hiding their keys takes time, and until that is over no attempt at an overlapping
+    /// scope may begin and no other caller for one may be answered.
+    accepting: Mutex<BTreeSet<Scope>>,
+    accepted: Condvar,
 }
 
 #[derive(Debug, Default)]
@@ -179,6 +180,7 @@ impl Agent {
             changed: Condvar::new(),
             asking: Lasting::default(),
             accepting: Mutex::default(),
+            accepted: Condvar::new(),
         });
         let running = Arc::clone(&agent);
         spawn("fencefs-removals", move || running.run())?;
@@ -358,19 +360,40 @@ impl Agent {
     /// Closes every scope that is pending, also where its removal is not due yet.
     pub(super) fn accept_pending(&self) -> Result<()> {
         self.accept(&self.require_no_loss()?.pending);
+        // The agent may have passed over them meanwhile.
+        self.wake();
         Ok(())
     }
 
     /// Makes requests a boundary on this host, wherever they were submitted.
     pub(super) fn accept(&self, pending: &[Pending]) {
-        let _accepting = self.accepting.lock();
-        for removal in pending.iter().filter(|p| !self.store.has_accepted(p)) {
-            self.store.accept_removal(removal);
-            // Not if it was applied before.
-            if self.store.has_accepted(removal) {
-                self.store.publish_event(FeedEvent::Removed(removal.scope.clone(), removal.generation));
+        for removal in pending {
+            let mut accepting = self.accepting.lock();
+            while !self.try_accept(&mut accepting, removal) {
+                self.accepted.wait(&mut accepting);
             }
         }
+    }
+
+    /// Accepts a removal, unless another thread is accepting one of an overlapping scope; whether it is accepted.
+    fn try_accept(&self, accepting: &mut MutexGuard<'_, BTreeSet<Scope>>, removal: &Pending) -> bool {
+        let Pending { scope, generation, .. } = removal;
+        if accepting.iter().any(|other| other.includes(scope) || scope.includes(other)) {
+            return false;
+        }
+        if !self.store.has_accepted(removal) {
+            accepting.insert(scope.clone());
+            MutexGuard::unlocked(accepting, || {
+                self.store.accept_removal(removal);
+                // Not if it was applied before.
+                if self.store.has_accepted(removal) {
+                    self.store.publish_event(FeedEvent::Removed(scope.clone(), *generation));
+                }
+            });
+            accepting.remove(scope);
+            self.accepted.notify_all();
+        }
+        true
     }
 
     /// Starts what is due.
@@ -378,7 +401,8 @@ impl Agent {
         let standing = self.require_no_loss()?;
         self.store.storage().note_asked(&standing)?;
         let pending = standing.pending;
-        self.accept(&pending);
+        let accepted: Vec<_> =
+            pending.iter().filter(|p| self.try_accept(&mut self.accepting.lock(), p)).collect();
         self.open_acknowledged(&pending);
         {
             // What others ask for may be done here at once, and wait for somebody else.
@@ -388,7 +412,7 @@ impl Agent {
         self.recount()?;
         let mut work = self.work.lock();
         work.hear(standing.highest);
-        for removal in work.startable(&pending, now) {
+        for removal in work.startable(&pending, now).into_iter().filter(|p| accepted.contains(&p)) {
             work.running.insert(removal.scope.clone(), removal.generation);
             let agent = Arc::clone(self);
             let Pending { scope, generation, .. } = removal.clone();

@@ -438,7 +438,7 @@ mod tests {
     use crate::ledger::tests::gateway::{Say, passing_on, serving};
     use base64::Engine;
     use base64::engine::general_purpose::STANDARD;
-    use std::sync::atomic::AtomicBool;
+    use std::sync::atomic::{AtomicBool, Ordering};
     use std::time::Duration;
 
     fn open(store: &Path, coordinator: &Coordinator) -> Arc<Removals> {
@@ -451,6 +451,35 @@ mod tests {
             std::thread::sleep(Duration::from_millis(2));
         }
         condition()
+    }
+
+    #[test]
+    fn a_removal_is_accepted_while_another_tenants_keys_are_being_hidden() {
+        let dir = tempfile::tempdir().unwrap();
+        let removals = open(&dir.path().join("store"), &Coordinator::Local);
+        let submit = |name: &[u8]| {
+            removals.store().make_tenant(name, 0o700, 0, 0).unwrap();
+            let scope = Scope::Tenant(Tenant::new(name).unwrap());
+            removals.submit(&scope, Mode::Physical, None).unwrap().request.generation
+        };
+        let is_complete = |generation| {
+            removals.request(&RequestName::Generation(generation)).unwrap().state == RequestState::Complete
+        };
+        // The first acceptance lasts until it is released.
+        let [is_hiding, is_released] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
+        let (hiding, released) = (Arc::clone(&is_hiding), Arc::clone(&is_released));
+        removals.store().on_accepted(Arc::new(move || {
+            hiding.swap(true, Ordering::SeqCst) || wait_until(|| released.load(Ordering::SeqCst))
+        }));
+        std::thread::scope(|threads| {
+            let large = threads.spawn(|| submit(b"large"));
+            assert!(wait_until(|| is_hiding.load(Ordering::SeqCst)));
+            let small = submit(b"small");
+            assert!(!large.is_finished() && !is_complete(Generation(1)));
+            is_released.store(true, Ordering::SeqCst);
+            let large = large.join().unwrap();
+            assert!(wait_until(|| is_complete(large) && is_complete(small)));
+        });
     }
 
     /// Acknowledged here, a request is open until its other target has acknowledged it.

@@ -16,6 +16,7 @@ use crate::error::{Error, Result};
 use crate::fuse::threads::pool::Job;
 use crate::key::Tenant;
 use crate::store::{NodeId, ROOT};
+use crate::sync::Mutex;
 
 /// How long one entry may take before its directory counts as locked.
 const ENTRY_WAIT: Duration = Duration::from_millis(50);
@@ -32,7 +33,7 @@ impl KernelCache {
     /// Invalidates the nodes below the directories of tenants. `known` has each directory after its entries.
     pub(super) fn forget_removed(
         &self,
-        invalidator: &Invalidator,
+        invalidator: &Mutex<Invalidator>,
         directories: &[(NodeId, Tenant)],
         known: Vec<NodeId>,
     ) {
@@ -52,7 +53,7 @@ impl KernelCache {
                 // The tenant's entry takes all below it along, and no waiting call holds the root's lock. The kernel
                 // reattaches it at the next look-up.
                 for (_, tenant) in directories {
-                    invalidator.entry(INodeNo(ROOT.0), tenant.as_str().as_bytes().into());
+                    invalidator.lock().entry(INodeNo(ROOT.0), tenant.as_str().as_bytes().into());
                 }
             }
             // A look-up that was answered before the removal may have brought them back.

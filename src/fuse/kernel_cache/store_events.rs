@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use super::invalidate::Invalidator;
+use crate::config::limits;
 use crate::error::Result;
 use crate::fuse::Fs;
 use crate::fuse::threads::pool::{Pool, thread};
@@ -17,8 +18,9 @@ use crate::sync::Mutex;
 pub(in crate::fuse) fn start(fs: &Arc<Fs>, invalidator: Invalidator) -> Result<()> {
     let events = fs.store.subscribe();
     let fs = Arc::downgrade(fs);
-    // A removal may have millions of entries, and other tenants' events must not wait for them.
-    let (removals, invalidator) = (Pool::on_demand("fencefs-removed", 1), Arc::new(Mutex::new(invalidator)));
+    // A removal may have millions of entries, and other tenants' events and removals must not wait for them.
+    let (removals, invalidator) =
+        (Pool::on_demand("fencefs-removed", limits::REMOVALS_AT_ONCE), Arc::new(Mutex::new(invalidator)));
     thread("fencefs-events", move || {
         while let Ok(event) = events.recv() {
             let Some(fs) = fs.upgrade() else { return };
@@ -31,7 +33,7 @@ pub(in crate::fuse) fn start(fs: &Arc<Fs>, invalidator: Invalidator) -> Result<(
                 Event::Emptied { directories, known, forgotten } => {
                     let invalidator = Arc::clone(&invalidator);
                     removals.run(move || {
-                        fs.cache.forget_removed(&invalidator.lock(), &directories, known);
+                        fs.cache.forget_removed(&invalidator, &directories, known);
                         drop(forgotten);
                     });
                 }
