@@ -153,6 +153,8 @@ impl Fs {
         let plain = Attr {
             mode,
             size_bytes: size_bytes as u64,
+            // cp(1) looks for holes in a file with fewer blocks than its size, and the control file cannot seek.
+            blocks: if v.is_control() { size_bytes.div_ceil(512) as u64 } else { 0 },
             uid: above.uid,
             gid: above.gid,
             atime: now,
