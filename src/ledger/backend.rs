@@ -22,6 +22,8 @@ use crate::error::Result;
 /// Kept beyond twice the length. A small ledger shrinks to half its size between commits, and then grows twice.
 const MORE_ROOM_BYTES: u64 = 256 << 10;
 const BLOCK_BYTES: u64 = 4096;
+/// In how many pieces the room is allocated.
+const PIECES: u64 = 32;
 
 /// An open file. Its space is reserved before it grows, so that a commit on a full disk has room for what it writes.
 #[derive(Debug)]
@@ -69,13 +71,9 @@ impl Backend {
     fn reserve(&self, len: u64) -> Result<(), Errno> {
         let allocate =
             |offset, bytes| rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, offset, bytes);
-        let whole = allocate(0, len);
-        if whole != Err(Errno::NOSPC) {
-            return whole;
-        }
-        // XFS wants free blocks for the whole range, also for the part that the file owns already, and gives all or nothing.
+        // Piece by piece: XFS gives all of a range or nothing, and when the file shrinks btrfs frees only whole pieces.
         let mut owned = rustix::fs::fstat(&self.file)?.st_blocks as u64 * 512;
-        let mut step = len.saturating_sub(owned).next_multiple_of(BLOCK_BYTES);
+        let mut step = (len / PIECES).next_multiple_of(BLOCK_BYTES).max(BLOCK_BYTES);
         while owned < len {
             match allocate(owned, step) {
                 Ok(()) => owned += step,
@@ -83,7 +81,8 @@ impl Backend {
                 Err(errno) => return Err(errno),
             }
         }
-        Ok(())
+        // A copy may have holes. A full XFS refuses this even if there are none.
+        allocate(0, len).or_else(|errno| if errno == Errno::NOSPC { Ok(()) } else { Err(errno) })
     }
 
     /// Where tests let one of the calls that change the file fail.

@@ -76,11 +76,17 @@ fn a_truncate_succeeds_when_a_full_disk_has_no_block_for_the_checksum() {
 }
 
 #[test]
-fn the_ledger_grows_into_its_reserve_on_a_full_xfs() {
+fn the_ledger_grows_into_its_reserve_on_a_full_disk() {
     let remove = |name| Op::Remove { tenant: Some(name), mode: Mode::Logical, at_once: true };
     let restart = |is_clean| Op::Restart { is_clean, runs_fsck: is_clean };
     let round = |n| [restart(n % 3 == 0), remove("default"), remove("a")];
-    passes("xfs", 1, [remove("b"), restart(false), Op::FillDisk].into_iter().chain((0..12).flat_map(round)));
+    for filesystem in ["xfs", "btrfs"] {
+        passes(
+            filesystem,
+            1,
+            [remove("b"), restart(false), Op::FillDisk].into_iter().chain((0..12).flat_map(round)),
+        );
+    }
 }
 
 #[test]
