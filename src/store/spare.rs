@@ -19,6 +19,9 @@ const SPARE_BYTES: u64 = 2 << 20;
 #[derive(Debug, Default, Clone)]
 pub(super) struct Spare(Option<Arc<Mutex<State>>>);
 
+// The exported `legacy::Tree` holds one. After a panic the state is still valid: at worst the blocks are not taken back.
+impl std::panic::UnwindSafe for Spare {}
+
 #[derive(Debug)]
 struct State {
     file: File,
