@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use super::handles::{Access, OpenedFile, Opening};
 use super::pending_write::PendingWrite;
 use super::table::OpenInode;
+use crate::at_once::may_block;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::Fs;
@@ -116,6 +117,7 @@ impl Fs {
             handles.filter(|(_, h)| h.written_node() == id).map(|(number, _)| number).collect();
         let is_read = || readers.iter().any(|number| self.opens.handle(*number).is_some());
         while is_read() && Instant::now() < until {
+            may_block("waiting for readers")?;
             std::thread::sleep(READERS_POLL);
         }
         // A caller in a foreign PID namespace never gets an inode of its own, so refusing it would protect no reader for long.
