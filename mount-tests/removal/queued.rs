@@ -78,3 +78,21 @@ fn a_rename_that_waits_for_records_lets_other_tenants_rename() {
         },
     );
 }
+
+/// The wait uses up the call's one retry, which an overwrite would otherwise ask for.
+#[test]
+fn a_create_that_has_waited_overwrites_what_another_has_put_first() {
+    each_with(
+        |b: Builder| b.arg("--fence-wait=1h").env("FAILPOINTS", "removal.delete=1*sleep(3000)"),
+        |m| {
+            let mut writers = [(); 6].map(|()| m.peer());
+            begin_removal(m);
+            writers.iter_mut().for_each(|writer| writer.begin("write(R + '/a/k', b'x' * 5000)"));
+            for writer in &mut writers {
+                let answer = writer.finish();
+                assert!(answer.get("ok").is_some(), "{answer}");
+            }
+            m.shell("[ $(stat -c %s $R/a/k) = 5000 ]").ok();
+        },
+    );
+}

@@ -80,7 +80,12 @@ impl Dispatcher {
     /// The caller of a request for which the kernel has locked `dirs`.
     fn locker(&self, req: &Request, dirs: [INodeNo; 2]) -> Locked {
         let who = self.sender(req);
-        Locked { may_retry: !self.0.has_ticket(who), who: self.0.arrive(who, Call::Other, NOWHERE), dirs }
+        Locked {
+            may_retry: !self.0.has_ticket(who),
+            who: self.0.arrive(who, Call::Other, NOWHERE),
+            dirs,
+            call: Call::Other,
+        }
     }
 
     /// The caller of a request that is never part of a retry.
@@ -496,6 +501,8 @@ impl Filesystem for Dispatcher {
         let how = if flags & libc::O_EXCL == 0 { NewName::Created } else { NewName::Exclusive };
         self.note_new_name(who, parent, name.as_bytes(), how);
         self.0.store.note_value_created(who.tid);
+        // The kernel leaves these flags out of an OPEN.
+        let locked = Locked { call: Call::Open(Flags(flags & !(libc::O_CREAT | libc::O_EXCL))), ..locked };
         let (mode, flags) = (NewMode { mode, umask }, Flags(flags));
         if self.0.gate.is_closed() {
             let (fs, name) = (Arc::clone(&self.0), Box::<[u8]>::from(name.as_bytes()));

@@ -15,8 +15,9 @@ use super::Fs;
 use super::caller::Caller;
 use super::change::Change;
 use super::open_files::pending_write::PendingWrite;
+use super::writes::ticket::Call;
 use crate::error::{Error, Kind, Result};
-use crate::store::{Backlog, NodeId};
+use crate::store::{Backlog, NOWHERE, NodeId};
 use crate::sync::Mutex;
 
 /// How long a retry is expected after its ESTALE or its wait. A call that fails on its second walk sends none.
@@ -32,6 +33,8 @@ pub(super) struct Locked {
     pub(super) dirs: [INodeNo; 2],
     /// The kernel retries a call only once.
     pub(super) may_retry: bool,
+    /// What the retry sends if the name exists by then: for a CREATE, an OPEN.
+    pub(super) call: Call,
 }
 
 enum Obstacle {
@@ -42,13 +45,14 @@ enum Obstacle {
 
 enum Stage {
     Sent(Obstacle),
-    Waited,
-    /// The retry has locked the directory without a request that could wait.
-    Unwaited,
+    /// The retry has waited for all of `--fence-wait`.
+    TimedOut,
+    /// The retry is under way, and may still wait with its locks.
+    Walking,
 }
 
 struct Retry {
-    dirs: [INodeNo; 2],
+    locked: Locked,
     stage: Stage,
     until: Instant,
 }
@@ -84,9 +88,9 @@ impl LockedDirs {
         change(&mut retries)
     }
 
-    fn expect(&self, tid: u32, dirs: [INodeNo; 2], stage: Stage) {
+    fn expect(&self, locked: Locked, stage: Stage) {
         let mut retries = self.retries.lock();
-        retries.insert(tid, Retry { dirs, stage, until: Instant::now() + RETRY_LIFE });
+        retries.insert(locked.who.tid, Retry { locked, stage, until: Instant::now() + RETRY_LIFE });
         self.has_retries.store(true, Ordering::Release);
     }
 
@@ -124,7 +128,7 @@ impl Fs {
             }
             backlog => backlog,
         };
-        let waits = waits && !matches!(stage, Some(Stage::Waited)) && !self.locked.has_timed_out(dir);
+        let waits = waits && !matches!(stage, Some(Stage::TimedOut)) && !self.locked.has_timed_out(dir);
         let answer = move |fs: &Arc<Fs>, reply: R, done: Result<T>| match done {
             Err(e) if e.kind() == Kind::Busy && waits && may_retry => {
                 answer(fs, reply, Err(fs.retry_unlocked(locked, Obstacle::Fence(dir))));
@@ -139,14 +143,14 @@ impl Fs {
         let change = Change { waits: waits && !may_retry, place, reply, run, answer };
         let Some(backlog) = backlog else { return self.change(closing, names, change) };
         let names = names.map(Box::<[u8]>::from);
-        self.once_cleared(Obstacle::Backlog(backlog), move |fs| {
+        self.once_cleared(Obstacle::Backlog(backlog), move |fs, _| {
             fs.change(closing, names.each_ref().map(|name| &**name), change);
         });
     }
 
     /// The ESTALE that makes the kernel drop its locks and walk the path again.
     fn retry_unlocked(&self, locked: Locked, obstacle: Obstacle) -> Error {
-        self.locked.expect(locked.who.tid, locked.dirs, Stage::Sent(obstacle));
+        self.locked.expect(locked, Stage::Sent(obstacle));
         // The permission check of the walk then sends a GETATTR.
         if let Ok(dir) = self.inodes.node(locked.dirs[0]) {
             self.cache.forget_attributes(dir);
@@ -156,8 +160,9 @@ impl Fs {
 
     /// Whether a retry is about to walk to a directory, whose attributes the kernel must therefore not cache.
     pub(super) fn expects_retry_in(&self, dir: NodeId) -> bool {
-        let is_sent =
-            |retry: &Retry| matches!(retry.stage, Stage::Sent(_)) && retry.dirs[0] == self.inodes.number(dir);
+        let is_sent = |retry: &Retry| {
+            matches!(retry.stage, Stage::Sent(_)) && retry.locked.dirs[0] == self.inodes.number(dir)
+        };
         self.locked.with_retries(|retries| retries.values().any(is_sent).then_some(())).is_some()
     }
 
@@ -174,24 +179,32 @@ impl Fs {
         parent: Option<INodeNo>,
         then: impl FnOnce(&Arc<Fs>) + Send + 'static,
     ) {
-        match self.locked.with_retries(|retries| retries.remove(&tid)) {
-            Some(Retry { dirs, stage: Stage::Sent(obstacle), .. })
-                if parent.is_none_or(|dir| !dirs.contains(&dir)) =>
-            {
-                self.once_cleared(obstacle, move |fs| {
-                    fs.locked.expect(tid, dirs, Stage::Waited);
-                    then(fs);
-                });
+        let Some(Retry { locked, stage, .. }) = self.locked.with_retries(|retries| retries.remove(&tid))
+        else {
+            return then(self);
+        };
+        let walk_on = move |fs: &Arc<Fs>, stage| {
+            fs.locked.expect(locked, stage);
+            if let call @ Call::Open(_) = locked.call {
+                // The ticket tells an OPEN that the call has no retry left.
+                fs.request_retry(Caller { call, ..locked.who }, NOWHERE);
             }
-            retry => {
-                retry.into_iter().for_each(|retry| self.locked.expect(tid, retry.dirs, Stage::Unwaited));
-                then(self);
+            then(fs);
+        };
+        match stage {
+            Stage::Sent(obstacle) if parent.is_none_or(|dir| !locked.dirs.contains(&dir)) => {
+                self.once_cleared(obstacle, walk_on)
             }
+            _ => walk_on(self, Stage::Walking),
         }
     }
 
     /// Parks `then` until a fence opens or `--fence-wait` is over, or until a backlog is worked off. A hand-over waits for neither.
-    fn once_cleared(self: &Arc<Self>, mut obstacle: Obstacle, then: impl FnOnce(&Arc<Fs>) + Send + 'static) {
+    fn once_cleared(
+        self: &Arc<Self>,
+        mut obstacle: Obstacle,
+        then: impl FnOnce(&Arc<Fs>, Stage) + Send + 'static,
+    ) {
         let wait = if matches!(obstacle, Obstacle::Fence(_)) { self.settings.fence_wait } else { NEVER };
         let (fs, mut then) = (Arc::clone(self), Some(then));
         let attempt = move |is_last: bool| {
@@ -203,7 +216,8 @@ impl Fs {
                     fs.store.work_off(backlog).unwrap_or(true)
                 }
             };
-            then.take_if(|_| is_cleared || is_last).map(|then| then(&fs)).is_some()
+            let stage = if is_cleared { Stage::Walking } else { Stage::TimedOut };
+            then.take_if(|_| is_cleared || is_last).map(|then| then(&fs, stage)).is_some()
         };
         let fences = self.workers.fences();
         // An outdated count of changes has it tried at once.

@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::sync::Arc;
 
-use crate::error::{Kind, Result};
+use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::open_files::pending_write::PendingWrite;
@@ -84,9 +84,12 @@ impl Fs {
 
     /// The file that holds the attributes of a node's key, for this caller; `None` for a directory without a record.
     pub(super) fn attributes(&self, who: Caller, id: NodeId) -> Result<Option<Arc<File>>> {
-        let id = self.key_of(who, id);
-        match self.subject(who, id).file() {
-            None if !self.store.is_implied(id) => Ok(self.store.attribute_file(id)?.map(Arc::new)),
+        let key = self.key_of(who, id);
+        match self.subject(who, key).file() {
+            None if !self.store.is_implied(key) => match self.store.attribute_file(key) {
+                Err(_) if self.key_of(who, id) != key => Err(Error::raced()),
+                file => Ok(file?.map(Arc::new)),
+            },
             own => Ok(own),
         }
     }
