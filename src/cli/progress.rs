@@ -46,7 +46,7 @@ impl Progress {
             bar.set_position(count);
         } else if self.last_plain.elapsed() >= PLAIN_EVERY {
             self.last_plain = Instant::now();
-            super::complain(&format!("{phase}: {count}{of}"));
+            super::complain(&format!("{phase}: {count}{of} so far"));
         }
     }
 }

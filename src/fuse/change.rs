@@ -76,6 +76,7 @@ impl Fs {
             return self.once_closed(closing, then);
         }
         let Change { waits, place, reply, run, answer } = change;
+        let place = if place == FirstTry::Here { FirstTry::beside_if(self.always_syncs()) } else { place };
         let seen = self.workers.fences().changes();
         let done = match place {
             FirstTry::AtOnce => Some(at_once(|| run(self, &reply, names))),

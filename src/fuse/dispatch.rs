@@ -131,15 +131,13 @@ impl Dispatcher {
             NameChange::Other => None,
         };
         let waits = parents.iter().all(|dir| self.0.may_wait_in(*dir));
-        let is_synced = self.0.always_syncs();
         let is_crowded = self.0.workers.crowd().meets_others(who.tid, parents.first().copied());
         let is_cold = || parents.iter().zip(names).any(|(dir, name)| self.0.is_cold_at(*dir, name));
         let change = Change {
             waits,
             // Making or removing a tenant syncs, and the rename of a directory counts what is in it.
             place: FirstTry::beside_if(
-                is_synced
-                    || !waits
+                !waits
                     || is_crowded
                     || is_cold()
                     || is_rename

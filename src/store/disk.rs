@@ -60,6 +60,7 @@ impl Disk {
             (&*self.tenants, layout::TENANTS),
         ] {
             if !dir.attr()?.named {
+                crate::at_once::may_block("a sync")?;
                 Number::of(dir.as_fd()).becomes(ensure_dir(&self.data, name)?.as_fd())?;
                 self.data.sync()?;
                 log::warn!(

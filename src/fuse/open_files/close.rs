@@ -133,8 +133,10 @@ impl Fs {
             self.leave(&handle.open);
             return done(None);
         }
-        let (fs, is_slow) =
-            (Arc::clone(self), action == Action::Publish || self.closes_slowly(&handle, attr));
+        // A RELEASE cannot be run again, so it leaves the event loop if it might block.
+        let is_slow =
+            action == Action::Publish || !self.store.has_ample_room() || self.closes_slowly(&handle, attr);
+        let fs = Arc::clone(self);
         let finish = move || fs.workers.pace().of(|| done(fs.finish(&handle, action)));
         if is_slow || !self.workers.is_quick() { self.workers.run(finish) } else { finish() }
     }

@@ -162,6 +162,7 @@ impl Store {
         if let Some(top) = self.disk.tenants().open_dir_if_any(home.tenant.as_str())? {
             return Ok(top);
         }
+        crate::at_once::may_block("a sync")?;
         let (attr, limits) = {
             let index = self.index.lock();
             let tenant = &index.tenants[home.number as usize];

@@ -44,6 +44,7 @@ impl Store {
                 format!("only a tenant's directory has {KEEP_DIRECTORIES}"),
             ));
         }
+        crate::at_once::may_block("a sync")?;
         self.home_of(tenant_dir)?.top.with(|top| {
             match keeps {
                 true => os::xattr_set(top, KEEP_DIRECTORIES, b"1", XattrMode::Set)?,

@@ -46,6 +46,7 @@ impl Store {
         if space.available_bytes >= free_floor(&space) || !os::frees_late(self.disk.data()) {
             return Ok(space);
         }
+        crate::at_once::may_block("a sync")?;
         let is_reclaimed =
             self.capacity.late_space.reclaim(Instant::now, || self.disk.data().sync_filesystem())?;
         if is_reclaimed { sample() } else { Ok(space) }

@@ -356,7 +356,14 @@ impl Store {
 
     /// Whether the backing filesystem has no room left: a writer may have missed a write without the daemon's knowing.
     pub(in crate::store) fn disk_is_full(&self) -> bool {
-        self.space().is_ok_and(|s| s.available_bytes < limits::FULL_DISK_BYTES)
+        let space =
+            self.space().or_else(|e| if e.kind() == Kind::WouldWait { self.usable_space() } else { Err(e) });
+        space.is_ok_and(|s| s.available_bytes < limits::FULL_DISK_BYTES)
+    }
+
+    /// Whether the disk had so much room at its last sample that no change of metadata needs an eviction.
+    pub(crate) fn has_ample_room(&self) -> bool {
+        self.capacity.headroom.ample_now().is_some()
     }
 
     /// Before a publication: what was written must have found room, and the next value of this size must find it too, unless that
