@@ -109,3 +109,25 @@ job.communicate(b'\\n')",
         a.run("assert (read(M + '/marker'), read(M + '/out')) == (b'', b'result\\n')");
     });
 }
+
+/// The overwrite shares the inode of the empty value, since that may be a lock file.
+#[test]
+fn looking_at_an_empty_key_takes_nothing_from_a_writer_that_maps_it() {
+    each(|m| {
+        let (mut a, mut b) = (m.peer(), m.peer());
+        b.run("write(M + '/k', b''); os.stat(M + '/k')");
+        for look in [
+            "assert os.stat(K).st_size == 0",
+            "assert read(K) == b''",
+            "list(os.scandir(M))",
+            "os.chmod(K, 0o600)",
+        ] {
+            b.run("K = M + '/k'; os.truncate(K, 0)");
+            a.run("fd = os.open(M + '/k', os.O_RDWR | os.O_TRUNC); os.ftruncate(fd, 9000)");
+            a.run("x = mmap.mmap(fd, 0); x[:8999] = b'A' * 8999");
+            b.run(look);
+            a.run("x[8999:] = b'A'; x.flush(); x.close(); os.close(fd)");
+            assert_eq!(b.int("read(K).count(b'A')"), 9000, "{look}");
+        }
+    });
+}

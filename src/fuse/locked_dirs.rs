@@ -130,7 +130,8 @@ impl Fs {
         };
         let waits = waits && !matches!(stage, Some(Stage::TimedOut)) && !self.locked.has_timed_out(dir);
         let answer = move |fs: &Arc<Fs>, reply: R, done: Result<T>| match done {
-            Err(e) if e.kind() == Kind::Busy && waits && may_retry => {
+            // A removal that has overtaken the request uses up the retry too.
+            Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale) && waits && may_retry => {
                 answer(fs, reply, Err(fs.retry_unlocked(locked, Obstacle::Fence(dir))));
             }
             done => {

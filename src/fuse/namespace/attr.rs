@@ -55,6 +55,19 @@ impl Fs {
         })
     }
 
+    /// The open overwrite that shares the inode of an empty value. The inode must keep that writer's length in the kernel: a shorter one
+    /// would drop the pages that it has changed through a map.
+    fn overwrite_of_empty(&self, id: NodeId, size_bytes: u64) -> Option<Arc<PendingWrite>> {
+        (size_bytes == 0).then(|| self.writes.overwrites(id, |w| w.shares_inode() && w.is_open()).pop())?
+    }
+
+    /// Attributes for the answer to a SETATTR or CREATE, which the kernel always applies and shows to no caller.
+    pub(crate) fn keeping_length(&self, id: NodeId, attr: FileAttr) -> FileAttr {
+        let written =
+            self.overwrite_of_empty(id, attr.size).and_then(|writing| os::stat(&*writing.file).ok());
+        FileAttr { size: written.map_or(attr.size, |written| written.size_bytes), ..attr }
+    }
+
     /// The attributes of a written file, as those of the inode `id`.
     pub(super) fn written_attr(&self, id: NodeId, writing: &PendingWrite) -> Result<FileAttr> {
         Ok(self.value_attr(id, os::stat(&*writing.file)?, self.store.is_named(writing.node)))
@@ -63,6 +76,10 @@ impl Fs {
     /// Attributes of an open inode, from its file.
     pub(crate) fn open_attr(&self, open: &OpenInode) -> Result<(FileAttr, Duration)> {
         let attr = self.content_attr(open)?;
+        if self.overwrite_of_empty(open.node, attr.size_bytes).is_some() {
+            // The kernel passes an answer on to its caller, but does not apply one that an invalidation has overtaken.
+            self.cache.forget_attributes(open.node);
+        }
         let is_overwritten =
             !self.writes.overwrites(open.node, |w| w.is_staged() || w.shares_inode()).is_empty();
         let ttl = if open.is_written() || is_overwritten { FORGET } else { self.remembered(open.node) };

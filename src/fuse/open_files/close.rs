@@ -168,10 +168,10 @@ impl Fs {
             let level = if e.kind() == Kind::Stale { log::Level::Debug } else { log::Level::Warn };
             log::log!(level, "a value was not published at its last close: {e}");
         }
-        writing.step(Event::Closed);
         if !handle.replaces() {
             self.leave(&handle.open);
         }
+        writing.step(Event::Closed);
         ended.unwrap_or_default()
     }
 
