@@ -445,7 +445,17 @@ impl Mount {
     #[track_caller]
     pub(crate) fn wait_for_exit(&mut self) {
         let pid = self.pid();
-        assert!(wait_until(Duration::from_secs(30), || !is_alive(pid)), "daemon {pid:?} did not end");
+        // The main thread is a zombie while others still end, and they keep the store locked.
+        let has_threads = || {
+            let threads = fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero())).into_iter().flatten();
+            let names =
+                threads.flatten().filter_map(|thread| fs::read_to_string(thread.path().join("comm")).ok());
+            names.filter(|name| name.trim_end() != "fencefs-forget").count() > 1
+        };
+        assert!(
+            wait_until(Duration::from_secs(30), || !is_alive(pid) && !has_threads()),
+            "daemon {pid:?} did not end"
+        );
         *self.daemon.lock().unwrap() = None;
     }
 

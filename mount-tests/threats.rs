@@ -169,7 +169,7 @@ fn names_from_outside_only_show() {
     m.mount();
     assert!(m.key(name).symlink_metadata().is_err());
     let log = fs::read(&log).unwrap();
-    assert!(log.windows(10).any(|w| w == b"is no reco"), "{}", String::from_utf8_lossy(&log));
+    assert!(log.windows(15).any(|w| w == b"is not a record"), "{}", String::from_utf8_lossy(&log));
     only_shows("the log", &log);
 }
 

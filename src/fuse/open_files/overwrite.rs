@@ -23,7 +23,7 @@ use crate::fuse::caller::Caller;
 use crate::fuse::namespace::set_id;
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::{self, Overwrite, OverwriteVerdict, Via};
-use crate::fuse::writes::state::{Event, InodeUse, Write};
+use crate::fuse::writes::state::{Event, InodeUse, LastClose, Write};
 use crate::fuse::writes::ticket::Arrival;
 use crate::key::RecordKind;
 use crate::os::{self, Attr};
@@ -148,7 +148,12 @@ impl Fs {
 
     /// Opens the inode of the old value for its replacement.
     fn open_shared(&self, op: Opening, id: NodeId, old: &Value) -> Result<OpenedFile> {
-        // A map would be of the backing file, which is the old value.
+        // A map would be of the backing file, which is the old value. Its writer's last close is about to give that up.
+        let is_closing = |write: &Write| write.last_close == LastClose::Running;
+        if self.opens.node(id).is_some_and(|open| open.writing.as_ref().is_some_and(|w| w.state(is_closing)))
+        {
+            return Err(Error::raced());
+        }
         let open = self.enter(op, id, &old.file, old.span, !op.flags.is_read_write())?;
         if old.attr.size_bytes == 0 && !self.hold(&open) {
             log::debug!("an empty value was evicted while it was opened");
