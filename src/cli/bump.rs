@@ -15,7 +15,7 @@ use crate::error::{Error, Kind, Result};
 /// After restoring etcd from a backup, let the hosts of a fleet use it again
 #[derive(Debug, Args)]
 pub(super) struct BumpArgs {
-    /// Where the ledger is: etcd://HOST:PORT[,HOST:PORT...]/PREFIX
+    /// The fleet's etcd address: etcd://HOST:PORT[,HOST:PORT...]/PREFIX
     #[arg(long, value_parser = WordsParser, value_name = "LEDGER", required_unless_present = "coordinator_file")]
     coordinator: Option<CoordinatorWords>,
     /// Read the coordinator's settings from a file, as for mount

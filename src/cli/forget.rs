@@ -20,7 +20,7 @@ const ABSENCE_WAIT: Duration = Duration::from_secs(40);
 /// Permanently drop a lost host's store from the fleet, so that removals stop waiting for it
 #[derive(Debug, Args)]
 pub(super) struct ForgetArgs {
-    /// A mountpoint on another host of the fleet, or an unmounted store that is in no fleet
+    /// A mountpoint on another host of the fleet; or an unmounted store outside a fleet, to drop an ID from its own ledger
     #[arg(value_name = "STORE-OR-MOUNTPOINT")]
     place: PathBuf,
     /// The storage ID to drop, as `fencefs requests` shows it

@@ -32,7 +32,7 @@ pub(super) struct RemoveAllArgs {
     /// Remove the keys of every tenant
     #[arg(long, group = "scope")]
     global: bool,
-    /// Hide the keys now and delete their files later; works even if foreign files are in the store, but completes before the deletion
+    /// Hide the keys now and delete their files later; works even if the store holds files that fencefs did not write
     #[arg(long, conflicts_with = "global")]
     logical: bool,
     /// A name for this request; repeating a request with the same name removes nothing more

@@ -79,7 +79,7 @@ pub(in crate::cli) struct MountArgs {
     /// For mq and mq-chain: number of queues; a key moves up one each time its use count doubles [default: 4]
     #[arg(long, value_name = "N", value_parser = config::parse_whole::<u8>, help_heading = QUOTA)]
     evict_queues: Option<u8>,
-    /// For mq and mq-chain: demote a key that went unused during N accesses to the store, where N is PERCENT of the number of keys [default: 50]
+    /// For mq and mq-chain: move idle keys down one queue; with 1,000 keys, 50 means after 500 accesses to the store [default: 50]
     #[arg(long, value_name = "PERCENT", value_parser = config::parse_whole::<u32>, help_heading = QUOTA)]
     evict_lifetime: Option<u32>,
     /// For mq and mq-chain: remember the use counts of evicted keys; 200 remembers twice as many keys as are stored [default: 200]
@@ -89,13 +89,13 @@ pub(in crate::cli) struct MountArgs {
     #[arg(long, value_name = "TIME", value_parser = config::parse_order_interval, help_heading = QUOTA)]
     order_interval: Option<Duration>,
 
-    /// What a closed file survives: a crash of the daemon (rename), or also a power loss (fsync, slower)
+    /// `rename`: closed files survive a crash of the daemon; `fsync`: also a power loss, which is slower
     #[arg(long, value_name = "HOW", value_parser = named(&Durability::NAMES), default_value = "rename", help_heading = BEHAVIOUR)]
     durability: Durability,
     /// Store a checksum with each value; writes then go through the daemon, which is slower
     #[arg(long, value_name = "MODE", value_parser = named(&Checksum::NAMES), default_value = "off", help_heading = BEHAVIOUR)]
     checksum: Checksum,
-    /// Let the kernel read and write values directly, bypassing the daemon; `on` refuses to mount without that
+    /// Let the kernel read and write values directly, bypassing the daemon; `on` fails if the kernel cannot
     #[arg(long, value_name = "WHEN", value_parser = named(&Passthrough::NAMES), default_value = "auto", help_heading = BEHAVIOUR)]
     passthrough: Passthrough,
     /// Writes with O_DIRECT: `lenient` accepts any length and alignment; `native` is faster, but an unaligned write can
