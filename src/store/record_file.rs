@@ -140,6 +140,9 @@ impl Store {
         place: &RecordPath,
         write: bool,
     ) -> Result<RecordLookup> {
+        if write && !place.is_resolved {
+            self.delete_surplus(home, place)?;
+        }
         let standing = place.standing(home);
         match self.open_record_at(home, &standing, write)? {
             RecordLookup::Absent if standing.digest != place.digest => {

@@ -23,8 +23,17 @@ pub(in crate::store) struct Plan {
     moves: Vec<(Move, Followers)>,
     /// How many records get a longer key.
     lengthened: u64,
-    /// The digest and the blocks of the record of the empty directory that the rename replaces, while that is still on the disk.
-    replaced: Option<(Digest, u64)>,
+    /// By the digest of a key in the index whose record the current move has yet to take.
+    surplus: BTreeMap<Digest, Surplus>,
+}
+
+/// A record that stands where a key's own record has yet to go: that of a replaced empty directory, or a copy that an error has left.
+#[derive(Debug, Clone)]
+pub(in crate::store) struct Surplus {
+    /// Its key on the disk.
+    pub key: Key,
+    /// What it occupies.
+    pub blocks: u64,
 }
 
 /// Records by the digest of their key in the index, with that key.
@@ -44,7 +53,7 @@ impl Plan {
     /// A plan without records.
     pub(in crate::store) fn new(rename: DirectoryRename) -> Result<Plan> {
         let moves = rename.moves()?.into_iter().map(|one| (one, Followers::new())).collect();
-        Ok(Plan { rename, moves, lengthened: 0, replaced: None })
+        Ok(Plan { rename, moves, lengthened: 0, surplus: BTreeMap::new() })
     }
 
     /// How many records get a longer key.
@@ -150,25 +159,32 @@ impl Relocation {
         }
     }
 
-    /// Sets or clears what [`Relocation::replaced`] says.
-    pub(in crate::store) fn set_replaced(&self, replaced: Option<(Digest, u64)>) {
-        if let Some(plan) = self.0.lock().as_mut() {
-            plan.replaced = replaced;
+    /// Sets or clears the surplus record of a key that the current move has yet to take.
+    pub(in crate::store) fn set_surplus(&self, digest: Digest, record: Option<Surplus>) {
+        if let Some(Plan { moves, surplus, .. }) = self.0.lock().as_mut() {
+            let has_to_follow = moves.first().is_some_and(|(_, followers)| followers.contains_key(&digest));
+            surplus.remove(&digest);
+            surplus.extend(record.filter(|_| has_to_follow).map(|record| (digest, record)));
         }
     }
 
-    /// The digest and the blocks of a replaced directory's record, until the renamed directory's own record takes its place.
-    pub(in crate::store) fn replaced(&self) -> Option<(Digest, u64)> {
-        let plan = self.0.lock();
-        let Plan { moves, replaced, .. } = plan.as_ref()?;
-        replaced
-            .filter(|(digest, _)| moves.first().is_some_and(|(_, followers)| followers.contains_key(digest)))
+    /// The surplus record of a key, until the key's own record takes its place.
+    pub(in crate::store) fn surplus(&self, digest: Digest) -> Option<Surplus> {
+        self.0.lock().as_ref()?.surplus.get(&digest).cloned()
+    }
+
+    /// Whether any key has a surplus record.
+    pub(in crate::store) fn has_surplus(&self) -> bool {
+        self.0.lock().as_ref().is_some_and(|plan| !plan.surplus.is_empty())
     }
 
     /// The current move has taken the record of this digest, or found it gone.
     pub(in crate::store) fn followed(&self, digest: Digest) {
-        if let Some((_, followers)) = self.0.lock().as_mut().and_then(|plan| plan.moves.first_mut()) {
+        if let Some(Plan { moves, surplus, .. }) = self.0.lock().as_mut()
+            && let Some((_, followers)) = moves.first_mut()
+        {
             followers.remove(&digest);
+            surplus.remove(&digest);
         }
     }
 }

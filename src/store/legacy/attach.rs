@@ -269,7 +269,7 @@ impl Store {
                 && attached.tree.open_record(Layout::Canonical, &double.storage_key)?.is_some();
             if canonical {
                 step!("attach.retire");
-                self.unlink_found(attached, &double)?;
+                self.unlink_found(attached, &double).flatten()?;
             } else if attached.tree.open_record(double.layout, &double.storage_key)?.is_some() {
                 found.doubles.push(double);
             }

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use super::attach::Attached;
 use super::entry::{Layout, LegacyFile};
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::key::{Key, Tenant};
 use crate::store::Store;
 use crate::store::index::NodeId;
@@ -42,49 +42,61 @@ impl Store {
         Transaction { store: self, node }
     }
 
-    /// Unlinks one file that was found, if it is still that one.
-    pub(super) fn unlink_found(&self, attached: &Attached, found: &LegacyFile) -> Result<bool> {
+    /// Unlinks one file that was found, if it is still that one. After an inner error it is gone all the same.
+    pub(super) fn unlink_found(&self, attached: &Attached, found: &LegacyFile) -> Result<Result<bool>> {
         let path = || attached.tree.display_path(&attached.tree.path_of(found.layout, &found.storage_key));
-        self.unlink_walked(attached, found).map_err(|e| e.context(path()))
+        let named = |e: Error| e.context(path());
+        self.unlink_in_steps(attached, found).map(|finished| finished.map_err(named)).map_err(named)
     }
 
     /// The same for a walk, which says itself of which file an error is.
     pub(super) fn unlink_walked(&self, attached: &Attached, found: &LegacyFile) -> Result<bool> {
+        self.unlink_in_steps(attached, found).flatten()
+    }
+
+    fn unlink_in_steps(&self, attached: &Attached, found: &LegacyFile) -> Result<Result<bool>> {
         if let Layout::Packed(pack, place) = found.layout {
             step!("retire.unlink");
-            let taken = attached.tree.packs().take_out(pack, false, &|value| value.place == place)?;
+            let taken =
+                attached.tree.packs().take_out_in_steps(pack, false, &|value| value.place == place)?;
             step!("retire.unlinked");
-            return Ok(taken.values > 0);
+            return Ok(taken.map(|taken| taken.values > 0));
         }
-        let Some(path) = found.layout.path(&found.storage_key) else { return Ok(false) };
+        let Some(path) = found.layout.path(&found.storage_key) else { return Ok(Ok(false)) };
         let at = path.iter().rposition(|b| *b == b'/').unwrap_or(0);
         step!("retire.unlink");
-        let Some(dir) = attached.tree.fsdir().open_dir_if_any(&path[..at])? else { return Ok(false) };
+        let Some(dir) = attached.tree.fsdir().open_dir_if_any(&path[..at])? else { return Ok(Ok(false)) };
         let name = &path[at + 1..];
         // Something else by now: it is judged anew, when somebody asks for it.
         if dir.stat(name)?.is_none_or(|a| (a.dev, a.ino) != (found.attr.dev, found.attr.ino)) {
-            return Ok(false);
+            return Ok(Ok(false));
         }
         let gone = dir.unlink(name)?;
         step!("retire.unlinked");
-        if self.durable() {
-            dir.sync()?;
-        }
-        Ok(gone)
+        Ok(if self.durable() { dir.sync().map(|()| gone) } else { Ok(gone) })
     }
 
     /// Unlinks every file of a key in the attached directory, in both layouts and each spelling of the key.
     pub(super) fn unlink_attached(&self, tenant: &Tenant, key: &Key) -> Result<()> {
-        let Some(attached) = &self.attached else { return Ok(()) };
+        self.delete_attached(tenant, key).flatten()
+    }
+
+    /// [`Store::unlink_attached`], where an inner error means that the key is gone all the same.
+    fn delete_attached(&self, tenant: &Tenant, key: &Key) -> Result<Result<()>> {
+        let Some(attached) = &self.attached else { return Ok(Ok(())) };
+        let mut files = Vec::new();
         // What counts least goes first: what is cut short brings no older value up.
         for storage_key in attached.tree.tenants().spellings(tenant, key).iter().rev() {
             for layout in attached.tree.layouts(storage_key).rev() {
-                if let Some((_, found)) = attached.tree.open_record(layout, storage_key)? {
-                    self.unlink_found(attached, &found)?;
-                }
+                files.extend(attached.tree.open_record(layout, storage_key)?.map(|(_, found)| found));
             }
         }
-        Ok(())
+        let mut finished = Ok(());
+        for found in &files {
+            finished?;
+            finished = self.unlink_found(attached, found)?.map(drop);
+        }
+        Ok(finished)
     }
 
     /// Retires what stands behind the record of a key, if anything does. The record counts whatever comes of it: a
@@ -121,9 +133,10 @@ impl Store {
         place: &RecordPath,
     ) -> Result<Result<()>> {
         self.retire_first(home, &place.key)?;
+        self.delete_surplus(home, place)?;
         match self.attached.as_ref().filter(|_| self.is_attached(id)) {
             Some(attached) if attached.defer(&home.tenant, &place.key)? => Ok(Ok(())),
-            Some(_) => self.unlink_attached(&home.tenant, &place.key).map(Ok),
+            Some(_) => self.delete_attached(&home.tenant, &place.key),
             None => self.delete_record(home, place),
         }
     }

@@ -36,28 +36,38 @@ pub(super) struct Taken {
 impl Packs {
     /// Takes the values that `goes` selects out of a bucket. With `tidy` it also frees what earlier daemons left there.
     pub(super) fn take_out(&self, pack: Pack, tidy: bool, goes: &dyn Fn(&Packed) -> bool) -> Result<Taken> {
+        self.take_out_in_steps(pack, tidy, goes).flatten()
+    }
+
+    /// [`Packs::take_out`], where an inner error means that the values are out, but that this is not durable or their space not freed.
+    pub(super) fn take_out_in_steps(
+        &self,
+        pack: Pack,
+        tidy: bool,
+        goes: &dyn Fn(&Packed) -> bool,
+    ) -> Result<Result<Taken>> {
         // One bucket changes at a time.
         let mut unfreed = self.unfreed.lock();
         let (Some((index, of_index)), Some((_, attr))) =
             (self.open(pack, Part::Index)?, self.open(pack, Part::Values)?)
         else {
-            return Ok(Taken::default());
+            return Ok(Ok(Taken::default()));
         };
         // A damaged one is left alone, as a whole.
         let Ok(parsed) = bucket::read_entries(&index, attr.size_bytes).map_err(reading)? else {
-            return Ok(Taken::default());
+            return Ok(Ok(Taken::default()));
         };
         let (gone, kept): (Vec<_>, Vec<_>) = parsed.entries.into_iter().partition(|(value, _)| goes(value));
         let (gone, gone_keys): (Vec<Packed>, Vec<Span>) = gone.into_iter().unzip();
         let kept: Vec<Packed> = kept.into_iter().map(|(value, _)| value).collect();
         let values = gone.len() as u64;
         if kept.is_empty() {
-            self.unlink_files(pack)?;
+            let finished = self.unlink_files(pack)?;
             unfreed.remove(&pack);
-            return Ok(Taken { values, is_open: false });
+            return Ok(finished.map(|()| Taken { values, is_open: false }));
         }
         if !tidy && gone.is_empty() && !unfreed.get(&pack).is_some_and(|left| left.iter().any(goes)) {
-            return Ok(Taken::default());
+            return Ok(Ok(Taken::default()));
         }
         // From here on an error may leave them out of the index, with their bytes in the bucket.
         let left = unfreed.entry(pack).or_default();
@@ -79,15 +89,16 @@ impl Packs {
         }
         if !left.is_empty() || !gaps(&kept, &[], attr.size_bytes).is_empty() {
             // Bytes that are freed before the index is durable would be served as zeros after a loss of power.
-            os::sync_data(&index)?;
-            self.dir.sync()?;
-            self.free(pack, &attr, tidy, &kept, left)?;
+            let synced = os::sync_data(&index).and_then(|()| self.dir.sync());
+            if let Err(e) = synced.and_then(|()| self.free(pack, &attr, tidy, &kept, left)) {
+                return Ok(Err(e));
+            }
         }
         let is_open = left.iter().any(goes);
         if left.is_empty() {
             unfreed.remove(&pack);
         }
-        Ok(Taken { values, is_open })
+        Ok(Ok(Taken { values, is_open }))
     }
 
     /// Replaces a bucket's index by one of the values that stay.
@@ -157,17 +168,18 @@ impl Packs {
     /// Unlinks a bucket, whatever is in it.
     pub(super) fn unlink(&self, pack: Pack) -> Result<()> {
         let mut unfreed = self.unfreed.lock();
-        self.unlink_files(pack)?;
+        self.unlink_files(pack).flatten()?;
         unfreed.remove(&pack);
         Ok(())
     }
 
-    /// First the values, so that no index is missed.
-    fn unlink_files(&self, pack: Pack) -> Result<()> {
+    /// First the values, so that no index is missed. After an inner error the values are gone.
+    fn unlink_files(&self, pack: Pack) -> Result<Result<()>> {
         self.dir.unlink(pack.name(Part::Values))?;
-        self.dir.unlink(pack.name(Part::Index))?;
-        self.dir.unlink(pack.name(Part::Index) + UNFINISHED)?;
-        self.dir.sync()
+        let unlinked = self.dir.unlink(pack.name(Part::Index));
+        Ok(unlinked
+            .and_then(|_| self.dir.unlink(pack.name(Part::Index) + UNFINISHED))
+            .and_then(|_| self.dir.sync()))
     }
 
     /// Refuses a filesystem that cannot free a part of a file: nothing could be taken out of a bucket there.

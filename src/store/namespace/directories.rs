@@ -84,19 +84,15 @@ impl Index {
         Ok((dir.children.is_empty() && dir.arrivals == 0).then_some(found))
     }
 
-    /// Counts a node with the blocks of its record. A renamed directory also counts the record that it has yet to replace.
-    pub(in crate::store) fn set_record_blocks(&mut self, id: NodeId, blocks: u64) -> Result<()> {
+    /// Counts a node with the blocks of its record, and with those of its surplus record if it has one.
+    pub(in crate::store) fn set_record_blocks(&mut self, id: NodeId, mut blocks: u64) -> Result<()> {
         let node = self.linked(id)?;
         let home = &self.tenants[node.tenant as usize].home;
-        let replaced = match node.dir.as_ref().and_then(|_| home.relocation.replaced()) {
-            Some((digest, blocks))
-                if digest == RecordPath::new(home, self.key_of(id.slot())?, node.kind).digest =>
-            {
-                blocks
-            }
-            _ => 0,
-        };
-        if node.blocks == blocks + replaced { Ok(()) } else { self.set_blocks(id, blocks + replaced) }
+        if home.relocation.has_surplus() {
+            let digest = RecordPath::new(home, self.key_of(id.slot())?, node.kind).digest;
+            blocks += home.relocation.surplus(digest).map_or(0, |surplus| surplus.blocks);
+        }
+        if node.blocks == blocks { Ok(()) } else { self.set_blocks(id, blocks) }
     }
 
     /// Links a directory again whose record is where it was.
@@ -174,7 +170,7 @@ impl Store {
         let (home, _) = self.place_of(id)?;
         let _lease = home.fence.enter(home.epoch)?;
         let Some((_, place, _key)) = self.lock_place(id)? else { return Ok(false) };
-        self.delete_replaced(&home, id, &place)?;
+        self.delete_surplus(&home, &place)?;
         let was = {
             let mut index = self.index.lock();
             if !condition(&index) {
@@ -190,19 +186,6 @@ impl Store {
         }
         let deleted = self.delete_record(&home, &place);
         deleted.inspect_err(|_| self.index.lock().restore_dir(&home, was)).flatten().map(|()| true)
-    }
-
-    /// Deletes the record of the empty directory that a renamed one has replaced, if an error has left it at `place`.
-    pub(super) fn delete_replaced(&self, home: &TenantEpoch, id: NodeId, place: &RecordPath) -> Result<()> {
-        let Some((_, blocks)) = home.relocation.replaced().filter(|(digest, _)| *digest == place.digest)
-        else {
-            return Ok(());
-        };
-        let synced = self.delete_record(home, &place.resolved(home, place.key.clone(), place.kind))?;
-        let mut index = self.index.lock();
-        home.relocation.set_replaced(None);
-        let own = index.linked(id)?.blocks.saturating_sub(blocks);
-        index.set_blocks(id, own).and(synced)
     }
 
     /// The attached values of a subtree. A rename migrates them first: a legacy file cannot change its key.
@@ -239,9 +222,7 @@ impl Store {
             let mut index = self.index.lock();
             index.relink(id, to.0, to.1, Timespec::now())?;
             if let Some(Empty { blocks, .. }) = replaced.filter(|replaced| replaced.recorded) {
-                home.relocation.set_replaced(Some((new.digest, blocks)));
-                let own = index.linked(id)?.blocks;
-                index.set_record_blocks(id, own)?;
+                index.count_surplus(id, new, &new.key, blocks)?;
             }
         }
         // At once: it takes the place of the record that an empty directory had there.

@@ -14,10 +14,27 @@ use crate::key::{Key, RecordKind};
 use crate::os::{self, XattrMode};
 use crate::store::Store;
 use crate::store::index::home::TenantEpoch;
-use crate::store::index::relocation::{Plan, Route};
-use crate::store::index::{NOWHERE, NodeId};
+use crate::store::index::relocation::{Plan, Route, Surplus};
+use crate::store::index::{Index, NOWHERE, NodeId};
 use crate::store::record_file::{RecordLookup, RecordPath};
 use crate::store::removal::ownership::EpochDir;
+
+impl Index {
+    /// Counts the record under `key` as the surplus of the node at `place`, instead of an earlier one; whether the node is linked.
+    pub(super) fn count_surplus(
+        &mut self,
+        id: NodeId,
+        place: &RecordPath,
+        key: &Key,
+        blocks: u64,
+    ) -> Result<bool> {
+        let Ok(node) = self.linked(id) else { return Ok(false) };
+        let relocation = &self.tenants[node.tenant as usize].home.relocation;
+        let own = node.blocks.saturating_sub(relocation.surplus(place.digest).map_or(0, |old| old.blocks));
+        relocation.set_surplus(place.digest, Some(Surplus { key: key.clone(), blocks }));
+        self.set_record_blocks(id, own).map(|()| true)
+    }
+}
 
 impl Store {
     /// Takes the record of a locked key through the current move. Unless the rename blocks the key, the record then stands under it.
@@ -34,15 +51,13 @@ impl Store {
         let id = self.node_at(home, &RecordPath { kind, ..place.clone() });
         let Moved { blocks, left, .. } = self.move_record(home, (id, &old), (None, &new), true)?;
         if let Some(e) = left {
-            // It was copied and cannot be deleted: the copy goes again, or it would count twice.
-            let (shard, name) = (self.ensure_shard(home, new.digest)?, new.digest.to_string());
-            if let Some(copy) = shard.stat(&name)?
-                && shard.unlink(&name)?
-            {
-                home.known.take(new.digest, copy.ino);
-            }
-            // It had taken the place of whatever stood there.
-            return self.delete_replaced(home, id, place).and(Err(e));
+            // It was copied and cannot be deleted, so the copy goes again. Until then it counts.
+            let is_linked = self.index.lock().count_surplus(id, place, &new.key, blocks.unwrap_or(0))?;
+            let deleted = match is_linked {
+                true => self.delete_surplus(home, place),
+                false => self.delete_record(home, &new).flatten(),
+            };
+            return deleted.and(Err(e));
         }
         let mut index = self.index.lock();
         home.relocation.followed(place.digest);
@@ -50,6 +65,17 @@ impl Store {
             Some(blocks) => index.set_blocks(id, blocks),
             None => Ok(()),
         }
+    }
+
+    /// Deletes the surplus record of a locked key, if it has one. Otherwise a start would serve it once the key is changed or gone.
+    pub(in crate::store) fn delete_surplus(&self, home: &TenantEpoch, place: &RecordPath) -> Result<()> {
+        let Some(Surplus { key, blocks }) = home.relocation.surplus(place.digest) else { return Ok(()) };
+        let synced = self.delete_record(home, &place.resolved(home, key, place.kind))?;
+        let id = self.node_at(home, place);
+        let mut index = self.index.lock();
+        home.relocation.set_surplus(place.digest, None);
+        let own = index.linked(id)?.blocks.saturating_sub(blocks);
+        index.set_blocks(id, own).and(synced)
     }
 
     /// The node of a record; [`NOWHERE`] where there is none.
@@ -147,6 +173,9 @@ impl Store {
     /// Takes up, before the walk of a start, the renames that the last daemon did not end.
     pub(in crate::store) fn take_up_renamed(&self, homes: &[Arc<TenantEpoch>]) -> Result<()> {
         for home in homes {
+            if !has_epoch_dir(home)? {
+                continue;
+            }
             let noted = home.dir.with(|dir| {
                 let at =
                     EpochDir { dir, tenant: &home.tenant, shards: home.shards, shown: home.tenant.as_str() };
@@ -200,6 +229,9 @@ impl Store {
     /// records have followed.
     pub(in crate::store) fn resume_renamed(&self, homes: &[Arc<TenantEpoch>]) -> Result<()> {
         for home in homes {
+            if !has_epoch_dir(home)? {
+                continue;
+            }
             let Some(bytes) = home.dir.with(|dir| os::xattr_get(dir, XATTR, MAX_BYTES))? else { continue };
             let (rename, _) = DirectoryRename::decode_with_epoch(&bytes)?;
             let (moves, mut plan) = (rename.moves()?, Plan::new(rename.clone())?);
@@ -230,7 +262,9 @@ impl Store {
 
     /// A checkpoint without pending renames tells every name: whatever an epoch directory says of a rename is older.
     pub(in crate::store) fn forget_renamed(&self, homes: &[Arc<TenantEpoch>]) -> Result<()> {
-        homes.iter().try_for_each(|home| self.forget_rename_of(home))
+        homes
+            .iter()
+            .try_for_each(|home| if has_epoch_dir(home)? { self.forget_rename_of(home) } else { Ok(()) })
     }
 
     fn forget_rename_of(&self, home: &TenantEpoch) -> Result<()> {
@@ -252,4 +286,9 @@ impl Store {
         }
         Ok(Some(home.relocation.add(&home.tenant, key, kind)))
     }
+}
+
+/// A start on a full disk may have found no block for it.
+fn has_epoch_dir(home: &TenantEpoch) -> Result<bool> {
+    Ok(home.top.open_dir_if_any(home.epoch.to_string())?.is_some())
 }

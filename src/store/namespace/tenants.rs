@@ -54,13 +54,17 @@ impl Store {
         let top = self.disk.tenants().open_dir(tenant.as_str())?;
         let (epoch, is_pending) = self.known_epoch(tenant);
         self.judge_epochs(tenant, &top, epoch, is_pending)?;
-        match top.ensure_dir(epoch.to_string(), 0o700) {
-            Err(e) if is_pending && e.is_full_disk() => {
-                self.delete_older_epochs(&top, tenant, epoch)?;
-                top.ensure_dir(epoch.to_string(), 0o700).map_err(|e| e.context(format!("data/t/{tenant}")))?
-            }
+        let make_epoch = || top.ensure_dir(epoch.to_string(), 0o700).map(drop);
+        let mut made = make_epoch();
+        if is_pending && made.as_ref().is_err_and(Error::is_full_disk) {
+            self.delete_older_epochs(&top, tenant, epoch)?;
+            made = make_epoch();
+        }
+        match made {
+            // An interrupted mkdir or rmdir leaves a tenant without it. The first write makes it.
+            Err(e) if e.is_full_disk() => log::info!("tenant {tenant} has no epoch directory yet: {e}"),
             made => made.map_err(|e| e.context(format!("data/t/{tenant}")))?,
-        };
+        }
         if self.durable() {
             top.sync()?;
             self.disk.tenants().sync()?;
@@ -142,18 +146,30 @@ impl Store {
         Ok(())
     }
 
-    /// Makes a tenant, with its directory's mode and owner.
+    /// Makes a tenant, with its directory's mode and owner. A failure removes the directories again.
     pub fn make_tenant(&self, name: &[u8], mode: u32, uid: u32, gid: u32) -> Result<NodeId> {
         let tenant = Tenant::new(name)?;
         let _names = self.tenant_changes.lock();
         if self.index.lock().child(ROOT, name).is_some() {
             return Err(Error::new(Kind::Exists, format!("tenant {tenant} exists")));
         }
-        let top = self.disk.restoring(|| self.disk.tenants().ensure_dir(name, mode | 0o700))?;
-        set_top_mode(&top, mode)?;
-        self.disk.own(&top, uid, gid)?;
-        drop(top);
-        self.adopt_tenant(&tenant)
+        let epoch = self.known_epoch(&tenant).0.to_string();
+        let made = (|| {
+            let top = self.disk.restoring(|| self.disk.tenants().ensure_dir(name, mode | 0o700))?;
+            set_top_mode(&top, mode)?;
+            self.disk.own(&top, uid, gid)?;
+            top.ensure_dir(&epoch, 0o700)?;
+            drop(top);
+            self.adopt_tenant(&tenant)
+        })();
+        if made.is_err() {
+            let tenants = self.disk.tenants();
+            let undone = tenants.rmdir(format!("{tenant}/{epoch}")).and_then(|_| tenants.rmdir(name));
+            if let Err(e) = undone {
+                log::warn!("cannot undo the mkdir of tenant {tenant}, which may exist after a restart: {e}");
+            }
+        }
+        made
     }
 
     /// The directory of a tenant. Where somebody took it away it is made again, as it was, durably: a removal must not

@@ -315,7 +315,7 @@ impl Store {
         if self.recovery.checkpoint_invalid.load(Ordering::Relaxed) {
             return Some("an operation failed halfway".to_owned());
         }
-        if index.tenants.iter().any(|t| t.home.relocation.replaced().is_some()) {
+        if index.tenants.iter().any(|t| t.home.relocation.has_surplus()) {
             return Some("a renamed directory has yet to replace the record of its target".to_owned());
         }
         if index.linked_slots().any(|s| index.at(s).writers > 0) {

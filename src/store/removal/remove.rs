@@ -417,10 +417,15 @@ impl Store {
                 continue;
             }
             let top = self.ensure_top(home).map_err(|e| e.context(shown(home)))?;
-            top.ensure_dir(epoch.to_string(), 0o700).map_err(|e| {
-                let advice = if e.is_full_disk() { " (the disk is full: free some space on it)" } else { "" };
-                e.context(format!("{}{advice}", shown(home)))
-            })?;
+            match top.ensure_dir(epoch.to_string(), 0o700) {
+                // The tenant had no directory that could be reused. Its first write makes one.
+                Err(e) if e.is_full_disk() && !self.has_trash(&home.tenant)? => {}
+                made => drop(made.map_err(|e| {
+                    let advice =
+                        if e.is_full_disk() { " (the disk is full: free some space on it)" } else { "" };
+                    e.context(format!("{}{advice}", shown(home)))
+                })?),
+            }
             step!("removal.epoch.sync");
             if older.len() <= limits::SYNCED_ONE_BY_ONE {
                 top.sync().map_err(|e| e.context(shown(home)))?;
@@ -435,6 +440,10 @@ impl Store {
             self.sizing.tenant_removed(home.number);
         }
         Ok(())
+    }
+
+    fn has_trash(&self, tenant: &Tenant) -> Result<bool> {
+        Ok(self.list_trash()?.iter().any(|trashed| trashed.tenant == *tenant))
     }
 
     /// The removal is acknowledged: the scope is ready under its new epoch, unless a later removal holds it.

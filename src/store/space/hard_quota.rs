@@ -13,7 +13,7 @@ use crate::os;
 use crate::store::Store;
 use crate::store::counters::Reason;
 use crate::store::index::grants::{BLOCK_BYTES, Grant};
-use crate::store::index::tenant_entry::Usage;
+use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::index::{Index, NodeId};
 
 fn in_blocks(bytes: u64) -> u64 {
@@ -79,11 +79,15 @@ impl Store {
         self.recount(id, file)
     }
 
-    /// Whether a staged value's grant covers its publication. Where it was written past its grant, that ends, and the value is judged
-    /// as any other.
+    /// Whether a staged value's grant covers its publication. Where it was written past its grant, or its tenant has
+    /// changed to eviction and a quota that the grant does not fit, the grant ends, and the value is judged as any other.
     pub(in crate::store) fn publishes_on_grant(&self, id: NodeId, size_bytes: u64) -> bool {
         let mut index = self.index.lock();
-        let is_granted = index.is_granted(id, size_bytes);
+        let fits = |tenant: &TenantEntry| {
+            tenant.never_evicts()
+                || tenant.quota_bytes.is_none_or(|quota| index.promised_to(tenant.home.number) <= quota)
+        };
+        let is_granted = index.is_granted(id, size_bytes) && index.tenant_of(id).is_ok_and(fits);
         if !is_granted {
             index.end_grant(id);
         }

@@ -81,7 +81,7 @@ impl World<'_> {
         let seen = self.observe().map_err(|e| format!("the store cannot be read: {e}"))?;
         if let (Op::MakeTenant(name) | Op::RemoveTenant(name) | Op::SetLimits(name, _), Err(_)) =
             (outcome.op, &outcome.result)
-            && (outcome.is_faulted || self.is_full)
+            && (outcome.is_faulted || self.is_full && !matches!(outcome.op, Op::MakeTenant(_)))
         {
             self.in_doubt.insert(name);
         }

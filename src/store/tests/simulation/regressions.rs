@@ -2,11 +2,16 @@
 
 use super::disk::Disk;
 use super::steps::{Data, Fault, Op, Path, Step};
+use crate::config::TenantEviction;
 use crate::os::RenameHow;
 use crate::scope::Mode;
+use crate::store::namespace::tenant_limits::TenantLimits;
 
 /// A seed with these settings.
 const WITH_BUCKETS_AND_CHECKSUMS: u64 = 1_798_275_991_056;
+const WITH_BUCKETS_AND_FSYNC: u64 = 1_798_280_134_566;
+const WITHOUT_BUCKETS: u64 = 1_798_280_432_196;
+const CRASH: Op = Op::Restart { is_clean: false, runs_fsck: false };
 
 /// Runs operations under the settings of a seed, with all checks of the simulation.
 fn passes(filesystem: &str, seed: u64, steps: impl IntoIterator<Item = impl Into<Step>>) {
@@ -21,6 +26,11 @@ impl From<Op> for Step {
     fn from(op: Op) -> Step {
         Step { op, fault: None }
     }
+}
+
+/// An operation whose calls of the disk fail from the given one on.
+fn failing_from(call: usize, op: Op) -> Step {
+    Step { op, fault: Some(Fault::From { call, errno: libc::EIO }) }
 }
 
 fn put(path: &Path, length: usize) -> Op {
@@ -163,4 +173,88 @@ fn a_value_with_a_long_key_is_edited_after_its_rename_has_failed() {
         Op::Truncate { path: from, length: 50 },
     ];
     passes("ext4", 1, ops);
+}
+
+#[test]
+fn a_failed_mkdir_of_a_tenant_leaves_nothing() {
+    let _global = crate::store::tests::GLOBAL.lock();
+    let make =
+        |call| Step { op: Op::MakeTenant("a"), fault: Some(Fault::Once { call, errno: libc::ENOSPC }) };
+    let mut steps = (0..20).flat_map(|call| [Op::RemoveTenant("a").into(), make(call)]);
+    let failed = super::run(&Disk::of("ext4"), WITHOUT_BUCKETS, |world| {
+        assert_eq!(world.disk.store().join("data/t/a").exists(), world.model.is_dir(&Path::top("a")));
+        steps.next()
+    });
+    assert!(failed.is_none(), "{failed:?}");
+}
+
+#[test]
+fn a_tenant_without_an_epoch_directory_blocks_neither_a_start_nor_a_removal_on_a_full_disk() {
+    let path = Path::top("a").join("k");
+    let round = |call| {
+        let then = [
+            Op::FillDisk,
+            CRASH,
+            Op::Restart { is_clean: true, runs_fsck: true },
+            Op::Remove { tenant: Some("a"), mode: Mode::Physical, at_once: false },
+            CRASH,
+            Op::FinishRemovals,
+            Op::Remove { tenant: Some("a"), mode: Mode::Logical, at_once: true },
+            Op::FreeDisk,
+            put(&path, 100),
+            Op::Unlink(path.clone()),
+        ];
+        [Op::RemoveTenant("a").into(), failing_from(call, Op::MakeTenant("a"))]
+            .into_iter()
+            .chain(then.map(Step::from))
+    };
+    passes("ext4", WITHOUT_BUCKETS, (0..10).flat_map(round));
+}
+
+#[test]
+fn a_grant_does_not_outlast_a_change_to_eviction_and_a_lower_quota() {
+    let limits = |bytes, evict| {
+        Op::SetLimits("b", TenantLimits { quota_bytes: Some(bytes), evict, ..TenantLimits::default() })
+    };
+    let ops = [
+        put(&Path::top("b").join("old"), 50_000),
+        limits(77_824, TenantEviction::Never),
+        Op::Open { writer: 1, path: Path::top("b").join("new"), data: Data { tag: 2, length: 4096 } },
+        limits(12_288, TenantEviction::Auto),
+        Op::Close { writer: 1 },
+    ];
+    passes("ext4", WITHOUT_BUCKETS, ops);
+}
+
+#[test]
+fn a_copy_that_a_directory_rename_cannot_delete_is_counted_and_never_served() {
+    // The record has no room for both keys, so it follows its directory by a copy.
+    let (from, to, name) = (Path::top("a").join("d"), Path::top("a").join("e"), "y".repeat(2500));
+    let moved = to.join(&name);
+    for last in [Op::Unlink(moved.clone()), Op::Truncate { path: moved.clone(), length: 50 }, Op::Background]
+    {
+        let ops = [
+            Op::MakeDir(from.clone()),
+            put(&from.join(&name), 9000),
+            Op::BreakDisk { call: "unlink", errno: libc::EROFS },
+            Op::Rename { from: from.clone(), to: to.clone(), how: RenameHow::Replace },
+            Op::Background,
+            Op::RepairDisk,
+            last,
+            CRASH,
+        ];
+        passes("ext4", WITHOUT_BUCKETS, ops);
+    }
+}
+
+#[test]
+fn a_key_that_is_served_after_a_failed_unlink_is_still_in_its_bucket() {
+    let _global = crate::store::tests::GLOBAL.lock();
+    let disk = Disk::of("ext4");
+    for call in 0..40 {
+        let unlink = failing_from(call, Op::Unlink(Path::top("default").join("b")));
+        let mut steps = [unlink, CRASH.into()].into_iter();
+        let failed = super::run(&disk, WITH_BUCKETS_AND_FSYNC, |_| steps.next());
+        assert!(failed.is_none(), "{failed:?}");
+    }
 }
