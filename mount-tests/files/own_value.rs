@@ -119,7 +119,7 @@ fn looking_at_an_empty_key_takes_nothing_from_a_writer_that_maps_it() {
         for look in [
             "assert os.stat(K).st_size == 0",
             "assert read(K) == b''",
-            "list(os.scandir(M))",
+            "[entry.stat().st_size for entry in os.scandir(M)]",
             "os.chmod(K, 0o600)",
         ] {
             b.run("K = M + '/k'; os.truncate(K, 0)");
@@ -129,5 +129,17 @@ fn looking_at_an_empty_key_takes_nothing_from_a_writer_that_maps_it() {
             a.run("x[8999:] = b'A'; x.flush(); x.close(); os.close(fd)");
             assert_eq!(b.int("read(K).count(b'A')"), 9000, "{look}");
         }
+    });
+}
+
+#[test]
+fn a_reader_that_has_an_empty_key_open_sees_nothing_of_its_overwrite() {
+    each(|m| {
+        let (mut writer, mut reader) = (m.peer(), m.peer());
+        reader.run("write(M + '/k', b''); fd = os.open(M + '/k', os.O_RDONLY)");
+        writer.run("fd = os.open(M + '/k', os.O_WRONLY | os.O_TRUNC); os.write(fd, b'A' * 8192)");
+        assert_eq!(reader.int("len(os.pread(fd, 9000, 0))"), 0);
+        writer.run("os.close(fd)");
+        assert_eq!(reader.int("len(read(M + '/k'))"), 8192);
     });
 }

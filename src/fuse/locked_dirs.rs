@@ -122,6 +122,7 @@ impl Fs {
         let may_be_inherited = self.inodes.follows_another_daemon()
             && self.locked.begun.elapsed() < self.settings.fence_wait + RETRY_LIFE;
         let may_retry = stage.is_none() && locked.may_retry && locked.who.tid != 0 && !may_be_inherited;
+        let is_retry = stage.is_some();
         let backlog = match backlog {
             Some(backlog) if may_retry => {
                 return answer(self, reply, Err(self.retry_unlocked(locked, Obstacle::Backlog(backlog))));
@@ -133,6 +134,9 @@ impl Fs {
             // A removal that has overtaken the request uses up the retry too.
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale) && waits && may_retry => {
                 answer(fs, reply, Err(fs.retry_unlocked(locked, Obstacle::Fence(dir))));
+            }
+            Err(e) if e.kind() == Kind::Stale && is_retry => {
+                answer(fs, reply, Err(Error::new(Kind::Busy, "another removal has overtaken the call")));
             }
             done => {
                 if waits && done.as_ref().is_err_and(|e| e.kind() == Kind::Busy) {

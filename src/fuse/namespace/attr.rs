@@ -58,7 +58,8 @@ impl Fs {
     /// The open overwrite that shares the inode of an empty value. The inode must keep that writer's length in the kernel: a shorter one
     /// would drop the pages that it has changed through a map.
     fn overwrite_of_empty(&self, id: NodeId, size_bytes: u64) -> Option<Arc<PendingWrite>> {
-        (size_bytes == 0).then(|| self.writes.overwrites(id, |w| w.shares_inode() && w.is_open()).pop())?
+        (size_bytes == 0 && self.cache.maps_uncached())
+            .then(|| self.writes.overwrites(id, |w| w.shares_inode() && w.is_open()).pop())?
     }
 
     /// Attributes for the answer to a SETATTR or CREATE, which the kernel always applies and shows to no caller.

@@ -196,11 +196,11 @@ impl Fs {
         let fh = FileHandle(self.opens.add_handle(&handle));
         let attr = if op.is_create() { self.keeping_length(handle.open.node, attr) } else { attr };
         let flush = if op.flags.writes() { FopenFlags::empty() } else { FopenFlags::FOPEN_NOFLUSH };
-        OpenedFile { attr, fh, flags: self.cache_flags(&handle, op.flags) | flush, handle }
+        OpenedFile { attr, fh, flags: self.cache_flags(&handle, op.flags, attr.size) | flush, handle }
     }
 
     /// Whether a handle bypasses passthrough and the page cache, or keeps what is cached.
-    fn cache_flags(&self, handle: &Handle, flags: Flags) -> FopenFlags {
+    fn cache_flags(&self, handle: &Handle, flags: Flags, size_bytes: u64) -> FopenFlags {
         let open = &handle.open;
         // The kernel's cache does not see what passes it by at other times.
         let is_passed_by = || self.is_passthrough() && open.span.is_none() || !self.store.is_named(open.node);
@@ -209,6 +209,10 @@ impl Fs {
             _ if handle.replaces() => FopenFlags::FOPEN_DIRECT_IO,
             Some(_) if flags.writes() && self.must_see_writes(open, flags) => FopenFlags::FOPEN_DIRECT_IO,
             None if self.is_uncached(open, flags) => FopenFlags::FOPEN_DIRECT_IO,
+            // An overwrite of an empty value shares its inode, and with that its length and page cache.
+            None if size_bytes == 0 && !flags.writes() && self.cache.maps_uncached() => {
+                FopenFlags::FOPEN_DIRECT_IO
+            }
             None if !is_passed_by() => FopenFlags::FOPEN_KEEP_CACHE,
             Some(_) | None => FopenFlags::empty(),
         }

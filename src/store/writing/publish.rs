@@ -347,7 +347,11 @@ impl Store {
         let mut replaced = None;
         while staged.progress == PublishProgress::Staged {
             // Once more if its directory was renamed meanwhile, or the pin that it inherits has changed.
-            replaced = self.publish_once(staged, still_open)?;
+            replaced = self.publish_once(staged, still_open).map_err(|e| match e.kind() {
+                // A removal may have taken its directory meanwhile.
+                Kind::NotFound => staged.admitted().err().unwrap_or(e),
+                _ => e,
+            })?;
         }
         Ok(replaced)
     }
