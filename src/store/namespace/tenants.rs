@@ -38,19 +38,19 @@ impl Store {
         for entry in self.disk.tenants().entries()? {
             let shown = entry.name.escape_ascii().to_string();
             match Tenant::new(&entry.name) {
-                Ok(tenant) if entry.kind == EntryType::Dir => drop(self.adopt_tenant(&tenant)?),
+                Ok(tenant) if entry.kind == EntryType::Dir => drop(self.adopt_tenant(&tenant, false)?),
                 _ => log::warn!("data/t/{shown} is not a tenant directory; it is left where it is"),
             }
         }
         let default = Tenant::default_tenant();
         if self.index.lock().child(ROOT, DEFAULT_TENANT.as_bytes()).is_none() {
             self.disk.tenants().ensure_dir(DEFAULT_TENANT, 0o755)?;
-            self.adopt_tenant(&default)?;
+            self.adopt_tenant(&default, false)?;
         }
         Ok(())
     }
 
-    fn adopt_tenant(&self, tenant: &Tenant) -> Result<NodeId> {
+    fn adopt_tenant(&self, tenant: &Tenant, is_new: bool) -> Result<NodeId> {
         let top = self.disk.tenants().open_dir(tenant.as_str())?;
         let (epoch, is_pending) = self.known_epoch(tenant);
         self.judge_epochs(tenant, &top, epoch, is_pending)?;
@@ -62,7 +62,9 @@ impl Store {
         }
         match made {
             // An interrupted mkdir or rmdir leaves a tenant without it. The first write makes it.
-            Err(e) if e.is_full_disk() => log::info!("tenant {tenant} has no epoch directory yet: {e}"),
+            Err(e) if e.is_full_disk() && !is_new => {
+                log::info!("tenant {tenant} has no epoch directory yet: {e}");
+            }
             made => made.map_err(|e| e.context(format!("data/t/{tenant}")))?,
         }
         if self.durable() {
@@ -160,7 +162,7 @@ impl Store {
             self.disk.own(&top, uid, gid)?;
             top.ensure_dir(&epoch, 0o700)?;
             drop(top);
-            self.adopt_tenant(&tenant)
+            self.adopt_tenant(&tenant, true)
         })();
         if made.is_err() {
             let tenants = self.disk.tenants();
