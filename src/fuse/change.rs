@@ -76,7 +76,9 @@ impl Fs {
             return self.once_closed(closing, then);
         }
         let Change { waits, place, reply, run, answer } = change;
-        let place = if place == FirstTry::Here { FirstTry::beside_if(self.always_syncs()) } else { place };
+        // Replacing or deleting an attached value syncs its bucket.
+        let may_sync = self.always_syncs() || self.store.settings().attach.is_some();
+        let place = if place == FirstTry::Here { FirstTry::beside_if(may_sync) } else { place };
         let seen = self.workers.fences().changes();
         let done = match place {
             FirstTry::AtOnce => Some(at_once(|| run(self, &reply, names))),
