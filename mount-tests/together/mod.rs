@@ -236,3 +236,21 @@ fn no_close_fails_for_want_of_its_directory() {
         assert!(answers.iter().all(|answer| answer.get("ok").is_some()), "{answers:?}");
     });
 }
+
+/// An empty value is published after its close(2) has returned, and here slowly.
+#[cfg(feature = "failpoints")]
+#[test]
+fn the_last_close_wins_over_an_earlier_one_that_is_still_publishing() {
+    each_with(
+        |b| b.env("FAILPOINTS", "publish.metadata=1*sleep(300)"),
+        |m| {
+            let (mut a, mut b) = (m.peer(), m.peer());
+            a.run("fd = os.open(M + '/k', os.O_CREAT | os.O_WRONLY | os.O_TRUNC)");
+            b.run("fd = os.open(M + '/k', os.O_CREAT | os.O_WRONLY | os.O_TRUNC); os.write(fd, b'last')");
+            a.run("os.close(fd)");
+            b.run("os.close(fd)");
+            // This waits for both closes.
+            assert_eq!(a.text("(os.listdir(M), read(M + '/k'))[1]"), "last");
+        },
+    );
+}

@@ -46,7 +46,7 @@ impl Fs {
             }
             return reply.ok();
         };
-        let (value, attr) = (Arc::clone(&writing), writing.attr());
+        let (value, attr, earlier) = (Arc::clone(&writing), writing.attr(), self.closing_beside(&writing));
         let is_slow =
             self.closes_slowly(&handle, Some(attr)) || self.workers.crowd().meets_others(who.tid, None);
         let run = move |fs: &Arc<Fs>, _: &ReplyEmpty, []: [&[u8]; 0]| fs.flush_write(who, &writing, &attr);
@@ -59,7 +59,7 @@ impl Fs {
             }
         };
         self.change(
-            Vec::new(),
+            earlier,
             [],
             Change { waits: true, place: FirstTry::beside_if(is_slow), reply, run, answer },
         );

@@ -27,6 +27,13 @@ impl Fs {
         self.writes.at(dir, name).into_iter().filter(|writing| writing.may_be_closing()).collect()
     }
 
+    /// The other writes of a staged value's key whose last close may be on its way. The last close wins, so theirs must end first.
+    pub(super) fn closing_beside(&self, writing: &PendingWrite) -> Vec<Arc<PendingWrite>> {
+        let at = writing.is_staged().then(|| writing.place());
+        let closing = at.into_iter().flat_map(|at| self.closing_at(at.dir, Some(&at.name)));
+        closing.filter(|other| other.node != writing.node).collect()
+    }
+
     /// Those under a name and, if that is a directory, in it: they would keep it from being removed or replaced.
     pub(crate) fn closing_below(&self, dir: NodeId, name: &[u8]) -> Vec<Arc<PendingWrite>> {
         let below = self.writes.has_staged().then(|| self.store.child(dir, name)).flatten();
