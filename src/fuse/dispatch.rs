@@ -4,29 +4,29 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use fuser::{
-    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileAttr, FileHandle, Filesystem, INodeNo,
-    InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier,
-    RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty,
-    ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
-    RequestId, TimeOrNow, WriteFlags,
+    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, INodeNo, InitFlags,
+    IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier, RenameFlags,
+    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
+    ReplyIoctl, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId,
+    TimeOrNow, WriteFlags,
 };
 
 use super::caller::Caller;
-use super::change::{Change, FirstTry};
-use super::kernel_cache::invalidate::Invalidation;
 use super::locked_dirs::Locked;
 use super::namespace::access::NewMode;
 use super::namespace::dirs::NewEntry;
-use super::namespace::entry::RequestName;
+use super::namespace::entry::{NamedEntry, RequestName};
 use super::namespace::readdir::Listing;
 use super::namespace::set_id;
 use super::namespace::setattr::set_time;
+use super::open_files::io::Position;
 use super::open_files::mapped_pages::Source;
 use super::open_files::transfer::WriteRequest;
-use super::reply::{answer_data, answer_empty, answer_entry, errno};
+use super::reply::{Answer, errno};
+use super::schedule::{Plan, send};
 use super::threads::Workers;
 use super::threads::timing::{Entered, Timing};
 use super::writes::Flags;
@@ -37,18 +37,10 @@ use crate::control::request_times::Operation;
 use crate::error::Result;
 use crate::fuse::inodes::incarnation::REST;
 use crate::store::space::growth::Allocation;
-use crate::store::{NOWHERE, NewName, NodeId, SetAttr};
+use crate::store::{NOWHERE, NewName, SetAttr};
 
 /// What the event loops call.
 pub(super) struct Dispatcher(pub(super) Arc<Fs>);
-
-/// What a change of names does, as far as its backlog depends on that.
-#[derive(Clone, Copy)]
-enum NameChange {
-    Mkdir,
-    Rename { exchanges: bool },
-    Other,
-}
 
 /// A request in the hands of an event loop.
 struct InHand<'a> {
@@ -110,98 +102,43 @@ impl Dispatcher {
         Locked { who: Caller { uid: owner.uid, gid: owner.gid, ..locked.who }, ..locked }
     }
 
-    /// Runs a change of names: at once, or beside the event loop where it would hold others up.
-    fn change_names<const N: usize, R, T>(
-        &self,
-        locked: Locked,
-        operation: NameChange,
-        names: [&[u8]; N],
-        reply: R,
-        run: impl Fn(&Arc<Fs>, [&[u8]; N]) -> Result<T> + Send + 'static,
-        answer: impl FnOnce(&Arc<Fs>, R, Result<T>) + Send + 'static,
-    ) where
-        R: Send + 'static,
-    {
-        let is_rename = matches!(operation, NameChange::Rename { .. });
-        let (who, parents) = (locked.who, &locked.dirs[..1 + usize::from(is_rename)]);
-        let name = |n: usize| (self.0.inodes.node_or_nowhere(parents[n]), names[n]);
-        let backlog = match operation {
-            NameChange::Mkdir => self.0.store.backlog_of_mkdir(name(0)),
-            NameChange::Rename { exchanges } => self.0.store.backlog_of_rename(name(0), name(1), exchanges),
-            NameChange::Other => None,
-        };
-        let waits = parents.iter().all(|dir| self.0.may_wait_in(*dir));
-        let is_crowded = self.0.workers.crowd().meets_others(who.tid, parents.first().copied());
-        let is_cold = || parents.iter().zip(names).any(|(dir, name)| self.0.is_cold_at(*dir, name));
-        let change = Change {
-            waits,
-            // Making or removing a tenant syncs, and the rename of a directory counts what is in it.
-            place: FirstTry::beside_if(
-                !waits
-                    || is_crowded
-                    || is_cold()
-                    || is_rename
-                        && parents.iter().zip(names).any(|(dir, name)| self.0.is_directory_at(*dir, name)),
-            ),
-            reply,
-            run: move |fs: &Arc<Fs>, _: &R, names: [&[u8]; N]| run(fs, names),
-            answer,
-        };
-        let at = |(dir, name): (&INodeNo, &&[u8])| match self.0.inode(*dir) {
-            Inode::Node(dir) => self.0.closing_below(dir, name),
-            Inode::Virtual(_) => Vec::new(),
-        };
-        let closing = parents.iter().zip(&names).flat_map(at).collect();
-        self.0.change_locked(locked, backlog, closing, names, change);
-    }
-
     /// Tells the store of a name that the request makes, so that the kernel's look-up of it counts as no miss.
-    fn note_new_name(&self, who: Caller, parent: INodeNo, name: &[u8], how: NewName) {
-        match self.0.inode(parent) {
-            Inode::Node(dir) => self.0.store.note_new_name(who.tid, dir, name, how),
-            Inode::Virtual(_) => {
-                if let Ok(entry) = self.0.named(who, RequestName { parent, name }) {
-                    self.0.store.note_new_name(who.tid, entry.at.dir, &entry.at.name, how);
-                }
-            }
+    fn note_new_name(&self, who: Caller, name: &RequestName, how: NewName) {
+        if let Ok(NamedEntry { at, .. }) = self.0.named(who, name) {
+            self.0.store.note_new_name(who.tid, at.dir, &at.name, how);
         }
     }
 
-    /// Runs a change of names that makes an entry.
-    fn make<const N: usize>(
+    /// MKDIR, MKNOD or SYMLINK.
+    fn make(
         &self,
-        locked: Locked,
-        operation: NameChange,
-        names: [&[u8]; N],
+        req: &Request,
+        owner: Owner,
+        name: RequestName,
+        what: NewEntry,
+        mode: NewMode,
         reply: ReplyEntry,
-        run: impl Fn(&Arc<Fs>, [&[u8]; N]) -> Result<(FileAttr, Duration)> + Send + 'static,
     ) {
-        self.note_new_name(locked.who, locked.dirs[0], names[0], NewName::Exclusive);
-        self.change_names(locked, operation, names, reply, run, |_, reply, made| answer_entry(reply, made));
+        let (fs, locked) = (&self.0, self.creator(req, name.parent, owner));
+        self.note_new_name(locked.who, &name, NewName::Exclusive);
+        let backlog = matches!(what, NewEntry::Directory)
+            .then(|| fs.store.backlog_of_mkdir((fs.inodes.node_or_nowhere(name.parent), &name.name)));
+        let plan = fs.plan_names(locked, &[&name]);
+        let run = move |fs: &Arc<Fs>, _: &_| fs.make(locked.who, &name, &what, mode);
+        fs.schedule_locked(locked, backlog.flatten(), plan, reply, run, send);
     }
 
-    /// A change of what a node is, not of names.
-    fn change_node<const N: usize>(
+    /// UNLINK or RMDIR.
+    fn remove(
         &self,
-        who: Caller,
-        ino: INodeNo,
-        names: [&[u8]; N],
+        req: &Request,
+        name: RequestName,
         reply: ReplyEmpty,
-        run: impl Fn(&Arc<Fs>, NodeId, [&[u8]; N]) -> Result<()> + Send + 'static,
+        run: fn(&Fs, Caller, &RequestName) -> Result<()>,
     ) {
-        let id = match self.0.inodes.node(ino) {
-            Ok(id) => id,
-            Err(e) => return reply.error(errno(&e)),
-        };
-        let run = move |fs: &Arc<Fs>, _: &ReplyEmpty, names: [&[u8]; N]| run(fs, id, names);
-        let answer = move |fs: &Arc<Fs>, reply, done: Result<()>| {
-            if done.is_ok() {
-                fs.end_retry(who);
-            }
-            answer_empty(reply, done);
-        };
-        let change = Change { waits: true, place: FirstTry::Here, reply, run, answer };
-        self.0.change_node(who, id, names, change);
+        let locked = self.locker(req, [name.parent; 2]);
+        let plan = self.0.plan_names(locked, &[&name]);
+        self.0.schedule_locked(locked, None, plan, reply, move |fs, _| run(fs, locked.who, &name), send);
     }
 }
 
@@ -279,14 +216,8 @@ impl Filesystem for Dispatcher {
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let _request = self.begin(Operation::Lookup);
         known!(self, parent, reply);
-        let who = self.sender(req);
-        if self.0.must_wait_unlocked(who.tid) {
-            let name = Box::<[u8]>::from(name.as_bytes());
-            return self
-                .0
-                .wait_unlocked(who.tid, Some(parent), move |fs| fs.lookup(who, parent, &name, reply));
-        }
-        self.0.lookup(who, parent, name.as_bytes(), reply);
+        let (who, name) = (self.sender(req), RequestName::new(parent, name));
+        self.0.wait_unlocked(who.tid, Some(parent), move |fs| fs.lookup(who, name, reply));
     }
 
     fn forget(&self, _req: &Request, ino: INodeNo, n: u64) {
@@ -305,15 +236,9 @@ impl Filesystem for Dispatcher {
         let _request = self.begin(Operation::Getattr);
         let who = self.caller_at(req, Call::Inspect, ino);
         if self.0.inodes.is_an_earlier_daemons(ino) {
-            return match self.0.attr_of_inherited(who, ino) {
-                Ok(attr) => reply.attr(&super::FORGET, &attr),
-                Err(e) => reply.error(errno(&e)),
-            };
+            return reply.answer(self.0.attr_of_inherited(who, ino));
         }
-        if self.0.must_wait_unlocked(who.tid) {
-            return self.0.wait_unlocked(who.tid, None, move |fs| fs.getattr(who, ino, fh, reply));
-        }
-        self.0.getattr(who, ino, fh, reply);
+        self.0.wait_unlocked(who.tid, None, move |fs| fs.getattr(who, ino, fh, reply));
     }
 
     fn setattr(
@@ -345,10 +270,7 @@ impl Filesystem for Dispatcher {
         let _request = self.begin(Operation::Other);
         known!(self, ino, reply);
         let who = self.caller_at(req, Call::Inspect, ino);
-        let run = move |fs: &Arc<Fs>, _: &ReplyData, []: [&[u8]; 0]| fs.readlink(who, ino);
-        let answer = |_: &Arc<Fs>, reply, target| answer_data(reply, target);
-        let look = Change { waits: false, place: FirstTry::AtOnce, reply, run, answer };
-        self.0.change(Vec::new(), [], look);
+        self.0.schedule(Plan::READ, reply, move |fs, _| fs.readlink(who, ino), send);
     }
 
     fn mknod(
@@ -363,10 +285,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyEntry,
     ) {
         let _request = self.begin(Operation::Other);
-        let locked @ Locked { who, .. } = self.creator(req, parent, owner);
-        self.make(locked, NameChange::Other, [name.as_bytes()], reply, move |fs, [name]| {
-            fs.make(who, RequestName { parent, name }, NewEntry::Node, NewMode { mode, umask })
-        });
+        self.make(req, owner, RequestName::new(parent, name), NewEntry::Node, NewMode { mode, umask }, reply);
     }
 
     fn mkdir(
@@ -380,26 +299,18 @@ impl Filesystem for Dispatcher {
         reply: ReplyEntry,
     ) {
         let _request = self.begin(Operation::Mkdir);
-        let locked @ Locked { who, .. } = self.creator(req, parent, owner);
-        self.make(locked, NameChange::Mkdir, [name.as_bytes()], reply, move |fs, [name]| {
-            fs.make(who, RequestName { parent, name }, NewEntry::Directory, NewMode { mode, umask })
-        });
+        let mode = NewMode { mode, umask };
+        self.make(req, owner, RequestName::new(parent, name), NewEntry::Directory, mode, reply);
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let _request = self.begin(Operation::Unlink);
-        let locked @ Locked { who, .. } = self.locker(req, [parent; 2]);
-        let run = move |fs: &Arc<Fs>, [name]: [&[u8]; 1]| fs.unlink(who, RequestName { parent, name });
-        let answer = |_: &Arc<Fs>, reply, done| answer_empty(reply, done);
-        self.change_names(locked, NameChange::Other, [name.as_bytes()], reply, run, answer);
+        self.remove(req, RequestName::new(parent, name), reply, Fs::unlink);
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let _request = self.begin(Operation::Rmdir);
-        let locked @ Locked { who, .. } = self.locker(req, [parent; 2]);
-        let run = move |fs: &Arc<Fs>, [name]: [&[u8]; 1]| fs.rmdir(who, RequestName { parent, name });
-        let answer = |_: &Arc<Fs>, reply, done| answer_empty(reply, done);
-        self.change_names(locked, NameChange::Other, [name.as_bytes()], reply, run, answer);
+        self.remove(req, RequestName::new(parent, name), reply, Fs::rmdir);
     }
 
     fn symlink(
@@ -412,12 +323,8 @@ impl Filesystem for Dispatcher {
         reply: ReplyEntry,
     ) {
         let _request = self.begin(Operation::Other);
-        let locked @ Locked { who, .. } = self.creator(req, parent, owner);
-        let names = [name.as_bytes(), target.as_os_str().as_bytes()];
-        self.make(locked, NameChange::Other, names, reply, move |fs, [name, target]| {
-            let mode = NewMode { mode: 0o777, umask: 0 };
-            fs.make(who, RequestName { parent, name }, NewEntry::Symlink(target), mode)
-        });
+        let link = NewEntry::Symlink(target.as_os_str().as_bytes().into());
+        self.make(req, owner, RequestName::new(parent, name), link, NewMode { mode: 0o777, umask: 0 }, reply);
     }
 
     fn rename(
@@ -432,22 +339,20 @@ impl Filesystem for Dispatcher {
         reply: ReplyEmpty,
     ) {
         let _request = self.begin(Operation::Rename);
-        let locked @ Locked { who, .. } = self.locker(req, [parent, newparent]);
-        let run = move |fs: &Arc<Fs>, [name, newname]: [&[u8]; 2]| {
-            let new = RequestName { parent: newparent, name: newname };
-            fs.rename(who, RequestName { parent, name }, new, flags)
-        };
-        let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<Vec<Invalidation>>| match done {
+        let (fs, locked) = (&self.0, self.locker(req, [parent, newparent]));
+        let [old, new] = [RequestName::new(parent, name), RequestName::new(newparent, newname)];
+        self.note_new_name(locked.who, &new, NewName::Exclusive);
+        let [from, to] = [&old, &new].map(|at| (fs.inodes.node_or_nowhere(at.parent), &*at.name));
+        let backlog = fs.store.backlog_of_rename(from, to, flags.contains(RenameFlags::RENAME_EXCHANGE));
+        let plan = fs.plan_names(locked, &[&old, &new]);
+        let run = move |fs: &Arc<Fs>, _: &_| fs.rename(locked.who, &old, &new, flags);
+        fs.schedule_locked(locked, backlog, plan, reply, run, |fs, reply: ReplyEmpty, done| match done {
             Ok(moved) => {
                 reply.ok();
                 moved.into_iter().for_each(|entry| fs.cache.invalidate(entry));
             }
             Err(e) => reply.error(errno(&e)),
-        };
-        let names = [name.as_bytes(), newname.as_bytes()];
-        self.note_new_name(who, newparent, newname.as_bytes(), NewName::Exclusive);
-        let exchanges = flags.contains(RenameFlags::RENAME_EXCHANGE);
-        self.change_names(locked, NameChange::Rename { exchanges }, names, reply, run, answer);
+        });
     }
 
     /// There are no hard links. A link into another directory stands for a copy, which programs make on EXDEV. Within one
@@ -477,9 +382,7 @@ impl Filesystem for Dispatcher {
         let _request = self.begin(Operation::Other);
         known!(self, ino, reply);
         let who = self.caller_at(req, Call::Inspect, ino);
-        let run = move |fs: &Arc<Fs>, _: &ReplyEmpty, []: [&[u8]; 0]| fs.root_may(who, ino, mask);
-        let answer = |_: &Arc<Fs>, reply, done| answer_empty(reply, done);
-        self.0.change(Vec::new(), [], Change { waits: false, place: FirstTry::AtOnce, reply, run, answer });
+        self.0.schedule(Plan::READ, reply, move |fs, _| fs.root_may(who, ino, mask), send);
     }
 
     fn create(
@@ -495,18 +398,14 @@ impl Filesystem for Dispatcher {
         reply: ReplyCreate,
     ) {
         let _request = self.begin(Operation::Create);
-        let locked @ Locked { who, .. } = self.creator(req, parent, owner);
+        let (locked, name) = (self.creator(req, parent, owner), RequestName::new(parent, name));
         let how = if flags & libc::O_EXCL == 0 { NewName::Created } else { NewName::Exclusive };
-        self.note_new_name(who, parent, name.as_bytes(), how);
-        self.0.store.note_value_created(who.tid);
+        self.note_new_name(locked.who, &name, how);
+        self.0.store.note_value_created(locked.who.tid);
         // The kernel leaves these flags out of an OPEN.
         let locked = Locked { call: Call::Open(Flags(flags & !(libc::O_CREAT | libc::O_EXCL))), ..locked };
-        let (mode, flags) = (NewMode { mode, umask }, Flags(flags));
-        if self.0.gate.is_closed() {
-            let (fs, name) = (Arc::clone(&self.0), Box::<[u8]>::from(name.as_bytes()));
-            return self.0.gate.pass(move || fs.create(locked, &name, mode, flags, reply));
-        }
-        self.0.create(locked, name.as_bytes(), mode, flags, reply);
+        let fs = Arc::clone(&self.0);
+        self.0.gate.pass(move || fs.create(locked, name, NewMode { mode, umask }, Flags(flags), reply));
     }
 
     fn read(
@@ -521,14 +420,15 @@ impl Filesystem for Dispatcher {
         reply: ReplyData,
     ) {
         let _request = self.begin(Operation::Read);
+        let from = Position { fh, offset };
         match self.0.inode(ino) {
             Inode::Node(_) => {
                 self.0.workers.count_request();
-                self.0.serve_read(fh, offset, size, lock_owner.map(|_| flags.0), reply);
+                self.0.serve_read(from, size, lock_owner.map(|_| flags.0), reply);
             }
             // Only read(2) names a lock owner. The page cache (sendfile, splice) cannot hold a text that differs for each open.
             Inode::Virtual(_) if lock_owner.is_none() => reply.error(Errno::EINVAL),
-            Inode::Virtual(v) => self.0.read_virtual(self.caller(req), v, fh, (offset, size), flags.0, reply),
+            Inode::Virtual(v) => self.0.read_virtual(self.caller(req), v, from, size, flags.0, reply),
         }
     }
 
@@ -594,7 +494,7 @@ impl Filesystem for Dispatcher {
     fn fsync(&self, _req: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
         let _request = self.begin(Operation::Fsync);
         match self.0.inode(ino) {
-            Inode::Node(_) => self.0.fsync(fh, datasync, |done| answer_empty(reply, done)),
+            Inode::Node(_) => self.0.fsync(fh, datasync, |done| reply.answer(done)),
             Inode::Virtual(_) => reply.ok(),
         }
     }
@@ -625,8 +525,7 @@ impl Filesystem for Dispatcher {
 
     fn fsyncdir(&self, _req: &Request, _ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         let _request = self.begin(Operation::Fsync);
-        let fs = Arc::clone(&self.0);
-        self.0.workers.run(move || answer_empty(reply, fs.store.sync_names()));
+        self.0.on_pool(reply, |fs| fs.store.sync_names());
     }
 
     fn statfs(&self, _req: &Request, ino: INodeNo, reply: ReplyStatfs) {
@@ -646,9 +545,8 @@ impl Filesystem for Dispatcher {
     ) {
         let _request = self.begin(Operation::Other);
         let who = self.caller_at(req, Call::Change, ino);
-        self.change_node(who, ino, [name.as_bytes(), value], reply, move |fs, id, [name, value]| {
-            fs.change_key(who, id, |id| fs.setxattr(who, id, name, value, flags))
-        });
+        let (name, value) = (name.as_bytes().to_vec(), value.to_vec());
+        self.0.change_xattr(who, ino, reply, move |fs, id| fs.setxattr(who, id, &name, &value, flags));
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
@@ -665,10 +563,8 @@ impl Filesystem for Dispatcher {
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let _request = self.begin(Operation::Other);
-        let who = self.caller_at(req, Call::Change, ino);
-        self.change_node(who, ino, [name.as_bytes()], reply, move |fs, id, [name]| {
-            fs.change_key(who, id, |id| fs.removexattr(who, id, name))
-        });
+        let (who, name) = (self.caller_at(req, Call::Change, ino), name.as_bytes().to_vec());
+        self.0.change_xattr(who, ino, reply, move |fs, id| fs.removexattr(who, id, &name));
     }
 
     fn ioctl(
@@ -717,9 +613,9 @@ impl Filesystem for Dispatcher {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let _request = self.begin(Operation::Other);
+        let (_request, range) = (self.begin(Operation::Other), Allocation { mode, offset, length });
         match self.0.inode(ino) {
-            Inode::Node(_) => self.0.fallocate(fh, Allocation { mode, offset, length }, reply),
+            Inode::Node(_) => self.0.on_pool(reply, move |fs| fs.fallocate(fh, range)),
             Inode::Virtual(_) => reply.error(Errno::EPERM),
         }
     }
@@ -734,10 +630,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyLseek,
     ) {
         match self.0.inode(ino) {
-            Inode::Node(_) => match self.0.lseek(fh, offset, whence) {
-                Ok(at) => reply.offset(at as i64),
-                Err(e) => reply.error(errno(&e)),
-            },
+            Inode::Node(_) => reply.answer(self.0.lseek(fh, offset, whence)),
             Inode::Virtual(_) => reply.error(Errno::EINVAL),
         }
     }
@@ -756,10 +649,10 @@ impl Filesystem for Dispatcher {
         reply: ReplyWrite,
     ) {
         let _request = self.begin(Operation::Other);
+        let [from, to] =
+            [Position { fh: fh_in, offset: offset_in }, Position { fh: fh_out, offset: offset_out }];
         match (self.0.inode(ino_in), self.0.inode(ino_out)) {
-            (Inode::Node(_), Inode::Node(_)) => {
-                self.0.copy_range((fh_in, offset_in), (fh_out, offset_out), len, reply);
-            }
+            (Inode::Node(_), Inode::Node(_)) => self.0.on_pool(reply, move |fs| fs.copy_range(from, to, len)),
             _ => reply.error(Errno::EXDEV),
         }
     }

@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 
 use fuser::INodeNo;
 
-use super::Fs;
 use super::caller::Caller;
-use super::change::Change;
-use super::open_files::pending_write::PendingWrite;
+use super::namespace::entry::RequestName;
+use super::schedule::{Finish, Plan, Run, RunOn};
 use super::writes::ticket::Call;
+use super::{Fs, Inode};
 use crate::error::{Error, Kind, Result};
-use crate::store::{Backlog, NOWHERE, NodeId};
+use crate::store::{Backlog, NOWHERE, NodeId, ROOT};
 use crate::sync::Mutex;
 
 /// How long a retry is expected after its ESTALE or its wait. A call that fails on its second walk sends none.
@@ -102,20 +102,47 @@ impl LockedDirs {
 }
 
 impl Fs {
-    /// Runs a request as [`Fs::change`] does, and waits for its fence and its `backlog` without the kernel's locks if it can.
-    pub(super) fn change_locked<const N: usize, R, T, Run, Answer>(
+    /// The plan of a request that holds these locks. With the root's it would be in every tenant's way, so it waits for no fence. It runs
+    /// on the pool then, since making or removing a tenant syncs.
+    pub(super) fn plan_locked(&self, Locked { who, dirs, .. }: Locked) -> Plan {
+        let waits = dirs.iter().all(|dir| match self.inode(*dir) {
+            Inode::Node(id) => id != ROOT,
+            Inode::Virtual(v) => v.is_by_key(),
+        });
+        let is_crowded = self.workers.crowd().meets_others(who.tid, Some(dirs[0].0));
+        Plan { waits, ..Plan::change(!waits || is_crowded) }
+    }
+
+    /// The plan of a change of existing names. It follows the last closes at and below them.
+    pub(super) fn plan_names(&self, locked: Locked, names: &[&RequestName]) -> Plan {
+        let mut plan = self.plan_locked(locked);
+        for RequestName { parent, name } in names {
+            let Inode::Node(dir) = self.inode(*parent) else { continue };
+            // The rename of a directory counts what is in it.
+            let is_slow = |id| {
+                self.store.is_large(id)
+                    || self.store.is_cold(id)
+                    || names.len() > 1 && self.store.is_directory(id)
+            };
+            if plan.on != RunOn::Pool && self.store.child(dir, name).is_some_and(is_slow) {
+                plan.on = RunOn::Pool;
+            }
+            plan.after.extend(self.closing_below(dir, name));
+        }
+        plan
+    }
+
+    /// Runs a request as [`Fs::schedule`] does, and waits for its fence and its `backlog` without the kernel's locks if it can.
+    pub(super) fn schedule_locked<R: Send + 'static, T>(
         self: &Arc<Self>,
         locked: Locked,
         backlog: Option<Backlog>,
-        closing: Vec<Arc<PendingWrite>>,
-        names: [&[u8]; N],
-        change: Change<R, Run, Answer>,
-    ) where
-        R: Send + 'static,
-        Run: Fn(&Arc<Fs>, &R, [&[u8]; N]) -> Result<T> + Send + 'static,
-        Answer: FnOnce(&Arc<Fs>, R, Result<T>) + Send + 'static,
-    {
-        let (Change { waits, place, reply, run, answer }, [dir, _]) = (change, locked.dirs);
+        plan: Plan,
+        reply: R,
+        run: impl Run<R, T>,
+        answer: impl Finish<R, T>,
+    ) {
+        let [dir, _] = locked.dirs;
         let stage =
             self.locked.with_retries(|retries| retries.remove(&locked.who.tid)).map(|retry| retry.stage);
         // Calls that the last daemon sent into their retry are not known, and may queue for one wait.
@@ -129,7 +156,7 @@ impl Fs {
             }
             backlog => backlog,
         };
-        let waits = waits && !matches!(stage, Some(Stage::TimedOut)) && !self.locked.has_timed_out(dir);
+        let waits = plan.waits && !matches!(stage, Some(Stage::TimedOut)) && !self.locked.has_timed_out(dir);
         let answer = move |fs: &Arc<Fs>, reply: R, done: Result<T>| match done {
             // A removal that has overtaken the request uses up the retry too.
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale) && waits && may_retry => {
@@ -145,12 +172,9 @@ impl Fs {
                 answer(fs, reply, done);
             }
         };
-        let change = Change { waits: waits && !may_retry, place, reply, run, answer };
-        let Some(backlog) = backlog else { return self.change(closing, names, change) };
-        let names = names.map(Box::<[u8]>::from);
-        self.once_cleared(Obstacle::Backlog(backlog), move |fs, _| {
-            fs.change(closing, names.each_ref().map(|name| &**name), change);
-        });
+        let plan = Plan { waits: waits && !may_retry, ..plan };
+        let Some(backlog) = backlog else { return self.schedule(plan, reply, run, answer) };
+        self.once_cleared(Obstacle::Backlog(backlog), move |fs, _| fs.schedule(plan, reply, run, answer));
     }
 
     /// The ESTALE that makes the kernel drop its locks and walk the path again.
@@ -171,23 +195,17 @@ impl Fs {
         self.locked.with_retries(|retries| retries.values().any(is_sent).then_some(())).is_some()
     }
 
-    /// Whether a thread's LOOKUP or GETATTR must go through [`Fs::wait_unlocked`].
-    pub(super) fn must_wait_unlocked(&self, tid: u32) -> bool {
-        self.locked.with_retries(|retries| Some(matches!(retries.get(&tid)?.stage, Stage::Sent(_))))
-            == Some(true)
-    }
-
-    /// Runs the first request of a retry once its obstacle is gone. `parent` is the directory of a LOOKUP.
+    /// Runs a LOOKUP in `parent`, or a GETATTR. If it is the first request of a retry, it waits until the obstacle is gone.
     pub(super) fn wait_unlocked(
         self: &Arc<Self>,
         tid: u32,
         parent: Option<INodeNo>,
         then: impl FnOnce(&Arc<Fs>) + Send + 'static,
     ) {
-        let Some(Retry { locked, stage, .. }) = self.locked.with_retries(|retries| retries.remove(&tid))
-        else {
-            return then(self);
-        };
+        let sent = self.locked.with_retries(|retries| {
+            matches!(retries.get(&tid)?.stage, Stage::Sent(_)).then(|| retries.remove(&tid))?
+        });
+        let Some(Retry { locked, stage, .. }) = sent else { return then(self) };
         let walk_on = move |fs: &Arc<Fs>, stage| {
             fs.locked.expect(locked, stage);
             if let call @ Call::Open(_) = locked.call {

@@ -3,7 +3,6 @@
 //! `Fs` is thin: `dispatch` hands each request to the folder that holds its group of operations.
 
 mod caller;
-mod change;
 mod dispatch;
 pub mod fusermount;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -16,6 +15,7 @@ mod mount;
 mod namespace;
 mod open_files;
 mod reply;
+mod schedule;
 mod takeover;
 #[cfg(test)]
 mod tests;
@@ -41,9 +41,9 @@ pub use mount::{Mount, Stopper, detach};
 pub use takeover::connection::Connection;
 pub use takeover::take::{ConnectionInfo, Takeover};
 
-/// How long the kernel may remember what it was told. Whatever changes is taken back explicitly.
-const REMEMBER: Duration = Duration::from_secs(24 * 3600);
-const FORGET: Duration = Duration::ZERO;
+/// How long the kernel may cache entries and attributes. The daemon invalidates what changes.
+const CACHE_TTL: Duration = Duration::from_secs(24 * 3600);
+const NO_CACHE: Duration = Duration::ZERO;
 /// How much later than it was told the kernel's coarse clock may forget.
 const CLOCK_TICK: Duration = Duration::from_millis(20);
 

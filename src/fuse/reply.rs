@@ -1,13 +1,14 @@
 //! Answers to the kernel: errnos, attributes, entries.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use fuser::{Errno, FileAttr, FileType, Generation, INodeNo, ReplyData, ReplyEmpty, ReplyEntry};
+use fuser::{Errno, FileAttr, FileType, Generation, INodeNo};
 use parking_lot::Mutex;
 
 use crate::error::{Error, Kind, Result};
 use crate::key::RecordKind;
 use crate::os::Attr;
+use crate::os::direct::AlignedBuffer;
 
 /// What the disk did wrong last, until the status has it. One process serves one store.
 pub(in crate::fuse) static WRONG: Mutex<Option<String>> = Mutex::new(None);
@@ -28,47 +29,61 @@ pub(in crate::fuse) fn errno(e: &Error) -> Errno {
     Errno::from_i32(e.errno())
 }
 
-pub(in crate::fuse) fn answer_empty(reply: ReplyEmpty, done: Result<()>) {
-    match done {
-        Ok(()) => reply.ok(),
-        Err(e) => reply.error(errno(&e)),
+/// A reply that carries a value or an errno.
+pub(in crate::fuse) trait Answer<T>: Send + 'static {
+    fn answer(self, result: Result<T>);
+}
+
+macro_rules! answers {
+    ($($reply:ty, $value:ty: $send:expr;)*) => {$(
+        impl Answer<$value> for $reply {
+            fn answer(self, result: Result<$value>) {
+                let send: fn($reply, $value) = $send;
+                match result {
+                    Ok(value) => send(self, value),
+                    Err(e) => self.error(errno(&e)),
+                }
+            }
+        }
+    )*};
+}
+
+answers! {
+    fuser::ReplyEmpty, (): |reply, ()| reply.ok();
+    fuser::ReplyData, Vec<u8>: |reply, data| reply.data(&data);
+    fuser::ReplyData, AlignedBuffer: |reply, data| reply.data(&data);
+    fuser::ReplyEntry, TimedAttr: |reply, found| reply.entry(&found.ttl, &found.attr, Generation(0));
+    fuser::ReplyAttr, TimedAttr: |reply, found| reply.attr(&found.ttl, &found.attr);
+    fuser::ReplyWrite, u32: |reply, bytes| reply.written(bytes);
+    fuser::ReplyLseek, u64: |reply, offset| reply.offset(offset as i64);
+    fuser::ReplyIoctl, Vec<u8>: |reply, argument| reply.ioctl(0, &argument);
+}
+
+/// Attributes, and how long the kernel may cache them and the entry that led to them.
+#[derive(Clone, Copy)]
+pub(crate) struct TimedAttr {
+    pub(crate) attr: FileAttr,
+    pub(crate) ttl: Duration,
+}
+
+impl TimedAttr {
+    pub(crate) fn uncached(attr: FileAttr) -> TimedAttr {
+        TimedAttr { attr, ttl: Duration::ZERO }
+    }
+
+    /// Whether it is a negative entry.
+    pub(crate) fn is_absent(&self) -> bool {
+        self.attr.ino == INodeNo(0)
+    }
+
+    pub(crate) fn at_most(self, ttl: Duration) -> TimedAttr {
+        TimedAttr { ttl: self.ttl.min(ttl), ..self }
     }
 }
 
-pub(in crate::fuse) fn answer_data(reply: ReplyData, read: Result<impl std::ops::Deref<Target = [u8]>>) {
-    match read {
-        Ok(data) => reply.data(&data),
-        Err(e) => reply.error(errno(&e)),
-    }
-}
-
-pub(in crate::fuse) fn answer_entry(reply: ReplyEntry, made: Result<(FileAttr, Duration)>) {
-    match made {
-        Ok((attr, ttl)) => reply.entry(&ttl, &attr, Generation(0)),
-        Err(e) => reply.error(errno(&e)),
-    }
-}
-
-/// The attributes of nothing.
+/// The attributes of a negative entry.
 pub(in crate::fuse) fn negative() -> FileAttr {
-    let never = SystemTime::UNIX_EPOCH;
-    FileAttr {
-        ino: INodeNo(0),
-        size: 0,
-        blocks: 0,
-        atime: never,
-        mtime: never,
-        ctime: never,
-        crtime: never,
-        kind: FileType::RegularFile,
-        perm: 0,
-        nlink: 0,
-        uid: 0,
-        gid: 0,
-        rdev: 0,
-        blksize: 4096,
-        flags: 0,
-    }
+    FileAttr { nlink: 0, ..plain(INodeNo(0), FileType::RegularFile, &Attr::default()) }
 }
 
 /// Attributes without any of the mount's overrides.

@@ -6,8 +6,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::Fs;
-use super::change::{Change, FirstTry};
 use super::open_files::retried_lookups::tests::quiet;
+use super::schedule::Plan;
 use crate::at_once::may_wait;
 use crate::error::Result;
 
@@ -19,27 +19,15 @@ fn who_waits_for_the_disk_holds_up_nobody() {
     let (disk, read) = mpsc::channel::<()>();
     let read = Mutex::new(read);
     let (reply, answers) = mpsc::channel();
-    let tell =
-        |_: &Arc<Fs>, reply: mpsc::Sender<Vec<u8>>, done: Result<Vec<u8>>| reply.send(done.unwrap()).unwrap();
-    let look = Change {
-        waits: false,
-        place: FirstTry::AtOnce,
-        reply: reply.clone(),
-        run: move |_: &Arc<Fs>, _: &_, [name]: [&[u8]; 1]| {
-            may_wait()?;
-            assert!(read.lock().recv().is_err());
-            Ok(name.to_vec())
-        },
-        answer: tell,
+    let tell = |_: &Arc<Fs>, reply: mpsc::Sender<&str>, done: Result<_>| reply.send(done.unwrap()).unwrap();
+    let cold = move |_: &Arc<Fs>, _: &_| {
+        may_wait()?;
+        assert!(read.lock().recv().is_err());
+        Ok("cold")
     };
-    fs.change(Vec::new(), [b"cold"], look);
-    let run = |_: &Arc<Fs>, _: &_, [name]: [&[u8]; 1]| Ok(name.to_vec());
-    fs.change(
-        Vec::new(),
-        [b"warm"],
-        Change { waits: false, place: FirstTry::AtOnce, reply, run, answer: tell },
-    );
-    assert_eq!(answers.try_recv().unwrap(), b"warm", "it is answered before the other, and at once");
+    fs.schedule(Plan::READ, reply.clone(), cold, tell);
+    fs.schedule(Plan::READ, reply, |_, _| Ok("warm"), tell);
+    assert_eq!(answers.try_recv().unwrap(), "warm", "it is answered before the other, and at once");
     drop(disk);
-    assert_eq!(answers.recv_timeout(LONG).unwrap(), b"cold");
+    assert_eq!(answers.recv_timeout(LONG).unwrap(), "cold");
 }

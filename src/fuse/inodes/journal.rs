@@ -15,6 +15,7 @@ use super::Inodes;
 use super::inherited;
 use super::inherited::{JournalPlace, Line};
 use crate::error::Result;
+use crate::fuse::writes::EntryName;
 use crate::store::NodeId;
 
 /// The file begins with the place of the text in it. So a text is replaced whole or not at all.
@@ -159,10 +160,11 @@ impl Inodes {
     pub(in crate::fuse) fn move_node(
         &self,
         id: NodeId,
-        (parent, name): (NodeId, &[u8]),
+        to: &EntryName,
         change: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        let place = || JournalPlace { is_directory: true, parent: self.number(parent).0, name: name.into() };
+        let place =
+            || JournalPlace { is_directory: true, parent: self.number(to.dir).0, name: to.name.clone() };
         self.change_place(id, |number| Line::Moving(number, place()), change)
     }
 

@@ -113,7 +113,7 @@ impl Fs {
 
     /// Applies the sticky bit of `dir` to a file of `owner`, where the kernel has not seen one of the two.
     pub(super) fn check_sticky(&self, who: Caller, dir: NodeId, owner: u32) -> Result<()> {
-        if who.credentials().may_take(guard(&self.attr_of(dir, who)?.0, None), owner) {
+        if who.credentials().may_take(guard(&self.attr_of(dir, who)?.attr, None), owner) {
             return Ok(());
         }
         Err(Error::new(Kind::NotPermitted, "the directory is sticky, and the file belongs to another user"))
@@ -127,7 +127,7 @@ impl Fs {
         staged: &[Arc<PendingWrite>],
     ) -> Result<()> {
         let Some(theirs) = staged.iter().find(|writing| !writing.is_opener(who)) else { return Ok(()) };
-        self.check_sticky(who, dir, self.written_attr(theirs.node, theirs)?.uid)
+        self.check_sticky(who, dir, self.written_attr(theirs.node, theirs)?.attr.uid)
     }
 
     /// Refuses an open of a node's `value` that ext4 would refuse. The kernel has checked another value's permissions, or none.

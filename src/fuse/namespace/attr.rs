@@ -9,23 +9,22 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::open_files::table::OpenInode;
-use crate::fuse::reply::{kind_of, plain};
+use crate::fuse::reply::{TimedAttr, kind_of, plain};
 use crate::fuse::writes::state::Write;
-use crate::fuse::{CLOCK_TICK, FORGET, Fs, Inode, REMEMBER};
+use crate::fuse::{CACHE_TTL, CLOCK_TICK, Fs, Inode, NO_CACHE};
 use crate::key::RecordKind;
 use crate::os::{self};
 use crate::store::{NodeAttr, NodeId};
 
 impl Fs {
     /// The attributes of a node as the caller sees them, and how long they hold.
-    pub(crate) fn attr_of(&self, id: NodeId, who: Caller) -> Result<(FileAttr, Duration)> {
+    pub(crate) fn attr_of(&self, id: NodeId, who: Caller) -> Result<TimedAttr> {
         if let Some(open) = self.opens.node(id) {
             let own = self.overwrite_through(who, &open);
-            return own
-                .map_or_else(|| self.open_attr(&open), |own| Ok((self.written_attr(id, &own)?, FORGET)));
+            return own.map_or_else(|| self.open_attr(&open), |own| self.written_attr(id, &own));
         }
         if let Some(attr) = self.store.attr(id)? {
-            return Ok((self.file_attr(id, &attr), self.remembered(id)));
+            return Ok(TimedAttr { attr: self.file_attr(id, &attr), ttl: self.cache_ttl(id) });
         }
         let lost = match (self.opens.node(id), self.retries.found(who, id)) {
             // The kernel asks while a process works in it, and would answer ESTALE with no look-up of it.
@@ -40,7 +39,7 @@ impl Fs {
                 .attr(self.store.successor(id).ok_or_else(Error::lost_key)?)?
                 .ok_or_else(Error::raced)?,
         };
-        Ok((self.file_attr(id, &lost), FORGET))
+        Ok(TimedAttr::uncached(self.file_attr(id, &lost)))
     }
 
     /// The new value that the caller writes through the inode of the old one, until its last close. While a path leads to the inode, only
@@ -70,12 +69,13 @@ impl Fs {
     }
 
     /// The attributes of a written file, as those of the inode `id`.
-    pub(super) fn written_attr(&self, id: NodeId, writing: &PendingWrite) -> Result<FileAttr> {
-        Ok(self.value_attr(id, os::stat(&*writing.file)?, self.store.is_named(writing.node)))
+    pub(super) fn written_attr(&self, id: NodeId, writing: &PendingWrite) -> Result<TimedAttr> {
+        let attr = self.value_attr(id, os::stat(&*writing.file)?, self.store.is_named(writing.node));
+        Ok(TimedAttr::uncached(attr))
     }
 
     /// Attributes of an open inode, from its file.
-    pub(crate) fn open_attr(&self, open: &OpenInode) -> Result<(FileAttr, Duration)> {
+    pub(crate) fn open_attr(&self, open: &OpenInode) -> Result<TimedAttr> {
         let attr = self.content_attr(open)?;
         if self.overwrite_of_empty(open.node, attr.size_bytes).is_some() {
             // The kernel passes an answer on to its caller, but does not apply one that an invalidation has overtaken.
@@ -83,8 +83,8 @@ impl Fs {
         }
         let is_overwritten =
             !self.writes.overwrites(open.node, |w| w.is_staged() || w.shares_inode()).is_empty();
-        let ttl = if open.is_written() || is_overwritten { FORGET } else { self.remembered(open.node) };
-        Ok((self.value_attr(open.node, attr, self.store.is_named(open.node)), ttl))
+        let ttl = if open.is_written() || is_overwritten { NO_CACHE } else { self.cache_ttl(open.node) };
+        Ok(TimedAttr { attr: self.value_attr(open.node, attr, self.store.is_named(open.node)), ttl })
     }
 
     pub(crate) fn value_attr(&self, id: NodeId, attr: os::Attr, is_named: bool) -> FileAttr {
@@ -94,7 +94,7 @@ impl Fs {
     /// What access(2) asks for root, who may do anything but run a file that nobody may run.
     pub(crate) fn root_may(&self, who: Caller, ino: INodeNo, mask: AccessFlags) -> Result<()> {
         let Inode::Node(id) = self.inode(ino) else { return Ok(()) };
-        let (attr, _) = self.attr_of(id, who)?;
+        let attr = self.attr_of(id, who)?.attr;
         if mask.contains(AccessFlags::X_OK) && attr.kind == FileType::RegularFile && attr.perm & 0o111 == 0 {
             return Err(Error::new(Kind::AccessDenied, "the file has no execute permission"));
         }
@@ -107,11 +107,11 @@ impl Fs {
     }
 
     /// How long the kernel may remember a node: never past the end of its time.
-    fn remembered(&self, id: NodeId) -> Duration {
+    fn cache_ttl(&self, id: NodeId) -> Duration {
         if self.is_listed_early(id) || self.expects_retry_in(id) {
-            return FORGET;
+            return NO_CACHE;
         }
-        self.store.time_left(id).map_or(REMEMBER, |left| left.saturating_sub(CLOCK_TICK).min(REMEMBER))
+        self.store.time_left(id).map_or(CACHE_TTL, |left| left.saturating_sub(CLOCK_TICK).min(CACHE_TTL))
     }
 
     pub(crate) fn file_attr(&self, id: NodeId, node: &NodeAttr) -> FileAttr {

@@ -14,6 +14,7 @@ use super::entry::{NamedEntry, RequestName};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::kernel_cache::invalidate::Invalidation;
+use crate::fuse::reply::{self, TimedAttr};
 use crate::fuse::virtual_files::VirtualIno;
 use crate::fuse::writes::EntryName;
 use crate::fuse::{Fs, Inode};
@@ -59,19 +60,19 @@ fn no_name() -> Error {
 
 impl Fs {
     /// The entry that a change is about; [`Kind::NotPermitted`] where there is none to be changed.
-    pub(crate) fn named(&self, who: Caller, name: RequestName) -> Result<NamedEntry> {
+    pub(crate) fn named(&self, who: Caller, name: &RequestName) -> Result<NamedEntry> {
         Ok(match self.inode(name.parent) {
             Inode::Virtual(v) if v.is_by_key() => {
-                NamedEntry { at: self.entry_by_key(who, v, name.name, SEARCH | WRITE)?, by_key: true }
+                NamedEntry { at: self.entry_by_key(who, v, &name.name, SEARCH | WRITE)?, by_key: true }
             }
             _ => NamedEntry { at: self.named_by_path(name)?, by_key: false },
         })
     }
 
     /// The entry of a change that `by-key` does not offer.
-    pub(super) fn named_by_path(&self, RequestName { parent, name }: RequestName) -> Result<EntryName> {
-        let dir = self.inodes.node(parent)?;
-        self.unreserved(dir, name).map(|()| EntryName::new(dir, name))
+    pub(super) fn named_by_path(&self, RequestName { parent, name }: &RequestName) -> Result<EntryName> {
+        let dir = self.inodes.node(*parent)?;
+        self.unreserved(dir, name).map(|()| EntryName::new(dir, &**name))
     }
 
     /// The entry that a name below `by-key` stands for, if the caller has the permissions that it `wants` on its directory.
@@ -102,8 +103,7 @@ impl Fs {
         }
         let credentials = who.credentials();
         while !self.store.is_tenant_dir(at) {
-            let (attr, _) = self.attr_of(at, who)?;
-            let acl = self.access_list(who, at)?;
+            let (attr, acl) = (self.attr_of(at, who)?.attr, self.access_list(who, at)?);
             if !credentials.may(wants, guard(&attr, acl.as_ref())) {
                 return Err(Error::new(
                     Kind::AccessDenied,
@@ -148,13 +148,11 @@ impl Fs {
             self.attr_of(self.store.tenant_node(&tenant)?, Caller::new(0, 0, 0))
         });
         let now = Timespec::now();
-        let (perm, uid, gid) = above.map_or((0, 0, 0), |(a, _)| (a.perm, a.uid, a.gid));
+        let (perm, uid, gid) = above.map_or((0, 0, 0), |TimedAttr { attr: a, .. }| (a.perm, a.uid, a.gid));
         let plain =
             Attr { mode: perm.into(), uid, gid, atime: now, mtime: now, ctime: now, ..Attr::default() };
         // The time of its last change is always now, so that the kernel never believes a listing that it kept.
-        let mut attr = crate::fuse::reply::plain(self.virtual_ino(v), FileType::Directory, &plain);
-        attr.nlink = 2;
-        attr
+        FileAttr { nlink: 2, ..reply::plain(self.virtual_ino(v), FileType::Directory, &plain) }
     }
 
     /// The directory of the keys that no path spells.

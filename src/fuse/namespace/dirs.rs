@@ -1,9 +1,8 @@
 //! The entries of a directory: making and removing them, and the room that is left for more.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use fuser::{FileAttr, INodeNo, ReplyStatfs};
+use fuser::{INodeNo, ReplyStatfs};
 
 use super::access::NewMode;
 use super::entry::{NamedEntry, RequestName};
@@ -11,6 +10,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::reply::TimedAttr;
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::Visibility;
 use crate::fuse::writes::table::NameGuard;
@@ -19,11 +19,11 @@ use crate::store::NodeId;
 use crate::store::status::SpaceReport;
 
 /// What MKDIR, MKNOD and SYMLINK make.
-pub(crate) enum NewEntry<'a> {
+pub(crate) enum NewEntry {
     Directory,
     /// An empty value. Devices, FIFOs and sockets are refused.
     Node,
-    Symlink(&'a [u8]),
+    Symlink(Box<[u8]>),
 }
 
 impl Fs {
@@ -31,10 +31,10 @@ impl Fs {
     pub(crate) fn make(
         &self,
         who: Caller,
-        name: RequestName,
-        what: NewEntry,
+        name: &RequestName,
+        what: &NewEntry,
         mode: NewMode,
-    ) -> Result<(FileAttr, Duration)> {
+    ) -> Result<TimedAttr> {
         let at = self.named_by_path(name)?;
         if matches!(what, NewEntry::Node) && !matches!(mode.mode & libc::S_IFMT, 0 | libc::S_IFREG) {
             return Err(Error::new(
@@ -81,7 +81,7 @@ impl Fs {
     }
 
     /// UNLINK. What is being written under the name is discarded with it. A staged value exists only for callers that see it.
-    pub(crate) fn unlink(&self, who: Caller, name: RequestName) -> Result<()> {
+    pub(crate) fn unlink(&self, who: Caller, name: &RequestName) -> Result<()> {
         let NamedEntry { at, by_key } = self.named(who, name)?;
         let names = [&at];
         let _name = self.lock_names(&names, None);
@@ -91,7 +91,7 @@ impl Fs {
         // The key first, since nothing has happened yet when it is refused.
         if let Some(id) = self.store.child(at.dir, &at.name) {
             if is_unchecked {
-                self.check_sticky(who, at.dir, self.attr_of(id, who)?.0.uid)?;
+                self.check_sticky(who, at.dir, self.attr_of(id, who)?.attr.uid)?;
             }
             self.store.unlink(at.dir, &at.name)?;
             if by_key {
@@ -109,7 +109,7 @@ impl Fs {
     }
 
     /// RMDIR. A caller that has listed the directory means all that is in it, as `rm -rf` does, so what was hidden from it is discarded.
-    pub(crate) fn rmdir(&self, who: Caller, name: RequestName) -> Result<()> {
+    pub(crate) fn rmdir(&self, who: Caller, name: &RequestName) -> Result<()> {
         let at = self.named_by_path(name)?;
         let id = self.store.child(at.dir, &at.name);
         let is_hidden = |writing: &Arc<PendingWrite>| {
@@ -137,20 +137,6 @@ impl Fs {
             return Err(Error::new(Kind::NotEmpty, "a key is being created in the directory"));
         }
         Ok(())
-    }
-
-    /// Whether a directory stands under a name.
-    pub(crate) fn is_directory_at(&self, parent: INodeNo, name: &[u8]) -> bool {
-        self.entry_at(parent, name).is_some_and(|id| self.store.is_directory(id))
-    }
-
-    /// Whether changing the entry of this name is likely to wait for the disk.
-    pub(crate) fn is_cold_at(&self, parent: INodeNo, name: &[u8]) -> bool {
-        self.entry_at(parent, name).is_some_and(|id| self.store.is_large(id) || self.store.is_cold(id))
-    }
-
-    fn entry_at(&self, parent: INodeNo, name: &[u8]) -> Option<NodeId> {
-        self.store.child(self.inodes.node(parent).ok()?, name)
     }
 
     /// STATFS: of the disk itself only how much it has left. The longest name is that of this directory.

@@ -1,29 +1,27 @@
-//! A name in a directory: what a look-up found there, and what a change is about.
+//! The name that a request is about.
 
-use std::time::Duration;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 
-use fuser::{FileAttr, INodeNo};
+use fuser::INodeNo;
 
 use crate::fuse::writes::EntryName;
 
-/// A name that was looked up.
-pub(crate) enum LookupResult {
-    /// The node, its attributes, and how long the kernel may remember them.
-    Node(FileAttr, Duration),
-    /// Nothing, and how long that may be remembered.
-    Absent(Duration),
-}
-
 /// A name as the kernel sends it.
-#[derive(Clone, Copy)]
-pub(crate) struct RequestName<'a> {
+pub(crate) struct RequestName {
     pub(crate) parent: INodeNo,
-    pub(crate) name: &'a [u8],
+    pub(crate) name: Box<[u8]>,
 }
 
-/// The entry that a request is about.
+impl RequestName {
+    pub(crate) fn new(parent: INodeNo, name: impl AsRef<OsStr>) -> RequestName {
+        RequestName { parent, name: name.as_ref().as_bytes().into() }
+    }
+}
+
+/// The entry that a [`RequestName`] stands for.
 pub(crate) struct NamedEntry {
     pub(crate) at: EntryName,
-    /// The request said it by its key.
+    /// The request named it in `by-key`.
     pub(crate) by_key: bool,
 }

@@ -3,116 +3,110 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fuser::{FileAttr, FileHandle, FileType, Generation, INodeNo, ReplyAttr, ReplyEntry};
+use fuser::{FileAttr, FileHandle, FileType, INodeNo, ReplyAttr, ReplyEntry};
 
-use super::entry::LookupResult;
+use super::entry::RequestName;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
-use crate::fuse::change::{Change, FirstTry};
 use crate::fuse::inodes::incarnation::of_an_earlier_daemon;
 use crate::fuse::open_files::pending_write::{PendingWrite, Writes};
 use crate::fuse::open_files::retried_lookups::Held;
-use crate::fuse::reply::{answer_entry, errno, negative};
+use crate::fuse::reply::{Answer, TimedAttr, negative};
+use crate::fuse::schedule::{Plan, send};
 use crate::fuse::writes::rules::Visibility;
 use crate::fuse::writes::ticket::Call;
 use crate::fuse::writes::{EntryName, Flags};
-use crate::fuse::{FORGET, Fs, Inode, REMEMBER, virtual_files};
+use crate::fuse::{CACHE_TTL, Fs, Inode, NO_CACHE, virtual_files};
 use crate::key::RecordKind;
 use crate::os::access::SEARCH;
 use crate::store::NodeId;
 
 impl Fs {
     /// LOOKUP.
-    pub(crate) fn lookup(self: &Arc<Self>, who: Caller, parent: INodeNo, name: &[u8], reply: ReplyEntry) {
+    pub(crate) fn lookup(self: &Arc<Self>, who: Caller, request: RequestName, reply: ReplyEntry) {
+        let RequestName { parent, name } = request;
         match self.inode(parent) {
-            Inode::Node(dir) if self.reserves(dir, name) => {
+            Inode::Node(dir) if self.reserves(dir, &name) => {
                 let attr = self.virtual_attr(virtual_files::VirtualIno::directory(self.scope_of(dir)));
-                reply.entry(&FORGET, &attr, Generation(0));
+                reply.answer(Ok(TimedAttr::uncached(attr)));
             }
-            Inode::Node(dir) => self.lookup_in(who, dir, name, REMEMBER, reply),
-            Inode::Virtual(v) if v.is_by_key() => match self.entry_by_key(who, v, name, SEARCH) {
-                Ok(at) => self.lookup_in(who, at.dir, &at.name, FORGET, reply),
-                Err(e) => reply.error(errno(&e)),
+            Inode::Node(dir) => self.lookup_in(who, EntryName { dir, name }, CACHE_TTL, reply),
+            Inode::Virtual(v) if v.is_by_key() => match self.entry_by_key(who, v, &name, SEARCH) {
+                Ok(at) => self.lookup_in(who, at, NO_CACHE, reply),
+                Err(e) => reply.answer(Err(e)),
             },
-            Inode::Virtual(v) => answer_entry(reply, self.lookup_virtual(v, name).map(|attr| (attr, FORGET))),
+            Inode::Virtual(v) => reply.answer(self.lookup_virtual(v, &name).map(TimedAttr::uncached)),
         }
     }
 
-    /// Answers what stands under a name, to be remembered for `most` at most.
-    fn lookup_in(self: &Arc<Self>, who: Caller, dir: NodeId, name: &[u8], most: Duration, reply: ReplyEntry) {
-        let run =
-            move |fs: &Arc<Fs>, _: &ReplyEntry, [name]: [&[u8]; 1]| match fs.see_again(who, dir, name)? {
-                LookupResult::Absent(_) if !fs.store.note_missing(who.tid, dir, name) => {
-                    Ok(LookupResult::Absent(FORGET))
-                }
-                seen => Ok(seen),
+    /// Answers what stands under a name, to be cached for `ttl` at most.
+    fn lookup_in(self: &Arc<Self>, who: Caller, at: EntryName, ttl: Duration, reply: ReplyEntry) {
+        let mut unseen = self.writes.creating(at.dir, &*at.name);
+        unseen.retain(|writing| who.tid != 0 && writing.visibility(who) == Visibility::Hidden);
+        let look = move |fs: &Arc<Fs>| {
+            let plan = Plan { after: fs.closing_at(at.dir, Some(&at.name)), ..Plan::READ };
+            let run = move |fs: &Arc<Fs>, _: &_| {
+                let found = fs.resolve_retry(who, at.dir, &at.name)?;
+                let may_cache = !found.is_absent() || fs.store.note_missing(who.tid, at.dir, &at.name);
+                Ok(found.at_most(if may_cache { ttl } else { NO_CACHE }))
             };
-        let answer = move |_: &Arc<Fs>, reply: ReplyEntry, seen: Result<LookupResult>| match seen {
-            Ok(LookupResult::Node(attr, ttl)) => reply.entry(&ttl.min(most), &attr, Generation(0)),
-            // A negative entry: number 0.
-            Ok(LookupResult::Absent(ttl)) => reply.entry(&ttl.min(most), &negative(), Generation(0)),
-            Err(e) => reply.error(errno(&e)),
+            fs.schedule(plan, reply, run, send);
         };
-        let look = Change { waits: false, place: FirstTry::AtOnce, reply, run, answer };
-        let mut unseen = self.writes.creating(dir, name);
-        unseen.retain(|writing| writing.visibility(who) == Visibility::Hidden);
-        if unseen.is_empty() || who.tid == 0 {
-            return self.change(self.closing_at(dir, Some(name)), [name], look);
+        if unseen.is_empty() {
+            return look(self);
         }
         // A caller that does not find a new file may have been started to read it.
-        let (fs, name) = (Arc::clone(self), Box::<[u8]>::from(name));
+        let fs = Arc::clone(self);
         self.workers.run_waiting(move || {
             unseen.iter().for_each(|writing| writing.check_arguments(who));
-            fs.change(fs.closing_at(dir, Some(&name)), [&name], look);
+            look(&fs);
         });
     }
 
-    /// What a thread sees under a name. A node is counted as referred to.
-    pub(super) fn see(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<LookupResult> {
+    /// What a thread finds under a name. A node is counted as referred to.
+    pub(super) fn resolve(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<TimedAttr> {
         let creating = self.writes.creating(dir, name);
         let visible = creating.iter().rfind(|writing| writing.visibility(who) != Visibility::Hidden);
-        match visible.map(|writing| self.see_staged(writing)) {
+        match visible.map(|writing| self.staged_entry(writing)) {
             Some(Err(e)) if !e.is_of_disk() => {}
-            Some(seen) => return seen,
+            Some(found) => return found,
             None => {}
         }
-        // While somebody creates the name, what others see of it may change with the next close.
-        let ttl = if creating.is_empty() { REMEMBER } else { FORGET };
+        // While the name is being created, the next close may change what it leads to.
+        let ttl = if creating.is_empty() { CACHE_TTL } else { NO_CACHE };
         let mut child = self.store.child(dir, name);
         while let Some(id) = child.filter(|id| !self.store.has_expired(*id)) {
             match self.entry_of(who, id) {
                 // An unlink of a pathless key tells the kernel only of its place in `by-key`.
-                Ok((attr, _)) if !self.store.stands_in(id, dir) => {
-                    return Ok(LookupResult::Node(attr, FORGET));
-                }
-                Ok((attr, attr_ttl)) => return Ok(LookupResult::Node(attr, ttl.min(attr_ttl))),
+                Ok(found) if !self.store.stands_in(id, dir) => return Ok(found.at_most(NO_CACHE)),
+                Ok(found) => return Ok(found.at_most(ttl)),
                 Err(e) if !matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Err(e),
                 // Replaced this very moment: the key is there all the time.
                 Err(_) => child = self.store.child(dir, name).filter(|now| *now != id),
             }
         }
         // An expired key is there until the keeper comes, and what happens to it until then invalidates no negative entry.
-        Ok(LookupResult::Absent(if self.store.is_absent(dir, name) { ttl } else { FORGET }))
+        Ok(TimedAttr { attr: negative(), ttl: if self.store.is_absent(dir, name) { ttl } else { NO_CACHE } })
     }
 
-    fn see_staged(&self, writing: &PendingWrite) -> Result<LookupResult> {
-        self.with_lookup(writing.node, || {
-            Ok(LookupResult::Node(self.written_attr(writing.node, writing)?, FORGET))
-        })
+    fn staged_entry(&self, writing: &PendingWrite) -> Result<TimedAttr> {
+        self.with_lookup(writing.node, || self.written_attr(writing.node, writing))
     }
 
     /// The attributes of a node whose number the kernel is about to get. It is counted as referred to.
-    pub(super) fn entry_of(&self, who: Caller, id: NodeId) -> Result<(FileAttr, Duration)> {
-        let (attr, ttl) = self.with_lookup(id, || self.attr_of(id, who))?;
-        if attr.kind == FileType::Directory {
+    pub(super) fn entry_of(&self, who: Caller, id: NodeId) -> Result<TimedAttr> {
+        let found = self.with_lookup(id, || self.attr_of(id, who))?;
+        if found.attr.kind == FileType::Directory {
             self.inodes.note_directory(id);
         }
-        Ok((attr, ttl))
+        Ok(found)
     }
 
     /// LOOKUP's answer, for a thread that may be retrying: it is led to its own overwrite, or what it finds is held for it.
-    pub(crate) fn see_again(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<LookupResult> {
-        let Some(call) = self.begin_second_lookup(who, dir, name) else { return self.see(who, dir, name) };
+    pub(crate) fn resolve_retry(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<TimedAttr> {
+        let Some(call) = self.begin_second_lookup(who, dir, name) else {
+            return self.resolve(who, dir, name);
+        };
         let at = EntryName::new(dir, name);
         // The kernel would refuse the inode without telling the daemon, and the caller's next lookup would find it.
         let may_open = |own: &PendingWrite, flags| self.may_use(who, own.node, &own.file, flags).is_ok();
@@ -120,22 +114,21 @@ impl Fs {
         if let Some(own) = self.retries.reserved(who).filter(|own| own.place() == at && may_open(own, flags))
         {
             return self
-                .see_staged(&own)
+                .staged_entry(&own)
                 .inspect(|_| self.end_second_lookup(who, Some(at), Some(own.node), None));
         }
         let written = self.writes.at(dir, name);
         let own =
             Writes::joinable(who, flags, &written).filter(|own| own.state(|write| !write.shares_inode()));
-        let seen =
-            own.and_then(|own| self.see_staged(own).ok()).map_or_else(|| self.see(who, dir, name), Ok)?;
-        let (node, kind) = match &seen {
-            LookupResult::Absent(_) => (None, RecordKind::File),
-            LookupResult::Node(attr, _) => match attr.kind {
-                FileType::RegularFile => (Some(self.inodes.node_or_nowhere(attr.ino)), RecordKind::File),
-                FileType::Symlink => (Some(self.inodes.node_or_nowhere(attr.ino)), RecordKind::Symlink),
-                _ => return Ok(seen),
-            },
+        let seen = own
+            .and_then(|own| self.staged_entry(own).ok())
+            .map_or_else(|| self.resolve(who, dir, name), Ok)?;
+        let kind = match seen.attr.kind {
+            FileType::RegularFile => RecordKind::File,
+            FileType::Symlink => RecordKind::Symlink,
+            _ => return Ok(seen),
         };
+        let node = (!seen.is_absent()).then(|| self.inodes.node_or_nowhere(seen.attr.ino));
         let hold = |id| self.hold_found(who, id, kind).inspect_err(|_| self.store.release(id, 1));
         let held = node.map(hold).transpose()?.flatten();
         self.end_second_lookup(who, (kind == RecordKind::File).then_some(at), node, held);
@@ -184,27 +177,23 @@ impl Fs {
     ) {
         let id = match self.inode(ino) {
             Inode::Node(id) => id,
-            Inode::Virtual(v) => return reply.attr(&FORGET, &self.virtual_attr(v)),
+            Inode::Virtual(v) => return reply.attr(&NO_CACHE, &self.virtual_attr(v)),
         };
-        let run = move |fs: &Arc<Fs>, _: &ReplyAttr, []: [&[u8]; 0]| {
+        let run = move |fs: &Arc<Fs>, _: &_| {
             // lseek names its descriptor, which tells the new value from the old one on a shared inode. fstat does not.
             let shared = fh.and_then(|fh| fs.opens.handle(fh.0)).filter(|handle| handle.replaces());
-            match shared.as_ref().and_then(|handle| handle.writing.as_ref()) {
-                Some(writing) => Ok((fs.written_attr(id, writing)?, FORGET)),
-                None => fs.attr_of(id, who),
-            }
+            let written = shared.as_ref().and_then(|handle| handle.writing.as_ref());
+            written.map_or_else(|| fs.attr_of(id, who), |writing| fs.written_attr(id, writing))
         };
-        let answer = move |fs: &Arc<Fs>, reply: ReplyAttr, got: Result<(FileAttr, Duration)>| match got {
-            Ok((attr, ttl)) => reply.attr(&ttl, &attr),
-            Err(e) => reply.error(errno(&fs.overtaken(who, id, e))),
-        };
-        let closing = if self.is_listed_early(id) { self.closing_at(id, None) } else { self.closing_of(id) };
-        self.change(closing, [], Change { waits: false, place: FirstTry::AtOnce, reply, run, answer });
+        let after = if self.is_listed_early(id) { self.closing_at(id, None) } else { self.closing_of(id) };
+        self.schedule(Plan { after, ..Plan::READ }, reply, run, move |fs, reply: ReplyAttr, got| {
+            reply.answer(got.map_err(|e| fs.overtaken(who, id, e)));
+        });
     }
 
     /// The attributes of a file that was opened when an earlier daemon served.
-    pub(crate) fn attr_of_inherited(&self, who: Caller, ino: INodeNo) -> Result<FileAttr> {
+    pub(crate) fn attr_of_inherited(&self, who: Caller, ino: INodeNo) -> Result<TimedAttr> {
         let id = self.inodes.inherited().file(ino.0).ok_or_else(of_an_earlier_daemon)?;
-        Ok(FileAttr { ino, ..self.attr_of(id, who)?.0 })
+        Ok(TimedAttr::uncached(FileAttr { ino, ..self.attr_of(id, who)?.attr }))
     }
 }

@@ -15,14 +15,13 @@ use std::time::Duration;
 use fuser::{FileAttr, FileType, Generation, INodeNo, ReplyDirectory, ReplyDirectoryPlus};
 
 use super::by_key::listed_name;
-use super::entry::LookupResult;
 use crate::error::Result;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::of_an_earlier_daemon;
-use crate::fuse::reply::{errno, kind_of, negative};
+use crate::fuse::reply::{TimedAttr, errno, kind_of, negative};
 use crate::fuse::writes::rules::Visibility;
 use crate::fuse::writes::state::Event;
-use crate::fuse::{FORGET, Fs, Inode};
+use crate::fuse::{Fs, Inode, NO_CACHE};
 use crate::store::index::FIRST_COOKIE;
 use crate::store::{ListEntry, NodeId};
 
@@ -85,7 +84,7 @@ impl Fs {
             }
             Inode::Virtual(v) => {
                 let mut rows = self.rows(v).into_iter().zip(1..).skip(offset as usize);
-                _ = rows.any(|((name, v), cookie)| reply.add(cookie, name, &self.virtual_attr(v), FORGET));
+                _ = rows.any(|((name, v), cookie)| reply.add(cookie, name, &self.virtual_attr(v), NO_CACHE));
                 return Ok(());
             }
         };
@@ -98,7 +97,12 @@ impl Fs {
         };
         for (cookie, ino, name) in [(1, ino, b".".as_slice()), (2, above, b"..")] {
             if at < cookie
-                && reply.add(cookie, name, &FileAttr { ino, kind: FileType::Directory, ..negative() }, FORGET)
+                && reply.add(
+                    cookie,
+                    name,
+                    &FileAttr { ino, kind: FileType::Directory, ..negative() },
+                    NO_CACHE,
+                )
             {
                 return Ok(());
             }
@@ -111,12 +115,14 @@ impl Fs {
             };
             let bare = FileAttr { ino: self.inodes.number(node), kind, ..negative() };
             let seen = match reply {
-                Listing::Plain(_) => return reply.add(cookies.mark(cookie), &shown, &bare, FORGET),
-                Listing::Plus(_) => self.see(who, dir, name).or_else(|_| self.unreadable(node, bare)),
+                Listing::Plain(_) => return reply.add(cookies.mark(cookie), &shown, &bare, NO_CACHE),
+                Listing::Plus(_) => self.resolve(who, dir, name).or_else(|_| self.unreadable(node, bare)),
             };
             // If it vanished, the listing goes on without it.
-            let Ok(LookupResult::Node(attr, ttl)) = seen else { return false };
-            let is_full = reply.add(cookies.mark(cookie), &shown, &attr, if by_key { FORGET } else { ttl });
+            let Some(TimedAttr { attr, ttl }) = seen.ok().filter(|seen| !seen.is_absent()) else {
+                return false;
+            };
+            let is_full = reply.add(cookies.mark(cookie), &shown, &attr, if by_key { NO_CACHE } else { ttl });
             if is_full {
                 // The kernel did not get it, and has no reference to give back.
                 self.inodes.release(self.inodes.node_or_nowhere(attr.ino), 1);
@@ -148,10 +154,8 @@ impl Fs {
 
     /// An entry that is there, but whose attributes cannot be read. The kernel lists one with an impossible length, keeps nothing of it,
     /// and gives the reference back (`parse_dirplusfile`). Inode number 0 would say the same, but older C libraries skip such entries.
-    fn unreadable(&self, node: NodeId, bare: FileAttr) -> Result<LookupResult> {
-        self.with_lookup(node, || {
-            Ok(LookupResult::Node(FileAttr { size: u64::MAX, nlink: 1, ..bare }, FORGET))
-        })
+    fn unreadable(&self, node: NodeId, bare: FileAttr) -> Result<TimedAttr> {
+        self.with_lookup(node, || Ok(TimedAttr::uncached(FileAttr { size: u64::MAX, nlink: 1, ..bare })))
     }
 
     /// Notes that a directory is listed; the new files there that this caller sees. While there are any, the kernel keeps no listing.

@@ -30,8 +30,8 @@ impl Fs {
     pub(crate) fn rename(
         &self,
         who: Caller,
-        old: RequestName,
-        new: RequestName,
+        old: &RequestName,
+        new: &RequestName,
         flags: RenameFlags,
     ) -> Result<Vec<Invalidation>> {
         let (from, to) = (self.named(who, old)?, self.named(who, new)?);
@@ -50,7 +50,7 @@ impl Fs {
         let exchanged = matches!(self.inode(old.parent), Inode::Virtual(_)).then_some(old);
         let moved = exchanged.into_iter().chain([new]).filter(|_| is_stale);
         Ok(moved
-            .map(|at| Invalidation::Entry { parent: at.parent, name: at.name.into(), then: None })
+            .map(|at| Invalidation::Entry { parent: at.parent, name: at.name.clone(), then: None })
             .collect())
     }
 
@@ -86,7 +86,7 @@ impl Fs {
         };
         match target.filter(|_| how == RenameHow::Exchange) {
             Some(other) => self.inodes.exchange_nodes([id, other], rename)?,
-            None => self.inodes.move_node(id, (to.dir, &to.name), rename)?,
+            None => self.inodes.move_node(id, to, rename)?,
         }
         self.move_writes(change)?;
         // Another process has published a value under the old name, which the caller's own replaces.

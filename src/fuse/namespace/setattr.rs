@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fuser::{Errno, FileAttr, FileHandle, FileType, INodeNo, ReplyAttr, TimeOrNow};
+use fuser::{Errno, FileHandle, FileType, INodeNo, ReplyAttr, TimeOrNow};
 
 use super::access::{read_acl, write_acl};
 use super::set_id;
 use super::subject::{KEPT_ACCESS, Subject};
 use crate::error::{Kind, Result};
 use crate::fuse::caller::Caller;
-use crate::fuse::change::{Change, FirstTry};
 use crate::fuse::open_files::pending_write::PendingWrite;
-use crate::fuse::reply::errno;
-use crate::fuse::{FORGET, Fs, Inode};
+use crate::fuse::reply::{Answer, TimedAttr};
+use crate::fuse::schedule::Plan;
+use crate::fuse::{Fs, Inode, NO_CACHE};
 use crate::os::{self, SetTime, Timespec};
 use crate::store::writing::attributes;
 use crate::store::{NodeId, SetAttr};
@@ -40,27 +40,24 @@ impl Fs {
             Inode::Node(id) => id,
             // `> control` truncates first; that means nothing to a stream.
             Inode::Virtual(v) if size.is_some() && v.is_control() => {
-                return reply.attr(&FORGET, &self.virtual_attr(v));
+                return reply.attr(&NO_CACHE, &self.virtual_attr(v));
             }
             Inode::Virtual(_) => return reply.error(Errno::EPERM),
         };
-        let run = move |fs: &Arc<Fs>, _: &ReplyAttr, []: [&[u8]; 0]| {
+        let run = move |fs: &Arc<Fs>, _: &_| {
             // A time in the past may end the key's time to live: it was changed all the same.
             let before = if set.mtime == SetTime::Keep { None } else { fs.attr_of(id, who).ok() };
             size.map_or(Ok(()), |size| fs.set_size(who, id, fh, size))?;
             fs.change_key(who, id, |id| fs.set_attributes(who, id, &set))?;
             match (fs.attr_of(id, who), before) {
-                (Err(e), Some((attr, _))) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => {
-                    Ok((attr, FORGET))
+                (Err(e), Some(before)) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => {
+                    Ok(before.at_most(NO_CACHE))
                 }
                 (found, _) => found,
             }
         };
-        let answer = move |fs: &Arc<Fs>, reply: ReplyAttr, done: Result<(FileAttr, Duration)>| {
-            let (attr, ttl) = match done {
-                Ok(changed) => changed,
-                Err(e) => return reply.error(errno(&e)),
-            };
+        let answer = move |fs: &Arc<Fs>, reply: ReplyAttr, done| {
+            let Ok(TimedAttr { attr, ttl }) = done else { return reply.answer(done) };
             fs.end_retry(who);
             let attr = if size.is_none() { fs.keeping_length(id, attr) } else { attr };
             // If the inode was overwritten, a lookup of its key may be under way with the attributes from before the change.
@@ -79,14 +76,14 @@ impl Fs {
                 || self.store.is_large(id)
         };
         let cuts = size.is_some() && (reads() || (fh.is_none() && self.unpublished(who, id).is_some()));
-        let place = FirstTry::beside_if(cuts || self.store.is_attached(id));
-        self.change_node(who, id, [], Change { waits: true, place, reply, run, answer });
+        let is_slow = cuts || self.store.is_attached(id) || self.store.is_cold(id);
+        self.schedule_on_node(who, id, Plan::change(is_slow), reply, run, answer);
     }
 
     /// Sets the length of a file, which takes its set-id bits unless root does it.
     pub(crate) fn set_size(&self, who: Caller, id: NodeId, fh: Option<FileHandle>, size: u64) -> Result<()> {
         self.resize(who, id, fh, size)?;
-        let Some((attr, _)) = (who.uid != 0).then(|| self.attr_of(id, who)).transpose()? else {
+        let Some(TimedAttr { attr, .. }) = (who.uid != 0).then(|| self.attr_of(id, who)).transpose()? else {
             return Ok(());
         };
         let left = set_id::changed_by(who, attr.perm.into(), attr.gid);
@@ -130,7 +127,7 @@ impl Fs {
         let subject = self.subject_to_change(who, id)?;
         if who.uid != 0 && set.mode.is_none() && changes_owner {
             // The store's filesystem clears set-id bits as it does for root. That leaves the bit of a group that the caller is not in.
-            let (attr, _) = self.attr_of(id, who)?;
+            let attr = self.attr_of(id, who)?.attr;
             let mode = u32::from(attr.perm);
             let is_taken =
                 attr.kind == FileType::RegularFile && set_id::shared_by(who, mode, attr.gid) != mode;

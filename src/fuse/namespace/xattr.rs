@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use fuser::{INodeNo, ReplyXattr};
+use fuser::{INodeNo, ReplyEmpty, ReplyXattr};
 
 use super::access::KEPT_DEFAULT;
 use super::set_id;
@@ -13,8 +13,8 @@ use super::setattr::UNCHANGED;
 use super::subject::{KEPT_ACCESS, MAX_VALUE_BYTES, Subject};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
-use crate::fuse::change::{Change, FirstTry};
-use crate::fuse::reply::errno;
+use crate::fuse::reply::{Answer, errno};
+use crate::fuse::schedule::Plan;
 use crate::fuse::{Fs, Inode};
 use crate::key::Epoch;
 use crate::os::acl::Acl;
@@ -64,16 +64,34 @@ impl Fs {
             Ok(v) => reply.data(&v),
             Err(e) => reply.error(errno(&e)),
         };
-        let lists = name.is_none();
         let Inode::Node(id) = self.inode(ino) else {
-            return answer(self, reply, lists.then(Vec::new).ok_or_else(unset));
+            return answer(self, reply, name.is_none().then(Vec::new).ok_or_else(unset));
         };
-        let run = move |fs: &Arc<Fs>, _: &ReplyXattr, [name]: [&[u8]; 1]| {
-            if lists { fs.xattr_names(who, id) } else { fs.xattr(who, id, name) }
+        let name = name.map(Box::<[u8]>::from);
+        let run = move |fs: &Arc<Fs>, _: &_| {
+            name.as_ref().map_or_else(|| fs.xattr_names(who, id), |name| fs.xattr(who, id, name))
         };
         // The record of a directory may have to be made first.
-        let look = Change { waits: true, place: FirstTry::AtOnce, reply, run, answer };
-        self.change_node(who, id, [name.unwrap_or_default()], look);
+        self.schedule_on_node(who, id, Plan { waits: true, ..Plan::READ }, reply, run, answer);
+    }
+
+    /// Runs a SETXATTR or REMOVEXATTR.
+    pub(crate) fn change_xattr(
+        self: &Arc<Self>,
+        who: Caller,
+        ino: INodeNo,
+        reply: ReplyEmpty,
+        change: impl Fn(&Fs, NodeId) -> Result<()> + Send + 'static,
+    ) {
+        let id = match self.inodes.node(ino) {
+            Ok(id) => id,
+            Err(e) => return reply.answer(Err(e)),
+        };
+        let run = move |fs: &Arc<Fs>, _: &_| fs.change_key(who, id, |id| change(fs, id));
+        let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<()>| {
+            reply.answer(done.inspect(|()| fs.end_retry(who)));
+        };
+        self.schedule_on_node(who, id, Plan::change(self.store.is_cold(id)), reply, run, answer);
     }
 
     /// Whether a node is the root or a tenant's directory, which have no record.

@@ -11,9 +11,9 @@ use crate::config::limits;
 use crate::error::{Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
-use crate::fuse::change::{Change, FirstTry};
 use crate::fuse::kernel_cache::Stale;
-use crate::fuse::reply::{answer_empty, errno};
+use crate::fuse::reply::{Answer, errno};
+use crate::fuse::schedule::Plan;
 use crate::fuse::writes::state::{Action, Content, Event, Flush};
 use crate::os::process::Closer;
 use crate::os::{self, Attr, SetTime};
@@ -26,7 +26,7 @@ impl Fs {
         let handle = match self.handle(fh) {
             Ok(handle) => handle,
             // What was written for an earlier daemon was not published, and its writer must know.
-            Err(e) => return answer_empty(reply, if e.kind() == Kind::Stale { Err(e) } else { Ok(()) }),
+            Err(e) => return reply.answer(if e.kind() == Kind::Stale { Err(e) } else { Ok(()) }),
         };
         if let Err(e) = handle.admitted() {
             // Its lock may be held through a publication that is about to fail as well.
@@ -42,14 +42,14 @@ impl Fs {
         }
         let Some(writing) = handle.writing.clone() else {
             if handle.edits.is_some() && self.always_syncs() {
-                return self.workers.run(move || answer_empty(reply, os::sync_file(&*handle.file)));
+                return self.workers.run(move || reply.answer(os::sync_file(&*handle.file)));
             }
             return reply.ok();
         };
-        let (value, attr, earlier) = (Arc::clone(&writing), writing.attr(), self.closing_beside(&writing));
+        let (value, attr, after) = (Arc::clone(&writing), writing.attr(), self.closing_beside(&writing));
         let is_slow =
             self.closes_slowly(&handle, Some(attr)) || self.workers.crowd().meets_others(who.tid, None);
-        let run = move |fs: &Arc<Fs>, _: &ReplyEmpty, []: [&[u8]; 0]| fs.flush_write(who, &writing, &attr);
+        let run = move |fs: &Arc<Fs>, _: &_| fs.flush_write(who, &writing, &attr);
         let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<Stale>| match done {
             Ok(stale) => fs.cache.after_forgetting(stale, Box::new(move || reply.ok())),
             Err(e) => {
@@ -58,11 +58,7 @@ impl Fs {
                 reply.error(errno(&e));
             }
         };
-        self.change(
-            earlier,
-            [],
-            Change { waits: true, place: FirstTry::beside_if(is_slow), reply, run, answer },
-        );
+        self.schedule(Plan { after, ..Plan::change(is_slow) }, reply, run, answer);
     }
 
     /// FLUSH of a value that had `attr` when the request came.
@@ -133,15 +129,22 @@ impl Fs {
             self.leave(&handle.open);
             return done(None);
         }
-        // A RELEASE cannot be run again, so it leaves the event loop if it might block.
-        let is_slow =
-            action == Action::Publish || !self.store.has_ample_room() || self.closes_slowly(&handle, attr);
+        let is_slow = self.closes_slowly(&handle, attr);
+        if let Some(writing) =
+            handle.writing.clone().filter(|_| action == Action::Publish && !handle.replaces())
+        {
+            let run = move |fs: &Arc<Fs>, _: &_| fs.publish(&writing, false);
+            let plan = Plan { waits: false, ..Plan::change(is_slow) };
+            return self.schedule(plan, handle, run, |fs, handle, ended| done(fs.end_write(&handle, ended)));
+        }
+        // The other kinds of RELEASE cannot be run again, so they leave the event loop if they might block.
+        let is_slow = is_slow || action == Action::Publish || !self.store.has_ample_room();
         let fs = Arc::clone(self);
         let finish = move || fs.workers.pace().of(|| done(fs.finish(&handle, action)));
         if is_slow || !self.workers.is_quick() { self.workers.run(finish) } else { finish() }
     }
 
-    /// The work of a RELEASE that ends a write or an edit in place. Nobody can be told of an error any more, so it is logged.
+    /// The work of a RELEASE that ends a write or an edit in place. No caller can be told of an error any more, so it is logged.
     fn finish(&self, handle: &Handle, action: Action) -> Stale {
         let Some(writing) = &handle.writing else {
             if let Err(e) = self.store.end_edit(handle.open.node, &handle.file)
@@ -162,9 +165,14 @@ impl Fs {
             self.discard(writing);
         }
         // Of a value that is no longer staged, `publish` only ends the writing.
-        let ended = kept.and_then(|()| self.publish(writing, false));
+        self.end_write(handle, kept.and_then(|()| self.publish(writing, false)))
+    }
+
+    /// Ends a write whose last close has tried to publish it.
+    fn end_write(&self, handle: &Handle, published: Result<Stale>) -> Stale {
+        let writing = handle.writing.as_ref()?;
         self.discard(writing);
-        if let Err(e) = &ended {
+        if let Err(e) = &published {
             let level = if e.kind() == Kind::Stale { log::Level::Debug } else { log::Level::Warn };
             log::log!(level, "a value was not published at its last close: {e}");
         }
@@ -172,7 +180,7 @@ impl Fs {
             self.leave(&handle.open);
         }
         writing.step(Event::Closed);
-        ended.unwrap_or_default()
+        published.unwrap_or_default()
     }
 
     /// Drops an empty overwrite of an equal empty value, so that the key keeps its inode and its locks, and only its time changes. If that

@@ -2,53 +2,37 @@
 
 use std::sync::Arc;
 
-use fuser::{INodeNo, ReplyCreate};
+use fuser::ReplyCreate;
 
 use super::handles::{OpenReply, OpenedFile, Opening};
 use super::overwrite::Value;
 use super::pending_write::Writes;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::change::{Change, FirstTry};
+use crate::fuse::Fs;
 use crate::fuse::locked_dirs::Locked;
 use crate::fuse::namespace::access::NewMode;
 use crate::fuse::namespace::entry::{NamedEntry, RequestName};
+use crate::fuse::schedule::send;
 use crate::fuse::writes::Flags;
 use crate::fuse::writes::rules::{self, Verdict};
 use crate::fuse::writes::state::InodeUse;
-use crate::fuse::{Fs, Inode};
-use crate::store::{NodeId, ROOT};
+use crate::store::NodeId;
 
 impl Fs {
-    /// Whether a request on a directory's names may wait: it holds the directory's lock in the kernel meanwhile, and
-    /// with the root's it would be in every tenant's way.
-    pub(crate) fn may_wait_in(&self, dir: INodeNo) -> bool {
-        match self.inode(dir) {
-            Inode::Node(id) => id != ROOT,
-            Inode::Virtual(v) => v.is_by_key(),
-        }
-    }
-
     /// CREATE: a name that the kernel believes to be free.
-    pub(crate) fn create(
+    pub(in crate::fuse) fn create(
         self: &Arc<Self>,
         locked: Locked,
-        name: &[u8],
+        name: RequestName,
         mode: NewMode,
         flags: Flags,
         reply: ReplyCreate,
     ) {
-        let Locked { who, dirs: [parent, _], .. } = locked;
-        let run = move |fs: &Arc<Fs>, reply: &OpenReply, [name]: [&[u8]; 1]| {
-            fs.create_in(Opening { who, flags, reply }, &fs.named(who, RequestName { parent, name })?, mode)
+        let (who, plan) = (locked.who, self.plan_locked(locked));
+        let run = move |fs: &Arc<Fs>, reply: &_| {
+            fs.create_in(Opening { who, flags, reply }, &fs.named(who, &name)?, mode)
         };
-        let change = Change {
-            waits: self.may_wait_in(parent),
-            place: FirstTry::beside_if(self.workers.crowd().meets_others(who.tid, Some(parent))),
-            reply: OpenReply::Create(reply),
-            run,
-            answer: |_: &Arc<Fs>, reply: OpenReply, done| reply.answer(done),
-        };
-        self.change_locked(locked, None, Vec::new(), [name], change);
+        self.schedule_locked(locked, None, plan, OpenReply::Create(reply), run, send);
     }
 
     /// A create holds its directory's lock in the kernel, which an invalidation may need. So it never waits for a fresh lookup: if the
@@ -140,13 +124,14 @@ mod tests {
 
     use super::*;
     use crate::fuse::caller::Caller;
-    use crate::fuse::namespace::entry::LookupResult;
     use crate::fuse::open_files::retried_lookups::tests::{open_inode, quiet};
     use crate::fuse::open_files::table::OpenInode;
     use crate::fuse::writes::ticket::Call;
     use crate::os;
 
-    const KEY: RequestName = RequestName { parent: INodeNo::ROOT, name: b"key" };
+    fn key() -> RequestName {
+        RequestName::new(fuser::INodeNo::ROOT, "key")
+    }
 
     /// No threads of the system have these numbers, so nothing is found out about them.
     const MAKER: Caller = Caller::new(0, 0, u32::MAX - 1);
@@ -155,7 +140,7 @@ mod tests {
     fn half_written(fs: &Arc<Fs>) -> Arc<OpenInode> {
         let flags = Flags(libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC);
         let op = Opening { who: MAKER, flags, reply: &OpenReply::Nobody };
-        let made = fs.create_in(op, &fs.named(MAKER, KEY).unwrap(), NewMode { mode: 0o644, umask: 0 });
+        let made = fs.create_in(op, &fs.named(MAKER, &key()).unwrap(), NewMode { mode: 0o644, umask: 0 });
         let made = Arc::clone(&made.unwrap().handle.open);
         (&*made.file).write_all(b"half").unwrap();
         made
@@ -166,7 +151,7 @@ mod tests {
     }
 
     fn misses(fs: &Arc<Fs>, name: &[u8]) {
-        assert!(matches!(fs.see_again(STRANGER, fs.inodes.top(), name), Ok(LookupResult::Absent(_))));
+        assert!(fs.resolve_retry(STRANGER, fs.inodes.top(), name).unwrap().is_absent());
     }
 
     #[test]
@@ -205,7 +190,7 @@ mod tests {
         );
         misses(&fs, b"another");
         let made = half_written(&fs);
-        fs.unlink(MAKER, KEY).unwrap();
+        fs.unlink(MAKER, &key()).unwrap();
         assert_eq!(refusal(&fs, &made, libc::O_RDONLY), Some(Kind::Stale));
     }
 }

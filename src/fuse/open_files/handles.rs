@@ -12,10 +12,10 @@ use super::table::{Handle, OpenInode};
 use crate::error::{Error, Result};
 use crate::format::legacy::Span;
 use crate::fuse::caller::Caller;
-use crate::fuse::reply::errno;
+use crate::fuse::reply::{Answer, errno};
 use crate::fuse::writes::state::{Event, InodeUse, Write};
 use crate::fuse::writes::{EntryName, Flags};
-use crate::fuse::{FORGET, Fs};
+use crate::fuse::{Fs, NO_CACHE};
 use crate::store::index::home::TenantEpoch;
 use crate::store::{NodeId, Staged};
 
@@ -28,8 +28,8 @@ pub(super) enum OpenReply {
     Nobody,
 }
 
-impl OpenReply {
-    pub(super) fn answer(self, opened: Result<OpenedFile>) {
+impl Answer<OpenedFile> for OpenReply {
+    fn answer(self, opened: Result<OpenedFile>) {
         let backing = opened.as_ref().ok().and_then(|opened| opened.handle.open.backing.as_ref());
         // The entry holds for one look-up only: whether the value is published decides who may see it.
         match (self, &opened, backing) {
@@ -37,9 +37,11 @@ impl OpenReply {
             (OpenReply::Open(r), Ok(o), None) => r.opened(o.fh, o.flags),
             (OpenReply::Open(r), Ok(o), Some(id)) => r.opened_passthrough(o.fh, o.flags, id),
             (OpenReply::Create(r), Err(e), _) => r.error(errno(e)),
-            (OpenReply::Create(r), Ok(o), None) => r.created(&FORGET, &o.attr, Generation(0), o.fh, o.flags),
+            (OpenReply::Create(r), Ok(o), None) => {
+                r.created(&NO_CACHE, &o.attr, Generation(0), o.fh, o.flags)
+            }
             (OpenReply::Create(r), Ok(o), Some(id)) => {
-                r.created_passthrough(&FORGET, &o.attr, Generation(0), o.fh, o.flags, id)
+                r.created_passthrough(&NO_CACHE, &o.attr, Generation(0), o.fh, o.flags, id)
             }
             #[cfg(test)]
             (OpenReply::Nobody, ..) => {}
@@ -165,7 +167,7 @@ impl Fs {
 
     /// Adds a handle that reads, or edits in place.
     pub(super) fn open_existing(&self, op: Opening, open: OpenRef, access: Access) -> Result<OpenedFile> {
-        let ((attr, _), edits) = (self.open_attr(&open)?, matches!(access, Access::Edit(_)));
+        let (attr, edits) = (self.open_attr(&open)?.attr, matches!(access, Access::Edit(_)));
         // A staged value is no key that could be evicted.
         if attr.nlink > 0 && attr.size == 0 && !edits && open.staged_write().is_none() && !self.hold(&open) {
             return Err(Error::raced());

@@ -2,11 +2,12 @@
 
 use std::fs::File;
 use std::io::IoSliceMut;
+use std::ops::Deref;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use fuser::{FileHandle, ReplyEmpty, ReplyWrite};
+use fuser::FileHandle;
 use rustix::io::{Errno, ReadWriteFlags};
 
 use super::pending_write::PendingWrite;
@@ -17,54 +18,67 @@ use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::Fs;
-use crate::fuse::reply::{answer_empty, errno};
 use crate::fuse::writes::state::Event;
 use crate::os::direct::{self, AlignedBuffer};
 use crate::os::{self, Attr};
 use crate::store::space::growth::Allocation;
+
+/// An offset in an open file.
+#[derive(Clone, Copy)]
+pub(in crate::fuse) struct Position {
+    pub(in crate::fuse) fh: FileHandle,
+    pub(in crate::fuse) offset: u64,
+}
+
+/// The file that a handle reads, and where in it an attached value is.
+struct Content {
+    file: Arc<File>,
+    span: Option<Span>,
+}
+
+impl Content {
+    /// Where a part of the value is in the file; never beyond the value.
+    fn range(&self, offset: u64, bytes: u64) -> Span {
+        self.span.map_or(Span { offset, bytes }, |span| {
+            let from = offset.min(span.bytes);
+            Span { offset: span.offset + from, bytes: bytes.min(span.bytes - from) }
+        })
+    }
+}
 
 impl Fs {
     pub(super) fn handle(&self, fh: FileHandle) -> Result<Arc<Handle>> {
         self.opens.handle(fh.0).ok_or_else(|| self.opens.missing(fh.0))
     }
 
-    /// The record that the value of an open inode was copied into since it was opened, if it was attached then.
+    /// The record that an attached value was copied into since it was opened. Its readers go on there, and so see edits in place.
     fn moved<'a>(&self, open: &'a OpenInode) -> Result<Option<&'a Arc<File>>> {
-        let Some(moved) = open.moved.get() else {
-            if open.attached().is_none()
-                || self.store.is_attached(open.node)
-                || !self.store.is_named(open.node)
-            {
-                return Ok(None);
-            }
-            // Whoever has the old file open sees what is edited now, as in any file.
-            let Some(value) = self.store.open_without_hit(open.node, None)?.filter(|v| v.span.is_none())
-            else {
-                return Ok(None);
-            };
-            return Ok(Some(open.moved.get_or_init(|| Arc::new(value.file))));
-        };
-        Ok(Some(moved))
+        if open.moved.get().is_none()
+            && !self.store.is_attached(open.node)
+            && self.store.is_named(open.node)
+            && let Some(value) = self.store.open_without_hit(open.node, None)?.filter(|v| v.span.is_none())
+        {
+            open.moved.get_or_init(|| Arc::new(value.file));
+        }
+        Ok(open.moved.get())
     }
 
-    /// What a handle reads, and where in it the value is.
-    fn content(&self, handle: &Handle) -> Result<(Arc<File>, Option<Span>)> {
-        let Some((file, span)) = handle.open.attached().filter(|_| handle.only_reads()) else {
-            return Ok((Arc::clone(&handle.file), None));
-        };
-        Ok(match self.moved(&handle.open)? {
-            Some(moved) => (Arc::clone(moved), None),
-            None => (Arc::clone(file), Some(span)),
+    fn content(&self, handle: &Handle) -> Result<Content> {
+        let span = handle.open.span.filter(|_| handle.only_reads());
+        let moved = if span.is_some() { self.moved(&handle.open)? } else { None };
+        Ok(Content {
+            file: Arc::clone(moved.unwrap_or(&handle.file)),
+            span: span.filter(|_| moved.is_none()),
         })
     }
 
     /// Attributes of what an open inode holds.
     pub(in crate::fuse) fn content_attr(&self, open: &OpenInode) -> Result<Attr> {
-        let Some((file, span)) = open.attached() else { return os::stat(&*open.file) };
+        let Some(span) = open.span else { return os::stat(&*open.file) };
         match self.moved(open)? {
             Some(moved) => os::stat(&**moved),
             None => {
-                let attr = os::stat(&**file)?;
+                let attr = os::stat(&*open.file)?;
                 // Of a file with others, what the value may take of it.
                 let blocks = attr.blocks.min(span.bytes.div_ceil(4096) * 8 + 8);
                 Ok(Attr { size_bytes: span.bytes, blocks, ..attr })
@@ -73,14 +87,8 @@ impl Fs {
     }
 
     /// READ, where the kernel does not read by itself.
-    pub(in crate::fuse) fn read(
-        &self,
-        fh: FileHandle,
-        offset: u64,
-        size: u32,
-        fills_cache: bool,
-    ) -> Result<Vec<u8>> {
-        let handle = self.handle(fh)?;
+    pub(super) fn read(&self, from: Position, size: u32, fills_cache: bool) -> Result<Vec<u8>> {
+        let handle = self.handle(from.fh)?;
         let pages = &handle.open.uses.cached_pages;
         let tracked =
             fills_cache.then(|| pages.try_lock().map_or_else(|| may_wait().map(|()| pages.lock()), Ok));
@@ -88,35 +96,31 @@ impl Fs {
         let mut tracked =
             tracked.transpose()?.filter(|tracked| tracked.is_some() || handle.open.is_written());
         if let Some(tracked) = &mut tracked {
-            self.opens.mapped.note_fill(tracked, offset, size as usize);
+            self.opens.mapped.note_fill(tracked, from.offset, size as usize);
         }
-        let (file, span) = self.content(&handle)?;
-        let (offset, length) = within(span, offset, u64::from(size));
-        let mut buf = vec![0; length as usize];
-        let mut filled = 0;
-        while filled < buf.len() {
-            match read_some(&file, &mut buf[filled..], offset + filled as u64)? {
-                0 => break,
-                n => filled += n,
-            }
-        }
-        // Checked after the read: the watch marks a value before it truncates it.
-        handle.check_whole()?;
-        self.keeps_edit(&handle)?;
-        buf.truncate(filled);
-        self.store.counters.read_bytes.fetch_add(filled as u64, Ordering::Relaxed);
-        Ok(buf)
+        self.read_value(&handle, from.offset, size, read_all)
     }
 
     /// READ of a descriptor with O_DIRECT.
-    pub(super) fn read_direct(&self, fh: FileHandle, offset: u64, size: u32) -> Result<AlignedBuffer> {
-        let handle = self.handle(fh)?;
-        let (file, span) = self.content(&handle)?;
-        let (offset, length) = within(span, offset, u64::from(size));
-        let data = direct::read_at(&file, offset, length as usize)
-            .map_err(|e| Error::os("cannot read a value", e))?;
+    pub(super) fn read_direct(&self, from: Position, size: u32) -> Result<AlignedBuffer> {
+        self.read_value(&*self.handle(from.fh)?, from.offset, size, |file, offset, length| {
+            direct::read_at(file, offset, length).map_err(|e| Error::os("cannot read a value", e))
+        })
+    }
+
+    fn read_value<T: Deref<Target = [u8]>>(
+        &self,
+        handle: &Handle,
+        offset: u64,
+        size: u32,
+        read: fn(&File, u64, usize) -> Result<T>,
+    ) -> Result<T> {
+        let content = self.content(handle)?;
+        let range = content.range(offset, size.into());
+        let data = read(&content.file, range.offset, range.bytes as usize)?;
+        // Checked after the read: the watch marks a value before it truncates it.
         handle.check_whole()?;
-        self.keeps_edit(&handle)?;
+        self.keeps_edit(handle)?;
         self.store.counters.read_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
         Ok(data)
     }
@@ -192,11 +196,10 @@ impl Fs {
         self.cache.invalidate(crate::fuse::kernel_cache::invalidate::Invalidation::Inode { ino });
     }
 
-    /// Whether what a handle writes is kept: [`Kind::Stale`] where a removal took it, [`Kind::NoSpace`] where it was
-    /// published and has outgrown the quota since.
-    pub(super) fn keeps(&self, handle: &Handle) -> Result<()> {
-        handle.admitted()?;
-        self.keeps_edit(handle)
+    /// A handle whose writes are kept: [`Kind::Stale`] after a removal, [`Kind::NoSpace`] if its published value has outgrown the quota.
+    pub(super) fn kept_handle(&self, fh: FileHandle) -> Result<Arc<Handle>> {
+        let handle = self.handle(fh)?;
+        handle.admitted().and_then(|()| self.keeps_edit(&handle)).map(|()| handle)
     }
 
     /// Fails if the handle edits a value in place that has outgrown the quota.
@@ -204,25 +207,15 @@ impl Fs {
         handle.edited().map_or(Ok(()), |id| self.store.keeps_edit(id))
     }
 
-    /// FALLOCATE: space beyond the quota is refused at once.
-    pub(in crate::fuse) fn fallocate(self: &Arc<Self>, fh: FileHandle, range: Allocation, reply: ReplyEmpty) {
-        let handle = match self.handle(fh).and_then(|handle| self.keeps(&handle).map(|()| handle)) {
-            Ok(handle) => handle,
-            Err(e) => return reply.error(errno(&e)),
-        };
-        let fs = Arc::clone(self);
-        // It may have to wait for another one, or for evictions.
-        self.workers.run(move || {
-            if let Some(writing) = &handle.writing {
-                writing.invalidate_checksum();
-            }
-            let (id, is_edited) = (handle.written_node(), handle.edited().is_some());
-            let done = match handle.writing.as_ref().filter(|_| !is_edited) {
-                Some(writing) => fs.store.allocate_staged(id, &handle.file, &writing.integrity, range),
-                None => fs.store.allocate(id, &handle.file, is_edited, range),
-            };
-            answer_empty(reply, done);
-        });
+    /// FALLOCATE: space beyond the quota is refused at once. It may wait for another one, or for evictions.
+    pub(in crate::fuse) fn fallocate(&self, fh: FileHandle, range: Allocation) -> Result<()> {
+        let handle = self.kept_handle(fh)?;
+        handle.writing.iter().for_each(|writing| writing.invalidate_checksum());
+        let (id, is_edited) = (handle.written_node(), handle.edited().is_some());
+        match handle.writing.as_ref().filter(|_| !is_edited) {
+            Some(writing) => self.store.allocate_staged(id, &handle.file, &writing.integrity, range),
+            None => self.store.allocate(id, &handle.file, is_edited, range),
+        }
     }
 
     /// LSEEK for holes and data.
@@ -234,47 +227,47 @@ impl Fs {
             _ => return Err(Error::new(Kind::Invalid, "only SEEK_HOLE and SEEK_DATA are supported")),
         };
         let offset = u64::try_from(offset).map_err(|_| outside())?;
-        let handle = self.handle(fh)?;
-        match self.content(&handle)? {
-            (file, None) => os::seek_hole(&*file, what, offset),
+        let Content { file, span } = self.content(&*self.handle(fh)?)?;
+        match span {
+            None => os::seek_hole(&*file, what, offset),
             // All data, whatever the file around it.
-            (_, Some(span)) if offset < span.bytes => {
-                Ok(if what == os::Hole::Data { offset } else { span.bytes })
-            }
-            _ => Err(outside()),
+            Some(span) if offset < span.bytes => Ok(if what == os::Hole::Data { offset } else { span.bytes }),
+            Some(_) => Err(outside()),
         }
     }
 
     /// COPY_FILE_RANGE between two open files of the mount.
-    pub(in crate::fuse) fn copy_range(
-        self: &Arc<Self>,
-        from: (FileHandle, u64),
-        to: (FileHandle, u64),
-        length: u64,
-        reply: ReplyWrite,
-    ) {
-        let fs = Arc::clone(self);
-        self.workers.run(move || match fs.copy(from, to, length) {
-            Ok(n) => reply.written(n as u32),
-            Err(e) => reply.error(errno(&e)),
-        });
-    }
-
-    fn copy(&self, from: (FileHandle, u64), to: (FileHandle, u64), length: u64) -> Result<usize> {
-        let (source, target) = (self.handle(from.0)?, self.handle(to.0)?);
+    pub(in crate::fuse) fn copy_range(&self, from: Position, to: Position, length: u64) -> Result<u32> {
+        let (source, target) = (self.handle(from.fh)?, self.handle(to.fh)?);
         target.admitted()?;
         source.check_whole()?;
-        let (file, span) = self.content(&source)?;
-        let (at, length) = within(span, from.1, length.min(1 << 30));
-        self.room_to_write(&target, to.1, os::stat(&*file)?.size_bytes.saturating_sub(at).min(length))?;
+        let content = self.content(&source)?;
+        let Span { offset, bytes } = content.range(from.offset, length.min(1 << 30));
+        let left = os::stat(&*content.file)?.size_bytes.saturating_sub(offset);
+        self.room_to_write(&target, to.offset, left.min(bytes))?;
         target.writing.iter().for_each(|writing| writing.invalidate_checksum());
-        copy_between(&file, at, &target.file, to.1, length as usize).inspect_err(|e| {
-            // After any other error programs go on with write(2).
-            if let Some(writing) = target.writing.as_ref().filter(|_| e.is_of_disk()) {
-                writing.integrity.fail(e);
-            }
-        })
+        let copied = copy_between(&content.file, offset, &target.file, to.offset, bytes as usize);
+        // After any other error programs go on with write(2).
+        if let (Err(e), Some(writing)) = (&copied, &target.writing)
+            && e.is_of_disk()
+        {
+            writing.integrity.fail(e);
+        }
+        copied.map(|bytes| bytes as u32)
     }
+}
+
+/// Reads `length` bytes, or up to the end of the file.
+fn read_all(file: &File, offset: u64, length: usize) -> Result<Vec<u8>> {
+    let (mut data, mut filled) = (vec![0; length], 0);
+    while filled < length {
+        match read_some(file, &mut data[filled..], offset + filled as u64)? {
+            0 => break,
+            n => filled += n,
+        }
+    }
+    data.truncate(filled);
+    Ok(data)
 }
 
 /// One read. On the event loop it takes what is in the page cache, and fails with [`Kind::WouldWait`] if that is nothing.
@@ -288,17 +281,6 @@ fn read_some(file: &File, buf: &mut [u8], offset: u64) -> Result<usize> {
         }
     }
     file.read_at(buf, offset).map_err(|e| Error::os("cannot read a value", e))
-}
-
-/// A stretch of a value, by where it is in the file that holds it: never beyond the value.
-fn within(span: Option<Span>, offset: u64, length: u64) -> (u64, u64) {
-    match span {
-        None => (offset, length),
-        Some(span) => {
-            let from = offset.min(span.bytes);
-            (span.offset + from, length.min(span.bytes - from))
-        }
-    }
 }
 
 /// Copies up to `length` bytes; a legacy directory may be on another filesystem, where the kernel does not.

@@ -13,8 +13,9 @@ use super::pending_write::{PendingWrite, Writes};
 use super::table::OpenInode;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
-use crate::fuse::change::{Change, FirstTry};
 use crate::fuse::namespace::set_id;
+use crate::fuse::reply::Answer;
+use crate::fuse::schedule::{Plan, RunOn};
 use crate::fuse::writes::Flags;
 use crate::fuse::writes::rules::{self, Verdict, Visibility};
 use crate::fuse::writes::state::{InodeUse, Phase, Write};
@@ -43,21 +44,19 @@ impl Fs {
             Inode::Virtual(v) => return self.open_virtual(who, v, reply),
         };
         let changes = flags.writes() || flags.truncates();
-        let place = match () {
-            () if self.store.prepares_first(id, changes) => FirstTry::Beside,
-            () if !changes => FirstTry::AtOnce,
+        let on = match () {
+            () if self.store.prepares_first(id, changes) => RunOn::Pool,
+            () if !changes => RunOn::LoopIfCached,
             // A retried overwrite may wait for readers.
-            () => FirstTry::beside_if(
-                flags.truncates() && who.arrival == Arrival::Found || self.store.is_cold(id),
-            ),
+            () if flags.truncates() && who.arrival == Arrival::Found || self.store.is_cold(id) => RunOn::Pool,
+            () => RunOn::Loop,
         };
-        let run = move |fs: &Arc<Fs>, reply: &_, []: [&[u8]; 0]| {
-            fs.open_looked_up(Opening { who, flags, reply }, id)
-        };
-        let answer =
-            move |fs: &Arc<Fs>, reply: OpenReply, done| reply.answer(fs.conclude_open(who, id, done));
-        let reply = OpenReply::Open(reply);
-        self.change(self.closing_of(id), [], Change { waits: true, place, reply, run, answer });
+        self.schedule(
+            Plan { on, waits: true, after: self.closing_of(id) },
+            OpenReply::Open(reply),
+            move |fs, reply| fs.open_looked_up(Opening { who, flags, reply }, id),
+            move |fs, reply, done| reply.answer(fs.conclude_open(who, id, done)),
+        );
     }
 
     /// Opens what a lookup led to. A retry is the kernel's last, so a key that is gone by then is a miss.
@@ -183,7 +182,7 @@ impl Fs {
         open: &Arc<OpenInode>,
         writing: &Arc<PendingWrite>,
     ) -> Result<OpenedFile> {
-        let ((attr, _), open) = (self.open_attr(open)?, self.enter_again(open)?);
+        let (attr, open) = (self.open_attr(open)?.attr, self.enter_again(open)?);
         // It may be published by now, and is emptied all the same.
         writing.join(op.who, op.flags.without_truncation())?;
         if op.flags.truncates() {
@@ -219,7 +218,7 @@ impl Fs {
             return self.open_existing(op, open, Access::Read);
         }
         // Nothing may fail once the handle is counted.
-        let (attr, _) = self.open_attr(&open)?;
+        let attr = self.open_attr(&open)?.attr;
         writing.join(op.who, op.flags)?;
         let size = if op.flags.truncates() { 0 } else { attr.size };
         Ok(self.add_handle(op, open, Access::Write(writing), FileAttr { size, ..attr }))

@@ -222,10 +222,9 @@ pub(crate) mod tests {
     use crate::control::removals::Removals;
     use crate::error::{Kind, Result};
     use crate::fuse::Inode;
-    use crate::fuse::change::repeat;
     use crate::fuse::inodes::Inodes;
-    use crate::fuse::namespace::entry::LookupResult;
     use crate::fuse::open_files::handles::{OpenReply, Opening};
+    use crate::fuse::schedule::repeat;
     use crate::fuse::writes::Flags;
     use crate::key::Tenant;
     use crate::os::RenameHow;
@@ -273,12 +272,10 @@ pub(crate) mod tests {
     /// What open(2) comes to; `looked` is told of each look-up before its inode is opened.
     fn open(fs: &Arc<Fs>, flags: i32, looked: fn(&Fs)) -> Result<OpenedFile> {
         for _ in 0..2 {
-            let LookupResult::Node(attr, _) = repeat(|| fs.see_again(READER, fs.inodes.top(), b"key"))?
-            else {
-                panic!("a key that is always there was not found");
-            };
+            let found = repeat(|| fs.resolve_retry(READER, fs.inodes.top(), b"key"))?;
+            assert!(!found.is_absent(), "a key that is always there was not found");
             looked(fs);
-            let Inode::Node(id) = fs.inode(attr.ino) else { panic!("a value is no virtual file") };
+            let Inode::Node(id) = fs.inode(found.attr.ino) else { panic!("a value is no virtual file") };
             let done = open_inode(fs, READER, id, flags);
             fs.store.release(id, 1);
             if !done.as_ref().is_err_and(|e| e.kind() == Kind::Stale) {
@@ -339,8 +336,9 @@ pub(crate) mod tests {
             fs.store.truncate(id, 2).unwrap();
             fs.store.retain(id).unwrap();
             let theirs = Arc::clone(&fs);
-            let asker =
-                thread::spawn(move || theirs.attr_of(id, Caller::new(0, 0, READER.tid - 1)).unwrap().0.size);
+            let asker = thread::spawn(move || {
+                theirs.attr_of(id, Caller::new(0, 0, READER.tid - 1)).unwrap().attr.size
+            });
             let opened = open(&fs, libc::O_RDONLY, |_| ()).unwrap();
             replace(&fs, 1, false);
             assert_eq!(asker.join().unwrap(), 2);
@@ -358,7 +356,7 @@ pub(crate) mod tests {
         let reader = open(&fs, libc::O_RDONLY, |_| ()).unwrap();
         let overwrite = || {
             fs.request_retry(Caller { call: Call::Open(Flags(flags)), ..writer }, store::NOWHERE);
-            fs.see_again(writer, fs.inodes.top(), b"key").unwrap();
+            fs.resolve_retry(writer, fs.inodes.top(), b"key").unwrap();
             open_inode(&fs, writer, reader.node(), flags).err().map(|e| e.errno())
         };
         assert_eq!(overwrite(), Some(libc::EBUSY));

@@ -6,37 +6,31 @@ use std::time::Duration;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
-use crate::fuse::change::{Change, FirstTry};
 use crate::fuse::kernel_cache::Stale;
+use crate::fuse::schedule::{Finish, Plan, Run};
 use crate::fuse::writes::ticket::Arrival;
 use crate::store::NodeId;
 
 impl Fs {
     /// Runs a request about an inode, which may lose its key to a close that the request waits for.
-    pub(crate) fn change_node<const N: usize, R, T, Run, Answer>(
+    pub(in crate::fuse) fn schedule_on_node<R: Send + 'static, T>(
         self: &Arc<Self>,
         who: Caller,
         id: NodeId,
-        names: [&[u8]; N],
-        change: Change<R, Run, Answer>,
-    ) where
-        R: Send + 'static,
-        Run: Fn(&Arc<Fs>, &R, [&[u8]; N]) -> Result<T> + Send + 'static,
-        Answer: FnOnce(&Arc<Fs>, R, Result<T>) + Send + 'static,
-    {
-        let Change { waits, place, reply, run, answer } = change;
-        let place = if place == FirstTry::Here { FirstTry::beside_if(self.store.is_cold(id)) } else { place };
-        let run = move |fs: &Arc<Fs>, reply: &R, names: [&[u8]; N]| {
-            let is_kept = || fs.opens.node(id).is_some() || fs.retries.found(who, id).is_some();
-            // If it has just lost its key and is still open or held, the request applies to that file.
-            run(fs, reply, names).or_else(|e| {
-                if fs.has_lost_key(id, &e) && is_kept() { run(fs, reply, names) } else { Err(e) }
-            })
+        plan: Plan,
+        reply: R,
+        run: impl Run<R, T>,
+        finish: impl Finish<R, T>,
+    ) {
+        let is_kept = move |fs: &Fs| fs.opens.node(id).is_some() || fs.retries.found(who, id).is_some();
+        // If it has just lost its key and is still open or held, the request applies to that file.
+        let run = move |fs: &Arc<Fs>, reply: &R| {
+            run(fs, reply)
+                .or_else(|e| if fs.has_lost_key(id, &e) && is_kept(fs) { run(fs, reply) } else { Err(e) })
         };
-        let answer = move |fs: &Arc<Fs>, reply, done: Result<T>| {
-            answer(fs, reply, done.map_err(|e| fs.overtaken(who, id, e)));
-        };
-        self.change(self.closing_of(id), names, Change { waits, place, reply, run, answer });
+        self.schedule(Plan { after: self.closing_of(id), ..plan }, reply, run, move |fs, reply, done| {
+            finish(fs, reply, done.map_err(|e| fs.overtaken(who, id, e)));
+        });
     }
 
     /// Whether a request failed since its inode, no directory, has lost its key.

@@ -8,8 +8,8 @@ use fuser::FileHandle;
 use super::table::Handle;
 use crate::error::Result;
 use crate::fuse::Fs;
-use crate::fuse::change::{Change, FirstTry};
 use crate::fuse::kernel_cache::Stale;
+use crate::fuse::schedule::Plan;
 use crate::fuse::writes::state::Event;
 
 /// How long an FSYNC that has published waits for the kernel to forget the entry. The close waits for the rest.
@@ -21,16 +21,16 @@ impl Fs {
     where
         Reply: FnOnce(Result<()>) + Send + 'static,
     {
-        let handle = match self.handle(fh).and_then(|handle| self.keeps(&handle).map(|()| handle)) {
+        let handle = match self.kept_handle(fh) {
             Ok(handle) => handle,
             Err(e) => return reply(Err(e)),
         };
-        let run = move |fs: &Arc<Fs>, _: &Reply, []: [&[u8]; 0]| fs.sync_handle(&handle, data_only);
+        let run = move |fs: &Arc<Fs>, _: &Reply| fs.sync_handle(&handle, data_only);
         let answer = |fs: &Arc<Fs>, reply: Reply, done: Result<Stale>| match done {
             Ok(stale) => fs.after_forgetting_or(FORGET_WAIT, stale, move || reply(Ok(()))),
             Err(e) => reply(Err(e)),
         };
-        self.change(Vec::new(), [], Change { waits: true, place: FirstTry::Beside, reply, run, answer });
+        self.schedule(Plan::change(true), reply, run, answer);
     }
 
     fn sync_handle(&self, handle: &Handle, data_only: bool) -> Result<Stale> {

@@ -63,11 +63,6 @@ impl OpenInode {
         self.writing.as_ref().filter(|w| w.is_staged())
     }
 
-    /// Where the value was when it was opened, if not in a record of the store.
-    pub(super) fn attached(&self) -> Option<(&Arc<File>, Span)> {
-        self.span.map(|span| (&self.file, span))
-    }
-
     /// Fails if a removal took it, or is about to.
     pub(crate) fn admitted(&self) -> Result<()> {
         self.home.fence.admits(self.home.epoch)

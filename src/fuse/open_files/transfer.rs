@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use fuser::{FileHandle, ReplyData, ReplyWrite};
 
+use super::io::Position;
 use super::mapped_pages::Source;
 use crate::at_once::at_once;
-use crate::error::{Kind, Result};
+use crate::error::Kind;
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
-use crate::fuse::reply::{answer_data, errno};
+use crate::fuse::reply::Answer;
 use crate::os::direct::{self, AlignedBuffer};
 
 /// The longest read that the event loop copies itself. Read-ahead sends many longer ones at once, and every other request would queue behind them.
@@ -43,25 +44,19 @@ impl Fs {
     /// READ. `flags` are the descriptor's current ones; `None` for a read that fills the page cache.
     pub(in crate::fuse) fn serve_read(
         self: &Arc<Self>,
-        fh: FileHandle,
-        offset: u64,
+        from: Position,
         size: u32,
         flags: Option<i32>,
         reply: ReplyData,
     ) {
-        let (is_direct, fills_cache) =
-            (flags.is_some_and(|flags| flags & libc::O_DIRECT != 0), flags.is_none());
-        if !is_direct && size <= INLINE_READ_BYTES {
-            match at_once(|| self.read(fh, offset, size, fills_cache)) {
-                Err(e) if e.kind() == Kind::WouldWait => {}
-                read => return answer_data(reply, read),
-            }
+        if flags.is_some_and(|flags| flags & libc::O_DIRECT != 0) {
+            return self.on_pool(reply, move |fs| fs.read_direct(from, size));
         }
-        let fs = Arc::clone(self);
-        self.workers.run(move || match is_direct {
-            true => answer_data(reply, fs.read_direct(fh, offset, size)),
-            false => answer_data(reply, fs.read(fh, offset, size, fills_cache)),
-        });
+        let read = move |fs: &Fs| fs.read(from, size, flags.is_none());
+        match (size <= INLINE_READ_BYTES).then(|| at_once(|| read(self))) {
+            Some(done) if !done.as_ref().is_err_and(|e| e.kind() == Kind::WouldWait) => reply.answer(done),
+            _ => self.on_pool(reply, read),
+        }
     }
 
     /// WRITE.
@@ -82,16 +77,14 @@ impl Fs {
     }
 
     fn write_and_answer(self: &Arc<Self>, request: WriteRequest, data: &[u8], reply: ReplyWrite) {
-        let answer = |written: Result<u32>| match written {
-            Ok(n) => reply.written(n),
-            Err(e) => reply.error(errno(&e)),
-        };
         match self.write(request, data) {
             // After a write that bypassed its cache, the kernel sends no FSYNC.
             Ok(n) if request.has(libc::O_DSYNC) => {
-                self.fsync(request.fh, !request.has(libc::O_SYNC), move |synced| answer(synced.map(|()| n)));
+                self.fsync(request.fh, !request.has(libc::O_SYNC), move |synced| {
+                    reply.answer(synced.map(|()| n))
+                });
             }
-            written => answer(written),
+            written => reply.answer(written),
         }
     }
 }

@@ -3,7 +3,6 @@
 //! A hand-over delays its own client by a wake-up, and frees the event loop for the others. That pays only when there are others whom
 //! the kernel lets proceed meanwhile, and a processor to spare.
 
-use fuser::INodeNo;
 use parking_lot::Mutex;
 
 /// The event loop and one client keep this many processors busy.
@@ -11,8 +10,12 @@ const BUSY_PROCESSORS: usize = 2;
 /// How many changes are remembered.
 const RECENT: usize = 8;
 
-/// A client's thread, and the directory that the kernel holds locked until its request is answered.
-type Request = (u32, Option<INodeNo>);
+#[derive(Clone, Copy)]
+struct Request {
+    tid: u32,
+    /// The inode of the directory that the kernel holds locked until the answer.
+    locked: Option<u64>,
+}
 
 /// The latest changes, newest first; `None` on a machine without a spare processor.
 pub(in crate::fuse) struct Crowd(Option<Mutex<[Option<Request>; RECENT]>>);
@@ -23,14 +26,14 @@ impl Crowd {
     }
 
     /// Notes a change, and says whether at least two other threads are making changes that it does not lock out.
-    pub(in crate::fuse) fn meets_others(&self, tid: u32, locked: Option<INodeNo>) -> bool {
+    pub(in crate::fuse) fn meets_others(&self, tid: u32, locked: Option<u64>) -> bool {
         let Some(recent) = &self.0 else { return false };
         let mut recent = recent.lock();
         recent.rotate_right(1);
-        recent[0] = Some((tid, locked));
-        let proceeds = |theirs: Option<INodeNo>| locked.is_none() || theirs.is_some() && theirs != locked;
-        let mut others = recent.iter().flatten().filter(|(other, dir)| *other != tid && proceeds(*dir));
-        others.next().is_some_and(|(first, _)| others.any(|(second, _)| second != first))
+        recent[0] = Some(Request { tid, locked });
+        let proceeds = |theirs: Option<u64>| locked.is_none() || theirs.is_some() && theirs != locked;
+        let mut others = recent.iter().flatten().filter(|other| other.tid != tid && proceeds(other.locked));
+        others.next().is_some_and(|first| others.any(|second| second.tid != first.tid))
     }
 }
 
@@ -42,7 +45,7 @@ mod tests {
     fn handed_over(processors: usize, clients: u32, directories: u32) -> [bool; 2] {
         let crowd = Crowd::new(processors);
         let put = |n: u32| {
-            let dir = INodeNo((n % directories).into());
+            let dir = u64::from(n % directories);
             [Some(dir), None].map(|locked| crowd.meets_others(n % clients, locked))
         };
         (0..20).fold([false; 2], |_, n| put(n))

@@ -17,7 +17,8 @@ use serde_json::{Map, Value};
 use super::Fs;
 use super::caller::Caller;
 use super::inodes::incarnation::VIRTUAL_BIT;
-use super::reply::{WRONG, errno};
+use super::open_files::io::Position;
+use super::reply::{Answer, WRONG, errno};
 use crate::control::command::{Command, Line, numbered_lines, parse_line};
 use crate::control::execute::execute_line;
 use crate::control::permission::{Requester, must_be_owners};
@@ -281,8 +282,8 @@ impl Fs {
         self: &Arc<Self>,
         who: Caller,
         v: VirtualIno,
-        fh: FileHandle,
-        (offset, size): (u64, u32),
+        Position { fh, offset }: Position,
+        size: u32,
         flags: i32,
         reply: ReplyData,
     ) {
@@ -345,10 +346,7 @@ impl Fs {
         if !is_his() {
             return reply.ok();
         }
-        self.once_ended(who, v, fh, move |_, ended| match ended {
-            Ok(()) => reply.ok(),
-            Err(e) => reply.error(errno(&e)),
-        });
+        self.once_ended(who, v, fh, move |_, ended| reply.answer(ended));
     }
 
     /// RELEASE of a virtual file: whoever wrote the last line is gone, and so is its end.
@@ -391,17 +389,13 @@ impl Fs {
             return reply.error(fuser::Errno::EPERM);
         }
         // A command may evict: never on the event loop.
-        let (fs, data) = (Arc::clone(self), data.to_vec());
-        self.workers.run(move || {
+        let data = data.to_vec();
+        self.on_pool(reply, move |fs| {
             // Now: an unfinished line may be carried out when its writer is gone.
             let who = who.identified();
             let (length, is_confined) = (data.len() as u32, fs.is_confined(who, v));
             let lines = fs.streams.take_lines(fh.0, Written { who, is_confined, text: data });
-            let done = if lines.text.is_empty() { Ok(()) } else { fs.ask(v, fh, &lines) };
-            match done {
-                Ok(()) => reply.written(length),
-                Err(e) => reply.error(errno(&e)),
-            }
+            if lines.text.is_empty() { Ok(length) } else { fs.ask(v, fh, &lines).map(|()| length) }
         });
     }
 
