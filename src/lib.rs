@@ -8,7 +8,7 @@
 //! | 5 | `cli` | commands for people; the only layer that prints |
 //! | 4 | `fuse` | the mount: close-to-open over the store, virtual files |
 //! | 3 | `control` | the control file's language, and the agent that carries removals out |
-//! | 2 | `store` | the engine: records, index, quota, eviction, fence, removal, recovery |
+//! | 2 | `store`, `workers` | the engine: records, index, quota, eviction, fence, removal, recovery; thread pools and the timer |
 //! | 1 | `os`, `format`, `ledger` | confined system calls; the bytes on disk; the removal protocol |
 //! | 0 | `key`, `scope`, `error`, `config`, `step`, `sync`, `at_once`, `printable`, `percent`, `random` | values that can only be made valid; named steps; locks; what may not wait; text for terminals; choices of tests |
 //!
@@ -38,5 +38,6 @@ pub mod store;
 mod sync;
 #[cfg(test)]
 mod tidy;
+mod workers;
 
 pub use error::{Error, Kind, Result};

@@ -1,9 +1,12 @@
 //! The control file's language: lines in, JSON replies out. It knows the store, and nothing of FUSE.
 
 mod agent;
+pub(crate) mod batch;
 pub mod command;
 pub mod execute;
+pub(crate) mod feed;
 mod in_time;
+pub(crate) mod ioctl;
 pub mod metrics_server;
 #[cfg(test)]
 mod model;

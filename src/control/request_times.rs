@@ -1,7 +1,8 @@
 //! Histograms of the time from a request's arrival to its answer, by operation.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::prometheus::Metrics;
 
@@ -46,8 +47,25 @@ struct Histogram {
 #[derive(Debug, Default)]
 pub(crate) struct RequestTimes([Histogram; NAMES.len()]);
 
+/// Records the time since its start when it is dropped.
+pub(crate) struct Stopwatch {
+    times: Arc<RequestTimes>,
+    operation: Operation,
+    begun: Instant,
+}
+
+impl Drop for Stopwatch {
+    fn drop(&mut self) {
+        self.times.record(self.operation, self.begun.elapsed());
+    }
+}
+
 impl RequestTimes {
-    pub(crate) fn record(&self, operation: Operation, took: Duration) {
+    pub(crate) fn start(self: &Arc<Self>, operation: Operation) -> Stopwatch {
+        Stopwatch { times: Arc::clone(self), operation, begun: Instant::now() }
+    }
+
+    fn record(&self, operation: Operation, took: Duration) {
         let (histogram, nanoseconds) = (&self.0[operation as usize], took.as_nanos() as u64);
         let bucket = BOUNDS.iter().take_while(|bound| nanoseconds > *bound * 1000).count();
         histogram.buckets[bucket].fetch_add(1, Ordering::Relaxed);

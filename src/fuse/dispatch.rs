@@ -27,17 +27,18 @@ use super::open_files::mapped_pages::Source;
 use super::open_files::transfer::WriteRequest;
 use super::reply::{Answer, errno};
 use super::schedule::{Plan, send};
-use super::threads::Workers;
-use super::threads::timing::{Entered, Timing};
 use super::writes::Flags;
 use super::writes::ticket::{Arrival, Call};
 use super::{Fs, Inode};
 use crate::config::Passthrough;
+use crate::control::ioctl;
 use crate::control::request_times::Operation;
 use crate::error::Result;
 use crate::fuse::inodes::incarnation::REST;
 use crate::store::space::growth::Allocation;
 use crate::store::{NOWHERE, NewName, SetAttr};
+use crate::workers::Workers;
+use crate::workers::timing::{Entered, Timing};
 
 /// What the event loops call.
 pub(super) struct Dispatcher(pub(super) Arc<Fs>);
@@ -65,7 +66,7 @@ impl Drop for InHand<'_> {
 
 impl Dispatcher {
     fn begin(&self, operation: Operation) -> InHand<'_> {
-        let timing = Some(Timing::begin(&self.0.removals.request_times, operation).enter());
+        let timing = Some(Timing::begin(self.0.removals.request_times.start(operation)).enter());
         InHand { timing, operation, workers: &self.0.workers }
     }
 
@@ -579,7 +580,12 @@ impl Filesystem for Dispatcher {
         reply: ReplyIoctl,
     ) {
         match self.0.inode(ino) {
-            Inode::Virtual(v) if v.is_control() => self.0.ioctl(self.caller(req), v, cmd, in_data, reply),
+            Inode::Virtual(v) if v.is_control() && ioctl::is_command(cmd) => {
+                let (who, argument) = (self.caller(req), in_data.to_vec());
+                self.0.on_pool(reply, move |fs| {
+                    ioctl::execute(&fs.removals, &fs.asker(who, v)?, cmd, &argument)
+                });
+            }
             _ => reply.error(Errno::ENOTTY),
         }
     }

@@ -2,7 +2,7 @@
 
 use super::inodes::inherited;
 use super::takeover::take::ConnectionInfo;
-use super::virtual_files::ioctl;
+use crate::control::ioctl;
 use crate::os::acl::Acl;
 
 /// An access control list.

@@ -4,6 +4,7 @@
 
 mod caller;
 mod dispatch;
+mod event_loops;
 pub mod fusermount;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
@@ -19,7 +20,6 @@ mod schedule;
 mod takeover;
 #[cfg(test)]
 mod tests;
-mod threads;
 mod virtual_files;
 mod writes;
 
@@ -60,7 +60,9 @@ struct Fs {
     settings: MountSettings,
     inodes: Arc<inodes::Inodes>,
     cache: kernel_cache::KernelCache,
-    workers: threads::Workers,
+    workers: crate::workers::Workers,
+    /// The descriptors that added event loops read from.
+    added_loops: parking_lot::Mutex<Vec<crate::os::device::Number>>,
     opens: open_files::table::OpenFileTable,
     writes: Arc<open_files::pending_write::Writes>,
     /// Threads whose request was answered with ESTALE, which the kernel retries.

@@ -10,6 +10,7 @@ use fuser::{BackingId, Config, MountOption, Session, SessionACL};
 
 use super::Fs;
 use super::dispatch::Dispatcher;
+use super::event_loops;
 use super::identify::Idmap;
 use super::inodes::Inodes;
 use super::kernel_cache::KernelCache;
@@ -20,8 +21,6 @@ pub use super::takeover::connection::detach;
 use super::takeover::connection::{detached, number_at, number_of, put_in_place};
 use super::takeover::release::{Gate, ReleasePlan};
 use super::takeover::take::{Takeover, close_backings};
-use super::threads::Workers;
-use super::threads::event_loops;
 use super::virtual_files::streams;
 use super::virtual_files::streams::Streams;
 use crate::config::{DirectIo, MountSettings, Passthrough};
@@ -30,6 +29,7 @@ use crate::control::report::MountFacts;
 use crate::error::{Error, Kind, Result};
 use crate::os::{device, idmap};
 use crate::store::{ROOT, Store};
+use crate::workers::Workers;
 
 /// How long a mount that was told to stop waits for files that are still open.
 const STOP_GRACE: Duration = Duration::from_secs(1);
@@ -171,6 +171,7 @@ impl Fs {
             opens: table::OpenFileTable::new(inodes.incarnation()),
             writes: Arc::default(),
             retries: Default::default(),
+            added_loops: Default::default(),
             locked: super::locked_dirs::LockedDirs::new(),
             streams: Streams::new(inodes.incarnation(), workers.timer()),
             gate: Gate::default(),
@@ -329,7 +330,7 @@ impl Mount {
     pub fn stopper(&self) -> Result<Stopper> {
         let handed = self.connection.filter(|_| self.answer.is_some());
         let hold = handed.map(|connection| {
-            ReleasePlan::new(&self.fs, (&self.session, connection), &self.mountpoint, self.loops)
+            ReleasePlan::new(&self.fs, &self.session, connection, &self.mountpoint, self.loops)
         });
         let (end, mountpoint) = (Arc::clone(&self.end), self.mountpoint.clone());
         let number = self.connection.map_or_else(|| number_at(&mountpoint), Ok);

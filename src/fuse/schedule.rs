@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use super::Fs;
 use super::open_files::pending_write::PendingWrite;
 use super::reply::Answer;
-use super::threads::parked::Waited;
 use crate::at_once::{at_once, briefly};
 use crate::error::{Kind, Result};
+use crate::workers::parked::Waited;
 
 /// Where a request is tried first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

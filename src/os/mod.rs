@@ -6,6 +6,7 @@
 pub mod access;
 pub mod acl;
 mod below;
+pub(crate) mod calling_thread;
 pub mod device;
 mod dir;
 pub(crate) mod direct;

@@ -16,8 +16,8 @@ use std::sync::mpsc;
 use fuser::{Filesystem, INodeNo, Notifier, Session};
 
 use crate::error::Result;
-use crate::fuse::threads::pool::{Job, thread};
 use crate::os::device::Number;
+use crate::workers::pool::{Job, thread};
 
 /// The threads that may outlive their daemon.
 pub const HELD_THREADS: &str = "fencefs-forget";

@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 
 use super::invalidate::{Invalidation, Invalidator};
 use crate::error::Result;
-use crate::fuse::threads::pool::Pool;
 use crate::os::device::Number;
+use crate::workers::pool::Pool;
 
 /// Most lanes that run at once.
 const MOST_THREADS: usize = 32;

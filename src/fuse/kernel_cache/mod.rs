@@ -15,13 +15,13 @@ use std::time::Duration;
 use fuser::{Filesystem, INodeNo, Notifier, Session};
 
 use super::inodes::Inodes;
-use super::threads::pool::Job;
-use super::threads::timing::carry;
 use super::writes::EntryName;
 use crate::error::{Error, Result};
 use crate::os::device::Number;
 use crate::store::{NodeId, Store};
 use crate::sync::Mutex;
+use crate::workers::pool::Job;
+use crate::workers::timing::carry;
 use invalidate::{Invalidation, Invalidator};
 use lanes::{Lane, Sink};
 

@@ -13,10 +13,10 @@ use fuser::INodeNo;
 use super::KernelCache;
 use super::invalidate::{Invalidation, Invalidator};
 use crate::error::{Error, Result};
-use crate::fuse::threads::pool::Job;
 use crate::key::Tenant;
 use crate::store::{NodeId, ROOT};
 use crate::sync::Mutex;
+use crate::workers::pool::Job;
 
 /// How long one entry may take before its directory counts as locked.
 const ENTRY_WAIT: Duration = Duration::from_millis(50);

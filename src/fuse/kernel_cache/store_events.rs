@@ -10,9 +10,9 @@ use super::invalidate::Invalidator;
 use crate::config::limits;
 use crate::error::Result;
 use crate::fuse::Fs;
-use crate::fuse::threads::pool::{Pool, thread};
 use crate::store::Event;
 use crate::sync::Mutex;
+use crate::workers::pool::{Pool, thread};
 
 /// Starts the thread that hands the store's events to the kernel.
 pub(in crate::fuse) fn start(fs: &Arc<Fs>, invalidator: Invalidator) -> Result<()> {

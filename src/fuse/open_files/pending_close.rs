@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use super::pending_write::PendingWrite;
 use crate::fuse::Fs;
-use crate::fuse::threads::proc_task::{self, EVENT_LOOPS};
 use crate::store::NodeId;
+use crate::workers::proc_task::{self, EVENT_LOOPS};
 
 /// The first wait for a last close, before the event loops are checked. Each further wait is twice as long.
 const CLOSE_WAIT: Duration = Duration::from_millis(1);

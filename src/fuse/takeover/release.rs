@@ -22,8 +22,8 @@ use super::take::{RAISE_EPOCH, notify};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::inodes::incarnation::REST;
-use crate::fuse::threads::pool::{Job, thread};
 use crate::os::device::Number;
+use crate::workers::pool::{Job, thread};
 
 /// How long a daemon serves at least before it lets go.
 const LEAST_SERVICE: Duration = Duration::from_millis(500);
@@ -130,7 +130,8 @@ pub(in crate::fuse) struct ReleasePlan {
 impl ReleasePlan {
     pub(in crate::fuse) fn new(
         fs: &Arc<Fs>,
-        (session, connection): (&impl AsFd, u32),
+        session: &impl AsFd,
+        connection: u32,
         mountpoint: &Path,
         loops: usize,
     ) -> Result<Self> {
@@ -207,7 +208,7 @@ impl ReleasePlan {
         let told_to_rest = answers.try_clone().map_err(failed)?;
         let relay = std::thread::Builder::new().name("fencefs-relay".into());
         let relay = relay.spawn(move || relay_answers(&answers, &kernel)).map_err(failed)?;
-        let mut reads = fs.workers.added_loops();
+        let mut reads = fs.added_loops.lock().clone();
         let all = self.loops + reads.len();
         reads.push(self.read);
         reads.iter().try_for_each(|read| read.becomes(loops.as_fd()))?;

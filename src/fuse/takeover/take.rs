@@ -20,8 +20,8 @@ use fuser::{Config, Filesystem, InitFlags, Session};
 
 use crate::error::{Error, Kind, Result};
 use crate::fuse::inodes::incarnation::Incarnation;
-use crate::fuse::threads::pool;
 use crate::os::device;
+use crate::workers::pool;
 
 /// `FUSE_NOTIFY_INC_EPOCH`.
 pub(super) const RAISE_EPOCH: i32 = 8;

@@ -8,21 +8,19 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use fuser::{Errno, ReplyData};
-use serde_json::{Value, json};
 
-use super::calling_thread::has_signal;
-use super::feed_readers::{Backlog, Reader};
+use super::feed_readers::Reader;
+use crate::control::feed::{Backlog, eviction_line, removal_line};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::namespace::access::guard;
-use crate::fuse::threads::pool::thread;
 use crate::key::{RecordKind, Tenant};
 use crate::os::access::{Credentials, READ, SEARCH};
-use crate::printable;
+use crate::os::calling_thread::has_signal;
 use crate::scope::{Generation, Scope};
-use crate::store::counters::Reason;
 use crate::store::{Eviction, FeedEvent, NodeAttr};
+use crate::workers::pool::thread;
 
 /// Most events that wait for the feed's thread. Every reader misses those beyond.
 const MOST_QUEUED: usize = 16_384;
@@ -30,32 +28,6 @@ const MOST_QUEUED: usize = 16_384;
 const MOST_READERS: usize = 64;
 /// How often a parked read looks for a signal.
 const SIGNAL_POLL: Duration = Duration::from_millis(250);
-
-fn line(object: &Value) -> Arc<[u8]> {
-    printable::lines(&format!("{object}\n")).as_bytes().into()
-}
-
-fn eviction_line(Eviction { tenant, key, reason, .. }: &Eviction) -> Arc<[u8]> {
-    let key = key.as_bytes();
-    let mut object = json!({
-        "event": if *reason == Reason::Expired { "expired" } else { "evicted" },
-        "tenant": tenant.as_str(),
-        "key": String::from_utf8_lossy(key),
-        "reason": Reason::WORDS[*reason as usize],
-    });
-    if std::str::from_utf8(key).is_err() {
-        object["key_hex"] = key.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat().into();
-    }
-    line(&object)
-}
-
-fn removal_line(tenant: Option<&Tenant>, generation: Generation) -> Arc<[u8]> {
-    let mut object = json!({ "event": "removed", "generation": generation.0 });
-    if let Some(tenant) = tenant {
-        object["tenant"] = tenant.as_str().into();
-    }
-    line(&object)
-}
 
 impl Fs {
     /// Adds a reader, and returns its handle. The first one starts the feed.

@@ -1,9 +1,7 @@
 //! The virtual files of `.fencefs`: control, status, metrics, requests, fleet, events, and by-key.
 
-mod calling_thread;
 mod feed;
 mod feed_readers;
-pub(super) mod ioctl;
 pub(super) mod streams;
 
 use std::sync::Arc;
@@ -19,18 +17,15 @@ use super::caller::Caller;
 use super::inodes::incarnation::VIRTUAL_BIT;
 use super::open_files::io::Position;
 use super::reply::{Answer, WRONG, errno};
-use crate::control::command::{Command, Line, numbered_lines, parse_line};
-use crate::control::execute::execute_line;
-use crate::control::permission::{Requester, must_be_owners};
-use crate::control::reply;
+use crate::control::batch::{Batch, MOST_WAITING_BYTES, Replies};
+use crate::control::permission::Requester;
 use crate::control::report::{self, MountFacts};
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
-use crate::os::{Attr, Timespec, namespace, process};
+use crate::os::{Attr, Timespec, calling_thread, namespace, process};
 use crate::printable;
-use crate::scope;
 use crate::store::NodeId;
-use streams::{MOST_WAITING_BYTES, Replies, Written};
+use streams::{Asker, Written};
 
 /// What a virtual inode is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,16 +68,8 @@ impl VirtualIno {
     }
 
     pub(super) fn from_number(number: u64) -> Self {
-        let what = match number & 0xff {
-            1 => VirtualFile::Control,
-            2 => VirtualFile::Status,
-            3 => VirtualFile::Metrics,
-            4 => VirtualFile::Requests,
-            5 => VirtualFile::ByKey,
-            6 => VirtualFile::Fleet,
-            7 => VirtualFile::Events,
-            _ => VirtualFile::Directory,
-        };
+        let mut files = NAMES.into_iter().map(|(_, what)| what);
+        let what = files.find(|what| *what as u64 == number & 0xff).unwrap_or(VirtualFile::Directory);
         VirtualIno { what, scope: (number >> 8) as u32 }
     }
 
@@ -163,19 +150,13 @@ impl Fs {
             ctime: now,
             ..Attr::default()
         };
-        let mut attr = super::reply::plain(self.virtual_ino(v), kind, &plain);
-        attr.nlink = if kind == FileType::Directory { 2 } else { 1 };
-        attr
+        let nlink = if kind == FileType::Directory { 2 } else { 1 };
+        FileAttr { nlink, ..super::reply::plain(self.virtual_ino(v), kind, &plain) }
     }
 
     pub(super) fn lookup_virtual(&self, dir: VirtualIno, name: &[u8]) -> Result<FileAttr> {
-        let found = match dir.what {
-            VirtualFile::Directory => {
-                NAMES.iter().find(|(n, _)| *n == name).map(|(_, what)| VirtualIno { what: *what, ..dir })
-            }
-            _ => None,
-        };
-        found.filter(|v| self.is_there(*v)).map(|v| self.virtual_attr(v)).ok_or_else(no_such_file)
+        let found = self.rows(dir).into_iter().skip(2).find(|(row, _)| *row == name);
+        found.map(|(_, v)| self.virtual_attr(v)).ok_or_else(no_such_file)
     }
 
     /// by-key belongs to a tenant, the fleet to the whole mount.
@@ -198,66 +179,44 @@ impl Fs {
     }
 
     pub(super) fn open_virtual(self: &Arc<Self>, who: Caller, v: VirtualIno, reply: ReplyOpen) {
-        // The ledger is asked for these, and its coordinator or disk may be slow to answer: never on the event loop.
-        // The feed reads its caller's credentials and starts a thread.
-        if matches!(
-            v.what,
-            VirtualFile::Requests | VirtualFile::Fleet | VirtualFile::Metrics | VirtualFile::Events
-        ) {
-            let fs = Arc::clone(self);
-            return self.workers.run(move || fs.opened_virtual(who, v, reply));
-        }
-        if v.what == VirtualFile::Status {
-            // It grows with the number of tenants, and must answer even when the whole pool waits for the disk.
-            let fs = Arc::clone(self);
-            return self.workers.run_waiting(move || fs.opened_virtual(who, v, reply));
-        }
-        self.opened_virtual(who, v, reply);
-    }
-
-    fn opened_virtual(self: &Arc<Self>, who: Caller, v: VirtualIno, reply: ReplyOpen) {
-        let text = match v.what {
-            VirtualFile::Events => {
-                let flags = FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_STREAM;
-                return match self.tenant_of_scope(v).and_then(|tenant| self.open_feed(who, tenant)) {
-                    Ok(handle) => reply.opened(FileHandle(handle), flags),
-                    Err(e) => reply.error(errno(&e)),
-                };
+        let fs = Arc::clone(self);
+        let open = move || match fs.open_stream(who, v) {
+            Ok(handle) if v.is_control() || v.what == VirtualFile::Events => {
+                reply.opened(handle, FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_STREAM);
             }
-            VirtualFile::Control => Ok(None),
-            VirtualFile::Status => {
-                self.tenant_of_scope(v).and_then(|t| self.status_text(t.as_ref())).map(Some)
-            }
-            VirtualFile::Metrics => self.tenant_of_scope(v).map(|tenant| {
-                Some(report::metrics(&self.removals, self.facts(None), tenant.as_ref()).into_bytes())
-            }),
-            VirtualFile::Requests => {
-                self.tenant_of_scope(v).and_then(|t| self.requests_text(t.as_ref())).map(Some)
-            }
-            VirtualFile::Fleet => self.fleet_text().map(Some),
-            VirtualFile::Directory | VirtualFile::ByKey => Err(no_such_file()),
-        };
-        match text {
-            Ok(text) => {
-                let handle = self.streams.open(who.tid, v.number(), text);
-                self.cache.mark_not_empty(self.virtual_ino(v));
-                let stream = if v.is_control() { FopenFlags::FOPEN_STREAM } else { FopenFlags::empty() };
-                reply.opened(FileHandle(handle), FopenFlags::FOPEN_DIRECT_IO | stream);
-            }
+            Ok(handle) => reply.opened(handle, FopenFlags::FOPEN_DIRECT_IO),
             Err(e) => reply.error(errno(&e)),
+        };
+        match v.what {
+            VirtualFile::Control => open(),
+            // The status grows with the number of tenants, and must answer even when the whole pool waits for the disk.
+            VirtualFile::Status => self.workers.run_waiting(open),
+            // The others ask the ledger, whose coordinator or disk may be slow, or start a thread.
+            _ => self.workers.run(open),
         }
     }
 
-    /// The requests whose scope includes the tenant, one a line, oldest first.
-    fn requests_text(&self, tenant: Option<&Tenant>) -> Result<Vec<u8>> {
-        let mut requests = self.removals.requests()?;
-        requests.retain(|request| tenant.is_none_or(|tenant| request.scope.includes_tenant(tenant)));
-        Ok(lines(report::named(&self.removals, &requests)?))
-    }
-
-    /// The storages of the fleet, one a line.
-    fn fleet_text(&self) -> Result<Vec<u8>> {
-        Ok(lines(self.removals.storages()?.iter().map(report::storage)))
+    fn open_stream(self: &Arc<Self>, who: Caller, v: VirtualIno) -> Result<FileHandle> {
+        let tenant = || self.tenant_of_scope(v);
+        let text = match v.what {
+            VirtualFile::Events => return self.open_feed(who, tenant()?).map(FileHandle),
+            VirtualFile::Control => None,
+            VirtualFile::Status => Some(self.status_text(tenant()?.as_ref())?),
+            VirtualFile::Metrics => {
+                Some(report::metrics(&self.removals, self.facts(None), tenant()?.as_ref()).into())
+            }
+            VirtualFile::Requests => {
+                let (tenant, mut requests) = (tenant()?, self.removals.requests()?);
+                requests
+                    .retain(|request| tenant.as_ref().is_none_or(|own| request.scope.includes_tenant(own)));
+                Some(lines(report::named(&self.removals, &requests)?))
+            }
+            VirtualFile::Fleet => Some(lines(self.removals.storages()?.iter().map(report::storage))),
+            VirtualFile::Directory | VirtualFile::ByKey => return Err(no_such_file()),
+        };
+        let handle = self.streams.open(who.tid, v.number(), text);
+        self.cache.mark_not_empty(self.virtual_ino(v));
+        Ok(FileHandle(handle))
     }
 
     /// What the mount knows of itself; for a tenant, of what is that tenant's.
@@ -301,7 +260,7 @@ impl Fs {
                 // A tenant's own file speaks of it alone; of one that is gone there is nothing to say.
                 let status = || fs.tenant_of_scope(v).and_then(|t| fs.status_text(t.as_ref()));
                 let fresh = || status().unwrap_or_default();
-                fs.streams.read(fh.0, (who.uid, v.number()), size, waits, fresh, reply);
+                fs.streams.read(fh.0, Asker { uid: who.uid, file: v.number() }, size, waits, fresh, reply);
             }
         });
     }
@@ -411,13 +370,11 @@ impl Fs {
     /// Carries lines out, and gives the replies to whom they belong.
     fn ask(&self, v: VirtualIno, fh: FileHandle, lines: &Written) -> Result<()> {
         let (mut replies, lines_before) = (Replies::default(), self.streams.count_lines(fh.0, &lines.text));
-        let done = self.carry_out(v, lines, &mut replies).map_err(|(line, e)| {
-            let line = Map::from_iter([("line".to_owned(), Value::from(lines_before + line))]);
-            replies.text.extend_from_slice(reply::failure_of(&e, &line).as_bytes());
-            e
-        });
+        let batch = Batch { text: &lines.text, lines_before, is_confined: lines.is_confined };
+        let facts = |asker: &Requester| self.facts(asker.tenant.as_ref());
+        let done = batch.run(&self.removals, facts, self.asker(lines.who, v), &mut replies);
         let awaited = replies.removals.clone();
-        self.streams.add(fh.0, (lines.who.uid, v.number()), replies);
+        self.streams.add(fh.0, Asker { uid: lines.who.uid, file: v.number() }, replies);
         for generation in awaited {
             self.tell_if_ended(generation);
         }
@@ -428,39 +385,5 @@ impl Fs {
     pub(super) fn asker(&self, who: Caller, v: VirtualIno) -> Result<Requester> {
         let daemon_uid = rustix::process::geteuid().as_raw();
         Ok(Requester { who: who.credentials(), daemon_uid, tenant: self.tenant_of_scope(v)? })
-    }
-
-    /// Carries the lines of one write out. Stops at the first that fails, and returns its number with the error.
-    fn carry_out(
-        &self,
-        v: VirtualIno,
-        written: &Written,
-        replies: &mut Replies,
-    ) -> Result<(), (usize, Error)> {
-        let lines = numbered_lines(&written.text)?;
-        let asker = self.asker(written.who, v).map_err(|e| (1, e))?;
-        let mut run = |line| {
-            // Of one command the answer may be as long as it is.
-            if replies.text.len() > MOST_WAITING_BYTES {
-                return Err(Error::new(
-                    Kind::Invalid,
-                    "too many commands in one write: the replies are too long; this command and those \
-                     after it were not carried out",
-                ));
-            }
-            let command = parse_line(line)?;
-            if written.is_confined {
-                must_be_owners(&command)?;
-            }
-            let fields = execute_line(&self.removals, self.facts(asker.tenant.as_ref()), &asker, &command)?;
-            replies.text.extend_from_slice(reply::ok(&fields).as_bytes());
-            if let (Line::Command(Command::RemoveAll { .. }), Some(n)) =
-                (&command, fields.get("generation").and_then(Value::as_u64))
-            {
-                replies.removals.push(scope::Generation(n));
-            }
-            Ok(())
-        };
-        lines.into_iter().try_for_each(|(number, line)| run(line).map_err(|e| (number, e)))
     }
 }

@@ -8,34 +8,37 @@
 //! second line when an attempt at it has ended; a read that comes before that waits, without a thread. A fresh open that
 //! only reads gets the replies to that user's latest command in that control file, so that `echo ... > control; cat control` works.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use fuser::{Errno, PollEvents, PollNotifier, ReplyData};
+use lru::LruCache;
 use parking_lot::Mutex;
-use serde_json::{Map, Value};
 
 use super::feed_readers::Readers;
+use crate::control::batch::{MOST_WAITING_BYTES, Replies, end_line};
 use crate::control::command::{newlines, whole_lines};
-use crate::control::{reply, report};
-use crate::error::{Error, Kind};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::Incarnation;
-use crate::fuse::threads::parked::Parked;
-use crate::fuse::threads::pool::Pool;
-use crate::fuse::threads::timer::Timer;
-use crate::ledger::{Request, RequestName, RequestState};
+use crate::ledger::{RequestName, RequestState};
 use crate::scope::Generation;
+use crate::workers::parked::Parked;
+use crate::workers::pool::Pool;
+use crate::workers::timer::Timer;
 
-/// Unread replies of one open file, beyond which they are dropped.
-pub(super) const MOST_WAITING_BYTES: usize = 128 << 10;
-/// A user, and the number of a control file: what root of a container asks in a tenant's is not what root of the host asks.
-pub(super) type Whose = (u32, u64);
+/// A user at one control file: what root of a container asks in a tenant's is not what root of the host asks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Asker {
+    pub(super) uid: u32,
+    /// The number of the virtual inode.
+    pub(super) file: u64,
+}
 
-/// Of how many the latest replies are kept.
-const MOST_USERS: usize = 1024;
+/// For how many askers the latest replies are kept.
+const MOST_ASKERS: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 /// How long one read waits. It then ends as by a signal, so that a program which was told to end can: interrupts do not
 /// reach the daemon.
 const READ_WAIT: Duration = Duration::from_secs(1);
@@ -48,26 +51,6 @@ pub(super) struct Written {
     /// Some of it is from a root that has only the rights of the tenant's owner.
     pub(super) is_confined: bool,
     pub(super) text: Vec<u8>,
-}
-
-/// The replies to one write.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Replies {
-    pub(super) text: Vec<u8>,
-    /// Removals that were accepted: a line follows for each.
-    pub(super) removals: Vec<Generation>,
-}
-
-impl Replies {
-    /// Adds the line of an attempt that ended, as often as it is awaited; whether it was.
-    fn end(&mut self, generation: Generation, line: &str) -> bool {
-        let before = self.removals.len();
-        self.removals.retain(|awaited| *awaited != generation);
-        for _ in self.removals.len()..before {
-            self.text.extend_from_slice(line.as_bytes());
-        }
-        self.removals.len() < before
-    }
 }
 
 #[derive(Debug, Default)]
@@ -95,31 +78,17 @@ impl Stream {
     }
 }
 
-#[derive(Debug, Default)]
 struct Tables {
     next: u64,
     streams: HashMap<u64, Stream>,
-    latest: HashMap<Whose, Replies>,
-    /// Whose these are; who asked last is last.
-    askers: VecDeque<Whose>,
+    /// The replies to each asker's latest write.
+    latest: LruCache<Asker, Replies>,
 }
 
 impl Tables {
-    /// Keeps the replies to a user's latest write; those of who has asked nothing for longest go.
-    fn keep_latest(&mut self, whose: Whose, replies: Replies) {
-        self.askers.retain(|known| *known != whose);
-        if self.askers.len() >= MOST_USERS
-            && let Some(oldest) = self.askers.pop_front()
-        {
-            self.latest.remove(&oldest);
-        }
-        self.askers.push_back(whose);
-        self.latest.insert(whose, replies);
-    }
-
     /// Adds the line of an attempt that ended wherever it is awaited; whom to tell.
     fn end(&mut self, generation: Generation, line: &str) -> Vec<PollNotifier> {
-        for latest in self.latest.values_mut() {
+        for (_, latest) in &mut self.latest {
             latest.end(generation, line);
         }
         let reached = self.streams.values_mut().filter_map(|s| s.replies.end(generation, line).then_some(s));
@@ -140,7 +109,8 @@ pub(in crate::fuse) struct Streams {
 impl Streams {
     pub(in crate::fuse) fn new(incarnation: Incarnation, timer: &Arc<Timer>) -> Streams {
         let reads = Parked::new("fencefs-line", 1, timer);
-        Streams { tables: Arc::default(), reads, feed: Readers::default(), incarnation }
+        let tables = Tables { next: 0, streams: HashMap::new(), latest: LruCache::new(MOST_ASKERS) };
+        Streams { tables: Arc::new(Mutex::new(tables)), reads, feed: Readers::default(), incarnation }
     }
 
     /// Another daemon is asked: nobody who waits is answered.
@@ -246,7 +216,7 @@ impl Streams {
     pub(super) fn read(
         &self,
         handle: u64,
-        whose: Whose,
+        asker: Asker,
         size: u32,
         waits: bool,
         fresh: impl FnOnce() -> Vec<u8>,
@@ -256,7 +226,7 @@ impl Streams {
         let fresh = if begun == Some(false) { Some(fresh()) } else { None };
         let seen = self.reads.changes();
         let mut tables = self.tables.lock();
-        let latest = fresh.map(|fresh| tables.latest.get(&whose).map_or(fresh, |l| l.text.clone()));
+        let latest = fresh.map(|fresh| tables.latest.peek(&asker).map_or(fresh, |l| l.text.clone()));
         let Some(stream) = tables.streams.get_mut(&handle) else { return reply.error(Errno::EBADF) };
         if let (false, Some(latest)) = (stream.begun, latest) {
             stream.begun = true;
@@ -289,7 +259,7 @@ impl Streams {
     }
 
     /// Adds the replies to a command.
-    pub(super) fn add(&self, handle: u64, whose: Whose, replies: Replies) {
+    pub(super) fn add(&self, handle: u64, asker: Asker, replies: Replies) {
         let mut tables = self.tables.lock();
         let mut polled = None;
         if let Some(stream) = tables.streams.get_mut(&handle) {
@@ -304,7 +274,7 @@ impl Streams {
         }
         // A write of blank lines, as a shell makes of the end of a text, has asked nothing.
         if !replies.text.is_empty() {
-            tables.keep_latest(whose, replies);
+            tables.latest.put(asker, replies);
         }
         drop(tables);
         self.tell(polled);
@@ -313,7 +283,8 @@ impl Streams {
     /// Whether anybody waits for the end of an attempt.
     fn awaits(&self, generation: Generation) -> bool {
         let tables = self.tables.lock();
-        let mut all = tables.streams.values().map(|s| &s.replies).chain(tables.latest.values());
+        let mut all =
+            tables.streams.values().map(|s| &s.replies).chain(tables.latest.iter().map(|(_, latest)| latest));
         all.any(|replies| replies.removals.contains(&generation))
     }
 
@@ -346,25 +317,6 @@ impl Streams {
         }
         ready & events
     }
-}
-
-/// The line that tells how an attempt ended. An error that is left is of an attempt that failed, though the next one may
-/// have begun.
-fn end_line(request: &Request, done: Map<String, Value>) -> String {
-    if request.state != RequestState::Failed
-        && (request.state == RequestState::Complete || request.last_error.is_none())
-    {
-        let mut fields = report::request(request);
-        fields.extend(done);
-        return reply::ok(&fields);
-    }
-    let why = request.last_error.clone().unwrap_or_else(|| "the attempt failed".to_owned());
-    let fields = report::request(&Request { state: RequestState::Failed, ..request.clone() });
-    let told = ["generation", "scope", "tenant", "state", "last_error"];
-    let mut what: Map<String, Value> =
-        fields.into_iter().filter(|(name, _)| told.contains(&name.as_str())).collect();
-    what.extend(done);
-    reply::failure_of(&Error::new(Kind::Io(libc::EIO), why), &what)
 }
 
 impl Fs {
@@ -404,7 +356,10 @@ fn report_outcome(fs: &Fs, generation: Generation) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scope::{Mode, Scope};
+
+    fn asker(uid: u32, file: u64) -> Asker {
+        Asker { uid, file }
+    }
 
     fn waiting(text: &str, removals: &[u64]) -> Replies {
         let removals = removals.iter().map(|n| Generation(*n)).collect();
@@ -415,8 +370,8 @@ mod tests {
     fn an_end_is_told_once_for_each_time_it_is_awaited() {
         let streams = Streams::new(Incarnation::default(), &Timer::start().unwrap());
         let (one, other) = (streams.open(0, 1, None), streams.open(0, 1, None));
-        streams.add(one, (7, 1), waiting("a\n", &[1, 2, 1]));
-        streams.add(other, (8, 1), waiting("b\n", &[2]));
+        streams.add(one, asker(7, 1), waiting("a\n", &[1, 2, 1]));
+        streams.add(other, asker(8, 1), waiting("b\n", &[2]));
         assert!(streams.awaits(Generation(1)));
         streams.add_end(Generation(1), "end 1\n");
         streams.add_end(Generation(1), "end 1 again\n");
@@ -426,7 +381,10 @@ mod tests {
         assert_eq!(text(other).unwrap(), "b\n");
         streams.add_end(Generation(2), "end 2\n");
         assert_eq!(text(one).unwrap(), "a\nend 1\nend 1\nend 2\n");
-        let latest = |uid| String::from_utf8(streams.tables.lock().latest[&(uid, 1)].text.clone()).unwrap();
+        let latest = |uid| {
+            String::from_utf8(streams.tables.lock().latest.peek(&asker(uid, 1)).unwrap().text.clone())
+                .unwrap()
+        };
         assert_eq!(latest(7), "a\nend 1\nend 1\nend 2\n");
         assert_eq!(latest(8), "b\nend 2\n");
     }
@@ -435,15 +393,15 @@ mod tests {
     #[test]
     fn the_latest_replies_are_kept_however_many_have_asked() {
         let streams = Streams::new(Incarnation::default(), &Timer::start().unwrap());
-        let asked = MOST_USERS as u64 + 10;
+        let asked = MOST_ASKERS.get() as u64 + 10;
         for file in (0..asked).chain([20]) {
-            streams.add(0, (0, file), waiting(&format!("{file}\n"), &[]));
+            streams.add(0, asker(0, file), waiting(&format!("{file}\n"), &[]));
         }
-        streams.add(0, (0, asked), waiting("last\n", &[]));
+        streams.add(0, asker(0, asked), waiting("last\n", &[]));
         let tables = streams.tables.lock();
-        assert_eq!((tables.latest.len(), tables.askers.len()), (MOST_USERS, MOST_USERS));
-        assert_eq!(tables.latest[&(0, asked)].text, b"last\n");
-        assert!(tables.latest.contains_key(&(0, 20)) && !tables.latest.contains_key(&(0, 10)));
+        assert_eq!(tables.latest.len(), MOST_ASKERS.get());
+        assert_eq!(tables.latest.peek(&asker(0, asked)).unwrap().text, b"last\n");
+        assert!(tables.latest.contains(&asker(0, 20)) && !tables.latest.contains(&asker(0, 10)));
     }
 
     #[test]
@@ -452,46 +410,10 @@ mod tests {
         let handle = streams.open(0, 1, None);
         let both = PollEvents::POLLIN | PollEvents::POLLOUT;
         assert_eq!(streams.poll(handle, both, None), both, "the latest replies can be read");
-        streams.add(handle, (0, 1), waiting("", &[1]));
+        streams.add(handle, asker(0, 1), waiting("", &[1]));
         assert_eq!(streams.poll(handle, both, None), PollEvents::POLLOUT);
         streams.add_end(Generation(1), "end\n");
         assert_eq!(streams.poll(handle, both, None), both);
         assert_eq!(streams.poll(handle, PollEvents::POLLOUT, None), PollEvents::POLLOUT);
-    }
-
-    #[test]
-    fn a_failed_attempt_says_why_and_of_what() {
-        let mut request = Request {
-            generation: Generation(7),
-            scope: Scope::Global,
-            mode: Mode::Physical,
-            id: None,
-            targets: Vec::new(),
-            acked: Vec::new(),
-            retired: Vec::new(),
-            state: RequestState::Failed,
-            last_error: Some("cannot unlink x".into()),
-            failed_ms: Some(7),
-            failed_attempts: 1,
-            submitted_ms: 5,
-            completed_ms: None,
-        };
-        let done = || Map::from_iter([("deleted_records".to_owned(), Value::from(3))]);
-        let line = end_line(&request, done());
-        assert!(line.starts_with("{\"ok\":false,\"error\":\"EIO\","), "{line}");
-        let value: serde_json::Value = serde_json::from_str(&line).unwrap();
-        assert_eq!(value["message"], "cannot unlink x");
-        assert_eq!(
-            (&value["generation"], &value["scope"], &value["state"]),
-            (&7.into(), &"global".into(), &"failed".into())
-        );
-        assert!(value["tenant"].is_null());
-        assert_eq!(value["last_error"], "cannot unlink x");
-        for next in [RequestState::Pending, RequestState::Removing, RequestState::Applied] {
-            request.state = next;
-            assert_eq!(end_line(&request, done()), line, "the next attempt has begun");
-        }
-        (request.state, request.last_error) = (RequestState::Complete, None);
-        assert!(end_line(&request, done()).starts_with("{\"ok\":true,"));
     }
 }

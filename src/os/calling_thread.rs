@@ -1,4 +1,4 @@
-//! What /proc says of a thread that waits in a read or write of a virtual file.
+//! What /proc says of a thread that waits in a read or write: its privileges and its signals.
 
 use std::fs;
 
@@ -19,7 +19,7 @@ fn masks<const N: usize>(tid: u32, names: [&str; N]) -> Option<[u64; N]> {
 /// Whether a thread has `CAP_SYS_ADMIN` in the daemon's user namespace; `None` if that cannot be known.
 ///
 /// Not for a FLUSH: its caller may be in execve(2), for which the link of a namespace can wait.
-pub(super) fn has_sys_admin(tid: u32) -> Option<bool> {
+pub(crate) fn has_sys_admin(tid: u32) -> Option<bool> {
     let [effective] = masks(tid, ["CapEff"])?;
     if effective >> CAP_SYS_ADMIN & 1 == 0 {
         return Some(false);
@@ -35,7 +35,7 @@ pub(super) fn has_sys_admin(tid: u32) -> Option<bool> {
 }
 
 /// Whether a thread has a signal to handle, or was killed; `None` if that cannot be known.
-pub(super) fn has_signal(tid: u32) -> Option<bool> {
+pub(crate) fn has_signal(tid: u32) -> Option<bool> {
     let [own, shared, blocked] = masks(tid, ["SigPnd", "ShdPnd", "SigBlk"])?;
     Some((own | shared) & !blocked != 0)
 }

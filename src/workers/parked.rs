@@ -16,7 +16,7 @@ use super::timer::{Alarm, Timer};
 use super::timing::Timing;
 
 /// Something to be tried until it says that it is done; with `true` for the last time, and then it must be.
-pub(in crate::fuse) type Waited = Box<dyn FnMut(bool) -> bool + Send>;
+pub(crate) type Waited = Box<dyn FnMut(bool) -> bool + Send>;
 
 #[derive(Default)]
 struct WaitState {
@@ -40,11 +40,11 @@ struct WaitQueue {
 }
 
 /// Jobs that wait.
-pub(in crate::fuse) struct Parked(Arc<WaitQueue>);
+pub(crate) struct Parked(Arc<WaitQueue>);
 
 impl Parked {
     /// The timer wakes jobs up; up to `threads` threads of this name run them.
-    pub(in crate::fuse) fn new(name: &str, threads: usize, timer: &Arc<Timer>) -> Parked {
+    pub(crate) fn new(name: &str, threads: usize, timer: &Arc<Timer>) -> Parked {
         Parked(Arc::new(WaitQueue {
             state: Mutex::default(),
             changes: AtomicU64::new(0),
@@ -55,12 +55,12 @@ impl Parked {
 
     /// How much has changed so far: read before an attempt, and given to [`Parked::park`] when it failed, so that no
     /// change in between is missed.
-    pub(in crate::fuse) fn changes(&self) -> u64 {
+    pub(crate) fn changes(&self) -> u64 {
         self.0.changes.load(Ordering::Acquire)
     }
 
     /// Something has changed: whoever waits tries again.
-    pub(in crate::fuse) fn change(&self) {
+    pub(crate) fn change(&self) {
         self.0.changes.fetch_add(1, Ordering::AcqRel);
         let mut state = self.0.state.lock();
         state.changed = !state.waiting.is_empty();
@@ -68,7 +68,7 @@ impl Parked {
     }
 
     /// Has a job wait that was tried when `seen` had changed.
-    pub(in crate::fuse) fn park(&self, seen: u64, deadline: Instant, mut attempt: Waited) {
+    pub(crate) fn park(&self, seen: u64, deadline: Instant, mut attempt: Waited) {
         let timing = Timing::current();
         let timed = move |is_last| {
             let _request = timing.clone().enter();
@@ -78,7 +78,7 @@ impl Parked {
     }
 
     /// Has no job tried any more, and answers none: somebody else is asked. Waits for those that run, at most `wait`.
-    pub(in crate::fuse) fn abandon(&self, wait: Duration) {
+    pub(crate) fn abandon(&self, wait: Duration) {
         let mut state = self.0.state.lock();
         (state.ended, state.abandoned) = (true, true);
         std::mem::forget(std::mem::take(&mut state.waiting));
@@ -87,7 +87,7 @@ impl Parked {
     }
 
     /// Drops every job, and whatever it holds: nobody waits for its answer any more.
-    pub(in crate::fuse) fn end(&self) {
+    pub(crate) fn end(&self) {
         let mut state = self.0.state.lock();
         state.ended = true;
         let dropped = std::mem::take(&mut state.waiting);

@@ -1,23 +1,20 @@
-//! Threads beside the event loop, and requests that wait.
+//! Threads beside an event loop, and requests that wait. Nothing here knows FUSE or the store.
 
-mod busy_poll;
+pub(crate) mod busy_poll;
 mod cpu_latency;
 mod crowd;
-pub(super) mod event_loops;
-pub(super) mod parked;
-pub(super) mod pool;
-pub(super) mod proc_task;
-pub(super) mod timer;
-pub(super) mod timing;
+pub(crate) mod parked;
+pub(crate) mod pool;
+pub(crate) mod proc_task;
+pub(crate) mod timer;
+pub(crate) mod timing;
 
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
 use crate::error::Result;
 use crate::os::Pace;
-use crate::os::device::Number;
 use busy_poll::BusyPoll;
 use cpu_latency::Awake;
 use crowd::Crowd;
@@ -31,7 +28,7 @@ const FENCE_THREADS: usize = 2;
 const BRIEF_CHANGE: Duration = Duration::from_micros(250);
 
 /// Where a request runs or waits when the event loop cannot finish it. At rest this has two threads: the timer and one worker.
-pub(super) struct Workers {
+pub(crate) struct Workers {
     timer: Arc<Timer>,
     pool: Pool,
     waiters: Pool,
@@ -42,11 +39,10 @@ pub(super) struct Workers {
     crowd: Crowd,
     awake: Awake,
     busy_poll: BusyPoll,
-    added_loops: Mutex<Vec<Number>>,
 }
 
 impl Workers {
-    pub(super) fn start(keep_awake: bool) -> Result<Workers> {
+    pub(crate) fn start(keep_awake: bool) -> Result<Workers> {
         let timer = Timer::start()?;
         Ok(Workers {
             pool: Pool::start("fencefs-work", pool::MOST)?,
@@ -57,74 +53,78 @@ impl Workers {
             crowd: Crowd::new(std::thread::available_parallelism().map_or(1, usize::from)),
             awake: Awake::new(keep_awake),
             busy_poll: BusyPoll::default(),
-            added_loops: Mutex::default(),
             timer,
         })
     }
 
     /// Runs a job that may wait for the disk.
-    pub(super) fn run(&self, job: impl FnOnce() + Send + 'static) {
+    pub(crate) fn run(&self, job: impl FnOnce() + Send + 'static) {
         self.pool.run(timing::carry(job));
     }
 
     /// Runs a job that waits for another request, apart from the threads which that request may need.
-    pub(super) fn run_waiting(&self, job: impl FnOnce() + Send + 'static) {
+    pub(crate) fn run_waiting(&self, job: impl FnOnce() + Send + 'static) {
         self.waiters.run(timing::carry(job));
     }
 
     /// Requests that wait for a fence to open.
-    pub(super) fn fences(&self) -> &Parked {
+    pub(crate) fn fences(&self) -> &Parked {
         &self.fences
     }
 
     /// Whether changes had to wait for the disk lately.
-    pub(super) fn pace(&self) -> &Pace {
+    pub(crate) fn pace(&self) -> &Pace {
         &self.pace
     }
 
     /// Whether the event loop may run a change itself: the last ones did not wait, and no slow one holds a lock that it may need.
-    pub(super) fn is_quick(&self) -> bool {
+    pub(crate) fn is_quick(&self) -> bool {
         self.pace.is_quick() && Arc::strong_count(&self.slow_changes) == 1
     }
 
     /// Keeps changes off the event loop until the result is dropped.
-    pub(super) fn begin_slow_change(&self) -> Arc<()> {
+    pub(crate) fn begin_slow_change(&self) -> Arc<()> {
         Arc::clone(&self.slow_changes)
     }
 
     /// Which clients have made changes lately.
-    pub(super) fn crowd(&self) -> &Crowd {
+    pub(crate) fn crowd(&self) -> &Crowd {
         &self.crowd
     }
 
-    pub(super) fn timer(&self) -> &Arc<Timer> {
+    pub(crate) fn timer(&self) -> &Arc<Timer> {
         &self.timer
     }
 
     /// Counts a request that a client waits for.
-    pub(super) fn count_request(&self) {
+    pub(crate) fn count_request(&self) {
         if self.awake.count() {
             self.awake.keep(&self.timer);
         }
     }
 
     /// Called by the event loop after a request of a put or a get: the next one may be about to come.
-    pub(super) fn expect_request(&self) {
+    pub(crate) fn expect_request(&self) {
         self.busy_poll.spin(|| self.pool.is_idle());
     }
 
-    /// The descriptors that added event loops read from.
-    pub(super) fn added_loops(&self) -> Vec<Number> {
-        self.added_loops.lock().clone()
+    /// Has [`Workers::expect_request`] poll this device from now on.
+    pub(crate) fn poll_for_requests(&self, device: &Arc<OwnedFd>) {
+        self.busy_poll.enable(Arc::downgrade(device));
+    }
+
+    /// How many requests were counted.
+    pub(crate) fn requests(&self) -> u64 {
+        self.awake.served_until_now()
     }
 
     /// Waits for the jobs that [`Workers::run`] was given until now, at most `wait`.
-    pub(super) fn settle_pool(&self, wait: Duration) {
+    pub(crate) fn settle_pool(&self, wait: Duration) {
         self.pool.settle(wait);
     }
 
     /// The same of all jobs, and of those that a waiting job hands on.
-    pub(super) fn settle(&self, wait: Duration) {
+    pub(crate) fn settle(&self, wait: Duration) {
         self.waiters.settle(wait);
         self.pool.settle(wait);
     }

@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use fuser::{Config, Session, SessionACL};
 
-use super::busy_poll::has_unread_request;
-use super::pool::{MOST, thread};
-use super::proc_task::{self, EVENT_LOOPS, Thread};
 use crate::error::{Error, Result};
 use crate::fuse::Fs;
 use crate::fuse::dispatch::Dispatcher;
 use crate::os::device::Number;
 use crate::os::process;
+use crate::workers::busy_poll::has_unread_request;
+use crate::workers::pool::{MOST, thread};
+use crate::workers::proc_task::{self, EVENT_LOOPS, Thread};
 
 /// How often is looked, and so how long nothing may come through. A busy disk takes a part of that for one request.
 const LOOK: Duration = Duration::from_secs(1);
@@ -37,16 +37,16 @@ pub(in crate::fuse) fn start(
     let is_alone = loops == 1;
     let has_processors = std::thread::available_parallelism().is_ok_and(|n| n.get() > 1);
     if fs.store.settings().keep_awake && is_alone && has_processors && !process::has_idle_driver() {
-        fs.workers.busy_poll.enable(Arc::downgrade(&device));
+        fs.workers.poll_for_requests(&device);
     }
     let (weak, mut served, mut was_busy) = (Arc::downgrade(fs), 0, false);
-    fs.workers.timer.repeat(move || {
+    fs.workers.timer().repeat(move || {
         let fs = weak.upgrade()?;
-        let before = std::mem::replace(&mut served, fs.workers.awake.served_until_now());
+        let before = std::mem::replace(&mut served, fs.workers.requests());
         // A mount at rest reads no /proc. While it is handed on, its loops rest on purpose.
         let is_at_rest = served == before && !was_busy && !has_unread_request(&device);
         let is_busy = !is_at_rest && !fs.gate.is_closed() && !is_any_free();
-        if is_busy && was_busy && served == before && fs.workers.added_loops.lock().len() < MOST {
+        if is_busy && was_busy && served == before && fs.added_loops.lock().len() < MOST {
             log::warn!("every event loop waits for the disk: one more is started");
             // Or the next change would hold the new loop, and each waiting client would cost another second.
             fs.workers.pace().note_wait();
@@ -75,7 +75,7 @@ fn add_loop(fs: &Arc<Fs>, device: &OwnedFd, acl: SessionACL) -> Result<()> {
     let session = session.map_err(failed)?;
     let read = Number::of(session.as_fd());
     read.becomes(device.as_fd())?;
-    fs.workers.added_loops.lock().push(read);
+    fs.added_loops.lock().push(read);
     thread("fencefs-session", move || {
         if let Err(e) = session.run() {
             log::info!("an event loop that was added has ended: {e}");

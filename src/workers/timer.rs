@@ -14,7 +14,7 @@ type Task = Box<dyn FnMut() -> Option<Duration> + Send>;
 
 /// A task's place in the timer: by time, then by order of arrival.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::fuse) struct Alarm(Instant, u64);
+pub(crate) struct Alarm(Instant, u64);
 
 impl Alarm {
     pub(super) fn due(self) -> Instant {
@@ -23,7 +23,7 @@ impl Alarm {
 }
 
 /// The thread ends when this is dropped.
-pub(in crate::fuse) struct Timer(Arc<(Mutex<Schedule>, Condvar)>);
+pub(crate) struct Timer(Arc<(Mutex<Schedule>, Condvar)>);
 
 #[derive(Default)]
 struct Schedule {
@@ -42,7 +42,7 @@ impl Schedule {
 }
 
 impl Timer {
-    pub(in crate::fuse) fn start() -> Result<Arc<Timer>> {
+    pub(crate) fn start() -> Result<Arc<Timer>> {
         let timer = Timer(Arc::default());
         let shared = Arc::clone(&timer.0);
         thread("fencefs-timer", move || run(&shared.0, &shared.1))?;
@@ -50,7 +50,7 @@ impl Timer {
     }
 
     /// Runs a job at `due`.
-    pub(in crate::fuse) fn once(&self, due: Instant, job: impl FnOnce() + Send + 'static) -> Alarm {
+    pub(crate) fn once(&self, due: Instant, job: impl FnOnce() + Send + 'static) -> Alarm {
         let mut job = Some(job);
         self.add(
             due,
@@ -62,7 +62,7 @@ impl Timer {
     }
 
     /// Runs a task now, and again after each pause that it returns.
-    pub(super) fn repeat(&self, task: impl FnMut() -> Option<Duration> + Send + 'static) {
+    pub(crate) fn repeat(&self, task: impl FnMut() -> Option<Duration> + Send + 'static) {
         self.add(Instant::now(), Box::new(task));
     }
 

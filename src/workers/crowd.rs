@@ -18,7 +18,7 @@ struct Request {
 }
 
 /// The latest changes, newest first; `None` on a machine without a spare processor.
-pub(in crate::fuse) struct Crowd(Option<Mutex<[Option<Request>; RECENT]>>);
+pub(crate) struct Crowd(Option<Mutex<[Option<Request>; RECENT]>>);
 
 impl Crowd {
     pub(super) fn new(processors: usize) -> Crowd {
@@ -26,7 +26,7 @@ impl Crowd {
     }
 
     /// Notes a change, and says whether at least two other threads are making changes that it does not lock out.
-    pub(in crate::fuse) fn meets_others(&self, tid: u32, locked: Option<u64>) -> bool {
+    pub(crate) fn meets_others(&self, tid: u32, locked: Option<u64>) -> bool {
         let Some(recent) = &self.0 else { return false };
         let mut recent = recent.lock();
         recent.rotate_right(1);

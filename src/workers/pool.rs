@@ -10,16 +10,16 @@ use parking_lot::{Condvar, Mutex};
 use crate::error::{Error, Result};
 
 /// Most threads that wait for the disk. Each program that does holds one.
-pub(in crate::fuse) const MOST: usize = 64;
+pub(crate) const MOST: usize = 64;
 
 /// How long a thread waits for another job before it ends.
 const LINGER: Duration = Duration::from_secs(10);
 
 /// Something to run on the pool.
-pub(in crate::fuse) type Job = Box<dyn FnOnce() + Send>;
+pub(crate) type Job = Box<dyn FnOnce() + Send>;
 
 /// Threads that begin jobs in order of arrival: as many as were needed at once lately, up to a number.
-pub(in crate::fuse) struct Pool {
+pub(crate) struct Pool {
     name: String,
     /// One thread stays at rest.
     has_resident: bool,
@@ -52,14 +52,14 @@ thread_local! {
     static AT: Cell<Option<(*const Shared, u64)>> = const { Cell::new(None) };
 }
 
-pub(in crate::fuse) fn thread(name: &str, run: impl FnOnce() + Send + 'static) -> Result<()> {
+pub(crate) fn thread(name: &str, run: impl FnOnce() + Send + 'static) -> Result<()> {
     let spawned = std::thread::Builder::new().name(name.into()).spawn(run);
     spawned.map(drop).map_err(|e| Error::os(format!("cannot start the thread {name}"), e))
 }
 
 impl Pool {
     /// A pool that keeps one thread, so that its jobs never run on the caller's.
-    pub(in crate::fuse) fn start(name: &str, most: usize) -> Result<Pool> {
+    pub(crate) fn start(name: &str, most: usize) -> Result<Pool> {
         let mut pool = Pool::on_demand(name, most);
         pool.has_resident = true;
         pool.shared.state.lock().threads = 1;
@@ -68,7 +68,7 @@ impl Pool {
     }
 
     /// A pool without a thread at rest. If it cannot start one, the caller of [`Pool::run`] runs the job.
-    pub(in crate::fuse) fn on_demand(name: &str, most: usize) -> Pool {
+    pub(crate) fn on_demand(name: &str, most: usize) -> Pool {
         Pool { name: name.to_owned(), has_resident: false, most, linger: LINGER, shared: Arc::default() }
     }
 
@@ -78,7 +78,7 @@ impl Pool {
         thread(&format!("{}-{number}", self.name), move || shared.work(linger))
     }
 
-    pub(in crate::fuse) fn run(&self, job: impl FnOnce() + Send + 'static) {
+    pub(crate) fn run(&self, job: impl FnOnce() + Send + 'static) {
         let mut state = self.shared.state.lock();
         // What a job of this pool gives away is a part of it.
         let above = AT.get().filter(|(pool, _)| *pool == Arc::as_ptr(&self.shared)).map(|(_, number)| number);
@@ -103,12 +103,12 @@ impl Pool {
         }
     }
 
-    pub(in crate::fuse) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.shared.state.lock().unfinished.is_empty()
     }
 
     /// Waits until every job of before is done, at most `wait`.
-    pub(in crate::fuse) fn settle(&self, wait: Duration) {
+    pub(crate) fn settle(&self, wait: Duration) {
         let mut state = self.shared.state.lock();
         let last = state.arrivals;
         let is_unsettled =

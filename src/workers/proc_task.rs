@@ -3,10 +3,10 @@
 use std::fs::{read_dir, read_to_string};
 use std::path::PathBuf;
 
-pub(in crate::fuse) use crate::at_once::EVENT_LOOPS;
+pub(crate) use crate::at_once::EVENT_LOOPS;
 
 /// A thread.
-pub(in crate::fuse) struct Thread(PathBuf);
+pub(crate) struct Thread(PathBuf);
 
 /// What a thread is doing.
 #[derive(PartialEq)]
@@ -32,18 +32,18 @@ impl Thread {
     }
 
     /// Of an event loop: whether it waits for the next request.
-    pub(in crate::fuse) fn awaits_request(&self) -> bool {
+    pub(crate) fn awaits_request(&self) -> bool {
         self.activity().is_none_or(|activity| activity == Activity::AwaitingRequest)
     }
 
     /// Whether it waits for something else than a request, and not only for a processor.
-    pub(super) fn is_held_up(&self) -> bool {
+    pub(crate) fn is_held_up(&self) -> bool {
         self.activity() == Some(Activity::Waiting)
     }
 }
 
 /// The threads whose names begin so.
-pub(in crate::fuse) fn named(prefix: &str) -> Vec<Thread> {
+pub(crate) fn named(prefix: &str) -> Vec<Thread> {
     let threads =
         read_dir("/proc/self/task").into_iter().flatten().flatten().map(|thread| Thread(thread.path()));
     let is_named = |t: &Thread| read_to_string(t.0.join("comm")).is_ok_and(|name| name.starts_with(prefix));

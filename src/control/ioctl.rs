@@ -3,17 +3,11 @@
 //! `struct fencefs_remove_all` in the byte order of the machine: u32 version, scope, flags, state; char tenant[256]; u64
 //! generation, reserved.
 
-use std::sync::Arc;
-
-use fuser::{Errno, ReplyIoctl};
 use rustix::ioctl::{Opcode, opcode};
 
-use super::VirtualIno;
-use crate::control::permission::may_remove;
+use super::permission::{Requester, may_remove};
+use super::removals::Removals;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Fs;
-use crate::fuse::caller::Caller;
-use crate::fuse::reply::errno;
 use crate::key::Tenant;
 use crate::ledger::{RequestName, RequestState};
 use crate::scope::{Generation, Mode, Scope};
@@ -100,7 +94,7 @@ fn state_number(state: RequestState) -> u32 {
 
 #[cfg(any(test, feature = "fuzzing"))]
 /// (fuzzing) Whether bytes are an argument; then an answer differs from it in state and generation alone.
-pub(in crate::fuse) fn parses(bytes: &[u8]) -> bool {
+pub(crate) fn parses(bytes: &[u8]) -> bool {
     let Ok(call) = Call::parse(bytes) else { return false };
     let answer = call.answer(Generation(1), RequestState::Complete);
     assert!(
@@ -110,52 +104,34 @@ pub(in crate::fuse) fn parses(bytes: &[u8]) -> bool {
     true
 }
 
-impl Fs {
-    /// IOCTL on a control file.
-    pub(in crate::fuse) fn ioctl(
-        self: &Arc<Self>,
-        who: Caller,
-        v: VirtualIno,
-        command: Opcode,
-        argument: &[u8],
-        reply: ReplyIoctl,
-    ) {
-        if command != REMOVE_ALL && command != QUERY {
-            return reply.error(Errno::ENOTTY);
-        }
-        let call = match Call::parse(argument) {
-            Ok(call) => call,
-            Err(e) => return reply.error(errno(&e)),
-        };
-        // A submission is written to the disk.
-        let fs = Arc::clone(self);
-        self.workers.run(move || {
-            let done = if command == QUERY { fs.query(who, v, call) } else { fs.submit(who, v, call) };
-            match done {
-                Ok(bytes) => reply.ioctl(0, &bytes),
-                Err(e) => reply.error(errno(&e)),
-            }
-        });
-    }
+pub(crate) fn is_command(command: Opcode) -> bool {
+    command == REMOVE_ALL || command == QUERY
+}
 
-    fn submit(&self, who: Caller, v: VirtualIno, call: Call) -> Result<[u8; BYTES]> {
-        may_remove(&self.store, &self.asker(who, v)?, &call.scope)?;
-        let request = self.removals.submit(&call.scope, call.mode, None)?.request;
-        Ok(call.answer(request.generation, request.state))
-    }
-
-    fn query(&self, who: Caller, v: VirtualIno, call: Call) -> Result<[u8; BYTES]> {
-        let asker = self.asker(who, v)?;
+/// Carries a command out; the argument as the program gets it back.
+pub(crate) fn execute(
+    removals: &Removals,
+    asker: &Requester,
+    command: Opcode,
+    argument: &[u8],
+) -> Result<Vec<u8>> {
+    let call = Call::parse(argument)?;
+    let request = if command == QUERY {
         if !asker.may_see(&call.scope) {
             asker.tenant(call.scope.tenant())?;
         }
-        let request = self.removals.request(&RequestName::Generation(call.generation))?;
-        if request.scope != call.scope {
-            let generation = request.generation;
-            return Err(invalid(format!("generation {generation} belongs to the scope {}", request.scope)));
-        }
-        Ok(call.answer(request.generation, request.state))
+        removals.request(&RequestName::Generation(call.generation))?
+    } else {
+        may_remove(removals.store(), asker, &call.scope)?;
+        removals.submit(&call.scope, call.mode, None)?.request
+    };
+    if command == QUERY && request.scope != call.scope {
+        return Err(invalid(format!(
+            "generation {} belongs to the scope {}",
+            request.generation, request.scope
+        )));
     }
+    Ok(call.answer(request.generation, request.state).into())
 }
 
 #[cfg(test)]

@@ -59,7 +59,7 @@ impl BusyPoll {
     }
 }
 
-pub(super) fn has_unread_request(device: &OwnedFd) -> bool {
+pub(crate) fn has_unread_request(device: &OwnedFd) -> bool {
     let mut polled = [PollFd::new(device, PollFlags::IN)];
     poll(&mut polled, Some(&Timespec::default())).is_err() || polled[0].revents().contains(PollFlags::IN)
 }

@@ -1,0 +1,156 @@
+//! The commands of one write to a control file, and the replies to them.
+
+use serde_json::{Map, Value};
+
+use super::command::{Command, Line, numbered_lines, parse_line};
+use super::execute::execute_line;
+use super::permission::{Requester, must_be_owners};
+use super::removals::Removals;
+use super::reply;
+use super::report::{self, MountFacts};
+use crate::error::{Error, Kind, Result};
+use crate::ledger::{Request, RequestState};
+use crate::scope::Generation;
+
+/// Unread replies of one open file, beyond which they are dropped.
+pub(crate) const MOST_WAITING_BYTES: usize = 128 << 10;
+
+/// Whole lines that were written to a control file.
+pub(crate) struct Batch<'a> {
+    pub(crate) text: &'a [u8],
+    /// Lines that the open file had before, for the number in an error.
+    pub(crate) lines_before: usize,
+    /// Its writer is a root that has only the rights of the tenant's owner.
+    pub(crate) is_confined: bool,
+}
+
+/// The replies to one write.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Replies {
+    pub(crate) text: Vec<u8>,
+    /// Removals that were accepted: a line follows for each.
+    pub(crate) removals: Vec<Generation>,
+}
+
+impl Replies {
+    /// Adds the line of an attempt that ended, as often as it is awaited; whether it was.
+    pub(crate) fn end(&mut self, generation: Generation, line: &str) -> bool {
+        let before = self.removals.len();
+        self.removals.retain(|awaited| *awaited != generation);
+        for _ in self.removals.len()..before {
+            self.text.extend_from_slice(line.as_bytes());
+        }
+        self.removals.len() < before
+    }
+}
+
+impl Batch<'_> {
+    /// Carries the commands out up to the first that fails, and adds a reply for each.
+    pub(crate) fn run(
+        &self,
+        removals: &Removals,
+        facts: impl Fn(&Requester) -> MountFacts,
+        asker: Result<Requester>,
+        replies: &mut Replies,
+    ) -> Result<()> {
+        let done = numbered_lines(self.text).and_then(|lines| {
+            let asker = asker.map_err(|e| (1, e))?;
+            lines.into_iter().try_for_each(|(number, line)| {
+                self.run_line(removals, facts(&asker), &asker, line, replies).map_err(|e| (number, e))
+            })
+        });
+        done.map_err(|(number, e)| {
+            let line = Map::from_iter([("line".to_owned(), Value::from(self.lines_before + number))]);
+            replies.text.extend_from_slice(reply::failure_of(&e, &line).as_bytes());
+            e
+        })
+    }
+
+    fn run_line(
+        &self,
+        removals: &Removals,
+        facts: MountFacts,
+        asker: &Requester,
+        line: &str,
+        replies: &mut Replies,
+    ) -> Result<()> {
+        // The reply to a single command may be of any length.
+        if replies.text.len() > MOST_WAITING_BYTES {
+            return Err(Error::new(
+                Kind::Invalid,
+                "too many commands in one write: the replies are too long; this command and those after it were not carried out",
+            ));
+        }
+        let command = parse_line(line)?;
+        if self.is_confined {
+            must_be_owners(&command)?;
+        }
+        let fields = execute_line(removals, facts, asker, &command)?;
+        replies.text.extend_from_slice(reply::ok(&fields).as_bytes());
+        if let Line::Command(Command::RemoveAll { .. }) = command {
+            replies.removals.extend(fields.get("generation").and_then(Value::as_u64).map(Generation));
+        }
+        Ok(())
+    }
+}
+
+/// The line that tells how an attempt ended. An error that is left is of an attempt that failed, though the next one may
+/// have begun.
+pub(crate) fn end_line(request: &Request, done: Map<String, Value>) -> String {
+    if request.state != RequestState::Failed
+        && (request.state == RequestState::Complete || request.last_error.is_none())
+    {
+        let mut fields = report::request(request);
+        fields.extend(done);
+        return reply::ok(&fields);
+    }
+    let why = request.last_error.clone().unwrap_or_else(|| "the attempt failed".to_owned());
+    let fields = report::request(&Request { state: RequestState::Failed, ..request.clone() });
+    let told = ["generation", "scope", "tenant", "state", "last_error"];
+    let mut what: Map<String, Value> =
+        fields.into_iter().filter(|(name, _)| told.contains(&name.as_str())).collect();
+    what.extend(done);
+    reply::failure_of(&Error::new(Kind::Io(libc::EIO), why), &what)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scope::{Mode, Scope};
+
+    #[test]
+    fn a_failed_attempt_says_why_and_of_what() {
+        let mut request = Request {
+            generation: Generation(7),
+            scope: Scope::Global,
+            mode: Mode::Physical,
+            id: None,
+            targets: Vec::new(),
+            acked: Vec::new(),
+            retired: Vec::new(),
+            state: RequestState::Failed,
+            last_error: Some("cannot unlink x".into()),
+            failed_ms: Some(7),
+            failed_attempts: 1,
+            submitted_ms: 5,
+            completed_ms: None,
+        };
+        let done = || Map::from_iter([("deleted_records".to_owned(), Value::from(3))]);
+        let line = end_line(&request, done());
+        assert!(line.starts_with("{\"ok\":false,\"error\":\"EIO\","), "{line}");
+        let value: serde_json::Value = serde_json::from_str(&line).unwrap();
+        assert_eq!(value["message"], "cannot unlink x");
+        assert_eq!(
+            (&value["generation"], &value["scope"], &value["state"]),
+            (&7.into(), &"global".into(), &"failed".into())
+        );
+        assert!(value["tenant"].is_null());
+        assert_eq!(value["last_error"], "cannot unlink x");
+        for next in [RequestState::Pending, RequestState::Removing, RequestState::Applied] {
+            request.state = next;
+            assert_eq!(end_line(&request, done()), line, "the next attempt has begun");
+        }
+        (request.state, request.last_error) = (RequestState::Complete, None);
+        assert!(end_line(&request, done()).starts_with("{\"ok\":true,"));
+    }
+}
