@@ -25,20 +25,26 @@ pub(super) struct Client {
 pub(super) struct Clients {
     processes: HashMap<u32, u64>,
     users: HashMap<u32, u64>,
-}
-
-/// How many descriptors are left after `newest`, besides those that are kept for closes; EMFILE if none.
-pub(super) fn free_descriptors(newest: &File) -> Result<u64> {
-    let limit = descriptor_limit();
-    // The lowest free number is taken first: all below it are in use.
-    let in_use = u64::try_from(newest.as_raw_fd()).unwrap_or(u64::MAX);
-    match (limit - limits::SPARE_DESCRIPTORS.min(limit / 4)).saturating_sub(in_use) {
-        0 => Err(Error::os(format!("the daemon has reached its limit of {limit} open files"), Errno::MFILE)),
-        free => Ok(free),
-    }
+    /// The daemon's limit as last read. It is read again once half of it is in use, so prlimit(1) can raise it.
+    limit: u64,
 }
 
 impl Clients {
+    /// How many descriptors are left after `newest`, besides those that are kept for closes; EMFILE if none.
+    pub(super) fn free_descriptors(&mut self, newest: &File) -> Result<u64> {
+        // The lowest free number is taken first: all below it are in use.
+        let in_use = u64::try_from(newest.as_raw_fd()).unwrap_or(u64::MAX);
+        let limit = if in_use < self.limit / 2 { self.limit } else { descriptor_limit() };
+        self.limit = limit;
+        match (limit - limits::SPARE_DESCRIPTORS.min(limit / 4)).saturating_sub(in_use) {
+            0 => Err(Error::os(
+                format!("the daemon has reached its limit of {limit} open files"),
+                Errno::MFILE,
+            )),
+            free => Ok(free),
+        }
+    }
+
     /// Counts an open (1) or a close (-1).
     pub(super) fn count(&mut self, who: Client, change: i64) {
         for (counts, of) in [(&mut self.processes, who.process), (&mut self.users, who.uid)] {

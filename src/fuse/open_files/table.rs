@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use fuser::BackingId;
 use hashbrown::HashMap;
 
-use super::clients::{Client, Clients, free_descriptors};
+use super::clients::{Client, Clients};
 use super::mapped_pages::{MappedPages, Tracked};
 use super::pending_write::PendingWrite;
 use crate::error::{Error, Kind, Result};
@@ -174,8 +174,8 @@ impl OpenFileTable {
 
     /// Refuses an open that has taken `file` from descriptors that are kept for closes, or for other clients.
     pub(super) fn spare_descriptors(&self, who: Caller, file: &File) -> Result<()> {
-        let (client, free) = (self.client(who), free_descriptors(file)?);
-        self.tables.lock().clients.may_open(client, free)
+        let (client, mut tables) = (self.client(who), self.tables.lock());
+        tables.clients.free_descriptors(file).and_then(|free| tables.clients.may_open(client, free))
     }
 
     pub(super) fn client(&self, who: Caller) -> Client {
