@@ -4,6 +4,7 @@ pub(crate) mod differential;
 mod exclusive;
 mod finished;
 mod histories;
+mod mapped;
 mod reopened;
 mod replaced;
 mod unknown;

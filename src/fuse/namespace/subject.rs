@@ -104,6 +104,13 @@ impl Fs {
         at.map(|at| self.writes.at(at.dir, &*at.name)).unwrap_or_default()
     }
 
+    /// The staged values that are written through an inode.
+    pub(crate) fn writes_on(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
+        let mut writes = self.writes.overwrites(id, |write| write.shares_inode() && write.is_staged());
+        writes.extend(self.opens.node(id).and_then(|open| open.staged_write().cloned()));
+        writes
+    }
+
     /// Sets or removes an attribute of a file that is no record.
     fn copy_attribute(&self, to: &File, name: &str, value: Option<&[u8]>) -> Result<()> {
         match value {

@@ -93,12 +93,27 @@ impl Fs {
         let tracked =
             fills_cache.then(|| pages.try_lock().map_or_else(|| may_wait().map(|()| pages.lock()), Ok));
         // The lock is kept through the read only where a write can race with it.
-        let mut tracked =
-            tracked.transpose()?.filter(|tracked| tracked.is_some() || handle.open.is_written());
-        if let Some(tracked) = &mut tracked {
-            self.opens.mapped.note_fill(tracked, from.offset, size as usize);
+        let is_written = || handle.replaces() || handle.open.is_written();
+        let tracked = tracked.transpose()?.filter(|tracked| tracked.is_some() || is_written());
+        let data = self.read_value(&handle, from.offset, size, read_all)?;
+        if let Some(mut tracked) = tracked {
+            // Once a replacement is published, others write it through its new inode, unseen here.
+            self.opens.mapped.note_fill(
+                &mut tracked,
+                from.offset,
+                size as usize,
+                handle.replaces().then_some(&data),
+            );
+            let is_own =
+                |writing: &PendingWrite| writing.node == handle.written_node() && !handle.only_reads();
+            for writing in self.writes_on(handle.open.node) {
+                // A second map finds these pages without a READ.
+                if is_own(&writing) || writing.state(|write| write.is_read_write) {
+                    writing.step(Event::Mapped);
+                }
+            }
         }
-        self.read_value(&handle, from.offset, size, read_all)
+        Ok(data)
     }
 
     /// READ of a descriptor with O_DIRECT.

@@ -65,11 +65,14 @@ fn read_page(file: &File, page: &Page) -> std::io::Result<Vec<u8>> {
 }
 
 impl MappedPages {
-    /// Records a READ that fills the page cache.
-    pub(super) fn note_fill(&self, tracked: &mut Tracked, offset: u64, length: usize) {
+    /// Records a READ that fills the page cache. Its `data` is copied at once if writes to the file can bypass [`MappedPages::merge`].
+    pub(super) fn note_fill(&self, tracked: &mut Tracked, offset: u64, length: usize, data: Option<&[u8]>) {
         let inode = *tracked.get_or_insert_with(|| self.inodes.fetch_add(1, Ordering::Relaxed));
-        let mut known = self.pages.lock();
-        pages(inode, offset, length).for_each(|page| drop(known.put(page, None)));
+        let (mut known, mut copies) = (self.pages.lock(), data.map(|data| data.chunks(PAGE_BYTES)));
+        let padded = |bytes: &[u8]| [bytes, &[0; PAGE_BYTES][bytes.len()..]].concat();
+        for page in pages(inode, offset, length) {
+            known.put(page, copies.as_mut().map(|copies| padded(copies.next().unwrap_or_default())));
+        }
     }
 
     /// Records a WRITE that is about to happen; the bytes to write for it.
@@ -134,7 +137,7 @@ mod tests {
             file.write_all_at(b"aaaa", 4096).unwrap();
             for (source, data) in [fill].into_iter().chain(steps) {
                 let Some(source) = source else {
-                    pages.note_fill(&mut tracked, 0, 8192);
+                    pages.note_fill(&mut tracked, 0, 8192, None);
                     continue;
                 };
                 file.write_all_at(&pages.merge(tracked, &file, source, 4096, data.as_bytes()).unwrap(), 4096)

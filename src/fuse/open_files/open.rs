@@ -113,7 +113,6 @@ impl Fs {
     pub(super) fn open_node(&self, op: Opening, id: NodeId) -> Result<OpenedFile> {
         let Opening { who, flags, .. } = op;
         if who.arrival == Arrival::Found
-            && flags.truncates()
             && let Some(reserved) = self.retries.take_reserved(who, id)
         {
             self.store.release(id, 1);
@@ -190,6 +189,11 @@ impl Fs {
                 writing.integrity.fail(&e);
             }
             self.changed_behind(writing);
+        }
+        // A map would be of the backing file, which is the old value. So an open by path that may map gets the value's own inode.
+        let may_map_old = op.flags.is_read_write() && open.backing.is_some() && attr.size > 0;
+        if may_map_old && op.who.arrival == Arrival::First && writing.is_staged() {
+            return self.open_new(op, writing).inspect_err(|_| _ = writing.release(None));
         }
         Ok(self.add_handle(op, open, Access::Write(Arc::clone(writing)), attr))
     }

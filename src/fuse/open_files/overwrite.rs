@@ -74,6 +74,7 @@ impl Fs {
         };
         let is_read =
             self.opens.node(old.node).is_some_and(|open| open.uses.readers.load(Ordering::Relaxed) > 0);
+        let mapped = self.writes_on(id).into_iter().find(|writing| writing.state(|write| write.is_mapped));
         let verdict = rules::overwrite(Overwrite {
             flags: op.flags,
             arrival: op.who.arrival,
@@ -82,7 +83,7 @@ impl Fs {
                 0 => Via::AnonymousOpen,
                 _ => Via::Open,
             },
-            old_bytes: old.attr.size_bytes,
+            old_bytes: old.attr.size_bytes.max(mapped.map_or(0, |writing| writing.attr().size_bytes)),
             is_cached: self
                 .opens
                 .node(id)
@@ -162,6 +163,9 @@ impl Fs {
         self.register(op, old, &writing).inspect_err(|_| self.discard(&writing))?;
         if open.backing.is_none() {
             self.cache.note_replaced(id);
+        }
+        if let crowd @ [_, _, ..] = &self.writes_on(id)[..] {
+            crowd.iter().for_each(|writing| _ = writing.step(Event::Crowded));
         }
         // The kernel is about to take the inode for empty: whoever looks at it meanwhile asks.
         self.cache.forget_attributes(id);

@@ -7,7 +7,7 @@ use crate::config::Durability;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::kernel_cache::Stale;
-use crate::fuse::writes::state::{Event, InodeUse};
+use crate::fuse::writes::state::{Event, InodeUse, Write};
 
 impl Fs {
     /// Whether every close and every change of a name syncs.
@@ -18,6 +18,10 @@ impl Fs {
     /// Publishes a value. Any error but [`Kind::Busy`] and [`Kind::WouldWait`] discards it. The last close is not `still_open`: it also ends the writing of a
     /// value that is published already.
     pub(crate) fn publish(&self, writing: &PendingWrite, still_open: bool) -> Result<Stale> {
+        if writing.state(Write::may_have_lost_pages) {
+            let e = Error::new(Kind::Locked, "the file was mapped while another process overwrote it too");
+            return Err(e).inspect_err(|e| self.fail(writing, e));
+        }
         if writing.state(|write| write.is_synced && write.is_staged()) {
             let written_out = writing.staged.lock().write_out();
             written_out.inspect_err(|e| self.fail(writing, e))?;

@@ -19,6 +19,7 @@ use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::Visibility;
+use crate::fuse::writes::state::Action;
 use crate::fuse::writes::ticket::{Arrival, Call, Ticket};
 use crate::key::RecordKind;
 use crate::store::index::home::TenantEpoch;
@@ -171,7 +172,11 @@ impl Fs {
     /// Undoes an open that the kernel will never hear of.
     pub(super) fn cancel(&self, reserved: Option<OpenedFile>) {
         if let Some(handle) = reserved.and_then(|reserved| self.opens.take_handle(reserved.fh.0)) {
-            handle.writing.iter().for_each(|writing| self.discard(writing));
+            if let Some(writing) = handle.writing.as_ref().filter(|w| w.release(None) != Action::Nothing) {
+                // Of a value that was published through another handle, this only ends the writing.
+                self.discard(writing);
+                _ = self.publish(writing, false).inspect_err(|e| log::warn!("cannot end a write: {e}"));
+            }
             self.store.release(handle.open.node, 1);
             self.leave(&handle.open);
         }

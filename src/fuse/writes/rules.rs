@@ -132,6 +132,7 @@ pub(crate) struct Overwrite {
     pub(crate) flags: Flags,
     pub(crate) arrival: Arrival,
     pub(crate) via: Via,
+    /// The length of the old value, or of a value that is staged on its inode and mapped.
     pub(crate) old_bytes: u64,
     /// Readers of the inode use the page cache.
     pub(crate) is_cached: bool,

@@ -28,6 +28,10 @@ pub(crate) struct Write {
     pub(crate) readers: Vec<Process>,
     /// Processes that listed its directory and were not shown it.
     pub(crate) hidden_from: Vec<Process>,
+    /// The kernel may hold changed pages of it, for a map.
+    pub(crate) is_mapped: bool,
+    /// Another value was staged on its inode meanwhile.
+    is_crowded: bool,
     handles: u32,
     /// The length at the last FLUSH.
     flushed_bytes: Option<u64>,
@@ -137,6 +141,10 @@ pub(crate) enum Event {
     Joined(Process, Flags),
     /// Another process stages a value of its own through this file's inode.
     Contended,
+    /// Its inode has more than one staged value.
+    Crowded,
+    /// The kernel has read pages of its inode for a map that may be its own.
+    Mapped,
     Wrote(Process),
     GivenTo(Process),
     HiddenFrom(Process),
@@ -198,6 +206,8 @@ impl Write {
             heirs: Vec::new(),
             readers: Vec::new(),
             hidden_from: Vec::new(),
+            is_mapped: false,
+            is_crowded: false,
             handles: 1,
             flushed_bytes: None,
             sharing: Sharing::Alone,
@@ -226,6 +236,11 @@ impl Write {
         self.is_staged() && self.flushed_bytes != Some(content.size_bytes)
     }
 
+    /// An inode has one page cache. The kernel drops or misdirects the changed pages of one value when another is resized or mapped.
+    pub(crate) fn may_have_lost_pages(&self) -> bool {
+        self.is_staged() && self.is_mapped && self.is_crowded
+    }
+
     /// Never true of a process in a foreign PID namespace, since those cannot be told apart.
     pub(crate) fn is_opener(&self, process: Process) -> bool {
         process != Process::UNKNOWN && process.is_among(&self.openers)
@@ -244,6 +259,8 @@ impl Write {
                 }
             }
             Event::Contended => self.sharing = self.sharing.max(Sharing::AsLockFile),
+            Event::Crowded => self.is_crowded = true,
+            Event::Mapped => self.is_mapped = true,
             Event::Wrote(process) if process != Process::UNKNOWN && !self.is_opener(process) => {
                 add(&mut self.heirs, process);
             }
