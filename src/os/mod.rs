@@ -17,6 +17,7 @@ pub(crate) mod idmap;
 mod in_place;
 pub mod kernel;
 mod lease;
+pub(crate) mod mounts;
 pub mod namespace;
 mod owner;
 pub mod process;

@@ -10,26 +10,18 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
 use rustix::event::{PollFd, PollFlags};
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
-use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, UnmountFlags, fsconfig_create,
-    fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen, move_mount, unmount,
-};
 
 use super::take::ConnectionInfo;
 use crate::config::MountSettings;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::inodes::incarnation::Incarnation;
 use crate::fuse::inodes::{inherited, journal};
+use crate::os::mounts::{detached, number_of, put_in_place};
 use crate::os::{device, lock_exclusive, memory_file};
 
 /// The least that the kernel takes for a buffer is 8 KiB.
 const FIRST_MESSAGE_BYTES: usize = 16 << 10;
-/// `MOVE_MOUNT_BENEATH`, of Linux 6.5.
-const BENEATH: MoveMountFlags = MoveMountFlags::from_bits_retain(0x200);
-/// Options that are the kernel's of each filesystem, not of a mount of it.
-const OF_THE_FILESYSTEM: [&str; 3] = ["ro", "sync", "dirsync"];
 
 /// A connection, and the mount that is made of it.
 #[derive(Debug)]
@@ -143,40 +135,6 @@ fn abort_file(connection: u32) -> Option<File> {
     device::abort_file(connection).inspect_err(|e| log::info!("{e}; {lost}")).ok()
 }
 
-/// Gives a mount its place, over what is there, or instead of the dead mount of the connection `replaced`. Nobody sees the directory
-/// below meanwhile, where the kernel can exchange them (Linux 6.5).
-pub(in crate::fuse) fn put_in_place(mount: OwnedFd, mountpoint: &Path, replaced: Option<u32>) -> Result<()> {
-    let place = |flags: MoveMountFlags| {
-        let flags = flags | MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
-        move_mount(&mount, "", CWD, mountpoint, flags)
-    };
-    let dead = replaced.filter(|number| number_at(mountpoint) == Ok(*number));
-    let done = match dead.map(|number| (number, place(BENEATH))) {
-        Some((number, Ok(()))) => {
-            // From here it is seen, and must not be busy by us.
-            drop(mount);
-            detach(mountpoint, number).map(drop)
-        }
-        Some((number, Err(_))) => detach(mountpoint, number).and_then(|_| place(MoveMountFlags::empty())),
-        None => place(MoveMountFlags::empty()),
-    };
-    done.map_err(|e| Error::os(format!("cannot mount at {}", mountpoint.display()), e))
-}
-
-/// Detaches the mount of a connection from a place, also with files open; whether it was there. What covers it, or came there since it
-/// was unmounted, is somebody else's and stays.
-pub fn detach(mountpoint: &Path, connection: u32) -> rustix::io::Result<bool> {
-    let root = root_of(mountpoint)?;
-    if number_of(&root) != Ok(connection) {
-        return Ok(false);
-    }
-    // By its root and not by its path: at the path there may be another one by now.
-    match unmount(format!("/proc/self/fd/{}", root.as_raw_fd()), UnmountFlags::DETACH) {
-        Err(Errno::INVAL) => Ok(false),
-        done => done.map(|()| true),
-    }
-}
-
 impl Drop for Connection {
     fn drop(&mut self) {
         // Gone already: it was unmounted.
@@ -184,55 +142,4 @@ impl Drop for Connection {
             log::debug!("the FUSE connection has ended already: {e}");
         }
     }
-}
-
-/// A mount without a place.
-pub(in crate::fuse) fn detached(
-    device: &OwnedFd,
-    store: &Path,
-    settings: &MountSettings,
-) -> rustix::io::Result<OwnedFd> {
-    let context = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
-    let set = |key: &str, value: &str| fsconfig_set_string(context.as_fd(), key, value);
-    fsconfig_set_string(context.as_fd(), "source", store)?;
-    set("subtype", "fencefs")?;
-    set("fd", &device.as_raw_fd().to_string())?;
-    set("rootmode", "40000")?;
-    set("user_id", &rustix::process::getuid().as_raw().to_string())?;
-    set("group_id", &rustix::process::getgid().as_raw().to_string())?;
-    if !settings.only_root_sees_it() {
-        fsconfig_set_flag(context.as_fd(), "default_permissions")?;
-    }
-    if settings.allow_other {
-        fsconfig_set_flag(context.as_fd(), "allow_other")?;
-    }
-    let has = |option: &str| settings.kernel_options.iter().any(|o| o == option);
-    for option in OF_THE_FILESYSTEM.into_iter().filter(|option| has(option)) {
-        fsconfig_set_flag(context.as_fd(), option)?;
-    }
-    fsconfig_create(context.as_fd())?;
-    let mut attributes = MountAttrFlags::MOUNT_ATTR_NODEV;
-    attributes.set(MountAttrFlags::MOUNT_ATTR_NOSUID, !has("suid"));
-    attributes.set(MountAttrFlags::MOUNT_ATTR_NOEXEC, has("noexec"));
-    attributes.set(MountAttrFlags::MOUNT_ATTR_NOATIME, has("noatime"));
-    attributes.set(MountAttrFlags::MOUNT_ATTR_RDONLY, has("ro"));
-    fsmount(context.as_fd(), FsMountFlags::FSMOUNT_CLOEXEC, attributes)
-}
-
-/// The number of the connection of what is mounted at a place, if it is one.
-pub(in crate::fuse) fn number_at(mountpoint: &Path) -> rustix::io::Result<u32> {
-    number_of(&root_of(mountpoint)?)
-}
-
-/// The root of what is mounted at a place, whoever serves it.
-fn root_of(mountpoint: &Path) -> rustix::io::Result<OwnedFd> {
-    rustix::fs::openat(CWD, mountpoint, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
-}
-
-/// The same of a mount. Its daemon is not asked: there may be none.
-pub(in crate::fuse) fn number_of(mount: &OwnedFd) -> rustix::io::Result<u32> {
-    let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
-    let stat = rustix::fs::statx(mount, "", flags, StatxFlags::TYPE)?;
-    // What has a disk has another first number.
-    if stat.stx_dev_major == 0 { Ok(stat.stx_dev_minor) } else { Err(Errno::NODEV) }
 }

@@ -17,12 +17,12 @@ use parking_lot::{Condvar, Mutex};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
 
-use super::connection::number_of;
 use super::take::{RAISE_EPOCH, notify};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::inodes::incarnation::REST;
 use crate::os::device::Number;
+use crate::os::mounts::number_of;
 use crate::workers::pool::{Job, thread};
 
 /// How long a daemon serves at least before it lets go.
