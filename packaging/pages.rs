@@ -19,6 +19,7 @@ fencefs unpin /mnt/cache/team-a/llama/9f3c
 fencefs prefetch /mnt/cache --bytes 20GiB
 fencefs remove-all /mnt/cache --tenant team-a
 fencefs requests /mnt/cache
+fencefs events /mnt/cache/team-a
 fencefs retry /mnt/cache
 fencefs umount /mnt/cache
 fencefs path /srv/store --tenant team-a llama/9f3c
