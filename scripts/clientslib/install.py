@@ -65,7 +65,8 @@ class Environment:
 
     def need(self, packages: Mapping[str, str], *options: str) -> list[str]:
         """Installs what is not there in that version."""
-        if not os.path.exists(self.python):
+        # Without python3-venv, a first try leaves an environment that has no pip.
+        if not os.path.exists(os.path.join(self.directory, "bin", "pip")):
             run(sys.executable, "-m", "venv", self.directory)
         there = dict(line.lower().replace("_", "-").split("==") for line in run(self.python, "-m", "pip", "freeze", "--all").splitlines() if "==" in line)
         wanted = [f"{name}=={version}" for name, version in packages.items() if there.get(name) != version]
