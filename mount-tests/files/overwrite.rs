@@ -71,3 +71,24 @@ fn such_a_value_is_given_up_like_any_other() {
         assert_eq!(m.peer().run("read(M + '/j') == b'3' * 100000 and not os.path.exists(M + '/k')"), true);
     });
 }
+
+/// mkstemp, or an earlier crash, has left a file under the temporary name.
+#[test]
+fn a_rename_before_the_close_gives_the_key_the_new_value() {
+    each(|m| {
+        let mut b = m.peer();
+        for left in [0, 5, 5000] {
+            let mut a = m.peer();
+            b.run(&format!("write(M + '/k', b'old'); write(M + '/t', b'x' * {left}); os.stat(M + '/t')"));
+            a.run("fd = os.open(M + '/t', os.O_WRONLY | os.O_CREAT | os.O_TRUNC); os.write(fd, b'new')");
+            a.run("os.fsync(fd); os.rename(M + '/t', M + '/k'); assert os.stat(M + '/k').st_size == 3");
+            assert_eq!(b.text("read(M + '/k')"), "new", "{left}");
+            a.run("os.write(fd, b'er')");
+            a.kill();
+            assert_eq!(
+                b.run("(os.listdir(M), read(M + '/k').decode())"),
+                serde_json::json!([["k"], "newer"])
+            );
+        }
+    });
+}

@@ -11,7 +11,7 @@ use crate::fuse::caller::Caller;
 use crate::fuse::kernel_cache::invalidate::Invalidation;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::writes::EntryName;
-use crate::fuse::writes::rules::Visibility;
+use crate::fuse::writes::rules::{self, Visibility};
 use crate::fuse::writes::state::Event;
 use crate::fuse::{Fs, Inode};
 use crate::os::RenameHow;
@@ -59,13 +59,13 @@ impl Fs {
         self.store.give_way(to.dir, &to.name)?;
         // Also one that a removal has cancelled, whose writer is to get ESTALE.
         let mut staged = self.writes.staged(from.dir, Some(&from.name)).into_iter();
-        let own =
-            staged.rfind(|writing| writing.is_created() && writing.visibility(who) == Visibility::Readable);
+        let mut own = staged.rfind(|writing| self.is_published_by_rename(who, writing, how));
         if own.is_some() {
             may_block("a publication by rename")?;
         }
         let _names = self.lock_names(&names, own.as_ref().map(|writing| writing.node));
-        let (source, target) = (self.store.child(from.dir, &from.name), self.store.child(to.dir, &to.name));
+        let (mut source, target) =
+            (self.store.child(from.dir, &from.name), self.store.child(to.dir, &to.name));
         if how != RenameHow::Exchange {
             self.refuse_unfinished(target)?;
             self.check_sticky_staged(who, to.dir, &self.writes.creating(to.dir, &*to.name))?;
@@ -75,6 +75,12 @@ impl Fs {
             self.refuse_taken(to)?;
         } else if how == RenameHow::Replace && is_directory && !self.writes.at(to.dir, &*to.name).is_empty() {
             return Err(Error::new(Kind::NotDirectory, "somebody is writing a file under that name"));
+        }
+        if let Some(overwrite) = own.take_if(|writing| !writing.is_created()) {
+            // The kernel is about to move the old inode's entry.
+            self.cache.after_forgetting(self.publish(&overwrite, true)?, Box::new(|| ()));
+            source.inspect(|old| self.cache.forget_attributes(*old));
+            source = self.store.child(from.dir, &from.name);
         }
         let Some(id) = source else {
             return self.rename_staged(who, &own.ok_or_else(Error::no_key)?, change);
@@ -95,6 +101,16 @@ impl Fs {
         self.cache.listing_changed(to.dir);
         step!("rename.answer");
         Ok(())
+    }
+
+    fn is_published_by_rename(&self, who: Caller, writing: &PendingWrite, how: RenameHow) -> bool {
+        let Some(old) = writing.state(|write| write.inode.old()) else {
+            return writing.visibility(who) == Visibility::Readable;
+        };
+        let is_lock_file = writing.is_empty()
+            && self.store.attr(old).is_ok_and(|old| old.is_none_or(|old| old.attr.size_bytes == 0));
+        let who = writing.relation(who);
+        how != RenameHow::Exchange && writing.state(|write| rules::rename_publishes(write, who, is_lock_file))
     }
 
     fn rename_key(&self, who: Caller, Move { from, to, how }: Move) -> Result<()> {

@@ -157,7 +157,7 @@ impl PendingWrite {
         os::stat(&*self.file).unwrap_or_default()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         os::stat(&*self.file).is_ok_and(|a| a.size_bytes == 0)
     }
 
@@ -171,7 +171,7 @@ impl PendingWrite {
         self.state(|write| write.openers.iter().any(|opener| ancestors.contains(&opener.pid)))
     }
 
-    pub(super) fn relation(&self, who: Caller) -> Relation {
+    pub(crate) fn relation(&self, who: Caller) -> Relation {
         let process = self.processes.of(who);
         let known = self.state(|write| rules::relation(write, process));
         known.unwrap_or_else(|| {

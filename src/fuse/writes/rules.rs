@@ -126,6 +126,13 @@ pub(crate) fn joins_overwrite(write: &Write, flags: Flags, process: Process, thr
     is_own && flags.writes() && (!flags.truncates() || thread == write.thread)
 }
 
+/// Whether a rename publishes an overwrite of its source, since the new name would get the old bytes otherwise. `is_lock_file`: both
+/// values are empty, and the inode must keep its locks. A caller that cannot be told from the writer needs a sync as evidence.
+pub(crate) fn rename_publishes(write: &Write, who: Relation, is_lock_file: bool) -> bool {
+    let is_writer = who == Relation::Opener || who == Relation::Unknown && write.is_synced;
+    write.phase == Phase::Staged && is_writer && !is_lock_file
+}
+
 /// The facts of an O_TRUNC open of a published key.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Overwrite {
@@ -247,6 +254,22 @@ mod tests {
                 let appends = flags.writes() && !flags.truncates();
                 assert!(verdict != Verdict::Join || appends || arrival == Arrival::ByDescriptor, "{case}");
             }
+        }
+    }
+
+    #[test]
+    fn whose_rename_publishes_an_overwrite() {
+        for (who, is_synced, is_lock_file, publishes) in [
+            (Opener, false, false, true),
+            (Opener, true, true, false),
+            (Descendant, true, false, false),
+            (Stranger, true, false, false),
+            (Unknown, false, false, false),
+            (Unknown, true, false, true),
+        ] {
+            let mut write = created(O_WRONLY);
+            write.is_synced = is_synced;
+            assert_eq!(rename_publishes(&write, who, is_lock_file), publishes, "{who:?}, {is_synced}");
         }
     }
 
