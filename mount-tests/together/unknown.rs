@@ -75,3 +75,20 @@ fn who_opens_another_s_unfinished_value_gets_his_own_or_shares_it() {
         assert_eq!(b.error("fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)"), "EAGAIN");
     });
 }
+
+/// Such an overwrite shares the old inode, whose map is the old value while a reader has it open.
+#[test]
+fn an_overwrite_that_may_map_is_refused_while_the_key_is_read() {
+    each_apart(|m| {
+        let (mut a, mut b) = (m.peer(), m.peer());
+        b.run("write(M + '/k', b'old'); os.stat(M + '/k'); fd = os.open(M + '/k', os.O_RDONLY)");
+        let open = "fd = os.open(M + '/k', os.O_RDWR | os.O_TRUNC)";
+        assert_eq!(a.error(open), "EBUSY");
+        assert_eq!(b.text("os.read(fd, 9)"), "old");
+        b.run("os.close(fd)");
+        a.run(&format!(
+            "{open}; os.ftruncate(fd, 3); x = mmap.mmap(fd, 3); x[:] = b'new'; x.close(); os.close(fd)"
+        ));
+        assert_eq!(b.text("read(M + '/k')"), "new");
+    });
+}

@@ -11,13 +11,12 @@ use std::time::{Duration, Instant};
 
 use fuser::INodeNo;
 
+use super::Fs;
 use super::caller::Caller;
-use super::namespace::entry::RequestName;
-use super::schedule::{Finish, Plan, Run, RunOn};
+use super::schedule::{Finish, Plan, Run};
 use super::writes::ticket::Call;
-use super::{Fs, Inode};
 use crate::error::{Error, Kind, Result};
-use crate::store::{Backlog, NOWHERE, NodeId, ROOT};
+use crate::store::{Backlog, NOWHERE, NodeId};
 use crate::sync::Mutex;
 
 /// How long a retry is expected after its ESTALE or its wait. A call that fails on its second walk sends none.
@@ -102,36 +101,6 @@ impl LockedDirs {
 }
 
 impl Fs {
-    /// The plan of a request that holds these locks. With the root's it would be in every tenant's way, so it waits for no fence. It runs
-    /// on the pool then, since making or removing a tenant syncs.
-    pub(super) fn plan_locked(&self, Locked { who, dirs, .. }: Locked) -> Plan {
-        let waits = dirs.iter().all(|dir| match self.inode(*dir) {
-            Inode::Node(id) => id != ROOT,
-            Inode::Virtual(v) => v.is_by_key(),
-        });
-        let is_crowded = self.workers.crowd().meets_others(who.tid, Some(dirs[0].0));
-        Plan { waits, ..Plan::change(!waits || is_crowded) }
-    }
-
-    /// The plan of a change of existing names. It follows the last closes at and below them.
-    pub(super) fn plan_names(&self, locked: Locked, names: &[&RequestName]) -> Plan {
-        let mut plan = self.plan_locked(locked);
-        for RequestName { parent, name } in names {
-            let Inode::Node(dir) = self.inode(*parent) else { continue };
-            // The rename of a directory counts what is in it.
-            let is_slow = |id| {
-                self.store.is_large(id)
-                    || self.store.is_cold(id)
-                    || names.len() > 1 && self.store.is_directory(id)
-            };
-            if plan.on != RunOn::Pool && self.store.child(dir, name).is_some_and(is_slow) {
-                plan.on = RunOn::Pool;
-            }
-            plan.after.extend(self.closing_below(dir, name));
-        }
-        plan
-    }
-
     /// Runs a request as [`Fs::schedule`] does, and waits for its fence and its `backlog` without the kernel's locks if it can.
     pub(super) fn schedule_locked<R: Send + 'static, T>(
         self: &Arc<Self>,

@@ -12,7 +12,7 @@ use rustix::io::{Errno, ReadWriteFlags};
 
 use super::pending_write::PendingWrite;
 use super::table::{Handle, OpenInode};
-use super::transfer::WriteRequest;
+use super::transfer::{Position, WriteRequest};
 use crate::at_once::may_wait;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
@@ -23,13 +23,6 @@ use crate::os::direct::{self, AlignedBuffer};
 use crate::os::{self, Attr};
 use crate::store::space::growth::Allocation;
 
-/// An offset in an open file.
-#[derive(Clone, Copy)]
-pub(in crate::fuse) struct Position {
-    pub(in crate::fuse) fh: FileHandle,
-    pub(in crate::fuse) offset: u64,
-}
-
 /// The file that a handle reads, and where in it an attached value is.
 struct Content {
     file: Arc<File>,
@@ -38,7 +31,7 @@ struct Content {
 
 impl Content {
     /// Where a part of the value is in the file; never beyond the value.
-    fn range(&self, offset: u64, bytes: u64) -> Span {
+    fn span_of(&self, offset: u64, bytes: u64) -> Span {
         self.span.map_or(Span { offset, bytes }, |span| {
             let from = offset.min(span.bytes);
             Span { offset: span.offset + from, bytes: bytes.min(span.bytes - from) }
@@ -131,7 +124,7 @@ impl Fs {
         read: fn(&File, u64, usize) -> Result<T>,
     ) -> Result<T> {
         let content = self.content(handle)?;
-        let range = content.range(offset, size.into());
+        let range = content.span_of(offset, size.into());
         let data = read(&content.file, range.offset, range.bytes as usize)?;
         // Checked after the read: the watch marks a value before it truncates it.
         handle.check_whole()?;
@@ -257,7 +250,7 @@ impl Fs {
         target.admitted()?;
         source.check_whole()?;
         let content = self.content(&source)?;
-        let Span { offset, bytes } = content.range(from.offset, length.min(1 << 30));
+        let Span { offset, bytes } = content.span_of(from.offset, length.min(1 << 30));
         let left = os::stat(&*content.file)?.size_bytes.saturating_sub(offset);
         self.room_to_write(&target, to.offset, left.min(bytes))?;
         target.writing.iter().for_each(|writing| writing.invalidate_checksum());

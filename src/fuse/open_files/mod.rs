@@ -5,7 +5,7 @@ mod close;
 pub(super) mod create;
 mod guards;
 mod handles;
-pub(super) mod io;
+mod io;
 pub(super) mod mapped_pages;
 mod open;
 mod overwrite;

@@ -105,13 +105,13 @@ impl Fs {
             OverwriteVerdict::Retry => Err(Error::lost_key()),
             OverwriteVerdict::ShareInode => self.open_shared(op, id, &old),
             OverwriteVerdict::ShareInodeAfterReaders => {
-                self.outwait_cached_readers(op.who, id).and_then(|()| self.open_shared(op, id, &old))
+                self.outwait_readers(op, id).and_then(|()| self.open_shared(op, id, &old))
             }
         }
     }
 
-    /// Waits for the readers of an inode whose page cache the kernel is about to cut; EBUSY if one remains. New readers bypass the cache.
-    fn outwait_cached_readers(&self, who: Caller, id: NodeId) -> Result<()> {
+    /// Waits for the readers of an inode that a writer must share; EBUSY if one remains. New readers bypass the page cache.
+    fn outwait_readers(&self, op: Opening, id: NodeId) -> Result<()> {
         self.cache.note_replaced(id);
         let (handles, until) = (self.opens.handles().into_iter(), Instant::now() + READERS_WAIT);
         let readers: Vec<u64> =
@@ -121,14 +121,10 @@ impl Fs {
             may_block("waiting for readers")?;
             std::thread::sleep(READERS_POLL);
         }
-        // A caller in a foreign PID namespace never gets an inode of its own, so refusing it would protect no reader for long.
-        if who.tid != 0 && is_read() {
-            return Err(Error::new(
-                Kind::Locked,
-                "the key was created again during the open, and is being read",
-            ));
-        }
-        Ok(())
+        // A caller in a foreign PID namespace never gets an inode of its own, so it is refused only if it may map the file.
+        let why = "the key is being read, and this overwrite cannot get an inode of its own";
+        let is_refused = (op.who.tid != 0 || op.flags.is_read_write()) && is_read();
+        if is_refused { Err(Error::new(Kind::Locked, why)) } else { Ok(()) }
     }
 
     /// O_TRUNC of an empty file that another process is creating. It may be a lock (`exec 9>lock`), which must be one inode for all, or
@@ -156,6 +152,11 @@ impl Fs {
             return Err(Error::raced());
         }
         let open = self.enter(op, id, &old.file, old.span, !op.flags.is_read_write())?;
+        let may_map_old = op.flags.is_read_write() && open.backing.is_some() && old.attr.size_bytes > 0;
+        if may_map_old && op.who.arrival != Arrival::ByDescriptor {
+            // A reader has opened the inode since the wait for its readers.
+            return Err(Error::raced());
+        }
         if old.attr.size_bytes == 0 && !self.hold(&open) {
             log::debug!("an empty value was evicted while it was opened");
         }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use fuser::{FileHandle, ReplyData, ReplyWrite};
 
-use super::io::Position;
 use super::mapped_pages::Source;
 use crate::at_once::at_once;
 use crate::error::Kind;
@@ -17,6 +16,13 @@ use crate::os::direct::{self, AlignedBuffer};
 
 /// The longest read that the event loop copies itself. Read-ahead sends many longer ones at once, and every other request would queue behind them.
 const INLINE_READ_BYTES: u32 = 64 << 10;
+
+/// An offset in an open file.
+#[derive(Clone, Copy)]
+pub(in crate::fuse) struct Position {
+    pub(in crate::fuse) fh: FileHandle,
+    pub(in crate::fuse) offset: u64,
+}
 
 /// A WRITE without its data.
 #[derive(Debug, Clone, Copy)]

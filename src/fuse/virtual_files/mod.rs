@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 use super::Fs;
 use super::caller::Caller;
 use super::inodes::incarnation::VIRTUAL_BIT;
-use super::open_files::io::Position;
+use super::open_files::transfer::Position;
 use super::reply::{Answer, WRONG, errno};
 use crate::control::batch::{Batch, MOST_WAITING_BYTES, Replies};
 use crate::control::permission::Requester;

@@ -168,7 +168,7 @@ pub(crate) enum OverwriteVerdict {
     RetryToOwnInode,
     Retry,
     ShareInode,
-    /// The kernel will cut the page cache of the inode, so its readers must finish first.
+    /// The kernel will cut the page cache of the inode, or would map its backing file, so its readers must finish first.
     ShareInodeAfterReaders,
 }
 
@@ -180,11 +180,12 @@ pub(crate) fn overwrite(facts: Overwrite) -> OverwriteVerdict {
         old_bytes <= PID_FILE_BYTES && !(flags.is_read_write() || is_cached || is_only_read || is_replaced);
     let needs_inode = old_bytes > 0 && !may_be_pid_file;
     let can_retry = !matches!(arrival, Arrival::ByDescriptor | Arrival::Found);
+    let has_no_inode = arrival == Arrival::Found || via == Via::AnonymousOpen;
     match via {
         Via::Create if needs_inode => OverwriteVerdict::OwnInode,
         Via::Open if needs_inode && can_retry => OverwriteVerdict::RetryToOwnInode,
         _ if may_reopen || is_replaced && can_retry => OverwriteVerdict::Retry,
-        _ if arrival == Arrival::Found && is_cached && old_bytes > 0 => {
+        _ if has_no_inode && old_bytes > 0 && (is_cached || flags.is_read_write()) => {
             OverwriteVerdict::ShareInodeAfterReaders
         }
         _ => OverwriteVerdict::ShareInode,
@@ -315,7 +316,8 @@ mod tests {
             let retried = overwrite(Overwrite { arrival: Arrival::Found, may_reopen: false, ..facts });
             let waits = retried == OverwriteVerdict::ShareInodeAfterReaders;
             assert!(
-                waits == (is_cached && old_bytes > 0) && (waits || retried == OverwriteVerdict::ShareInode)
+                waits == ((is_cached || maps) && old_bytes > 0)
+                    && (waits || retried == OverwriteVerdict::ShareInode)
             );
         }
     }
