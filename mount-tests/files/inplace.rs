@@ -212,3 +212,17 @@ for _ in range(4):
         );
     });
 }
+
+/// Two keys of this length do not fit in one record, so the rename copies it.
+#[test]
+fn a_value_that_a_rename_has_copied_is_not_edited_while_the_old_copy_is_open() {
+    each(|m| {
+        let mut a = m.peer();
+        a.run("d = M + ('/' + 'd' * 240) * 9; os.makedirs(d); write(d + '/k', b'old')");
+        a.run("r = os.open(d + '/k', os.O_RDONLY); os.rename(d + '/k', d + '/j')");
+        let append = "w = os.open(d + '/j', os.O_WRONLY | os.O_APPEND); os.write(w, b'er'); os.close(w)";
+        assert_eq!([a.error(append), a.error("os.truncate(d + '/j', 1)")], ["EBUSY"; 2]);
+        a.run(&format!("os.close(r); {append}"));
+        assert_eq!(a.text("read(d + '/j')"), "older");
+    });
+}

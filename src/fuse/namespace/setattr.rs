@@ -113,7 +113,14 @@ impl Fs {
                 self.store.flag_nameless(&file)?;
                 os::truncate(&os::reopen_to_write(&file)?, size)
             }
-            Subject::Key => self.store.truncate(id, size),
+            Subject::Key => {
+                if let Some(open) = self.opens.node(id).filter(|open| open.span.is_none())
+                    && let Some(record) = self.store.attribute_file(id)?
+                {
+                    open.check_record(&record)?;
+                }
+                self.store.truncate(id, size)
+            }
         }
     }
 

@@ -278,6 +278,7 @@ impl Fs {
             }
         };
         let open = || {
+            self.opens.node(id).map_or(Ok(()), |open| open.check_record(&file))?;
             if op.flags.truncates() {
                 os::truncate(&*file, 0)?;
             }

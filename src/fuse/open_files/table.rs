@@ -68,6 +68,16 @@ impl OpenInode {
         self.home.fence.admits(self.home.epoch)
     }
 
+    /// Refuses to edit a `record` that a rename has copied since the inode was opened: the kernel would go on using the old copy.
+    pub(crate) fn check_record(&self, record: &File) -> Result<()> {
+        if self.span.is_some() || os::stat(&*self.file)?.ino == os::stat(record)?.ino {
+            return Ok(());
+        }
+        // Its last close may be on its way.
+        Err(Error::new(Kind::Locked, "a rename has copied the value, and the old copy is still open")
+            .repeatable())
+    }
+
     /// Whether its attributes may change without a request.
     pub(crate) fn is_written(&self) -> bool {
         self.uses.edits.load(Ordering::Relaxed) > 0
