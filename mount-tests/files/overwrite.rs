@@ -92,3 +92,14 @@ fn a_rename_before_the_close_gives_the_key_the_new_value() {
         }
     });
 }
+
+/// For a moment the kernel has the old inode under the new name.
+#[test]
+fn a_key_is_overwritten_again_right_after_its_writer_has_renamed_it() {
+    each(|m| {
+        let mut a = m.peer();
+        a.run("write(M + '/t', b'old'); fd = os.open(M + '/t', os.O_WRONLY | os.O_TRUNC); os.write(fd, b'x' * 4096)");
+        a.run("os.rename(M + '/t', M + '/k'); write(M + '/k', b'again'); os.close(fd)");
+        assert_eq!(a.text("read(M + '/k')"), "again");
+    });
+}

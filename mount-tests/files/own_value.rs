@@ -143,3 +143,20 @@ fn a_reader_that_has_an_empty_key_open_sees_nothing_of_its_overwrite() {
         assert_eq!(reader.int("len(read(M + '/k'))"), 8192);
     });
 }
+
+#[test]
+fn a_writer_keeps_its_value_after_another_overwrite_has_replaced_the_key() {
+    each(|m| {
+        let (mut a, mut b) = (m.peer(), m.peer());
+        for old in [0, 3, 5000] {
+            b.run(&format!("write(M + '/k', b'o' * {old}); os.stat(M + '/k')"));
+            a.run("fd = os.open(M + '/k', os.O_WRONLY | os.O_TRUNC); os.write(fd, b'mine')");
+            b.run("write(M + '/k', b'other')");
+            a.run("again = os.open(M + '/k', os.O_WRONLY | os.O_APPEND); os.write(again, b' too!')");
+            a.run("os.truncate(M + '/k', 8)");
+            assert_eq!(b.text("read(M + '/k')"), "other", "{old}");
+            a.run("os.close(fd); os.close(again)");
+            assert_eq!(b.text("read(M + '/k')"), "mine too", "{old}");
+        }
+    });
+}

@@ -68,13 +68,8 @@ pub(super) struct LockedDirs {
 
 impl LockedDirs {
     pub(super) fn new() -> LockedDirs {
-        let has_retries = AtomicBool::new(false);
-        LockedDirs {
-            retries: Mutex::default(),
-            has_retries,
-            timed_out: Mutex::default(),
-            begun: Instant::now(),
-        }
+        let (retries, has_retries, timed_out) = Default::default();
+        LockedDirs { retries, has_retries, timed_out, begun: Instant::now() }
     }
 
     fn with_retries<T>(&self, change: impl FnOnce(&mut HashMap<u32, Retry>) -> Option<T>) -> Option<T> {

@@ -37,9 +37,7 @@ pub(in crate::fuse) fn start(fs: &Arc<Fs>, invalidator: Invalidator) -> Result<(
                         drop(forgotten);
                     });
                 }
-                Event::Ages { parent, name, node } => {
-                    fs.cache.forget_entry(parent, name, node);
-                }
+                Event::Ages { parent, name, node } => fs.cache.forget_entry(parent, name, node),
                 Event::Opened => fs.workers.fences().change(),
             }
         }

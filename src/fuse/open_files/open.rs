@@ -138,6 +138,10 @@ impl Fs {
                 (InodeUse::Shared { old }, Some(open)) if old == id => {
                     return self.join_shared(op, open, own);
                 }
+                // Another overwrite has replaced the inode that it shares.
+                (InodeUse::Shared { .. }, _) if who.arrival == Arrival::First => {
+                    return self.join_apart(op, own);
+                }
                 // The second lookup leads to its inode.
                 (InodeUse::Own { .. }, _) if who.arrival == Arrival::First => return Err(Error::lost_key()),
                 _ => {}
@@ -182,20 +186,30 @@ impl Fs {
         writing: &Arc<PendingWrite>,
     ) -> Result<OpenedFile> {
         let (attr, open) = (self.open_attr(open)?.attr, self.enter_again(open)?);
+        // A map would be of the backing file, which is the old value.
+        let may_map_old = op.flags.is_read_write() && open.backing.is_some() && attr.size > 0;
+        if may_map_old && op.who.arrival == Arrival::First && writing.is_staged() {
+            return self.join_apart(op, writing);
+        }
+        self.join_overwrite(op, writing)?;
+        Ok(self.add_handle(op, open, Access::Write(Arc::clone(writing)), attr))
+    }
+
+    /// One more open of such a value, on an inode of its own.
+    fn join_apart(&self, op: Opening, writing: &Arc<PendingWrite>) -> Result<OpenedFile> {
+        self.join_overwrite(op, writing)?;
+        self.open_new(op, writing).inspect_err(|_| _ = writing.release(None))
+    }
+
+    fn join_overwrite(&self, op: Opening, writing: &PendingWrite) -> Result<()> {
         // It may be published by now, and is emptied all the same.
         writing.join(op.who, op.flags.without_truncation())?;
         if op.flags.truncates() {
-            if let Err(e) = self.store.resize(writing.node, &writing.file, 0, || writing.truncate(0)) {
-                writing.integrity.fail(&e);
-            }
+            let emptied = self.store.resize(writing.node, &writing.file, 0, || writing.truncate(0));
+            emptied.unwrap_or_else(|e| writing.integrity.fail(&e));
             self.changed_behind(writing);
         }
-        // A map would be of the backing file, which is the old value. So an open by path that may map gets the value's own inode.
-        let may_map_old = op.flags.is_read_write() && open.backing.is_some() && attr.size > 0;
-        if may_map_old && op.who.arrival == Arrival::First && writing.is_staged() {
-            return self.open_new(op, writing).inspect_err(|_| _ = writing.release(None));
-        }
-        Ok(self.add_handle(op, open, Access::Write(Arc::clone(writing)), attr))
+        Ok(())
     }
 
     /// OPEN of a staged value's own inode. The value may be published or discarded at any moment.

@@ -292,17 +292,13 @@ impl Fs {
         reply: ReplyEmpty,
     ) {
         let who = who.with_host_ids();
-        let is_his =
-            || self.streams.opener(fh.0).is_some_and(|opener| process::same_process(who.tid, opener));
-        if !self.streams.has_begun(fh.0, who) {
-            return reply.ok();
-        }
+        let Some(opener) = self.streams.opener_if_begun(fh.0, who) else { return reply.ok() };
         if process::fate(who.tid) != process::ThreadExit::Ordinary {
             // It did not get to the end of its line, and `tenant=a` may have been meant to go on.
             self.streams.take_begun(fh.0, who);
             return reply.ok();
         }
-        if !is_his() {
+        if !process::same_process(who.tid, opener) {
             return reply.ok();
         }
         self.once_ended(who, v, fh, move |_, ended| reply.answer(ended));

@@ -190,16 +190,10 @@ impl Streams {
         Some(lines.swap_remove(at))
     }
 
-    /// Whether somebody has begun a line.
-    pub(super) fn has_begun(&self, handle: u64, who: Caller) -> bool {
-        let tables = self.tables.lock();
-        let stream = tables.streams.get(&handle);
-        stream.is_some_and(|s| s.begun_lines.iter().any(|begun| begun.who.uid == who.uid))
-    }
-
-    /// The thread that opened a file.
-    pub(super) fn opener(&self, handle: u64) -> Option<u32> {
-        self.tables.lock().streams.get(&handle).map(|s| s.opener)
+    /// The thread that opened a file in which this user has begun a line.
+    pub(super) fn opener_if_begun(&self, handle: u64, who: Caller) -> Option<u32> {
+        let has_begun = |stream: &&Stream| stream.begun_lines.iter().any(|begun| begun.who.uid == who.uid);
+        self.tables.lock().streams.get(&handle).filter(has_begun).map(|stream| stream.opener)
     }
 
     /// Reads a text.

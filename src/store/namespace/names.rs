@@ -113,7 +113,9 @@ impl Store {
         let index = self.index.lock();
         let node = index.get(id).ok().filter(|n| n.state == crate::store::index::NodeState::Orphan)?;
         let is_alike = |next: &NodeId| index.at(next.slot()).kind == node.kind && !index.is_hidden(*next);
-        index.child(index.parent_of(node), &node.name).filter(is_alike)
+        // An overwrite is the same file, also after a rename.
+        let overwrite = index.overwritten.by(id).filter(|now| index.linked(*now).is_ok());
+        overwrite.or_else(|| index.child(index.parent_of(node), &node.name)).filter(is_alike)
     }
 
     /// The value that has taken the place of an overwritten one, and is the same file to whoever refers to that; `None` where it has lost
