@@ -114,7 +114,7 @@ fn a_key_that_two_write_at_a_time_stays_whose_it_is() {
     let mut programs = Vec::new();
     for (is_there, how) in [(false, opens[0]), (false, opens[1]), (true, opens[0]), (true, opens[1])] {
         for (change, order) in changes.iter().flat_map(|change| orders.map(|order| (*change, order))) {
-            let has_closed = !is_there && change.starts_with("renames") && order == (OWNER, true);
+            let has_closed = change.starts_with("renames") && order == (OWNER, true);
             programs.extend((!has_closed).then(|| program(is_there, how, change, order)));
         }
     }

@@ -430,3 +430,22 @@ for thread in threads: thread.join()",
         );
     });
 }
+
+/// Some of the kills come inside open(2), after which the kernel sends a RELEASE and no FLUSH.
+#[test]
+fn a_writer_that_is_killed_at_any_moment_leaves_no_empty_value() {
+    each(|m| {
+        let mut a = m.peer();
+        a.run("for round in range(30):
+    d = M + '/%d' % round; os.mkdir(d); began, tell = os.pipe(); pid = os.fork()
+    if not pid:
+        try:
+            for n in range(200):
+                fd = os.open('%s/%d' % (d, n), os.O_WRONLY | os.O_CREAT | os.O_TRUNC); os.write(fd, b'v'); os.close(fd)
+                os.write(tell, b'.')
+        finally: os._exit(0)
+    os.close(tell); os.read(began, 1); time.sleep(round / 20000); os.kill(pid, 9); os.waitpid(pid, 0); os.close(began)");
+        let empty = "[k for d in os.listdir(M) for k in os.listdir(M + '/' + d) if not os.stat(f'{M}/{d}/{k}').st_size]";
+        assert_eq!(a.run(empty), serde_json::json!([]));
+    });
+}

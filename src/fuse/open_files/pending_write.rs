@@ -234,8 +234,12 @@ impl PendingWrite {
     /// Takes a handle away. `attr` is that of the file while it is staged.
     pub(super) fn release(&self, attr: Option<&Attr>) -> Action {
         let content = attr.map(Content::from).unwrap_or_default();
+        // An empty file without a FLUSH never had a descriptor, unless an io_uring holds it: a kill has broken its open off.
+        let is_unopened =
+            attr.is_some_and(|a| a.size_bytes == 0) && self.state(|w| w.flushes == 0 && w.thread != 0);
+        let was_killed = |exit: &Option<ExitWatch>| exit.as_ref().is_some_and(ExitWatch::was_killed);
         if self.state(|write| write.has_unflushed(content))
-            && self.opener_exit.get().is_some_and(|exit| exit.as_ref().is_some_and(ExitWatch::was_killed))
+            && self.opener_exit.get().map_or(is_unopened, was_killed)
         {
             self.step(Event::KilledWithoutFlush(content));
         }
