@@ -35,6 +35,8 @@ pub(super) struct Capacity {
     relief: Mutex<relief::Relief>,
     /// Wakes the keeper.
     keeper: Arc<WakeSignal>,
+    /// Held through each round of the keeper, so that a test can compare the counters with the disk in between.
+    pub(super) keeper_round: Mutex<()>,
 }
 
 impl Capacity {

@@ -47,10 +47,7 @@ pub(super) fn files(dir: &Path) -> Vec<(PathBuf, u64)> {
 /// Sums agree with one another, and usage with the record files and the `legacy` ones.
 #[track_caller]
 pub(super) fn sound_with(store: &Store, legacy: &[(PathBuf, u64)]) {
-    assert_eq!(store.check(), [""; 0]);
-    let outside: u64 = legacy.iter().map(|(_, bytes)| bytes).sum();
-    assert_eq!(store.usage(None).0, disk_bytes(store.path()) + outside, "usage differs from the files");
-    assert_eq!(names_in(&store.path().join("data/.staging")), [""; 0]);
+    assert_sound_with(store, legacy.iter().map(|(_, bytes)| bytes).sum());
 }
 
 /// Two tenants, three keys, an entry that is none.

@@ -180,8 +180,16 @@ impl Bench {
 
 #[track_caller]
 fn assert_sound(store: &Store) {
+    assert_sound_with(store, 0);
+}
+
+/// The same for a store that also counts `legacy_bytes` in an attached directory.
+#[track_caller]
+fn assert_sound_with(store: &Store, legacy_bytes: u64) {
+    // In the middle of an eviction a record is deleted and still counted.
+    let _idle = store.capacity.keeper_round.lock();
     assert_eq!(store.check(), [""; 0]);
-    assert_eq!(store.usage(None).0, disk_bytes(store.path()), "usage differs from the record files");
+    assert_eq!(store.usage(None).0, disk_bytes(store.path()) + legacy_bytes, "usage differs from the files");
     assert_eq!(names_in(&store.path().join("data/.staging")), [""; 0]);
 }
 

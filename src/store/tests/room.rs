@@ -293,12 +293,6 @@ fn evictions_are_in_line_only_where_the_keeper_cannot_be_ahead() {
     }
     assert!(inline(&bench) > 0);
     assert!(bench.usage(None).0 <= 4096 * KIB);
-    // The keeper may be in the middle of one.
-    bench.stop_keeper();
-    bench.evict_to_percent(95);
-    while bench.usage(None).0 != disk_bytes(bench.path()) {
-        std::thread::yield_now();
-    }
     bench.sound();
 }
 
@@ -410,9 +404,6 @@ fn the_keeper_brings_every_tenant_back_that_it_can() {
         std::thread::yield_now();
     }
     assert_eq!(bench.usage(Some(&tenant("t"))).1, 2);
-    while bench.usage(None).0 != disk_bytes(bench.path()) {
-        std::thread::yield_now();
-    }
     bench.sound();
 }
 
