@@ -1,6 +1,7 @@
 //! Several programs with one file: what one of them does, or its death, takes nothing from the others.
 
 pub(crate) mod differential;
+mod empty;
 mod exclusive;
 mod finished;
 mod histories;
@@ -78,6 +79,26 @@ counters = [multiprocessing.get_context('fork').Process(target=count) for _ in r
             assert_eq!(a.run("[k for k in range(600) if read(f'{M}/{k}') != b'xxx']"), serde_json::json!([]));
         },
     );
+}
+
+#[test]
+fn two_threads_that_put_one_new_key_write_two_values() {
+    each(|m| {
+        let (mut a, mut reader) = (m.peer(), m.peer());
+        a.run("import concurrent.futures; thread = concurrent.futures.ThreadPoolExecutor(1)");
+        a.run("put = lambda: os.open(M + '/k', os.O_CREAT | os.O_WRONLY | os.O_TRUNC)");
+        for (early, late) in [(0, 1), (1, 0)] {
+            a.run("fds = [put()]; os.write(fds[0], b'0' * 5000); fds.append(thread.submit(put).result())");
+            a.run(
+                "os.write(fds[1], b'1' * 100); os.write(fds[0], b'0' * 5000); os.write(fds[1], b'1' * 9900)",
+            );
+            for n in [early, late] {
+                a.run(&format!("os.close(fds[{n}])"));
+                reader.run(&format!("assert read(M + '/k') == b'{n}' * 10000"));
+            }
+            a.run("os.unlink(M + '/k')");
+        }
+    });
 }
 
 /// A parent and a child share what the parent opened: who lives on and writes keeps all of it, who only had it open does not

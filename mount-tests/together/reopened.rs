@@ -46,3 +46,27 @@ fn an_open_by_name_beside_it_begins_another_value() {
         assert_eq!(m.peer().text("read(M + '/k')"), "first");
     });
 }
+
+#[test]
+fn an_unlinked_overwrite_is_reopened_as_itself() {
+    each(|m| {
+        let mut a = m.peer();
+        a.run("write(M + '/k', b'old'); old = os.open(M + '/k', os.O_RDWR); fd = os.open(M + '/k', os.O_WRONLY | os.O_TRUNC)");
+        a.run("os.write(fd, b'new'); os.unlink(M + '/k'); os.write(os.open(f'/dev/fd/{fd}', os.O_WRONLY | os.O_APPEND), b'er')");
+        assert_eq!(a.text("os.pread(old, 99, 0)"), "old");
+    });
+}
+
+/// The writer stays on the inode of the empty value, and the reader gets the new one.
+#[test]
+fn a_reader_sees_each_write_to_a_renamed_overwrite_at_once() {
+    each(|m| {
+        m.peer().run(
+            "for round in range(30):
+    write(M + '/t', b''); fd = os.open(M + '/t', os.O_WRONLY | os.O_TRUNC); os.write(fd, b'aa'); os.rename(M + '/t', M + '/k')
+    reader = os.open(M + '/k', os.O_RDONLY); assert os.pread(reader, 9, 0) == b'aa'
+    os.pwrite(fd, b'bb', 1); assert (os.pread(reader, 9, 0), os.fstat(reader).st_size) == (b'abb', 3)
+    os.close(reader); os.close(fd)",
+        );
+    });
+}

@@ -104,9 +104,7 @@ impl Fs {
             let in_place = || self.store.resize(id, &handle.file, size, || os::truncate(&*handle.file, size));
             return handle.writing.as_deref().map_or_else(in_place, resize);
         }
-        // The caller's overwrite may be of an earlier value of the key.
-        let own = self.written_for(id).into_iter().rfind(|w| !w.is_created() && w.is_opener(who));
-        match own.map_or_else(|| self.subject_to_change(who, id), |own| Ok(Subject::Staged(own)))? {
+        match self.subject_to_change(who, id)? {
             // A publication notes the length, and a caller by path has nothing open that would settle it later.
             Subject::Staged(writing) => writing
                 .unless_published(|_| resize(&writing))

@@ -51,7 +51,9 @@ impl Fs {
     /// The staged value that the caller means by an inode.
     pub(super) fn unpublished(&self, who: Caller, id: NodeId) -> Option<Arc<PendingWrite>> {
         let own = self.writes.overwrites(id, Write::is_staged).into_iter().find(|w| w.is_opener(who));
-        own.or_else(|| self.opens.node(id)?.staged_write().cloned())
+        // The caller's overwrite may be of an earlier value of the key.
+        let by_name = || self.written_for(id).into_iter().rfind(|w| !w.is_created() && w.is_opener(who));
+        own.or_else(|| self.opens.node(id)?.staged_write().cloned()).or_else(by_name)
     }
 
     pub(super) fn subject(&self, who: Caller, id: NodeId) -> Subject {

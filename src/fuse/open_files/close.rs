@@ -123,8 +123,9 @@ impl Fs {
         let Some(handle) = self.opens.take_handle(number) else { return done(None) };
         let attr =
             handle.writing.as_ref().filter(|writing| writing.is_staged()).map(|writing| writing.attr());
-        let action =
-            handle.writing.as_ref().map_or(Action::Nothing, |writing| writing.release(attr.as_ref()));
+        let release =
+            |writing: &Arc<PendingWrite>| writing.release(attr.as_ref(), handle.open.has_other_opens());
+        let action = handle.writing.as_ref().map_or(Action::Nothing, release);
         if action == Action::Nothing && handle.edits.is_none() {
             self.leave(&handle.open);
             return done(None);
@@ -200,6 +201,14 @@ impl Fs {
         let touched = key.map_or(Ok(()), |id| self.store.set_attr(id, &now));
         // Dropped here so that it does not count as abandoned.
         writing.staged.lock().discard();
+        if let Some(made) =
+            handle.open.staged_write().filter(|made| made.step(Event::Touched) == Action::Publish)
+        {
+            let published = self.publish(made, false);
+            self.discard(made);
+            made.step(Event::Closed);
+            self.cache.after_forgetting(published?, Box::new(|| ()));
+        }
         touched.or_else(|e| if e.kind() == Kind::NotFound { Ok(()) } else { Err(e) })
     }
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use super::table::OpenInode;
 use crate::error::{Error, Result};
 use crate::fuse::Fs;
+use crate::fuse::writes::state::Write;
 use crate::store::NodeId;
 
 /// One open of an inode.
@@ -66,8 +67,15 @@ impl Fs {
 
     /// Returns the count of a handle.
     pub(super) fn leave(&self, open: &OpenInode) {
-        if self.opens.leave(open) && open.uses.is_held.load(Ordering::Acquire) {
+        if !self.opens.leave(open) {
+            return;
+        }
+        if open.uses.is_held.load(Ordering::Acquire) {
             self.store.let_go(open.node);
         }
+        open.writing
+            .iter()
+            .filter(|made| made.state(Write::is_abandoned))
+            .for_each(|made| self.discard(made));
     }
 }

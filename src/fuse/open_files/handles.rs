@@ -237,8 +237,10 @@ impl Fs {
     /// read at that moment would cache the old bytes.
     fn is_uncached(&self, open: &OpenInode, flags: Flags) -> bool {
         let only_makes = !flags.reads() && !flags.has(libc::O_APPEND) && open.staged_write().is_some();
+        // Its writer may still be on the inode that it has replaced.
+        let is_written = || open.is_written() || self.writes.is_open(open.node);
         // An inode without a key may have been told the length of its successor.
-        let may_mislead = || open.is_written() && !only_makes || !self.store.is_named(open.node);
+        let may_mislead = || is_written() && !only_makes || !self.store.is_named(open.node);
         self.cache.is_replaced(open.node) || self.cache.maps_uncached() && may_mislead()
     }
 }

@@ -200,6 +200,8 @@ impl Fs {
 
     /// Invalidates the inode of a value that was changed through the inode that it has replaced.
     pub(super) fn changed_behind(&self, writing: &PendingWrite) {
+        self.cache.forget_attributes(writing.node);
+        // Nobody waits for the pages: the kernel holds the writer's inode lock, which an earlier invalidation may depend on.
         let ino = self.inodes.number(writing.node);
         self.cache.invalidate(crate::fuse::kernel_cache::invalidate::Invalidation::Inode { ino });
     }

@@ -18,7 +18,7 @@ use crate::fuse::reply::Answer;
 use crate::fuse::schedule::{Plan, RunOn};
 use crate::fuse::writes::Flags;
 use crate::fuse::writes::rules::{self, Verdict, Visibility};
-use crate::fuse::writes::state::{InodeUse, Phase, Write};
+use crate::fuse::writes::state::{InodeUse, Write};
 use crate::fuse::writes::ticket::Arrival;
 use crate::fuse::{Fs, Inode};
 use crate::os;
@@ -163,7 +163,7 @@ impl Fs {
             writing.state(Write::is_open)
                 && (writing.is_opener(op.who) || writing.descends_from_opener(op.who))
         };
-        let shared = self.writes.overwrites(open.node, |w| w.shares_inode() && w.phase != Phase::Discarded);
+        let shared = self.writes.overwrites(open.node, Write::shares_inode);
         // A background job has lost its parent, and nothing but its descriptor tells whose heir it is.
         let is_left = |only: &&Arc<PendingWrite>| {
             shared.len() == 1 && only.state(Write::is_open) && only.does_opener_run() != Some(true)
@@ -186,8 +186,7 @@ impl Fs {
         writing: &Arc<PendingWrite>,
     ) -> Result<OpenedFile> {
         let (attr, open) = (self.open_attr(open)?.attr, self.enter_again(open)?);
-        // A map would be of the backing file, which is the old value.
-        let may_map_old = op.flags.is_read_write() && open.backing.is_some() && attr.size > 0;
+        let may_map_old = rules::may_map_old(op.flags, open.backing.is_some(), attr.size);
         if may_map_old && op.who.arrival == Arrival::First && writing.is_staged() {
             return self.join_apart(op, writing);
         }
@@ -198,7 +197,7 @@ impl Fs {
     /// One more open of such a value, on an inode of its own.
     fn join_apart(&self, op: Opening, writing: &Arc<PendingWrite>) -> Result<OpenedFile> {
         self.join_overwrite(op, writing)?;
-        self.open_new(op, writing).inspect_err(|_| _ = writing.release(None))
+        self.open_new(op, writing).inspect_err(|_| _ = writing.undo_open())
     }
 
     fn join_overwrite(&self, op: Opening, writing: &PendingWrite) -> Result<()> {
@@ -218,8 +217,8 @@ impl Fs {
         let writing = open.writing.as_ref().ok_or_else(Error::raced)?;
         let (relation, is_empty) = (writing.relation(op.who), writing.is_empty());
         match writing.state(|write| rules::open_staged(write, op.flags, relation, op.who.arrival, is_empty)) {
-            Verdict::Join => self.join_staged(op, open),
-            Verdict::StageOnInode | Verdict::StageApart => self.stage_on_inode(op, open),
+            Verdict::Join if !writing.is_second_put(op.who, op.flags) => self.join_staged(op, open),
+            Verdict::Join | Verdict::StageOnInode | Verdict::StageApart => self.stage_on_inode(op, open),
             Verdict::Retry => Err(Error::lost_key()),
             Verdict::Miss => miss("the value is still being written"),
         }

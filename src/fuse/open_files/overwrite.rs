@@ -23,7 +23,7 @@ use crate::fuse::caller::Caller;
 use crate::fuse::namespace::set_id;
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::{self, Overwrite, OverwriteVerdict, Via};
-use crate::fuse::writes::state::{Event, InodeUse, LastClose, Write};
+use crate::fuse::writes::state::{Event, InodeUse, LastClose, Truncation, Write};
 use crate::fuse::writes::ticket::Arrival;
 use crate::key::RecordKind;
 use crate::os::{self, Attr};
@@ -127,11 +127,10 @@ impl Fs {
         if is_refused { Err(Error::new(Kind::Locked, why)) } else { Ok(()) }
     }
 
-    /// O_TRUNC of an empty file that another process is creating. It may be a lock (`exec 9>lock`), which must be one inode for all, or
-    /// a value, of which each process writes its own.
+    /// O_TRUNC of a file that another writer is creating. It may be a lock (`exec 9>lock`), which must be one inode for all, or a value,
+    /// of which each writes its own.
     pub(super) fn stage_on_inode(&self, op: Opening, made: &Arc<OpenInode>) -> Result<OpenedFile> {
         let (old, _open) = (Value::of(made.node, &made.file)?, self.enter_again(made)?);
-        made.writing.as_ref().map(|writing| writing.step(Event::Contended));
         if made.backing.is_none() {
             self.cache.note_replaced(made.node);
         }
@@ -152,7 +151,7 @@ impl Fs {
             return Err(Error::raced());
         }
         let open = self.enter(op, id, &old.file, old.span, !op.flags.is_read_write())?;
-        let may_map_old = op.flags.is_read_write() && open.backing.is_some() && old.attr.size_bytes > 0;
+        let may_map_old = rules::may_map_old(op.flags, open.backing.is_some(), old.attr.size_bytes);
         if may_map_old && op.who.arrival != Arrival::ByDescriptor {
             // A reader has opened the inode since the wait for its readers.
             return Err(Error::raced());
@@ -192,7 +191,11 @@ impl Fs {
 
     fn begin_overwrite(&self, op: Opening, old: &Value, inode: InodeUse) -> Result<Arc<PendingWrite>> {
         let at = self.place_of(old)?;
-        Ok(self.begin_write(op, self.stage_replacement(op.who, old, &at)?, at, inode))
+        let writing = self.begin_write(op, self.stage_replacement(op.who, old, &at)?, at, inode);
+        if old.attr.size_bytes == 0 {
+            writing.step(Event::Truncated(Truncation::OfNothing));
+        }
+        Ok(writing)
     }
 
     /// Makes a new value follow its key through renames and unlinks.

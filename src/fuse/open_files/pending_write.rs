@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crate::error::{Error, Result};
 use crate::fuse::caller::{Caller, Processes};
 use crate::fuse::writes::rules::{self, Relation, Visibility};
-use crate::fuse::writes::state::{Action, Content, Event, Intent, LastClose, Write};
+use crate::fuse::writes::state::{Action, Content, Event, Intent, LastClose, Release, Truncation, Write};
 use crate::fuse::writes::table::WriteTable;
 use crate::fuse::writes::{EntryName, Flags};
 use crate::os::process::{self, ExitWatch, Process};
@@ -217,7 +217,7 @@ impl PendingWrite {
 
     /// Whether the last close is deciding the value.
     pub(super) fn is_closing(&self) -> bool {
-        self.state(|write| write.is_staged() && !write.is_open())
+        self.state(|write| write.is_staged() && write.last_close == LastClose::Running)
     }
 
     /// Marks the first `flushes` FLUSH requests as not final, if no RELEASE came within [`CLOSE_TAKES`].
@@ -231,19 +231,23 @@ impl PendingWrite {
         self.opener_exit.get_or_init(|| ExitWatch::of(opener));
     }
 
-    /// Takes a handle away. `attr` is that of the file while it is staged.
-    pub(super) fn release(&self, attr: Option<&Attr>) -> Action {
-        let content = attr.map(Content::from).unwrap_or_default();
-        // An empty file without a FLUSH never had a descriptor, unless an io_uring holds it: a kill has broken its open off.
-        let is_unopened =
-            attr.is_some_and(|a| a.size_bytes == 0) && self.state(|w| w.flushes == 0 && w.thread != 0);
+    /// Takes a handle away at its RELEASE. `attr` is that of the file while it is staged.
+    pub(super) fn release(&self, attr: Option<&Attr>, is_inode_in_use: bool) -> Action {
         let was_killed = |exit: &Option<ExitWatch>| exit.as_ref().is_some_and(ExitWatch::was_killed);
-        if self.state(|write| write.has_unflushed(content))
-            && self.opener_exit.get().map_or(is_unopened, was_killed)
-        {
-            self.step(Event::KilledWithoutFlush(content));
-        }
-        self.step(Event::Released(content))
+        let is_opener_killed = attr.and(self.opener_exit.get()).map(was_killed);
+        let content = attr.map(Content::from).unwrap_or_default();
+        self.step(Event::Released(Release { content, is_opener_killed, is_inode_in_use }))
+    }
+
+    /// Takes away a handle that the kernel has never heard of.
+    pub(super) fn undo_open(&self) -> Action {
+        self.step(Event::Released(Release { is_opener_killed: Some(false), ..Release::default() }))
+    }
+
+    /// Whether the caller's open is another thread's put of the same new key.
+    pub(super) fn is_second_put(&self, who: Caller, flags: Flags) -> bool {
+        let process = self.processes.of(who);
+        self.state(|write| rules::is_second_put(write, flags, process, who.tid))
     }
 
     /// Adds a handle. Once the last close has begun, the open must be repeated on the key.
@@ -273,6 +277,7 @@ impl PendingWrite {
     pub(crate) fn truncate(&self, size_bytes: u64) -> Result<()> {
         self.checksum.iter().for_each(|checksum| checksum.cut(size_bytes));
         self.integrity.note_deallocation(size_bytes);
+        self.step(Event::Truncated(Truncation::OfAnyValue));
         os::truncate(&*self.file, size_bytes)
     }
 }

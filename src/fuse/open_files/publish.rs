@@ -7,7 +7,9 @@ use crate::config::Durability;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::kernel_cache::Stale;
+use crate::fuse::writes::rules;
 use crate::fuse::writes::state::{Event, InodeUse, Write};
+use crate::store::NodeId;
 
 impl Fs {
     /// Whether every close and every change of a name syncs.
@@ -27,6 +29,9 @@ impl Fs {
             written_out.inspect_err(|e| self.fail(writing, e))?;
         }
         let mut staged = self.writes.lock_to_publish(writing.node, &writing.staged);
+        if !still_open && staged.is_staged() && self.yields_to_key(writing)? {
+            staged.discard();
+        }
         if !staged.is_staged() {
             let ends = !still_open && staged.is_published();
             return if ends { self.store.end_writing(&staged).map(|()| None) } else { Ok(None) };
@@ -59,6 +64,17 @@ impl Fs {
             return Err(e);
         }
         Ok(stale)
+    }
+
+    /// Whether a value is empty, and its key has got data since it was opened.
+    fn yields_to_key(&self, writing: &PendingWrite) -> Result<bool> {
+        let at = writing.place();
+        let yields =
+            |key: &NodeId| writing.state(|write| rules::empty_yields_to(write, *key)) && writing.is_empty();
+        match self.store.child(at.dir, &at.name).filter(yields).map_or(Ok(None), |key| self.store.attr(key)) {
+            Err(e) if e.kind() == Kind::NotFound => Ok(false),
+            key => Ok(key?.is_some_and(|key| key.attr.size_bytes > 0)),
+        }
     }
 
     /// Discards a value that could not be published. Its later writes, syncs and closes get the same error.

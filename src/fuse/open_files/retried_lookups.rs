@@ -172,7 +172,7 @@ impl Fs {
     /// Undoes an open that the kernel will never hear of.
     pub(super) fn cancel(&self, reserved: Option<OpenedFile>) {
         if let Some(handle) = reserved.and_then(|reserved| self.opens.take_handle(reserved.fh.0)) {
-            if let Some(writing) = handle.writing.as_ref().filter(|w| w.release(None) != Action::Nothing) {
+            if let Some(writing) = handle.writing.as_ref().filter(|w| w.undo_open() != Action::Nothing) {
                 // Of a value that was published through another handle, this only ends the writing.
                 self.discard(writing);
                 _ = self.publish(writing, false).inspect_err(|e| log::warn!("cannot end a write: {e}"));

@@ -78,6 +78,11 @@ impl OpenInode {
             .repeatable())
     }
 
+    /// Whether it has more than one open.
+    pub(super) fn has_other_opens(&self) -> bool {
+        self.uses.opens.load(Ordering::Relaxed) > 1
+    }
+
     /// Whether its attributes may change without a request.
     pub(crate) fn is_written(&self) -> bool {
         self.uses.edits.load(Ordering::Relaxed) > 0
@@ -276,6 +281,7 @@ impl OpenFileTable {
     /// Gives up everything that is still being written: the mount is going away.
     pub(crate) fn discard_all(&self) {
         let handles = std::mem::take(&mut self.tables.lock().handles);
-        handles.values().flat_map(|h| &h.writing).for_each(|writing| writing.staged.lock().discard());
+        let writes = handles.values().flat_map(|h| h.writing.iter().chain(&h.open.writing));
+        writes.for_each(|writing| writing.staged.lock().discard());
     }
 }

@@ -10,7 +10,7 @@ use libc::{O_APPEND, O_CREAT, O_EXCL, O_PATH, O_RDONLY, O_TRUNC, O_WRONLY, SIGKI
 use stateright::{Checker, Model, Property};
 
 use super::rules::{self, Overwrite, OverwriteVerdict, Relation, Verdict, Via, Visibility};
-use super::state::{Action, Content, Event, Flush, InodeUse, LastClose, Phase, Write};
+use super::state::{Action, Content, Event, Flush, InodeUse, LastClose, Phase, Release, Truncation, Write};
 use super::ticket::{Arrival, Call, Ticket};
 use super::{EntryName, Flags};
 use crate::os::process::{Process, Program};
@@ -65,7 +65,7 @@ enum Move {
     Invalidate(usize),
 }
 
-const SCENARIOS: [Scenario; 10] = {
+const SCENARIOS: [Scenario; 12] = {
     use Move::{Evict, Kill, Remove};
     use Syscall::*;
     const fn on(keys: [bool; 2], programs: [&'static [Syscall]; 3], events: &'static [Move]) -> Scenario {
@@ -96,6 +96,8 @@ const SCENARIOS: [Scenario; 10] = {
             ],
             &[Kill(0, SIGTERM), Kill(1, SIGTERM)],
         ),
+        on([false, false], [&[Open(0, PUT), Close], WRITER, GET], KILLS),
+        on([true, false], [&[Open(0, PUT), Close], WRITER, GET], &[]),
     ]
 };
 
@@ -110,6 +112,8 @@ enum Fault {
     EveryHolderWrites,
     OpenProvesLookup,
     CloseIgnoresRemoval,
+    EveryOpenerTouches,
+    EmptyCloseAlwaysWins,
 }
 
 /// A value, staged or published. Its index is its inode.
@@ -127,6 +131,10 @@ struct Node {
     is_torn: bool,
     /// Something has happened that the manual allows to discard it.
     may_be_lost: bool,
+    /// Another value with data was published since it was opened.
+    is_overtaken: bool,
+    /// Another writer has finished an empty value on its inode.
+    is_touched: bool,
 }
 
 /// An open file of the kernel.
@@ -270,16 +278,33 @@ impl Machine {
     }
 
     fn publish(&mut self, node: usize) {
-        let Node { key, marks, own_marks, is_removed, is_torn, .. } = self.0.nodes[node];
-        let keeps_lock_file =
-            matches!(self.write(node).inode, InodeUse::Shared { old } if self.is_empty(old.0 as usize));
-        if is_removed && !self.has(Fault::CloseIgnoresRemoval) || keeps_lock_file && self.is_empty(node) {
+        let Node { key, marks, own_marks, is_removed, is_torn, is_overtaken, is_touched, .. } =
+            self.0.nodes[node];
+        let (inode, is_empty) = (self.write(node).inode, self.is_empty(node));
+        if is_removed && !self.has(Fault::CloseIgnoresRemoval) {
             return self.discard(node);
         }
+        if let InodeUse::Shared { old: NodeId(old) } = inode
+            && is_empty
+            && self.is_empty(old as usize)
+        {
+            self.discard(node);
+            self.0.nodes[old as usize].is_touched = true;
+            return self.step(old as usize, Event::Touched);
+        }
+        let data = self.0.keys[key].filter(|value| is_empty && !self.is_empty(*value));
+        if data.is_some_and(|value| rules::empty_yields_to(self.write(node), id(value)))
+            && !self.has(Fault::EmptyCloseAlwaysWins)
+        {
+            return self.discard(node);
+        }
+        self.require(data.is_none() || !is_overtaken, "an empty close erases no later value");
+        self.staged_at(key).into_iter().for_each(|other| self.0.nodes[other].is_overtaken |= !is_empty);
         let inherited = self.0.keys[key].map_or(marks, |old| self.0.nodes[old].marks);
         self.0.nodes[node].marks = inherited & !own_marks | marks & own_marks;
         self.require(!is_removed, "removed data never returns");
-        self.require(!is_torn || self.write(node).openers.len() > 1, "no half value is published");
+        let is_shared = self.write(node).openers.len() > 1 || is_touched && is_empty;
+        self.require(!is_torn || is_shared, "no half value is published");
         self.require(own_marks & !self.0.nodes[node].marks == 0, "a writer keeps its attributes");
         self.0.keys[key] = Some(node);
         self.step(node, Event::Committed);
@@ -294,7 +319,11 @@ impl Machine {
         let write = Some(Write::new(name(key), inode, process(who), who as u32 + 1, flags));
         let marks = inode.old().map_or(0, |old| self.0.nodes[old.0 as usize].marks);
         self.0.nodes.push(Node { key, marks, write, ..Node::default() });
-        self.0.nodes.len() - 1
+        let node = self.0.nodes.len() - 1;
+        if inode.old().is_some_and(|old| self.is_empty(old.0 as usize)) {
+            self.step(node, Event::Truncated(Truncation::OfNothing));
+        }
+        node
     }
 
     fn drop_ticket(&mut self, who: usize) {
@@ -345,7 +374,9 @@ impl Machine {
     }
 
     fn stage_on_inode(&mut self, who: usize, inode: usize, flags: Flags) -> usize {
-        self.step(inode, Event::Contended);
+        if self.has(Fault::EveryOpenerTouches) {
+            self.step(inode, Event::Touched);
+        }
         self.stage(who, self.0.nodes[inode].key, flags, InodeUse::Shared { old: id(inode) })
     }
 
@@ -482,7 +513,7 @@ impl Machine {
         let value = &mut self.0.nodes[node];
         match signal.filter(|_| !is_stopped) {
             Some(_) => {
-                value.is_torn |= task.has_written;
+                value.is_torn |= task.has_written || is_opener;
                 value.may_be_lost |= is_opener || !value.data.is_empty();
             }
             None => value.is_torn &= !(is_opener || task.has_written),
@@ -664,8 +695,14 @@ impl Machine {
                 (self.0.keys, self.0.entries) = ([None; 2], [None; 2]);
             }
             Move::Release => {
-                let node = self.0.releases.remove(0).value;
-                self.step(node, Event::Released(self.content(node)));
+                let File { inode, value, .. } = self.0.releases.remove(0);
+                let is_inode_in_use = self.files().any(|file| file.inode == inode);
+                let release =
+                    Release { content: self.content(value), is_opener_killed: None, is_inode_in_use };
+                self.step(value, Event::Released(release));
+                if !is_inode_in_use && self.0.nodes[inode].write.as_ref().is_some_and(Write::is_abandoned) {
+                    self.discard(inode);
+                }
             }
             Move::Invalidate(key) => self.0.entries[key] = None,
         }
@@ -706,9 +743,10 @@ impl Model for WritePath {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![Property::always("the guarantees hold", |_, world: &World| {
             let is_open = |node: usize| {
-                let mut holders =
-                    world.tasks.iter().flat_map(|task| [task.file.map(|file| file.value), task.reserved]);
-                holders.any(|held| held == Some(node)) || world.releases.iter().any(|file| file.value == node)
+                let mut files =
+                    world.tasks.iter().filter_map(|task| task.file).chain(world.releases.iter().copied());
+                files.any(|file| file.value == node || file.inode == node)
+                    || world.tasks.iter().any(|task| task.reserved == Some(node))
             };
             let is_staged = |node: &usize| world.nodes[*node].write.as_ref().is_some_and(Write::is_staged);
             // Nothing stays staged without a handle.
@@ -743,6 +781,8 @@ fn planted_faults_are_found() {
         (Fault::EveryHolderWrites, "no finished value is lost"),
         (Fault::OpenProvesLookup, "no stranger reads staged data"),
         (Fault::CloseIgnoresRemoval, "removed data never returns"),
+        (Fault::EveryOpenerTouches, "no half value is published"),
+        (Fault::EmptyCloseAlwaysWins, "an empty close erases no later value"),
     ] {
         assert_eq!(broken(Some(fault)), Some(guarantee), "{fault:?}");
     }

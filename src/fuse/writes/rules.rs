@@ -1,9 +1,10 @@
 //! The tables of docs/semantics.md: who sees a staged file, and what an open gets.
 
 use super::Flags;
-use super::state::{Intent, Phase, Write};
+use super::state::{Intent, Phase, Truncation, Write};
 use super::ticket::Arrival;
 use crate::os::process::Process;
+use crate::store::NodeId;
 
 /// Room for a process id, a host name and a time.
 const PID_FILE_BYTES: u64 = 512;
@@ -77,6 +78,13 @@ pub(crate) fn create(flags: Flags, who: Relation, is_empty: bool) -> Verdict {
     }
 }
 
+/// Whether an open by the creator's process is another thread's put of the same key, which must not cut the first one. A file that can
+/// be read, or whose descriptor a shell has moved, is opened again on purpose.
+pub(crate) fn is_second_put(write: &Write, flags: Flags, process: Process, thread: u32) -> bool {
+    let is_put = write.intent == Intent::Plain && !write.is_read_write && write.flushes == 0;
+    is_put && write.is_opener(process) && thread != write.thread && flags.truncates() && !flags.reads()
+}
+
 /// An OPEN of a staged file's inode. It proves no lookup: CREATE fills a negative entry in place while other path walks pass it. A
 /// retry tells such a path from a descriptor.
 pub(crate) fn open_staged(
@@ -131,6 +139,21 @@ pub(crate) fn joins_overwrite(write: &Write, flags: Flags, process: Process, thr
 pub(crate) fn rename_publishes(write: &Write, who: Relation, is_lock_file: bool) -> bool {
     let is_writer = who == Relation::Opener || who == Relation::Unknown && write.is_synced;
     write.phase == Phase::Staged && is_writer && !is_lock_file
+}
+
+/// Whether an empty value yields to `value`, the key's data at its last close. On ext4 a truncation takes effect at the open, and what
+/// others write afterwards stays.
+pub(crate) fn empty_yields_to(write: &Write, value: NodeId) -> bool {
+    match write.truncation {
+        Truncation::OfNothing => true,
+        Truncation::Of(old) => old != value,
+        Truncation::OfAnyValue => false,
+    }
+}
+
+/// Whether a writer on a shared inode could map the old value: with passthrough a map is of the backing file.
+pub(crate) fn may_map_old(flags: Flags, is_passed_through: bool, old_bytes: u64) -> bool {
+    flags.is_read_write() && is_passed_through && old_bytes > 0
 }
 
 /// The facts of an O_TRUNC open of a published key.
@@ -255,6 +278,35 @@ mod tests {
                 let appends = flags.writes() && !flags.truncates();
                 assert!(verdict != Verdict::Join || appends || arrival == Arrival::ByDescriptor, "{case}");
             }
+        }
+    }
+
+    #[test]
+    fn two_threads_put_two_values() {
+        for (first, second, thread, is_separate) in [
+            (O_WRONLY | O_TRUNC, O_WRONLY | O_TRUNC, 7, true),
+            (O_WRONLY | O_TRUNC, O_WRONLY | O_TRUNC, 1, false),
+            (O_WRONLY | O_TRUNC, O_WRONLY | O_APPEND, 7, false),
+            (O_WRONLY | O_TRUNC, O_RDWR | O_TRUNC, 7, false),
+            (O_RDWR | O_TRUNC, O_WRONLY | O_TRUNC, 7, false),
+            (O_WRONLY | O_EXCL, O_WRONLY | O_TRUNC, 7, false),
+        ] {
+            let got = is_second_put(&created(first), Flags(second), OPENER, thread);
+            assert_eq!(got, is_separate, "{first:o}, {second:o}, {thread}");
+        }
+    }
+
+    #[test]
+    fn an_empty_value_replaces_only_what_its_writer_has_truncated() {
+        for (truncation, yields) in [
+            (Truncation::OfNothing, true),
+            (Truncation::Of(NodeId(4)), true),
+            (Truncation::Of(NodeId(5)), false),
+            (Truncation::OfAnyValue, false),
+        ] {
+            let mut write = created(O_WRONLY);
+            write.truncation = truncation;
+            assert_eq!(empty_yields_to(&write, NodeId(5)), yields, "{truncation:?}");
         }
     }
 

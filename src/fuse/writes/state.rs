@@ -30,6 +30,7 @@ pub(crate) struct Write {
     pub(crate) hidden_from: Vec<Process>,
     /// The kernel may hold changed pages of it, for a map.
     pub(crate) is_mapped: bool,
+    pub(crate) truncation: Truncation,
     /// Another value was staged on its inode meanwhile.
     is_crowded: bool,
     handles: u32,
@@ -72,6 +73,16 @@ impl InodeUse {
     }
 }
 
+/// Whose data the writer has asked to empty.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Truncation {
+    /// The key was absent or empty at the open.
+    OfNothing,
+    Of(NodeId),
+    /// It has truncated the file again since the open.
+    OfAnyValue,
+}
+
 /// What the flags of the first open say about the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Intent {
@@ -96,6 +107,8 @@ enum Sharing {
     Alone,
     /// Another process opened it with O_TRUNC, possibly to lock it.
     AsLockFile,
+    /// One of those processes has closed it while it was empty, as `: > key` does.
+    Touched,
     /// Another process opened it without O_TRUNC.
     Joined,
 }
@@ -133,14 +146,25 @@ pub(crate) struct Flush {
     pub(crate) has_failed_call: bool,
 }
 
+/// The facts of a RELEASE.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Release {
+    pub(crate) content: Content,
+    /// Whether a signal has ended the opener; `None` unless it was watched because an io_uring may hold the file.
+    pub(crate) is_opener_killed: Option<bool>,
+    /// Another handle is open on its inode, and may hold a lock on it.
+    pub(crate) is_inode_in_use: bool,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Event {
     /// The open that the file was reserved for has arrived.
     Claimed,
     /// One more open for writing.
     Joined(Process, Flags),
-    /// Another process stages a value of its own through this file's inode.
-    Contended,
+    /// Another writer has closed an empty value of its own on this file's inode, and leaves the key to this one.
+    Touched,
+    Truncated(Truncation),
     /// Its inode has more than one staged value.
     Crowded,
     /// The kernel has read pages of its inode for a map that may be its own.
@@ -155,9 +179,7 @@ pub(crate) enum Event {
     StillOpen {
         flushes: u32,
     },
-    /// An opener was killed while only its io_uring held the file.
-    KilledWithoutFlush(Content),
-    Released(Content),
+    Released(Release),
     /// The store has published the value.
     Committed,
     /// The store has dropped the value.
@@ -207,6 +229,7 @@ impl Write {
             readers: Vec::new(),
             hidden_from: Vec::new(),
             is_mapped: false,
+            truncation: inode.old().map_or(Truncation::OfNothing, Truncation::Of),
             is_crowded: false,
             handles: 1,
             flushed_bytes: None,
@@ -231,9 +254,9 @@ impl Write {
         self.handles > 0
     }
 
-    /// Whether it is staged with data that no close has seen.
-    pub(crate) fn has_unflushed(&self, content: Content) -> bool {
-        self.is_staged() && self.flushed_bytes != Some(content.size_bytes)
+    /// Whether a killed writer has left it empty, and it stays staged only for the locks on its inode.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.is_staged() && !self.is_open() && self.last_close == LastClose::NotInSight
     }
 
     /// An inode has one page cache. The kernel drops or misdirects the changed pages of one value when another is resized or mapped.
@@ -249,7 +272,7 @@ impl Write {
     pub(crate) fn step(&mut self, event: Event) -> Action {
         match event {
             Event::Claimed if self.phase == Phase::Reserved => self.phase = Phase::Staged,
-            Event::Joined(..) if !self.is_open() => return Action::Refuse,
+            Event::Joined(..) if !self.is_open() && !self.is_abandoned() => return Action::Refuse,
             Event::Joined(process, flags) => {
                 self.handles += 1;
                 if !process.is_among(&self.openers) {
@@ -258,7 +281,12 @@ impl Write {
                     self.sharing = self.sharing.max(sharing);
                 }
             }
-            Event::Contended => self.sharing = self.sharing.max(Sharing::AsLockFile),
+            Event::Touched if self.is_abandoned() => {
+                self.last_close = LastClose::Running;
+                return Action::Publish;
+            }
+            Event::Touched => self.sharing = self.sharing.max(Sharing::Touched),
+            Event::Truncated(truncation) => self.truncation = truncation,
             Event::Crowded => self.is_crowded = true,
             Event::Mapped => self.is_mapped = true,
             Event::Wrote(process) if process != Process::UNKNOWN && !self.is_opener(process) => {
@@ -272,8 +300,7 @@ impl Write {
             Event::StillOpen { flushes } if flushes == self.flushes && self.is_open() => {
                 self.last_close = LastClose::NotInSight;
             }
-            Event::KilledWithoutFlush(content) => self.kill = Some(Kill { content, is_of_helpers: false }),
-            Event::Released(content) => return self.release(content),
+            Event::Released(release) => return self.release(release),
             Event::Committed => self.phase = Phase::Published,
             Event::Dropped if self.is_staged() => self.phase = Phase::Discarded,
             Event::Closed => self.last_close = LastClose::Done,
@@ -306,6 +333,9 @@ impl Write {
                 if !is_empty || flush.has_failed_call {
                     return Action::Publish;
                 }
+                if self.sharing == Sharing::AsLockFile {
+                    self.sharing = Sharing::Touched;
+                }
                 if self.flushes == 0 {
                     self.shell = flush.program.map(|program| Shell { process: flush.process, program });
                 }
@@ -334,7 +364,13 @@ impl Write {
         flush.signal.is_some_and(asks_to_stop) && !command.is_fork && has_execed
     }
 
-    fn release(&mut self, content: Content) -> Action {
+    fn release(&mut self, Release { content, is_opener_killed, is_inode_in_use }: Release) -> Action {
+        let is_empty = content.size_bytes == 0;
+        // An empty file without a FLUSH never had a descriptor, unless an io_uring holds it: a kill has broken its open off.
+        let is_unopened = is_empty && self.flushes == 0 && self.thread != 0;
+        if self.flushed_bytes != Some(content.size_bytes) && is_opener_killed.unwrap_or(is_unopened) {
+            self.kill = Some(Kill { content, is_of_helpers: false });
+        }
         self.handles = self.handles.saturating_sub(1);
         if self.is_open() {
             return Action::Nothing;
@@ -342,6 +378,10 @@ impl Write {
         self.last_close = LastClose::Running;
         match self.phase {
             Phase::Staged if self.kill.is_none() || self.survives_kill(content) => Action::Publish,
+            Phase::Staged if is_empty && is_inode_in_use && self.inode.old().is_none() => {
+                self.last_close = LastClose::NotInSight;
+                Action::Nothing
+            }
             Phase::Staged | Phase::Reserved => Action::Discard,
             Phase::Published | Phase::Discarded => Action::Finish,
         }
@@ -351,8 +391,8 @@ impl Write {
     fn survives_kill(&self, content: Content) -> bool {
         match self.sharing {
             _ if self.intent == Intent::Journal => true,
-            Sharing::Alone => false,
-            Sharing::AsLockFile => content.size_bytes == 0,
+            Sharing::Alone | Sharing::AsLockFile => false,
+            Sharing::Touched => content.size_bytes == 0,
             Sharing::Joined => true,
         }
     }
@@ -397,6 +437,10 @@ pub(super) mod tests {
         flush(process, name, size_bytes, Some(signal))
     }
 
+    fn released(content: Content, is_opener_killed: Option<bool>) -> Event {
+        Event::Released(Release { content, is_opener_killed, is_inode_in_use: false })
+    }
+
     /// Runs the events and then releases every handle; the first action that decides the value.
     fn outcome(flags: i32, events: Vec<Event>) -> Action {
         let (mut write, mut content) = (created(flags), Content::default());
@@ -404,11 +448,11 @@ pub(super) mod tests {
             if let Event::Flushed(flush) = &event {
                 content = flush.content;
             }
-            if write.step(event) == Publish {
-                return Publish;
+            if let action @ (Publish | Discard) = write.step(event) {
+                return action;
             }
         }
-        std::iter::repeat_with(|| write.step(Event::Released(content)))
+        std::iter::repeat_with(|| write.step(released(content, None)))
             .find(|a| *a != Action::Nothing)
             .unwrap()
     }
@@ -435,11 +479,21 @@ pub(super) mod tests {
         for (case, flags, events, action) in [
             ("alone", O_WRONLY, vec![killed(4)], Discard),
             ("temporary file", O_RDWR | O_EXCL, vec![killed(4)], Discard),
-            ("io_uring", O_WRONLY, vec![Event::KilledWithoutFlush(Content::default())], Discard),
+            ("inside open(2)", O_WRONLY, vec![], Discard),
+            ("io_uring", O_WRONLY, vec![released(Content::default(), Some(true))], Discard),
+            ("io_uring, no kill", O_WRONLY, vec![released(Content::default(), Some(false))], Publish),
             ("direct put", O_RDWR | libc::O_DIRECT, vec![killed(4)], Discard),
             ("journal", O_RDWR, vec![killed(4)], Publish),
             ("shared log", O_WRONLY, vec![joined(O_WRONLY | O_APPEND), killed(4)], Publish),
-            ("lock file", O_WRONLY, vec![Event::Contended, killed(0)], Publish),
+            ("touched by another", O_WRONLY, vec![Event::Touched, killed(0)], Publish),
+            ("touched, then written", O_WRONLY, vec![Event::Touched, killed(4)], Discard),
+            ("lock file", O_WRONLY, vec![joined(O_RDWR | O_TRUNC), close(OTHER, "b", 0), killed(0)], Publish),
+            (
+                "two puts",
+                O_WRONLY,
+                vec![joined(O_RDWR | O_TRUNC), kill(OTHER, "b", 0, SIGKILL), killed(0)],
+                Discard,
+            ),
             ("lock file with data", O_WRONLY, vec![joined(O_RDWR | O_TRUNC), killed(4)], Discard),
             ("idle heir", O_WRONLY, vec![killed(4), close(OTHER, "b", 4)], Discard),
             ("heir writes on", O_WRONLY, vec![killed(4), close(OTHER, "b", 8)], Publish),
@@ -458,6 +512,17 @@ pub(super) mod tests {
         ] {
             assert_eq!(outcome(flags, events), action, "{case}");
         }
+    }
+
+    #[test]
+    fn a_killed_writers_empty_file_stays_staged_while_its_inode_is_in_use() {
+        let mut write = created(O_WRONLY | O_TRUNC);
+        write.step(kill(OPENER, "a", 0, SIGKILL));
+        let release = Release { is_inode_in_use: true, ..Release::default() };
+        assert_eq!((write.step(Event::Released(release)), write.is_abandoned()), (Action::Nothing, true));
+        assert_eq!(write.clone().step(Event::Touched), Publish);
+        assert_eq!(write.step(Event::Joined(OTHER, Flags(O_WRONLY | O_APPEND))), Action::Nothing);
+        assert_eq!(write.step(close(OTHER, "b", 4)), Publish);
     }
 
     #[test]
@@ -500,7 +565,7 @@ pub(super) mod tests {
     fn nothing_joins_once_the_last_close_runs() {
         let mut write = created(O_WRONLY);
         write.step(Event::Committed);
-        assert_eq!(write.step(Event::Released(Content::default())), Finish);
+        assert_eq!(write.step(Event::Released(Release::default())), Finish);
         assert_eq!(write.step(Event::Joined(OTHER, Flags(O_WRONLY))), Refuse);
     }
 }

@@ -112,6 +112,11 @@ impl<F> WriteTable<F> {
         action
     }
 
+    /// Whether a node's write still has a handle.
+    pub(crate) fn is_open(&self, node: NodeId) -> bool {
+        self.inner.lock().writes.get(&node).is_some_and(|row| row.write.is_open())
+    }
+
     pub(crate) fn has_staged(&self) -> bool {
         !self.inner.lock().by_name.is_empty()
     }

@@ -83,10 +83,7 @@ impl Store {
             };
             match self.evict_for(victim, reason, waited) {
                 Ok(went) => evicted += u64::from(went),
-                Err(e) => {
-                    log::warn!("cannot evict: {e}");
-                    stuck.push(victim);
-                }
+                Err(_) => stuck.push(victim),
             }
         }
         evicted
@@ -101,6 +98,10 @@ impl Store {
     pub(super) fn evict_for(&self, id: NodeId, reason: Reason, waited: bool) -> Result<bool> {
         let Ok((home, _)) = self.place_of(id) else { return Ok(false) };
         let evicted = self.evict_unless_changed(id, &home, reason);
+        if evicted.is_err() && home.fence.admits(home.epoch).is_err() {
+            // A removal takes the victim, so this is no failed eviction.
+            return evicted.map(|_| false);
+        }
         for counters in [&self.counters, &*home.counters] {
             match &evicted {
                 Ok(Some(bytes)) => {
@@ -112,6 +113,7 @@ impl Store {
             }
         }
         if let Err(e) = &evicted {
+            log::warn!("cannot evict: {e}");
             self.note_error_about(About::Keys(home.tenant.clone()), format!("cannot evict: {e}"));
         }
         evicted.map(|bytes| bytes.is_some())

@@ -233,12 +233,8 @@ impl Store {
                     });
                 }
             };
-            match self.evict_for(victim, reason, true) {
-                Ok(_) => {}
-                Err(e) => {
-                    log::warn!("cannot evict: {e}");
-                    stuck.push(victim);
-                }
+            if self.evict_for(victim, reason, true).is_err() {
+                stuck.push(victim);
             }
         }
     }
