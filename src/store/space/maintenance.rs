@@ -23,7 +23,8 @@ impl Store {
             let (mut pause, mut directories_due) = (Duration::ZERO, Instant::now());
             while bell.wait(pause) {
                 let Some(store) = store.upgrade() else { return };
-                let _round = store.capacity.keeper_round.lock();
+                let mut rounds = store.capacity.keeper_rounds.lock();
+                *rounds += 1;
                 let next_turn = store.keep_time().min(store.recount_due());
                 if Instant::now() >= directories_due {
                     store.reclaim_directories();

@@ -35,8 +35,8 @@ pub(super) struct Capacity {
     relief: Mutex<relief::Relief>,
     /// Wakes the keeper.
     keeper: Arc<WakeSignal>,
-    /// Held through each round of the keeper, so that a test can compare the counters with the disk in between.
-    pub(super) keeper_round: Mutex<()>,
+    /// The keeper's rounds so far. Held through each one, so that a test can look at the store in between.
+    pub(super) keeper_rounds: Mutex<u64>,
 }
 
 impl Capacity {

@@ -130,8 +130,13 @@ impl Bench {
         self.dir.path().join("store")
     }
 
+    /// Returns once the background work of a start is done, which would otherwise come at any point of the test.
     fn open(&mut self) {
         self.store = Some(open_store(&self.root(), &self.settings).unwrap());
+        while !crate::step::is_single_threaded() && *self.capacity.keeper_rounds.lock() == 0 {
+            std::thread::yield_now();
+        }
+        self.settle_look();
     }
 
     /// Ends without the checkpoint of a clean stop. The lock is free afterwards: the store's own threads may hold it for
@@ -187,7 +192,7 @@ fn assert_sound(store: &Store) {
 #[track_caller]
 fn assert_sound_with(store: &Store, legacy_bytes: u64) {
     // In the middle of an eviction a record is deleted and still counted.
-    let _idle = store.capacity.keeper_round.lock();
+    let _idle = store.capacity.keeper_rounds.lock();
     assert_eq!(store.check(), [""; 0]);
     assert_eq!(store.usage(None).0, disk_bytes(store.path()) + legacy_bytes, "usage differs from the files");
     assert_eq!(names_in(&store.path().join("data/.staging")), [""; 0]);
