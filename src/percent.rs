@@ -19,9 +19,50 @@ pub fn decode(word: &[u8]) -> Option<Vec<u8>> {
     (encode(&name).as_bytes() == word).then_some(name)
 }
 
+/// The word for a name as a directory entry, which cannot be empty, `.` or `..`.
+pub(crate) fn encode_entry(name: &[u8]) -> String {
+    match name {
+        b"" => "%".to_owned(),
+        b"." | b".." => "%2E".repeat(name.len()),
+        name => encode(name),
+    }
+}
+
+/// The name of a word that [`encode_entry`] made.
+pub(crate) fn decode_entry(word: &[u8]) -> Option<Vec<u8>> {
+    match word {
+        b"%" => Some(Vec::new()),
+        b"%2E" | b"%2E%2E" => Some(vec![b'.'; word.len() / 3]),
+        b"." | b".." => None,
+        word => decode(word),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_key_has_a_name_that_an_entry_can_have() {
+        for key in [&b""[..], b".", b"..", b"/", b"a//b", b"\0", b"%"] {
+            let name = encode_entry(key);
+            assert!(!["", ".", ".."].contains(&name.as_str()) && !name.contains('/'), "{name}");
+        }
+        assert_eq!(decode(b"%"), None);
+    }
+
+    #[test]
+    fn dot_names_are_escaped_because_directories_own_them() {
+        for (key, name) in
+            [(&b"."[..], "%2E"), (b"..", "%2E%2E"), (b"...", "..."), (b"./a", ".%2Fa"), (b"", "%")]
+        {
+            assert_eq!(encode_entry(key), name);
+            assert_eq!(decode_entry(name.as_bytes()).as_deref(), Some(key));
+        }
+        for bad in [".", "..", ".%2E", "%2E%2E%2E"] {
+            assert_eq!(decode_entry(bad.as_bytes()), None, "{bad}");
+        }
+    }
 
     #[test]
     fn names_follow_rfc_3986() {

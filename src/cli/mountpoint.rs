@@ -13,8 +13,8 @@ use super::patience::{ANSWER_WAIT, ask};
 use super::relay::Task;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
-use crate::fuse::fusermount;
 use crate::os::device;
+use crate::os::fusermount;
 
 /// Most dead mounts that are cleared off one directory: more than anybody stacks.
 const MAX_DEAD_MOUNTS: usize = 64;

@@ -5,7 +5,6 @@
 mod caller;
 mod dispatch;
 mod event_loops;
-pub mod fusermount;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod identify;
@@ -35,7 +34,7 @@ use crate::error::{Error, Kind, Result};
 use crate::key::RESERVED;
 use crate::store::{NodeId, Store};
 
-pub use crate::os::mounts::detach;
+pub use crate::os::{fusermount, mounts::detach};
 pub use inodes::incarnation::Incarnation;
 pub use kernel_cache::invalidate::HELD_THREADS;
 pub use mount::{Mount, Stopper};

@@ -26,7 +26,7 @@ use crate::control::removals::Removals;
 use crate::control::report::MountFacts;
 use crate::error::{Error, Kind, Result};
 use crate::os::mounts::{detach, detached, number_at, number_of, put_in_place};
-use crate::os::{device, idmap};
+use crate::os::{device, fusermount, idmap};
 use crate::store::{ROOT, Store};
 use crate::workers::Workers;
 
@@ -73,7 +73,7 @@ impl Stopper {
                     self.mountpoint.display()
                 ),
                 Err(rustix::io::Errno::PERM) => {
-                    if let Err(e) = super::fusermount::unmount(&self.mountpoint, true) {
+                    if let Err(e) = fusermount::unmount(&self.mountpoint, true) {
                         log::warn!("{e}");
                     }
                 }

@@ -24,34 +24,15 @@ use crate::os::{Attr, Timespec};
 use crate::percent;
 use crate::store::NodeId;
 
-/// The empty key's name, since no entry can be called nothing. It is no encoding of any key.
-const EMPTY_KEY: &str = "%";
 /// Longest name that is listed: with its attributes it still fits the smallest buffer that the kernel offers, one page.
 /// A longer one would end the listing.
 const MAX_LISTED_BYTES: usize = 3944;
 
-/// The name of a key below `by-key`. As names `.` and `..` are the directory and its parent, so these keys have their dots escaped.
-fn encode(key: &[u8]) -> String {
-    match key {
-        b"" => EMPTY_KEY.to_owned(),
-        b"." | b".." => "%2E".repeat(key.len()),
-        key => percent::encode(key),
-    }
-}
-
 /// The name under which a key is listed, unless that is too long.
 pub(super) fn listed_name(key: &[u8]) -> Option<Cow<'_, [u8]>> {
-    Some(encode(key).into_bytes()).filter(|name| name.len() <= MAX_LISTED_BYTES).map(Cow::Owned)
-}
-
-/// The key of a name that [`encode`] made.
-fn decode(name: &[u8]) -> Option<Vec<u8>> {
-    match name {
-        b"%" => Some(Vec::new()),
-        b"%2E" | b"%2E%2E" => Some(vec![b'.'; name.len() / 3]),
-        b"." | b".." => None,
-        name => percent::decode(name),
-    }
+    Some(percent::encode_entry(key).into_bytes())
+        .filter(|name| name.len() <= MAX_LISTED_BYTES)
+        .map(Cow::Owned)
 }
 
 fn no_name() -> Error {
@@ -84,10 +65,9 @@ impl Fs {
         wants: u32,
     ) -> Result<EntryName> {
         let tenant = self.tenant_of_scope(v)?.ok_or_else(no_name)?;
-        let is_empty = name == EMPTY_KEY.as_bytes();
-        let key = Key::new(decode(name).ok_or_else(no_name)?)?;
+        let key = Key::new(percent::decode_entry(name).ok_or_else(no_name)?)?;
         let (dir, name) = self.store.place_of_key(&tenant, &key)?;
-        if is_empty && self.store.child(dir, &name).is_none() {
+        if key.as_bytes().is_empty() && self.store.child(dir, &name).is_none() {
             // Nobody makes that one: a name that is no encoding is a mistake, unless an import brought the empty key.
             return Err(no_name());
         }
@@ -158,32 +138,5 @@ impl Fs {
     /// The directory of the keys that no path spells.
     pub(super) fn pathless_keys(&self, v: VirtualIno) -> Result<NodeId> {
         self.store.unspelled(&self.tenant_of_scope(v)?.ok_or_else(no_name)?)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_key_has_a_name_that_an_entry_can_have() {
-        for key in [&b""[..], b".", b"..", b"/", b"a//b", b"\0", b"%"] {
-            let name = encode(key);
-            assert!(!["", ".", ".."].contains(&name.as_str()) && !name.contains('/'), "{name}");
-        }
-        assert_eq!(percent::decode(EMPTY_KEY.as_bytes()), None);
-    }
-
-    #[test]
-    fn dot_names_are_escaped_because_directories_own_them() {
-        for (key, name) in
-            [(&b"."[..], "%2E"), (b"..", "%2E%2E"), (b"...", "..."), (b"./a", ".%2Fa"), (b"", "%")]
-        {
-            assert_eq!(encode(key), name);
-            assert_eq!(decode(name.as_bytes()).as_deref(), Some(key));
-        }
-        for bad in [".", "..", ".%2E", "%2E%2E%2E"] {
-            assert_eq!(decode(bad.as_bytes()), None, "{bad}");
-        }
     }
 }

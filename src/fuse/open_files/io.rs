@@ -1,23 +1,21 @@
 //! Input and output on an open file, where the kernel does not do it by itself: read, write, allocate, seek, copy.
 
 use std::fs::File;
-use std::io::IoSliceMut;
 use std::ops::Deref;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use fuser::FileHandle;
-use rustix::io::{Errno, ReadWriteFlags};
 
 use super::pending_write::PendingWrite;
 use super::table::{Handle, OpenInode};
 use super::transfer::{Position, WriteRequest};
 use crate::at_once::may_wait;
-use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::Fs;
+use crate::fuse::kernel_cache::invalidate::Invalidation;
 use crate::fuse::writes::state::Event;
 use crate::os::direct::{self, AlignedBuffer};
 use crate::os::{self, Attr};
@@ -88,7 +86,7 @@ impl Fs {
         // The lock is kept through the read only where a write can race with it.
         let is_written = || handle.replaces() || handle.open.is_written();
         let tracked = tracked.transpose()?.filter(|tracked| tracked.is_some() || is_written());
-        let data = self.read_value(&handle, from.offset, size, read_all)?;
+        let data = self.read_value(&handle, from.offset, size, os::read_range)?;
         if let Some(mut tracked) = tracked {
             // Once a replacement is published, others write it through its new inode, unseen here.
             self.opens.mapped.note_fill(
@@ -203,7 +201,7 @@ impl Fs {
         self.cache.forget_attributes(writing.node);
         // Nobody waits for the pages: the kernel holds the writer's inode lock, which an earlier invalidation may depend on.
         let ino = self.inodes.number(writing.node);
-        self.cache.invalidate(crate::fuse::kernel_cache::invalidate::Invalidation::Inode { ino });
+        self.cache.invalidate(Invalidation::Inode { ino });
     }
 
     /// A handle whose writes are kept: [`Kind::Stale`] after a removal, [`Kind::NoSpace`] if its published value has outgrown the quota.
@@ -256,7 +254,7 @@ impl Fs {
         let left = os::stat(&*content.file)?.size_bytes.saturating_sub(offset);
         self.room_to_write(&target, to.offset, left.min(bytes))?;
         target.writing.iter().for_each(|writing| writing.invalidate_checksum());
-        let copied = copy_between(&content.file, offset, &target.file, to.offset, bytes as usize);
+        let copied = os::copy_between(&content.file, offset, &target.file, to.offset, bytes as usize);
         // After any other error programs go on with write(2).
         if let (Err(e), Some(writing)) = (&copied, &target.writing)
             && e.is_of_disk()
@@ -264,48 +262,5 @@ impl Fs {
             writing.integrity.fail(e);
         }
         copied.map(|bytes| bytes as u32)
-    }
-}
-
-/// Reads `length` bytes, or up to the end of the file.
-fn read_all(file: &File, offset: u64, length: usize) -> Result<Vec<u8>> {
-    let (mut data, mut filled) = (vec![0; length], 0);
-    while filled < length {
-        match read_some(file, &mut data[filled..], offset + filled as u64)? {
-            0 => break,
-            n => filled += n,
-        }
-    }
-    data.truncate(filled);
-    Ok(data)
-}
-
-/// One read. On the event loop it takes what is in the page cache, and fails with [`Kind::WouldWait`] if that is nothing.
-fn read_some(file: &File, buf: &mut [u8], offset: u64) -> Result<usize> {
-    if let Err(would_wait) = may_wait() {
-        match rustix::io::preadv2(file, &mut [IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT) {
-            Ok(n @ 1..) => return Ok(n),
-            Err(Errno::AGAIN) => return Err(would_wait),
-            // tmpfs refuses the flag, and with it Linux 5.9 and 5.10 may return 0 before the end.
-            Ok(0) | Err(_) => {}
-        }
-    }
-    file.read_at(buf, offset).map_err(|e| Error::os("cannot read a value", e))
-}
-
-/// Copies up to `length` bytes; a legacy directory may be on another filesystem, where the kernel does not.
-fn copy_between(from: &File, from_offset: u64, to: &File, to_offset: u64, length: usize) -> Result<usize> {
-    if length == 0 {
-        return Ok(0);
-    }
-    step!("copy.range");
-    match os::copy_range(from, from_offset, to, to_offset, length) {
-        Err(e) if e.kind() == Kind::CrossTenant || e.errno() == libc::EXDEV => {
-            let mut buf = vec![0; length.min(limits::SUM_BUFFER_BYTES)];
-            let n = from.read_at(&mut buf, from_offset).map_err(|e| Error::os("cannot read a value", e))?;
-            to.write_all_at(&buf[..n], to_offset).map_err(|e| Error::os("cannot write a value", e))?;
-            Ok(n)
-        }
-        done => done,
     }
 }
