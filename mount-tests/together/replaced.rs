@@ -466,3 +466,26 @@ fn a_mode_that_is_set_beside_overwrites_stays() {
         beside(m, (600, &[&writers[0], &writers[1]]), &mut a, sets);
     });
 }
+
+/// Both open the key while it is empty, so they write through one inode.
+#[test]
+fn a_second_put_of_a_new_key_leaves_the_first_value_its_length() {
+    let put = "fd = os.open(M + '/k', os.O_CREAT | os.O_WRONLY | os.O_TRUNC)";
+    each(|m| {
+        let (mut a, mut b, mut reader) = (m.peer(), m.peer(), m.peer());
+        a.run(put);
+        b.run(&format!("{put}; os.write(fd, b'b' * 4096)"));
+        a.run("assert os.lseek(fd, 0, os.SEEK_END) == 0; os.write(fd, b'a' * 100000); os.close(fd)");
+        reader.run(
+            "import mmap; fd = os.open(M + '/k', os.O_RDONLY); view = mmap.mmap(fd, 0, prot=mmap.PROT_READ)",
+        );
+        reader.run("out = os.open(M + '/out', os.O_CREAT | os.O_WRONLY)");
+        for call in ["assert os.fstat(fd).st_size == 4096", "os.fchmod(fd, 0o640)", "os.ftruncate(fd, 10)"] {
+            b.run(call);
+            reader.run("assert os.copy_file_range(fd, out, 1 << 20, 0) == os.sendfile(out, fd, 0, 1 << 20) == 100000");
+            reader.run("assert view[:] == b'a' * 100000");
+        }
+        b.run("os.close(fd)");
+        assert_eq!(reader.text("read(M + '/k')"), "b".repeat(10));
+    });
+}

@@ -20,8 +20,12 @@ impl Fs {
     /// The attributes of a node as the caller sees them, and how long they hold.
     pub(crate) fn attr_of(&self, id: NodeId, who: Caller) -> Result<TimedAttr> {
         if let Some(open) = self.opens.node(id) {
-            let own = self.overwrite_through(who, &open);
-            return own.map_or_else(|| self.open_attr(&open), |own| self.written_attr(id, &own));
+            let Some(own) = self.overwrite_through(who, &open) else { return self.open_attr(&open) };
+            if !own.state(|write| write.is_read_write) && self.content_attr(&open)?.size_bytes > 0 {
+                // The inode keeps the length of its own value for its readers: see `open_attr`.
+                self.cache.forget_attributes(id);
+            }
+            return self.written_attr(id, &own);
         }
         if let Some(attr) = self.store.attr(id)? {
             return Ok(TimedAttr { attr: self.file_attr(id, &attr), ttl: self.cache_ttl(id) });
@@ -61,11 +65,15 @@ impl Fs {
             .then(|| self.writes.overwrites(id, |w| w.shares_inode() && w.is_open()).pop())?
     }
 
-    /// Attributes for the answer to a SETATTR or CREATE, which the kernel always applies and shows to no caller.
-    pub(crate) fn keeping_length(&self, id: NodeId, attr: FileAttr) -> FileAttr {
+    /// Attributes for the answer to a SETATTR or CREATE, which the kernel always applies and shows to no caller. They keep the length
+    /// that the inode's readers or an overwriter's map depend on.
+    pub(crate) fn keeping_length(&self, id: NodeId, attr: FileAttr, is_resized: bool) -> FileAttr {
+        let read =
+            self.opens.node(id).filter(|open| open.is_read()).and_then(|open| self.content_attr(&open).ok());
         let written =
-            self.overwrite_of_empty(id, attr.size).and_then(|writing| os::stat(&*writing.file).ok());
-        FileAttr { size: written.map_or(attr.size, |written| written.size_bytes), ..attr }
+            || os::stat(&*self.overwrite_of_empty(id, attr.size).filter(|_| !is_resized)?.file).ok();
+        let kept = read.filter(|read| read.size_bytes > 0).or_else(written);
+        FileAttr { size: kept.map_or(attr.size, |kept| kept.size_bytes), ..attr }
     }
 
     /// The attributes of a written file, as those of the inode `id`.

@@ -181,8 +181,9 @@ impl Fs {
         };
         let run = move |fs: &Arc<Fs>, _: &_| {
             // lseek names its descriptor, which tells the new value from the old one on a shared inode. fstat does not.
-            let shared = fh.and_then(|fh| fs.opens.handle(fh.0)).filter(|handle| handle.replaces());
-            let written = shared.as_ref().and_then(|handle| handle.writing.as_ref());
+            let handle = fh.and_then(|fh| fs.opens.handle(fh.0));
+            let written =
+                handle.as_ref().and_then(|h| h.writing.as_ref().filter(|w| h.replaces() || w.is_staged()));
             written.map_or_else(|| fs.attr_of(id, who), |writing| fs.written_attr(id, writing))
         };
         let after = if self.is_listed_early(id) { self.closing_at(id, None) } else { self.closing_of(id) };

@@ -59,7 +59,7 @@ impl Fs {
         let answer = move |fs: &Arc<Fs>, reply: ReplyAttr, done| {
             let Ok(TimedAttr { attr, ttl }) = done else { return reply.answer(done) };
             fs.end_retry(who);
-            let attr = if size.is_none() { fs.keeping_length(id, attr) } else { attr };
+            let attr = fs.keeping_length(id, attr, size.is_some());
             // If the inode was overwritten, a lookup of its key may be under way with the attributes from before the change.
             let (key, later) = (fs.store.overwritten_by(id), Arc::clone(fs));
             fs.after_forgetting_or(FORGET_WAIT, key.and_then(|key| fs.last_name(key)), move || {

@@ -196,7 +196,7 @@ impl Fs {
             Arc::new(Handle { open: open.keep(), file, writing, edits, client: self.opens.client(op.who) });
         // In this order, a reader that is given the page cache is among those whom an overwrite waits for.
         let fh = FileHandle(self.opens.add_handle(&handle));
-        let attr = if op.is_create() { self.keeping_length(handle.open.node, attr) } else { attr };
+        let attr = if op.is_create() { self.keeping_length(handle.open.node, attr, false) } else { attr };
         let flush = if op.flags.writes() { FopenFlags::empty() } else { FopenFlags::FOPEN_NOFLUSH };
         OpenedFile { attr, fh, flags: self.cache_flags(&handle, op.flags, attr.size) | flush, handle }
     }

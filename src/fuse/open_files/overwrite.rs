@@ -9,7 +9,6 @@
 
 use std::fs::File;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::handles::{Access, OpenedFile, Opening};
@@ -72,8 +71,7 @@ impl Fs {
             (None, Some(held)) => Value::of(id, &held.file)?,
             (None, None) => self.open_successor(op, id)?,
         };
-        let is_read =
-            self.opens.node(old.node).is_some_and(|open| open.uses.readers.load(Ordering::Relaxed) > 0);
+        let is_read = self.opens.node(old.node).is_some_and(|open| open.is_read());
         let mapped = self.writes_on(id).into_iter().find(|writing| writing.state(|write| write.is_mapped));
         let verdict = rules::overwrite(Overwrite {
             flags: op.flags,

@@ -49,7 +49,7 @@ pub(crate) struct OpenInode {
 pub(super) struct Uses {
     opens: AtomicU32,
     /// Handles that only read.
-    pub(super) readers: AtomicU32,
+    readers: AtomicU32,
     /// Handles that edit in place.
     pub(super) edits: AtomicU32,
     /// Its value was empty when it was opened, and is kept from eviction.
@@ -76,6 +76,10 @@ impl OpenInode {
         // Its last close may be on its way.
         Err(Error::new(Kind::Locked, "a rename has copied the value, and the old copy is still open")
             .repeatable())
+    }
+
+    pub(crate) fn is_read(&self) -> bool {
+        self.uses.readers.load(Ordering::Relaxed) > 0
     }
 
     /// Whether it has more than one open.

@@ -46,6 +46,8 @@ fn the_records_of_a_tenant_stay_known() {
 #[test]
 fn a_proof_is_remembered() {
     let bench = Bench::new(StoreSettings::default());
+    // The keeper would look through the records too.
+    bench.stop_keeper();
     fill(&bench, "a");
     let home = bench.home(&tenant("a")).unwrap();
     for path in records(&bench.root()) {
