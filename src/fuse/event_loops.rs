@@ -24,15 +24,7 @@ use crate::workers::proc_task::{self, EVENT_LOOPS, Thread};
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Starts the checks. They end with the mount.
-pub(in crate::fuse) fn start(
-    fs: &Arc<Fs>,
-    session: &Session<Dispatcher>,
-    loops: usize,
-    acl: SessionACL,
-) -> Result<()> {
-    let device = session.as_fd().try_clone_to_owned();
-    let device =
-        Arc::new(device.map_err(|e| Error::os("cannot duplicate the FUSE connection's descriptor", e))?);
+pub(in crate::fuse) fn start(fs: &Arc<Fs>, device: Arc<OwnedFd>, loops: usize, acl: SessionACL) {
     // Of several loops, the kernel would wake one that sleeps.
     let is_alone = loops == 1;
     let has_processors = std::thread::available_parallelism().is_ok_and(|n| n.get() > 1);
@@ -57,7 +49,6 @@ pub(in crate::fuse) fn start(
         was_busy = is_busy;
         Some(LOOK)
     });
-    Ok(())
 }
 
 /// Whether an event loop is free or will be once it has a processor, or there is none any more.

@@ -1,5 +1,6 @@
 //! A mount's life: options, session, and an end that never hangs.
 
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -271,13 +272,14 @@ impl Mount {
             connection,
         };
         mount.probe_passthrough()?;
-        mount.fs.cache.connect(&mount.session)?;
+        let device = Arc::new(mount.session.as_fd().try_clone_to_owned().map_err(failed)?);
+        mount.fs.cache.connect(&mount.session, Arc::clone(&device))?;
         let for_events = Invalidator::new(&mount.session);
         if mount.fs.inodes.follows_another_daemon() {
             mount.fs.cache.forget_inherited(&for_events);
         }
         store_events::start(&mount.fs, for_events)?;
-        event_loops::start(&mount.fs, &mount.session, loops, acl)?;
+        event_loops::start(&mount.fs, device, loops, acl);
         streams::report_outcomes(&mount.fs);
         boundary::start(&mount.fs);
         unseen.map_or(Ok(()), |unseen| put_in_place(unseen, mountpoint, replaced))?;

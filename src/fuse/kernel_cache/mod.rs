@@ -16,7 +16,7 @@ use fuser::{Filesystem, INodeNo, Notifier, Session};
 
 use super::inodes::Inodes;
 use super::writes::EntryName;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::os::device::Number;
 use crate::store::{NodeId, Store};
 use crate::sync::Mutex;
@@ -70,15 +70,12 @@ impl KernelCache {
     }
 
     /// Starts the threads that notify. Until then, and after [`KernelCache::disconnect`], there is nothing to forget.
-    pub(super) fn connect<F: Filesystem>(&self, session: &Session<F>) -> Result<()> {
+    pub(super) fn connect<F: Filesystem>(&self, session: &Session<F>, device: Arc<OwnedFd>) -> Result<()> {
         let start = |name| lanes::start(name, session.notifier(), Number::of(session.as_fd()));
         *self.awaited.lock() = Some(start("fencefs-notify")?);
         *self.unawaited.lock() = Some(start("fencefs-late")?);
         *self.notifier.lock() = Some(session.notifier());
-        let device = session.as_fd().try_clone_to_owned();
-        *self.device.lock() = Some(Arc::new(
-            device.map_err(|e| Error::os("cannot duplicate the FUSE connection's descriptor", e))?,
-        ));
+        *self.device.lock() = Some(device);
         Ok(())
     }
 
@@ -91,6 +88,13 @@ impl KernelCache {
 
     fn notifier(&self) -> Option<Notifier> {
         self.notifier.lock().clone()
+    }
+
+    /// Notifies the kernel from this thread, if there is one. It fails where the kernel has no such inode any more.
+    fn notify(&self, what: &str, send: impl FnOnce(Notifier) -> std::io::Result<()>) {
+        if let Some(Err(e)) = self.notifier().map(send) {
+            log::debug!("cannot {what} in the kernel's cache: {e}");
+        }
     }
 
     /// Queues an invalidation. In a tenant that is being removed a directory may be locked for as long as that takes, and no close
@@ -172,10 +176,7 @@ impl KernelCache {
 
     /// Drops a node's attributes, and with them a directory's listing. This takes no lock in the kernel, so any thread may call it.
     pub(super) fn forget_attributes(&self, id: NodeId) {
-        if let Some(Err(e)) = self.notifier().map(|kernel| kernel.inval_inode(self.inodes.number(id), -1, 0))
-        {
-            log::debug!("cannot invalidate attributes in the kernel's cache: {e}");
-        }
+        self.notify("invalidate attributes", |kernel| kernel.inval_inode(self.inodes.number(id), -1, 0));
     }
 
     /// Gives a file that bypasses the page cache a size in the kernel, until its next attributes, by storing one byte. That locks a page
@@ -183,9 +184,7 @@ impl KernelCache {
     pub(super) fn mark_not_empty(&self, ino: INodeNo) {
         // Not at the start of a page, which the kernel would then take for valid.
         const OFFSET: u64 = (64 << 20) + 1;
-        if let Some(Err(e)) = self.notifier().map(|kernel| kernel.store(ino, OFFSET, &[0])) {
-            log::debug!("cannot tell the kernel that a file in .fencefs is not empty: {e}");
-        }
+        self.notify("set the size of a file in .fencefs", |kernel| kernel.store(ino, OFFSET, &[0]));
     }
 
     /// Drops what an earlier daemon said of directories: attributes and listings are not forgotten with the entries. The listing of one
@@ -219,10 +218,7 @@ impl KernelCache {
         if self.listed_early.lock().insert(dir) {
             self.forget_attributes(dir);
         }
-        if let Some(Err(e)) = self.notifier().map(|kernel| kernel.inval_inode(self.inodes.number(dir), 0, 0))
-        {
-            log::debug!("cannot invalidate a listing in the kernel's cache: {e}");
-        }
+        self.notify("invalidate a listing", |kernel| kernel.inval_inode(self.inodes.number(dir), 0, 0));
     }
 
     /// Whether the kernel must ask for a directory's attributes each time: they tell it whether its listing is still right.
