@@ -163,7 +163,7 @@ impl Fs {
             writing.state(Write::is_open)
                 && (writing.is_opener(op.who) || writing.descends_from_opener(op.who))
         };
-        let shared = self.writes.overwrites(open.node, Write::shares_inode);
+        let shared = self.writes.overwrites(open.node, rules::is_reopened);
         // A background job has lost its parent, and nothing but its descriptor tells whose heir it is.
         let is_left = |only: &&Arc<PendingWrite>| {
             shared.len() == 1 && only.state(Write::is_open) && only.does_opener_run() != Some(true)

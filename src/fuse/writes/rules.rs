@@ -134,6 +134,12 @@ pub(crate) fn joins_overwrite(write: &Write, flags: Flags, process: Process, thr
     is_own && flags.writes() && (!flags.truncates() || thread == write.thread)
 }
 
+/// Whether a descriptor of the old inode is reopened on this overwrite. An unlinked one of an empty file gives way to that file, which
+/// other descriptors may read (`exec 3>$t 4<$t; rm $t`).
+pub(crate) fn is_reopened(write: &Write) -> bool {
+    write.shares_inode() && (write.phase != Phase::Discarded || write.truncation != Truncation::OfNothing)
+}
+
 /// Whether a rename publishes an overwrite of its source, since the new name would get the old bytes otherwise. `is_lock_file`: both
 /// values are empty, and the inode must keep its locks. A caller that cannot be told from the writer needs a sync as evidence.
 pub(crate) fn rename_publishes(write: &Write, who: Relation, is_lock_file: bool) -> bool {
