@@ -489,3 +489,16 @@ fn a_second_put_of_a_new_key_leaves_the_first_value_its_length() {
         assert_eq!(reader.text("read(M + '/k')"), "b".repeat(10));
     });
 }
+
+/// The reader opens the first value, whose inode the second writer still uses.
+#[test]
+fn a_reader_waits_for_a_second_put_that_shares_its_inode() {
+    let put = "fd = os.open(M + '/k', os.O_CREAT | os.O_WRONLY | os.O_TRUNC)";
+    each(|m| {
+        let (mut a, mut b) = (m.peer(), m.peer());
+        a.run(put);
+        b.run(put);
+        a.run("os.write(fd, b'a' * 1000); os.close(fd); began = time.monotonic()");
+        a.run("assert read(M + '/k') == b'a' * 1000; assert time.monotonic() - began >= 1");
+    });
+}

@@ -7,6 +7,7 @@ pub mod access;
 pub mod acl;
 mod below;
 pub(crate) mod calling_thread;
+pub(crate) mod descriptor_shares;
 pub mod device;
 mod dir;
 pub(crate) mod direct;

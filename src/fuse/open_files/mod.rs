@@ -1,6 +1,5 @@
 //! Open files: from an open or a create through reading and writing to the close that publishes.
 
-mod clients;
 mod close;
 pub(super) mod create;
 mod guards;

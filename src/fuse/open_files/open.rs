@@ -44,6 +44,9 @@ impl Fs {
             Inode::Virtual(v) => return self.open_virtual(who, v, reply),
         };
         let changes = flags.writes() || flags.truncates();
+        if let Some(overwrites) = (!changes).then(|| self.overwrites_to_await(who, id)).flatten() {
+            return self.retry_after(overwrites, who, id, reply);
+        }
         let on = match () {
             () if self.store.prepares_first(id, changes) => RunOn::Pool,
             () if !changes => RunOn::LoopIfCached,

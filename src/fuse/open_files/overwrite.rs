@@ -11,6 +11,8 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use fuser::ReplyOpen;
+
 use super::handles::{Access, OpenedFile, Opening};
 use super::pending_write::PendingWrite;
 use super::table::OpenInode;
@@ -20,6 +22,7 @@ use crate::format::legacy::Span;
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::namespace::set_id;
+use crate::fuse::reply::errno;
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::{self, Overwrite, OverwriteVerdict, Via};
 use crate::fuse::writes::state::{Event, InodeUse, LastClose, Truncation, Write};
@@ -28,7 +31,7 @@ use crate::key::RecordKind;
 use crate::os::{self, Attr};
 use crate::store::{NodeId, Owner, Staged};
 
-/// How long readers of an inode that is about to be emptied are waited for. On a busy host they may be without a processor for long.
+/// How long an overwrite and the readers of the inode that it shares wait for each other. On a busy host they may be without a processor for long.
 const READERS_WAIT: Duration = Duration::from_secs(1);
 const READERS_POLL: Duration = Duration::from_micros(200);
 
@@ -123,6 +126,35 @@ impl Fs {
         let why = "the key is being read, and this overwrite cannot get an inode of its own";
         let is_refused = (op.who.tid != 0 || op.flags.is_read_write()) && is_read();
         if is_refused { Err(Error::new(Kind::Locked, why)) } else { Ok(()) }
+    }
+
+    /// The overwrites that a reader's open waits for, if there are any.
+    pub(super) fn overwrites_to_await(&self, who: Caller, id: NodeId) -> Option<Vec<Arc<PendingWrite>>> {
+        let overwrites =
+            self.writes.overwrites(id, |write| rules::disturbs_reader(write, who.tid, who.arrival));
+        let open = overwrites
+            .first()
+            .and_then(|_| self.opens.node(id))
+            .filter(|open| open.staged_write().is_none())?;
+        self.content_attr(&open)
+            .is_ok_and(|value| value.size_bytes > rules::PID_FILE_BYTES)
+            .then_some(overwrites)
+    }
+
+    /// Has the kernel look a reader's key up again once these overwrites have ended, or after [`READERS_WAIT`].
+    pub(super) fn retry_after(
+        self: &Arc<Self>,
+        overwrites: Vec<Arc<PendingWrite>>,
+        who: Caller,
+        id: NodeId,
+        reply: ReplyOpen,
+    ) {
+        let fs = Arc::clone(self);
+        self.workers.run_waiting(move || {
+            fs.writes
+                .wait_for(&overwrites.iter().map(|writing| writing.node).collect::<Vec<_>>(), READERS_WAIT);
+            reply.error(errno(&fs.request_retry(who, id)));
+        });
     }
 
     /// O_TRUNC of a file that another writer is creating. It may be a lock (`exec 9>lock`), which must be one inode for all, or a value,

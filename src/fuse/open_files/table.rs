@@ -10,7 +10,6 @@ use std::sync::{Arc, OnceLock};
 use fuser::BackingId;
 use hashbrown::HashMap;
 
-use super::clients::{Client, Clients};
 use super::mapped_pages::{MappedPages, Tracked};
 use super::pending_write::PendingWrite;
 use crate::error::{Error, Kind, Result};
@@ -19,6 +18,7 @@ use crate::fuse::caller::{Caller, Processes};
 use crate::fuse::inodes::incarnation::{Incarnation, of_an_earlier_daemon};
 use crate::fuse::writes::state::LastClose;
 use crate::key::Tenant;
+use crate::os::descriptor_shares::{Client, Clients};
 use crate::os::{self, process};
 use crate::store::NodeId;
 use crate::store::index::home::TenantEpoch;

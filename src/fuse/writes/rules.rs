@@ -7,7 +7,7 @@ use crate::os::process::Process;
 use crate::store::NodeId;
 
 /// Room for a process id, a host name and a time.
-const PID_FILE_BYTES: u64 = 512;
+pub(crate) const PID_FILE_BYTES: u64 = 512;
 
 /// What a caller is to a written file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -155,6 +155,13 @@ pub(crate) fn empty_yields_to(write: &Write, value: NodeId) -> bool {
         Truncation::Of(old) => old != value,
         Truncation::OfAnyValue => false,
     }
+}
+
+/// Whether a reader's open should wait for an overwrite. The kernel gives a shared inode the overwrite's length, at which the reader's
+/// map, sendfile(2) and copy_file_range(2) would end. Callers in a foreign PID namespace always share it, and may be the writer.
+pub(crate) fn disturbs_reader(write: &Write, thread: u32, arrival: Arrival) -> bool {
+    let is_another = thread != write.thread && thread != 0 && write.thread != 0;
+    write.shares_inode() && write.is_staged() && is_another && arrival == Arrival::First
 }
 
 /// Whether a writer on a shared inode could map the old value: with passthrough a map is of the backing file.

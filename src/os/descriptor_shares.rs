@@ -15,14 +15,14 @@ use crate::os::process::descriptor_limit;
 
 /// The owner of an open file. Process 0 is unknown.
 #[derive(Clone, Copy)]
-pub(super) struct Client {
-    pub(super) process: u32,
-    pub(super) uid: u32,
+pub(crate) struct Client {
+    pub(crate) process: u32,
+    pub(crate) uid: u32,
 }
 
 /// Open files by process and by user.
 #[derive(Default)]
-pub(super) struct Clients {
+pub(crate) struct Clients {
     processes: HashMap<u32, u64>,
     users: HashMap<u32, u64>,
     /// The daemon's limit as last read. It is read again once half of it is in use, so prlimit(1) can raise it.
@@ -31,7 +31,7 @@ pub(super) struct Clients {
 
 impl Clients {
     /// How many descriptors are left after `newest`, besides those that are kept for closes; EMFILE if none.
-    pub(super) fn free_descriptors(&mut self, newest: &File) -> Result<u64> {
+    pub(crate) fn free_descriptors(&mut self, newest: &File) -> Result<u64> {
         // The lowest free number is taken first: all below it are in use.
         let in_use = u64::try_from(newest.as_raw_fd()).unwrap_or(u64::MAX);
         let limit = if in_use < self.limit / 2 { self.limit } else { descriptor_limit() };
@@ -46,7 +46,7 @@ impl Clients {
     }
 
     /// Counts an open (1) or a close (-1).
-    pub(super) fn count(&mut self, who: Client, change: i64) {
+    pub(crate) fn count(&mut self, who: Client, change: i64) {
         for (counts, of) in [(&mut self.processes, who.process), (&mut self.users, who.uid)] {
             let count = counts.remove(&of).unwrap_or(0).saturating_add_signed(change);
             counts.extend((count > 0).then_some((of, count)));
@@ -54,7 +54,7 @@ impl Clients {
     }
 
     /// Refuses one more open file where so few descriptors are free that they are for others: EMFILE.
-    pub(super) fn may_open(&self, who: Client, free: u64) -> Result<()> {
+    pub(crate) fn may_open(&self, who: Client, free: u64) -> Result<()> {
         let has = |counts: &HashMap<u32, u64>, of| counts.get(&of).copied().unwrap_or(0);
         let (by_process, by_user) = (has(&self.processes, who.process), has(&self.users, who.uid));
         let holder = if who.process != 0 && by_process > free.saturating_mul(limits::OPEN_OF_PROGRAM) {
