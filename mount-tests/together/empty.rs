@@ -11,6 +11,7 @@ fn an_empty_close_erases_only_what_was_there_at_its_open() {
             for script in [
                 "exec 9> k; sh -c 'echo new > k'; exec 9>&-",
                 "exec 9> k; sh -c 'echo new > k'; exec 8> k 8>&- 9>&-",
+                "exec 9> k; sh -c 'echo new > k' 9>&-; : > k; exec 9>&-",
                 "sh -c 'echo new > k'; exec 9> k; exec 9>&-",
                 ": > k; exec 9> k; sh -c 'echo new >> k'; exec 9>&-",
             ] {
@@ -58,5 +59,32 @@ fn a_lock_outlasts_its_killed_creator_for_a_holder_that_only_reads() {
         b.run(take);
         c.run(open);
         assert_eq!(c.error(take), "EAGAIN");
+    });
+}
+
+#[test]
+fn a_second_creator_finds_its_file_by_name_and_keeps_its_lock_through_a_sync() {
+    let take = "fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)";
+    each(|m| {
+        let (mut a, mut b, mut c) = (m.peer(), m.peer(), m.peer());
+        a.run(PUT);
+        b.run(&format!("{PUT}; {take}; os.fsync(fd)"));
+        c.run(PUT);
+        assert_eq!(c.error(take), "EAGAIN");
+        a.run("os.write(fd, b'first')");
+        b.run("os.write(fd, b'b'); os.chmod(M + '/k', 0o640); assert os.stat(M + '/k').st_size == 1");
+        assert_eq!(b.error("read(M + '/k')"), "ENOENT");
+        b.run("more = os.open(M + '/k', os.O_WRONLY | os.O_APPEND); os.write(more, b'2'); os.rename(M + '/k', M + '/j')");
+        assert_eq!(m.peer().text("read(M + '/j')"), "b2");
+    });
+}
+
+#[test]
+fn a_second_creator_that_gives_up_publishes_nothing() {
+    each(|m| {
+        let (mut a, mut b) = (m.peer(), m.peer());
+        a.run(PUT);
+        b.run(&format!("{PUT}; os.write(fd, b'half'); os.unlink(M + '/k'); os.close(fd)"));
+        assert_eq!(m.peer().error("read(M + '/k')"), "ENOENT");
     });
 }

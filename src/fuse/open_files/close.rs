@@ -14,6 +14,7 @@ use crate::fuse::caller::Caller;
 use crate::fuse::kernel_cache::Stale;
 use crate::fuse::reply::{Answer, errno};
 use crate::fuse::schedule::Plan;
+use crate::fuse::writes::rules;
 use crate::fuse::writes::state::{Action, Content, Event, Flush};
 use crate::os::process::Closer;
 use crate::os::{self, Attr, SetTime};
@@ -196,9 +197,16 @@ impl Fs {
         {
             return Ok(());
         }
+        let key = self.store.child(at.dir, &at.name);
+        if key
+            .is_some_and(|key| key != handle.open.node && !writing.state(|w| rules::empty_yields_to(w, key)))
+        {
+            // Its writer has truncated the value that replaced this inode's.
+            return Ok(());
+        }
         let now = SetAttr { mode: None, uid: None, gid: None, atime: SetTime::Keep, mtime: SetTime::Now };
-        let key = self.store.child(at.dir, &at.name).filter(|id| *id == handle.open.node);
-        let touched = key.map_or(Ok(()), |id| self.store.set_attr(id, &now));
+        let touched =
+            key.filter(|id| *id == handle.open.node).map_or(Ok(()), |id| self.store.set_attr(id, &now));
         // Dropped here so that it does not count as abandoned.
         writing.staged.lock().discard();
         if let Some(made) =

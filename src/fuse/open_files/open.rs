@@ -123,13 +123,15 @@ impl Fs {
         }
         let open = self.opens.node(id);
         let written = open.as_ref().and_then(|open| self.written_through(op, open));
+        let is_own = |write: &Write| write.shares_inode() && write.thread == who.tid;
+        let has_own = || Writes::joinable(who, flags, &self.writes.overwrites(id, is_own)).is_some();
         match (&open, &written, who.arrival) {
             (Some(open), Some(Written::Replacement(writing)), Arrival::ByDescriptor) => {
                 return self.join_shared(op, open, writing);
             }
             (_, Some(Written::InPlace), Arrival::ByDescriptor) => return self.open_edited(op, id),
             // From its publication on it is a value like any other, though its close may not have ended yet.
-            (Some(open), ..) if self.store.is_pending(id) => return self.open_staged(op, open),
+            (Some(open), ..) if self.store.is_pending(id) && !has_own() => return self.open_staged(op, open),
             _ if self.store.has_expired(id) && self.retries.found(who, id).is_none() => {
                 return Err(Error::lost_key());
             }

@@ -183,7 +183,11 @@ impl PendingWrite {
         let relation = self.relation(who);
         let [with_data, when_empty] =
             self.state(|write| [false, true].map(|is_empty| rules::visibility(write, relation, is_empty)));
-        if with_data != when_empty && self.is_empty() { when_empty } else { with_data }
+        let seen = if with_data != when_empty && self.is_empty() { when_empty } else { with_data };
+        // A second creator finds its own value through this one's inode.
+        let is_own = |other: &Write| other.shares_inode() && other.is_staged() && other.thread == who.tid;
+        let shares_inode = || self.table.overwrites(self.node, is_own).iter().any(|own| own.is_opener(who));
+        if seen == Visibility::Hidden && shares_inode() { Visibility::NameOnly } else { seen }
     }
 
     /// Records the caller as a reader if an opener started it with the file's name. This can block on the caller's other threads.

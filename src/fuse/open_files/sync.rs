@@ -38,7 +38,9 @@ impl Fs {
             return self.store.sync_value(handle.open.node, &handle.file, data_only).map(|()| None);
         };
         // A read-only descriptor, as `sync /dev/fd/3` opens it, publishes nothing.
-        let publishes = handle.writing.is_some() && writing.is_staged() && writing.staged.lock().is_new();
+        // Nor does an empty value on another writer's inode, which must keep its locks.
+        let may_publish = handle.writing.is_some() && !(handle.replaces() && writing.is_empty());
+        let publishes = may_publish && writing.is_staged() && writing.staged.lock().is_new();
         if !publishes {
             writing.step(Event::Synced);
         }
