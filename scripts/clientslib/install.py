@@ -18,10 +18,10 @@ SMALL = {"numpy": "2.4.6", "safetensors": "0.8.0", "aiofiles": "25.1.0", "sorted
          "msgspec": "0.23.0", "psutil": "7.2.2", "sympy": "1.14.0", "jinja2": "3.1.6", "fsspec": "2026.9.0", "filelock": "4.6.1",
          "typing-extensions": "4.16.0", "packaging": "26.4"}
 NIXL = {"nixl": "1.5.1", "nixl-cu13": "1.5.1"}
-HUB = {"huggingface-hub": "2.4.0"}
+HUB = {"huggingface-hub": "2.8.0"}
 UV = {"uv": "0.13.15"}
 MOONCAKE = {"mooncake-transfer-engine-non-cuda": "0.3.13.post1"}
-ENVIRONMENT = os.path.expanduser("~/.cache/fencefs-clients")
+ENVIRONMENT = os.environ.get("FENCEFS_TEST_ENVIRONMENT") or os.path.expanduser("~/.cache/fencefs-clients")
 CLIENT = os.path.join(os.path.dirname(os.path.dirname(HERE)), "client")
 LLMD_SOURCE = "https://github.com/llm-d/llm-d-kv-cache"
 LLMD_COMMIT = "7be76e119ca50c5700b3bca65a19b6a0218a9b62"

@@ -13,7 +13,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from storage_modules import only
-from tiers import Setup
 
 only("lmcache", "lmcache", absent=("numba", "aiofile", "prometheus_client", "cpuinfo", "cryptography", "requests", "transformers", "zmq",
                                    "aiohttp", "cachetools"))
@@ -38,14 +37,13 @@ def leading(bitmap: Any, length: int) -> int:
 
 
 class LMCacheTier:
-    def __init__(self, setup: Setup, adapter_config: Mapping[str, object]) -> None:
+    def __init__(self, adapter_config: Mapping[str, object], model: str, value_bytes: int, slots: int) -> None:
         arguments = add_l2_adapters_args(argparse.ArgumentParser()).parse_args(["--l2-adapter", json.dumps(adapter_config)])
         (config,) = parse_args_to_l2_adapters_config(arguments).adapters
-        self.adapter, self.model = create_l2_adapter(config), setup.model
-        size = setup.value_bytes
-        arena = memoryview(mmap.mmap(-1, setup.slots * size))
+        self.adapter, self.model = create_l2_adapter(config), model
+        arena = memoryview(mmap.mmap(-1, slots * value_bytes))
         # Of a memory object, adapters of native connectors use only the bytes.
-        self.objects = [types.SimpleNamespace(byte_array=arena[slot * size:(slot + 1) * size]) for slot in range(setup.slots)]
+        self.objects = [types.SimpleNamespace(byte_array=arena[slot * value_bytes:(slot + 1) * value_bytes]) for slot in range(slots)]
 
     def names(self, keys: Sequence[bytes]) -> list[Any]:
         return [ObjectKey(key, self.model, 0) for key in keys]

@@ -11,7 +11,6 @@ from typing import Any
 
 import torch
 from storage_modules import only
-from tiers import Setup
 
 MODULES = ("hicache_storage", "storage", "pool_host", "device_pool_info", "host_memory")
 only("sglang", "sglang.srt.environ", *(f"sglang.srt.mem_cache.{name}" for name in MODULES), absent=("orjson",))
@@ -25,16 +24,16 @@ from sglang.srt.mem_cache.storage import StorageBackendFactory
 PAGE_TOKENS = 64
 
 
-def host_pool(setup: Setup) -> Any:
+def host_pool(value_bytes: int, slots: int) -> Any:
     """The pool of a model with one layer and one head, in the default layout. The device's pool is a page on the CPU."""
-    head_dim = setup.value_bytes // (2 * PAGE_TOKENS)
+    head_dim = value_bytes // (2 * PAGE_TOKENS)
     layer, pointers = torch.zeros(PAGE_TOKENS, 1, head_dim, dtype=torch.uint8), torch.zeros(1, dtype=torch.uint64)
     buffers = KVBuffers(k=(layer,), v=(layer,), k_data_ptrs=pointers, v_data_ptrs=pointers, layout=KVBufferLayout.NHD)
     device = MHABufferInfo(buffers=buffers, page_size=PAGE_TOKENS, head_num=1, head_dim=head_dim, v_head_dim=head_dim,
                            dtype=torch.uint8, device=layer.device)
     # SGLang would refuse any pool on a machine with less than 10 GiB free.
     pool_base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0
-    return MHATokenToKVPoolHost(device, setup.slots, 0, PAGE_TOKENS, "page_first", pin_memory=False,
+    return MHATokenToKVPoolHost(device, slots, 0, PAGE_TOKENS, "page_first", pin_memory=False,
                                 device_capacity_tokens=PAGE_TOKENS, start_layer=0, end_layer=1)
 
 
@@ -43,13 +42,13 @@ def leading(results: Sequence[bool]) -> int:
 
 
 class SGLangTier:
-    def __init__(self, setup: Setup, backend: str, extra_config: Mapping[str, object]) -> None:
+    def __init__(self, backend: str, extra_config: Mapping[str, object], directory: str, model: str, value_bytes: int, slots: int) -> None:
         torch.set_num_threads(1)
         for kind in ("FILE", "NIXL"):
-            os.environ[f"SGLANG_HICACHE_{kind}_BACKEND_STORAGE_DIR"] = setup.directory
-        self.pool = host_pool(setup)
+            os.environ[f"SGLANG_HICACHE_{kind}_BACKEND_STORAGE_DIR"] = directory
+        self.pool = host_pool(value_bytes, slots)
         config = HiCacheStorageConfig(tp_rank=0, tp_size=1, pp_rank=0, pp_size=1, attn_cp_rank=0, attn_cp_size=1, is_mla_model=False,
-                                      enable_storage_metrics=False, is_page_first_layout=True, model_name=setup.model,
+                                      enable_storage_metrics=False, is_page_first_layout=True, model_name=model,
                                       extra_config=dict(extra_config))
         self.backend = StorageBackendFactory.create_backend(backend, config, self.pool)
         self.backend.register_mem_pool_host(self.pool)

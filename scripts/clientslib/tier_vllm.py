@@ -11,7 +11,6 @@ from typing import Any
 
 import numpy
 from storage_modules import only
-from tiers import Setup
 
 only("vllm", "vllm.v1.kv_offload", "vllm.fs_io_C", absent=("cbor2",))
 
@@ -25,14 +24,14 @@ STEP = 0.0002
 
 
 class VllmTier:
-    def __init__(self, setup: Setup, tier_config: Mapping[str, object]) -> None:
+    def __init__(self, tier_config: Mapping[str, object], model: str, value_bytes: int, slots: int) -> None:
         config = offloading.OffloadingConfig(
-            groups=(), worker_kv_bytes_per_block=setup.value_bytes, enable_kv_cache_events=False, extra_config={}, engine_id="0",
-            model=offloading.OffloadingModelConfig(setup.model, "float16"), cache=offloading.OffloadingCacheConfig(16, 1),
+            groups=(), worker_kv_bytes_per_block=value_bytes, enable_kv_cache_events=False, extra_config={}, engine_id="0",
+            model=offloading.OffloadingModelConfig(model, "float16"), cache=offloading.OffloadingCacheConfig(16, 1),
             parallel=offloading.OffloadingParallelConfig(0, 1, 1, 1, 1, 1, 1, 0, 1, None, True))
         events = types.SimpleNamespace(enable_kv_cache_events=False)
         spec = types.SimpleNamespace(config=config, blocks_per_chunk=1, kv_events_config=events)
-        self.pool = numpy.frombuffer(mmap.mmap(-1, setup.slots * setup.value_bytes), dtype=numpy.uint8).reshape(setup.slots, -1)
+        self.pool = numpy.frombuffer(mmap.mmap(-1, slots * value_bytes), dtype=numpy.uint8).reshape(slots, -1)
         self.tier = SecondaryTierFactory.create_secondary_tier(dict(tier_config), self.pool.data, spec)
         self.ids = itertools.count()
 

@@ -30,17 +30,17 @@ class Tier(Protocol):
 
 def vllm(setup: Setup, **config: object) -> Tier:
     from tier_vllm import VllmTier
-    return VllmTier(setup, config)
+    return VllmTier(config, setup.model, setup.value_bytes, setup.slots)
 
 
 def sglang(setup: Setup, backend: str, **extra_config: object) -> Tier:
     from tier_sglang import SGLangTier
-    return SGLangTier(setup, backend, extra_config)
+    return SGLangTier(backend, extra_config, setup.directory, setup.model, setup.value_bytes, setup.slots)
 
 
 def lmcache(setup: Setup, **config: object) -> Tier:
     from tier_lmcache import LMCacheTier
-    return LMCacheTier(setup, config)
+    return LMCacheTier(config, setup.model, setup.value_bytes, setup.slots)
 
 
 TIERS: dict[str, Callable[[Setup], Tier]] = {
