@@ -18,6 +18,8 @@ struct Used {
     stores: usize,
     /// Loads that are submitted and have not begun.
     queued_loads: usize,
+    /// A lower limit of bytes for stores, in a small store.
+    max_store_bytes: Option<usize>,
 }
 
 impl Budget {
@@ -50,10 +52,16 @@ impl Budget {
         self.released.notify_one();
     }
 
+    pub(crate) fn limit_stores(&self, max_bytes: usize) {
+        self.used.lock().max_store_bytes = Some(max_bytes);
+    }
+
     /// Begins the store if it may begin now.
     pub(crate) fn try_begin_store(&self, bytes: usize) -> bool {
         let mut used = self.used.lock();
-        let may_begin = used.stores == 0 || used.queued_loads + used.loads == 0 && self.fits(&used, bytes);
+        let fits =
+            self.fits(&used, bytes) && used.max_store_bytes.is_none_or(|max| used.bytes + bytes <= max);
+        let may_begin = used.stores == 0 || used.queued_loads + used.loads == 0 && fits;
         if may_begin {
             used.stores += 1;
             used.bytes += bytes;

@@ -32,31 +32,30 @@ impl Buffer for Vec<u8> {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Shape {
     pub(crate) length: usize,
-    is_direct: bool,
+    pub(crate) is_aligned: bool,
 }
 
 impl Shape {
-    pub(crate) fn of(buffer: &impl Buffer, allows_direct: bool) -> Shape {
+    pub(crate) fn of(buffer: &impl Buffer) -> Shape {
         let pieces = buffer.pieces();
         let is_aligned =
             |piece: &IoSlice| (piece.as_ptr().addr() | piece.len()).is_multiple_of(DIRECT_ALIGNMENT);
         Shape {
             length: pieces.iter().map(|piece| piece.len()).sum(),
-            is_direct: allows_direct && pieces.iter().filter(|piece| !piece.is_empty()).all(is_aligned),
+            is_aligned: pieces.iter().filter(|piece| !piece.is_empty()).all(is_aligned),
         }
     }
+}
 
-    /// Opens a file for a buffer of this shape.
-    pub(crate) fn open(self, path: &Path, flags: OFlags) -> Result<File> {
-        let open = |flags| rustix::fs::open(path, flags | OFlags::CLOEXEC, Mode::from_raw_mode(0o666));
-        let opened = match self.is_direct.then(|| open(flags | OFlags::DIRECT)) {
-            None => open(flags),
-            // A filesystem without O_DIRECT refuses it only after it has created the file.
-            Some(Err(Errno::INVAL)) => open(flags - OFlags::EXCL),
-            Some(opened) => opened,
-        };
-        Ok(opened?.into())
-    }
+/// Opens a file, and tells whether it has O_DIRECT.
+pub(crate) fn open(path: &Path, flags: OFlags, wants_direct: bool) -> Result<(File, bool)> {
+    let open = |flags| rustix::fs::open(path, flags | OFlags::CLOEXEC, Mode::from_raw_mode(0o666));
+    Ok(match wants_direct.then(|| open(flags | OFlags::DIRECT)) {
+        None => (open(flags)?.into(), false),
+        // A filesystem without O_DIRECT refuses it only after it has created the file.
+        Some(Err(Errno::INVAL)) => (open(flags - OFlags::EXCL)?.into(), false),
+        Some(opened) => (opened?.into(), true),
+    })
 }
 
 pub(crate) fn read_into(buffer: &mut impl Buffer, mut file: &File) -> Result<()> {

@@ -1,132 +1,136 @@
-//! The calls of the library: checks arguments and hands each drive its keys.
+//! The calls of the library: checks arguments and starts jobs.
 
 use std::io::{Error, Result};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
-use rustix::event::{EventfdFlags, eventfd};
-use xxhash_rust::xxh3::xxh3_64;
+use serde_json::Value;
 
 use crate::buffer::{Buffer, Shape};
 use crate::directory::Directory;
 use crate::drive::Drive;
+use crate::drives::Drives;
 use crate::error::invalid;
 use crate::feed::{Event, Feed};
-use crate::job::{Completion, Entry, Job};
+use crate::job::{Completion, Entry, Job, Report};
+use crate::mailbox::Mailbox;
+use crate::name;
 use crate::options::Options;
+use crate::plan::Kind;
 use crate::pool::spawn;
-use crate::store::StoreQueue;
+use crate::removal::{self, Goal};
+use crate::request::{Operation, Request};
+use crate::stats::CallCounters;
 use crate::watchdog::Watchdog;
-use crate::{load, lookup, name, removal};
 
 const MAX_DEPTH: usize = 1024;
 const MIN_TIMEOUT: Duration = Duration::from_millis(10);
-/// How long a put waits for the tenant's epoch before it uses the last known one: in `submit`, and in calls that block.
-const SUBMIT_PATIENCE: Duration = Duration::from_millis(50);
-const BLOCKING_PATIENCE: Duration = Duration::from_secs(2);
+/// How long a call that blocks waits for a daemon before it goes on without its answer.
+const PATIENCE: Duration = Duration::from_secs(2);
 
-/// What to do with a batch of keys. There is one buffer for each key.
-#[derive(Debug)]
-pub enum Request<B> {
-    /// Stores values. A key that has a value keeps it and counts as stored.
-    Put(Vec<B>),
-    /// Fills the buffers. A value of another length is a miss.
-    Get(Vec<B>),
-    /// Tells which keys have a value, without counting as a use.
-    Contains,
-}
+/// Ids are unique in the process, so that the jobs of several caches can share a table.
+static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
 /// A cache in one directory for each drive. Any thread may use it, but not a forked child. Dropping it waits for its jobs.
 pub struct Cache<B: Buffer = Vec<u8>> {
     drives: Vec<Arc<Drive>>,
-    stores: Vec<StoreQueue<B>>,
+    dispatcher: Arc<Drives<B>>,
     watchdog: Arc<Watchdog<B>>,
-    completed: Arc<Completed<B>>,
+    completed: Arc<Mailbox<Completion<B>>>,
+    counters: Arc<CallCounters>,
     feed: Feed,
-    allows_direct: bool,
-    next_id: AtomicU64,
-}
-
-/// Completions that have not been taken. The eventfd is readable exactly while there are some.
-struct Completed<B> {
-    queue: Mutex<Vec<Completion<B>>>,
-    eventfd: OwnedFd,
+    patience: Duration,
 }
 
 impl<B: Buffer> Cache<B> {
-    /// Opens a cache in tenants' directories, directories below them, or plain directories. A key's drive depends on its
-    /// hash and on the order of `directories`. A missing directory is created only on a fencefs mount. A drive that does
-    /// not answer within [`Options::timeout`] is accepted, and works once it answers.
+    /// Opens a cache in tenants' directories, directories below them, or plain directories, in any order. A missing
+    /// directory is created only on a fencefs mount. A drive that does not answer within [`Options::timeout`] is accepted,
+    /// and works once it answers.
     pub fn open(directories: &[impl AsRef<Path>], options: &Options) -> Result<Self> {
         check(directories.len(), options)?;
         let namespace = options.namespace.as_deref().map(name::encode).transpose()?.unwrap_or_default();
-        let drive = |path: &Path| Ok(Arc::new(Drive::new(Directory::new(path, &namespace)?, options)?));
+        let feed = Feed::default();
+        let drive = |path: &Path| {
+            Drive::new(Directory::new(path, &namespace)?, options.events.then(|| feed.clone()), options)
+                .map(Arc::new)
+        };
         let drives: Vec<_> = directories.iter().map(|path| drive(path.as_ref())).collect::<Result<_>>()?;
-        let eventfd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         let cache = Cache {
-            stores: drives.iter().map(StoreQueue::new).collect::<Result<_>>()?,
+            dispatcher: Arc::new(Drives::new(&drives)?),
             drives: drives.clone(),
             watchdog: Arc::new(Watchdog::new()),
-            completed: Arc::new(Completed { queue: Mutex::default(), eventfd }),
-            feed: Feed::default(),
-            allows_direct: options.direct,
-            next_id: AtomicU64::new(1),
+            completed: Arc::new(Mailbox::new()?),
+            counters: Arc::default(),
+            feed,
+            patience: PATIENCE.min(options.timeout),
         };
-        cache.connect(options)?;
         let (watchdog, timeout) = (Arc::clone(&cache.watchdog), options.timeout);
         spawn("fencefs-watch", move || watchdog.watch(&drives, timeout))?;
+        cache.connect(timeout)?;
         Ok(cache)
     }
 
-    /// Checks each drive, opens its feed and reads its epoch. A drive that is late goes on with that in the background.
-    fn connect(&self, options: &Options) -> Result<()> {
-        let (start, timeout) = (Instant::now(), options.timeout);
+    /// A drive that is late goes on connecting in the background.
+    fn connect(&self, timeout: Duration) -> Result<()> {
+        let start = Instant::now();
         let mut outcomes = Vec::new();
         for drive in &self.drives {
-            let (drive, feed) = (Arc::clone(drive), options.events.then(|| self.feed.clone()));
-            let (sender, outcome) = mpsc::channel();
+            let (drive, (sender, outcome)) = (Arc::clone(drive), mpsc::channel());
             outcomes.push(outcome);
-            spawn("fencefs-connect", move || {
-                let checked = drive.directory.check();
-                let followed = feed.map_or(Ok(()), |feed| feed.follow(&drive.directory));
-                let _ = drive.epoch.wait(drive.epoch.ask(), timeout);
-                let _ = sender.send(checked.and(followed));
-            })?;
+            spawn("fencefs-connect", move || drop(sender.send(drive.connect())))?;
         }
         outcomes.iter().try_for_each(|outcome| {
             outcome.recv_timeout(timeout.saturating_sub(start.elapsed())).unwrap_or(Ok(()))
         })
     }
 
+    /// Has puts keep `text` in the file `.description` beside the keys, wherever that is missing. Only the first call counts.
+    pub fn describe(&self, text: &str) {
+        self.drives.iter().for_each(|drive| drop(drive.directory.description.set(text.to_owned())));
+    }
+
     /// Runs a job and waits for it. Only a wrong argument is an error.
     pub fn run(&self, keys: &[impl AsRef<str>], request: Request<B>) -> Result<Completion<B>> {
+        Ok(self.execute(keys, request.into())?.completion)
+    }
+
+    /// Like [`run`](Self::run), for any operation and with a detailed report.
+    pub fn execute(&self, keys: &[impl AsRef<str>], operation: Operation<B>) -> Result<Report<B>> {
+        if matches!(operation, Operation::Put(_)) {
+            // With the current epoch known, no clock decides whether a removal came first.
+            self.ask_for_status();
+            self.wait_for_status();
+        }
         let (sender, done) = mpsc::channel();
-        self.start(keys, request, BLOCKING_PATIENCE, move |completion| drop(sender.send(completion)))?;
+        self.begin(keys, operation, move |report| drop(sender.send(report)))?;
         done.recv().map_err(Error::other)
     }
 
-    /// Starts a job and returns its id. A put first asks the daemon for the tenant's epoch, and waits only briefly for it.
+    /// Starts a job for [`completions`](Self::completions) and returns its id, without waiting for a drive.
     pub fn submit(&self, keys: &[impl AsRef<str>], request: Request<B>) -> Result<u64> {
         let completed = Arc::clone(&self.completed);
-        self.start(keys, request, SUBMIT_PATIENCE, move |completion| {
-            let mut queue = completed.queue.lock();
-            queue.push(completion);
-            // This fails only if the counter would overflow.
-            let _ = rustix::io::write(&completed.eventfd, &1u64.to_ne_bytes());
-        })
+        self.start(keys, request.into(), move |report| _ = completed.push(report.completion))
+    }
+
+    /// Starts a job and returns its id, without waiting for a drive. `deliver` runs on any thread, and must not block.
+    pub fn start(
+        &self,
+        keys: &[impl AsRef<str>],
+        operation: Operation<B>,
+        deliver: impl FnOnce(Report<B>) + Send + 'static,
+    ) -> Result<u64> {
+        if matches!(operation, Operation::Put(_)) {
+            self.ask_for_status();
+        }
+        self.begin(keys, operation, deliver)
     }
 
     /// Takes the submitted jobs that have ended. The cache's descriptor is readable while there are some.
     pub fn completions(&self) -> Vec<Completion<B>> {
-        let mut queue = self.completed.queue.lock();
-        if !queue.is_empty() {
-            let _ = rustix::io::read(&self.completed.eventfd, &mut [0; 8]);
-        }
-        std::mem::take(&mut queue)
+        self.completed.take()
     }
 
     /// Waits until no job is unfinished.
@@ -139,73 +143,81 @@ impl<B: Buffer> Cache<B> {
         self.feed.take()
     }
 
+    /// Takes the sentences for a log about repairs and the drives' states. Those of a kind come at most every 10 s.
+    pub fn warnings(&self) -> Vec<String> {
+        let take = |drive: &Arc<Drive>| {
+            drive.condition();
+            drive.warnings.take()
+        };
+        self.drives.iter().flat_map(take).collect()
+    }
+
+    /// The counters and each drive's state, as the manual lists them. This does not wait, but starts a check of the drives
+    /// whose result a later call shows.
+    pub fn stats(&self) -> Value {
+        let drives: Vec<_> = self.drives.iter().map(|drive| drive.stats()).collect();
+        let mut stats = self.counters.to_json();
+        stats["healthy"] = drives.iter().any(|drive| drive["state"] == "ready").into();
+        stats["jobs_in_flight"] = self.counters.in_flight().into();
+        stats["drives"] = drives.into();
+        self.ask_for_status();
+        stats
+    }
+
     /// Removes everything of the tenant, also outside the cache's directory, on every drive. Succeeds when all removals are
     /// complete, in a fleet on every host. A removal that was accepted goes on after an error or the timeout.
     pub fn clear(&self, timeout: Duration) -> Result<()> {
-        removal::clear(&self.drives, timeout)?;
-        for drive in &self.drives {
-            // The next put must not fall back on the epoch before this removal.
-            let _ = drive.epoch.wait(drive.epoch.ask(), BLOCKING_PATIENCE);
-        }
-        Ok(())
+        self.remove_all(Goal::Complete, timeout)
     }
 
-    fn entries(&self, keys: &[impl AsRef<str>], buffers: &[B]) -> Result<Vec<Entry>> {
+    /// Like [`clear`](Self::clear), but waits only for this host. A warning names the others that have yet to follow.
+    pub fn clear_host(&self, timeout: Duration) -> Result<()> {
+        self.remove_all(Goal::Applied, timeout)
+    }
+
+    fn remove_all(&self, goal: Goal, timeout: Duration) -> Result<()> {
+        let cleared = removal::clear(&self.drives, goal, timeout);
+        // The next put must find the new epoch known.
+        self.ask_for_status();
+        cleared.inspect(|()| self.wait_for_status())
+    }
+
+    fn ask_for_status(&self) {
+        self.drives.iter().for_each(|drive| drive.status.ask());
+    }
+
+    fn wait_for_status(&self) {
+        self.drives.iter().for_each(|drive| drive.status.wait(self.patience));
+    }
+
+    fn begin(
+        &self,
+        keys: &[impl AsRef<str>],
+        operation: Operation<B>,
+        deliver: impl FnOnce(Report<B>) + Send + 'static,
+    ) -> Result<u64> {
+        let (kind, buffers) = operation.split();
+        if matches!(kind, Kind::Put | Kind::Get) && buffers.len() != keys.len() {
+            return Err(invalid(format!("there are {} keys but {} buffers", keys.len(), buffers.len())));
+        }
         let entry = |(index, key): (usize, &str)| {
             Ok(Entry {
                 name: name::encode(key)?,
-                drive: (xxh3_64(key.as_bytes()) % self.drives.len() as u64) as usize,
-                shape: buffers
-                    .get(index)
-                    .map(|buffer| Shape::of(buffer, self.allows_direct))
-                    .unwrap_or_default(),
+                shape: buffers.get(index).map(Shape::of).unwrap_or_default(),
             })
         };
-        keys.iter().map(AsRef::as_ref).enumerate().map(entry).collect()
-    }
-
-    fn start(
-        &self,
-        keys: &[impl AsRef<str>],
-        mut request: Request<B>,
-        patience: Duration,
-        deliver: impl FnOnce(Completion<B>) + Send + 'static,
-    ) -> Result<u64> {
-        let buffers = match &mut request {
-            Request::Put(buffers) | Request::Get(buffers) if buffers.len() != keys.len() => {
-                return Err(invalid(format!("there are {} keys but {} buffers", keys.len(), buffers.len())));
-            }
-            Request::Put(buffers) | Request::Get(buffers) => std::mem::take(buffers),
-            Request::Contains => Vec::new(),
-        };
-        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let watchdog = Arc::clone(&self.watchdog);
-        let deliver = Box::new(move |completion| {
-            deliver(completion);
+        let entries = keys.iter().map(AsRef::as_ref).enumerate().map(entry).collect::<Result<_>>()?;
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        let (watchdog, counters) = (Arc::clone(&self.watchdog), Arc::clone(&self.counters));
+        counters.begin();
+        let deliver = Box::new(move |report| {
+            counters.end(kind, &report);
+            deliver(report);
             watchdog.remove(id);
         });
-        let job = Job::new(id, self.entries(keys, &buffers)?, buffers, deliver);
+        let job = Job::new(id, kind, entries, buffers, Arc::<Drives<B>>::clone(&self.dispatcher), deliver);
         self.watchdog.add(id, &job);
-        job.complete_if_empty();
-
-        let mut puts = Vec::new();
-        for (index, drive) in self.drives.iter().enumerate() {
-            let keys = job.keys_on(index);
-            match request {
-                _ if keys.is_empty() => {}
-                _ if drive.is_stalled() => job.abandon(index, drive.directory.no_answer()),
-                Request::Contains => lookup::contains(drive, keys),
-                Request::Get(_) => load::submit(drive, keys),
-                Request::Put(_) => puts.push((index, keys, drive.epoch.ask())),
-            }
-        }
-        for (index, keys, question) in puts {
-            match self.drives[index].epoch.wait(question, patience) {
-                Ok(epoch) => self.stores[index].submit(keys, epoch),
-                // Not `Drive::refuse`, which the watchdog would take for an answer of the drive.
-                Err(e) => job.abandon(index, e),
-            }
-        }
+        job.advance();
         Ok(id)
     }
 }
@@ -226,13 +238,16 @@ fn check(directories: usize, options: &Options) -> Result<()> {
 
 impl<B: Buffer> AsFd for Cache<B> {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.completed.eventfd.as_fd()
+        self.completed.as_fd()
     }
 }
 
 impl<B: Buffer> Drop for Cache<B> {
     fn drop(&mut self) {
         self.watchdog.close();
+        // Open files would keep the mounts busy.
+        self.feed.close(self.patience);
+        self.wait_for_status();
         // The buffers are freed here rather than by whichever thread ends last.
         drop(self.completions());
     }

@@ -4,13 +4,16 @@
 
 use std::fs;
 use std::io::{Error, ErrorKind, Result};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
+use xxhash_rust::xxh3::xxh3_64;
 
-use crate::error::{cannot, invalid};
+use crate::error::{cannot, invalid, is_disconnect};
 
 const FUSE_SUPER_MAGIC: rustix::fs::FsWord = 0x6573_5546;
 const TENANT_NAME_RULE: &str =
@@ -24,6 +27,22 @@ pub(crate) struct Directory {
     /// True if `check` found no mount. The directory that a mount covers is never written to.
     may_be_plain: AtomicBool,
     tenant: OnceLock<Tenant>,
+    /// What the namespace stands for.
+    pub(crate) description: OnceLock<String>,
+}
+
+/// The facts about a drive that placement and puts need.
+#[derive(Clone)]
+pub(crate) struct Status {
+    /// A hash of the store's identity and the tenant's name, or of a plain directory's path.
+    pub(crate) identity: u64,
+    /// The tenant's quota, or the size of a plain directory's filesystem.
+    pub(crate) size: u64,
+    /// `None` in a plain directory, as is `epoch`.
+    pub(crate) storage_id: Option<Arc<str>>,
+    pub(crate) epoch: Option<u64>,
+    pub(crate) is_removing: bool,
+    pub(crate) is_fleet: bool,
 }
 
 pub(crate) struct Tenant {
@@ -42,6 +61,7 @@ impl Directory {
             namespace: namespace.to_owned(),
             may_be_plain: false.into(),
             tenant: OnceLock::new(),
+            description: OnceLock::new(),
         })
     }
 
@@ -50,10 +70,14 @@ impl Directory {
         match self.find_tenant() {
             Ok(Some(tenant)) => drop(self.tenant.set(tenant)),
             Ok(None) => self.may_be_plain.store(true, Ordering::Relaxed),
-            Err(e) if matches!(e.kind(), ErrorKind::NotConnected | ErrorKind::ConnectionAborted) => {}
+            Err(e) if is_disconnect(&e) => {}
             Err(e) => return Err(cannot("use", &self.path, e)),
         }
         Ok(())
+    }
+
+    pub(crate) fn is_plain(&self) -> bool {
+        self.tenant.get().is_none() && self.may_be_plain.load(Ordering::Relaxed)
     }
 
     pub(crate) fn no_answer(&self) -> Error {
@@ -122,10 +146,63 @@ impl Directory {
         Ok(())
     }
 
-    /// Fails if the daemon is dead. The kernel answers stat(2) from its cache even then, but never statfs(2).
+    /// Fails if the daemon is dead or the mount is gone. The kernel answers stat(2) from its cache, but never statfs(2).
     pub(crate) fn probe(&self) -> Result<()> {
-        let path = self.tenant.get().map_or(&self.path, |tenant| &tenant.root);
-        rustix::fs::statfs(path).map(drop).map_err(|e| cannot("reach", path, e))
+        let tenant = if self.is_plain() { None } else { self.tenant()? };
+        match tenant {
+            None => is_fuse(&self.path).map(drop).map_err(|e| cannot("reach", &self.path, e)),
+            Some(tenant) => match is_fuse(&tenant.root) {
+                Ok(true) => Ok(()),
+                Ok(false) => Err(tenant.gone()),
+                Err(e) => Err(tenant.explain("reach", &tenant.root, e)),
+            },
+        }
+    }
+
+    pub(crate) fn status(&self) -> Result<Status> {
+        let Some(tenant) = self.tenant()? else {
+            let disk = rustix::fs::statvfs(&self.path).map_err(|e| cannot("reach", &self.path, e))?;
+            let identity = xxh3_64(self.path.canonicalize()?.as_os_str().as_bytes());
+            // A filesystem without a size, such as ramfs, reports 0.
+            let size =
+                Some(disk.f_blocks.saturating_mul(disk.f_frsize)).filter(|&size| size > 0).unwrap_or(1 << 40);
+            return Ok(Status {
+                identity,
+                size,
+                storage_id: None,
+                epoch: None,
+                is_removing: false,
+                is_fleet: false,
+            });
+        };
+        let (name, status) = tenant.status()?;
+        let (storage_id, own) = (status["storage_id"].as_str().unwrap_or_default(), &status["tenants"][0]);
+        let below =
+            if self.namespace.is_empty() { Some(tenant.prefix.as_path()) } else { tenant.prefix.parent() };
+        let place: PathBuf =
+            Path::new(storage_id).join(name).join(below.unwrap_or(Path::new(""))).components().collect();
+        Ok(Status {
+            identity: xxh3_64(place.as_os_str().as_bytes()),
+            size: status["quota_bytes"].as_u64().unwrap_or(0),
+            storage_id: Some(storage_id.into()),
+            epoch: Some(own["epoch"].as_u64().unwrap_or(0)),
+            is_removing: own["state"] != "ready",
+            is_fleet: status["coordinator"] != "local",
+        })
+    }
+
+    /// A time by which the removal of this generation had been requested, if the daemon still has the request.
+    pub(crate) fn requested_by(&self, generation: u64) -> Result<Option<SystemTime>> {
+        let Some(tenant) = self.tenant()? else { return Ok(None) };
+        let text = tenant.read("requests")?;
+        let mut requests =
+            text.rsplit(|&byte| byte == b'\n').filter_map(|line| serde_json::from_slice::<Value>(line).ok());
+        let submitted = requests
+            .find(|request| request["generation"] == generation)
+            .and_then(|request| request["submitted_ms"].as_u64());
+        // The daemon rounds down.
+        Ok(submitted
+            .and_then(|ms| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms.saturating_add(1)))))
     }
 }
 
@@ -134,14 +211,31 @@ impl Tenant {
         self.root.join(".fencefs").join(name)
     }
 
-    /// The tenant's name and current epoch. Unlike a control command, reading the status needs no write permission.
-    pub(crate) fn status(&self) -> Result<(String, u64)> {
+    /// The tenant's name and status. Unlike a control command, reading the status needs no write permission.
+    pub(crate) fn status(&self) -> Result<(String, Value)> {
         let path = self.virtual_file("status");
-        let text = fs::read(&path).map_err(|e| cannot("read", &path, e))?;
-        let status: Value = serde_json::from_slice(&text).map_err(|e| cannot("parse", &path, e))?;
-        let tenant = &status["tenants"][0];
-        let found = tenant["name"].as_str().map(str::to_owned).zip(tenant["epoch"].as_u64());
-        found.ok_or_else(|| Error::other(format!("{path:?} names no tenant")))
+        let status: Value =
+            serde_json::from_slice(&self.read("status")?).map_err(|e| cannot("parse", &path, e))?;
+        let name = status["tenants"][0]["name"]
+            .as_str()
+            .ok_or_else(|| Error::other(format!("{path:?} names no tenant")))?;
+        Ok((name.to_owned(), status))
+    }
+
+    fn read(&self, name: &str) -> Result<Vec<u8>> {
+        let path = self.virtual_file(name);
+        fs::read(&path).map_err(|e| self.explain("read", &path, e))
+    }
+
+    fn explain(&self, action: &str, path: &Path, error: Error) -> Error {
+        if error.kind() == ErrorKind::NotFound { self.gone() } else { cannot(action, path, error) }
+    }
+
+    fn gone(&self) -> Error {
+        Error::new(
+            ErrorKind::NotConnected,
+            format!("{:?} is not mounted, or its tenant was deleted", self.root),
+        )
     }
 }
 

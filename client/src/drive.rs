@@ -1,69 +1,194 @@
-//! What the threads of one drive share. Drives share nothing, so one that fails or stalls holds up no other.
+//! What the threads of one drive share. Drives share no thread, so one that fails or stalls holds up no other.
 
 use std::io::{Error, Result};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use rustix::io::Errno;
+use serde_json::{Value, json};
 
 use crate::budget::Budget;
+use crate::buffer::Shape;
+use crate::damage::Damage;
 use crate::directory::Directory;
-use crate::epoch::EpochReader;
+use crate::error::{cannot, errno};
+use crate::feed::{Event, Feed};
+use crate::health::{Call, Condition, Health};
 use crate::job::Key;
+use crate::name;
 use crate::options::Options;
+use crate::placement::Site;
+use crate::plan::Answer;
 use crate::pool::Pool;
+use crate::stats::DriveCounters;
+use crate::status::StatusReader;
+use crate::warnings::Warnings;
 
 pub(crate) struct Drive {
     pub(crate) directory: Arc<Directory>,
-    pub(crate) epoch: EpochReader,
+    pub(crate) health: Arc<Health>,
+    pub(crate) status: StatusReader,
+    pub(crate) damage: Damage,
+    pub(crate) warnings: Arc<Warnings>,
     pub(crate) budget: Budget,
-    pub(crate) depth: usize,
     pub(crate) lookups: Pool,
     /// One thread, which opens the keys of loads.
     pub(crate) opener: Pool,
+    /// One thread, for touches and background lookups.
+    pub(crate) background: Pool,
     pub(crate) transfers: Pool,
-    /// Counts the keys that the drive's threads have finished with.
-    progress: AtomicU64,
-    /// The value of `progress` at which the watchdog gave up on the drive.
-    stalled_at: AtomicU64,
+    feed: Option<Feed>,
+    allows_direct: AtomicBool,
+    counters: Mutex<DriveCounters>,
+    /// The condition that the last warning was about.
+    reported: Mutex<Condition>,
 }
 
 impl Drive {
-    pub(crate) fn new(directory: Directory, options: &Options) -> Result<Drive> {
-        let directory = Arc::new(directory);
+    pub(crate) fn new(directory: Directory, feed: Option<Feed>, options: &Options) -> Result<Drive> {
+        let (directory, health) = (Arc::new(directory), Arc::<Health>::default());
         Ok(Drive {
-            epoch: EpochReader::new(Arc::clone(&directory))?,
+            status: StatusReader::new(Arc::clone(&directory), Arc::clone(&health))?,
             directory,
+            health,
+            damage: Damage::default(),
+            warnings: Arc::default(),
             budget: Budget::new(options.depth, options.bytes_in_flight),
-            depth: options.depth,
             lookups: Pool::new("fencefs-lookup", options.depth)?,
             opener: Pool::new("fencefs-open", 1)?,
+            background: Pool::new("fencefs-touch", 1)?,
             // The budget admits one value beyond the depth.
             transfers: Pool::new("fencefs-io", options.depth + 1)?,
-            progress: AtomicU64::new(0),
-            stalled_at: AtomicU64::new(u64::MAX),
+            feed,
+            allows_direct: options.direct.into(),
+            counters: Mutex::default(),
+            reported: Mutex::new(Condition::Ready),
         })
     }
 
-    pub(crate) fn answer<B>(&self, key: &Key<B>, result: Result<bool>) {
-        self.progress.fetch_add(1, Ordering::Relaxed);
+    /// Checks the directory, opens its feed and reads its status.
+    pub(crate) fn connect(&self) -> Result<()> {
+        let connected = self.health.watch(Call::Metadata, || {
+            let checked = self.directory.check();
+            let followed =
+                self.feed.as_ref().map_or(Ok(()), |feed| feed.follow(&self.directory, &self.warnings));
+            checked.and(followed)
+        });
+        if self.directory.is_plain() {
+            self.warnings.warn("plain", || {
+                let path = self.directory.path();
+                format!("{path:?} is not on a fencefs mount, so it has no quota, eviction, removals or events; if it should be, mount it")
+            });
+        }
+        self.status.ask();
+        self.status.wait(std::time::Duration::MAX);
+        connected
+    }
+
+    /// The drive's condition. A change gives a warning.
+    pub(crate) fn condition(&self) -> Condition {
+        let mut reported = self.reported.lock();
+        let condition = self.health.condition();
+        if std::mem::replace(&mut *reported, condition) != condition {
+            let cause = match condition {
+                Condition::Ready => "it is used again".to_owned(),
+                Condition::Stalled => "a call has not returned within the timeout".to_owned(),
+                Condition::Unreachable | Condition::Failing => self.health.last_error().unwrap_or_default(),
+            };
+            let name = condition.name();
+            self.warnings.warn(name, || format!("the drive {:?} is {name}: {cause}", self.directory.path()));
+        }
+        condition
+    }
+
+    pub(crate) fn site(&self) -> Site {
+        let (identity, weight) =
+            self.status.last_known().map_or((0, 0), |status| (status.identity, status.size));
+        Site { identity, weight, is_ready: self.health.condition() == Condition::Ready }
+    }
+
+    /// Fails if the daemon is dead or the mount is gone, either of which a lookup may report as a missing name.
+    pub(crate) fn probe(&self) -> Result<()> {
+        self.health.probe(|| self.directory.probe())
+    }
+
+    pub(crate) fn uses_direct(&self, shape: Shape) -> bool {
+        shape.is_aligned && self.allows_direct.load(Ordering::Relaxed)
+    }
+
+    /// Whether a transfer with O_DIRECT failed because of that flag. The drive then does without it.
+    pub(crate) fn gives_up_direct(&self, error: &Error) -> bool {
+        let cause = match errno(error) {
+            Some(Errno::FAULT) => "the kernel cannot pin the buffer's memory",
+            Some(Errno::INVAL) => "the disk needs another alignment",
+            _ => return false,
+        };
+        if self.allows_direct.swap(false, Ordering::Relaxed) {
+            self.warnings.warn("direct", || {
+                format!(
+                    "O_DIRECT fails in {:?}, because {cause}; continuing as with direct=False",
+                    self.directory.path()
+                )
+            });
+        }
+        true
+    }
+
+    pub(crate) fn count_transfer(&self, call: Call, length: usize, is_direct: bool) {
+        self.health.transferred();
+        let mut counters = self.counters.lock();
+        *if call == Call::Read { &mut counters.read_bytes } else { &mut counters.written_bytes } +=
+            length as u64;
+        counters.direct_bytes += if is_direct { length as u64 } else { 0 };
+    }
+
+    /// Counts a value that is unusable, and warns that its file has the given problem.
+    pub(crate) fn report_damage(&self, name: &str, problem: impl FnOnce() -> String) {
+        self.counters.lock().damaged += 1;
+        self.warnings.warn("damage", || format!("{:?} {}", self.directory.file(name), problem()));
+    }
+
+    /// Tells the feed's reader of a loss that the daemon does not report.
+    pub(crate) fn report_loss(&self, name: &str, reason: &str) {
+        if let Some((feed, key)) = self.feed.as_ref().zip(name::decode(name)) {
+            feed.push(Event::Evicted { key, reason: reason.to_owned() });
+        }
+    }
+
+    /// Answers a key. `action` is for the message of a failure.
+    pub(crate) fn answer<B>(&self, key: &Key<B>, action: &str, result: Result<Answer>) {
+        let result = result.map_err(|e| cannot(action, &self.directory.file(key.name()), e));
+        if let Err(e) = &result
+            && !key.is_answered()
+        {
+            self.count_failure(e);
+        }
         key.answer(result);
     }
 
-    /// Answers all keys with false, for one reason.
-    pub(crate) fn refuse<B>(&self, keys: &[Key<B>], reason: Error) {
-        let mut reason = Some(reason);
-        keys.iter().for_each(|key| self.answer(key, reason.take().map_or(Ok(false), Err)));
+    /// Fails all keys that the job of `key` has on this drive.
+    pub(crate) fn refuse<B>(&self, key: &Key<B>, reason: Error) {
+        self.count_failure(&reason);
+        key.abandon_all(Answer::Failed, reason);
     }
 
-    pub(crate) fn progress(&self) -> u64 {
-        self.progress.load(Ordering::Relaxed)
+    fn count_failure(&self, error: &Error) {
+        self.counters.lock().errors += 1;
+        self.health.failed(error);
     }
 
-    /// Marks the drive as stalled until its progress moves on from `progress`, that is, until a blocked call returns.
-    pub(crate) fn mark_stalled(&self, progress: u64) {
-        self.stalled_at.store(progress, Ordering::Relaxed);
-    }
-
-    pub(crate) fn is_stalled(&self) -> bool {
-        self.stalled_at.load(Ordering::Relaxed) == self.progress()
+    pub(crate) fn stats(&self) -> Value {
+        let state = self.condition().name();
+        let DriveCounters { read_bytes, written_bytes, direct_bytes, errors, damaged } =
+            *self.counters.lock();
+        let store = self.status.last_known().and_then(|status| Some((status.storage_id?, status.size)));
+        let (storage_id, quota_bytes) = store.unzip();
+        json!({
+            "path": self.directory.path().to_string_lossy(), "state": state, "mounted": !self.directory.is_plain(),
+            "storage_id": storage_id.as_deref(), "quota_bytes": quota_bytes, "read_bytes": read_bytes,
+            "written_bytes": written_bytes, "direct_bytes": direct_bytes, "errors": errors, "damaged": damaged,
+            "last_error": self.health.last_error(),
+        })
     }
 }

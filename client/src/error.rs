@@ -1,15 +1,54 @@
-//! Errors with a sentence for people.
+//! Errors with a sentence for people, and what they say about a drive.
 
+use std::fmt;
 use std::io::{Error, ErrorKind};
 use std::path::Path;
+
+use rustix::io::Errno;
+
+/// A sentence that keeps the errno of its cause.
+#[derive(Debug)]
+struct Explained(String, Option<Errno>);
+
+impl fmt::Display for Explained {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Explained {}
 
 /// A wrong argument.
 pub(crate) fn invalid(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::InvalidInput, message.into())
 }
 
-/// Adds the action and its path to an error.
+/// Adds the action and its path to an error, and the usual cause of its errno.
 pub(crate) fn cannot(action: &str, path: &Path, error: impl Into<Error>) -> Error {
     let error = error.into();
-    Error::new(error.kind(), format!("cannot {action} {path:?}: {error}"))
+    let cause = match Errno::from_io_error(&error) {
+        Some(Errno::NOTCONN | Errno::CONNABORTED) => "; the mount's daemon is not running",
+        Some(Errno::NOSPC) => "; the store or its disk has no room for the value",
+        Some(Errno::DQUOT) => "; the tenant's quota has no room for the value",
+        Some(Errno::MFILE) => "; raise this process's limit of open files, or lower depth",
+        _ => "",
+    };
+    Error::new(error.kind(), Explained(format!("cannot {action} {path:?}: {error}{cause}"), errno(&error)))
+}
+
+pub(crate) fn copy(error: &Error) -> Error {
+    Error::new(error.kind(), Explained(error.to_string(), errno(error)))
+}
+
+pub(crate) fn errno(error: &Error) -> Option<Errno> {
+    Errno::from_io_error(error).or_else(|| error.get_ref()?.downcast_ref::<Explained>()?.1)
+}
+
+pub(crate) fn is_disconnect(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotConnected | ErrorKind::ConnectionAborted)
+}
+
+/// The errnos of the block layer for a failed request, and of filesystems for corruption.
+pub(crate) fn is_disk_error(error: &Error) -> bool {
+    matches!(errno(error), Some(Errno::IO | Errno::NODATA | Errno::ILSEQ | Errno::BADMSG | Errno::UCLEAN))
 }

@@ -3,17 +3,20 @@
 use std::fs::File;
 use std::io::{ErrorKind, Read, Result};
 use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
 use serde_json::Value;
 
 use crate::directory::Directory;
+use crate::error::cannot;
 use crate::name;
 use crate::pool::spawn;
+use crate::warnings::Warnings;
 
 const MAX_QUEUED_EVENTS: usize = 1 << 16;
 const READ_BYTES: usize = 1 << 16;
@@ -25,11 +28,11 @@ const UNMOUNT_PAUSE: Duration = Duration::from_secs(5);
 /// Why keys of the cache are gone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// The daemon evicted a key.
+    /// The daemon evicted a key, or this cache deleted it or found it damaged.
     Evicted {
         /// The key.
         key: String,
-        /// The daemon's reason, such as `quota`.
+        /// The daemon's reason, such as `quota`, or else `deleted` or `damaged`.
         reason: String,
     },
     /// A key's time to live ended.
@@ -43,51 +46,102 @@ pub enum Event {
     Missed,
 }
 
-/// The threads end when the last clone is dropped.
 #[derive(Default, Clone)]
-pub(crate) struct Feed {
-    queue: Arc<Mutex<Vec<Event>>>,
+pub(crate) struct Feed(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    state: Mutex<State>,
+    /// Signals that the feed is closed or a reader has ended.
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    queue: Vec<Event>,
+    readers: usize,
+    is_closed: bool,
 }
 
 impl Feed {
     /// Every event after the return is heard.
-    pub(crate) fn follow(&self, directory: &Arc<Directory>) -> Result<()> {
-        let reader = Reader { directory: Arc::clone(directory), queue: Arc::downgrade(&self.queue) };
+    pub(crate) fn follow(&self, directory: &Arc<Directory>, warnings: &Arc<Warnings>) -> Result<()> {
+        self.0.state.lock().readers += 1;
+        let reader =
+            Reader { directory: Arc::clone(directory), warnings: Arc::clone(warnings), feed: self.clone() };
         let file = reader.open();
         spawn("fencefs-events", move || reader.run(file))
     }
 
+    pub(crate) fn push(&self, event: Event) {
+        let queue = &mut self.0.state.lock().queue;
+        match queue.len() {
+            ..MAX_QUEUED_EVENTS => queue.push(event),
+            MAX_QUEUED_EVENTS => queue.push(Event::Missed),
+            _ => {}
+        }
+    }
+
     pub(crate) fn take(&self) -> Vec<Event> {
-        std::mem::take(&mut self.queue.lock())
+        std::mem::take(&mut self.0.state.lock().queue)
+    }
+
+    /// Ends the readers, and waits up to `patience` for them to close their files, which keep the mounts busy.
+    pub(crate) fn close(&self, patience: Duration) {
+        let mut state = self.0.state.lock();
+        state.is_closed = true;
+        self.0.changed.notify_all();
+        self.0.changed.wait_while_for(&mut state, |state| state.readers > 0, patience);
+    }
+
+    /// Waits for `time`, and returns false as soon as the feed is closed.
+    fn stays_open(&self, time: Duration) -> bool {
+        let mut state = self.0.state.lock();
+        self.0.changed.wait_while_for(&mut state, |state| !state.is_closed, time);
+        !state.is_closed
     }
 }
 
 struct Reader {
     directory: Arc<Directory>,
-    queue: Weak<Mutex<Vec<Event>>>,
+    warnings: Arc<Warnings>,
+    feed: Feed,
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        self.feed.0.state.lock().readers -= 1;
+        self.feed.0.changed.notify_all();
+    }
 }
 
 impl Reader {
     fn open(&self) -> Option<File> {
         let path = self.directory.tenant().ok()??.virtual_file("events");
-        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        rustix::fs::open(path, flags, Mode::empty()).ok().map(File::from)
+        let opened =
+            rustix::fs::open(&path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty());
+        if let Err(e @ (Errno::BUSY | Errno::ACCESS | Errno::MFILE)) = opened {
+            let cause = if e == Errno::BUSY { "; this user has it open too many times" } else { "" };
+            self.warnings.warn("feed", || {
+                format!("{}{cause}; no events are heard until it opens", cannot("open", &path, e))
+            });
+        }
+        opened.ok().map(File::from)
     }
 
     fn run(self, mut file: Option<File>) {
         let mut bytes = vec![0; READ_BYTES];
-        while self.queue.strong_count() > 0 {
-            if let Some(open) = &file {
-                if let Err(e) = self.read(open, &mut bytes) {
-                    file = None;
-                    if e.kind() == ErrorKind::UnexpectedEof {
-                        std::thread::sleep(UNMOUNT_PAUSE);
-                    }
-                }
-            } else {
-                std::thread::sleep(CHECK_INTERVAL);
-                file = self.open().inspect(|_| self.push(Event::Missed));
+        let mut pause = Duration::ZERO;
+        while self.feed.stays_open(pause) {
+            if file.is_none() {
+                file = self.open().inspect(|_| self.feed.push(Event::Missed));
             }
+            pause = match file.as_ref().map(|file| self.read(file, &mut bytes)) {
+                Some(Ok(())) => Duration::ZERO,
+                Some(Err(e)) if e.kind() == ErrorKind::UnexpectedEof => UNMOUNT_PAUSE,
+                _ => CHECK_INTERVAL,
+            };
+            file.take_if(|_| !pause.is_zero());
         }
     }
 
@@ -107,18 +161,8 @@ impl Reader {
         let Some(tenant) = self.directory.tenant()? else { return Ok(()) };
         // The daemon returns whole lines.
         let lines = bytes[..length].split(|&byte| byte == b'\n');
-        lines.filter_map(|line| parse(line, &tenant.prefix)).for_each(|event| self.push(event));
+        lines.filter_map(|line| parse(line, &tenant.prefix)).for_each(|event| self.feed.push(event));
         Ok(())
-    }
-
-    fn push(&self, event: Event) {
-        let Some(queue) = self.queue.upgrade() else { return };
-        let mut queue = queue.lock();
-        match queue.len() {
-            ..MAX_QUEUED_EVENTS => queue.push(event),
-            MAX_QUEUED_EVENTS => queue.push(Event::Missed),
-            _ => {}
-        }
     }
 }
 

@@ -1,19 +1,23 @@
-//! A batch of keys in progress: its buffers, its results so far, and who gets them.
+//! A batch of keys in progress: its buffers, the drives' answers so far, and who gets the results.
 
 use std::io::{Error, Result};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use crate::buffer::Shape;
+use crate::error::copy;
+use crate::placement::{Site, choose};
+use crate::plan::{Answer, Kind, Step};
+use crate::status::Submission;
 
 /// The outcome of a job. The library no longer touches its buffers.
 #[derive(Debug)]
 pub struct Completion<B> {
     /// The number that [`Cache::submit`](crate::Cache::submit) returned.
     pub id: u64,
-    /// For each key, whether it was stored, loaded or found.
+    /// For each key, whether it was stored, loaded, found, deleted or touched.
     pub results: Vec<bool>,
     /// The request's buffers. That of a miss may have been partly overwritten.
     pub buffers: Vec<B>,
@@ -23,113 +27,163 @@ pub struct Completion<B> {
     pub elapsed: Duration,
 }
 
-pub(crate) type Deliver<B> = Box<dyn FnOnce(Completion<B>) + Send>;
+/// A [`Completion`] with details.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Report<B> {
+    /// The results and the buffers.
+    pub completion: Completion<B>,
+    /// For each key, whether its result is false because of a failure rather than a miss.
+    pub failed: Vec<bool>,
+    /// The bytes that were read or written. A put of a key that was there writes none.
+    pub bytes: u64,
+}
+
+pub(crate) type Deliver<B> = Box<dyn FnOnce(Report<B>) + Send>;
+
+/// The drives, as a job sees them. Neither call waits for a drive.
+pub(crate) trait Dispatch<B>: Send + Sync {
+    fn sites(&self) -> Vec<Site>;
+    /// Every key gets an answer or is abandoned. There is at least one.
+    fn dispatch(&self, drive: usize, step: Step, keys: Vec<Key<B>>);
+}
 
 pub(crate) struct Entry {
     pub(crate) name: String,
-    pub(crate) drive: usize,
     pub(crate) shape: Shape,
 }
 
 pub(crate) struct Job<B> {
     id: u64,
-    submitted: Instant,
+    kind: Kind,
+    submission: Submission,
     entries: Vec<Entry>,
+    drives: Arc<dyn Dispatch<B>>,
     state: Mutex<State<B>>,
 }
 
 struct State<B> {
-    /// A buffer is `None` while a thread moves its data. Lookups have no buffers.
-    buffers: Vec<Option<B>>,
-    results: Vec<Option<bool>>,
-    unanswered: usize,
-    error: Option<Error>,
+    keys: Vec<KeyState<B>>,
+    /// The rounds begun, and the answers that the last of them lacks.
+    rounds: usize,
+    pending: usize,
     deliver: Option<Deliver<B>>,
 }
 
+struct KeyState<B> {
+    /// One for each drive.
+    answers: Vec<Answer>,
+    buffer: Option<B>,
+    /// Whether a thread has taken the buffer for a system call.
+    is_lent: bool,
+    error: Option<Arc<Error>>,
+}
+
 impl<B> Job<B> {
-    pub(crate) fn new(id: u64, entries: Vec<Entry>, buffers: Vec<B>, deliver: Deliver<B>) -> Arc<Job<B>> {
-        let state = State {
-            buffers: buffers.into_iter().map(Some).collect(),
-            results: vec![None; entries.len()],
-            unanswered: entries.len(),
-            error: None,
-            deliver: Some(deliver),
-        };
-        Arc::new(Job { id, submitted: Instant::now(), entries, state: Mutex::new(state) })
+    pub(crate) fn new(
+        id: u64,
+        kind: Kind,
+        entries: Vec<Entry>,
+        buffers: Vec<B>,
+        drives: Arc<dyn Dispatch<B>>,
+        deliver: Deliver<B>,
+    ) -> Arc<Job<B>> {
+        let (answers, mut buffers) = (vec![Answer::Unasked; drives.sites().len()], buffers.into_iter());
+        let key =
+            |_| KeyState { answers: answers.clone(), buffer: buffers.next(), is_lent: false, error: None };
+        let state =
+            State { keys: entries.iter().map(key).collect(), rounds: 0, pending: 0, deliver: Some(deliver) };
+        Arc::new(Job { id, kind, submission: Submission::now(), entries, drives, state: Mutex::new(state) })
     }
 
-    /// The keys of one drive, in the caller's order.
-    pub(crate) fn keys_on(self: &Arc<Self>, drive: usize) -> Vec<Key<B>> {
-        self.indices_on(drive).map(|index| Key { job: Arc::clone(self), index }).collect()
-    }
-
-    fn indices_on(&self, drive: usize) -> impl Iterator<Item = usize> {
-        (0..self.entries.len()).filter(move |&index| self.entries[index].drive == drive)
-    }
-
-    pub(crate) fn waits_for(&self, drive: usize) -> bool {
-        let state = self.state.lock();
-        self.indices_on(drive).any(|index| state.results[index].is_none())
-    }
-
-    /// Fails the unanswered keys of a drive, except those whose buffer is in a system call.
-    pub(crate) fn abandon(&self, drive: usize, reason: Error) {
-        self.update(|state| {
-            let mut reason = Some(reason);
-            for index in self.indices_on(drive) {
-                if state.results[index].is_none() && !matches!(state.buffers.get(index), Some(None)) {
-                    state.answer(index, reason.take().map_or(Ok(false), Err));
-                }
-            }
-        });
-    }
-
-    /// Completes a job that has no keys.
-    pub(crate) fn complete_if_empty(&self) {
-        self.update(|_| ());
-    }
-
-    /// Changes the state, and delivers the completion once every key is answered.
-    fn update(&self, change: impl FnOnce(&mut State<B>)) {
+    /// Begins the next round, or completes the job if no drive is left to ask. No answer may be pending.
+    pub(crate) fn advance(self: &Arc<Self>) {
+        let sites = self.drives.sites();
+        let mut batches = vec![Vec::new(); sites.len()];
         let mut state = self.state.lock();
-        change(&mut state);
-        if state.unanswered > 0 {
-            return;
+        let round = self.kind.round(state.rounds, sites.len());
+        for (index, (entry, key)) in self.entries.iter().zip(&mut state.keys).enumerate() {
+            if self.kind.is_decided(&key.answers) {
+                continue;
+            }
+            let candidates = (0..sites.len()).filter(|&drive| round.candidates.contains(&key.answers[drive]));
+            let asked: Vec<_> = if round.asks_all {
+                candidates.collect()
+            } else {
+                choose(&entry.name, &sites, &key.answers, candidates).into_iter().collect()
+            };
+            for drive in asked {
+                key.answers[drive] = Answer::Pending;
+                batches[drive].push(Key { job: Arc::clone(self), index, drive });
+            }
         }
-        let Some(deliver) = state.deliver.take() else { return };
-        let completion = Completion {
-            id: self.id,
-            results: state.results.iter().map(|result| *result == Some(true)).collect(),
-            buffers: state.buffers.drain(..).flatten().collect(),
-            error: state.error.take(),
-            elapsed: self.submitted.elapsed(),
-        };
+        state.rounds += 1;
+        state.pending = batches.iter().map(Vec::len).sum();
+        if state.pending == 0
+            && let Some(deliver) = state.deliver.take()
+        {
+            let report = self.report(&mut state.keys);
+            drop(state);
+            return deliver(report);
+        }
         drop(state);
-        deliver(completion);
-    }
-}
-
-impl<B> State<B> {
-    fn answer(&mut self, index: usize, result: Result<bool>) {
-        if self.results[index].is_some() {
-            return;
+        for (drive, keys) in batches.into_iter().enumerate().filter(|(_, keys)| !keys.is_empty()) {
+            self.drives.dispatch(drive, round.step, keys);
         }
-        self.results[index] = Some(matches!(result, Ok(true)));
-        self.unanswered -= 1;
-        self.error = self.error.take().or(result.err());
+    }
+
+    fn report(&self, keys: &mut [KeyState<B>]) -> Report<B> {
+        let results: Vec<_> = keys.iter().map(|key| self.kind.has_succeeded(&key.answers)).collect();
+        let errors =
+            || keys.iter().zip(&results).map(|(key, result)| key.error.as_deref().filter(|_| !result));
+        let (failed, error) = (errors().map(|e| e.is_some()).collect(), errors().flatten().next().map(copy));
+        let moved =
+            keys.iter().zip(&self.entries).filter(|(key, _)| key.answers.contains(&Answer::Transferred));
+        let bytes = moved.map(|(_, entry)| entry.shape.length as u64).sum();
+        let buffers = keys.iter_mut().filter_map(|key| key.buffer.take()).collect();
+        let elapsed = self.submission.elapsed();
+        Report { completion: Completion { id: self.id, results, buffers, error, elapsed }, failed, bytes }
+    }
+
+    /// Gives `answer` to the pending keys of a drive, except those whose buffer is in a system call.
+    pub(crate) fn abandon(self: &Arc<Self>, drive: usize, answer: Answer, reason: Error) {
+        self.answer(0..self.entries.len(), drive, answer, Some(Arc::new(reason)));
+    }
+
+    fn answer(
+        self: &Arc<Self>,
+        indices: std::ops::Range<usize>,
+        drive: usize,
+        answer: Answer,
+        error: Option<Arc<Error>>,
+    ) {
+        let mut state = self.state.lock();
+        let mut count = 0;
+        for key in &mut state.keys[indices] {
+            if key.answers[drive] == Answer::Pending && !key.is_lent {
+                key.answers[drive] = answer;
+                key.error = error.clone().or(key.error.take());
+                count += 1;
+            }
+        }
+        state.pending -= count;
+        if count > 0 && state.pending == 0 {
+            drop(state);
+            self.advance();
+        }
     }
 }
 
-/// One key of a job.
+/// One key of a job, on one drive.
 pub(crate) struct Key<B> {
     job: Arc<Job<B>>,
     index: usize,
+    drive: usize,
 }
 
 impl<B> Clone for Key<B> {
     fn clone(&self) -> Self {
-        Key { job: Arc::clone(&self.job), index: self.index }
+        Key { job: Arc::clone(&self.job), ..*self }
     }
 }
 
@@ -142,52 +196,93 @@ impl<B> Key<B> {
         self.job.entries[self.index].shape
     }
 
+    pub(crate) fn kind(&self) -> Kind {
+        self.job.kind
+    }
+
+    pub(crate) fn submission(&self) -> Submission {
+        self.job.submission
+    }
+
     pub(crate) fn is_answered(&self) -> bool {
-        self.job.state.lock().results[self.index].is_some()
+        self.job.state.lock().keys[self.index].answers[self.drive] != Answer::Pending
     }
 
-    /// Sets the key's result, unless it was abandoned.
-    pub(crate) fn answer(&self, result: Result<bool>) {
-        self.job.update(|state| state.answer(self.index, result));
-    }
-
-    /// Abandons this key and the job's other keys on the same drive.
-    pub(crate) fn abandon_all(&self, reason: Error) {
-        self.job.abandon(self.job.entries[self.index].drive, reason);
-    }
-
-    /// Lends the buffer to `transfer`. Returns false without a call if the key was abandoned: the buffer may be in other use.
-    pub(crate) fn transfer(&self, transfer: impl FnOnce(&mut B) -> Result<()>) -> Result<bool> {
-        let lent = {
-            let mut state = self.job.state.lock();
-            if state.results[self.index].is_none() { state.buffers[self.index].take() } else { None }
+    /// Sets the drive's answer, unless the key was abandoned.
+    pub(crate) fn answer(&self, result: Result<Answer>) {
+        let (answer, error) = match result {
+            Ok(answer) => (answer, None),
+            Err(e) => (Answer::Failed, Some(Arc::new(e))),
         };
-        let Some(mut buffer) = lent else { return Ok(false) };
-        let result = transfer(&mut buffer);
-        self.job.state.lock().buffers[self.index] = Some(buffer);
-        result.map(|()| true)
+        self.job.answer(self.index..self.index + 1, self.drive, answer, error);
     }
+
+    /// Abandons this key and the job's other keys on the same drive, unless this key has been abandoned already.
+    pub(crate) fn abandon_all(&self, answer: Answer, reason: Error) {
+        if !self.is_answered() {
+            self.job.abandon(self.drive, answer, reason);
+        }
+    }
+
+    /// Lends the buffer to `transfer`. Fails without a call if the key was abandoned: the buffer may be in other use.
+    pub(crate) fn transfer(&self, transfer: impl FnOnce(&mut B) -> Result<()>) -> Result<()> {
+        let mut state = self.job.state.lock();
+        let key = &mut state.keys[self.index];
+        let Some(mut buffer) = key.buffer.take_if(|_| key.answers[self.drive] == Answer::Pending) else {
+            return Err(abandoned());
+        };
+        key.is_lent = true;
+        drop(state);
+        let result = transfer(&mut buffer);
+        let key = &mut self.job.state.lock().keys[self.index];
+        (key.buffer, key.is_lent) = (Some(buffer), false);
+        result
+    }
+}
+
+/// Ends the work on an abandoned key. No caller sees this error, because the key has its answer.
+pub(crate) fn abandoned() -> Error {
+    Error::other("the key was abandoned")
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc::{Sender, channel};
+
     use super::*;
+
+    struct OneDrive(Sender<Vec<Key<u8>>>);
+
+    impl Dispatch<u8> for OneDrive {
+        fn sites(&self) -> Vec<Site> {
+            vec![Site::default()]
+        }
+
+        fn dispatch(&self, _: usize, _: Step, keys: Vec<Key<u8>>) {
+            self.0.send(keys).unwrap();
+        }
+    }
 
     #[test]
     fn an_abandoned_job_waits_for_a_lent_buffer_and_lends_no_other() {
-        let (sender, done) = std::sync::mpsc::channel();
-        let entries = (0..2).map(|_| Entry { name: String::new(), drive: 0, shape: Shape::default() });
-        let job = Job::new(1, entries.collect(), vec![0, 0], Box::new(move |c| sender.send(c).unwrap()));
-        let keys = job.keys_on(0);
+        let ((sender, done), (drive, dispatched)) = (channel(), channel());
+        let entries = (0..2).map(|_| Entry { name: String::new(), shape: Shape::default() }).collect();
+        let deliver = Box::new(move |report| sender.send(report).unwrap());
+        let job = Job::new(1, Kind::Get, entries, vec![0, 0], Arc::new(OneDrive(drive)), deliver);
+        job.advance();
+        let keys = dispatched.try_recv().unwrap();
         let moved = keys[0].transfer(|buffer| {
-            job.abandon(0, Error::other("stalled"));
+            job.abandon(0, Answer::Failed, Error::other("stalled"));
             assert!(done.try_recv().is_err());
             *buffer = 7;
             Ok(())
         });
-        keys[0].answer(moved);
-        assert!(!keys[1].transfer(|_| panic!("the caller has this buffer back")).unwrap());
-        let completion = done.try_recv().unwrap();
-        assert_eq!((completion.results, completion.buffers), (vec![true, false], vec![7, 0]));
+        assert!(keys[1].transfer(|_| panic!("another drive may have this buffer")).is_err());
+        keys[0].answer(moved.map(|()| Answer::Transferred));
+        let Report { completion, failed, .. } = done.try_recv().unwrap();
+        assert_eq!(
+            (completion.results, failed, completion.buffers),
+            (vec![true, false], vec![false, true], vec![7, 0])
+        );
     }
 }

@@ -14,30 +14,42 @@
 //! # Ok::<(), std::io::Error>(())
 //! ```
 //!
-//! A call becomes a job, whose keys are split over the drives. On each drive one thread opens the keys of loads and one
-//! creates and publishes those of stores, both in the caller's order, from which the daemon learns where a prompt ends.
-//! Pools of threads look names up ahead and move the data.
+//! A call becomes a job, which asks the drives about its keys in rounds. On each drive one thread opens the keys of loads
+//! and one creates and publishes those of stores, both in the caller's order, from which the daemon learns where a prompt
+//! ends. Pools of threads look names up ahead and move the data.
 
 mod budget;
 mod buffer;
 mod cache;
+mod damage;
 mod directory;
 mod drive;
-mod epoch;
+mod drives;
 mod error;
 mod feed;
+mod health;
 mod job;
 mod load;
 mod lookup;
+mod mailbox;
 mod name;
 mod options;
+mod placement;
+mod plan;
 mod pool;
 mod removal;
+mod request;
+mod staging;
+mod stats;
+mod status;
 mod store;
+mod warnings;
 mod watchdog;
 
 pub use buffer::Buffer;
-pub use cache::{Cache, Request};
+pub use cache::Cache;
 pub use feed::Event;
-pub use job::Completion;
+pub use job::{Completion, Report};
+pub use mailbox::Mailbox;
 pub use options::Options;
+pub use request::{Operation, Request};

@@ -1,30 +1,95 @@
-//! Looks many names up in parallel.
+//! The steps that move no data: finding, deleting and touching keys.
 
+use std::fs::{self, File, Metadata};
 use std::io::{ErrorKind, Result};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::drive::Drive;
-use crate::error::cannot;
-use crate::job::Key;
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
+use rustix::io::Errno;
 
-/// Whether the key has a value. This does not count as a use of it.
-pub(crate) fn is_present<B>(drive: &Drive, key: &Key<B>) -> Result<bool> {
-    let path = drive.directory.file(key.name());
-    match path.metadata() {
-        Ok(metadata) if metadata.is_dir() => Err(cannot("use", &path, ErrorKind::IsADirectory)),
-        Ok(_) => Ok(true),
-        Err(e) if e.kind() == ErrorKind::NotFound => Ok(false),
-        Err(e) => Err(cannot("look up", &path, e)),
+use crate::damage::Flaw;
+use crate::drive::Drive;
+use crate::health::Call;
+use crate::job::Key;
+use crate::plan::{Answer, Kind};
+use crate::pool::Pool;
+
+/// After so many keys a thread lets other jobs go first, so that a long job does not hold up a short one.
+const KEYS_PER_TURN: usize = 16;
+
+/// Runs a call on a key's file. `None` means that there is no such file.
+pub(crate) fn on_file<T>(drive: &Drive, call: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
+    match drive.health.watch(Call::Metadata, call) {
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
     }
 }
 
-/// Answers for each key whether it has a value.
-pub(crate) fn contains<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
-    let sweep = Sweep::new(drive, keys, |drive, key| drive.answer(key, is_present(drive, key)));
-    drive.lookups.run(move || match sweep.drive.directory.probe() {
-        Ok(()) => sweep.work(),
-        Err(e) => sweep.drive.refuse(&sweep.keys, e),
+/// This does not count as a use of the key.
+pub(crate) fn metadata(drive: &Drive, name: &str) -> Result<Option<Metadata>> {
+    match on_file(drive, || drive.directory.file(name).metadata())? {
+        Some(file) if file.is_dir() => Err(ErrorKind::IsADirectory.into()),
+        file => Ok(file),
+    }
+}
+
+/// Whether the drive has a value that the key's job can use.
+pub(crate) fn examine<B>(drive: &Drive, key: &Key<B>) -> Result<Answer> {
+    let Some(file) = metadata(drive, key.name())? else { return Ok(Answer::Absent) };
+    let flaw = drive.damage.flaw(key.name(), &file);
+    let is_usable = match key.kind() {
+        // The load finds out.
+        Kind::Get => true,
+        Kind::Put => file.len() == key.shape().length as u64 && flaw != Some(Flaw::Unreadable),
+        _ => flaw.is_none(),
+    };
+    Ok(if is_usable { Answer::Present } else { Answer::Damaged })
+}
+
+/// Counts a use of a key by setting its access time. False if it is gone.
+pub(crate) fn count_use(drive: &Drive, name: &str) -> Result<bool> {
+    let path = drive.directory.file(name);
+    let time = |tv_nsec| Timespec { tv_sec: 0, tv_nsec };
+    let times = Timestamps { last_access: time(UTIME_NOW), last_modification: time(UTIME_OMIT) };
+    let touched = on_file(drive, || match rustix::fs::utimensat(CWD, &path, &times, AtFlags::empty()) {
+        // Only its owner may set a file's times, but an open is a use too.
+        Err(Errno::PERM) => File::open(&path).map(drop),
+        result => Ok(result?),
+    });
+    Ok(touched?.is_some())
+}
+
+pub(crate) fn find<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
+    let pool = if keys[0].kind() == Kind::BackgroundContains { background } else { lookups };
+    Sweep::new(drive, pool, keys, |drive, key| drive.answer(key, "look up", examine(drive, key)))
+        .probe_and_start();
+}
+
+pub(crate) fn delete<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
+    let visit = |drive: &Drive, key: &Key<B>| {
+        let deleted = on_file(drive, || fs::remove_file(drive.directory.file(key.name())));
+        if let Ok(Some(())) = deleted {
+            drive.report_loss(key.name(), "deleted");
+        }
+        drive.answer(key, "delete", deleted.map(|file| file.map_or(Answer::Absent, |()| Answer::Done)));
+    };
+    Sweep::new(drive, lookups, keys, visit).probe_and_start();
+}
+
+/// One thread touches a job's keys in order and without a break, as the daemon sees the keys of a load.
+pub(crate) fn touch<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
+    let touch = |drive: &Drive, key: &Key<B>| {
+        let is_damaged = drive.damage.has(key.name()) && examine(drive, key)? == Answer::Damaged;
+        Ok(if !is_damaged && count_use(drive, key.name())? { Answer::Done } else { Answer::Absent })
+    };
+    let own = Arc::clone(drive);
+    drive.background.run(move || match own.probe() {
+        Ok(()) => keys
+            .iter()
+            .filter(|key| !key.is_answered())
+            .for_each(|key| own.answer(key, "touch", touch(&own, key))),
+        Err(e) => own.refuse(&keys[0], e),
     });
 }
 
@@ -33,18 +98,22 @@ pub(crate) fn look_ahead<B: Send + 'static>(drive: &Arc<Drive>, keys: &[Key<B>])
     if let [_, later @ ..] = keys
         && !later.is_empty()
     {
-        let sweep = Sweep::new(drive, later.to_vec(), |drive, key| {
-            if !key.is_answered() {
-                let _ = is_present(drive, key);
-            }
-        });
-        drive.lookups.run(move || sweep.work());
+        Sweep::new(drive, lookups, later.to_vec(), |drive, key| drop(metadata(drive, key.name()))).queue();
     }
 }
 
-/// Visits keys on up to `depth` threads.
+fn lookups(drive: &Drive) -> &Pool {
+    &drive.lookups
+}
+
+fn background(drive: &Drive) -> &Pool {
+    &drive.background
+}
+
+/// Visits the keys that have no answer yet, on the threads of a pool.
 struct Sweep<B> {
     drive: Arc<Drive>,
+    pool: fn(&Drive) -> &Pool,
     keys: Vec<Key<B>>,
     visit: fn(&Drive, &Key<B>),
     next: AtomicUsize,
@@ -52,22 +121,50 @@ struct Sweep<B> {
 }
 
 impl<B: Send + 'static> Sweep<B> {
-    fn new(drive: &Arc<Drive>, keys: Vec<Key<B>>, visit: fn(&Drive, &Key<B>)) -> Arc<Self> {
-        Arc::new(Sweep { drive: Arc::clone(drive), keys, visit, next: 0.into(), threads: 1.into() })
+    fn new(
+        drive: &Arc<Drive>,
+        pool: fn(&Drive) -> &Pool,
+        keys: Vec<Key<B>>,
+        visit: fn(&Drive, &Key<B>),
+    ) -> Arc<Self> {
+        Arc::new(Sweep { drive: Arc::clone(drive), pool, keys, visit, next: 0.into(), threads: 1.into() })
+    }
+
+    fn pool(&self) -> &Pool {
+        (self.pool)(&self.drive)
+    }
+
+    fn probe_and_start(self: &Arc<Self>) {
+        let sweep = Arc::clone(self);
+        self.pool().run(move || match sweep.drive.probe() {
+            Ok(()) => sweep.work(),
+            Err(e) => sweep.drive.refuse(&sweep.keys[0], e),
+        });
+    }
+
+    fn queue(self: &Arc<Self>) {
+        let sweep = Arc::clone(self);
+        self.pool().run(move || sweep.work());
     }
 
     /// Each thread recruits two more. Names in the kernel's cache are all visited before many have started.
     fn work(self: &Arc<Self>) {
         for _ in 0..2 {
             if self.next.load(Ordering::Relaxed) + 1 < self.keys.len()
-                && self.threads.fetch_add(1, Ordering::Relaxed) < self.drive.depth
+                && self.threads.fetch_add(1, Ordering::Relaxed) < self.pool().max_threads()
             {
-                let sweep = Arc::clone(self);
-                self.drive.lookups.run(move || sweep.work());
+                self.queue();
             }
         }
+        let mut visited = 0;
         while let Some(key) = self.keys.get(self.next.fetch_add(1, Ordering::Relaxed)) {
-            (self.visit)(&self.drive, key);
+            if !key.is_answered() {
+                (self.visit)(&self.drive, key);
+            }
+            visited += 1;
+            if visited % KEYS_PER_TURN == 0 && self.pool().has_backlog() {
+                return self.queue();
+            }
         }
     }
 }

@@ -13,7 +13,7 @@ pub struct Options {
     pub bytes_in_flight: usize,
     /// Whether aligned buffers use O_DIRECT.
     pub direct: bool,
-    /// How long a drive may answer nothing before its keys become misses and refused puts.
+    /// How long a call to a drive may hang before the drive counts as stalled and gets no more keys.
     pub timeout: Duration,
     /// Whether to read the mount's event feed, for [`Cache::events`](crate::Cache::events).
     pub events: bool,

@@ -47,6 +47,15 @@ impl Pool {
         }
     }
 
+    pub(crate) fn max_threads(&self) -> usize {
+        self.max_threads
+    }
+
+    /// Whether tasks are waiting for a thread.
+    pub(crate) fn has_backlog(&self) -> bool {
+        !self.shared.state.lock().tasks.is_empty()
+    }
+
     fn grow(&self, state: &mut State) -> Result<()> {
         let shared = Arc::clone(&self.shared);
         spawn(self.name, move || {

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::directory::{Directory, Tenant};
+use crate::directory::Tenant;
 use crate::drive::Drive;
 use crate::error::cannot;
 use crate::pool::spawn;
@@ -16,20 +17,30 @@ use crate::pool::spawn;
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 
+/// How far a removal must have come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Goal {
+    /// Applied on every host of the fleet.
+    Complete,
+    /// Applied on this host.
+    Applied,
+}
+
 /// Clears all drives at once. One that fails does not keep the others from being cleared.
-pub(crate) fn clear(drives: &[Arc<Drive>], timeout: Duration) -> Result<()> {
+pub(crate) fn clear(drives: &[Arc<Drive>], goal: Goal, timeout: Duration) -> Result<()> {
     let start = Instant::now();
     let outcomes = drives.iter().map(|drive| {
         let (sender, outcome) = channel();
-        let directory = Arc::clone(&drive.directory);
-        spawn("fencefs-clear", move || drop(sender.send(remove_all(&directory, start, timeout))))?;
-        Ok(outcome)
+        let (drive, request) = (Arc::clone(drive), Arc::<Mutex<Value>>::default());
+        let latest = Arc::clone(&request);
+        spawn("fencefs-clear", move || drop(sender.send(remove_all(&drive, &latest, goal, start, timeout))))?;
+        Ok((outcome, request))
     });
     let outcomes: Vec<_> = outcomes.collect::<Result<_>>()?;
     let mut failures = Vec::new();
-    for (drive, outcome) in drives.iter().zip(outcomes) {
+    for (drive, (outcome, request)) in drives.iter().zip(outcomes) {
         let outcome = outcome.recv_timeout(timeout.saturating_sub(start.elapsed()));
-        if let Err(e) = outcome.unwrap_or_else(|_| Err(timed_out())) {
+        if let Err(e) = outcome.unwrap_or_else(|_| Err(timed_out(&request.lock()))) {
             failures.push(cannot("clear", drive.directory.path(), e));
         }
     }
@@ -37,32 +48,73 @@ pub(crate) fn clear(drives: &[Arc<Drive>], timeout: Duration) -> Result<()> {
     Err(Error::new(first.kind(), failures.iter().map(Error::to_string).collect::<Vec<_>>().join("; ")))
 }
 
-fn timed_out() -> Error {
-    Error::new(ErrorKind::TimedOut, "the removal is not complete yet; see `fencefs requests`")
+fn timed_out(request: &Value) -> Error {
+    let cause = if request.is_null() {
+        "the daemon has not accepted the removal yet".to_owned()
+    } else {
+        format!("the removal is not complete yet, and waits for {}; see `fencefs requests`", awaited(request))
+    };
+    Error::new(ErrorKind::TimedOut, cause)
 }
 
-fn remove_all(directory: &Directory, start: Instant, timeout: Duration) -> Result<()> {
+/// The stores that have not acknowledged a request.
+fn awaited(request: &Value) -> String {
+    let name = |target: &Value| {
+        let storage = target["storage"].as_str().unwrap_or_default();
+        target["host"]
+            .as_str()
+            .map_or(format!("storage {storage}"), |host| format!("{host} (storage {storage})"))
+    };
+    let names: Vec<_> = request["waits_for"].as_array().into_iter().flatten().map(name).collect();
+    if names.is_empty() { "this host".to_owned() } else { names.join(", ") }
+}
+
+/// `latest` gets the daemon's last reply about the request.
+fn remove_all(
+    drive: &Drive,
+    latest: &Mutex<Value>,
+    goal: Goal,
+    start: Instant,
+    timeout: Duration,
+) -> Result<()> {
     let plain = || Error::new(ErrorKind::Unsupported, "it is not on a fencefs mount");
-    let tenant = directory.tenant()?.ok_or_else(plain)?;
+    let tenant = drive.directory.tenant()?.ok_or_else(plain)?;
     let mut request = command(tenant, &format!("remove-all tenant={}\n", tenant.status()?.0))?;
     let query = format!("query generation={}\n", request["generation"]);
     let mut pause = FIRST_PAUSE;
     // The command's second reply would not do: it speaks of this host, and a fleet has others.
     loop {
+        latest.lock().clone_from(&request);
         match request["state"].as_str() {
             Some("complete") => return Ok(()),
+            Some("applied") if goal == Goal::Applied && is_open_again(drive, &request)? => {
+                let (path, others) = (drive.directory.path(), awaited(&request));
+                drive.warnings.warn("clear", || {
+                    format!("{path:?} is cleared on this host, but the removal waits for {others}; see `fencefs requests`")
+                });
+                return Ok(());
+            }
             Some("failed") => {
                 return Err(Error::other(format!(
                     "the removal failed and is being retried: {}",
                     request["last_error"]
                 )));
             }
-            _ if start.elapsed() >= timeout => return Err(timed_out()),
+            _ if start.elapsed() >= timeout => return Err(timed_out(&request)),
             _ => std::thread::sleep(pause),
         }
         pause = LONGEST_PAUSE.min(pause * 2);
         request = command(tenant, &query)?;
     }
+}
+
+/// Whether the tenant accepts writes again, and the request waits only for other stores.
+fn is_open_again(drive: &Drive, request: &Value) -> Result<bool> {
+    let status = drive.directory.status()?;
+    let is_other = |target: &Value| target["storage"].as_str() != status.storage_id.as_deref();
+    let awaits_others =
+        request["waits_for"].as_array().is_some_and(|all| !all.is_empty() && all.iter().all(is_other));
+    Ok(awaits_others && !status.is_removing)
 }
 
 /// Sends one line and returns the first reply.

@@ -1,81 +1,106 @@
 //! Puts: one thread creates temporary files in order, the pool writes them, and the first thread renames them in order.
-//!
-//! Writing under the final name would save a request. But a partial value would then be visible to the writer's own threads,
-//! and published if the process exits or the daemon cannot see that it was killed.
 
 use std::collections::VecDeque;
-use std::fs::{self, File};
-use std::hash::{BuildHasher, RandomState};
 use std::io::{Error, ErrorKind, Result};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-
-use rustix::fs::{
-    AtFlags, CWD, OFlags, RenameFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, XattrFlags,
-};
-use rustix::io::Errno;
 
 use crate::buffer::{Buffer, write_from};
 use crate::drive::Drive;
 use crate::error::cannot;
-use crate::job::Key;
-use crate::lookup::{is_present, look_ahead};
+use crate::health::Call;
+use crate::job::{Key, abandoned};
+use crate::lookup::{count_use, examine, metadata};
+use crate::plan::Answer;
 use crate::pool::spawn;
+use crate::staging::{DESCRIPTION, Temporary, describe};
+
+/// The daemon discards staged values beyond its quota, so one writer stages at most the quota divided by this.
+const WRITERS_PER_QUOTA: u64 = 8;
 
 /// The queue of a drive's puts. Its thread ends when it is dropped.
-pub(crate) struct StoreQueue<B> {
-    drive: Arc<Drive>,
-    batches: Sender<Vec<Put<B>>>,
-}
+pub(crate) struct StoreQueue<B>(Sender<Vec<Key<B>>>);
 
 struct Put<B> {
     key: Key<B>,
-    /// The tenant's epoch at submission, or `None` in a plain directory.
+    /// `None` in a plain directory.
     epoch: Option<u64>,
+    is_retry: bool,
 }
 
-/// A temporary file that the pool is writing.
+/// A temporary file that the pool is writing, and gives back with the result.
 struct Staged {
-    path: PathBuf,
-    file: Arc<File>,
-    written: Receiver<Result<bool>>,
+    written: Receiver<(Temporary, Result<()>)>,
+    replaces: bool,
+    is_direct: bool,
 }
 
 impl<B: Buffer> StoreQueue<B> {
     pub(crate) fn new(drive: &Arc<Drive>) -> Result<Self> {
         let (batches, receiver) = channel();
-        let writer =
-            Writer { drive: Arc::clone(drive), begun: VecDeque::new(), names: RandomState::new(), count: 0 };
+        let writer = Writer { drive: Arc::clone(drive), begun: VecDeque::new(), retries: Vec::new() };
         spawn("fencefs-store", move || writer.run(&receiver))?;
-        Ok(StoreQueue { drive: Arc::clone(drive), batches })
+        Ok(StoreQueue(batches))
     }
 
-    pub(crate) fn submit(&self, keys: Vec<Key<B>>, epoch: Option<u64>) {
-        look_ahead(&self.drive, &keys);
+    pub(crate) fn submit(&self, keys: Vec<Key<B>>) {
         // The receiver lives as long as this sender.
-        let _ = self.batches.send(keys.into_iter().map(|key| Put { key, epoch }).collect());
+        let _ = self.0.send(keys);
     }
 }
 
 struct Writer<B> {
     drive: Arc<Drive>,
     /// The puts in flight, oldest first. A key that already has a value stages nothing.
-    begun: VecDeque<(Key<B>, Option<Staged>)>,
-    /// With `count`, gives temporary names that no other writer uses.
-    names: RandomState,
-    count: u64,
+    begun: VecDeque<(Put<B>, Option<Staged>)>,
+    /// Puts that failed, and get a second attempt with nothing else in flight.
+    retries: Vec<Put<B>>,
 }
 
 impl<B: Buffer> Writer<B> {
-    fn run(mut self, batches: &Receiver<Vec<Put<B>>>) {
+    fn run(mut self, batches: &Receiver<Vec<Key<B>>>) {
         loop {
+            self.retry();
             let batch = if self.begun.is_empty() { batches.recv().ok() } else { batches.try_recv().ok() };
             match batch {
-                Some(batch) => batch.into_iter().for_each(|put| self.begin(put)),
+                Some(keys) => self.begin_batch(keys),
                 None if self.begun.is_empty() => return,
                 None => self.end_oldest(true),
             }
+        }
+    }
+
+    fn begin_batch(&mut self, keys: Vec<Key<B>>) {
+        let status = match self.drive.status.admit(keys[0].submission()) {
+            Ok(Some(status)) => status,
+            Ok(None) => return self.fence(&keys[0]),
+            Err(e) => return self.drive.refuse(&keys[0], e),
+        };
+        self.drive
+            .budget
+            .limit_stores(usize::try_from(status.size / WRITERS_PER_QUOTA).unwrap_or(usize::MAX));
+        if let Some(text) = self.drive.directory.description.get()
+            && let Ok(None) = metadata(&self.drive, DESCRIPTION)
+        {
+            // The puts meet and report the same failure.
+            let _ = self
+                .drive
+                .health
+                .watch(Call::Metadata, || describe(&self.drive.directory, text, status.epoch));
+        }
+        for key in keys {
+            self.retry();
+            self.begin(Put { key, epoch: status.epoch, is_retry: false });
+        }
+    }
+
+    fn retry(&mut self) {
+        while !self.retries.is_empty() && !self.begun.is_empty() {
+            self.end_oldest(true);
+        }
+        for put in std::mem::take(&mut self.retries) {
+            self.begin(Put { is_retry: true, ..put });
+            self.end_oldest(true);
         }
     }
 
@@ -85,106 +110,108 @@ impl<B: Buffer> Writer<B> {
         while !self.drive.budget.try_begin_store(put.key.shape().length) {
             self.end_oldest(true);
         }
-        if put.key.is_answered() {
-            return self.end(&put.key, Ok(false));
-        }
         match self.stage(&put) {
-            Ok(staged) => self.begun.push_back((put.key, staged)),
-            Err(e) => self.end(&put.key, Err(e)),
+            Ok(staged) => self.begun.push_back((put, staged)),
+            Err(e) => self.end(put, false, Err(e)),
         }
     }
 
-    /// Starts writing a value, unless its key has one.
-    fn stage(&mut self, put: &Put<B>) -> Result<Option<Staged>> {
-        let directory = &self.drive.directory;
-        if is_present(&self.drive, &put.key)? {
-            return Ok(None);
+    /// Starts writing a value, unless its key has a usable one.
+    fn stage(&self, put: &Put<B>) -> Result<Option<Staged>> {
+        if put.key.is_answered() {
+            return Err(abandoned());
         }
-        self.count += 1;
-        let path = directory.file(&format!(".tmp{:016x}", self.names.hash_one(self.count)));
-        let create = || put.key.shape().open(&path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL);
-        let file = Arc::new(match create() {
-            Err(e) if e.kind() == ErrorKind::NotFound => directory.create().and_then(|()| create())?,
-            created => created?,
-        });
-        let (sender, written) = channel();
-        let (key, epoch, target) = (put.key.clone(), put.epoch, Arc::clone(&file));
+        let replaces = match examine(&self.drive, &put.key)? {
+            Answer::Present => return Ok(None),
+            answer => answer == Answer::Damaged,
+        };
+        let (drive, key, epoch) = (Arc::clone(&self.drive), put.key.clone(), put.epoch);
+        let wants_direct = drive.uses_direct(key.shape());
+        let temporary =
+            drive.health.watch(Call::Metadata, || Temporary::create(&drive.directory, wants_direct))?;
+        let (is_direct, (sender, written)) = (temporary.is_direct, channel());
         self.drive.transfers.run(move || {
-            let result = write(&key, epoch, &target);
-            drop(target);
-            let _ = sender.send(result);
+            let result = drive.health.watch(Call::Write, || {
+                let file = temporary.for_epoch(epoch)?;
+                key.transfer(|buffer| write_from(buffer, file))
+            });
+            let _ = sender.send((temporary, result));
         });
-        Ok(Some(Staged { path, file, written }))
+        Ok(Some(Staged { written, replaces, is_direct }))
     }
 
     /// Ends the oldest put, if its value is written or the caller `waits` for that.
     fn end_oldest(&mut self, waits: bool) {
-        let Some((key, staged)) = self.begun.pop_front() else { return };
+        let Some((put, staged)) = self.begun.pop_front() else { return };
         let Some(staged) = staged else {
-            return self.end(&key, touch(&self.drive.directory.file(key.name())));
+            // The use keeps the start of a prompt from being older than the end that is stored now.
+            let result = count_use(&self.drive, put.key.name());
+            let result = result
+                .and_then(|is_there| is_there.then_some(Answer::Done).ok_or(ErrorKind::NotFound.into()));
+            return self.end(put, false, result);
         };
         let written = match staged.written.try_recv() {
-            Ok(written) => written,
-            Err(_) if waits => staged.written.recv().unwrap_or(Ok(false)),
-            Err(_) => return self.begun.push_front((key, Some(staged))),
+            Ok(written) => Ok(written),
+            Err(_) if waits => staged.written.recv().map_err(Error::other),
+            Err(_) => return self.begun.push_front((put, Some(staged))),
         };
-        let result = match written {
-            Ok(true) if !key.is_answered() => publish(&staged.path, &self.drive.directory.file(key.name())),
-            written => {
-                let _ = fs::remove_file(&staged.path);
-                written.map(|_| false)
-            }
-        };
-        // The close comes last: it would publish the temporary file as a key of its own.
-        drop(staged.file);
-        self.end(&key, result);
+        let result = self.drive.health.watch(Call::Metadata, || {
+            let (temporary, result) = written?;
+            result.and_then(|()| self.publish(&put.key, temporary, staged.replaces))
+        });
+        self.end(put, staged.is_direct, result);
     }
 
-    fn end(&self, key: &Key<B>, result: Result<bool>) {
-        self.drive.budget.end_store(key.shape().length);
-        let result = result.map_err(|e| cannot("store", &self.drive.directory.file(key.name()), e));
-        match result {
-            // After a removal the job's other keys would fail too, during one each after the fence's wait.
-            Err(e) if matches!(e.kind(), ErrorKind::StaleNetworkFileHandle | ErrorKind::ResourceBusy) => {
-                key.abandon_all(e);
-                self.drive.answer(key, Ok(false));
-            }
-            result => self.drive.answer(key, result),
+    fn publish(&self, key: &Key<B>, temporary: Temporary, replaces: bool) -> Result<Answer> {
+        if key.is_answered() {
+            return Err(abandoned());
         }
-    }
-}
-
-/// Counts a use of a key, so that the start of a prompt is not older than the end that is stored now. False if it is gone.
-fn touch(path: &Path) -> Result<bool> {
-    let time = |tv_nsec| Timespec { tv_sec: 0, tv_nsec };
-    let times = Timestamps { last_access: time(UTIME_NOW), last_modification: time(UTIME_OMIT) };
-    match rustix::fs::utimensat(CWD, path, &times, AtFlags::empty()) {
-        // Only its owner may touch a key.
-        Ok(()) | Err(Errno::PERM) => Ok(true),
-        Err(Errno::NOENT) => Ok(false),
-        Err(e) => Err(e.into()),
-    }
-}
-
-fn write<B: Buffer>(key: &Key<B>, epoch: Option<u64>, file: &File) -> Result<bool> {
-    if let Some(epoch) = epoch {
-        rustix::fs::fsetxattr(file, "user.fencefs.epoch", epoch.to_string().as_bytes(), XattrFlags::empty())?;
-    }
-    key.transfer(|buffer| write_from(buffer, file))
-}
-
-/// The rename of an open file publishes it, after the daemon has checked the epoch and the quota.
-fn publish(temporary: &Path, path: &Path) -> Result<bool> {
-    let Err(error) = rustix::fs::renameat_with(CWD, temporary, CWD, path, RenameFlags::NOREPLACE) else {
-        return Ok(true);
-    };
-    let _ = fs::remove_file(temporary);
-    match error {
-        Errno::EXIST => Ok(true),
-        // The kernel repeats a rename that got ESTALE, and by then the daemon has discarded the file.
-        Errno::NOENT => {
-            Err(Error::new(ErrorKind::StaleNetworkFileHandle, "the tenant was cleared meanwhile"))
+        let (is_direct, length) = (temporary.is_direct, key.shape().length);
+        if !temporary.publish(&self.drive.directory.file(key.name()), replaces)? {
+            return Ok(Answer::Done);
         }
-        _ => Err(error.into()),
+        // A get has reported the damage that it found.
+        if replaces && !self.drive.damage.has(key.name()) {
+            self.drive.report_damage(key.name(), || {
+                format!("had another length, and was replaced by a value of {length} bytes")
+            });
+        }
+        self.drive.count_transfer(Call::Write, length, is_direct);
+        Ok(Answer::Transferred)
     }
+
+    fn end(&mut self, put: Put<B>, was_direct: bool, result: Result<Answer>) {
+        self.drive.budget.end_store(put.key.shape().length);
+        match &result {
+            Ok(_) => self.drive.damage.remove(put.key.name()),
+            Err(_) if put.key.is_answered() => {}
+            Err(e) if may_be_removal(e) && self.was_cleared(&put) => return self.fence(&put.key),
+            Err(e) if !put.is_retry && (was_direct && self.drive.gives_up_direct(e) || may_pass(e)) => {
+                return self.retries.push(put);
+            }
+            Err(_) => {}
+        }
+        self.drive.answer(&put.key, "store", result);
+    }
+
+    fn was_cleared(&self, put: &Put<B>) -> bool {
+        let status = self.drive.health.probe(|| self.drive.directory.status());
+        status.is_ok_and(|status| status.is_removing || status.epoch != put.epoch)
+    }
+
+    /// After a removal the job's other keys would fail too, during one each after the fence's wait.
+    fn fence(&self, key: &Key<B>) {
+        let cause = Error::new(ErrorKind::StaleNetworkFileHandle, "the tenant was cleared meanwhile");
+        key.abandon_all(Answer::Fenced, cannot("store", &self.drive.directory.file(key.name()), cause));
+    }
+}
+
+/// The kernel repeats a rename that got ESTALE, and gets ENOENT because the daemon has discarded the file.
+fn may_be_removal(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::StaleNetworkFileHandle | ErrorKind::ResourceBusy | ErrorKind::NotFound)
+}
+
+/// Whether a second attempt may succeed: other staged values took the room, or a file or directory vanished meanwhile.
+fn may_pass(error: &Error) -> bool {
+    may_be_removal(error) || matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }

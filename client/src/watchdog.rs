@@ -1,4 +1,4 @@
-//! Keeps the list of unfinished jobs, and fails the keys of a drive that answers nothing for too long.
+//! Keeps the list of unfinished jobs, takes their keys from a drive that has stalled, and warns when a drive's state changes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,10 +7,9 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 
 use crate::drive::Drive;
+use crate::health::{Condition, TICKS_PER_TIMEOUT};
 use crate::job::Job;
-
-/// How often the drives are checked within one timeout.
-const CHECKS_PER_TIMEOUT: u32 = 8;
+use crate::plan::Answer;
 
 pub(crate) struct Watchdog<B> {
     state: Mutex<State<B>>,
@@ -53,20 +52,17 @@ impl<B> Watchdog<B> {
     }
 
     pub(crate) fn watch(&self, drives: &[Arc<Drive>], timeout: Duration) {
-        // Checks are counted rather than timed, so that a pause of this process is not blamed on a drive.
-        let mut seen = vec![(0, 0); drives.len()];
-        while let Some(jobs) = self.jobs_after(timeout / CHECKS_PER_TIMEOUT) {
-            for (index, (drive, (last_progress, idle_checks))) in drives.iter().zip(&mut seen).enumerate() {
-                let progress = drive.progress();
-                if progress != *last_progress
-                    || !drive.is_stalled() && !jobs.iter().any(|job| job.waits_for(index))
-                {
-                    (*last_progress, *idle_checks) = (progress, 0);
-                } else if *idle_checks < CHECKS_PER_TIMEOUT {
-                    *idle_checks += 1;
-                } else {
-                    drive.mark_stalled(progress);
-                    jobs.iter().for_each(|job| job.abandon(index, drive.directory.no_answer()));
+        while let Some(jobs) = self.jobs_after(timeout / TICKS_PER_TIMEOUT) {
+            for (index, drive) in drives.iter().enumerate() {
+                drive.health.tick();
+                match drive.condition() {
+                    Condition::Stalled => {
+                        jobs.iter()
+                            .for_each(|job| job.abandon(index, Answer::Failed, drive.directory.no_answer()));
+                    }
+                    // The status shows when the mount is back.
+                    Condition::Unreachable => drive.status.ask(),
+                    Condition::Ready | Condition::Failing => {}
                 }
             }
         }

@@ -27,7 +27,7 @@ def test_values_come_back_in_another_cache(mount):
 def test_a_key_that_is_there_keeps_its_value(mount):
     with fencefs.Cache(mount.tenant) as cache:
         assert cache.put(["k", "k"], [b"first", b"other"]) == [True, True]
-        assert cache.put(["k"], [b"a longer one"]) == [True]
+        assert cache.put(["k"], [b"third"]) == [True]
     assert os.listdir(mount.tenant) == ["k"]
     assert (mount.tenant / "k").read_bytes() == b"first"
     wait_for(lambda: mount.status()["staged_bytes"] == 0)
@@ -147,7 +147,7 @@ os.wait()
 
 @pytest.mark.parametrize(("call", "error", "message"), [
     (lambda cache: cache.put("key", [b"v"] * 3), TypeError, "not one str"),
-    (lambda cache: cache.put(["k", b"key"], [b"v"] * 2), TypeError, r"keys\[1\] must be a str"),
+    (lambda cache: cache.put(["k", 7], [b"v"] * 2), TypeError, r"keys\[1\] must be a str"),
     (lambda cache: cache.put(["k", "x" * 1025], [b"v"] * 2), ValueError, "too long"),
     (lambda cache: cache.put(["\ud800"], [b"v"]), ValueError, "surrogates"),
     (lambda cache: cache.put(["k", "l"], [b"v"]), ValueError, "2 keys but 1 buffers"),

@@ -235,15 +235,17 @@ def test_the_directory_below_a_mount_is_never_written(mounts):
         assert store(cache, ["l"]) + load(cache, ["k"]) == [True, True]
 
 
-def test_a_failed_drive_costs_only_its_own_keys(mounts):
-    drives, keys = [mounts() for _ in range(3)], names("k", 90)
+def test_the_other_drives_take_the_puts_of_a_dead_one(mounts):
+    drives, keys = [mounts() for _ in range(3)], names("k", 300)
     with fencefs.Cache([drive.tenant for drive in drives]) as cache:
         assert all(store(cache, keys))
         shares = [os.listdir(drive.tenant) for drive in drives]
-        assert sum(map(len, shares)) == 90 and min(map(len, shares)) > 15
+        assert sum(map(len, shares)) == 300 and min(map(len, shares)) > 50
         drives[0].kill()
         alive = [key not in shares[0] for key in keys]
-        assert cache.contains(keys) == load(cache, keys) == store(cache, keys) == alive
+        assert cache.contains(keys) == load(cache, keys) == alive
+        assert all(store(cache, keys) + load(cache, keys))
+        assert all(set(os.listdir(drives[n].tenant)) > set(shares[n]) for n in (1, 2))
         with pytest.raises(OSError, match=str(drives[0].tenant)):
             cache.clear()
         drives[0].start()
@@ -260,7 +262,8 @@ def test_a_drive_that_does_not_answer_is_given_up_and_taken_back(mounts):
         buffers = [bytearray(SIZE) for _ in stuck]
         with drives[0].suspended():
             assert not any(cache.get(stuck, buffers))
-            assert load(cache, keys) == store(cache, keys) == cache.contains(keys) == [key not in stuck for key in keys]
+            assert load(cache, keys) == cache.contains(keys) == [key not in stuck for key in keys]
+            assert all(store(cache, names("new", 40)) + load(cache, names("new", 40)))
         wait_for(lambda: all(load(cache, keys)))
         assert buffers == [bytes(SIZE)] * len(stuck), "a buffer was filled after its call had returned"
         with drives[0].suspended(), pytest.raises(TimeoutError):
@@ -275,10 +278,9 @@ def test_a_drive_that_does_not_answer_at_the_start_costs_only_its_own_keys(mount
     alive = [(paths[1] / key).exists() for key in keys]
     with drives[0].suspended():
         cache = fencefs.Cache(paths, timeout=1, events=True)
-        # Refused puts must not keep the watchdog from ending a get.
         cache.submit_get(keys, [bytearray(SIZE) for _ in keys])
-        wait_for(lambda: store(cache, keys) and cache.completions())
-        wait_for(lambda: store(cache, keys) == load(cache, keys) == alive)
+        wait_for(lambda: store(cache, names("new", 40)) and cache.completions())
+        wait_for(lambda: load(cache, keys) == alive and all(store(cache, names("new", 40))))
     with cache:
         wait_for(lambda: all(load(cache, keys) + store(cache, names("new", 40))))
         wait_for(lambda: drives[0].remove_all() or any(event.kind == "removed" for event in cache.events()))

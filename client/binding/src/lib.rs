@@ -1,26 +1,23 @@
 //! `fencefs._native`: the Rust cache for the Python package, which documents the calls. No call waits with the GIL held.
 
+mod job;
 mod value;
+mod wait;
 
 use std::io::ErrorKind;
-use std::os::fd::{AsFd, AsRawFd};
 use std::path::PathBuf;
-use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use fencefs_client::{Completion, Event, Options, Request};
-use pyo3::exceptions::{PyRuntimeError, PyTypeError, PyValueError};
+use fencefs_client::{Event, Operation, Options};
+use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
-use pyo3::types::PyString;
+use pyo3::types::{PyBytes, PyString};
 
+use job::{Completions, Job, Mailbox, Outcome, closed, flatten};
 use value::Value;
-
-const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+use wait::{Owner, duration, interruptible};
 
 type Inner = fencefs_client::Cache<Value>;
-/// The id, the results, the first error and the seconds.
-type CompletionTuple = (u64, Vec<bool>, Option<String>, f64);
 /// The kind, the key and the reason.
 type EventTuple = (&'static str, Option<String>, Option<String>);
 
@@ -28,8 +25,10 @@ type EventTuple = (&'static str, Option<String>, Option<String>);
 struct Cache {
     /// `None` once it is closed. A call in progress holds its own reference.
     inner: Mutex<Option<Arc<Inner>>>,
-    /// The process that has the cache's threads.
-    pid: u32,
+    completions: Completions,
+    /// The stats at the close.
+    last_stats: OnceLock<String>,
+    owner: Owner,
 }
 
 fn to_python(error: std::io::Error) -> PyErr {
@@ -40,44 +39,22 @@ fn to_python(error: std::io::Error) -> PyErr {
     }
 }
 
-fn duration(seconds: f64) -> PyResult<Duration> {
-    Duration::try_from_secs_f64(seconds).map_err(|_| {
-        PyValueError::new_err(format!("timeout must be a positive, finite number of seconds, not {seconds}"))
-    })
-}
-
-/// Waits for `call` on another thread, and runs Python's signal handlers meanwhile. If one raises, the call goes on
-/// in the background, so this is not for calls that use the caller's buffers.
-fn interruptible<T: Send + 'static>(
-    py: Python<'_>,
-    call: impl FnOnce() -> T + Send + 'static,
-) -> PyResult<T> {
-    let (sender, mut outcome) = channel();
-    std::thread::Builder::new().name("fencefs-call".to_owned()).spawn(move || drop(sender.send(call())))?;
-    loop {
-        // A receiver is `Send` but not `Sync`, so `detach` needs the unique reference.
-        let outcome = &mut outcome;
-        match py.detach(move || outcome.recv_timeout(SIGNAL_CHECK_INTERVAL)) {
-            Ok(result) => return Ok(result),
-            Err(RecvTimeoutError::Timeout) => py.check_signals()?,
-            Err(e) => return Err(PyRuntimeError::new_err(e.to_string())),
-        }
-    }
-}
-
-fn flatten(done: Completion<Value>) -> CompletionTuple {
-    (done.id, done.results, done.error.map(|e| e.to_string()), done.elapsed.as_secs_f64())
-}
-
 fn key_strings(keys: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
-    if keys.is_instance_of::<PyString>() {
-        return Err(PyTypeError::new_err("keys must be a list of str, not one str"));
+    if keys.is_instance_of::<PyString>() || keys.is_instance_of::<PyBytes>() {
+        return Err(PyTypeError::new_err(format!(
+            "keys must be a list of keys, not one {}",
+            keys.get_type().name()?
+        )));
     }
     let string = |(index, key): (usize, PyResult<Bound<'_, PyAny>>)| {
         let key = key?;
+        if let Ok(bytes) = key.cast::<PyBytes>() {
+            let digits = bytes.as_bytes().iter().flat_map(|byte| [byte >> 4, byte & 15]);
+            return Ok(digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect());
+        }
         if !key.is_instance_of::<PyString>() {
             return Err(PyTypeError::new_err(format!(
-                "keys[{index}] must be a str, not {}",
+                "keys[{index}] must be a str or bytes, not {}",
                 key.get_type().name()?
             )));
         }
@@ -86,7 +63,7 @@ fn key_strings(keys: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
     keys.try_iter()?.enumerate().map(string).collect()
 }
 
-fn request(operation: &str, buffers: &Bound<'_, PyAny>) -> PyResult<Request<Value>> {
+fn operation(name: &str, buffers: &Bound<'_, PyAny>) -> PyResult<Operation<Value>> {
     let values = |is_filled| -> PyResult<Vec<Value>> {
         buffers
             .try_iter()?
@@ -94,23 +71,22 @@ fn request(operation: &str, buffers: &Bound<'_, PyAny>) -> PyResult<Request<Valu
             .map(|(index, buffer)| Value::new(&buffer?, index, is_filled))
             .collect()
     };
-    match operation {
-        "put" => values(false).map(Request::Put),
-        "get" => values(true).map(Request::Get),
-        "contains" => Ok(Request::Contains),
-        _ => Err(PyValueError::new_err(format!("unknown operation {operation:?}"))),
+    match name {
+        "put" => values(false).map(Operation::Put),
+        "get" => values(true).map(Operation::Get),
+        "contains" => Ok(Operation::Contains),
+        "background_contains" => Ok(Operation::BackgroundContains),
+        "delete" => Ok(Operation::Delete),
+        "touch" => Ok(Operation::Touch),
+        _ => Err(PyValueError::new_err(format!("unknown operation {name:?}"))),
     }
 }
 
 impl Cache {
     fn inner(&self) -> PyResult<Arc<Inner>> {
-        if self.pid != std::process::id() {
-            return Err(PyRuntimeError::new_err(
-                "a Cache does not survive fork(): open a new one in this process",
-            ));
-        }
+        self.owner.check()?;
         let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        inner.ok_or_else(|| PyValueError::new_err("the cache is closed"))
+        inner.ok_or_else(closed)
     }
 }
 
@@ -122,6 +98,7 @@ impl Cache {
         py: Python<'_>,
         directories: Vec<PathBuf>,
         namespace: Option<String>,
+        description: Option<&str>,
         depth: i64,
         bytes_in_flight: i64,
         direct: bool,
@@ -134,30 +111,48 @@ impl Cache {
         let options =
             Options { namespace, depth, bytes_in_flight, direct, timeout: duration(timeout)?, events };
         let inner = interruptible(py, move || Inner::open(&directories, &options))?.map_err(to_python)?;
-        Ok(Cache { inner: Mutex::new(Some(Arc::new(inner))), pid: std::process::id() })
+        description.inspect(|text| inner.describe(text));
+        let inner = Mutex::new(Some(Arc::new(inner)));
+        Ok(Cache {
+            inner,
+            completions: Completions::new()?,
+            last_stats: OnceLock::new(),
+            owner: Owner::current(),
+        })
     }
 
-    fn run(
+    fn run(&self, name: &str, keys: &Bound<'_, PyAny>, buffers: &Bound<'_, PyAny>) -> PyResult<Outcome> {
+        let (inner, names, operation) = (self.inner()?, key_strings(keys)?, operation(name, buffers)?);
+        Ok(flatten(keys.py().detach(move || inner.execute(&names, operation)).map_err(to_python)?).0)
+    }
+
+    fn submit(
         &self,
-        operation: &str,
+        name: &str,
         keys: &Bound<'_, PyAny>,
         buffers: &Bound<'_, PyAny>,
-    ) -> PyResult<CompletionTuple> {
-        let (inner, names, request) = (self.inner()?, key_strings(keys)?, request(operation, buffers)?);
-        keys.py().detach(move || inner.run(&names, request)).map(flatten).map_err(to_python)
+    ) -> PyResult<(u64, Job)> {
+        let (inner, names, operation) = (self.inner()?, key_strings(keys)?, operation(name, buffers)?);
+        let (job, deliver) = self.completions.new_job()?;
+        Ok((keys.py().detach(move || inner.start(&names, operation, deliver)).map_err(to_python)?, job))
     }
 
-    fn submit(&self, operation: &str, keys: &Bound<'_, PyAny>, buffers: &Bound<'_, PyAny>) -> PyResult<u64> {
-        let (inner, names, request) = (self.inner()?, key_strings(keys)?, request(operation, buffers)?);
-        keys.py().detach(move || inner.submit(&names, request)).map_err(to_python)
-    }
-
-    fn completions(&self) -> PyResult<Vec<CompletionTuple>> {
-        Ok(self.inner()?.completions().into_iter().map(flatten).collect())
+    fn completions(&self) -> PyResult<Vec<Outcome>> {
+        self.owner.check()?;
+        Ok(self.completions.take())
     }
 
     fn fileno(&self) -> PyResult<i32> {
-        Ok(self.inner()?.as_fd().as_raw_fd())
+        self.owner.check()?;
+        self.completions.fileno()
+    }
+
+    fn stats(&self) -> PyResult<String> {
+        self.last_stats.get().cloned().map_or_else(|| Ok(self.inner()?.stats().to_string()), Ok)
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.inner().map(|inner| inner.warnings()).unwrap_or_default()
     }
 
     fn drain(&self, py: Python<'_>) -> PyResult<()> {
@@ -175,18 +170,27 @@ impl Cache {
         Ok(self.inner()?.events().into_iter().map(tuple).collect())
     }
 
-    fn clear(&self, py: Python<'_>, timeout: f64) -> PyResult<()> {
+    fn clear(&self, py: Python<'_>, timeout: f64, waits_for_fleet: bool) -> PyResult<()> {
         let (inner, timeout) = (self.inner()?, duration(timeout)?);
-        Ok(interruptible(py, move || inner.clear(timeout))??)
+        let clear = if waits_for_fleet { Inner::clear } else { Inner::clear_host };
+        Ok(interruptible(py, move || clear(&inner, timeout))??)
     }
 
-    fn close(&self, py: Python<'_>) {
-        let Some(inner) = self.inner.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
-        if self.pid != std::process::id() {
+    /// Returns the last warnings.
+    fn close(&self, py: Python<'_>) -> Vec<String> {
+        let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if !self.owner.is_current() {
             // A forked child has no threads that would finish the jobs.
-            return std::mem::forget(inner);
+            std::mem::forget(inner);
+            return Vec::new();
         }
-        py.detach(|| inner.drain());
+        let warnings = py.detach(|| {
+            let inner = inner?;
+            inner.drain();
+            self.last_stats.get_or_init(|| inner.stats().to_string());
+            Some(inner.warnings())
+        });
+        warnings.inspect(|_| self.completions.close()).unwrap_or_default()
     }
 }
 
@@ -201,5 +205,7 @@ impl Drop for Cache {
 #[pymodule]
 fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("VERSION", env!("CARGO_PKG_VERSION"))?;
+    module.add_class::<Job>()?;
+    module.add_class::<Mailbox>()?;
     module.add_class::<Cache>()
 }

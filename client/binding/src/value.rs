@@ -5,14 +5,15 @@ use std::io::{IoSlice, IoSliceMut};
 use fencefs_client::Buffer;
 use pyo3::buffer::PyUntypedBuffer;
 use pyo3::exceptions::{PyTypeError, PyValueError};
+use pyo3::intern;
 use pyo3::prelude::*;
-use pyo3::types::{PyList, PyTuple};
+use pyo3::types::{PyList, PyMemoryView, PyTuple};
 
 /// Contiguous, non-empty pieces. Python neither frees nor resizes their memory while they are held.
 pub(crate) struct Value(Vec<PyUntypedBuffer>);
 
 impl Value {
-    /// Takes one buffer, or a list or tuple of them. `index` is its place in the call, for messages.
+    /// Takes one buffer or tensor, or a list or tuple of them. `index` is its place in the call, for messages.
     pub(crate) fn new(object: &Bound<'_, PyAny>, index: usize, is_filled: bool) -> PyResult<Value> {
         let objects = if object.is_instance_of::<PyList>() || object.is_instance_of::<PyTuple>() {
             object.extract()?
@@ -20,9 +21,15 @@ impl Value {
             vec![object.clone()]
         };
         let mut pieces = Vec::with_capacity(objects.len());
-        for object in &objects {
-            let piece = export(object).map_err(|e| {
-                PyTypeError::new_err(format!("buffers[{index}] is not a buffer or a list of buffers: {e}"))
+        for mut object in objects {
+            if !object.is_instance_of::<PyMemoryView>() && object.hasattr(intern!(object.py(), "data_ptr"))? {
+                let memory = object.py().import(intern!(object.py(), "fencefs._memory"))?;
+                object = memory.call_method1("tensor_bytes", (&object, format!("buffers[{index}]")))?;
+            }
+            let piece = export(&object).map_err(|e| {
+                PyTypeError::new_err(format!(
+                    "buffers[{index}] is not a buffer, a tensor or a list of them: {e}"
+                ))
             })?;
             if piece.len_bytes() == 0 {
                 continue;
@@ -43,8 +50,7 @@ impl Value {
 
 /// PyO3 refuses a buffer without strides, as ctypes exports it. A memoryview of it has them.
 fn export(object: &Bound<'_, PyAny>) -> PyResult<PyUntypedBuffer> {
-    PyUntypedBuffer::get(object)
-        .or_else(|_| PyUntypedBuffer::get(pyo3::types::PyMemoryView::from(object)?.as_any()))
+    PyUntypedBuffer::get(object).or_else(|_| PyUntypedBuffer::get(PyMemoryView::from(object)?.as_any()))
 }
 
 #[allow(unsafe_code)]

@@ -3,7 +3,9 @@
 The modules `fencefs.vllm`, `fencefs.sglang` and `fencefs.lmcache` adapt it to the engines.
 """
 
-from fencefs._cache import Cache, Completion, Event
+from fencefs._cache import Cache, Event
+from fencefs._job import Completion, Job, Results
+from fencefs._memory import aligned_buffer
 from fencefs._native import VERSION as __version__
 
-__all__ = ["Cache", "Completion", "Event", "__version__"]
+__all__ = ["Cache", "Completion", "Event", "Job", "Results", "__version__", "aligned_buffer"]

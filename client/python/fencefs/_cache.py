@@ -1,31 +1,33 @@
 """The public calls. The work is done in Rust, without the GIL."""
 
+import json
 import logging
 import os
 import time
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Literal, NamedTuple, Self, SupportsFloat, SupportsIndex, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, Self, SupportsFloat, SupportsIndex, TypeAlias
 
 from fencefs import _native
+from fencefs._job import Completion, Job, Results
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
+else:
+    Buffer = Any
 
-Value: TypeAlias = "Buffer | Sequence[Buffer]"
+
+class Tensor(Protocol):
+    """A torch tensor, as far as type checkers need to know."""
+
+    def data_ptr(self) -> int: ...
+
+
+Keys: TypeAlias = Iterable[str | bytes]
+Value: TypeAlias = Buffer | Tensor | Sequence[Buffer | Tensor]
 Directories: TypeAlias = str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
 
 logger = logging.getLogger("fencefs")
 _SECONDS_BETWEEN_WARNINGS = 10.0
-
-
-class Completion(NamedTuple):
-    """A submitted job that has ended. The library no longer touches its buffers."""
-
-    id: int
-    results: list[bool]
-    error: str | None
-    """The first failure other than a plain miss."""
-    seconds: float
 
 
 class Event(NamedTuple):
@@ -41,13 +43,19 @@ def _check_type(name: str, value: object, kind: type | tuple[type, ...], rule: s
         raise TypeError(f"{name} must be {rule}, not {type(value).__name__}")
 
 
+def _log(warnings: list[str]) -> None:
+    for warning in warnings:
+        logger.warning("%s", warning)
+
+
 class Cache:
     """A cache in a tenant's directory, or in one directory for each drive.
 
     A failure of a mount or disk gives misses and refused puts, and a warning to the logger `fencefs`. Only a wrong argument
     and a failed `clear` raise. Any thread may use a cache, but not a forked child.
 
-    A buffer is a C-contiguous object with the buffer protocol, or a list of them for a value in pieces.
+    A key is a str, or bytes that stand for their `hex()`. A buffer is a C-contiguous object with the buffer protocol, a
+    contiguous CPU tensor, or a list of them for a value in pieces.
     """
 
     def __init__(
@@ -55,6 +63,7 @@ class Cache:
         path: Directories,
         *,
         namespace: str | None = None,
+        description: str | None = None,
         depth: int = 32,
         bytes_in_flight: int = 256 << 20,
         direct: bool = True,
@@ -62,59 +71,87 @@ class Cache:
         events: bool = False,
     ) -> None:
         """
-        path: a directory, or a list of them that has the same order in every process.
+        path: a directory, or a list of them in any order.
         namespace: a subdirectory for the keys.
+        description: what the namespace stands for; puts keep it in the file `.description` there.
         depth, bytes_in_flight: the most values and bytes in flight on each drive.
         direct: whether buffers that are aligned to 4 KiB use O_DIRECT.
-        timeout: the seconds that a drive may answer nothing before its keys fail.
+        timeout: the seconds that a call to a drive may hang before the drive counts as stalled.
         events: whether to read the mount's event feed, for `events()`.
         """
         paths = [path] if isinstance(path, str | bytes | os.PathLike) else path
-        _check_type("path", paths, Sequence, "a directory, or a list of them that has the same order in every process")
+        _check_type("path", paths, Sequence, "a directory, or a list of them")
         _check_type("namespace", namespace, (str, type(None)), "a str or None")
+        _check_type("description", description, (str, type(None)), "a str or None")
         _check_type("depth", depth, SupportsIndex, "an int")
         _check_type("bytes_in_flight", bytes_in_flight, SupportsIndex, "an int")
         _check_type("direct", direct, bool, "True or False")
         _check_type("timeout", timeout, SupportsFloat, "a number of seconds")
         _check_type("events", events, bool, "True or False")
-        self._native = _native.Cache([os.fsdecode(each) for each in paths], namespace, depth, bytes_in_flight, direct, timeout, events)
+        self._paths = [os.fsdecode(each) for each in paths]
+        self._native = _native.Cache(self._paths, namespace, description, depth, bytes_in_flight, direct, timeout, events)
+        self.namespace, self.description = namespace, description
         self._next_warning = 0.0
+        _log(self._native.warnings())
 
-    def put(self, keys: Iterable[str], buffers: Iterable[Value]) -> list[bool]:
-        """Stores values, given in the order of their prompt. A key that is there keeps its value and counts as stored."""
-        return self._report(Completion(*self._native.run("put", keys, buffers))).results
+    def put(self, keys: Keys, buffers: Iterable[Value]) -> Results:
+        """Stores values, given in the order of their prompt.
 
-    def get(self, keys: Iterable[str], buffers: Iterable[Value]) -> list[bool]:
+        A key that is there keeps its value and counts as stored, unless that has another length or was found unreadable.
+        """
+        return self._run("put", keys, buffers)
+
+    def get(self, keys: Keys, buffers: Iterable[Value]) -> Results:
         """Fills the buffers. A value of another length is a miss. The buffer of a failed read may be partly overwritten."""
-        return self._report(Completion(*self._native.run("get", keys, buffers))).results
+        return self._run("get", keys, buffers)
 
-    def contains(self, keys: Iterable[str]) -> list[bool]:
-        """Tells which keys have a value. This does not count as a use for eviction."""
-        return self._report(Completion(*self._native.run("contains", keys, None))).results
+    def contains(self, keys: Keys, *, background: bool = False) -> Results:
+        """Tells which keys have a value. This does not count as a use. In the `background` it delays no other lookup."""
+        return self._run("background_contains" if background else "contains", keys)
 
-    def clear(self, timeout: float = 300.0) -> None:
+    def delete(self, keys: Keys) -> Results:
+        """Deletes keys. A result is True if the key was there and is now gone from every drive."""
+        return self._run("delete", keys)
+
+    def touch(self, keys: Keys) -> Results:
+        """Counts a use of the keys, given in the order of their prompt, without reading them. Tells which are there."""
+        return self._run("touch", keys)
+
+    def clear(self, timeout: float = 300.0, *, wait: Literal["fleet", "host"] = "fleet") -> None:
         """Removes everything of the tenant, in all its directories and on every drive, and returns when that is complete.
 
         Raises OSError otherwise: TimeoutError after `timeout` seconds. No put that was submitted earlier appears afterwards.
+        With `wait="host"` it does not wait for the other hosts of a fleet, and logs those that have yet to follow.
         """
         _check_type("timeout", timeout, SupportsFloat, "a number of seconds")
-        self._native.clear(timeout)
+        if wait not in ("fleet", "host"):
+            raise ValueError(f'wait must be "fleet" or "host", not {wait!r}')
+        self._native.clear(timeout, wait == "fleet")
+        _log(self._native.warnings())
 
-    def submit_put(self, keys: Iterable[str], buffers: Iterable[Value]) -> int:
-        """Starts a `put` and returns its id. The buffers must not change until its completion."""
-        return self._native.submit("put", keys, buffers)
+    def submit_put(self, keys: Keys, buffers: Iterable[Value]) -> Job:
+        """Starts a `put`. The buffers must not change until its completion."""
+        return self._submit("put", keys, buffers)
 
-    def submit_get(self, keys: Iterable[str], buffers: Iterable[Value]) -> int:
-        """Starts a `get` and returns its id."""
-        return self._native.submit("get", keys, buffers)
+    def submit_get(self, keys: Keys, buffers: Iterable[Value]) -> Job:
+        """Starts a `get`."""
+        return self._submit("get", keys, buffers)
 
-    def submit_contains(self, keys: Iterable[str]) -> int:
-        """Starts a `contains` and returns its id."""
-        return self._native.submit("contains", keys, None)
+    def submit_contains(self, keys: Keys, *, background: bool = False) -> Job:
+        """Starts a `contains`."""
+        return self._submit("background_contains" if background else "contains", keys)
+
+    def submit_delete(self, keys: Keys) -> Job:
+        """Starts a `delete`."""
+        return self._submit("delete", keys)
+
+    def submit_touch(self, keys: Keys) -> Job:
+        """Starts a `touch`."""
+        return self._submit("touch", keys)
 
     def completions(self) -> list[Completion]:
         """Takes the submitted jobs that have ended, without waiting."""
-        return [self._report(Completion(*done)) for done in self._native.completions()]
+        return [self._finish(outcome) for outcome in self._native.completions()]
 
     def fileno(self) -> int:
         """A descriptor that polls readable while `completions()` has something. Do not read or close it."""
@@ -126,11 +163,18 @@ class Cache:
 
     def events(self) -> list[Event]:
         """Takes the events since the last call, without waiting. Needs `events=True`."""
+        _log(self._native.warnings())
         return [Event(*event) for event in self._native.events()]
 
+    def stats(self) -> dict[str, Any]:
+        """The counts, bytes and times of each call, and the state of each drive, without waiting."""
+        stats: dict[str, Any] = json.loads(self._native.stats())
+        _log(self._native.warnings())
+        return stats
+
     def close(self) -> None:
-        """Waits for unfinished jobs and ends the threads."""
-        self._native.close()
+        """Waits for unfinished jobs and ends the threads. `completions()` and `stats()` still work."""
+        _log(self._native.close())
 
     def __enter__(self) -> Self:
         return self
@@ -138,8 +182,21 @@ class Cache:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _report(self, done: Completion) -> Completion:
-        if done.error is not None and time.monotonic() >= self._next_warning:
+    def __repr__(self) -> str:
+        return f"fencefs.Cache({self._paths!r}, namespace={self.namespace!r})"
+
+    def _run(self, operation: "_native.Operation", keys: Keys, buffers: object = None) -> Results:
+        return self._finish(self._native.run(operation, keys, buffers)).results
+
+    def _submit(self, operation: "_native.Operation", keys: Keys, buffers: object = None) -> Job:
+        return Job._of(*self._native.submit(operation, keys, buffers), self._finish)
+
+    def _finish(self, outcome: "_native.Outcome") -> Completion:
+        number, flags, failed, moved, error, seconds = outcome
+        results = Results(flags)
+        results.failed, results.error, results.bytes = failed, error, moved
+        _log(self._native.warnings())
+        if error is not None and time.monotonic() >= self._next_warning:
             self._next_warning = time.monotonic() + _SECONDS_BETWEEN_WARNINGS
-            logger.warning("%s (further failures are not logged for %d s)", done.error, _SECONDS_BETWEEN_WARNINGS)
-        return done
+            logger.warning("%s (further failures are not logged for %d s)", error, _SECONDS_BETWEEN_WARNINGS)
+        return Completion(number, results, error, seconds)

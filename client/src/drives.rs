@@ -1,0 +1,50 @@
+//! Hands each step of a job to the threads of its drive.
+
+use std::io::Result;
+use std::sync::Arc;
+
+use crate::buffer::Buffer;
+use crate::drive::Drive;
+use crate::health::Condition;
+use crate::job::{Dispatch, Key};
+use crate::placement::Site;
+use crate::plan::Step;
+use crate::store::StoreQueue;
+use crate::{load, lookup};
+
+pub(crate) struct Drives<B> {
+    all: Vec<(Arc<Drive>, StoreQueue<B>)>,
+}
+
+impl<B: Buffer> Drives<B> {
+    pub(crate) fn new(drives: &[Arc<Drive>]) -> Result<Self> {
+        let all = drives.iter().map(|drive| Ok((Arc::clone(drive), StoreQueue::new(drive)?)));
+        Ok(Drives { all: all.collect::<Result<_>>()? })
+    }
+}
+
+impl<B: Buffer> Dispatch<B> for Drives<B> {
+    fn sites(&self) -> Vec<Site> {
+        self.all.iter().map(|(drive, _)| drive.site()).collect()
+    }
+
+    fn dispatch(&self, index: usize, step: Step, keys: Vec<Key<B>>) {
+        let (drive, stores) = &self.all[index];
+        if drive.health.condition() == Condition::Stalled {
+            return drive.refuse(&keys[0], drive.directory.no_answer());
+        }
+        match step {
+            Step::Find => lookup::find(drive, keys),
+            Step::Delete => lookup::delete(drive, keys),
+            Step::Touch => lookup::touch(drive, keys),
+            Step::Load => load::submit(drive, keys),
+            Step::Store => {
+                // With several drives an earlier round has looked the keys up.
+                if self.all.len() == 1 {
+                    lookup::look_ahead(drive, &keys);
+                }
+                stores.submit(keys);
+            }
+        }
+    }
+}

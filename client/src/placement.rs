@@ -1,0 +1,73 @@
+//! Chooses a key's drive by weighted rendezvous hashing (Schindelhauer and Schomaker, SPAA '05).
+//!
+//! The choice depends on the drives' identities and sizes, not on their order. A new drive takes keys from the others in
+//! proportion to its size, and no key moves between the others.
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::plan::Answer;
+
+/// What placement needs to know about a drive.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Site {
+    pub(crate) identity: u64,
+    /// The quota in bytes, or 0 until the drive has answered.
+    pub(crate) weight: u64,
+    pub(crate) is_ready: bool,
+}
+
+impl Site {
+    fn score(&self, name: &str) -> f64 {
+        let bits = xxh3_64_with_seed(name.as_bytes(), self.identity) >> 12;
+        let uniform = (bits as f64 + 0.5) / (1u64 << 52) as f64;
+        self.weight as f64 / -uniform.ln()
+    }
+}
+
+/// The best of the `candidates`: a drive that is ready, then one that has the key's value or file, then by the hash.
+pub(crate) fn choose(
+    name: &str,
+    sites: &[Site],
+    answers: &[Answer],
+    candidates: impl Iterator<Item = usize>,
+) -> Option<usize> {
+    let rank = |drive: usize| {
+        let (site, answer) = (&sites[drive], answers[drive]);
+        // The bits of non-negative floats have the order of their values.
+        (site.is_ready, answer == Answer::Present, answer == Answer::Damaged, site.score(name).to_bits())
+    };
+    candidates.max_by_key(|&drive| rank(drive))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEYS: usize = 10_000;
+
+    /// The identity of each key's drive.
+    fn place(drives: &[(u64, u64)]) -> Vec<u64> {
+        let sites: Vec<_> =
+            drives.iter().map(|&(identity, weight)| Site { identity, weight, is_ready: true }).collect();
+        let answers = vec![Answer::Unasked; sites.len()];
+        let drive = |key: usize| choose(&key.to_string(), &sites, &answers, 0..sites.len()).unwrap();
+        (0..KEYS).map(|key| sites[drive(key)].identity).collect()
+    }
+
+    #[test]
+    fn shares_follow_the_weights_and_not_the_order() {
+        let placed = place(&[(1, 100), (2, 300), (3, 600)]);
+        assert_eq!(placed, place(&[(3, 600), (1, 100), (2, 300)]));
+        for (identity, expected) in [(1, 1000), (2, 3000), (3, 6000)] {
+            assert!(placed.iter().filter(|&&drive| drive == identity).count().abs_diff(expected) < 200);
+        }
+    }
+
+    #[test]
+    fn a_fifth_drive_takes_a_fifth_and_nothing_else_moves() {
+        let drives = [1, 2, 3, 4, 5].map(|identity| (identity, 1 << 40));
+        let moved: Vec<_> =
+            place(&drives[..4]).into_iter().zip(place(&drives)).filter(|(old, new)| old != new).collect();
+        assert!(moved.len().abs_diff(KEYS / 5) < 200 && moved.iter().all(|&(_, new)| new == 5));
+    }
+}

@@ -1,0 +1,85 @@
+//! Decides which drives a job asks about a key, and what their answers mean.
+//!
+//! A key may be on any drive: it stays where it was stored when the list, a quota or a drive's health changes. A job
+//! therefore runs in rounds. It asks the key's preferred drive first, and all others before it reports a miss.
+
+/// The call that a job serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Put,
+    Get,
+    Contains,
+    BackgroundContains,
+    Delete,
+    Touch,
+}
+
+/// What a drive does with its keys in one round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Step {
+    Find,
+    Load,
+    Store,
+    Delete,
+    Touch,
+}
+
+/// What a job knows about one key on one drive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Answer {
+    Unasked,
+    Pending,
+    Absent,
+    Present,
+    /// The key's file has another length or is unreadable.
+    Damaged,
+    /// The key was touched or deleted.
+    Done,
+    /// The value was read or written.
+    Transferred,
+    /// The drive is not asked about this key again.
+    Failed,
+    /// A removal refused the put, so no other drive may take it.
+    Fenced,
+}
+
+pub(crate) struct Round {
+    pub(crate) step: Step,
+    /// Whether all candidates are asked, rather than the preferred one.
+    pub(crate) asks_all: bool,
+    /// The answers that make a drive a candidate.
+    pub(crate) candidates: &'static [Answer],
+}
+
+impl Kind {
+    pub(crate) fn round(self, number: usize, drives: usize) -> Round {
+        use Answer::{Absent, Damaged, Present, Unasked};
+        let (step, asks_all, candidates): (_, _, &[_]) = match (self, number) {
+            (Kind::Put, 0) if drives > 1 => (Step::Find, true, &[Unasked]),
+            (Kind::Put, _) => (Step::Store, false, &[Unasked, Absent, Present, Damaged]),
+            (Kind::Get, 0) => (Step::Load, false, &[Unasked]),
+            (Kind::Get, 1) => (Step::Find, true, &[Unasked]),
+            (Kind::Get, _) => (Step::Load, false, &[Present]),
+            (Kind::Contains | Kind::BackgroundContains, _) => (Step::Find, number > 0, &[Unasked]),
+            (Kind::Touch, _) => (Step::Touch, number > 0, &[Unasked]),
+            (Kind::Delete, _) => (Step::Delete, true, &[Unasked]),
+        };
+        Round { step, asks_all, candidates }
+    }
+
+    /// The key's result, given the answers of all drives.
+    pub(crate) fn has_succeeded(self, answers: &[Answer]) -> bool {
+        match self {
+            Kind::Contains | Kind::BackgroundContains => answers.contains(&Answer::Present),
+            // A drive that failed may still have a copy.
+            Kind::Delete => answers.contains(&Answer::Done) && !answers.contains(&Answer::Failed),
+            Kind::Put | Kind::Get | Kind::Touch => {
+                answers.contains(&Answer::Done) || answers.contains(&Answer::Transferred)
+            }
+        }
+    }
+
+    pub(crate) fn is_decided(self, answers: &[Answer]) -> bool {
+        self.has_succeeded(answers) || answers.contains(&Answer::Fenced)
+    }
+}

@@ -1,0 +1,85 @@
+//! The temporary file of a put.
+//!
+//! Writing under the final name would save a request. But a partial value would then be visible to the writer's own threads,
+//! and published if the process exits or the daemon cannot see that it was killed.
+
+use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{ErrorKind, Result, Write};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{CWD, OFlags, RenameFlags, XattrFlags};
+use rustix::io::Errno;
+
+use crate::buffer;
+use crate::directory::Directory;
+
+/// No key has this name, because it starts with a dot.
+pub(crate) const DESCRIPTION: &str = ".description";
+
+/// A file that is deleted when it is dropped, unless it was published.
+pub(crate) struct Temporary {
+    path: Option<PathBuf>,
+    /// Closed after the rename or the unlink: the close would publish it as a key of its own.
+    file: File,
+    pub(crate) is_direct: bool,
+}
+
+impl Temporary {
+    pub(crate) fn create(directory: &Directory, wants_direct: bool) -> Result<Temporary> {
+        // Each `RandomState` has keys of its own, so no other writer gets this name.
+        let path = directory.file(&format!(".tmp{:016x}", RandomState::new().hash_one(std::process::id())));
+        let create = || buffer::open(&path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, wants_direct);
+        let (file, is_direct) = match create() {
+            Err(e) if e.kind() == ErrorKind::NotFound => directory.create().and_then(|()| create())?,
+            created => created?,
+        };
+        Ok(Temporary { path: Some(path), file, is_direct })
+    }
+
+    /// The file to write. The daemon publishes it only in `epoch`, which a plain directory does not have.
+    pub(crate) fn for_epoch(&self, epoch: Option<u64>) -> Result<&File> {
+        if let Some(epoch) = epoch {
+            rustix::fs::fsetxattr(
+                &self.file,
+                "user.fencefs.epoch",
+                epoch.to_string().as_bytes(),
+                XattrFlags::empty(),
+            )?;
+        }
+        Ok(&self.file)
+    }
+
+    /// The rename of an open file publishes it, after the daemon has checked the epoch and the quota.
+    /// Returns false if another writer was first.
+    pub(crate) fn publish(mut self, target: &Path, replaces: bool) -> Result<bool> {
+        let flags = if replaces { RenameFlags::empty() } else { RenameFlags::NOREPLACE };
+        let Some(path) = &self.path else { return Ok(false) };
+        match rustix::fs::renameat_with(CWD, path, CWD, target, flags) {
+            Ok(()) => Ok(self.path.take().is_some()),
+            Err(Errno::EXIST) => Ok(false),
+            Err(e) => Err(e.into()),
+        }
+    }
+}
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        if let Some(path) = &self.path {
+            let _ = fs::remove_file(path);
+        }
+    }
+}
+
+/// Writes the namespace's description.
+pub(crate) fn describe(directory: &Directory, text: &str, epoch: Option<u64>) -> Result<()> {
+    let write = || {
+        let temporary = Temporary::create(directory, false)?;
+        temporary.for_epoch(epoch)?.write_all(text.as_bytes())?;
+        temporary.publish(&directory.file(DESCRIPTION), false).map(drop)
+    };
+    // The daemon would take a short value from the thread of the puts for a prompt's partial block, and evict it first.
+    std::thread::scope(|scope| {
+        std::thread::Builder::new().spawn_scoped(scope, write)?.join().unwrap_or(Ok(()))
+    })
+}

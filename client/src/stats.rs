@@ -1,0 +1,75 @@
+//! The counters behind [`Cache::stats`](crate::Cache::stats).
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+
+use crate::job::Report;
+use crate::plan::Kind;
+
+const NAMES: [(Kind, &str); 5] = [
+    (Kind::Put, "put"),
+    (Kind::Get, "get"),
+    (Kind::Contains, "contains"),
+    (Kind::Delete, "delete"),
+    (Kind::Touch, "touch"),
+];
+
+#[derive(Default)]
+pub(crate) struct CallCounters {
+    in_flight: AtomicUsize,
+    /// Of the jobs that have ended, in the order of `NAMES`.
+    totals: Mutex<[Totals; NAMES.len()]>,
+}
+
+#[derive(Default, Clone, Copy)]
+struct Totals {
+    jobs: u64,
+    keys: usize,
+    hits: usize,
+    errors: usize,
+    bytes: u64,
+    time: Duration,
+}
+
+impl CallCounters {
+    pub(crate) fn begin(&self) {
+        self.in_flight.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn in_flight(&self) -> usize {
+        self.in_flight.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn end<B>(&self, kind: Kind, report: &Report<B>) {
+        self.in_flight.fetch_sub(1, Ordering::Relaxed);
+        let Some(index) = NAMES.iter().position(|(counted, _)| *counted == kind) else { return };
+        let count = |flags: &[bool]| flags.iter().filter(|&&flag| flag).count();
+        let totals = &mut self.totals.lock()[index];
+        totals.jobs += 1;
+        totals.keys += report.failed.len();
+        totals.hits += count(&report.completion.results);
+        totals.errors += count(&report.failed);
+        totals.bytes += report.bytes;
+        totals.time += report.completion.elapsed;
+    }
+
+    pub(crate) fn to_json(&self) -> Value {
+        let object = |Totals { jobs, keys, hits, errors, bytes, time }| {
+            json!({"jobs": jobs, "keys": keys, "hits": hits, "misses": keys - hits - errors, "errors": errors,
+                   "bytes": bytes, "seconds": time.as_secs_f64()})
+        };
+        NAMES.iter().zip(*self.totals.lock()).map(|((_, name), totals)| (*name, object(totals))).collect()
+    }
+}
+
+#[derive(Default, Clone, Copy)]
+pub(crate) struct DriveCounters {
+    pub(crate) read_bytes: u64,
+    pub(crate) written_bytes: u64,
+    pub(crate) direct_bytes: u64,
+    pub(crate) errors: u64,
+    pub(crate) damaged: u64,
+}

@@ -1,0 +1,135 @@
+//! Reads a drive's status on a thread of its own, and decides under which epoch a put is written.
+//!
+//! A put must not appear after a removal that was requested after its submission, and a submitter must not wait for the
+//! daemon. The status is therefore read after the submission. Its epoch applies if this process knew it at the submission,
+//! or if the removal that began it was requested earlier. The daemon refuses the put if the epoch changes afterwards.
+
+use std::io::Result;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
+
+use crate::directory::{Directory, Status};
+use crate::error::copy;
+use crate::health::{Call, Health};
+use crate::pool::Pool;
+
+/// In a fleet a request has the time of another host's clock. It is believed only for an epoch that was read this soon.
+const FLEET_WINDOW: Duration = Duration::from_millis(50);
+
+/// When a job was submitted.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Submission(Instant, SystemTime);
+
+impl Submission {
+    pub(crate) fn now() -> Submission {
+        Submission(Instant::now(), SystemTime::now())
+    }
+
+    pub(crate) fn elapsed(self) -> Duration {
+        self.0.elapsed()
+    }
+
+    /// The earlier of two readings, in case the clock was set in between.
+    fn wall_time(self) -> SystemTime {
+        SystemTime::now().checked_sub(self.elapsed()).map_or(self.1, |time| time.min(self.1))
+    }
+}
+
+pub(crate) struct StatusReader {
+    shared: Arc<Shared>,
+    thread: Pool,
+}
+
+struct Shared {
+    directory: Arc<Directory>,
+    health: Arc<Health>,
+    state: Mutex<State>,
+    answered: Condvar,
+}
+
+struct State {
+    /// The last status that was read, and since when its epoch is known.
+    known: Option<(Status, Instant)>,
+    last_read: Result<()>,
+    /// Questions are numbered. One read answers all that were asked before it began.
+    asked: u64,
+    answered: u64,
+    /// When the read in progress was requested.
+    reading_since: Option<Instant>,
+}
+
+impl StatusReader {
+    pub(crate) fn new(directory: Arc<Directory>, health: Arc<Health>) -> Result<StatusReader> {
+        let state =
+            Mutex::new(State { known: None, last_read: Ok(()), asked: 0, answered: 0, reading_since: None });
+        let shared = Arc::new(Shared { directory, health, state, answered: Condvar::new() });
+        Ok(StatusReader { shared, thread: Pool::new("fencefs-status", 1)? })
+    }
+
+    pub(crate) fn last_known(&self) -> Option<Status> {
+        self.shared.state.lock().known.as_ref().map(|(status, _)| status.clone())
+    }
+
+    /// Starts a read.
+    pub(crate) fn ask(&self) {
+        let mut state = self.shared.state.lock();
+        state.asked += 1;
+        if state.reading_since.is_none() {
+            state.reading_since = Some(Instant::now());
+            let shared = Arc::clone(&self.shared);
+            self.thread.run(move || shared.answer_all());
+        }
+    }
+
+    /// Waits for the reads that were asked for, until one has taken longer than `patience`.
+    pub(crate) fn wait(&self, patience: Duration) {
+        let mut state = self.shared.state.lock();
+        let question = state.asked;
+        while state.answered < question
+            && let Some(left) = state.reading_since.and_then(|since| patience.checked_sub(since.elapsed()))
+        {
+            self.shared.answered.wait_for(&mut state, left);
+        }
+    }
+
+    /// The status to write a put under, or `None` if a removal came after the put. `ask` was called at its submission.
+    pub(crate) fn admit(&self, submission: Submission) -> Result<Option<Status>> {
+        self.wait(Duration::MAX);
+        let state = self.shared.state.lock();
+        state.last_read.as_ref().map_err(copy)?;
+        let (status, since) = state.known.clone().ok_or_else(|| self.shared.directory.no_answer())?;
+        drop(state);
+        let (Some(epoch @ 1..), Some(delay)) = (status.epoch, since.checked_duration_since(submission.0))
+        else {
+            return Ok(Some(status));
+        };
+        if status.is_fleet && delay > FLEET_WINDOW {
+            return Ok(None);
+        }
+        let requested =
+            self.shared.health.watch(Call::Metadata, || self.shared.directory.requested_by(epoch))?;
+        Ok(requested.is_some_and(|time| time <= submission.wall_time()).then_some(status))
+    }
+}
+
+impl Shared {
+    fn answer_all(&self) {
+        let mut state = self.state.lock();
+        while state.answered < state.asked {
+            let question = state.asked;
+            let read = MutexGuard::unlocked(&mut state, || self.health.probe(|| self.directory.status()));
+            state.last_read = read.map(|status| {
+                let same = state
+                    .known
+                    .take()
+                    .filter(|(old, _)| (old.identity, old.epoch) == (status.identity, status.epoch));
+                state.known = Some((status, same.map_or_else(Instant::now, |(_, since)| since)));
+            });
+            state.answered = question;
+            state.reading_since = (question < state.asked).then(Instant::now);
+            self.answered.notify_all();
+        }
+    }
+}
