@@ -1,9 +1,10 @@
-"""What scripts/clients does not ask of the adapters: events, and SGLang's side pools.
+"""The adapters, called through the engines' own classes.
 
-These need the released engines: put the site-packages of the environment that scripts/clients makes into PYTHONPATH.
+These need the released engines: those of the environment that scripts/clients or scripts/engines has made, or others in PYTHONPATH.
 """
 
 import importlib.util
+import os
 import sys
 import types
 from pathlib import Path
@@ -11,11 +12,15 @@ from pathlib import Path
 import pytest
 from mounts import SIZE, collect, value, wait_for
 
+ENVIRONMENT = Path(os.environ.get("FENCEFS_TEST_ENVIRONMENT", "~/.cache/fencefs-clients")).expanduser()
+sys.path.append(str(ENVIRONMENT / f"lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"))
 pytestmark = pytest.mark.skipif(not all(map(importlib.util.find_spec, ["vllm", "sglang", "lmcache"])), reason="needs the engines")
 sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts/clientslib"))
 
 KEYS = [bytes([number]) * 32 for number in range(4)]
 VALUES = [value(str(number)) for number in range(4)]
+VLLM = {"type": "FencefsTier", "module_path": "fencefs.vllm"}
+LMCACHE = {"type": "plugin", "module_path": "fencefs.lmcache_events", "class_name": "FencefsAdapter"}
 SGLANG = {"backend_name": "fencefs", "module_path": "fencefs.sglang", "class_name": "FencefsStorage", "interface_v1": 1}
 
 
@@ -23,6 +28,113 @@ def setup_of(mount):
     import tiers
 
     return tiers.Setup(str(mount.tenant), "org/model", SIZE, 8)
+
+
+def open_driver(engine, mount, **options):
+    import tiers
+
+    setup, path = setup_of(mount), str(mount.tenant)
+    if engine == "vllm":
+        driver = tiers.vllm(setup, **VLLM, path=path, **options)
+        driver.cache, driver.close = driver.tier.cache, driver.tier.shutdown
+    elif engine == "sglang":
+        driver = tiers.sglang(setup, "dynamic", **SGLANG, path=path, **options)
+        driver.cache, driver.close = driver.backend.cache, driver.backend.close
+    else:
+        driver = tiers.lmcache(setup, **LMCACHE, adapter_params={"path": path, **options})
+        driver.cache, driver.close = driver.adapter._connector.caches[0], driver.adapter.close
+    return driver
+
+
+def record_touches(cache):
+    touched = []
+    cache.submit_touch = lambda keys, submit=cache.submit_touch: touched.append(keys) or submit(keys)
+    return touched
+
+
+def files(mount):
+    return sorted(mount.tenant.glob("*/[!.]*"))
+
+
+@pytest.mark.parametrize("engine", ["vllm", "sglang", "lmcache"])
+def test_a_tag_keeps_values_apart_and_those_of_0_2_0_can_be_kept(mounts, engine):
+    mount = mounts()
+    # Where version 0.2.0 stored the first key.
+    old = mount.tenant / {
+        "vllm": f"org_model_ca9acbcf29c8_r0/{KEYS[0].hex()}00000000",
+        "sglang": f"sglang_f5c686f7acff0dae/{KEYS[0].hex()}",
+        "lmcache": f"lmcache/org%2Fmodel@00000000@0@{KEYS[0].hex()}",
+    }[engine]
+    old.parent.mkdir()
+    old.write_bytes(VALUES[0])
+    for options, hits in [({}, 0), ({"tag": "a"}, 0), ({"tag": "b"}, 0), ({"tag": "a"}, 4), ({"namespace": "0.2.0"}, 1)]:
+        driver = open_driver(engine, mount, **options)
+        assert driver.load_prefix(KEYS) == VALUES[:hits] and driver.store(KEYS, VALUES)
+        driver.close()
+
+
+@pytest.mark.parametrize("engine", ["vllm", "sglang", "lmcache"])
+def test_a_short_value_is_replaced_by_the_request_that_misses_it(mounts, engine):
+    mount = mounts()
+    driver = open_driver(engine, mount)
+    assert driver.store(KEYS, VALUES)
+    os.truncate(files(mount)[1], 4096)
+    assert driver.load_prefix(KEYS) == VALUES[:1] and driver.store(KEYS[1:], VALUES[1:]) and driver.load_prefix(KEYS) == VALUES
+    driver.close()
+
+
+def test_vllm_reports_the_prefix_before_a_requests_first_transfer_and_true_bytes(mounts):
+    from tier_vllm import TransferJob, make_offload_key, numpy
+
+    driver = open_driver("vllm", mounts())
+    tier, touched = driver.tier, record_touches(driver.cache)
+
+    def request_of(blocks):
+        request = driver.begin_request()
+        for group in range(2):
+            for number, block in enumerate(blocks, 1):
+                request.set_offload_key_position(make_offload_key(block, group), 16 * number)
+        return request
+
+    def written(request, block):
+        tier.submit_store(TransferJob(1, [make_offload_key(block, 0)], numpy.arange(1), False, request))
+        tier.drain_jobs()
+        (result,) = tier.get_finished_jobs()
+        return result.transfer_bytes
+
+    request = request_of(KEYS)
+    assert [written(request, KEYS[2]), written(request, KEYS[3]), written(request, KEYS[3])] == [SIZE, SIZE, 0]
+    tier.on_request_finished(request)
+    tier.on_request_finished(request_of([b"all in memory"]))
+    assert touched == [[make_offload_key(block, group).hex() for block in blocks for group in range(2)]
+                       for blocks in (KEYS[:2], [b"all in memory"])]
+    driver.close()
+
+
+def test_vllm_does_not_wait_for_a_stalled_drive_and_reports_it(mounts, monkeypatch):
+    from tier_vllm import TransferJob, make_offload_key, numpy
+
+    def is_ready():
+        tier._next_stats, gauges = 0, []
+        stats = types.SimpleNamespace(set_gauge=lambda *row: gauges.append(row))
+        monkeypatch.setattr("fencefs.vllm.OffloadingConnectorStats", lambda: stats)
+        tier.get_stats()
+        return gauges[0][1]
+
+    mount = mounts()
+    driver = open_driver("vllm", mount, timeout=0.5)
+    tier = driver.tier
+    wait_for(lambda: driver.store(KEYS, VALUES) and is_ready())
+    with mount.suspended(), monkeypatch.context() as patch:
+        # As if a read had begun: the library would not end the job.
+        patch.setattr(driver.cache, "completions", list)
+        tier.submit_load(TransferJob(7, [make_offload_key(KEYS[0], 0)], numpy.arange(1), True, driver.begin_request()))
+        (result,) = wait_for(tier.get_finished_jobs)
+        assert (result.job_id, result.success, result.deferred_release.is_set(), is_ready()) == (7, False, False, 0)
+    tier.drain_jobs()
+    assert result.deferred_release.is_set() and tier.get_finished_jobs() == []
+    wait_for(is_ready)
+    driver.close()
 
 
 def test_vllm_hears_of_stores_and_evictions(mounts):
@@ -38,7 +150,7 @@ def test_vllm_hears_of_stores_and_evictions(mounts):
     tier = driver.tier = SecondaryTierFactory.create_secondary_tier(config | {"enable_kv_events": True}, driver.pool.data, spec)
     assert driver.store(KEYS, VALUES) and driver.load_prefix(KEYS) == VALUES
     (stored,) = tier.take_events()
-    assert (stored.keys, stored.removed) == (names, False) and stored.req_context is not None
+    assert (stored.keys, stored.removed, stored.removal_expected) == (names, False, True) and stored.req_context is not None
     request = driver.begin_request()
     assert driver.lookup(names, request) == 4
     mount.evict_all()
@@ -84,7 +196,7 @@ def test_sglang_side_pools_follow_their_hit_policies(mounts, has_addresses):
 
     mount, torch, keys = mounts(), tier_sglang.torch, [key.hex() for key in KEYS]
     driver = tiers.sglang(setup_of(mount), "dynamic", **SGLANG, path=str(mount.tenant))
-    backend, side = driver.backend, tier_sglang.host_pool(setup_of(mount))
+    backend, side = driver.backend, tier_sglang.host_pool(SIZE, 8)
     if not has_addresses:
         side.get_page_buffer_meta = refuse
     backend.register_mem_host_pool_v2(side, "swa")
@@ -106,6 +218,62 @@ def test_sglang_side_pools_follow_their_hit_policies(mounts, has_addresses):
     backend.close()
 
 
+@pytest.mark.parametrize("has_dp_attention", [False, True])
+@pytest.mark.parametrize(("tp_size", "cp_size", "is_mla"), [(4, 1, True), (4, 2, False), (4, 2, True)])
+def test_sglang_has_one_writer_and_reporter_of_each_shard(monkeypatch, tp_size, cp_size, is_mla, has_dp_attention):
+    import tier_sglang
+    from fencefs.sglang import FencefsStorage
+
+    monkeypatch.setattr("fencefs.sglang.is_dp_attention_enabled", lambda: has_dp_attention)
+    width, shards = tp_size // cp_size, []
+    for rank in range(tp_size):
+        config = tier_sglang.HiCacheStorageConfig(
+            tp_rank=rank % width if has_dp_attention else rank, tp_size=width if has_dp_attention else tp_size, pp_rank=0, pp_size=1,
+            attn_cp_rank=rank // width, attn_cp_size=cp_size, is_mla_model=is_mla, enable_storage_metrics=False,
+            is_page_first_layout=True, model_name="org/model", extra_config={"path": "unused", "enable_kv_events": True})
+        backend = FencefsStorage(config)
+        reports = backend.kv_event_shard < backend.kv_event_shard_count
+        assert reports == (config.is_storage_writer or backend.requires_rank_local_backup)
+        shards += [backend.kv_event_shard] * reports
+    assert shards == list(range(backend.kv_event_shard_count)) == list(range(cp_size if is_mla else tp_size))
+
+
+def test_sglang_reports_a_prefix_once_a_request_and_true_pages(mounts, monkeypatch):
+    import tier_sglang
+
+    def store(prefix, key):
+        assert backend.batch_set_v1([key], tier_sglang.torch.arange(64), tier_sglang.HiCacheStorageExtraInfo(list(prefix))) == [True]
+
+    driver = open_driver("sglang", mounts())
+    backend, reported = driver.backend, []
+    backend.register_mem_host_pool_v2(driver.pool, "indexer")
+    backend._uses.report = lambda names: reported.append("".join(name.partition(".")[0] for name in names))
+    # The chunks of one prompt; a short question behind its start; a long one, which is looked up first.
+    store("", "a"), store("a", "b"), store("ab", "c")
+    store("ab", "d"), store("abd", "e")
+    assert backend.batch_exists(["f"], tier_sglang.HiCacheStorageExtraInfo(["a"])) == 0
+    store("a", "f")
+    # A conversation of short turns.
+    monkeypatch.setattr("fencefs.sglang._REQUEST_SECONDS", 0)
+    store("af", "a")
+    assert reported == ["aabb", "aa", "aaff"]
+    metrics = types.SimpleNamespace(prefetch_pgs=[], backup_pgs=[], prefetch_bandwidth=[], backup_bandwidth=[])
+    monkeypatch.setitem(sys.modules, "sglang.srt.observability.metrics_collector", types.SimpleNamespace(StorageMetrics=lambda: metrics))
+    assert backend.batch_get_v1(["a", "b", "absent"], tier_sglang.torch.arange(192)) == [True, True, False]
+    assert backend.get_stats() is metrics and (metrics.backup_pgs, metrics.prefetch_pgs) == ([1] * 6, [2])
+    assert len(metrics.backup_bandwidth) == 6 and metrics.prefetch_bandwidth[0] > 0
+    driver.close()
+
+
+def test_sglang_waits_for_a_clear_only_on_this_host_and_only_for_its_timeout(mounts):
+    mount = mounts()
+    driver, calls = open_driver("sglang", mount, timeout=0.5), []
+    driver.cache.clear = lambda *timeout, clear=driver.cache.clear, **wait: calls.append((timeout, wait)) or clear(*timeout, **wait)
+    with mount.suspended():
+        assert not driver.backend.clear() and calls == [((0.5,), {"wait": "host"})]
+    driver.close()
+
+
 def test_sglang_works_without_interface_v1(mounts):
     import tiers
 
@@ -119,8 +287,7 @@ def test_lmcache_hears_of_evictions(mounts):
     import tiers
 
     mount, deleted = mounts(), []
-    driver = tiers.lmcache(setup_of(mount), type="plugin", module_path="fencefs.lmcache_events", class_name="FencefsAdapter",
-                           adapter_params={"path": str(mount.tenant)})
+    driver = tiers.lmcache(setup_of(mount), **LMCACHE, adapter_params={"path": str(mount.tenant)})
     driver.adapter.register_listener(types.SimpleNamespace(
         on_l2_keys_stored=lambda *_: None, on_l2_keys_accessed=lambda _: None, on_l2_keys_deleted=deleted.extend))
     assert driver.store(KEYS, VALUES) and driver.load_prefix(KEYS) == VALUES
@@ -128,3 +295,35 @@ def test_lmcache_hears_of_evictions(mounts):
     wait_for(lambda: len(deleted) == 4)
     assert set(deleted) == set(driver.names(KEYS)) and driver.adapter.get_usage().total_bytes_used == 0
     driver.adapter.close()
+
+
+def test_lmcache_keeps_data_types_apart_and_deletes_all_of_them(mounts):
+    mount = mounts()
+    driver = open_driver("lmcache", mount)
+    for dtype, hits in [("bfloat16", 0), ("float16", 0), ("bfloat16", 4)]:
+        driver.layout.dtypes[:] = [dtype]
+        assert driver.load_prefix(KEYS) == VALUES[:hits] and driver.store(KEYS, VALUES)
+    driver.adapter.delete(driver.names(KEYS[:1]))
+    assert len(files(mount)) == 6 and driver.adapter.get_usage().total_bytes_used == 3 * SIZE
+    driver.close()
+    driver = open_driver("lmcache", mount)
+    driver.adapter.delete(driver.names(KEYS))
+    assert files(mount) == []
+    driver.close()
+
+
+def test_lmcache_reports_uses_but_not_its_own_stores_and_knows_its_health(mounts):
+    mount = mounts()
+    driver = open_driver("lmcache", mount)
+    touched = record_touches(driver.cache)
+    assert driver.store(KEYS[:2], VALUES[:2])
+    driver.adapter.submit_touch(driver.names(KEYS[:2]))
+    assert driver.store(KEYS[2:], VALUES[2:])
+    driver.adapter.submit_touch(driver.names(KEYS))
+    assert touched == [[path.name.replace("%2F", "/") for path in files(mount)[:2]]]
+    status = driver.adapter.report_status()
+    assert status["is_healthy"] and status["fencefs"][0]["put"]["bytes"] == 4 * SIZE
+    mount.kill()
+    assert not driver.store(KEYS, VALUES)
+    wait_for(lambda: not driver.adapter.report_status()["is_healthy"])
+    driver.close()

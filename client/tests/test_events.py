@@ -1,8 +1,7 @@
-"""The event feed, as the library and the adapters' common part pass it on."""
+"""The event feed, as the library passes it on."""
 
 import fencefs
 from fencefs import Event
-from fencefs._residency import Residency
 from mounts import collect, store
 
 
@@ -36,18 +35,3 @@ def test_the_feed_lets_the_mount_be_unmounted(mounts):
         assert not mount.root.is_mount()
         mount.start()
         assert collect(cache.events, 1) == [Event("missed", None, None)]
-
-
-def test_residency_reports_exactly_the_keys_that_are_gone(mounts):
-    drives, keys = [mounts(), mounts()], list("abcdefgh")
-    with fencefs.Cache([drive.tenant for drive in drives], events=True) as cache:
-        residency = Residency(cache)
-        assert all(store(cache, keys))
-        residency.add((key, key) for key in [*keys, "gone before it was added"])
-        assert collect(residency.take, 10)[8:] == [(True, "gone before it was added"), (False, "gone before it was added")]
-        shares = [sorted(path.name for path in drive.tenant.iterdir()) for drive in drives]
-        drives[0].remove_all()
-        assert sorted(collect(residency.take, len(shares[0]))) == [(False, key) for key in shares[0]]
-        drives[1].evict_all()
-        assert sorted(collect(residency.take, len(shares[1]))) == [(False, key) for key in shares[1]]
-        residency.close()

@@ -42,8 +42,10 @@ class LMCacheTier:
         (config,) = parse_args_to_l2_adapters_config(arguments).adapters
         self.adapter, self.model = create_l2_adapter(config), model
         arena = memoryview(mmap.mmap(-1, slots * value_bytes))
-        # Of a memory object, adapters of native connectors use only the bytes.
-        self.objects = [types.SimpleNamespace(byte_array=arena[slot * value_bytes:(slot + 1) * value_bytes]) for slot in range(slots)]
+        layout = self.layout = types.SimpleNamespace(shapes=[(2, value_bytes // 4)], dtypes=["bfloat16"])
+        # Of a memory object, the adapters use only the bytes and their layout.
+        self.objects = [types.SimpleNamespace(byte_array=arena[slot * value_bytes:(slot + 1) * value_bytes],
+                                              get_shapes=lambda: layout.shapes, get_dtypes=lambda: layout.dtypes) for slot in range(slots)]
 
     def names(self, keys: Sequence[bytes]) -> list[Any]:
         return [ObjectKey(key, self.model, 0) for key in keys]
@@ -58,7 +60,7 @@ class LMCacheTier:
 
     def load_prefix(self, keys: Sequence[bytes]) -> list[bytes]:
         names = self.names(keys)
-        task = self.adapter.submit_lookup_and_lock_task(names, {})
+        task = self.adapter.submit_lookup_and_lock_task(names, {0: self.layout})
         present = wait_for(self.adapter.get_lookup_and_lock_event_fd(), lambda: self.adapter.query_lookup_and_lock_result(task))
         found = leading(present, len(names))
         values = self.load(names[:found]) if found else []

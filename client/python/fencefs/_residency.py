@@ -1,28 +1,39 @@
 """Turns stores and the mount's event feed into the "stored" and "removed" events that the engines send to routers."""
 
 import threading
-from collections.abc import Iterable
+import time
+from collections.abc import Callable, Iterable
 from typing import Generic, TypeVar
 
 from fencefs._cache import Cache
 
 Tag = TypeVar("Tag")
 _POLL_SECONDS = 0.05
+_RETRY_SECONDS = 1.0
+_RECENT_SECONDS = 10.0
+_KEYS_PER_LOOKUP = 256
 
 
 class Residency(Generic[Tag]):
     """Remembers the keys that were announced as stored, each with the engine's own name for it, and notices when they go.
 
-    The cache needs `events=True`. A removal or a gap in the feed names no keys, so all announced keys are looked up again.
+    The cache needs `events=True`. `shorten` gives the part of a tag that the announcement of a loss needs: only that is kept.
     """
 
-    def __init__(self, cache: Cache) -> None:
-        self._cache = cache
+    def __init__(self, cache: Cache, shorten: Callable[[Tag], Tag] = lambda tag: tag) -> None:
+        self._cache, self._shorten = cache, shorten
+        self._has_one_drive = len(cache.stats()["drives"]) == 1
         self._lock = threading.Lock()
         self._announced: dict[str, Tag] = {}
-        # Keys to look up. A new key is among them, because it may have been evicted before it was added.
-        self._unchecked: set[str] = set()
         self._changes: list[tuple[bool, Tag]] = []
+        # The keys added in this period of _RECENT_SECONDS and in the last one. A dict takes half the memory of a set.
+        self._recent: tuple[dict[str, None], dict[str, None]] = ({}, {})
+        # Keys to look up: single ones, then all after a removal or a gap in the feed. Retries wait for their turn.
+        self._suspects: list[str] = []
+        self._sweep: list[str] = []
+        self._retries: dict[str, None] = {}
+        # The keys of the running lookup that have not been stored again since it began.
+        self._checking: set[str] = set()
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._follow, name="fencefs-residency", daemon=True)
         self._thread.start()
@@ -30,9 +41,18 @@ class Residency(Generic[Tag]):
     def add(self, stored: Iterable[tuple[str, Tag]]) -> None:
         with self._lock:
             for key, tag in stored:
-                self._announced[key] = tag
-                self._unchecked.add(key)
+                if key not in self._announced:
+                    self._announced[key] = self._shorten(tag)
+                    # Its eviction may have been read already.
+                    self._suspects.append(key)
+                self._recent[0][key] = None
+                self._checking.discard(key)
                 self._changes.append((True, tag))
+
+    def doubt(self, keys: Iterable[str]) -> None:
+        """Looks up keys that the engine did not find. Another program's unlink has no event."""
+        with self._lock:
+            self._suspects.extend(filter(self._announced.__contains__, keys))
 
     def pending(self) -> int:
         return len(self._changes)
@@ -48,25 +68,52 @@ class Residency(Generic[Tag]):
         self._thread.join()
 
     def _follow(self) -> None:
-        while not self._stop.wait(_POLL_SECONDS):
+        next_retry = next_period = 0.0
+        while not self._stop.wait(0 if self._suspects or self._sweep else _POLL_SECONDS):
             with self._lock:
-                for event in self._cache.events():
-                    if event.key is None:
-                        self._unchecked.update(self._announced)
-                    else:
-                        self._drop(event.key)
-                keys, self._unchecked = list(self._unchecked), set()
+                now = time.monotonic()
+                if now >= next_retry and not self._suspects:
+                    self._suspects, self._retries, next_retry = list(self._retries), {}, now + _RETRY_SECONDS
+                self._read_events()
+                if now >= next_period:
+                    self._recent, next_period = ({}, self._recent[0]), now + _RECENT_SECONDS
+                keys = _take(self._suspects) + _take(self._sweep)
+                self._checking = set(keys)
             if keys:
                 self._check(keys)
 
+    def _read_events(self) -> None:
+        events = self._cache.events()
+        if any(event.key is None for event in events):
+            self._sweep = list(self._announced)
+        for _, key, _ in events:
+            if key is None or key not in self._announced:
+                continue
+            if self._has_one_drive and not any(key in keys for keys in self._recent):
+                # Not looked up, since the mount would count a miss for every eviction.
+                self._drop(key)
+            else:
+                # The key may have been stored again, or be on a second drive. The kernel may also still have its entry.
+                self._suspects.append(key)
+                self._retries[key] = None
+
     def _check(self, keys: list[str]) -> None:
-        found = self._cache.contains(keys)
+        found = self._cache.contains(keys, background=True)
         with self._lock:
-            for key, is_there in zip(keys, found, strict=True):
-                # A key that is unchecked again was stored during the lookup.
-                if not is_there and key not in self._unchecked:
+            for key, is_there, has_failed in zip(keys, found, found.failed, strict=True):
+                if is_there or key not in self._announced:
+                    continue
+                if has_failed or key not in self._checking:
+                    self._retries[key] = None
+                else:
                     self._drop(key)
 
     def _drop(self, key: str) -> None:
-        if key in self._announced:
-            self._changes.append((False, self._announced.pop(key)))
+        self._retries.pop(key, None)
+        self._changes.append((False, self._announced.pop(key)))
+
+
+def _take(keys: list[str]) -> list[str]:
+    taken = keys[-_KEYS_PER_LOOKUP:]
+    del keys[-_KEYS_PER_LOOKUP:]
+    return taken

@@ -1,32 +1,77 @@
-"""The LMCache plug-in as a whole L2 adapter, which can also report evictions. A native plug-in has no call for that.
+"""The LMCache plug-in as a whole L2 adapter. Only that is told data types and uses, and can report evictions and its health.
 
 Select it with `type` "plugin", `module_path` "fencefs.lmcache_events" and `class_name` "FencefsAdapter".
 """
 
 import threading
+from collections.abc import Iterable
 from typing import Any
 
-from lmcache.v1.distributed.api import MemoryResidency, MemorySegment, MemoryTags, ObjectKey
-from lmcache.v1.distributed.key_codec import encode_storage_key
-from lmcache.v1.distributed.l2_adapters.native_connector_l2_adapter import NativeConnectorL2Adapter
-
+from fencefs import _releases
+from fencefs._lmcache_layouts import LayoutConnector
 from fencefs._residency import Residency
-from fencefs.lmcache import FencefsConnector
+
+with _releases.needs("lmcache", "0.5.7"):
+    from lmcache.v1.distributed.api import MemoryResidency, MemorySegment, MemoryTags, ObjectKey
+    from lmcache.v1.distributed.key_codec import encode_storage_key
+    from lmcache.v1.distributed.l2_adapters.native_connector_l2_adapter import NativeConnectorL2Adapter
 
 _POLL_SECONDS = 0.05
+_MAX_MOVED_KEYS = 1 << 16
 
 
 class FencefsAdapter(NativeConnectorL2Adapter):
     """Tells LMCache's listeners, event bus and usage counters of the keys that fencefs evicts or removes."""
 
     def __init__(self, params: dict[str, Any], **_: Any) -> None:
-        self._connector = FencefsConnector(**params, events=True)
+        self._connector = LayoutConnector(**params, events=True)
         self._residencies = {cache: Residency[ObjectKey](cache) for cache in self._connector.caches}
-        # The tags that LMCache gives a native plug-in.
-        super().__init__(self._connector, MemoryTags(MemorySegment.STORAGE, MemoryResidency.REMOTE))
+        # Held from setting a layout until the names are made.
+        self._naming = threading.Lock()
+        # The keys that running requests have stored or loaded.
+        self._moved: set[ObjectKey] = set()
+        # Keeps the notifications of stores and losses in order.
+        self._notifying = threading.Lock()
+        self._last_losses: dict[ObjectKey, int] = {}
+        super().__init__(self._connector, MemoryTags(MemorySegment.STORAGE, MemoryResidency.LOCAL), type_name="FencefsConnector")
         self._closing = threading.Event()
         self._reporter = threading.Thread(target=self._report_losses, name="fencefs-losses", daemon=True)
         self._reporter.start()
+
+    def submit_lookup_and_lock_task(self, keys: list[ObjectKey], group_layout_descs: dict[int, Any]) -> int:
+        with self._naming:
+            for place in _one_of_each_group(keys):
+                if (layout := group_layout_descs.get(keys[place].object_group_id)) is not None:
+                    self._connector.set_layout(encode_storage_key(keys[place]), layout.shapes, layout.dtypes)
+            return super().submit_lookup_and_lock_task(keys, group_layout_descs)
+
+    def submit_store_task(self, keys: list[ObjectKey], objects: list[Any]) -> int:
+        with self._naming:
+            self._prepare_move(keys, objects)
+            return super().submit_store_task(keys, objects)
+
+    def submit_load_task(self, keys: list[ObjectKey], objects: list[Any]) -> int:
+        with self._naming:
+            self._prepare_move(keys, objects)
+            return super().submit_load_task(keys, objects)
+
+    def submit_touch(self, keys: list[ObjectKey]) -> None:
+        """LMCache also names, at the end of a request, the keys that it has just moved. That is no further use."""
+        with self._naming:
+            self._connector.report_use([encode_storage_key(key) for key in keys if key not in self._moved])
+            self._moved.difference_update(keys)
+        super().submit_touch(keys)
+
+    def delete(self, keys: list[ObjectKey]) -> None:
+        self._connector.find_layouts()
+        super().delete(keys)
+
+    def get_memory_tags(self) -> Any:
+        return MemoryTags(MemorySegment.STORAGE, MemoryResidency.REMOTE if self._shared else MemoryResidency.LOCAL)
+
+    def report_status(self) -> dict[str, Any]:
+        status, stats = super().report_status(), [cache.stats() for cache in self._connector.caches]
+        return status | {"is_healthy": status["is_healthy"] and all(each["healthy"] for each in stats), "fencefs": stats}
 
     def close(self) -> None:
         self._closing.set()
@@ -35,17 +80,41 @@ class FencefsAdapter(NativeConnectorL2Adapter):
             residency.close()
         super().close()
 
+    def _prepare_move(self, keys: list[ObjectKey], objects: list[Any]) -> None:
+        for place in _one_of_each_group(keys):
+            shapes = objects[place].get_shapes() if hasattr(objects[place], "get_shapes") else []
+            # A serializer hands over flat bytes. The layout of the lookup then stays.
+            if any(len(shape) > 1 for shape in shapes):
+                self._connector.set_layout(encode_storage_key(keys[place]), shapes, objects[place].get_dtypes())
+        if len(self._moved) > _MAX_MOVED_KEYS:
+            # Most of these belong to requests that ended before their store began.
+            self._moved.clear()
+        self._moved.update(keys)
+
     def _notify_keys_stored(self, keys: list[ObjectKey], sizes: list[int]) -> None:
-        super()._notify_keys_stored(keys, sizes)
-        for key in keys:
-            name = encode_storage_key(key)
-            self._residencies[self._connector.cache_of(name)].add([(name, key)])
+        with self._notifying:
+            with self._lock:
+                # LMCache charges nothing for a key that it counts already, but its loss may have been reported since.
+                for place, key in enumerate(keys):
+                    if key not in self._key_sizes and key in self._last_losses:
+                        sizes[place] = self._key_sizes[key] = self._last_losses[key]
+            super()._notify_keys_stored(keys, sizes)
+            for key in keys:
+                name = self._connector.name_of(encode_storage_key(key))
+                self._residencies[self._connector.cache_of(name)].add([(name, key)])
 
     def _report_losses(self) -> None:
         while not self._closing.wait(_POLL_SECONDS):
-            # The last change of a key decides: LMCache has already heard if it was stored again.
-            is_stored = {key: stored for residency in self._residencies.values() for stored, key in residency.take()}
-            with self._lock:
-                sizes = {key: self._key_sizes.pop(key) for key, stored in is_stored.items() if not stored and key in self._key_sizes}
-            if sizes:
-                self._notify_keys_deleted(list(sizes), list(sizes.values()))
+            with self._notifying:
+                # The last change of a key decides: LMCache has already heard if it was stored again.
+                is_stored = {key: stored for residency in self._residencies.values() for stored, key in residency.take()}
+                with self._lock:
+                    sizes = {key: self._key_sizes.pop(key) for key, stored in is_stored.items() if not stored and key in self._key_sizes}
+                if sizes:
+                    self._last_losses = sizes
+                    self._notify_keys_deleted(list(sizes), list(sizes.values()))
+
+
+def _one_of_each_group(keys: list[ObjectKey]) -> Iterable[int]:
+    """The place of one key of each model, rank and group."""
+    return {(key.model_name, key.kv_rank, key.object_group_id): place for place, key in enumerate(keys)}.values()

@@ -1,95 +1,41 @@
 """A dynamic storage backend for SGLang's HiCache: `module_path` "fencefs.sglang", `class_name` "FencefsStorage"."""
 
-import ctypes
-import functools
-import hashlib
-from collections.abc import Sequence
+import collections
+import time
 from typing import Any
 
-from sglang.srt.mem_cache.hicache_storage import (
-    HiCacheStorage,
-    HiCacheStorageConfig,
-    PoolHitPolicy,
-    PoolName,
-    PoolTransfer,
-    PoolTransferResult,
-    l3_page_span,
-)
-
-from fencefs._cache import Cache, Value, logger
+from fencefs import _releases
+from fencefs._cache import Cache, logger
 from fencefs._residency import Residency
+from fencefs._sglang_names import Names, Shard
+from fencefs._sglang_pools import leading, page_span, pages, restorable
+from fencefs._uses import Uses
+
+with _releases.needs("sglang", "0.5.23"):
+    from sglang.srt.layers.dp_attention import is_dp_attention_enabled
+    from sglang.srt.mem_cache.hicache_storage import (
+        HiCacheStorage,
+        HiCacheStorageConfig,
+        PoolHitPolicy,
+        PoolName,
+        PoolTransfer,
+        PoolTransferResult,
+    )
+    from sglang.srt.runtime_context import get_server_args
 
 # The extra config also has SGLang's own settings.
 _CACHE_OPTIONS = ("depth", "bytes_in_flight", "direct", "timeout")
+# How long one request is taken to go on storing the chunks of its prompt and then its answer.
+_REQUEST_SECONDS = 30.0
+_MAX_REQUESTS = 4096
 
 
-@functools.cache
-def _array_type(length: int) -> Any:
-    """Cached, because ctypes makes a new class each time."""
-    return ctypes.c_ubyte * length
-
-
-def _memory(address: int, length: int) -> memoryview:
-    return memoryview(_array_type(length).from_address(address))
-
-
-def _tensor_memory(tensor: Any) -> memoryview:
-    """The tensor's bytes, whatever its data type. The caller keeps the tensor alive."""
-    if tensor.device.type != "cpu" or not tensor.is_contiguous():
-        raise ValueError("fencefs needs a contiguous tensor in host memory")
-    return _memory(tensor.data_ptr(), tensor.numel() * tensor.element_size())
-
-
-def _pages(pool: Any, indices: Any, count: int) -> list[Value] | None:
-    """The pieces of each page in the pool's own memory, or None if its layout does not give them."""
+def _server_args() -> object:
     try:
-        meta = pool.get_page_buffer_meta(indices)
-    except (ValueError, NotImplementedError):
+        return get_server_args()
+    except ValueError:
+        # The backend is used without a server.
         return None
-    if meta is None:
-        # A logical pool has no data. Its pages are stored as empty values.
-        return [[] for _ in range(count)]
-    pieces = [_memory(int(address), int(length)) for address, length in zip(_flat(meta[0]), _flat(meta[1]), strict=True)]
-    each = len(pieces) // count
-    return [pieces[page * each : (page + 1) * each] for page in range(count)]
-
-
-def _flat(numbers: Sequence[Any]) -> list[int]:
-    """Some pools group the addresses and lengths of a page."""
-    return [number for group in numbers for number in (group if isinstance(group, list | tuple) else [group])]
-
-
-def _leading(found: Sequence[bool]) -> int:
-    return found.index(False) if False in found else len(found)
-
-
-def _restorable(transfer: PoolTransfer, found: list[bool]) -> list[int]:
-    """The prefix lengths, in pages, for which a side pool has what its hit policy demands."""
-    if transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES:
-        window, run, lengths = max(1, len(transfer.keys or ())), 0, []
-        for length, is_there in enumerate(found, 1):
-            run = run + 1 if is_there else 0
-            if run >= min(window, length):
-                lengths.append(length)
-        return lengths
-    # A block group has one key, that of its last page.
-    step = max(1, transfer.block_pages) if transfer.hit_policy == PoolHitPolicy.BLOCK_GROUPS else 1
-    return [step * count for count in range(1, _leading(found[step - 1 :: step]) + 1)]
-
-
-def _namespace(config: HiCacheStorageConfig, pool: Any) -> str:
-    """A directory name that is equal exactly for the ranks and deployments whose pages are interchangeable."""
-    identity = (
-        config.model_name,
-        None if config.is_rank_replicated else (config.tp_rank, config.tp_size),
-        (config.pp_rank, config.pp_size, config.attn_cp_rank, config.attn_cp_size),
-        (config.dcp_rank, config.dcp_size, config.logical_page_size) if config.dcp_size > 1 else None,
-        [str(getattr(pool, name, None)) for name in ("layout", "page_size", "dtype")],
-        # The copying calls order a page's bytes differently.
-        bool(config.extra_config.get("interface_v1")),
-        config.extra_config.get("extra_backend_tag"),
-    )
-    return f"sglang_{hashlib.sha256(repr(identity).encode()).hexdigest()[:16]}"
 
 
 class FencefsStorage(HiCacheStorage):
@@ -101,18 +47,28 @@ class FencefsStorage(HiCacheStorage):
         config = self._config = storage_config
         if "path" not in (config.extra_config or {}):
             raise ValueError('the extra config of the fencefs backend needs "path": a tenant\'s directory, or a list of them')
+        shard = self._shard = Shard.of(config, config.attn_cp_size > 1 and is_dp_attention_enabled())
         self.publishes_kv_events = bool(config.extra_config.get("enable_kv_events"))
-        if self.publishes_kv_events and config.kv_sharded_store:
+        # SGLang elects one writer of replicated pages, but every CP rank has pages of its own.
+        self.requires_rank_local_backup = not shard.is_replica and not config.is_storage_writer
+        if self.publishes_kv_events and getattr(config, "kv_sharded_store", False):
             raise ValueError("the fencefs backend cannot publish KV events for a page-sharded store")
-        tp_shards = 1 if config.is_rank_replicated else config.tp_size
-        self.kv_event_shard_count = tp_shards * config.attn_cp_size
+        if self.publishes_kv_events and not hasattr(HiCacheStorage, "take_kv_events"):
+            raise ValueError("enable_kv_events of the fencefs backend needs SGLang 1.0.1 or later")
+        if shard.is_replicated and config.attn_cp_size > 1 and not hasattr(HiCacheStorage, "requires_rank_local_backup"):
+            raise ValueError("with MLA and context parallelism, the fencefs backend needs SGLang 1.0.1 or later")
+        self.kv_event_shard_count = shard.total
         # SGLang ignores a shard that is out of range, as that of a replica must be.
-        is_replica = config.tp_rank >= tp_shards
-        self.kv_event_shard = self.kv_event_shard_count if is_replica else config.attn_cp_rank * tp_shards + config.tp_rank
+        self.kv_event_shard = shard.total if shard.is_replica else shard.number
         self.registered_pools: dict[str, Any] = {}
-        self._suffixes: dict[str, str] = {PoolName.KV: ""}
+        # A tag is the BlockStored of a page, and for its loss the block's hash.
         self._residency: Residency[Any] | None = None
         self._cache: Cache | None = None
+        # By the last key of a recent store: when the prefix of its request was reported.
+        self._stored_ends: dict[str, float] = {}
+        self._has_warned_of_prefix_keys = False
+        # Loads and stores since SGLang last asked: (is_load, pages, GB/s).
+        self._transfers: collections.deque[tuple[bool, int, float]] = collections.deque(maxlen=4096)
 
     @property
     def cache(self) -> Cache:
@@ -124,24 +80,31 @@ class FencefsStorage(HiCacheStorage):
         """Opens the cache, whose namespace depends on the pool's layout."""
         self.close()
         self.mem_pool_host = self.registered_pools[PoolName.KV] = mem_pool_host
+        self._names = Names(self._config, self._shard, mem_pool_host, _server_args())
+        for name, pool in self.registered_pools.items():
+            self._names.add_pool(name, pool)
         extra = self._config.extra_config
         options = {name: extra[name] for name in _CACHE_OPTIONS if name in extra}
-        announces = self.publishes_kv_events and self.kv_event_shard < self.kv_event_shard_count
-        self._cache = Cache(extra["path"], namespace=_namespace(self._config, mem_pool_host), events=announces, **options)
-        self._residency = Residency(self._cache) if announces else None
+        announces = self.publishes_kv_events and not self._shard.is_replica
+        namespace, description = self._names.namespace
+        self._cache = Cache(extra["path"], namespace=namespace, description=description, events=announces, **options)
+        self._uses = Uses(self._cache)
+        self._residency = Residency(self._cache, lambda event: event.block_hashes[0]) if announces else None
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: str) -> None:
         self.registered_pools[host_pool_name] = host_pool
-        if host_pool_name == PoolName.KV:
-            return
-        # These pools differ from rank to rank even where the KV pool is replicated.
-        is_mha = any(base.__name__ == "MHATokenToKVPoolHost" for base in type(host_pool).__mro__)
-        is_sharded = host_pool_name == PoolName.MAMBA or is_mha and host_pool_name in (PoolName.DRAFT, PoolName.DRAFT_SWA)
-        rank = f".{self._config.tp_rank}_{self._config.tp_size}" if is_sharded else ""
-        self._suffixes[host_pool_name] = f".{host_pool_name}{rank}"
+        if self._cache is not None:
+            self._names.add_pool(host_pool_name, host_pool)
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
-        return _leading(self.cache.contains(keys))
+        self._report_prefix(getattr(extra_info, "prefix_keys", None) or [])
+        found = leading(self.cache.contains(keys))
+        if self._residency is not None:
+            self._residency.doubt(keys[found : found + 1])
+        # The request's stores will follow the last page that it has.
+        for key in (keys[:found] or getattr(extra_info, "prefix_keys", None) or [])[-1:]:
+            self._continue_at(key, time.monotonic())
+        return found
 
     def batch_get_v1(self, keys: list[str], host_indices: Any, extra_info: Any = None) -> list[bool]:
         return self._move(PoolName.KV, keys, host_indices, extra_info, is_load=True)
@@ -152,17 +115,17 @@ class FencefsStorage(HiCacheStorage):
     def batch_exists_v2(
         self, keys: list[str], pool_transfers: list[PoolTransfer] | None = None, extra_info: Any = None
     ) -> PoolTransferResult:
-        kv_pages = self.batch_exists(keys)
+        kv_pages = self.batch_exists(keys, extra_info)
         hits = {PoolName.KV: kv_pages} if kv_pages else {}
-        restorable = set(range(1, kv_pages + 1))
+        usable = set(range(1, kv_pages + 1))
         for transfer in pool_transfers or ():
-            lengths = _restorable(transfer, self.cache.contains(self._names(transfer.name, keys[:kv_pages])))
+            lengths = restorable(transfer, self.cache.contains(self._names.of(transfer.name, keys[:kv_pages])))
             if lengths:
                 hits[transfer.name] = lengths[-1]
             # A pool of block groups reports its own verdict and does not limit the KV hit.
             if transfer.hit_policy != PoolHitPolicy.BLOCK_GROUPS:
-                restorable.intersection_update(lengths)
-        return PoolTransferResult(max(restorable, default=0), hits, sorted(restorable))
+                usable.intersection_update(lengths)
+        return PoolTransferResult(max(usable, default=0), hits, sorted(usable))
 
     def batch_get_v2(self, transfers: list[PoolTransfer], extra_info: Any = None) -> dict[str, list[bool]]:
         return self._move_all(transfers, extra_info, is_load=True)
@@ -180,21 +143,32 @@ class FencefsStorage(HiCacheStorage):
         return self.batch_set([key], [value])
 
     def batch_get(self, keys: list[str], target_locations: Any = None, target_sizes: Any = None) -> list[Any]:
-        loaded = self.cache.get(keys, map(_tensor_memory, target_locations))
+        loaded = self._transfer(keys, list(target_locations), is_load=True)
         return [target if is_loaded else None for target, is_loaded in zip(target_locations, loaded, strict=True)]
 
     def batch_set(self, keys: list[str], values: Any = None, target_locations: Any = None, target_sizes: Any = None) -> bool:
-        tensors = [value.contiguous() for value in values]
-        return all(self.cache.put(keys, map(_tensor_memory, tensors)))
+        return all(self._transfer(keys, [value.contiguous() for value in values], is_load=False))
 
     def clear(self) -> bool:
         """Removes everything of the tenant. SGLang tells its caller success whatever happens, so a failure is logged."""
         try:
-            self.cache.clear()
+            # This runs on the scheduler's thread, which must not wait for the other hosts of a fleet.
+            self.cache.clear(self._config.extra_config.get("timeout", 10.0), wait="host")
         except OSError as error:
             logger.error("the storage backend was NOT cleared: %s", error)
             return False
         return True
+
+    def get_stats(self) -> Any:
+        # Imported here because the module needs much of SGLang, and only a server with metrics asks.
+        from sglang.srt.observability.metrics_collector import StorageMetrics
+
+        metrics = StorageMetrics()
+        while self._transfers:
+            is_load, count, bandwidth = self._transfers.popleft()
+            (metrics.prefetch_pgs if is_load else metrics.backup_pgs).append(count)
+            (metrics.prefetch_bandwidth if is_load else metrics.backup_bandwidth).append(bandwidth)
+        return metrics
 
     def pending_kv_events(self) -> int:
         return 0 if self._residency is None else self._residency.pending()
@@ -208,8 +182,8 @@ class FencefsStorage(HiCacheStorage):
 
         labels = {"medium": "DISK", "ownership": self._config.extra_config.get("backend_name", "fencefs")}
         return [
-            msgspec.structs.replace(event, **labels) if is_stored else BlockRemoved(list(event.block_hashes), **labels)
-            for is_stored, event in self._residency.take()
+            msgspec.structs.replace(tag, **labels) if is_stored else BlockRemoved([tag], **labels)
+            for is_stored, tag in self._residency.take()
         ]
 
     def close(self) -> None:
@@ -218,9 +192,33 @@ class FencefsStorage(HiCacheStorage):
         if self._cache is not None:
             self._cache.close()
 
-    def _names(self, pool_name: str, keys: list[str]) -> list[str]:
-        suffix = self._suffixes.get(pool_name, f".{pool_name}")
-        return [key + suffix for key in keys]
+    def _report_prefix(self, prefix: list[str]) -> None:
+        self._uses.report(self._names.of_pages(prefix))
+        # Only the touches are submitted jobs.
+        self.cache.completions()
+
+    def _report_prefix_of_store(self, prefix: list[str] | None, last_key: str) -> None:
+        """SGLang looks up no short continuation, so a store may be the only sign that its prefix was used.
+
+        It may also continue the lookup or store before it, for the same request. SGLang does not say, so time decides.
+        """
+        if prefix is None:
+            if not self._has_warned_of_prefix_keys:
+                self._has_warned_of_prefix_keys = True
+                logger.warning('without "hicache_storage_pass_prefix_keys": true, prefixes that SGLang has in memory are evicted as unused')
+            return
+        now = time.monotonic()
+        reported = self._stored_ends.pop(prefix[-1], None) if prefix else now
+        if reported is None or now - reported > _REQUEST_SECONDS:
+            self._report_prefix(prefix)
+            reported = now
+        self._continue_at(last_key, reported)
+
+    def _continue_at(self, key: str, reported: float) -> None:
+        if len(self._stored_ends) >= _MAX_REQUESTS:
+            # The running requests then report their prefixes once more.
+            self._stored_ends.clear()
+        self._stored_ends[key] = reported
 
     def _move_all(self, transfers: list[PoolTransfer], extra_info: Any, is_load: bool) -> dict[str, list[bool]]:
         results: dict[str, list[bool]] = {}
@@ -232,27 +230,38 @@ class FencefsStorage(HiCacheStorage):
     def _move(self, pool_name: str, keys: list[str], indices: Any, extra_info: Any, is_load: bool) -> list[bool]:
         if not keys:
             return []
-        pool, names = self.registered_pools[pool_name], self._names(pool_name, keys)
-        if indices is None or len(indices) != len(keys) * l3_page_span(pool):
+        pool, names = self.registered_pools[pool_name], self._names.of(pool_name, keys)
+        if indices is None or len(indices) != len(keys) * page_span(pool):
             logger.error("the host indices of pool %s do not match its %d keys", pool_name, len(keys))
             return [False] * len(keys)
-        pages = _pages(pool, indices, len(keys))
-        if pages is None:
-            moved = self._copy(pool, names, [int(index) for index in indices[:: l3_page_span(pool)]], is_load)
+        if not is_load and pool_name == PoolName.KV:
+            self._report_prefix_of_store(getattr(extra_info, "prefix_keys", None), keys[-1])
+        values = pages(pool, indices, len(keys))
+        if values is None:
+            moved = self._copy(pool, names, [int(index) for index in indices[:: page_span(pool)]], is_load)
         else:
-            moved = self.cache.get(names, pages) if is_load else self.cache.put(names, pages)
+            moved = self._transfer(names, values, is_load)
         if self._residency is not None and pool_name == PoolName.KV:
             events = (getattr(extra_info, "extra_info", None) or {}).get("kv_event_metadata") or {}
             self._residency.add((key, events[key]) for key, is_moved in zip(keys, moved, strict=True) if is_moved and key in events)
+            self._residency.doubt(key for key, is_moved in zip(keys, moved, strict=True) if not is_moved)
         return moved
 
     def _copy(self, pool: Any, names: list[str], starts: list[int], is_load: bool) -> list[bool]:
         """Moves pages through flat tensors, for a pool whose layout gives no addresses."""
         if not is_load:
-            tensors = [pool.get_data_page(start, flat=True).contiguous() for start in starts]
-            return self.cache.put(names, map(_tensor_memory, tensors))
+            return self._transfer(names, [pool.get_data_page(start, flat=True).contiguous() for start in starts], is_load)
         tensors = self.batch_get(names, [pool.get_dummy_flat_data_page() for _ in starts])
         for start, tensor in zip(starts, tensors, strict=True):
             if tensor is not None:
                 pool.set_from_flat_data_page(start, tensor)
         return [tensor is not None for tensor in tensors]
+
+    def _transfer(self, names: list[str], values: list[Any], is_load: bool) -> list[bool]:
+        start = time.monotonic()
+        moved = (self.cache.get if is_load else self.cache.put)(names, values)
+        # A page that was there already moves no bytes, and does not count.
+        if moved.bytes:
+            page_bytes = sum(piece.nbytes for piece in values[0]) if isinstance(values[0], list) else values[0].nbytes
+            self._transfers.append((is_load, moved.bytes // page_bytes, moved.bytes / 1e9 / (time.monotonic() - start)))
+        return moved
