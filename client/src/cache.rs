@@ -87,7 +87,7 @@ impl<B: Buffer> Cache<B> {
         })
     }
 
-    /// Has puts keep `text` in the file `.description` beside the keys, wherever that is missing. Only the first call counts.
+    /// Has puts keep the JSON `text` in the file `.description.json` beside the keys, wherever that is missing. Only the first call counts.
     pub fn describe(&self, text: &str) {
         self.drives.iter().for_each(|drive| drop(drive.directory.description.set(text.to_owned())));
     }

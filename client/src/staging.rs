@@ -15,7 +15,7 @@ use crate::buffer;
 use crate::directory::Directory;
 
 /// No key has this name, because it starts with a dot.
-pub(crate) const DESCRIPTION: &str = ".description";
+pub(crate) const DESCRIPTION: &str = ".description.json";
 
 /// A file that is deleted when it is dropped, unless it was published.
 pub(crate) struct Temporary {

@@ -73,7 +73,7 @@ class Cache:
         """
         path: a directory, or a list of them in any order.
         namespace: a subdirectory for the keys.
-        description: what the namespace stands for; puts keep it in the file `.description` there.
+        description: JSON text that says what the namespace stands for; puts keep it in the file `.description.json` there.
         depth, bytes_in_flight: the most values and bytes in flight on each drive.
         direct: whether buffers that are aligned to 4 KiB use O_DIRECT.
         timeout: the seconds that a call to a drive may hang before the drive counts as stalled.
