@@ -1,14 +1,17 @@
 //! The memory of a value, and moving it to and from a file.
 
 use std::fs::File;
-use std::io::{ErrorKind, IoSlice, IoSliceMut, Read, Result, Write};
+use std::io::{Error, ErrorKind, IoSlice, IoSliceMut, Read, Result, Write};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
 use rustix::io::Errno;
 
 /// Addresses and lengths that are multiples of this suit O_DIRECT on disks with sectors of up to 4 KiB.
 const DIRECT_ALIGNMENT: usize = 4096;
+/// The most that is copied at once for memory that the kernel cannot pin.
+const COPY_BYTES: usize = 1 << 20;
 
 /// The memory of one value, in one or more pieces. A job owns it until its [`Completion`](crate::Completion) returns it.
 pub trait Buffer: Send + 'static {
@@ -58,12 +61,16 @@ pub(crate) fn open(path: &Path, flags: OFlags, wants_direct: bool) -> Result<(Fi
     })
 }
 
-pub(crate) fn read_into(buffer: &mut impl Buffer, mut file: &File) -> Result<()> {
+pub(crate) fn read_into(buffer: &mut impl Buffer, mut file: &File, is_direct: bool) -> Result<()> {
     let mut pieces = buffer.pieces_mut();
     pieces.retain(|piece| !piece.is_empty());
     let mut rest = &mut pieces[..];
     while !rest.is_empty() {
-        match file.read_vectored(rest) {
+        let count = match file.read_vectored(rest) {
+            Err(e) if needs_copy(&e, is_direct) => read_by_copy(&mut rest[0], file),
+            count => count,
+        };
+        match count {
             Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
             Ok(count) => IoSliceMut::advance_slices(&mut rest, count),
             Err(e) if e.kind() == ErrorKind::Interrupted => {}
@@ -73,12 +80,16 @@ pub(crate) fn read_into(buffer: &mut impl Buffer, mut file: &File) -> Result<()>
     Ok(())
 }
 
-pub(crate) fn write_from(buffer: &impl Buffer, mut file: &File) -> Result<()> {
+pub(crate) fn write_from(buffer: &impl Buffer, mut file: &File, is_direct: bool) -> Result<()> {
     let mut pieces = buffer.pieces();
     pieces.retain(|piece| !piece.is_empty());
     let mut rest = &mut pieces[..];
     while !rest.is_empty() {
-        match file.write_vectored(rest) {
+        let count = match file.write_vectored(rest) {
+            Err(e) if needs_copy(&e, is_direct) => write_by_copy(&rest[0], file),
+            count => count,
+        };
+        match count {
             Ok(0) => return Err(ErrorKind::WriteZero.into()),
             Ok(count) => IoSlice::advance_slices(&mut rest, count),
             Err(e) if e.kind() == ErrorKind::Interrupted => {}
@@ -86,4 +97,28 @@ pub(crate) fn write_from(buffer: &impl Buffer, mut file: &File) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// FUSE pins the caller's memory even without O_DIRECT, for a file whose data goes through the daemon uncached.
+fn needs_copy(error: &Error, is_direct: bool) -> bool {
+    !is_direct && Errno::from_io_error(error) == Some(Errno::FAULT)
+}
+
+fn read_by_copy(piece: &mut [u8], mut file: &File) -> Result<usize> {
+    let mut chunk = vec![0; piece.len().min(COPY_BYTES)];
+    let count = file.read(&mut chunk)?;
+    checked_copy(&chunk[..count], &mut piece[..count]).map(|()| count)
+}
+
+fn write_by_copy(piece: &[u8], mut file: &File) -> Result<usize> {
+    let mut chunk = vec![0; piece.len().min(COPY_BYTES)];
+    checked_copy(&piece[..chunk.len()], &mut chunk)?;
+    file.write(&chunk)
+}
+
+/// Lets the kernel copy, so that an address that is not valid gives an error and not a crash.
+fn checked_copy(source: &[u8], target: &mut [u8]) -> Result<()> {
+    let scratch = File::from(memfd_create("fencefs-copy", MemfdFlags::CLOEXEC)?);
+    scratch.write_all_at(source, 0)?;
+    scratch.read_exact_at(target, 0)
 }

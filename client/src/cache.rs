@@ -101,7 +101,7 @@ impl<B: Buffer> Cache<B> {
     pub fn execute(&self, keys: &[impl AsRef<str>], operation: Operation<B>) -> Result<Report<B>> {
         if matches!(operation, Operation::Put(_)) {
             // With the current epoch known, no clock decides whether a removal came first.
-            self.ask_for_status();
+            self.check_drives();
             self.wait_for_status();
         }
         let (sender, done) = mpsc::channel();
@@ -123,7 +123,7 @@ impl<B: Buffer> Cache<B> {
         deliver: impl FnOnce(Report<B>) + Send + 'static,
     ) -> Result<u64> {
         if matches!(operation, Operation::Put(_)) {
-            self.ask_for_status();
+            self.check_drives();
         }
         self.begin(keys, operation, deliver)
     }
@@ -152,16 +152,19 @@ impl<B: Buffer> Cache<B> {
         self.drives.iter().flat_map(take).collect()
     }
 
-    /// The counters and each drive's state, as the manual lists them. This does not wait, but starts a check of the drives
-    /// whose result a later call shows.
+    /// The counters and each drive's last known state, as the manual lists them.
     pub fn stats(&self) -> Value {
         let drives: Vec<_> = self.drives.iter().map(|drive| drive.stats()).collect();
         let mut stats = self.counters.to_json();
         stats["healthy"] = drives.iter().any(|drive| drive["state"] == "ready").into();
         stats["jobs_in_flight"] = self.counters.in_flight().into();
         stats["drives"] = drives.into();
-        self.ask_for_status();
         stats
+    }
+
+    /// Starts reading each drive's status, so that [`stats`](Self::stats) learns of a failure even while the cache is idle.
+    pub fn check_drives(&self) {
+        self.drives.iter().for_each(|drive| drive.status.ask());
     }
 
     /// Removes everything of the tenant, also outside the cache's directory, on every drive. Succeeds when all removals are
@@ -178,12 +181,8 @@ impl<B: Buffer> Cache<B> {
     fn remove_all(&self, goal: Goal, timeout: Duration) -> Result<()> {
         let cleared = removal::clear(&self.drives, goal, timeout);
         // The next put must find the new epoch known.
-        self.ask_for_status();
+        self.check_drives();
         cleared.inspect(|()| self.wait_for_status())
-    }
-
-    fn ask_for_status(&self) {
-        self.drives.iter().for_each(|drive| drive.status.ask());
     }
 
     fn wait_for_status(&self) {

@@ -186,7 +186,7 @@ impl Directory {
             size: status["quota_bytes"].as_u64().unwrap_or(0),
             storage_id: Some(storage_id.into()),
             epoch: Some(own["epoch"].as_u64().unwrap_or(0)),
-            is_removing: own["state"] != "ready",
+            is_removing: own["state"] == "removing" || own["state"] == "failed",
             is_fleet: status["coordinator"] != "local",
         })
     }

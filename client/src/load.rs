@@ -60,7 +60,7 @@ fn read<B: Buffer>(drive: &Drive, key: &Key<B>, file: File, is_direct: bool) -> 
     let result = drive.health.watch(Call::Read, move || {
         let found = file.metadata()?;
         if found.len() == length as u64 {
-            key.transfer(|buffer| read_into(buffer, &file))?;
+            key.transfer(|buffer| read_into(buffer, &file, is_direct))?;
         }
         Ok(found)
     });

@@ -133,7 +133,7 @@ impl<B: Buffer> Writer<B> {
         self.drive.transfers.run(move || {
             let result = drive.health.watch(Call::Write, || {
                 let file = temporary.for_epoch(epoch)?;
-                key.transfer(|buffer| write_from(buffer, file))
+                key.transfer(|buffer| write_from(buffer, file, is_direct))
             });
             let _ = sender.send((temporary, result));
         });

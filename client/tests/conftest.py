@@ -8,13 +8,15 @@ from mounts import Mount
 
 @pytest.fixture
 def mounts(tmp_path):
-    """Starts mounts with the given options."""
+    """Starts mounts with the given options. `disk` is a directory for the store."""
     if os.geteuid() != 0 or not os.path.exists("/dev/fuse"):
         pytest.skip("needs root and /dev/fuse")
     started = []
 
-    def start(*options):
+    def start(*options, disk=None):
         started.append(Mount(tmp_path / str(len(started)), options))
+        if disk is not None:
+            started[-1].store = disk / "store"
         started[-1].start()
         return started[-1]
 

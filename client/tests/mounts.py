@@ -7,8 +7,10 @@ import mmap
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -81,6 +83,47 @@ def wait_until_suspended(pid):
         return True
 
     wait_for(lambda: all(map(is_stopped, Path(f"/proc/{pid}/task").iterdir())))
+
+
+def states(cache):
+    return [drive["state"] for drive in cache.stats()["drives"]]
+
+
+def run(*command):
+    return subprocess.run(list(map(str, command)), check=True, timeout=PATIENCE, stdout=subprocess.PIPE, text=True).stdout
+
+
+@contextlib.contextmanager
+def loop_disk(image, directory):
+    """An ext4 in the file `image`, mounted on `directory`."""
+    directory.mkdir()
+    run("truncate", "-s", "64M", image)
+    run("mkfs.ext4", "-q", "-b", "4096", "-I", "512", "-E", "nodiscard", image)
+    device = run("losetup", "--find", "--show", "--direct-io=on", image).strip()
+    try:
+        run("mount", device, directory)
+        try:
+            yield directory
+        finally:
+            run("umount", "--lazy", directory)
+    finally:
+        run("losetup", "--detach", device)
+
+
+@contextlib.contextmanager
+def etcd(directory):
+    """The address of an etcd of one member."""
+    with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
+        client, peer = (f"http://127.0.0.1:{each.getsockname()[1]}" for each in (first, second))
+    command = ["etcd", "--data-dir", directory, "--listen-client-urls", client, "--advertise-client-urls", client,
+               "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer, "--initial-cluster", f"default={peer}"]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            assert any("ready to serve client requests" in line for line in process.stderr)
+            threading.Thread(target=process.stderr.read, daemon=True).start()
+            yield client.removeprefix("http://")
+        finally:
+            process.kill()
 
 
 class Mount:

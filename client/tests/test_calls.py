@@ -1,17 +1,22 @@
 """Keys, buffers, arguments and the calls that do not block."""
 
 import array
+import asyncio
 import ctypes
+import json
 import mmap
 import os
 import select
 import signal
 import subprocess
 import threading
+import types
+import typing
+import weakref
 
 import fencefs
 import pytest
-from mounts import PATIENCE, SIZE, aligned, load, names, python, store, value, wait_for
+from mounts import PATIENCE, SIZE, aligned, load, names, python, states, store, value, wait_for
 
 
 def test_values_come_back_in_another_cache(mount):
@@ -73,11 +78,12 @@ def test_aligned_buffers_bypass_the_page_cache(tmp_path, direct, offset, expecte
     buffer = memoryview(mmap.mmap(-1, SIZE + 1))[offset : offset + SIZE]
     with fencefs.Cache(tmp_path, direct=direct) as cache:
         assert cache.put(["k"], [buffer]) == cache.get(["k"], [buffer]) == [True]
-    assert cached() == expected
+    assert cached() == expected and cache.stats()["drives"][0]["direct_bytes"] == 2 * (SIZE - expected)
 
 
-def test_a_plain_directory_works_but_cannot_be_cleared(tmp_path):
+def test_a_plain_directory_works_but_cannot_be_cleared(tmp_path, caplog):
     with fencefs.Cache(tmp_path, namespace="model/one") as cache:
+        assert "is not on a fencefs mount" in caplog.text and not cache.stats()["drives"][0]["mounted"]
         assert store(cache, ["k"]) == load(cache, ["k"]) == cache.contains(["k"]) == [True]
         with pytest.raises(OSError, match="not on a fencefs mount"):
             cache.clear()
@@ -117,6 +123,176 @@ def test_submitting_does_not_wait_for_the_daemon_nor_waiting_hold_the_gil(mount)
         assert results == [True] and [(done.id, done.results) for done in cache.completions()] == [(job, [True])]
 
 
+def test_a_job_can_be_waited_for_alone(mounts):
+    mount = mounts()
+    with fencefs.Cache(mount.tenant, timeout=PATIENCE) as cache:
+        buffer = bytearray(b"value")
+        with mount.suspended():
+            first, second = cache.submit_put(["k"], [buffer]), cache.submit_contains(["none"])
+            with pytest.raises(TimeoutError):
+                first.wait(0.01)
+            assert not first.done()
+        number, results, error, _ = first.wait()
+        assert (number, results, error) == (first, [True], None) and first.done()
+        buffer += b" is the caller's again"
+        cache.drain()
+        assert [done.id for done in cache.completions()] == [second] and second.wait(0).results == [False]
+        cache.submit_touch(["k"]).wait()
+        assert not select.select([cache], [], [], 0)[0]
+        last = cache.submit_delete(["k"])
+    assert [(done.id, done.results) for done in cache.completions()] == [(last, [True])]
+
+
+def test_jobs_can_be_awaited_without_blocking_the_loop(mounts):
+    async def main():
+        with mount.suspended():
+            cancelled = cache.submit_put(["cancelled"], [b"value"])
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(cancelled, 0.01)
+            puts = asyncio.gather(*(cache.submit_put([key], [b"value"]) for key in names("k", 50)))
+            await asyncio.sleep(0.01)
+            assert not puts.done()
+        assert [done.results for done in await puts] == [[True]] * 50
+        assert (await cache.submit_contains(["cancelled"])).results == [True]
+
+    mount = mounts()
+    with fencefs.Cache(mount.tenant, timeout=PATIENCE) as cache:
+        asyncio.run(main())
+        assert cache.completions() == []
+
+
+def test_delete_tells_which_keys_were_there(mount):
+    with fencefs.Cache(mount.tenant, namespace="n", events=True) as cache:
+        assert cache.delete(["k"]) == [False] and all(store(cache, ["k", "l"]))
+        deleted = cache.delete(["k", "none"])
+        assert (deleted, deleted.failed) == ([True, False], [False, False])
+        assert cache.events() == [("evicted", "k", "deleted")]
+    assert os.listdir(mount.tenant / "n") == ["l"]
+
+
+def test_touch_keeps_a_key_from_eviction_and_leaves_its_value(mounts):
+    mount = mounts("--max-keys", "40", "--evict", "lru")
+    with fencefs.Cache(mount.tenant) as cache:
+        assert all(store(cache, ["touched", "idle"], 10))
+        written = (mount.tenant / "touched").stat().st_mtime_ns
+        for round in range(12):
+            assert all(store(cache, names(round, 5), 10)) and cache.touch(["touched", "none"]) == [True, False]
+        assert load(cache, ["touched", "idle"], 10) == [True, False]
+    assert (mount.tenant / "touched").stat().st_mtime_ns == written
+
+
+@pytest.mark.parametrize("end", ["killed", "unmounted"])
+def test_a_miss_can_be_told_from_a_failure(mounts, end):
+    def calls():
+        return [cache.contains(["none"]), cache.contains(["none"], background=True), load(cache, ["none"]), cache.touch(["none"]),
+                cache.delete(["none"])]
+
+    mount = mounts("--tenant", "view")
+    with fencefs.Cache(mount.root) as cache:
+        assert [(results, results.failed, results.error) for results in calls()] == [([False], [False], None)] * 5
+        mount.kill() if end == "killed" else mount.run("umount", mount.root)
+        cause = "daemon is not running" if end == "killed" else "is not mounted"
+        for results in [*calls(), store(cache, ["k"])]:
+            assert (results, results.failed) == ([False], [True]) and cause in results.error
+
+
+def test_stats_count_calls_and_follow_an_idle_drive(mounts):
+    mount = mounts("--size", "64MiB")
+    with fencefs.Cache(mount.tenant) as cache:
+        assert store(cache, ["k"]).bytes == store(cache, ["k", "l"]).bytes == SIZE
+        assert cache.get(["k", "none"], [bytearray(SIZE + 1)[1:], bytearray(1)]).bytes == SIZE
+        stats = cache.stats()
+        assert stats["put"].pop("seconds") > 0 and stats["put"] == {"jobs": 2, "keys": 3, "hits": 3, "misses": 0, "errors": 0, "bytes": 2 * SIZE}
+        assert (stats["get"]["hits"], stats["get"]["misses"], stats["jobs_in_flight"], stats["healthy"]) == (1, 1, 0, True)
+        (drive,) = stats["drives"]
+        assert (drive["storage_id"], drive["quota_bytes"], drive["mounted"]) == (mount.status()["storage_id"], 64 << 20, True)
+        assert (drive["read_bytes"], drive["written_bytes"]) == (SIZE, 2 * SIZE)
+        mount.kill()
+        wait_for(lambda: states(cache) == ["unreachable"])
+        assert not cache.stats()["healthy"] and not any(cache.contains(["k", "l"]))
+        mount.start()
+        wait_for(lambda: cache.stats()["healthy"])
+    assert cache.stats()["contains"]["errors"] == 2
+
+
+def test_bytes_keys_stand_for_their_hex(tmp_path):
+    with fencefs.Cache(tmp_path) as cache:
+        assert cache.put([b"\x00/\xff", b""], [b"1", b"2"]) == [True, True]
+        assert cache.contains(["002fff", b"\x00/\xff", b"002fff", b""]) == [True, True, False, True]
+
+
+class Tensor:
+    """What the library uses of torch's tensors."""
+
+    def __init__(self, content, device="cpu", is_contiguous=True):
+        self.memory, self.device = ctypes.create_string_buffer(content, len(content)), types.SimpleNamespace(type=device)
+        self.is_contiguous = lambda: is_contiguous
+
+    def data_ptr(self):
+        return ctypes.addressof(self.memory)
+
+    def numel(self):
+        return len(self.memory) // 2
+
+    def element_size(self):
+        return 2
+
+
+def test_a_job_moves_a_tensor_and_keeps_it_alive(mounts):
+    mount, source, pieces = mounts(), Tensor(b"abcdef"), [Tensor(b"...."), Tensor(b""), bytearray(2)]
+    alive = weakref.ref(source)
+    with fencefs.Cache(mount.tenant, timeout=PATIENCE) as cache:
+        with mount.suspended():
+            job = cache.submit_put(["k"], [source])
+            del source
+            assert alive()
+        assert job.wait().results == [True] and not alive()
+        assert cache.get(["k"], [pieces]) == [True]
+    assert (pieces[0].memory.raw, pieces[2]) == (b"abcd", b"ef")
+
+
+def test_torch_tensors_of_any_type_come_back(tmp_path):
+    torch = pytest.importorskip("torch", reason="needs torch")
+    numbers = torch.arange(24.0).reshape(4, 6)
+    sources = [*(numbers.to(dtype) for dtype in (torch.bfloat16, torch.float8_e4m3fn, torch.bool)), numbers[2], torch.nn.Parameter(numbers)]
+    targets = [torch.zeros_like(source) for source in sources]
+    with fencefs.Cache(tmp_path) as cache:
+        assert all(cache.put(names("k", 5), sources) + cache.get(names("k", 5), targets))
+        for wrong in (numbers.T, numbers.to("meta"), numbers.to_sparse(), numbers.to(torch.complex64).conj()):
+            with pytest.raises(ValueError, match=r"buffers\[0\] is a"):
+                cache.put(["wrong"], [wrong])
+    assert all(torch.equal(source.float(), target.float()) for source, target in zip(sources, targets, strict=True))
+
+
+@pytest.mark.parametrize("size", [1, 4096, SIZE + 5])
+def test_an_aligned_buffer_starts_at_a_page(size):
+    buffer = fencefs.aligned_buffer(size)
+    assert buffer == bytes(size) and ctypes.addressof(ctypes.c_char.from_buffer(buffer)) % 4096 == 0
+    assert len(fencefs.aligned_buffer(0)) == 0
+
+
+def test_a_namespace_keeps_its_description(mount):
+    path, text = mount.tenant / "n" / ".description.json", json.dumps({"model": "é"}, ensure_ascii=False)
+    with fencefs.Cache(mount.tenant, namespace="n", description=text) as cache:
+        for number, lose in enumerate([lambda: None, cache.clear, path.unlink]):
+            lose()
+            assert store(cache, [str(number)]) == [True] and path.read_text() == text
+        assert cache.contains([path.name]) == [False]
+
+
+def test_a_long_lookup_lets_a_short_one_pass(mounts):
+    mount = mounts()
+    with fencefs.Cache(mount.tenant, depth=1, timeout=PATIENCE) as cache:
+        with mount.suspended():
+            long, short = cache.submit_contains(names("k", 200)), cache.submit_contains(["k"])
+        cache.drain()
+        assert [done.id for done in cache.completions()] == [short, long]
+
+
+def test_the_annotations_can_be_evaluated():
+    assert typing.get_type_hints(fencefs.Cache.put)["return"] is fencefs.Results
+
+
 def test_close_waits_for_jobs_and_ends_the_threads(mount):
     code = """
 before = os.listdir("/proc/self/task"), os.listdir("/proc/self/fd")
@@ -154,6 +330,11 @@ os.wait()
     (lambda cache: cache.put(["k", "l"], [b"v", "text"]), TypeError, r"buffers\[1\] is not a buffer"),
     (lambda cache: cache.put(["k"], [memoryview(b"value")[::2]]), ValueError, "contiguous"),
     (lambda cache: cache.get(["k"], [[bytearray(1), b"v"]]), TypeError, "read-only"),
+    (lambda cache: cache.delete(b"key"), TypeError, "not one bytes"),
+    (lambda cache: cache.put(["k"], [Tensor(b"12", device="cuda")]), ValueError, "must be on the CPU"),
+    (lambda cache: cache.put(["k"], [Tensor(b"12", is_contiguous=False)]), ValueError, "not contiguous"),
+    (lambda cache: fencefs.aligned_buffer(-1), ValueError, "negative"),
+    (lambda cache: cache.clear(wait="none"), ValueError, "wait must be"),
     (lambda cache: cache.clear(timeout=-1), ValueError, "timeout"),
     (lambda cache: (cache.close(), cache.close(), cache.contains([])), ValueError, "closed"),
 ])
@@ -185,6 +366,7 @@ def test_a_negative_timeout_and_a_wrong_tenant_name_get_their_rule(mounts):
 
 
 @pytest.mark.parametrize("call", ["cache.clear(1e6)", "cache.submit_put(['k'], [b'v']); cache.drain()",
+                                  "cache.submit_put(['k'], [b'v']).wait()",
                                   "fencefs.Cache(sys.argv[1], timeout=1e6)"])
 def test_ctrl_c_interrupts_a_wait(mounts, call):
     code = f"""

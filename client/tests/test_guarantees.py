@@ -1,13 +1,14 @@
-"""Whole values, the fence, eviction order, and what happens when a store, a daemon or a drive fails."""
+"""Whole values, the fence, eviction order, and what happens when a store or a daemon fails."""
 
 import os
+import shutil
 import signal
 import subprocess
 import threading
 
 import fencefs
 import pytest
-from mounts import PATIENCE, SIZE, load, names, python, store, suspend, value, wait_for, wait_until_suspended
+from mounts import PATIENCE, SIZE, etcd, load, names, python, store, suspend, value, wait_for, wait_until_suspended
 
 LARGE = 4 << 20
 
@@ -235,52 +236,37 @@ def test_the_directory_below_a_mount_is_never_written(mounts):
         assert store(cache, ["l"]) + load(cache, ["k"]) == [True, True]
 
 
-def test_the_other_drives_take_the_puts_of_a_dead_one(mounts):
-    drives, keys = [mounts() for _ in range(3)], names("k", 300)
-    with fencefs.Cache([drive.tenant for drive in drives]) as cache:
-        assert all(store(cache, keys))
-        shares = [os.listdir(drive.tenant) for drive in drives]
-        assert sum(map(len, shares)) == 300 and min(map(len, shares)) > 50
-        drives[0].kill()
-        alive = [key not in shares[0] for key in keys]
-        assert cache.contains(keys) == load(cache, keys) == alive
-        assert all(store(cache, keys) + load(cache, keys))
-        assert all(set(os.listdir(drives[n].tenant)) > set(shares[n]) for n in (1, 2))
-        with pytest.raises(OSError, match=str(drives[0].tenant)):
-            cache.clear()
-        drives[0].start()
-        assert cache.contains(keys) == [not each for each in alive]
-        cache.clear()
-        assert not any(cache.contains(keys))
+def test_a_put_that_is_submitted_after_a_removal_by_another_process_is_stored(mount):
+    with fencefs.Cache(mount.tenant) as cache:
+        for scope in [("--tenant", "default"), ("--global",)]:
+            mount.run("remove-all", mount.root, *scope, "--timeout", f"{PATIENCE}s")
+            assert cache.submit_put(["k"], [b"value"]).wait().results == [True]
 
 
-def test_a_drive_that_does_not_answer_is_given_up_and_taken_back(mounts):
-    drives, keys = [mounts() for _ in range(2)], names("k", 40)
-    with fencefs.Cache([drive.tenant for drive in drives], timeout=3) as cache:
-        wait_for(lambda: all(store(cache, keys)))
-        stuck = os.listdir(drives[0].tenant)
-        buffers = [bytearray(SIZE) for _ in stuck]
+def test_a_put_is_refused_if_its_epoch_is_first_read_after_a_later_removal(mounts):
+    drives = [mounts(), mounts()]
+    with fencefs.Cache([drive.tenant for drive in drives], timeout=PATIENCE) as cache:
+        # The paused drive holds the job in its lookups, while the other is cleared and its status is read again.
         with drives[0].suspended():
-            assert not any(cache.get(stuck, buffers))
-            assert load(cache, keys) == cache.contains(keys) == [key not in stuck for key in keys]
-            assert all(store(cache, names("new", 40)) + load(cache, names("new", 40)))
-        wait_for(lambda: all(load(cache, keys)))
-        assert buffers == [bytes(SIZE)] * len(stuck), "a buffer was filled after its call had returned"
-        with drives[0].suspended(), pytest.raises(TimeoutError):
-            cache.clear(timeout=0.2)
+            job = cache.submit_put(names("k", 40), [b"value"] * 40)
+            drives[1].remove_all()
+            cache.stats()
+        results = job.wait().results
+    assert os.listdir(drives[1].tenant) == [] and 0 < sum(results) == len(os.listdir(drives[0].tenant)) < 40
+    assert "cleared meanwhile" in results.error
 
 
-def test_a_drive_that_does_not_answer_at_the_start_costs_only_its_own_keys(mounts):
-    drives, keys = [mounts() for _ in range(2)], names("k", 40)
-    paths = [drive.tenant for drive in drives]
-    with fencefs.Cache(paths, timeout=PATIENCE) as cache:
-        assert all(store(cache, keys))
-    alive = [(paths[1] / key).exists() for key in keys]
-    with drives[0].suspended():
-        cache = fencefs.Cache(paths, timeout=1, events=True)
-        cache.submit_get(keys, [bytearray(SIZE) for _ in keys])
-        wait_for(lambda: store(cache, names("new", 40)) and cache.completions())
-        wait_for(lambda: load(cache, keys) == alive and all(store(cache, names("new", 40))))
-    with cache:
-        wait_for(lambda: all(load(cache, keys) + store(cache, names("new", 40))))
-        wait_for(lambda: drives[0].remove_all() or any(event.kind == "removed" for event in cache.events()))
+@pytest.mark.skipif(not shutil.which("etcd"), reason="needs etcd")
+def test_clear_can_leave_out_an_absent_host(mounts, tmp_path, caplog):
+    with etcd(tmp_path / "etcd") as address:
+        here, absent = (mounts("--coordinator", f"etcd://{address}/fleet") for _ in range(2))
+        storage = absent.status()["storage_id"]
+        absent.run("umount", absent.root)
+        with fencefs.Cache(here.tenant) as cache:
+            assert store(cache, ["k"]) == [True]
+            cache.clear(wait="host")
+            assert storage in caplog.text and cache.contains(["k"]) == [False]
+            assert cache.submit_put(["k"], [b"value"]).wait().results == [True]
+            with pytest.raises(TimeoutError, match=f"{storage}|not accepted"):
+                cache.clear(timeout=0.3)
+        here.run("umount", here.root)

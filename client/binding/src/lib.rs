@@ -148,7 +148,12 @@ impl Cache {
     }
 
     fn stats(&self) -> PyResult<String> {
-        self.last_stats.get().cloned().map_or_else(|| Ok(self.inner()?.stats().to_string()), Ok)
+        if let Some(stats) = self.last_stats.get() {
+            return Ok(stats.clone());
+        }
+        let inner = self.inner()?;
+        inner.check_drives();
+        Ok(inner.stats().to_string())
     }
 
     fn warnings(&self) -> Vec<String> {
