@@ -9,7 +9,7 @@
 //! `FENCEFS_TEST_PROGRAM` has another program tested than the one that is built, by its whole path. What the tests find in an older one:
 //!
 //! ```sh
-//! FENCEFS_TEST_PROGRAM=/PATH/fencefs cargo test --no-fail-fast --test mount -- together files::access removal::boundary
+//! FENCEFS_TEST_PROGRAM=/PATH/fencefs cargo test --no-fail-fast --test mount -- files::together files::access removal::boundary
 //! ```
 //!
 //! The file has to be called `fencefs`: by that name the tests know their daemons.
@@ -31,4 +31,3 @@ mod removal;
 mod space;
 mod storm;
 mod threats;
-mod together;

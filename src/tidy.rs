@@ -7,6 +7,7 @@ use std::path::Path;
 
 mod calls;
 mod circles;
+mod owners;
 
 /// Files that may hold the keyword, relative to src/.
 /// `os/device.rs`: two ioctls of the FUSE device, a descriptor that a library owns, and a thread with descriptors of its own. `os/lease.rs`: four of fcntl's commands. `os/handle.rs`, `os/waited.rs`,
@@ -290,7 +291,7 @@ fn the_page_on_threats_names_what_there_is() {
 
 #[test]
 fn the_cases_have_one_test_each() {
-    const CASES: &str = "mount-tests/cases/README.md";
+    const CASES: &str = "mount-tests/cases.md";
     let of_row = |line: &str| {
         let id = line.strip_prefix("| U")?.split(' ').next()?.to_owned();
         let test = line.rsplit('`').nth(1)?.to_owned();
@@ -300,14 +301,12 @@ fn the_cases_have_one_test_each() {
     let rows: BTreeMap<String, String> = text.lines().filter_map(of_row).collect();
     assert_eq!(rows.len(), 74, "{CASES}: rows");
     let mut written = 0;
-    for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("mount-tests/cases")).unwrap() {
-        let path = entry.unwrap().path();
-        let module = path.file_stem().and_then(|stem| stem.to_str()).unwrap_or_default().to_owned();
-        let text = fs::read_to_string(&path).unwrap();
+    for (path, text) in sources("mount-tests").iter().filter(|(path, _)| path.contains("/cases")) {
+        let module = path.trim_end_matches(".rs").replace('/', "::");
         let names = text.split("#[test]\nfn ").skip(1).filter_map(|rest| rest.split('(').next());
         for name in names {
             let id = name.get(1..4).unwrap_or_default();
-            let test = format!("cases::{module}::{name}");
+            let test = format!("{module}::{name}");
             assert_eq!(rows.get(id), Some(&test), "{CASES}: the row of {test}");
             written += 1;
         }

@@ -2,6 +2,7 @@
 
 mod at_rest;
 mod awake;
+mod cases;
 mod disk_faults;
 mod fsck;
 mod idmap;

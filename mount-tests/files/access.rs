@@ -1,7 +1,7 @@
 //! Whose it is: who may open, change and replace a value, at every moment of its life, as on ext4.
 
+use crate::files::together::differential::{Does, End, Stage, Step};
 use crate::harness::each;
-use crate::together::differential::{Does, End, Stage, Step};
 
 const A: usize = 0;
 const OWNER: usize = 0;

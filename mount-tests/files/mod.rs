@@ -2,6 +2,7 @@
 
 mod access;
 mod by_key;
+mod cases;
 mod checksum;
 mod early_names;
 mod inplace;
@@ -13,5 +14,6 @@ mod own_value;
 mod posix;
 mod publish;
 mod renamed_directories;
+pub mod together;
 mod unpublished;
 mod xattrs;

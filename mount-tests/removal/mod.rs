@@ -1,6 +1,7 @@
 //! What the tests of removals share: control streams, the states they wait for, and what must hold afterwards.
 
 mod boundary;
+mod cases;
 mod control;
 #[cfg(feature = "failpoints")]
 mod crash;

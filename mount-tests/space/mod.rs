@@ -1,6 +1,8 @@
 //! A store that is full, or should not be.
 
+mod cases;
 pub(crate) mod eviction;
+mod finished;
 pub(crate) mod full_disk;
 mod never_evict;
 mod quota;

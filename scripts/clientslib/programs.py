@@ -116,7 +116,7 @@ class Tar(Programs):
 
 
 class Sqlite(Programs):
-    """The library that Python has. What mount-tests/cases/tools.rs checks of it (eviction, restarts) is not checked again."""
+    """The library that Python has. What mount-tests/files/cases/tools.rs checks of it (eviction, restarts) is not checked again."""
 
     WRITER = """
 import os, signal, sqlite3, sys

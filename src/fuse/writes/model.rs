@@ -2,7 +2,7 @@
 //!
 //! Three processes run short programs on two keys. The kernel has cached entries that are invalidated late, a CREATE that fills a negative
 //! entry in place, one retry a call, a FLUSH for each close and a late RELEASE. An eviction, a removal and a kill can come at any moment.
-//! `mount-tests/together/histories.rs` replays histories of this model on a real mount.
+//! `mount-tests/files/together/histories.rs` replays histories of this model on a real mount.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -860,7 +860,7 @@ fn the_replayed_histories_are_those_of_the_model() {
     let lines = names.iter().fold(histories.lines, |text, (flags, name)| {
         text.replace(&format!(", {flags})"), &format!(", {name})"))
     });
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/mount-tests/together/histories.txt");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/mount-tests/files/together/histories.txt");
     if std::env::var_os("FENCEFS_TEST_WRITE_HISTORIES").is_some() {
         std::fs::write(path, &lines).unwrap();
     }

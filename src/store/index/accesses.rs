@@ -9,7 +9,6 @@ use super::{Index, Node, NodeId, NodeState};
 use crate::error::Result;
 use crate::key::Digest;
 use crate::os::Timespec;
-use crate::store::Store;
 use crate::store::evict::{Opener, Order, Slot, Use};
 
 /// Whether a node is linked still, and searches for this tenant stop at it.
@@ -98,24 +97,5 @@ impl Index {
             .map_or_else(|| self.charged().keys, |t| t.usage.keys - t.hidden.keys);
         let nodes = &self.nodes;
         self.order.grow_up(tenant, keys, |tenant, id| may_lead(nodes, tenant, id));
-    }
-}
-
-impl Store {
-    /// Counts a use of a linked value, and a hit.
-    pub fn touch(&self, id: NodeId, opener: Option<Opener>) {
-        if self.mark_used(id, opener) {
-            self.count_hit(id);
-        }
-    }
-
-    /// Counts a use of a linked value that reads nothing; whether it is one.
-    pub(crate) fn mark_used(&self, id: NodeId, opener: Option<Opener>) -> bool {
-        let mut index = self.index.lock();
-        let is_value = index.linked(id).is_ok_and(|n| n.dir.is_none());
-        if is_value {
-            index.opened(id, opener, None);
-        }
-        is_value
     }
 }

@@ -132,7 +132,7 @@ impl Index {
         let hidden = |t: &TenantEntry| (t.home.number, Sum { usage: t.hidden, pinned_bytes: 0 });
         let mut sums: BTreeMap<u32, Sum> = self.tenants.iter().map(hidden).collect();
         for (&number, sum) in &mut sums {
-            sum.usage.bytes += self.outside.shadow_bytes(number);
+            sum.usage.bytes += self.attached.shadow_bytes(number);
         }
         let mut served = Usage::default();
         for node in self.linked_slots().map(|slot| self.at(slot)) {
@@ -169,7 +169,7 @@ impl Index {
         differ("the tenants keep", bytes(held), bytes(self.held_bytes));
         let bytes = |n: u64| format!("{n} bytes for values being published");
         differ("the tenants keep", bytes(reserved_bytes), bytes(self.reserved_bytes));
-        differ("the attached directory serves", amount(served), amount(self.outside.served));
+        differ("the attached directory serves", amount(served), amount(self.attached.served));
         let bytes = |n: u64| format!("{n} bytes");
         let nameless = self.open.keys().map(|id| self.nameless_bytes_of(*id)).sum();
         differ("deleted files that are still open hold", bytes(nameless), bytes(self.nameless_bytes));
@@ -191,7 +191,7 @@ impl Index {
                 }
                 listed += children;
             }
-            if self.is_unspelled(slot) {
+            if self.is_pathless_dir(slot) {
                 continue;
             }
             linked += usize::from(node.parent != ROOT.slot());

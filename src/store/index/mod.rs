@@ -13,6 +13,7 @@ pub(super) mod grants;
 mod hidden;
 pub mod home;
 pub(super) mod listing;
+mod lookup;
 pub mod node;
 pub mod open_nodes;
 mod overwritten;
@@ -20,6 +21,7 @@ pub mod pathless_keys;
 pub(super) mod recounts;
 pub mod relocation;
 mod shadows;
+pub(super) mod subtree;
 pub mod tenant_entry;
 mod tenant_numbers;
 pub mod victims;
@@ -30,8 +32,8 @@ use std::hash::BuildHasher;
 use hashbrown::{DefaultHashBuilder, HashTable};
 
 use super::evict::{Order, Slot};
-use crate::error::{Error, Kind, Result};
-use crate::key::{Key, MAX_KEY_BYTES, RecordKind};
+use crate::error::Result;
+use crate::key::{MAX_KEY_BYTES, RecordKind};
 use crate::os::{FileHandle, Timespec};
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use children::Children;
@@ -41,7 +43,7 @@ pub use node::{Content, DirAttr, Directory, FIRST_COOKIE, NOWHERE, Node, NodeId,
 use node::{ROOT_SLOT, Stamp};
 use open_nodes::OpenCount;
 use overwritten::Overwritten;
-use shadows::Outside;
+use shadows::AttachedUsage;
 
 /// The index. INVARIANT: `usage` is the sum over tenants, and each tenant's the sum over its linked nodes and what is
 /// hidden ([`Index::check`] recomputes both, and whatever else must hold).
@@ -78,7 +80,7 @@ pub struct Index {
     /// The values whose blocks are to be counted again.
     pub(super) recounts: recounts::Recounts,
     /// What an attached directory holds of all that.
-    pub(super) outside: Outside,
+    pub(super) attached: AttachedUsage,
     /// What is open, with a name or without.
     pub(super) open: HashMap<NodeId, OpenCount>,
     /// What has taken the place of a value, for those who refer to that.
@@ -89,10 +91,6 @@ pub struct Index {
     pub(super) held: HashMap<NodeId, u32>,
     /// The value that was published last.
     pub(super) newest: Option<NodeId>,
-}
-
-fn gone() -> Error {
-    Error::new(Kind::NotFound, "no such key any more")
 }
 
 impl Index {
@@ -139,7 +137,7 @@ impl Index {
             directories: HashMap::new(),
             deadlines: Deadlines::default(),
             recounts: recounts::Recounts::default(),
-            outside: Outside::default(),
+            attached: AttachedUsage::default(),
             open: HashMap::new(),
             overwritten: Overwritten::default(),
             nameless_bytes: 0,
@@ -159,123 +157,9 @@ impl Index {
         });
     }
 
-    /// The node of this number, in whatever state.
-    pub fn get(&self, id: NodeId) -> Result<&Node> {
-        let node = self.nodes.get(id.slot() as usize).ok_or_else(gone)?;
-        if node.state == NodeState::Free || node.generation != id.generation() {
-            Err(gone())
-        } else {
-            Ok(node)
-        }
-    }
-
-    /// The node of this number, in whatever state.
-    pub fn get_mut(&mut self, id: NodeId) -> Result<&mut Node> {
-        self.get(id)?;
-        Ok(&mut self.nodes[id.slot() as usize])
-    }
-
-    /// The node of this number if its name is still there.
-    pub fn linked(&self, id: NodeId) -> Result<&Node> {
-        let node = self.get(id)?;
-        if node.state == NodeState::Linked { Ok(node) } else { Err(gone()) }
-    }
-
-    /// The directory of a node; of an orphan or a pending node it may be gone by now.
-    pub fn parent_of(&self, node: &Node) -> NodeId {
-        NodeId::new(node.parent, node.parent_generation)
-    }
-
-    /// The node in a slot that is known to be in use.
-    pub fn at(&self, slot: Slot) -> &Node {
-        &self.nodes[slot as usize]
-    }
-
-    /// The full number of the node in a slot.
-    pub fn id_of(&self, slot: Slot) -> NodeId {
-        NodeId::new(slot, self.nodes[slot as usize].generation)
-    }
-
-    /// The directory part of a linked directory.
-    pub fn dir(&self, id: NodeId) -> Result<&Directory> {
-        self.linked(id)?.dir.as_deref().ok_or_else(|| Error::new(Kind::NotDirectory, "not a directory"))
-    }
-
-    /// The directory part of a linked directory.
-    pub fn dir_mut(&mut self, id: NodeId) -> Result<&mut Directory> {
-        self.linked(id)?;
-        let dir = self.nodes[id.slot() as usize].dir.as_deref_mut();
-        dir.ok_or_else(|| Error::new(Kind::NotDirectory, "not a directory"))
-    }
-
-    fn hash(&self, parent: Slot, name: &[u8]) -> u64 {
-        self.hasher.hash_one((parent, name))
-    }
-
     /// The node of the key that the entry `name` of a directory spells, wherever it stands.
     pub fn child(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
         self.entry(parent.slot(), name).or_else(|| self.elsewhere(parent, name))
-    }
-
-    /// The entry `name` of a directory itself.
-    pub(super) fn entry(&self, slot: Slot, name: &[u8]) -> Option<NodeId> {
-        let found = self.names.find(self.hash(slot, name), |&s| {
-            let n = &self.nodes[s as usize];
-            n.parent == slot && *n.name == *name
-        });
-        found.map(|&s| self.id_of(s))
-    }
-
-    /// The key that the path to this node spells: the components below its tenant.
-    pub fn key_of(&self, slot: Slot) -> Result<Key> {
-        let mut parts = Vec::with_capacity(8);
-        let (mut at, mut bytes) = (slot, 0);
-        while self.nodes[at as usize].parent != ROOT_SLOT {
-            let name = &self.nodes[at as usize].name;
-            bytes += name.len() + 1;
-            parts.push(at);
-            at = self.nodes[at as usize].parent;
-        }
-        let mut key = Vec::with_capacity(bytes);
-        for &part in parts.iter().rev() {
-            if !key.is_empty() {
-                key.push(b'/');
-            }
-            key.extend_from_slice(&self.nodes[part as usize].name);
-        }
-        Key::new(key)
-    }
-
-    /// The key of the entry `name` of a linked directory.
-    pub(super) fn key_in(&self, parent: NodeId, name: &[u8]) -> Result<Key> {
-        self.dir(parent)?;
-        // That of a tenant's directory is empty.
-        let above = self.key_of(parent.slot())?;
-        let slash: &[u8] = if above.as_bytes().is_empty() { b"" } else { b"/" };
-        Key::new([above.as_bytes(), slash, name].concat())
-    }
-
-    /// Length of the key of a new entry `name` of `parent`, in bytes.
-    pub fn key_bytes(&self, parent: Slot, name: &[u8]) -> usize {
-        let (mut at, mut bytes) = (parent, name.len());
-        while at != ROOT_SLOT && self.nodes[at as usize].parent != ROOT_SLOT {
-            bytes += self.nodes[at as usize].name.len() + 1;
-            at = self.nodes[at as usize].parent;
-        }
-        bytes
-    }
-
-    /// Whether this is the directory of a tenant.
-    pub fn is_tenant_dir(&self, slot: Slot) -> bool {
-        self.tenants.get(self.at(slot).tenant as usize).is_some_and(|t| t.node.slot() == slot)
-    }
-
-    /// The tenant that a node belongs to; an error for the root.
-    pub fn tenant_of(&self, id: NodeId) -> Result<&TenantEntry> {
-        let node = self.get(id)?;
-        self.tenants.get(node.tenant as usize).ok_or_else(|| {
-            Error::new(Kind::NotPermitted, "the root of the mount can hold only tenant directories")
-        })
     }
 
     /// Adds a node that is not linked yet, and that nobody refers to.
@@ -620,7 +504,7 @@ impl Index {
         let node = self.linked(id)?;
         let (old, new, tenant, pinned) = (node.blocks * 512, blocks * 512, node.tenant as usize, node.pinned);
         if self.is_attached(id) {
-            self.outside.served.bytes = self.outside.served.bytes - old + new;
+            self.attached.served.bytes = self.attached.served.bytes - old + new;
         }
         self.nodes[id.slot() as usize].blocks = blocks;
         self.tally_changed(id.slot(), old);
@@ -659,10 +543,5 @@ impl Index {
     #[cfg(test)]
     pub(in crate::store) fn node_count(&self) -> usize {
         self.nodes.iter().filter(|n| n.state != NodeState::Free).count()
-    }
-
-    /// All linked nodes below the root.
-    pub fn linked_slots(&self) -> impl Iterator<Item = Slot> + '_ {
-        (2..self.nodes.len() as Slot).filter(|&s| self.nodes[s as usize].state == NodeState::Linked)
     }
 }

@@ -14,7 +14,7 @@ use crate::store::index::{Index, NodeId};
 
 /// What the index knows of an attached directory.
 #[derive(Debug, Default)]
-pub(in crate::store) struct Outside {
+pub(in crate::store) struct AttachedUsage {
     /// What is served from it.
     pub(in crate::store) served: Usage,
     /// Allocated bytes of files whose key has a value that counts before them, by tenant and key.
@@ -25,7 +25,7 @@ pub(in crate::store) struct Outside {
     pub(in crate::store) elsewhere: bool,
 }
 
-impl Outside {
+impl AttachedUsage {
     /// Allocated bytes of all shadows, and how many keys have any.
     pub(in crate::store) fn shadows(&self) -> Usage {
         Usage { bytes: self.shadows.values().sum(), keys: self.shadows.len() as u64 }
@@ -48,8 +48,8 @@ impl Index {
         let bytes = self.linked(id)?.blocks * 512;
         if !self.is_attached(id) {
             self.get_mut(id)?.content.source = Source::Attached;
-            self.outside.served.bytes += bytes;
-            self.outside.served.keys += 1;
+            self.attached.served.bytes += bytes;
+            self.attached.served.keys += 1;
         }
         Ok(())
     }
@@ -60,8 +60,8 @@ impl Index {
         let was = self.is_attached(id);
         if was {
             self.get_mut(id)?.content.source = Source::Record;
-            self.outside.served.bytes -= bytes;
-            self.outside.served.keys -= 1;
+            self.attached.served.bytes -= bytes;
+            self.attached.served.keys -= 1;
         }
         Ok(was)
     }
@@ -79,51 +79,51 @@ impl Index {
         Ok(true)
     }
 
-    fn count_outside(&mut self, number: u32, add: u64, take: u64) {
+    fn count_attached(&mut self, number: u32, add: u64, take: u64) {
         self.usage.bytes = self.usage.bytes + add - take;
         self.change_tenant(number, |tenant| tenant.usage.bytes = tenant.usage.bytes + add - take);
     }
 
     /// Counts files behind the value of a key.
     pub(in crate::store) fn add_shadow(&mut self, number: u32, key: Key, bytes: u64) {
-        *self.outside.shadows.entry((number, key)).or_default() += bytes;
-        self.count_outside(number, bytes, 0);
+        *self.attached.shadows.entry((number, key)).or_default() += bytes;
+        self.count_attached(number, bytes, 0);
     }
 
     /// The files behind the value of a key are gone.
     pub(in crate::store) fn forget_shadow(&mut self, number: u32, key: &Key) {
-        if let Some(bytes) = self.outside.shadows.remove(&(number, key.clone())) {
-            self.count_outside(number, 0, bytes);
+        if let Some(bytes) = self.attached.shadows.remove(&(number, key.clone())) {
+            self.count_attached(number, 0, bytes);
         }
     }
 
     /// Whether files are known behind the value of a key.
     pub(in crate::store) fn has_shadow(&self, number: u32, key: &Key) -> bool {
-        !self.outside.shadows.is_empty() && self.outside.shadows.contains_key(&(number, key.clone()))
+        !self.attached.shadows.is_empty() && self.attached.shadows.contains_key(&(number, key.clone()))
     }
 
     /// A removal takes what stands behind a tenant's values: it is counted with what has no name.
     pub(in crate::store) fn hide_shadows(&mut self, number: u32) {
-        let bytes = self.outside.shadow_bytes(number);
-        self.outside.shadows.retain(|(of, _), _| *of != number);
-        self.count_outside(number, 0, bytes);
+        let bytes = self.attached.shadow_bytes(number);
+        self.attached.shadows.retain(|(of, _), _| *of != number);
+        self.count_attached(number, 0, bytes);
         self.count_hidden(number, Usage { bytes, keys: 0 });
     }
 
     /// The copies of a node's key are about to be exchanged.
     pub(in crate::store) fn begin_transaction(&mut self, id: NodeId) {
-        self.outside.transactions.push(id);
+        self.attached.transactions.push(id);
     }
 
     /// One such transaction ended.
     pub(in crate::store) fn end_transaction(&mut self, id: NodeId) {
-        if let Some(at) = self.outside.transactions.iter().position(|t| *t == id) {
-            self.outside.transactions.swap_remove(at);
+        if let Some(at) = self.attached.transactions.iter().position(|t| *t == id) {
+            self.attached.transactions.swap_remove(at);
         }
     }
 
     /// Whether a transaction is under way with a node's copies.
     pub(in crate::store) fn in_transaction(&self, id: NodeId) -> bool {
-        self.outside.transactions.contains(&id)
+        self.attached.transactions.contains(&id)
     }
 }

@@ -61,9 +61,10 @@ impl Index {
     pub(in crate::store) fn drop_removed_tenants(&mut self) {
         let TenantNumbers { nodes, removed, free } = &mut self.tenant_numbers;
         let is_unused = |number: &mut u32| {
-            let TenantEntry { home, usage, reserved_bytes, .. } = &self.tenants[*number as usize];
+            let TenantEntry { home: tenant_epoch, usage, reserved_bytes, .. } =
+                &self.tenants[*number as usize];
             // The homes of earlier epochs, and leases, share the fence.
-            let is_held = Arc::strong_count(home) > 1 || Arc::strong_count(&home.fence) > 1;
+            let is_held = Arc::strong_count(tenant_epoch) > 1 || Arc::strong_count(&tenant_epoch.fence) > 1;
             !is_held && !nodes.contains_key(&*number) && *usage == Usage::default() && *reserved_bytes == 0
         };
         for number in removed.extract_if(.., is_unused) {

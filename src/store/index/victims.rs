@@ -116,7 +116,7 @@ impl Index {
     /// The same, of what gives the store's own filesystem something back: not what somebody has open.
     pub(in crate::store) fn victim_for_space(&mut self, skip: &[NodeId]) -> Search {
         let asked = |index: &Index, node: &Node, id| {
-            let elsewhere = index.outside.elsewhere && node.content.source == Source::Attached;
+            let elsewhere = index.attached.elsewhere && node.content.source == Source::Attached;
             !elsewhere && !index.is_open(id) && !skip.contains(&id)
         };
         self.victim(None, &asked)

@@ -17,7 +17,7 @@ const MOST_BYTES: u64 = 8 << 20;
 const LEAST_VALUE_BYTES: u64 = 4096;
 
 #[derive(Debug, Default)]
-pub(super) struct Deferred(Mutex<State>);
+pub(in crate::store) struct Deferred(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -34,19 +34,19 @@ fn this_thread() -> (ThreadId, usize) {
 
 impl Deferred {
     /// Begins a batch on this thread; false if it is in one.
-    pub(super) fn begin(&self) -> bool {
+    pub(in crate::store) fn begin(&self) -> bool {
         let mut state = self.0.lock();
         !state.batches.contains_key(&this_thread()) && state.batches.insert(this_thread(), 0).is_none()
     }
 
     /// Ends this thread's batch, and flushes if it has deferred anything.
-    pub(super) fn end(&self, packs: &Packs) -> Result<()> {
+    pub(in crate::store) fn end(&self, packs: &Packs) -> Result<()> {
         let bytes = self.0.lock().batches.remove(&this_thread());
         if bytes.is_some_and(|bytes| bytes > 0) { self.flush(packs) } else { Ok(()) }
     }
 
     /// Leaves a value in its bucket until this thread's batch ends; false if the caller must take it out now.
-    pub(super) fn defer(&self, packs: &Packs, pack: Pack, place: Place) -> bool {
+    pub(in crate::store) fn defer(&self, packs: &Packs, pack: Pack, place: Place) -> bool {
         let (bytes, has_failed) = {
             let state = self.0.lock();
             (state.batches.get(&this_thread()).copied(), state.has_failed)
@@ -64,18 +64,18 @@ impl Deferred {
         true
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::store) fn is_empty(&self) -> bool {
         self.0.lock().values.is_empty()
     }
 
     /// Takes a value out now if it is deferred, with the others of its bucket.
-    pub(super) fn flush_value(&self, packs: &Packs, pack: Pack, place: Place) -> Result<()> {
+    pub(in crate::store) fn flush_value(&self, packs: &Packs, pack: Pack, place: Place) -> Result<()> {
         let is_deferred = self.0.lock().values.get(&pack).is_some_and(|places| places.contains(&place));
         if is_deferred { self.flush_bucket(packs, pack) } else { Ok(()) }
     }
 
     /// Takes all deferred values out now.
-    pub(super) fn flush(&self, packs: &Packs) -> Result<()> {
+    pub(in crate::store) fn flush(&self, packs: &Packs) -> Result<()> {
         let buckets: Vec<Pack> = self.0.lock().values.keys().copied().collect();
         let mut flushed = Ok(());
         for pack in buckets {

@@ -11,25 +11,24 @@
 //! name its shadow goes, or the operation fails. Of several files of a key the one that counts goes last.
 
 mod attach;
-mod batch;
+mod attached;
 mod clear;
 mod copy;
 mod deferred;
-mod entry;
+pub(super) mod entry;
 pub mod import;
 mod migrate;
 mod packs;
 mod recognise;
-mod retire;
-mod serve;
 mod staging;
 mod take_out;
 mod tenant_map;
 pub mod tree;
 
-pub use super::reading::OpenValue;
+pub use super::records::open::OpenValue;
 pub use attach::AttachedStatus;
-pub(super) use attach::{Attached, attach};
+pub(super) use attach::attach;
+pub(super) use attached::Attached;
 pub(super) use copy::copy_span;
 pub use entry::{Layout, LegacyFile, Rejected, TreeEntry, Why};
 pub use tenant_map::{TenantMap, TenantRule};

@@ -15,7 +15,7 @@ use super::entry::{Rejected, Why};
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::{Malformed, Pack, Packed, Part, Place, StorageKey, bucket, pool};
 use crate::os::{self, Attr, Dir, DirEntry, EntryType};
-use crate::store::spare::Spare;
+use crate::store::disk::spare::Spare;
 use crate::store::threads::jobs;
 use crate::store::threads::walkers::Walkers;
 use crate::sync::Mutex;
@@ -36,7 +36,7 @@ pub(super) enum Found {
 
 /// The packs of one of Mooncake's storage directories.
 #[derive(Debug)]
-pub(super) struct Packs {
+pub(in crate::store) struct Packs {
     pub(super) dir: Dir,
     /// What leads to the directory from the fsdir.
     way: &'static str,

@@ -1,7 +1,7 @@
 //! Mooncake's own staging, in an attached directory: what it was writing when it ended was never published, and is
 //! nobody's value. The directory is fencefs's alone while it is attached, so a start clears it.
 
-use super::attach::Attached;
+use super::attached::Attached;
 use crate::error::Result;
 use crate::format::legacy::STAGING;
 use crate::os::{Dir, EntryType};

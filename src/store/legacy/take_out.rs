@@ -26,21 +26,26 @@ const PUNCH: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
 
 /// What was taken out of a bucket.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Taken {
+pub(in crate::store) struct Taken {
     /// Values.
-    pub(super) values: u64,
+    pub(in crate::store) values: u64,
     /// One of the selected values, taken now or before, is still open and occupies the disk.
-    pub(super) is_open: bool,
+    pub(in crate::store) is_open: bool,
 }
 
 impl Packs {
     /// Takes the values that `goes` selects out of a bucket. With `tidy` it also frees what earlier daemons left there.
-    pub(super) fn take_out(&self, pack: Pack, tidy: bool, goes: &dyn Fn(&Packed) -> bool) -> Result<Taken> {
+    pub(in crate::store) fn take_out(
+        &self,
+        pack: Pack,
+        tidy: bool,
+        goes: &dyn Fn(&Packed) -> bool,
+    ) -> Result<Taken> {
         self.take_out_in_steps(pack, tidy, goes).flatten()
     }
 
     /// [`Packs::take_out`], where an inner error means that the values are out, but that this is not durable or their space not freed.
-    pub(super) fn take_out_in_steps(
+    pub(in crate::store) fn take_out_in_steps(
         &self,
         pack: Pack,
         tidy: bool,
@@ -166,7 +171,7 @@ impl Packs {
     }
 
     /// Unlinks a bucket, whatever is in it.
-    pub(super) fn unlink(&self, pack: Pack) -> Result<()> {
+    pub(in crate::store) fn unlink(&self, pack: Pack) -> Result<()> {
         let mut unfreed = self.unfreed.lock();
         self.unlink_files(pack).flatten()?;
         unfreed.remove(&pack);
@@ -183,7 +188,7 @@ impl Packs {
     }
 
     /// Refuses a filesystem that cannot free a part of a file: nothing could be taken out of a bucket there.
-    pub(super) fn refuse_unfreeable(&self) -> Result<()> {
+    pub(in crate::store) fn refuse_unfreeable(&self) -> Result<()> {
         let (packs, _) = self.list()?;
         let Some(pack) = packs.first() else { return Ok(()) };
         let file = match self.dir.open_file(pack.name(Part::Values), true) {

@@ -11,21 +11,19 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use super::entry::{Layout, LegacyFile, Rejected, TreeEntry, Why};
+use super::packs::{Found, LOCK_FILE, Packs, attr_of, entries_of};
+use super::recognise;
+use super::tenant_map::TenantMap;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout::Shards;
 use crate::format::legacy::{self, LegacyPath, Malformed, Pack, Packed, Part, Place, STAGING, StorageKey};
 use crate::key::{Key, Tenant};
 use crate::os::{self, Dir, DirEntry, EntryType};
+use crate::store::disk::spare::Spare;
 use crate::store::record_file::is_obstacle;
-use crate::store::spare::Spare;
-use crate::store::threads::jobs;
-use crate::store::threads::jobs::JobReporter;
+use crate::store::threads::jobs::{self, JobReporter};
 use crate::store::threads::walkers::Walkers;
-
-use super::entry::{Layout, LegacyFile, Rejected, TreeEntry, Why};
-use super::packs::{Found, LOCK_FILE, Packs, attr_of, entries_of};
-use super::recognise;
-use super::tenant_map::TenantMap;
 
 /// A Mooncake directory, opened to be read.
 #[derive(Debug)]
@@ -126,7 +124,7 @@ impl Tree {
     }
 
     /// Files with many values.
-    pub(super) fn packs(&self) -> &Packs {
+    pub(in crate::store) fn packs(&self) -> &Packs {
         &self.packs
     }
 
@@ -143,7 +141,7 @@ impl Tree {
     }
 
     /// Files with values that are not served here: in the fsdir, and beside it, where they stand as a rule.
-    pub(super) fn unread(&self) -> Result<Vec<Rejected>> {
+    pub(in crate::store) fn unread(&self) -> Result<Vec<Rejected>> {
         let mut others = self.list_packs()?.1;
         others.retain(|rejected| matches!(rejected.why, Why::Unread(_, Part::Values)));
         Ok(others)
@@ -202,7 +200,7 @@ impl Tree {
     }
 
     /// How a storage key may be kept, the layout that counts most first.
-    pub(super) fn layouts(
+    pub(in crate::store) fn layouts(
         &self,
         storage_key: &StorageKey,
     ) -> impl DoubleEndedIterator<Item = Layout> + use<> {

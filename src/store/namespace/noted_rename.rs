@@ -6,11 +6,11 @@
 use std::fs::File;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::nameless::record_of;
 use crate::error::{Error, Result};
 use crate::format::renamed_directory::{DirectoryRename, MAX_BYTES, XATTR};
 use crate::key::{Digest, Epoch, Key, RecordKind};
 use crate::os::{self, Dir, DirEntry};
+use crate::store::disk::record_attribute::record_of;
 use crate::store::removal::ownership::{EpochDir, Visitor};
 use crate::store::threads::walkers::Walkers;
 

@@ -76,15 +76,20 @@ impl LoadRow {
 /// Records of one tenant, their keys end to end.
 #[derive(Debug)]
 pub(in crate::store) struct Batch {
-    home: Arc<TenantEpoch>,
+    tenant_epoch: Arc<TenantEpoch>,
     keys: Vec<u8>,
     values: Vec<LoadRow>,
     dirs: Vec<(LoadRow, DirAttr)>,
 }
 
 impl Batch {
-    pub(in crate::store) fn new(home: &Arc<TenantEpoch>) -> Batch {
-        Batch { home: Arc::clone(home), keys: Vec::new(), values: Vec::new(), dirs: Vec::new() }
+    pub(in crate::store) fn new(tenant_epoch: &Arc<TenantEpoch>) -> Batch {
+        Batch {
+            tenant_epoch: Arc::clone(tenant_epoch),
+            keys: Vec::new(),
+            values: Vec::new(),
+            dirs: Vec::new(),
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -146,7 +151,7 @@ impl Store {
             if directory_of(&mut index, batch, &key, Some((row, *attr)))?.is_none() {
                 log::warn!(
                     "the directory {key} of tenant {} is not shown: its key is not a valid path",
-                    batch.home.tenant
+                    batch.tenant_epoch.tenant
                 );
             }
         }
@@ -184,7 +189,7 @@ fn directory_of(
     own: Option<(&LoadRow, DirAttr)>,
 ) -> Result<Option<NodeId>> {
     let Some(path) = key.path() else { return Ok(None) };
-    let mut at = index.tenants[batch.home.number as usize].node;
+    let mut at = index.tenants[batch.tenant_epoch.number as usize].node;
     let mut parts = path.peekable();
     while let Some(part) = parts.next() {
         match (index.entry(at.slot(), part), parts.peek().is_none(), &own) {
@@ -201,7 +206,7 @@ fn directory_of(
 
 fn place(index: &mut Index, batch: &Batch, row: &LoadRow) -> Result<()> {
     let key = Key::new(batch.key(row))?;
-    let unspelled = index.tenants[batch.home.number as usize].unspelled;
+    let unspelled = index.tenants[batch.tenant_epoch.number as usize].unspelled;
     let what = row.recovered();
     let name = key.path().and_then(Iterator::last);
     let id = match (directory_of(index, batch, &key, None)?, name) {

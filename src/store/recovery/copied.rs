@@ -10,6 +10,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::{layout, record};
 use crate::key::Digest;
 use crate::os::{self, Dir, EntryType};
+use crate::store::disk::record_attribute::read_record_attribute;
 
 /// What all of the store's attributes begin with.
 const PREFIX: &str = "user.fencefs";
@@ -75,7 +76,7 @@ fn has_a_record(data: &Dir, bare: &mut usize) -> Result<bool> {
 
 /// Whether a file has nothing that could make it a record.
 pub(super) fn is_bare(file: &std::fs::File) -> Result<bool> {
-    match os::xattr_get(file, record::XATTR, record::MAX_XATTR_BYTES + 64) {
+    match read_record_attribute(file) {
         Err(e) if e.kind() == Kind::Range => Ok(false),
         found => Ok(found?.is_none()),
     }

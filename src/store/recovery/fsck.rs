@@ -18,12 +18,13 @@ use crate::format::{layout, layout::Shards, record, record::Record, renamed_dire
 use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
 use crate::os::{self, Attr, Dir, DirEntry, EntryType, RenameHow, Timespec, XattrMode};
 use crate::scope::Generation;
+use crate::store::disk::record_attribute::read_record_attribute;
+use crate::store::disk::trash;
+use crate::store::disk::trash::Trashed;
 use crate::store::namespace::noted_rename::NotedRename;
 use crate::store::record_file;
 use crate::store::record_file::is_obstacle;
 use crate::store::removal::ownership::{EpochDir, Visitor};
-use crate::store::removal::trash;
-use crate::store::removal::trash::Trashed;
 use crate::store::threads::walkers::Walkers;
 use crate::store::writing::checksum::read_sum;
 
@@ -739,6 +740,6 @@ impl Visitor for EpochCheck<'_> {
 
 /// The metadata of a file, if it has any that can be read.
 fn decoded(file: &File) -> Option<Record> {
-    let packed = os::xattr_get(file, record::XATTR, record::MAX_XATTR_BYTES + 64).ok().flatten()?;
+    let packed = read_record_attribute(file).ok().flatten()?;
     Record::decode(&packed).ok()
 }

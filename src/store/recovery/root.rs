@@ -12,19 +12,19 @@ use std::sync::Arc;
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::ledger_file::{open_ledger, without_ledger};
+use super::{copied, permissions};
 use crate::error::{Error, Kind, Result};
 use crate::format::layout::{self, Shards};
 use crate::format::superblock::Superblock;
 use crate::key::{Epoch, Tenant};
-use crate::ledger::{self, Applied, Database, Ledger, LocalLedger, StorageFile};
+use crate::ledger::Ledger;
+use crate::ledger::{self, Applied, Database, LocalLedger, StorageFile};
 use crate::os::{self, Dir, EntryType, RenameHow, XattrMode};
 use crate::scope::{Generation, Scope};
-
-use super::ledger_file::{open_ledger, without_ledger};
-use super::{copied, permissions};
+use crate::store::disk::spare::Spare;
+use crate::store::disk::trash;
 use crate::store::namespace::tenants::older_than_the_data;
-use crate::store::removal::trash;
-use crate::store::spare::Spare;
 
 /// A store that this process holds, and has not recovered yet.
 #[derive(Debug)]

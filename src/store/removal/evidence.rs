@@ -76,7 +76,7 @@ impl ListedShard {
     }
 
     /// Whether an entry need not be looked into.
-    pub(in crate::store) fn knows(&self, entry: &DirEntry) -> bool {
+    pub(super) fn knows(&self, entry: &DirEntry) -> bool {
         self.group_of(entry).is_some_and(|(group, _)| self.are_known[group])
     }
 }
@@ -134,7 +134,7 @@ impl Evidence {
     }
 
     /// Whether a shard whose directory changed last at that moment is as it was when it was listed, and held known records alone.
-    pub(in crate::store) fn is_unchanged(&self, shard: u16, changed: Timespec) -> bool {
+    pub(super) fn is_unchanged(&self, shard: u16, changed: Timespec) -> bool {
         self.known.lock().unchanged_since.get(&shard) == Some(&nanoseconds(changed))
     }
 
@@ -194,7 +194,7 @@ impl Evidence {
 
     /// Whether so much has changed since the shards were looked through that it is worth to do that again, and nothing since this was
     /// asked last. Whoever is told so does it.
-    pub(super) fn is_to_be_looked_through(&self) -> bool {
+    pub(in crate::store) fn take_verification_due(&self) -> bool {
         let mut known = self.known.lock();
         let is_at_rest = !std::mem::replace(&mut known.in_use, false);
         let is_due = is_at_rest && known.changes > known.sums.len() / limits::LISTED_BY_A_REMOVAL;
@@ -205,12 +205,12 @@ impl Evidence {
     }
 
     /// Nobody has looked through the shards since the start.
-    pub(super) fn was_not_looked_through(&self) {
+    pub(in crate::store) fn mark_unverified(&self) {
         self.known.lock().changes = usize::MAX;
     }
 
     /// Appends what it knows to a file's bytes.
-    pub(super) fn encode(&self, bytes: &mut Vec<u8>) {
+    pub(in crate::store) fn encode(&self, bytes: &mut Vec<u8>) {
         let known = self.known.lock();
         bytes.extend_from_slice(&(known.sums.len() as u32).to_le_bytes());
         for (group, sum) in &known.sums {
@@ -220,19 +220,19 @@ impl Evidence {
     }
 
     /// Believes other sums from now on.
-    pub(super) fn replace(&self, sums: HashMap<u16, u64>) {
+    pub(in crate::store) fn replace(&self, sums: HashMap<u16, u64>) {
         self.known.lock().sums = sums;
     }
 }
 
 /// Takes the sums that [`Evidence::encode`] has written from the beginning; `None` where that is cut.
-pub(super) fn decode(rest: &mut &[u8]) -> Option<HashMap<u16, u64>> {
+pub(in crate::store) fn decode(rest: &mut &[u8]) -> Option<HashMap<u16, u64>> {
     let count = u32::from_le_bytes(cut(rest)?);
     (0..count).map(|_| Some((u16::from_le_bytes(cut(rest)?), u64::from_le_bytes(cut(rest)?)))).collect()
 }
 
 /// Takes so many bytes from the beginning.
-pub(super) fn cut<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
+pub(in crate::store) fn cut<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
     let (cut, left) = rest.split_first_chunk()?;
     *rest = left;
     Some(*cut)
@@ -303,13 +303,13 @@ mod tests {
     #[test]
     fn shards_are_looked_through_once_much_has_changed_and_nothing_changes_any_more() {
         let evidence = Evidence::new(Shards::FEW);
-        assert!(!evidence.is_to_be_looked_through());
+        assert!(!evidence.take_verification_due());
         let add = |n: u128| evidence.add(Digest::from_u128(n << 112), 1);
         (0..200).for_each(add);
-        assert_eq!([(); 3].map(|()| evidence.is_to_be_looked_through()), [false, true, false]);
+        assert_eq!([(); 3].map(|()| evidence.take_verification_due()), [false, true, false]);
         add(0);
-        assert_eq!([(); 2].map(|()| evidence.is_to_be_looked_through()), [false; 2], "one costs nothing");
-        evidence.was_not_looked_through();
-        assert!(evidence.is_to_be_looked_through());
+        assert_eq!([(); 2].map(|()| evidence.take_verification_due()), [false; 2], "one costs nothing");
+        evidence.mark_unverified();
+        assert!(evidence.take_verification_due());
     }
 }

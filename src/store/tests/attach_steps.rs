@@ -90,7 +90,7 @@ fn a_legacy_file_that_stays_is_counted_and_retried() {
             None
         }),
         ("eviction", |r| {
-            r.bench.evict_down_to(0, None, crate::store::counters::Reason::Command);
+            r.bench.capacity().evict_down_to(0, None, crate::store::counters::Reason::Command);
             assert_eq!(r.bench.usage(None), (0, 0, r.bench.quota_bytes()));
             None
         }),
@@ -118,6 +118,7 @@ fn a_legacy_file_that_stays_is_counted_and_retried() {
                 let at = rig.bench.tenant_node(&tenant("a")).unwrap();
                 rig.bench.unlink(at, b"one").unwrap_err();
                 rig.bench
+                    .capacity()
                     .evict(id_of(&rig.bench, "a", b"one"), crate::store::counters::Reason::Command)
                     .unwrap_err();
                 assert_eq!(get_of(&rig.bench, "a", b"one").unwrap(), b"first+");
@@ -238,7 +239,7 @@ fn eviction_leaves_the_pair_of_a_running_transaction() {
         let evict = {
             let met = Arc::clone(&met);
             move || {
-                store.evict_down_to(0, None, crate::store::counters::Reason::Command);
+                store.capacity().evict_down_to(0, None, crate::store::counters::Reason::Command);
                 met.store(1 + usize::from(path.exists()), Ordering::SeqCst);
             }
         };
@@ -257,13 +258,13 @@ fn eviction_leaves_the_pair_of_a_running_transaction() {
 fn a_crash_in_an_unlink_brings_no_older_copy_up() {
     let remove: fn(&Store) = |s| s.unlink(default_dir(s), b"k").unwrap();
     let evict: fn(&Store) = |s| {
-        s.evict(id_of(s, "default", b"k"), crate::store::counters::Reason::Command).unwrap();
+        s.capacity().evict(id_of(s, "default", b"k"), crate::store::counters::Reason::Command).unwrap();
     };
     let replace_and_evict: fn(&Store) = |s| {
         fail::cfg("retire.begin", "return").unwrap();
         s.migrate(id_of(s, "default", b"k")).unwrap();
         fail::remove("retire.begin");
-        s.evict(id_of(s, "default", b"k"), crate::store::counters::Reason::Command).unwrap();
+        s.capacity().evict(id_of(s, "default", b"k"), crate::store::counters::Reason::Command).unwrap();
     };
     for (what, run) in [("unlink", remove), ("evict", evict), ("replace and evict", replace_and_evict)] {
         for times_before in 0..2 {

@@ -123,7 +123,7 @@ fn outcome(operation: Operation, durability: Durability) -> Tree {
 /// What is wrong after an operation that met an error, by itself and after a restart.
 fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, restart: bool) -> Vec<String> {
     // The keeper would have them follow while they are counted.
-    bench.settle_relocations(usize::MAX);
+    bench.advance_relocations(usize::MAX);
     // First: looking at a key would count it again.
     let (used, on_disk) = (bench.usage(None).0, disk_bytes(bench.path()));
     let (mut wrong, now) = (bench.check(), tree(bench));
@@ -142,7 +142,7 @@ fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, rest
         if tree(bench) != now {
             wrong.push("a restart brings another state".to_owned());
         }
-        bench.settle_relocations(usize::MAX);
+        bench.advance_relocations(usize::MAX);
         bench.sound();
     }
     wrong

@@ -41,7 +41,7 @@ fn state(store: &Store) -> (Vec<(String, Key)>, Vec<String>, u64, u64) {
     let order = index.order.all().into_iter().map(|(slot, _)| slot).map(named).collect();
     let mut dirs: Vec<String> = index
         .linked_slots()
-        .filter(|s| !index.is_unspelled(*s))
+        .filter(|s| !index.is_pathless_dir(*s))
         .filter_map(|s| {
             let (node, dir) = (index.at(s), index.at(s).dir.as_ref()?);
             let mode = (dir.attr.mode, dir.attr.uid, dir.attr.mtime, dir.recorded, dir.subdirs);

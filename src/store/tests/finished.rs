@@ -64,9 +64,9 @@ fn whatever_makes_room_leaves_a_finished_value_until_it_has_its_name() {
     };
     let cut_quota = |bench: &Bench, _| {
         bench.set_quota_bytes(30 * 66 * KIB).unwrap();
-        bench.keep();
+        bench.capacity().keep();
     };
-    let free_space = |bench: &Bench, _| assert!(bench.evict_some(10) > 0);
+    let free_space = |bench: &Bench, _| assert!(bench.capacity().evict_some(10) > 0);
     for (_, policy) in PolicyName::NAMES {
         for (way, make_room) in [
             ("publications", publications as fn(&Bench, NodeId)),

@@ -85,11 +85,11 @@ fn what_is_open_without_a_name_counts_as_being_written() {
     put(&bench, b"f", b"small").unwrap();
     // They and this one do not fit.
     let staged = stage(&bench, default_dir(&bench), b"g", &VALUE).unwrap();
-    bench.look_at_written();
+    bench.sample_writes();
     assert!(staged.is_doomed());
     drop((staged, open));
     let staged = stage(&bench, default_dir(&bench), b"g", &VALUE).unwrap();
-    bench.look_at_written();
+    bench.sample_writes();
     assert!(!staged.is_doomed());
     drop(staged);
     bench.sound();
@@ -101,12 +101,12 @@ fn a_value_on_its_way_into_the_index_is_not_taken_for_growth() {
     let bench = of_size(256);
     bench.stop_keeper();
     let mut whole = stage(&bench, default_dir(&bench), b"a", &[7; 160 << 10]).unwrap();
-    bench.look_at_written();
+    bench.sample_writes();
     let other = stage(&bench, default_dir(&bench), b"b", &[8; 64 << 10]).unwrap();
     let (store, file) = (Arc::clone(&bench), Arc::clone(other.file()));
     let look = move || {
         file.write_all_at(&[8; 64 << 10], 64 << 10).unwrap();
-        store.look_at_written();
+        store.sample_writes();
     };
     fail::cfg_callback("publish.link", look).unwrap();
     bench.publish(&mut whole, true).unwrap();
@@ -122,13 +122,13 @@ fn free_space_is_not_looked_for_in_what_is_open() {
     bench.stop_keeper();
     let nodes = [b"a", b"b", b"c"].map(|name| put(&bench, name, &VALUE).unwrap());
     let open = bench.keep_open(nodes[0]);
-    assert_eq!(bench.evict_some(1), 1);
+    assert_eq!(bench.capacity().evict_some(1), 1);
     assert_eq!(names(&bench), ["a", "c"]);
     // For the quota's sake it goes: its readers finish.
     bench.evict_to_percent(0);
     assert_eq!(names(&bench), [""; 0]);
     drop(open);
-    assert_eq!(bench.evict_some(1), 0);
+    assert_eq!(bench.capacity().evict_some(1), 0);
     bench.sound();
 }
 
@@ -150,7 +150,7 @@ fn a_quota_below_what_is_pinned_takes_no_pinned_key() {
     let a = child(&bench, b"a");
     let (file, _) = bench.begin_edit(a).unwrap().unwrap();
     (&*file).write_all(b"in place").unwrap();
-    bench.look_at_written();
+    bench.sample_writes();
     bench.closes_edit(a, &file).unwrap();
     bench.end_edit(a, &file).unwrap();
     assert_eq!(names(&bench), ["a", "b"]);
@@ -196,7 +196,7 @@ fn writers_outlive_their_daemon() {
     bench.open();
     let mut emptied = || {
         while os::stat(&staged).unwrap().size_bytes > 0 {
-            bench.look_at_written();
+            bench.sample_writes();
         }
         staged.write_all(&VALUE).unwrap();
     };
@@ -208,7 +208,7 @@ fn writers_outlive_their_daemon() {
     }
     drop((file, staged));
     while !bench.writes.may_rest() {
-        bench.look_at_written();
+        bench.sample_writes();
     }
     bench.sound();
     bench.close_and_reopen();
@@ -231,7 +231,7 @@ fn an_edit_that_outgrows_the_quota_unwatched_takes_only_its_own_key() {
         bench.open();
         assert_eq!(names(&bench), ["a", "b"], "written: {is_written}");
         while file.as_ref().is_some_and(|f| os::stat(&**f).unwrap().size_bytes > 0) {
-            bench.look_at_written();
+            bench.sample_writes();
         }
         drop(file);
         bench.sound();

@@ -136,7 +136,7 @@ impl Bench {
         while !crate::step::is_single_threaded() && *self.capacity.keeper_rounds.lock() == 0 {
             std::thread::yield_now();
         }
-        self.settle_look();
+        self.removing().verifier().join();
     }
 
     /// Ends without the checkpoint of a clean stop. The lock is free afterwards: the store's own threads may hold it for
@@ -201,15 +201,15 @@ fn assert_sound_with(store: &Store, legacy_bytes: u64) {
 /// A proof of ownership need not look into a single record: every shard holds what is known, and nothing else.
 #[track_caller]
 fn assert_known(store: &Store) {
-    for home in store.homes_in(&Scope::Global) {
+    for tenant_epoch in store.records().tenant_epochs_in(&Scope::Global) {
         let levels = |entries: Vec<os::DirEntry>| entries.into_iter().map(|e| e.name);
-        for upper in levels(home.dir.entries().unwrap()) {
-            let dir = home.dir.open_dir_if_any(&upper).unwrap().unwrap();
+        for upper in levels(tenant_epoch.dir.entries().unwrap()) {
+            let dir = tenant_epoch.dir.open_dir_if_any(&upper).unwrap().unwrap();
             for lower in levels(dir.entries().unwrap()) {
                 let entries = dir.open_dir(&lower).unwrap().entries().unwrap();
-                let shard = home.shards.number([&upper, &lower]);
-                let is_known = home.known.compare(shard, &entries).is_known();
-                assert!(is_known, "{} {shard}: {entries:?}", home.tenant);
+                let shard = tenant_epoch.shards.number([&upper, &lower]);
+                let is_known = tenant_epoch.known.compare(shard, &entries).is_known();
+                assert!(is_known, "{} {shard}: {entries:?}", tenant_epoch.tenant);
             }
         }
     }

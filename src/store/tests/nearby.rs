@@ -8,15 +8,16 @@ use crate::store::record_file::RecordPath;
 
 /// What the way by the handle leads to, wherever the kernel knows the path.
 fn by_handle(store: &Store, id: NodeId) -> Result<Option<Vec<u8>>> {
-    let (home, place, _key) = store.lock_place(id)?.unwrap();
-    let found = store.open_by_handle(&home, &place, id)?;
+    let locked = store.records().lock_key(id)?.unwrap();
+    let (tenant_epoch, place) = (&locked.tenant_epoch, &locked.place);
+    let found = store.records().open_by_handle(&tenant_epoch, &place, id)?;
     found.map(|(file, _)| crate::os::read_all(&file)).transpose()
 }
 
 fn path_of(store: &Store, id: NodeId) -> std::path::PathBuf {
-    let (home, place) = store.place_of(id).unwrap();
+    let (tenant_epoch, place) = store.records().locate(id).unwrap();
     let RecordPath { digest, .. } = place;
-    store.path().join(home.shards.canonical_path(&home.tenant, home.epoch, digest))
+    store.path().join(tenant_epoch.shards.canonical_path(&tenant_epoch.tenant, tenant_epoch.epoch, digest))
 }
 
 #[test]
@@ -50,7 +51,7 @@ fn after_a_record_that_was_on_the_disk_the_next_are_not_read_at_once() {
     let bench = Bench::new(StoreSettings::default());
     let id = put(&bench, b"a", b"one").unwrap();
     assert!(at_once(|| by_handle(&bench, id)).unwrap().is_some());
-    bench.nearby.pace.of(|| std::thread::sleep(std::time::Duration::from_millis(1)));
+    bench.records().open_pace().of(|| std::thread::sleep(std::time::Duration::from_millis(1)));
     assert_eq!(at_once(|| by_handle(&bench, id)).unwrap_err().kind(), Kind::WouldWait);
     for _ in 0..100 {
         assert!(by_handle(&bench, id).unwrap().is_some(), "who may wait is served");
@@ -87,7 +88,7 @@ fn a_change_that_would_wait_is_known_beforehand() {
     // An open file keeps its path in memory. A mount anywhere on the machine can still fail one cached lookup.
     let _open = fs::File::open(path_of(&bench, id)).unwrap();
     assert!((0..100).any(|_| !bench.is_cold(id)) && !bench.is_cold(dir));
-    let held = bench.lock_place(id).unwrap();
+    let held = bench.records().lock_key(id).unwrap();
     assert!(bench.is_cold(id), "the holder of its key may be reading the disk");
     drop(held);
     fs::remove_file(path_of(&bench, id)).unwrap();

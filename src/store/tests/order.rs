@@ -78,7 +78,7 @@ fn an_unclean_stop_leaves_the_order_that_was_written_last() {
         get(&bench, b"a").unwrap();
         let before = order(&bench);
         // The keeper is not due: its write would share the temporary file with this one.
-        bench.settle_order();
+        bench.join_order_writer();
         bench.write_order().unwrap();
         bench.reopen();
         assert_eq!(order(&bench), before, "{policy:?}");

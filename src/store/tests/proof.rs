@@ -26,7 +26,7 @@ fn the_records_of_a_tenant_stay_known() {
     let sub = bench.child(dir, b"sub").unwrap();
     bench.remove_dir(sub, b"empty").unwrap();
     bench.truncate(bench.child(dir, b"k8").unwrap(), 7).unwrap();
-    assert!(bench.evict_some(3) > 0);
+    assert!(bench.capacity().evict_some(3) > 0);
     assert_known(&bench);
     bench.close_and_reopen();
     assert_known(&bench);
@@ -49,13 +49,13 @@ fn a_proof_is_remembered() {
     // The keeper would look through the records too.
     bench.stop_keeper();
     fill(&bench, "a");
-    let home = bench.home(&tenant("a")).unwrap();
+    let tenant_epoch = bench.home(&tenant("a")).unwrap();
     for path in records(&bench.root()) {
         let name = path.file_name().unwrap().as_encoded_bytes();
         let inode = path.symlink_metadata().unwrap().ino();
-        home.known.take(Digest::parse(name).unwrap(), inode);
+        tenant_epoch.known.take(Digest::parse(name).unwrap(), inode);
     }
-    assert_eq!((0..=u16::MAX).filter(|shard| home.known.of(*shard) != 0).count(), 0);
+    assert_eq!((0..=u16::MAX).filter(|shard| tenant_epoch.known.of(*shard) != 0).count(), 0);
     bench.prove_ownership(&of_tenant("a", 1).scope).unwrap();
     assert_known(&bench);
 }
@@ -67,14 +67,14 @@ struct Looks<'a>(&'a Evidence, AtomicUsize, AtomicUsize, AtomicUsize);
 impl Looks<'_> {
     /// The records, the strangers, and the shards that a proof of a tenant lists.
     fn of(bench: &Bench, name: &str) -> (usize, usize, usize) {
-        let home = bench.home(&tenant(name)).unwrap();
-        let looks = Looks(&home.known, AtomicUsize::new(0), AtomicUsize::new(0), AtomicUsize::new(0));
+        let tenant_epoch = bench.home(&tenant(name)).unwrap();
+        let looks = Looks(&tenant_epoch.known, AtomicUsize::new(0), AtomicUsize::new(0), AtomicUsize::new(0));
         let walk = |dir: &Dir| {
-            EpochDir { dir, tenant: &home.tenant, shards: home.shards, shown: name }
-                .walk(&bench.walkers(), &looks)
+            EpochDir { dir, tenant: &tenant_epoch.tenant, shards: tenant_epoch.shards, shown: name }
+                .walk(&bench.removing().walkers(), &looks)
         };
-        home.dir.with(walk).unwrap();
-        let uppers = home.dir.entries().unwrap().len();
+        tenant_epoch.dir.with(walk).unwrap();
+        let uppers = tenant_epoch.dir.entries().unwrap().len();
         (looks.1.into_inner(), looks.2.into_inner(), looks.3.into_inner() - uppers)
     }
 }
@@ -153,7 +153,7 @@ fn a_proof_costs_no_more_for_more_keys() {
             put_in(&bench, dir, format!("k{n}").as_bytes(), b"a's").unwrap();
         }
         assert!(Looks::of(&bench, "a").2 > 0);
-        rest(&mut bench, &|bench| bench.look_through(&bench.home(&tenant("a")).unwrap()));
+        rest(&mut bench, &|bench| bench.removing().verify_ahead(&bench.home(&tenant("a")).unwrap()));
         assert_eq!(Looks::of(&bench, "a"), (0, 0, 0), "{many} keys");
     }
     // A start that has walked knows as much, and one that has not soon does.

@@ -14,10 +14,10 @@ fn blocks_beyond_the_end_are_counted_until_they_are_freed() {
         if restarts {
             bench.reopen();
         }
-        bench.recount_waiting();
+        bench.capacity().recount_waiting();
         assert!(bench.usage(None).0 >= 1 << 20);
         os::truncate(&*file, 8192).unwrap();
-        bench.recount_waiting();
+        bench.capacity().recount_waiting();
         assert_eq!(bench.usage(None).0, 8192);
         assert_eq!(bench.index.lock().recounts.next(), None);
     }

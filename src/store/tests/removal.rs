@@ -649,21 +649,23 @@ fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
     let bench = Bench::new(StoreSettings::default());
     bench.stop_keeper();
     let entries = || {
-        bench.keep();
+        bench.capacity().keep();
         bench.index.lock().tenants_in_use()
     };
     let dirs = ["gone", "written", "open"].map(|name| fill(&bench, name));
     let mut staged = stage(&bench, dirs[1], b"k", b"late").unwrap();
     let open = bench.child(dirs[2], b"value").unwrap();
     bench.retain(open).unwrap();
-    bench.note_error_about(crate::store::errors::About::Keys(tenant("gone")), "cannot evict".into());
+    bench
+        .errors
+        .note_error_about(crate::store::report::errors::About::Keys(tenant("gone")), "cannot evict".into());
     // The second attempt is that of an agent whose acknowledgement failed.
     bench.remove(&global(1)).unwrap();
     remove(&bench, &global(1));
     for name in ["gone", "written", "open"] {
         bench.remove_tenant(name.as_bytes()).unwrap();
     }
-    assert_eq!((entries(), bench.removing.evidence_count(), bench.status().last_error), (3, 0, None));
+    assert_eq!((entries(), bench.removing().evidence_count(), bench.status().last_error), (3, 0, None));
     assert_eq!(bench.publish(&mut staged, false).unwrap_err().kind(), Kind::Stale);
     drop(staged);
     assert_eq!((entries(), bench.home_of(open).unwrap().tenant.as_str()), (2, "open"));
@@ -684,7 +686,7 @@ fn the_table_of_tenants_does_not_grow_with_those_that_come_and_go() {
             remove(&bench, &of_tenant(&format!("pod-{n}"), n));
             bench.remove_tenant(format!("pod-{n}").as_bytes()).unwrap();
         }
-        bench.keep();
+        bench.capacity().keep();
         assert!(bench.index.lock().tenants.len() <= 3);
         bench.sound();
     }

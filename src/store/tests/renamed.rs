@@ -100,7 +100,7 @@ fn sweep_crashes(bench: &Bench, change: impl FnOnce() -> Result<()>, after: &Tre
         assert!(found == before || found == *after, "call {nth} leaves {:?}", found.keys());
         outcomes.push(found == *after);
         while !is_settled(&store) {
-            store.have_followed(&store.home(&Tenant::default_tenant()).unwrap(), usize::MAX).unwrap();
+            store.relocate_records(&store.home(&Tenant::default_tenant()).unwrap(), usize::MAX).unwrap();
         }
         assert_eq!(tree(&store), found, "call {nth}");
         assert_sound(&store);
@@ -230,7 +230,7 @@ fn a_large_directory_is_renamed_while_it_is_used() {
     assert_eq!(tree(&bench), found);
     bench.close_and_reopen();
     assert_eq!(tree(&bench), found);
-    bench.settle_relocations(usize::MAX);
+    bench.advance_relocations(usize::MAX);
     assert!(is_settled(&bench));
     assert_eq!(tree(&bench), found);
     bench.sound();
@@ -254,15 +254,15 @@ fn clear(store: &Store) {
 }
 
 fn noted(store: &Store) -> Option<Vec<u8>> {
-    let home = store.home(&Tenant::default_tenant()).unwrap();
-    home.dir.with(|dir| os::xattr_get(dir, XATTR, MAX_BYTES)).unwrap()
+    let tenant_epoch = store.home(&Tenant::default_tenant()).unwrap();
+    tenant_epoch.dir.with(|dir| os::xattr_get(dir, XATTR, MAX_BYTES)).unwrap()
 }
 
 /// Writes the attribute as older releases did, without an epoch.
 fn note_without_epoch(store: &Store, target: Target, moves_done: u8) {
     let rename = DirectoryRename { from: key(b"from"), to: key(b"to"), target, moves_done };
-    let home = store.home(&Tenant::default_tenant()).unwrap();
-    home.dir.with(|dir| os::xattr_set(dir, XATTR, &rename.encode(), os::XattrMode::Set)).unwrap();
+    let tenant_epoch = store.home(&Tenant::default_tenant()).unwrap();
+    tenant_epoch.dir.with(|dir| os::xattr_set(dir, XATTR, &rename.encode(), os::XattrMode::Set)).unwrap();
 }
 
 fn fill_both(store: &Arc<Store>) {
@@ -317,8 +317,8 @@ fn a_rename_that_an_older_release_began_after_a_removal_is_finished() {
         bench.rename((top, b"from"), (top, b"to"), RenameHow::Exchange).unwrap();
         note_without_epoch(&bench, Target::ExchangedDirectory, steps / 2);
         // As after a new shard: only the records show that the rename is of this epoch.
-        let home = bench.home(&Tenant::default_tenant()).unwrap();
-        home.dir.with(|dir| os::set_times(dir, os::SetTime::Keep, os::SetTime::Now)).unwrap();
+        let tenant_epoch = bench.home(&Tenant::default_tenant()).unwrap();
+        tenant_epoch.dir.with(|dir| os::set_times(dir, os::SetTime::Keep, os::SetTime::Now)).unwrap();
         bench.drop_store();
         assert!(checked(&bench, LOOK).1.iter().all(|f| f.what != FsckIssue::Rename), "{steps}");
         bench.open();

@@ -151,7 +151,7 @@ fn a_quota_below_what_is_pinned_is_refused() {
     }
     assert_eq!((bench.quota_bytes(), bench.tenant_limits(&default).unwrap().quota_bytes), (256 * KIB, None));
     bench.set_tenant_quota(&default, Some(150 * KIB)).unwrap();
-    bench.keep();
+    bench.capacity().keep();
     assert_eq!(names(&bench), ["a", "b"]);
     bench.sound();
 }
@@ -317,7 +317,7 @@ fn a_put_does_not_wait_for_all_that_a_smaller_quota_asks_for() {
     let large = vec![1; 21 * one as usize];
     assert_eq!(put_in(&bench, node, b"z", &large).unwrap_err().kind(), Kind::TenantQuota);
     assert_eq!((bench.usage(None).1, inline()), (98, 4));
-    bench.keep();
+    bench.capacity().keep();
     assert!(bench.usage(Some(&tenant("t"))).0 <= 20 * one && bench.usage(None).0 <= 40 * one);
     put_in(&bench, node, b"z", &VALUE).unwrap();
     assert!(bench.usage(Some(&tenant("t"))).0 <= 20 * one);
@@ -344,12 +344,12 @@ fn an_edit_that_outgrows_the_quota_takes_only_its_own_key() {
     let (file, _) = bench.begin_edit(a).unwrap().unwrap();
     let (second, _) = bench.begin_edit(a).unwrap().unwrap();
     (&*file).write_all(&vec![1; 128 * 1024]).unwrap();
-    bench.look_at_written();
+    bench.sample_writes();
     assert_eq!((names(&bench).len(), bench.usage(None).0), (2, used), "it fits, and grows");
     assert_eq!(bench.status().staged_bytes, 128 * KIB - used / 2);
     bench.keeps_edit(a).unwrap();
     (&*second).write_all(&vec![1; 320 * 1024]).unwrap();
-    bench.look_at_written();
+    bench.sample_writes();
     assert_eq!(bench.keeps_edit(a).unwrap_err().kind(), Kind::NoSpace);
     assert_eq!(names(&bench), ["b"]);
     while crate::os::stat(&*file).unwrap().size_bytes > 0 {
@@ -377,7 +377,7 @@ fn a_tenant_over_its_quota_costs_others_nothing() {
         put_in(&bench, node, name, &VALUE).unwrap();
     }
     bench.set_tenant_quota(&tenant("t"), Some(64 * KIB)).unwrap();
-    bench.keep();
+    bench.capacity().keep();
     assert_eq!((names(&bench).len(), bench.usage(Some(&tenant("t"))).1), (4, 1));
     bench.sound();
 }
@@ -419,9 +419,9 @@ fn a_value_on_its_way_into_place_is_not_emptied() {
     let counted = Arc::clone(&looks);
     let look = move || {
         let store = store.upgrade().unwrap();
-        store.capacity.set_quota(KIB);
-        store.look_at_written();
-        store.capacity.set_quota(256 * KIB);
+        store.capacity().set_quota(KIB);
+        store.sample_writes();
+        store.capacity().set_quota(256 * KIB);
         counted.fetch_add(1, Ordering::Relaxed);
     };
     fail::cfg_callback("publish.rename", look.clone()).unwrap();
@@ -455,18 +455,18 @@ fn values_are_emptied_beside_each_other() {
     };
     fail::cfg_callback("staged.empty", stall).unwrap();
     let mut first = stage(&bench, default_dir(&bench), b"a", &[1; 128 * 1024]).unwrap();
-    bench.look_at_written();
+    bench.sample_writes();
     stalled.recv().unwrap();
     let second = stage(&bench, default_dir(&bench), b"b", &[2; 128 * 1024]).unwrap();
     let size = |staged: &Staged| crate::os::stat(&**staged.file()).unwrap().size_bytes;
     while size(&second) > 0 {
-        bench.look_at_written();
+        bench.sample_writes();
     }
     assert_eq!((size(&first), first.is_doomed()), (128 * KIB, true), "its disk is slow");
     assert_eq!(bench.publish(&mut first, false).unwrap_err().kind(), Kind::NoSpace);
     go_on.send(()).unwrap();
     while size(&first) > 0 {
-        bench.look_at_written();
+        bench.sample_writes();
     }
 }
 
@@ -502,7 +502,7 @@ fn the_watermarks_leave_what_was_published_last() {
             bench.touch(id, None);
         }
         put(&bench, b"large", &[1; 400 * 1024]).unwrap();
-        bench.keep();
+        bench.capacity().keep();
         let left = names(&bench);
         assert!(left.iter().any(|name| name == "large"), "{policy:?}: {left:?}");
         assert!(bench.usage(None).0 <= 512 * KIB, "{policy:?}: {left:?}");

@@ -160,10 +160,10 @@ fn in_every_order_a_removal_takes_what_was_before_it_and_nothing_after() {
 #[test]
 fn a_lease_that_no_removal_waits_for_is_found() {
     let other_fence = |store: &Arc<Store>| {
-        let home = store.home_of(default_dir(store)).unwrap();
-        let home = home.with_fence(Fence::new(home.epoch));
-        let number = home.number as usize;
-        store.index.lock().tenants[number].home = Arc::new(home);
+        let tenant_epoch = store.home_of(default_dir(store)).unwrap();
+        let tenant_epoch = tenant_epoch.with_fence(Fence::new(tenant_epoch.epoch));
+        let number = tenant_epoch.number as usize;
+        store.index.lock().tenants[number].home = Arc::new(tenant_epoch);
     };
     let bench = quiet(3);
     let store = Arc::clone(&bench);
@@ -215,7 +215,7 @@ fn puts_beside_eviction(store: &Arc<Store>, evict: fn(&Arc<Store>)) {
 fn in_every_order_a_full_store_keeps_its_quota_and_its_values() {
     let bench = quiet(3);
     let store = Arc::clone(&bench);
-    explore(1000, move || puts_beside_eviction(&store, |store| _ = store.evict_some(1)));
+    explore(1000, move || puts_beside_eviction(&store, |store| _ = store.capacity().evict_some(1)));
 }
 
 /// The requests of a put on as many threads as the pool may give them: nobody waits for the last close, so it meets the rename.
@@ -233,8 +233,8 @@ fn in_every_order_a_last_close_and_the_rename_behind_it_leave_a_settled_record()
         ];
         as_a_request(|| store.rename((dir, b".tmp"), (dir, b"k"), RenameHow::Replace)).unwrap();
         others.into_iter().for_each(|other| other.join().unwrap());
-        let (home, place) = store.place_of(store.child(dir, b"k").unwrap()).unwrap();
-        let found = store.open_record(&home, &place, false).unwrap();
+        let (tenant_epoch, place) = store.records().locate(store.child(dir, b"k").unwrap()).unwrap();
+        let found = store.records().open_record(&tenant_epoch, &place, false).unwrap();
         assert!(matches!(&found, RecordLookup::Record(_, _, record) if !record.editing), "{found:?}");
         assert_whole(&store);
         store.unlink(dir, b"k").unwrap();
@@ -246,10 +246,10 @@ fn in_every_order_a_last_close_and_the_rename_behind_it_leave_a_settled_record()
 fn an_eviction_that_does_not_look_again_is_found() {
     let blindly = |store: &Arc<Store>| {
         let Some(id) = store.child(default_dir(store), b"a") else { return };
-        let Ok((home, place)) = store.place_of(id) else { return };
+        let Ok((tenant_epoch, place)) = store.records().locate(id) else { return };
         point();
-        let _key = store.keys.lock(&home, &place);
-        store.delete_record(&home, &place).flatten().unwrap();
+        let _key = store.records().key_locks().lock(&tenant_epoch, &place);
+        store.records().delete_record(&tenant_epoch, &place).and_then(|applied| applied.outcome).unwrap();
         drop(store.index.lock().unlink_for_later(id, os::Timespec::now()));
     };
     let bench = quiet(3);
@@ -286,10 +286,10 @@ fn in_every_order_renames_that_cross_come_to_an_end() {
 #[test]
 fn a_thread_that_holds_two_key_locks_is_found() {
     let one_by_one = |store: &Arc<Store>| {
-        let [(home, a), (_, b)] =
-            [b"a", b"b"].map(|name| store.place_of(store.child(default_dir(store), name).unwrap()).unwrap());
-        let _first = store.keys.lock(&home, &a);
-        let _second = store.keys.lock(&home, &b);
+        let [(tenant_epoch, a), (_, b)] = [b"a", b"b"]
+            .map(|name| store.records().locate(store.child(default_dir(store), name).unwrap()).unwrap());
+        let _first = store.records().key_locks().lock(&tenant_epoch, &a);
+        let _second = store.records().key_locks().lock(&tenant_epoch, &b);
     };
     let bench = quiet(3);
     let store = Arc::clone(&bench);
@@ -328,7 +328,7 @@ fn put_beside_watch(store: &Arc<Store>, look: fn(&Arc<Store>, &std::fs::File)) {
 fn in_every_order_the_watch_leaves_what_is_published() {
     let bench = quiet(3);
     let store = Arc::clone(&bench);
-    explore(1000, move || put_beside_watch(&store, |store, _| store.look_at_written()));
+    explore(1000, move || put_beside_watch(&store, |store, _| store.sample_writes()));
 }
 
 #[test]
@@ -424,7 +424,7 @@ fn in_every_order_a_renamed_directory_has_what_was_in_it() {
             beside(&store, move |store| read_beside(store, from, b"c")),
             beside(&store, move |store| assert!(put_beside(store, from, b"a").is_some())),
             beside(&store, move |store| drop(store.unlink(from, b"b"))),
-            beside(&store, move |store| _ = store.evict_some(1)),
+            beside(&store, move |store| _ = store.capacity().evict_some(1)),
         ];
         store.rename((top, b"from"), (top, b"to"), RenameHow::Replace).unwrap();
         others.into_iter().for_each(|other| other.join().unwrap());
@@ -463,7 +463,7 @@ fn in_every_order_exchanged_directories_keep_their_own_values() {
             store.unlink(dir, b"k").unwrap();
             store.remove_dir(top, name).unwrap();
         }
-        store.settle_relocations(usize::MAX);
+        store.advance_relocations(usize::MAX);
         assert_whole(&store);
     });
 }
@@ -475,15 +475,15 @@ fn in_every_order_who_syncs_is_served_by_a_later_sync() {
     let (store, shared) = (Arc::clone(&bench), Arc::new(AtomicU64::new(0)));
     let told = Arc::clone(&shared);
     explore(100, move || {
-        let first = store.recovery.horizon().begun.load(Ordering::SeqCst);
+        let first = store.horizon.syncs_begun();
         let sync = |store: &Arc<Store>| {
-            let asked = store.recovery.horizon().begun.load(Ordering::SeqCst);
+            let asked = store.horizon.syncs_begun();
             store.sync_names().unwrap();
-            assert!(*store.recovery.horizon().moved.lock() > asked, "it was begun before");
+            assert!(store.horizon.last_sync() > asked, "it was begun before");
         };
         let others: Vec<_> = (0..3).map(|_| beside(&store, sync)).collect();
         others.into_iter().for_each(|other| other.join().unwrap());
-        let made = store.recovery.horizon().begun.load(Ordering::SeqCst) - first;
+        let made = store.horizon.syncs_begun() - first;
         told.fetch_add(3 - made, Ordering::SeqCst);
     });
     assert!(shared.load(Ordering::SeqCst) > 0, "nobody ever shared one");

@@ -56,7 +56,7 @@ fn lives(store: &Store, id: NodeId) -> bool {
 /// Takes the keeper's turns until there is nothing to do; when it would be back.
 fn keep(store: &Store) -> Duration {
     for _ in 0..1_000 {
-        let next = store.keep_time();
+        let next = store.capacity().expire_due();
         if next > Duration::ZERO {
             return next;
         }
@@ -100,7 +100,7 @@ fn a_time_that_is_set_counts_at_once_for_keys_that_are_there() {
     ttl_of_default(&bench, Some(100));
     let first = bench.child(default_dir(&bench), b"k1").unwrap();
     assert!(!lives(&bench, first));
-    assert_eq!(bench.keep_time(), Duration::ZERO, "it goes over them in parts");
+    assert_eq!(bench.capacity().expire_due(), Duration::ZERO, "it goes over them in parts");
     keep(&bench);
     assert_eq!((names(&bench).len(), expired(&bench)), (many / 2, many as u64 / 2));
     // Shorter, longer, and none.

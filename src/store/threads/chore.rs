@@ -50,7 +50,7 @@ impl Chore {
     }
 
     /// Waits for the run that is under way.
-    pub(in crate::store) fn settle(&self) {
+    pub(in crate::store) fn join(&self) {
         let thread = self.last.lock().thread.take();
         if thread.is_some_and(|thread| thread.join().is_err()) {
             log::warn!("the thread {} panicked", self.thread_name);
@@ -79,7 +79,7 @@ mod tests {
         chore.start_if_due(HOUR, || Some(move || assert!(gate.recv().is_err())));
         assert!(!starts(&chore, Duration::ZERO), "the first is under way");
         drop(finish);
-        chore.settle();
+        chore.join();
         assert!(!starts(&chore, HOUR));
         assert!(starts(&chore, Duration::ZERO));
     }

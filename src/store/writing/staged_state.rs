@@ -8,11 +8,11 @@ use std::sync::{Arc, OnceLock};
 
 use crate::error::{Error, Kind, Result};
 use crate::os;
+use crate::store::disk::headroom::{AmpleAt, Headroom};
 use crate::store::space::growth::Allocation;
-use crate::store::space::headroom::{AmpleAt, Headroom};
 use crate::sync::{self, AtomicU8, Mutex};
 
-const DOOMED: u8 = 1;
+const FAILED: u8 = 1;
 const CLAIMED: u8 = 2;
 const EMPTYING: u8 = 4;
 const PUBLISHED: u8 = 8;
@@ -47,7 +47,7 @@ impl StagedState {
                 _ => Kind::Io(cause.errno()),
             });
         }
-        self.doom();
+        self.mark_failed();
     }
 
     /// Records that the value could not be extended. It is still published, unless its writer leaves it empty.
@@ -134,18 +134,18 @@ impl StagedState {
     }
 
     /// It can never be published whole.
-    pub(super) fn doom(&self) {
-        self.marks.fetch_or(DOOMED, Ordering::AcqRel);
+    pub(super) fn mark_failed(&self) {
+        self.marks.fetch_or(FAILED, Ordering::AcqRel);
     }
 
     /// The same, unless a publication is under way or was; whether its bytes may be taken away.
-    pub(super) fn doom_unclaimed(&self) -> bool {
-        let unclaimed = |fate| (fate & CLAIMED == 0).then_some(fate | DOOMED);
+    pub(super) fn fail_unclaimed(&self) -> bool {
+        let unclaimed = |marks| (marks & CLAIMED == 0).then_some(marks | FAILED);
         self.marks.fetch_update(Ordering::AcqRel, Ordering::Acquire, unclaimed).is_ok()
     }
 
     pub(crate) fn is_doomed(&self) -> bool {
-        self.marks.load(Ordering::Acquire) & DOOMED != 0
+        self.marks.load(Ordering::Acquire) & FAILED != 0
     }
 
     pub(super) fn leave_to_kernel(&self, headroom: &Headroom) {
@@ -190,11 +190,11 @@ impl StagedState {
         beside: bool,
         remove: impl Fn() -> bool + Clone + Send + 'static,
     ) {
-        if !self.doom_unclaimed() || self.marks.fetch_or(EMPTYING, Ordering::AcqRel) & EMPTYING != 0 {
+        if !self.fail_unclaimed() || self.marks.fetch_or(EMPTYING, Ordering::AcqRel) & EMPTYING != 0 {
             return;
         }
         let run = {
-            let (fate, file) = (Arc::clone(self), Arc::clone(file));
+            let (state, file) = (Arc::clone(self), Arc::clone(file));
             move || {
                 stall!("staged.empty");
                 if remove()
@@ -202,7 +202,7 @@ impl StagedState {
                 {
                     log::warn!("cannot truncate a discarded value: {e}");
                 }
-                fate.marks.fetch_and(!EMPTYING, Ordering::AcqRel);
+                state.marks.fetch_and(!EMPTYING, Ordering::AcqRel);
             }
         };
         if !beside || sync::spawn("fencefs-empty", run.clone()).is_err() {
@@ -212,28 +212,28 @@ impl StagedState {
 
     /// Keeps the bytes for a publication; `None` when the value is doomed.
     pub(super) fn claim(self: &Arc<Self>) -> Option<Claim> {
-        let hale = |fate| (fate & DOOMED == 0).then_some(fate | CLAIMED);
+        let hale = |marks| (marks & FAILED == 0).then_some(marks | CLAIMED);
         self.marks.fetch_update(Ordering::AcqRel, Ordering::Acquire, hale).ok()?;
-        Some(Claim { fate: Arc::clone(self) })
+        Some(Claim { state: Arc::clone(self) })
     }
 }
 
 /// A publication under way; dropped before the value is in place, it leaves the value as staged as before.
 pub(super) struct Claim {
-    fate: Arc<StagedState>,
+    state: Arc<StagedState>,
 }
 
 impl Claim {
     /// The value is in place: nobody takes anything away any more.
     pub(super) fn published(self) {
-        self.fate.marks.fetch_or(PUBLISHED, Ordering::AcqRel);
+        self.state.marks.fetch_or(PUBLISHED, Ordering::AcqRel);
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        if !self.fate.is_published() {
-            self.fate.marks.fetch_and(!CLAIMED, Ordering::AcqRel);
+        if !self.state.is_published() {
+            self.state.marks.fetch_and(!CLAIMED, Ordering::AcqRel);
         }
     }
 }
@@ -245,26 +245,26 @@ mod tests {
 
     #[test]
     fn what_is_claimed_is_not_emptied_and_what_is_emptied_is_not_claimed() {
-        let fate = Arc::new(StagedState::default());
-        let claim = fate.claim().expect("it is hale");
-        assert!(!fate.doom_unclaimed() && !fate.is_doomed());
+        let state = Arc::new(StagedState::default());
+        let claim = state.claim().expect("it is hale");
+        assert!(!state.fail_unclaimed() && !state.is_doomed());
         drop(claim);
-        assert!(fate.doom_unclaimed() && fate.is_doomed() && fate.claim().is_none());
-        assert!(fate.doom_unclaimed(), "what is lost may be emptied again");
-        let fate = Arc::new(StagedState::default());
-        fate.claim().expect("it is hale").published();
-        assert!(!fate.doom_unclaimed());
+        assert!(state.fail_unclaimed() && state.is_doomed() && state.claim().is_none());
+        assert!(state.fail_unclaimed(), "what is lost may be emptied again");
+        let state = Arc::new(StagedState::default());
+        state.claim().expect("it is hale").published();
+        assert!(!state.fail_unclaimed());
     }
 
     /// A publication, and a watch that finds the value too large: it is published whole, or not at all.
     fn publication_beside_the_watch(claim: fn(&Arc<StagedState>) -> Option<Claim>) {
-        let (fate, file) = (Arc::new(StagedState::default()), Arc::new(tempfile::tempfile().unwrap()));
+        let (state, file) = (Arc::new(StagedState::default()), Arc::new(tempfile::tempfile().unwrap()));
         os::truncate(&*file, 5).unwrap();
         let watch = shuttle::thread::spawn({
-            let (fate, file) = (Arc::clone(&fate), Arc::clone(&file));
-            move || fate.empty(&file, true, || true)
+            let (state, file) = (Arc::clone(&state), Arc::clone(&file));
+            move || state.empty(&file, true, || true)
         });
-        let published = claim(&fate).map(|claim| {
+        let published = claim(&state).map(|claim| {
             point();
             claim.published();
         });
@@ -280,11 +280,11 @@ mod tests {
 
     #[test]
     fn a_claim_that_looks_before_it_takes_is_found() {
-        let look_and_take = |fate: &Arc<StagedState>| {
-            let hale = !fate.is_doomed();
+        let look_and_take = |state: &Arc<StagedState>| {
+            let hale = !state.is_doomed();
             hale.then(|| {
-                fate.marks.fetch_or(CLAIMED, Ordering::AcqRel);
-                Claim { fate: Arc::clone(fate) }
+                state.marks.fetch_or(CLAIMED, Ordering::AcqRel);
+                Claim { state: Arc::clone(state) }
             })
         };
         let found = scheduled::find(1000, move || publication_beside_the_watch(look_and_take));

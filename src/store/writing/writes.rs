@@ -18,16 +18,16 @@ const REST: Duration = Duration::from_secs(3600);
 
 /// A value in staging.
 struct Staging {
-    home: Arc<TenantEpoch>,
+    tenant_epoch: Arc<TenantEpoch>,
     node: NodeId,
     file: Weak<File>,
-    fate: Weak<StagedState>,
+    state: Weak<StagedState>,
 }
 
 /// A value that is edited in place, until its last editor is gone.
 struct Edited {
     file: Arc<File>,
-    fate: Arc<StagedState>,
+    state: Arc<StagedState>,
     editors: u32,
     /// What it occupied at a look, and since when.
     seen: (u64, Instant),
@@ -53,19 +53,19 @@ impl Written {
 #[derive(Clone)]
 pub(in crate::store) struct OrphanedWriter {
     pub(super) file: Arc<File>,
-    pub(super) fate: Arc<StagedState>,
+    pub(super) state: Arc<StagedState>,
     /// The key that it edits, or did.
     pub(super) edits: Option<NodeId>,
     pub(super) asked: Instant,
 }
 
 /// A value that is being written.
-pub(super) struct Write {
-    pub(super) file: Arc<File>,
-    pub(super) fate: Arc<StagedState>,
-    pub(super) node: NodeId,
+pub(in crate::store) struct Write {
+    pub(in crate::store) file: Arc<File>,
+    pub(in crate::store) state: Arc<StagedState>,
+    pub(in crate::store) node: NodeId,
     /// The tenant of a staged value; none for an edit in place.
-    pub(super) staged_by: Option<u32>,
+    pub(in crate::store) staged_by: Option<u32>,
 }
 
 /// The values that are being written, and the pace of the watch over them.
@@ -78,7 +78,7 @@ pub(in crate::store) struct Writes {
     looking: AtomicBool,
     /// They have come near the quota: the next look is soon.
     near: AtomicBool,
-    bell: WakeSignal,
+    signal: WakeSignal,
 }
 
 impl Writes {
@@ -89,25 +89,26 @@ impl Writes {
             staged_bytes: AtomicU64::new(0),
             looking: AtomicBool::new(false),
             near: AtomicBool::new(false),
-            bell: WakeSignal::default(),
+            signal: WakeSignal::default(),
         }
     }
 
     pub(super) fn add_staged(
         &self,
-        (home, node): (&Arc<TenantEpoch>, NodeId),
+        (tenant_epoch, node): (&Arc<TenantEpoch>, NodeId),
         name: &str,
         file: &Arc<File>,
-        fate: &Arc<StagedState>,
+        state: &Arc<StagedState>,
     ) {
-        let (home, file, fate) = (Arc::clone(home), Arc::downgrade(file), Arc::downgrade(fate));
-        self.written.lock().staged.insert(name.to_owned(), Staging { home, node, file, fate });
+        let (tenant_epoch, file, state) =
+            (Arc::clone(tenant_epoch), Arc::downgrade(file), Arc::downgrade(state));
+        self.written.lock().staged.insert(name.to_owned(), Staging { tenant_epoch, node, file, state });
     }
 
-    pub(super) fn add_editor(&self, id: NodeId, file: &Arc<File>) {
+    pub(in crate::store) fn add_editor(&self, id: NodeId, file: &Arc<File>) {
         let new = || Edited {
             file: Arc::clone(file),
-            fate: Arc::default(),
+            state: Arc::default(),
             editors: 0,
             seen: (0, Instant::now()),
             lost_pin: false,
@@ -132,13 +133,13 @@ impl Writes {
 
     /// Whether a value that is edited in place has outgrown the quota, and is lost.
     pub(in crate::store) fn is_edit_lost(&self, id: NodeId) -> bool {
-        self.written.lock().edited.get(&id).is_some_and(|e| e.fate.is_doomed())
+        self.written.lock().edited.get(&id).is_some_and(|e| e.state.is_doomed())
     }
 
     /// The watch is to take a value away that is edited in place.
-    pub(in crate::store) fn doom_edit(&self, id: NodeId) {
+    pub(in crate::store) fn fail_edit(&self, id: NodeId) {
         if let Some(edited) = self.written.lock().edited.get(&id) {
-            edited.fate.doom();
+            edited.state.mark_failed();
         }
     }
 
@@ -150,14 +151,15 @@ impl Writes {
     }
 
     /// Names in staging of values that were admitted under the epochs of homes.
-    pub(super) fn staged_under(&self, homes: &[Arc<TenantEpoch>]) -> Vec<String> {
-        let epochs: HashSet<_> = homes.iter().map(|home| (home.number, home.epoch)).collect();
+    pub(in crate::store) fn staged_under(&self, tenant_epochs: &[Arc<TenantEpoch>]) -> Vec<String> {
+        let epochs: HashSet<_> =
+            tenant_epochs.iter().map(|tenant_epoch| (tenant_epoch.number, tenant_epoch.epoch)).collect();
         let written = self.written.lock();
-        let under = |w: &Staging| epochs.contains(&(w.home.number, w.home.epoch));
+        let under = |w: &Staging| epochs.contains(&(w.tenant_epoch.number, w.tenant_epoch.epoch));
         written.staged.iter().filter(|(_, w)| under(w)).map(|(name, _)| name.clone()).collect()
     }
 
-    pub(super) fn has_lost_pin(&self, id: NodeId) -> bool {
+    pub(in crate::store) fn has_lost_pin(&self, id: NodeId) -> bool {
         self.written.lock().edited.get(&id).is_some_and(|edited| edited.lost_pin)
     }
 
@@ -200,15 +202,15 @@ impl Writes {
     }
 
     /// The staged values and the edits in place.
-    pub(super) fn all(&self) -> Vec<Write> {
+    pub(in crate::store) fn all(&self) -> Vec<Write> {
         let written = self.written.lock();
         let staged = written.staged.values().filter_map(|w| {
-            let (file, fate) = (w.file.upgrade()?, w.fate.upgrade()?);
-            Some(Write { file, fate, node: w.node, staged_by: Some(w.home.number) })
+            let (file, state) = (w.file.upgrade()?, w.state.upgrade()?);
+            Some(Write { file, state, node: w.node, staged_by: Some(w.tenant_epoch.number) })
         });
         let edited = written.edited.iter().map(|(id, e)| Write {
             file: Arc::clone(&e.file),
-            fate: Arc::clone(&e.fate),
+            state: Arc::clone(&e.state),
             node: *id,
             staged_by: None,
         });
@@ -232,10 +234,10 @@ impl Writes {
     }
 
     /// Wakes the watch; whether it was at rest.
-    pub(super) fn wake(&self) -> bool {
+    pub(in crate::store) fn wake(&self) -> bool {
         let was_at_rest = !self.looking.swap(true, Ordering::SeqCst);
         if was_at_rest {
-            self.bell.wake();
+            self.signal.wake();
         }
         was_at_rest
     }
@@ -266,7 +268,7 @@ impl Writes {
                 false => REST,
             };
             // However many values are being written, others have the processor most of the time.
-            if !self.bell.wait(wait.max(took * limits::LOOKS_REST)) {
+            if !self.signal.wait(wait.max(took * limits::LOOKS_REST)) {
                 return;
             }
             let begin = Instant::now();
@@ -279,7 +281,7 @@ impl Writes {
 
     /// Ends the watch.
     pub(in crate::store) fn stop(&self) {
-        self.bell.stop();
+        self.signal.stop();
     }
 }
 
@@ -300,7 +302,7 @@ mod tests {
         let writes = with_editors(2);
         let state = || (writes.all().len(), writes.is_edit_lost(KEY), writes.has_lost_pin(KEY));
         assert_eq!(state(), (1, false, false));
-        writes.doom_edit(KEY);
+        writes.fail_edit(KEY);
         writes.lose_pin(KEY);
         writes.forget_edited(KEY);
         assert_eq!(state(), (1, true, true));

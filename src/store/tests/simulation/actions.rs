@@ -112,11 +112,11 @@ impl World<'_> {
                 Ok(())
             }
             Op::Background => {
-                store.look_at_written();
-                store.keep_time();
-                store.settle_relocations(limits::FOLLOWERS_AT_ONCE);
-                store.reclaim_directories();
-                store.keep();
+                store.sample_writes();
+                store.capacity().expire_due();
+                store.advance_relocations(limits::FOLLOWERS_AT_ONCE);
+                store.capacity().reclaim_directories();
+                store.capacity().keep();
                 Ok(())
             }
             Op::Restart { is_clean: true, .. } => {
@@ -183,6 +183,7 @@ impl World<'_> {
 
 /// The attributes of a tenant's epoch directory.
 pub(super) fn epoch_attributes(store: &Store, name: &str) -> Vec<String> {
-    let listed = store.home(&tenant(name)).and_then(|home| home.dir.with(|dir| os::xattr_list(dir)));
+    let listed =
+        store.home(&tenant(name)).and_then(|tenant_epoch| tenant_epoch.dir.with(|dir| os::xattr_list(dir)));
     listed.unwrap_or_default().into_iter().filter(|name| name.starts_with("user.")).collect()
 }

@@ -123,7 +123,7 @@ impl World<'_> {
                 .linked_slots()
                 .filter(|&s| index.at(s).tenant == number && index.is_attached(index.id_of(s)));
             let attached_bytes =
-                attached.map(|s| index.at(s).blocks * 512).sum::<u64>() + index.outside.shadow_bytes(number);
+                attached.map(|s| index.at(s).blocks * 512).sum::<u64>() + index.attached.shadow_bytes(number);
             let entry = &index.tenants[number as usize];
             Some((
                 name,
@@ -403,7 +403,7 @@ impl World<'_> {
     fn check_counters(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
         let store = self.store();
         require!(store.check().is_empty(), "the index is inconsistent: {:?}", store.check());
-        store.recount_waiting();
+        store.capacity().recount_waiting();
         // After an injected error a record may be miscounted, since it could not be asked. This corrects it.
         let differences = store.check_against_disk();
         require!(outcome.is_faulted || differences.is_empty(), "a record is miscounted: {differences:?}");
@@ -547,8 +547,8 @@ fn read_tree(store: &Store, dir: NodeId, at: Path, tree: &mut Tree) -> Result<()
             read_tree(store, entry.node, path, tree)?;
             continue;
         }
-        let Some((home, place, _key)) = store.lock_place(entry.node)? else { continue };
-        let Some(opened) = store.open_kept(&home, &place, entry.node)? else { continue };
+        let Some(locked) = store.records().lock_key(entry.node)? else { continue };
+        let Some(opened) = store.records().open_linked(&locked)? else { continue };
         let found = match entry.kind {
             RecordKind::Symlink => Entry::Link(content(&opened)),
             _ => Entry::Value(Value {

@@ -257,8 +257,9 @@ impl<'a> World<'a> {
 
     /// A tenant whose records have yet to follow a renamed directory.
     pub(super) fn moving_tenant(&self) -> Option<&'static str> {
-        let is_moving =
-            |name| self.store().home(&tenant(name)).is_ok_and(|home| home.relocation.is_under_way());
+        let is_moving = |name| {
+            self.store().home(&tenant(name)).is_ok_and(|tenant_epoch| tenant_epoch.relocation.is_under_way())
+        };
         TENANTS.into_iter().find(|name| is_moving(*name))
     }
 

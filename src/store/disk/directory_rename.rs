@@ -1,0 +1,41 @@
+//! The attribute of an epoch directory that records a pending directory rename.
+
+use std::sync::Arc;
+
+use super::Disk;
+use crate::error::Result;
+use crate::format::renamed_directory::{DirectoryRename, XATTR};
+use crate::os::{self, XattrMode};
+use crate::store::index::home::TenantEpoch;
+
+impl Disk {
+    /// Writes a rename to the epoch directory, or removes it there when no move is left.
+    pub(in crate::store) fn note_rename(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        rename: &DirectoryRename,
+    ) -> Result<()> {
+        if rename.moves()?.is_empty() {
+            return self.forget_rename_of(tenant_epoch);
+        }
+        tenant_epoch.dir.with(|dir| {
+            os::xattr_set(dir, XATTR, &rename.encode_with_epoch(tenant_epoch.epoch), XattrMode::Set)
+        })
+    }
+
+    /// A checkpoint without pending renames tells every name: whatever an epoch directory says of a rename is older.
+    pub(in crate::store) fn forget_renames(&self, tenant_epochs: &[Arc<TenantEpoch>]) -> Result<()> {
+        tenant_epochs.iter().try_for_each(|tenant_epoch| {
+            if has_epoch_dir(tenant_epoch)? { self.forget_rename_of(tenant_epoch) } else { Ok(()) }
+        })
+    }
+
+    fn forget_rename_of(&self, tenant_epoch: &TenantEpoch) -> Result<()> {
+        self.spare.retry(|| tenant_epoch.dir.with(|dir| os::xattr_remove(dir, XATTR))).map(drop)
+    }
+}
+
+/// A start on a full disk may have found no block for it.
+pub(in crate::store) fn has_epoch_dir(tenant_epoch: &TenantEpoch) -> Result<bool> {
+    Ok(tenant_epoch.top.open_dir_if_any(tenant_epoch.epoch.to_string())?.is_some())
+}

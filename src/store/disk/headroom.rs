@@ -1,0 +1,63 @@
+//! Whether the disk has room for writes that the daemon does not see.
+//!
+//! With passthrough only the writer learns that a write met a full disk, and it closes the file all the same. The daemon samples free
+//! space, and a disk can fill and be freed between two samples. So the kernel writes a new value only if it is begun on a disk with
+//! ample room, and the value is given up once any sample finds the disk nearly full. All other values are written through the daemon.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use super::free_space::nearly_full_bytes;
+use crate::config::limits;
+use crate::os::FsSpace;
+
+/// What the samples of free space have found.
+#[derive(Debug, Default)]
+pub(in crate::store) struct Headroom {
+    is_ample: AtomicBool,
+    /// Samples that found the disk nearly full.
+    shortages: AtomicU64,
+}
+
+/// A moment at which the disk had ample room.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::store) struct AmpleAt(u64);
+
+impl Headroom {
+    pub(in crate::store) fn note(&self, space: &FsSpace) {
+        self.is_ample.store(space.available_bytes >= limits::AMPLE_DISK_BYTES, Ordering::SeqCst);
+        if space.available_bytes < nearly_full_bytes(space) {
+            self.shortages.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
+    /// This moment, if the last sample found ample room.
+    pub(in crate::store) fn ample_now(&self) -> Option<AmpleAt> {
+        let now = AmpleAt(self.shortages.load(Ordering::SeqCst));
+        self.is_ample.load(Ordering::SeqCst).then_some(now)
+    }
+
+    /// Whether a write may have met a full disk since then.
+    pub(in crate::store) fn was_short_since(&self, then: AmpleAt) -> bool {
+        self.shortages.load(Ordering::SeqCst) != then.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shortage_is_remembered_after_the_disk_has_room_again() {
+        let headroom = Headroom::default();
+        let sample = |mib: u64| {
+            let (total_bytes, available_bytes) = (100 << 30, mib << 20);
+            headroom.note(&FsSpace { total_bytes, available_bytes, total_inodes: 0, available_inodes: 0 });
+            headroom.ample_now()
+        };
+        let begun = sample(512).unwrap();
+        assert!(sample(128).is_none() && !headroom.was_short_since(begun));
+        sample(127);
+        let later = sample(9999).unwrap();
+        assert!(headroom.was_short_since(begun) && !headroom.was_short_since(later));
+    }
+}

@@ -1,0 +1,292 @@
+//! The owner of the disk: the store's directories, free space and a record's attribute. It knows nothing of the index.
+
+pub(super) mod allocation;
+pub(super) mod directory_rename;
+pub(super) mod free_space;
+pub(super) mod headroom;
+pub(super) mod horizon;
+mod late_space;
+mod open_shards;
+mod read_ahead;
+pub(super) mod record_attribute;
+pub(super) mod spare;
+pub(super) mod top_mode;
+pub(super) mod trash;
+
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use open_shards::OpenShards;
+
+use super::threads::chore::Chore;
+use crate::config::Durability;
+use crate::config::limits;
+use crate::error::{Kind, Result};
+use crate::format::{layout, record};
+use crate::key::Digest;
+use crate::key::{MAX_KEY_BYTES, Tenant};
+use crate::os::device::Number;
+use crate::os::{self, Dir, XattrMode};
+use headroom::Headroom;
+use late_space::LateSpace;
+use spare::Spare;
+
+/// On the data directory, once any record has an ACL.
+const ACLS_XATTR: &str = "user.fencefs.acls";
+
+/// A change that has taken effect on the disk, so the index must follow it.
+#[must_use]
+#[derive(Debug)]
+pub(super) struct Applied<T = ()> {
+    /// The result of the steps after the change, such as its sync.
+    pub(super) outcome: Result<T>,
+}
+
+impl Applied {
+    /// A change with no step left.
+    pub(super) const DONE: Applied = Applied { outcome: Ok(()) };
+}
+
+/// `data/` and the directories in it.
+pub(super) struct Disk {
+    data: Dir,
+    staging: Dir,
+    trash: Dir,
+    quarantine: Dir,
+    tenants: Arc<Dir>,
+    shards: OpenShards,
+    daemon: (u32, u32),
+    record_bytes: usize,
+    serial: AtomicU64,
+    has_acls: AtomicBool,
+    is_durable: bool,
+    spare: Spare,
+    headroom: Headroom,
+    late_space: LateSpace,
+    /// The bytes that `--min-free` leaves to other programs.
+    min_free_bytes: AtomicU64,
+    read_ahead: Chore,
+}
+
+impl Disk {
+    /// Opens the directories below `data`, and makes those that are missing.
+    pub(super) fn open(data: Dir, spare: Spare, durability: Durability) -> Result<Disk> {
+        let tenants = Arc::new(ensure_dir(&data, layout::TENANTS)?);
+        let staging = ensure_dir(&data, layout::STAGING)?;
+        let now = os::Timespec::now();
+        Ok(Disk {
+            spare,
+            is_durable: durability == Durability::Fsync,
+            headroom: Default::default(),
+            late_space: Default::default(),
+            min_free_bytes: Default::default(),
+            read_ahead: Chore::new("fencefs-ahead"),
+            tenants,
+            shards: OpenShards::default(),
+            record_bytes: probe_record_bytes(&staging)?,
+            staging,
+            trash: ensure_dir(&data, layout::TRASH)?,
+            quarantine: ensure_dir(&data, layout::QUARANTINE)?,
+            daemon: (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw()),
+            serial: AtomicU64::new(
+                (now.sec as u64).wrapping_mul(1_000_000_000).wrapping_add(now.nsec.into()),
+            ),
+            has_acls: AtomicBool::new(os::xattr_get(&data, ACLS_XATTR, 8)?.is_some()),
+            data,
+        })
+    }
+
+    /// Makes those of its directories again that somebody has deleted; whether there were any.
+    pub(super) fn restore(&self) -> Result<bool> {
+        let mut is_restored = false;
+        for (dir, name) in [
+            (&self.staging, layout::STAGING),
+            (&self.trash, layout::TRASH),
+            (&self.quarantine, layout::QUARANTINE),
+            (&*self.tenants, layout::TENANTS),
+        ] {
+            if !dir.attr()?.named {
+                crate::at_once::may_block("a sync")?;
+                Number::of(dir.as_fd()).becomes(ensure_dir(&self.data, name)?.as_fd())?;
+                self.data.sync()?;
+                log::warn!(
+                    "{}/{name} was deleted while the store was mounted; it has been recreated empty",
+                    layout::DATA
+                );
+                is_restored = true;
+            }
+        }
+        Ok(is_restored)
+    }
+
+    /// Does something in one of its directories, and once more if that had to be made again.
+    pub(super) fn restoring<T>(&self, run: impl Fn() -> Result<T>) -> Result<T> {
+        match run() {
+            Err(e) if e.kind() == Kind::NotFound && self.restore()? => run(),
+            done => done,
+        }
+    }
+
+    /// Whether every change is synced before it is reported (`--durability fsync`).
+    pub(super) fn is_durable(&self) -> bool {
+        self.is_durable
+    }
+
+    pub(super) fn spare(&self) -> &Spare {
+        &self.spare
+    }
+
+    pub(super) fn headroom(&self) -> &Headroom {
+        &self.headroom
+    }
+
+    /// Waits for the thread that reads shards ahead.
+    pub(super) fn join_read_ahead(&self) {
+        self.read_ahead.join();
+    }
+
+    /// Runs `publish` with a unique name in staging. If it fails, a file of that name is deleted.
+    pub(super) fn with_staging_name<T>(
+        &self,
+        digest: Digest,
+        publish: impl FnOnce(&str) -> Result<T>,
+    ) -> Result<T> {
+        let name = format!("{digest}.{}", self.next_serial());
+        publish(&name).or_else(|e| self.staging.unlink(&name).and(Err(e)))
+    }
+
+    pub(super) fn data(&self) -> &Dir {
+        &self.data
+    }
+
+    /// Values that are not published yet.
+    pub(super) fn staging(&self) -> &Dir {
+        &self.staging
+    }
+
+    /// Epoch directories that removals have taken and not deleted yet.
+    pub(super) fn trash(&self) -> &Dir {
+        &self.trash
+    }
+
+    /// Files that failed validation.
+    pub(super) fn quarantine(&self) -> &Dir {
+        &self.quarantine
+    }
+
+    /// One directory a tenant.
+    pub(super) fn tenants(&self) -> &Arc<Dir> {
+        &self.tenants
+    }
+
+    pub(super) fn shards(&self) -> &OpenShards {
+        &self.shards
+    }
+
+    /// The longest metadata that a record can have on this filesystem.
+    pub(super) fn record_bytes(&self) -> usize {
+        self.record_bytes
+    }
+
+    /// A number for a unique name. It starts from the clock, so that names from before a restart are not used again.
+    pub(super) fn next_serial(&self) -> u64 {
+        self.serial.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// The user and group that new files belong to.
+    pub(super) fn daemon(&self) -> (u32, u32) {
+        self.daemon
+    }
+
+    pub(super) fn daemon_uid(&self) -> u32 {
+        self.daemon.0
+    }
+
+    /// Gives a new file or directory to `uid` and `gid`, unless it is theirs already.
+    pub(super) fn own(&self, fd: impl AsFd, uid: u32, gid: u32) -> Result<()> {
+        if (uid, gid) == self.daemon { Ok(()) } else { os::chown(fd, Some(uid), Some(gid)) }
+    }
+
+    pub(super) fn has_acls(&self) -> bool {
+        self.has_acls.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn note_acls(&self) {
+        if !self.has_acls.swap(true, Ordering::Relaxed)
+            && let Err(e) = os::xattr_set(&self.data, ACLS_XATTR, b"1", XattrMode::Set)
+        {
+            log::warn!(
+                "cannot record that the store uses ACLs, so they are enforced only until the next start: \
+                 {e}"
+            );
+        }
+    }
+
+    /// The longest key that a tenant can have here, in bytes.
+    pub(super) fn longest_key(&self, tenant: &Tenant) -> usize {
+        record::longest_key(self.record_bytes(), tenant).min(MAX_KEY_BYTES)
+    }
+}
+
+/// Opens a directory of `data/`, or makes it. Only the tenants' is not the daemon's alone.
+fn ensure_dir(data: &Dir, name: &str) -> Result<Dir> {
+    data.ensure_dir(name, if name == layout::TENANTS { 0o755 } else { 0o700 })
+}
+
+/// A name in staging, for a moment.
+const PROBE: &str = "probe.attribute";
+
+/// The longest metadata that a record can have in this filesystem. Where it cannot be tried it is taken for the format's own
+/// limit, and a key that is too long is refused by the filesystem itself.
+fn probe_record_bytes(staging: &Dir) -> Result<usize> {
+    staging.unlink(PROBE)?;
+    let tried = staging.create_file(PROBE, 0o600).and_then(|file| {
+        staging.unlink(PROBE)?;
+        let value = [0; record::MAX_XATTR_BYTES];
+        let fits = |bytes: usize| match os::xattr_set(&file, record::XATTR, &value[..bytes], XattrMode::Set) {
+            Ok(()) => Ok(true),
+            Err(e) if matches!(e.errno(), libc::ENOSPC | libc::E2BIG | libc::ERANGE) => Ok(false),
+            Err(e) => Err(e),
+        };
+        let (mut least, mut most) = (0, record::MAX_XATTR_BYTES);
+        // A full disk has no block to try with.
+        if fits(most)? || staging.space()?.available_bytes < limits::FULL_DISK_BYTES {
+            return Ok(most);
+        }
+        while least + 1 < most {
+            let middle = least.midpoint(most);
+            if fits(middle)? { least = middle } else { most = middle }
+        }
+        log::warn!(
+            "the store's filesystem allows only {least} bytes of extended attributes on a file, which \
+             limits the length of keys. statfs on the mount reports the longest name. For full-length keys \
+             use ext4 with 4 KiB blocks (mkfs.ext4 -b 4096)"
+        );
+        Ok(least)
+    });
+    match tried {
+        Err(e) if e.is_full_disk() => Ok(record::MAX_XATTR_BYTES),
+        tried => tried,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restart_knows_of_acls_and_repeats_no_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let open =
+            || Disk::open(Dir::open_root(dir.path()).unwrap(), Spare::default(), Durability::Rename).unwrap();
+        let first = open();
+        assert!(!first.has_acls());
+        assert!(first.staging().entries().unwrap().is_empty(), "the probe leaves nothing");
+        let serials = [first.next_serial(), first.next_serial()];
+        first.note_acls();
+        let second = open();
+        assert!(second.has_acls());
+        assert!(serials[0] < serials[1] && serials[1] < second.next_serial());
+    }
+}

@@ -1,0 +1,69 @@
+//! Reads and writes the extended attribute that holds a record's metadata.
+
+use std::fs::File;
+
+use super::Disk;
+use crate::error::{Error, Kind, Result};
+use crate::format::record::{self, Record};
+use crate::os::{self, XattrMode};
+
+impl Disk {
+    /// Writes a record's metadata.
+    pub(in crate::store) fn write_record(&self, file: &File, rec: &Record) -> Result<()> {
+        self.write_attribute(file, (record::XATTR, &rec.encode()?), XattrMode::Set)
+    }
+
+    /// Rewrites the flags or the length in a record's metadata. That takes no space, so a full disk must not refuse it.
+    pub(in crate::store) fn update_record(&self, file: &File, rec: &Record) -> Result<()> {
+        self.spare.retry(|| self.write_record(file, rec))
+    }
+
+    /// [`Store::write_record`] of a value that is whole now: without its checksum where its attributes leave no room for that.
+    pub(in crate::store) fn write_final_record(&self, file: &File, rec: &Record) -> Result<()> {
+        match self.write_record(file, rec) {
+            Err(e) if e.kind() == Kind::AttributesFull && rec.checksum.is_some() => {
+                self.write_record(file, &Record { checksum: None, ..rec.clone() })
+            }
+            written => written,
+        }
+    }
+
+    /// Writes an attribute that nobody counts yet. [`Kind::AttributesFull`] where there is no room for it and the disk has some.
+    pub(in crate::store) fn write_attribute(
+        &self,
+        file: &File,
+        (name, value): (&str, &[u8]),
+        mode: XattrMode,
+    ) -> Result<()> {
+        let written = os::xattr_set(file, name, value, mode);
+        if !written.as_ref().is_err_and(|e| e.kind() == Kind::NoSpace) || self.is_full() {
+            return written;
+        }
+        Err(Error::new(
+            Kind::AttributesFull,
+            "the key's extended attributes do not fit: the store's filesystem gives them one block",
+        ))
+    }
+
+    /// Rewrites a moved record without its old key, and returns its blocks. If that fails the record stays valid.
+    pub(in crate::store) fn drop_origin(&self, file: &File, record: &Record) -> Option<u64> {
+        let written = self.write_record(file, &Record { origin: None, ..record.clone() });
+        let attr = written.and_then(|()| os::stat(file));
+        attr.inspect_err(|e| {
+            log::info!("cannot drop the old key from the record of {}, which stays valid: {e}", record.key)
+        })
+        .ok()
+        .map(|attr| attr.blocks)
+    }
+}
+
+/// The metadata of an open record, if it can be read.
+pub(in crate::store) fn record_of(file: &File) -> Option<Record> {
+    let packed = read_record_attribute(file);
+    packed.ok().flatten().and_then(|packed| Record::decode(&packed).ok())
+}
+
+/// Reads a record's encoded metadata. `None` if the file has none; [`Kind::Range`] if it is far too long.
+pub(in crate::store) fn read_record_attribute(file: &File) -> Result<Option<Vec<u8>>> {
+    os::xattr_get(file, record::XATTR, record::MAX_XATTR_BYTES + 64)
+}

@@ -1,0 +1,76 @@
+//! Spare blocks, so that a full XFS or btrfs blocks neither a start nor an operation that frees space.
+//!
+//! XFS reserves blocks for every create and every change of an attribute, though it seldom uses them. btrfs needs a new block for every
+//! write, also for one that takes a value out of a bucket. The file `STORE/spare` holds a few blocks. They are released for one such
+//! operation and taken back right after it. Other filesystems have no such file.
+
+use std::fs::File;
+use std::sync::Arc;
+
+use crate::error::Result;
+use crate::format::layout;
+use crate::os::{self, Dir};
+use crate::sync::Mutex;
+
+/// Several times the largest reservation of XFS, which is for a create.
+const SPARE_BYTES: u64 = 2 << 20;
+
+/// The spare blocks of one store.
+#[derive(Debug, Default, Clone)]
+pub(in crate::store) struct Spare(Option<Arc<Mutex<State>>>);
+
+// The exported `legacy::Tree` holds one. After a panic the state is still valid: at worst the blocks are not taken back.
+impl std::panic::UnwindSafe for Spare {}
+
+#[derive(Debug)]
+struct State {
+    file: File,
+    /// Operations that are using the blocks.
+    users: usize,
+    /// The file holds all its blocks.
+    is_complete: bool,
+}
+
+impl Spare {
+    /// Opens or creates the file, if the filesystem needs one. A disk that is full already may have no room for it.
+    pub(in crate::store) fn open(root: &Dir) -> Result<Spare> {
+        if !os::needs_spare_blocks(root) {
+            return Ok(Spare::default());
+        }
+        let file = match root.open_file(layout::SPARE, true)? {
+            Some(file) => file,
+            None => match root.create_file(layout::SPARE, 0o600) {
+                Err(e) if e.is_full_disk() => return Ok(Spare::default()),
+                created => created?,
+            },
+        };
+        let spare = Spare(Some(Arc::new(Mutex::new(State { file, users: 0, is_complete: false }))));
+        spare.refill();
+        Ok(spare)
+    }
+
+    /// Runs an operation that frees space or takes none. If it meets a full disk, runs it again with the spare blocks released.
+    pub(in crate::store) fn retry<T>(&self, mut run: impl FnMut() -> Result<T>) -> Result<T> {
+        let first = run();
+        let is_full = first.as_ref().is_err_and(|e| e.is_full_disk());
+        let Some(shared) = self.0.as_ref().filter(|_| is_full) else { return first };
+        {
+            let mut state = shared.lock();
+            state.is_complete = false;
+            os::truncate(&state.file, 0)?;
+            state.users += 1;
+        }
+        let second = run();
+        shared.lock().users -= 1;
+        self.refill();
+        second
+    }
+
+    /// Takes back the blocks that the file lacks, unless an operation is using them.
+    pub(in crate::store) fn refill(&self) {
+        let Some(mut state) = self.0.as_deref().map(Mutex::lock) else { return };
+        if state.users == 0 && !state.is_complete {
+            state.is_complete = os::hold_blocks(&state.file, SPARE_BYTES);
+        }
+    }
+}

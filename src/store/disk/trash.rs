@@ -1,0 +1,73 @@
+//! Lists the epoch directories in `data/.trash`.
+
+use crate::error::Result;
+use crate::format::layout;
+use crate::key::{Epoch, Tenant};
+use crate::os::{Dir, EntryType};
+use crate::scope::Generation;
+
+/// An epoch directory in the trash.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::store) struct Trashed {
+    /// The removal that took it.
+    pub(in crate::store) generation: Generation,
+    pub(in crate::store) tenant: Tenant,
+    pub(in crate::store) epoch: Epoch,
+    pub(in crate::store) name: String,
+}
+
+impl Trashed {
+    fn parse(generation: Generation, name: &[u8]) -> Option<Trashed> {
+        let name = std::str::from_utf8(name).ok()?;
+        let (tenant, rest) = name.split_once('@')?;
+        let (epoch, serial) = rest.split_once('.')?;
+        serial.parse::<u64>().ok()?;
+        Some(Trashed {
+            generation,
+            tenant: Tenant::new(tenant.as_bytes()).ok()?,
+            epoch: layout::parse_epoch(epoch.as_bytes())?,
+            name: name.to_owned(),
+        })
+    }
+
+    /// Its path below the store.
+    pub(in crate::store) fn shown(&self) -> String {
+        format!("{}/{}/{}/{}", layout::DATA, layout::TRASH, self.generation, self.name)
+    }
+}
+
+/// All that is in the trash; `stranger` is told what else is there.
+pub(in crate::store) fn list(trash: &Dir, stranger: &mut dyn FnMut(String)) -> Result<Vec<Trashed>> {
+    let shown = format!("{}/{}", layout::DATA, layout::TRASH);
+    let mut found = Vec::new();
+    for entry in trash.entries()? {
+        let generation = layout::parse_epoch(&entry.name).filter(|_| entry.kind == EntryType::Dir);
+        let Some(generation) = generation.map(|e| Generation(e.0)) else {
+            stranger(format!("{shown}/{}", entry.name.escape_ascii()));
+            continue;
+        };
+        let Some(dir) = trash.open_dir_if_any(&entry.name)? else { continue };
+        for entry in dir.entries()? {
+            match Trashed::parse(generation, &entry.name) {
+                Some(trashed) if entry.kind == EntryType::Dir => found.push(trashed),
+                _ => stranger(format!("{shown}/{generation}/{}", entry.name.escape_ascii())),
+            }
+        }
+    }
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_in_the_trash_have_one_spelling() {
+        let trashed = Trashed::parse(Generation(7), b"a.b@3.12").unwrap();
+        assert_eq!((trashed.tenant.as_str(), trashed.epoch), ("a.b", Epoch(3)));
+        assert_eq!(trashed.shown(), "data/.trash/7/a.b@3.12");
+        for bad in ["a", "a@3", "@3.1", "a@.1", "a@03.1", "a@3.x", ".a@3.1", "a@3.1.2"] {
+            assert_eq!(Trashed::parse(Generation(7), bad.as_bytes()), None, "{bad}");
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! Finds nodes by number and by name, and the key and tenant of a node.
+
+use std::hash::BuildHasher;
+
+use super::node::ROOT_SLOT;
+use super::tenant_entry::TenantEntry;
+use super::{Directory, Index, Node, NodeId, NodeState};
+use crate::error::{Error, Kind, Result};
+use crate::key::Key;
+use crate::store::evict::Slot;
+
+fn gone() -> Error {
+    Error::new(Kind::NotFound, "no such key any more")
+}
+
+impl Index {
+    /// The node of this number, in whatever state.
+    pub fn get(&self, id: NodeId) -> Result<&Node> {
+        let node = self.nodes.get(id.slot() as usize).ok_or_else(gone)?;
+        if node.state == NodeState::Free || node.generation != id.generation() {
+            Err(gone())
+        } else {
+            Ok(node)
+        }
+    }
+
+    /// The node of this number, in whatever state.
+    pub fn get_mut(&mut self, id: NodeId) -> Result<&mut Node> {
+        self.get(id)?;
+        Ok(&mut self.nodes[id.slot() as usize])
+    }
+
+    /// The node of this number if its name is still there.
+    pub fn linked(&self, id: NodeId) -> Result<&Node> {
+        let node = self.get(id)?;
+        if node.state == NodeState::Linked { Ok(node) } else { Err(gone()) }
+    }
+
+    /// The directory of a node; of an orphan or a pending node it may be gone by now.
+    pub fn parent_of(&self, node: &Node) -> NodeId {
+        NodeId::new(node.parent, node.parent_generation)
+    }
+
+    /// The node in a slot that is known to be in use.
+    pub fn at(&self, slot: Slot) -> &Node {
+        &self.nodes[slot as usize]
+    }
+
+    /// The full number of the node in a slot.
+    pub fn id_of(&self, slot: Slot) -> NodeId {
+        NodeId::new(slot, self.nodes[slot as usize].generation)
+    }
+
+    /// The directory part of a linked directory.
+    pub fn dir(&self, id: NodeId) -> Result<&Directory> {
+        self.linked(id)?.dir.as_deref().ok_or_else(|| Error::new(Kind::NotDirectory, "not a directory"))
+    }
+
+    /// The directory part of a linked directory.
+    pub fn dir_mut(&mut self, id: NodeId) -> Result<&mut Directory> {
+        self.linked(id)?;
+        let dir = self.nodes[id.slot() as usize].dir.as_deref_mut();
+        dir.ok_or_else(|| Error::new(Kind::NotDirectory, "not a directory"))
+    }
+
+    pub(super) fn hash(&self, parent: Slot, name: &[u8]) -> u64 {
+        self.hasher.hash_one((parent, name))
+    }
+
+    /// The entry `name` of a directory itself.
+    pub(in crate::store) fn entry(&self, slot: Slot, name: &[u8]) -> Option<NodeId> {
+        let found = self.names.find(self.hash(slot, name), |&s| {
+            let n = &self.nodes[s as usize];
+            n.parent == slot && *n.name == *name
+        });
+        found.map(|&s| self.id_of(s))
+    }
+
+    /// The key that the path to this node spells: the components below its tenant.
+    pub fn key_of(&self, slot: Slot) -> Result<Key> {
+        let mut parts = Vec::with_capacity(8);
+        let (mut at, mut bytes) = (slot, 0);
+        while self.nodes[at as usize].parent != ROOT_SLOT {
+            let name = &self.nodes[at as usize].name;
+            bytes += name.len() + 1;
+            parts.push(at);
+            at = self.nodes[at as usize].parent;
+        }
+        let mut key = Vec::with_capacity(bytes);
+        for &part in parts.iter().rev() {
+            if !key.is_empty() {
+                key.push(b'/');
+            }
+            key.extend_from_slice(&self.nodes[part as usize].name);
+        }
+        Key::new(key)
+    }
+
+    /// The key of the entry `name` of a linked directory.
+    pub(in crate::store) fn key_in(&self, parent: NodeId, name: &[u8]) -> Result<Key> {
+        self.dir(parent)?;
+        // That of a tenant's directory is empty.
+        let above = self.key_of(parent.slot())?;
+        let slash: &[u8] = if above.as_bytes().is_empty() { b"" } else { b"/" };
+        Key::new([above.as_bytes(), slash, name].concat())
+    }
+
+    /// Length of the key of a new entry `name` of `parent`, in bytes.
+    pub fn key_bytes(&self, parent: Slot, name: &[u8]) -> usize {
+        let (mut at, mut bytes) = (parent, name.len());
+        while at != ROOT_SLOT && self.nodes[at as usize].parent != ROOT_SLOT {
+            bytes += self.nodes[at as usize].name.len() + 1;
+            at = self.nodes[at as usize].parent;
+        }
+        bytes
+    }
+
+    /// Whether this is the directory of a tenant.
+    pub fn is_tenant_dir(&self, slot: Slot) -> bool {
+        self.tenants.get(self.at(slot).tenant as usize).is_some_and(|t| t.node.slot() == slot)
+    }
+
+    /// The tenant that a node belongs to; an error for the root.
+    pub fn tenant_of(&self, id: NodeId) -> Result<&TenantEntry> {
+        let node = self.get(id)?;
+        self.tenants.get(node.tenant as usize).ok_or_else(|| {
+            Error::new(Kind::NotPermitted, "the root of the mount can hold only tenant directories")
+        })
+    }
+
+    /// All linked nodes below the root.
+    pub fn linked_slots(&self) -> impl Iterator<Item = Slot> + '_ {
+        (2..self.nodes.len() as Slot).filter(|&s| self.nodes[s as usize].state == NodeState::Linked)
+    }
+}

@@ -1,0 +1,115 @@
+//! Queries and updates of the index that renaming or removing a directory needs.
+
+use super::home::TenantEpoch;
+use super::relocation::Surplus;
+use super::{DirAttr, Directory, Index, Node, NodeId};
+use crate::error::{Error, Kind, Result};
+use crate::format::renamed_directory::DirectoryRename;
+use crate::key::{Key, RecordKind};
+use crate::os::Timespec;
+use crate::store::record_file::RecordPath;
+
+/// What the index has of an empty directory.
+pub(in crate::store) struct Empty {
+    pub(in crate::store) parent: NodeId,
+    pub(in crate::store) name: Box<[u8]>,
+    pub(in crate::store) attr: DirAttr,
+    pub(in crate::store) blocks: u64,
+    pub(in crate::store) recorded: bool,
+}
+
+impl Index {
+    /// A linked node and everything below it. Refused if that is more than `most` entries.
+    pub(in crate::store) fn subtree(&self, id: NodeId, most: usize) -> Result<Vec<NodeId>> {
+        self.linked(id)?;
+        let (mut nodes, mut next) = (Vec::new(), vec![id.slot()]);
+        while let Some(slot) = next.pop() {
+            if nodes.len() > most {
+                let why = format!("cannot rename a directory with more than {most} entries below it");
+                return Err(Error::new(Kind::Unsupported, why));
+            }
+            nodes.push(self.id_of(slot));
+            next.extend(self.at(slot).dir.iter().flat_map(|dir| dir.children.slots()));
+        }
+        Ok(nodes)
+    }
+
+    /// The keys of the records of those nodes that are still linked. An implied directory has none.
+    pub(in crate::store) fn records_of(&self, nodes: &[NodeId]) -> Result<Vec<(Key, RecordKind)>> {
+        let has_record = |node: &Node| node.dir.as_ref().is_none_or(|dir| dir.recorded);
+        let recorded = nodes.iter().filter(|id| self.linked(**id).is_ok_and(has_record));
+        recorded.map(|id| Ok((self.key_of(id.slot())?, self.at(id.slot()).kind))).collect()
+    }
+
+    /// Refuses a rename whose moves would meet a key that no path spells: the index has those outside the tree.
+    pub(in crate::store) fn refuse_pathless(&self, number: u32, rename: &DirectoryRename) -> Result<()> {
+        let unspelled = self.tenants[number as usize].unspelled.slot();
+        let is_met = |key: &Key, is_directory| match is_directory {
+            true => self.has_pathless_in(number, key),
+            false => self.entry(unspelled, key.as_bytes()).is_some(),
+        };
+        if rename
+            .moves()?
+            .iter()
+            .any(|one| is_met(&one.from, one.is_directory) || is_met(&one.to, one.is_directory))
+        {
+            return Err(Error::new(
+                Kind::CrossTenant,
+                "cannot rename a directory that holds keys which are reachable only through by-key",
+            ));
+        }
+        Ok(())
+    }
+
+    /// A linked directory, if it is empty.
+    pub(in crate::store) fn empty_dir(&self, id: NodeId) -> Result<Option<Empty>> {
+        let (node, dir) = (self.linked(id)?, self.dir(id)?);
+        let found = Empty {
+            parent: self.parent_of(node),
+            name: node.name.clone(),
+            attr: dir.attr,
+            blocks: node.blocks,
+            recorded: dir.recorded,
+        };
+        Ok((dir.children.is_empty() && dir.arrivals == 0).then_some(found))
+    }
+
+    /// Counts a node with the blocks of its record, and with those of its surplus record if it has one.
+    pub(in crate::store) fn set_record_blocks(&mut self, id: NodeId, mut blocks: u64) -> Result<()> {
+        let node = self.linked(id)?;
+        let tenant_epoch = &self.tenants[node.tenant as usize].home;
+        if tenant_epoch.relocation.has_surplus() {
+            let digest = RecordPath::new(tenant_epoch, self.key_of(id.slot())?, node.kind).digest;
+            blocks += tenant_epoch.relocation.surplus(digest).map_or(0, |surplus| surplus.blocks);
+        }
+        if node.blocks == blocks { Ok(()) } else { self.set_blocks(id, blocks) }
+    }
+
+    /// Links a directory again whose record is where it was.
+    pub(in crate::store) fn restore_dir(&mut self, tenant_epoch: &TenantEpoch, was: Empty) {
+        let dir = Directory::new(was.attr, true);
+        let again =
+            self.add_pending(was.parent, &was.name, tenant_epoch.number, RecordKind::Directory, Some(dir));
+        if let Err(e) = self.link(again, was.blocks, Timespec::now()) {
+            log::warn!(
+                "cannot restore the empty directory {}; it reappears at the next start: {e}",
+                was.name.escape_ascii()
+            );
+        }
+    }
+
+    /// Counts the record under `key` as the surplus of the node at `place`, instead of an earlier one; whether the node is linked.
+    pub(in crate::store) fn count_surplus(
+        &mut self,
+        id: NodeId,
+        place: &RecordPath,
+        key: &Key,
+        blocks: u64,
+    ) -> Result<bool> {
+        let Ok(node) = self.linked(id) else { return Ok(false) };
+        let relocation = &self.tenants[node.tenant as usize].home.relocation;
+        let own = node.blocks.saturating_sub(relocation.surplus(place.digest).map_or(0, |old| old.blocks));
+        relocation.set_surplus(place.digest, Some(Surplus { key: key.clone(), blocks }));
+        self.set_record_blocks(id, own).map(|()| true)
+    }
+}

@@ -1,0 +1,44 @@
+//! A legacy directory that is served in place, and the deferred deletion of its values.
+
+use std::sync::atomic::AtomicU64;
+
+use super::deferred::Deferred;
+use super::entry::Layout;
+use super::tree::Tree;
+use crate::error::Result;
+use crate::key::{Key, Tenant};
+
+/// A Mooncake directory that is served in place.
+#[derive(Debug)]
+pub(in crate::store) struct Attached {
+    /// The directory. Its descriptor holds the flock.
+    pub(in crate::store) tree: Tree,
+    pub(in crate::store) deferred: Deferred,
+    /// Entries that are no records that count, nor stand behind one.
+    pub(in crate::store) rejected: AtomicU64,
+    /// Files that should have been retired and are still there.
+    pub(in crate::store) failed_retirements: AtomicU64,
+    /// Values that were copied into records.
+    pub(in crate::store) migrated: AtomicU64,
+}
+
+impl Attached {
+    /// Defers the deletion of a key's only copy, if that is in a bucket and this thread in a batch; whether it did.
+    pub(in crate::store) fn defer(&self, tenant: &Tenant, key: &Key) -> Result<bool> {
+        Ok(match self.tree.find(tenant, key)?.map(|(_, found)| found.layout) {
+            Some(Layout::Packed(pack, place)) => self.deferred.defer(self.tree.packs(), pack, place),
+            _ => false,
+        })
+    }
+
+    /// Takes an evicted value of a key out of its bucket, if it is still there.
+    pub(in crate::store) fn flush_key(&self, tenant: &Tenant, key: &Key) -> Result<()> {
+        if self.deferred.is_empty() {
+            return Ok(());
+        }
+        let packs = self.tree.packs();
+        let spellings = self.tree.tenants().spellings(tenant, key);
+        let mut places = spellings.iter().filter_map(|storage_key| packs.find(storage_key.as_bytes()));
+        places.try_for_each(|(pack, place)| self.deferred.flush_value(packs, pack, place))
+    }
+}

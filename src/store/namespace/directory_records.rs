@@ -1,0 +1,46 @@
+//! Gives implied directories a record, when their attributes must outlast a crash.
+
+use std::fs::File;
+
+use crate::error::Result;
+use crate::store::Store;
+use crate::store::index::NodeId;
+use crate::store::record_file::{RecordLookup, absent};
+
+impl Store {
+    /// The record file of a directory; an implied directory gets one.
+    pub(in crate::store) fn directory_record(&self, id: NodeId) -> Result<File> {
+        let (tenant_epoch, place) = self.records().locate(id)?;
+        let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
+        let locked = loop {
+            let locked = self.records().lock_key(id)?.ok_or_else(|| absent(&place.key))?;
+            let place = &locked.place;
+            if let RecordLookup::Record(file, _, _) =
+                self.records().open_record(&tenant_epoch, &place, false)?
+            {
+                return Ok(file);
+            }
+            if !tenant_epoch.relocation.blocks(&place.key, place.kind) {
+                break locked;
+            }
+            drop(locked);
+            self.relocate_records(&tenant_epoch, usize::MAX)?;
+        };
+        self.records().record_directory_at(id, &tenant_epoch, &locked.place)
+    }
+
+    pub(super) fn record_if_implied(&self, id: NodeId) -> Result<()> {
+        if self.records().is_implied(id) { self.directory_record(id).map(drop) } else { Ok(()) }
+    }
+
+    /// Gives the implied subdirectories a record, before the owner or mode that they would inherit after a crash is changed.
+    pub(in crate::store) fn record_subdirectories(&self, id: NodeId) -> Result<()> {
+        let subdirectories: Vec<NodeId> = {
+            let index = self.index.lock();
+            let dir = index.dir(id)?;
+            let all = dir.children.slots().filter(|slot| index.at(*slot).dir.is_some());
+            all.take(dir.subdirs as usize).map(|slot| index.id_of(slot)).collect()
+        };
+        subdirectories.into_iter().try_for_each(|id| self.record_if_implied(id))
+    }
+}

@@ -1,0 +1,182 @@
+//! Records follow their directory to its new name, one by one. Until then they are found where they stand, and whoever needs one of the
+//! names that they have yet to leave has all of them follow first.
+//!
+//! The epoch directory says which directory it is. A start that finds that goes on where the last daemon ended.
+
+use std::sync::Arc;
+
+use super::noted_rename::NotedRename;
+use crate::at_once::may_block;
+use crate::error::Result;
+use crate::format::renamed_directory::{DirectoryRename, MAX_BYTES, Target, XATTR};
+use crate::key::RecordKind;
+use crate::os;
+use crate::store::Store;
+use crate::store::disk::directory_rename::has_epoch_dir;
+use crate::store::index::NOWHERE;
+use crate::store::index::home::TenantEpoch;
+use crate::store::index::relocation::Plan;
+use crate::store::record_file::RecordPath;
+use crate::store::removal::ownership::EpochDir;
+
+impl Store {
+    /// Has up to `most` records of a tenant follow. The last one ends the rename.
+    pub(in crate::store) fn relocate_records(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        mut most: usize,
+    ) -> Result<()> {
+        may_block("moving the records of a renamed directory")?;
+        loop {
+            let followed = self.relocate_some(tenant_epoch, most)?;
+            most -= followed;
+            // A pass misses records if another thread begins the next move during it.
+            if !self.records().end_move(tenant_epoch)? && followed == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Takes up to `most` records through the current move; how many that were. One that fails does not stop the others.
+    fn relocate_some(&self, tenant_epoch: &TenantEpoch, most: usize) -> Result<usize> {
+        let (mut behind, mut failed, mut count) = (None, None, 0);
+        while count < most {
+            let Some((digest, key, kind)) = tenant_epoch.relocation.next(behind) else { break };
+            let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
+            let place = RecordPath::new(tenant_epoch, key, kind);
+            let followed = self.capacity().with_room(|| {
+                let _key = self.records().key_locks().lock(tenant_epoch, &place);
+                self.records().relocate(tenant_epoch, &place)
+            });
+            failed = failed.or(followed.err());
+            (behind, count) = (Some(digest), count + 1);
+        }
+        failed.map_or(Ok(count), Err)
+    }
+
+    /// [`Store::relocate_records`] where nobody waits for it; what is left over is the keeper's.
+    pub(super) fn advance_relocation(&self, tenant_epoch: &TenantEpoch, most: usize) {
+        match self.relocate_records(tenant_epoch, most) {
+            Ok(()) if tenant_epoch.relocation.is_under_way() => self.capacity().wake_keeper(),
+            Ok(()) => {}
+            Err(e) => log::info!(
+                "cannot yet move the records of a renamed directory of tenant {}: {e}",
+                tenant_epoch.tenant
+            ),
+        }
+    }
+
+    /// The same for every tenant.
+    pub(in crate::store) fn advance_relocations(&self, most: usize) {
+        let tenant_epochs: Vec<_> = {
+            let index = self.index.lock();
+            let moving = index.tenants.iter().filter(|t| t.home.relocation.is_under_way());
+            moving.map(|t| Arc::clone(&t.home)).collect()
+        };
+        tenant_epochs.iter().for_each(|tenant_epoch| self.advance_relocation(tenant_epoch, most));
+    }
+
+    /// Takes up, before the walk of a start, the renames that the last daemon did not end.
+    pub(in crate::store) fn recover_renames(&self, tenant_epochs: &[Arc<TenantEpoch>]) -> Result<()> {
+        for tenant_epoch in tenant_epochs {
+            if !has_epoch_dir(tenant_epoch)? {
+                continue;
+            }
+            let noted = tenant_epoch.dir.with(|dir| {
+                let at = EpochDir {
+                    dir,
+                    tenant: &tenant_epoch.tenant,
+                    shards: tenant_epoch.shards,
+                    shown: tenant_epoch.tenant.as_str(),
+                };
+                NotedRename::read(&at, tenant_epoch.epoch, &self.removing().walkers_at_start())
+            })?;
+            let rename = match noted {
+                None => continue,
+                Some(NotedRename::Pending(rename)) => rename,
+                Some(NotedRename::Leftover) => {
+                    log::warn!(
+                        "discarding a directory rename that predates a removal of tenant {}",
+                        tenant_epoch.tenant
+                    );
+                    self.disk.forget_renames(std::slice::from_ref(tenant_epoch))?;
+                    continue;
+                }
+                Some(NotedRename::Unreadable(e)) => {
+                    log::warn!(
+                        "cannot read an unfinished directory rename of tenant {}, so the directory may \
+                         have its old name: {e}",
+                        tenant_epoch.tenant
+                    );
+                    continue;
+                }
+            };
+            let DirectoryRename { from, to, target, .. } = rename.clone();
+            log::info!("finishing the rename of directory {from} of tenant {} to {to}", tenant_epoch.tenant);
+            // An older release's attribute gets its epoch now: the evidence for it may not last until the next start.
+            if let Err(e) = self.disk.note_rename(tenant_epoch, &rename) {
+                log::warn!(
+                    "cannot record the epoch of a directory rename of tenant {}: {e}",
+                    tenant_epoch.tenant
+                );
+            }
+            tenant_epoch.relocation.begin(Plan::new(rename)?);
+            if target != Target::Replaced {
+                continue;
+            }
+            // The directory's own record first: an empty directory may have stood there.
+            let kind = RecordKind::Directory;
+            let own = RecordPath::new(
+                tenant_epoch,
+                tenant_epoch.relocation.add(&tenant_epoch.tenant, from, kind),
+                kind,
+            );
+            if let Err(e) = self.records().relocate(tenant_epoch, &own) {
+                log::warn!(
+                    "the renamed directory {to} of tenant {} has the attributes of the directory that it \
+                     replaced: {e}",
+                    tenant_epoch.tenant
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes up the renames that a clean stop left pending. The index has the new names from the checkpoint, and the disk tells which
+    /// records have followed.
+    pub(in crate::store) fn resume_renames(&self, tenant_epochs: &[Arc<TenantEpoch>]) -> Result<()> {
+        for tenant_epoch in tenant_epochs {
+            if !has_epoch_dir(tenant_epoch)? {
+                continue;
+            }
+            let Some(bytes) = tenant_epoch.dir.with(|dir| os::xattr_get(dir, XATTR, MAX_BYTES))? else {
+                continue;
+            };
+            let (rename, _) = DirectoryRename::decode_with_epoch(&bytes)?;
+            let (moves, mut plan) = (rename.moves()?, Plan::new(rename.clone())?);
+            let Some((current, later)) = moves.split_first() else { continue };
+            let mut tops = vec![rename.to];
+            tops.extend((rename.target != Target::Replaced).then_some(rename.from));
+            let nodes = tops.into_iter().flat_map(|key| {
+                [RecordKind::Directory, RecordKind::File, RecordKind::Symlink].map(|kind| {
+                    self.records().node_at(tenant_epoch, &RecordPath::new(tenant_epoch, key.clone(), kind))
+                })
+            });
+            for top in nodes.filter(|id| *id != NOWHERE) {
+                let subtree = self.index.lock().subtree(top, usize::MAX)?;
+                self.records().each_record(&subtree, |key, kind| {
+                    let moved = later.iter().rfold(key, |key, one| one.undo(&key, kind).unwrap_or(key));
+                    let old = current.undo(&moved, kind).map(|key| RecordPath::new(tenant_epoch, key, kind));
+                    let standing = match old {
+                        Some(old) if tenant_epoch.dir.with(|dir| dir.stat(old.path()))?.is_some() => old.key,
+                        _ => moved,
+                    };
+                    plan.add(&tenant_epoch.tenant, standing, kind);
+                    Ok(())
+                })?;
+            }
+            tenant_epoch.relocation.begin(plan);
+        }
+        Ok(())
+    }
+}

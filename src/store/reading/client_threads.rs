@@ -1,0 +1,79 @@
+//! What the store remembers of each recent thread of its clients, for counting misses and for directories on demand.
+
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+
+use lru::LruCache;
+
+use crate::config::limits;
+use crate::store::counters::Counters;
+use crate::store::index::NodeId;
+use crate::sync::Mutex;
+
+/// By thread id. The least recent thread is forgotten when there are too many.
+pub(in crate::store) struct ClientThreads(Mutex<LruCache<u32, ClientThread>>);
+
+#[derive(Default)]
+pub(in crate::store) struct ClientThread {
+    pub(in crate::store) miss: Option<PendingMiss>,
+    /// Its last create had no O_EXCL, and no rename followed.
+    pub(in crate::store) creates_in_place: bool,
+    /// Set while its next directory may be one on demand.
+    pub(in crate::store) made: Option<Made>,
+}
+
+/// A look-up of a missing name. It counts as a miss unless a create of that name follows.
+pub(in crate::store) struct PendingMiss {
+    /// A hash of directory and name.
+    pub(in crate::store) entry: u64,
+    /// Whether the name was looked up more than once in a row. A create accounts for the last look-up only.
+    pub(in crate::store) is_repeated: bool,
+    pub(in crate::store) tenant: Arc<Counters>,
+}
+
+/// What a thread made last.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::store) enum Made {
+    Value,
+    /// A directory of a path that it began after a value.
+    Path(NodeId),
+}
+
+impl Default for ClientThreads {
+    fn default() -> Self {
+        let capacity = NonZeroUsize::new(limits::THREADS_REMEMBERED).unwrap_or(NonZeroUsize::MIN);
+        ClientThreads(Mutex::new(LruCache::new(capacity)))
+    }
+}
+
+impl ClientThreads {
+    /// Changes what is known of a thread. Also returns the thread that was forgotten to make room for it.
+    pub(in crate::store) fn change<T>(
+        &self,
+        tid: u32,
+        change: impl FnOnce(&mut ClientThread) -> T,
+    ) -> (T, Option<ClientThread>) {
+        let mut threads = self.0.lock();
+        let is_full = threads.len() == threads.cap().get() && !threads.contains(&tid);
+        let forgotten = if is_full { threads.pop_lru().map(|(_, thread)| thread) } else { None };
+        (change(threads.get_or_insert_mut(tid, ClientThread::default)), forgotten)
+    }
+
+    pub(in crate::store) fn for_each(&self, change: impl FnMut(&mut ClientThread)) {
+        self.0.lock().iter_mut().map(|(_, thread)| thread).for_each(change);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_least_recent_thread_is_forgotten() {
+        let (threads, most) = (ClientThreads::default(), limits::THREADS_REMEMBERED as u32);
+        let mark = |tid| threads.change(tid, |thread| std::mem::replace(&mut thread.creates_in_place, true));
+        assert!((0..most).chain([0]).all(|tid| mark(tid).1.is_none()));
+        assert!(mark(most).1.is_some_and(|forgotten| forgotten.creates_in_place));
+        assert_eq!([mark(0).0, mark(2).0, mark(1).0], [true, true, false]);
+    }
+}

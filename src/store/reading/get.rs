@@ -1,0 +1,73 @@
+//! A get: from a node of the index to its open, validated record.
+//!
+//! [`Store::open_value`] has the steps: refuse a key that a removal hides, verify the checksum once after an unclean stop, lock the key,
+//! open the record, check its time to live, and count the use. A record that is missing or invalid is a miss, and leaves the index.
+
+use crate::at_once::at_once;
+use crate::error::Result;
+use crate::store::Store;
+use crate::store::evict::Opener;
+use crate::store::index::NodeId;
+use crate::store::records::open::OpenValue;
+
+impl Store {
+    /// Opens a value for reading: validated, and counted as a touch. `None` when the key is gone, or its time is over.
+    pub fn open_value(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<OpenValue>> {
+        self.open_and_count(id, opener, true)
+    }
+
+    /// Opens a value for another purpose than a get, such as an overwrite. That is a use of the key, and no hit.
+    pub(crate) fn open_without_hit(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<OpenValue>> {
+        self.open_and_count(id, opener, false)
+    }
+
+    fn open_and_count(&self, id: NodeId, opener: Option<Opener>, is_hit: bool) -> Result<Option<OpenValue>> {
+        if self.is_hidden(id) {
+            return Ok(None);
+        }
+        self.verify_first(id)?;
+        let Some(locked) = self.records().lock_key(id)? else { return Ok(None) };
+        let opened = self.records().open_linked(&locked)?;
+        if let Some(OpenValue { file, attr, span: None }) = &opened
+            && self.capacity().is_expired(id, file, attr)?
+        {
+            return Ok(None);
+        }
+        if let Some(value) = &opened {
+            let mut index = self.index.lock();
+            index.opened(id, opener, Some(value.attr.size_bytes));
+            if is_hit {
+                self.count_hit_locked(&index, id, locked.place.name);
+            }
+        }
+        Ok(opened)
+    }
+
+    /// Whether a value is so large that deleting it takes milliseconds, since its cached pages are dropped one by one.
+    pub(crate) fn is_large(&self, id: NodeId) -> bool {
+        const LARGE_BYTES: u64 = 16 << 20;
+        self.index.lock().get(id).is_ok_and(|node| node.blocks * 512 > LARGE_BYTES)
+    }
+
+    /// Whether a change of this node is likely to wait: its record is not in memory, or another thread holds its key.
+    pub fn is_cold(&self, id: NodeId) -> bool {
+        {
+            let index = self.index.lock();
+            let is_value = index.linked(id).is_ok_and(|node| node.dir.is_none());
+            // A value that was just written is in memory, and a put need not pay for the probe.
+            if !is_value || index.is_in_use(id) || index.order.is_fresh(id.slot()) {
+                return false;
+            }
+        }
+        let probe = || match self.records().lock_key(id)? {
+            Some(locked) => Ok(locked.tenant_epoch.dir.open_known(locked.place.path())?.is_none()),
+            None => Ok(false),
+        };
+        at_once(probe).unwrap_or(true)
+    }
+
+    /// Whether the first use of a value has all of it read, to verify it or, to change it, to copy it.
+    pub fn prepares_first(&self, id: NodeId, writes: bool) -> bool {
+        self.verifies_first(id) || (writes && self.records().is_attached(id))
+    }
+}

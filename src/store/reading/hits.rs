@@ -1,0 +1,152 @@
+//! Hits and misses, as a client would count them.
+//!
+//! A hit is an open that reads a value. A miss is a look-up of a missing name, unless the kernel made that look-up for a create, a mkdir
+//! or a rename. That is known only at the thread's next request, so each thread's last miss is pending until then, or until somebody
+//! reads the counters.
+
+use std::fs::File;
+use std::hash::BuildHasher;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use hashbrown::{DefaultHashBuilder, HashMap};
+
+use super::client_threads::{ClientThread, PendingMiss};
+use crate::key::{Digest, RecordKind};
+use crate::os::{self, Timespec};
+use crate::store::Store;
+use crate::store::counters::Counters;
+use crate::store::evict::Opener;
+use crate::store::index::{Index, NodeId};
+use crate::sync::Mutex;
+
+/// Opens that may yet count as hits, and the hasher of pending misses.
+#[derive(Default)]
+pub(in crate::store) struct PendingHits {
+    /// The modification time of each value that is open for reading and writing, as of that open.
+    read_write: Mutex<HashMap<NodeId, Timespec>>,
+    hasher: DefaultHashBuilder,
+}
+
+/// How a name is made.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NewName {
+    /// By open(2) without O_EXCL. The kernel looks the name up only if it has no negative entry.
+    Created,
+    /// By any other call. The kernel always looks the name up.
+    Exclusive,
+}
+
+impl Store {
+    fn count(&self, tenant: &Counters, counter: impl Fn(&Counters) -> &AtomicU64) {
+        for counters in [&self.counters, tenant] {
+            counter(counters).fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Counts a read of a value.
+    pub(in crate::store) fn count_hit(&self, id: NodeId) {
+        let index = self.index.lock();
+        let Ok(tenant) = index.tenant_of(id) else { return };
+        self.count(&tenant.home.counters, |c| &c.hits);
+        if let Ok(key) = index.key_of(id.slot()) {
+            self.sample_hit(&index, id, Digest::of(&tenant.home.tenant, key.as_bytes(), RecordKind::File));
+        }
+    }
+
+    /// [`Store::count_hit`] for a caller that has the index and the digest of the key.
+    pub(in crate::store) fn count_hit_locked(&self, index: &Index, id: NodeId, digest: Digest) {
+        if let Ok(tenant) = index.tenant_of(id) {
+            self.count(&tenant.home.counters, |c| &c.hits);
+            self.sample_hit(index, id, digest);
+        }
+    }
+
+    /// Counts a look-up of a key that does not exist in a directory. What the root lacks is a tenant, and no key.
+    pub fn count_miss(&self, dir: NodeId) {
+        if let Ok(tenant) = self.index.lock().tenant_of(dir) {
+            self.count(&tenant.home.counters, |c| &c.misses);
+        }
+    }
+
+    fn commit_miss(&self, miss: Option<PendingMiss>) {
+        if let Some(miss) = miss {
+            self.count(&miss.tenant, |c| &c.misses);
+        }
+    }
+
+    /// Changes what is known of a thread. The pending miss of a thread that is forgotten counts.
+    pub(in crate::store) fn with_thread<T>(
+        &self,
+        tid: u32,
+        change: impl FnOnce(&mut ClientThread) -> T,
+    ) -> T {
+        let (result, forgotten) = self.clients.change(tid, change);
+        self.commit_miss(forgotten.and_then(|thread| thread.miss));
+        result
+    }
+
+    /// Notes a thread's look-up of a missing name, and says whether the kernel may cache the negative entry.
+    ///
+    /// With a cached entry, a miss and the create that follows it would send the same requests as a create alone. So a thread that
+    /// creates in place is given the entry only at its second look-up.
+    pub(crate) fn note_missing(&self, tid: u32, dir: NodeId, name: &[u8]) -> bool {
+        let tenant = {
+            let index = self.index.lock();
+            let Ok(tenant) = index.tenant_of(dir) else { return true };
+            self.sizing.miss(&index, dir, name);
+            Arc::clone(&tenant.home.counters)
+        };
+        let entry = self.pending_hits.hasher.hash_one((dir, name));
+        self.with_thread(tid, |thread| {
+            let is_repeated = thread.miss.as_ref().is_some_and(|miss| miss.entry == entry);
+            let earlier = thread.miss.replace(PendingMiss { entry, is_repeated, tenant });
+            self.commit_miss(earlier.filter(|_| !is_repeated));
+            is_repeated || !thread.creates_in_place
+        })
+    }
+
+    /// Notes that a thread makes a name: the look-up for that was no miss.
+    pub(crate) fn note_new_name(&self, tid: u32, dir: NodeId, name: &[u8], how: NewName) {
+        let entry = self.pending_hits.hasher.hash_one((dir, name));
+        self.with_thread(tid, |thread| {
+            self.commit_miss(thread.miss.take().filter(|miss| miss.entry != entry || miss.is_repeated));
+            thread.creates_in_place = how == NewName::Created;
+        });
+    }
+
+    /// Counts all pending misses, before the counters are shown.
+    pub(in crate::store) fn commit_misses(&self) {
+        self.clients.for_each(|thread| self.commit_miss(thread.miss.take()));
+    }
+
+    /// Notes an open for reading and writing. It is a hit if the value is unchanged at the close.
+    pub(in crate::store) fn note_read_write(&self, id: NodeId, modified: Timespec) {
+        self.pending_hits.read_write.lock().insert(id, modified);
+    }
+
+    /// Decides that open, at the end of an edit.
+    pub(in crate::store) fn end_read_write(&self, id: NodeId, file: &File) {
+        let modified = self.pending_hits.read_write.lock().remove(&id);
+        if modified.is_some_and(|then| os::stat(file).is_ok_and(|now| now.mtime == then)) {
+            self.count_hit(id);
+        }
+    }
+
+    /// Counts a use of a linked value, and a hit.
+    pub fn touch(&self, id: NodeId, opener: Option<Opener>) {
+        if self.mark_used(id, opener) {
+            self.count_hit(id);
+        }
+    }
+
+    /// Counts a use of a linked value that reads nothing; whether it is one.
+    pub(crate) fn mark_used(&self, id: NodeId, opener: Option<Opener>) -> bool {
+        let mut index = self.index.lock();
+        let is_value = index.linked(id).is_ok_and(|n| n.dir.is_none());
+        if is_value {
+            index.opened(id, opener, None);
+        }
+        is_value
+    }
+}

@@ -1,0 +1,47 @@
+//! Values from the hot end of the eviction order, for a reader that must not change that order.
+
+use crate::config::limits;
+use crate::error::Result;
+use crate::key::RecordKind;
+use crate::store::Store;
+use crate::store::index::{Index, NodeId, ROOT};
+use crate::store::legacy::OpenValue;
+
+impl Index {
+    fn is_value_below(&self, id: NodeId, dir: NodeId) -> bool {
+        let parent =
+            |id: &NodeId| self.linked(*id).ok().filter(|_| *id != ROOT).map(|node| self.parent_of(node));
+        // By its tenant too: a key that no path spells has another directory.
+        let is_below = || {
+            self.tenant_of(id).is_ok_and(|tenant| dir == ROOT || dir == tenant.node)
+                || std::iter::successors(Some(id), parent).any(|above| above == dir)
+        };
+        self.linked(id).is_ok_and(|node| node.kind == RecordKind::File) && is_below()
+    }
+}
+
+impl Store {
+    /// The value of a node, or all values below a directory, hottest first.
+    pub fn hottest(&self, at: NodeId) -> Vec<NodeId> {
+        if !self.records().is_directory(at) {
+            return vec![at];
+        }
+        let order = self.index.lock().order.all_later();
+        let mut values = Vec::new();
+        for part in order().rchunks(limits::ORDERED_AT_ONCE) {
+            let index = self.index.lock();
+            let ids = part.iter().rev().map(|(slot, _)| index.id_of(*slot));
+            values.extend(ids.filter(|id| index.is_value_below(*id, at)));
+        }
+        values
+    }
+
+    /// Opens a value without counting a hit or a use. `None` if it is gone.
+    pub fn open_uncounted(&self, id: NodeId) -> Result<Option<OpenValue>> {
+        if self.is_hidden(id) {
+            return Ok(None);
+        }
+        let Some(locked) = self.records().lock_key(id)? else { return Ok(None) };
+        self.records().open_linked(&locked)
+    }
+}

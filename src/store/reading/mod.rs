@@ -1,0 +1,6 @@
+//! A get, and the counting of hits and misses.
+
+pub(super) mod client_threads;
+mod get;
+pub(super) mod hits;
+mod hottest;

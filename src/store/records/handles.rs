@@ -1,0 +1,140 @@
+//! Opening a record with as few disk reads as a plain file takes.
+//!
+//! Two shard directories lead to a record, each as cold as the record itself. So the file is opened by its path only if the dentries are
+//! cached, else by its file handle. A long key puts the record attribute into a block of its own. So the attribute is read only if the
+//! file has changed since the daemon last wrote or validated it ([`Stamp`]).
+
+use std::fs::File;
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use super::Records;
+use super::record_file::{RecordLookup, RecordPath, judge_as};
+use crate::at_once::may_wait;
+use crate::error::Result;
+use crate::os::{self, Attr, Dir, FileHandle, Handles, Pace, Timespec};
+use crate::store::index::NodeId;
+use crate::store::index::home::TenantEpoch;
+use crate::store::index::node::Stamp;
+
+/// Less than a fast SSD takes for one read.
+const BRIEF_OPEN: Duration = Duration::from_micros(40);
+
+/// What opens files by their handles, and whether they were in memory lately.
+pub(in crate::store) struct RecordHandles {
+    handles: Handles,
+    pace: Pace,
+    /// When the checkpoint was written. It vouches for the records that have not changed since.
+    stopped_at: Timespec,
+}
+
+impl RecordHandles {
+    pub(super) fn on(data: &Dir, stopped_at: Timespec) -> RecordHandles {
+        RecordHandles { handles: Handles::on(data), pace: Pace::new(BRIEF_OPEN), stopped_at }
+    }
+}
+
+impl Records<'_> {
+    /// Measures how long the opens by file handle take.
+    #[cfg(test)]
+    pub(in crate::store) fn open_pace(&self) -> &Pace {
+        &self.state.handles.pace
+    }
+
+    /// The file handle of an open file or directory; unknown if the daemon cannot open it by handle.
+    pub(in crate::store) fn handle_of(&self, file: impl AsFd) -> FileHandle {
+        self.state.handles.handles.of(file)
+    }
+
+    /// Opens the record of a linked value whose name is locked; `None` where it has to be looked for by its path.
+    pub(super) fn open_fast(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        place: &RecordPath,
+        id: NodeId,
+    ) -> Result<Option<(File, Attr)>> {
+        match tenant_epoch.dir.open_known(place.path()) {
+            Ok(Some(file)) => self.validated(file, tenant_epoch, place, id),
+            Ok(None) => self.open_by_handle(tenant_epoch, place, id),
+            // What stands in its place is judged by whoever goes there.
+            Err(_) => Ok(None),
+        }
+    }
+
+    /// The same, where the kernel does not know the path by heart.
+    pub(in crate::store) fn open_by_handle(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        place: &RecordPath,
+        id: NodeId,
+    ) -> Result<Option<(File, Attr)>> {
+        let handle = self.index.lock().linked(id)?.handle;
+        if !handle.is_known() || !self.state.handles.pace.is_quick() {
+            may_wait()?;
+        }
+        let found = self.state.handles.pace.of(|| match self.state.handles.handles.open(handle)? {
+            Some(file) => self.validated(file, tenant_epoch, place, id),
+            None => Ok(None),
+        });
+        if matches!(found, Ok(None)) {
+            may_wait()?;
+        }
+        found
+    }
+
+    /// Has no key lead to a file any more.
+    pub(super) fn forget_handle(&self, file: &File) {
+        let handle = self.handle_of(file);
+        self.index.lock().forget_handle(handle);
+    }
+
+    /// Notes the handle of a linked value's file.
+    pub(in crate::store) fn note_handle(&self, id: NodeId, file: &File) {
+        let handle = self.handle_of(file);
+        if let Ok(node) = self.index.lock().get_mut(id) {
+            node.handle = handle;
+        }
+    }
+
+    /// Notes that a file with these attributes is the valid record of a node.
+    pub(in crate::store) fn note_valid(&self, id: NodeId, attr: &Attr) {
+        if let Ok(node) = self.index.lock().get_mut(id) {
+            node.stamp = Stamp::of(attr);
+        }
+    }
+
+    /// The file with its attributes, if it is the record of this node.
+    fn validated(
+        &self,
+        file: File,
+        tenant_epoch: &TenantEpoch,
+        place: &RecordPath,
+        id: NodeId,
+    ) -> Result<Option<(File, Attr)>> {
+        let attr = os::stat(&file)?;
+        // A file that is still open elsewhere is found by its handle after it has lost its name.
+        if !attr.named {
+            return Ok(None);
+        }
+        if self.is_known_valid(id, &file, &attr)? {
+            return Ok(Some((file, attr)));
+        }
+        Ok(match judge_as(file, attr, tenant_epoch, place.digest)? {
+            (RecordLookup::Record(file, attr, record), Some(key))
+                if key == place.key && record.kind == place.kind =>
+            {
+                self.note_valid(id, &attr);
+                Some((file, attr))
+            }
+            _ => None,
+        })
+    }
+
+    fn is_known_valid(&self, id: NodeId, file: &File, attr: &Attr) -> Result<bool> {
+        let (stamp, handle) = self.index.lock().linked(id).map(|node| (node.stamp, node.handle))?;
+        if stamp != Stamp::NONE {
+            return Ok(stamp == Stamp::of(attr));
+        }
+        Ok(attr.ctime < self.state.handles.stopped_at && handle.is_known() && handle == self.handle_of(file))
+    }
+}

@@ -1,0 +1,160 @@
+//! Locks by key. Moving, opening or removing a record takes its lock, so that a name and a file agree.
+//!
+//! The locks are exact: no two keys share one, so no tenant waits for another.
+
+use super::record_file::RecordPath;
+use crate::at_once::may_wait;
+use crate::error::Result;
+use crate::key::{Digest, RecordKind};
+use crate::store::index::home::TenantEpoch;
+use crate::sync::{Condvar, Mutex};
+
+/// What a lock covers within its tenant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Cover {
+    /// One key twice, or two keys. A value and a directory of one name share a lock: only one of them can exist.
+    Keys([Digest; 2]),
+    /// The state of the pending directory rename.
+    Relocation,
+    All,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Lock {
+    tenant: u32,
+    cover: Cover,
+}
+
+impl Lock {
+    fn of_key(tenant_epoch: &TenantEpoch, place: &RecordPath) -> Lock {
+        Lock { tenant: tenant_epoch.number, cover: Cover::Keys([place.name; 2]) }
+    }
+
+    fn overlaps(&self, other: &Lock) -> bool {
+        self.tenant == other.tenant
+            && match (self.cover, other.cover) {
+                (Cover::Keys(ours), Cover::Keys(theirs)) => ours.iter().any(|key| theirs.contains(key)),
+                (Cover::All, _) | (_, Cover::All) => true,
+                (ours, theirs) => ours == theirs,
+            }
+    }
+}
+
+/// The locks that are held or waited for, in order of arrival. A lock is granted when no earlier one overlaps it.
+/// A thread holds at most one.
+#[derive(Default)]
+pub(in crate::store) struct KeyLocks {
+    queue: Mutex<Queue>,
+    freed: Condvar,
+}
+
+#[derive(Default)]
+struct Queue {
+    locks: Vec<(u64, Lock)>,
+    arrivals: u64,
+}
+
+impl Queue {
+    fn is_blocked(&self, number: u64, lock: &Lock) -> bool {
+        self.locks.iter().any(|(other, earlier)| *other < number && earlier.overlaps(lock))
+    }
+}
+
+/// Holds a lock until it is dropped.
+#[must_use = "the lock ends with its guard"]
+pub(in crate::store) struct KeyGuard<'a> {
+    locks: &'a KeyLocks,
+    number: u64,
+}
+
+impl Drop for KeyGuard<'_> {
+    fn drop(&mut self) {
+        self.locks.queue.lock().locks.retain(|(number, _)| *number != self.number);
+        self.locks.freed.notify_all();
+    }
+}
+
+impl KeyLocks {
+    /// Queues a lock, and says whether it is granted already.
+    fn request(&self, lock: Lock) -> (KeyGuard<'_>, bool) {
+        let mut queue = self.queue.lock();
+        queue.arrivals += 1;
+        let number = queue.arrivals;
+        queue.locks.push((number, lock));
+        (KeyGuard { locks: self, number }, !queue.is_blocked(number, &lock))
+    }
+
+    fn wait_for(&self, guard: &KeyGuard<'_>, lock: Lock) {
+        let mut queue = self.queue.lock();
+        while queue.is_blocked(guard.number, &lock) {
+            self.freed.wait(&mut queue);
+        }
+    }
+
+    fn take(&self, lock: Lock) -> KeyGuard<'_> {
+        let (guard, is_granted) = self.request(lock);
+        if !is_granted {
+            self.wait_for(&guard, lock);
+        }
+        guard
+    }
+
+    pub(in crate::store) fn lock(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> KeyGuard<'_> {
+        self.take(Lock::of_key(tenant_epoch, place))
+    }
+
+    /// Locks a key, or fails with `WouldWait` if it is taken and this thread may not wait.
+    pub(super) fn lock_now(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<KeyGuard<'_>> {
+        let lock = Lock::of_key(tenant_epoch, place);
+        let (guard, is_granted) = self.request(lock);
+        if !is_granted {
+            may_wait()?;
+            self.wait_for(&guard, lock);
+        }
+        Ok(guard)
+    }
+
+    pub(super) fn exclude_directory_renames(&self, tenant_epoch: &TenantEpoch) -> KeyGuard<'_> {
+        self.take(Lock { tenant: tenant_epoch.number, cover: Cover::Relocation })
+    }
+
+    /// Locks what a rename changes: two keys, or for a directory all keys of its tenant.
+    pub(in crate::store) fn lock_renamed(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        from: &RecordPath,
+        to: &RecordPath,
+    ) -> KeyGuard<'_> {
+        let is_directory = from.kind == RecordKind::Directory;
+        let cover = if is_directory { Cover::All } else { Cover::Keys([from.name, to.name]) };
+        self.take(Lock { tenant: tenant_epoch.number, cover })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::key::Tenant;
+
+    fn keys(tenant: u32, names: [&str; 2]) -> Lock {
+        let name = Tenant::new(b"t").unwrap();
+        Lock {
+            tenant,
+            cover: Cover::Keys(names.map(|key| Digest::of(&name, key.as_bytes(), RecordKind::File))),
+        }
+    }
+
+    #[test]
+    fn a_lock_waits_only_for_earlier_ones_on_its_own_keys() {
+        let locks = KeyLocks::default();
+        let is_free = |lock| locks.request(lock).1;
+        let _held = locks.take(keys(1, ["a", "b"]));
+        assert!(!is_free(keys(1, ["c", "b"])) && is_free(keys(1, ["c", "d"])));
+        let (rename, is_granted) = locks.request(Lock { tenant: 1, cover: Cover::All });
+        assert!(!is_granted);
+        assert!(!is_free(keys(1, ["c", "d"])), "later locks do not starve a directory rename");
+        assert!(is_free(keys(2, ["a", "b"])) && is_free(Lock { tenant: 2, cover: Cover::All }));
+        drop(rename);
+        assert!(is_free(keys(1, ["c", "d"])));
+    }
+}

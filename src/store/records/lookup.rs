@@ -1,0 +1,177 @@
+//! Queries of the index: from a name or a key to its node, and from a node to its record's path.
+
+use std::sync::Arc;
+
+use super::Records;
+use super::key_locks::KeyGuard;
+use super::record_file::RecordPath;
+use crate::error::{Error, Kind, Result};
+use crate::key::{Key, MAX_KEY_BYTES, RecordKind, Tenant};
+use crate::os;
+use crate::scope::Scope;
+use crate::store::index::home::TenantEpoch;
+use crate::store::index::{Index, NOWHERE, NodeId, NodeState, ROOT};
+
+/// A linked node whose key is locked: neither its name nor its record moves until this is dropped.
+pub(in crate::store) struct LockedKey<'a> {
+    pub(in crate::store) id: NodeId,
+    pub(in crate::store) tenant_epoch: Arc<TenantEpoch>,
+    pub(in crate::store) place: RecordPath,
+    _guard: KeyGuard<'a>,
+}
+
+impl<'a> Records<'a> {
+    /// The home and place of a linked node with its name locked: neither the name nor its file moves meanwhile.
+    /// `None` when the node is gone.
+    pub(in crate::store) fn lock_key(&self, id: NodeId) -> Result<Option<LockedKey<'a>>> {
+        loop {
+            let Ok((tenant_epoch, place)) = self.locate(id) else { return Ok(None) };
+            let lock = self.state.keys.lock_now(&tenant_epoch, &place)?;
+            let index = self.index.lock();
+            if index.linked(id).is_err() {
+                return Ok(None);
+            }
+            // A rename that was faster took the file to another name.
+            if index.key_of(id.slot()).is_ok_and(|k| k == place.key) {
+                return Ok(Some(LockedKey { id, tenant_epoch, place, _guard: lock }));
+            }
+        }
+    }
+
+    /// The home and place of a linked node below a tenant directory.
+    pub(in crate::store) fn locate(&self, id: NodeId) -> Result<(Arc<TenantEpoch>, RecordPath)> {
+        let index = self.index.lock();
+        let node = index.linked(id)?;
+        let tenant_epoch = Arc::clone(&index.tenant_of(id)?.home);
+        let key = index.key_of(id.slot())?;
+        Ok((Arc::clone(&tenant_epoch), RecordPath::new(&tenant_epoch, key, node.kind)))
+    }
+
+    /// The entry `name` of a directory; takes no reference.
+    pub(in crate::store) fn child(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
+        let index = self.index.lock();
+        index.child(parent, name).filter(|id| !index.is_hidden(*id))
+    }
+
+    /// Where a node stands, or stood when it lost its name.
+    pub(in crate::store) fn last_place(&self, id: NodeId) -> Result<(NodeId, Box<[u8]>)> {
+        let index = self.index.lock();
+        let node = index.get(id)?;
+        Ok((index.parent_of(node), node.name.clone()))
+    }
+
+    /// Whether a node is a directory, or was one.
+    pub(in crate::store) fn is_directory(&self, id: NodeId) -> bool {
+        self.index.lock().get(id).is_ok_and(|n| n.kind == RecordKind::Directory)
+    }
+
+    /// Whether this is the directory of a tenant.
+    pub(in crate::store) fn is_tenant_dir(&self, id: NodeId) -> bool {
+        let index = self.index.lock();
+        index.get(id).is_ok() && index.is_tenant_dir(id.slot())
+    }
+
+    /// Whether a node is a directory without a record.
+    pub(in crate::store) fn is_implied(&self, id: NodeId) -> bool {
+        self.index.lock().dir(id).is_ok_and(|dir| !dir.recorded)
+    }
+
+    /// Refuses a name that makes a longer key than a record holds.
+    pub(in crate::store) fn refuse_long_key(&self, index: &Index, parent: NodeId, name: &[u8]) -> Result<()> {
+        let (bytes, longest) = (
+            index.key_bytes(parent.slot(), name),
+            self.disk.longest_key(&index.tenant_of(parent)?.home.tenant),
+        );
+        if bytes <= longest {
+            return Ok(());
+        }
+        let why =
+            if longest < MAX_KEY_BYTES { ", the most that the store's filesystem has room for" } else { "" };
+        Err(Error::new(Kind::NameTooLong, format!("a key of {bytes} bytes is longer than {longest}{why}")))
+    }
+
+    pub(in crate::store) fn tenant_epochs_in(&self, scope: &Scope) -> Vec<Arc<TenantEpoch>> {
+        let index = self.index.lock();
+        match scope {
+            Scope::Global => index.tenants.iter().filter(|t| t.live).map(|t| Arc::clone(&t.home)).collect(),
+            Scope::Tenant(tenant) => {
+                let node = index.child(ROOT, tenant.as_str().as_bytes());
+                let tenant_epoch =
+                    node.and_then(|node| index.tenant_of(node).ok()).map(|t| Arc::clone(&t.home));
+                tenant_epoch.into_iter().collect()
+            }
+        }
+    }
+
+    /// Whether a linked node is pinned.
+    pub(in crate::store) fn is_pinned(&self, id: NodeId) -> bool {
+        self.index.lock().get(id).is_ok_and(|n| n.pinned && n.state == NodeState::Linked)
+    }
+
+    /// The node of a key: its value, or the directory of its path.
+    pub(in crate::store) fn find_key(&self, tenant: &Tenant, key: &Key) -> Result<Option<NodeId>> {
+        let tenant_epoch = self.tenant_epoch(tenant)?;
+        let index = self.index.lock();
+        let entry = &index.tenants[tenant_epoch.number as usize];
+        if let Some(id) = index.entry(entry.unspelled.slot(), key.as_bytes()) {
+            return Ok(Some(id));
+        }
+        let Some(mut path) = key.path() else { return Ok(None) };
+        Ok(path.try_fold(entry.node, |at, part| index.entry(at.slot(), part)))
+    }
+
+    /// The node of a record; [`NOWHERE`] where there is none.
+    pub(in crate::store) fn node_at(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> NodeId {
+        let index = self.index.lock();
+        let Some(tenant) = index.tenants.get(tenant_epoch.number as usize) else { return NOWHERE };
+        let entry = |at: NodeId, name: &[u8]| index.entry(at.slot(), name);
+        let spelled = place.key.path().and_then(|mut path| path.try_fold(tenant.node, entry));
+        let found = [spelled, entry(tenant.unspelled, place.key.as_bytes())];
+        let is_it = |id: &NodeId| index.at(id.slot()).kind == place.kind;
+        found.into_iter().flatten().find(is_it).unwrap_or(NOWHERE)
+    }
+
+    /// The home of a tenant by name.
+    pub(in crate::store) fn tenant_epoch(&self, tenant: &Tenant) -> Result<Arc<TenantEpoch>> {
+        let index = self.index.lock();
+        let node = index.child(ROOT, tenant.as_str().as_bytes());
+        let node = node.ok_or_else(|| unknown(tenant))?;
+        Ok(Arc::clone(&index.tenant_of(node)?.home))
+    }
+
+    /// The home, as of now, of the tenant that a node is of.
+    pub(in crate::store) fn tenant_epoch_of(&self, id: NodeId) -> Result<Arc<TenantEpoch>> {
+        let index = self.index.lock();
+        Ok(Arc::clone(&index.tenant_of(id)?.home))
+    }
+
+    /// Whether a linked value is served from the attached directory.
+    pub(in crate::store) fn is_attached(&self, id: NodeId) -> bool {
+        self.attached().is_some() && self.index.lock().is_attached(id)
+    }
+
+    /// Whether a node that a record is about to replace has one in the store itself.
+    pub(in crate::store) fn has_record(&self, old: Option<NodeId>) -> bool {
+        old.is_some_and(|id| !self.is_attached(id))
+    }
+
+    /// A key that has no record any more leaves the index, and whoever caches it is told.
+    pub(in crate::store) fn forget_linked(&self, id: NodeId) {
+        let gone = {
+            let mut index = self.index.lock();
+            let gone = index.linked(id).ok().map(|n| (n.parent, n.name.clone()));
+            gone.map(|(parent, name)| (index.id_of(parent), name, index.unlink(id, os::Timespec::now())))
+        };
+        if let Some((parent, name, _)) = gone {
+            self.events.gone(parent, &name, id);
+        }
+    }
+}
+
+/// The error of a tenant that is not there.
+pub fn unknown(tenant: &Tenant) -> Error {
+    let why = format!(
+        "there is no tenant {tenant} (the directories at the root of the mount are the tenants, and mkdir makes one)"
+    );
+    Error::new(Kind::UnknownTenant, why)
+}

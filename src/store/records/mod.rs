@@ -1,0 +1,72 @@
+//! The owner of the records: it keeps a key's file and its node in the index in step. It never evicts and never reserves
+//! space, so its methods may be called under a key's lock.
+
+mod attached;
+mod directories;
+mod handles;
+pub(super) mod key_locks;
+pub(super) mod lookup;
+pub(super) mod moves;
+pub(super) mod open;
+pub(super) mod place;
+pub(super) mod quarantine;
+pub mod record_file;
+mod relocation;
+mod retire;
+mod tenant_dirs;
+pub(super) mod tenant_limits;
+
+use super::Shared;
+use super::counters::Counters;
+use super::disk::Disk;
+use super::disk::horizon::Horizon;
+use super::index::check::Checked;
+use super::legacy::Attached;
+use super::report::errors::Errors;
+use super::report::events::Events;
+use crate::os::{Dir, Timespec};
+use handles::RecordHandles;
+use key_locks::KeyLocks;
+
+/// The state that only [`Records`] uses.
+pub(super) struct RecordsState {
+    keys: KeyLocks,
+    handles: RecordHandles,
+    attached: Option<Attached>,
+}
+
+impl RecordsState {
+    /// `stopped_at` is when the checkpoint was written.
+    pub(super) fn new(data: &Dir, stopped_at: Timespec, attached: Option<Attached>) -> Self {
+        RecordsState { keys: KeyLocks::default(), handles: RecordHandles::on(data, stopped_at), attached }
+    }
+}
+
+/// Opens, places, moves and deletes records.
+#[derive(Clone, Copy)]
+pub(super) struct Records<'a> {
+    state: &'a RecordsState,
+    disk: &'a Disk,
+    horizon: &'a Horizon,
+    index: &'a Checked,
+    events: &'a Events,
+    errors: &'a Errors,
+    counters: &'a Counters,
+}
+
+impl<'a> Records<'a> {
+    pub(super) fn new(state: &'a RecordsState, shared: Shared<'a>) -> Self {
+        let Shared { disk, horizon, index, events, errors, counters, .. } = shared;
+        Records { state, disk, horizon, index, events, errors, counters }
+    }
+
+    /// The locks of all keys.
+    pub(super) fn key_locks(&self) -> &'a KeyLocks {
+        &self.state.keys
+    }
+
+    /// The legacy directory that is served in place, if there is one.
+    pub(super) fn attached(&self) -> Option<&'a Attached> {
+        self.state.attached.as_ref()
+    }
+}

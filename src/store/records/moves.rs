@@ -1,0 +1,151 @@
+//! Moves a record to another key.
+
+use std::fs::File;
+
+use super::Records;
+use super::place::SourceFile;
+use super::record_file::{RecordLookup, RecordPath, absent};
+use crate::error::{Error, Kind, Result};
+use crate::format::legacy::Span;
+use crate::format::record::{MAX_XATTR_BYTES, Record};
+use crate::key::RecordKind;
+use crate::os::{self, Attr};
+use crate::store::index::NodeId;
+use crate::store::index::home::TenantEpoch;
+use crate::store::legacy::copy_span;
+use crate::store::writing::attributes::copy_attributes;
+
+/// A record that stands at its new place.
+pub(in crate::store) struct Moved {
+    /// What it occupies there.
+    pub(in crate::store) blocks: Option<u64>,
+    /// The length of its value, where it has one.
+    pub(in crate::store) payload_bytes: Option<u64>,
+    /// It was copied, and why the old one could not be removed.
+    pub(in crate::store) left: Option<Error>,
+    /// Whether the move is durable, where it must be.
+    pub(in crate::store) synced: Result<()>,
+}
+
+impl Records<'_> {
+    /// Gives a record its new key, then its new name. An implied directory has no record. One that `follows` its directory is synced
+    /// with the others.
+    pub(in crate::store) fn move_record(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        (id, old): (NodeId, &RecordPath),
+        (target, new): (Option<NodeId>, &RecordPath),
+        follows: bool,
+    ) -> Result<Moved> {
+        let (file, before, mut record) = match self.open_record(tenant_epoch, old, false)? {
+            RecordLookup::Record(file, attr, record) => (file, attr, record),
+            RecordLookup::Absent if old.kind == RecordKind::Directory => {
+                return Ok(Moved { blocks: None, payload_bytes: None, left: None, synced: Ok(()) });
+            }
+            _ => return Err(absent(&old.key)),
+        };
+        let from = self.disk.shard(tenant_epoch, old.digest)?.ok_or_else(|| absent(&old.key))?;
+        let to = self.ensure_shard(tenant_epoch, new.digest)?;
+        (record.key, record.origin, record.epoch) =
+            (new.key.clone(), Some(old.key.clone()), tenant_epoch.epoch);
+        step!("rename.metadata");
+        let written = self.disk.write_record(&file, &record);
+        if written.as_ref().is_err_and(|e| matches!(e.kind(), Kind::NameTooLong | Kind::AttributesFull)) {
+            if self.index.lock().get(id).is_ok_and(|node| node.writers > 0) {
+                // The copy would not see what the writer still writes.
+                return Err(Error::new(
+                    Kind::Locked,
+                    format!(
+                        "{} is open for writing, and its record has no room for both the old and the new \
+                         key: rename it once it is closed",
+                        old.key
+                    ),
+                ));
+            }
+            crate::at_once::may_block("a rename that copies its record")?;
+            return self.copy_record(tenant_epoch, (&file, record), old, (target, new));
+        }
+        let moved = written.and_then(|()| {
+            // The second key in its metadata may have taken a block. Asked before the file moves: the index must follow.
+            let Attr { blocks, ino, .. } = os::stat(&file)?;
+            step!("rename.move");
+            if new.digest != old.digest {
+                let known = self.has_record(target);
+                let source = SourceFile { dir: &from, name: &old.digest.to_string(), inode: ino };
+                self.put_in_place(source, tenant_epoch, new, &to, known)?;
+                tenant_epoch.known.take(old.digest, ino);
+            }
+            Ok(blocks)
+        });
+        let mut blocks = match moved {
+            Ok(blocks) => blocks,
+            Err(e) => {
+                let blocks = os::stat(&file)?.blocks;
+                let mut index = self.index.lock();
+                if index.linked(id).is_ok() {
+                    index.set_record_blocks(id, blocks)?;
+                }
+                return Err(e);
+            }
+        };
+        // A renamed entry otherwise keeps its origin: that saves a write, and a shorter name does not change its st_blocks.
+        let is_inside =
+            follows && tenant_epoch.relocation.current().is_some_and(|current| current.from != old.key);
+        if is_inside || blocks > before.blocks {
+            blocks = self.disk.drop_origin(&file, &record).unwrap_or(blocks);
+        }
+        if let Ok(attr) = os::stat(&file) {
+            self.note_valid(id, &attr);
+        }
+        let synced = (|| {
+            step!("rename.moved");
+            if self.disk.is_durable() && !follows {
+                os::sync_file(&file)?;
+                to.sync()?;
+                from.sync()?;
+            }
+            Ok(())
+        })();
+        let payload_bytes = Some(record.payload_bytes);
+        Ok(Moved { blocks: Some(blocks), payload_bytes, left: None, synced })
+    }
+
+    /// A rename of a record that has no room for both keys: by a copy, so that no step loses the value.
+    fn copy_record(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        source: (&File, Record),
+        old: &RecordPath,
+        (target, new): (Option<NodeId>, &RecordPath),
+    ) -> Result<Moved> {
+        let (file, mut record) = source;
+        record.origin = None;
+        debug_assert!(new.key.as_bytes().len() < MAX_XATTR_BYTES);
+        let attr = os::stat(file)?;
+        let (to, blocks) = self.disk.with_staging_name(new.digest, |name| {
+            let copy = self.disk.staging().create_file(name, attr.mode)?;
+            os::truncate(&copy, attr.size_bytes)?;
+            copy_span(file, Span { offset: 0, bytes: attr.size_bytes }, &copy, None)?;
+            copy_attributes(file, &copy)?;
+            self.disk.write_record(&copy, &record)?;
+            os::chown(&copy, Some(attr.uid), Some(attr.gid))?;
+            os::chmod(&copy, attr.mode)?;
+            os::set_times(&copy, os::SetTime::At(attr.atime), os::SetTime::At(attr.mtime))?;
+            if self.horizon.syncs(&copy)? {
+                os::sync_file(&copy)?;
+            }
+            let to = self.ensure_shard(tenant_epoch, new.digest)?;
+            let Attr { blocks, ino, .. } = os::stat(&copy)?;
+            let known = self.has_record(target) || new.digest == old.digest;
+            let source = SourceFile { dir: self.disk.staging(), name, inode: ino };
+            self.put_in_place(source, tenant_epoch, new, &to, known)?;
+            Ok((to, blocks))
+        })?;
+        let synced = if self.disk.is_durable() { to.sync() } else { Ok(()) };
+        let (left, synced) = match self.delete_record(tenant_epoch, old) {
+            Ok(deleted) => (None, synced.and(deleted.outcome)),
+            Err(e) => (Some(e), synced),
+        };
+        Ok(Moved { blocks: Some(blocks), payload_bytes: Some(attr.size_bytes), left, synced })
+    }
+}

@@ -1,0 +1,103 @@
+//! Opens and validates the record of a key. A key whose record is missing or invalid leaves the index.
+
+use std::fs::File;
+
+use super::Records;
+use super::record_file::{RecordLookup, RecordPath, is_obstacle, judge};
+use crate::error::Result;
+use crate::format::legacy::Span;
+use crate::os::Attr;
+use crate::store::index::home::TenantEpoch;
+use crate::store::records::lookup::LockedKey;
+
+/// A value that was opened to be read.
+#[derive(Debug)]
+pub struct OpenValue {
+    /// The file that holds it.
+    pub file: File,
+    /// Attributes; the size is the value's.
+    pub attr: Attr,
+    /// Where in the file it is, where that is not all of it.
+    pub span: Option<Span>,
+}
+
+impl From<(File, Attr)> for OpenValue {
+    fn from((file, attr): (File, Attr)) -> OpenValue {
+        OpenValue { file, attr, span: None }
+    }
+}
+
+impl Records<'_> {
+    /// Opens a linked value whose name is locked, from its record or from the attached directory.
+    pub(in crate::store) fn open_linked(&self, locked: &LockedKey<'_>) -> Result<Option<OpenValue>> {
+        let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
+        if self.is_attached(id) {
+            return self.open_attached(tenant_epoch, place, id);
+        }
+        Ok(self.open_or_forget(locked)?.map(OpenValue::from))
+    }
+
+    /// Opens the record of a linked node; a key whose record is gone or invalid leaves the index: it is a miss.
+    pub(in crate::store) fn open_or_forget(&self, locked: &LockedKey<'_>) -> Result<Option<(File, Attr)>> {
+        let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
+        if let Some(found) = self.open_fast(tenant_epoch, &place.on_disk(tenant_epoch), id)? {
+            return Ok(Some(found));
+        }
+        match self.open_record(tenant_epoch, place, false)? {
+            RecordLookup::Record(file, attr, _) => {
+                self.note_handle(id, &file);
+                self.note_valid(id, &attr);
+                return Ok(Some((file, attr)));
+            }
+            RecordLookup::Invalid(why) => self.quarantine_key(tenant_epoch, place, why)?,
+            RecordLookup::Absent => {
+                log::warn!("the record of {} vanished from the store; it is a miss now", place.key)
+            }
+            RecordLookup::OtherKey => {}
+        }
+        self.forget_linked(id);
+        Ok(None)
+    }
+
+    /// Opens and validates the record of a place, wherever it stands.
+    pub(in crate::store) fn open_record(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        place: &RecordPath,
+        write: bool,
+    ) -> Result<RecordLookup> {
+        if write && !place.is_resolved {
+            self.delete_surplus(tenant_epoch, place)?;
+        }
+        let standing = place.on_disk(tenant_epoch);
+        match self.open_record_at(tenant_epoch, &standing, write)? {
+            RecordLookup::Absent if standing.digest != place.digest => {
+                tenant_epoch.relocation.followed(place.digest);
+                self.open_record_at(tenant_epoch, &place.on_disk(tenant_epoch), write)
+            }
+            found => Ok(found),
+        }
+    }
+
+    /// The same of what stands at the place itself.
+    pub(super) fn open_record_at(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        place: &RecordPath,
+        write: bool,
+    ) -> Result<RecordLookup> {
+        let file = match tenant_epoch.dir.open_file(place.path(), write) {
+            Ok(Some(file)) => file,
+            Ok(None) => return Ok(RecordLookup::Absent),
+            Err(e) if is_obstacle(&e) => return Ok(RecordLookup::Invalid("it is not a regular file")),
+            Err(e) => return Err(e),
+        };
+        let (found, key) = judge(file, tenant_epoch, place.digest)?;
+        match (&found, key) {
+            (RecordLookup::Record(_, _, rec), Some(key)) if key != place.key || rec.kind != place.kind => {
+                Ok(RecordLookup::OtherKey)
+            }
+            _ => Ok(found),
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Renames a file into its shard, and deletes it there.
+
+use std::sync::Arc;
+
+use super::Records;
+use super::record_file::{RecordLookup, RecordPath, judge};
+use crate::error::{Kind, Result};
+use crate::key::Digest;
+use crate::os::{Dir, RenameHow};
+use crate::store::disk::Applied;
+use crate::store::index::NodeId;
+use crate::store::index::home::TenantEpoch;
+
+/// A file that is about to be renamed into a shard.
+pub(in crate::store) struct SourceFile<'a> {
+    pub(in crate::store) dir: &'a Dir,
+    pub(in crate::store) name: &'a str,
+    pub(in crate::store) inode: u64,
+}
+
+impl Records<'_> {
+    /// The shard directory of a digest, made where it is missing.
+    pub(in crate::store) fn ensure_shard(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        digest: Digest,
+    ) -> Result<Arc<Dir>> {
+        let number = tenant_epoch.shards.of(digest);
+        if let Some(dir) = self.disk.shard(tenant_epoch, digest)?
+            && (!self.disk.is_durable() || tenant_epoch.durable_shards.lock().contains(&number))
+        {
+            return Ok(dir);
+        }
+        let [upper, lower] = tenant_epoch.shards.levels(digest);
+        let upper_dir = match tenant_epoch.dir.ensure_dir(&upper, 0o700) {
+            Err(e) if e.kind() == Kind::NotFound => {
+                self.recreate_epoch_dir(tenant_epoch)?;
+                tenant_epoch.dir.ensure_dir(&upper, 0o700)?
+            }
+            made => made?,
+        };
+        let dir = upper_dir.ensure_dir(lower, 0o700)?;
+        if self.disk.is_durable() {
+            tenant_epoch.dir.sync()?;
+            upper_dir.sync()?;
+            tenant_epoch.durable_shards.lock().insert(number);
+        }
+        Ok(Arc::new(dir))
+    }
+
+    /// Renames a file to the place of a key. What stands there although the key is not `known` is a record of another
+    /// key with the same digest, whose node then goes, or nothing that is served: either gives way.
+    pub(in crate::store) fn put_in_place(
+        &self,
+        source: SourceFile<'_>,
+        tenant_epoch: &TenantEpoch,
+        place: &RecordPath,
+        shard: &Dir,
+        known: bool,
+    ) -> Result<()> {
+        let SourceFile { dir: from, name, inode } = source;
+        let canonical = place.digest.to_string();
+        if !known {
+            match from.rename(name, shard, &canonical, RenameHow::NoReplace) {
+                Err(e) if e.kind() == Kind::Exists => self.displace(tenant_epoch, place, shard)?,
+                Err(e) if e.kind() == Kind::NotFound => {}
+                Err(e) => return Err(e),
+                Ok(()) => {
+                    tenant_epoch.known.add(place.digest, inode);
+                    return Ok(());
+                }
+            }
+        }
+        let old = shard.stat(&canonical)?;
+        match from.rename(name, shard, &canonical, RenameHow::Replace) {
+            // The shard was empty, and was pruned to make room: it is made again.
+            Err(e) if e.kind() == Kind::NotFound => {
+                from.rename(
+                    name,
+                    &*self.ensure_shard(tenant_epoch, place.digest)?,
+                    canonical,
+                    RenameHow::Replace,
+                )?;
+            }
+            done => done?,
+        }
+        old.into_iter().for_each(|old| tenant_epoch.known.take(place.digest, old.ino));
+        tenant_epoch.known.add(place.digest, inode);
+        Ok(())
+    }
+
+    fn displace(&self, tenant_epoch: &TenantEpoch, place: &RecordPath, shard: &Dir) -> Result<()> {
+        let canonical = place.digest.to_string();
+        if shard.stat(&canonical)?.is_some_and(|a| a.is_dir()) {
+            // No rename replaces a directory by a file. It is kept, like anything that stands in a record's place.
+            let name = format!("{}.{canonical}.{}", tenant_epoch.tenant, self.disk.next_serial());
+            log::warn!(
+                "a directory was where the record of {} belongs; moved to .quarantine/{name}",
+                place.key
+            );
+            return shard.rename(&canonical, self.disk.quarantine(), name, RenameHow::NoReplace);
+        }
+        let Ok(Some(file)) = tenant_epoch.dir.open_file(place.path(), false) else { return Ok(()) };
+        if let (RecordLookup::Record(_, _, record), Some(key)) = judge(file, tenant_epoch, place.digest)?
+            && key != place.key
+            && let Some(id) = self.find_key(&tenant_epoch.tenant, &key)?
+            && self.index.lock().linked(id).is_ok_and(|n| n.kind == record.kind)
+        {
+            log::warn!(
+                "the keys {key} and {} of tenant {} have the same digest; the first is a miss now",
+                place.key,
+                tenant_epoch.tenant
+            );
+            self.forget_linked(id);
+        }
+        Ok(())
+    }
+
+    /// Removes the record at a place; a record of another key is left, an invalid one is quarantined. Where it is gone the
+    /// inner result says whether that is durable, if it must be: the index follows whatever that is.
+    pub(in crate::store) fn delete_record(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        place: &RecordPath,
+    ) -> Result<Applied> {
+        match self.open_record(tenant_epoch, place, false)? {
+            RecordLookup::Record(_, attr, _) => {
+                let place = place.on_disk(tenant_epoch);
+                let Some(shard) = self.disk.shard(tenant_epoch, place.digest)? else {
+                    return Ok(Applied::DONE);
+                };
+                if shard.unlink(place.digest.to_string())? {
+                    tenant_epoch.known.take(place.digest, attr.ino);
+                }
+                Ok(Applied { outcome: if self.disk.is_durable() { shard.sync() } else { Ok(()) } })
+            }
+            RecordLookup::Invalid(why) => {
+                self.quarantine_key(tenant_epoch, place, why).map(|()| Applied::DONE)
+            }
+            RecordLookup::Absent | RecordLookup::OtherKey => Ok(Applied::DONE),
+        }
+    }
+
+    /// A value that another one of its key replaced may have stood in another directory than `parent`: whoever caches
+    /// it there is told.
+    pub(in crate::store) fn notify_replaced(&self, replaced: Option<NodeId>, parent: NodeId) {
+        if let Some(old) = replaced
+            && let Ok((at, name)) = self.last_place(old)
+            && at != parent
+        {
+            self.events.gone(at, &name, old);
+        }
+    }
+}

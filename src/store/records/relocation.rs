@@ -1,0 +1,91 @@
+//! Moves the records of a renamed directory to their new keys, one record at a time.
+
+use super::Records;
+use super::moves::Moved;
+use super::record_file::{RecordLookup, RecordPath};
+use crate::error::Result;
+use crate::key::{Key, RecordKind};
+use crate::store::index::home::TenantEpoch;
+use crate::store::index::relocation::{Route, Surplus};
+
+impl Records<'_> {
+    /// Takes the record of a locked key through the current move. Unless the rename blocks the key, the record then stands under it.
+    pub(in crate::store) fn relocate(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<()> {
+        let route = tenant_epoch.relocation.route(place.digest, &place.key, place.kind);
+        let Some(Route { now, next: Some(next), kind }) = route else { return Ok(()) };
+        let (old, new) = (place.resolved(tenant_epoch, now, kind), place.resolved(tenant_epoch, next, kind));
+        step!("rename.follow");
+        if !matches!(self.open_record_at(tenant_epoch, &old, false)?, RecordLookup::Record(..)) {
+            // It was deleted. What is no record is left for the next start to set aside.
+            tenant_epoch.relocation.followed(place.digest);
+            return Ok(());
+        }
+        let id = self.node_at(tenant_epoch, &RecordPath { kind, ..place.clone() });
+        let Moved { blocks, left, .. } = self.move_record(tenant_epoch, (id, &old), (None, &new), true)?;
+        if let Some(e) = left {
+            // It was copied and cannot be deleted, so the copy goes again. Until then it counts.
+            let is_linked = self.index.lock().count_surplus(id, place, &new.key, blocks.unwrap_or(0))?;
+            let deleted = match is_linked {
+                true => self.delete_surplus(tenant_epoch, place),
+                false => self.delete_record(tenant_epoch, &new).and_then(|applied| applied.outcome),
+            };
+            return deleted.and(Err(e));
+        }
+        let mut index = self.index.lock();
+        tenant_epoch.relocation.followed(place.digest);
+        match blocks.filter(|_| index.linked(id).is_ok()) {
+            Some(blocks) => index.set_blocks(id, blocks),
+            None => Ok(()),
+        }
+    }
+
+    /// Deletes the surplus record of a locked key, if it has one. Otherwise a start would serve it once the key is changed or gone.
+    pub(super) fn delete_surplus(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<()> {
+        let Some(Surplus { key, blocks }) = tenant_epoch.relocation.surplus(place.digest) else {
+            return Ok(());
+        };
+        let deleted = self.delete_record(tenant_epoch, &place.resolved(tenant_epoch, key, place.kind))?;
+        let id = self.node_at(tenant_epoch, place);
+        let mut index = self.index.lock();
+        tenant_epoch.relocation.set_surplus(place.digest, None);
+        let own = index.linked(id)?.blocks.saturating_sub(blocks);
+        index.set_blocks(id, own).and(deleted.outcome)
+    }
+
+    /// Ends the current move if it has taken all its records; whether it has.
+    pub(in crate::store) fn end_move(&self, tenant_epoch: &TenantEpoch) -> Result<bool> {
+        let Some(rename) = tenant_epoch.relocation.advanced() else { return Ok(false) };
+        // Without a lease the attribute could be written after a removal has cleared the directory.
+        let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
+        if self.disk.is_durable() {
+            self.disk.data().sync_filesystem()?;
+        }
+        let _key = self.state.keys.exclude_directory_renames(tenant_epoch);
+        if tenant_epoch.relocation.advanced().as_ref() == Some(&rename) {
+            step!("rename.followed");
+            self.disk.note_rename(tenant_epoch, &rename)?;
+            if self.disk.is_durable() {
+                // Before records get the keys that this move has vacated.
+                tenant_epoch.dir.sync()?;
+            }
+            tenant_epoch.relocation.advance();
+        }
+        Ok(true)
+    }
+
+    /// The key that a record has by now which a walk found under `key`; `None` where a copy of it has followed already.
+    pub(in crate::store) fn current_key(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        key: Key,
+        kind: RecordKind,
+    ) -> Result<Option<Key>> {
+        if let Some(next) = tenant_epoch.relocation.current().and_then(|current| current.apply(&key, kind))
+            && let RecordLookup::Record(..) =
+                self.open_record_at(tenant_epoch, &RecordPath::new(tenant_epoch, next, kind), false)?
+        {
+            return Ok(None);
+        }
+        Ok(Some(tenant_epoch.relocation.add(&tenant_epoch.tenant, key, kind)))
+    }
+}

@@ -1,0 +1,181 @@
+//! Retiring: files of the attached directory whose key has a record that counts before them, or is removed, are
+//! unlinked, each validated just before.
+//!
+//! A record of the store is visible before its shadow goes, and a shadow goes before its record does: whatever is cut
+//! short, an older value never comes back. A shadow that cannot be unlinked goes on being counted; a rewrite, an
+//! eviction, a removal or the next start tries again.
+
+use std::sync::atomic::Ordering;
+
+use super::Records;
+use crate::error::{Error, Result};
+use crate::key::{Key, Tenant};
+use crate::store::disk::Applied;
+use crate::store::index::NodeId;
+use crate::store::index::check::Checked;
+use crate::store::index::home::TenantEpoch;
+use crate::store::legacy::Attached;
+use crate::store::legacy::entry::{Layout, LegacyFile};
+use crate::store::records::lookup::LockedKey;
+use crate::store::report::errors::Errors;
+
+/// A node whose copies a transaction exchanges: eviction leaves it alone until this is dropped.
+pub(in crate::store) struct Transaction<'a> {
+    index: &'a Checked,
+    node: Option<NodeId>,
+}
+
+impl Drop for Transaction<'_> {
+    fn drop(&mut self) {
+        if let Some(node) = self.node {
+            self.index.lock().end_transaction(node);
+        }
+    }
+}
+
+impl<'a> Records<'a> {
+    /// Protects what a transaction is about to replace. Without an attached directory there is nothing that two
+    /// copies could come of.
+    pub(in crate::store) fn transaction(&self, node: Option<NodeId>) -> Transaction<'a> {
+        let node = node.filter(|_| self.attached().is_some());
+        if let Some(node) = node {
+            self.index.lock().begin_transaction(node);
+        }
+        Transaction { index: self.index, node }
+    }
+
+    /// Unlinks one file that was found, if it is still that one. After an inner error it is gone all the same.
+    pub(in crate::store) fn unlink_found(
+        &self,
+        attached: &Attached,
+        found: &LegacyFile,
+    ) -> Result<Applied<bool>> {
+        let path = || attached.tree.display_path(&attached.tree.path_of(found.layout, &found.storage_key));
+        let named = |e: Error| e.context(path());
+        self.unlink_in_steps(attached, found)
+            .map(|applied| Applied { outcome: applied.outcome.map_err(named) })
+            .map_err(named)
+    }
+
+    /// The same for a walk, which says itself of which file an error is.
+    pub(in crate::store) fn unlink_walked(&self, attached: &Attached, found: &LegacyFile) -> Result<bool> {
+        self.unlink_in_steps(attached, found).and_then(|applied| applied.outcome)
+    }
+
+    fn unlink_in_steps(&self, attached: &Attached, found: &LegacyFile) -> Result<Applied<bool>> {
+        if let Layout::Packed(pack, place) = found.layout {
+            step!("retire.unlink");
+            let taken =
+                attached.tree.packs().take_out_in_steps(pack, false, &|value| value.place == place)?;
+            step!("retire.unlinked");
+            return Ok(Applied { outcome: taken.map(|taken| taken.values > 0) });
+        }
+        let Some(path) = found.layout.path(&found.storage_key) else {
+            return Ok(Applied { outcome: Ok(false) });
+        };
+        let at = path.iter().rposition(|b| *b == b'/').unwrap_or(0);
+        step!("retire.unlink");
+        let Some(dir) = attached.tree.fsdir().open_dir_if_any(&path[..at])? else {
+            return Ok(Applied { outcome: Ok(false) });
+        };
+        let name = &path[at + 1..];
+        // Something else by now: it is judged anew, when somebody asks for it.
+        if dir.stat(name)?.is_none_or(|a| (a.dev, a.ino) != (found.attr.dev, found.attr.ino)) {
+            return Ok(Applied { outcome: Ok(false) });
+        }
+        let gone = dir.unlink(name)?;
+        step!("retire.unlinked");
+        Ok(Applied { outcome: if self.disk.is_durable() { dir.sync().map(|()| gone) } else { Ok(gone) } })
+    }
+
+    /// Unlinks every file of a key in the attached directory, in both layouts and each spelling of the key.
+    pub(in crate::store) fn unlink_attached(&self, tenant: &Tenant, key: &Key) -> Result<()> {
+        self.delete_attached(tenant, key).and_then(|applied| applied.outcome)
+    }
+
+    /// [`Store::unlink_attached`], where an inner error means that the key is gone all the same.
+    fn delete_attached(&self, tenant: &Tenant, key: &Key) -> Result<Applied> {
+        let Some(attached) = self.attached() else { return Ok(Applied::DONE) };
+        let mut files = Vec::new();
+        // What counts least goes first: what is cut short brings no older value up.
+        for storage_key in attached.tree.tenants().spellings(tenant, key).iter().rev() {
+            for layout in attached.tree.layouts(storage_key).rev() {
+                files.extend(attached.tree.open_record(layout, storage_key)?.map(|(_, found)| found));
+            }
+        }
+        let mut finished = Ok(());
+        for found in &files {
+            finished?;
+            finished = self.unlink_found(attached, found)?.outcome.map(drop);
+        }
+        Ok(Applied { outcome: finished })
+    }
+
+    /// Retires what stands behind the record of a key, if anything does. The record counts whatever comes of it: a
+    /// failure is told, and tried again later.
+    pub(in crate::store) fn retire(&self, tenant_epoch: &TenantEpoch, key: &Key) {
+        if let Err(e) = self.retire_first(tenant_epoch, key) {
+            if let Some(attached) = self.attached() {
+                attached.failed_retirements.fetch_add(1, Ordering::Relaxed);
+            }
+            log::warn!(
+                "cannot yet delete the older legacy copy of {key} of tenant {}: {e}",
+                tenant_epoch.tenant
+            );
+            self.errors.note_error(format!("cannot yet delete an older legacy copy: {e}"));
+        }
+    }
+
+    /// The same, of a record that is about to lose its name: it keeps it when this fails.
+    pub(in crate::store) fn retire_first(&self, tenant_epoch: &TenantEpoch, key: &Key) -> Result<()> {
+        let Some(attached) = self.attached() else { return Ok(()) };
+        attached.flush_key(&tenant_epoch.tenant, key)?;
+        if !self.index.lock().has_shadow(tenant_epoch.number, key) {
+            return Ok(());
+        }
+        step!("retire.begin");
+        self.unlink_attached(&tenant_epoch.tenant, key)?;
+        self.index.lock().forget_shadow(tenant_epoch.number, key);
+        Ok(())
+    }
+
+    /// Removes whatever holds a linked value whose name is locked: the shadow first, then the record. As
+    /// [`Store::delete_record`].
+    pub(in crate::store) fn delete_copies(&self, locked: &LockedKey<'_>) -> Result<Applied> {
+        let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
+        self.retire_first(tenant_epoch, &place.key)?;
+        self.delete_surplus(tenant_epoch, place)?;
+        match self.attached().filter(|_| self.is_attached(id)) {
+            Some(attached) if attached.defer(&tenant_epoch.tenant, &place.key)? => Ok(Applied::DONE),
+            Some(_) => self.delete_attached(&tenant_epoch.tenant, &place.key),
+            None => self.delete_record(tenant_epoch, place),
+        }
+    }
+
+    /// Begins a batch of evictions on this thread, unless it is in one.
+    pub(in crate::store) fn batch_evictions(&self) -> EvictionBatch<'a> {
+        let attached = self.attached().filter(|attached| attached.deferred.begin());
+        EvictionBatch(attached.map(|attached| (self.errors, attached)))
+    }
+
+    /// Takes all evicted values out of their buckets, before a directory loses its name: a crash would bring them back under it.
+    pub(in crate::store) fn flush_evictions(&self) -> Result<()> {
+        let attached = self.attached().filter(|attached| !attached.deferred.is_empty());
+        attached.map_or(Ok(()), |attached| attached.deferred.flush(attached.tree.packs()))
+    }
+}
+
+/// While this lives, what its thread evicts from buckets is deferred. Dropping it writes to the disk: not under the index lock.
+pub(in crate::store) struct EvictionBatch<'a>(Option<(&'a Errors, &'a Attached)>);
+
+impl Drop for EvictionBatch<'_> {
+    fn drop(&mut self) {
+        if let Some((errors, attached)) = self.0
+            && let Err(e) = attached.deferred.end(attached.tree.packs())
+        {
+            let sentence = format!("cannot yet delete evicted values from their legacy buckets: {e}");
+            log::warn!("{sentence}");
+            errors.note_error(sentence);
+        }
+    }
+}

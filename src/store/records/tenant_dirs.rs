@@ -1,0 +1,57 @@
+//! Recreates a tenant's directories after another program has deleted them from the store.
+
+use super::Records;
+use super::tenant_limits::TenantLimits;
+use crate::error::Result;
+use crate::os::Dir;
+use crate::store::disk::top_mode::set_top_mode;
+use crate::store::index::home::TenantEpoch;
+
+impl Records<'_> {
+    /// The directory of a tenant. Where somebody took it away it is made again, as it was, durably: a removal must not
+    /// wait for what nobody will bring back.
+    pub(in crate::store) fn ensure_tenant_dir(&self, tenant_epoch: &TenantEpoch) -> Result<Dir> {
+        if let Some(top) = self.disk.tenants().open_dir_if_any(tenant_epoch.tenant.as_str())? {
+            return Ok(top);
+        }
+        crate::at_once::may_block("a sync")?;
+        let (attr, limits) = {
+            let index = self.index.lock();
+            let tenant = &index.tenants[tenant_epoch.number as usize];
+            (index.dir(tenant.node)?.attr, TenantLimits::of(tenant))
+        };
+        log::warn!(
+            "the directory of tenant {} was missing from the store; it has been recreated empty",
+            tenant_epoch.tenant
+        );
+        let top = self
+            .disk
+            .restoring(|| self.disk.tenants().ensure_dir(tenant_epoch.tenant.as_str(), attr.mode | 0o700))?;
+        self.disk.own(&top, attr.uid, attr.gid)?;
+        set_top_mode(&top, attr.mode)?;
+        limits.write(&top, &TenantLimits::default())?;
+        self.disk.tenants().sync()?;
+        Ok(top)
+    }
+
+    /// The directories of a tenant that somebody took away under the mount are made again, and empty. Called with a lease of its
+    /// fence, so no removal comes between.
+    pub(super) fn recreate_epoch_dir(&self, tenant_epoch: &TenantEpoch) -> Result<()> {
+        let top = self.ensure_tenant_dir(tenant_epoch)?;
+        let epoch = tenant_epoch.epoch.to_string();
+        if top.open_dir_if_any(&epoch)?.is_some() {
+            // Somebody else was faster.
+            return Ok(());
+        }
+        top.ensure_dir(epoch, 0o700)?;
+        if self.disk.is_durable() {
+            top.sync()?;
+        }
+        log::warn!(
+            "the records of tenant {} were deleted from the store while it was mounted; its keys are \
+             misses now",
+            tenant_epoch.tenant
+        );
+        Ok(())
+    }
+}

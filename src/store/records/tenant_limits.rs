@@ -1,0 +1,123 @@
+//! A tenant's quota, reserve, time to live and eviction mode, as attributes of its directory.
+
+use std::str::FromStr;
+
+use crate::config::TenantEviction;
+use crate::error::{Error, Kind, Result};
+use crate::key::Tenant;
+use crate::os::{self, Dir, XattrMode};
+use crate::store::index::Index;
+use crate::store::index::tenant_entry::TenantEntry;
+
+const EVICT_XATTR: &str = "user.fencefs.evict";
+const QUOTA_XATTR: &str = "user.fencefs.quota";
+const RESERVE_XATTR: &str = "user.fencefs.reserve";
+const TTL_XATTR: &str = "user.fencefs.ttl";
+/// The limits of one tenant.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct TenantLimits {
+    /// It holds no more than this.
+    pub quota_bytes: Option<u64>,
+    /// Others' pressure leaves it this much.
+    pub reserve_bytes: Option<u64>,
+    /// Its keys live for so long after their last change.
+    pub ttl_seconds: Option<u64>,
+    /// Whether its keys are evicted.
+    pub evict: TenantEviction,
+}
+
+impl TenantLimits {
+    pub(in crate::store) fn of(tenant: &TenantEntry) -> TenantLimits {
+        let reserve_bytes = (tenant.reserve_bytes > 0).then_some(tenant.reserve_bytes);
+        TenantLimits {
+            quota_bytes: tenant.quota_bytes,
+            reserve_bytes,
+            ttl_seconds: tenant.ttl_seconds,
+            evict: tenant.evict,
+        }
+    }
+
+    /// How much of the store's quota the tenant can count on: its reserve, or its whole quota if it never evicts.
+    pub(in crate::store) fn guaranteed_bytes(&self) -> u64 {
+        match self.evict {
+            TenantEviction::Auto => self.reserve_bytes.unwrap_or(0),
+            TenantEviction::Never => self.quota_bytes.unwrap_or(0),
+        }
+    }
+
+    /// Refuses a quota that a tenant with `used` bytes could only keep by evicting, if it never does.
+    pub(in crate::store) fn check_hard_quota(&self, tenant: &Tenant, used: u64) -> Result<()> {
+        let sentence = match (self.evict, self.quota_bytes) {
+            (TenantEviction::Never, None) => {
+                format!(
+                    "a tenant that never evicts needs a quota; give tenant {tenant} a size, or set evict to auto"
+                )
+            }
+            (TenantEviction::Never, Some(quota)) if quota < used => format!(
+                "tenant {tenant} uses {used} bytes, more than a quota of {quota} bytes, and would never \
+                 evict; delete some keys first"
+            ),
+            _ => return Ok(()),
+        };
+        Err(Error::new(Kind::Invalid, sentence))
+    }
+
+    /// What the directory of a tenant says.
+    pub(in crate::store) fn read(top: &Dir, tenant: &Tenant) -> Result<TenantLimits> {
+        Ok(TenantLimits {
+            quota_bytes: read(top, tenant, QUOTA_XATTR, "quota")?,
+            reserve_bytes: read(top, tenant, RESERVE_XATTR, "reserve")?,
+            ttl_seconds: read(top, tenant, TTL_XATTR, "time to live")?,
+            evict: read(top, tenant, EVICT_XATTR, "eviction mode")?.unwrap_or_default(),
+        })
+    }
+
+    /// Writes what differs from `old`. Whatever was written before a crash fits: never a reserve above the quota, and never a
+    /// tenant that does not evict without the quota that was checked for it.
+    pub(in crate::store) fn write(&self, top: &Dir, old: &TenantLimits) -> Result<()> {
+        let stored = |limits: &Self| (limits.evict == TenantEviction::Never).then_some(limits.evict.as_str());
+        let mode = || write(top, EVICT_XATTR, stored(self), stored(old));
+        match self.evict {
+            TenantEviction::Auto => mode().and_then(|()| self.write_numbers(top, old)),
+            TenantEviction::Never => self.write_numbers(top, old).and_then(|()| mode()),
+        }
+    }
+
+    fn write_numbers(&self, top: &Dir, old: &TenantLimits) -> Result<()> {
+        write(top, TTL_XATTR, self.ttl_seconds, old.ttl_seconds)?;
+        let quota = || write(top, QUOTA_XATTR, self.quota_bytes, old.quota_bytes);
+        let reserve = || write(top, RESERVE_XATTR, self.reserve_bytes, old.reserve_bytes);
+        if self.reserve_bytes > old.reserve_bytes {
+            quota().and_then(|()| reserve())
+        } else {
+            reserve().and_then(|()| quota())
+        }
+    }
+}
+
+fn write<T: PartialEq + ToString>(top: &Dir, name: &str, new: Option<T>, old: Option<T>) -> Result<()> {
+    match new {
+        _ if new == old => Ok(()),
+        Some(value) => os::xattr_set(top, name, value.to_string().as_bytes(), XattrMode::Set),
+        None => os::xattr_remove(top, name).map(drop),
+    }
+}
+
+fn read<T: FromStr>(top: &Dir, tenant: &Tenant, name: &str, what: &str) -> Result<Option<T>> {
+    let Some(text) = os::xattr_get(top, name, 64)? else { return Ok(None) };
+    let parsed = std::str::from_utf8(&text).ok().and_then(|t| t.parse().ok());
+    if parsed.is_none() {
+        log::warn!(
+            "the {what} of tenant {tenant} cannot be read and is ignored; set it again with fencefs quota"
+        );
+    }
+    Ok(parsed)
+}
+
+impl Index {
+    /// What all tenants but one have reserved.
+    pub(in crate::store) fn reserves_but(&self, number: Option<u32>) -> u64 {
+        let others = self.tenants.iter().filter(|t| t.live && Some(t.home.number) != number);
+        others.map(|t| TenantLimits::of(t).guaranteed_bytes()).fold(0, u64::saturating_add)
+    }
+}

@@ -1,0 +1,89 @@
+//! What a clean stop leaves to the next start of what is known to be its tenant's.
+
+use hashbrown::HashMap;
+
+use crate::error::Result;
+use crate::format::layout;
+use crate::key::{Epoch, Tenant};
+use crate::scope::Scope;
+use crate::store::Store;
+use crate::store::removal::evidence::{self, cut};
+
+/// The first bytes of the file.
+const MAGIC: &[u8; 16] = b"FENCEFS-PROVEN1\n";
+
+/// The sums of each epoch directory that a file tells of; `None` where it is cut, or of another kind.
+fn decode(bytes: &[u8]) -> Option<HashMap<(Tenant, Epoch), HashMap<u16, u64>>> {
+    let mut rest = bytes.strip_prefix(MAGIC)?;
+    let mut found = HashMap::new();
+    while !rest.is_empty() {
+        let [length] = cut(&mut rest)?;
+        let (tenant, left) = rest.split_at_checked(usize::from(length))?;
+        rest = left;
+        let epoch = Epoch(u64::from_le_bytes(cut(&mut rest)?));
+        found.insert((Tenant::new(tenant).ok()?, epoch), evidence::decode(&mut rest)?);
+    }
+    Some(found)
+}
+
+impl Store {
+    /// Leaves what is known to the next start, which may look into no record.
+    pub(in crate::store) fn write_evidence(&self) -> Result<()> {
+        let mut bytes = MAGIC.to_vec();
+        for tenant_epoch in self.records().tenant_epochs_in(&Scope::Global) {
+            let name = tenant_epoch.tenant.as_str().as_bytes();
+            bytes.push(name.len() as u8);
+            bytes.extend_from_slice(name);
+            bytes.extend_from_slice(&tenant_epoch.epoch.0.to_le_bytes());
+            tenant_epoch.known.encode(&mut bytes);
+        }
+        self.replace_root_file(layout::PROVEN, &bytes)
+    }
+
+    /// Takes over what the last stop has left. Without it the next proof of a tenant looks into its records.
+    pub(in crate::store) fn read_evidence(&self) {
+        let tenant_epochs = self.records().tenant_epochs_in(&Scope::Global);
+        tenant_epochs.iter().for_each(|tenant_epoch| tenant_epoch.known.mark_unverified());
+        let Ok(Some(file)) = self.root.dir.open_file(layout::PROVEN, false) else { return };
+        let mut bytes = Vec::new();
+        let read = std::io::Read::read_to_end(&mut &file, &mut bytes);
+        let Some(mut found) = read.ok().and_then(|_| decode(&bytes)) else {
+            log::warn!(
+                "the store's file `{}` cannot be read, so each tenant's next removal checks its records \
+                 again",
+                layout::PROVEN
+            );
+            return;
+        };
+        for tenant_epoch in tenant_epochs {
+            if let Some(known) = found.remove(&(tenant_epoch.tenant.clone(), tenant_epoch.epoch)) {
+                tenant_epoch.known.replace(known);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::evidence::Evidence;
+    use super::*;
+    use crate::format::layout::Shards;
+    use crate::key::Digest;
+
+    #[test]
+    fn what_a_stop_leaves_is_read_whole_or_not_at_all() {
+        let mut bytes = MAGIC.to_vec();
+        let evidence = Evidence::new(Shards::FEW);
+        evidence.add(Digest::from_u128(7 << 112), 1);
+        bytes.push(1);
+        bytes.push(b'a');
+        bytes.extend_from_slice(&3_u64.to_le_bytes());
+        evidence.encode(&mut bytes);
+        let found = decode(&bytes).unwrap();
+        let sums = &found[&(Tenant::new(b"a").unwrap(), Epoch(3))];
+        assert_eq!(sums.iter().collect::<Vec<_>>(), [(&7, &evidence.of(0))]);
+        for cut in MAGIC.len() + 1..bytes.len() {
+            assert!(decode(&bytes[..cut]).is_none(), "{cut}");
+        }
+    }
+}

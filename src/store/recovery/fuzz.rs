@@ -1,0 +1,14 @@
+//! (tests, feature `fuzzing`) Files of a store that are hints.
+
+use super::order_file::{NO_RANK, Turns};
+use crate::key::Digest;
+
+/// The file `order`, and a digest that is asked for.
+pub fn order(bytes: &[u8]) {
+    let Some(turns) = Turns::read(bytes) else { return };
+    let asked = bytes.last_chunk().map_or(0, |last| u128::from_le_bytes(*last));
+    for digest in [0, asked, u128::MAX] {
+        let rank = turns.of(Digest::from_u128(digest)).rank;
+        assert!(rank == NO_RANK || (rank as usize) < bytes.len() / 16, "rank {rank}");
+    }
+}

@@ -1,0 +1,110 @@
+//! Opens and closes a store.
+
+use std::sync::Arc;
+
+use super::Recovery;
+use super::root::StoreRoot;
+use crate::config::StoreSettings;
+use crate::error::Result;
+use crate::format::layout;
+use crate::ledger::Pending;
+use crate::store::counters::Counters;
+use crate::store::disk::Disk;
+use crate::store::disk::horizon::Horizon;
+use crate::store::disk::top_mode::top_attr;
+use crate::store::index::Index;
+use crate::store::index::check::Checked;
+use crate::store::records::RecordsState;
+use crate::store::removal::RemovalState;
+use crate::store::report::errors::Errors;
+use crate::store::report::events::Events;
+use crate::store::sizing::Sizing;
+use crate::store::space::CapacityState;
+use crate::store::space::ttl::Ttls;
+use crate::store::writing::Writes;
+use crate::store::{Store, evict, legacy};
+
+impl Store {
+    /// Recovers a store. The scopes that are `pending` stay closed and unscanned until [`Store::open_scope`].
+    /// `progress` is called with a phase and a count.
+    pub fn open(
+        root: StoreRoot,
+        settings: &StoreSettings,
+        pending: &[Pending],
+        progress: &mut dyn FnMut(&str, u64),
+    ) -> Result<Arc<Store>> {
+        let attached = legacy::attach(&root, settings.attach.as_ref(), pending)?;
+        let data = root.data()?;
+        root.note_closed(false);
+        let stopped_at = root.dir.stat(layout::CHECKPOINT)?.map(|file| file.mtime).unwrap_or_default();
+        let stop = root.spare.retry(|| super::checkpoint::take_mark(&data))?;
+        let disk = Arc::new(Disk::open(data, root.spare.clone(), settings.durability)?);
+        let space = disk.data().space()?;
+        let quota = settings.quota.size_bytes.unwrap_or(space.total_bytes / 10 * 9);
+        let root_attr = top_attr(disk.tenants())?;
+        let policy = if settings.evicts { evict::new } else { evict::keeping_all };
+        let order = evict::Order::new(policy(settings.policy, settings.evict));
+        disk.headroom().note(&space);
+        let capacity = CapacityState::new(quota, Ttls::of(disk.data())?);
+        let recovery = root.spare.retry(|| Recovery::open(disk.data()))?;
+        let store = Arc::new(Store {
+            removing: RemovalState::new(pending),
+            capacity,
+            records: RecordsState::new(disk.data(), stopped_at, attached),
+            horizon: Horizon::of(&disk, recovery.was_unclean())?,
+            disk,
+            index: Checked::new(Index::new(order, root_attr)),
+            writes: Arc::new(Writes::new()),
+            events: Events::default(),
+            errors: Errors::default(),
+            sizing: Sizing::new(settings),
+            settings: settings.clone(),
+            recovery,
+            pending_hits: Default::default(),
+            clients: Default::default(),
+            counters: Counters::default(),
+            root,
+        });
+        store.load_tenants()?;
+        store.capacity().check_reserves(quota)?;
+        store.recover(stop, progress)?;
+        store.resume_horizon()?;
+        store.capacity().ttls().start_round();
+        // A wrong sum is no reason to keep the store shut.
+        if let Err(e) = store.removing().count_removed() {
+            store.errors.note_error(format!("cannot count the bytes that removals have yet to delete: {e}"));
+        }
+        store.start_watch()?;
+        store.start_keeper()?;
+        store.capacity().wake_keeper();
+        Ok(store)
+    }
+
+    /// Ends every mutation and writes what a clean stop leaves. Called once, after the last mount is gone.
+    pub fn close(&self) -> Result<()> {
+        self.stop_keeper();
+        self.release_orphaned_writers();
+        self.advance_relocations(crate::config::limits::FOLLOWERS_AT_ONCE);
+        self.capacity().recount_waiting();
+        self.join_order_writer();
+        self.removing().verifier().join();
+        self.write_stop()?;
+        self.note_clean()?;
+        self.root.note_closed(true);
+        Ok(())
+    }
+
+    /// Ends the threads that go their rounds.
+    pub(crate) fn stop_keeper(&self) {
+        self.capacity().keeper_signal().stop();
+        self.writes.stop();
+        self.horizon.stop();
+    }
+}
+
+impl Drop for Store {
+    fn drop(&mut self) {
+        self.stop_keeper();
+        self.disk.join_read_ahead();
+    }
+}

@@ -1,0 +1,51 @@
+//! A look through the shards of tenants that have come to rest, so that a removal of theirs has nothing left to look at, however
+//! many keys they have.
+
+use std::fs::File;
+
+use super::Removing;
+use super::evidence::Evidence;
+use super::ownership::{EpochDir, Visitor};
+use crate::error::Result;
+use crate::key::RecordKind;
+use crate::os::{Dir, DirEntry};
+use crate::store::index::home::TenantEpoch;
+
+/// Learns what is the tenant's, and leaves everything as it is.
+struct Learn<'a>(&'a Evidence);
+
+impl Visitor for Learn<'_> {
+    fn known(&self) -> Option<&Evidence> {
+        Some(self.0)
+    }
+
+    fn record(&self, _: &Dir, _: &DirEntry, _: &File, _: RecordKind) -> Result<()> {
+        Ok(())
+    }
+
+    fn stranger(&self, _: &Dir, _: &[u8], _: &str, _: &str) -> Result<()> {
+        Ok(())
+    }
+}
+
+impl Removing<'_> {
+    /// Learns what is in a tenant's shards that were changed since they were listed.
+    pub(in crate::store) fn verify_ahead(&self, tenant_epoch: &TenantEpoch) {
+        let walkers = self.walkers().at_most(1);
+        let look = |dir: &Dir| {
+            let epoch = EpochDir {
+                dir,
+                tenant: &tenant_epoch.tenant,
+                shards: tenant_epoch.shards,
+                shown: tenant_epoch.tenant.as_str(),
+            };
+            epoch.walk(&walkers, &Learn(&tenant_epoch.known))
+        };
+        if let Err(e) = tenant_epoch.dir.with(look) {
+            log::debug!(
+                "cannot check the records of tenant {} in advance; its next removal will: {e}",
+                tenant_epoch.tenant
+            );
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Compares the index with the disk, for `fencefs status --check`.
+
+use std::collections::BTreeMap;
+
+use crate::key::Tenant;
+use crate::store::Store;
+use crate::store::index::NodeId;
+use crate::store::space::recount::Comparison;
+
+/// The faults of one tenant.
+#[derive(Default)]
+pub(in crate::store) struct Faults {
+    differing: u64,
+    counted_bytes: u64,
+    disk_bytes: u64,
+    missing: u64,
+    unreadable: Option<String>,
+}
+
+impl Faults {
+    fn sentences(self, tenant: &Tenant) -> Vec<String> {
+        let Faults { differing, counted_bytes, disk_bytes, missing, unreadable } = self;
+        let mut found = Vec::new();
+        if differing > 0 {
+            found.push(format!(
+                "{differing} records of tenant {tenant} occupy {disk_bytes} bytes on the disk, and {counted_bytes} were counted; the count is corrected"
+            ));
+        }
+        if missing > 0 {
+            found
+                .push(format!("{missing} records of tenant {tenant} are counted, and missing from the disk"));
+        }
+        found.extend(unreadable.map(|why| format!("a record of tenant {tenant} cannot be compared: {why}")));
+        found
+    }
+}
+
+impl Store {
+    /// Compares the count of every record with its file, and corrects the count; what was wrong, as sentences. Other operations go on
+    /// meanwhile. Values that are being written, or that stand in an attached directory, are left out.
+    pub(crate) fn check_against_disk(&self) -> Vec<String> {
+        let ids: Vec<NodeId> = {
+            let index = self.index.lock();
+            index.linked_slots().map(|slot| index.id_of(slot)).collect()
+        };
+        let mut by_tenant: BTreeMap<Tenant, Faults> = BTreeMap::new();
+        for id in ids.into_iter().take_while(|_| !self.removing().is_stopping()) {
+            let compared = self.capacity().recount_record(id);
+            if matches!(compared, Ok(Comparison::Agrees)) {
+                continue;
+            }
+            let Ok(tenant_epoch) = self.records().tenant_epoch_of(id) else { continue };
+            let faults = by_tenant.entry(tenant_epoch.tenant.clone()).or_default();
+            match compared {
+                Ok(Comparison::Agrees) => {}
+                Ok(Comparison::Differs { counted_bytes, disk_bytes }) => {
+                    faults.differing += 1;
+                    faults.counted_bytes += counted_bytes;
+                    faults.disk_bytes += disk_bytes;
+                }
+                Ok(Comparison::Missing) => faults.missing += 1,
+                Err(e) => faults.unreadable = Some(e.to_string()),
+            }
+        }
+        self.capacity().wake_keeper();
+        by_tenant.into_iter().flat_map(|(tenant, faults)| faults.sentences(&tenant)).collect()
+    }
+}

@@ -1,0 +1,8 @@
+//! What the store reports: counters, errors, events, the status and the sizing estimates.
+
+mod check;
+pub mod counters;
+pub(super) mod errors;
+pub(super) mod events;
+pub(crate) mod sizing;
+pub mod status;

@@ -1,0 +1,128 @@
+//! Estimates the hit ratio that other quotas would give. This file tells the estimator what happens in the store.
+//!
+//! The estimator's lock may be taken under the index's, and no lock is taken under it.
+
+mod estimator;
+mod miniature;
+mod tally;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+use serde::Serialize;
+
+use crate::config::StoreSettings;
+use crate::key::{Digest, RecordKind, Tenant};
+use crate::store::Store;
+use crate::store::index::{Index, NodeId};
+use estimator::{Access, Estimator};
+use miniature::Room;
+pub(crate) use tally::Estimates;
+
+/// The store's estimator.
+pub(in crate::store) struct Sizing(Mutex<Estimator>);
+
+/// The member `sizing` of the status.
+#[derive(Debug, Serialize)]
+pub(crate) struct SizingReport {
+    #[serde(flatten)]
+    pub(crate) whole: Estimates,
+    /// Only those with enough traffic to tell.
+    pub(crate) tenants: BTreeMap<String, Estimates>,
+}
+
+impl Sizing {
+    pub(in crate::store) fn new(settings: &StoreSettings) -> Sizing {
+        Sizing(Mutex::new(Estimator::new(settings.policy, settings.evict)))
+    }
+
+    /// A look-up found no entry `name` in a directory.
+    pub(in crate::store) fn miss(&self, index: &Index, dir: NodeId, name: &[u8]) {
+        if let (Ok(tenant), Ok(key)) = (index.tenant_of(dir), index.key_in(dir, name)) {
+            let digest = Digest::of(&tenant.home.tenant, key.as_bytes(), RecordKind::File);
+            self.0.lock().miss(digest.low());
+        }
+    }
+
+    pub(in crate::store) fn unlinked(&self, digest: Digest) {
+        self.0.lock().unlinked(digest.low());
+    }
+
+    pub(in crate::store) fn tenant_removed(&self, number: u32) {
+        self.0.lock().tenant_removed(number);
+    }
+
+    /// The quota of the tenant with this number has changed, or the store's.
+    pub(in crate::store) fn quota_changed(&self, tenant: Option<u32>) {
+        self.0.lock().quota_changed(tenant);
+    }
+}
+
+impl Store {
+    /// Tells the estimator that a value was opened for reading.
+    pub(in crate::store) fn sample_hit(&self, index: &Index, id: NodeId, digest: Digest) {
+        if let Some(access) = self.access(index, id, digest) {
+            self.sizing.0.lock().hit(access);
+        }
+    }
+
+    /// Tells the estimator that a value was published, perhaps in place of another one.
+    pub(in crate::store) fn sample_put(&self, index: &Index, id: NodeId, digest: Digest, replaces: bool) {
+        if let Some(access) = self.access(index, id, digest) {
+            self.sizing.0.lock().put(access, replaces);
+        }
+    }
+
+    /// Tells the estimator that a value has moved between the keys with these digests, perhaps in place of another one.
+    pub(in crate::store) fn sample_rename(
+        &self,
+        index: &Index,
+        (from, digest): (Digest, Digest),
+        id: NodeId,
+        replaces: bool,
+    ) {
+        if let Some(access) = self.access(index, id, digest) {
+            self.sizing.0.lock().renamed(from.low(), access, replaces);
+        }
+    }
+
+    fn access(&self, index: &Index, id: NodeId, digest: Digest) -> Option<Access> {
+        let node = index.linked(id).ok().filter(|node| node.kind == RecordKind::File)?;
+        let tenant = index.tenant_of(id).ok()?;
+        // A full store moves between its watermarks.
+        let quota = &self.settings.quota;
+        let store_bytes = self.capacity().quota_bytes() / 200
+            * (u64::from(quota.low_percent) + u64::from(quota.high_percent));
+        Some(Access {
+            digest: digest.low(),
+            tenant: node.tenant,
+            // The estimator tells by their bytes which tenants have keys.
+            bytes: (node.blocks * 512).max(1),
+            room: Room { store_bytes, tenant_bytes: tenant.quota_bytes },
+            is_evictable: self.settings.evicts && !tenant.never_evicts(),
+        })
+    }
+
+    /// The estimates of the store and its tenants; or of one tenant alone.
+    pub(crate) fn sizing(&self, only: Option<&Tenant>) -> SizingReport {
+        let (index, store_quota) = (self.index.lock(), self.capacity().quota_bytes());
+        let estimator = self.sizing.0.lock();
+        let mut report =
+            SizingReport { whole: estimator.estimates(None, store_quota), tenants: BTreeMap::new() };
+        for tenant in
+            index.tenants.iter().filter(|t| t.live && only.is_none_or(|only| t.home.tenant == *only))
+        {
+            let quota = tenant.quota_bytes.map_or(store_quota, |own| own.min(store_quota));
+            let estimates = estimator.estimates(Some(tenant.home.number), quota);
+            if only.is_some() {
+                report.whole = estimates.clone();
+            }
+            if estimates.hit_ratio.is_some() {
+                report.tenants.insert(tenant.home.tenant.to_string(), estimates);
+            }
+        }
+        report
+    }
+}

@@ -1,0 +1,74 @@
+//! How much a tenant may pin.
+
+use std::fs::File;
+use std::sync::Arc;
+
+use super::Capacity;
+use crate::error::{Error, Kind, Result};
+use crate::key::DEFAULT_TENANT;
+use crate::os;
+use crate::store::index::NodeId;
+use crate::store::index::home::TenantEpoch;
+use crate::store::index::tenant_entry::TenantEntry;
+
+impl Capacity<'_> {
+    /// Room for a value of a tenant to be pinned that holds so much more than is pinned of it. What root pins is not bounded; others
+    /// leave half of what no other tenant has pinned, and a tenth of it where theirs is the only tenant.
+    pub(in crate::store) fn room_to_pin(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        file: &File,
+        more_bytes: u64,
+    ) -> Result<()> {
+        self.room_to_pin_for(tenant_epoch, os::stat(file)?.uid, more_bytes)
+    }
+
+    /// The same for a value of this owner.
+    fn room_to_pin_for(&self, tenant_epoch: &TenantEpoch, owner: u32, more_bytes: u64) -> Result<()> {
+        if owner == 0 || owner == self.disk.daemon_uid() || more_bytes == 0 {
+            return Ok(());
+        }
+        let index = self.index.lock();
+        if index.tenants[tenant_epoch.number as usize].never_evicts() {
+            // A pin takes nothing more from the others.
+            return Ok(());
+        }
+        let counts = |t: &&TenantEntry| {
+            t.live
+                && t.home.number != tenant_epoch.number
+                && (t.usage.keys > 0 || t.home.tenant.as_str() != DEFAULT_TENANT)
+        };
+        let pinned = index.tenants[tenant_epoch.number as usize].pinned_bytes;
+        let free = self.quota_bytes().saturating_sub(index.pinned_bytes - pinned);
+        let most = if index.tenants.iter().any(|t| counts(&t)) { free / 2 } else { free / 10 * 9 };
+        if pinned.saturating_add(more_bytes) <= most {
+            return Ok(());
+        }
+        let sentence = format!(
+            "tenant {} has {pinned} bytes pinned, and may pin {most}, which leaves room for other writes; \
+             unpin some first",
+            tenant_epoch.tenant
+        );
+        Err(Error::new(Kind::TenantQuota, sentence))
+    }
+
+    /// [`Kind::TenantQuota`] where it has lost its pin while it was edited.
+    pub(in crate::store) fn check_pin_kept(&self, id: NodeId) -> Result<()> {
+        if self.writes.has_lost_pin(id) && !self.records.is_pinned(id) {
+            let sentence =
+                "the value has grown past its tenant's limit for pins: it is kept, but no longer pinned";
+            return Err(Error::new(Kind::TenantQuota, sentence));
+        }
+        Ok(())
+    }
+
+    /// Room for a value, if it is pinned, to have so many bytes and stay so. It does no I/O, so an error is always a refusal.
+    pub(in crate::store) fn room_to_stay_pinned(&self, id: NodeId, owner: u32, bytes: u64) -> Result<()> {
+        let (tenant_epoch, pinned_bytes) = {
+            let index = self.index.lock();
+            let Some(node) = index.linked(id).ok().filter(|node| node.pinned) else { return Ok(()) };
+            (Arc::clone(&index.tenants[node.tenant as usize].home), node.blocks * 512)
+        };
+        self.room_to_pin_for(&tenant_epoch, owner, bytes.saturating_sub(pinned_bytes))
+    }
+}

@@ -1,0 +1,75 @@
+//! Samples what the values that are being written occupy.
+
+use std::fs::File;
+use std::sync::Arc;
+
+use super::Capacity;
+use crate::os;
+use crate::store::index::NodeId;
+use crate::store::writing::StagedState;
+use crate::store::writing::writes::Write;
+
+/// One value that is being written, at one moment.
+pub(in crate::store) struct WriteSample {
+    /// The allocated bytes that usage does not count yet.
+    pub(in crate::store) bytes: u64,
+    pub(in crate::store) allocated_bytes: u64,
+    pub(in crate::store) size_bytes: u64,
+    /// The most that an edit in place may allocate; `None` unless the value has a key.
+    pub(in crate::store) most_in_place: Option<u64>,
+    pub(in crate::store) file: Arc<File>,
+    pub(in crate::store) state: Arc<StagedState>,
+    /// The node, if its value is edited in place.
+    pub(in crate::store) edited: Option<NodeId>,
+    pub(in crate::store) tenant: u32,
+    /// Its space was granted before it was written, so it is never truncated.
+    pub(in crate::store) is_granted: bool,
+}
+
+impl Capacity<'_> {
+    /// Adds an editor of a published value to the write watch, until `Writes::forget_edited`.
+    pub(in crate::store) fn watch_edited(&self, id: NodeId, file: &Arc<File>) {
+        self.writes.add_editor(id, file);
+        self.wake_watch();
+    }
+
+    /// Wakes the write watch, and the keeper if both were idle.
+    pub(in crate::store) fn wake_watch(&self) {
+        if self.writes.wake() {
+            self.wake_keeper();
+        }
+    }
+
+    /// Samples every value that is staged or edited in place.
+    pub(in crate::store) fn samples(&self) -> Vec<WriteSample> {
+        self.writes.all().into_iter().filter_map(|write| self.sample(write)).collect()
+    }
+
+    fn sample(&self, Write { file, state, node, staged_by }: Write) -> Option<WriteSample> {
+        let attr = os::stat_unsettled(&*file).ok()?;
+        let edited = staged_by.is_none().then_some(node);
+        let index = self.index.lock();
+        let counted = |id| index.linked(id).map_or_else(|_| index.nameless_bytes_of(id), |n| n.blocks * 512);
+        Some(WriteSample {
+            bytes: attr.allocated_bytes().saturating_sub(edited.map_or(0, counted)),
+            allocated_bytes: attr.allocated_bytes(),
+            size_bytes: attr.size_bytes,
+            most_in_place: edited.and_then(|id| index.most_in_place(id, self.quota_bytes())),
+            tenant: staged_by.unwrap_or_else(|| index.at(node.slot()).tenant),
+            is_granted: index.is_granted(node, attr.size_bytes),
+            file,
+            state,
+            edited,
+        })
+    }
+
+    /// The bytes of all values being written that usage does not count yet.
+    pub(super) fn written_bytes(&self) -> u64 {
+        self.samples().iter().map(|sample| sample.bytes).sum()
+    }
+
+    /// The part of [`Capacity::written_bytes`] that belongs to one tenant.
+    pub(in crate::store) fn written_bytes_of(&self, tenant: u32) -> u64 {
+        self.samples().iter().filter(|sample| sample.tenant == tenant).map(|sample| sample.bytes).sum()
+    }
+}

@@ -1,0 +1,61 @@
+//! The keeper: the background thread for eviction, expiry and the store's other periodic work.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::worker::start_thread;
+use crate::config::limits;
+use crate::error::Result;
+use crate::os;
+use crate::scope::Scope;
+use crate::store::Store;
+
+impl Store {
+    /// Starts the keeper. It ends with the store.
+    pub(in crate::store) fn start_keeper(self: &Arc<Self>) -> Result<()> {
+        self.capacity().warn_of_small_disk();
+        self.capacity().warn_of_small_quota();
+        let (store, signal) = (Arc::downgrade(self), Arc::clone(self.capacity().keeper_signal()));
+        let run = move || {
+            let (mut pause, mut directories_due) = (Duration::ZERO, Instant::now());
+            while signal.wait(pause) {
+                let Some(store) = store.upgrade() else { return };
+                #[cfg(test)]
+                let _round = {
+                    let mut rounds = store.capacity.keeper_rounds.lock();
+                    *rounds += 1;
+                    rounds
+                };
+                let next_turn = store.capacity().expire_due().min(store.capacity().recount_due());
+                if Instant::now() >= directories_due {
+                    store.capacity().reclaim_directories();
+                    directories_due = Instant::now() + limits::DIRECTORY_POLL;
+                }
+                store.capacity().keep();
+                store.advance_relocations(limits::FOLLOWERS_AT_ONCE);
+                store.disk.shards().close_when_due(Instant::now());
+                store.save_order_when_due();
+                store.verify_idle_tenants_when_due();
+                pause = next_turn.min(if store.writes.are_active() {
+                    limits::STAGED_POLL
+                } else {
+                    limits::IDLE_POLL
+                });
+            }
+        };
+        start_thread("fencefs-keeper", run)
+    }
+
+    /// Has a thread of its own look through the tenants that are due, now and then.
+    pub(in crate::store) fn verify_idle_tenants_when_due(self: &Arc<Self>) {
+        self.removing().verifier().start_if_due(limits::LOOK_THROUGH_INTERVAL, || {
+            let mut due = self.records().tenant_epochs_in(&Scope::Global);
+            due.retain(|tenant_epoch| tenant_epoch.known.take_verification_due());
+            let store = (!due.is_empty()).then(|| Arc::clone(self))?;
+            Some(move || {
+                os::process::stand_back(limits::LOOK_NICE);
+                due.iter().for_each(|tenant_epoch| store.removing().verify_ahead(tenant_epoch));
+            })
+        });
+    }
+}

@@ -1,0 +1,52 @@
+//! How long work leaves the processor to others: whoever wants it has it at once, and the work gets on where somebody always does.
+
+use std::cell::Cell;
+use std::time::Instant;
+
+use crate::config::limits;
+
+/// Gives the processor away between short steps. Where many wait for it, it comes back after milliseconds: with a step in between each
+/// time, a million steps would take hours. So whoever was kept that long works for a part of that time before it gives way again.
+#[derive(Debug, Default)]
+pub(in crate::store) struct Yielder {
+    owed_until: Cell<Option<Instant>>,
+}
+
+impl Yielder {
+    /// Before each step.
+    pub(in crate::store) fn give_way(&self) {
+        let began = Instant::now();
+        if self.is_due(began) {
+            std::thread::yield_now();
+            self.gave_way(began, Instant::now());
+        }
+    }
+
+    fn is_due(&self, now: Instant) -> bool {
+        self.owed_until.get().is_none_or(|until| now >= until)
+    }
+
+    fn gave_way(&self, began: Instant, back: Instant) {
+        self.owed_until.set(Some(back + back.duration_since(began) / limits::OTHERS_TIME));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn whoever_was_kept_long_gets_on_before_it_gives_way_again() {
+        let (yielder, start) = (Yielder::default(), Instant::now());
+        let at = |micros| start + Duration::from_micros(micros);
+        assert!(yielder.is_due(at(0)));
+        yielder.gave_way(at(0), at(9000));
+        assert!(!yielder.is_due(at(9000)) && !yielder.is_due(at(11_999)));
+        assert!(yielder.is_due(at(12_000)));
+        // Nobody waited: the next step gives way as well.
+        yielder.gave_way(at(12_000), at(12_001));
+        assert!(yielder.is_due(at(12_002)));
+    }
+}

@@ -1,0 +1,91 @@
+//! Operations that make a value or its attributes grow: each gets room first.
+
+use std::fs::File;
+use std::sync::Arc;
+
+use crate::error::{Kind, Result};
+use crate::format::record::{self, Record};
+use crate::key::RecordKind;
+use crate::os::{self, XattrMode};
+use crate::store::Store;
+use crate::store::index::NodeId;
+use crate::store::space::growth::Allocation;
+use crate::store::space::quota::SpaceRequest;
+
+impl Store {
+    /// Allocates for the value of a node, which is staged or edited in place.
+    ///
+    /// One call takes any amount at once, and the watch would come too late. So one is carried out after the other, and
+    /// each counts what is being written by then. Where the disk is short, eviction makes room.
+    pub fn allocate(
+        self: &Arc<Self>,
+        id: NodeId,
+        file: &File,
+        is_edited: bool,
+        range: Allocation,
+    ) -> Result<()> {
+        let Allocation { mode, offset, length } = range;
+        if mode & libc::FALLOC_FL_PUNCH_HOLE != 0
+            || self.capacity().grant(id, file, offset.saturating_add(length))?
+        {
+            return os::fallocate(file, mode, offset, length);
+        }
+        let _alone = self.capacity().lock_allocations();
+        let attr = os::stat(file)?;
+        let (has, leaves) = (attr.allocated_bytes(), range.leaves(&attr));
+        let most =
+            if is_edited { self.capacity().most_in_place(id) } else { self.capacity().largest_value_bytes() };
+        if leaves > most {
+            return Err(self.capacity().no_space("the value would be larger than the quota"));
+        }
+        if is_edited {
+            self.capacity().room_to_stay_pinned(id, attr.uid, leaves)?;
+        }
+        let more = leaves - has;
+        self.sample_writes();
+        let written = self.writes.staged_bytes() + self.index.lock().nameless_bytes;
+        if written.saturating_add(more) > self.capacity().quota_bytes() {
+            return Err(self.capacity().no_space("the values being written would together exceed the quota"));
+        }
+        self.capacity().free_for(more)?;
+        os::fallocate(file, mode, offset, length)
+    }
+
+    /// Sets an attribute on the record of a linked node. It takes space of its own, which is made room for, and counted.
+    pub fn set_attribute(
+        &self,
+        id: NodeId,
+        file: &File,
+        attribute: (&str, &[u8]),
+        mode: XattrMode,
+    ) -> Result<()> {
+        let needs = SpaceRequest { bytes: (attribute.1.len() as u64).next_multiple_of(4096), key: false };
+        let _reservation = self.capacity().reserve(&*self.records().tenant_epoch_of(id)?, needs, Some(id))?;
+        self.disk.write_attribute(file, attribute, mode)?;
+        self.capacity().recount(id, file)
+    }
+
+    /// Gives what the record of a value will say its place before the attributes of who writes it: they would leave none.
+    pub fn hold_room_for_record(&self, id: NodeId, file: &File) -> Result<()> {
+        let (tenant_epoch, key) = {
+            let index = self.index.lock();
+            // One that is gone is published no more.
+            let Ok(node) = index.get(id) else { return Ok(()) };
+            let Ok(key) = index.key_of(id.slot()) else { return Ok(()) };
+            (Arc::clone(&index.tenants[node.tenant as usize].home), key)
+        };
+        let record = Record { checksum: Some(0), ..tenant_epoch.record(RecordKind::File, key) };
+        match self.disk.write_attribute(file, (record::XATTR, &record.encode()?), XattrMode::Create) {
+            Err(e) if e.kind() != Kind::Exists => Err(e),
+            _ => Ok(()),
+        }
+    }
+
+    /// What the close of a value that was edited in place is told: [`Kind::NoSpace`] or [`Kind::TenantQuota`] where it has
+    /// outgrown a quota, and is gone now or at its last close.
+    pub fn closes_edit(&self, id: NodeId, file: &File) -> Result<()> {
+        self.capacity().keeps_edit(id)?;
+        self.capacity().overgrown(id, os::stat(file)?.allocated_bytes())?;
+        self.check_pin(id, file)
+    }
+}

@@ -1,0 +1,350 @@
+//! A staged value: a hidden file in `data/.staging` that a client is writing.
+
+use std::fs::File;
+use std::sync::Arc;
+
+use super::checksum::{self, StreamingChecksum, Summed};
+use super::inherit::{self, Inheritance};
+use super::staged_state::StagedState;
+use crate::error::{Error, Kind, Result};
+use crate::key::{Digest, Epoch, Key, RecordKind};
+use crate::os::{self, Attr};
+use crate::store::Store;
+use crate::store::evict::Opener;
+use crate::store::index::home::TenantEpoch;
+use crate::store::index::{DirAttr, Directory, NodeId};
+use crate::store::space::growth::Allocation;
+
+/// Owner and permission bits of something new.
+#[derive(Debug, Clone, Copy)]
+pub struct Owner {
+    /// Permission bits.
+    pub mode: u32,
+    /// Owner.
+    pub uid: u32,
+    /// Group.
+    pub gid: u32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PublishProgress {
+    Staged,
+    Published,
+    Discarded,
+}
+
+/// A value being written. Dropped before publication, it leaves nothing behind.
+#[derive(Debug)]
+pub struct Staged {
+    pub(super) file: Arc<File>,
+    pub(super) name: String,
+    pub(super) tenant_epoch: Arc<TenantEpoch>,
+    pub(super) node: NodeId,
+    pub(super) kind: RecordKind,
+    /// The epoch that its writer was told, where it named one.
+    expected: Option<Epoch>,
+    pub(super) progress: PublishProgress,
+    /// Set with `user.fencefs.pin` before publication.
+    pub pinned: bool,
+    store: Arc<Store>,
+    /// What stands at its key when it is published is an earlier value of the same file: it keeps owner and mode, less these bits,
+    /// which writing took away. `None`: it is a file of its own, and takes the place of another.
+    pub overwrites: Option<u32>,
+    pub(super) inheritance: Inheritance,
+    /// All that was written is on the disk before anything that is done now.
+    pub(super) written_out: bool,
+    /// Whose run it belongs to, in the eviction order.
+    pub opener: Option<Opener>,
+    pub(super) state: Arc<StagedState>,
+    /// Its checksum in the making, where it is to have one.
+    passing: Option<Arc<StreamingChecksum>>,
+    /// Edits of the node before there was any.
+    pub(super) edits: u64,
+}
+
+impl Staged {
+    /// The open file: written in staging first, the canonical record after publication.
+    pub fn file(&self) -> &Arc<File> {
+        &self.file
+    }
+
+    /// The node that the value will be linked as.
+    pub fn node(&self) -> NodeId {
+        self.node
+    }
+
+    /// Its checksum in the making, where it is to have one: told of every change of the file.
+    pub fn passing(&self) -> Option<&Arc<StreamingChecksum>> {
+        self.passing.as_ref()
+    }
+
+    pub(super) fn passed(&self) -> Option<Summed> {
+        let passing = self.passing.as_ref()?;
+        let size_bytes = os::stat(&*self.file).ok()?.size_bytes;
+        let value = passing.sum(size_bytes)?;
+        Some(Summed { value, size_bytes, edits: self.edits })
+    }
+
+    /// Whether it has been published.
+    pub fn is_published(&self) -> bool {
+        self.progress == PublishProgress::Published
+    }
+
+    /// Whether it can still be published.
+    pub fn is_staged(&self) -> bool {
+        self.progress == PublishProgress::Staged
+    }
+
+    /// Whether it is to be a key that is not there yet.
+    pub fn is_new(&self) -> bool {
+        self.is_staged() && self.store.target_of(self).is_ok_and(|(_, old)| old.is_none())
+    }
+
+    /// The epoch that the write was admitted under.
+    pub fn epoch(&self) -> Epoch {
+        self.expected.unwrap_or(self.tenant_epoch.epoch)
+    }
+
+    /// Publication is to happen under this epoch, or not at all.
+    pub fn expect_epoch(&mut self, epoch: Epoch) {
+        self.expected = Some(epoch);
+    }
+
+    /// The tenant's home that the write was admitted to.
+    pub fn home(&self) -> &Arc<TenantEpoch> {
+        &self.tenant_epoch
+    }
+
+    /// [`Kind::Stale`] once the value can never be published, since its generation is gone.
+    pub fn admitted(&self) -> Result<()> {
+        self.tenant_epoch.fence.admits(self.epoch())?;
+        self.tenant_epoch.fence.admits(self.tenant_epoch.epoch)
+    }
+
+    /// The value has missed something and can never be published whole. Its later writes, syncs and closes fail with the errno of the
+    /// first cause.
+    pub fn doom(&mut self, cause: &Error) {
+        self.state.fail(cause);
+    }
+
+    /// It could not be made longer. Its writer may go on with less, but one who leaves it empty has given up.
+    pub fn note_refusal(&mut self, cause: &Error) {
+        self.state.note_refusal(cause);
+    }
+
+    /// Whether it is doomed, or was refused room.
+    pub fn has_missed_anything(&self) -> bool {
+        self.state.has_failed_call()
+    }
+
+    /// Lets the kernel write it unseen, if the disk has ample room (`space/headroom.rs`).
+    pub fn leave_to_kernel(&self) {
+        self.state.leave_to_kernel(self.store.disk.headroom());
+    }
+
+    /// Whether the kernel may write it unseen.
+    pub fn is_left_to_kernel(&self) -> bool {
+        self.state.is_left_to_kernel()
+    }
+
+    /// Whether the value can never be published whole.
+    pub fn is_doomed(&self) -> bool {
+        self.state.is_doomed()
+    }
+
+    /// An error where some of what was written is gone, so that nobody is told that it is safe.
+    pub fn is_whole(&self) -> Result<()> {
+        self.state.check_whole()
+    }
+
+    /// Why a value that is doomed cannot be published.
+    pub fn lost(&self) -> Error {
+        self.state.error()
+    }
+
+    /// Copies the attributes of the value that it overwrites, which had `attr` before. Later changes are merged at the publication.
+    pub(crate) fn inherit_from(&mut self, old: &File, attr: &Attr) -> Result<()> {
+        self.inheritance = Inheritance::Copied { ino: attr.ino, ctime: attr.ctime };
+        self.store.disk.spare().retry(|| inherit::copy_attributes(old, &self.file))
+    }
+
+    /// Makes a new key inherit from a value that another writer publishes first.
+    pub(crate) fn inherit_at_publication(&mut self) {
+        self.inheritance = Inheritance::Always;
+    }
+
+    /// The part of its state that can be used without access to the value.
+    pub(crate) fn state(&self) -> &Arc<StagedState> {
+        &self.state
+    }
+
+    /// Writes the data to the disk, so that the record can say that it was synced. A failure loses the value.
+    pub fn write_out(&mut self) -> Result<()> {
+        if !self.store.root.notes_syncs {
+            return self.sync_with(|file| os::sync_file(file));
+        }
+        self.sync_with(|file| os::write_out(file))?;
+        self.written_out = true;
+        Ok(())
+    }
+
+    /// Every sync of a staged file goes through here. Linux reports a writeback error once and marks the pages clean, so the next
+    /// sync would succeed without the data.
+    pub(super) fn sync_with(&self, sync: impl FnOnce(&File) -> Result<()>) -> Result<()> {
+        self.is_whole()?;
+        let synced = || {
+            step!("staged.sync");
+            sync(&self.file)
+        };
+        synced().inspect_err(|e| self.state.fail(e))
+    }
+
+    /// Gives the value up.
+    pub fn discard(&mut self) {
+        if self.progress == PublishProgress::Staged {
+            self.progress = PublishProgress::Discarded;
+            // Who has it open may go on writing: it is watched until then.
+            if let Err(e) = self.store.disk.staging().unlink(&self.name) {
+                log::warn!(
+                    "cannot delete a discarded value; it stays in data/.staging until the next start: {e}"
+                );
+            }
+            self.store.index.lock().abandon(self.node);
+        }
+    }
+}
+
+impl Drop for Staged {
+    fn drop(&mut self) {
+        self.discard();
+        self.store.index.lock().end_grant(self.node);
+        // Until now somebody may have gone on writing.
+        if self.progress == PublishProgress::Discarded {
+            self.store.writes.forget_staged(&self.name);
+        }
+    }
+}
+
+impl Store {
+    /// Begins a value for the entry `name` of `parent`. The node that it will become is pending.
+    pub fn stage(
+        self: &Arc<Self>,
+        parent: NodeId,
+        name: &[u8],
+        kind: RecordKind,
+        owner: Owner,
+    ) -> Result<Staged> {
+        let (tenant_epoch, replaces) = {
+            let index = self.index.lock();
+            index.dir(parent)?;
+            self.records().refuse_long_key(&index, parent, name)?;
+            (Arc::clone(&index.tenant_of(parent)?.home), index.child(parent, name).is_some())
+        };
+        // Through the creation, so that a removal finds every file that it must give up.
+        let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
+        let n = self.disk.next_serial();
+        let staged_name = format!("{}.{n}", Digest::of(&tenant_epoch.tenant, name, kind));
+        step!("stage.create");
+        let create = || self.disk.staging().create_file(&staged_name, owner.mode & 0o7777);
+        let file = self.capacity().with_room_to_replace(replaces, || self.disk.restoring(create))?;
+        let made = (|| {
+            self.disk.own(&file, owner.uid, owner.gid)?;
+            // The owner change drops set-id bits, and the daemon's umask may have taken others.
+            if owner.mode & 0o7000 != 0 {
+                os::chmod(&file, owner.mode)?;
+            }
+            Ok(match kind {
+                RecordKind::Directory => Some(Directory::new(DirAttr::of(&os::stat(&file)?), true)),
+                RecordKind::File | RecordKind::Symlink => None,
+            })
+        })();
+        let dir = match made {
+            Ok(dir) => dir,
+            Err(e) => {
+                self.disk.staging().unlink(&staged_name)?;
+                return Err(e);
+            }
+        };
+        let node = self.index.lock().add_pending(parent, name, tenant_epoch.number, kind, dir);
+        let (file, state) = (Arc::new(file), Arc::new(StagedState::default()));
+        if kind == RecordKind::File {
+            self.writes.add_staged((&tenant_epoch, node), &staged_name, &file, &state);
+            self.capacity().wake_watch();
+        }
+        let staged = Staged {
+            file,
+            name: staged_name,
+            tenant_epoch,
+            node,
+            kind,
+            expected: None,
+            progress: PublishProgress::Staged,
+            pinned: false,
+            overwrites: None,
+            inheritance: Inheritance::Never,
+            written_out: false,
+            opener: None,
+            store: Arc::clone(self),
+            state,
+            passing: checksum::passing(self).filter(|_| kind == RecordKind::File),
+            edits: self.writes.edits_of(node),
+        };
+        if kind == RecordKind::File {
+            self.capacity().grant_new(node)?;
+        }
+        Ok(staged)
+    }
+
+    /// fallocate on a staged value. A refusal leaves the value as it was.
+    pub(crate) fn allocate_staged(
+        self: &Arc<Self>,
+        id: NodeId,
+        file: &File,
+        state: &StagedState,
+        range: Allocation,
+    ) -> Result<()> {
+        state.check_whole()?;
+        let size_bytes = os::stat(file)?.size_bytes;
+        let done = self.allocate(id, file, false, range);
+        match &done {
+            Ok(()) => state.note_allocation(range, size_bytes, self.disk.headroom()),
+            Err(e) if e.is_of_disk() && !e.is_full_disk() => state.fail(e),
+            Err(e) => state.note_refusal(e),
+        }
+        done
+    }
+
+    /// The last writer of a published value is gone.
+    pub fn end_writing(&self, staged: &Staged) -> Result<()> {
+        self.end_edit_with(staged.node, &staged.file, staged.passed())
+    }
+
+    /// Moves a staged value to the entry `name` of `parent` before it is published.
+    pub fn retarget(&self, staged: &Staged, parent: NodeId, name: &[u8]) -> Result<()> {
+        let mut index = self.index.lock();
+        index.dir(parent)?;
+        if index.tenant_of(parent)?.home.number != staged.tenant_epoch.number {
+            return Err(Error::new(Kind::CrossTenant, "a key cannot move to another tenant"));
+        }
+        self.records().refuse_long_key(&index, parent, name)?;
+        index.retarget(staged.node, parent, name);
+        Ok(())
+    }
+
+    /// The key that a staged value will have, and what stands there now; an error where that cannot be replaced.
+    pub(super) fn target_of(&self, staged: &Staged) -> Result<(Key, Option<NodeId>)> {
+        let index = self.index.lock();
+        let node = index.get(staged.node)?;
+        let parent = index.parent_of(node);
+        index.dir(parent)?;
+        let key = index.key_of(staged.node.slot())?;
+        let old = index.child(parent, &node.name);
+        match (staged.kind, old.map(|old| index.at(old.slot()).kind)) {
+            (RecordKind::Directory, Some(_)) => Err(Error::new(Kind::Exists, format!("{key} exists"))),
+            (_, Some(RecordKind::Directory)) => {
+                Err(Error::new(Kind::IsDirectory, format!("{key} is a directory")))
+            }
+            _ => Ok((key, old)),
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! fsync of a published value.
+
+use std::fs::File;
+
+use crate::error::{Kind, Result};
+use crate::format::record::Record;
+use crate::os;
+use crate::store::disk::horizon::says_synced;
+use crate::store::{NodeId, Store};
+
+impl Store {
+    /// fsync of a published value, or fdatasync: it outlasts a loss of power, and is believed in.
+    pub fn sync_value(&self, id: NodeId, file: &File, data_only: bool) -> Result<()> {
+        if self.disk.is_durable() || self.horizon.covers(file) {
+            return if data_only { os::sync_data(file) } else { os::sync_file(file) };
+        }
+        if !self.root.notes_syncs || self.records().is_attached(id) {
+            return os::sync_file(file).and_then(|()| self.horizon.sync_names());
+        }
+        if !says_synced(file)? {
+            os::write_out(file)?;
+            let note =
+                |file: &File, record| self.disk.update_record(file, &Record { synced: true, ..record });
+            match self.change_value(id, "a directory has no value", note) {
+                // Without a name nothing outlasts anything.
+                Err(e) if e.kind() == Kind::NotFound => {}
+                noted => noted?,
+            }
+        }
+        // With the note, and the name that it may have been given just now.
+        os::sync_file(file)
+    }
+}
