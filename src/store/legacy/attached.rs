@@ -14,16 +14,17 @@ pub(in crate::store) struct Attached {
     /// The directory. Its descriptor holds the flock.
     pub(in crate::store) tree: Tree,
     pub(in crate::store) deferred: Deferred,
-    /// Entries that are no records that count, nor stand behind one.
+    /// The number of rejected entries, not counting shadowed records.
     pub(in crate::store) rejected: AtomicU64,
-    /// Files that should have been retired and are still there.
+    /// Failed attempts to unlink an outdated legacy file.
     pub(in crate::store) failed_retirements: AtomicU64,
     /// Values that were copied into records.
     pub(in crate::store) migrated: AtomicU64,
 }
 
 impl Attached {
-    /// Defers the deletion of a key's only copy, if that is in a bucket and this thread in a batch; whether it did.
+    /// Defers the deletion of a key's only copy, if it is in a bucket and this thread is in an eviction
+    /// batch. Returns whether it was deferred.
     pub(in crate::store) fn defer(&self, tenant: &Tenant, key: &Key) -> Result<bool> {
         Ok(match self.tree.find(tenant, key)?.map(|(_, found)| found.layout) {
             Some(Layout::Packed(pack, place)) => self.deferred.defer(self.tree.packs(), pack, place),
@@ -31,7 +32,7 @@ impl Attached {
         })
     }
 
-    /// Takes an evicted value of a key out of its bucket, if it is still there.
+    /// Carries out the deferred deletion of `key` from its bucket, if one is pending.
     pub(in crate::store) fn flush_key(&self, tenant: &Tenant, key: &Key) -> Result<()> {
         if self.deferred.is_empty() {
             return Ok(());

@@ -1,7 +1,8 @@
-//! Evicted values that are still in their buckets, until the batch of evictions ends.
+//! Defers the deletion of evicted values from their buckets until the batch of evictions ends.
 //!
-//! A crash in between brings them back. That never uncovers an outdated value: before a newer record of the key loses its name,
-//! the value is taken out. Nor do they come back in a directory or a tenant that was removed or renamed: all are taken out before that.
+//! A crash during the batch brings the values back. An outdated value never reappears: it is deleted before a
+//! newer record of its key is unlinked. All deferred values are also deleted before a directory or tenant is
+//! removed or renamed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::thread::ThreadId;
@@ -11,9 +12,10 @@ use crate::error::Result;
 use crate::format::legacy::{Pack, Place};
 use crate::sync::{Mutex, turn};
 
-/// A batch is flushed at this size. More would look to the defence of free space like another program that fills the disk.
+/// A batch is flushed at this size. With more, the free-space check would take the unfreed bytes for another
+/// program filling the disk.
 const MOST_BYTES: u64 = 8 << 20;
-/// What a value counts at least, which bounds their number.
+/// The minimum size charged for a deferred value. It bounds the number of values in a batch.
 const LEAST_VALUE_BYTES: u64 = 4096;
 
 #[derive(Debug, Default)]
@@ -33,7 +35,7 @@ fn this_thread() -> (ThreadId, usize) {
 }
 
 impl Deferred {
-    /// Begins a batch on this thread; false if it is in one.
+    /// Begins a batch on this thread. Returns `false` if the thread is already in one.
     pub(in crate::store) fn begin(&self) -> bool {
         let mut state = self.0.lock();
         !state.batches.contains_key(&this_thread()) && state.batches.insert(this_thread(), 0).is_none()
@@ -45,7 +47,8 @@ impl Deferred {
         if bytes.is_some_and(|bytes| bytes > 0) { self.flush(packs) } else { Ok(()) }
     }
 
-    /// Leaves a value in its bucket until this thread's batch ends; false if the caller must take it out now.
+    /// Leaves a value in its bucket until this thread's batch ends. Returns `false` if the caller must delete
+    /// it now.
     pub(in crate::store) fn defer(&self, packs: &Packs, pack: Pack, place: Place) -> bool {
         let (bytes, has_failed) = {
             let state = self.0.lock();
@@ -68,13 +71,13 @@ impl Deferred {
         self.0.lock().values.is_empty()
     }
 
-    /// Takes a value out now if it is deferred, with the others of its bucket.
+    /// If the value at `place` is deferred, deletes it now, with the other deferred values of its bucket.
     pub(in crate::store) fn flush_value(&self, packs: &Packs, pack: Pack, place: Place) -> Result<()> {
         let is_deferred = self.0.lock().values.get(&pack).is_some_and(|places| places.contains(&place));
         if is_deferred { self.flush_bucket(packs, pack) } else { Ok(()) }
     }
 
-    /// Takes all deferred values out now.
+    /// Deletes all deferred values from their buckets now.
     pub(in crate::store) fn flush(&self, packs: &Packs) -> Result<()> {
         let buckets: Vec<Pack> = self.0.lock().values.keys().copied().collect();
         let mut flushed = Ok(());
@@ -86,7 +89,7 @@ impl Deferred {
     }
 
     fn flush_bucket(&self, packs: &Packs, pack: Pack) -> Result<()> {
-        // They count as deferred until they are out, so that `flush_value` waits for that.
+        // The values stay listed until they are deleted, so that `flush_value` waits for the deletion.
         let Some(places) = self.0.lock().values.get(&pack).cloned() else { return Ok(()) };
         packs.take_out(pack, false, &|value| places.contains(&value.place))?;
         let mut state = self.0.lock();

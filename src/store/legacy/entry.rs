@@ -1,4 +1,4 @@
-//! What stands in a Mooncake directory: a value that counts, or something else, with its reason.
+//! The entries of a Mooncake directory: valid records, and rejected entries with their reasons.
 
 use std::fmt;
 
@@ -6,25 +6,25 @@ use crate::format::legacy::{self, Malformed, Pack, Part, Place, Span, StorageKey
 use crate::key::{Key, Tenant};
 use crate::os::Attr;
 
-/// How records are named.
+/// How Mooncake stored a value. If a key is stored in several ways, the earlier variant takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Layout {
-    /// By digest, as Mooncake's RFC proposes. Counts before the other.
+    /// In a file named by the key's digest, as Mooncake's RFC proposes.
     Canonical,
-    /// By sanitised storage key.
+    /// In a file named by the sanitised storage key.
     Legacy,
-    /// In a file with others. Counts behind a file of its own.
+    /// In a pack: a file that holds many values.
     Packed(Pack, Place),
 }
 
 impl Layout {
-    /// Where in a file with others the value is.
+    /// Returns the value's position in its pack, if it is in one.
     pub fn place(self) -> Option<Place> {
         if let Layout::Packed(_, place) = self { Some(place) } else { None }
     }
 
-    /// Where a storage key's record stands below the fsdir, or the name of the file that it shares; `None` where no file
-    /// can have the name.
+    /// Returns the path of a storage key's file below the fsdir, or the name of its pack. `None` if the key
+    /// is not usable as a file name.
     pub fn path(self, storage_key: &StorageKey) -> Option<Vec<u8>> {
         let bytes = storage_key.as_bytes();
         match self {
@@ -35,65 +35,66 @@ impl Layout {
     }
 }
 
-/// A sound record of a key.
+/// A valid record in a Mooncake directory.
 #[derive(Debug, Clone)]
 pub struct LegacyFile {
-    /// Where it stands: with the storage key, its path.
+    /// How the record is stored. The layout and the storage key determine its path.
     pub layout: Layout,
-    /// The key inside.
+    /// Mooncake's key, as stored in the record.
     pub storage_key: StorageKey,
-    /// Whose it is here.
+    /// The fencefs tenant that the storage key maps to.
     pub tenant: Tenant,
-    /// The key here.
+    /// The fencefs key that the storage key maps to.
     pub key: Key,
     /// Where the value is in the file.
     pub value: Span,
-    /// The file's attributes; of one with others, the blocks that this value takes.
+    /// The file's attributes. For a value in a pack, `blocks` covers only that value.
     pub attr: Attr,
 }
 
-/// Why an entry is no record that counts.
+/// Why an entry of a Mooncake directory was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Why {
     /// A symbolic link.
     Symlink,
-    /// One in the place of a record, or of a directory of them, that leads to such.
+    /// A symbolic link that replaces a record or a directory of records, and may lead to values.
     Linked,
     /// A device, socket or FIFO.
     Special,
-    /// A directory that neither layout has. Nothing below it was looked at.
+    /// A directory that belongs to no layout. Its contents were not read.
     Directory,
-    /// The same where nothing of a layout is: as if this were another directory than Mooncake's. Values may be in it.
+    /// An unknown directory in a tree with no sign of any layout. The wrong path may have been given, so it
+    /// may hold values.
     Unlike,
-    /// A file of a backend that is not read here.
+    /// A file of a Mooncake backend that is not read in this mode.
     Unread(Pack, Part),
-    /// Values without the index that says which they are.
+    /// A pack's values file whose index file is missing.
     NoIndex(Pack),
-    /// An index without the values that it is about.
+    /// A pack's index file whose values file is missing.
     NoValues(Pack),
     /// Values whose index cannot be read.
     BadIndex(Pack, Malformed),
-    /// A file whose path neither layout has.
+    /// A file whose path belongs to no layout.
     Stranger,
-    /// Something that is mounted there. Nothing in it was looked at.
+    /// A mount point. Its contents were not read.
     Mount,
-    /// Values that Mooncake was writing. Nothing in it was looked at.
+    /// Mooncake's staging directory, which holds unpublished values. Its contents were not read.
     Staging,
-    /// A file that is no record.
+    /// A file or packed value that does not parse as a record.
     Malformed(Malformed),
-    /// A record whose key belongs elsewhere.
+    /// A record whose key does not match its path.
     Misplaced(StorageKey),
-    /// A record whose key is nobody's here.
+    /// A record whose storage key maps to no valid tenant and key.
     Unowned(Unowned),
-    /// A record of a key that has another one which counts before this.
+    /// A record hidden by another record of the same key that takes precedence.
     Shadow {
-        /// Path of that one below the fsdir.
+        /// The path, below the fsdir, of the record that takes precedence.
         by: Box<[u8]>,
     },
 }
 
 impl Why {
-    /// A word for it, as listings spell it.
+    /// Returns the one-word name of the reason, as listings print it.
     pub fn as_str(&self) -> &'static str {
         match self {
             Why::Symlink | Why::Linked => "symlink",
@@ -112,7 +113,7 @@ impl Why {
         }
     }
 
-    /// Whether it holds a value that Mooncake would serve and nobody here reads, or may do so.
+    /// Returns whether the entry may hold a value that Mooncake would serve but fencefs does not read.
     pub fn leaves_a_value(&self) -> bool {
         match self {
             Why::Unread(_, part) => *part == Part::Values,
@@ -204,22 +205,22 @@ impl fmt::Display for Why {
     }
 }
 
-/// An entry that is no record that counts. It is left where it is.
+/// An entry of a Mooncake directory that is neither served nor imported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rejected {
     /// Its path below the fsdir.
     pub path: Box<[u8]>,
-    /// Where in the file it is, of a value that stands with others.
+    /// The offset in the file, for a value in a pack.
     pub at: Option<u64>,
-    /// Why.
+    /// The reason for the rejection.
     pub why: Why,
 }
 
-/// What a walk meets.
+/// An entry found by a walk of a Mooncake directory.
 #[derive(Debug)]
 pub enum TreeEntry {
-    /// A sound record, the only one of its key.
+    /// A valid record that no other record of its key shadows.
     Record(LegacyFile),
-    /// Anything else.
+    /// An entry that is invalid or shadowed.
     Rejected(Rejected),
 }

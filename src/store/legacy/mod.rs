@@ -1,14 +1,17 @@
-//! Mooncake's directories, of files or of buckets: what stands in one, whose it is here, and one that is attached: served in
-//! place, copied into records of the store as its keys are rewritten, and cleared with its tenants.
+//! Reads, imports and attaches Mooncake's storage directories, whether they hold a file per key or buckets.
 //!
-//! A node's source is one byte: a record of the store, or attached. Where an attached value stands follows from its key
-//! (`Tree::find`), so nothing is kept for it but the node, and of a bucket a digest and a place. Reads of it go through the daemon, at the value's offset:
-//! the kernel can back an inode by a file, not by a part of one. Once the value has moved, handles that were opened
-//! before read the record.
+//! An attached directory is served in place. Its keys move into records of the store as they are rewritten,
+//! and removals clear it too. The location of an attached value follows from its key ([`Tree::find`]), so
+//! memory holds only its node, plus a digest and a position if it is in a bucket. Reads go through the
+//! daemon, because passthrough cannot serve part of a file. After a value has migrated, handles opened
+//! earlier read the new record.
 //!
-//! No checkpoint is written or believed while a directory is attached: nothing tells whether it has changed. Nothing
-//! older comes back: a record is visible before the file behind it, its *shadow*, goes; and before a record loses its
-//! name its shadow goes, or the operation fails. Of several files of a key the one that counts goes last.
+//! No checkpoint is written or loaded while a directory is attached, because changes to the directory cannot
+//! be detected.
+//!
+//! An outdated value never reappears. A *shadow* is a legacy file hidden by a newer record of its key. The
+//! record is visible before its shadow is deleted, and the shadow is deleted before the record is unlinked,
+//! or the operation fails. Of several legacy files of one key, the one that takes precedence is deleted last.
 
 mod attach;
 mod attached;

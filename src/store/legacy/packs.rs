@@ -1,8 +1,8 @@
-//! Files that hold many values each: buckets, and the pool of an offset allocator.
+//! Packs: Mooncake's files that hold many values. These are buckets, and the pool of the offset allocator.
 //!
-//! Which value of a key counts is known once all indexes were read: the one of the latest bucket, or of the highest
-//! sequence. What is kept of that is a digest and a place for each key; a value is served only for the key that stands
-//! before it, so a place that is out of date leads to nothing.
+//! A key's current value is the one in the latest bucket, or with the highest sequence number, so all indexes
+//! must be read first. Only a digest and a position are kept for each key. A value is served only if its key
+//! precedes it in the file, so an outdated position finds nothing.
 
 use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
@@ -20,17 +20,17 @@ use crate::store::threads::jobs;
 use crate::store::threads::walkers::Walkers;
 use crate::sync::Mutex;
 
-/// The file beside its buckets on which a running Mooncake holds an exclusive flock, since 0.3.14.
+/// The lock file beside the buckets. A running Mooncake (0.3.14 or later) holds an exclusive flock on it.
 pub(super) const LOCK_FILE: &str = ".mooncake_local_disk.lock";
 
-/// A value as the indexes have it: the digest of its storage key, its file, its sequence there, its place.
+/// A value listed in a pack's index. The field order is the sort order: by key, then oldest first.
 type Known = (u128, Pack, u64, Place);
 
-/// What is read of a pack.
+/// One entry read from a pack.
 pub(super) enum Found {
-    /// A value, and its sequence where the file has them in no order.
+    /// A value and its sequence number, which is 0 in a bucket.
     Value(u64, Packed),
-    /// Something that is none, and where.
+    /// The offset of an entry that does not parse, and the reason.
     Malformed(u64, Malformed),
 }
 
@@ -38,18 +38,18 @@ pub(super) enum Found {
 #[derive(Debug)]
 pub(in crate::store) struct Packs {
     pub(super) dir: Dir,
-    /// What leads to the directory from the fsdir.
+    /// The path from the fsdir to `dir`: empty, or `../`.
     way: &'static str,
-    /// They are served in place, and may be changed.
+    /// Whether the packs are attached, and so may be changed.
     in_place: bool,
     /// The store's spare blocks, once it has attached the directory.
     pub(super) spare: Spare,
     known: OnceLock<Box<[Known]>>,
-    /// Values that were taken out and whose bytes are still in their bucket: they are open, or an error came in between.
+    /// Deleted values whose bytes are still in their bucket, because they are open or freeing them failed.
     pub(super) unfreed: Mutex<BTreeMap<Pack, Vec<Packed>>>,
 }
 
-/// Lists a directory, leaving no trace of that.
+/// Lists a directory without updating its access time.
 pub(super) fn entries_of(dir: &Dir) -> Result<Vec<DirEntry>> {
     dir.read_dir(".")?.map_or(Ok(Vec::new()), |dir| dir.entries_once())
 }
@@ -83,7 +83,7 @@ impl Packs {
         }
     }
 
-    /// Whether they stand in the fsdir itself.
+    /// Returns whether the packs are in the fsdir itself, not in its parent.
     pub(super) fn are_in_fsdir(&self) -> bool {
         self.way.is_empty()
     }
@@ -93,7 +93,7 @@ impl Packs {
         [self.way, &pack.name(part)].concat().into()
     }
 
-    /// Those that have both files, in order, and what of others there is.
+    /// Returns the packs that have both their files, in order, and a rejection for every other pack file.
     pub(super) fn list(&self) -> Result<(Vec<Pack>, Vec<Rejected>)> {
         let mut parts = BTreeMap::<Pack, (bool, bool)>::new();
         for entry in entries_of(&self.dir)?.into_iter().filter(|entry| entry.kind == EntryType::File) {
@@ -106,7 +106,7 @@ impl Packs {
         let (mut packs, mut rejected) = (Vec::new(), Vec::new());
         for (pack, has) in parts {
             match has {
-                // A value of the allocator's cannot be taken out of its pool.
+                // The allocator's pool cannot be attached: single values cannot be deleted from it.
                 (values, index) if self.in_place && pack == Pack::Pool => {
                     let parts = [(values, Part::Values), (index, Part::Index)]
                         .into_iter()
@@ -125,14 +125,14 @@ impl Packs {
         Rejected { path: self.path(pack, part).into(), at: None, why }
     }
 
-    /// All of them, as what is not read.
+    /// Lists every pack file as rejected with [`Why::Unread`].
     pub(super) fn list_unread(&self) -> Result<Vec<Rejected>> {
         let files = entries_of(&self.dir)?.into_iter().filter(|entry| entry.kind == EntryType::File);
         let packs = files.filter_map(|entry| Pack::of(&entry.name));
         Ok(packs.map(|(pack, part)| self.reject(pack, part, Why::Unread(pack, part))).collect())
     }
 
-    /// Whether there are none.
+    /// Returns whether the directory has no pack files.
     pub(super) fn is_empty(&self) -> Result<bool> {
         Ok(self.list_unread()?.is_empty())
     }
@@ -144,8 +144,8 @@ impl Packs {
         Ok(Some((file, attr)))
     }
 
-    /// Shows each value of a pack. Of those that have a checksum the ones are read whole for which `is_summed` says so.
-    /// What is told is why none of it can be read.
+    /// Calls `show` for each entry of a pack, and verifies the checksums of the values that `is_summed`
+    /// selects. Returns a rejection if the pack's index is unusable.
     pub(super) fn read(
         &self,
         pack: Pack,
@@ -183,7 +183,7 @@ impl Packs {
         Ok(None)
     }
 
-    /// Reads every index, unless that was done before.
+    /// Reads the indexes of `packs` to find each key's current value. Only the first call does anything.
     pub(super) fn learn(&self, walkers: &Walkers<'_>, packs: &[Pack]) -> Result<()> {
         if self.known.get().is_some() {
             return Ok(());
@@ -204,12 +204,12 @@ impl Packs {
         let mut known = jobs::run(walkers, packs, read, &mut |_| {})?.concat();
         known.sort_unstable_by(|a, b| b.cmp(a));
         known.dedup_by_key(|(digest, ..)| *digest);
-        // Somebody else may be faster.
+        // Another thread may have set it first.
         drop(self.known.set(known.into()));
         Ok(())
     }
 
-    /// Where the value of a storage key is that counts among them.
+    /// Returns the pack and position of a storage key's current value.
     pub(super) fn find(&self, storage_key: &[u8]) -> Option<(Pack, Place)> {
         let (known, digest) = (self.known.get()?, xxh3_128(storage_key));
         let at = known.binary_search_by(|(found, ..)| digest.cmp(found)).ok()?;
@@ -217,7 +217,7 @@ impl Packs {
         Some((pack, place))
     }
 
-    /// Opens the file of a value; `None` where the key does not stand there any more.
+    /// Opens the pack that holds a value. Returns `None` if `key` is no longer at `place`.
     pub(super) fn open_value(
         &self,
         pack: Pack,
@@ -230,7 +230,7 @@ impl Packs {
     }
 }
 
-/// The attributes of a file, with the blocks of one value and its key.
+/// Returns a pack's attributes, with `blocks` reduced to the one key and value at `place`.
 pub(super) fn attr_of(file: Attr, place: Place) -> Attr {
     Attr { blocks: (place.value.end() - place.key_at).div_ceil(512), ..file }
 }

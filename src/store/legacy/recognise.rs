@@ -1,4 +1,4 @@
-//! What of Mooncake is somewhere near a directory that holds none of it, for a sentence that helps.
+//! Suggests the right path when the directory that a user gave is not a Mooncake storage directory.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -10,10 +10,10 @@ use crate::format::layout::Shards;
 use crate::format::legacy::Pack;
 use crate::os::{Dir, EntryType};
 
-/// Directories that are looked into.
+/// The most subdirectories that are searched for Mooncake's files.
 const MOST: usize = 1000;
 
-/// What Mooncake calls the backend that wrote in a directory.
+/// Returns Mooncake's name for the backend that wrote in `dir`, if any did.
 fn backend_of(dir: &Dir, fsdir: &Path) -> Result<Option<&'static str>> {
     for entry in entries_of(dir)? {
         let of_pack = Pack::of(&entry.name).filter(|_| entry.kind == EntryType::File);
@@ -27,7 +27,7 @@ fn backend_of(dir: &Dir, fsdir: &Path) -> Result<Option<&'static str>> {
     Ok(None)
 }
 
-/// What to give instead of a directory without values of Mooncake, if something is in it.
+/// Returns advice on which path to give instead, if `dir` is an fsdir or contains a storage directory.
 pub(super) fn below(dir: &Dir, fsdir: &Path) -> Result<Option<String>> {
     let dirs: Vec<_> = entries_of(dir)?.into_iter().filter(|entry| entry.kind == EntryType::Dir).collect();
     let is_level = |name: &[u8]| Shards::MANY.is_level(name) || matches!(name, [b'a'..=b'p']);
@@ -39,7 +39,7 @@ pub(super) fn below(dir: &Dir, fsdir: &Path) -> Result<Option<String>> {
         ));
     }
     for entry in dirs.iter().take(MOST) {
-        // What cannot be entered is no help.
+        // Skip unreadable directories.
         let Ok(Some(inside)) = dir.read_dir(&entry.name) else { continue };
         if let Ok(Some(backend)) = backend_of(&inside, fsdir) {
             let name = Path::new(OsStr::from_bytes(&entry.name));

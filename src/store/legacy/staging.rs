@@ -1,5 +1,5 @@
-//! Mooncake's own staging, in an attached directory: what it was writing when it ended was never published, and is
-//! nobody's value. The directory is fencefs's alone while it is attached, so a start clears it.
+//! Empties Mooncake's staging directory, which holds values that Mooncake never published. This is safe at a
+//! start, because fencefs has exclusive use of an attached directory.
 
 use super::attached::Attached;
 use crate::error::Result;
@@ -7,11 +7,11 @@ use crate::format::legacy::STAGING;
 use crate::os::{Dir, EntryType};
 use crate::store::record_file::is_obstacle;
 
-/// Levels of directories that are cleared; Mooncake makes fewer.
+/// The depth to which the staging directory is emptied. Mooncake nests less deeply.
 const LEVELS: usize = 8;
 
 impl Attached {
-    /// Clears away what was never published. What cannot be written to keeps it.
+    /// Empties Mooncake's staging directory. A read-only filesystem or an obstacle is not an error.
     pub(super) fn empty_staging(&self) -> Result<()> {
         let emptied = match self.tree.fsdir().read_dir(STAGING) {
             Ok(Some(dir)) => empty(&dir, LEVELS),
@@ -19,13 +19,13 @@ impl Attached {
             Err(e) => Err(e),
         };
         match emptied {
-            // The walk tells of what is left.
+            // The scan reports whatever is left.
             Err(e) if is_obstacle(&e) || e.errno() == libc::EROFS => Ok(()),
             done => done.map_err(|e| e.context(self.tree.display_path(STAGING.as_bytes()))),
         }
     }
 
-    /// Whether nothing is in it.
+    /// Returns whether Mooncake's staging directory is empty or missing.
     pub(super) fn is_staging_empty(&self) -> Result<bool> {
         match self.tree.fsdir().read_dir(STAGING) {
             Ok(None) => Ok(true),
@@ -36,7 +36,7 @@ impl Attached {
     }
 }
 
-/// Removes all that is in a directory, as deep as it may go. Links are removed, not followed.
+/// Deletes the contents of `dir`, down to `levels` subdirectories. Symbolic links are deleted, not followed.
 fn empty(dir: &Dir, levels: usize) -> Result<()> {
     for entry in dir.entries_once()? {
         if entry.kind != EntryType::Dir {

@@ -1,11 +1,11 @@
-//! Taking values out of buckets, while others stay in them.
+//! Deletes some values from a bucket and keeps the others.
 //!
 //! | step | what | when it fails, or the process dies |
 //! |---|---|---|
-//! | `bucket.index` | write the index without them, beside the old one | the values are there, all of them |
-//! | `bucket.rename` | rename it onto the old one | the same |
-//! | `bucket.erase` | instead of both, on a full disk: overwrite their keys in the index with zeros | each is there or is gone |
-//! | `bucket.punch` | sync, then free what no value of the index has: the keys too | nobody serves them; the bucket's next change, or the next start, frees it |
+//! | `bucket.index` | write the index without the deleted values, beside the old one | no value is deleted |
+//! | `bucket.rename` | rename it onto the old one | no value is deleted |
+//! | `bucket.erase` | instead of both, on a full disk: overwrite their keys in the index with zeros | each value is either intact or deleted |
+//! | `bucket.punch` | sync, then punch out the keys and values that the index does not list | the values are deleted; the bucket's next change, or the next start, frees their space |
 //!
 //! At each moment the two files are a bucket that Mooncake reads. A bucket without values is unlinked. A value that is open
 //! is locked, and keeps its bytes until a later change of its bucket, or the next start.
@@ -20,21 +20,22 @@ use crate::error::{Error, Kind, Result};
 use crate::format::legacy::{Pack, Packed, Part, Span, bucket};
 use crate::os::{self, Attr, RangeLock, RenameHow, SetTime};
 
-/// What becomes the index of a bucket.
+/// The suffix of a bucket's new index while it is being written.
 const UNFINISHED: &str = ".new";
 const PUNCH: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
 
-/// What was taken out of a bucket.
+/// The result of deleting values from a bucket.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::store) struct Taken {
-    /// Values.
+    /// The number of values deleted.
     pub(in crate::store) values: u64,
-    /// One of the selected values, taken now or before, is still open and occupies the disk.
+    /// Whether a selected value, deleted now or earlier, is still open and so still takes disk space.
     pub(in crate::store) is_open: bool,
 }
 
 impl Packs {
-    /// Takes the values that `goes` selects out of a bucket. With `tidy` it also frees what earlier daemons left there.
+    /// Deletes the values that `goes` selects from a bucket. With `tidy`, also frees the gaps that earlier
+    /// daemons left.
     pub(in crate::store) fn take_out(
         &self,
         pack: Pack,
@@ -44,7 +45,8 @@ impl Packs {
         self.take_out_in_steps(pack, tidy, goes).flatten()
     }
 
-    /// [`Packs::take_out`], where an inner error means that the values are out, but that this is not durable or their space not freed.
+    /// Like [`Packs::take_out`], but an error in the outcome means that the values are deleted, and only the
+    /// sync or the freeing of their space failed.
     pub(in crate::store) fn take_out_in_steps(
         &self,
         pack: Pack,
@@ -58,7 +60,7 @@ impl Packs {
         else {
             return Ok(Ok(Taken::default()));
         };
-        // A damaged one is left alone, as a whole.
+        // Leave a bucket with a damaged index unchanged.
         let Ok(parsed) = bucket::read_entries(&index, attr.size_bytes).map_err(reading)? else {
             return Ok(Ok(Taken::default()));
         };
@@ -74,7 +76,7 @@ impl Packs {
         if !tidy && gone.is_empty() && !unfreed.get(&pack).is_some_and(|left| left.iter().any(goes)) {
             return Ok(Ok(Taken::default()));
         }
-        // From here on an error may leave them out of the index, with their bytes in the bucket.
+        // From here on, an error may leave the values out of the index but their bytes in the bucket.
         let left = unfreed.entry(pack).or_default();
         left.extend(gone);
         left.sort_unstable_by_key(|value| value.place);
@@ -134,7 +136,8 @@ impl Packs {
         Ok(())
     }
 
-    /// Frees the bytes of the values in `unfreed`, where only the open ones remain; with `tidy` every other gap too.
+    /// Punches out the values in `unfreed` that are not open, and drops them from the list. With `tidy`,
+    /// punches out every other gap too.
     fn free(
         &self,
         pack: Pack,
@@ -165,7 +168,7 @@ impl Packs {
             }
         }
         *unfreed = open;
-        // The other values are as old as they were.
+        // Restore the file's times, which give the age of the remaining values.
         os::set_times(&file, SetTime::At(attr.atime), SetTime::At(attr.mtime))?;
         Ok(())
     }
@@ -178,7 +181,8 @@ impl Packs {
         Ok(())
     }
 
-    /// First the values, so that no index is missed. After an inner error the values are gone.
+    /// Unlinks a bucket's files. The values file goes first, so that a crash leaves no values without an
+    /// index.
     fn unlink_files(&self, pack: Pack) -> Result<Result<()>> {
         self.dir.unlink(pack.name(Part::Values))?;
         let unlinked = self.dir.unlink(pack.name(Part::Index));
@@ -187,13 +191,13 @@ impl Packs {
             .and_then(|_| self.dir.sync()))
     }
 
-    /// Refuses a filesystem that cannot free a part of a file: nothing could be taken out of a bucket there.
+    /// Fails if the filesystem cannot punch holes, which deleting a value from a bucket needs.
     pub(in crate::store) fn refuse_unfreeable(&self) -> Result<()> {
         let (packs, _) = self.list()?;
         let Some(pack) = packs.first() else { return Ok(()) };
         let file = match self.dir.open_file(pack.name(Part::Values), true) {
             Ok(Some(file)) => file,
-            // Nothing can be taken out, and each attempt will say so.
+            // The bucket is not writable. Each deletion will report that itself.
             Err(e) if matches!(e.errno(), libc::EROFS | libc::EACCES) => return Ok(()),
             opened => return opened.map(drop),
         };
@@ -226,7 +230,7 @@ fn gaps(kept: &[Packed], open: &[Packed], file_bytes: u64) -> Vec<Span> {
     gaps
 }
 
-/// Locks a part of a bucket against readers; false if one has it open.
+/// Locks `span` of a bucket against readers. Returns `false` if a reader has it open.
 fn lock(file: &File, span: Span) -> Result<bool> {
     os::lock_range(file, RangeLock::Alone, span.offset, span.bytes)
 }

@@ -1,5 +1,5 @@
-//! Whose a storage key is here: Mooncake's tenants have names that fencefs does not allow, and a person may give them
-//! others.
+//! Maps Mooncake's storage keys to fencefs tenants and keys. Rules can rename tenants, since Mooncake allows
+//! names that fencefs does not.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -9,7 +9,8 @@ use crate::error::{Error, Kind, Result};
 use crate::format::legacy::{StorageKey, Unowned};
 use crate::key::{DEFAULT_TENANT, Key, Tenant};
 
-/// A word `OLD=NEW`: keys of Mooncake's tenant OLD, any bytes, are of the tenant NEW here.
+/// A rule `OLD=NEW`: the keys of Mooncake's tenant OLD, which may be any bytes, belong to the fencefs tenant
+/// NEW.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TenantRule {
     old: Box<[u8]>,
@@ -17,7 +18,7 @@ pub struct TenantRule {
 }
 
 impl TenantRule {
-    /// Parses the word. The last `=` counts: a name of fencefs has none.
+    /// Parses `OLD=NEW`. It splits at the last `=`, since a fencefs tenant name contains none.
     pub fn parse(word: &OsStr) -> Result<TenantRule> {
         let bytes = word.as_bytes();
         let Some(at) = bytes.iter().rposition(|b| *b == b'=') else {
@@ -41,12 +42,12 @@ impl TryFrom<OsString> for TenantRule {
     }
 }
 
-/// The names of tenants there and here. A name without a rule is the same in both.
+/// Maps Mooncake's tenant names to fencefs tenants. A name without a rule is unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TenantMap(BTreeMap<Box<[u8]>, Tenant>);
 
 impl TenantMap {
-    /// A map of these rules; two for one name are [`Kind::Invalid`].
+    /// Builds a map from `rules`. Conflicting rules for one name give [`Kind::Invalid`].
     pub fn new(rules: impl IntoIterator<Item = TenantRule>) -> Result<TenantMap> {
         let mut map = BTreeMap::new();
         for TenantRule { old, new } in rules {
@@ -63,7 +64,7 @@ impl TenantMap {
         Ok(TenantMap(map))
     }
 
-    /// Whose key it is, or why it can be nobody's.
+    /// Returns the tenant and key that `storage_key` maps to, or why it maps to none.
     pub fn owner(&self, storage_key: &StorageKey) -> Result<(Tenant, Key), Unowned> {
         let (name, key) = storage_key.parts();
         let Some(tenant) = self.0.get(name) else { return storage_key.owner() };
@@ -71,8 +72,8 @@ impl TenantMap {
         Ok((tenant.clone(), key))
     }
 
-    /// Every storage key that is this key of this tenant, the one that counts most first: the tenant's own name before
-    /// others, and with a tenant before without one, as older versions wrote it.
+    /// Returns every storage key that maps to `tenant` and `key`, in order of precedence. The tenant's own
+    /// name comes before mapped names, and a key with a tenant before the bare key that older versions wrote.
     pub fn spellings(&self, tenant: &Tenant, key: &Key) -> Vec<StorageKey> {
         let own = Some(tenant.as_str().as_bytes()).filter(|name| !self.0.contains_key(*name));
         let others = self.0.iter().filter(|(_, new)| *new == tenant).map(|(old, _)| &**old);

@@ -1,9 +1,9 @@
-//! Reading a Mooncake directory: every entry is a validated record, or is rejected with a reason.
+//! Reads a Mooncake directory. Each entry is either a validated record or is rejected with a reason.
 //!
-//! Nothing here writes. All that is opened is below the one directory, through no link and into no other filesystem.
-//! A record counts for the key inside it, and only where that key belongs; of two records of one key the canonical one
-//! counts, whatever order they are met in. What cannot be read ends the walk, with its path: an entry is never left out
-//! unseen.
+//! Reading changes nothing, follows no symbolic link and enters no other filesystem. A record is valid only
+//! if the key inside it matches its path. Of two records of one key the canonical one takes precedence,
+//! whatever the order of the walk. A read error ends the walk and names the path, so no entry is skipped
+//! silently.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -31,27 +31,27 @@ pub struct Tree {
     fsdir: Dir,
     path: PathBuf,
     tenants: TenantMap,
-    /// Files with many values.
+    /// The files that hold many values each, such as buckets.
     packs: Packs,
-    /// Those of the directory above, where the fsdir has some itself: they are told, and not read.
+    /// The packs in the parent directory, if the fsdir has packs too. They are reported but not read.
     above: Option<Packs>,
     _mooncake_lock: Option<File>,
 }
 
-/// Values of one file after which progress is told.
+/// Progress is reported after this many values of a pack.
 const TOLD_AT_ONCE: u64 = 1000;
 
 type Visit<'a> = &'a (dyn Fn(TreeEntry) -> Result<()> + Sync);
 
 impl Tree {
-    /// Opens Mooncake's storage directory `dir`, whatever its backend wrote there: records in the directory `fsdir` in it,
-    /// or in `dir` itself where it has that name, and packs.
+    /// Opens Mooncake's storage directory `dir` for reading, whichever backend wrote it. Files of single keys
+    /// are in its subdirectory `fsdir`, or in `dir` itself if it has that name.
     pub fn open(dir: &Path, fsdir: &Path, tenants: TenantMap) -> Result<Tree> {
         Tree::open_packs(dir, fsdir, tenants, false)
     }
 
-    /// The same, to serve it in place and to change it. An fsdir is made beside buckets: by it the directory is known when they
-    /// have all gone.
+    /// Opens a storage directory to serve and change it in place. Creates `fsdir` if it is missing, so that
+    /// the directory is still recognised after its last bucket is deleted.
     pub fn open_to_serve(dir: &Path, fsdir: &Path, tenants: TenantMap) -> Result<Tree> {
         let tree = Tree::open_packs(dir, fsdir, tenants.clone(), true)?;
         tree.packs.refuse_unfreeable()?;
@@ -97,7 +97,7 @@ impl Tree {
             });
         };
         let place = |dir: &Dir| dir.attr().map(|attr| (attr.dev, attr.ino));
-        // "." is no directory below it: what is in it would be met twice.
+        // The fsdir may be ".": then its packs must not be listed twice.
         let (packs, above) = if place(&opened)? == place(&above)? {
             (packs, None)
         } else if open(&at, "")?.is_empty()? {
@@ -108,27 +108,27 @@ impl Tree {
         Ok(Tree { _mooncake_lock: lock(&packs)?, fsdir: opened, path: at, tenants, packs, above })
     }
 
-    /// Where the fsdir is.
+    /// Returns the path of the fsdir, the directory that holds Mooncake's files of single keys.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The fsdir.
+    /// Returns the open fsdir, the directory that holds Mooncake's files of single keys.
     pub fn fsdir(&self) -> &Dir {
         &self.fsdir
     }
 
-    /// Whose keys are whose.
+    /// Returns the map from Mooncake's tenants to those of fencefs.
     pub fn tenants(&self) -> &TenantMap {
         &self.tenants
     }
 
-    /// Files with many values.
+    /// Returns the files that hold many values each, such as buckets.
     pub(in crate::store) fn packs(&self) -> &Packs {
         &self.packs
     }
 
-    /// The packs that are read, and what of others there is.
+    /// Returns the readable packs, and a rejection for every other pack file.
     fn list_packs(&self) -> Result<(Vec<Pack>, Vec<Rejected>)> {
         let list = || {
             let (packs, mut others) = self.packs.list()?;
@@ -140,14 +140,14 @@ impl Tree {
         list().map_err(|e: Error| e.context(self.path.display()))
     }
 
-    /// Files with values that are not served here: in the fsdir, and beside it, where they stand as a rule.
+    /// Lists the pack files, in the fsdir or its parent, whose values are not served.
     pub(in crate::store) fn unread(&self) -> Result<Vec<Rejected>> {
         let mut others = self.list_packs()?.1;
         others.retain(|rejected| matches!(rejected.why, Why::Unread(_, Part::Values)));
         Ok(others)
     }
 
-    /// A path below the fsdir, for people.
+    /// Formats a path relative to the fsdir as a full path, for messages.
     pub fn display_path(&self, at: &[u8]) -> String {
         // Without the "." of an fsdir that is the storage directory itself.
         let path: PathBuf = self.path.components().collect();
@@ -157,8 +157,8 @@ impl Tree {
         }
     }
 
-    /// Shows every entry to `visit`, from several threads, in no order. An error of `visit` ends the walk as one of the
-    /// disk does. `progress` is called with the number of entries so far.
+    /// Calls `visit` for every entry, from several threads and in no order. An error from `visit` or the disk
+    /// ends the walk. `progress` gets the number of entries so far.
     pub(in crate::store) fn walk(
         &self,
         walkers: &Walkers<'_>,
@@ -199,7 +199,7 @@ impl Tree {
         }
     }
 
-    /// How a storage key may be kept, the layout that counts most first.
+    /// Returns the layouts in which a storage key may be stored, in order of precedence.
     pub(in crate::store) fn layouts(
         &self,
         storage_key: &StorageKey,
@@ -209,7 +209,7 @@ impl Tree {
         [Layout::Canonical, Layout::Legacy].into_iter().chain(packed)
     }
 
-    /// Opens the record of a storage key; `None` where there is none, or what is there is no record of it.
+    /// Opens the record of `storage_key` in `layout`. Returns `None` if it is missing or invalid.
     pub fn open_record(
         &self,
         layout: Layout,
@@ -245,7 +245,7 @@ impl Tree {
         }))
     }
 
-    /// The record at a path below the fsdir; `None` where there is none.
+    /// Returns the valid record at `path` below the fsdir, if there is one.
     pub fn record_at(&self, path: &[u8]) -> Result<Option<LegacyFile>> {
         let opened = match self.fsdir.read_file(path) {
             Ok(opened) => opened,
@@ -256,7 +256,7 @@ impl Tree {
         self.judge(&file, path).map(std::result::Result::ok).map_err(|e| e.context(self.display_path(path)))
     }
 
-    /// The record that counts of a key.
+    /// Opens the record of `key` that takes precedence, if the key has any.
     pub fn find(&self, tenant: &Tenant, key: &Key) -> Result<Option<(File, LegacyFile)>> {
         for storage_key in self.tenants.spellings(tenant, key) {
             for layout in self.layouts(&storage_key) {
@@ -268,7 +268,7 @@ impl Tree {
         Ok(None)
     }
 
-    /// Whether an open file is the record of its path.
+    /// Checks that `file` is a valid record whose key matches `path`.
     fn judge(&self, file: &File, path: &[u8]) -> Result<Result<LegacyFile, Why>> {
         let attr = os::stat(file)?;
         if !attr.is_file() {
@@ -298,7 +298,7 @@ impl Tree {
     }
 }
 
-/// The directory with a file for each key, and its path; `None` where there is none.
+/// Opens the fsdir of the storage directory at `path`, and returns it with its path. `None` if there is none.
 fn find_fsdir(path: &Path, fsdir: &Path) -> Result<Option<(Dir, PathBuf)>> {
     let Some(inside) = fsdir.to_str().filter(|name| !name.is_empty() && !fsdir.is_absolute()) else {
         return Ok(None);
@@ -311,7 +311,7 @@ fn find_fsdir(path: &Path, fsdir: &Path) -> Result<Option<(Dir, PathBuf)>> {
     })
 }
 
-/// The error of a directory without values of Mooncake.
+/// Builds the error for a path that is not a Mooncake storage directory.
 fn no_directory(path: &Path, dir: &Dir, fsdir: &Path) -> Result<Error> {
     let hint = recognise::below(dir, fsdir)?.unwrap_or_else(|| {
         format!(
@@ -323,7 +323,8 @@ fn no_directory(path: &Path, dir: &Dir, fsdir: &Path) -> Result<Error> {
     Ok(Error::new(Kind::NotFound, format!("{} is not a Mooncake storage directory: {hint}", path.display())))
 }
 
-/// Whether a directory is the upper level of a layout.
+/// Returns whether `entry` is a shard directory of the canonical layout or, without `canonical`, of the
+/// legacy one.
 fn is_level(entry: &DirEntry, canonical: bool) -> bool {
     entry.kind == EntryType::Dir
         && if canonical {
@@ -338,14 +339,14 @@ struct TreeWalk<'a> {
     visit: Visit<'a>,
     /// There may be records in the canonical layout.
     canonical: bool,
-    /// The same in either.
+    /// The fsdir has shard directories of either layout.
     has_levels: bool,
-    /// Something of a layout is there.
+    /// The tree has shard directories or packs, so it looks like Mooncake's.
     is_like_one: bool,
 }
 
 impl TreeWalk<'_> {
-    /// Looks at one directory of the upper level, with all below it.
+    /// Walks one top-level shard directory and everything below it.
     fn upper(&self, level: &DirEntry, told: &JobReporter<'_, ()>) -> Result<()> {
         let canonical = Shards::MANY.is_level(&level.name);
         let Some((dir, entries)) = self.list(&self.tree.fsdir, &[], &level.name)? else { return Ok(()) };
@@ -396,7 +397,7 @@ impl TreeWalk<'_> {
         }
     }
 
-    /// A regular file where a record may be.
+    /// Validates a regular file in a shard directory, and passes the result to the visitor.
     fn file(&self, dir: &Dir, name: &[u8], path: &[u8]) -> Result<()> {
         step!("legacy.open");
         let file = match dir.read_file(name) {
@@ -414,7 +415,7 @@ impl TreeWalk<'_> {
         }
     }
 
-    /// Looks at every value of a file.
+    /// Validates every value of a pack, and passes each result to the visitor.
     fn pack(&self, pack: Pack, told: &JobReporter<'_, ()>) -> Result<()> {
         let packs = &self.tree.packs;
         let path = packs.path(pack, Part::Values);
@@ -463,7 +464,7 @@ impl TreeWalk<'_> {
         whole.map_or(Ok(()), |rejected| (self.visit)(TreeEntry::Rejected(rejected)))
     }
 
-    /// The path of another record of the same key that counts before this one.
+    /// Returns the path of a record of the same key that takes precedence over `found`, if there is one.
     fn counts_before(&self, found: &LegacyFile) -> Result<Option<Vec<u8>>> {
         for storage_key in self.tree.tenants.spellings(&found.tenant, &found.key) {
             for layout in self.tree.layouts(&storage_key) {
@@ -483,13 +484,13 @@ impl TreeWalk<'_> {
         Ok(None)
     }
 
-    /// Something that is no level of a layout and no file in one.
+    /// Reports an entry that is neither a shard directory nor a file in one.
     fn reject(&self, dir: &Dir, at: &[u8], entry: &DirEntry) -> Result<()> {
         let path = below(at, &entry.name);
         let why = match entry.kind {
             EntryType::File => Why::Stranger,
             EntryType::Dir if at.is_empty() && entry.name == STAGING.as_bytes() => Why::Staging,
-            // What a filesystem has of its own.
+            // lost+found belongs to the filesystem, and does not suggest a wrong path.
             EntryType::Dir if self.is_like_one || entry.name == b"lost+found" => Why::Directory,
             EntryType::Dir => Why::Unlike,
             EntryType::Other => {
@@ -503,7 +504,7 @@ impl TreeWalk<'_> {
         self.tell(&path, why)
     }
 
-    /// A symbolic link: whether Mooncake, which follows it, finds there what belongs in its place.
+    /// Classifies a symbolic link: `Linked` if Mooncake, which follows links, could find values behind it.
     fn link(&self, path: &[u8]) -> Why {
         let Ok(behind) = std::fs::metadata(self.tree.path.join(OsStr::from_bytes(path))) else {
             return Why::Symlink;
@@ -521,7 +522,7 @@ impl TreeWalk<'_> {
     }
 }
 
-/// What stood where the listing had said that something else does.
+/// Converts the error from opening an entry of an unexpected type into a reason for rejection.
 fn obstacle(e: &Error) -> Why {
     match e.errno() {
         libc::ELOOP => Why::Symlink,
