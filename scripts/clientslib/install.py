@@ -81,9 +81,9 @@ class Environment:
             self.without_cuda()
         self.need(NIXL, "--no-deps")
 
-    def client(self, source: str) -> dict[str, str]:
+    def client(self, source: str, target: str | None = None) -> dict[str, str]:
         """Installs this project's own package, anew in each run. Returns the variables by which a process finds it."""
-        target = os.path.join(self.directory, "fencefs-client")
+        target = target or os.path.join(self.directory, "fencefs-client")
         if not self.has_client:
             print(f"clients: installing {source}", file=sys.stderr)
             shutil.rmtree(target, ignore_errors=True)

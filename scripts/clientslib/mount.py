@@ -10,6 +10,20 @@ import time
 from types import TracebackType
 from typing import Any, Self
 
+ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+# The mount options of the engines' recipes.
+ENGINE_OPTIONS = ("--direct-io", "native")
+
+
+def target_directory() -> str:
+    return os.path.abspath(os.environ.get("CARGO_TARGET_DIR", os.path.join(ROOT, "target")))
+
+
+def build() -> str:
+    """Builds the program, and returns its path."""
+    subprocess.run(["cargo", "build", "--release", "--locked", "--manifest-path", os.path.join(ROOT, "Cargo.toml")], check=True)
+    return os.path.join(target_directory(), "release", "fencefs")
+
 
 class OnlyOnMount(Exception):
     """A check asks for what a plain directory does not do: it evicts nothing, and has no removals."""
@@ -135,9 +149,13 @@ class Mount(Place):
         self.fencefs("quota", self.mountpoint, "--tenant", name, "--evict", "never", quota)
         return directory
 
-    def kill_daemon(self) -> None:
+    def daemon(self) -> int:
+        """Its process id."""
         with open(os.path.join(self.store, "lock"), encoding="utf-8") as lock:
-            daemon = int(lock.read())
+            return int(lock.read())
+
+    def kill_daemon(self) -> None:
+        daemon = self.daemon()
         os.kill(daemon, signal.SIGKILL)
         for _ in range(600):
             with open(os.path.join(self.store, "lock"), encoding="utf-8") as lock:

@@ -1,0 +1,268 @@
+"""The checks. Each begins with empty tiers, raises AssertionError if it fails, and otherwise returns what it saw."""
+
+import concurrent.futures
+import contextlib
+import os
+import signal
+import urllib.error
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+from engineslib import manual, models, tenant
+from engineslib.process import until
+from engineslib.router import Router
+from engineslib.servers import Lmcache
+from engineslib.session import BLOCK_TOKENS, REPEATED_PROMPTS, TAIL_TOKENS, Session, assert_whole
+from engineslib.setups import CLIENTS_PAGE
+
+
+def damage(session: Session) -> str:
+    """Values that are overwritten with zeros change the answer, so the other checks would notice wrong data."""
+    prompt = session.new_prompt()
+    values = session.store(prompt)
+    assert_whole(session.ask_from_disk(prompt))
+    # Of a sliding window, only the last blocks are loaded. So try one value after another.
+    for number, (path, size) in enumerate(sorted(values.items()), 1):
+        with open(path, "wb") as value:
+            value.write(bytes(size))
+        session.server.empty_memory_tiers()
+        if not session.server.ask(prompt).agrees_with(session.expected[prompt]):
+            return f"noticed with {number} of {len(values)} values damaged"
+        assert session.setup.model == "hybrid", "a damaged value did not change the answer"
+    raise AssertionError("damaged values did not change the answer")
+
+
+def evict(session: Session) -> str:
+    """The quota holds half of the prompts in use. Answers are right, and what stays on the disk is of use."""
+    prompt_bytes = sum(session.store(session.new_prompt()).values())
+    session.tenant.set_quota(prompt_bytes * REPEATED_PROMPTS // 2)
+    before = session.tenant.status()["evicted_keys"]
+    known = set(session.expected)
+    load = session.serve_during([lambda: None])
+    held = sum(session.tenant.settled_values().values()) * BLOCK_TOKENS // prompt_bytes
+    evicted = session.tenant.status()["evicted_keys"] - before
+    assert evicted, "nothing was evicted"
+    # With room for all, what one prompt stores again evicts nothing of the next.
+    session.tenant.set_quota(tenant.SIZE)
+    session.server.empty_memory_tiers()
+    usable = sum(session.ask(prompt).cached_tokens for prompt in session.expected.keys() - known)
+    assert usable >= held / 2, f"the engine can use only {usable} of the {held} tokens on the disk"
+    return f"{load}; {evicted} evictions; {usable} of the {held} tokens on the disk are usable"
+
+
+def remove(session: Session) -> str:
+    """remove-all, three times under load. Afterwards nothing is cached, and the disk tier works."""
+    load = session.serve_during([session.tenant.remove_all] * 3)
+    session.reset()
+    session.compute(load.prompts[0])
+    session.assert_disk_tier_works()
+    return str(load)
+
+
+def kill(session: Session) -> str:
+    """The daemon is killed, three times under load. What was stored before is still served."""
+    prompt = session.new_prompt()
+    session.store(prompt)
+    load = session.serve_during([session.mount.kill_daemon] * 3)
+    assert_whole(session.ask_from_disk(prompt))
+    session.assert_disk_tier_works()
+    return str(load)
+
+
+def freeze(session: Session) -> str:
+    """The daemon stops answering. An adapter serves without it; an engine's own backend may wait for it."""
+    prompt = session.new_prompt()
+    session.store(prompt)
+    session.server.empty_memory_tiers()
+    daemon = session.mount.daemon()
+    with ThreadPoolExecutor(1) as thread:
+        os.kill(daemon, signal.SIGSTOP)
+        try:
+            answers = [thread.submit(session.ask, prompt), *(thread.submit(session.compute, session.new_prompt()) for _ in range(3))]
+            waiting = concurrent.futures.wait(answers, 90 if session.setup.is_adapter else 4).not_done
+        finally:
+            os.kill(daemon, signal.SIGCONT)
+    seconds = [answer.result().first_token_seconds for answer in answers]
+    assert not (waiting and session.setup.is_adapter), f"{len(waiting)} requests waited for the daemon"
+    # An adapter needs a moment to see that the daemon is back.
+    assert until(lambda: _passes(session.assert_disk_tier_works), 30), "the disk tier does not work again"
+    return "requests waited for the daemon" if waiting else f"first tokens after {', '.join(f'{each:.1f}' for each in seconds)} s"
+
+
+def _passes(check: Callable[[], None]) -> bool:
+    try:
+        check()
+    except AssertionError:
+        return False
+    return True
+
+
+def events(session: Session) -> str:
+    """A router's blocks equal the store's after stores, a killed daemon, evictions and remove-all."""
+    server = session.server
+    with contextlib.closing(Router(server)) as router:
+        # A subscriber misses what is sent before it is connected.
+        assert until(lambda: session.compute(session.new_prompt(72)) and router.has_heard(), 30), "the engine sends no events"
+        session.reset()
+        values = session.store(session.new_prompt())
+
+        def believed() -> int:
+            server.publish_events()
+            # LMCache sends no events for its disk tier, but counts it.
+            return server.disk_bytes() // max(values.values()) if isinstance(server, Lmcache) else router.count_blocks()
+
+        def store_more() -> None:
+            for _ in range(4):
+                session.compute(session.new_prompt())
+
+        counts = []
+        for name, step in {"stores": store_more, "a killed daemon": session.mount.kill_daemon,
+                           "a lower quota": lambda: session.tenant.set_quota(3 * sum(values.values())),
+                           "evictions": store_more, "remove-all": session.tenant.remove_all}.items():
+            step()
+            session.tenant.settled_values()
+            assert until(lambda: believed() == len(session.tenant.values()), 30, 0.3), (
+                f"after {name} the store has {len(session.tenant.values())} blocks and the router {believed()}")
+            counts.append(f"{believed()} after {name}")
+    return f"both have {', '.join(counts)}"
+
+
+def system_prompt(session: Session) -> str:
+    """Every request has one system prompt. After the store has turned over and the engine has restarted, it comes from the disk."""
+    system = session.new_prompt(BLOCK_TOKENS)
+    quota = 6 * sum(session.store(system + session.new_prompt(TAIL_TOKENS)).values())
+    session.tenant.set_quota(quota)
+    # Each request adds half as much as the system prompt: three times the quota in all.
+    for _ in range(36):
+        answer = session.server.ask(system + session.new_prompt(BLOCK_TOKENS // 2 + TAIL_TOKENS), new_tokens=1)
+        assert answer.cached_tokens >= BLOCK_TOKENS, "the engine's memory lost the system prompt"
+    session.tenant.settled_values()
+    prompt = system + session.new_prompt(TAIL_TOKENS)
+    answer = session.restart().ask(prompt)
+    assert answer.agrees_with(session.compute(prompt, salt="uncached")), "wrong answer"
+    assert_whole(answer)
+    return f"{answer.cached_tokens} of {len(system)} tokens from the disk"
+
+
+def share(session: Session) -> str:
+    """A second engine on the tenant loads what the first has stored, and both store the same prompts at once."""
+    prompt = session.new_prompt()
+    session.store(prompt)
+    second = session.start()
+    assert_whole(session.ask(prompt, second))
+    prompts = [session.new_prompt() for _ in range(4)]
+    with ThreadPoolExecutor(1) as thread:
+        for prompt in prompts:
+            other = thread.submit(second.ask, prompt)
+            # The slower engine may find blocks of the faster one.
+            answers = sorted([session.server.ask(prompt), other.result()], key=lambda answer: answer.cached_tokens)
+            assert answers[0].agrees_with(answers[1]), f"the engines disagree: {answers}"
+            session.expected[prompt] = answers[0]
+    session.tenant.settled_values()
+    second.empty_memory_tiers()
+    for prompt in prompts:
+        assert_whole(session.ask(prompt, second))
+    session.stop(keep=1)
+    return f"{len(prompts) + 1} prompts whole"
+
+
+def restart(session: Session) -> str:
+    """After a restart of the engine, a prompt comes from the disk."""
+    prompt = session.new_prompt()
+    values = session.store(prompt)
+    session.restart()
+    answer = session.ask(prompt)
+    assert_whole(answer)
+    return f"{answer.cached_tokens} of {len(prompt)} tokens from {len(values)} values"
+
+
+def weights(session: Session) -> str:
+    """The manual's steps for new weights, with a request after each step. No later answer comes from old blocks."""
+    start, server = session.new_prompt(BLOCK_TOKENS), session.server
+    prompt = start + session.new_prompt(BLOCK_TOKENS + TAIL_TOKENS)
+    old = server.ask(prompt, salt="old")
+    session.store(start + session.new_prompt(TAIL_TOKENS))
+
+    def request() -> None:
+        try:
+            server.ask(prompt)
+        except urllib.error.HTTPError as error:
+            # A paused vLLM refuses requests. SGLang queues them.
+            assert error.code == 503, error
+
+    steps = manual.commands(CLIENTS_PAGE, server.NEW_WEIGHTS)
+    variables = server.variables() | {"TENANT": session.tenant.name, "WEIGHTS": models.generate(session.plan.scratch, "dense", seed=1)}
+    with ThreadPoolExecutor(len(steps)) as threads:
+        requests = []
+        try:
+            for step in steps:
+                session.shell(step, variables)
+                requests.append(threads.submit(request))
+                concurrent.futures.wait(requests[-1:], 0.5)
+        except AssertionError:
+            # Queued requests would wait for ever.
+            session.stop()
+            raise
+    for each in requests:
+        each.result()
+    assert not session.compute(prompt, salt="new").agrees_with(old), "the weights did not change"
+    session.ask(prompt)
+    session.tenant.settled_values()
+    assert_whole(session.ask_from_disk(prompt), 2 * BLOCK_TOKENS)
+    session.stop()
+    return f"{len(steps)} steps; right answers from memory and from the disk"
+
+
+def _misses_after_change(session: Session, first: dict[str, object], second: dict[str, object]) -> str:
+    """Stores a prompt with one server, and asks a server with other options, whose values have the same length."""
+    prompt = session.new_prompt()
+    session.stop()
+    session.start((), **first)
+    values = session.store(prompt)
+    session.stop()
+    answer = session.start((), **second).ask(prompt)
+    is_right = answer.agrees_with(session.compute(prompt, salt="uncached"))
+    session.stop()
+    assert is_right and not answer.cached_tokens, f"{answer.cached_tokens} tokens were loaded, and the answer is {'right' if is_right else 'wrong'}"
+    return f"none of {len(values)} values was loaded, and the answer is right"
+
+
+def dtype(session: Session) -> str:
+    """What was stored in bfloat16 is a miss in float16."""
+    return _misses_after_change(session, {"dtype": "bfloat16"}, {"dtype": "float16"})
+
+
+def layout(session: Session) -> str:
+    """What was stored in one memory layout is a miss in another."""
+    return _misses_after_change(session, {}, {"has_other_layout": True})
+
+
+def drive(session: Session) -> str:
+    """One of three drives dies under load. No request fails, and new prompts are served whole."""
+    session.stop()
+    with contextlib.ExitStack() as stack:
+        drives = [stack.enter_context(tenant.on_own_drive(session.plan.binary, session.plan.scratch, "cache")) for _ in range(3)]
+        stack.callback(session.stop)
+        session.start(drives)
+
+        def fail() -> None:
+            assert drives[0].values(), "the drive was not in use"
+            tenant.fail_drive(drives[0])
+
+        load = session.serve_during([fail, lambda: None])
+        prompts = [session.new_prompt() for _ in range(6)]
+        for prompt in prompts:
+            session.compute(prompt)
+        for each in drives[1:]:
+            each.settled_values()
+        session.server.empty_memory_tiers()
+        whole = sum(session.ask(prompt).cached_tokens >= BLOCK_TOKENS for prompt in prompts)
+    assert whole == len(prompts), f"only {whole} of {len(prompts)} new prompts were served whole"
+    return f"{load}; {whole} of {len(prompts)} new prompts whole"
+
+
+# In this order: those that share one running server come first.
+CHECKS: dict[str, Callable[[Session], str]] = {
+    check.__name__.replace("_", "-"): check
+    for check in (damage, evict, remove, kill, freeze, events, share, system_prompt, restart, weights, dtype, layout, drive)
+}

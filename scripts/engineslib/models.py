@@ -1,0 +1,86 @@
+"""Tiny models with random weights: little arithmetic, and attention so strong that one wrong block changes the answer."""
+
+import json
+import os
+from typing import Any
+
+WORDS, WIDTH, LAYERS, HEADS, HEAD = 1024, 64, 2, 4, 64
+# The only sizes that vLLM's CPU backend accepts for multi-head latent attention (MLA).
+LATENT, ROTARY = 512, 64
+COMMON = {
+    "vocab_size": WORDS, "hidden_size": WIDTH, "intermediate_size": WIDTH, "num_hidden_layers": LAYERS, "num_attention_heads": HEADS,
+    "num_key_value_heads": HEADS, "max_position_embeddings": 4096, "rms_norm_eps": 1e-5, "hidden_act": "silu", "rope_theta": 10000.0,
+    "tie_word_embeddings": False, "torch_dtype": "float32", "bos_token_id": 1, "eos_token_id": 2,
+}
+CONFIGS: dict[str, dict[str, Any]] = {
+    "dense": {"architectures": ["LlamaForCausalLM"], "model_type": "llama", "head_dim": HEAD},
+    # One layer has a sliding window, so the engines keep two kinds of blocks.
+    "hybrid": {"architectures": ["Gemma2ForCausalLM"], "model_type": "gemma2", "head_dim": HEAD, "sliding_window": 128,
+               "layer_types": ["sliding_attention", "full_attention"], "query_pre_attn_scalar": HEAD, "tie_word_embeddings": True,
+               "hidden_act": "gelu_pytorch_tanh", "hidden_activation": "gelu_pytorch_tanh", "attn_logit_softcapping": None,
+               "final_logit_softcapping": None},
+    # No layer has experts.
+    "mla": {"architectures": ["DeepseekV2ForCausalLM"], "model_type": "deepseek_v2", "kv_lora_rank": LATENT, "q_lora_rank": None,
+            "qk_rope_head_dim": ROTARY, "qk_nope_head_dim": HEAD, "v_head_dim": HEAD, "first_k_dense_replace": LAYERS,
+            "n_routed_experts": 2, "n_shared_experts": 1, "num_experts_per_tok": 1, "moe_intermediate_size": WIDTH, "moe_layer_freq": 1},
+}
+
+
+def _weights(kind: str, seed: int) -> dict[str, Any]:
+    import numpy
+
+    random = numpy.random.default_rng(seed)
+
+    def matrix(rows: int, columns: int, gain: float = 1.0) -> Any:
+        return (random.standard_normal((rows, columns)) * gain / columns**0.5).astype(numpy.float32)
+
+    # Gemma adds 1 to the weights of its norms, and uses its embeddings as its head.
+    norm = numpy.full(WIDTH, kind != "hybrid", numpy.float32)
+    weights = {"model.norm": norm, "model.embed_tokens": matrix(WORDS, WIDTH, 1 if kind == "hybrid" else 8)}
+    if kind != "hybrid":
+        weights["lm_head"] = matrix(WORDS, WIDTH, 3)
+    for layer in range(LAYERS):
+        own = {"input_layernorm": norm, "post_attention_layernorm": norm, "self_attn.o_proj": matrix(WIDTH, HEADS * HEAD, 4)}
+        own |= {f"mlp.{name}_proj": matrix(WIDTH, WIDTH) for name in ("gate", "up", "down")}
+        if kind == "mla":
+            own |= {"self_attn.q_proj": matrix(HEADS * (HEAD + ROTARY), WIDTH, 1.3),
+                    "self_attn.kv_a_proj_with_mqa": matrix(LATENT + ROTARY, WIDTH, 1.3),
+                    "self_attn.kv_a_layernorm": numpy.ones(LATENT, numpy.float32),
+                    "self_attn.kv_b_proj": matrix(HEADS * 2 * HEAD, LATENT, 1.3)}
+        else:
+            own |= {f"self_attn.{name}_proj": matrix(HEADS * HEAD, WIDTH, 1.3) for name in "qkv"}
+        if kind == "hybrid":
+            own |= {"pre_feedforward_layernorm": norm, "post_feedforward_layernorm": norm}
+        weights |= {f"model.layers.{layer}.{name}": value for name, value in own.items()}
+    return {f"{name}.weight": value for name, value in weights.items()}
+
+
+def generate(parent: str, kind: str, seed: int = 0) -> str:
+    """Writes a model of one of the kinds in CONFIGS, unless it is there, and returns its directory."""
+    from safetensors.numpy import save_file
+    from tokenizers import Tokenizer, models, pre_tokenizers
+
+    directory = os.path.join(parent, f"{kind}-{seed}")
+    if os.path.exists(directory):
+        return directory
+    os.mkdir(directory)
+    save_file(_weights(kind, seed), f"{directory}/model.safetensors", {"format": "pt"})
+    tokenizer = Tokenizer(models.WordLevel({f"w{number}": number for number in range(WORDS)}, "w0"))
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    tokenizer.save(f"{directory}/tokenizer.json")
+    tokenizer_config = {"tokenizer_class": "PreTrainedTokenizerFast", "unk_token": "w0", "bos_token": "w1", "eos_token": "w2"}
+    for name, content in {"config.json": COMMON | CONFIGS[kind], "tokenizer_config.json": tokenizer_config}.items():
+        with open(f"{directory}/{name}", "w", encoding="ascii") as out:
+            json.dump(content, out)
+    return directory
+
+
+def bytes_per_token(directory: str) -> int:
+    """The size of a model's KV cache in float32."""
+    with open(f"{directory}/config.json", encoding="utf-8") as file:
+        config = json.load(file)
+    if "kv_lora_rank" in config:
+        numbers = config["kv_lora_rank"] + config["qk_rope_head_dim"]
+    else:
+        numbers = 2 * config["num_key_value_heads"] * config.get("head_dim", config["hidden_size"] // config["num_attention_heads"])
+    return 4 * numbers * config["num_hidden_layers"]

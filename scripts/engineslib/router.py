@@ -1,0 +1,33 @@
+"""What a router believes of the disk tier."""
+
+from engineslib.servers import Server
+
+
+class Router:
+    """Follows an engine's stream of KV events."""
+
+    def __init__(self, server: Server) -> None:
+        import zmq
+
+        self.medium = server.MEDIUM
+        self.blocks: set[object] = set()
+        self.context = zmq.Context()
+        self.socket = self.context.socket(zmq.SUB)
+        self.socket.subscribe(b"")
+        self.socket.connect(f"tcp://127.0.0.1:{server.events_port}")
+
+    def has_heard(self) -> bool:
+        return bool(self.socket.poll(200))
+
+    def count_blocks(self) -> int:
+        import msgspec
+
+        while self.socket.poll(0):
+            for event in msgspec.msgpack.decode(self.socket.recv_multipart()[-1])[1]:
+                if event.get("medium") == self.medium:
+                    apply = self.blocks.update if event["type"] == "BlockStored" else self.blocks.difference_update
+                    apply(event["block_hashes"])
+        return len(self.blocks)
+
+    def close(self) -> None:
+        self.context.destroy(linger=0)

@@ -1,0 +1,89 @@
+"""Runs a plan, in the virtual environment and the namespaces that main.py has made."""
+
+import contextlib
+import gc
+import http.client
+import importlib
+import json
+import os
+import subprocess
+import sys
+import time
+import traceback
+from collections.abc import Iterable, Iterator
+
+from engineslib import demo, session, standins
+from engineslib.checks import CHECKS
+from engineslib.plan import Plan
+from engineslib.process import StartError
+from engineslib.setups import README, SETUPS, Setup
+
+VARIABLES = {
+    # No usage reports, and no search for an address.
+    "VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1", "LMCACHE_TRACK_USAGE": "false", "HF_HUB_OFFLINE": "1",
+    "VLLM_HOST_IP": "127.0.0.1", "SGLANG_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo",
+    # vLLM's calls that pause it and empty its memory tiers. No requests of SGLang's own.
+    "VLLM_SERVER_DEV_MODE": "1", "SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION": "0",
+    "OMP_NUM_THREADS": "1", "TORCHDYNAMO_DISABLE": "1", "PYTHONUNBUFFERED": "1",
+}
+FAILURES = (AssertionError, OSError, LookupError, ValueError, subprocess.SubprocessError, http.client.HTTPException, StartError)
+
+
+@contextlib.contextmanager
+def output_to(path: str) -> Iterator[None]:
+    """Redirects the descriptors, which the engines' loggers keep."""
+    saved = {descriptor: os.dup(descriptor) for descriptor in (1, 2)}
+    with open(path, "w", encoding="utf-8") as out:
+        for descriptor in saved:
+            os.dup2(out.fileno(), descriptor)
+    try:
+        yield
+    finally:
+        sys.stdout.flush()
+        for descriptor, copy in saved.items():
+            os.dup2(copy, descriptor)
+            os.close(copy)
+
+
+def import_engine(plan: Plan, setups: Iterable[Setup]) -> None:
+    os.environ.update(VARIABLES)
+    with output_to(os.path.join(plan.logs, f"{plan.engine}-import.log")):
+        standins.install(importlib.import_module(f"engineslib.standins.{plan.engine}_cpu").PATCHES)
+        for setup in setups:
+            for module in setup.server.MODULES:
+                importlib.import_module(module)
+    # A collection in a fork would copy every page.
+    gc.freeze()
+
+
+def run_checks(plan: Plan, name: str) -> bool:
+    """Prints a line for each check of a setup. Returns whether all passed."""
+    passed = True
+    with session.opened(plan, name, SETUPS[name]) as current:
+        for check in plan.checks[name]:
+            start = time.monotonic()
+            try:
+                current.reset()
+                verdict, detail = "PASS", CHECKS[check](current)
+            except FAILURES as error:
+                passed, verdict, detail = False, "FAIL", " ".join(f"{error}".split())[:500] or repr(error)
+                with open(current.log, "a", encoding="utf-8") as log:
+                    traceback.print_exc(file=log)
+                current.stop()
+            print(f"{verdict}|{name}|{check}|{detail} ({time.monotonic() - start:.0f} s)", flush=True)
+    return passed
+
+
+def main() -> None:
+    plan = Plan(**json.loads(sys.argv[1]))
+    if plan.demo_model:
+        import_engine(plan, [README])
+        with session.opened(plan, "demo", README) as current:
+            demo.run(current)
+    else:
+        import_engine(plan, [SETUPS[name] for name in plan.checks])
+        sys.exit(0 if all([run_checks(plan, name) for name in plan.checks]) else 1)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,52 @@
+"""The combinations of engine, backend and model that are checked."""
+
+import dataclasses
+from collections.abc import Mapping
+
+from engineslib.servers import Lmcache, Server, Sglang, Vllm
+
+CLIENTS_PAGE, ADAPTERS_PAGE = "docs/clients.md", "docs/library.md"
+# For another model or several ranks, where only the files differ.
+LAYOUT_CHECKS = ("damage", "evict", "restart")
+BACKEND_CHECKS = (*LAYOUT_CHECKS, "remove", "kill", "freeze", "share", "weights")
+ADAPTER_CHECKS = (*BACKEND_CHECKS, "system-prompt", "dtype", "layout", "drive")
+
+
+@dataclasses.dataclass(frozen=True)
+class Setup:
+    server: type[Server]
+    # The server's command is the first on the page that contains the marker.
+    page: str
+    marker: str
+    checks: tuple[str, ...]
+    # The marker of a command that the page runs before the server.
+    preparation: str | None = None
+    # By a member of a JSON object in the command: what is added to that object.
+    json: Mapping[str, Mapping[str, object]] = dataclasses.field(default_factory=dict)
+    model: str = "dense"
+    ranks: int = 1
+
+    @property
+    def is_adapter(self) -> bool:
+        return self.page == ADAPTERS_PAGE
+
+
+EVENTS = {"path": {"enable_kv_events": True}}
+LMCACHE_EVENTS = {"class_name": {"type": "plugin", "module_path": "fencefs.lmcache_events", "class_name": "FencefsAdapter"}}
+README = Setup(Vllm, "README.md", "vllm serve", ())
+SETUPS = {
+    "vllm-fs": Setup(Vllm, CLIENTS_PAGE, '"type": "fs"', BACKEND_CHECKS),
+    "vllm-fencefs": Setup(Vllm, ADAPTERS_PAGE, "FencefsTier", (*ADAPTER_CHECKS, "events"), json=EVENTS),
+    "vllm-example": Setup(Vllm, CLIENTS_PAGE, "ExampleConnector", ("restart",)),
+    "lmcache-fs-native": Setup(Lmcache, CLIENTS_PAGE, "fs_native", BACKEND_CHECKS),
+    "lmcache-fencefs": Setup(Lmcache, ADAPTERS_PAGE, "FencefsConnector", ADAPTER_CHECKS),
+    "lmcache-fencefs-events": Setup(Lmcache, ADAPTERS_PAGE, "FencefsConnector", ("events", "restart"), json=LMCACHE_EVENTS),
+    "sglang-fast-file": Setup(Sglang, CLIENTS_PAGE, "backend fast_file", BACKEND_CHECKS, "setfattr"),
+    "sglang-file": Setup(Sglang, CLIENTS_PAGE, "backend file", BACKEND_CHECKS),
+    "sglang-nixl": Setup(Sglang, CLIENTS_PAGE, "backend nixl", BACKEND_CHECKS, "setfattr"),
+    "sglang-fencefs": Setup(Sglang, ADAPTERS_PAGE, "FencefsStorage", (*ADAPTER_CHECKS, "events"), json=EVENTS),
+}
+for _name in ("vllm-fs", "vllm-fencefs", "sglang-fast-file", "sglang-fencefs"):
+    SETUPS[f"{_name}-tp2"] = dataclasses.replace(SETUPS[_name], checks=LAYOUT_CHECKS, ranks=2)
+    SETUPS[f"{_name}-hybrid"] = dataclasses.replace(SETUPS[_name], checks=LAYOUT_CHECKS, model="hybrid")
+    SETUPS[f"{_name}-mla"] = dataclasses.replace(SETUPS[_name], checks=LAYOUT_CHECKS, model="mla")

@@ -1,0 +1,169 @@
+"""vLLM's CPU platform, with its model runner for machines without Triton, and torch in place of its compiled kernels.
+
+Only greedy sampling. Each kernel has the name and the arguments of the one that it replaces.
+"""
+
+import ctypes
+import os
+from typing import Any
+
+import torch
+
+from engineslib.standins import Patches
+
+Tensor = Any
+
+# Without multiprocessing, the worker runs in the engine core's process, as with one GPU.
+os.environ.update(VLLM_TARGET_DEVICE="cpu", VLLM_CPU_OMP_THREADS_BIND="nobind", VLLM_ENABLE_V1_MULTIPROCESSING="0")
+
+
+def _rows(requests: Tensor, starts: Tensor) -> list[tuple[int, int, int, int]]:
+    """Of each request in the batch: its row, its slot in the runner's tables, and the range of its tokens."""
+    bounds = starts.tolist()
+    return [(row, request, bounds[row], bounds[row + 1]) for row, request in enumerate(requests.tolist())]
+
+
+def gather_block_table_cpu(table: Tensor, output: Tensor, requests: Tensor, lengths: Tensor, _: Any) -> None:
+    for row, request in enumerate(requests.tolist()):
+        output[row, : lengths[request]] = table[request, : lengths[request]]
+
+
+def compute_slot_mapping_cpu(table: Tensor, slots: Tensor, requests: Tensor, starts: Tensor, positions: Tensor, block_size: int,
+                             _enabled: bool, padding: int) -> None:
+    slots.fill_(padding)
+    for _, request, start, end in _rows(requests, starts):
+        at = positions[start:end]
+        slots[start:end] = table[request, at // block_size].long() * block_size + at % block_size
+
+
+def prepare_prefill_inputs_cpu(inputs: Tensor, _following: Tensor, requests: Tensor, starts: Tensor, tokens: Tensor, prefill: Tensor,
+                               computed: Tensor) -> None:
+    for _, request, start, end in _rows(requests, starts):
+        done = int(computed[request])
+        if done < prefill[request]:
+            inputs[start:end] = tokens[request, done : done + end - start]
+
+
+def prepare_pos_seq_lens_cpu(requests: Tensor, starts: Tensor, computed: Tensor, positions: Tensor, lengths: Tensor) -> None:
+    lengths.zero_()
+    for row, request, start, end in _rows(requests, starts):
+        positions[start:end] = computed[request] + torch.arange(end - start)
+        lengths[row] = computed[request] + end - start
+
+
+def combine_sampled_and_draft_tokens_cpu(inputs: Tensor, requests: Tensor, last: Tensor, starts: Tensor, lengths: Tensor, prefill: Tensor,
+                                         *_: Any) -> Tensor:
+    for row, request, _start, end in _rows(requests, starts):
+        if lengths[row] > prefill[request]:
+            inputs[end - 1] = last[request, 0]
+    return starts[1 : len(requests) + 1].long() - 1
+
+
+def post_update_cpu(requests: Tensor, computed: Tensor, last: Tensor, _counts: Tensor, sampled: Tensor, number: Tensor, _rejected: Tensor,
+                    starts: Tensor, tokens: Tensor, total: Tensor) -> None:
+    for row, request, start, end in _rows(requests, starts):
+        if number[row]:
+            last[request, 0] = tokens[request, total[request]] = int(sampled[row, 0])
+            total[request] += 1
+        computed[request] += end - start
+
+
+def gumbel_sample_cpu(logits: Tensor, *_: Any) -> Tensor:
+    return logits.argmax(-1)
+
+
+def cpu_attn_get_scheduler_metadata(**_: Any) -> None:
+    return None
+
+
+def cpu_attn_reshape_and_cache(key: Tensor, value: Tensor, key_cache: Tensor, value_cache: Tensor, slots: Tensor, *_: Any, **__: Any) -> None:
+    used = (slots >= 0).nonzero().flatten()
+    blocks, offsets = slots[used] // key_cache.shape[2], slots[used] % key_cache.shape[2]
+    key_cache[blocks, :, offsets] = key[used]
+    value_cache[blocks, :, offsets] = value[used]
+
+
+def cpu_attention_with_kv_cache(query: Tensor, key_cache: Tensor, value_cache: Tensor, output: Tensor, query_start_loc: Tensor,
+                                seq_lens: Tensor, scale: float, block_table: Tensor, sliding_window: int, **_: Any) -> None:
+    for row, _request, start, end in _rows(torch.arange(len(seq_lens)), query_start_loc):
+        length = int(seq_lens[row])
+        window = sliding_window if sliding_window > 0 else length
+        # The blocks before a window have been freed.
+        first = max(0, length - (end - start) - window + 1)
+        blocks = block_table[row, : -(-length // key_cache.shape[2])].long()
+        keys, values = (cache[blocks].transpose(0, 1).flatten(1, 2)[None, :, first:length] for cache in (key_cache, value_cache))
+        distance = torch.arange(length - (end - start), length)[:, None] - torch.arange(first, length)
+        result = torch.nn.functional.scaled_dot_product_attention(
+            query[start:end].transpose(0, 1)[None], keys, values, (distance >= 0) & (distance < window), scale=scale, enable_gqa=True)
+        output[start:end] = result[0].transpose(0, 1)
+
+
+def mla_decode_kvcache_cpu(output: Tensor, query: Tensor, cache: Tensor, scale: float, block_table: Tensor, lengths: Tensor) -> None:
+    for row, length in enumerate(lengths.tolist()):
+        latents = cache[block_table[row, : -(-length // cache.shape[1])].long()].flatten(0, 1)[:length]
+        output[row] = (query[row] @ latents.T * scale).softmax(-1) @ latents[:, : output.shape[-1]]
+
+
+def swap_blocks_batch(sources: Tensor, targets: Tensor, sizes: Tensor, **_: Any) -> None:
+    for source, target, size in zip(sources.tolist(), targets.tolist(), sizes.tolist(), strict=True):
+        ctypes.memmove(target, source, size)
+
+
+def _kernels(module: Any) -> None:
+    for name, function in globals().items():
+        if name.startswith("cpu_att") or name.endswith("_cpu"):
+            setattr(module, name, function)
+
+
+def _platform(module: Any) -> None:
+    cpu = module.CpuPlatform
+    # On x86 it insists on triton-cpu.
+    cpu.get_cpu_architecture = classmethod(lambda _: module.CpuArchEnum.OTHER)
+    cpu.import_kernels = classmethod(lambda _: None)
+    update = cpu.check_and_update_config
+
+    def update_for_checks(config: Any) -> None:
+        # It turns prefix caching off for MLA, although its backend can use a cached prefix.
+        is_caching = config.cache_config.enable_prefix_caching
+        update(config)
+        config.cache_config.enable_prefix_caching = is_caching
+        # A forked engine core has these patches, and need not import vLLM again.
+        os.environ["VLLM_WORKER_MULTIPROC_METHOD"] = "fork"
+
+    cpu.check_and_update_config = staticmethod(update_for_checks)
+    torch.ops._C.init_cpu_memory_env = lambda _: None
+    torch.cpu.Stream.wait_event = lambda *_: None
+
+
+def _events(module: Any) -> None:
+    module._EventPlaceholder.query = lambda _: True
+    module._EventPlaceholder.elapsed_time = lambda *_: 1.0
+
+
+def _offloading(module: Any) -> None:
+    def get_worker(spec: Any, caches: Any) -> Any:
+        """The original refuses every platform but a GPU's."""
+        spec._worker = spec._worker or spec.create_worker(caches)
+        return spec._worker
+
+    module.CPUOffloadingSpec.get_worker = get_worker
+
+
+def _names_for_lmcache(module: Any) -> None:
+    """LMCache 0.5.7's connector uses these and `resumed_req_ids`, which vLLM 0.35 no longer has. That is so on a GPU too."""
+    module.get_kv_cache_spec_kind = lambda _: module.KVCacheSpecKind.FULL_ATTENTION
+    module.KVCacheGroup.kv_cache_spec = property(lambda group: group.distinct_specs[0])
+
+
+PATCHES: Patches = {
+    "vllm.platforms.cpu": _platform,
+    "vllm.utils.system_utils": lambda module: setattr(module, "_maybe_force_spawn", lambda: None),
+    "vllm.model_executor.models.registry": lambda module: setattr(module, "_run_in_subprocess", lambda inspect: inspect()),
+    "vllm._cpu_ops": _kernels,
+    "vllm._custom_ops": lambda module: setattr(module, "swap_blocks_batch", swap_blocks_batch),
+    "vllm.model_executor.custom_op": lambda module: setattr(module.CustomOp, "enabled", classmethod(lambda _: False)),
+    "vllm.v1.worker.cpu.shm": _events,
+    "vllm.v1.kv_offload.cpu.spec": _offloading,
+    "vllm.v1.kv_cache_interface": _names_for_lmcache,
+    "vllm.v1.core.sched.output": lambda module: setattr(module.CachedRequestData, "resumed_req_ids", frozenset()),
+}
