@@ -1,4 +1,4 @@
-"""The checks of engine_checks.py, and those that need whole prompts, for the engines of tiers.py."""
+"""The checks for the storage classes of tiers.py. scripts/engines runs these backends in whole engines, and has the other checks."""
 
 import contextlib
 import glob
@@ -109,4 +109,4 @@ class TierChecks(EngineChecks):
         return "it leaves a temporary file" if temporary else "it leaves nothing"
 
     # The killed writer is not replaced, so its check comes last.
-    ALL = (*EngineChecks.ALL, hit_counts, killed_writer)
+    ALL = (EngineChecks.restart, EngineChecks.long_names, hit_counts, killed_writer)

@@ -223,7 +223,8 @@ def _misses_after_change(session: Session, first: dict[str, object], second: dic
     answer = session.start((), **second).ask(prompt)
     is_right = answer.agrees_with(session.compute(prompt, salt="uncached"))
     session.stop()
-    assert is_right and not answer.cached_tokens, f"{answer.cached_tokens} tokens were loaded, and the answer is {'right' if is_right else 'wrong'}"
+    assert is_right, f"wrong answer, with {answer.cached_tokens} tokens loaded"
+    assert not answer.cached_tokens, f"{answer.cached_tokens} tokens were loaded"
     return f"none of {len(values)} values was loaded, and the answer is right"
 
 

@@ -42,7 +42,8 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--environment", metavar="DIR", default=ENVIRONMENT,
                         help="the virtual environment ($FENCEFS_TEST_ENVIRONMENT, or ~/.cache/fencefs-clients)")
     parser.add_argument("--directory", metavar="DIR", help="where stores and mounts are made (the system's for temporary files)")
-    parser.add_argument("--logs", metavar="DIR", default=os.path.join(target_directory(), "engines"), help="the servers' logs (target/engines)")
+    parser.add_argument("--logs", metavar="DIR", default=os.path.join(target_directory(), "engines"),
+                        help="the servers' logs (target/engines)")
     args = parser.parse_args()
     args.checks = args.checks.split(",")
     unknown = [name for name in args.setups if not fnmatch.filter(SETUPS, name)] + [name for name in args.checks if name not in CHECKS]

@@ -161,7 +161,8 @@ class Sglang(Server):
             "--kv-events-config", self.events_config]
         if self.options.has_other_layout:
             command.words += ["--hicache-mem-layout", "layer_first"]
-        command.variables["SGLANG_CPU_OMP_THREADS_BIND"] = "|".join(map(str, range(self.options.ranks))) if self.options.ranks > 1 else "all"
+        cores = "|".join(map(str, range(self.options.ranks))) if self.options.ranks > 1 else "all"
+        command.variables["SGLANG_CPU_OMP_THREADS_BIND"] = cores
         return [HttpProcess(command, self.port, "/health", log)]
 
     def ask(self, prompt: Sequence[int], salt: str | None = None, new_tokens: int = NEW_TOKENS) -> Answer:

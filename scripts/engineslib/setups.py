@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 from engineslib.servers import Lmcache, Server, Sglang, Vllm
 
-CLIENTS_PAGE, ADAPTERS_PAGE = "docs/clients.md", "docs/library.md"
+CLIENTS_PAGE, ADAPTERS_PAGE = "docs/clients.md", "docs/adapters.md"
 # For another model or several ranks, where only the files differ.
 LAYOUT_CHECKS = ("damage", "evict", "restart")
 BACKEND_CHECKS = (*LAYOUT_CHECKS, "remove", "kill", "freeze", "share", "weights")

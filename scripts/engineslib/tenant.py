@@ -63,7 +63,8 @@ class Tenant:
 def on_own_drive(binary: str, parent: str, name: str) -> Iterator[Tenant]:
     """A tenant of a new mount, whose store is on an ext4 image."""
     with tempfile.TemporaryDirectory(dir=parent) as base:
-        subprocess.run("truncate -s 2G image && mkfs.ext4 -q image && mkdir disk && mount -o loop image disk", shell=True, check=True, cwd=base)
+        make_disk = "truncate -s 2G image && mkfs.ext4 -q image && mkdir disk && mount -o loop image disk"
+        subprocess.run(make_disk, shell=True, check=True, cwd=base)
         mount = Mount(binary, None, SIZE, *ENGINE_OPTIONS)
         mount.store = f"{base}/disk/store"
         try:

@@ -1,6 +1,6 @@
 """vLLM's CPU platform, with its model runner for machines without Triton, and torch in place of its compiled kernels.
 
-Only greedy sampling. Each kernel has the name and the arguments of the one that it replaces.
+Only greedy sampling. Each public function has the name and the arguments of the kernel that it replaces.
 """
 
 import ctypes
@@ -76,26 +76,29 @@ def cpu_attn_get_scheduler_metadata(**_: Any) -> None:
     return None
 
 
-def cpu_attn_reshape_and_cache(key: Tensor, value: Tensor, key_cache: Tensor, value_cache: Tensor, slots: Tensor, *_: Any, **__: Any) -> None:
+def _write_cache(_backend: Any, _layer: Any, key: Tensor, value: Tensor, cache: Tensor, slots: Tensor) -> None:
+    """`cache` is indexed by block, head and token, whatever its layout. A token has its key and then its value."""
     used = (slots >= 0).nonzero().flatten()
-    blocks, offsets = slots[used] // key_cache.shape[2], slots[used] % key_cache.shape[2]
-    key_cache[blocks, :, offsets] = key[used]
-    value_cache[blocks, :, offsets] = value[used]
+    cache[slots[used] // cache.shape[2], :, slots[used] % cache.shape[2]] = torch.cat([key[used], value[used]], -1)
 
 
-def cpu_attention_with_kv_cache(query: Tensor, key_cache: Tensor, value_cache: Tensor, output: Tensor, query_start_loc: Tensor,
-                                seq_lens: Tensor, scale: float, block_table: Tensor, sliding_window: int, **_: Any) -> None:
-    for row, _request, start, end in _rows(torch.arange(len(seq_lens)), query_start_loc):
-        length = int(seq_lens[row])
-        window = sliding_window if sliding_window > 0 else length
+def _attend(backend: Any, _layer: Any, query: Tensor, _key: Tensor, _value: Tensor, cache: Tensor, batch: Any, output: Tensor,
+            **_: Any) -> Tensor:
+    if batch is None:
+        return output
+    for row, _request, start, end in _rows(torch.arange(len(batch.seq_lens)), batch.query_start_loc):
+        length = int(batch.seq_lens[row])
+        window = backend.sliding_window if backend.sliding_window > 0 else length
         # The blocks before a window have been freed.
         first = max(0, length - (end - start) - window + 1)
-        blocks = block_table[row, : -(-length // key_cache.shape[2])].long()
-        keys, values = (cache[blocks].transpose(0, 1).flatten(1, 2)[None, :, first:length] for cache in (key_cache, value_cache))
+        blocks = batch.block_table[row, : -(-length // cache.shape[2])].long()
+        keys, values = cache[blocks].transpose(0, 1).flatten(1, 2)[None, :, first:length].chunk(2, -1)
         distance = torch.arange(length - (end - start), length)[:, None] - torch.arange(first, length)
+        visible = (distance >= 0) & (distance < window)
         result = torch.nn.functional.scaled_dot_product_attention(
-            query[start:end].transpose(0, 1)[None], keys, values, (distance >= 0) & (distance < window), scale=scale, enable_gqa=True)
+            query[start:end].transpose(0, 1)[None], keys, values, visible, scale=backend.scale, enable_gqa=True)
         output[start:end] = result[0].transpose(0, 1)
+    return output
 
 
 def mla_decode_kvcache_cpu(output: Tensor, query: Tensor, cache: Tensor, scale: float, block_table: Tensor, lengths: Tensor) -> None:
@@ -113,6 +116,12 @@ def _kernels(module: Any) -> None:
     for name, function in globals().items():
         if name.startswith("cpu_att") or name.endswith("_cpu"):
             setattr(module, name, function)
+
+
+def _attention(module: Any) -> None:
+    module.CPUAttentionBackendImpl.do_kv_cache_update = _write_cache
+    module.CPUAttentionBackendImpl.forward = _attend
+    module.CPUAttentionBackend.supported_kv_cache_layouts = classmethod(lambda _: (module.KVCacheLayout.LBHNC, module.KVCacheLayout.LBNHC))
 
 
 def _platform(module: Any) -> None:
@@ -160,6 +169,7 @@ PATCHES: Patches = {
     "vllm.utils.system_utils": lambda module: setattr(module, "_maybe_force_spawn", lambda: None),
     "vllm.model_executor.models.registry": lambda module: setattr(module, "_run_in_subprocess", lambda inspect: inspect()),
     "vllm._cpu_ops": _kernels,
+    "vllm.v1.attention.backends.cpu_attn": _attention,
     "vllm._custom_ops": lambda module: setattr(module, "swap_blocks_batch", swap_blocks_batch),
     "vllm.model_executor.custom_op": lambda module: setattr(module.CustomOp, "enabled", classmethod(lambda _: False)),
     "vllm.v1.worker.cpu.shm": _events,
