@@ -4,14 +4,14 @@ import concurrent.futures
 import contextlib
 import os
 import signal
-import urllib.error
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 from engineslib import manual, models, tenant
 from engineslib.process import until
 from engineslib.router import Router
-from engineslib.servers import Lmcache
+from engineslib.servers import Lmcache, Paused
 from engineslib.session import BLOCK_TOKENS, REPEATED_PROMPTS, TAIL_TOKENS, Session, assert_whole
 from engineslib.setups import CLIENTS_PAGE
 
@@ -36,11 +36,11 @@ def evict(session: Session) -> str:
     """The quota holds half of the prompts in use. Answers are right, and what stays on the disk is of use."""
     prompt_bytes = sum(session.store(session.new_prompt()).values())
     session.tenant.set_quota(prompt_bytes * REPEATED_PROMPTS // 2)
-    before = session.tenant.status()["evicted_keys"]
+    before = session.mount.status()["evicted_keys"]
     known = set(session.expected)
     load = session.serve_during([lambda: None])
     held = sum(session.tenant.settled_values().values()) * BLOCK_TOKENS // prompt_bytes
-    evicted = session.tenant.status()["evicted_keys"] - before
+    evicted = session.mount.status()["evicted_keys"] - before
     assert evicted, "nothing was evicted"
     # With room for all, what one prompt stores again evicts nothing of the next.
     session.tenant.set_quota(tenant.SIZE)
@@ -130,12 +130,15 @@ def events(session: Session) -> str:
 def system_prompt(session: Session) -> str:
     """Every request has one system prompt. After the store has turned over and the engine has restarted, it comes from the disk."""
     system = session.new_prompt(BLOCK_TOKENS)
-    quota = 6 * sum(session.store(system + session.new_prompt(TAIL_TOKENS)).values())
-    session.tenant.set_quota(quota)
+    values = session.store(system + session.new_prompt(TAIL_TOKENS))
+    session.tenant.set_quota(6 * sum(values.values()))
     # Each request adds half as much as the system prompt: three times the quota in all.
-    for _ in range(36):
+    for number in range(36):
+        # The adapters report a key's use at most once a second, so the store must not turn over as fast.
+        time.sleep(0.2)
         answer = session.server.ask(system + session.new_prompt(BLOCK_TOKENS // 2 + TAIL_TOKENS), new_tokens=1)
         assert answer.cached_tokens >= BLOCK_TOKENS, "the engine's memory lost the system prompt"
+        assert all(map(os.path.exists, values)), f"the system prompt was evicted at request {number}"
     session.tenant.settled_values()
     prompt = system + session.new_prompt(TAIL_TOKENS)
     answer = session.restart().ask(prompt)
@@ -184,11 +187,9 @@ def weights(session: Session) -> str:
     session.store(start + session.new_prompt(TAIL_TOKENS))
 
     def request() -> None:
-        try:
+        # A paused vLLM refuses requests. SGLang queues them.
+        with contextlib.suppress(Paused):
             server.ask(prompt)
-        except urllib.error.HTTPError as error:
-            # A paused vLLM refuses requests. SGLang queues them.
-            assert error.code == 503, error
 
     steps = manual.commands(CLIENTS_PAGE, server.NEW_WEIGHTS)
     variables = server.variables() | {"TENANT": session.tenant.name, "WEIGHTS": models.generate(session.plan.scratch, "dense", seed=1)}

@@ -27,7 +27,7 @@ SCRIPTS = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 # When the first process of these namespaces ends, no server, mount or file in /dev/shm is left. The network has only loopback.
 UNSHARE = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
 # The namespace's copies of the host's fencefs mounts would keep those from ending. The shell stays, to reap orphans.
-ISOLATE = 'ip link set lo up && mount -t tmpfs none /dev/shm && { umount -a -l -t fuse.fencefs; "$@"; exit; }'
+ISOLATE = 'umount -a -l -t fuse.fencefs 2>/dev/null; ip link set lo up && mount -t tmpfs none /dev/shm && "$@"; exit'
 
 
 def arguments() -> argparse.Namespace:

@@ -22,7 +22,8 @@ CONFIGS: dict[str, dict[str, Any]] = {
     # No layer has experts.
     "mla": {"architectures": ["DeepseekV2ForCausalLM"], "model_type": "deepseek_v2", "kv_lora_rank": LATENT, "q_lora_rank": None,
             "qk_rope_head_dim": ROTARY, "qk_nope_head_dim": HEAD, "v_head_dim": HEAD, "first_k_dense_replace": LAYERS,
-            "n_routed_experts": 2, "n_shared_experts": 1, "num_experts_per_tok": 1, "moe_intermediate_size": WIDTH, "moe_layer_freq": 1},
+            "n_routed_experts": 2, "n_shared_experts": 1, "num_experts_per_tok": 1, "moe_intermediate_size": WIDTH, "moe_layer_freq": 1,
+            "rope_scaling": {"type": "yarn", "factor": 2.0, "original_max_position_embeddings": 2048, "mscale_all_dim": 1.0}},
 }
 
 

@@ -74,15 +74,22 @@ def run_checks(plan: Plan, name: str) -> bool:
     return passed
 
 
+def run_demo(plan: Plan) -> bool:
+    with session.opened(plan, "demo", README) as current:
+        try:
+            demo.run(current)
+        except FAILURES as error:
+            print(f"engines: {error}", file=sys.stderr)
+            return False
+    return True
+
+
 def main() -> None:
     plan = Plan(**json.loads(sys.argv[1]))
-    if plan.demo_model:
-        import_engine(plan, [README])
-        with session.opened(plan, "demo", README) as current:
-            demo.run(current)
-    else:
-        import_engine(plan, [SETUPS[name] for name in plan.checks])
-        sys.exit(0 if all([run_checks(plan, name) for name in plan.checks]) else 1)
+    import_engine(plan, [README] if plan.demo_model else [SETUPS[name] for name in plan.checks])
+    passed = run_demo(plan) if plan.demo_model else all([run_checks(plan, name) for name in plan.checks])
+    # The interpreter's shutdown takes seconds with an engine loaded, and Triton prints pages of leaks.
+    os._exit(0 if passed else 1)
 
 
 if __name__ == "__main__":

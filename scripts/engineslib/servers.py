@@ -16,6 +16,10 @@ DEVICE_TOKENS = 2048
 NEW_TOKENS = 4
 
 
+class Paused(ConnectionError):
+    """The engine refuses requests for now."""
+
+
 @dataclasses.dataclass(frozen=True)
 class Answer:
     tokens: list[int]
@@ -101,6 +105,8 @@ class Vllm(Server):
         pieces, seconds = self.http.stream("/v1/completions", {
             "prompt": prompt, "max_tokens": new_tokens, "temperature": 0, "ignore_eos": True, "logprobs": 0, "return_token_ids": True,
             "stream_options": {"include_usage": True}, "cache_salt": salt})
+        if pieces and pieces[-1].get("error", {}).get("code") == 503:
+            raise Paused(pieces[-1]["error"]["message"])
         assert pieces and pieces[-1].get("usage"), f"a request failed: {pieces[-1:]}"
         choices = [choice for piece in pieces for choice in piece["choices"]]
         return Answer([token for choice in choices for token in choice["token_ids"]],

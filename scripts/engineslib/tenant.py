@@ -8,7 +8,6 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
-from typing import Any
 
 from clientslib.mount import ENGINE_OPTIONS, Mount
 
@@ -32,9 +31,6 @@ class Tenant:
 
     def set_quota(self, size: int | str) -> None:
         self.mount.fencefs("quota", self.mount.mountpoint, "--tenant", self.name, str(size))
-
-    def status(self) -> dict[str, Any]:
-        return next(tenant for tenant in self.mount.status()["tenants"] if tenant["name"] == self.name)
 
     def values(self) -> dict[str, int]:
         """Their sizes, by path."""

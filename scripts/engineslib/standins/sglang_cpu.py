@@ -1,4 +1,4 @@
-"""SGLang with `--device cpu --attention-backend torch_native`, and torch in place of HiCache's copy kernels."""
+"""SGLang with `--device cpu --attention-backend torch_native`, and torch in place of its attention and HiCache's copy kernels."""
 
 import importlib.machinery
 import os
@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from engineslib.standins import Patches
+from engineslib.standins.attention import Tensor, attend, first_visible
 
 # With several ranks it would call the stub of NCCL. Without that library it uses gloo.
 os.environ.update(SGLANG_USE_CPU_ENGINE="1", SGLANG_NCCL_SO_PATH="absent")
@@ -62,6 +63,28 @@ def _copy_with_torch(pool_class: Any, buffers: Callable[[Any, Any], list[tuple[A
     pool_class.backup_from_device_all_layer = back_up
 
 
+def _attention(module: Any) -> None:
+    """The backend's own attention reads a sliding window's pool with the indices of the full pool."""
+
+    def extend(backend: Any, query: Tensor, output: Tensor, keys: Tensor, values: Tensor, table: Tensor, requests: Tensor, lengths: Tensor,
+               _prefixes: Tensor, counts: Tensor, *_: Any, scaling: float, sliding_window_size: int | None, **__: Any) -> None:
+        window = sliding_window_size + 1 if sliding_window_size else None
+        start = 0
+        for request, length, count in zip(requests.tolist(), lengths.tolist(), counts.tolist(), strict=True):
+            slots = table[request, first_visible(length, count, window) : length].long()
+            if window and backend.use_sliding_window_kv_pool:
+                slots = backend.runner_ids.ids_in(module.IdSpaceKind.SLIDING_WINDOW, slots)
+            output[start : start + count] = attend(query[start : start + count], keys[slots], values[slots], scaling, window)
+            start += count
+
+    def decode(backend: Any, *arguments: Any, **options: Any) -> None:
+        *tensors, lengths, _encoder_lengths = arguments
+        backend._run_sdpa_forward_extend(*tensors, lengths, None, torch.ones_like(lengths), **options)
+
+    module.TorchNativeAttnBackend._run_sdpa_forward_extend = extend
+    module.TorchNativeAttnBackend._run_sdpa_forward_decode = decode
+
+
 def _fork(module: Any) -> None:
     """A forked scheduler has these patches, and need not import SGLang again."""
     choose = module.mp.set_start_method
@@ -70,6 +93,7 @@ def _fork(module: Any) -> None:
 
 PATCHES: Patches = {
     "sglang.srt.entrypoints.engine": _fork,
+    "sglang.srt.layers.attention.torch_native_backend": _attention,
     "sglang.srt.mem_cache.pool_host.mha": lambda module: _copy_with_torch(
         module.MHATokenToKVPoolHost, lambda pool, _: [(pool.k_buffer, pool.device_k_buffers), (pool.v_buffer, pool.device_v_buffers)]),
     "sglang.srt.mem_cache.pool_host.mla": lambda module: _copy_with_torch(

@@ -10,8 +10,7 @@ from typing import Any
 import torch
 
 from engineslib.standins import Patches
-
-Tensor = Any
+from engineslib.standins.attention import Tensor, attend, first_visible
 
 # Without multiprocessing, the worker runs in the engine core's process, as with one GPU.
 os.environ.update(VLLM_TARGET_DEVICE="cpu", VLLM_CPU_OMP_THREADS_BIND="nobind", VLLM_ENABLE_V1_MULTIPROCESSING="0")
@@ -88,16 +87,10 @@ def _attend(backend: Any, _layer: Any, query: Tensor, _key: Tensor, _value: Tens
         return output
     for row, _request, start, end in _rows(torch.arange(len(batch.seq_lens)), batch.query_start_loc):
         length = int(batch.seq_lens[row])
-        window = backend.sliding_window if backend.sliding_window > 0 else length
-        # The blocks before a window have been freed.
-        first = max(0, length - (end - start) - window + 1)
-        blocks = batch.block_table[row, : -(-length // cache.shape[2])].long()
-        keys, values = cache[blocks].transpose(0, 1).flatten(1, 2)[None, :, first:length].chunk(2, -1)
-        distance = torch.arange(length - (end - start), length)[:, None] - torch.arange(first, length)
-        visible = (distance >= 0) & (distance < window)
-        result = torch.nn.functional.scaled_dot_product_attention(
-            query[start:end].transpose(0, 1)[None], keys, values, visible, scale=backend.scale, enable_gqa=True)
-        output[start:end] = result[0].transpose(0, 1)
+        window = backend.sliding_window if backend.sliding_window > 0 else None
+        positions = torch.arange(first_visible(length, end - start, window), length)
+        keys, values = cache[batch.block_table[row, positions // cache.shape[2]].long(), :, positions % cache.shape[2]].chunk(2, -1)
+        output[start:end] = attend(query[start:end], keys, values, backend.scale, window)
     return output
 
 
