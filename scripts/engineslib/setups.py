@@ -9,7 +9,7 @@ CLIENTS_PAGE, ADAPTERS_PAGE = "docs/clients.md", "docs/adapters.md"
 # For another model or several ranks, where only the files differ.
 LAYOUT_CHECKS = ("damage", "evict", "restart")
 BACKEND_CHECKS = (*LAYOUT_CHECKS, "remove", "kill", "freeze", "share", "weights")
-ADAPTER_CHECKS = (*BACKEND_CHECKS, "system-prompt", "dtype", "layout", "drive")
+ADAPTER_CHECKS = (*BACKEND_CHECKS, "events", "system-prompt", "dtype", "layout", "drive")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -32,19 +32,19 @@ class Setup:
 
 
 EVENTS = {"path": {"enable_kv_events": True}}
-LMCACHE_EVENTS = {"class_name": {"type": "plugin", "module_path": "fencefs.lmcache_events", "class_name": "FencefsAdapter"}}
+NATIVE_PLUGIN = {"class_name": {"type": "native_plugin", "module_path": "fencefs.lmcache", "class_name": "FencefsConnector"}}
 README = Setup(Vllm, "README.md", "vllm serve", ())
 SETUPS = {
     "vllm-fs": Setup(Vllm, CLIENTS_PAGE, '"type": "fs"', BACKEND_CHECKS),
-    "vllm-fencefs": Setup(Vllm, ADAPTERS_PAGE, "FencefsTier", (*ADAPTER_CHECKS, "events"), json=EVENTS),
+    "vllm-fencefs": Setup(Vllm, ADAPTERS_PAGE, "FencefsTier", ADAPTER_CHECKS, json=EVENTS),
     "vllm-example": Setup(Vllm, CLIENTS_PAGE, "ExampleConnector", ("restart",)),
     "lmcache-fs-native": Setup(Lmcache, CLIENTS_PAGE, "fs_native", BACKEND_CHECKS),
-    "lmcache-fencefs": Setup(Lmcache, ADAPTERS_PAGE, "FencefsConnector", ADAPTER_CHECKS),
-    "lmcache-fencefs-events": Setup(Lmcache, ADAPTERS_PAGE, "FencefsConnector", ("events", "restart"), json=LMCACHE_EVENTS),
+    "lmcache-fencefs": Setup(Lmcache, ADAPTERS_PAGE, "FencefsAdapter", ADAPTER_CHECKS),
+    "lmcache-fencefs-native": Setup(Lmcache, ADAPTERS_PAGE, "FencefsAdapter", ("restart",), json=NATIVE_PLUGIN),
     "sglang-fast-file": Setup(Sglang, CLIENTS_PAGE, "backend fast_file", BACKEND_CHECKS, "setfattr"),
     "sglang-file": Setup(Sglang, CLIENTS_PAGE, "backend file", BACKEND_CHECKS),
     "sglang-nixl": Setup(Sglang, CLIENTS_PAGE, "backend nixl", BACKEND_CHECKS, "setfattr"),
-    "sglang-fencefs": Setup(Sglang, ADAPTERS_PAGE, "FencefsStorage", (*ADAPTER_CHECKS, "events"), json=EVENTS),
+    "sglang-fencefs": Setup(Sglang, ADAPTERS_PAGE, "FencefsStorage", ADAPTER_CHECKS, json=EVENTS),
 }
 for _name in ("vllm-fs", "vllm-fencefs", "sglang-fast-file", "sglang-fencefs"):
     SETUPS[f"{_name}-tp2"] = dataclasses.replace(SETUPS[_name], checks=LAYOUT_CHECKS, ranks=2)
