@@ -11,13 +11,11 @@ does not handle itself, is {"error": ...}. The engines of tiers.py also take {"p
 import asyncio
 import ctypes
 import hashlib
-import importlib
 import json
 import os
 import sys
 import threading
 import time
-import types
 from collections.abc import Callable
 from typing import Any, Protocol
 
@@ -64,55 +62,6 @@ class Tiered:
         hits = len(loaded)
         wrong = [key for key, value, found in zip(keys, values, loaded) if found != value]
         return {"hits": hits, "wrong": wrong, "stored": hits == len(keys) or self.tier.store(hashes[hits:], values[hits:])}
-
-
-class VllmExample:
-    """vLLM's connector over a shared directory of safetensors, a file a layer (ExampleConnector, once SharedStorageConnector)."""
-
-    LAYERS = ("model.layers.0.self_attn.attn", "model.layers.1.self_attn.attn")
-    TOKENS = 16
-
-    def __init__(self, directory: str, model: str) -> None:
-        connectors = "vllm.distributed.kv_transfer.kv_connector.v1"
-        only("vllm", f"{connectors}.example_connector", f"{connectors}.base", "vllm.utils.hashing", "vllm.utils.torch_utils",
-             "vllm.v1.kv_cache_interface", absent=("cbor2",))
-        import safetensors.torch  # noqa: F401 (the connector takes it from its package)
-        import torch
-        self.torch, self.module = torch, importlib.import_module(f"{connectors}.example_connector")
-        self.directory = os.path.join(directory, model)
-        transfer = types.SimpleNamespace(get_from_extra_config=lambda _, __: self.directory)
-        config = types.SimpleNamespace(kv_transfer_config=transfer, cache_config=types.SimpleNamespace(block_size=self.TOKENS),
-                                       num_hash_lookahead_tokens=0)
-        self.connector = self.module.ExampleConnector(config, None, None)
-
-    def tokens(self, key: str) -> list[int]:
-        return [int.from_bytes(hash_of(key)[n:n + 2], "big") for n in range(self.TOKENS)] + [0, 0]
-
-    def bind(self, key: str, store: bool) -> None:
-        metadata = self.module.ExampleConnectorMetadata()
-        # A prompt has one more token than what is cached of it, and one that loads another, which was generated.
-        metadata.add_request(self.tokens(key)[:-1 if store else None], [0, 1], self.TOKENS, store, [], 0)
-        self.connector.bind_connector_metadata(metadata)
-
-    def layers(self, value: bytes) -> list[Any]:
-        """A paged buffer a layer: two blocks, one head, the tokens, and what is kept of each."""
-        half = self.torch.frombuffer(bytearray(value), dtype=self.torch.uint8).reshape(len(self.LAYERS), 1, 1, self.TOKENS, -1)
-        return [self.torch.cat([layer, layer]) for layer in half]
-
-    def put(self, key: str, value: bytes) -> bool:
-        self.bind(key, True)
-        for name, layer in zip(self.LAYERS, self.layers(value)):
-            self.connector.save_kv_layer(name, layer, None)
-        return True
-
-    def get(self, key: str) -> bytes | None:
-        if not self.connector._found_match_for_prompt(self.tokens(key), []):
-            return None
-        self.bind(key, False)
-        caches = self.layers(bytes(SIZE))
-        layers = {name: types.SimpleNamespace(kv_cache=cache) for name, cache in zip(self.LAYERS, caches)}
-        self.connector.start_load_kv(types.SimpleNamespace(attn_metadata=dict.fromkeys(layers), no_compile_layers=layers))
-        return b"".join(cache[0].numpy().tobytes() for cache in caches)
 
 
 class LMCache:
@@ -213,7 +162,7 @@ class LlmD:
 
 
 ENGINES: dict[str, Callable[[str, str], Engine]] = {
-    "vllm-example": VllmExample, "lmcache-disk": LMCacheDisk, "lmcache-fs": LMCacheFs, "llm-d": LlmD,
+    "lmcache-disk": LMCacheDisk, "lmcache-fs": LMCacheFs, "llm-d": LlmD,
 }
 
 

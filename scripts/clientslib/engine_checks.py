@@ -31,12 +31,10 @@ class Driver(Worker):
 
 
 class EngineChecks:
-    """`remembers`: whether another process finds what one has written. `torn_groups`: whether the engine takes some of a value's
-    files for all of them, and raises where one is gone. `files`: how many files a value has."""
+    """`remembers`: whether another process finds what one has written."""
 
-    def __init__(self, python: str, mount: Place, name: str, environment: Mapping[str, str] | None = None, remembers: bool = True,
-                 torn_groups: bool = False, files: int = 1) -> None:
-        self.mount, self.remembers, self.torn_groups, self.files = mount, remembers, torn_groups, files
+    def __init__(self, python: str, mount: Place, name: str, environment: Mapping[str, str] | None = None, remembers: bool = True) -> None:
+        self.mount, self.remembers = mount, remembers
         # A tenant's own directory: one below it would go with a removal, and most engines make theirs only at their start.
         self.start: Callable[[str, str], Driver] = lambda place, model: Driver(
             python, name, os.path.join(mount.mountpoint, place), os.path.join(mount.base, f"{name}.log"), model, environment or {})
@@ -75,8 +73,7 @@ class EngineChecks:
         stored = 0
         for n in range(20):
             for version, driver in enumerate(self.drivers):
-                # Files of one value may come from several writers: each is whole.
-                driver.begin(put=f"shared-{n}", version=0 if self.files > 1 else version)
+                driver.begin(put=f"shared-{n}", version=version)
             stored += sum(driver.finish() is True for driver in self.drivers)
             for driver in self.drivers:
                 driver.begin(get=f"shared-{n}", versions=[0, 1, 2])
@@ -85,27 +82,19 @@ class EngineChecks:
         # How many it refuses is a matter of moments.
         return f"3 processes, 20 keys: whole; {'all' if stored == 60 else 'some'} writes taken"
 
-    def outcome(self, driver: Driver, key: str) -> Any:
-        """1, None for a miss, or "raised" where the engine is known to."""
-        found = driver.get(key)
-        if isinstance(found, dict) and self.torn_groups and "FileNotFoundError" in found["error"]:
-            return "raised"
-        assert found in (1, None), f"{key}: {found}"
-        return found
-
     def eviction(self) -> str:
         """more than the quota holds"""
         self.mount.needs_mount()
         keys = [f"many-{n}" for n in range(MANY)]
         refused = [key for key in keys if self.first.put(key) is not True]
         assert not refused, f"{len(refused)} writes were refused, the first {refused[0]}"
-        found = [self.outcome(self.first, key) for key in keys]
-        hits, misses, raised = (found.count(what) for what in (1, None, "raised"))
+        found = [self.first.get(key) for key in keys]
+        hits, misses = found.count(1), found.count(None)
+        assert hits + misses == MANY, next(what for what in found if what not in (1, None))
         assert hits and hits < MANY, f"{hits} hits, {misses} misses"
-        if not raised:
-            again = next(key for key, what in zip(keys, found) if what is None)
-            assert self.first.put(again) is True and self.first.get(again) == 1, "a miss could not be put again"
-        return f"{hits} hits, {misses} misses" + (f", {raised} loads raise FileNotFoundError" if raised else "")
+        again = keys[found.index(None)]
+        assert self.first.put(again) is True and self.first.get(again) == 1, "a miss could not be put again"
+        return f"{hits} hits, {misses} misses"
 
     def restart(self) -> str:
         """the mount is stopped and started"""
@@ -146,7 +135,7 @@ class EngineChecks:
             n += 1
         assert removed == 0, f"remove-all: exit {removed}"
         odd = [answer for answer in answers if not isinstance(answer, bool)]
-        assert not odd or self.torn_groups and all("Error" in answer["error"] for answer in odd), odd[0]
+        assert not odd, odd[0]
         gone = self.reader().get("before-removal")
         assert gone is None, f"what was removed is still found: {gone}"
         self.goes_on("after-removal")

@@ -58,7 +58,8 @@ class TierChecks(EngineChecks):
 
     def __init__(self, python: str, mount: Place, name: str, environment: Mapping[str, str] | None = None,
                  keep_directories: bool = False) -> None:
-        super().__init__(python, mount, name, environment, files=files_per_block(name))
+        super().__init__(python, mount, name, environment)
+        self.files = files_per_block(name)
         self.directory = os.path.join(mount.mountpoint, TENANT)
         self.file_bytes = VALUE_BYTES // self.files
         if keep_directories:
