@@ -16,6 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::error::{cannot, invalid, is_disconnect};
 
 const FUSE_SUPER_MAGIC: rustix::fs::FsWord = 0x6573_5546;
+const UNKNOWN_SIZE: u64 = 1 << 40;
 const TENANT_NAME_RULE: &str =
     "a tenant's name is 1 to 64 characters of A-Z a-z 0-9 . _ - and does not start with a dot";
 
@@ -71,6 +72,12 @@ impl Directory {
             Ok(Some(tenant)) => drop(self.tenant.set(tenant)),
             Ok(None) => self.may_be_plain.store(true, Ordering::Relaxed),
             Err(e) if is_disconnect(&e) => {}
+            Err(e) if e.kind() == ErrorKind::NotFound => {
+                let cause = format!(
+                    "{e}; a directory is created only on a fencefs mount, so check that it is mounted"
+                );
+                return Err(cannot("use", &self.path, Error::new(e.kind(), cause)));
+            }
             Err(e) => return Err(cannot("use", &self.path, e)),
         }
         Ok(())
@@ -164,8 +171,9 @@ impl Directory {
             let disk = rustix::fs::statvfs(&self.path).map_err(|e| cannot("reach", &self.path, e))?;
             let identity = xxh3_64(self.path.canonicalize()?.as_os_str().as_bytes());
             // A filesystem without a size, such as ramfs, reports 0.
-            let size =
-                Some(disk.f_blocks.saturating_mul(disk.f_frsize)).filter(|&size| size > 0).unwrap_or(1 << 40);
+            let size = Some(disk.f_blocks.saturating_mul(disk.f_frsize))
+                .filter(|&size| size > 0)
+                .unwrap_or(UNKNOWN_SIZE);
             return Ok(Status {
                 identity,
                 size,
@@ -183,7 +191,7 @@ impl Directory {
             Path::new(storage_id).join(name).join(below.unwrap_or(Path::new(""))).components().collect();
         Ok(Status {
             identity: xxh3_64(place.as_os_str().as_bytes()),
-            size: status["quota_bytes"].as_u64().unwrap_or(0),
+            size: status["quota_bytes"].as_u64().unwrap_or(UNKNOWN_SIZE),
             storage_id: Some(storage_id.into()),
             epoch: Some(own["epoch"].as_u64().unwrap_or(0)),
             is_removing: own["state"] == "removing" || own["state"] == "failed",

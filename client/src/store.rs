@@ -90,7 +90,13 @@ impl<B: Buffer> Writer<B> {
         }
         for key in keys {
             self.retry();
-            self.begin(Put { key, epoch: status.epoch, is_retry: false });
+            if status.epoch.is_some() && key.shape().length as u64 > status.size {
+                let cause =
+                    format!("its {} bytes exceed the quota of {} bytes", key.shape().length, status.size);
+                self.drive.answer(&key, "store", Err(Error::new(ErrorKind::StorageFull, cause)));
+            } else {
+                self.begin(Put { key, epoch: status.epoch, is_retry: false });
+            }
         }
     }
 

@@ -202,7 +202,8 @@ def test_stats_count_calls_and_follow_an_idle_drive(mounts):
         assert store(cache, ["k"]).bytes == store(cache, ["k", "l"]).bytes == SIZE
         assert cache.get(["k", "none"], [bytearray(SIZE + 1)[1:], bytearray(1)]).bytes == SIZE
         stats = cache.stats()
-        assert stats["put"].pop("seconds") > 0 and stats["put"] == {"jobs": 2, "keys": 3, "hits": 3, "misses": 0, "errors": 0, "bytes": 2 * SIZE}
+        assert stats["put"].pop("seconds") > 0
+        assert stats["put"] == {"jobs": 2, "keys": 3, "hits": 3, "misses": 0, "errors": 0, "bytes": 2 * SIZE}
         assert (stats["get"]["hits"], stats["get"]["misses"], stats["jobs_in_flight"], stats["healthy"]) == (1, 1, 0, True)
         (drive,) = stats["drives"]
         assert (drive["storage_id"], drive["quota_bytes"], drive["mounted"]) == (mount.status()["storage_id"], 64 << 20, True)

@@ -180,7 +180,8 @@ def test_a_full_store_refuses_puts_and_keeps_serving(mount, caplog):
 def test_a_value_larger_than_the_store_costs_only_its_key(mounts):
     mount = mounts("--size", "2MiB")
     with fencefs.Cache(mount.tenant, depth=1) as cache:
-        assert cache.put(["large", "small"], [bytes(LARGE), b"value"]) == [False, True]
+        stored = cache.put(["large", "small"], [bytes(LARGE), b"value"])
+        assert stored == [False, True] and f"exceed the quota of {2 << 20} bytes" in stored.error
     assert os.listdir(mount.tenant) == ["small"]
 
 

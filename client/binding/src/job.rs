@@ -166,7 +166,10 @@ impl Job {
 
     /// The outcome, or `None` after the timeout. The job is then no longer in its cache's mailbox.
     fn wait(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<Option<Outcome>> {
-        let (start, timeout) = (Instant::now(), timeout.map_or(Ok(Duration::MAX), duration)?);
+        let (start, timeout) = (
+            Instant::now(),
+            timeout.filter(|&seconds| seconds != f64::INFINITY).map_or(Ok(Duration::MAX), duration)?,
+        );
         while !self.done()? {
             let Some(left) = timeout.checked_sub(start.elapsed()) else { return Ok(None) };
             let pause = left.min(SIGNAL_CHECK_INTERVAL);
