@@ -1,7 +1,7 @@
-//! The one step by which a start believes what it found: nothing of it is in the index before all of it is known.
+//! Loads the records that a start has scanned into the index, in one step after all scans have succeeded.
 //!
-//! A source of recovery hands over batches, in whatever order; what they hold is linked here, directories first,
-//! parents before children, then values, coldest first.
+//! The scans deliver batches in any order. Directories are linked first, parents before children, then
+//! values, coldest first.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -18,38 +18,38 @@ use crate::store::index::home::TenantEpoch;
 use crate::store::index::recounts::is_allocated_ahead;
 use crate::store::index::{DirAttr, Directory, Index, NodeId};
 
-/// The nanosecond of a record's last change, not below any rank.
+/// Returns a record's ctime in nanoseconds, raised if needed so that it sorts after every rank.
 fn changed(attr: &Attr) -> u64 {
     let sec = u64::try_from(attr.ctime.sec).unwrap_or(0);
     sec.saturating_mul(1_000_000_000).saturating_add(attr.ctime.nsec.into()).max(NO_RANK.into())
 }
 
-/// A sound record of a source.
+/// A valid record found by a scan of the store or the attached directory.
 #[derive(Debug)]
 pub(in crate::store) struct ScannedRecord<'a> {
     pub(in crate::store) key: &'a Key,
     pub(in crate::store) kind: RecordKind,
     pub(in crate::store) pinned: bool,
-    /// Its content is to be compared with its checksum before its first use.
+    /// The content must be checked against its checksum before its first use.
     pub(in crate::store) unverified: bool,
-    /// It is in the attached directory.
+    /// The record is in the attached directory.
     pub(in crate::store) attached: bool,
     pub(in crate::store) attr: &'a Attr,
-    /// Its place in the eviction order, if that is known.
+    /// The record's position in the saved eviction order.
     pub(in crate::store) turn: Turn,
 }
 
-/// A record, as small as it gets: a start holds one for each key beside the index that it fills.
+/// A scanned record in compact form. A start holds one for each key, in addition to the index.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LoadRow {
     blocks: u64,
-    /// Its rank in the eviction order, or, behind all ranks, the time of its last change.
+    /// The sort key for eviction: the saved rank or, without one, the ctime, which sorts after all ranks.
     warmth: u64,
-    /// Where its key begins.
+    /// The offset of the key in `Batch::keys`.
     at: u32,
     length: u16,
     heat: Heat,
-    /// [`PINNED`], [`UNVERIFIED`], [`ATTACHED`], [`DIRECTORY`], [`SYMLINK`], [`ALLOCATED_AHEAD`].
+    /// Bit flags: [`PINNED`], [`UNVERIFIED`], [`ATTACHED`], [`DIRECTORY`], [`SYMLINK`], [`ALLOCATED_AHEAD`].
     marks: u8,
 }
 
@@ -73,7 +73,7 @@ impl LoadRow {
     }
 }
 
-/// Records of one tenant, their keys end to end.
+/// Scanned records of one tenant. Their keys are concatenated in one buffer.
 #[derive(Debug)]
 pub(in crate::store) struct Batch {
     tenant_epoch: Arc<TenantEpoch>,
@@ -123,7 +123,7 @@ impl Batch {
         Ok(())
     }
 
-    /// All of it is there: orders it for [`coldest_first`], and gives back what was allocated ahead.
+    /// Sorts the complete batch for [`coldest_first`], and frees spare capacity.
     pub(in crate::store) fn finish(&mut self) {
         self.values.sort_unstable_by_key(|row| (row.warmth, row.at));
         self.keys.shrink_to_fit();
@@ -138,7 +138,7 @@ impl Batch {
 }
 
 impl Store {
-    /// Puts into the index what all sources found.
+    /// Links the records of all `batches` into the index.
     pub(super) fn fill(&self, batches: &[Batch]) -> Result<()> {
         let mut dirs: Vec<(&Batch, &(LoadRow, DirAttr))> =
             batches.iter().flat_map(|b| b.dirs.iter().map(move |d| (b, d))).collect();
@@ -155,8 +155,8 @@ impl Store {
                 );
             }
         }
-        // Every directory that a key implies comes before any value: of a key that is also a directory it is always the
-        // value that no path spells, whatever the order.
+        // Create all implied directories before any value. If a key is both a value and a directory, the
+        // directory then always gets the path.
         for (batch, row) in batches.iter().flat_map(|b| b.values.iter().map(move |row| (b, row))) {
             directory_of(&mut index, batch, &Key::new(batch.key(row))?, None)?;
         }
@@ -167,8 +167,8 @@ impl Store {
     }
 }
 
-/// The values of all batches in one order: those of the last clean stop in its order, behind them what came later, by the
-/// time of its last change. Of each batch one is looked at, so that no list of all is needed.
+/// Merges the values of the sorted `batches`, coldest first: those in the saved eviction order, then the rest
+/// by ctime.
 fn coldest_first(batches: &[Batch]) -> impl Iterator<Item = (&Batch, &LoadRow)> {
     debug_assert!(batches.iter().all(|b| b.values.is_sorted_by_key(|row| (row.warmth, row.at))));
     let next = |batch: usize, n: usize| Some(Reverse((batches[batch].values.get(n)?.warmth, batch, n)));
@@ -180,8 +180,8 @@ fn coldest_first(batches: &[Batch]) -> impl Iterator<Item = (&Batch, &LoadRow)> 
     })
 }
 
-/// The directory that a key stands in, or, of a directory's own record, that directory; made where it is missing. None
-/// where no path spells the key.
+/// Returns the parent directory of `key`, and creates missing directories on the way. If `own` is given,
+/// `key` is a directory record, and that directory is returned. `None` if the key is not a valid path.
 fn directory_of(
     index: &mut Index,
     batch: &Batch,
@@ -221,7 +221,8 @@ fn place(index: &mut Index, batch: &Batch, row: &LoadRow) -> Result<()> {
     Ok(())
 }
 
-/// A directory that no record keeps: it exists because keys below it do.
+/// Adds an implied directory to the index: one that has no record and exists only because of the keys below
+/// it.
 pub(in crate::store) fn implied_dir(index: &mut Index, parent: NodeId, name: &[u8]) -> Result<NodeId> {
     let now = Timespec::now();
     let above = index.dir(parent)?.attr;
@@ -237,7 +238,7 @@ pub(in crate::store) fn implied_dir(index: &mut Index, parent: NodeId, name: &[u
     link(index, parent, name, &what, Some(Directory::new(attr, false)))
 }
 
-/// What a recovered node is, beside its name.
+/// The properties of a recovered node, apart from its name.
 pub(super) struct Recovered {
     pub(super) kind: RecordKind,
     pub(super) pinned: bool,
@@ -247,7 +248,7 @@ pub(super) struct Recovered {
     pub(super) heat: Heat,
 }
 
-/// Links a recovered node without moving its directory's times.
+/// Links a recovered node into `parent` without updating the parent's times.
 pub(super) fn link(
     index: &mut Index,
     parent: NodeId,

@@ -1,8 +1,8 @@
-//! A store that was copied without extended attributes: every value is there, and nothing says whose it is.
+//! Detects a store that was copied without extended attributes, and so has its values but not their keys.
 //!
-//! Each daemon leaves attributes on the data directory, so a store whose directory has none is looked at more closely: if
-//! none of its records has its own either, it is such a copy. It is refused before anything there is touched, since a
-//! start would take its records for damaged ones.
+//! Every daemon leaves attributes on the data directory. If that has none, and no record has one either, the
+//! store is such a copy. It is refused before anything is changed, because a start would treat all its
+//! records as damaged.
 
 use std::path::Path;
 
@@ -12,17 +12,17 @@ use crate::key::Digest;
 use crate::os::{self, Dir, EntryType};
 use crate::store::disk::record_attribute::read_record_attribute;
 
-/// What all of the store's attributes begin with.
+/// The prefix of all extended attributes of a store.
 const PREFIX: &str = "user.fencefs";
-/// So many records without an attribute, and none with one, are no accident.
+/// The search ends after this many records without an attribute.
 const ENOUGH: usize = 1000;
 
-/// Refuses a store that lost its attributes on the way here.
+/// Fails if the store was copied without its extended attributes.
 pub(super) fn refuse_without_attributes(store: &Dir, path: &Path) -> Result<()> {
     let Some(data) = store.read_dir(layout::DATA)? else { return Ok(()) };
     match os::xattr_list(&data) {
         Ok(names) if names.iter().any(|name| name.starts_with(PREFIX)) => return Ok(()),
-        // Where the filesystem has none at all, that is said of it later.
+        // A filesystem without extended attributes gets its own error later.
         Err(e) if e.kind() == Kind::Unsupported => return Ok(()),
         names => names?,
     };
@@ -41,11 +41,11 @@ pub(super) fn refuse_without_attributes(store: &Dir, path: &Path) -> Result<()> 
     ))
 }
 
-/// What copies a store whole.
+/// Commands that copy a store with its attributes, for error messages.
 pub(super) const HOW: &str =
     "cp -a, rsync -aX, or tar --xattrs --xattrs-include='user.*' (to pack and to unpack)";
 
-/// Whether any record has its attribute; those without are counted, up to [`ENOUGH`].
+/// Returns whether any record has its attribute. Counts those without in `bare`, and gives up at [`ENOUGH`].
 fn has_a_record(data: &Dir, bare: &mut usize) -> Result<bool> {
     let Some(tenants) = data.read_dir(layout::TENANTS)? else { return Ok(false) };
     // Tenant, epoch, and both levels of a shard.
@@ -74,7 +74,7 @@ fn has_a_record(data: &Dir, bare: &mut usize) -> Result<bool> {
     Ok(false)
 }
 
-/// Whether a file has nothing that could make it a record.
+/// Returns whether `file` lacks the record attribute.
 pub(super) fn is_bare(file: &std::fs::File) -> Result<bool> {
     match read_record_attribute(file) {
         Err(e) if e.kind() == Kind::Range => Ok(false),

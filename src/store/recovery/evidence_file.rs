@@ -1,4 +1,4 @@
-//! What a clean stop leaves to the next start of what is known to be its tenant's.
+//! Saves each tenant's ownership evidence at a clean stop, and loads it at the next start.
 
 use hashbrown::HashMap;
 
@@ -12,7 +12,8 @@ use crate::store::removal::evidence::{self, cut};
 /// The first bytes of the file.
 const MAGIC: &[u8; 16] = b"FENCEFS-PROVEN1\n";
 
-/// The sums of each epoch directory that a file tells of; `None` where it is cut, or of another kind.
+/// Parses the evidence file into the group sums of each epoch directory. `None` if it is truncated or has
+/// another format.
 fn decode(bytes: &[u8]) -> Option<HashMap<(Tenant, Epoch), HashMap<u16, u64>>> {
     let mut rest = bytes.strip_prefix(MAGIC)?;
     let mut found = HashMap::new();
@@ -27,7 +28,7 @@ fn decode(bytes: &[u8]) -> Option<HashMap<(Tenant, Epoch), HashMap<u16, u64>>> {
 }
 
 impl Store {
-    /// Leaves what is known to the next start, which may look into no record.
+    /// Saves every tenant's ownership evidence, since a start from the checkpoint reads no records.
     pub(in crate::store) fn write_evidence(&self) -> Result<()> {
         let mut bytes = MAGIC.to_vec();
         for tenant_epoch in self.records().tenant_epochs_in(&Scope::Global) {
@@ -40,7 +41,8 @@ impl Store {
         self.replace_root_file(layout::PROVEN, &bytes)
     }
 
-    /// Takes over what the last stop has left. Without it the next proof of a tenant looks into its records.
+    /// Loads the ownership evidence of the last stop. Without it, a tenant's next removal must read all its
+    /// records.
     pub(in crate::store) fn read_evidence(&self) {
         let tenant_epochs = self.records().tenant_epochs_in(&Scope::Global);
         tenant_epochs.iter().for_each(|tenant_epoch| tenant_epoch.known.mark_unverified());

@@ -1,10 +1,10 @@
-//! Checks a store that nobody has open, and repairs what can be repaired without losing anything that a mount would
-//! serve. Findings are values for a callback; nothing is printed here.
+//! Checks an unmounted store, and makes the repairs that lose nothing a mount would serve. Findings go to a
+//! callback; nothing is printed here.
 //!
-//! INVARIANT: each repair is one rename, one unlink, one rmdir or one attribute, and what is left after any of them is a
-//! store that the next run, or a mount, takes on from there. The ledger is read from a copy and never written.
+//! INVARIANT: each repair is one rename, unlink, rmdir or attribute change, and leaves a store that the next
+//! check or a mount can continue from. The ledger is read from a copy and never written.
 //!
-//! It takes the root's lock, so it and a mount exclude each other.
+//! A check holds the store's lock, so it excludes a mount.
 
 use std::fs::File;
 use std::path::Path;
@@ -28,16 +28,16 @@ use crate::store::removal::ownership::{EpochDir, Visitor};
 use crate::store::threads::walkers::Walkers;
 use crate::store::writing::checksum::read_sum;
 
-/// What to do besides looking.
+/// Options of [`check`].
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FsckOptions {
-    /// Repair what can be.
+    /// Repair the errors that can be repaired.
     pub repair: bool,
-    /// Compare each content with its checksum.
+    /// Compare each value with its checksum.
     pub verify_data: bool,
 }
 
-/// What a finding is about.
+/// The kind of problem that a check found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FsckIssue {
     /// The format file cannot be read.
@@ -46,38 +46,38 @@ pub enum FsckIssue {
     Ledger,
     /// An epoch directory below the applied generation.
     Epoch,
-    /// A directory rename that a removal has left behind.
+    /// An unfinished directory rename that predates the tenant's last removal.
     Rename,
     /// A value that was never published.
     Staging,
-    /// What a removal took and has not deleted.
+    /// An epoch directory that a removal moved to the trash and has not deleted.
     Trash,
     /// A record that fails validation.
     Record,
-    /// A record whose content does not have its checksum.
+    /// A record whose content does not match its checksum.
     Content,
-    /// A record that was being edited.
+    /// A record that was being edited when its daemon ended.
     Unsettled,
-    /// Something that cannot be read.
+    /// A file or directory that cannot be read.
     Unreadable,
-    /// Something that is none of the store's.
+    /// A file or directory that is not part of the store.
     Stranger,
-    /// A symbolic link, which is none of the store's.
+    /// A symbolic link inside the store's data.
     Symlink,
     /// A device, socket or FIFO.
     Special,
-    /// Something that was set aside before.
+    /// A file that was quarantined earlier.
     Quarantined,
     /// A key that is a value and a directory.
     Duplicate,
-    /// What a pending removal is about to take.
+    /// An epoch directory that a pending removal will delete.
     Pending,
-    /// Records that the last clean stop left, and that are gone.
+    /// Records that existed at the last clean stop and are gone.
     Missing,
 }
 
 impl FsckIssue {
-    /// As listings spell it.
+    /// Returns the one-word name of the issue, as listings print it.
     pub fn as_str(self) -> &'static str {
         match self {
             FsckIssue::Superblock => "superblock",
@@ -100,12 +100,12 @@ impl FsckIssue {
         }
     }
 
-    /// Whether a repair can do anything about it.
+    /// Returns whether a check with `repair` can fix this issue.
     pub fn can_be_repaired(self) -> bool {
         self.is_error() && !matches!(self, FsckIssue::Superblock | FsckIssue::Ledger | FsckIssue::Unreadable)
     }
 
-    /// Whether the store is not as it should be. Everything else is worth knowing, and nobody's to change.
+    /// Returns whether the issue is an error. Other issues are warnings, and are never repaired.
     pub fn is_error(self) -> bool {
         !matches!(
             self,
@@ -120,50 +120,50 @@ impl FsckIssue {
     }
 }
 
-/// Something worth telling.
+/// One error or warning from a check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FsckFinding {
-    /// Where, below the store; bytes that are no printable ASCII as `\xNN`.
+    /// The path below the store. Bytes that are not printable ASCII appear as `\xNN`.
     pub path: String,
-    /// Whose it is, or says it is.
+    /// The tenant that the file belongs to, or claims to.
     pub tenant: Option<Tenant>,
-    /// Its key, where one can be read.
+    /// The record's key, if it is readable.
     pub key: Option<Key>,
-    /// What it is about.
+    /// The kind of problem.
     pub what: FsckIssue,
-    /// What is wrong with it.
+    /// A sentence that describes the problem.
     pub why: String,
-    /// Whether it is as it should be now.
+    /// Whether this check repaired the problem.
     pub repaired: bool,
 }
 
-/// Who is told. Called from several threads.
+/// Receives the findings and progress of a check, from several threads.
 pub trait Report: Sync {
-    /// Something was found.
+    /// Called for each finding.
     fn found(&self, finding: FsckFinding);
-    /// How far it is: records so far.
+    /// Called with the number of records checked so far.
     fn progress(&self, phase: &str, count: u64);
 }
 
-/// The sums.
+/// The totals of a check.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FsckSummary {
-    /// Records looked at.
+    /// Records checked.
     pub records: u64,
-    /// Contents that had their checksum.
+    /// Values that matched their checksum.
     pub verified: u64,
-    /// Contents without a checksum to compare with.
+    /// Values that have no checksum to compare with.
     pub unverifiable: u64,
     /// Findings that are errors.
     pub errors: u64,
-    /// Those of them that were repaired.
+    /// Errors that were repaired.
     pub repaired: u64,
-    /// Other findings.
+    /// Findings that are not errors.
     pub warnings: u64,
 }
 
 impl FsckSummary {
-    /// Errors that are still there.
+    /// Returns the number of errors that were not repaired.
     pub fn left(&self) -> u64 {
         self.errors - self.repaired
     }
@@ -172,8 +172,8 @@ impl FsckSummary {
 /// Checks the store at `root`.
 ///
 /// # Errors
-/// [`Kind::Locked`] where a daemon has it; [`Kind::Corrupt`] where it is no store; and what the disk says before anything
-/// could be looked at. Whatever is met later is a finding.
+/// [`Kind::Locked`] if a daemon holds the store; [`Kind::Corrupt`] if `root` is not a store; disk errors
+/// before the check begins. Later errors become findings.
 pub fn check(root: &Path, options: FsckOptions, report: &dyn Report) -> Result<FsckSummary> {
     let held = Held::take(root)?;
     let nothing = |what, path: &str, e: &Error| FsckFinding {
@@ -196,7 +196,7 @@ pub fn check(root: &Path, options: FsckOptions, report: &dyn Report) -> Result<F
     let check = Check {
         report,
         shards: superblock.shards(),
-        // Without the ledger nobody knows what was removed: nothing is touched.
+        // Without the ledger the removals are unknown, so no repair is safe.
         repair: options.repair && ledger.is_ok() && !held.is_read_only,
         cannot_repair: options.repair && held.is_read_only,
         verify_data: options.verify_data,
@@ -223,7 +223,7 @@ pub fn check(root: &Path, options: FsckOptions, report: &dyn Report) -> Result<F
         let before = ledger.as_ref().filter(|ledger| ledger.pending.is_empty());
         let before = before.and_then(|_| count_at_stop(&held.dir, &data, superblock.storage_id));
         if check.repair {
-            // What is repaired is not what the last clean stop left.
+            // Repairs invalidate the checkpoint.
             take_mark(&data)?;
         }
         check.data(&data, ledger.as_ref())?;
@@ -260,15 +260,15 @@ struct Check<'a> {
     report: &'a dyn Report,
     shards: Shards,
     repair: bool,
-    /// It was asked to, and nothing there can be written.
+    /// Repair was requested, but the filesystem is read-only.
     cannot_repair: bool,
     verify_data: bool,
     sums: Sums,
     serial: AtomicU64,
-    /// Entries of the quarantine.
+    /// The number of entries in the quarantine.
     kept: AtomicUsize,
     stop: AtomicBool,
-    /// Something could not be read: nobody knows how many records are there.
+    /// Part of the store was unreadable, so the record count is incomplete.
     is_blind: AtomicBool,
 }
 
@@ -283,7 +283,7 @@ impl Check<'_> {
         self.report.found(finding);
     }
 
-    /// Tells of something, after `repair` was tried where it is wanted; a repair that fails says why.
+    /// Runs `repair` if repairs are enabled, then reports `finding` with the outcome.
     fn tell_repaired(&self, mut finding: FsckFinding, repair: impl FnOnce() -> Result<()>) {
         if self.repair {
             match repair() {
@@ -296,7 +296,7 @@ impl Check<'_> {
         self.tell(finding);
     }
 
-    /// Something where a mount needs a directory of its own.
+    /// Builds the finding for a file at a path where a mount needs a directory.
     fn in_the_way(&self, path: String) -> FsckFinding {
         let why = "it is not a directory, but a mount needs one here: restore the original directory, or move \
              this away";
@@ -307,14 +307,14 @@ impl Check<'_> {
         FsckFinding { path, tenant: None, key: None, what, why: why.into(), repaired: false }
     }
 
-    /// What cannot be read is a finding, and everything else is still looked at.
+    /// Turns an error from checking `path` into a finding, so that the rest of the check goes on.
     fn area(&self, path: &str, looked: Result<()>) {
         if let Err(e) = looked {
             self.tell(self.finding(FsckIssue::Unreadable, path.to_owned(), e.to_string()));
         }
     }
 
-    /// Something that is nobody's; `attr` says what.
+    /// Reports a file that is not part of the store, classified by its type in `attr`.
     fn report_foreign_file(&self, path: String, tenant: Option<&Tenant>, attr: Option<Attr>, why: &str) {
         let what = match attr.map(|a| a.mode & libc::S_IFMT) {
             Some(libc::S_IFLNK) => FsckIssue::Symlink,
@@ -365,7 +365,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Tells of records that the last clean stop left and that nobody has met.
+    /// Reports missing records, if the check found fewer than the `before` of the last clean stop.
     fn miss(&self, before: u64) {
         let FsckSummary { records, errors, .. } = self.sums.summary();
         if let Some(gone @ 1..) = before.checked_sub(records + errors)
@@ -431,7 +431,7 @@ impl Check<'_> {
         Walkers::alone(limits::START_THREADS, &self.stop)
     }
 
-    /// Deletes what a removal took: records that are proven the tenant's; others are set aside.
+    /// Deletes a trashed epoch directory. Files not proven to be the tenant's records are quarantined.
     fn finish(&self, dir: &Dir, trashed: &Trashed, places: &FsckPlaces<'_>) -> Result<()> {
         let Some(above) = dir.open_dir_if_any(trashed.generation.to_string())? else { return Ok(()) };
         let Some(epoch) = above.open_dir_if_any(&trashed.name)? else { return Ok(()) };
@@ -520,7 +520,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Takes a stale epoch directory from its tenant, and deletes it.
+    /// Moves a stale epoch directory to the trash, and deletes it.
     fn discard(
         &self,
         top: &Dir,
@@ -572,7 +572,7 @@ impl Check<'_> {
         EpochDir { dir: &dir, tenant, shards: self.shards, shown }.walk(&self.walkers(), &look)
     }
 
-    /// Sets a record or a stranger aside; nothing is ever deleted to make room.
+    /// Moves a file to the quarantine. Fails if the quarantine is full, and never deletes to make room.
     fn set_aside(&self, dir: &Dir, name: &[u8], called: &str, places: &FsckPlaces<'_>) -> Result<()> {
         let to =
             places.quarantine.ok_or_else(|| Error::new(Kind::NotFound, "there is no data/.quarantine"))?;
@@ -587,7 +587,7 @@ impl Check<'_> {
         self.serial.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Right before something is changed.
+    /// The fail point before each repair.
     fn step(&self) -> Result<()> {
         step!("fsck.repair");
         Ok(())
@@ -601,13 +601,13 @@ impl Check<'_> {
     }
 }
 
-/// Where things go.
+/// The directories into which repairs move files, where they exist.
 struct FsckPlaces<'a> {
     quarantine: Option<&'a Dir>,
     trash: Option<&'a Dir>,
 }
 
-/// Deletes what is proven, sets aside what is not.
+/// A visitor that deletes a tenant's proven records and quarantines all other files.
 struct Finish<'a> {
     check: &'a Check<'a>,
     tenant: &'a Tenant,
@@ -629,7 +629,7 @@ impl Visitor for Finish<'_> {
     }
 }
 
-/// Looks at the records of the epoch that counts.
+/// A visitor that checks the records of a tenant's current epoch.
 struct EpochCheck<'a> {
     check: &'a Check<'a>,
     dir: &'a Dir,
@@ -643,7 +643,7 @@ impl EpochCheck<'_> {
         self.check.shards.canonical_path(self.tenant, self.epoch, digest)
     }
 
-    /// A record that is to be set aside.
+    /// Reports a bad record, and quarantines it if repairs are enabled.
     fn bad(&self, what: FsckIssue, shard: &Dir, digest: Digest, key: Option<Key>, why: &str) {
         let finding = self.check.finding(what, self.path(digest), why);
         let finding = FsckFinding { tenant: Some(self.tenant.clone()), key, ..finding };
@@ -713,7 +713,7 @@ impl Visitor for EpochCheck<'_> {
     fn stranger(&self, dir: &Dir, name: &[u8], at: &str, why: &str) -> Result<()> {
         let attr = dir.stat(name)?;
         let here = |d: &Digest| at.ends_with(&format!("/{}", self.check.shards.path(*d)));
-        // In the place of a record, by its name: a mount sets it aside as well.
+        // A file with a record's name and place is a bad record. A mount would quarantine it too.
         if let Some(digest) = Digest::parse(name).filter(here)
             && attr.is_some_and(|a| a.is_file())
         {
@@ -738,7 +738,7 @@ impl Visitor for EpochCheck<'_> {
     }
 }
 
-/// The metadata of a file, if it has any that can be read.
+/// Returns a file's record attribute, if it has a readable one.
 fn decoded(file: &File) -> Option<Record> {
     let packed = read_record_attribute(file).ok().flatten()?;
     Record::decode(&packed).ok()

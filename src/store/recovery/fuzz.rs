@@ -1,9 +1,9 @@
-//! (tests, feature `fuzzing`) Files of a store that are hints.
+//! Fuzz targets for the store's hint files. Built for tests and with the feature `fuzzing`.
 
 use super::order_file::{NO_RANK, Turns};
 use crate::key::Digest;
 
-/// The file `order`, and a digest that is asked for.
+/// Parses `bytes` as the file `order`, and checks the ranks that look-ups in it return.
 pub fn order(bytes: &[u8]) {
     let Some(turns) = Turns::read(bytes) else { return };
     let asked = bytes.last_chunk().map_or(0, |last| u128::from_le_bytes(*last));

@@ -1,7 +1,7 @@
-//! The ledger's file, as a start finds it or makes it.
+//! Opens or creates the ledger's file at a start.
 //!
-//! A removal is what people ask for when the disk is full, and the ledger records it. So its file is one that is written in place,
-//! also on a filesystem that gives every change new blocks (btrfs).
+//! Removals must work on a full disk, and the ledger records them. So its file is written in place, even on a
+//! copy-on-write filesystem (btrfs).
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -55,8 +55,8 @@ pub(super) fn open_ledger(root: &Dir, path: &Path, storage_id: Uuid) -> Result<A
     })
 }
 
-/// Exchanges a file that its filesystem would move with each change for one that stays: an earlier version's, or a copy. Where
-/// there is no room for that, the file serves as it is.
+/// Replaces a copy-on-write ledger file, left by an earlier version or a copy, with one that is written in
+/// place. If that fails, the old file stays in use.
 fn settle(root: &Dir, found: &File) {
     let settled = os::is_moved_by_changes(found).and_then(|is_moved| {
         if !is_moved {
@@ -79,7 +79,7 @@ fn settle(root: &Dir, found: &File) {
     }
 }
 
-/// Puts a whole ledger in its place, or nothing.
+/// Creates or replaces the ledger file atomically, with the content that `write` gives it.
 fn make(root: &Dir, write: impl FnOnce(File) -> Result<()>) -> Result<()> {
     let temporary = format!("{}.new", layout::LEDGER);
     root.unlink(&temporary)?;

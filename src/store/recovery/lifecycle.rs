@@ -70,7 +70,7 @@ impl Store {
         store.recover(stop, progress)?;
         store.resume_horizon()?;
         store.capacity().ttls().start_round();
-        // A wrong sum is no reason to keep the store shut.
+        // A wrong usage count is no reason to refuse the start.
         if let Err(e) = store.removing().count_removed() {
             store.errors.note_error(format!("cannot count the bytes that removals have yet to delete: {e}"));
         }
@@ -80,7 +80,7 @@ impl Store {
         Ok(store)
     }
 
-    /// Ends every mutation and writes what a clean stop leaves. Called once, after the last mount is gone.
+    /// Ends all mutations and writes the state of a clean stop. Called once, after the last mount is gone.
     pub fn close(&self) -> Result<()> {
         self.stop_keeper();
         self.release_orphaned_writers();
@@ -94,7 +94,7 @@ impl Store {
         Ok(())
     }
 
-    /// Ends the threads that go their rounds.
+    /// Stops the periodic threads: the keeper, the write watch and the horizon's sync.
     pub(crate) fn stop_keeper(&self) {
         self.capacity().keeper_signal().stop();
         self.writes.stop();

@@ -1,5 +1,5 @@
-//! Who else could change a store behind its daemon's back: whoever owns its directory or may write there could put
-//! another ledger or other data in the place of its own. Looked at before anything there is believed.
+//! Checks that no other user can change the store. A user who owns its directory, or may write to it, could
+//! swap the ledger or the data. The checks run before anything in the store is trusted.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::os::{self, Attr, Dir};
 
-/// The files that a start believes.
+/// The files in the store's root that a start trusts.
 const FILES: [&str; 7] = [
     layout::SUPERBLOCK,
     layout::LEDGER,
@@ -18,14 +18,14 @@ const FILES: [&str; 7] = [
     layout::ATTACHED,
 ];
 
-/// Refuses a store that is another user's, in whole or in part, before anything there is opened.
+/// Fails if another user owns the store or one of its root files, or may write to such a file.
 pub(super) fn check_owner(store: &Dir, path: &Path) -> Result<()> {
     belongs_to_us(&store.attr()?, path)?;
     for name in FILES.into_iter().chain([layout::DATA]) {
         let Some(attr) = store.stat(name)? else { continue };
         let path = path.join(name);
         belongs_to_us(&attr, &path)?;
-        // Not corrected: it may be another name of a file that is not the store's.
+        // Do not chmod the file: it may be a hard link to a file outside the store.
         if attr.is_file() && attr.mode & 0o022 != 0 {
             let sentence = format!(
                 "other users may write to {0}, which fencefs must be able to trust: if nobody has changed \
@@ -38,15 +38,15 @@ pub(super) fn check_owner(store: &Dir, path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Takes the right to write the store's directory from all but its owner, and every right to its data: a `chmod -R` or a
-/// volume's defaults may have given them. Values are reached through the mount alone.
+/// Removes group and other write access to the store's directory, and all their access to `data`. A `chmod
+/// -R` or a volume's defaults may have granted it. Values must be reached only through the mount.
 pub(super) fn restrict_modes(store: &Dir, path: &Path) -> Result<()> {
     restrict(store, 0o022, path)?;
     let data = store.open_dir_if_any(layout::DATA)?;
     data.map_or(Ok(()), |data| restrict(&data, 0o077, &path.join(layout::DATA)))
 }
 
-/// Root could do anything to a user's store in any case.
+/// Fails unless the daemon's user or root owns the file. Root could change the store anyway.
 fn belongs_to_us(attr: &Attr, path: &Path) -> Result<()> {
     let own = rustix::process::geteuid().as_raw();
     if attr.uid == own || attr.uid == 0 {
@@ -61,7 +61,7 @@ fn belongs_to_us(attr: &Attr, path: &Path) -> Result<()> {
     Err(Error::new(Kind::AccessDenied, sentence))
 }
 
-/// Takes these permissions from a directory.
+/// Clears the permission bits `denied` on a directory.
 fn restrict(dir: &Dir, denied: u32, path: &Path) -> Result<()> {
     let was = dir.attr()?.mode & 0o7777;
     let mode = was & !denied;
@@ -75,7 +75,7 @@ fn restrict(dir: &Dir, denied: u32, path: &Path) -> Result<()> {
                 path.display()
             )
         }
-        // Another's names cannot be replaced there.
+        // The sticky bit already keeps other users from replacing the store's files.
         Err(_) if was & libc::S_ISVTX != 0 => {}
         Err(e) => return Err(e.context(format!("other users may write to {}", path.display()))),
     }

@@ -1,8 +1,9 @@
-//! The root of a store before it is opened: locked, of a known format, with its identity and its ledger.
+//! The root directory of a store before recovery: its lock, format file, identity and ledger.
 //!
-//! INVARIANT: the format file comes first, then the ledger, then the managed data; so where data is, a ledger was, and
-//! one that is missing or damaged is never made anew: it says what was removed. Nor is data, once a storage has been
-//! opened. A start that is refused for either has changed nothing but the lock file.
+//! INVARIANT: a new store gets its format file first, then its ledger, then `data`. So a store with data had
+//! a ledger. A missing or damaged ledger is never recreated, because it records the removals. Nor is `data`
+//! recreated once the store has been opened. A start that is refused for either reason has changed only the
+//! lock file.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
@@ -26,35 +27,36 @@ use crate::store::disk::spare::Spare;
 use crate::store::disk::trash;
 use crate::store::namespace::tenants::older_than_the_data;
 
-/// A store that this process holds, and has not recovered yet.
+/// A store that this process has locked but not yet recovered.
 #[derive(Debug)]
 pub struct StoreRoot {
     pub(in crate::store) dir: Dir,
     pub(in crate::store) path: PathBuf,
     pub(in crate::store) storage: Arc<StorageFile>,
     ledger: Arc<Database>,
-    /// Where records stand in an epoch directory.
+    /// How records are spread over the shards of an epoch directory.
     pub(in crate::store) shards: Shards,
-    /// Whether a record can say that it was synced.
+    /// Whether the store's format lets a record note that it was synced.
     pub(in crate::store) notes_syncs: bool,
     pub(in crate::store) spare: Spare,
     /// XXH3-64 of the format file.
     pub(super) superblock_sum: u64,
-    /// Holds the flock for as long as the store is open. Given back last: who gets it finds the ledger free too.
+    /// Holds the flock while the store is open. It is the last field, so the ledger is closed before the lock
+    /// is released.
     pub(super) _lock: std::fs::File,
 }
 
 impl StoreRoot {
-    /// Creates or takes over the store at `root`. Nothing of its data is touched.
+    /// Locks the store at `root`, and creates it if needed. Its records are not touched.
     ///
     /// # Errors
-    /// [`Kind::AccessDenied`] where another user could change it; [`Kind::Locked`] where another process holds it; [`Kind::Corrupt`] where a part of it is missing, damaged, or older
-    /// than another.
+    /// [`Kind::AccessDenied`] if another user could change the store; [`Kind::Locked`] if another process
+    /// holds it; [`Kind::Corrupt`] if a part of it is missing, damaged, or older than another part.
     pub fn lock(root: &Path) -> Result<StoreRoot> {
         StoreRoot::lock_if(root, refuse_removals_of_nobody)
     }
 
-    /// The same of a store with removals that its ledger does not know of.
+    /// Like [`StoreRoot::lock`], but accepts data from removals that the ledger does not know.
     #[cfg(test)]
     pub(in crate::store) fn lock_unjudged(root: &Path) -> Result<StoreRoot> {
         StoreRoot::lock_if(root, |_, _| Ok(()))
@@ -65,7 +67,7 @@ impl StoreRoot {
         let missing: Vec<&Path> = root.ancestors().take_while(is_missing).collect();
         let opened = StoreRoot::lock_or_begin(root, judge);
         if opened.is_err() {
-            // What was made for a store that was refused goes again, as far as it is empty.
+            // Remove the directories created for the refused store, as far as they are empty.
             missing.iter().take_while(|dir| std::fs::remove_dir(dir).is_ok()).for_each(drop);
         }
         opened.map_err(|e| if e.errno() == libc::EROFS { on_read_only_disk(root) } else { e })
@@ -100,10 +102,10 @@ impl StoreRoot {
         Ok(StoreRoot { dir, path, storage, ledger, shards, notes_syncs, spare, superblock_sum, _lock: lock })
     }
 
-    /// The identity of a store that somebody may have in use. Changes nothing.
+    /// Reads the identity of a store without locking or changing it. The store may be in use.
     ///
     /// # Errors
-    /// What [`StoreRoot::lock`] says of a store that it would not open, as far as that can be seen from outside.
+    /// The errors of [`StoreRoot::lock`] that concern the store's owner and its format file.
     pub fn look(root: &Path) -> Result<Uuid> {
         let dir = Dir::open_root(root)?;
         permissions::check_owner(&dir, root)?;
@@ -111,12 +113,13 @@ impl StoreRoot {
         Ok(decode(&text, root)?.storage_id)
     }
 
-    /// Notes whether a daemon has the store, or has closed it in order. Nobody else can know: who unmounts is not who closes.
+    /// Notes on the lock file whether the store was closed cleanly. The process that unmounts has no other
+    /// way to find out.
     pub(in crate::store) fn note_closed(&self, closed: bool) {
         let (word, mode) = if closed { (b"1", XattrMode::Replace) } else { (b"0", XattrMode::Set) };
         if let Err(e) = self.spare.retry(|| os::xattr_set(&self._lock, layout::CLOSED_XATTR, word, mode)) {
             log::debug!("cannot record whether the store is closed: {e}");
-            // No word is better than an old one.
+            // A missing note is better than an outdated one.
             drop(os::xattr_remove(&self._lock, layout::CLOSED_XATTR));
         }
     }
@@ -126,7 +129,7 @@ impl StoreRoot {
         self.storage.identity()
     }
 
-    /// What the storage keeps of itself.
+    /// Returns the store's own state in its ledger file, such as its identity and applied removals.
     pub fn storage(&self) -> &Arc<StorageFile> {
         &self.storage
     }
@@ -136,7 +139,7 @@ impl StoreRoot {
         &self.ledger
     }
 
-    /// The managed root, made where a first start got no further than the ledger.
+    /// Opens the directory `data`. Creates it if the first start ended right after making the ledger.
     pub(in crate::store) fn data(&self) -> Result<Dir> {
         let data = self.dir.ensure_dir(layout::DATA, 0o700)?;
         self.spare.retry(|| require_xattrs(&data, &self.path))?;
@@ -144,7 +147,7 @@ impl StoreRoot {
     }
 }
 
-/// Compares ledger and data, before either is opened to be changed.
+/// Checks that the ledger and the data are consistent, before either is opened for writing.
 fn judge_ledger(
     root: &Dir,
     path: &Path,
@@ -169,8 +172,8 @@ fn judge_ledger(
     }
 }
 
-/// What was removed is known: the names of epoch directories, and of the trash, are of removals that the ledger has
-/// applied or was asked for. One that is of neither was forgotten, together with what it still has to delete.
+/// Fails if an epoch directory or the trash comes from a removal that the ledger does not know. Such a ledger
+/// is older than the data, and may have lost pending removals.
 fn refuse_removals_of_nobody(data: &Dir, removed: &Applied) -> Result<()> {
     if let Some(trash) = data.open_dir_if_any(layout::TRASH)? {
         for trashed in trash::list(&trash, &mut |_| {})? {
@@ -194,26 +197,26 @@ fn refuse_removals_of_nobody(data: &Dir, removed: &Applied) -> Result<()> {
     Ok(())
 }
 
-/// A store that this process holds only to look at it: nothing is made where something is missing.
+/// A store that is locked for fsck. Unlike [`StoreRoot`], it does not create missing parts.
 #[derive(Debug)]
 pub(super) struct Held {
     pub(super) dir: Dir,
-    /// Nothing there can be changed: a snapshot, or a disk that is mounted so.
+    /// The store is on a snapshot or a read-only mount.
     pub(super) is_read_only: bool,
     path: PathBuf,
     _lock: Option<std::fs::File>,
 }
 
-/// What the ledger says of removals.
+/// The applied and pending removals in a ledger.
 #[derive(Debug, Default)]
 pub(super) struct Ledgered {
     pub(super) applied: Applied,
-    /// What was asked for and is not applied.
+    /// Removals that were requested and are not applied yet.
     pub(super) pending: Vec<(Scope, Generation)>,
 }
 
 impl Ledgered {
-    /// The epoch that a tenant will have once what is pending is applied.
+    /// Returns the epoch that a tenant will have after its pending removals, if it has any.
     pub(super) fn pending_of(&self, tenant: &Tenant) -> Option<Epoch> {
         let its = self.pending.iter().filter(|(scope, _)| scope.includes_tenant(tenant));
         its.map(|(_, generation)| (*generation).into()).max()
@@ -221,7 +224,7 @@ impl Ledgered {
 }
 
 impl Held {
-    /// Takes the store at `root`; a directory that is none is left as it is.
+    /// Locks the store at `root`. A directory that is not a store is refused and left unchanged.
     pub(super) fn take(root: &Path) -> Result<Held> {
         let dir = Dir::open_root(root)?;
         let path = root
@@ -233,7 +236,7 @@ impl Held {
         copied::refuse_without_attributes(&dir, &path)?;
         let (lock, is_read_only) = match take_lock(&dir, &path) {
             Err(e) if e.errno() == libc::EROFS => {
-                // Seen through another mount it may be in use all the same.
+                // The store may still be in use through another, writable mount.
                 let file = dir.open_file(layout::LOCK, false)?;
                 file.iter().try_for_each(|file| lock_or_name_holder(file, &path))?;
                 (file, true)
@@ -243,7 +246,7 @@ impl Held {
         Ok(Held { dir, is_read_only, path, _lock: lock })
     }
 
-    /// Refuses what a start would refuse of ledger and data together.
+    /// Checks that the ledger and the data are consistent, as a start does.
     pub(super) fn judge(&self, storage_id: Uuid) -> Result<()> {
         judge_ledger(&self.dir, &self.path, storage_id, refuse_removals_of_nobody)
     }
@@ -290,7 +293,7 @@ pub(in crate::store) fn write_root_file(root: &Dir, name: &str, bytes: &[u8]) ->
         .map_err(|e| Error::os(format!("cannot write {name}"), e))
         .and_then(|()| os::sync_file(&file));
     if let Err(e) = written {
-        // A full disk: what could not be written is in nobody's way.
+        // Do not leave a partial file on a full disk.
         root.unlink(&temporary)?;
         return Err(e);
     }
@@ -308,13 +311,14 @@ fn take_lock(root: &Dir, path: &Path) -> Result<std::fs::File> {
         },
     };
     lock_or_name_holder(&file, path)?;
-    // Over what is there, and not emptied before: on a full disk its block would be somebody else's by then.
+    // Overwrite before truncating: on a full disk, another program could take the freed block.
     let text = format!("{}\n", std::process::id());
     let padded = format!("{text:\n<20}");
     let written =
         file.write_all_at(padded.as_bytes(), 0).map_err(|e| Error::os("cannot write the lock file", e));
     let length = match written {
-        // Btrfs wants new room for that too. The lock holds without a name, and an earlier holder's would be wrong.
+        // Btrfs needs free space even to overwrite. Empty the file: the lock works without a pid, and the old
+        // pid would mislead.
         Err(e) if e.is_full_disk() => 0,
         written => written.map(|()| text.len())?,
     };
@@ -337,8 +341,8 @@ fn lock_or_name_holder(mut file: &std::fs::File, path: &Path) -> Result<()> {
     Err(Error::new(Kind::Locked, format!("cannot open store {path}: held by {by} (unmount it first)")))
 }
 
-/// The directory of a new store is its daemon's alone: everybody else comes through the mount. One that is there keeps
-/// its mode. The daemon's umask says nothing, so modes are spelled out.
+/// Creates the store's directory with mode 0700, since other users go through the mount. An existing
+/// directory keeps its mode. The modes are explicit because the daemon's umask does not restrict them.
 fn make_root(root: &Path) -> std::io::Result<()> {
     if let Some(above) = root.parent().filter(|p| !p.as_os_str().is_empty()) {
         DirBuilder::new().recursive(true).mode(0o755).create(above)?;
@@ -349,7 +353,8 @@ fn make_root(root: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Why there is no directory for a store; a file that stands in its way is named.
+/// Builds the error for a store directory that cannot be created. Names the file that is in the way, if one
+/// is.
 fn not_made(root: &Path, e: std::io::Error) -> Error {
     let what = format!("cannot create the store {}", root.display());
     let nearest = root.ancestors().find(|path| path.symlink_metadata().is_ok());
@@ -361,7 +366,7 @@ fn not_made(root: &Path, e: std::io::Error) -> Error {
     }
 }
 
-/// Why nothing can be opened on a disk that takes no change, and what can be done there.
+/// Builds the error for a store on a read-only filesystem, with advice.
 fn on_read_only_disk(root: &Path) -> Error {
     let shown = root.display();
     let mut sentence = format!(
@@ -374,7 +379,8 @@ fn on_read_only_disk(root: &Path) -> Error {
     Error::new(Kind::Io(libc::EROFS), sentence)
 }
 
-/// Before anything there is touched, the lock file included.
+/// Fails unless the directory is a store or is empty. Runs before anything is created in it, even the lock
+/// file.
 fn refuse_what_is_no_store(root: &Dir, path: &Path) -> Result<()> {
     if root.stat(layout::SUPERBLOCK)?.is_some() {
         return Ok(());
@@ -393,7 +399,7 @@ fn refuse_what_is_no_store(root: &Dir, path: &Path) -> Result<()> {
             ),
         ));
     }
-    // What a first start that went no further has left, and what a new filesystem has.
+    // Allow the leftovers of an interrupted first start, and a new filesystem's lost+found.
     let begun = format!("{}.new", layout::SUPERBLOCK);
     let harmless =
         |name: &[u8]| [layout::LOCK, &begun, PROBE, "lost+found"].iter().any(|n| n.as_bytes() == name);
@@ -411,7 +417,7 @@ fn refuse_what_is_no_store(root: &Dir, path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whether the lock file is one that a daemon wrote, perhaps in a start that went no further.
+/// Returns whether the lock file looks like a daemon's: it holds a pid or nothing.
 fn is_our_lock(root: &Dir) -> Result<bool> {
     let Some(file) = root.open_file(layout::LOCK, false)? else { return Ok(false) };
     let mut text = Vec::new();
@@ -420,7 +426,7 @@ fn is_our_lock(root: &Dir) -> Result<bool> {
     Ok(text.trim_ascii().iter().all(u8::is_ascii_digit))
 }
 
-/// The text of the format file, made where it is missing.
+/// Builds the error for a directory that has no format file.
 fn without_superblock(path: &Path) -> Error {
     let (path, name) = (path.display(), layout::SUPERBLOCK);
     Error::new(
@@ -431,7 +437,7 @@ fn without_superblock(path: &Path) -> Error {
     )
 }
 
-/// What the format file of the store at `path` says.
+/// Parses the format file of the store at `path`.
 fn decode(text: &str, path: &Path) -> Result<Superblock> {
     Superblock::decode(text).map_err(|e| e.context(path.display()))
 }
@@ -454,11 +460,11 @@ fn open_superblock(root: &Dir, path: &Path) -> Result<String> {
     Ok(text)
 }
 
-/// What a rename is tried with.
+/// The name of the temporary file that tests the filesystem's renames.
 const PROBE: &str = "probe.new";
 
-/// Each value and each removal is put in its place by a rename that replaces nothing, which not every filesystem can do. Whatever else goes
-/// wrong here is said where it matters: a disk may be full.
+/// Fails if the filesystem lacks RENAME_NOREPLACE, which puts and removals need. Other errors of the test,
+/// such as a full disk, are left for the operations that meet them.
 fn require_renames(root: &Dir, path: &Path) -> Result<()> {
     let begun = format!("{}.new", layout::SUPERBLOCK);
     root.unlink(&begun)?;
