@@ -1,7 +1,8 @@
-//! A removal's part of the attached directory: exactly the files whose embedded key is of the scope.
+//! Removes a scope's files from the attached directory: exactly those whose embedded key belongs to the
+//! scope.
 //!
-//! The files carry no epoch and cannot be renamed into the store's trash, so a removal of either mode unlinks them
-//! before its marker. Nothing writes there meanwhile, and what a crash leaves, the same removal finds at the next start.
+//! These files have no epoch and cannot be moved to the store's trash, so even a logical removal unlinks them
+//! before its marker. Nothing writes there meanwhile. After a crash, the next start repeats the removal.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -13,7 +14,7 @@ use crate::scope::{Mode, Scope};
 use crate::store::legacy::entry::{Rejected, TreeEntry};
 
 impl Removing<'_> {
-    /// Proves of every entry whose it is: nothing of a tenant is removed while something may be its own unseen.
+    /// Fails if the attached directory has an entry of unknown ownership, which might belong to `tenant`.
     pub(super) fn prove_attached(&self, tenant: &Tenant) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
         let visit = |entry| match entry {
@@ -32,14 +33,14 @@ impl Removing<'_> {
         attached.tree.walk(&self.walkers(), &visit, &mut |_| {})
     }
 
-    /// Refuses to clear values that nobody here reads: a removal that left them would not be complete. The directory that was
-    /// given counts whole, with what stands beside the fsdir.
+    /// Fails if the attached directory holds values of a Mooncake backend that fencefs cannot clear. This
+    /// includes files beside the fsdir.
     pub(super) fn refuse_other_backends(&self) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
         attached.refuse_those_with_values(attached.tree.unread()?)
     }
 
-    /// Unlinks what the scope has in the attached directory. May be repeated.
+    /// Deletes the scope's values from the attached directory. Safe to repeat.
     pub(super) fn clear_attached(&self, scope: &Scope, deleted: &AtomicU64) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
         for tenant_epoch in self.records.tenant_epochs_in(scope) {
@@ -51,7 +52,7 @@ impl Removing<'_> {
             if found.layout.place().is_none() {
                 step!("removal.legacy");
             }
-            // Those of a bucket go together.
+            // Values in buckets are only counted here. `clear_packs` deletes them together.
             if found.layout.place().is_some() || self.records.unlink_walked(attached, &found)? {
                 deleted.fetch_add(1, Ordering::Relaxed);
                 self.counters.removed_records.fetch_add(1, Ordering::Relaxed);
@@ -62,11 +63,13 @@ impl Removing<'_> {
         attached.clear_packs(scope).map_err(|e| e.context(attached.tree.path().display()))
     }
 
-    /// Looks again, at every file. What is left alone is counted anew.
+    /// Walks the attached directory again to check that none of the scope's values remain, and recounts the
+    /// rejected entries.
     pub(super) fn verify_attached(&self, removal: &Pending) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
         if removal.mode == Mode::Physical {
-            // What came beside the fsdir since the removal was accepted is another program's, and later than it.
+            // Files that appeared beside the fsdir since the removal was accepted are newer than it, and
+            // another program's.
             let mut unread = attached.tree.unread()?;
             unread.retain(|rejected| !rejected.path.starts_with(b"../"));
             attached.refuse_those_with_values(unread)?;
@@ -87,13 +90,13 @@ impl Removing<'_> {
         Ok(())
     }
 
-    /// Entries of the attached directory that no removal takes, when one last looked, or the start did; `None` without such a
-    /// directory.
+    /// Returns how many entries of the attached directory no removal deletes, as of the last walk. `None` if
+    /// nothing is attached.
     pub(in crate::store) fn left_alone(&self) -> Option<u64> {
         self.records.attached().map(|attached| attached.rejected.load(Ordering::Relaxed))
     }
 
-    /// Makes what was unlinked in the attached directory stay so when power is lost.
+    /// Makes the deletions in the attached directory durable.
     pub(super) fn sync_attached(&self) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
         attached.tree.fsdir().sync_filesystem().map_err(|e| e.context(attached.tree.path().display()))

@@ -1,12 +1,12 @@
-//! What is known to be a tenant's, so that the proof of ownership need not look into every record.
+//! Evidence of which records belong to a tenant, so that a proof of ownership need not read every record.
 //!
-//! The records whose digests begin with the same 16 bits are a *group*, and stand in one shard. For each group there is a sum over the
-//! names and inodes of its records: of those that this daemon has put there, or looked into. A group whose sum in a listing is the same
-//! holds these and nothing else. One that has another is looked into file by file, so whatever goes wrong with a sum costs time, and
-//! proves nothing.
+//! Records whose digests share their first 16 bits form a *group*, which lies in one shard. Each group has a
+//! sum over the names and inodes of the records that this daemon has written or validated. If a listing gives
+//! the same sum, the group holds exactly those records. Otherwise its files are read one by one, so a wrong
+//! sum only costs time.
 //!
-//! With it goes when each shard's directory had changed last as it was listed. While that is so, nobody has put anything there, and
-//! it need not be listed again. So the answer to a removal of a tenant at rest costs one `stat` a shard, however many keys there are.
+//! Each shard directory's ctime at its last listing is kept too. While it is unchanged, the shard need not be
+//! listed again. So proving an idle tenant costs one `stat` per shard, however many keys it has.
 
 use hashbrown::HashMap;
 
@@ -16,7 +16,7 @@ use crate::key::Digest;
 use crate::os::{DirEntry, EntryType, Timespec};
 use crate::sync::Mutex;
 
-/// What is known of an epoch directory.
+/// A summary of the records in one epoch directory that are proven to belong to its tenant.
 #[derive(Debug)]
 pub struct Evidence {
     shards: Shards,
@@ -25,13 +25,13 @@ pub struct Evidence {
 
 #[derive(Debug, Default)]
 struct Known {
-    /// Of each group that has records.
+    /// The sum of each group that has records.
     sums: HashMap<u16, u64>,
-    /// When the directory of a shard had changed last as it was listed and held these records alone, in nanoseconds.
+    /// By shard, the directory's ctime in nanoseconds when a listing last found only proven records.
     unchanged_since: HashMap<u16, i64>,
-    /// Changes that this daemon has made since the shards were looked through; all that there can be where they never were.
+    /// The number of changes since the shards were last verified, or `usize::MAX` if they never were.
     changes: usize,
-    /// There were some since that was asked last.
+    /// Records have changed since the last call of `take_verification_due`.
     in_use: bool,
 }
 
@@ -49,33 +49,34 @@ impl Known {
     }
 }
 
-/// A shard as it was listed: what is in it, beside what is known.
+/// The result of comparing a shard's listing with the evidence.
 #[derive(Debug)]
 pub(in crate::store) struct ListedShard {
     shards: Shards,
     number: u16,
-    /// Of each of its groups, as listed.
+    /// The sum of each of the shard's groups, computed from the listing.
     sums: Vec<u64>,
-    /// Whether that is the sum of known records.
+    /// For each group, whether its listed sum matches the evidence.
     are_known: Vec<bool>,
-    /// Something there cannot be a record, by its name.
+    /// The shard has an entry whose name or type rules out a record.
     has_others: bool,
 }
 
 impl ListedShard {
-    /// The group of an entry, counted from the shard's first.
+    /// Returns an entry's group, as an index within the shard, and its digest. `None` if it cannot be a
+    /// record of this shard.
     fn group_of(&self, entry: &DirEntry) -> Option<(usize, Digest)> {
         let digest = Digest::parse(&entry.name).filter(|_| entry.kind == EntryType::File)?;
         let is_here = self.shards.of(digest) == self.number;
         is_here.then(|| (usize::from(group_of(digest)) % self.sums.len(), digest))
     }
 
-    /// Whether all that is there is known.
+    /// Returns whether the shard holds exactly the proven records.
     pub(in crate::store) fn is_known(&self) -> bool {
         !self.has_others && self.are_known.iter().all(|known| *known)
     }
 
-    /// Whether an entry need not be looked into.
+    /// Returns whether the evidence proves `entry`, so that it need not be read.
     pub(super) fn knows(&self, entry: &DirEntry) -> bool {
         self.group_of(entry).is_some_and(|(group, _)| self.are_known[group])
     }
@@ -89,7 +90,7 @@ fn group_of(digest: Digest) -> u16 {
     (digest.to_u128() >> 112) as u16
 }
 
-/// One record's part of a sum.
+/// Hashes a record's name and inode into its term of the group's sum.
 fn part(digest: Digest, inode: u64) -> u64 {
     let mixed = |n: u64| (n ^ (n >> 32)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     let high = (digest.to_u128() >> 64) as u64;
@@ -97,7 +98,7 @@ fn part(digest: Digest, inode: u64) -> u64 {
 }
 
 impl Evidence {
-    /// Of an epoch directory of which nothing is known.
+    /// Creates empty evidence, which proves no record.
     pub(in crate::store) fn new(shards: Shards) -> Evidence {
         Evidence { shards, known: Mutex::default() }
     }
@@ -111,12 +112,12 @@ impl Evidence {
         known.in_use = true;
     }
 
-    /// A record stands there that this daemon has made, or looked into.
+    /// Adds a record that this daemon has written or validated.
     pub(in crate::store) fn add(&self, digest: Digest, inode: u64) {
         self.change(digest, |sum| sum.wrapping_add(part(digest, inode)));
     }
 
-    /// It stands there no more.
+    /// Subtracts a record that was unlinked or moved away.
     pub(in crate::store) fn take(&self, digest: Digest, inode: u64) {
         self.change(digest, |sum| sum.wrapping_sub(part(digest, inode)));
     }
@@ -127,18 +128,18 @@ impl Evidence {
         (0..count).map(move |n| (u32::from(shard) * count + n) as u16)
     }
 
-    /// Over all records of a shard that are known.
+    /// Returns the sum over all proven records of a shard.
     pub(in crate::store) fn of(&self, shard: u16) -> u64 {
         let known = self.known.lock();
         self.groups(shard).fold(0, |sum, group| sum.wrapping_add(known.sum(group)))
     }
 
-    /// Whether a shard whose directory changed last at that moment is as it was when it was listed, and held known records alone.
+    /// Returns whether a shard still has the ctime that it had when a listing found only proven records.
     pub(super) fn is_unchanged(&self, shard: u16, changed: Timespec) -> bool {
         self.known.lock().unchanged_since.get(&shard) == Some(&nanoseconds(changed))
     }
 
-    /// Compares a shard's listing with what is known.
+    /// Compares a shard's listing with the evidence, group by group.
     pub(in crate::store) fn compare(&self, shard: u16, entries: &[DirEntry]) -> ListedShard {
         let sums = vec![0_u64; self.groups(shard).count()];
         let mut listed = ListedShard {
@@ -162,10 +163,11 @@ impl Evidence {
         listed
     }
 
-    /// All of a listing is the tenant's. Nothing is learned where the shard has changed since its sum was `before`.
+    /// Stores the sums of a listing whose records are all proven. Does nothing if the shard's sum is no
+    /// longer `before`.
     ///
-    /// `changed` is when its directory had changed last before it was listed. The clock of a filesystem goes in steps: what comes within
-    /// the same one leaves that time as it is, so one that has just been is not noted.
+    /// A very recent ctime is not stored: filesystem clocks are coarse, so a further change in the same tick
+    /// would go unnoticed.
     pub(in crate::store) fn learn(
         &self,
         listed: &ListedShard,
@@ -184,7 +186,7 @@ impl Evidence {
         }
     }
 
-    /// A start has looked into all of a shard. Nothing is noted where it is not of known records alone.
+    /// Stores the ctime of a shard that the recovery scan has read, if it holds only proven records.
     pub(in crate::store) fn confirm(&self, shard: u16, times: (Timespec, Timespec), entries: &[DirEntry]) {
         let listed = self.compare(shard, entries);
         if listed.is_known() {
@@ -192,8 +194,8 @@ impl Evidence {
         }
     }
 
-    /// Whether so much has changed since the shards were looked through that it is worth to do that again, and nothing since this was
-    /// asked last. Whoever is told so does it.
+    /// Returns whether the shards should be verified now: much has changed since they last were, and nothing
+    /// since the last call. Returning `true` resets the count, so the caller must verify them.
     pub(in crate::store) fn take_verification_due(&self) -> bool {
         let mut known = self.known.lock();
         let is_at_rest = !std::mem::replace(&mut known.in_use, false);
@@ -204,12 +206,12 @@ impl Evidence {
         is_due
     }
 
-    /// Nobody has looked through the shards since the start.
+    /// Notes that the shards have not been verified since the start.
     pub(in crate::store) fn mark_unverified(&self) {
         self.known.lock().changes = usize::MAX;
     }
 
-    /// Appends what it knows to a file's bytes.
+    /// Appends the group sums to `bytes`, for the evidence file.
     pub(in crate::store) fn encode(&self, bytes: &mut Vec<u8>) {
         let known = self.known.lock();
         bytes.extend_from_slice(&(known.sums.len() as u32).to_le_bytes());
@@ -219,19 +221,20 @@ impl Evidence {
         }
     }
 
-    /// Believes other sums from now on.
+    /// Replaces the group sums with those loaded from the evidence file.
     pub(in crate::store) fn replace(&self, sums: HashMap<u16, u64>) {
         self.known.lock().sums = sums;
     }
 }
 
-/// Takes the sums that [`Evidence::encode`] has written from the beginning; `None` where that is cut.
+/// Consumes the sums that [`Evidence::encode`] wrote from the front of `rest`. Returns `None` if they are
+/// truncated.
 pub(in crate::store) fn decode(rest: &mut &[u8]) -> Option<HashMap<u16, u64>> {
     let count = u32::from_le_bytes(cut(rest)?);
     (0..count).map(|_| Some((u16::from_le_bytes(cut(rest)?), u64::from_le_bytes(cut(rest)?)))).collect()
 }
 
-/// Takes so many bytes from the beginning.
+/// Consumes the first `N` bytes of `rest`.
 pub(in crate::store) fn cut<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
     let (cut, left) = rest.split_first_chunk()?;
     *rest = left;
@@ -267,7 +270,7 @@ mod tests {
         }
     }
 
-    /// However many records a shard has.
+    /// A foreign change invalidates only its own group, however many records the shard has.
     #[test]
     fn what_others_have_changed_has_no_more_than_its_own_group_looked_into() {
         let evidence = Evidence::new(Shards::FEW);

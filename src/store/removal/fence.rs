@@ -1,8 +1,8 @@
-//! The fence of one tenant: who may mutate it, and under which epoch.
+//! A tenant's fence, which decides whether mutations may run, and under which epoch.
 //!
-//! A mutation holds a [`Lease`] through its commit point. A removal closes the fence towards the epoch that will
-//! follow, which waits for the leases in progress (milliseconds), and opens it under that epoch. Nothing waits for a
-//! fence to open: who is refused with [`Kind::Busy`] may come back, and one with [`Kind::Stale`] need not.
+//! A mutation holds a [`Lease`] until it has committed. A removal closes the fence, waits for the leases in
+//! progress (milliseconds), and reopens it under the next epoch. Nothing here waits for a fence to open: a
+//! caller that gets [`Kind::Busy`] may retry, while [`Kind::Stale`] is final.
 
 use std::sync::Arc;
 
@@ -20,20 +20,20 @@ struct FenceState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Door {
     Open,
-    /// For a moment; nothing is removed.
+    /// Closed briefly, without a removal.
     Held,
-    /// A removal is under way, after which this is the epoch.
+    /// Closed by a removal, which will open it under this epoch.
     Closed(Epoch),
 }
 
-/// Admission to a tenant's mutations.
+/// The gate through which a tenant's mutations pass. A removal closes it.
 #[derive(Debug)]
 pub struct Fence {
     state: Mutex<FenceState>,
     changed: Condvar,
 }
 
-/// The right to commit one mutation; given back on drop.
+/// The right to commit one mutation. A removal waits until it is dropped.
 #[derive(Debug)]
 #[must_use = "a mutation holds its lease through the commit"]
 pub struct Lease(Arc<Fence>);
@@ -50,7 +50,7 @@ fn busy() -> Error {
 }
 
 impl Fence {
-    /// An open fence.
+    /// Creates an open fence at `epoch`.
     pub fn new(epoch: Epoch) -> Arc<Fence> {
         Arc::new(Fence {
             state: Mutex::new(FenceState { epoch, door: Door::Open, leases: 0 }),
@@ -63,7 +63,7 @@ impl Fence {
         self.state.lock().epoch
     }
 
-    /// The epoch that follows the removal under way, if one is.
+    /// Returns the epoch that will follow the current removal, or `None` if no removal has closed the fence.
     pub fn closed_towards(&self) -> Option<Epoch> {
         match self.state.lock().door {
             Door::Closed(next) => Some(next),
@@ -71,8 +71,8 @@ impl Fence {
         }
     }
 
-    /// A lease for a mutation that begins now, of what stands under `epoch`. [`Kind::Busy`] while the fence is closed,
-    /// [`Kind::Stale`] once the epoch has moved on.
+    /// Takes a lease for a new mutation under `epoch`. Fails with [`Kind::Busy`] while the fence is not open,
+    /// and with [`Kind::Stale`] if the epoch has changed.
     pub fn enter(self: &Arc<Self>, epoch: Epoch) -> Result<Lease> {
         let mut state = self.state.lock();
         if state.door != Door::Open {
@@ -85,14 +85,14 @@ impl Fence {
         Ok(Lease(Arc::clone(self)))
     }
 
-    /// A lease to commit what was admitted under `epoch` earlier. [`Kind::Stale`] as soon as a removal has closed the
-    /// fence: what it admitted before is cancelled.
+    /// Takes a lease to commit a write that began earlier under `epoch`. Fails with [`Kind::Stale`] as soon
+    /// as a removal has closed the fence, which cancels such writes.
     pub fn commit(self: &Arc<Self>, epoch: Epoch) -> Result<Lease> {
         self.admits(epoch)?;
         self.enter(epoch)
     }
 
-    /// Whether what was admitted under `epoch` may still become anything: else [`Kind::Stale`].
+    /// Fails with [`Kind::Stale`] if a removal has cancelled the writes that began under `epoch`.
     pub fn admits(&self, epoch: Epoch) -> Result<()> {
         let state = self.state.lock();
         match state.door {
@@ -103,8 +103,8 @@ impl Fence {
         }
     }
 
-    /// Closes the fence for a removal after which the epoch is `next`; closed already, it stays so, with the later of
-    /// the two. Refuses new leases from now on; does not wait for those in progress.
+    /// Closes the fence for a removal that leads to the epoch `next`. If it is already closed, the later
+    /// epoch wins. New leases are refused, but those in progress are not awaited.
     pub fn close(&self, next: Epoch) {
         let mut state = self.state.lock();
         state.door = match state.door {
@@ -122,7 +122,8 @@ impl Fence {
         }
     }
 
-    /// Holds an open fence closed for a moment; waits for every lease in progress. [`Kind::Busy`] where it is not open.
+    /// Closes the fence briefly, without a removal, and waits for the leases in progress. Fails with
+    /// [`Kind::Busy`] if it is not open.
     pub fn hold(&self) -> Result<()> {
         let mut state = self.state.lock();
         if state.door != Door::Open {
@@ -142,13 +143,13 @@ impl Fence {
         }
     }
 
-    /// A removal is done after which the epoch is `epoch`, and a later one holds the fence.
+    /// Raises the epoch after a removal, without opening the fence, which a later removal still holds.
     pub fn advance(&self, epoch: Epoch) {
         let mut state = self.state.lock();
         state.epoch = state.epoch.max(epoch);
     }
 
-    /// Opens the fence under `epoch`, which never goes back. A fence that is closed towards a later epoch stays closed.
+    /// Opens the fence under `epoch`, unless it is closed towards a later one. The epoch never decreases.
     pub fn open(&self, epoch: Epoch) {
         let mut state = self.state.lock();
         state.epoch = state.epoch.max(epoch);
@@ -246,8 +247,8 @@ mod tests {
         assert_eq!(fence.enter(Epoch(0)).unwrap_err().kind(), Kind::Busy);
     }
 
-    /// A writer under the old epoch, one that comes whenever it may, and a removal that takes everything once nobody is
-    /// inside. `leave` gives a lease back, `shut` is how the removal begins.
+    /// Races a removal against two writers of the old epoch and one of the new. `leave` releases a lease, and
+    /// `shut` closes the fence.
     fn removal_beside_writers(leave: fn(Lease), shut: fn(&Fence)) {
         let (fence, written) = (Fence::new(Epoch(0)), Arc::new(AtomicU32::new(0)));
         let write = |epoch: Epoch| {

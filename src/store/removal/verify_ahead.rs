@@ -1,5 +1,5 @@
-//! A look through the shards of tenants that have come to rest, so that a removal of theirs has nothing left to look at, however
-//! many keys they have.
+//! Proves the ownership of idle tenants' records in advance, so that their removal is accepted quickly
+//! however many keys they have.
 
 use std::fs::File;
 
@@ -11,7 +11,7 @@ use crate::key::RecordKind;
 use crate::os::{Dir, DirEntry};
 use crate::store::index::home::TenantEpoch;
 
-/// Learns what is the tenant's, and leaves everything as it is.
+/// A visitor that only updates the evidence, and changes nothing on disk.
 struct Learn<'a>(&'a Evidence);
 
 impl Visitor for Learn<'_> {
@@ -29,7 +29,7 @@ impl Visitor for Learn<'_> {
 }
 
 impl Removing<'_> {
-    /// Learns what is in a tenant's shards that were changed since they were listed.
+    /// Updates a tenant's evidence from the shards that have changed since they were last listed.
     pub(in crate::store) fn verify_ahead(&self, tenant_epoch: &TenantEpoch) {
         let walkers = self.walkers().at_most(1);
         let look = |dir: &Dir| {
