@@ -1,7 +1,7 @@
-//! What must hold of the index whenever nobody has it, recomputed from its nodes; and the lock that sees to it in debug
-//! builds: whoever has changed something is held against it as the lock is given back.
+//! Checks the index's invariants by recomputing them from its nodes.
 //!
-//! In a release nothing of this runs but when somebody asks ([`Store::check`], `fencefs status --check`).
+//! In debug builds, the index's lock runs the check on release after a change. In release builds it runs only
+//! on request ([`Store::check`], `fencefs status --check`).
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
@@ -12,22 +12,22 @@ use super::{Index, NodeState, ROOT, Source};
 use crate::store::Store;
 use crate::sync::{Mutex, MutexGuard};
 
-/// An index of so many nodes is checked after each change.
+/// An index with at most this many nodes is checked after every change.
 const SMALL: usize = 64;
-/// Nodes of a larger one that a change pays for: it is checked once in a while, or tests with many keys would do nothing
-/// else.
+/// A larger index of N nodes is checked once in N / `NODES_A_CHANGE` changes, so that tests with many keys
+/// stay fast.
 const NODES_A_CHANGE: usize = 4;
 
-/// The lock of an index.
+/// The index behind its lock. Debug builds check the index's invariants on unlock.
 pub(in crate::store) struct Checked {
     index: Mutex<Index>,
-    /// Nodes that changes since the last check have paid for.
+    /// Grows by `NODES_A_CHANGE` with each change. A check is due when it reaches the number of nodes.
     paid: AtomicUsize,
 }
 
-/// The index, for as long as this lives.
+/// Exclusive access to the index, until the guard is dropped.
 pub(in crate::store) struct Guard<'a> {
-    /// There until the drop.
+    /// `None` only while the guard is being released.
     index: Option<MutexGuard<'a, Index>>,
     paid: &'a AtomicUsize,
     changed: bool,
@@ -44,7 +44,7 @@ impl Checked {
 }
 
 impl Guard<'_> {
-    /// As that of a lock without checks.
+    /// Releases the lock and hands it to a waiting thread, like `MutexGuard::unlock_fair`.
     pub(in crate::store) fn unlock_fair(mut guard: Self) {
         Guard::verify(&mut guard);
         if let Some(index) = guard.index.take() {
@@ -52,7 +52,8 @@ impl Guard<'_> {
         }
     }
 
-    /// No method: those are the index's.
+    /// Checks the index if it changed and a check is due. Takes no `self`, so that it cannot shadow a method
+    /// of `Index`.
     fn verify(guard: &mut Self) {
         let is_due = cfg!(debug_assertions) && guard.changed && !std::thread::panicking();
         let Some(index) = guard.index.as_deref().filter(|_| is_due) else {
@@ -88,13 +89,13 @@ impl DerefMut for Guard<'_> {
 }
 
 impl Store {
-    /// Recomputes what the index counts and how it holds together; what is wrong, as sentences. Everything waits meanwhile:
-    /// a fraction of a second for a million keys.
+    /// Checks the index's totals and links, and returns a sentence for each inconsistency. Blocks all other
+    /// operations meanwhile: a fraction of a second for a million keys.
     pub fn check(&self) -> Vec<String> {
         self.index.lock().check()
     }
 
-    /// Counts a key that is not there, past whoever looks.
+    /// Corrupts a tenant's key count, for tests of [`Store::check`].
     #[cfg(test)]
     pub(crate) fn miscount(&self, tenant: crate::key::Tenant) {
         let mut index = self.index.lock();
@@ -104,20 +105,20 @@ impl Store {
     }
 }
 
-/// What a tenant has.
+/// A tenant's totals, recomputed from its nodes.
 #[derive(Default, Clone, Copy)]
 struct Sum {
     usage: Usage,
     pinned_bytes: u64,
 }
 
-/// `3 keys with 4096 bytes`.
+/// Formats usage like `3 keys with 4096 bytes`.
 fn amount(usage: Usage) -> String {
     format!("{} keys with {} bytes", usage.keys, usage.bytes)
 }
 
 impl Index {
-    /// Recomputes every sum and follows every link; what is wrong, as sentences.
+    /// Recomputes every total and follows every link. Returns a sentence for each inconsistency.
     pub fn check(&self) -> Vec<String> {
         let mut found = Vec::new();
         self.check_sums(&mut found);
@@ -175,7 +176,7 @@ impl Index {
         differ("deleted files that are still open hold", bytes(nameless), bytes(self.nameless_bytes));
     }
 
-    /// Each linked node is found by its name, and is in the list of its directory and in no other.
+    /// Checks that each linked node is found by its name, and is listed by its parent and no other directory.
     fn check_names(&self, found: &mut Vec<String>) {
         let (mut linked, mut listed) = (0, 0);
         for slot in self.linked_slots() {
@@ -207,7 +208,7 @@ impl Index {
         }
     }
 
-    /// Eviction knows each key, and nothing else.
+    /// Checks that the eviction order holds exactly the linked keys.
     fn check_order(&self, found: &mut Vec<String>) {
         let order = self.order.all();
         for (slot, _) in &order {

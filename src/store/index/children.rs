@@ -1,18 +1,20 @@
-//! The entries of a directory by their readdir cookie, close together: each new one is above all others, and only what takes an
-//! entry's place has its cookie, so entries are kept in runs, each a short sorted list of distances from its first cookie. An entry costs some
-//! nine bytes, where a map would take 25.
+//! A compact map from readdir cookies to the entries of a directory.
+//!
+//! A new entry gets a cookie above all others, and only a replacement reuses one. So entries are kept in
+//! runs: short sorted lists of offsets from the run's first cookie. An entry costs about nine bytes, where a
+//! map would take 25.
 
 use std::collections::BTreeMap;
 
 use crate::store::evict::Slot;
 
-/// Entries in a run at most.
+/// The most entries that are appended to one run.
 const RUN: usize = 256;
 
 /// The entries of one directory.
 #[derive(Debug, Default)]
 pub struct Children {
-    /// By a cookie that is at most that of the run's first entry.
+    /// The runs, by base cookie. An entry's cookie is the base plus its offset.
     runs: BTreeMap<u64, Vec<(u32, Slot)>>,
 }
 
@@ -22,7 +24,7 @@ impl Children {
         self.runs.is_empty()
     }
 
-    /// Adds an entry behind all others.
+    /// Appends an entry, whose cookie must be higher than all others.
     pub(super) fn push(&mut self, cookie: u64, slot: Slot) {
         if let Some(mut last) = self.runs.last_entry()
             && let Ok(distance) = u32::try_from(cookie - last.key())
@@ -34,7 +36,7 @@ impl Children {
         }
     }
 
-    /// Adds an entry in a place that was another's.
+    /// Inserts an entry at a free cookie anywhere in the order.
     pub(super) fn insert(&mut self, cookie: u64, slot: Slot) {
         if let Some((&first, run)) = self.runs.range_mut(..=cookie).next_back()
             && let Ok(distance) = u32::try_from(cookie - first)
@@ -60,7 +62,7 @@ impl Children {
         }
     }
 
-    /// A run takes over the entries of the next one where both have few, and gives back what it does not need.
+    /// Merges the run at `first` with the next one if both are short, and frees spare capacity.
     fn absorb_next(&mut self, first: u64) {
         let Some(mut run) = self.runs.remove(&first) else { return };
         if let Some((&next, others)) = self.runs.range(first..).next()
@@ -77,12 +79,12 @@ impl Children {
         self.runs.insert(first, run);
     }
 
-    /// The entries in order.
+    /// Returns the slots of all entries, in cookie order.
     pub fn slots(&self) -> impl Iterator<Item = Slot> {
         self.runs.values().flatten().map(|e| e.1)
     }
 
-    /// The entries behind a cookie, in order, with theirs.
+    /// Returns the cookies and slots of the entries after `cookie`, in order.
     pub fn behind(&self, cookie: u64) -> impl Iterator<Item = (u64, Slot)> {
         let start = self.runs.range(..=cookie).next_back().map_or(0, |(&first, _)| first);
         self.runs.range(start..).flat_map(move |(&first, run)| {
@@ -102,7 +104,7 @@ mod tests {
         let mut random = Random(7);
         let (mut children, mut map, mut next) = (Children::default(), BTreeMap::new(), 3_u64);
         for step in 0..60_000_u32 {
-            // Fills up, thins out, and fills up again; now and then a directory is very old.
+            // Grow, shrink, and grow again, with occasional cookie jumps of more than 32 bits.
             let removes = random.below(100) < if step / 10_000 % 2 == 0 { 30 } else { 80 };
             if removes && !map.is_empty() {
                 let from = next.saturating_sub(random.below(40_000) as u64);
@@ -131,7 +133,7 @@ mod tests {
         assert!(children.is_empty() && children.behind(0).next().is_none());
     }
 
-    /// One key in 256 left: no run of its own for each.
+    /// When one entry in 256 is left, the runs are merged instead of holding one entry each.
     #[test]
     fn few_entries_of_many_need_few_runs() {
         let mut children = Children::default();

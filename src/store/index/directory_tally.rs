@@ -13,21 +13,21 @@ use crate::store::evict::Slot;
 /// The scarcest resource that a directory takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum Cost {
-    /// It has no record.
+    /// The directory has no record, and exists only in the index.
     Memory,
-    /// Its record fits into an inode.
+    /// The directory's record fits into its inode.
     Inode,
-    /// Its record takes a block, which counts against the quota.
+    /// The directory's record takes a block, which counts against the quota.
     Block,
 }
 
-/// The directories below one tenant.
+/// Counts of the directories below one tenant.
 #[derive(Debug, Default)]
 pub(in crate::store) struct DirectoryTally {
     pub(in crate::store) count: u64,
-    /// Allocated bytes of their records.
+    /// Bytes allocated to the directories' records.
     pub(in crate::store) bytes: u64,
-    /// The empty ones, by [`Cost`].
+    /// The empty directories, indexed by [`Cost`].
     empty: [HashSet<Slot>; 3],
 }
 
@@ -75,7 +75,7 @@ impl Index {
         }
     }
 
-    /// Brings a linked directory up to date in the tally, which has counted `old_bytes` for it.
+    /// Updates the tally for a linked directory, which was counted with `old_bytes` so far.
     pub(super) fn tally_changed(&mut self, slot: Slot, old_bytes: u64) {
         let node = &self.nodes[slot as usize];
         let (Some(dir), true) = (&node.dir, self.is_tallied(slot)) else { return };
@@ -105,7 +105,8 @@ impl Index {
         self.keep_directory(slot, limits::DIRECTORY_IDLE);
     }
 
-    /// Keeps a directory that was just made for the put that follows. Its first entry ends that.
+    /// Protects a new, empty directory from being reclaimed before the put that follows. Its first entry ends
+    /// the protection.
     pub(in crate::store) fn note_new_directory(&mut self, id: NodeId) {
         if self.dir(id).is_ok_and(|dir| dir.children.is_empty()) {
             self.keep_directory(id.slot(), limits::NEW_DIRECTORY_IDLE);
@@ -130,7 +131,8 @@ impl Index {
         slots.filter_map(candidate).take(most).collect()
     }
 
-    /// How many directories the tenant would have at the depth of this one, if all levels were as wide as on the path to it.
+    /// Estimates how many directories the tenant has at this one's depth, assuming that each level is as wide
+    /// as on the path to it.
     fn fan_out(&self, slot: Slot) -> u64 {
         let above = |slot: &Slot| Some(self.at(*slot).parent).filter(|parent| *parent != ROOT_SLOT);
         let ancestors = std::iter::successors(above(&slot), above);
@@ -139,7 +141,7 @@ impl Index {
             .fold(1, |n, dir| n.saturating_mul(dir.subdirs.into()))
     }
 
-    /// Counts the directories again; what differs from the tally, as a sentence.
+    /// Recounts the directories. Returns a sentence if the result differs from the tally.
     pub(super) fn check_directories(&self) -> Option<String> {
         let mut found = [0; 3];
         for node in self.linked_slots().filter(|slot| self.is_tallied(*slot)).map(|slot| self.at(slot)) {

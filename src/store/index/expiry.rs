@@ -1,10 +1,9 @@
-//! Which keys live for a time only, and whose is over next: a part of the index, a plain value. It knows nothing of keys
-//! that live for ever, so it costs nothing for them.
+//! The expiry queue: the keys that have a time to live, ordered by deadline. Other keys cost nothing here.
 //!
-//! What is kept of a key is what its record says, the time of its last change and its own time to live. The deadline
-//! comes of that and of what its tenant's is now, so a tenant's change counts for every key at once; only the keeper's
-//! turns have to be taken anew. What a record says may have changed unseen (a map that is still written through): the
-//! keeper reads it once more before it deletes anything.
+//! Each key keeps two facts from its record: its last change and its own time to live. Its deadline is
+//! computed from those and its tenant's current time to live. So a change to the tenant applies to all its
+//! keys at once, and only the queue must be rebuilt. A record can change unseen, through a writable mapping,
+//! so the keeper reads it again before deleting it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,20 +14,21 @@ use super::{Index, NodeId, NodeState};
 use crate::os::Timespec;
 use crate::store::evict::Slot;
 
-/// What a record says of its key's time.
+/// The facts from a key's record that determine when the key expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Life {
     /// The last change of content.
     pub changed: Timespec,
-    /// Its own time to live, which counts in place of its tenant's.
+    /// The key's own time to live, which overrides its tenant's.
     pub own_seconds: Option<u64>,
 }
 
-/// The keys that live for a time. INVARIANT: `turns` has each of them once, at its turn ([`Deadlines::check`]).
+/// The keys that have a time to live. INVARIANT: `queue` has each of them once, at the time in `lives`
+/// ([`Deadlines::check`]).
 #[derive(Debug, Default)]
 pub struct Deadlines {
     lives: HashMap<NodeId, (Life, Timespec)>,
-    /// When the keeper looks at which.
+    /// The keys, ordered by when the keeper must next check them.
     turns: BTreeSet<(Timespec, NodeId)>,
 }
 
@@ -39,29 +39,29 @@ impl Deadlines {
         self.turns.insert((turn, id));
     }
 
-    /// A key that is gone, or lives for ever.
+    /// Removes a key that is gone or no longer expires.
     pub(super) fn forget(&mut self, id: NodeId) {
         if let Some((_, turn)) = self.lives.remove(&id) {
             self.turns.remove(&(turn, id));
         }
     }
 
-    /// What is known of a key that lives for a time.
+    /// Returns a key's expiry data, if it has a time to live.
     pub(super) fn of(&self, id: NodeId) -> Option<Life> {
         self.lives.get(&id).map(|(life, _)| *life)
     }
 
-    /// When the keeper's next turn is.
+    /// Returns when the next key is due to be checked.
     pub(in crate::store) fn next(&self) -> Option<Timespec> {
         self.turns.first().map(|(turn, _)| *turn)
     }
 
-    /// Whose turn it is, the earliest first.
+    /// Returns up to `most` keys that are due at `now`, earliest first.
     pub(in crate::store) fn due(&self, now: Timespec, most: usize) -> Vec<NodeId> {
         self.turns.iter().take_while(|(turn, _)| *turn <= now).take(most).map(|(_, id)| *id).collect()
     }
 
-    /// One that was due and is there still has another turn.
+    /// Moves a key's check to `until`, if it is still queued and due at `now`.
     pub(in crate::store) fn postpone(&mut self, id: NodeId, now: Timespec, until: Timespec) {
         if let Some((life, turn)) = self.lives.get(&id).copied()
             && turn <= now
@@ -70,7 +70,7 @@ impl Deadlines {
         }
     }
 
-    /// What is wrong with it, as sentences.
+    /// Checks the queue's invariants, and returns a sentence for each violation.
     pub(super) fn check(&self, is_value: impl Fn(NodeId) -> bool) -> Vec<String> {
         let mut found = Vec::new();
         for (id, (_, turn)) in &self.lives {
@@ -103,19 +103,20 @@ impl Index {
         Some(after(life.changed, seconds))
     }
 
-    /// When a linked value's time is over, as far as its record has been looked at; `None` while it lives for ever.
+    /// Returns when a linked value expires, as of the last read of its record. `None` if it has no time to
+    /// live.
     pub fn deadline(&self, id: NodeId) -> Option<Timespec> {
         self.deadline_with(id, self.deadlines.of(id)?)
     }
 
-    /// Whether a linked value's time is over. Not while somebody writes it in place.
+    /// Returns whether a linked value has expired. A value does not expire while it is being edited in place.
     pub fn has_expired(&self, id: NodeId, now: Timespec) -> bool {
         self.deadline(id).is_some_and(|deadline| deadline <= now)
             && self.get(id).is_ok()
             && !self.is_in_use(id)
     }
 
-    /// Takes over what the record of a linked value says; whether it is the next whose time is over.
+    /// Updates a linked value's deadline from its record. Returns whether it is now the next to expire.
     pub fn note_life(&mut self, id: NodeId, life: Life) -> bool {
         let Some(deadline) = self.deadline_with(id, life) else {
             self.deadlines.forget(id);
@@ -127,14 +128,15 @@ impl Index {
         self.deadlines.turns.first() == Some(&(deadline, id))
     }
 
-    /// A node takes the place of another.
+    /// Gives the node `to` the expiry data of the node that it was copied from.
     pub(super) fn inherit_life(&mut self, from: Option<Life>, to: NodeId) {
         if let Some(life) = from {
             self.note_life(to, life);
         }
     }
 
-    /// Values from a slot on that may live for a time, and the slot behind the last that was asked.
+    /// Scans up to `slots` slots from `at` for up to `most` values that may have a time to live, or for any
+    /// values with `all`. Also returns the slot to continue from, which is `Slot::MAX` at the end.
     pub(in crate::store) fn mortal_from(
         &self,
         at: Slot,
@@ -163,7 +165,7 @@ fn after(time: Timespec, seconds: u64) -> Timespec {
     Timespec { sec: time.sec.saturating_add(seconds), ..time }
 }
 
-/// From one moment to a later one; nothing where it is earlier.
+/// Returns the time from `from` to `to`, or zero if `to` is earlier.
 pub(in crate::store) fn time_between(from: Timespec, to: Timespec) -> Duration {
     if to <= from {
         return Duration::ZERO;

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use super::tenant_entry::Usage;
 use super::{Index, NodeId, NodeState};
 
-/// The unit of grants. A file that grows is granted one more, which its record's attributes may take.
+/// The unit of grants. A growing file is granted one extra block, for its record's attributes.
 pub(in crate::store) const BLOCK_BYTES: u64 = 4096;
 
 /// Space promised to one file.
@@ -45,7 +45,7 @@ impl Index {
         })
     }
 
-    /// All that counts against the store's quota: records, publications under way and grants.
+    /// Returns all usage that counts against the store's quota: records, publications in progress and grants.
     pub(in crate::store) fn promised(&self) -> Usage {
         let (charged, granted) = (self.charged(), self.granted());
         Usage {
@@ -54,8 +54,9 @@ impl Index {
         }
     }
 
-    /// The same for a tenant's quota. Here a replacement may use the space of the value it replaces, as after O_TRUNC on any
-    /// filesystem; several replacements of one value share that space.
+    /// Returns the bytes that count against a tenant's quota: records, publications in progress and grants. A
+    /// replacement may use the space of the value it replaces, as after O_TRUNC; several replacements of one
+    /// value share that space.
     pub(in crate::store) fn promised_to(&self, number: u32) -> u64 {
         let mut by_key: HashMap<NodeId, u64> = HashMap::new();
         for (&id, grant) in self.grants.iter().filter(|(_, grant)| grant.tenant == number) {
@@ -64,13 +65,13 @@ impl Index {
         }
         let tenant = &self.tenants[number as usize];
         let uncounted = by_key.into_iter().map(|(id, bytes)| bytes.saturating_sub(self.counted_bytes(id)));
-        // Records that have yet to follow their directory to a longer key may each take a block.
+        // Each record that a directory rename has yet to give a longer key may need one more block.
         let lengthened = if tenant.never_evicts() { tenant.home.relocation.lengthened_left() } else { 0 };
         let reserved = tenant.reserved_bytes + lengthened * BLOCK_BYTES;
         uncounted.fold(tenant.charged_bytes() + reserved, u64::saturating_add)
     }
 
-    /// What usage counts for a node; 0 unless it is linked.
+    /// Returns the bytes that usage counts for a node, or 0 if it is not linked.
     pub(in crate::store) fn counted_bytes(&self, id: NodeId) -> u64 {
         self.linked(id).map_or(0, |node| node.blocks * 512)
     }
@@ -79,7 +80,7 @@ impl Index {
         self.get(id).is_ok_and(|node| node.state == NodeState::Pending)
     }
 
-    /// The value that a staged one would replace now.
+    /// Returns the value that the staged node `id` would replace if it were published now.
     pub(in crate::store) fn replaced_by(&self, id: NodeId) -> Option<NodeId> {
         let node = self.get(id).ok().filter(|_| self.is_staged(id))?;
         let parent = self.parent_of(node);

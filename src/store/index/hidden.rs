@@ -1,4 +1,4 @@
-//! What removals have taken and not finished: it has no name any more, and goes on being counted.
+//! Hidden keys: those that an unfinished removal covers. They cannot be found, but still count as usage.
 
 use super::children::Children;
 use super::tenant_entry::{TenantEntry, Usage};
@@ -8,22 +8,23 @@ use crate::os::Timespec;
 use crate::store::Store;
 
 impl TenantEntry {
-    /// Whether a removal was accepted that takes all that is there. It closed the fence, and until that opens nothing comes in:
-    /// so whatever the tenant holds under its old epoch is from before.
+    /// Returns whether an accepted removal covers all of the tenant's keys. Its closed fence admits no new
+    /// keys, so all keys of the old epoch predate the removal.
     fn is_hidden(&self) -> bool {
         self.home.fence.closed_towards().is_some_and(|next| self.home.epoch < next)
     }
 }
 
 impl Index {
-    /// Whether a removal has hidden a node: nobody finds it any more, though it has its name until the removal comes to it.
+    /// Returns whether a removal has hidden a node. Look-ups miss it, though it stays linked until the
+    /// removal reaches it.
     pub(in crate::store) fn is_hidden(&self, id: NodeId) -> bool {
         let Some(tenant) = self.tenants.get(self.at(id.slot()).tenant as usize) else { return false };
         id != tenant.node && id != tenant.unspelled && tenant.is_hidden()
     }
 
-    /// The entries of a linked directory that are found: none where a removal has hidden them. One that is hidden itself is
-    /// gone.
+    /// Returns the visible entries of a linked directory, or `None` if a removal has hidden them. Fails if
+    /// the directory itself is hidden.
     pub(super) fn found_in(&self, dir: NodeId) -> Result<Option<&Children>> {
         let children = &self.dir(dir)?.children;
         if self.is_hidden(dir) {
@@ -33,7 +34,7 @@ impl Index {
         Ok(Some(children).filter(|_| !tenant.is_some_and(TenantEntry::is_hidden)))
     }
 
-    /// Takes a linked node's name away and goes on counting what it occupies, until [`Index::forget_hidden`].
+    /// Unlinks a node for a removal. Its usage stays counted as hidden until [`Index::forget_hidden`].
     pub fn hide(&mut self, id: NodeId, now: Timespec) -> Result<()> {
         let node = self.linked(id)?;
         let number = node.tenant as usize;
@@ -46,7 +47,7 @@ impl Index {
         Ok(())
     }
 
-    /// Counts what has no name and occupies the disk, until [`Index::forget_hidden`].
+    /// Adds usage that has no nodes to the tenant `number`. It stays counted until [`Index::forget_hidden`].
     pub fn count_hidden(&mut self, number: u32, hidden: Usage) {
         let count = |usage: &mut Usage| {
             *usage = Usage { bytes: usage.bytes + hidden.bytes, keys: usage.keys + hidden.keys };
@@ -61,7 +62,7 @@ impl Index {
         }
     }
 
-    /// What a tenant's removal took is gone for good.
+    /// Stops counting a tenant's hidden usage, once its removal has deleted the records.
     pub fn forget_hidden(&mut self, number: u32) {
         let hidden = self.tenants.get(number as usize).map_or_else(Usage::default, |t| t.hidden);
         let uncount = |usage: &mut Usage| {
@@ -75,36 +76,37 @@ impl Index {
         uncount(&mut self.hidden);
     }
 
-    /// A logical removal is done with what it took: no tenant is charged for it, and it occupies the disk until
-    /// [`Index::forget_trash`].
+    /// Moves a tenant's hidden bytes to the trash's count after a logical removal. They stay in the store's
+    /// usage until [`Index::forget_trash`].
     pub fn discard_hidden(&mut self, number: u32) {
         let bytes = self.tenants.get(number as usize).map_or(0, |t| t.hidden.bytes);
         self.forget_hidden(number);
         self.count_trash(bytes);
     }
 
-    /// Counts what is in the trash and no pending removal's.
+    /// Adds to the store's usage bytes in the trash that belong to no pending removal.
     pub fn count_trash(&mut self, bytes: u64) {
         self.trash_bytes += bytes;
         self.usage.bytes += bytes;
         self.hidden.bytes += bytes;
     }
 
-    /// The trash is empty.
+    /// Stops counting the trash's bytes, once the trash is empty.
     pub fn forget_trash(&mut self) {
         let bytes = std::mem::take(&mut self.trash_bytes);
         self.usage.bytes -= bytes;
         self.hidden.bytes -= bytes;
     }
 
-    /// What the quota is asked for: hidden values are about to go, and nobody else makes room for them.
+    /// Returns the usage that counts against the quota. It excludes hidden values, which are about to be
+    /// deleted.
     pub fn charged(&self) -> Usage {
         Usage { bytes: self.usage.bytes - self.hidden.bytes, keys: self.usage.keys - self.hidden.keys }
     }
 }
 
 impl Store {
-    /// Whether a removal has hidden a node that is there still.
+    /// Returns whether a node still exists but is hidden by a removal.
     pub fn is_hidden(&self, id: NodeId) -> bool {
         let index = self.index.lock();
         index.get(id).is_ok() && index.is_hidden(id)

@@ -1,4 +1,4 @@
-//! Where a tenant's records are, epoch by epoch.
+//! A tenant's directories and state under one epoch.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -13,12 +13,13 @@ use crate::store::removal::evidence::Evidence;
 use crate::store::removal::fence::Fence;
 use crate::sync::Mutex;
 
-/// A tenant's place on disk under one epoch. A removal makes a new one; whoever holds an old one is stale.
+/// A tenant's directories and state under one epoch. A removal creates a new one, which makes the old one
+/// stale.
 #[derive(Debug)]
 pub struct TenantEpoch {
-    /// The tenant.
+    /// The tenant's name.
     pub tenant: Tenant,
-    /// Its number in the index.
+    /// The tenant's position in `Index::tenants`.
     pub number: u32,
     /// The epoch of `dir`.
     pub epoch: Epoch,
@@ -26,22 +27,22 @@ pub struct TenantEpoch {
     pub top: Below,
     /// `data/t/<tenant>/<epoch>`.
     pub dir: Below,
-    /// Where records stand in `dir`.
+    /// How records are spread over the shards of `dir`.
     pub shards: Shards,
-    /// Admission to mutations.
+    /// The gate for the tenant's mutations, shared by all its epochs.
     pub fence: Arc<Fence>,
     /// Shards whose directories are known to be durable.
     pub durable_shards: Mutex<HashSet<u16>>,
-    /// What has happened to its keys, whatever the epoch.
+    /// The tenant's counters, shared by all its epochs.
     pub counters: Arc<Counters>,
-    /// What is known of the records in `dir`.
+    /// The evidence of which records in `dir` are proven to be the tenant's.
     pub known: Arc<Evidence>,
-    /// Which of them have yet to follow their directory to its new name.
+    /// The records that a directory rename has yet to move to their new keys.
     pub relocation: Relocation,
 }
 
 impl TenantEpoch {
-    /// The home of a tenant below the directory of all tenants.
+    /// Describes a tenant's epoch below `tenants`, the directory `data/t`. Creates nothing on disk.
     pub(in crate::store) fn new(
         tenants: &Arc<Dir>,
         (tenant, number): (Tenant, u32),
@@ -64,12 +65,12 @@ impl TenantEpoch {
         }
     }
 
-    /// Which of the tenant's epochs it is.
+    /// Returns the tenant and the epoch, for use as a map key.
     pub(in crate::store) fn under(&self) -> (Tenant, Epoch) {
         (self.tenant.clone(), self.epoch)
     }
 
-    /// The tenant's home under a later epoch.
+    /// Returns the tenant's state for a later `epoch`, with the same fence and counters.
     pub(in crate::store) fn after(&self, epoch: Epoch) -> TenantEpoch {
         TenantEpoch {
             tenant: self.tenant.clone(),
@@ -86,13 +87,13 @@ impl TenantEpoch {
         }
     }
 
-    /// The same home behind another fence.
+    /// Returns fresh state for the same epoch, with another fence.
     #[cfg(test)]
     pub(in crate::store) fn with_fence(&self, fence: Arc<Fence>) -> TenantEpoch {
         TenantEpoch { fence, ..self.after(self.epoch) }
     }
 
-    /// What the record of a key says that is empty, settled, and not pinned.
+    /// Returns the record attribute of an empty, unpinned value in this epoch.
     pub(in crate::store) fn record(&self, kind: RecordKind, key: Key) -> Record {
         Record {
             kind,

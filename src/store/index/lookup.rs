@@ -14,7 +14,7 @@ fn gone() -> Error {
 }
 
 impl Index {
-    /// The node of this number, in whatever state.
+    /// Returns the node `id`, whether it is linked, pending or an orphan.
     pub fn get(&self, id: NodeId) -> Result<&Node> {
         let node = self.nodes.get(id.slot() as usize).ok_or_else(gone)?;
         if node.state == NodeState::Free || node.generation != id.generation() {
@@ -24,19 +24,19 @@ impl Index {
         }
     }
 
-    /// The node of this number, in whatever state.
+    /// Returns the node `id` mutably, whether it is linked, pending or an orphan.
     pub fn get_mut(&mut self, id: NodeId) -> Result<&mut Node> {
         self.get(id)?;
         Ok(&mut self.nodes[id.slot() as usize])
     }
 
-    /// The node of this number if its name is still there.
+    /// Returns the node `id` if it is linked in a directory.
     pub fn linked(&self, id: NodeId) -> Result<&Node> {
         let node = self.get(id)?;
         if node.state == NodeState::Linked { Ok(node) } else { Err(gone()) }
     }
 
-    /// The directory of a node; of an orphan or a pending node it may be gone by now.
+    /// Returns the ID of a node's parent. The parent of an orphan or a pending node may no longer exist.
     pub fn parent_of(&self, node: &Node) -> NodeId {
         NodeId::new(node.parent, node.parent_generation)
     }
@@ -46,7 +46,7 @@ impl Index {
         &self.nodes[slot as usize]
     }
 
-    /// The full number of the node in a slot.
+    /// Returns the ID of the node in `slot`: the slot with its current generation.
     pub fn id_of(&self, slot: Slot) -> NodeId {
         NodeId::new(slot, self.nodes[slot as usize].generation)
     }
@@ -67,7 +67,7 @@ impl Index {
         self.hasher.hash_one((parent, name))
     }
 
-    /// The entry `name` of a directory itself.
+    /// Looks up `name` in the directory at `slot`. Unlike [`Index::child`], it ignores pathless keys.
     pub(in crate::store) fn entry(&self, slot: Slot, name: &[u8]) -> Option<NodeId> {
         let found = self.names.find(self.hash(slot, name), |&s| {
             let n = &self.nodes[s as usize];
@@ -76,7 +76,7 @@ impl Index {
         found.map(|&s| self.id_of(s))
     }
 
-    /// The key that the path to this node spells: the components below its tenant.
+    /// Returns a node's key: its path below the tenant's directory.
     pub fn key_of(&self, slot: Slot) -> Result<Key> {
         let mut parts = Vec::with_capacity(8);
         let (mut at, mut bytes) = (slot, 0);
@@ -99,7 +99,7 @@ impl Index {
     /// The key of the entry `name` of a linked directory.
     pub(in crate::store) fn key_in(&self, parent: NodeId, name: &[u8]) -> Result<Key> {
         self.dir(parent)?;
-        // That of a tenant's directory is empty.
+        // The key of a tenant's directory is empty.
         let above = self.key_of(parent.slot())?;
         let slash: &[u8] = if above.as_bytes().is_empty() { b"" } else { b"/" };
         Key::new([above.as_bytes(), slash, name].concat())

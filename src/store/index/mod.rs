@@ -1,8 +1,8 @@
-//! What exists: the tree of tenants, directories and keys, who holds it, and what it occupies. A plain value without
-//! I/O; the store guards it with one short lock.
+//! The in-memory index: the tree of tenants, directories and keys, with their references and usage. It does
+//! no I/O, and the store guards it with one briefly held lock.
 //!
-//! A node is *linked* when its parent lists it, *pending* while its value is being written, an *orphan* when its name
-//! is gone but somebody still refers to it. References are counted for whoever hands out node numbers (the mount).
+//! A node is *linked* when its parent lists it, *pending* while its value is being written, and an *orphan*
+//! when it is unlinked but still referenced. The mount takes a reference for each node ID that it hands out.
 
 mod accesses;
 pub(super) mod check;
@@ -45,8 +45,9 @@ use open_nodes::OpenCount;
 use overwritten::Overwritten;
 use shadows::AttachedUsage;
 
-/// The index. INVARIANT: `usage` is the sum over tenants, and each tenant's the sum over its linked nodes and what is
-/// hidden ([`Index::check`] recomputes both, and whatever else must hold).
+/// The in-memory tree of tenants, directories and keys. INVARIANT: `usage` is the sum over the tenants and
+/// the trash, and a tenant's is the sum over its linked nodes and hidden usage. [`Index::check`] verifies
+/// both.
 pub struct Index {
     pub(super) nodes: Vec<Node>,
     free: Vec<Slot>,
@@ -55,11 +56,11 @@ pub struct Index {
     /// Tenants by number. The entry of a removed one is not `live`, and is reused once nothing refers to it.
     pub tenants: Vec<TenantEntry>,
     tenant_numbers: tenant_numbers::TenantNumbers,
-    /// What the store holds.
+    /// The usage of the whole store.
     pub usage: Usage,
-    /// What of that removals have taken and not finished.
+    /// The part of `usage` that removals have hidden and not yet deleted.
     pub hidden: Usage,
-    /// What of that is no tenant's any more: logical removals are done with it, and it is not deleted yet.
+    /// The part of `hidden` that logical removals left in the trash. No tenant is charged for it.
     pub trash_bytes: u64,
     /// Bytes promised to publications under way.
     pub reserved_bytes: u64,
@@ -69,25 +70,25 @@ pub struct Index {
     pub(super) grants: HashMap<NodeId, grants::Grant>,
     /// Bytes that eviction may not take.
     pub pinned_bytes: u64,
-    /// What all tenants keep from each other's pressure ([`TenantEntry::held_bytes`]).
+    /// The bytes that tenants' reserves protect from eviction by other tenants ([`TenantEntry::held_bytes`]).
     pub(in crate::store) held_bytes: u64,
     /// Eviction order of every linked value and symlink.
     pub order: Order,
-    /// By the number of each tenant that has directories.
+    /// Directory counts by tenant number, for the tenants that have directories.
     pub(super) directories: HashMap<u32, DirectoryTally>,
-    /// The keys that live for a time only.
+    /// The keys that have a time to live.
     pub(super) deadlines: Deadlines,
     /// The values whose blocks are to be counted again.
     pub(super) recounts: recounts::Recounts,
-    /// What an attached directory holds of all that.
+    /// The attached directory's share of the usage.
     pub(super) attached: AttachedUsage,
-    /// What is open, with a name or without.
+    /// The nodes whose files are open, linked or not.
     pub(super) open: HashMap<NodeId, OpenCount>,
-    /// What has taken the place of a value, for those who refer to that.
+    /// Maps overwritten nodes that are still referenced to their replacements.
     pub(in crate::store) overwritten: Overwritten,
-    /// What of that has no name occupies.
+    /// Bytes allocated to files that are unlinked but still open.
     pub(super) nameless_bytes: u64,
-    /// Empty values that are open, by how many inodes.
+    /// For each empty value that is open, the number of inodes that have it open.
     pub(super) held: HashMap<NodeId, u32>,
     /// The value that was published last.
     pub(super) newest: Option<NodeId>,
@@ -146,7 +147,7 @@ impl Index {
         }
     }
 
-    /// Makes room for so many nodes more, in one piece.
+    /// Allocates memory for `nodes` more nodes at once.
     pub fn reserve(&mut self, nodes: usize) {
         self.nodes.reserve(nodes);
         self.order.reserve(self.nodes.capacity());
@@ -157,12 +158,12 @@ impl Index {
         });
     }
 
-    /// The node of the key that the entry `name` of a directory spells, wherever it stands.
+    /// Looks up `name` in `parent`. Also finds the key if its node is among the tenant's pathless keys.
     pub fn child(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
         self.entry(parent.slot(), name).or_else(|| self.elsewhere(parent, name))
     }
 
-    /// Adds a node that is not linked yet, and that nobody refers to.
+    /// Adds a pending node, which is not linked and has no references.
     pub fn add_pending(
         &mut self,
         parent: NodeId,
@@ -215,7 +216,8 @@ impl Index {
         NodeId::new(slot, node.generation)
     }
 
-    /// The place that a pending node will have in its directory's listing, unless it replaces what has one.
+    /// Returns a node's readdir cookie, and assigns one to a pending node that has none. A node that replaces
+    /// another gets that one's cookie instead when it is linked.
     pub fn expected_place(&mut self, id: NodeId) -> Result<u64> {
         let node = self.get(id)?;
         if node.cookie != 0 || node.state != NodeState::Pending {
@@ -229,7 +231,8 @@ impl Index {
         Ok(cookie)
     }
 
-    /// What [`Index::link`] does, without a word to the eviction order.
+    /// Links a pending node like [`Index::link`], but does not add it to the eviction order. Returns the node
+    /// that it replaced.
     pub(super) fn join(&mut self, id: NodeId, blocks: u64, now: Timespec) -> Result<Option<NodeId>> {
         let node = self.get(id)?;
         let parent = self.parent_of(node);
@@ -275,7 +278,7 @@ impl Index {
         Ok(replaced)
     }
 
-    /// Takes a linked node's name away. It lives on as an orphan while anyone refers to it.
+    /// Unlinks a node from its directory. It remains an orphan while it has references or writers.
     pub fn unlink(&mut self, id: NodeId, now: Timespec) -> Result<()> {
         self.unmark_attached(id)?;
         let slot = id.slot();
@@ -295,7 +298,7 @@ impl Index {
         Ok(())
     }
 
-    /// Up to `max` entries of a directory; none where it is gone.
+    /// Returns up to `max` entries of a directory, or none if the directory is gone.
     pub fn children(&self, dir: NodeId, max: usize) -> Vec<NodeId> {
         let children = self.dir(dir).map(|d| d.children.slots().take(max).map(|s| self.id_of(s)).collect());
         children.unwrap_or_default()
@@ -321,7 +324,8 @@ impl Index {
         Ok(())
     }
 
-    /// Moves a linked node to another parent and name; what stood there becomes an orphan and is returned.
+    /// Moves a linked node to another parent and name. A node that had that name becomes an orphan, and is
+    /// returned.
     pub fn relink(
         &mut self,
         id: NodeId,
@@ -347,7 +351,7 @@ impl Index {
         (node.parent, node.parent_generation) = (parent.slot(), parent.generation());
         (node.name, node.state) = (name.into(), NodeState::Pending);
         if let Some(dir) = &mut node.dir {
-            // As the store's filesystem does for the file of a value.
+            // A rename updates the ctime, as the store's filesystem does for a value's file.
             dir.attr.ctime = now;
         }
         let replaced = self.join(id, blocks, now)?;
@@ -355,7 +359,8 @@ impl Index {
         Ok(replaced)
     }
 
-    /// Links a copy of a linked node under another parent and name; what stood there becomes an orphan.
+    /// Links a copy of a linked node under another parent and name. A node that had that name becomes an
+    /// orphan.
     pub fn link_copy(
         &mut self,
         id: NodeId,
@@ -375,7 +380,8 @@ impl Index {
         Ok(())
     }
 
-    /// Has the next entry of a directory stand at this place of its listing; `false` where that is not behind all others.
+    /// Makes `cookie` the next readdir cookie of `dir`. Returns `false`, and changes nothing, unless it is
+    /// higher than all others.
     pub(super) fn expect_at(&mut self, dir: NodeId, cookie: u64) -> Result<bool> {
         let dir = self.dir_mut(dir)?;
         let is_behind = cookie >= dir.next_cookie && cookie < u64::MAX;
@@ -385,7 +391,8 @@ impl Index {
         Ok(is_behind)
     }
 
-    /// Puts entries to other places of their directories' listings: directory, place, entry. `false` where a place is taken, or none.
+    /// Gives entries new readdir cookies, and re-sorts their directories. Returns `false` if a cookie is
+    /// invalid or used twice.
     pub(super) fn seat(&mut self, mut seats: Vec<(Slot, u64, Slot)>) -> bool {
         seats.sort_unstable();
         seats.chunk_by(|a, b| a.0 == b.0).all(|seats| {
@@ -412,12 +419,12 @@ impl Index {
     pub fn exchange(&mut self, a: NodeId, b: NodeId, now: Timespec) -> Result<()> {
         let place = |node: &Node| (node.parent, node.name.clone(), node.cookie);
         let (a_place, b_place) = (place(self.linked(a)?), place(self.linked(b)?));
-        // `a` waits under a name of its own parent's that is too long to be any key.
+        // Park `a` in its own directory, under a name that is too long to be a key.
         let parking = vec![b'/'; MAX_KEY_BYTES + 1];
         self.relink(a, self.id_of(a_place.0), &parking, now)?;
         self.relink(b, self.id_of(a_place.0), &a_place.1, now)?;
         self.relink(a, self.id_of(b_place.0), &b_place.1, now)?;
-        // Both names are listed where they were.
+        // Both names keep their positions in the listings.
         let seats = [(a, b_place.0, b_place.2), (b, a_place.0, a_place.2)];
         for (id, parent, _) in seats {
             let cookie = self.at(id.slot()).cookie;
@@ -430,9 +437,9 @@ impl Index {
         Ok(())
     }
 
-    /// Gives a pending node another place to be linked at; one that is linked by now stays where it is.
+    /// Changes the parent and name under which a pending node will be linked. Does nothing to any other node.
     pub fn retarget(&mut self, id: NodeId, parent: NodeId, name: &[u8]) {
-        // It may have been given up this very moment.
+        // The node may have just been abandoned.
         if let Ok(node) = self.get_mut(id)
             && node.state == NodeState::Pending
         {
@@ -441,7 +448,7 @@ impl Index {
         }
     }
 
-    /// Gives a pending node up: it will never be linked.
+    /// Turns a pending node into an orphan, so that it is never linked.
     pub fn abandon(&mut self, id: NodeId) {
         if let Ok(node) = self.get_mut(id)
             && node.state == NodeState::Pending
@@ -451,7 +458,7 @@ impl Index {
         }
     }
 
-    /// Counts one more reference.
+    /// Adds a reference to a node.
     pub fn retain(&mut self, id: NodeId) -> Result<()> {
         let node = self.get_mut(id)?;
         node.refs = node.refs.saturating_add(1);
@@ -461,7 +468,7 @@ impl Index {
         Ok(())
     }
 
-    /// Gives references back.
+    /// Drops `n` references to a node, and frees it if it is an unused orphan.
     pub fn release(&mut self, id: NodeId, n: u64) {
         if let Ok(node) = self.get_mut(id) {
             node.refs = node.refs.saturating_sub(u32::try_from(n).unwrap_or(u32::MAX));
@@ -484,13 +491,14 @@ impl Index {
         }
     }
 
-    /// Has no node lead to a file by its handle. It looks at each of them.
+    /// Clears `handle` from every node that has it. Scans all nodes.
     pub(in crate::store) fn forget_handle(&mut self, handle: FileHandle) {
         let there = self.nodes.iter_mut().filter(|node| node.handle == handle);
         there.for_each(|node| node.handle = FileHandle::default());
     }
 
-    /// Counts a handle that may change the content in place, or one fewer; how many there are.
+    /// Adds `n`, which may be negative, to a node's count of handles that can edit it in place. Returns the
+    /// new count.
     pub fn add_writers(&mut self, id: NodeId, n: i32) -> Result<u32> {
         let node = self.get_mut(id)?;
         node.writers = node.writers.saturating_add_signed(n);
@@ -499,7 +507,7 @@ impl Index {
         Ok(left)
     }
 
-    /// Sets what usage counts for a linked node.
+    /// Sets a linked node's size in 512-byte blocks, and updates the usage totals.
     pub fn set_blocks(&mut self, id: NodeId, blocks: u64) -> Result<()> {
         let node = self.linked(id)?;
         let (old, new, tenant, pinned) = (node.blocks * 512, blocks * 512, node.tenant as usize, node.pinned);
@@ -521,7 +529,7 @@ impl Index {
         Ok(())
     }
 
-    /// Schedules recounts of a linked value of this length, if it is counted with blocks beyond its end.
+    /// Schedules recounts of a linked value if it has more blocks than `size_bytes` needs.
     pub(in crate::store) fn watch_allocation(&mut self, id: NodeId, size_bytes: u64) {
         if self
             .linked(id)
@@ -539,7 +547,7 @@ impl Index {
         }
     }
 
-    /// Nodes in use.
+    /// Counts the nodes that are not free.
     #[cfg(test)]
     pub(in crate::store) fn node_count(&self) -> usize {
         self.nodes.iter().filter(|n| n.state != NodeState::Free).count()

@@ -1,4 +1,4 @@
-//! A node of the index: a directory, a key, or a value on its way. Plain values.
+//! The nodes of the index: directories, keys and staged values.
 
 use std::hash::BuildHasher;
 use std::time::Instant;
@@ -10,15 +10,15 @@ use crate::key::RecordKind;
 use crate::os::{Attr, FileHandle, Timespec};
 use crate::store::evict::Slot;
 
-/// A node for as long as anyone may ask for it: slot number and the slot's generation. The uppermost eight bits are
-/// always 0, for who has something to add.
+/// Identifies a node by its slot and the slot's generation. The top eight bits are always 0, so callers may
+/// use them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct NodeId(pub u64);
 
-/// Generations of a slot: so many that nobody still asks for the node that had the same one before.
+/// The number of generations of a slot. It is large enough that an old ID is out of use before it recurs.
 const GENERATIONS: u32 = 1 << 24;
 
-/// No node, ever.
+/// An ID that no node ever has.
 pub const NOWHERE: NodeId = NodeId(0);
 /// The root: the directory of tenants.
 pub const ROOT: NodeId = NodeId(1);
@@ -38,22 +38,22 @@ impl NodeId {
         (self.0 >> 32) as u32
     }
 
-    /// The generation that a slot has next.
+    /// Returns the generation that follows `generation`.
     pub(super) fn after(generation: u32) -> u32 {
         (generation + 1) % GENERATIONS
     }
 }
 
-/// Where a node stands.
+/// The stage of a node's life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeState {
     /// The slot is unused.
     Free,
-    /// Its parent lists it.
+    /// The node is listed in its parent directory.
     Linked,
-    /// Its value is being written; only its writer knows it.
+    /// The node's value is being written, and is visible only to its writer.
     Pending,
-    /// Its name is gone.
+    /// The node is unlinked or abandoned, but still has references or writers.
     Orphan,
 }
 
@@ -63,18 +63,18 @@ pub enum Source {
     /// In a record of the store.
     #[default]
     Record,
-    /// In the attached directory: it is copied into a record before anything of it changes.
+    /// In the attached directory. The value is copied into a record before it is changed.
     Attached,
 }
 
-/// What is known of a value's content.
+/// Flags about a value's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Content {
-    /// Its checksum is to be compared before its first use.
+    /// The content must be checked against its checksum before its first use.
     pub unverified: bool,
-    /// It may change without a request: it has no checksum.
+    /// The content may change without a request to the daemon, so it has no checksum.
     pub unseen: bool,
-    /// Where it is kept.
+    /// Whether the value is in the store or in the attached directory.
     pub source: Source,
 }
 
@@ -111,7 +111,7 @@ pub struct DirAttr {
 }
 
 impl DirAttr {
-    /// Those of its record, or of the directory itself.
+    /// Takes a directory's attributes from the stat of its record, or of a real directory.
     pub fn of(a: &Attr) -> DirAttr {
         DirAttr {
             mode: a.mode & 0o7777,
@@ -127,25 +127,27 @@ impl DirAttr {
 /// The part of a node that only directories have.
 #[derive(Debug)]
 pub struct Directory {
-    /// Entries by their readdir cookie, in order of linking. It belongs to the name: what replaces a value has its cookie, and
-    /// what gets another name in its directory keeps its own. So a listing ends, whatever is renamed meanwhile.
+    /// The entries by readdir cookie, in order of linking. A replacement inherits the old value's cookie, and
+    /// a rename within the directory keeps the entry's. So a listing ends, whatever is renamed meanwhile.
     pub children: Children,
     pub(super) next_cookie: u64,
     /// Directories among the children.
     pub subdirs: u32,
-    /// Attributes.
+    /// The directory's mode, owner and times.
     pub attr: DirAttr,
-    /// Values that are being published into it: until they stand it is as good as not empty.
+    /// The number of values being published into the directory. While there are any, it does not count as
+    /// empty.
     pub(in crate::store) arrivals: u32,
-    /// Whether a record on disk keeps this directory; an implied one lives only by its keys.
+    /// Whether the directory has a record on disk. An implied directory has none, and exists only through its
+    /// keys.
     pub recorded: bool,
     /// Whether `attr` has times that the disk does not.
     pub dirty: bool,
-    /// A removal took it: there is nothing to be seen of it, not even by whoever has it open.
+    /// A removal has deleted the directory. It is invisible even to programs that have it open.
     pub(in crate::store) taken: bool,
-    /// It is not reclaimed before this time, since a client may be about to create a file in it.
+    /// The directory is not reclaimed before this time, since a client may be about to create a file in it.
     pub(super) kept_until: Option<Instant>,
-    /// The kernel was told to forget it, and has not looked it up since.
+    /// The kernel was told to forget the directory, and has not looked it up since.
     pub(in crate::store) is_invalidated: bool,
 }
 
@@ -169,12 +171,12 @@ impl Directory {
         }
     }
 
-    /// Whether no client has used it lately, as far as the daemon sees.
+    /// Returns whether no client has used the directory lately, as far as the daemon sees.
     pub(in crate::store) fn is_idle(&self, now: Instant) -> bool {
         self.kept_until.is_none_or(|until| until <= now)
     }
 
-    /// Its entries changed.
+    /// Updates the directory's mtime and ctime after its entries changed.
     pub(in crate::store) fn changes(&mut self, now: Timespec) {
         (self.attr.mtime, self.attr.ctime, self.dirty) = (now, now, true);
     }
@@ -184,48 +186,49 @@ impl Directory {
 #[derive(Debug)]
 pub struct Node {
     pub(super) generation: u32,
-    /// The directory that lists it (or would).
+    /// The directory that lists the node, or will once it is linked.
     pub parent: Slot,
     pub(super) parent_generation: u32,
-    /// Its number among the tenants; meaningless for the root.
+    /// The number of the node's tenant. Meaningless for the root.
     pub tenant: u32,
-    /// References handed out.
+    /// The number of references that the mount holds.
     pub(in crate::store) refs: u32,
     /// Handles that may change the content in place.
     pub writers: u32,
-    /// Where it stands.
+    /// Whether the node is linked, pending, an orphan or free.
     pub state: NodeState,
-    /// What it is.
+    /// Whether the node is a file, a directory or a symlink.
     pub kind: RecordKind,
-    /// Out of eviction's reach.
+    /// Whether the value is exempt from eviction.
     pub pinned: bool,
-    /// What is known of its content.
+    /// Flags about the value's content.
     pub content: Content,
-    /// Of its file, where that is known.
+    /// The kernel's file handle for the node's record, if known.
     pub handle: FileHandle,
-    /// Its file when that was last known to be its valid record.
+    /// The stamp of the node's file when it was last validated as its record.
     pub(in crate::store) stamp: Stamp,
-    /// Allocated blocks of 512 bytes that usage counts for it.
+    /// The 512-byte blocks that usage counts for the node.
     pub blocks: u64,
     pub(in crate::store) cookie: u64,
     /// Its name in `parent`.
     pub name: Box<[u8]>,
-    /// What only directories have.
+    /// The entries and attributes, if the node is a directory.
     pub dir: Option<Box<Directory>>,
 }
 
-/// References that stand for an unknown number, held under an earlier daemon.
+/// A large reference count that stands in for the unknown number of references taken under an earlier daemon.
 pub(in crate::store) const INHERITED_REFS: u32 = u32::MAX / 2;
 
 impl Node {
-    /// Whether the kernel may have a directory in its cache. Inherited references are never given back, so an invalidation ends them.
+    /// Returns whether the kernel may have this directory in its cache. Inherited references are never
+    /// released, so they count only until an invalidation.
     pub(in crate::store) fn is_cached_directory(&self) -> bool {
         let is_forgotten =
             self.refs >= INHERITED_REFS / 2 && self.dir.as_ref().is_some_and(|dir| dir.is_invalidated);
         self.is_referred_to() && !is_forgotten
     }
 
-    /// Whether anybody knows of it: then it may be remembered.
+    /// Returns whether the node has references, and so may be in the kernel's cache.
     pub(in crate::store) fn is_referred_to(&self) -> bool {
         self.refs > 0
     }

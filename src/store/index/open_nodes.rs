@@ -1,31 +1,32 @@
-//! What is open. A file that is open keeps its space when its name goes, by eviction, unlink or replacement: it counts with
-//! what is being written, and evicting it gives the disk nothing back.
+//! Tracks open files. An open file keeps its disk space after it is evicted, unlinked or replaced. That space
+//! is counted with the files being written, and evicting an open file frees nothing.
 
 use std::sync::Arc;
 
 use super::{Index, NodeId};
 use crate::store::Store;
 
-/// A node that is open, as the index knows it.
+/// The index's bookkeeping for one open node.
 #[derive(Debug, Default)]
 pub(in crate::store) struct OpenCount {
     files: u32,
-    /// What it occupies without a name.
+    /// Bytes that the node's file still takes after it was unlinked.
     nameless_bytes: u64,
 }
 
 impl Index {
-    /// Whether somebody has it open, for whatever.
+    /// Returns whether the node's file is open, for reading or writing.
     pub(super) fn is_open(&self, id: NodeId) -> bool {
         !self.open.is_empty() && self.open.contains_key(&id)
     }
 
-    /// What an open node occupies without a name; another amount where its last writer has left.
+    /// Returns the bytes counted for a node that is unlinked but open. They are updated when its last writer
+    /// leaves.
     pub(in crate::store) fn nameless_bytes_of(&self, id: NodeId) -> u64 {
         self.open.get(&id).map_or(0, |opened| opened.nameless_bytes)
     }
 
-    /// Sets that, where it is open.
+    /// Sets the bytes counted for an unlinked node. Does nothing unless it is open.
     pub(in crate::store) fn set_nameless(&mut self, id: NodeId, bytes: u64) {
         if let Some(opened) = self.open.get_mut(&id) {
             self.nameless_bytes = self.nameless_bytes - opened.nameless_bytes + bytes;
@@ -43,7 +44,7 @@ impl Index {
     }
 }
 
-/// Whoever has the file of a node open has one of these as long.
+/// Marks a node's file as open until the guard is dropped.
 #[derive(Debug)]
 pub struct OpenGuard {
     store: Arc<Store>,
@@ -57,7 +58,7 @@ impl Drop for OpenGuard {
 }
 
 impl Store {
-    /// The file of a node is open until this is dropped.
+    /// Counts a node's file as open until the returned guard is dropped.
     pub fn keep_open(self: &Arc<Self>, id: NodeId) -> OpenGuard {
         self.index.lock().open.entry(id).or_default().files += 1;
         OpenGuard { store: Arc::clone(self), id }

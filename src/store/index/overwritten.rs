@@ -1,20 +1,20 @@
-//! Nodes whose value was overwritten while somebody refers to them: the file that they are on ext4 is the key still, and here it is
-//! another node by now.
+//! Tracks nodes that were overwritten while still referenced. On ext4 an overwritten file keeps its inode,
+//! but here the key gets a new node, so references to the old node must be redirected.
 
 use std::collections::HashMap;
 
 use super::NodeId;
 
-/// What has taken the place of each of them.
+/// Maps each overwritten node that is still referenced to the node that now has its key.
 #[derive(Debug, Default)]
 pub(in crate::store) struct Overwritten {
     now: HashMap<NodeId, NodeId>,
-    /// The same the other way round.
+    /// The reverse of `now`: the overwritten nodes that lead to each current node.
     before: HashMap<NodeId, Vec<NodeId>>,
 }
 
 impl Overwritten {
-    /// `new` has taken the place of `old`, and so of all that `old` had taken.
+    /// Notes that `new` has replaced `old`, and redirects the nodes that led to `old`.
     pub(in crate::store) fn note(&mut self, old: NodeId, new: NodeId, is_referred_to: bool) {
         let mut before = self.before.remove(&old).unwrap_or_default();
         before.extend(is_referred_to.then_some(old));
@@ -24,12 +24,12 @@ impl Overwritten {
         }
     }
 
-    /// What has taken the place of a node.
+    /// Returns the current replacement of an overwritten node.
     pub(in crate::store) fn by(&self, old: NodeId) -> Option<NodeId> {
         self.now.get(&old).copied()
     }
 
-    /// Nobody refers to a node any more.
+    /// Drops the redirection of a node that is no longer referenced.
     pub(in crate::store) fn forget(&mut self, old: NodeId) {
         let Some(now) = self.now.remove(&old) else { return };
         let Some(before) = self.before.get_mut(&now) else { return };

@@ -1,6 +1,5 @@
-//! Values that were counted with blocks beyond their end, and when to count each of them again.
-//!
-//! XFS allocates ahead of a growing file. It frees the excess at the last close, or minutes later, and tells nobody.
+//! XFS allocates ahead of a growing file. It frees the excess at the last close, or minutes later, without
+//! notice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -19,7 +18,7 @@ pub(in crate::store) fn is_allocated_ahead(blocks: u64, size_bytes: u64) -> bool
     (blocks * 512).div_ceil(BLOCK_BYTES) > size_bytes.div_ceil(BLOCK_BYTES) + 1
 }
 
-/// The schedule of recounts. INVARIANT: `turns` and `waiting` have the same nodes at the same times.
+/// The schedule of recounts. INVARIANT: `queue` and `waiting` have the same nodes at the same times.
 #[derive(Debug, Default)]
 pub(in crate::store) struct Recounts {
     /// The time of each node's next recount, and how many it has had.
@@ -56,7 +55,7 @@ impl Recounts {
         self.waiting.keys().copied().collect()
     }
 
-    /// Up to `most` nodes whose turn has come. Each gets its next turn, which stands unless it is forgotten.
+    /// Returns up to `most` nodes whose recount is due, and schedules the next recount of each.
     pub(in crate::store) fn take_due(&mut self, now: Instant, most: usize) -> Vec<NodeId> {
         let due: Vec<_> =
             self.turns.iter().take_while(|(at, _)| *at <= now).take(most).map(|(_, id)| *id).collect();

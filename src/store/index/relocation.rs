@@ -1,7 +1,7 @@
-//! Which records still stand under the name that their directory had. Renaming a directory changes the index and one attribute,
-//! however much is in it; the records follow one by one (`store/namespace/followers.rs`).
+//! Tracks the records that are still stored under their directory's old name. Renaming a directory changes
+//! only the index and one attribute; the records are then moved one by one (`store/namespace/followers.rs`).
 //!
-//! INVARIANT: nothing is published under a key that `Relocation::blocks`.
+//! INVARIANT: nothing is published under a key for which `Relocation::blocks` is true.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,46 +11,48 @@ use crate::format::renamed_directory::{DirectoryRename, Move};
 use crate::key::{Digest, Key, RecordKind, Tenant};
 use crate::sync::Mutex;
 
-/// The last directory rename of a tenant, until all records have followed it.
+/// A tenant's last directory rename, until all its records have been moved.
 #[derive(Debug, Default)]
 pub struct Relocation(Mutex<Option<Plan>>);
 
-/// A rename and the records that each of its remaining moves has yet to take.
+/// A directory rename, and the records that each of its remaining moves must still rename.
 #[derive(Debug)]
 pub(in crate::store) struct Plan {
     rename: DirectoryRename,
-    /// The first is the *current* move.
+    /// The remaining moves, each with its records. The first is the *current* move.
     moves: Vec<(Move, Followers)>,
     /// How many records get a longer key.
     lengthened: u64,
-    /// By the digest of a key in the index whose record the current move has yet to take.
+    /// The surplus records, by the digest of the index key whose record the current move will put in their
+    /// place.
     surplus: BTreeMap<Digest, Surplus>,
 }
 
-/// A record that stands where a key's own record has yet to go: that of a replaced empty directory, or a copy that an error has left.
+/// An obsolete record at the destination of a pending move: that of a replaced empty directory, or a copy
+/// left by an error.
 #[derive(Debug, Clone)]
 pub(in crate::store) struct Surplus {
-    /// Its key on the disk.
+    /// The key under which the record is stored.
     pub key: Key,
-    /// What it occupies.
+    /// The record's size in 512-byte blocks.
     pub blocks: u64,
 }
 
-/// Records by the digest of their key in the index, with that key.
+/// The records that a move must still rename: their index keys and kinds, by digest.
 type Followers = BTreeMap<Digest, (Key, RecordKind)>;
 
-/// The keys on the disk of a record that does not stand under its key in the index.
+/// Where a record is stored while a directory rename has not yet moved it to its index key.
 pub(in crate::store) struct Route {
-    /// Where it stands.
+    /// The key under which the record is stored now.
     pub now: Key,
-    /// Where the current move has yet to take it.
+    /// The key to which the current move will rename the record, if that is still to come.
     pub next: Option<Key>,
-    /// What it is.
+    /// Whether the record is a file, a directory or a symlink.
     pub kind: RecordKind,
 }
 
 impl Plan {
-    /// A plan without records.
+    /// Creates the plan for `rename`, with no records yet.
     pub(in crate::store) fn new(rename: DirectoryRename) -> Result<Plan> {
         let moves = rename.moves()?.into_iter().map(|one| (one, Followers::new())).collect();
         Ok(Plan { rename, moves, lengthened: 0, surplus: BTreeMap::new() })
@@ -61,7 +63,7 @@ impl Plan {
         self.lengthened
     }
 
-    /// Adds the record that stands under `key` to the moves that take it, and returns the key that it has after them.
+    /// Adds the record stored under `key` to the moves that apply to it, and returns its final key.
     pub(in crate::store) fn add(&mut self, tenant: &Tenant, mut key: Key, kind: RecordKind) -> Key {
         let (mut taken_by, old_bytes) = (Vec::new(), key.as_bytes().len());
         for (one, followers) in &mut self.moves {
@@ -79,33 +81,33 @@ impl Plan {
 }
 
 impl Relocation {
-    /// A directory was renamed.
+    /// Starts tracking the moves of a directory rename.
     pub(in crate::store) fn begin(&self, plan: Plan) {
         *self.0.lock() = Some(plan);
     }
 
-    /// Whether records have yet to follow, or the attribute has yet to go.
+    /// Returns whether a rename still has records to move, or its attribute to remove.
     pub(in crate::store) fn is_under_way(&self) -> bool {
         self.0.lock().is_some()
     }
 
-    /// How many record files have yet to be renamed, in all moves; `None` where no rename is under way.
+    /// Counts the record renames left in all moves. `None` if no directory rename is in progress.
     pub(in crate::store) fn left(&self) -> Option<usize> {
         Some(self.0.lock().as_ref()?.moves.iter().map(|(_, followers)| followers.len()).sum())
     }
 
-    /// At most so many records have yet to get a longer key.
+    /// Returns an upper bound on the records that have yet to get a longer key.
     pub(in crate::store) fn lengthened_left(&self) -> u64 {
         let left = self.left().unwrap_or(0) as u64;
         self.0.lock().as_ref().map_or(0, |plan| plan.lengthened.min(left))
     }
 
-    /// The current move.
+    /// Returns the move in progress, if a directory rename is unfinished.
     pub(in crate::store) fn current(&self) -> Option<Move> {
         Some(self.0.lock().as_ref()?.moves.first()?.0.clone())
     }
 
-    /// The rename with its current move counted as done; `None` unless that move has taken all its records.
+    /// Returns the rename with its current move counted as done, or `None` if that move still has records.
     pub(in crate::store) fn advanced(&self) -> Option<DirectoryRename> {
         let plan = self.0.lock();
         let Plan { rename, moves, .. } = plan.as_ref()?;
@@ -124,7 +126,7 @@ impl Relocation {
         }
     }
 
-    /// The first record of the current move behind this one.
+    /// Returns the current move's next record in digest order, after `behind` if given.
     pub(in crate::store) fn next(&self, behind: Option<Digest>) -> Option<(Digest, Key, RecordKind)> {
         let behind = behind.map_or(Bound::Unbounded, Bound::Excluded);
         let plan = self.0.lock();
@@ -133,7 +135,8 @@ impl Relocation {
         Some((*digest, key.clone(), *kind))
     }
 
-    /// Where the record of a key of the index is, or would be; `None` where that is under the key itself.
+    /// Returns where the record of an index key is, or would be, stored. `None` if that is under the key
+    /// itself.
     pub(in crate::store) fn route(&self, digest: Digest, key: &Key, kind: RecordKind) -> Option<Route> {
         let plan = self.0.lock();
         let ((current, followers), later) = plan.as_ref()?.moves.split_first()?;
@@ -144,14 +147,15 @@ impl Relocation {
         }
     }
 
-    /// Whether no record may be put under this key yet: a move would take it away, or a later move leads there.
+    /// Returns whether publishing under `key` must wait, because a move would rename the record or a later
+    /// move targets the key.
     pub(in crate::store) fn blocks(&self, key: &Key, kind: RecordKind) -> bool {
         let plan = self.0.lock();
         let mut moves = plan.iter().flat_map(|plan| &plan.moves).enumerate();
         moves.any(|(n, (one, _))| one.apply(key, kind).is_some() || n > 0 && one.undo(key, kind).is_some())
     }
 
-    /// [`Plan::add`], for a record that a start finds.
+    /// Adds a record found by the recovery scan to the rename in progress, if any, and returns its final key.
     pub(in crate::store) fn add(&self, tenant: &Tenant, key: Key, kind: RecordKind) -> Key {
         match &mut *self.0.lock() {
             Some(plan) => plan.add(tenant, key, kind),
@@ -159,7 +163,8 @@ impl Relocation {
         }
     }
 
-    /// Sets or clears the surplus record of a key that the current move has yet to take.
+    /// Sets or clears a key's surplus record. It is kept only if the current move has yet to rename the key's
+    /// own record.
     pub(in crate::store) fn set_surplus(&self, digest: Digest, record: Option<Surplus>) {
         if let Some(Plan { moves, surplus, .. }) = self.0.lock().as_mut() {
             let has_to_follow = moves.first().is_some_and(|(_, followers)| followers.contains_key(&digest));
@@ -168,7 +173,7 @@ impl Relocation {
         }
     }
 
-    /// The surplus record of a key, until the key's own record takes its place.
+    /// Returns a key's surplus record, if the key's own record has not replaced it yet.
     pub(in crate::store) fn surplus(&self, digest: Digest) -> Option<Surplus> {
         self.0.lock().as_ref()?.surplus.get(&digest).cloned()
     }
@@ -178,7 +183,7 @@ impl Relocation {
         self.0.lock().as_ref().is_some_and(|plan| !plan.surplus.is_empty())
     }
 
-    /// The current move has taken the record of this digest, or found it gone.
+    /// Notes that the current move has renamed the record `digest`, or found it missing.
     pub(in crate::store) fn followed(&self, digest: Digest) {
         if let Some(Plan { moves, surplus, .. }) = self.0.lock().as_mut()
             && let Some((_, followers)) = moves.first_mut()

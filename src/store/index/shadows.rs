@@ -1,8 +1,9 @@
-//! The index's part of an attached directory: which values are served from there, and what goes on occupying the disk
-//! behind a record of the store that counts before it.
+//! The index's accounting for an attached directory: the values served from it, and its *shadows*. A shadow
+//! is a legacy file that a newer record of its key hides, but that still takes disk space.
 //!
-//! INVARIANT: `served` is the sum over the nodes with [`Source::Attached`]; every shadow is counted in the usage of its
-//! tenant and of the store ([`Index::check`] recomputes both), so a key that has two copies costs its quota both.
+//! INVARIANT: `served` is the sum over the nodes with [`Source::Attached`], and every shadow is counted in
+//! the usage of its tenant and of the store ([`Index::check`] verifies both). So a key with two copies is
+//! charged for both.
 
 use std::collections::BTreeMap;
 
@@ -12,16 +13,16 @@ use crate::store::index::node::Source;
 use crate::store::index::tenant_entry::Usage;
 use crate::store::index::{Index, NodeId};
 
-/// What the index knows of an attached directory.
+/// The usage of an attached directory.
 #[derive(Debug, Default)]
 pub(in crate::store) struct AttachedUsage {
-    /// What is served from it.
+    /// The usage of the values served from the directory.
     pub(in crate::store) served: Usage,
-    /// Allocated bytes of files whose key has a value that counts before them, by tenant and key.
+    /// Bytes allocated to outdated legacy files, by tenant number and key.
     shadows: BTreeMap<(u32, Key), u64>,
-    /// Nodes whose copies a transaction is about to exchange: out of eviction's reach.
+    /// Nodes whose legacy copy is being replaced by a record. They are not evicted meanwhile.
     transactions: Vec<NodeId>,
-    /// It is on another filesystem than the store: what goes there makes no room here.
+    /// The directory is on another filesystem, so deleting from it frees no space for the store.
     pub(in crate::store) elsewhere: bool,
 }
 
@@ -31,7 +32,7 @@ impl AttachedUsage {
         Usage { bytes: self.shadows.values().sum(), keys: self.shadows.len() as u64 }
     }
 
-    /// The same of one tenant, bytes alone.
+    /// Returns the bytes allocated to one tenant's outdated legacy files.
     pub(in crate::store) fn shadow_bytes(&self, number: u32) -> u64 {
         self.shadows.iter().filter(|((of, _), _)| *of == number).map(|(_, bytes)| bytes).sum()
     }
@@ -43,7 +44,7 @@ impl Index {
         self.linked(id).is_ok_and(|n| n.content.source == Source::Attached)
     }
 
-    /// A value that was just linked is served from the attached directory.
+    /// Marks a newly linked value as served from the attached directory.
     pub(in crate::store) fn mark_attached(&mut self, id: NodeId) -> Result<()> {
         let bytes = self.linked(id)?.blocks * 512;
         if !self.is_attached(id) {
@@ -54,7 +55,7 @@ impl Index {
         Ok(())
     }
 
-    /// A linked value is not served from the attached directory any more; whether it was.
+    /// Marks a linked value as no longer served from the attached directory. Returns whether it was.
     pub(in crate::store) fn unmark_attached(&mut self, id: NodeId) -> Result<bool> {
         let bytes = self.linked(id)?.blocks * 512;
         let was = self.is_attached(id);
@@ -66,8 +67,8 @@ impl Index {
         Ok(was)
     }
 
-    /// A record takes the place of an attached value, whose files go on being counted until they are retired. Whether
-    /// there is anything to retire.
+    /// Counts an attached value's files as a shadow, because a record is replacing it. Returns whether the
+    /// value was attached, and so has files to delete.
     pub(in crate::store) fn leave_shadow(&mut self, id: NodeId) -> Result<bool> {
         if !self.unmark_attached(id)? {
             return Ok(false);
@@ -84,25 +85,25 @@ impl Index {
         self.change_tenant(number, |tenant| tenant.usage.bytes = tenant.usage.bytes + add - take);
     }
 
-    /// Counts files behind the value of a key.
+    /// Counts `bytes` of outdated legacy files for `key`.
     pub(in crate::store) fn add_shadow(&mut self, number: u32, key: Key, bytes: u64) {
         *self.attached.shadows.entry((number, key)).or_default() += bytes;
         self.count_attached(number, bytes, 0);
     }
 
-    /// The files behind the value of a key are gone.
+    /// Stops counting a key's outdated legacy files, once they are deleted.
     pub(in crate::store) fn forget_shadow(&mut self, number: u32, key: &Key) {
         if let Some(bytes) = self.attached.shadows.remove(&(number, key.clone())) {
             self.count_attached(number, 0, bytes);
         }
     }
 
-    /// Whether files are known behind the value of a key.
+    /// Returns whether `key` has outdated legacy files.
     pub(in crate::store) fn has_shadow(&self, number: u32, key: &Key) -> bool {
         !self.attached.shadows.is_empty() && self.attached.shadows.contains_key(&(number, key.clone()))
     }
 
-    /// A removal takes what stands behind a tenant's values: it is counted with what has no name.
+    /// Moves a tenant's outdated legacy files into its hidden usage, for a removal.
     pub(in crate::store) fn hide_shadows(&mut self, number: u32) {
         let bytes = self.attached.shadow_bytes(number);
         self.attached.shadows.retain(|(of, _), _| *of != number);
@@ -110,19 +111,19 @@ impl Index {
         self.count_hidden(number, Usage { bytes, keys: 0 });
     }
 
-    /// The copies of a node's key are about to be exchanged.
+    /// Protects a node from eviction while its legacy copy is replaced by a record.
     pub(in crate::store) fn begin_transaction(&mut self, id: NodeId) {
         self.attached.transactions.push(id);
     }
 
-    /// One such transaction ended.
+    /// Ends one [`Index::begin_transaction`] of a node.
     pub(in crate::store) fn end_transaction(&mut self, id: NodeId) {
         if let Some(at) = self.attached.transactions.iter().position(|t| *t == id) {
             self.attached.transactions.swap_remove(at);
         }
     }
 
-    /// Whether a transaction is under way with a node's copies.
+    /// Returns whether a node's legacy copy is being replaced by a record.
     pub(in crate::store) fn in_transaction(&self, id: NodeId) -> bool {
         self.attached.transactions.contains(&id)
     }

@@ -9,7 +9,7 @@ use crate::key::{Key, RecordKind};
 use crate::os::Timespec;
 use crate::store::record_file::RecordPath;
 
-/// What the index has of an empty directory.
+/// A snapshot of an empty directory, from which it can be linked again.
 pub(in crate::store) struct Empty {
     pub(in crate::store) parent: NodeId,
     pub(in crate::store) name: Box<[u8]>,
@@ -19,7 +19,7 @@ pub(in crate::store) struct Empty {
 }
 
 impl Index {
-    /// A linked node and everything below it. Refused if that is more than `most` entries.
+    /// Returns a linked node and all nodes below it. Fails if there are more than `most`.
     pub(in crate::store) fn subtree(&self, id: NodeId, most: usize) -> Result<Vec<NodeId>> {
         self.linked(id)?;
         let (mut nodes, mut next) = (Vec::new(), vec![id.slot()]);
@@ -34,14 +34,15 @@ impl Index {
         Ok(nodes)
     }
 
-    /// The keys of the records of those nodes that are still linked. An implied directory has none.
+    /// Returns the keys of those `nodes` that are still linked and have a record. Implied directories have
+    /// none.
     pub(in crate::store) fn records_of(&self, nodes: &[NodeId]) -> Result<Vec<(Key, RecordKind)>> {
         let has_record = |node: &Node| node.dir.as_ref().is_none_or(|dir| dir.recorded);
         let recorded = nodes.iter().filter(|id| self.linked(**id).is_ok_and(has_record));
         recorded.map(|id| Ok((self.key_of(id.slot())?, self.at(id.slot()).kind))).collect()
     }
 
-    /// Refuses a rename whose moves would meet a key that no path spells: the index has those outside the tree.
+    /// Fails if a directory rename would affect a pathless key, which the index keeps outside the tree.
     pub(in crate::store) fn refuse_pathless(&self, number: u32, rename: &DirectoryRename) -> Result<()> {
         let unspelled = self.tenants[number as usize].unspelled.slot();
         let is_met = |key: &Key, is_directory| match is_directory {
@@ -61,7 +62,8 @@ impl Index {
         Ok(())
     }
 
-    /// A linked directory, if it is empty.
+    /// Returns a snapshot of a linked directory, or `None` if it has entries or a value is being published
+    /// into it.
     pub(in crate::store) fn empty_dir(&self, id: NodeId) -> Result<Option<Empty>> {
         let (node, dir) = (self.linked(id)?, self.dir(id)?);
         let found = Empty {
@@ -74,7 +76,7 @@ impl Index {
         Ok((dir.children.is_empty() && dir.arrivals == 0).then_some(found))
     }
 
-    /// Counts a node with the blocks of its record, and with those of its surplus record if it has one.
+    /// Sets a node's size to the `blocks` of its record, plus those of its surplus record if it has one.
     pub(in crate::store) fn set_record_blocks(&mut self, id: NodeId, mut blocks: u64) -> Result<()> {
         let node = self.linked(id)?;
         let tenant_epoch = &self.tenants[node.tenant as usize].home;
@@ -85,7 +87,7 @@ impl Index {
         if node.blocks == blocks { Ok(()) } else { self.set_blocks(id, blocks) }
     }
 
-    /// Links a directory again whose record is where it was.
+    /// Links an empty directory again after its deletion failed and left its record on disk.
     pub(in crate::store) fn restore_dir(&mut self, tenant_epoch: &TenantEpoch, was: Empty) {
         let dir = Directory::new(was.attr, true);
         let again =
@@ -98,7 +100,8 @@ impl Index {
         }
     }
 
-    /// Counts the record under `key` as the surplus of the node at `place`, instead of an earlier one; whether the node is linked.
+    /// Counts the record under `key` as the node's surplus record, in place of any earlier one. Returns
+    /// whether the node is linked.
     pub(in crate::store) fn count_surplus(
         &mut self,
         id: NodeId,

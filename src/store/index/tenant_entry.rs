@@ -1,4 +1,4 @@
-//! A tenant as the index knows it, and what it occupies.
+//! A tenant's entry in the index: its usage and limits.
 
 use std::sync::Arc;
 
@@ -6,28 +6,28 @@ use super::home::TenantEpoch;
 use super::node::NodeId;
 use crate::config::TenantEviction;
 
-/// A tenant as the index knows it.
+/// A tenant's nodes, usage and limits.
 #[derive(Debug)]
 pub struct TenantEntry {
-    /// Name, epoch and directory.
+    /// The tenant's name, current epoch and directories.
     pub home: Arc<TenantEpoch>,
-    /// Its directory node.
+    /// The node of the tenant's directory.
     pub node: NodeId,
-    /// The directory of its keys that no path spells.
+    /// The unnamed directory that holds the tenant's keys that no path can name.
     pub unspelled: NodeId,
-    /// What it holds.
+    /// The tenant's bytes and keys.
     pub usage: Usage,
-    /// What of that has no name any more: a removal took it and has not finished.
+    /// The part of `usage` that a removal has hidden and not yet deleted.
     pub hidden: Usage,
-    /// Bytes of it that eviction may not take.
+    /// The bytes of pinned values, which are exempt from eviction.
     pub pinned_bytes: u64,
-    /// Its quota.
+    /// The tenant's quota, if it has one.
     pub quota_bytes: Option<u64>,
-    /// How long its keys live after the last change; none is for ever.
+    /// How long keys live after their last change. `None` means for ever.
     pub ttl_seconds: Option<u64>,
-    /// What other tenants' pressure leaves it; 0 is none.
+    /// The bytes that other tenants' writes cannot evict. 0 means no reserve.
     pub reserve_bytes: u64,
-    /// Whether its keys are evicted.
+    /// Whether the tenant's keys may be evicted.
     pub evict: TenantEviction,
     /// Bytes promised to publications under way.
     pub reserved_bytes: u64,
@@ -36,12 +36,12 @@ pub struct TenantEntry {
 }
 
 impl TenantEntry {
-    /// What its quota is asked for.
+    /// Returns the bytes that count against the tenant's quota: its usage without hidden values.
     pub fn charged_bytes(&self) -> u64 {
         self.usage.bytes - self.hidden.bytes
     }
 
-    /// Whether it has more than its quota.
+    /// Returns whether the tenant exists and uses more than its quota.
     pub(in crate::store) fn is_over_quota(&self) -> bool {
         self.live && self.quota_bytes.is_some_and(|quota| self.charged_bytes() > quota)
     }
@@ -51,7 +51,7 @@ impl TenantEntry {
     }
 }
 
-/// What a tenant, or the store, holds.
+/// The bytes and keys of a tenant or of the whole store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Allocated bytes of all records.

@@ -10,7 +10,7 @@ use hashbrown::HashMap;
 use super::Index;
 use super::tenant_entry::{TenantEntry, Usage};
 
-/// What refers to the numbers of tenants.
+/// Tracks which tenant numbers are in use and which can be reused.
 #[derive(Debug, Default)]
 pub(super) struct TenantNumbers {
     /// How many nodes each tenant has, in any state.
@@ -37,12 +37,12 @@ impl TenantNumbers {
 }
 
 impl Index {
-    /// The number for a new tenant: the lowest that is free. [`Index::add_tenant`] takes it.
+    /// Returns the lowest free tenant number. It stays free until [`Index::add_tenant`].
     pub(in crate::store) fn next_tenant_number(&self) -> u32 {
         self.tenant_numbers.free.first().copied().unwrap_or(self.tenants.len() as u32)
     }
 
-    /// Enters a tenant under the number of its home.
+    /// Adds a tenant under the number in its `TenantEpoch`.
     pub(in crate::store) fn add_tenant(&mut self, entry: TenantEntry) {
         let number = entry.home.number;
         match self.tenant_numbers.free.remove(&number) {
@@ -63,7 +63,7 @@ impl Index {
         let is_unused = |number: &mut u32| {
             let TenantEntry { home: tenant_epoch, usage, reserved_bytes, .. } =
                 &self.tenants[*number as usize];
-            // The homes of earlier epochs, and leases, share the fence.
+            // Earlier epochs and leases share the fence, so its reference count covers them.
             let is_held = Arc::strong_count(tenant_epoch) > 1 || Arc::strong_count(&tenant_epoch.fence) > 1;
             !is_held && !nodes.contains_key(&*number) && *usage == Usage::default() && *reserved_bytes == 0
         };
@@ -78,7 +78,7 @@ impl Index {
         }
     }
 
-    /// How many entries are of tenants that exist or are still referred to.
+    /// Counts the tenants that exist or are still referenced.
     #[cfg(test)]
     pub(in crate::store) fn tenants_in_use(&self) -> usize {
         self.tenants.len() - self.tenant_numbers.free.len()
