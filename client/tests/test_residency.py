@@ -100,6 +100,20 @@ def test_a_failed_lookup_is_repeated_and_is_no_loss(mounts):
         assert residency.take() == []
 
 
+def test_the_keys_that_went_in_a_gap_of_the_feed_are_lost(mounts):
+    mount = mounts()
+    with following(mount.tenant) as (cache, watched, residency):
+        assert all(store(cache, ["kept", "gone"]))
+        residency.add([("kept", 1), ("gone", 2)])
+        watched.settle()
+        (mount.tenant / "gone").unlink()
+        mount.kill()
+        mount.start()
+        assert collect(residency.take, 3)[2:] == [(False, 2)]
+        watched.settle()
+        assert residency.take() == []
+
+
 def test_a_key_that_another_program_unlinked_is_lost_once_it_is_missed(mounts):
     mount = mounts()
     with following(mount.tenant) as (cache, watched, residency):

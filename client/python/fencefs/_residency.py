@@ -69,7 +69,9 @@ class Residency(Generic[Tag]):
 
     def _follow(self) -> None:
         next_retry = next_period = 0.0
-        while not self._stop.wait(0 if self._suspects or self._sweep else _POLL_SECONDS):
+        has_failed = False
+        # Lookups on a drive that is down fail at once, and would keep this thread busy.
+        while not self._stop.wait(0 if (self._suspects or self._sweep) and not has_failed else _POLL_SECONDS):
             with self._lock:
                 now = time.monotonic()
                 if now >= next_retry and not self._suspects:
@@ -79,8 +81,7 @@ class Residency(Generic[Tag]):
                     self._recent, next_period = ({}, self._recent[0]), now + _RECENT_SECONDS
                 keys = _take(self._suspects) + _take(self._sweep)
                 self._checking = set(keys)
-            if keys:
-                self._check(keys)
+            has_failed = bool(keys) and self._check(keys)
 
     def _read_events(self) -> None:
         events = self._cache.events()
@@ -97,7 +98,8 @@ class Residency(Generic[Tag]):
                 self._suspects.append(key)
                 self._retries[key] = None
 
-    def _check(self, keys: list[str]) -> None:
+    def _check(self, keys: list[str]) -> bool:
+        """Returns whether a lookup failed."""
         found = self._cache.contains(keys, background=True)
         with self._lock:
             for key, is_there, has_failed in zip(keys, found, found.failed, strict=True):
@@ -107,6 +109,7 @@ class Residency(Generic[Tag]):
                     self._retries[key] = None
                 else:
                     self._drop(key)
+        return any(found.failed)
 
     def _drop(self, key: str) -> None:
         self._retries.pop(key, None)
