@@ -7,25 +7,30 @@ use crate::buffer::Buffer;
 use crate::drive::Drive;
 use crate::health::Condition;
 use crate::job::{Dispatch, Key};
-use crate::placement::Site;
+use crate::placement::{Hints, Site};
 use crate::plan::Step;
 use crate::store::StoreQueue;
 use crate::{load, lookup};
 
 pub(crate) struct Drives<B> {
     all: Vec<(Arc<Drive>, StoreQueue<B>)>,
+    hints: Hints,
 }
 
 impl<B: Buffer> Drives<B> {
     pub(crate) fn new(drives: &[Arc<Drive>]) -> Result<Self> {
         let all = drives.iter().map(|drive| Ok((Arc::clone(drive), StoreQueue::new(drive)?)));
-        Ok(Drives { all: all.collect::<Result<_>>()? })
+        Ok(Drives { all: all.collect::<Result<_>>()?, hints: Hints::new(drives.len()) })
     }
 }
 
 impl<B: Buffer> Dispatch<B> for Drives<B> {
     fn sites(&self) -> Vec<Site> {
         self.all.iter().map(|(drive, _)| drive.site()).collect()
+    }
+
+    fn hints(&self) -> &Hints {
+        &self.hints
     }
 
     fn dispatch(&self, index: usize, step: Step, keys: Vec<Key<B>>) {

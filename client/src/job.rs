@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::buffer::Shape;
 use crate::error::copy;
-use crate::placement::{Site, choose};
+use crate::placement::{Hints, Site, choose};
 use crate::plan::{Answer, Kind, Step};
 use crate::status::Submission;
 
@@ -41,9 +41,10 @@ pub struct Report<B> {
 
 pub(crate) type Deliver<B> = Box<dyn FnOnce(Report<B>) + Send>;
 
-/// The drives, as a job sees them. Neither call waits for a drive.
+/// The drives, as a job sees them. No call waits for a drive.
 pub(crate) trait Dispatch<B>: Send + Sync {
     fn sites(&self) -> Vec<Site>;
+    fn hints(&self) -> &Hints;
     /// Every key gets an answer or is abandoned. There is at least one.
     fn dispatch(&self, drive: usize, step: Step, keys: Vec<Key<B>>);
 }
@@ -104,13 +105,16 @@ impl<B> Job<B> {
         let round = self.kind.round(state.rounds, sites.len());
         for (index, (entry, key)) in self.entries.iter().zip(&mut state.keys).enumerate() {
             if self.kind.is_decided(&key.answers) {
+                self.remember(entry, key);
                 continue;
             }
             let candidates = (0..sites.len()).filter(|&drive| round.candidates.contains(&key.answers[drive]));
             let asked: Vec<_> = if round.asks_all {
                 candidates.collect()
             } else {
-                choose(&entry.name, &sites, &key.answers, candidates).into_iter().collect()
+                // A new value belongs on its preferred drive.
+                let hint = self.drives.hints().get(&entry.name).filter(|_| self.kind != Kind::Put);
+                choose(&entry.name, &sites, &key.answers, hint, candidates).into_iter().collect()
             };
             for drive in asked {
                 key.answers[drive] = Answer::Pending;
@@ -129,6 +133,15 @@ impl<B> Job<B> {
         drop(state);
         for (drive, keys) in batches.into_iter().enumerate().filter(|(_, keys)| !keys.is_empty()) {
             self.drives.dispatch(drive, round.step, keys);
+        }
+    }
+
+    fn remember(&self, entry: &Entry, key: &KeyState<B>) {
+        let has_key = |&answer: &Answer| self.kind.has_succeeded(&[answer]);
+        if !matches!(self.kind, Kind::Delete | Kind::BackgroundContains)
+            && let Some(drive) = key.answers.iter().position(has_key)
+        {
+            self.drives.hints().set(&entry.name, drive);
         }
     }
 
@@ -251,11 +264,15 @@ mod tests {
 
     use super::*;
 
-    struct OneDrive(Sender<Vec<Key<u8>>>);
+    struct OneDrive(Sender<Vec<Key<u8>>>, Hints);
 
     impl Dispatch<u8> for OneDrive {
         fn sites(&self) -> Vec<Site> {
             vec![Site::default()]
+        }
+
+        fn hints(&self) -> &Hints {
+            &self.1
         }
 
         fn dispatch(&self, _: usize, _: Step, keys: Vec<Key<u8>>) {
@@ -268,7 +285,8 @@ mod tests {
         let ((sender, done), (drive, dispatched)) = (channel(), channel());
         let entries = (0..2).map(|_| Entry { name: String::new(), shape: Shape::default() }).collect();
         let deliver = Box::new(move |report| sender.send(report).unwrap());
-        let job = Job::new(1, Kind::Get, entries, vec![0, 0], Arc::new(OneDrive(drive)), deliver);
+        let job =
+            Job::new(1, Kind::Get, entries, vec![0, 0], Arc::new(OneDrive(drive, Hints::new(1))), deliver);
         job.advance();
         let keys = dispatched.try_recv().unwrap();
         let moved = keys[0].transfer(|buffer| {

@@ -3,9 +3,13 @@
 //! The choice depends on the drives' identities and sizes, not on their order. A new drive takes keys from the others in
 //! proportion to its size, and no key moves between the others.
 
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::plan::Answer;
+
+const HINTS: usize = 1 << 18;
 
 /// What placement needs to know about a drive.
 #[derive(Debug, Clone, Copy, Default)]
@@ -24,17 +28,48 @@ impl Site {
     }
 }
 
-/// The best of the `candidates`: a drive that is ready, then one that has the key's value or file, then by the hash.
+/// Where keys were last found, so that the get after a lookup finds a key at once that is not on its preferred drive.
+/// An entry has 16 bits of the name's hash and the drive's index. A wrong hint costs one more round.
+pub(crate) struct Hints(Vec<AtomicU32>);
+
+impl Hints {
+    pub(crate) fn new(drives: usize) -> Hints {
+        Hints((0..if drives > 1 { HINTS } else { 0 }).map(|_| AtomicU32::new(0)).collect())
+    }
+
+    /// The name's entry, and the tag that marks it as this name's. No tag is 0.
+    fn entry(&self, name: &str) -> Option<(&AtomicU32, u32)> {
+        let hash = xxh3_64(name.as_bytes());
+        Some((self.0.get(hash as usize % HINTS)?, (hash >> 48) as u32 | 1))
+    }
+
+    pub(crate) fn set(&self, name: &str, drive: usize) {
+        if let Some(((entry, tag), drive)) = self.entry(name).zip(u16::try_from(drive).ok()) {
+            entry.store(tag << 16 | u32::from(drive), Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Option<usize> {
+        let (entry, tag) = self.entry(name)?;
+        let value = entry.load(Ordering::Relaxed);
+        (value >> 16 == tag).then_some(usize::from(value as u16))
+    }
+}
+
+/// The best of the `candidates`: a drive that is ready, then one that has the key's value or file, then the `hint`, then
+/// by the hash.
 pub(crate) fn choose(
     name: &str,
     sites: &[Site],
     answers: &[Answer],
+    hint: Option<usize>,
     candidates: impl Iterator<Item = usize>,
 ) -> Option<usize> {
     let rank = |drive: usize| {
         let (site, answer) = (&sites[drive], answers[drive]);
+        let has_key = (answer == Answer::Present, answer == Answer::Damaged, hint == Some(drive));
         // The bits of non-negative floats have the order of their values.
-        (site.is_ready, answer == Answer::Present, answer == Answer::Damaged, site.score(name).to_bits())
+        (site.is_ready, has_key, site.score(name).to_bits())
     };
     candidates.max_by_key(|&drive| rank(drive))
 }
@@ -50,7 +85,7 @@ mod tests {
         let sites: Vec<_> =
             drives.iter().map(|&(identity, weight)| Site { identity, weight, is_ready: true }).collect();
         let answers = vec![Answer::Unasked; sites.len()];
-        let drive = |key: usize| choose(&key.to_string(), &sites, &answers, 0..sites.len()).unwrap();
+        let drive = |key: usize| choose(&key.to_string(), &sites, &answers, None, 0..sites.len()).unwrap();
         (0..KEYS).map(|key| sites[drive(key)].identity).collect()
     }
 

@@ -28,6 +28,8 @@ struct Shared {
 struct State {
     tasks: VecDeque<Box<dyn FnOnce() + Send>>,
     threads: usize,
+    /// The tasks that are queued or running.
+    unfinished: usize,
     is_dropped: bool,
 }
 
@@ -41,6 +43,7 @@ impl Pool {
     pub(crate) fn run(&self, task: impl FnOnce() + Send + 'static) {
         let mut state = self.shared.state.lock();
         state.tasks.push_back(Box::new(task));
+        state.unfinished += 1;
         if !self.shared.work.notify_one() && state.threads < self.max_threads {
             // If no thread can be started, an existing one runs the task.
             let _ = self.grow(&mut state);
@@ -51,9 +54,9 @@ impl Pool {
         self.max_threads
     }
 
-    /// Whether tasks are waiting for a thread.
+    /// Whether there are more tasks than the pool may have threads.
     pub(crate) fn has_backlog(&self) -> bool {
-        !self.shared.state.lock().tasks.is_empty()
+        self.shared.state.lock().unfinished > self.max_threads
     }
 
     fn grow(&self, state: &mut State) -> Result<()> {
@@ -61,6 +64,7 @@ impl Pool {
         spawn(self.name, move || {
             while let Some(task) = shared.next_task() {
                 task();
+                shared.state.lock().unfinished -= 1;
             }
         })?;
         state.threads += 1;

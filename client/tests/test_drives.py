@@ -27,6 +27,16 @@ def test_all_that_version_0_2_0_stored_is_found(mounts):
     assert [drive.status()["keys"] for drive in drives] == [0, 0, 0]
 
 
+def test_a_get_goes_straight_to_the_drive_where_a_lookup_found_the_key(mounts):
+    drives, keys = [mounts(), mounts()], names("k", 30)
+    for key in keys:
+        (drives[0].tenant / key).write_bytes(value(key))
+    with fencefs.Cache([drive.tenant for drive in drives], timeout=10 * PATIENCE) as cache:
+        assert all(cache.contains(keys))
+        with drives[1].suspended():
+            assert all(cache.submit_get(keys, [bytearray(SIZE) for _ in keys]).wait(PATIENCE).results)
+
+
 def test_placement_follows_identities_and_quotas(mounts, tmp_path):
     def shares(paths):
         with fencefs.Cache(paths) as cache:
