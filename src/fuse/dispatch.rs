@@ -122,7 +122,7 @@ impl Dispatcher {
         let (fs, locked) = (&self.0, self.creator(req, name.parent, owner));
         self.note_new_name(locked.who, &name, NewName::Exclusive);
         let backlog = matches!(what, NewEntry::Directory)
-            .then(|| fs.store.backlog_of_mkdir((fs.inodes.node_or_nowhere(name.parent), &name.name)));
+            .then(|| fs.store.backlog_of_mkdir(fs.inodes.node_or_nowhere(name.parent), &name.name));
         let plan = fs.plan_names(locked, &[&name]);
         let run = move |fs: &Arc<Fs>, _: &_| fs.make(locked.who, &name, &what, mode);
         fs.schedule_locked(locked, backlog.flatten(), plan, reply, run, send);
@@ -343,7 +343,8 @@ impl Filesystem for Dispatcher {
         let [old, new] = [RequestName::new(parent, name), RequestName::new(newparent, newname)];
         self.note_new_name(locked.who, &new, NewName::Exclusive);
         let [from, to] = [&old, &new].map(|at| (fs.inodes.node_or_nowhere(at.parent), &*at.name));
-        let backlog = fs.store.backlog_of_rename(from, to, flags.contains(RenameFlags::RENAME_EXCHANGE));
+        let backlog =
+            fs.store.backlog_of_rename(from.into(), to.into(), flags.contains(RenameFlags::RENAME_EXCHANGE));
         let plan = fs.plan_names(locked, &[&old, &new]);
         let run = move |fs: &Arc<Fs>, _: &_| fs.rename(locked.who, &old, &new, flags);
         fs.schedule_locked(locked, backlog, plan, reply, run, |fs, reply: ReplyEmpty, done| match done {

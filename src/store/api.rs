@@ -121,6 +121,7 @@ impl Store {
     }
 
     /// Room for a value that is being written to have so many bytes.
+    #[deprecated(note = "the store checks the room for a staged value itself")]
     pub fn room_to_stage(&self, bytes: u64) -> Result<()> {
         self.capacity().room_to_stage(bytes)
     }
@@ -166,6 +167,7 @@ impl Store {
     }
 
     /// Most allocated bytes that one value can have: what eviction can free.
+    #[deprecated(note = "the store refuses a larger value itself; see `Store::quota_bytes`")]
     pub fn largest_value_bytes(&self) -> u64 {
         self.capacity().largest_value_bytes()
     }
@@ -282,6 +284,7 @@ impl Store {
     }
 
     /// The longest key that a tenant can have here, in bytes.
+    #[deprecated(note = "use `Store::longest_name`")]
     pub fn longest_key(&self, tenant: &Tenant) -> usize {
         self.disk.longest_key(tenant)
     }
@@ -298,7 +301,8 @@ impl Store {
 
     /// Writes an attribute that nobody counts yet. [`Kind::AttributesFull`] where there is no room for it and the disk has some.
     pub fn write_attribute(&self, file: &File, attribute: (&str, &[u8]), mode: XattrMode) -> Result<()> {
-        self.disk.write_attribute(file, attribute, mode)
+        let (name, value) = attribute;
+        self.disk.write_attribute(file, name, value, mode)
     }
 
     /// Whether the disk had so much room at its last sample that no change of metadata needs an eviction.

@@ -29,7 +29,7 @@ const XATTR: &str = "user.fencefs.horizon";
 const ALL: Timespec = Timespec { sec: i64::MAX, nsec: 0 };
 
 #[derive(Debug, Clone, Copy)]
-struct Moments {
+struct HorizonTimes {
     /// What the disk has been told; none by a version that knew of none, and in a new store.
     noted: Option<Timespec>,
     /// The same, or where it is moving to.
@@ -38,7 +38,7 @@ struct Moments {
 
 /// The horizon, and what moves it.
 pub(in crate::store) struct Horizon {
-    moments: Mutex<Moments>,
+    times: Mutex<HorizonTimes>,
     /// Where the last start found the disk cut off: what was made from then on may be torn.
     torn_from: Option<Timespec>,
     /// The store was copied since: its files are as old as the copy, and only their times of change tell of the values.
@@ -56,9 +56,9 @@ pub(in crate::store) struct Horizon {
 }
 
 fn parse(text: &[u8]) -> Option<(Timespec, &str)> {
-    let (time, life) = std::str::from_utf8(text).ok()?.split_once(' ')?;
+    let (time, cache_id) = std::str::from_utf8(text).ok()?.split_once(' ')?;
     let (sec, nsec) = time.split_once('.')?;
-    Some((Timespec { sec: sec.parse().ok()?, nsec: nsec.parse().ok()? }, life))
+    Some((Timespec { sec: sec.parse().ok()?, nsec: nsec.parse().ok()? }, cache_id))
 }
 
 impl Horizon {
@@ -73,11 +73,11 @@ impl Horizon {
             None => false,
         };
         let is_cut_off = match noted {
-            Some((at, life)) => {
+            Some((at, cache_id)) => {
                 let now = os::process::life_of_cache(os::stat(data)?.dev);
                 // Who copied it read what the cache had, so another disk is no loss; another start of the machine may be one.
-                let machine = |life: &str| life.split(' ').next().map(str::to_owned);
-                let is_same = if is_copy { machine(life) == machine(&now) } else { life == now };
+                let machine = |cache_id: &str| cache_id.split(' ').next().map(str::to_owned);
+                let is_same = if is_copy { machine(cache_id) == machine(&now) } else { cache_id == now };
                 unclean && at != ALL && !is_same
             }
             None => false,
@@ -85,7 +85,7 @@ impl Horizon {
         let noted = noted.map(|(at, _)| at);
         Ok(Horizon {
             disk: Arc::clone(disk),
-            moments: Mutex::new(Moments { noted, next: noted.unwrap_or_default() }),
+            times: Mutex::new(HorizonTimes { noted, next: noted.unwrap_or_default() }),
             torn_from: noted.filter(|_| is_cut_off),
             is_copy,
             lost: AtomicU64::new(0),
@@ -127,7 +127,7 @@ impl Horizon {
 
     /// Whether a file was created before the horizon that is on the disk, so that a start trusts it.
     pub(in crate::store) fn covers(&self, file: &File) -> bool {
-        let noted = self.moments.lock().noted;
+        let noted = self.times.lock().noted;
         noted.is_some_and(|at| os::born(file).is_ok_and(|born| born < at))
     }
 
@@ -145,7 +145,7 @@ impl Horizon {
 
     /// Writes the horizon for this daemon's durability, once the store is recovered.
     pub(in crate::store) fn resume(&self, was_unclean: bool) -> Result<()> {
-        let noted = self.moments.lock().noted;
+        let noted = self.times.lock().noted;
         match noted {
             // A horizon that promises less than the old one must be durable before the first unsynced put.
             None | Some(ALL) if !self.disk.is_durable() => self.note_horizon(Timespec::now()),
@@ -160,7 +160,7 @@ impl Horizon {
     pub(in crate::store) fn may_be_torn(&self, file: &File) -> Result<bool> {
         let Some(from) = self.torn_from else { return Ok(false) };
         let made = if self.is_copy { os::stat(file)?.mtime } else { os::born(file)? };
-        Ok(made >= from && !says_synced(file)?)
+        Ok(made >= from && !is_marked_synced(file)?)
     }
 
     /// Whether a value, all of which is written, is to be synced before it gets its name.
@@ -168,7 +168,7 @@ impl Horizon {
         if self.disk.is_durable() {
             return Ok(true);
         }
-        let (next, born) = (self.moments.lock().next, os::born(file)?);
+        let (next, born) = (self.times.lock().next, os::born(file)?);
         // Where the clock went back the horizon follows it, or everything would be synced until it is there again.
         if born >= next || next > Timespec::now() {
             self.behind.store(true, Ordering::Relaxed);
@@ -178,7 +178,7 @@ impl Horizon {
 
     /// A forecast of [`Store::syncs`] that needs no system call, for a file created at about this time.
     pub(in crate::store) fn is_behind_horizon(&self, created: Timespec) -> bool {
-        created < self.moments.lock().next
+        created < self.times.lock().next
     }
 
     /// Makes everything durable that was done until now, and moves the horizon here: fsync of a directory. Those who come while that is
@@ -193,7 +193,7 @@ impl Horizon {
         let next = if self.disk.is_durable() { ALL } else { Timespec::now() };
         self.behind.store(false, Ordering::Relaxed);
         // First: what was begun before and is published from now on is synced by itself.
-        self.moments.lock().next = next;
+        self.times.lock().next = next;
         let done = self.disk.data().sync_filesystem().and_then(|()| self.note_horizon(next));
         match done {
             Ok(()) => *moved = number,
@@ -203,23 +203,23 @@ impl Horizon {
     }
 
     fn note_horizon(&self, at: Timespec) -> Result<()> {
-        if self.moments.lock().noted != Some(ALL) || at != ALL {
+        if self.times.lock().noted != Some(ALL) || at != ALL {
             self.write_horizon(at)?;
             self.disk.data().sync()?;
         }
-        *self.moments.lock() = Moments { noted: Some(at), next: at };
+        *self.times.lock() = HorizonTimes { noted: Some(at), next: at };
         Ok(())
     }
 
     fn write_horizon(&self, at: Timespec) -> Result<()> {
-        let life = os::process::life_of_cache(os::stat(self.disk.data())?.dev);
-        let text = format!("{}.{} {life}", at.sec, at.nsec);
+        let cache_id = os::process::life_of_cache(os::stat(self.disk.data())?.dev);
+        let text = format!("{}.{} {cache_id}", at.sec, at.nsec);
         self.disk.spare().retry(|| os::xattr_set(self.disk.data(), XATTR, text.as_bytes(), XattrMode::Set))
     }
 }
 
 /// Whether a file's record says that it was synced.
-pub(in crate::store) fn says_synced(file: &File) -> Result<bool> {
+pub(in crate::store) fn is_marked_synced(file: &File) -> Result<bool> {
     let packed = read_record_attribute(file)?;
     Ok(packed.is_some_and(|packed| Record::decode(&packed).is_ok_and(|record| record.synced)))
 }

@@ -13,7 +13,7 @@ use crate::sync::Mutex;
 pub(in crate::store) struct LateSpace {
     /// Something was evicted since it was asked for.
     evicted: AtomicBool,
-    asked: Mutex<Option<Instant>>,
+    synced_at: Mutex<Option<Instant>>,
 }
 
 impl LateSpace {
@@ -27,14 +27,14 @@ impl LateSpace {
         clock: impl Fn() -> Instant,
         sync: impl FnOnce() -> Result<()>,
     ) -> Result<bool> {
-        let mut asked = self.asked.lock();
+        let mut synced_at = self.synced_at.lock();
         // Others delete as well.
-        let is_due = asked.is_none_or(|at| clock() >= at + limits::LATE_SPACE_PAUSE);
+        let is_due = synced_at.is_none_or(|at| clock() >= at + limits::LATE_SPACE_PAUSE);
         if !self.evicted.swap(false, Ordering::Relaxed) && !is_due {
             return Ok(false);
         }
         sync()?;
-        *asked = Some(clock());
+        *synced_at = Some(clock());
         Ok(true)
     }
 }

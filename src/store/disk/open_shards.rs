@@ -16,8 +16,13 @@ use crate::os::process::descriptor_limit;
 use crate::store::index::home::TenantEpoch;
 use crate::sync::Mutex;
 
-/// A tenant's number, its epoch, and the shard's number.
-pub(in crate::store) type ShardId = (u32, Epoch, u16);
+/// Identifies a shard directory among those of all tenants and epochs.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(in crate::store) struct ShardId {
+    tenant: u32,
+    epoch: Epoch,
+    shard: u16,
+}
 
 #[derive(Default)]
 pub(in crate::store) struct OpenShards(Mutex<Option<Kept>>);
@@ -76,7 +81,11 @@ impl Disk {
         tenant_epoch: &TenantEpoch,
         digest: Digest,
     ) -> Result<Option<Arc<Dir>>> {
-        let id = (tenant_epoch.number, tenant_epoch.epoch, tenant_epoch.shards.of(digest));
+        let id = ShardId {
+            tenant: tenant_epoch.number,
+            epoch: tenant_epoch.epoch,
+            shard: tenant_epoch.shards.of(digest),
+        };
         if let Some(open) = self.shards().get(id)? {
             return Ok(Some(open));
         }
@@ -99,13 +108,13 @@ mod tests {
         let top = Dir::open_root(top.path()).unwrap();
         let since = Instant::now();
         let shards = OpenShards(Mutex::new(Some(Kept { dirs: HashMap::new(), most: 2, since })));
-        let id = |n| (0, Epoch(0), n);
+        let id = |shard| ShardId { tenant: 0, epoch: Epoch(0), shard };
         let open = || [0, 1, 2].map(|n| shards.get(id(n)).unwrap().is_some());
         for n in 0..3 {
             shards.keep(id(n), top.ensure_dir(n.to_string(), 0o700).unwrap());
         }
         assert_eq!(open(), [true, true, false], "there is room for two");
-        assert!(shards.get((0, Epoch(1), 0)).unwrap().is_none());
+        assert!(shards.get(ShardId { epoch: Epoch(1), ..id(0) }).unwrap().is_none());
         top.rmdir("0").unwrap();
         top.ensure_dir("0", 0o700).unwrap();
         shards.close_when_due(since);

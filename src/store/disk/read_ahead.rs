@@ -10,11 +10,11 @@ use crate::os::{Below, Dir};
 use crate::store::index::home::TenantEpoch;
 
 /// A name that no record has: to look for it, the directory is read.
-const NOBODY: &str = "-";
+const ABSENT_NAME: &str = "-";
 
 fn read(epoch: &Below, upper: &[u8]) -> Result<()> {
     let Some(upper) = epoch.open_dir_if_any(upper)? else { return Ok(()) };
-    let read = |shard: Dir| shard.stat(NOBODY).map(drop);
+    let read = |shard: Dir| shard.stat(ABSENT_NAME).map(drop);
     upper.entries()?.iter().try_for_each(|lower| upper.open_dir_if_any(&lower.name)?.map_or(Ok(()), read))
 }
 

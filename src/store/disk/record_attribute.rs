@@ -10,7 +10,7 @@ use crate::os::{self, XattrMode};
 impl Disk {
     /// Writes a record's metadata.
     pub(in crate::store) fn write_record(&self, file: &File, rec: &Record) -> Result<()> {
-        self.write_attribute(file, (record::XATTR, &rec.encode()?), XattrMode::Set)
+        self.write_attribute(file, record::XATTR, &rec.encode()?, XattrMode::Set)
     }
 
     /// Rewrites the flags or the length in a record's metadata. That takes no space, so a full disk must not refuse it.
@@ -32,7 +32,8 @@ impl Disk {
     pub(in crate::store) fn write_attribute(
         &self,
         file: &File,
-        (name, value): (&str, &[u8]),
+        name: &str,
+        value: &[u8],
         mode: XattrMode,
     ) -> Result<()> {
         let written = os::xattr_set(file, name, value, mode);

@@ -16,7 +16,7 @@ impl Store {
             let locked = self.records().lock_key(id)?.ok_or_else(|| absent(&place.key))?;
             let place = &locked.place;
             if let RecordLookup::Record(file, _, _) =
-                self.records().open_record(&tenant_epoch, &place, false)?
+                self.records().open_record(&tenant_epoch, place, false)?
             {
                 return Ok(file);
             }

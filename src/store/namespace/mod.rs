@@ -12,3 +12,18 @@ mod relocation;
 mod rename;
 pub mod tenant_limits;
 pub mod tenants;
+
+use super::index::NodeId;
+
+/// A name in a directory. The entry need not exist.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct EntryName<'a> {
+    dir: NodeId,
+    name: &'a [u8],
+}
+
+impl<'a> From<(NodeId, &'a [u8])> for EntryName<'a> {
+    fn from((dir, name): (NodeId, &'a [u8])) -> Self {
+        EntryName { dir, name }
+    }
+}

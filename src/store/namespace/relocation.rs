@@ -167,11 +167,11 @@ impl Store {
                 self.records().each_record(&subtree, |key, kind| {
                     let moved = later.iter().rfold(key, |key, one| one.undo(&key, kind).unwrap_or(key));
                     let old = current.undo(&moved, kind).map(|key| RecordPath::new(tenant_epoch, key, kind));
-                    let standing = match old {
+                    let on_disk = match old {
                         Some(old) if tenant_epoch.dir.with(|dir| dir.stat(old.path()))?.is_some() => old.key,
                         _ => moved,
                     };
-                    plan.add(&tenant_epoch.tenant, standing, kind);
+                    plan.add(&tenant_epoch.tenant, on_disk, kind);
                     Ok(())
                 })?;
             }

@@ -8,6 +8,7 @@ use crate::error::Result;
 use crate::store::Store;
 use crate::store::evict::Opener;
 use crate::store::index::NodeId;
+use crate::store::records::lookup::LockedKey;
 use crate::store::records::open::OpenValue;
 
 impl Store {
@@ -27,20 +28,26 @@ impl Store {
         }
         self.verify_first(id)?;
         let Some(locked) = self.records().lock_key(id)? else { return Ok(None) };
-        let opened = self.records().open_linked(&locked)?;
-        if let Some(OpenValue { file, attr, span: None }) = &opened
-            && self.capacity().is_expired(id, file, attr)?
-        {
+        let Some(value) = self.records().open_linked(&locked)? else { return Ok(None) };
+        if self.is_value_expired(id, &value)? {
             return Ok(None);
         }
-        if let Some(value) = &opened {
-            let mut index = self.index.lock();
-            index.opened(id, opener, Some(value.attr.size_bytes));
-            if is_hit {
-                self.count_hit_locked(&index, id, locked.place.name);
-            }
+        self.count_open(&locked, &value, opener, is_hit);
+        Ok(Some(value))
+    }
+
+    /// Returns whether an open value's time to live has passed. An attached value is not checked.
+    fn is_value_expired(&self, id: NodeId, value: &OpenValue) -> Result<bool> {
+        Ok(value.span.is_none() && self.capacity().is_expired(id, &value.file, &value.attr)?)
+    }
+
+    /// Counts an open as a use in the eviction order, and as a hit if `is_hit`.
+    fn count_open(&self, locked: &LockedKey<'_>, value: &OpenValue, opener: Option<Opener>, is_hit: bool) {
+        let mut index = self.index.lock();
+        index.opened(locked.id, opener, Some(value.attr.size_bytes));
+        if is_hit {
+            self.count_hit_locked(&index, locked.id, locked.place.name);
         }
-        Ok(opened)
     }
 
     /// Whether a value is so large that deleting it takes milliseconds, since its cached pages are dropped one by one.

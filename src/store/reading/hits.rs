@@ -63,6 +63,7 @@ impl Store {
     }
 
     /// Counts a look-up of a key that does not exist in a directory. What the root lacks is a tenant, and no key.
+    #[deprecated(note = "the mount counts misses itself")]
     pub fn count_miss(&self, dir: NodeId) {
         if let Ok(tenant) = self.index.lock().tenant_of(dir) {
             self.count(&tenant.home.counters, |c| &c.misses);

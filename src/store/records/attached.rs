@@ -15,7 +15,7 @@ use crate::store::legacy::entry::{Layout, LegacyFile};
 
 /// Whether a value can be read for as long as its file is open: one that stands with others is locked, so that nothing else
 /// takes its place.
-fn stays(file: &File, found: &LegacyFile) -> bool {
+fn lock_if_packed(file: &File, found: &LegacyFile) -> bool {
     let Layout::Packed(_, place) = found.layout else { return true };
     let Span { offset, bytes } = found.value;
     os::lock_range(file, RangeLock::Shared, offset, bytes).is_ok_and(|is_free| is_free)
@@ -32,7 +32,7 @@ impl Records<'_> {
     ) -> Result<Option<OpenValue>> {
         let Some(attached) = self.attached() else { return Ok(None) };
         let found = attached.tree.find(&tenant_epoch.tenant, &place.key)?;
-        if let Some((file, found)) = found.filter(|(file, found)| stays(file, found)) {
+        if let Some((file, found)) = found.filter(|(file, found)| lock_if_packed(file, found)) {
             let attr = Attr { size_bytes: found.value.bytes, ..found.attr };
             return Ok(Some(OpenValue { file, attr, span: Some(found.value) }));
         }

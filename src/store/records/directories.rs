@@ -45,7 +45,7 @@ impl<'a> Records<'a> {
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         let Some(locked) = self.lock_key(id)? else { return Ok(false) };
         let place = &locked.place;
-        self.delete_surplus(&tenant_epoch, &place)?;
+        self.delete_surplus(&tenant_epoch, place)?;
         let was = {
             let mut index = self.index.lock();
             if !condition(&index) {
@@ -59,7 +59,7 @@ impl<'a> Records<'a> {
         if !was.recorded {
             return Ok(true);
         }
-        let deleted = self.delete_record(&tenant_epoch, &place);
+        let deleted = self.delete_record(&tenant_epoch, place);
         deleted.inspect_err(|_| self.index.lock().restore_dir(&tenant_epoch, was))?.outcome.map(|()| true)
     }
 

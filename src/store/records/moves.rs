@@ -15,6 +15,16 @@ use crate::store::index::home::TenantEpoch;
 use crate::store::legacy::copy_span;
 use crate::store::writing::attributes::copy_attributes;
 
+/// A node that is to get another key: its record's path now, and afterwards.
+#[derive(Clone, Copy)]
+pub(in crate::store) struct KeyChange<'a> {
+    pub(in crate::store) id: NodeId,
+    pub(in crate::store) old: &'a RecordPath,
+    pub(in crate::store) new: &'a RecordPath,
+    /// The node that has the new key now, if any.
+    pub(in crate::store) target: Option<NodeId>,
+}
+
 /// A record that stands at its new place.
 pub(in crate::store) struct Moved {
     /// What it occupies there.
@@ -22,7 +32,7 @@ pub(in crate::store) struct Moved {
     /// The length of its value, where it has one.
     pub(in crate::store) payload_bytes: Option<u64>,
     /// It was copied, and why the old one could not be removed.
-    pub(in crate::store) left: Option<Error>,
+    pub(in crate::store) delete_error: Option<Error>,
     /// Whether the move is durable, where it must be.
     pub(in crate::store) synced: Result<()>,
 }
@@ -33,14 +43,14 @@ impl Records<'_> {
     pub(in crate::store) fn move_record(
         &self,
         tenant_epoch: &TenantEpoch,
-        (id, old): (NodeId, &RecordPath),
-        (target, new): (Option<NodeId>, &RecordPath),
+        change: KeyChange<'_>,
         follows: bool,
     ) -> Result<Moved> {
+        let KeyChange { id, old, new, target } = change;
         let (file, before, mut record) = match self.open_record(tenant_epoch, old, false)? {
             RecordLookup::Record(file, attr, record) => (file, attr, record),
             RecordLookup::Absent if old.kind == RecordKind::Directory => {
-                return Ok(Moved { blocks: None, payload_bytes: None, left: None, synced: Ok(()) });
+                return Ok(Moved { blocks: None, payload_bytes: None, delete_error: None, synced: Ok(()) });
             }
             _ => return Err(absent(&old.key)),
         };
@@ -63,7 +73,7 @@ impl Records<'_> {
                 ));
             }
             crate::at_once::may_block("a rename that copies its record")?;
-            return self.copy_record(tenant_epoch, (&file, record), old, (target, new));
+            return self.copy_record(tenant_epoch, change, &file, record);
         }
         let moved = written.and_then(|()| {
             // The second key in its metadata may have taken a block. Asked before the file moves: the index must follow.
@@ -107,18 +117,18 @@ impl Records<'_> {
             Ok(())
         })();
         let payload_bytes = Some(record.payload_bytes);
-        Ok(Moved { blocks: Some(blocks), payload_bytes, left: None, synced })
+        Ok(Moved { blocks: Some(blocks), payload_bytes, delete_error: None, synced })
     }
 
     /// A rename of a record that has no room for both keys: by a copy, so that no step loses the value.
     fn copy_record(
         &self,
         tenant_epoch: &TenantEpoch,
-        source: (&File, Record),
-        old: &RecordPath,
-        (target, new): (Option<NodeId>, &RecordPath),
+        change: KeyChange<'_>,
+        file: &File,
+        mut record: Record,
     ) -> Result<Moved> {
-        let (file, mut record) = source;
+        let KeyChange { old, new, target, .. } = change;
         record.origin = None;
         debug_assert!(new.key.as_bytes().len() < MAX_XATTR_BYTES);
         let attr = os::stat(file)?;
@@ -142,10 +152,10 @@ impl Records<'_> {
             Ok((to, blocks))
         })?;
         let synced = if self.disk.is_durable() { to.sync() } else { Ok(()) };
-        let (left, synced) = match self.delete_record(tenant_epoch, old) {
+        let (delete_error, synced) = match self.delete_record(tenant_epoch, old) {
             Ok(deleted) => (None, synced.and(deleted.outcome)),
             Err(e) => (Some(e), synced),
         };
-        Ok(Moved { blocks: Some(blocks), payload_bytes: Some(attr.size_bytes), left, synced })
+        Ok(Moved { blocks: Some(blocks), payload_bytes: Some(attr.size_bytes), delete_error, synced })
     }
 }

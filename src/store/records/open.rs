@@ -69,9 +69,9 @@ impl Records<'_> {
         if write && !place.is_resolved {
             self.delete_surplus(tenant_epoch, place)?;
         }
-        let standing = place.on_disk(tenant_epoch);
-        match self.open_record_at(tenant_epoch, &standing, write)? {
-            RecordLookup::Absent if standing.digest != place.digest => {
+        let on_disk = place.on_disk(tenant_epoch);
+        match self.open_record_at(tenant_epoch, &on_disk, write)? {
+            RecordLookup::Absent if on_disk.digest != place.digest => {
                 tenant_epoch.relocation.followed(place.digest);
                 self.open_record_at(tenant_epoch, &place.on_disk(tenant_epoch), write)
             }

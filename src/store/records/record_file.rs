@@ -90,9 +90,17 @@ pub(in crate::store) fn judge_as(
     digest: Digest,
 ) -> Result<(RecordLookup, Option<Key>)> {
     Ok(match judge_file(&file, attr, &tenant_epoch.tenant, tenant_epoch.epoch, digest)? {
-        Ok((attr, record, key)) => (RecordLookup::Record(file, attr, record), Some(key)),
-        Err(why) => (RecordLookup::Invalid(why), None),
+        Validation::Valid { record, key } => (RecordLookup::Record(file, attr, record), Some(key)),
+        Validation::Invalid(why) => (RecordLookup::Invalid(why), None),
     })
+}
+
+/// Whether a file is a valid record.
+pub(in crate::store) enum Validation {
+    /// The record's metadata, and the key that matches the file's name.
+    Valid { record: Record, key: Key },
+    /// The reason why the file is not a valid record.
+    Invalid(&'static str),
 }
 
 /// The same of a file below a tenant's epoch directory: attributes, metadata and key, or why it is no record.
@@ -102,32 +110,34 @@ pub(in crate::store) fn judge_file(
     tenant: &Tenant,
     epoch: Epoch,
     digest: Digest,
-) -> Result<Result<(Attr, Record, Key), &'static str>> {
+) -> Result<Validation> {
     if !attr.is_file() {
-        return Ok(Err("it is not a regular file"));
+        return Ok(Validation::Invalid("it is not a regular file"));
     }
     let packed = match read_record_attribute(file) {
         Ok(Some(packed)) => packed,
-        Ok(None) => return Ok(Err("it has no record metadata")),
-        Err(e) if e.kind() == Kind::Range => return Ok(Err("its record metadata is too long")),
+        Ok(None) => return Ok(Validation::Invalid("it has no record metadata")),
+        Err(e) if e.kind() == Kind::Range => {
+            return Ok(Validation::Invalid("its record metadata is too long"));
+        }
         Err(e) => return Err(e),
     };
     let Ok(rec) = Record::decode(&packed) else {
-        return Ok(Err("its record metadata cannot be read"));
+        return Ok(Validation::Invalid("its record metadata cannot be read"));
     };
     if rec.tenant != *tenant {
-        return Ok(Err("it belongs to another tenant"));
+        return Ok(Validation::Invalid("it belongs to another tenant"));
     }
     if rec.epoch != epoch {
-        return Ok(Err("it was published in another epoch"));
+        return Ok(Validation::Invalid("it was published in another epoch"));
     }
     if !rec.editing && rec.payload_bytes != attr.size_bytes {
-        return Ok(Err("its length has changed since it was published"));
+        return Ok(Validation::Invalid("its length has changed since it was published"));
     }
     let Some(key) = rec.key_at(digest).cloned() else {
-        return Ok(Err(MISPLACED));
+        return Ok(Validation::Invalid(MISPLACED));
     };
-    Ok(Ok((attr, rec, key)))
+    Ok(Validation::Valid { record: rec, key })
 }
 
 /// Whether opening met a link, a foreign mount or a special file where a record should be.

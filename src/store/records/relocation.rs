@@ -1,7 +1,7 @@
 //! Moves the records of a renamed directory to their new keys, one record at a time.
 
 use super::Records;
-use super::moves::Moved;
+use super::moves::{KeyChange, Moved};
 use super::record_file::{RecordLookup, RecordPath};
 use crate::error::Result;
 use crate::key::{Key, RecordKind};
@@ -21,8 +21,9 @@ impl Records<'_> {
             return Ok(());
         }
         let id = self.node_at(tenant_epoch, &RecordPath { kind, ..place.clone() });
-        let Moved { blocks, left, .. } = self.move_record(tenant_epoch, (id, &old), (None, &new), true)?;
-        if let Some(e) = left {
+        let change = KeyChange { id, old: &old, new: &new, target: None };
+        let Moved { blocks, delete_error, .. } = self.move_record(tenant_epoch, change, true)?;
+        if let Some(e) = delete_error {
             // It was copied and cannot be deleted, so the copy goes again. Until then it counts.
             let is_linked = self.index.lock().count_surplus(id, place, &new.key, blocks.unwrap_or(0))?;
             let deleted = match is_linked {

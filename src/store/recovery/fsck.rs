@@ -23,7 +23,7 @@ use crate::store::disk::trash;
 use crate::store::disk::trash::Trashed;
 use crate::store::namespace::noted_rename::NotedRename;
 use crate::store::record_file;
-use crate::store::record_file::is_obstacle;
+use crate::store::record_file::{Validation, is_obstacle};
 use crate::store::removal::ownership::{EpochDir, Visitor};
 use crate::store::threads::walkers::Walkers;
 use crate::store::writing::checksum::read_sum;
@@ -701,9 +701,10 @@ impl Visitor for EpochCheck<'_> {
         let count = self.check.sums.records.fetch_add(1, Ordering::Relaxed) + 1;
         self.check.report.progress("records", count);
         let Some(digest) = Digest::parse(&entry.name) else { return Ok(()) };
-        match record_file::judge_file(file, os::stat(file)?, self.tenant, self.epoch, digest)? {
-            Ok(found) => self.sound(shard, digest, file, found),
-            Err(why) => {
+        let attr = os::stat(file)?;
+        match record_file::judge_file(file, attr, self.tenant, self.epoch, digest)? {
+            Validation::Valid { record, key } => self.sound(shard, digest, file, (attr, record, key)),
+            Validation::Invalid(why) => {
                 self.bad(FsckIssue::Record, shard, digest, decoded(file).map(|r| r.key), why);
                 Ok(())
             }

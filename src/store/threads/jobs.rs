@@ -11,7 +11,7 @@ use crate::error::Result;
 pub(in crate::store) struct JobReporter<'a, T> {
     walker: &'a Walker<'a>,
     failed: &'a AtomicBool,
-    tell: &'a mpsc::Sender<JobEvent<T>>,
+    sender: &'a mpsc::Sender<JobEvent<T>>,
 }
 
 enum JobEvent<T> {
@@ -30,7 +30,7 @@ impl<T> JobReporter<'_, T> {
     /// Counts `n` more.
     pub(in crate::store) fn found(&self, n: u64) {
         // The receiver outlives every sender.
-        drop(self.tell.send(JobEvent::Found(n)));
+        drop(self.sender.send(JobEvent::Found(n)));
     }
 }
 
@@ -52,7 +52,7 @@ pub(in crate::store) fn run<J: Sync, T: Send>(
             }
             let number = next.fetch_add(1, Ordering::Relaxed);
             let Some(job) = jobs.get(number) else { return };
-            let done = work(job, &JobReporter { walker, failed: &failed, tell: &sender });
+            let done = work(job, &JobReporter { walker, failed: &failed, sender: &sender });
             // What ended early because the walk is to end is not done.
             let done = done.and_then(|result| walker.go_on().map(|()| result));
             if done.is_err() {
@@ -66,9 +66,9 @@ pub(in crate::store) fn run<J: Sync, T: Send>(
     let listen = || {
         while left > 0
             && first.is_none()
-            && let Ok(told) = receiver.recv()
+            && let Ok(event) = receiver.recv()
         {
-            match told {
+            match event {
                 JobEvent::Found(n) => {
                     count += n;
                     progress(count);
@@ -97,8 +97,8 @@ mod tests {
     fn results_come_in_the_jobs_order_and_an_error_ends_all() {
         let jobs: Vec<u64> = (0..100).collect();
         let mut counted = 0;
-        let work = |job: &u64, told: &JobReporter<'_, u64>| {
-            told.found(1);
+        let work = |job: &u64, reporter: &JobReporter<'_, u64>| {
+            reporter.found(1);
             Ok(job * 2)
         };
         let stop = AtomicBool::new(false);

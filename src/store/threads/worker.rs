@@ -16,35 +16,35 @@ pub(in crate::store) fn start_thread(name: &str, run: impl FnOnce() + Send + 'st
 /// One bell, one thread that waits at it.
 #[derive(Default)]
 pub(in crate::store) struct WakeSignal {
-    rung: Mutex<Rung>,
+    requests: Mutex<Requests>,
     waiting: Condvar,
 }
 
 #[derive(Default)]
-struct Rung {
-    again: bool,
+struct Requests {
+    wake: bool,
     stop: bool,
 }
 
 impl WakeSignal {
     pub(in crate::store) fn wake(&self) {
-        self.rung.lock().again = true;
+        self.requests.lock().wake = true;
         self.waiting.notify_one();
     }
 
     /// The thread ends its rounds.
     pub(in crate::store) fn stop(&self) {
-        self.rung.lock().stop = true;
+        self.requests.lock().stop = true;
         self.waiting.notify_one();
     }
 
     /// Until somebody wakes, or so long; whether to go on.
     pub(in crate::store) fn wait(&self, most: Duration) -> bool {
-        let mut rung = self.rung.lock();
-        if !rung.again && !rung.stop {
-            self.waiting.wait_for(&mut rung, most);
+        let mut requests = self.requests.lock();
+        if !requests.wake && !requests.stop {
+            self.waiting.wait_for(&mut requests, most);
         }
-        rung.again = false;
-        !rung.stop
+        requests.wake = false;
+        !requests.stop
     }
 }

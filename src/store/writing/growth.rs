@@ -59,9 +59,10 @@ impl Store {
         attribute: (&str, &[u8]),
         mode: XattrMode,
     ) -> Result<()> {
-        let needs = SpaceRequest { bytes: (attribute.1.len() as u64).next_multiple_of(4096), key: false };
+        let (name, value) = attribute;
+        let needs = SpaceRequest { bytes: (value.len() as u64).next_multiple_of(4096), key: false };
         let _reservation = self.capacity().reserve(&*self.records().tenant_epoch_of(id)?, needs, Some(id))?;
-        self.disk.write_attribute(file, attribute, mode)?;
+        self.disk.write_attribute(file, name, value, mode)?;
         self.capacity().recount(id, file)
     }
 
@@ -75,7 +76,7 @@ impl Store {
             (Arc::clone(&index.tenants[node.tenant as usize].home), key)
         };
         let record = Record { checksum: Some(0), ..tenant_epoch.record(RecordKind::File, key) };
-        match self.disk.write_attribute(file, (record::XATTR, &record.encode()?), XattrMode::Create) {
+        match self.disk.write_attribute(file, record::XATTR, &record.encode()?, XattrMode::Create) {
             Err(e) if e.kind() != Kind::Exists => Err(e),
             _ => Ok(()),
         }

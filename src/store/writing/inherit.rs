@@ -24,8 +24,8 @@ pub(super) enum Inheritance {
 
 impl Inheritance {
     /// Whether the record that is replaced may have attributes that were not copied.
-    pub(super) fn is_outdated(self, standing: &Attr) -> bool {
-        self != Inheritance::Never && self != Inheritance::Copied { ino: standing.ino, ctime: standing.ctime }
+    pub(super) fn is_outdated(self, old: &Attr) -> bool {
+        self != Inheritance::Never && self != Inheritance::Copied { ino: old.ino, ctime: old.ctime }
     }
 }
 
@@ -43,13 +43,13 @@ pub(super) fn attributes_of(file: &File) -> Result<Vec<(String, Vec<u8>)>> {
 }
 
 /// Gives `file` the attributes of `standing`, except those that its writer has changed.
-pub(super) fn merge_attributes(standing: &File, file: &File, state: &StagedState) -> Result<()> {
+pub(super) fn merge_attributes(old: &File, file: &File, state: &StagedState) -> Result<()> {
     let inherited = |file| -> Result<Vec<_>> {
         let mut attributes = attributes_of(file)?;
         attributes.retain(|(name, _)| name != record::XATTR && !state.is_own_attribute(name));
         Ok(attributes)
     };
-    let (wanted, present) = (inherited(standing)?, inherited(file)?);
+    let (wanted, present) = (inherited(old)?, inherited(file)?);
     // Removals come first, since all attributes share one block.
     for (name, _) in present.iter().filter(|attribute| !wanted.contains(attribute)) {
         os::xattr_remove(file, name)?;
@@ -59,11 +59,11 @@ pub(super) fn merge_attributes(standing: &File, file: &File, state: &StagedState
 }
 
 /// Gives `file` the owner and the mode of `standing`, less the set-id bits that writing has cleared.
-pub(super) fn keep_owner(file: &File, standing: &Attr, lost_bits: u32) -> Result<()> {
-    let (attr, mode) = (os::stat(file)?, standing.mode & 0o7777 & !lost_bits);
-    let is_another = (attr.uid, attr.gid) != (standing.uid, standing.gid);
+pub(super) fn keep_owner(file: &File, old: &Attr, lost_bits: u32) -> Result<()> {
+    let (attr, mode) = (os::stat(file)?, old.mode & 0o7777 & !lost_bits);
+    let is_another = (attr.uid, attr.gid) != (old.uid, old.gid);
     if is_another {
-        os::chown(file, Some(standing.uid), Some(standing.gid))?;
+        os::chown(file, Some(old.uid), Some(old.gid))?;
     }
     if is_another || attr.mode & 0o7777 != mode { os::chmod(file, mode) } else { Ok(()) }
 }

@@ -268,7 +268,7 @@ impl Store {
         let node = self.index.lock().add_pending(parent, name, tenant_epoch.number, kind, dir);
         let (file, state) = (Arc::new(file), Arc::new(StagedState::default()));
         if kind == RecordKind::File {
-            self.writes.add_staged((&tenant_epoch, node), &staged_name, &file, &state);
+            self.writes.add_staged(&tenant_epoch, node, &staged_name, &file, &state);
             self.capacity().wake_watch();
         }
         let staged = Staged {

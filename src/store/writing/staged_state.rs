@@ -187,7 +187,7 @@ impl StagedState {
     pub(super) fn empty(
         self: &Arc<Self>,
         file: &Arc<File>,
-        beside: bool,
+        in_background: bool,
         remove: impl Fn() -> bool + Clone + Send + 'static,
     ) {
         if !self.fail_unclaimed() || self.marks.fetch_or(EMPTYING, Ordering::AcqRel) & EMPTYING != 0 {
@@ -205,15 +205,15 @@ impl StagedState {
                 state.marks.fetch_and(!EMPTYING, Ordering::AcqRel);
             }
         };
-        if !beside || sync::spawn("fencefs-empty", run.clone()).is_err() {
+        if !in_background || sync::spawn("fencefs-empty", run.clone()).is_err() {
             run();
         }
     }
 
     /// Keeps the bytes for a publication; `None` when the value is doomed.
     pub(super) fn claim(self: &Arc<Self>) -> Option<Claim> {
-        let hale = |marks| (marks & FAILED == 0).then_some(marks | CLAIMED);
-        self.marks.fetch_update(Ordering::AcqRel, Ordering::Acquire, hale).ok()?;
+        let whole = |marks| (marks & FAILED == 0).then_some(marks | CLAIMED);
+        self.marks.fetch_update(Ordering::AcqRel, Ordering::Acquire, whole).ok()?;
         Some(Claim { state: Arc::clone(self) })
     }
 }
@@ -281,8 +281,8 @@ mod tests {
     #[test]
     fn a_claim_that_looks_before_it_takes_is_found() {
         let look_and_take = |state: &Arc<StagedState>| {
-            let hale = !state.is_doomed();
-            hale.then(|| {
+            let whole = !state.is_doomed();
+            whole.then(|| {
                 state.marks.fetch_or(CLAIMED, Ordering::AcqRel);
                 Claim { state: Arc::clone(state) }
             })

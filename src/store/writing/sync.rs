@@ -5,7 +5,7 @@ use std::fs::File;
 use crate::error::{Kind, Result};
 use crate::format::record::Record;
 use crate::os;
-use crate::store::disk::horizon::says_synced;
+use crate::store::disk::horizon::is_marked_synced;
 use crate::store::{NodeId, Store};
 
 impl Store {
@@ -17,7 +17,7 @@ impl Store {
         if !self.root.notes_syncs || self.records().is_attached(id) {
             return os::sync_file(file).and_then(|()| self.horizon.sync_names());
         }
-        if !says_synced(file)? {
+        if !is_marked_synced(file)? {
             os::write_out(file)?;
             let note =
                 |file: &File, record| self.disk.update_record(file, &Record { synced: true, ..record });

@@ -14,7 +14,7 @@ use crate::store::threads::worker::WakeSignal;
 use crate::sync::Mutex;
 
 /// How long the watch sleeps while nothing is written: the next writer wakes it.
-const REST: Duration = Duration::from_secs(3600);
+const IDLE_SLEEP: Duration = Duration::from_secs(3600);
 
 /// A value in staging.
 struct Staging {
@@ -40,12 +40,12 @@ struct Written {
     /// By name in staging.
     staged: HashMap<String, Staging>,
     edited: HashMap<NodeId, Edited>,
-    left: Vec<OrphanedWriter>,
+    orphans: Vec<OrphanedWriter>,
 }
 
 impl Written {
     fn is_empty(&self) -> bool {
-        self.staged.is_empty() && self.edited.is_empty() && self.left.is_empty()
+        self.staged.is_empty() && self.edited.is_empty() && self.orphans.is_empty()
     }
 }
 
@@ -56,7 +56,7 @@ pub(in crate::store) struct OrphanedWriter {
     pub(super) state: Arc<StagedState>,
     /// The key that it edits, or did.
     pub(super) edits: Option<NodeId>,
-    pub(super) asked: Instant,
+    pub(super) polled_at: Instant,
 }
 
 /// A value that is being written.
@@ -75,7 +75,7 @@ pub(in crate::store) struct Writes {
     edits: [AtomicU64; 256],
     staged_bytes: AtomicU64,
     /// Values are being written, or were lately: the watch and the keeper look often, and need not be woken for one more.
-    looking: AtomicBool,
+    sampling: AtomicBool,
     /// They have come near the quota: the next look is soon.
     near: AtomicBool,
     signal: WakeSignal,
@@ -87,7 +87,7 @@ impl Writes {
             written: Mutex::default(),
             edits: std::array::from_fn(|_| AtomicU64::new(0)),
             staged_bytes: AtomicU64::new(0),
-            looking: AtomicBool::new(false),
+            sampling: AtomicBool::new(false),
             near: AtomicBool::new(false),
             signal: WakeSignal::default(),
         }
@@ -95,7 +95,8 @@ impl Writes {
 
     pub(super) fn add_staged(
         &self,
-        (tenant_epoch, node): (&Arc<TenantEpoch>, NodeId),
+        tenant_epoch: &Arc<TenantEpoch>,
+        node: NodeId,
         name: &str,
         file: &Arc<File>,
         state: &Arc<StagedState>,
@@ -164,7 +165,7 @@ impl Writes {
     }
 
     /// Notes what an edited value occupies; whether that has stayed the same for long enough to count as used.
-    pub(super) fn has_rested(&self, id: NodeId, allocated_bytes: u64, now: Instant) -> bool {
+    pub(super) fn has_stopped_growing(&self, id: NodeId, allocated_bytes: u64, now: Instant) -> bool {
         let mut written = self.written.lock();
         let Some(edited) = written.edited.get_mut(&id) else { return false };
         if edited.seen.0 != allocated_bytes {
@@ -183,21 +184,21 @@ impl Writes {
     }
 
     pub(super) fn add_orphan(&self, orphan: OrphanedWriter) {
-        self.written.lock().left.push(orphan);
+        self.written.lock().orphans.push(orphan);
     }
 
     pub(super) fn orphans(&self) -> Vec<OrphanedWriter> {
-        self.written.lock().left.clone()
+        self.written.lock().orphans.clone()
     }
 
     pub(super) fn forget_orphan(&self, file: &Arc<File>) {
-        self.written.lock().left.retain(|one| !Arc::ptr_eq(&one.file, file));
+        self.written.lock().orphans.retain(|one| !Arc::ptr_eq(&one.file, file));
     }
 
     /// It has just been asked whether the orphan is still there.
-    pub(super) fn note_asked(&self, file: &Arc<File>) {
-        for one in self.written.lock().left.iter_mut().filter(|one| Arc::ptr_eq(&one.file, file)) {
-            one.asked = Instant::now();
+    pub(super) fn note_polled(&self, file: &Arc<File>) {
+        for one in self.written.lock().orphans.iter_mut().filter(|one| Arc::ptr_eq(&one.file, file)) {
+            one.polled_at = Instant::now();
         }
     }
 
@@ -218,7 +219,7 @@ impl Writes {
     }
 
     /// Keeps the result of a look: what they occupy, and whether that is near the quota.
-    pub(super) fn note_look(&self, staged_bytes: u64, is_near: bool) {
+    pub(super) fn note_sample(&self, staged_bytes: u64, is_near: bool) {
         self.near.store(is_near, Ordering::Relaxed);
         self.staged_bytes.store(staged_bytes, Ordering::Relaxed);
     }
@@ -230,12 +231,12 @@ impl Writes {
 
     /// Whether there are any, or were lately.
     pub(in crate::store) fn are_active(&self) -> bool {
-        self.looking.load(Ordering::Acquire)
+        self.sampling.load(Ordering::Acquire)
     }
 
     /// Wakes the watch; whether it was at rest.
     pub(in crate::store) fn wake(&self) -> bool {
-        let was_at_rest = !self.looking.swap(true, Ordering::SeqCst);
+        let was_at_rest = !self.sampling.swap(true, Ordering::SeqCst);
         if was_at_rest {
             self.signal.wake();
         }
@@ -245,34 +246,34 @@ impl Writes {
     /// Whether nothing is being written, so that whoever begins wakes the watch; else it goes on looking.
     pub(in crate::store) fn may_rest(&self) -> bool {
         stall!("watch.rest");
-        self.looking.store(false, Ordering::SeqCst);
+        self.sampling.store(false, Ordering::SeqCst);
         // Who came before this woke nobody: asked after it, or the watch would sleep beside a writer at full speed.
         let rests = self.written.lock().is_empty();
         if !rests {
-            self.looking.store(true, Ordering::SeqCst);
+            self.sampling.store(true, Ordering::SeqCst);
         }
         rests
     }
 
     /// Calls `look` whenever a look is due, until it returns false or [`Writes::stop`] is called.
-    pub(super) fn watch(&self, mut look: impl FnMut() -> bool) {
-        let (mut idle_looks, mut looking, mut took) = (0, false, Duration::ZERO);
+    pub(super) fn watch(&self, mut sample: impl FnMut() -> bool) {
+        let (mut idle_samples, mut sampling, mut took) = (0, false, Duration::ZERO);
         loop {
-            let asked = !looking && self.are_active();
+            let asked = !sampling && self.are_active();
             let writing = !self.written.lock().is_empty();
-            idle_looks = if writing || asked { 0 } else { idle_looks + 1 };
-            looking = idle_looks < limits::IDLE_LOOKS || !self.may_rest();
+            idle_samples = if writing || asked { 0 } else { idle_samples + 1 };
+            sampling = idle_samples < limits::IDLE_LOOKS || !self.may_rest();
             let wait = match self.near.load(Ordering::Relaxed) {
                 true => limits::STAGED_POLL_NEAR,
-                false if looking => limits::STAGED_POLL,
-                false => REST,
+                false if sampling => limits::STAGED_POLL,
+                false => IDLE_SLEEP,
             };
             // However many values are being written, others have the processor most of the time.
             if !self.signal.wait(wait.max(took * limits::LOOKS_REST)) {
                 return;
             }
             let begin = Instant::now();
-            if !look() {
+            if !sample() {
                 return;
             }
             took = begin.elapsed();
@@ -313,9 +314,10 @@ mod tests {
     #[test]
     fn growth_rests_once_it_has_stopped_for_a_while() {
         let (writes, begin) = (with_editors(1), Instant::now());
-        let looks = [(4096, 0), (8192, 2), (8192, 3), (8192, 4), (12288, 6)];
-        let rested = looks
-            .map(|(bytes, halves)| writes.has_rested(KEY, bytes, begin + limits::EDIT_RESTS * halves / 2));
+        let samples = [(4096, 0), (8192, 2), (8192, 3), (8192, 4), (12288, 6)];
+        let rested = samples.map(|(bytes, halves)| {
+            writes.has_stopped_growing(KEY, bytes, begin + limits::EDIT_RESTS * halves / 2)
+        });
         assert_eq!(rested, [false, false, false, true, false]);
     }
 
