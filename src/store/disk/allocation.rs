@@ -1,20 +1,21 @@
-//! A call of fallocate(2).
+//! The arguments of fallocate(2).
 
 use crate::os::Attr;
 
 /// A range that a program wants space for, by fallocate(2).
 #[derive(Debug, Clone, Copy)]
 pub struct Allocation {
-    /// Raw mode bits.
+    /// The `mode` argument of fallocate(2): `FALLOC_FL_*` bits.
     pub mode: i32,
-    /// Where it begins.
+    /// The start of the range, in bytes.
     pub offset: u64,
-    /// How long it is.
+    /// The length of the range, in bytes.
     pub length: u64,
 }
 
 impl Allocation {
-    /// What a file has allocated afterwards, at most: some of the range may be there already.
+    /// The most bytes that a file with `attr` has allocated after this call. Part of the range may be
+    /// allocated already.
     pub(in crate::store) fn leaves(&self, attr: &Attr) -> u64 {
         let has = attr.allocated_bytes();
         let end = self.offset.saturating_add(self.length).max(attr.size_bytes);

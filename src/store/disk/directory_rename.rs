@@ -9,7 +9,8 @@ use crate::os::{self, XattrMode};
 use crate::store::index::home::TenantEpoch;
 
 impl Disk {
-    /// Writes a rename to the epoch directory, or removes it there when no move is left.
+    /// Stores a pending directory rename in the epoch directory's attribute, or removes the attribute if no
+    /// move is left.
     pub(in crate::store) fn note_rename(
         &self,
         tenant_epoch: &TenantEpoch,
@@ -23,7 +24,8 @@ impl Disk {
         })
     }
 
-    /// A checkpoint without pending renames tells every name: whatever an epoch directory says of a rename is older.
+    /// Removes the rename attribute from these epoch directories. After a checkpoint without pending renames,
+    /// any such attribute is out of date.
     pub(in crate::store) fn forget_renames(&self, tenant_epochs: &[Arc<TenantEpoch>]) -> Result<()> {
         tenant_epochs.iter().try_for_each(|tenant_epoch| {
             if has_epoch_dir(tenant_epoch)? { self.forget_rename_of(tenant_epoch) } else { Ok(()) }
@@ -35,7 +37,7 @@ impl Disk {
     }
 }
 
-/// A start on a full disk may have found no block for it.
+/// Returns whether a tenant's epoch directory exists. A start on a full disk may have failed to create it.
 pub(in crate::store) fn has_epoch_dir(tenant_epoch: &TenantEpoch) -> Result<bool> {
     Ok(tenant_epoch.top.open_dir_if_any(tenant_epoch.epoch.to_string())?.is_some())
 }

@@ -10,11 +10,11 @@ use super::free_space::nearly_full_bytes;
 use crate::config::limits;
 use crate::os::FsSpace;
 
-/// What the samples of free space have found.
+/// The results of sampling the disk's free space.
 #[derive(Debug, Default)]
 pub(in crate::store) struct Headroom {
     is_ample: AtomicBool,
-    /// Samples that found the disk nearly full.
+    /// The number of samples that found the disk nearly full.
     shortages: AtomicU64,
 }
 
@@ -30,13 +30,13 @@ impl Headroom {
         }
     }
 
-    /// This moment, if the last sample found ample room.
+    /// Returns a token for the present moment, if the last sample found ample free space.
     pub(in crate::store) fn ample_now(&self) -> Option<AmpleAt> {
         let now = AmpleAt(self.shortages.load(Ordering::SeqCst));
         self.is_ample.load(Ordering::SeqCst).then_some(now)
     }
 
-    /// Whether a write may have met a full disk since then.
+    /// Returns whether a sample has found the disk nearly full since `then`, so that a write may have failed.
     pub(in crate::store) fn was_short_since(&self, then: AmpleAt) -> bool {
         self.shortages.load(Ordering::SeqCst) != then.0
     }

@@ -1,15 +1,16 @@
-//! The horizon: until when the disk is known to have all that was written.
+//! The horizon: the time up to which all published values are known to be on the disk.
 //!
-//! With `--durability rename` no close waits for the disk. What a loss of power leaves of the newest values may then be a
-//! part, or an older state, in a file of the right length: nothing in it tells. So while values are published a thread has
-//! the filesystem write everything out now and then, and notes the moment: the horizon. A start that finds the disk cut
-//! off believes a value whose file was made before it, and one that a checksum can tell about; the others are deleted.
+//! With `--durability rename` no close waits for the disk. After a power loss a recent value may then be
+//! partial or stale, in a file of the right length, and the file does not show it. So while values are
+//! published, a thread syncs the filesystem periodically and records the time: the horizon. A start after a
+//! power loss trusts a value whose file was created before the horizon, or that has a checksum to verify. It
+//! deletes the others.
 //!
-//! A value that is synced by itself says so in its record, which is believed whenever it was made. In a store of format 1 no record can, and the
-//! horizon moves for it.
+//! A value that was synced individually has a flag in its record, and is trusted whenever it was created.
+//! Records of format 1 have no such flag, so there the horizon is advanced instead.
 //!
-//! INVARIANT: a value whose file was made before the horizon is on the disk as a whole before it gets its name. Where
-//! somebody wrote for so long that the horizon has moved past the file, its publication is synced.
+//! INVARIANT: a value whose file was created before the horizon is completely on the disk before it is
+//! published. If the horizon passes a file that is still being written, its publication syncs it.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -23,33 +24,36 @@ use crate::store::disk::record_attribute::read_record_attribute;
 use crate::store::threads::worker::WakeSignal;
 use crate::sync::Mutex;
 
-/// The horizon on the data directory: seconds, nanoseconds, and which life of the disk's cache it was noted in.
+/// The attribute of the data directory that holds the horizon: seconds, nanoseconds, and an id of the page
+/// cache's lifetime.
 const XATTR: &str = "user.fencefs.horizon";
-/// Every value is synced before it gets its name.
+/// The horizon of a store that syncs every value before it is published.
 const ALL: Timespec = Timespec { sec: i64::MAX, nsec: 0 };
 
 #[derive(Debug, Clone, Copy)]
 struct HorizonTimes {
-    /// What the disk has been told; none by a version that knew of none, and in a new store.
+    /// The horizon that is stored on the disk. `None` in a new store, and in one written by a version without
+    /// a horizon.
     noted: Option<Timespec>,
-    /// The same, or where it is moving to.
+    /// The horizon that a running sync will store; otherwise equal to `noted`.
     next: Timespec,
 }
 
-/// The horizon, and what moves it.
+/// The time up to which published values are on the disk, and the state of the syncs that advance it.
 pub(in crate::store) struct Horizon {
     times: Mutex<HorizonTimes>,
-    /// Where the last start found the disk cut off: what was made from then on may be torn.
+    /// After a power loss, the horizon that the start found: files created from then on may be torn.
     torn_from: Option<Timespec>,
-    /// The store was copied since: its files are as old as the copy, and only their times of change tell of the values.
+    /// The store is a copy. Its files' birth times are those of the copying, so their modification times are
+    /// used instead.
     is_copy: bool,
-    /// Values that were, and are deleted.
+    /// The number of values that the start deleted because they may be torn.
     lost: AtomicU64,
-    /// Values were published that nobody has synced.
+    /// Values were published since the last sync.
     behind: AtomicBool,
-    /// The number of the last move that succeeded.
+    /// The sequence number of the last sync that succeeded.
     moved: Mutex<u64>,
-    /// How many were begun.
+    /// The number of syncs that have begun.
     begun: AtomicU64,
     signal: Arc<WakeSignal>,
     disk: Arc<Disk>,
@@ -62,12 +66,13 @@ fn parse(text: &[u8]) -> Option<(Timespec, &str)> {
 }
 
 impl Horizon {
-    /// What the last daemon noted, and whether the disk was cut off from it: `unclean` where it had no clean stop.
+    /// Reads the stored horizon and detects whether the page cache was lost since. `unclean` means that the
+    /// last daemon did not stop cleanly.
     pub(in crate::store) fn of(disk: &Arc<Disk>, unclean: bool) -> Result<Horizon> {
         let data: &Dir = disk.data();
         let text = os::xattr_get(data, XATTR, 256)?;
         let noted = text.as_deref().and_then(parse);
-        // Nothing is noted on a directory before it is made.
+        // A directory that is younger than the horizon stored on it must be a copy.
         let is_copy = match noted {
             Some((at, _)) => at != ALL && os::born(data)? > at,
             None => false,
@@ -75,7 +80,8 @@ impl Horizon {
         let is_cut_off = match noted {
             Some((at, cache_id)) => {
                 let now = os::process::life_of_cache(os::stat(data)?.dev);
-                // Who copied it read what the cache had, so another disk is no loss; another start of the machine may be one.
+                // A copy reads through the page cache, so a different device loses nothing. A reboot may have
+                // lost data.
                 let machine = |cache_id: &str| cache_id.split(' ').next().map(str::to_owned);
                 let is_same = if is_copy { machine(cache_id) == machine(&now) } else { cache_id == now };
                 unclean && at != ALL && !is_same
@@ -105,12 +111,12 @@ impl Horizon {
         &self.signal
     }
 
-    /// Whether values were published since the last sync.
+    /// Returns whether values were published since the last sync.
     pub(in crate::store) fn is_behind(&self) -> bool {
         self.behind.load(Ordering::Relaxed)
     }
 
-    /// Whether this start follows a power loss, or another loss of the page cache.
+    /// Returns whether this start follows a power loss, or another loss of the page cache.
     pub(in crate::store) fn follows_power_loss(&self) -> bool {
         self.torn_from.is_some()
     }
@@ -125,7 +131,7 @@ impl Horizon {
         self.lost.load(Ordering::Relaxed)
     }
 
-    /// Whether a file was created before the horizon that is on the disk, so that a start trusts it.
+    /// Returns whether a file was created before the horizon that is on the disk, so that a start trusts it.
     pub(in crate::store) fn covers(&self, file: &File) -> bool {
         let noted = self.times.lock().noted;
         noted.is_some_and(|at| os::born(file).is_ok_and(|born| born < at))
@@ -143,7 +149,7 @@ impl Horizon {
         *self.moved.lock()
     }
 
-    /// Writes the horizon for this daemon's durability, once the store is recovered.
+    /// Stores the horizon that fits this daemon's durability mode. Called once the store is recovered.
     pub(in crate::store) fn resume(&self, was_unclean: bool) -> Result<()> {
         let noted = self.times.lock().noted;
         match noted {
@@ -156,33 +162,34 @@ impl Horizon {
         }
     }
 
-    /// Whether a file may be torn by the loss of power that this start follows.
+    /// Returns whether the power loss before this start may have torn a file.
     pub(in crate::store) fn may_be_torn(&self, file: &File) -> Result<bool> {
         let Some(from) = self.torn_from else { return Ok(false) };
         let made = if self.is_copy { os::stat(file)?.mtime } else { os::born(file)? };
         Ok(made >= from && !is_marked_synced(file)?)
     }
 
-    /// Whether a value, all of which is written, is to be synced before it gets its name.
+    /// Returns whether a completely written value must be synced before it is published.
     pub(in crate::store) fn syncs(&self, file: &File) -> Result<bool> {
         if self.disk.is_durable() {
             return Ok(true);
         }
         let (next, born) = (self.times.lock().next, os::born(file)?);
-        // Where the clock went back the horizon follows it, or everything would be synced until it is there again.
+        // If the clock went back, the horizon must be reset too. Otherwise every put would sync until the
+        // clock caught up.
         if born >= next || next > Timespec::now() {
             self.behind.store(true, Ordering::Relaxed);
         }
         Ok(born < next)
     }
 
-    /// A forecast of [`Store::syncs`] that needs no system call, for a file created at about this time.
+    /// Predicts [`Horizon::syncs`] without a system call, for a file created at about this time.
     pub(in crate::store) fn is_behind_horizon(&self, created: Timespec) -> bool {
         created < self.times.lock().next
     }
 
-    /// Makes everything durable that was done until now, and moves the horizon here: fsync of a directory. Those who come while that is
-    /// under way share the next.
+    /// Syncs the filesystem and advances the horizon to now. Callers that arrive during a sync share the next
+    /// one.
     pub(in crate::store) fn sync_names(&self) -> Result<()> {
         let before = self.begun.load(Ordering::SeqCst);
         let mut moved = self.moved.lock();
@@ -192,7 +199,7 @@ impl Horizon {
         let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
         let next = if self.disk.is_durable() { ALL } else { Timespec::now() };
         self.behind.store(false, Ordering::Relaxed);
-        // First: what was begun before and is published from now on is synced by itself.
+        // Set before the sync, so that an older file that is published from now on is synced individually.
         self.times.lock().next = next;
         let done = self.disk.data().sync_filesystem().and_then(|()| self.note_horizon(next));
         match done {
@@ -218,7 +225,7 @@ impl Horizon {
     }
 }
 
-/// Whether a file's record says that it was synced.
+/// Returns whether a file's record has the flag that it was synced individually.
 pub(in crate::store) fn is_marked_synced(file: &File) -> Result<bool> {
     let packed = read_record_attribute(file)?;
     Ok(packed.is_some_and(|packed| Record::decode(&packed).is_ok_and(|record| record.synced)))

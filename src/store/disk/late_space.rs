@@ -1,5 +1,6 @@
-//! Free space as it is: btrfs gives back what was deleted only with its next transaction, which may be half a minute away. Until
-//! then its disk looks as full as before, and whoever evicts by that look evicts everything.
+//! Reclaims the space of deleted files on btrfs, which frees it only with its next transaction, up to half a
+//! minute later. Until then the disk seems as full as before, and eviction by free space would evict
+//! everything.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -8,10 +9,10 @@ use crate::config::limits;
 use crate::error::Result;
 use crate::sync::Mutex;
 
-/// What this store's filesystem has yet to give back.
+/// Tracks when the filesystem needs a sync to free the space of deleted files.
 #[derive(Debug, Default)]
 pub(in crate::store) struct LateSpace {
-    /// Something was evicted since it was asked for.
+    /// A value was evicted since the last sync.
     evicted: AtomicBool,
     synced_at: Mutex<Option<Instant>>,
 }
@@ -21,14 +22,15 @@ impl LateSpace {
         self.evicted.store(true, Ordering::Relaxed);
     }
 
-    /// Has `sync` fetch the space back, after an eviction or a pause; whether it ran. Callers wait for one that is under way.
+    /// Calls `sync` to free the space of deleted files, if a value was evicted or `LATE_SPACE_PAUSE` has
+    /// passed since the last call. Returns whether it did. Callers wait for a sync that is under way.
     pub(super) fn reclaim(
         &self,
         clock: impl Fn() -> Instant,
         sync: impl FnOnce() -> Result<()>,
     ) -> Result<bool> {
         let mut synced_at = self.synced_at.lock();
-        // Others delete as well.
+        // Sync periodically even without evictions: unlinks and other programs delete files too.
         let is_due = synced_at.is_none_or(|at| clock() >= at + limits::LATE_SPACE_PAUSE);
         if !self.evicted.swap(false, Ordering::Relaxed) && !is_due {
             return Ok(false);

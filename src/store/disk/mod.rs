@@ -32,7 +32,7 @@ use headroom::Headroom;
 use late_space::LateSpace;
 use spare::Spare;
 
-/// On the data directory, once any record has an ACL.
+/// The attribute that is set on the data directory once any record has an ACL.
 const ACLS_XATTR: &str = "user.fencefs.acls";
 
 /// A change that has taken effect on the disk, so the index must follow it.
@@ -44,11 +44,11 @@ pub(super) struct Applied<T = ()> {
 }
 
 impl Applied {
-    /// A change with no step left.
+    /// A change that has no further step that could fail.
     pub(super) const DONE: Applied = Applied { outcome: Ok(()) };
 }
 
-/// `data/` and the directories in it.
+/// The store's directories below `data/`, and the state of their filesystem.
 pub(super) struct Disk {
     data: Dir,
     staging: Dir,
@@ -97,7 +97,7 @@ impl Disk {
         })
     }
 
-    /// Makes those of its directories again that somebody has deleted; whether there were any.
+    /// Recreates the directories of `data/` that another program has deleted. Returns whether there were any.
     pub(super) fn restore(&self) -> Result<bool> {
         let mut is_restored = false;
         for (dir, name) in [
@@ -120,7 +120,8 @@ impl Disk {
         Ok(is_restored)
     }
 
-    /// Does something in one of its directories, and once more if that had to be made again.
+    /// Runs an operation in a directory of `data/`, and retries once if a deleted directory had to be
+    /// recreated.
     pub(super) fn restoring<T>(&self, run: impl Fn() -> Result<T>) -> Result<T> {
         match run() {
             Err(e) if e.kind() == Kind::NotFound && self.restore()? => run(),
@@ -128,7 +129,7 @@ impl Disk {
         }
     }
 
-    /// Whether every change is synced before it is reported (`--durability fsync`).
+    /// Returns whether every change is synced before it is reported (`--durability fsync`).
     pub(super) fn is_durable(&self) -> bool {
         self.is_durable
     }
@@ -160,22 +161,22 @@ impl Disk {
         &self.data
     }
 
-    /// Values that are not published yet.
+    /// The directory of the values that are not published yet.
     pub(super) fn staging(&self) -> &Dir {
         &self.staging
     }
 
-    /// Epoch directories that removals have taken and not deleted yet.
+    /// The directory of the epoch directories that removals have moved away and not deleted yet.
     pub(super) fn trash(&self) -> &Dir {
         &self.trash
     }
 
-    /// Files that failed validation.
+    /// The directory of the files that failed validation.
     pub(super) fn quarantine(&self) -> &Dir {
         &self.quarantine
     }
 
-    /// One directory a tenant.
+    /// The directory that has one subdirectory for each tenant.
     pub(super) fn tenants(&self) -> &Arc<Dir> {
         &self.tenants
     }
@@ -194,7 +195,7 @@ impl Disk {
         self.serial.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// The user and group that new files belong to.
+    /// The daemon's uid and gid, which own the files that it creates.
     pub(super) fn daemon(&self) -> (u32, u32) {
         self.daemon
     }
@@ -203,7 +204,7 @@ impl Disk {
         self.daemon.0
     }
 
-    /// Gives a new file or directory to `uid` and `gid`, unless it is theirs already.
+    /// Changes the owner of a new file or directory to `uid` and `gid`, unless they are the daemon's own.
     pub(super) fn own(&self, fd: impl AsFd, uid: u32, gid: u32) -> Result<()> {
         if (uid, gid) == self.daemon { Ok(()) } else { os::chown(fd, Some(uid), Some(gid)) }
     }
@@ -229,16 +230,16 @@ impl Disk {
     }
 }
 
-/// Opens a directory of `data/`, or makes it. Only the tenants' is not the daemon's alone.
+/// Opens or creates a directory of `data/`. All but the tenants' directory are private to the daemon.
 fn ensure_dir(data: &Dir, name: &str) -> Result<Dir> {
     data.ensure_dir(name, if name == layout::TENANTS { 0o755 } else { 0o700 })
 }
 
-/// A name in staging, for a moment.
+/// The name of the temporary file in staging with which the attribute size is probed.
 const PROBE: &str = "probe.attribute";
 
-/// The longest metadata that a record can have in this filesystem. Where it cannot be tried it is taken for the format's own
-/// limit, and a key that is too long is refused by the filesystem itself.
+/// Probes the longest record attribute that this filesystem can store. On a full disk it returns the format's
+/// limit, and the filesystem itself refuses a key that is too long.
 fn probe_record_bytes(staging: &Dir) -> Result<usize> {
     staging.unlink(PROBE)?;
     let tried = staging.create_file(PROBE, 0o600).and_then(|file| {
@@ -250,7 +251,7 @@ fn probe_record_bytes(staging: &Dir) -> Result<usize> {
             Err(e) => Err(e),
         };
         let (mut least, mut most) = (0, record::MAX_XATTR_BYTES);
-        // A full disk has no block to try with.
+        // On a full disk a failed probe proves nothing.
         if fits(most)? || staging.space()?.available_bytes < limits::FULL_DISK_BYTES {
             return Ok(most);
         }

@@ -1,6 +1,7 @@
-//! Shard directories that were just used, kept open: a put needs three, and a busy tenant needs the same 256 again and again.
+//! A cache of open shard directories: a put needs three, and a busy tenant uses the same 256 repeatedly.
 //!
-//! All are closed once a second, so a store at rest holds none, and a shard that somebody moves is not followed for long.
+//! All are closed once a second, so an idle store holds none, and a shard that another program moves is not
+//! used for long.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -35,7 +36,8 @@ struct Kept {
 
 impl Kept {
     fn new() -> Kept {
-        // Clients' open files come first. A part of a tenant's shards would rarely be the one that is needed.
+        // With few descriptors, leave them to clients' files. Caching only some of a tenant's shards would
+        // rarely hit.
         let limit = descriptor_limit();
         let most = if limit < limits::DESCRIPTORS_FOR_OPEN_SHARDS { 0 } else { limits::OPEN_SHARDS };
         Kept { dirs: HashMap::new(), most, since: Instant::now() }
@@ -43,7 +45,7 @@ impl Kept {
 }
 
 impl OpenShards {
-    /// The shard, unless it is not open or has been deleted since.
+    /// Returns the cached shard directory, unless it has been deleted since it was opened.
     pub(in crate::store) fn get(&self, id: ShardId) -> Result<Option<Arc<Dir>>> {
         let dir = self.0.lock().as_ref().and_then(|kept| kept.dirs.get(&id).cloned());
         Ok(match dir {
@@ -52,19 +54,19 @@ impl OpenShards {
         })
     }
 
-    /// Keeps a shard open, if there is room.
+    /// Adds an open shard directory to the cache, if the cache has room.
     pub(in crate::store) fn keep(&self, id: ShardId, dir: Dir) -> Arc<Dir> {
         let dir = Arc::new(dir);
         let mut kept = self.0.lock();
         let Kept { dirs, most, .. } = kept.get_or_insert_with(Kept::new);
         let deleted = (dirs.len() < *most).then(|| dirs.insert(id, Arc::clone(&dir)));
-        // The last close of a deleted directory goes to the disk.
+        // Unlock first: the last close of a deleted directory does disk I/O.
         drop(kept);
         drop(deleted);
         dir
     }
 
-    /// Before shards are deleted: an open one would keep its blocks.
+    /// Closes all cached shards. Call it before deleting shards, since an open directory keeps its blocks.
     pub(in crate::store) fn close(&self) {
         let _kept = self.0.lock().take();
     }
@@ -75,7 +77,7 @@ impl OpenShards {
 }
 
 impl Disk {
-    /// The shard directory of a digest.
+    /// Opens the shard directory of a digest; `None` if it does not exist.
     pub(in crate::store) fn shard(
         &self,
         tenant_epoch: &TenantEpoch,

@@ -1,5 +1,6 @@
-//! Shard directories that are not in memory, read together: who has to wait for one would wait for the next as well, and for a rename
-//! everybody who works in the same directory of the mount waits along.
+//! Reads a tenant's shard directories into the kernel's cache in parallel. A caller that waits for one cold
+//! shard would wait for the next as well, and a waiting rename blocks all other work in its directory of the
+//! mount.
 
 use std::thread;
 
@@ -9,7 +10,7 @@ use crate::error::Result;
 use crate::os::{Below, Dir};
 use crate::store::index::home::TenantEpoch;
 
-/// A name that no record has: to look for it, the directory is read.
+/// A name that no record has. Looking it up makes the kernel read the directory.
 const ABSENT_NAME: &str = "-";
 
 fn read(epoch: &Below, upper: &[u8]) -> Result<()> {
@@ -19,7 +20,8 @@ fn read(epoch: &Below, upper: &[u8]) -> Result<()> {
 }
 
 impl Disk {
-    /// A shard of this tenant is not in memory: reads them all beside the caller, where they are few.
+    /// Starts reading all shards of a tenant in the background, if they are few. Called when one of them was
+    /// not cached.
     pub(super) fn read_shards_ahead(&self, tenant_epoch: &TenantEpoch) {
         if tenant_epoch.shards.most_uppers() > limits::READ_AHEAD_AT_ONCE {
             return;
@@ -29,7 +31,7 @@ impl Disk {
             let uppers = epoch.entries().unwrap_or_default();
             thread::scope(|scope| {
                 for upper in uppers.iter().take(limits::READ_AHEAD_AT_ONCE) {
-                    // Whoever needs what could not be read here is told why.
+                    // Errors are ignored: an operation that needs the shard gets the error itself.
                     let read = || drop(read(&epoch, &upper.name));
                     drop(thread::Builder::new().name("fencefs-ahead".into()).spawn_scoped(scope, read));
                 }

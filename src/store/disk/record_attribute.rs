@@ -18,7 +18,8 @@ impl Disk {
         self.spare.retry(|| self.write_record(file, rec))
     }
 
-    /// [`Store::write_record`] of a value that is whole now: without its checksum where its attributes leave no room for that.
+    /// Writes the metadata of a complete value. Omits the checksum if the file's other attributes leave no
+    /// room for it.
     pub(in crate::store) fn write_final_record(&self, file: &File, rec: &Record) -> Result<()> {
         match self.write_record(file, rec) {
             Err(e) if e.kind() == Kind::AttributesFull && rec.checksum.is_some() => {
@@ -28,7 +29,8 @@ impl Disk {
         }
     }
 
-    /// Writes an attribute that nobody counts yet. [`Kind::AttributesFull`] where there is no room for it and the disk has some.
+    /// Writes an extended attribute without counting its space. Fails with [`Kind::AttributesFull`] if the
+    /// file has no room for it although the disk is not full.
     pub(in crate::store) fn write_attribute(
         &self,
         file: &File,

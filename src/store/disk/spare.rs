@@ -12,27 +12,29 @@ use crate::format::layout;
 use crate::os::{self, Dir};
 use crate::sync::Mutex;
 
-/// Several times the largest reservation of XFS, which is for a create.
+/// The size of the spare file: several times the largest reservation of XFS, which is for a create.
 const SPARE_BYTES: u64 = 2 << 20;
 
 /// The spare blocks of one store.
 #[derive(Debug, Default, Clone)]
 pub(in crate::store) struct Spare(Option<Arc<Mutex<State>>>);
 
-// The exported `legacy::Tree` holds one. After a panic the state is still valid: at worst the blocks are not taken back.
+// The exported `legacy::Tree` holds a `Spare`. After a panic the state is still valid: at worst the blocks
+// are not taken back.
 impl std::panic::UnwindSafe for Spare {}
 
 #[derive(Debug)]
 struct State {
     file: File,
-    /// Operations that are using the blocks.
+    /// The number of operations that are using the released blocks.
     users: usize,
     /// The file holds all its blocks.
     is_complete: bool,
 }
 
 impl Spare {
-    /// Opens or creates the file, if the filesystem needs one. A disk that is full already may have no room for it.
+    /// Opens or creates the spare file, if the filesystem needs one. If the disk is too full for that, there
+    /// are no spare blocks.
     pub(in crate::store) fn open(root: &Dir) -> Result<Spare> {
         if !os::needs_spare_blocks(root) {
             return Ok(Spare::default());
@@ -66,7 +68,7 @@ impl Spare {
         second
     }
 
-    /// Takes back the blocks that the file lacks, unless an operation is using them.
+    /// Allocates the spare file's blocks again, unless an operation is using them.
     pub(in crate::store) fn refill(&self) {
         let Some(mut state) = self.0.as_deref().map(Mutex::lock) else { return };
         if state.users == 0 && !state.is_complete {

@@ -1,16 +1,16 @@
-//! The mode of the mount's root and of a tenant, which are real directories in the store.
+//! The mode of the mount's root and of a tenant's directory, which are real directories in the store.
 //!
-//! A daemon without root needs all of the owner's permissions there. It keeps them on the disk, and notes in an attribute which of them the
-//! directory is not to show.
+//! A daemon without root needs all owner permissions on them. It keeps those bits set on the disk, and
+//! records in an attribute which of them the mount must hide.
 
 use crate::error::Result;
 use crate::os::{self, Dir, XattrMode};
 use crate::store::index::DirAttr;
 
-/// The owner's bits as one octal digit.
+/// The attribute that holds the owner's permission bits that the mount hides, as one octal digit.
 const HIDDEN_XATTR: &str = "user.fencefs.hidden-mode";
 
-/// The attributes that such a directory shows.
+/// The attributes that the mount shows for its root or for a tenant's directory.
 pub(in crate::store) fn top_attr(top: &Dir) -> Result<DirAttr> {
     let hidden = match os::xattr_get(top, HIDDEN_XATTR, 8)?.as_deref() {
         Some(&[digit @ b'0'..=b'7']) => u32::from(digit - b'0') << 6,

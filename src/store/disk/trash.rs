@@ -9,7 +9,7 @@ use crate::scope::Generation;
 /// An epoch directory in the trash.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::store) struct Trashed {
-    /// The removal that took it.
+    /// The generation of the removal that moved the directory to the trash.
     pub(in crate::store) generation: Generation,
     pub(in crate::store) tenant: Tenant,
     pub(in crate::store) epoch: Epoch,
@@ -30,13 +30,13 @@ impl Trashed {
         })
     }
 
-    /// Its path below the store.
+    /// The directory's path relative to the store, for messages.
     pub(in crate::store) fn shown(&self) -> String {
         format!("{}/{}/{}/{}", layout::DATA, layout::TRASH, self.generation, self.name)
     }
 }
 
-/// All that is in the trash; `stranger` is told what else is there.
+/// Lists the epoch directories in the trash. Calls `stranger` with the path of every other entry.
 pub(in crate::store) fn list(trash: &Dir, stranger: &mut dyn FnMut(String)) -> Result<Vec<Trashed>> {
     let shown = format!("{}/{}", layout::DATA, layout::TRASH);
     let mut found = Vec::new();

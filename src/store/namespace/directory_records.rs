@@ -8,7 +8,7 @@ use crate::store::index::NodeId;
 use crate::store::record_file::{RecordLookup, absent};
 
 impl Store {
-    /// The record file of a directory; an implied directory gets one.
+    /// Opens the record of a directory, and creates it if the directory has none yet.
     pub(in crate::store) fn directory_record(&self, id: NodeId) -> Result<File> {
         let (tenant_epoch, place) = self.records().locate(id)?;
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;

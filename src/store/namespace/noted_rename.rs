@@ -14,9 +14,9 @@ use crate::store::disk::record_attribute::record_of;
 use crate::store::removal::ownership::{EpochDir, Visitor};
 use crate::store::threads::walkers::Walkers;
 
-/// What the attribute of an epoch directory holds.
+/// The directory rename that an epoch directory's attribute records.
 pub(in crate::store) enum NotedRename {
-    /// A rename whose records have yet to follow.
+    /// An unfinished rename, whose records have yet to be moved.
     Pending(DirectoryRename),
     /// A rename of keys that a removal has deleted since. It must not be applied.
     Leftover,
@@ -24,7 +24,8 @@ pub(in crate::store) enum NotedRename {
 }
 
 impl NotedRename {
-    /// Reads the attribute of the directory of `epoch`. `at.dir` must be freshly opened: it may be listed once.
+    /// Reads the rename attribute of the directory of `epoch`. `at.dir` must be freshly opened, because it
+    /// may be listed here.
     pub(in crate::store) fn read(
         at: &EpochDir<'_>,
         epoch: Epoch,
@@ -44,14 +45,15 @@ impl NotedRename {
     }
 }
 
-/// Whether an attribute was set after the last shard was made. A leftover is older than every shard, since the removal deleted them all.
-/// The times of a copied directory prove nothing.
+/// Returns whether an epoch directory's attribute was set after its last shard was created. A leftover
+/// attribute is older than every shard, since the removal deleted them all. The times of a copied directory
+/// prove nothing.
 fn is_newer_than_shards(dir: &Dir) -> Result<bool> {
     let attr = dir.attr()?;
     Ok(attr.ctime > attr.mtime && os::born(dir)? <= attr.mtime && !dir.entries()?.is_empty())
 }
 
-/// Whether a record of this epoch has already followed a renamed directory.
+/// Returns whether the rename has already moved a record of this epoch.
 fn has_begun(at: &EpochDir<'_>, rename: &DirectoryRename, walkers: &Walkers<'_>) -> Result<bool> {
     let Some(current) = rename.moves()?.into_iter().next() else { return Ok(false) };
     let digest = Digest::of(at.tenant, current.to.as_bytes(), RecordKind::Directory);
@@ -62,7 +64,8 @@ fn has_begun(at: &EpochDir<'_>, rename: &DirectoryRename, walkers: &Walkers<'_>)
     Ok(search.found.into_inner())
 }
 
-/// Looks for a record that only a directory rename produces: a directory with an origin, or a key below a directory that nobody made.
+/// Searches for a record that only a directory rename produces: a directory record with an origin, or a key
+/// below a target directory that has no record.
 struct MovedRecords {
     unmade_target: Option<Key>,
     found: AtomicBool,

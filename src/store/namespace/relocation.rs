@@ -1,7 +1,8 @@
-//! Records follow their directory to its new name, one by one. Until then they are found where they stand, and whoever needs one of the
-//! names that they have yet to leave has all of them follow first.
+//! Relocation: after a directory rename, the records below it are moved to their new keys one by one. Until
+//! then they are opened at their old paths. An operation that needs one of those paths completes the
+//! relocation first.
 //!
-//! The epoch directory says which directory it is. A start that finds that goes on where the last daemon ended.
+//! An attribute of the epoch directory records the rename, so that the next start can continue it.
 
 use std::sync::Arc;
 
@@ -20,7 +21,8 @@ use crate::store::record_file::RecordPath;
 use crate::store::removal::ownership::EpochDir;
 
 impl Store {
-    /// Has up to `most` records of a tenant follow. The last one ends the rename.
+    /// Moves up to `most` records of a tenant's pending directory rename, and ends the rename once all have
+    /// moved.
     pub(in crate::store) fn relocate_records(
         &self,
         tenant_epoch: &TenantEpoch,
@@ -37,7 +39,8 @@ impl Store {
         }
     }
 
-    /// Takes up to `most` records through the current move; how many that were. One that fails does not stop the others.
+    /// Moves up to `most` records in the current move of a directory rename, and returns their number. One
+    /// that fails does not stop the others.
     fn relocate_some(&self, tenant_epoch: &TenantEpoch, most: usize) -> Result<usize> {
         let (mut behind, mut failed, mut count) = (None, None, 0);
         while count < most {
@@ -54,7 +57,8 @@ impl Store {
         failed.map_or(Ok(count), Err)
     }
 
-    /// [`Store::relocate_records`] where nobody waits for it; what is left over is the keeper's.
+    /// Moves up to `most` records of a pending directory rename, and wakes the keeper for the rest. Errors
+    /// are only logged.
     pub(super) fn advance_relocation(&self, tenant_epoch: &TenantEpoch, most: usize) {
         match self.relocate_records(tenant_epoch, most) {
             Ok(()) if tenant_epoch.relocation.is_under_way() => self.capacity().wake_keeper(),
@@ -66,7 +70,7 @@ impl Store {
         }
     }
 
-    /// The same for every tenant.
+    /// Runs [`Store::advance_relocation`] for every tenant that has a pending directory rename.
     pub(in crate::store) fn advance_relocations(&self, most: usize) {
         let tenant_epochs: Vec<_> = {
             let index = self.index.lock();
@@ -76,7 +80,8 @@ impl Store {
         tenant_epochs.iter().for_each(|tenant_epoch| self.advance_relocation(tenant_epoch, most));
     }
 
-    /// Takes up, before the walk of a start, the renames that the last daemon did not end.
+    /// Resumes the directory renames that the last daemon left unfinished. Called before a start scans the
+    /// records.
     pub(in crate::store) fn recover_renames(&self, tenant_epochs: &[Arc<TenantEpoch>]) -> Result<()> {
         for tenant_epoch in tenant_epochs {
             if !has_epoch_dir(tenant_epoch)? {
@@ -124,7 +129,8 @@ impl Store {
             if target != Target::Replaced {
                 continue;
             }
-            // The directory's own record first: an empty directory may have stood there.
+            // Move the directory's own record first: the record of a replaced empty directory may be at its
+            // new path.
             let kind = RecordKind::Directory;
             let own = RecordPath::new(
                 tenant_epoch,
@@ -142,8 +148,8 @@ impl Store {
         Ok(())
     }
 
-    /// Takes up the renames that a clean stop left pending. The index has the new names from the checkpoint, and the disk tells which
-    /// records have followed.
+    /// Resumes the directory renames that a clean stop left pending. The index has the new names from the
+    /// checkpoint, and the disk shows which records have moved.
     pub(in crate::store) fn resume_renames(&self, tenant_epochs: &[Arc<TenantEpoch>]) -> Result<()> {
         for tenant_epoch in tenant_epochs {
             if !has_epoch_dir(tenant_epoch)? {

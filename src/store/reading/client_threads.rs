@@ -10,15 +10,17 @@ use crate::store::counters::Counters;
 use crate::store::index::NodeId;
 use crate::sync::Mutex;
 
-/// By thread id. The least recent thread is forgotten when there are too many.
+/// The state of recent client threads, by thread id. The least recent thread is dropped when the table is
+/// full.
 pub(in crate::store) struct ClientThreads(Mutex<LruCache<u32, ClientThread>>);
 
 #[derive(Default)]
 pub(in crate::store) struct ClientThread {
     pub(in crate::store) miss: Option<PendingMiss>,
-    /// Its last create had no O_EXCL, and no rename followed.
+    /// The thread's last create had no O_EXCL, and no rename followed.
     pub(in crate::store) creates_in_place: bool,
-    /// Set while its next directory may be one on demand.
+    /// What the thread created last, while its next mkdir may be one on demand (see
+    /// `namespace/on_demand.rs`).
     pub(in crate::store) made: Option<Made>,
 }
 
@@ -31,11 +33,11 @@ pub(in crate::store) struct PendingMiss {
     pub(in crate::store) tenant: Arc<Counters>,
 }
 
-/// What a thread made last.
+/// What a client thread created last.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) enum Made {
     Value,
-    /// A directory of a path that it began after a value.
+    /// A directory, in a chain of nested directories that the thread began after creating a value.
     Path(NodeId),
 }
 
@@ -47,7 +49,8 @@ impl Default for ClientThreads {
 }
 
 impl ClientThreads {
-    /// Changes what is known of a thread. Also returns the thread that was forgotten to make room for it.
+    /// Updates the state of a thread. Also returns the state of a thread that was dropped from the table to
+    /// make room.
     pub(in crate::store) fn change<T>(
         &self,
         tid: u32,

@@ -12,7 +12,8 @@ use crate::store::records::lookup::LockedKey;
 use crate::store::records::open::OpenValue;
 
 impl Store {
-    /// Opens a value for reading: validated, and counted as a touch. `None` when the key is gone, or its time is over.
+    /// Opens and validates a value for reading, and counts a use and a hit. `None` if the key is gone or has
+    /// expired.
     pub fn open_value(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<OpenValue>> {
         self.open_and_count(id, opener, true)
     }
@@ -50,13 +51,15 @@ impl Store {
         }
     }
 
-    /// Whether a value is so large that deleting it takes milliseconds, since its cached pages are dropped one by one.
+    /// Returns whether a value is so large that deleting it takes milliseconds, since its cached pages are
+    /// dropped one by one.
     pub(crate) fn is_large(&self, id: NodeId) -> bool {
         const LARGE_BYTES: u64 = 16 << 20;
         self.index.lock().get(id).is_ok_and(|node| node.blocks * 512 > LARGE_BYTES)
     }
 
-    /// Whether a change of this node is likely to wait: its record is not in memory, or another thread holds its key.
+    /// Returns whether a change of this node is likely to wait: its record is not in memory, or another
+    /// thread holds its key.
     pub fn is_cold(&self, id: NodeId) -> bool {
         {
             let index = self.index.lock();
@@ -73,7 +76,8 @@ impl Store {
         at_once(probe).unwrap_or(true)
     }
 
-    /// Whether the first use of a value has all of it read, to verify it or, to change it, to copy it.
+    /// Returns whether the next open of a value must first read all of it: to verify its checksum or, for a
+    /// writer, to copy it out of the attached directory.
     pub fn prepares_first(&self, id: NodeId, writes: bool) -> bool {
         self.verifies_first(id) || (writes && self.records().is_attached(id))
     }

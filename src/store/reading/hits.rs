@@ -1,8 +1,8 @@
 //! Hits and misses, as a client would count them.
 //!
-//! A hit is an open that reads a value. A miss is a look-up of a missing name, unless the kernel made that look-up for a create, a mkdir
-//! or a rename. That is known only at the thread's next request, so each thread's last miss is pending until then, or until somebody
-//! reads the counters.
+//! A hit is an open that reads a value. A miss is a look-up of a missing name, unless the kernel made that
+//! look-up for a create, a mkdir or a rename. That is known only at the thread's next request, so each
+//! thread's last miss is pending until then, or until the counters are read.
 
 use std::fs::File;
 use std::hash::BuildHasher;
@@ -28,7 +28,7 @@ pub(in crate::store) struct PendingHits {
     hasher: DefaultHashBuilder,
 }
 
-/// How a name is made.
+/// The kind of call that creates a name, which decides whether the kernel looks the name up first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NewName {
     /// By open(2) without O_EXCL. The kernel looks the name up only if it has no negative entry.
@@ -44,7 +44,7 @@ impl Store {
         }
     }
 
-    /// Counts a read of a value.
+    /// Counts a hit on a value, for the store and for its tenant.
     pub(in crate::store) fn count_hit(&self, id: NodeId) {
         let index = self.index.lock();
         let Ok(tenant) = index.tenant_of(id) else { return };
@@ -62,7 +62,8 @@ impl Store {
         }
     }
 
-    /// Counts a look-up of a key that does not exist in a directory. What the root lacks is a tenant, and no key.
+    /// Counts a miss for the tenant of a directory. A missing name in the root is a tenant, not a key, and is
+    /// not counted.
     #[deprecated(note = "the mount counts misses itself")]
     pub fn count_miss(&self, dir: NodeId) {
         if let Ok(tenant) = self.index.lock().tenant_of(dir) {
@@ -76,7 +77,8 @@ impl Store {
         }
     }
 
-    /// Changes what is known of a thread. The pending miss of a thread that is forgotten counts.
+    /// Updates the state of a client thread. If that drops another thread from the table, its pending miss is
+    /// counted.
     pub(in crate::store) fn with_thread<T>(
         &self,
         tid: u32,
@@ -87,10 +89,10 @@ impl Store {
         result
     }
 
-    /// Notes a thread's look-up of a missing name, and says whether the kernel may cache the negative entry.
+    /// Notes a thread's look-up of a missing name. Returns whether the kernel may cache the negative entry.
     ///
-    /// With a cached entry, a miss and the create that follows it would send the same requests as a create alone. So a thread that
-    /// creates in place is given the entry only at its second look-up.
+    /// With a cached entry, a miss and the create that follows it would send the same requests as a create
+    /// alone. So a thread that creates in place is given the entry only at its second look-up.
     pub(crate) fn note_missing(&self, tid: u32, dir: NodeId, name: &[u8]) -> bool {
         let tenant = {
             let index = self.index.lock();
@@ -107,7 +109,8 @@ impl Store {
         })
     }
 
-    /// Notes that a thread makes a name: the look-up for that was no miss.
+    /// Notes that a thread creates a name, so that its preceding look-up of that name is not counted as a
+    /// miss.
     pub(crate) fn note_new_name(&self, tid: u32, dir: NodeId, name: &[u8], how: NewName) {
         let entry = self.pending_hits.hasher.hash_one((dir, name));
         self.with_thread(tid, |thread| {
@@ -126,7 +129,7 @@ impl Store {
         self.pending_hits.read_write.lock().insert(id, modified);
     }
 
-    /// Decides that open, at the end of an edit.
+    /// Ends an open for reading and writing, and counts a hit if the value was not modified.
     pub(in crate::store) fn end_read_write(&self, id: NodeId, file: &File) {
         let modified = self.pending_hits.read_write.lock().remove(&id);
         if modified.is_some_and(|then| os::stat(file).is_ok_and(|now| now.mtime == then)) {
@@ -141,7 +144,7 @@ impl Store {
         }
     }
 
-    /// Counts a use of a linked value that reads nothing; whether it is one.
+    /// Counts a use of a linked value, but no hit. Returns whether the node is a linked value.
     pub(crate) fn mark_used(&self, id: NodeId, opener: Option<Opener>) -> bool {
         let mut index = self.index.lock();
         let is_value = index.linked(id).is_ok_and(|n| n.dir.is_none());

@@ -11,7 +11,7 @@ impl Index {
     fn is_value_below(&self, id: NodeId, dir: NodeId) -> bool {
         let parent =
             |id: &NodeId| self.linked(*id).ok().filter(|_| *id != ROOT).map(|node| self.parent_of(node));
-        // By its tenant too: a key that no path spells has another directory.
+        // Check the tenant too: a key that is not a valid path is not below the tenant's directory node.
         let is_below = || {
             self.tenant_of(id).is_ok_and(|tenant| dir == ROOT || dir == tenant.node)
                 || std::iter::successors(Some(id), parent).any(|above| above == dir)
@@ -21,7 +21,7 @@ impl Index {
 }
 
 impl Store {
-    /// The value of a node, or all values below a directory, hottest first.
+    /// Lists all values below a directory, hottest first. For a value, lists only that value.
     pub fn hottest(&self, at: NodeId) -> Vec<NodeId> {
         if !self.records().is_directory(at) {
             return vec![at];

@@ -1,5 +1,5 @@
-//! Reading an attached value where it stands: the file is opened below the attached directory, the key inside is
-//! compared, and the value is a stretch of it.
+//! Opens a value in the attached legacy directory. The key inside the file is checked, and the value is a
+//! byte range of that file.
 
 use std::fs::File;
 
@@ -13,8 +13,8 @@ use crate::store::index::NodeId;
 use crate::store::index::home::TenantEpoch;
 use crate::store::legacy::entry::{Layout, LegacyFile};
 
-/// Whether a value can be read for as long as its file is open: one that stands with others is locked, so that nothing else
-/// takes its place.
+/// Takes a shared lock on a value that shares its file with others, so that its range is not reused while the
+/// file is open. Returns whether the value is safe to read. A value with a file of its own always is.
 fn lock_if_packed(file: &File, found: &LegacyFile) -> bool {
     let Layout::Packed(_, place) = found.layout else { return true };
     let Span { offset, bytes } = found.value;
@@ -23,7 +23,8 @@ fn lock_if_packed(file: &File, found: &LegacyFile) -> bool {
 }
 
 impl Records<'_> {
-    /// Opens an attached value whose name is locked. A key whose file is gone or invalid leaves the index: it is a miss.
+    /// Opens an attached value whose key is locked. If its file is gone or invalid, the key leaves the index
+    /// and the result is `None`.
     pub(super) fn open_attached(
         &self,
         tenant_epoch: &TenantEpoch,

@@ -11,7 +11,7 @@ use crate::store::index::check::Checked;
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::{Index, NodeId};
 
-/// As long as this is there, a directory does not go.
+/// A guard that keeps a directory from being removed while a value is published into it.
 pub(in crate::store) struct DirectoryHold<'a> {
     index: &'a Checked,
     directory: NodeId,
@@ -19,7 +19,7 @@ pub(in crate::store) struct DirectoryHold<'a> {
 
 impl Drop for DirectoryHold<'_> {
     fn drop(&mut self) {
-        // Only a removal takes a directory all the same.
+        // The directory can only be gone if a remove-all took it.
         if let Ok(dir) = self.index.lock().dir_mut(self.directory) {
             dir.arrivals -= 1;
         }
@@ -27,7 +27,7 @@ impl Drop for DirectoryHold<'_> {
 }
 
 impl<'a> Records<'a> {
-    /// Something is about to be published into the directory of a pending node.
+    /// Keeps the parent directory of a pending node from being removed until the guard is dropped.
     pub(in crate::store) fn hold_directory(&self, pending: NodeId) -> Result<DirectoryHold<'a>> {
         let mut index = self.index.lock();
         let directory = index.parent_of(index.get(pending)?);
@@ -35,7 +35,7 @@ impl<'a> Records<'a> {
         Ok(DirectoryHold { index: self.index, directory })
     }
 
-    /// Removes an empty directory if a condition holds at that moment; whether it did.
+    /// Removes an empty directory if `condition` holds under the index lock. Returns whether it was removed.
     pub(in crate::store) fn remove_dir_if(
         &self,
         id: NodeId,
@@ -63,7 +63,8 @@ impl<'a> Records<'a> {
         deleted.inspect_err(|_| self.index.lock().restore_dir(&tenant_epoch, was))?.outcome.map(|()| true)
     }
 
-    /// Visits the records of nodes whose keys cannot change. Other tenants get the index between batches.
+    /// Calls `visit` with the key and kind of each node's record. The keys must not change meanwhile. The
+    /// index is unlocked between batches, so that other tenants can use it.
     pub(in crate::store) fn each_record(
         &self,
         nodes: &[NodeId],
@@ -77,7 +78,8 @@ impl<'a> Records<'a> {
         Ok(())
     }
 
-    /// Gives an implied directory its record. Nothing else may change its key meanwhile.
+    /// Creates the record of an implied directory, which has none so far. The caller keeps its key from
+    /// changing.
     pub(in crate::store) fn record_directory_at(
         &self,
         id: NodeId,

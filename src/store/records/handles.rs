@@ -20,11 +20,12 @@ use crate::store::index::node::Stamp;
 /// Less than a fast SSD takes for one read.
 const BRIEF_OPEN: Duration = Duration::from_micros(40);
 
-/// What opens files by their handles, and whether they were in memory lately.
+/// Opens records by file handle, and tracks whether recent opens were fast enough to have been served from
+/// memory.
 pub(in crate::store) struct RecordHandles {
     handles: Handles,
     pace: Pace,
-    /// When the checkpoint was written. It vouches for the records that have not changed since.
+    /// The time of the checkpoint. Records that have not changed since then need no validation.
     stopped_at: Timespec,
 }
 
@@ -46,7 +47,8 @@ impl Records<'_> {
         self.state.handles.handles.of(file)
     }
 
-    /// Opens the record of a linked value whose name is locked; `None` where it has to be looked for by its path.
+    /// Opens the record of a locked key by its cached path or its file handle. `None` if a full lookup by
+    /// path is needed.
     pub(super) fn open_fast(
         &self,
         tenant_epoch: &TenantEpoch,
@@ -56,12 +58,13 @@ impl Records<'_> {
         match tenant_epoch.dir.open_known(place.path()) {
             Ok(Some(file)) => self.validated(file, tenant_epoch, place, id),
             Ok(None) => self.open_by_handle(tenant_epoch, place, id),
-            // What stands in its place is judged by whoever goes there.
+            // The caller's full lookup by path deals with whatever caused the error.
             Err(_) => Ok(None),
         }
     }
 
-    /// The same, where the kernel does not know the path by heart.
+    /// Opens the record of a locked key by its file handle, for when its path is not in the kernel's cache.
+    /// `None` if a full lookup by path is needed.
     pub(in crate::store) fn open_by_handle(
         &self,
         tenant_epoch: &TenantEpoch,
@@ -82,13 +85,13 @@ impl Records<'_> {
         found
     }
 
-    /// Has no key lead to a file any more.
+    /// Clears this file's handle from every node that has it, so that no key opens the file any more.
     pub(super) fn forget_handle(&self, file: &File) {
         let handle = self.handle_of(file);
         self.index.lock().forget_handle(handle);
     }
 
-    /// Notes the handle of a linked value's file.
+    /// Stores the file handle of a linked value's record in its node.
     pub(in crate::store) fn note_handle(&self, id: NodeId, file: &File) {
         let handle = self.handle_of(file);
         if let Ok(node) = self.index.lock().get_mut(id) {
@@ -96,14 +99,15 @@ impl Records<'_> {
         }
     }
 
-    /// Notes that a file with these attributes is the valid record of a node.
+    /// Notes that a file with these attributes is the valid record of a node, so that later opens can skip
+    /// validation.
     pub(in crate::store) fn note_valid(&self, id: NodeId, attr: &Attr) {
         if let Ok(node) = self.index.lock().get_mut(id) {
             node.stamp = Stamp::of(attr);
         }
     }
 
-    /// The file with its attributes, if it is the record of this node.
+    /// Returns the file with its attributes if it is the valid record of this node.
     fn validated(
         &self,
         file: File,
@@ -112,7 +116,7 @@ impl Records<'_> {
         id: NodeId,
     ) -> Result<Option<(File, Attr)>> {
         let attr = os::stat(&file)?;
-        // A file that is still open elsewhere is found by its handle after it has lost its name.
+        // A handle also opens an unlinked file that is still open elsewhere.
         if !attr.named {
             return Ok(None);
         }

@@ -1,4 +1,5 @@
-//! Locks by key. Moving, opening or removing a record takes its lock, so that a name and a file agree.
+//! Locks by key. Moving, opening or deleting a record takes its key's lock, so that the index and the file
+//! agree.
 //!
 //! The locks are exact: no two keys share one, so no tenant waits for another.
 
@@ -12,7 +13,8 @@ use crate::sync::{Condvar, Mutex};
 /// What a lock covers within its tenant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Cover {
-    /// One key twice, or two keys. A value and a directory of one name share a lock: only one of them can exist.
+    /// The two keys of a rename, or one key given twice. A value and a directory of the same name share a
+    /// lock, since only one of them can exist.
     Keys([Digest; 2]),
     /// The state of the pending directory rename.
     Relocation,
@@ -75,7 +77,7 @@ impl Drop for KeyGuard<'_> {
 }
 
 impl KeyLocks {
-    /// Queues a lock, and says whether it is granted already.
+    /// Queues a request for a lock. Returns its guard, and whether the lock is granted already.
     fn request(&self, lock: Lock) -> (KeyGuard<'_>, bool) {
         let mut queue = self.queue.lock();
         queue.arrivals += 1;

@@ -21,8 +21,8 @@ pub(in crate::store) struct LockedKey<'a> {
 }
 
 impl<'a> Records<'a> {
-    /// The home and place of a linked node with its name locked: neither the name nor its file moves meanwhile.
-    /// `None` when the node is gone.
+    /// Locks the key of a linked node, so that neither its name nor its record moves. `None` if the node is
+    /// gone.
     pub(in crate::store) fn lock_key(&self, id: NodeId) -> Result<Option<LockedKey<'a>>> {
         loop {
             let Ok((tenant_epoch, place)) = self.locate(id) else { return Ok(None) };
@@ -31,14 +31,14 @@ impl<'a> Records<'a> {
             if index.linked(id).is_err() {
                 return Ok(None);
             }
-            // A rename that was faster took the file to another name.
+            // Retry if a rename changed the key before the lock was granted.
             if index.key_of(id.slot()).is_ok_and(|k| k == place.key) {
                 return Ok(Some(LockedKey { id, tenant_epoch, place, _guard: lock }));
             }
         }
     }
 
-    /// The home and place of a linked node below a tenant directory.
+    /// Returns the tenant epoch and the record path of a linked node below a tenant's directory.
     pub(in crate::store) fn locate(&self, id: NodeId) -> Result<(Arc<TenantEpoch>, RecordPath)> {
         let index = self.index.lock();
         let node = index.linked(id)?;
@@ -47,36 +47,36 @@ impl<'a> Records<'a> {
         Ok((Arc::clone(&tenant_epoch), RecordPath::new(&tenant_epoch, key, node.kind)))
     }
 
-    /// The entry `name` of a directory; takes no reference.
+    /// Finds the entry `name` of a directory, unless a removal hides it. Counts no reference.
     pub(in crate::store) fn child(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
         let index = self.index.lock();
         index.child(parent, name).filter(|id| !index.is_hidden(*id))
     }
 
-    /// Where a node stands, or stood when it lost its name.
+    /// A node's parent directory and name; for an unlinked node, the last ones that it had.
     pub(in crate::store) fn last_place(&self, id: NodeId) -> Result<(NodeId, Box<[u8]>)> {
         let index = self.index.lock();
         let node = index.get(id)?;
         Ok((index.parent_of(node), node.name.clone()))
     }
 
-    /// Whether a node is a directory, or was one.
+    /// Returns whether a node, linked or not, is a directory.
     pub(in crate::store) fn is_directory(&self, id: NodeId) -> bool {
         self.index.lock().get(id).is_ok_and(|n| n.kind == RecordKind::Directory)
     }
 
-    /// Whether this is the directory of a tenant.
+    /// Returns whether a node is the top directory of a tenant.
     pub(in crate::store) fn is_tenant_dir(&self, id: NodeId) -> bool {
         let index = self.index.lock();
         index.get(id).is_ok() && index.is_tenant_dir(id.slot())
     }
 
-    /// Whether a node is a directory without a record.
+    /// Returns whether a node is a directory without a record.
     pub(in crate::store) fn is_implied(&self, id: NodeId) -> bool {
         self.index.lock().dir(id).is_ok_and(|dir| !dir.recorded)
     }
 
-    /// Refuses a name that makes a longer key than a record holds.
+    /// Fails if `name` in `parent` would make a key that is too long for a record.
     pub(in crate::store) fn refuse_long_key(&self, index: &Index, parent: NodeId, name: &[u8]) -> Result<()> {
         let (bytes, longest) = (
             index.key_bytes(parent.slot(), name),
@@ -103,12 +103,12 @@ impl<'a> Records<'a> {
         }
     }
 
-    /// Whether a linked node is pinned.
+    /// Returns whether a linked node is pinned.
     pub(in crate::store) fn is_pinned(&self, id: NodeId) -> bool {
         self.index.lock().get(id).is_ok_and(|n| n.pinned && n.state == NodeState::Linked)
     }
 
-    /// The node of a key: its value, or the directory of its path.
+    /// Finds the node of a key: a value, or the directory with that path.
     pub(in crate::store) fn find_key(&self, tenant: &Tenant, key: &Key) -> Result<Option<NodeId>> {
         let tenant_epoch = self.tenant_epoch(tenant)?;
         let index = self.index.lock();
@@ -120,7 +120,7 @@ impl<'a> Records<'a> {
         Ok(path.try_fold(entry.node, |at, part| index.entry(at.slot(), part)))
     }
 
-    /// The node of a record; [`NOWHERE`] where there is none.
+    /// Finds the node that has the key and kind of `place`; [`NOWHERE`] if there is none.
     pub(in crate::store) fn node_at(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> NodeId {
         let index = self.index.lock();
         let Some(tenant) = index.tenants.get(tenant_epoch.number as usize) else { return NOWHERE };
@@ -131,7 +131,7 @@ impl<'a> Records<'a> {
         found.into_iter().flatten().find(is_it).unwrap_or(NOWHERE)
     }
 
-    /// The home of a tenant by name.
+    /// The current epoch of a tenant. Fails if there is no such tenant.
     pub(in crate::store) fn tenant_epoch(&self, tenant: &Tenant) -> Result<Arc<TenantEpoch>> {
         let index = self.index.lock();
         let node = index.child(ROOT, tenant.as_str().as_bytes());
@@ -139,23 +139,25 @@ impl<'a> Records<'a> {
         Ok(Arc::clone(&index.tenant_of(node)?.home))
     }
 
-    /// The home, as of now, of the tenant that a node is of.
+    /// The current epoch of the tenant that a node belongs to.
     pub(in crate::store) fn tenant_epoch_of(&self, id: NodeId) -> Result<Arc<TenantEpoch>> {
         let index = self.index.lock();
         Ok(Arc::clone(&index.tenant_of(id)?.home))
     }
 
-    /// Whether a linked value is served from the attached directory.
+    /// Returns whether a linked value is served from the attached directory.
     pub(in crate::store) fn is_attached(&self, id: NodeId) -> bool {
         self.attached().is_some() && self.index.lock().is_attached(id)
     }
 
-    /// Whether a node that a record is about to replace has one in the store itself.
+    /// Returns whether `old`, a node that is about to be replaced, exists and has its record in the store
+    /// rather than in the attached directory.
     pub(in crate::store) fn has_record(&self, old: Option<NodeId>) -> bool {
         old.is_some_and(|id| !self.is_attached(id))
     }
 
-    /// A key that has no record any more leaves the index, and whoever caches it is told.
+    /// Unlinks a node whose record is gone from the index, and sends the event that invalidates cached
+    /// entries.
     pub(in crate::store) fn forget_linked(&self, id: NodeId) {
         let gone = {
             let mut index = self.index.lock();
@@ -168,7 +170,7 @@ impl<'a> Records<'a> {
     }
 }
 
-/// The error of a tenant that is not there.
+/// The error for a tenant that does not exist.
 pub fn unknown(tenant: &Tenant) -> Error {
     let why = format!(
         "there is no tenant {tenant} (the directories at the root of the mount are the tenants, and mkdir makes one)"

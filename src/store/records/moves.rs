@@ -25,21 +25,22 @@ pub(in crate::store) struct KeyChange<'a> {
     pub(in crate::store) target: Option<NodeId>,
 }
 
-/// A record that stands at its new place.
+/// The result of moving a record to its new key.
 pub(in crate::store) struct Moved {
-    /// What it occupies there.
+    /// The blocks that the record occupies now; `None` for a directory without a record.
     pub(in crate::store) blocks: Option<u64>,
-    /// The length of its value, where it has one.
+    /// The length of the value; `None` for a directory without a record.
     pub(in crate::store) payload_bytes: Option<u64>,
-    /// It was copied, and why the old one could not be removed.
+    /// Set if the record was copied and the original could not be deleted.
     pub(in crate::store) delete_error: Option<Error>,
-    /// Whether the move is durable, where it must be.
+    /// The result of the sync after the move, if the store's durability requires one.
     pub(in crate::store) synced: Result<()>,
 }
 
 impl Records<'_> {
-    /// Gives a record its new key, then its new name. An implied directory has no record. One that `follows` its directory is synced
-    /// with the others.
+    /// Writes the new key into a record's metadata, then renames its file. Does nothing for an implied
+    /// directory, which has no record. With `follows`, the record is part of a directory rename, and is
+    /// synced later with the others.
     pub(in crate::store) fn move_record(
         &self,
         tenant_epoch: &TenantEpoch,
@@ -62,7 +63,7 @@ impl Records<'_> {
         let written = self.disk.write_record(&file, &record);
         if written.as_ref().is_err_and(|e| matches!(e.kind(), Kind::NameTooLong | Kind::AttributesFull)) {
             if self.index.lock().get(id).is_ok_and(|node| node.writers > 0) {
-                // The copy would not see what the writer still writes.
+                // The rename needs a copy, which would miss the writer's later writes.
                 return Err(Error::new(
                     Kind::Locked,
                     format!(
@@ -76,7 +77,8 @@ impl Records<'_> {
             return self.copy_record(tenant_epoch, change, &file, record);
         }
         let moved = written.and_then(|()| {
-            // The second key in its metadata may have taken a block. Asked before the file moves: the index must follow.
+            // The second key may have taken a block. Stat before the rename: after it, nothing that the index
+            // needs may fail.
             let Attr { blocks, ino, .. } = os::stat(&file)?;
             step!("rename.move");
             if new.digest != old.digest {
@@ -98,7 +100,8 @@ impl Records<'_> {
                 return Err(e);
             }
         };
-        // A renamed entry otherwise keeps its origin: that saves a write, and a shorter name does not change its st_blocks.
+        // Otherwise the old key stays in the metadata: that saves a write, and a shorter name then does not
+        // change st_blocks.
         let is_inside =
             follows && tenant_epoch.relocation.current().is_some_and(|current| current.from != old.key);
         if is_inside || blocks > before.blocks {
@@ -120,7 +123,8 @@ impl Records<'_> {
         Ok(Moved { blocks: Some(blocks), payload_bytes, delete_error: None, synced })
     }
 
-    /// A rename of a record that has no room for both keys: by a copy, so that no step loses the value.
+    /// Renames a record by copying it, because its metadata has no room for both keys. No crash in between
+    /// loses the value.
     fn copy_record(
         &self,
         tenant_epoch: &TenantEpoch,

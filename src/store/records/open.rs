@@ -13,11 +13,11 @@ use crate::store::records::lookup::LockedKey;
 /// A value that was opened to be read.
 #[derive(Debug)]
 pub struct OpenValue {
-    /// The file that holds it.
+    /// The file that holds the value.
     pub file: File,
-    /// Attributes; the size is the value's.
+    /// The file's attributes, with the value's length as the size.
     pub attr: Attr,
-    /// Where in the file it is, where that is not all of it.
+    /// The value's byte range in the file; `None` if the value is the whole file.
     pub span: Option<Span>,
 }
 
@@ -28,7 +28,7 @@ impl From<(File, Attr)> for OpenValue {
 }
 
 impl Records<'_> {
-    /// Opens a linked value whose name is locked, from its record or from the attached directory.
+    /// Opens the value of a locked key, from its record or from the attached directory. `None` if it is gone.
     pub(in crate::store) fn open_linked(&self, locked: &LockedKey<'_>) -> Result<Option<OpenValue>> {
         let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
         if self.is_attached(id) {
@@ -37,7 +37,8 @@ impl Records<'_> {
         Ok(self.open_or_forget(locked)?.map(OpenValue::from))
     }
 
-    /// Opens the record of a linked node; a key whose record is gone or invalid leaves the index: it is a miss.
+    /// Opens the record of a locked key. If the record is gone or invalid, the key leaves the index and the
+    /// result is `None`.
     pub(in crate::store) fn open_or_forget(&self, locked: &LockedKey<'_>) -> Result<Option<(File, Attr)>> {
         let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
         if let Some(found) = self.open_fast(tenant_epoch, &place.on_disk(tenant_epoch), id)? {
@@ -59,7 +60,8 @@ impl Records<'_> {
         Ok(None)
     }
 
-    /// Opens and validates the record of a place, wherever it stands.
+    /// Opens and validates the record of a key, at its old path if a pending directory rename has not moved
+    /// it yet.
     pub(in crate::store) fn open_record(
         &self,
         tenant_epoch: &TenantEpoch,
@@ -79,7 +81,7 @@ impl Records<'_> {
         }
     }
 
-    /// The same of what stands at the place itself.
+    /// Opens and validates the file at exactly this path, ignoring any pending directory rename.
     pub(super) fn open_record_at(
         &self,
         tenant_epoch: &TenantEpoch,

@@ -19,7 +19,7 @@ pub(in crate::store) struct SourceFile<'a> {
 }
 
 impl Records<'_> {
-    /// The shard directory of a digest, made where it is missing.
+    /// Opens the shard directory of a digest, and creates it if it is missing.
     pub(in crate::store) fn ensure_shard(
         &self,
         tenant_epoch: &TenantEpoch,
@@ -48,8 +48,9 @@ impl Records<'_> {
         Ok(Arc::new(dir))
     }
 
-    /// Renames a file to the place of a key. What stands there although the key is not `known` is a record of another
-    /// key with the same digest, whose node then goes, or nothing that is served: either gives way.
+    /// Renames a file to the record path of a key. `known` says that the key has a record there. Any other
+    /// file at that path is replaced too: if it is the record of another key with the same digest, that key
+    /// leaves the index.
     pub(in crate::store) fn put_in_place(
         &self,
         source: SourceFile<'_>,
@@ -73,7 +74,7 @@ impl Records<'_> {
         }
         let old = shard.stat(&canonical)?;
         match from.rename(name, shard, &canonical, RenameHow::Replace) {
-            // The shard was empty, and was pruned to make room: it is made again.
+            // The empty shard was pruned meanwhile to free space, so create it again.
             Err(e) if e.kind() == Kind::NotFound => {
                 from.rename(
                     name,
@@ -92,7 +93,8 @@ impl Records<'_> {
     fn displace(&self, tenant_epoch: &TenantEpoch, place: &RecordPath, shard: &Dir) -> Result<()> {
         let canonical = place.digest.to_string();
         if shard.stat(&canonical)?.is_some_and(|a| a.is_dir()) {
-            // No rename replaces a directory by a file. It is kept, like anything that stands in a record's place.
+            // rename(2) cannot replace a directory by a file. Quarantine it, like any foreign entry at a
+            // record's path.
             let name = format!("{}.{canonical}.{}", tenant_epoch.tenant, self.disk.next_serial());
             log::warn!(
                 "a directory was where the record of {} belongs; moved to .quarantine/{name}",
@@ -116,8 +118,8 @@ impl Records<'_> {
         Ok(())
     }
 
-    /// Removes the record at a place; a record of another key is left, an invalid one is quarantined. Where it is gone the
-    /// inner result says whether that is durable, if it must be: the index follows whatever that is.
+    /// Deletes the record of a key. A record of another key is left, and an invalid one is quarantined. After
+    /// `Ok` the record is gone and the index must follow, even if the sync in [`Applied::outcome`] failed.
     pub(in crate::store) fn delete_record(
         &self,
         tenant_epoch: &TenantEpoch,
@@ -141,8 +143,8 @@ impl Records<'_> {
         }
     }
 
-    /// A value that another one of its key replaced may have stood in another directory than `parent`: whoever caches
-    /// it there is told.
+    /// Invalidates the cached entry of a replaced value, if that value was in another directory than
+    /// `parent`.
     pub(in crate::store) fn notify_replaced(&self, replaced: Option<NodeId>, parent: NodeId) {
         if let Some(old) = replaced
             && let Ok((at, name)) = self.last_place(old)

@@ -10,11 +10,11 @@ use crate::key::Digest;
 use crate::os::{self, RenameHow, XattrMode};
 use crate::store::index::home::TenantEpoch;
 
-/// On a record that was set aside: the tenant whose key had it.
+/// The attribute of a quarantined record that names the tenant whose key it was.
 pub(in crate::store) const OWNER_XATTR: &str = "user.fencefs.owner";
 
 impl Records<'_> {
-    /// Sets a record aside that a key had, and notes on it whose that was: what it says itself may be what is damaged.
+    /// Quarantines the record of a key, and marks it with its tenant, since its own metadata may be damaged.
     pub(in crate::store) fn quarantine_key(
         &self,
         tenant_epoch: &TenantEpoch,
@@ -31,7 +31,8 @@ impl Records<'_> {
         self.quarantine(tenant_epoch, place.digest, why)
     }
 
-    /// Keeps an invalid record aside for inspection: never served, never counted.
+    /// Moves an invalid record to the quarantine for inspection, or deletes it if the quarantine is full. It
+    /// is no longer served or counted.
     pub(in crate::store) fn quarantine(
         &self,
         tenant_epoch: &TenantEpoch,
@@ -55,7 +56,7 @@ impl Records<'_> {
             let name = format!("{}.{digest}.{n}", tenant_epoch.tenant);
             shard.rename(digest.to_string(), self.disk.quarantine(), &name, RenameHow::Replace)?;
             if why == MISPLACED {
-                // The key that it belongs to may still lead there.
+                // The key that the record belongs to could still open it by its file handle.
                 let aside = self.disk.quarantine().open_file(&name, false)?;
                 aside.iter().for_each(|file| self.forget_handle(file));
             }

@@ -1,4 +1,4 @@
-//! One record's file: found by digest, believed only after validation, moved into place by rename.
+//! The path of a record's file, which is derived from its key's digest, and the validation of that file.
 
 use std::borrow::Cow;
 use std::fs::File;
@@ -11,25 +11,25 @@ use crate::os::{self, Attr};
 use crate::store::disk::record_attribute::read_record_attribute;
 use crate::store::index::home::TenantEpoch;
 
-/// Where a record of a home stands.
+/// The location of a key's record within a tenant's epoch directory.
 #[derive(Debug, Clone)]
 pub struct RecordPath {
-    /// The key.
+    /// The key that the record holds.
     pub key: Key,
-    /// What is there.
+    /// The kind of the record: value, symbolic link or directory.
     pub kind: RecordKind,
-    /// The file's name.
+    /// The digest of tenant, key and kind, which is the file's name.
     pub digest: Digest,
-    /// The key's digest, whatever is there.
+    /// The digest that the key has as a value, whatever `kind` is. It identifies the key's lock.
     pub name: Digest,
-    /// Where records stand there.
+    /// The layout of the tenant's shard directories.
     pub shards: Shards,
     /// The key is that of the file on the disk: no directory rename is left to be applied to it.
     pub is_resolved: bool,
 }
 
 impl RecordPath {
-    /// The place of `key` in `home`.
+    /// Computes the record path of `key` in a tenant's epoch.
     pub fn new(tenant_epoch: &TenantEpoch, key: Key, kind: RecordKind) -> Self {
         let digest = Digest::of(&tenant_epoch.tenant, key.as_bytes(), kind);
         let name = match kind {
@@ -39,7 +39,8 @@ impl RecordPath {
         RecordPath { key, kind, digest, name, shards: tenant_epoch.shards, is_resolved: false }
     }
 
-    /// Where the record of a locked key stands: here, or where it was before its directory was renamed.
+    /// The path that the record of a locked key has on the disk: this one, or its old one if a pending
+    /// directory rename has not moved it yet.
     pub(in crate::store) fn on_disk(&self, tenant_epoch: &TenantEpoch) -> Cow<'_, RecordPath> {
         if !self.is_resolved
             && let Some(route) = tenant_epoch.relocation.route(self.digest, &self.key, self.kind)
@@ -49,7 +50,8 @@ impl RecordPath {
         Cow::Borrowed(self)
     }
 
-    /// The same record, under the same lock, at a key that it has on the disk while it follows its directory.
+    /// The path of this record under `key`, which it has on the disk during a directory rename. The key's
+    /// lock stays the same.
     pub(super) fn resolved(&self, tenant_epoch: &TenantEpoch, key: Key, kind: RecordKind) -> RecordPath {
         RecordPath { name: self.name, is_resolved: true, ..RecordPath::new(tenant_epoch, key, kind) }
     }
@@ -60,23 +62,23 @@ impl RecordPath {
     }
 }
 
-/// What stands at a place.
+/// What was found at the path of a key's record.
 #[derive(Debug)]
 pub enum RecordLookup {
     /// The record of this key.
     Record(File, Attr, Record),
-    /// Nothing.
+    /// No file is at the path.
     Absent,
-    /// A sound record of another key whose digest is the same: this key is absent.
+    /// A valid record of another key with the same digest, so this key is absent.
     OtherKey,
-    /// Something that is no record; the reason.
+    /// A file that is not a valid record, with the reason.
     Invalid(&'static str),
 }
 
-/// Why a record of another key is none where it stands.
+/// The reason given for a record that is invalid because it is stored under another key's digest.
 pub(super) const MISPLACED: &str = "its file name does not match its key";
 
-/// Judges an open file: is it the record that its name says.
+/// Validates an open file as the record named `digest`. If it is valid, also returns the key that it holds.
 pub fn judge(file: File, tenant_epoch: &TenantEpoch, digest: Digest) -> Result<(RecordLookup, Option<Key>)> {
     let attr = os::stat(&file)?;
     judge_as(file, attr, tenant_epoch, digest)
@@ -95,7 +97,7 @@ pub(in crate::store) fn judge_as(
     })
 }
 
-/// Whether a file is a valid record.
+/// The result of validating a file as a record.
 pub(in crate::store) enum Validation {
     /// The record's metadata, and the key that matches the file's name.
     Valid { record: Record, key: Key },
@@ -103,7 +105,7 @@ pub(in crate::store) enum Validation {
     Invalid(&'static str),
 }
 
-/// The same of a file below a tenant's epoch directory: attributes, metadata and key, or why it is no record.
+/// Validates an open file as the record named `digest` in a tenant's epoch.
 pub(in crate::store) fn judge_file(
     file: &File,
     attr: Attr,
@@ -140,12 +142,12 @@ pub(in crate::store) fn judge_file(
     Ok(Validation::Valid { record: rec, key })
 }
 
-/// Whether opening met a link, a foreign mount or a special file where a record should be.
+/// Returns whether an open failed because a link, a foreign mount or a special file is at a record's path.
 pub(in crate::store) fn is_obstacle(e: &Error) -> bool {
     matches!(e.errno(), libc::ELOOP | libc::EXDEV | libc::ENXIO | libc::EISDIR | libc::ENOTDIR)
 }
 
-/// The error of a key that is not there (any more).
+/// The error for a key that does not exist.
 pub(in crate::store) fn absent(key: &Key) -> Error {
     Error::new(Kind::NotFound, format!("no such key: {key}"))
 }

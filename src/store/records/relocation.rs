@@ -9,14 +9,15 @@ use crate::store::index::home::TenantEpoch;
 use crate::store::index::relocation::{Route, Surplus};
 
 impl Records<'_> {
-    /// Takes the record of a locked key through the current move. Unless the rename blocks the key, the record then stands under it.
+    /// Moves the record of a locked key as the current move of a pending directory rename requires.
+    /// Afterwards the record is at the key's own path, unless the rename still blocks that key.
     pub(in crate::store) fn relocate(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<()> {
         let route = tenant_epoch.relocation.route(place.digest, &place.key, place.kind);
         let Some(Route { now, next: Some(next), kind }) = route else { return Ok(()) };
         let (old, new) = (place.resolved(tenant_epoch, now, kind), place.resolved(tenant_epoch, next, kind));
         step!("rename.follow");
         if !matches!(self.open_record_at(tenant_epoch, &old, false)?, RecordLookup::Record(..)) {
-            // It was deleted. What is no record is left for the next start to set aside.
+            // The record was deleted. An invalid file is left for the next start to quarantine.
             tenant_epoch.relocation.followed(place.digest);
             return Ok(());
         }
@@ -24,7 +25,8 @@ impl Records<'_> {
         let change = KeyChange { id, old: &old, new: &new, target: None };
         let Moved { blocks, delete_error, .. } = self.move_record(tenant_epoch, change, true)?;
         if let Some(e) = delete_error {
-            // It was copied and cannot be deleted, so the copy goes again. Until then it counts.
+            // The record was copied and the original cannot be deleted, so delete the copy. It counts as
+            // usage until then.
             let is_linked = self.index.lock().count_surplus(id, place, &new.key, blocks.unwrap_or(0))?;
             let deleted = match is_linked {
                 true => self.delete_surplus(tenant_epoch, place),
@@ -40,7 +42,8 @@ impl Records<'_> {
         }
     }
 
-    /// Deletes the surplus record of a locked key, if it has one. Otherwise a start would serve it once the key is changed or gone.
+    /// Deletes the surplus record that a directory rename has left for a locked key, if there is one. A start
+    /// would otherwise serve it once the key is changed or gone.
     pub(super) fn delete_surplus(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<()> {
         let Some(Surplus { key, blocks }) = tenant_epoch.relocation.surplus(place.digest) else {
             return Ok(());
@@ -53,7 +56,8 @@ impl Records<'_> {
         index.set_blocks(id, own).and(deleted.outcome)
     }
 
-    /// Ends the current move if it has taken all its records; whether it has.
+    /// Ends the current move of a pending directory rename if all its records have moved. Returns whether
+    /// they have.
     pub(in crate::store) fn end_move(&self, tenant_epoch: &TenantEpoch) -> Result<bool> {
         let Some(rename) = tenant_epoch.relocation.advanced() else { return Ok(false) };
         // Without a lease the attribute could be written after a removal has cleared the directory.
@@ -66,7 +70,7 @@ impl Records<'_> {
             step!("rename.followed");
             self.disk.note_rename(tenant_epoch, &rename)?;
             if self.disk.is_durable() {
-                // Before records get the keys that this move has vacated.
+                // The attribute must be durable before other records get the keys that this move has vacated.
                 tenant_epoch.dir.sync()?;
             }
             tenant_epoch.relocation.advance();
@@ -74,7 +78,8 @@ impl Records<'_> {
         Ok(true)
     }
 
-    /// The key that a record has by now which a walk found under `key`; `None` where a copy of it has followed already.
+    /// Applies a pending directory rename to the key under which a scan found a record. `None` if a copy of
+    /// the record is already at its new path.
     pub(in crate::store) fn current_key(
         &self,
         tenant_epoch: &TenantEpoch,

@@ -1,9 +1,9 @@
-//! Retiring: files of the attached directory whose key has a record that counts before them, or is removed, are
-//! unlinked, each validated just before.
+//! Retiring: deleting a key's files in the attached legacy directory, once the key has a newer record or is
+//! removed. Each file is validated just before it is unlinked.
 //!
-//! A record of the store is visible before its shadow goes, and a shadow goes before its record does: whatever is cut
-//! short, an older value never comes back. A shadow that cannot be unlinked goes on being counted; a rewrite, an
-//! eviction, a removal or the next start tries again.
+//! A *shadow* is a legacy file that a record of the same key hides. A record is visible before its shadow is
+//! deleted, and a shadow is deleted before its record, so no crash brings an older value back. A shadow that
+//! cannot be unlinked stays counted; a rewrite, an eviction, a removal or the next start tries again.
 
 use std::sync::atomic::Ordering;
 
@@ -19,7 +19,7 @@ use crate::store::legacy::entry::{Layout, LegacyFile};
 use crate::store::records::lookup::LockedKey;
 use crate::store::report::errors::Errors;
 
-/// A node whose copies a transaction exchanges: eviction leaves it alone until this is dropped.
+/// A guard that keeps eviction away from a node while its record or legacy copy is being replaced.
 pub(in crate::store) struct Transaction<'a> {
     index: &'a Checked,
     node: Option<NodeId>,
@@ -34,8 +34,8 @@ impl Drop for Transaction<'_> {
 }
 
 impl<'a> Records<'a> {
-    /// Protects what a transaction is about to replace. Without an attached directory there is nothing that two
-    /// copies could come of.
+    /// Protects a node that is about to be replaced from eviction. Does nothing without an attached
+    /// directory, since only then can a key have two copies.
     pub(in crate::store) fn transaction(&self, node: Option<NodeId>) -> Transaction<'a> {
         let node = node.filter(|_| self.attached().is_some());
         if let Some(node) = node {
@@ -44,7 +44,8 @@ impl<'a> Records<'a> {
         Transaction { index: self.index, node }
     }
 
-    /// Unlinks one file that was found, if it is still that one. After an inner error it is gone all the same.
+    /// Deletes a legacy file, unless it was replaced since it was found. The outcome is whether it was
+    /// deleted; after an error in the outcome it is gone as well. Errors name the file.
     pub(in crate::store) fn unlink_found(
         &self,
         attached: &Attached,
@@ -57,7 +58,8 @@ impl<'a> Records<'a> {
             .map_err(named)
     }
 
-    /// The same for a walk, which says itself of which file an error is.
+    /// Deletes a legacy file that a walk has found, and returns whether it did. The walk adds the file's path
+    /// to errors itself.
     pub(in crate::store) fn unlink_walked(&self, attached: &Attached, found: &LegacyFile) -> Result<bool> {
         self.unlink_in_steps(attached, found).and_then(|applied| applied.outcome)
     }
@@ -79,7 +81,7 @@ impl<'a> Records<'a> {
             return Ok(Applied { outcome: Ok(false) });
         };
         let name = &path[at + 1..];
-        // Something else by now: it is judged anew, when somebody asks for it.
+        // The file was replaced. The new one is validated when its key is next used.
         if dir.stat(name)?.is_none_or(|a| (a.dev, a.ino) != (found.attr.dev, found.attr.ino)) {
             return Ok(Applied { outcome: Ok(false) });
         }
@@ -93,11 +95,12 @@ impl<'a> Records<'a> {
         self.delete_attached(tenant, key).and_then(|applied| applied.outcome)
     }
 
-    /// [`Store::unlink_attached`], where an inner error means that the key is gone all the same.
+    /// Unlinks every file of a key in the attached directory. After an error in [`Applied::outcome`] the key
+    /// is gone as well.
     fn delete_attached(&self, tenant: &Tenant, key: &Key) -> Result<Applied> {
         let Some(attached) = self.attached() else { return Ok(Applied::DONE) };
         let mut files = Vec::new();
-        // What counts least goes first: what is cut short brings no older value up.
+        // Delete in ascending order of precedence, so that an interruption uncovers no older value.
         for storage_key in attached.tree.tenants().spellings(tenant, key).iter().rev() {
             for layout in attached.tree.layouts(storage_key).rev() {
                 files.extend(attached.tree.open_record(layout, storage_key)?.map(|(_, found)| found));
@@ -111,8 +114,8 @@ impl<'a> Records<'a> {
         Ok(Applied { outcome: finished })
     }
 
-    /// Retires what stands behind the record of a key, if anything does. The record counts whatever comes of it: a
-    /// failure is told, and tried again later.
+    /// Deletes the older legacy copy of a key that has a record, if there is one. A failure does not affect
+    /// the record: it is logged, shown in the status and retried later.
     pub(in crate::store) fn retire(&self, tenant_epoch: &TenantEpoch, key: &Key) {
         if let Err(e) = self.retire_first(tenant_epoch, key) {
             if let Some(attached) = self.attached() {
@@ -126,7 +129,8 @@ impl<'a> Records<'a> {
         }
     }
 
-    /// The same, of a record that is about to lose its name: it keeps it when this fails.
+    /// Deletes the older legacy copy of a key before its record is deleted or renamed. If this fails, the
+    /// record must stay.
     pub(in crate::store) fn retire_first(&self, tenant_epoch: &TenantEpoch, key: &Key) -> Result<()> {
         let Some(attached) = self.attached() else { return Ok(()) };
         attached.flush_key(&tenant_epoch.tenant, key)?;
@@ -139,8 +143,8 @@ impl<'a> Records<'a> {
         Ok(())
     }
 
-    /// Removes whatever holds a linked value whose name is locked: the shadow first, then the record. As
-    /// [`Store::delete_record`].
+    /// Deletes every copy of a locked key: its older legacy copy first, then its record. The result is as for
+    /// [`Records::delete_record`].
     pub(in crate::store) fn delete_copies(&self, locked: &LockedKey<'_>) -> Result<Applied> {
         let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
         self.retire_first(tenant_epoch, &place.key)?;
@@ -152,20 +156,22 @@ impl<'a> Records<'a> {
         }
     }
 
-    /// Begins a batch of evictions on this thread, unless it is in one.
+    /// Begins a batch of evictions on this thread, unless one is already open.
     pub(in crate::store) fn batch_evictions(&self) -> EvictionBatch<'a> {
         let attached = self.attached().filter(|attached| attached.deferred.begin());
         EvictionBatch(attached.map(|attached| (self.errors, attached)))
     }
 
-    /// Takes all evicted values out of their buckets, before a directory loses its name: a crash would bring them back under it.
+    /// Deletes all evicted values from their legacy buckets now. Call it before a directory is renamed or
+    /// removed, or a crash would bring them back under its old name.
     pub(in crate::store) fn flush_evictions(&self) -> Result<()> {
         let attached = self.attached().filter(|attached| !attached.deferred.is_empty());
         attached.map_or(Ok(()), |attached| attached.deferred.flush(attached.tree.packs()))
     }
 }
 
-/// While this lives, what its thread evicts from buckets is deferred. Dropping it writes to the disk: not under the index lock.
+/// A guard that defers deleting from legacy buckets the values that this thread evicts. Dropping it writes to
+/// the disk, so do not hold the index lock then.
 pub(in crate::store) struct EvictionBatch<'a>(Option<(&'a Errors, &'a Attached)>);
 
 impl Drop for EvictionBatch<'_> {

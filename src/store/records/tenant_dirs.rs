@@ -8,8 +8,8 @@ use crate::store::disk::top_mode::set_top_mode;
 use crate::store::index::home::TenantEpoch;
 
 impl Records<'_> {
-    /// The directory of a tenant. Where somebody took it away it is made again, as it was, durably: a removal must not
-    /// wait for what nobody will bring back.
+    /// Opens the directory of a tenant. If another program has deleted it, recreates it durably with its
+    /// attributes, so that a removal does not wait for it forever.
     pub(in crate::store) fn ensure_tenant_dir(&self, tenant_epoch: &TenantEpoch) -> Result<Dir> {
         if let Some(top) = self.disk.tenants().open_dir_if_any(tenant_epoch.tenant.as_str())? {
             return Ok(top);
@@ -34,13 +34,13 @@ impl Records<'_> {
         Ok(top)
     }
 
-    /// The directories of a tenant that somebody took away under the mount are made again, and empty. Called with a lease of its
-    /// fence, so no removal comes between.
+    /// Recreates a tenant's epoch directory, empty, after another program has deleted it. The caller holds a
+    /// lease, so no removal runs meanwhile.
     pub(super) fn recreate_epoch_dir(&self, tenant_epoch: &TenantEpoch) -> Result<()> {
         let top = self.ensure_tenant_dir(tenant_epoch)?;
         let epoch = tenant_epoch.epoch.to_string();
         if top.open_dir_if_any(&epoch)?.is_some() {
-            // Somebody else was faster.
+            // Another thread has recreated it.
             return Ok(());
         }
         top.ensure_dir(epoch, 0o700)?;

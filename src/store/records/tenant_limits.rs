@@ -16,13 +16,13 @@ const TTL_XATTR: &str = "user.fencefs.ttl";
 /// The limits of one tenant.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TenantLimits {
-    /// It holds no more than this.
+    /// The most bytes that the tenant may use.
     pub quota_bytes: Option<u64>,
-    /// Others' pressure leaves it this much.
+    /// The bytes of the tenant's data that other tenants' writes cannot evict.
     pub reserve_bytes: Option<u64>,
-    /// Its keys live for so long after their last change.
+    /// How long the tenant's keys live after their last change.
     pub ttl_seconds: Option<u64>,
-    /// Whether its keys are evicted.
+    /// Whether the tenant's keys may be evicted.
     pub evict: TenantEviction,
 }
 
@@ -45,7 +45,7 @@ impl TenantLimits {
         }
     }
 
-    /// Refuses a quota that a tenant with `used` bytes could only keep by evicting, if it never does.
+    /// Refuses limits for a tenant that never evicts if they have no quota, or one below the `used` bytes.
     pub(in crate::store) fn check_hard_quota(&self, tenant: &Tenant, used: u64) -> Result<()> {
         let sentence = match (self.evict, self.quota_bytes) {
             (TenantEviction::Never, None) => {
@@ -62,7 +62,7 @@ impl TenantLimits {
         Err(Error::new(Kind::Invalid, sentence))
     }
 
-    /// What the directory of a tenant says.
+    /// Reads a tenant's limits from the attributes of its directory.
     pub(in crate::store) fn read(top: &Dir, tenant: &Tenant) -> Result<TenantLimits> {
         Ok(TenantLimits {
             quota_bytes: read(top, tenant, QUOTA_XATTR, "quota")?,
@@ -72,8 +72,8 @@ impl TenantLimits {
         })
     }
 
-    /// Writes what differs from `old`. Whatever was written before a crash fits: never a reserve above the quota, and never a
-    /// tenant that does not evict without the quota that was checked for it.
+    /// Writes the limits that differ from `old`, in an order that is safe in a crash: the reserve is never
+    /// above the quota, and a tenant never stops evicting before its checked quota is stored.
     pub(in crate::store) fn write(&self, top: &Dir, old: &TenantLimits) -> Result<()> {
         let stored = |limits: &Self| (limits.evict == TenantEviction::Never).then_some(limits.evict.as_str());
         let mode = || write(top, EVICT_XATTR, stored(self), stored(old));
@@ -115,7 +115,7 @@ fn read<T: FromStr>(top: &Dir, tenant: &Tenant, name: &str, what: &str) -> Resul
 }
 
 impl Index {
-    /// What all tenants but one have reserved.
+    /// The sum of the bytes that are guaranteed to tenants, except tenant `number`.
     pub(in crate::store) fn reserves_but(&self, number: Option<u32>) -> u64 {
         let others = self.tenants.iter().filter(|t| t.live && Some(t.home.number) != number);
         others.map(|t| TenantLimits::of(t).guaranteed_bytes()).fold(0, u64::saturating_add)

@@ -1,11 +1,11 @@
-//! Work that is done now and then, on a thread that lives only as long as the work.
+//! Occasional background work, on a thread that lives only as long as the work.
 
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::sync::Mutex;
 
-/// One kind of such work. At most one run is under way.
+/// An occasional background task. At most one run is under way at a time.
 pub(in crate::store) struct Chore {
     thread_name: &'static str,
     last: Mutex<LastRun>,
@@ -18,12 +18,12 @@ struct LastRun {
 }
 
 impl Chore {
-    /// A chore that is due at once.
+    /// Creates a chore whose first run is due at once.
     pub(in crate::store) fn new(thread_name: &'static str) -> Self {
         Chore { thread_name, last: Mutex::default() }
     }
 
-    /// A chore that is due after its first interval.
+    /// Creates a chore whose first run is due after one interval.
     pub(in crate::store) fn just_done(thread_name: &'static str) -> Self {
         Chore { thread_name, last: Mutex::new(LastRun { begun: Some(Instant::now()), thread: None }) }
     }

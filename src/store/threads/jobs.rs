@@ -1,5 +1,5 @@
-//! A few threads over a list of jobs, for walks: results in the jobs' order, or the first error. Once a job has
-//! failed the others end where they are.
+//! Runs a list of jobs on the threads of a walk, and returns the results in the jobs' order, or the first
+//! error. Once a job has failed, the others stop early.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc;
@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use super::walkers::{Walker, Walkers};
 use crate::error::Result;
 
-/// What a job tells the others.
+/// A running job's handle for reporting progress and for learning that it should stop.
 pub(in crate::store) struct JobReporter<'a, T> {
     walker: &'a Walker<'a>,
     failed: &'a AtomicBool,
@@ -15,26 +15,27 @@ pub(in crate::store) struct JobReporter<'a, T> {
 }
 
 enum JobEvent<T> {
-    /// So many more were found.
+    /// A job has found this many more items.
     Found(u64),
-    /// The job of this number is done.
+    /// The job with this index has ended.
     Done(usize, Result<T>),
 }
 
 impl<T> JobReporter<'_, T> {
-    /// Before each step: whether some job failed, or the walk is to end. Whatever this one finds is not wanted any more.
+    /// Returns whether the job should stop, because another job failed or the store is closing. Call it
+    /// before each step.
     pub(in crate::store) fn is_over(&self) -> bool {
         self.failed.load(Ordering::Relaxed) || self.walker.go_on().is_err()
     }
 
-    /// Counts `n` more.
+    /// Adds `n` items to the progress count.
     pub(in crate::store) fn found(&self, n: u64) {
         // The receiver outlives every sender.
         drop(self.sender.send(JobEvent::Found(n)));
     }
 }
 
-/// Works through `jobs`. `progress` is called by this thread alone, with counts that only grow.
+/// Runs `work` on each job. `progress` is called only on the calling thread, with a count that only grows.
 pub(in crate::store) fn run<J: Sync, T: Send>(
     walkers: &Walkers<'_>,
     jobs: &[J],
@@ -53,7 +54,7 @@ pub(in crate::store) fn run<J: Sync, T: Send>(
             let number = next.fetch_add(1, Ordering::Relaxed);
             let Some(job) = jobs.get(number) else { return };
             let done = work(job, &JobReporter { walker, failed: &failed, sender: &sender });
-            // What ended early because the walk is to end is not done.
+            // A job that was stopped early has an incomplete result, so it counts as failed.
             let done = done.and_then(|result| walker.go_on().map(|()| result));
             if done.is_err() {
                 failed.store(true, Ordering::Relaxed);

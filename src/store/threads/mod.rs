@@ -1,4 +1,4 @@
-//! Threads of the store's own, and what they have to do.
+//! The store's background threads, and the helpers that they share.
 
 pub(super) mod chore;
 pub(super) mod jobs;

@@ -1,11 +1,11 @@
-//! Threads that go their rounds beside the store's operations, and the bell that each waits at in between.
+//! Starts the store's background threads, and wakes or stops them between their rounds.
 
 use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::sync::{self, Condvar, Mutex};
 
-/// Starts such a thread.
+/// Starts a named background thread. Does nothing in a test that runs the store on one thread.
 pub(in crate::store) fn start_thread(name: &str, run: impl FnOnce() + Send + 'static) -> Result<()> {
     if crate::step::is_single_threaded() {
         return Ok(());
@@ -13,7 +13,7 @@ pub(in crate::store) fn start_thread(name: &str, run: impl FnOnce() + Send + 'st
     sync::spawn(name, run).map_err(|e| Error::os(format!("cannot start the thread {name}"), e))
 }
 
-/// One bell, one thread that waits at it.
+/// Wakes or stops one background thread that sleeps between its rounds.
 #[derive(Default)]
 pub(in crate::store) struct WakeSignal {
     requests: Mutex<Requests>,
@@ -32,13 +32,13 @@ impl WakeSignal {
         self.waiting.notify_one();
     }
 
-    /// The thread ends its rounds.
+    /// Makes the current and every later [`WakeSignal::wait`] return false, which ends the thread.
     pub(in crate::store) fn stop(&self) {
         self.requests.lock().stop = true;
         self.waiting.notify_one();
     }
 
-    /// Until somebody wakes, or so long; whether to go on.
+    /// Sleeps until woken or stopped, or for `most`. Returns whether the thread should continue.
     pub(in crate::store) fn wait(&self, most: Duration) -> bool {
         let mut requests = self.requests.lock();
         if !requests.wake && !requests.stop {

@@ -1,19 +1,22 @@
-//! How long work leaves the processor to others: whoever wants it has it at once, and the work gets on where somebody always does.
+//! Lets long background work yield the processor to other threads, and still progress on a machine that is
+//! always busy.
 
 use std::cell::Cell;
 use std::time::Instant;
 
 use crate::config::limits;
 
-/// Gives the processor away between short steps. Where many wait for it, it comes back after milliseconds: with a step in between each
-/// time, a million steps would take hours. So whoever was kept that long works for a part of that time before it gives way again.
+/// Yields the processor between short steps of long work. On a busy machine each yield costs milliseconds, so
+/// a million steps would take hours. After a yield the thread therefore works for a fraction of the time that
+/// it lost before it yields again.
 #[derive(Debug, Default)]
 pub(in crate::store) struct Yielder {
     owed_until: Cell<Option<Instant>>,
 }
 
 impl Yielder {
-    /// Before each step.
+    /// Yields the processor, unless the thread is still making up for its last yield. Call it before each
+    /// step.
     pub(in crate::store) fn give_way(&self) {
         let began = Instant::now();
         if self.is_due(began) {
@@ -45,7 +48,7 @@ mod tests {
         yielder.gave_way(at(0), at(9000));
         assert!(!yielder.is_due(at(9000)) && !yielder.is_due(at(11_999)));
         assert!(yielder.is_due(at(12_000)));
-        // Nobody waited: the next step gives way as well.
+        // The yield returned at once, so the next step yields as well.
         yielder.gave_way(at(12_000), at(12_001));
         assert!(yielder.is_due(at(12_002)));
     }

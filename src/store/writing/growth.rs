@@ -13,10 +13,11 @@ use crate::store::space::growth::Allocation;
 use crate::store::space::quota::SpaceRequest;
 
 impl Store {
-    /// Allocates for the value of a node, which is staged or edited in place.
+    /// Runs fallocate(2) on a value that is staged or edited in place, and evicts if the disk is short of
+    /// space.
     ///
-    /// One call takes any amount at once, and the watch would come too late. So one is carried out after the other, and
-    /// each counts what is being written by then. Where the disk is short, eviction makes room.
+    /// One call can take any amount of space, faster than the write watch could react. So the calls run one
+    /// at a time, and each first checks the quota against all values being written.
     pub fn allocate(
         self: &Arc<Self>,
         id: NodeId,
@@ -51,7 +52,8 @@ impl Store {
         os::fallocate(file, mode, offset, length)
     }
 
-    /// Sets an attribute on the record of a linked node. It takes space of its own, which is made room for, and counted.
+    /// Sets an extended attribute on the record of a linked node. Reserves space for it first, and counts
+    /// that space afterwards.
     pub fn set_attribute(
         &self,
         id: NodeId,
@@ -66,11 +68,12 @@ impl Store {
         self.capacity().recount(id, file)
     }
 
-    /// Gives what the record of a value will say its place before the attributes of who writes it: they would leave none.
+    /// Writes placeholder metadata to a staged file, so that the writer's own extended attributes cannot use
+    /// up the room that the record's metadata needs.
     pub fn hold_room_for_record(&self, id: NodeId, file: &File) -> Result<()> {
         let (tenant_epoch, key) = {
             let index = self.index.lock();
-            // One that is gone is published no more.
+            // A node that is gone will not be published, and needs no room.
             let Ok(node) = index.get(id) else { return Ok(()) };
             let Ok(key) = index.key_of(id.slot()) else { return Ok(()) };
             (Arc::clone(&index.tenants[node.tenant as usize].home), key)
@@ -82,8 +85,8 @@ impl Store {
         }
     }
 
-    /// What the close of a value that was edited in place is told: [`Kind::NoSpace`] or [`Kind::TenantQuota`] where it has
-    /// outgrown a quota, and is gone now or at its last close.
+    /// Checks a value that was edited in place, for its close. Fails with [`Kind::NoSpace`] or
+    /// [`Kind::TenantQuota`] if it has outgrown a quota; it is then deleted, now or at its last close.
     pub fn closes_edit(&self, id: NodeId, file: &File) -> Result<()> {
         self.capacity().keeps_edit(id)?;
         self.capacity().overgrown(id, os::stat(file)?.allocated_bytes())?;

@@ -7,7 +7,7 @@ use crate::error::Result;
 use crate::format::record;
 use crate::os::{self, Attr, Timespec, XattrMode};
 
-/// The name under which the pin is set, though the record's metadata keeps it.
+/// The extended attribute by which clients pin a value. The pin itself is stored in the record's metadata.
 pub(crate) const PIN: &str = "user.fencefs.pin";
 
 /// Whether a staged value inherits the extended attributes and the pin of its key.
@@ -15,7 +15,7 @@ pub(crate) const PIN: &str = "user.fencefs.pin";
 pub(super) enum Inheritance {
     Never,
     Always,
-    /// It has copied the attributes that this file had at this change time.
+    /// The value has copied the attributes of the record with this inode number and change time.
     Copied {
         ino: u64,
         ctime: Timespec,
@@ -23,13 +23,13 @@ pub(super) enum Inheritance {
 }
 
 impl Inheritance {
-    /// Whether the record that is replaced may have attributes that were not copied.
+    /// Returns whether the record that is replaced may have attributes that were not copied.
     pub(super) fn is_outdated(self, old: &Attr) -> bool {
         self != Inheritance::Never && self != Inheritance::Copied { ino: old.ino, ctime: old.ctime }
     }
 }
 
-/// The attributes of a record, ACLs among them; none if it has only its own metadata.
+/// The `user.` attributes of a record, including its ACLs. Empty if it has only its own metadata.
 pub(super) fn attributes_of(file: &File) -> Result<Vec<(String, Vec<u8>)>> {
     let mut names = os::xattr_list(file)?;
     names.retain(|name| name.starts_with("user."));
@@ -42,7 +42,7 @@ pub(super) fn attributes_of(file: &File) -> Result<Vec<(String, Vec<u8>)>> {
     Ok(attributes)
 }
 
-/// Gives `file` the attributes of `standing`, except those that its writer has changed.
+/// Gives `file` the extended attributes of `old`, except those that the writer of `file` has changed.
 pub(super) fn merge_attributes(old: &File, file: &File, state: &StagedState) -> Result<()> {
     let inherited = |file| -> Result<Vec<_>> {
         let mut attributes = attributes_of(file)?;
@@ -50,7 +50,7 @@ pub(super) fn merge_attributes(old: &File, file: &File, state: &StagedState) -> 
         Ok(attributes)
     };
     let (wanted, present) = (inherited(old)?, inherited(file)?);
-    // Removals come first, since all attributes share one block.
+    // Remove before setting, since all attributes share one block.
     for (name, _) in present.iter().filter(|attribute| !wanted.contains(attribute)) {
         os::xattr_remove(file, name)?;
     }
@@ -58,7 +58,7 @@ pub(super) fn merge_attributes(old: &File, file: &File, state: &StagedState) -> 
     missing.try_for_each(|(name, value)| os::xattr_set(file, name, value, XattrMode::Set))
 }
 
-/// Gives `file` the owner and the mode of `standing`, less the set-id bits that writing has cleared.
+/// Gives `file` the owner and the mode of `old`, less the set-id bits that writing has cleared.
 pub(super) fn keep_owner(file: &File, old: &Attr, lost_bits: u32) -> Result<()> {
     let (attr, mode) = (os::stat(file)?, old.mode & 0o7777 & !lost_bits);
     let is_another = (attr.uid, attr.gid) != (old.uid, old.gid);
@@ -68,8 +68,9 @@ pub(super) fn keep_owner(file: &File, old: &Attr, lost_bits: u32) -> Result<()> 
     if is_another || attr.mode & 0o7777 != mode { os::chmod(file, mode) } else { Ok(()) }
 }
 
-/// Copies a record's attributes to the file that will take its place, until they stop changing. They are copied in order, with the record's
-/// own metadata, so that they have room there as they had here.
+/// Copies a record's extended attributes to the file that will replace it, repeating until they stop
+/// changing. They are copied in order and with the record's own metadata, so that they fit as they did in the
+/// original.
 pub fn copy_attributes(from: &File, to: &File) -> Result<()> {
     let mut copied = Vec::new();
     loop {

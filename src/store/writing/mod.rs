@@ -1,4 +1,4 @@
-//! A value from its staged file to its record, and changes in place.
+//! Writing values: staging, publication, and edits in place.
 
 pub mod attributes;
 pub mod checksum;

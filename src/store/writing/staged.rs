@@ -15,7 +15,7 @@ use crate::store::index::home::TenantEpoch;
 use crate::store::index::{DirAttr, Directory, NodeId};
 use crate::store::space::growth::Allocation;
 
-/// Owner and permission bits of something new.
+/// The owner and permission bits of a new file or directory.
 #[derive(Debug, Clone, Copy)]
 pub struct Owner {
     /// Permission bits.
@@ -41,24 +41,24 @@ pub struct Staged {
     pub(super) tenant_epoch: Arc<TenantEpoch>,
     pub(super) node: NodeId,
     pub(super) kind: RecordKind,
-    /// The epoch that its writer was told, where it named one.
+    /// The epoch that the writer requires for the publication, if it named one.
     expected: Option<Epoch>,
     pub(super) progress: PublishProgress,
-    /// Set with `user.fencefs.pin` before publication.
+    /// Whether the value will be published pinned, as set with `user.fencefs.pin`.
     pub pinned: bool,
     store: Arc<Store>,
-    /// What stands at its key when it is published is an earlier value of the same file: it keeps owner and mode, less these bits,
-    /// which writing took away. `None`: it is a file of its own, and takes the place of another.
+    /// `Some` if the value overwrites the file at its key: it keeps that file's owner and mode, less these
+    /// set-id bits, which writing has cleared. `None` if it is a new file that replaces whatever has the key.
     pub overwrites: Option<u32>,
     pub(super) inheritance: Inheritance,
-    /// All that was written is on the disk before anything that is done now.
+    /// The data was synced by [`Staged::write_out`], so the record may be marked as synced.
     pub(super) written_out: bool,
-    /// Whose run it belongs to, in the eviction order.
+    /// The client that writes the value. The eviction order groups one client's consecutive keys into a run.
     pub opener: Option<Opener>,
     pub(super) state: Arc<StagedState>,
-    /// Its checksum in the making, where it is to have one.
+    /// The value's running checksum, if it gets one.
     passing: Option<Arc<StreamingChecksum>>,
-    /// Edits of the node before there was any.
+    /// The node's edit count (`Writes::edits_of`) when the value was staged.
     pub(super) edits: u64,
 }
 
@@ -73,7 +73,7 @@ impl Staged {
         self.node
     }
 
-    /// Its checksum in the making, where it is to have one: told of every change of the file.
+    /// The value's running checksum, if it gets one. The caller must report every change of the file to it.
     pub fn passing(&self) -> Option<&Arc<StreamingChecksum>> {
         self.passing.as_ref()
     }
@@ -85,17 +85,17 @@ impl Staged {
         Some(Summed { value, size_bytes, edits: self.edits })
     }
 
-    /// Whether it has been published.
+    /// Returns whether the value has been published.
     pub fn is_published(&self) -> bool {
         self.progress == PublishProgress::Published
     }
 
-    /// Whether it can still be published.
+    /// Returns whether the value is neither published nor discarded.
     pub fn is_staged(&self) -> bool {
         self.progress == PublishProgress::Staged
     }
 
-    /// Whether it is to be a key that is not there yet.
+    /// Returns whether the value is still staged and its key does not exist yet.
     pub fn is_new(&self) -> bool {
         self.is_staged() && self.store.target_of(self).is_ok_and(|(_, old)| old.is_none())
     }
@@ -105,59 +105,61 @@ impl Staged {
         self.expected.unwrap_or(self.tenant_epoch.epoch)
     }
 
-    /// Publication is to happen under this epoch, or not at all.
+    /// Makes the publication fail unless the tenant is at this epoch.
     pub fn expect_epoch(&mut self, epoch: Epoch) {
         self.expected = Some(epoch);
     }
 
-    /// The tenant's home that the write was admitted to.
+    /// The tenant epoch that the write was admitted under.
     pub fn home(&self) -> &Arc<TenantEpoch> {
         &self.tenant_epoch
     }
 
-    /// [`Kind::Stale`] once the value can never be published, since its generation is gone.
+    /// Fails with [`Kind::Stale`] if a removal has ended the value's epoch, so that it can never be
+    /// published.
     pub fn admitted(&self) -> Result<()> {
         self.tenant_epoch.fence.admits(self.epoch())?;
         self.tenant_epoch.fence.admits(self.tenant_epoch.epoch)
     }
 
-    /// The value has missed something and can never be published whole. Its later writes, syncs and closes fail with the errno of the
-    /// first cause.
+    /// Marks the value as incomplete, so that it is never published. Its later writes, syncs and closes fail
+    /// with the errno of the first cause.
     pub fn doom(&mut self, cause: &Error) {
         self.state.fail(cause);
     }
 
-    /// It could not be made longer. Its writer may go on with less, but one who leaves it empty has given up.
+    /// Records that the value could not be extended. It is still published, unless its writer leaves it
+    /// empty.
     pub fn note_refusal(&mut self, cause: &Error) {
         self.state.note_refusal(cause);
     }
 
-    /// Whether it is doomed, or was refused room.
+    /// Returns whether the value has lost data or was refused space.
     pub fn has_missed_anything(&self) -> bool {
         self.state.has_failed_call()
     }
 
-    /// Lets the kernel write it unseen, if the disk has ample room (`space/headroom.rs`).
+    /// Allows passthrough writes to the value, if the disk has ample room (see `disk/headroom.rs`).
     pub fn leave_to_kernel(&self) {
         self.state.leave_to_kernel(self.store.disk.headroom());
     }
 
-    /// Whether the kernel may write it unseen.
+    /// Returns whether passthrough writes to the value are allowed.
     pub fn is_left_to_kernel(&self) -> bool {
         self.state.is_left_to_kernel()
     }
 
-    /// Whether the value can never be published whole.
+    /// Returns whether the value has lost data, so that it can never be published.
     pub fn is_doomed(&self) -> bool {
         self.state.is_doomed()
     }
 
-    /// An error where some of what was written is gone, so that nobody is told that it is safe.
+    /// Fails if the value is unpublished and has lost data, so that no caller reports it as stored.
     pub fn is_whole(&self) -> Result<()> {
         self.state.check_whole()
     }
 
-    /// Why a value that is doomed cannot be published.
+    /// The error that explains why a failed value cannot be published.
     pub fn lost(&self) -> Error {
         self.state.error()
     }
@@ -173,7 +175,7 @@ impl Staged {
         self.inheritance = Inheritance::Always;
     }
 
-    /// The part of its state that can be used without access to the value.
+    /// The value's shared state, which other threads can use without access to the `Staged` itself.
     pub(crate) fn state(&self) -> &Arc<StagedState> {
         &self.state
     }
@@ -199,11 +201,12 @@ impl Staged {
         synced().inspect_err(|e| self.state.fail(e))
     }
 
-    /// Gives the value up.
+    /// Deletes the staged file and its pending node, unless the value is already published.
     pub fn discard(&mut self) {
         if self.progress == PublishProgress::Staged {
             self.progress = PublishProgress::Discarded;
-            // Who has it open may go on writing: it is watched until then.
+            // A program that has the file open may keep writing, so the write watch samples it until the
+            // drop.
             if let Err(e) = self.store.disk.staging().unlink(&self.name) {
                 log::warn!(
                     "cannot delete a discarded value; it stays in data/.staging until the next start: {e}"
@@ -218,7 +221,7 @@ impl Drop for Staged {
     fn drop(&mut self) {
         self.discard();
         self.store.index.lock().end_grant(self.node);
-        // Until now somebody may have gone on writing.
+        // A discarded value stayed under the write watch until now, since its writer could still write.
         if self.progress == PublishProgress::Discarded {
             self.store.writes.forget_staged(&self.name);
         }
@@ -240,7 +243,8 @@ impl Store {
             self.records().refuse_long_key(&index, parent, name)?;
             (Arc::clone(&index.tenant_of(parent)?.home), index.child(parent, name).is_some())
         };
-        // Through the creation, so that a removal finds every file that it must give up.
+        // Hold the lease until the file is registered, so that a removal finds every staged file that it must
+        // discard.
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         let n = self.disk.next_serial();
         let staged_name = format!("{}.{n}", Digest::of(&tenant_epoch.tenant, name, kind));
@@ -314,7 +318,7 @@ impl Store {
         done
     }
 
-    /// The last writer of a published value is gone.
+    /// Ends the edit of a value that was published while still open, once its last writer has closed it.
     pub fn end_writing(&self, staged: &Staged) -> Result<()> {
         self.end_edit_with(staged.node, &staged.file, staged.passed())
     }
@@ -331,7 +335,8 @@ impl Store {
         Ok(())
     }
 
-    /// The key that a staged value will have, and what stands there now; an error where that cannot be replaced.
+    /// Returns the key that a staged value will get, and the node that has that key now. Fails if that node
+    /// cannot be replaced.
     pub(super) fn target_of(&self, staged: &Staged) -> Result<(Key, Option<NodeId>)> {
         let index = self.index.lock();
         let node = index.get(staged.node)?;

@@ -1,5 +1,7 @@
-//! What becomes of a value that is being written, in staging or in place: the watch may doom it and take its bytes away, or
-//! a publication claims it. INVARIANT: never both, so no value is emptied on its way into place.
+//! The shared state of a value that is being written, in staging or in place. Either the write watch fails
+//! and truncates the value, or a publication claims it.
+//!
+//! INVARIANT: never both, so no value is truncated while it is being published.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -21,19 +23,19 @@ const PUBLISHED: u8 = 8;
 #[derive(Debug, Default)]
 pub(crate) struct StagedState {
     marks: AtomicU8,
-    /// What it occupied when all that was being written last fitted the quota.
+    /// The bytes that the value occupied when all values being written last fitted the quota.
     accepted_bytes: AtomicU64,
-    /// Since when the kernel may write it unseen.
+    /// The moment from which passthrough writes to the value were allowed.
     unseen_since: OnceLock<AmpleAt>,
-    /// The first error that lost data.
+    /// The kind of the first error that lost data.
     loss: OnceLock<Kind>,
-    /// The first refusal of space that lost nothing.
+    /// The kind of the first refusal of space that lost no data.
     refusal: OnceLock<Kind>,
     /// The length of the prefix that fallocate has reserved on the disk.
     preallocated_bytes: AtomicU64,
-    /// A descriptor can read the value back.
+    /// The value is open through a descriptor that can read it back.
     is_readable: AtomicBool,
-    /// The extended attributes that its writer has set or removed last.
+    /// The extended attributes whose last change was made by the value's own writer.
     own_attributes: Mutex<BTreeSet<String>>,
 }
 
@@ -57,7 +59,7 @@ impl StagedState {
         }
     }
 
-    /// Whether the value has lost data or was refused space.
+    /// Returns whether the value has lost data or was refused space.
     pub(crate) fn has_failed_call(&self) -> bool {
         self.refusal.get().is_some() || self.is_doomed()
     }
@@ -81,7 +83,7 @@ impl StagedState {
                  not be published",
         );
         match kind {
-            // The status repeats what the disk has said.
+            // Report a disk error with the system's own message, which the status shows.
             Kind::Io(errno) if lost.is_of_disk() => {
                 Error::os("the value is lost", std::io::Error::from_raw_os_error(errno))
             }
@@ -89,7 +91,8 @@ impl StagedState {
         }
     }
 
-    /// Records a successful fallocate. A shortage that came before it still counts.
+    /// Records a successful fallocate. The range does not count as preallocated if a write before it may have
+    /// met a full disk.
     pub(super) fn note_allocation(&self, range: Allocation, size_before: u64, headroom: &Headroom) {
         if range.mode & !(libc::FALLOC_FL_KEEP_SIZE | libc::FALLOC_FL_ZERO_RANGE) != 0 {
             return self.note_deallocation(range.offset);
@@ -105,7 +108,8 @@ impl StagedState {
         self.preallocated_bytes.fetch_min(offset, Ordering::AcqRel);
     }
 
-    /// Whether a value of this length lies within its preallocation, where a full disk fails no write.
+    /// Returns whether a value of this length lies within its preallocation, where a full disk fails no
+    /// write.
     pub(super) fn is_preallocated(&self, size_bytes: u64) -> bool {
         size_bytes.max(1) <= self.preallocated_bytes.load(Ordering::Acquire)
     }
@@ -133,12 +137,13 @@ impl StagedState {
         self.is_readable.load(Ordering::Acquire)
     }
 
-    /// It can never be published whole.
+    /// Marks the value as incomplete, so that it is never published.
     pub(super) fn mark_failed(&self) {
         self.marks.fetch_or(FAILED, Ordering::AcqRel);
     }
 
-    /// The same, unless a publication is under way or was; whether its bytes may be taken away.
+    /// Marks the value as incomplete, unless a publication has claimed it. Returns whether it did, so that
+    /// the file may be truncated.
     pub(super) fn fail_unclaimed(&self) -> bool {
         let unclaimed = |marks| (marks & CLAIMED == 0).then_some(marks | FAILED);
         self.marks.fetch_update(Ordering::AcqRel, Ordering::Acquire, unclaimed).is_ok()
@@ -158,32 +163,34 @@ impl StagedState {
         self.unseen_since.get().is_some()
     }
 
-    /// Whether a write to a value of this length may have failed unseen by the daemon.
+    /// Returns whether a write to a value of this length may have failed unseen by the daemon.
     pub(super) fn may_have_met_full_disk(&self, size_bytes: u64, headroom: &Headroom) -> bool {
         !self.is_preallocated(size_bytes)
             && self.unseen_since.get().is_some_and(|&since| headroom.was_short_since(since))
     }
 
-    /// There is room for as much as it occupies: those that grow from now on give way first.
+    /// Records that `bytes` of the value fit the quota. When room runs out, values that grew past their
+    /// accepted size are truncated first.
     pub(super) fn accept(&self, bytes: u64) {
         self.accepted_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// What of so many bytes was not accepted.
+    /// How much of `bytes` exceeds the size that was last accepted as fitting the quota.
     pub(super) fn beyond_accepted(&self, bytes: u64) -> u64 {
         bytes.saturating_sub(self.accepted_bytes.load(Ordering::Relaxed))
     }
 
-    /// Whether its bytes are being taken away at this moment.
+    /// Returns whether the value's file is being truncated at this moment.
     pub(super) fn is_being_emptied(&self) -> bool {
         self.marks.load(Ordering::Acquire) & EMPTYING != 0
     }
 
-    /// Dooms a value and takes its bytes away, unless it is claimed: its writer learns that at its close. Before that
-    /// `remove` takes it from its readers; where it cannot, the bytes stay.
+    /// Fails a value and truncates its file, unless a publication has claimed it. The writer gets the error
+    /// at its close. `remove` first hides the value from readers; if it returns false, the file is not
+    /// truncated.
     ///
-    /// On a busy disk that takes long, and for all that time it holds up the value's writer but no other one. `beside`, a
-    /// thread of its own does it, and whoever asked for it goes on.
+    /// On a busy disk the truncation takes long, and blocks the value's writer but no other. With
+    /// `in_background` it runs on a new thread, and this call returns at once.
     pub(super) fn empty(
         self: &Arc<Self>,
         file: &Arc<File>,
@@ -210,7 +217,7 @@ impl StagedState {
         }
     }
 
-    /// Keeps the bytes for a publication; `None` when the value is doomed.
+    /// Claims the value for a publication, so that it cannot be truncated. `None` if the value has failed.
     pub(super) fn claim(self: &Arc<Self>) -> Option<Claim> {
         let whole = |marks| (marks & FAILED == 0).then_some(marks | CLAIMED);
         self.marks.fetch_update(Ordering::AcqRel, Ordering::Acquire, whole).ok()?;
@@ -218,13 +225,14 @@ impl StagedState {
     }
 }
 
-/// A publication under way; dropped before the value is in place, it leaves the value as staged as before.
+/// A publication's hold on a staged value. If it is dropped before [`Claim::published`], the value is simply
+/// staged again.
 pub(super) struct Claim {
     state: Arc<StagedState>,
 }
 
 impl Claim {
-    /// The value is in place: nobody takes anything away any more.
+    /// Marks the value as published, which makes the claim permanent.
     pub(super) fn published(self) {
         self.state.marks.fetch_or(PUBLISHED, Ordering::AcqRel);
     }
@@ -246,17 +254,18 @@ mod tests {
     #[test]
     fn what_is_claimed_is_not_emptied_and_what_is_emptied_is_not_claimed() {
         let state = Arc::new(StagedState::default());
-        let claim = state.claim().expect("it is hale");
+        let claim = state.claim().expect("it is whole");
         assert!(!state.fail_unclaimed() && !state.is_doomed());
         drop(claim);
         assert!(state.fail_unclaimed() && state.is_doomed() && state.claim().is_none());
         assert!(state.fail_unclaimed(), "what is lost may be emptied again");
         let state = Arc::new(StagedState::default());
-        state.claim().expect("it is hale").published();
+        state.claim().expect("it is whole").published();
         assert!(!state.fail_unclaimed());
     }
 
-    /// A publication, and a watch that finds the value too large: it is published whole, or not at all.
+    /// Races a publication against the write watch truncating the value, which must be published whole or not
+    /// at all.
     fn publication_beside_the_watch(claim: fn(&Arc<StagedState>) -> Option<Claim>) {
         let (state, file) = (Arc::new(StagedState::default()), Arc::new(tempfile::tempfile().unwrap()));
         os::truncate(&*file, 5).unwrap();

@@ -9,7 +9,8 @@ use crate::store::disk::horizon::is_marked_synced;
 use crate::store::{NodeId, Store};
 
 impl Store {
-    /// fsync of a published value, or fdatasync: it outlasts a loss of power, and is believed in.
+    /// fsync of a published value, or fdatasync with `data_only`. The value then survives a power loss, and
+    /// the next start trusts it.
     pub fn sync_value(&self, id: NodeId, file: &File, data_only: bool) -> Result<()> {
         if self.disk.is_durable() || self.horizon.covers(file) {
             return if data_only { os::sync_data(file) } else { os::sync_file(file) };
@@ -22,12 +23,12 @@ impl Store {
             let note =
                 |file: &File, record| self.disk.update_record(file, &Record { synced: true, ..record });
             match self.change_value(id, "a directory has no value", note) {
-                // Without a name nothing outlasts anything.
+                // The value was unlinked meanwhile, so it need not survive.
                 Err(e) if e.kind() == Kind::NotFound => {}
                 noted => noted?,
             }
         }
-        // With the note, and the name that it may have been given just now.
+        // This sync also covers the record's synced flag, and a rename that has just published it.
         os::sync_file(file)
     }
 }

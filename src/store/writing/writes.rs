@@ -16,7 +16,7 @@ use crate::sync::Mutex;
 /// How long the watch sleeps while nothing is written: the next writer wakes it.
 const IDLE_SLEEP: Duration = Duration::from_secs(3600);
 
-/// A value in staging.
+/// The table's entry for a staged value.
 struct Staging {
     tenant_epoch: Arc<TenantEpoch>,
     node: NodeId,
@@ -24,20 +24,20 @@ struct Staging {
     state: Weak<StagedState>,
 }
 
-/// A value that is edited in place, until its last editor is gone.
+/// The table's entry for a value that is edited in place. It stays until the last editor closes.
 struct Edited {
     file: Arc<File>,
     state: Arc<StagedState>,
     editors: u32,
-    /// What it occupied at a look, and since when.
+    /// The value's allocated bytes at the last sample, and the time when they last changed.
     seen: (u64, Instant),
-    /// It has grown past what may be pinned, and is pinned no more: each close says so.
+    /// The value was unpinned because it outgrew what may be pinned. Every close reports that.
     lost_pin: bool,
 }
 
 #[derive(Default)]
 struct Written {
-    /// By name in staging.
+    /// The staged values, by file name in staging.
     staged: HashMap<String, Staging>,
     edited: HashMap<NodeId, Edited>,
     orphans: Vec<OrphanedWriter>,
@@ -49,12 +49,12 @@ impl Written {
     }
 }
 
-/// A value that a program may write whose daemon has died.
+/// A file that a program opened for writing under an earlier daemon, and may still write to.
 #[derive(Clone)]
 pub(in crate::store) struct OrphanedWriter {
     pub(super) file: Arc<File>,
     pub(super) state: Arc<StagedState>,
-    /// The key that it edits, or did.
+    /// The node that the program edits in place; `None` for a staged value.
     pub(super) edits: Option<NodeId>,
     pub(super) polled_at: Instant,
 }
@@ -64,19 +64,20 @@ pub(in crate::store) struct Write {
     pub(in crate::store) file: Arc<File>,
     pub(in crate::store) state: Arc<StagedState>,
     pub(in crate::store) node: NodeId,
-    /// The tenant of a staged value; none for an edit in place.
+    /// The number of the tenant, for a staged value; `None` for an edit in place.
     pub(in crate::store) staged_by: Option<u32>,
 }
 
-/// The values that are being written, and the pace of the watch over them.
+/// The table of the values that are being written, and the timing of the write watch that samples them.
 pub(in crate::store) struct Writes {
     written: Mutex<Written>,
-    /// How many edits in place have begun, by node.
+    /// Counts of the edits in place that have begun, indexed by the node's slot modulo 256.
     edits: [AtomicU64; 256],
     staged_bytes: AtomicU64,
-    /// Values are being written, or were lately: the watch and the keeper look often, and need not be woken for one more.
+    /// Values are being written, or recently were. The watch and the keeper then poll often, so a new writer
+    /// need not wake them.
     sampling: AtomicBool,
-    /// They have come near the quota: the next look is soon.
+    /// The values being written are near the quota, so the next sample comes sooner.
     near: AtomicBool,
     signal: WakeSignal,
 }
@@ -117,7 +118,7 @@ impl Writes {
         self.written.lock().edited.entry(id).or_insert_with(new).editors += 1;
     }
 
-    /// Nobody writes a value in staging any more.
+    /// Removes a staged value from the table, once it is published or can no longer be written.
     pub(super) fn forget_staged(&self, name: &str) {
         self.written.lock().staged.remove(name);
     }
@@ -132,26 +133,26 @@ impl Writes {
         }
     }
 
-    /// Whether a value that is edited in place has outgrown the quota, and is lost.
+    /// Returns whether a value that is edited in place has outgrown the quota, and is lost.
     pub(in crate::store) fn is_edit_lost(&self, id: NodeId) -> bool {
         self.written.lock().edited.get(&id).is_some_and(|e| e.state.is_doomed())
     }
 
-    /// The watch is to take a value away that is edited in place.
+    /// Marks a value that is edited in place as failed, so that the write watch evicts and truncates it.
     pub(in crate::store) fn fail_edit(&self, id: NodeId) {
         if let Some(edited) = self.written.lock().edited.get(&id) {
             edited.state.mark_failed();
         }
     }
 
-    /// What is edited in place is pinned no more, since it has grown too large for that.
+    /// Records that a value that is edited in place was unpinned because it grew too large.
     pub(in crate::store) fn lose_pin(&self, id: NodeId) {
         if let Some(edited) = self.written.lock().edited.get_mut(&id) {
             edited.lost_pin = true;
         }
     }
 
-    /// Names in staging of values that were admitted under the epochs of homes.
+    /// The file names of the staged values that were admitted under these tenant epochs.
     pub(in crate::store) fn staged_under(&self, tenant_epochs: &[Arc<TenantEpoch>]) -> Vec<String> {
         let epochs: HashSet<_> =
             tenant_epochs.iter().map(|tenant_epoch| (tenant_epoch.number, tenant_epoch.epoch)).collect();
@@ -164,7 +165,8 @@ impl Writes {
         self.written.lock().edited.get(&id).is_some_and(|edited| edited.lost_pin)
     }
 
-    /// Notes what an edited value occupies; whether that has stayed the same for long enough to count as used.
+    /// Records what an edited value occupies. Returns whether that has been constant for long enough to count
+    /// as usage.
     pub(super) fn has_stopped_growing(&self, id: NodeId, allocated_bytes: u64, now: Instant) -> bool {
         let mut written = self.written.lock();
         let Some(edited) = written.edited.get_mut(&id) else { return false };
@@ -174,7 +176,8 @@ impl Writes {
         now >= edited.seen.1 + limits::EDIT_RESTS
     }
 
-    /// Grows with each edit of a node: whoever reads a value without a lock sees whether it stayed as it was.
+    /// A count that grows with each edit of a node. A reader without the key's lock compares it before and
+    /// after, to detect an edit.
     pub(in crate::store) fn edits_of(&self, id: NodeId) -> u64 {
         self.edits[id.slot() as usize % self.edits.len()].load(Ordering::Acquire)
     }
@@ -195,14 +198,14 @@ impl Writes {
         self.written.lock().orphans.retain(|one| !Arc::ptr_eq(&one.file, file));
     }
 
-    /// It has just been asked whether the orphan is still there.
+    /// Records that an orphaned writer's file was just checked for being open.
     pub(super) fn note_polled(&self, file: &Arc<File>) {
         for one in self.written.lock().orphans.iter_mut().filter(|one| Arc::ptr_eq(&one.file, file)) {
             one.polled_at = Instant::now();
         }
     }
 
-    /// The staged values and the edits in place.
+    /// Lists the staged values and the edits in place.
     pub(in crate::store) fn all(&self) -> Vec<Write> {
         let written = self.written.lock();
         let staged = written.staged.values().filter_map(|w| {
@@ -218,23 +221,23 @@ impl Writes {
         staged.chain(edited).collect()
     }
 
-    /// Keeps the result of a look: what they occupy, and whether that is near the quota.
+    /// Stores the result of a sample: the bytes being written, and whether they are near the quota.
     pub(super) fn note_sample(&self, staged_bytes: u64, is_near: bool) {
         self.near.store(is_near, Ordering::Relaxed);
         self.staged_bytes.store(staged_bytes, Ordering::Relaxed);
     }
 
-    /// What they occupied at the last look, beside what usage counts.
+    /// The bytes that the values being written occupied at the last sample, beyond what usage counts.
     pub(in crate::store) fn staged_bytes(&self) -> u64 {
         self.staged_bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether there are any, or were lately.
+    /// Returns whether values are being written, or recently were.
     pub(in crate::store) fn are_active(&self) -> bool {
         self.sampling.load(Ordering::Acquire)
     }
 
-    /// Wakes the watch; whether it was at rest.
+    /// Wakes the write watch. Returns whether it was idle.
     pub(in crate::store) fn wake(&self) -> bool {
         let was_at_rest = !self.sampling.swap(true, Ordering::SeqCst);
         if was_at_rest {
@@ -243,11 +246,13 @@ impl Writes {
         was_at_rest
     }
 
-    /// Whether nothing is being written, so that whoever begins wakes the watch; else it goes on looking.
+    /// Marks the write watch as idle if nothing is being written, so that the next writer wakes it. Returns
+    /// whether it is idle.
     pub(in crate::store) fn may_rest(&self) -> bool {
         stall!("watch.rest");
         self.sampling.store(false, Ordering::SeqCst);
-        // Who came before this woke nobody: asked after it, or the watch would sleep beside a writer at full speed.
+        // Check the table after clearing the flag: a writer that came while it was set sent no wake-up, and
+        // would go unwatched.
         let rests = self.written.lock().is_empty();
         if !rests {
             self.sampling.store(true, Ordering::SeqCst);
@@ -255,7 +260,8 @@ impl Writes {
         rests
     }
 
-    /// Calls `look` whenever a look is due, until it returns false or [`Writes::stop`] is called.
+    /// Runs the write watch's loop: calls `sample` whenever one is due, until it returns false or
+    /// [`Writes::stop`] is called.
     pub(super) fn watch(&self, mut sample: impl FnMut() -> bool) {
         let (mut idle_samples, mut sampling, mut took) = (0, false, Duration::ZERO);
         loop {
@@ -268,7 +274,8 @@ impl Writes {
                 false if sampling => limits::STAGED_POLL,
                 false => IDLE_SLEEP,
             };
-            // However many values are being written, others have the processor most of the time.
+            // Sleep for a multiple of the last sample's duration, so that many writers cannot make the watch
+            // use a whole processor.
             if !self.signal.wait(wait.max(took * limits::LOOKS_REST)) {
                 return;
             }
@@ -280,7 +287,7 @@ impl Writes {
         }
     }
 
-    /// Ends the watch.
+    /// Ends the write watch's loop.
     pub(in crate::store) fn stop(&self) {
         self.signal.stop();
     }
