@@ -214,7 +214,7 @@ def weights(session: Session) -> str:
     return f"{len(steps)} steps; right answers from memory and from the disk"
 
 
-def _misses_after_change(session: Session, first: dict[str, object], second: dict[str, object]) -> str:
+def _ask_after_change(session: Session, first: dict[str, object], second: dict[str, object], must_miss: bool = True) -> str:
     """Stores a prompt with one server, and asks a server with other options, whose values have the same length."""
     prompt = session.new_prompt()
     session.stop()
@@ -225,18 +225,18 @@ def _misses_after_change(session: Session, first: dict[str, object], second: dic
     is_right = answer.agrees_with(session.compute(prompt, salt="uncached"))
     session.stop()
     assert is_right, f"wrong answer, with {answer.cached_tokens} tokens loaded"
-    assert not answer.cached_tokens, f"{answer.cached_tokens} tokens were loaded"
-    return f"none of {len(values)} values was loaded, and the answer is right"
+    assert not (must_miss and answer.cached_tokens), f"{answer.cached_tokens} tokens were loaded"
+    return f"{answer.cached_tokens} tokens were loaded from {len(values)} values, and the answer is right"
 
 
 def dtype(session: Session) -> str:
     """What was stored in bfloat16 is a miss in float16."""
-    return _misses_after_change(session, {"dtype": "bfloat16"}, {"dtype": "float16"})
+    return _ask_after_change(session, {"dtype": "bfloat16"}, {"dtype": "float16"})
 
 
 def layout(session: Session) -> str:
-    """What was stored in one memory layout is a miss in another."""
-    return _misses_after_change(session, {}, {"has_other_layout": True})
+    """What was stored in one memory layout is a miss in another. LMCache converts it, so there it may be a hit."""
+    return _ask_after_change(session, {}, {"has_other_layout": True}, must_miss=session.setup.server is not Lmcache)
 
 
 def drive(session: Session) -> str:

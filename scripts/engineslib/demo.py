@@ -22,9 +22,8 @@ def _answer(session: Session, title: str, prompt: list[int]) -> Answer:
     # A server's first request is slow for reasons of its own.
     session.server.ask(session.new_prompt(16))
     answer = session.server.ask(prompt, new_tokens=ANSWER_TOKENS)
-    text = _call(session, "/detokenize", {"tokens": answer.tokens})["prompt"].partition(END_OF_TURN)[0]
     print(f"{title:17}first token after {answer.first_token_seconds:5.2f} s, "
-          f"{answer.cached_tokens:4} of {len(prompt)} tokens from the mount: {text!r}", flush=True)
+          f"{answer.cached_tokens:4} of {len(prompt)} tokens from the mount", flush=True)
     return answer
 
 
@@ -38,3 +37,4 @@ def run(session: Session) -> None:
     loaded = _answer(session, "after a restart", prompt)
     assert_whole(loaded, len(prompt) - 64)
     assert loaded.agrees_with(computed), "the two answers differ"
+    print("Both answers begin:", _call(session, "/detokenize", {"tokens": loaded.tokens})["prompt"].partition(END_OF_TURN)[0], flush=True)

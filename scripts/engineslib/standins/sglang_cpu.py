@@ -94,6 +94,9 @@ def _fork(module: Any) -> None:
 PATCHES: Patches = {
     "sglang.srt.entrypoints.engine": _fork,
     "sglang.srt.layers.attention.torch_native_backend": _attention,
+    # With MLA, a prefill too must attend to the latents in the pool.
+    "sglang.srt.models.deepseek_common.attention_backend_handler": lambda module: module.AttentionBackendRegistry.register(
+        "torch_native", module._dispatch_mla_subtype),
     "sglang.srt.mem_cache.pool_host.mha": lambda module: _copy_with_torch(
         module.MHATokenToKVPoolHost, lambda pool, _: [(pool.k_buffer, pool.device_k_buffers), (pool.v_buffer, pool.device_v_buffers)]),
     "sglang.srt.mem_cache.pool_host.mla": lambda module: _copy_with_torch(
