@@ -60,6 +60,31 @@ fn least_recently_used() {
     });
 }
 
+#[test]
+fn a_touch_or_utime_is_a_use() {
+    each_with(
+        |b| b.arg("--max-keys=32"),
+        |m| {
+            let mut a = m.peer();
+            a.run(
+                "import time
+ways = {
+    'now': os.utime,
+    'given': lambda path: os.utime(path, (time.time(), time.time())),
+    'chmod': lambda path: os.chmod(path, 0o600),
+}
+for name in ways: write(M + '/' + name, b'value')
+for n in range(64):
+    write(M + '/k%d' % n, b'value')
+    for name, way in ways.items():
+        try: way(M + '/' + name)
+        except FileNotFoundError: pass",
+            );
+            assert_eq!(["now", "given", "chmod"].map(|name| m.key(name).exists()), [true, true, false]);
+        },
+    );
+}
+
 /// A full store of three: put A, put B, get B, put C, get A, put D. And a run of three by one thread, then another's key.
 #[test]
 fn a_store_of_three_keys_evicts_by_the_rules() {

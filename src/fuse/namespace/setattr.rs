@@ -143,8 +143,8 @@ impl Fs {
         subject
             .file()
             .map_or_else(|| self.store.set_attr(id, &set), |file| attributes::apply(&*file, &set))?;
-        if only_times && set.mtime == SetTime::Keep {
-            // Some clients mark a key as used by its access time alone.
+        if only_times && set.atime != SetTime::Keep {
+            // Clients touch a key to keep it from eviction. A truncation sets only the modification time.
             self.store.mark_used(id, self.opens.processes.opener(who));
         }
         if let Some(mode) = set.mode.filter(|_| self.store.has_acls())
