@@ -309,13 +309,13 @@ pub mod limits {
     pub(crate) const NEW_DIRECTORY_IDLE: Duration = Duration::from_secs(60);
     /// Runs of clients that are followed at once.
     pub const RUNS: usize = 1024;
-    /// Keys of a run, at most; and no more than this part of all keys,
+    /// Keys from which on a run ends with the current request. At twice as many it ends anywhere.
     pub const RUN_KEYS: usize = 1024;
-    /// a sixteenth of them,
+    /// A run is old once the store has placed its number of keys divided by this. At twice that age it ends anywhere.
     pub const RUN_SHARE: usize = 16;
-    /// but in a store of few keys these.
+    /// The age at which a run ends anywhere, in a store of few keys.
     pub const SHORTEST_RUN_BOUND: usize = 8;
-    /// A pause that ends a run.
+    /// A pause that suggests a new request, and so ends an old run.
     pub const RUN_PAUSE: Duration = Duration::from_secs(1);
     /// How often the disk is told to write everything out, while values are published that nobody syncs: as long as Linux
     /// leaves a page unwritten by itself.

@@ -47,3 +47,26 @@ fn blocks_that_a_pool_writes() {
 fn blocks_that_are_read_through_a_descriptor_for_writing() {
     assert_prefixes("flat", "[put_renamed(k, value) for k in prompt], [get(k, os.O_RDWR) for k in prompt]");
 }
+
+/// SGLang stores a hybrid model's side files first: a smaller index for each page, or a larger state for each prompt.
+#[test]
+fn a_full_store_of_files_of_two_sizes_holds_usable_prompts() {
+    if !can_mount() {
+        return;
+    }
+    for (side_files, side_kib) in [("pages", 16), ("pages[-1:]", 256)] {
+        let m = Builder::new().size("16MiB").mount();
+        let mut a = engine(&m);
+        a.run(&format!(
+            "prompts = [[flat(8 * p + b) for b in range(8)] for p in range(50)]
+def side_files(pages): return [page + '.side' for page in {side_files}]
+for pages in prompts:
+    for path in side_files(pages): put_renamed(path, bytes({side_kib} << 10))
+    for path in pages: put_renamed(path, bytes(64 << 10))"
+        ));
+        let held = a.int("sum(os.path.exists(page) for pages in prompts for page in pages)");
+        let usable =
+            a.int("8 * sum(all(map(os.path.exists, pages + side_files(pages))) for pages in prompts)");
+        assert!(held < 400 && usable * 10 >= held * 8, "{side_files}: {usable} of {held} pages are usable");
+    }
+}

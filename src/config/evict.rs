@@ -84,7 +84,8 @@ impl FromStr for TenantEviction {
 pub struct EvictOptions {
     /// Queues, by the logarithm of the frequency.
     pub queues: u8,
-    /// Touches, in percent of the keys, after which a key that is not touched moves down by a queue.
+    /// Accesses, in percent of the keys, after which an unused key drops a queue. A hit counts as 2.75, a new key as
+    /// 1/16.
     pub lifetime_percent: u32,
     /// Evicted keys whose frequency is remembered, in percent of the keys.
     pub ghosts_percent: u32,

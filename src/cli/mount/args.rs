@@ -79,7 +79,7 @@ pub(in crate::cli) struct MountArgs {
     /// For mq and mq-chain: number of queues; a key moves up one each time its use count doubles [default: 4]
     #[arg(long, value_name = "N", value_parser = config::parse_whole::<u8>, help_heading = QUOTA)]
     evict_queues: Option<u8>,
-    /// For mq and mq-chain: move idle keys down one queue; with 1,000 keys, 50 means after 500 accesses to the store [default: 50]
+    /// For mq and mq-chain: move idle keys down one queue; with 1,000 keys, 50 means after 500 accesses to the store, where a hit counts as 2.75 and a new key as 1/16 [default: 50]
     #[arg(long, value_name = "PERCENT", value_parser = config::parse_whole::<u32>, help_heading = QUOTA)]
     evict_lifetime: Option<u32>,
     /// For mq and mq-chain: remember the use counts of evicted keys; 200 remembers twice as many keys as are stored [default: 200]

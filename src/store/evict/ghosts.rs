@@ -1,67 +1,69 @@
-//! How often the keys that were evicted lately had been used: first in, first out.
+//! Ghosts: the frequencies of recently evicted keys, first in, first out.
 //!
-//! Compact, because there are more ghosts than keys: a ghost is four bytes of its key's hash in a ring, and four bytes
-//! and one more in an open-addressed table: about eleven bytes. Two keys with the same four bytes are one ghost, which is
-//! a wrong guess for one key of two thousand at a million ghosts, and nothing worse than a guess.
+//! There are more ghosts than keys, so they are compact: a four-byte fingerprint in a ring, and five bytes in an open-
+//! addressed table, about eleven bytes in all. Keys with the same fingerprint share a ghost. At a million ghosts that
+//! gives one key in two thousand a wrong frequency.
 
 use std::collections::VecDeque;
 
-/// Slots of the table for each ghost, in quarters: beyond that it grows.
-const FULL_QUARTERS: usize = 3;
-/// Times that a ghost can be in the ring at once; it is a bit field of the table.
-const MOST_TIMES: u8 = 7;
+/// The table's highest load factor, in quarters.
+const MAX_LOAD_QUARTERS: usize = 3;
+/// How often one fingerprint can be in the ring. The count has three bits.
+const MAX_OCCURRENCES: u8 = 7;
 const FREQUENCY_BITS: u32 = 5;
 
-/// What the table knows of a fingerprint.
+/// The table's entry for a fingerprint.
 #[derive(Clone, Copy)]
 struct Ghost {
-    /// How often it is in the ring: the older ones do not count any more, and the last of them takes the ghost along.
-    times: u8,
-    /// How often its key had been used; 0 once its key is back.
+    /// How often the fingerprint is in the ring. The entry is deleted when that reaches 0.
+    occurrences: u8,
+    /// The key's frequency at its last eviction, or 0 once the key has been written again.
     frequency: u8,
 }
 
 impl Ghost {
     fn packed(self) -> u8 {
-        self.times << FREQUENCY_BITS | self.frequency
+        self.occurrences << FREQUENCY_BITS | self.frequency
     }
 
     fn unpacked(byte: u8) -> Ghost {
-        Ghost { times: byte >> FREQUENCY_BITS, frequency: byte & ((1 << FREQUENCY_BITS) - 1) }
+        Ghost { occurrences: byte >> FREQUENCY_BITS, frequency: byte & ((1 << FREQUENCY_BITS) - 1) }
     }
 }
 
-/// The ghosts.
+/// A ring of fingerprints in the order of their eviction, and a hash table to look them up.
 #[derive(Default)]
 pub(super) struct Ghosts {
     ring: VecDeque<u32>,
-    /// INVARIANT: by linear probing from where its fingerprint belongs, each ghost of the ring is found before a 0.
-    prints: Vec<u32>,
-    known: Vec<u8>,
+    /// The table's buckets, with 0 for an empty one. INVARIANT: linear probing finds each fingerprint of the ring before
+    /// a 0.
+    fingerprints: Vec<u32>,
+    /// The packed [`Ghost`] in each bucket.
+    entries: Vec<u8>,
     used: usize,
 }
 
-/// The four bytes of a key's hash; never 0, which is a free place.
-fn print(key: u64) -> u32 {
+/// Folds a key's hash into four bytes. The result is never 0, which marks an empty bucket.
+fn fingerprint_of(key: u64) -> u32 {
     ((key ^ (key >> 32)) as u32).max(1)
 }
 
 impl Ghosts {
-    /// The place where a fingerprint belongs.
-    fn home(&self, print: u32) -> usize {
-        // The fingerprint as a fraction of its range: no division, and any length of the table.
-        ((u64::from(print) * self.prints.len() as u64) >> 32) as usize
+    /// The bucket at which the probe for a fingerprint starts.
+    fn first_bucket(&self, fingerprint: u32) -> usize {
+        // Multiply and shift: this needs no division, and works for any table length.
+        ((u64::from(fingerprint) * self.fingerprints.len() as u64) >> 32) as usize
     }
 
     fn next(&self, at: usize) -> usize {
-        if at + 1 == self.prints.len() { 0 } else { at + 1 }
+        if at + 1 == self.fingerprints.len() { 0 } else { at + 1 }
     }
 
-    /// Where a fingerprint is, or the free place where it would go.
-    fn find(&self, print: u32) -> Result<usize, usize> {
-        let mut at = self.home(print);
-        while self.prints[at] != 0 {
-            if self.prints[at] == print {
+    /// The bucket that holds a fingerprint, or as the error the empty bucket where it would go.
+    fn find(&self, fingerprint: u32) -> Result<usize, usize> {
+        let mut at = self.first_bucket(fingerprint);
+        while self.fingerprints[at] != 0 {
+            if self.fingerprints[at] == fingerprint {
                 return Ok(at);
             }
             at = self.next(at);
@@ -70,84 +72,88 @@ impl Ghosts {
     }
 
     fn grow(&mut self) {
-        let larger = (self.prints.len() * 3 / 2).max(16);
-        let prints = std::mem::replace(&mut self.prints, vec![0; larger]);
-        let known = std::mem::replace(&mut self.known, vec![0; larger]);
-        for (print, known) in prints.into_iter().zip(known).filter(|(print, _)| *print != 0) {
-            if let Err(free) = self.find(print) {
-                (self.prints[free], self.known[free]) = (print, known);
+        let larger = (self.fingerprints.len() * 3 / 2).max(16);
+        let fingerprints = std::mem::replace(&mut self.fingerprints, vec![0; larger]);
+        let entries = std::mem::replace(&mut self.entries, vec![0; larger]);
+        for (fingerprint, entries) in
+            fingerprints.into_iter().zip(entries).filter(|(fingerprint, _)| *fingerprint != 0)
+        {
+            if let Err(free) = self.find(fingerprint) {
+                (self.fingerprints[free], self.entries[free]) = (fingerprint, entries);
             }
         }
     }
 
-    /// Frees a place, and closes the gap in the probes that lead across it.
+    /// Empties a bucket, and shifts later entries back so that their probes still find them.
     fn free(&mut self, mut gap: usize) {
         self.used -= 1;
-        let length = self.prints.len();
+        let length = self.fingerprints.len();
         let mut at = self.next(gap);
-        while self.prints[at] != 0 {
-            let probed = (at + length - self.home(self.prints[at])) % length;
+        while self.fingerprints[at] != 0 {
+            let probed = (at + length - self.first_bucket(self.fingerprints[at])) % length;
             if probed >= (at + length - gap) % length {
-                (self.prints[gap], self.known[gap]) = (self.prints[at], self.known[at]);
+                (self.fingerprints[gap], self.entries[gap]) = (self.fingerprints[at], self.entries[at]);
                 gap = at;
             }
             at = self.next(at);
         }
-        self.prints[gap] = 0;
+        self.fingerprints[gap] = 0;
     }
 
-    /// One appearance of a fingerprint has left the ring.
-    fn leave(&mut self, print: u32) {
-        let Ok(at) = self.find(print) else { return };
-        let ghost = Ghost::unpacked(self.known[at]);
-        if ghost.times <= 1 {
+    /// Updates the table for a fingerprint that was taken off the ring.
+    fn release(&mut self, fingerprint: u32) {
+        let Ok(at) = self.find(fingerprint) else { return };
+        let ghost = Ghost::unpacked(self.entries[at]);
+        if ghost.occurrences <= 1 {
             self.free(at);
         } else {
-            self.known[at] = Ghost { times: ghost.times - 1, ..ghost }.packed();
+            self.entries[at] = Ghost { occurrences: ghost.occurrences - 1, ..ghost }.packed();
         }
     }
 
-    /// Remembers an eviction, and of all not more than `most`, but always this last one: a value that is replaced leaves
-    /// its frequency to the one that comes in its place at once.
+    /// Records an evicted key's frequency, and drops the oldest ghosts beyond `most`. The newest ghost always stays, so
+    /// that a replaced value passes its frequency to its successor.
     pub(super) fn remember(&mut self, key: u64, frequency: u8, most: usize) {
         while self.ring.len() >= most.max(1)
             && let Some(oldest) = self.ring.pop_front()
         {
-            self.leave(oldest);
+            self.release(oldest);
         }
-        if (self.used + 1) * 4 > self.prints.len() * FULL_QUARTERS {
+        if (self.used + 1) * 4 > self.fingerprints.len() * MAX_LOAD_QUARTERS {
             self.grow();
         }
-        let print = print(key);
-        match self.find(print) {
+        let fingerprint = fingerprint_of(key);
+        match self.find(fingerprint) {
             Ok(at) => {
-                let times = Ghost::unpacked(self.known[at]).times;
-                if times < MOST_TIMES {
-                    self.ring.push_back(print);
+                let occurrences = Ghost::unpacked(self.entries[at]).occurrences;
+                if occurrences < MAX_OCCURRENCES {
+                    self.ring.push_back(fingerprint);
                 }
-                self.known[at] = Ghost { times: (times + 1).min(MOST_TIMES), frequency }.packed();
+                self.entries[at] =
+                    Ghost { occurrences: (occurrences + 1).min(MAX_OCCURRENCES), frequency }.packed();
             }
             Err(free) => {
-                self.ring.push_back(print);
-                (self.prints[free], self.known[free]) = (print, Ghost { times: 1, frequency }.packed());
+                self.ring.push_back(fingerprint);
+                (self.fingerprints[free], self.entries[free]) =
+                    (fingerprint, Ghost { occurrences: 1, frequency }.packed());
                 self.used += 1;
             }
         }
     }
 
-    /// The frequency that a key left behind, once.
+    /// Returns an evicted key's frequency and forgets it.
     pub(super) fn take(&mut self, key: u64) -> Option<u8> {
         if self.used == 0 {
             return None;
         }
-        let print = print(key);
-        let at = self.find(print).ok()?;
-        let ghost = Ghost::unpacked(self.known[at]);
-        self.known[at] = Ghost { frequency: 0, ..ghost }.packed();
-        if self.ring.back() == Some(&print) {
-            // It takes no other ghost's place.
+        let fingerprint = fingerprint_of(key);
+        let at = self.find(fingerprint).ok()?;
+        let ghost = Ghost::unpacked(self.entries[at]);
+        self.entries[at] = Ghost { frequency: 0, ..ghost }.packed();
+        if self.ring.back() == Some(&fingerprint) {
+            // A replacement's ghost is taken at once, and should not push an older ghost out of the ring.
             self.ring.pop_back();
-            self.leave(print);
+            self.release(fingerprint);
         }
         Some(ghost.frequency).filter(|f| *f > 0)
     }
@@ -183,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_taken_at_once_pushes_nobody_out() {
+    fn what_is_taken_at_once_displaces_no_other_ghost() {
         let mut ghosts = Ghosts::default();
         ghosts.remember(1, 9, 2);
         for _ in 0..10 {
@@ -192,7 +198,7 @@ mod tests {
         }
         assert_eq!(ghosts.take(1), Some(9));
         ghosts.remember(7, 2, 0);
-        assert_eq!(ghosts.take(7), Some(2), "the last one is there even where none is to be");
+        assert_eq!(ghosts.take(7), Some(2), "the newest stays even with a limit of 0");
     }
 
     /// The table agrees with a plain list of the last evictions, while it grows and shrinks.
@@ -209,7 +215,7 @@ mod tests {
                 while model.len() >= most {
                     model.pop_front();
                 }
-                if model.iter().filter(|(k, _)| *k == key).count() >= MOST_TIMES.into() {
+                if model.iter().filter(|(k, _)| *k == key).count() >= MAX_OCCURRENCES.into() {
                     continue;
                 }
                 ghosts.remember(key, 1 + (step % 31) as u8, most);

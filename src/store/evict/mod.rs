@@ -1,8 +1,8 @@
-//! Which key goes when room is needed.
+//! The eviction order: which key goes when room is needed.
 //!
-//! A policy orders slots of the index and proposes the coldest. It never frees anything: the caller says which
-//! slots may go (pinned, open and fenced keys may not), deletes the key, and then says so.
-//! Pure values without I/O; the index lock guards them. `docs/capacity.md` has the whole picture.
+//! A policy orders the slots of the index and proposes the coldest. It frees nothing: the caller says which slots may go,
+//! deletes the key, and reports that. These types do no I/O, and the index lock guards them. `docs/capacity.md` describes
+//! the policies.
 
 use crate::config::{EvictOptions, PolicyName};
 
@@ -20,48 +20,49 @@ mod tests;
 mod young;
 
 pub use order::Order;
+pub(in crate::store) use runs::Tenant;
 pub use runs::{Opener, Use};
 
-/// One entry: a slot number of the index. Slots are dense and reused after [`Policy::remove`].
+/// A key's slot number in the index. Slots are dense, and reused after [`Policy::remove`].
 pub type Slot = u32;
 
-/// Whose victim a search looks for: one tenant's, by its number, or anybody's.
+/// The tenant whose keys a victim search considers, by its number, or `None` for all tenants.
 pub type SearchScope = Option<u32>;
 
-/// What a search is told of a slot.
+/// The caller's answer when a victim search proposes a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VictimVerdict {
-    /// It is the victim.
+    /// The slot is the victim.
     Goes,
-    /// Not this time.
+    /// The slot cannot be evicted now. A later search proposes it again.
     Stays,
-    /// It is another tenant's, or pinned: no search of this scope need ask again until the slot moves, or
+    /// The slot is pinned or another tenant's. Searches of this scope may skip it until it moves, or until
     /// [`Policy::forget_passed`].
     Passed,
 }
 
-/// What a search passed, by list.
-pub type Passed = Vec<(u8, skip_ranges::Gap)>;
+/// The ranges of slots that a victim search passed, each with the number of its queue.
+pub type Passed = Vec<(u8, skip_ranges::SkipRange)>;
 
-/// What a search found.
+/// The result of a victim search.
 #[derive(Debug, Default)]
 pub struct VictimSearch {
-    /// The victim.
+    /// The victim, if any slot can be evicted.
     pub slot: Option<Slot>,
-    /// For [`Policy::note_passed`].
+    /// The ranges that the search passed, to give to [`Policy::note_passed`].
     pub passed: Passed,
 }
 
-/// What is known of a key that is admitted.
+/// What a policy needs to know of a key that it admits.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Admission {
-    /// A hash of what the key is: the same whenever it comes back.
+    /// A hash of the key's tenant and name, which identifies it after an eviction.
     pub key: u64,
-    /// The key before it in its run.
+    /// The key's predecessor in its run, as in [`Policy::touch`].
     pub after: Option<Slot>,
 }
 
-/// How often a key was used and what is left of that, in a byte that outlasts restarts: frequency and queue.
+/// A key's frequency and queue, packed into the byte that is saved across restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Heat(u8);
 
@@ -72,7 +73,7 @@ impl Default for Heat {
 }
 
 impl Heat {
-    /// The frequency that higher ones count as.
+    /// The highest frequency. Counting stops there.
     pub const MOST: u8 = (1 << Self::BITS) - 1;
     const BITS: u32 = 5;
 
@@ -80,12 +81,12 @@ impl Heat {
         Heat(queue << Self::BITS | frequency.min(Self::MOST))
     }
 
-    /// Any byte is one.
+    /// Decodes a saved heat. Every byte is valid.
     pub fn from_byte(byte: u8) -> Heat {
         Heat(byte)
     }
 
-    /// As [`Heat::from_byte`] takes it.
+    /// Encodes the heat for [`Heat::from_byte`].
     pub fn byte(self) -> u8 {
         self.0
     }
@@ -98,81 +99,83 @@ impl Heat {
         self.0 >> Self::BITS
     }
 
-    fn one_more(frequency: u8) -> u8 {
+    fn incremented(frequency: u8) -> u8 {
         (frequency + 1).min(Self::MOST)
     }
 }
 
-/// An order that was copied under a lock and is walked through without it.
+/// A snapshot of an eviction order. Calling it lists the slots, coldest first, and needs no lock.
 pub type Later = Box<dyn FnOnce() -> Vec<(Slot, Heat)> + Send>;
 
-/// An order of slots from the coldest to the hottest.
+/// An eviction policy: an order of slots from the coldest to the hottest.
 pub trait Policy: Send {
-    /// Admits a key, which counts as its first touch. A known slot got another name or value.
+    /// Admits a key, which counts as its first use. For a slot that the policy has, the key got a new name or value.
     fn insert(&mut self, slot: Slot, admission: Admission);
 
-    /// The tail of a run goes before all others, where runs count. Unknown slots are ignored.
+    /// Does nothing.
+    #[deprecated(note = "a short value is no longer evicted first")]
     fn end_run(&mut self, _slot: Slot) {}
 
-    /// Puts a slot back at the hot end of where it was when [`Policy::order_later`] told of it.
+    /// Puts a slot at the hot end of the queue that `heat` names, without counting a use.
     fn restore(&mut self, slot: Slot, heat: Heat);
 
-    /// The key was opened, after another one in its run. Unknown slots are ignored.
+    /// Counts a use of a key. A chain policy makes it the next colder key to `after`, if both are in one queue; with
+    /// `after` equal to `slot` it keeps its place. Unknown slots are ignored.
     fn touch(&mut self, slot: Slot, after: Option<Slot>);
 
-    /// Whether a touch changes the order.
+    /// Whether [`Policy::touch`] changes the order.
     fn moves(&self) -> bool {
         true
     }
 
-    /// How a slot was used; none of one that is not there.
+    /// A slot's frequency and queue, or `None` if the policy does not have the slot.
     fn heat(&self, slot: Slot) -> Option<Heat>;
 
-    /// Forgets a slot; its number may come back as another key. Unknown slots are ignored.
+    /// Forgets a slot, whose number may then be used for another key. Unknown slots are ignored.
     fn remove(&mut self, slot: Slot);
 
-    /// The same of a key that is expected to come back, by the hash of what it is.
+    /// Forgets a slot whose key may be written again. The policy may remember its frequency under the hash `key`.
     fn evicted(&mut self, slot: Slot, _key: u64) {
         self.remove(slot);
     }
 
-    /// Whether any key goes.
+    /// Whether the policy ever proposes a victim.
     fn gives(&self) -> bool {
         true
     }
 
-    /// Whether the hash of a key is of any use.
+    /// Whether the policy uses the hashes of keys.
     fn remembers(&self) -> bool {
         false
     }
 
-    /// The coldest slot of a scope that goes; it is there until it is removed. Asks about no slot behind the one it
-    /// returns, and about none that an earlier search passed, if that was noted.
+    /// Proposes slots to `ask`, coldest first, until one goes. Skips the ranges that [`Policy::note_passed`] saved for
+    /// the scope. The victim stays in the order until it is removed.
     fn victim(&self, scope: SearchScope, ask: &mut dyn FnMut(Slot) -> VictimVerdict) -> VictimSearch;
 
-    /// Has the next searches of a scope step over what this one passed. Nothing has changed since.
+    /// Saves the ranges that a search passed, so that later searches of its scope skip them. The order must not have
+    /// changed since the search.
     fn note_passed(&mut self, scope: SearchScope, passed: Passed);
 
-    /// What was passed may go now: a key was unpinned.
+    /// Drops the saved ranges of a scope, because a key in them may have been unpinned.
     fn forget_passed(&mut self, scope: SearchScope);
 
-    /// All slots, coldest first: restoring them in this order into an empty policy makes it what this one is. Only a
-    /// copy is made now.
+    /// Takes a snapshot of the order. Restoring its slots one by one into an empty policy reproduces the order.
     fn order_later(&self) -> Later;
 
-    /// Makes room for the slots below this one, in one piece.
+    /// Allocates memory for the slot numbers below `slots`.
     fn reserve(&mut self, slots: usize);
 
-    /// How many slots there are.
+    /// The number of slots in the order.
     fn len(&self) -> usize;
 
-    /// Whether there is none.
+    /// Whether the order has no slots.
     fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
-/// An empty policy of this name.
+/// Creates an empty policy.
 pub fn new(name: PolicyName, options: EvictOptions) -> Box<dyn Policy> {
     match name {
         PolicyName::Fifo => Box::new(one_list::OneList::fifo()),
@@ -183,7 +186,7 @@ pub fn new(name: PolicyName, options: EvictOptions) -> Box<dyn Policy> {
     }
 }
 
-/// One that keeps the same order and gives nothing away.
+/// Creates an empty policy that keeps its order but never proposes a victim.
 pub fn keeping_all(name: PolicyName, options: EvictOptions) -> Box<dyn Policy> {
     Box::new(no_eviction::NoEviction(new(name, options)))
 }

@@ -1,35 +1,50 @@
 //! Multi-queue replacement (Zhou, Philbin and Li, USENIX ATC 2001), optionally with chains.
 //!
-//! A key stands in the queue of the logarithm of its frequency. One that is not touched for a lifetime is moved down
-//! by a queue, so that what was popular once does not stay for ever; the victim is the coldest of the lowest queue.
-//! What was evicted leaves its frequency behind for a while ([`Ghosts`]). Time is a count of touches.
+//! A key's queue is the logarithm of its frequency, and the victim is the coldest key of the lowest queue. A key that goes
+//! unused for a lifetime drops one queue. An evicted key leaves its frequency in [`Ghosts`] for a while.
+//!
+//! The clock counts uses, and hits advance it most. A store that is small for its workload has few hits, so it keeps its reused
+//! keys for many turnovers. A large store has many, and comes close to LRU, which is then hard to beat.
 
 use super::ghosts::Ghosts;
-use super::list::{At, Ends, Entries};
+use super::list::{Links, List, Position};
 use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict};
 use crate::config::EvictOptions;
 
-/// What is known of a slot, beside its links: with them 16 bytes.
+/// Ticks of the clock in one access, the unit of [`EvictOptions::lifetime_percent`].
+const ACCESS_TICKS: u32 = 16;
+/// Ticks for a hit. In `scripts/replay`, values from 40 to 48 do about equally well.
+const HIT_TICKS: u32 = 44;
+/// Ticks for a key that is written again after its eviction or replacement.
+const GHOST_HIT_TICKS: u32 = ACCESS_TICKS;
+/// Ticks for a new key or a correlated hit. It is not 0, so that unused keys age under any traffic.
+const LEAST_TICKS: u32 = 1;
+/// The correlated reference period (O'Neil, O'Neil and Weikum, SIGMOD 1993), in percent of the keys. Hits within it count once:
+/// with tensor parallelism every rank may read the same file for one request.
+const CORRELATED_PERCENT: u32 = 3;
+
+/// A slot's state in the queues. With its links it takes 16 bytes.
 #[derive(Clone, Copy, Default)]
-pub(super) struct QueuePosition {
-    /// The touch that it was placed at. It wraps; nothing stays in a queue above the lowest for long enough to matter.
+struct QueueEntry {
+    /// The clock at the key's last counted use or demotion.
     placed_at: u32,
     frequency: u8,
     queue: u8,
 }
 
-impl QueuePosition {
+impl QueueEntry {
     fn heat(self) -> Heat {
         Heat::new(self.queue, self.frequency)
     }
 }
 
-/// The queues.
+/// The policies `mq` and `mq-chain`.
 pub(super) struct Mq {
-    entries: Entries<QueuePosition>,
-    queues: Vec<Ends>,
+    links: Links<QueueEntry>,
+    queues: Vec<List>,
     ghosts: Ghosts,
-    touches: u32,
+    /// Ticks so far. It wraps, and keys reach the lowest queue before that matters.
+    clock: u32,
     options: EvictOptions,
     chain: bool,
 }
@@ -37,50 +52,62 @@ pub(super) struct Mq {
 impl Mq {
     pub(super) fn new(options: EvictOptions, chain: bool) -> Mq {
         Mq {
-            entries: Entries::default(),
-            queues: vec![Ends::default(); options.queues.into()],
+            links: Links::default(),
+            queues: vec![List::default(); options.queues.into()],
             ghosts: Ghosts::default(),
-            touches: 0,
+            clock: 0,
             options,
             chain,
         }
     }
 
-    /// The queue of a frequency.
+    /// The queue that a key of this frequency enters when it is used.
     fn queue_of(&self, frequency: u8) -> u8 {
         (frequency.max(1).ilog2() as u8).min(self.options.queues - 1)
     }
 
-    fn link(&mut self, slot: Slot, frequency: u8, queue: u8, at: At) {
-        let known = QueuePosition { placed_at: self.touches, frequency, queue };
-        self.entries.link(&mut self.queues[usize::from(queue)], slot, known, at);
+    /// The state of a key that has just reached this frequency.
+    fn just_used(&self, frequency: u8) -> QueueEntry {
+        QueueEntry { placed_at: self.clock, frequency, queue: self.queue_of(frequency) }
     }
 
-    fn unlink(&mut self, slot: Slot) -> Option<QueuePosition> {
-        let known = self.entries.get(slot)?;
-        self.entries.unlink(&mut self.queues[usize::from(known.queue)], slot);
-        Some(known)
+    /// The ticks of as many accesses as `percent` of the keys.
+    fn period(&self, percent: u32) -> u32 {
+        let ticks = self.links.len() as u64 * u64::from(ACCESS_TICKS) * u64::from(percent) / 100;
+        ticks.min(u64::from(u32::MAX / 2)) as u32
     }
 
-    /// A use of a slot that is in no queue now: to the hot end of its queue, or just behind the key before it in its
-    /// run where that is in the same queue.
-    fn place(&mut self, slot: Slot, frequency: u8, after: Option<Slot>) {
-        let queue = self.queue_of(frequency);
-        let in_queue = |a: &Slot| self.chain && self.entries.get(*a).is_some_and(|k| k.queue == queue);
-        let at = after.filter(in_queue).map_or(At::HotEnd, At::Behind);
-        self.link(slot, frequency, queue, at);
+    fn age(&self, entry: QueueEntry) -> u32 {
+        self.clock.wrapping_sub(entry.placed_at)
     }
 
-    /// Time goes on by one touch: what has expired at the cold end of a queue goes to the hot end of the one below.
-    fn tick(&mut self) {
-        self.touches = self.touches.wrapping_add(1);
-        let lifetime = self.entries.len() as u64 * u64::from(self.options.lifetime_percent) / 100;
+    fn unlink(&mut self, slot: Slot) -> Option<QueueEntry> {
+        let entry = self.links.get(slot)?;
+        self.links.unlink(&mut self.queues[usize::from(entry.queue)], slot);
+        Some(entry)
+    }
+
+    /// Moves a slot to the hot end of its entry's queue. With chains it goes behind `after` instead, if that is in the queue.
+    fn place(&mut self, slot: Slot, entry: QueueEntry, after: Option<Slot>) {
+        let is_in_queue = |slot: &Slot| self.links.get(*slot).is_some_and(|other| other.queue == entry.queue);
+        let position = match after.filter(|after| self.chain && is_in_queue(after)) {
+            Some(after) if after == slot => return self.links.set(slot, entry),
+            after => after.map_or(Position::HotEnd, Position::ColderThan),
+        };
+        self.unlink(slot);
+        self.links.link(&mut self.queues[usize::from(entry.queue)], slot, entry, position);
+    }
+
+    /// Advances the clock, and demotes the coldest key of each queue if its lifetime is over.
+    fn advance(&mut self, ticks: u32) {
+        self.clock = self.clock.wrapping_add(ticks);
+        // In a store of a few keys, a key would otherwise be demoted before the next one of its run is behind it.
+        let lifetime = self.period(self.options.lifetime_percent).max(2 * HIT_TICKS);
         for queue in 1..self.options.queues {
-            let Some(slot) = self.queues[usize::from(queue)].coldest() else { continue };
-            let Some(known) = self.entries.get(slot) else { continue };
-            if u64::from(self.touches.wrapping_sub(known.placed_at)) > lifetime {
-                self.unlink(slot);
-                self.link(slot, known.frequency, queue - 1, At::HotEnd);
+            if let Some(slot) = self.queues[usize::from(queue)].coldest()
+                && let Some(entry) = self.links.get(slot).filter(|entry| self.age(*entry) > lifetime)
+            {
+                self.place(slot, QueueEntry { placed_at: self.clock, queue: queue - 1, ..entry }, None);
             }
         }
     }
@@ -88,33 +115,33 @@ impl Mq {
 
 impl Policy for Mq {
     fn insert(&mut self, slot: Slot, admission: Admission) {
-        let known = self.unlink(slot);
-        let own = known.map_or(1, |known| known.frequency);
-        let frequency = self.ghosts.take(admission.key).map_or(own, |f| own.max(Heat::one_more(f)));
-        self.place(slot, frequency, admission.after);
-        // One that gets its name is no further use.
-        if known.is_none() {
-            self.tick();
-        }
-    }
-
-    fn end_run(&mut self, slot: Slot) {
-        if self.chain
-            && let Some(known) = self.unlink(slot)
-        {
-            self.link(slot, known.frequency, 0, At::ColdEnd);
+        let (old, ghost) = (self.links.get(slot), self.ghosts.take(admission.key));
+        let frequency = old.map_or(1, |old| old.frequency).max(ghost.map_or(1, Heat::incremented));
+        self.place(slot, self.just_used(frequency), admission.after);
+        match (ghost, old) {
+            (Some(_), _) => self.advance(GHOST_HIT_TICKS),
+            (None, None) => self.advance(LEAST_TICKS),
+            // A rename is no further use.
+            (None, Some(_)) => {}
         }
     }
 
     fn restore(&mut self, slot: Slot, heat: Heat) {
-        self.unlink(slot);
-        self.link(slot, heat.frequency(), heat.queue().min(self.options.queues - 1), At::HotEnd);
+        let queue = heat.queue().min(self.options.queues - 1);
+        self.place(slot, QueueEntry { queue, ..self.just_used(heat.frequency()) }, None);
     }
 
     fn touch(&mut self, slot: Slot, after: Option<Slot>) {
-        let Some(known) = self.unlink(slot) else { return };
-        self.place(slot, Heat::one_more(known.frequency), after);
-        self.tick();
+        let Some(old) = self.links.get(slot) else { return };
+        let is_correlated = old.frequency > 1
+            && old.queue == self.queue_of(old.frequency)
+            && self.age(old) < self.period(CORRELATED_PERCENT);
+        let (entry, ticks) = match is_correlated {
+            true => (old, LEAST_TICKS),
+            false => (self.just_used(Heat::incremented(old.frequency)), HIT_TICKS),
+        };
+        self.place(slot, entry, after);
+        self.advance(ticks);
     }
 
     fn remove(&mut self, slot: Slot) {
@@ -122,10 +149,9 @@ impl Policy for Mq {
     }
 
     fn evicted(&mut self, slot: Slot, key: u64) {
-        let resident = self.entries.len() as u64;
-        if let Some(known) = self.unlink(slot) {
-            let most = resident * u64::from(self.options.ghosts_percent) / 100;
-            self.ghosts.remember(key, known.frequency, most as usize);
+        let most_ghosts = self.links.len() as u64 * u64::from(self.options.ghosts_percent) / 100;
+        if let Some(entry) = self.unlink(slot) {
+            self.ghosts.remember(key, entry.frequency, most_ghosts as usize);
         }
     }
 
@@ -135,9 +161,9 @@ impl Policy for Mq {
 
     fn victim(&self, scope: SearchScope, ask: &mut dyn FnMut(Slot) -> VictimVerdict) -> VictimSearch {
         let mut found = VictimSearch::default();
-        for (queue, ends) in (0..).zip(&self.queues) {
-            let (slot, gap) = self.entries.search(ends, scope, ask);
-            found.passed.extend(gap.map(|gap| (queue, gap)));
+        for (queue, list) in (0..).zip(&self.queues) {
+            let (slot, range) = self.links.search(list, scope, ask);
+            found.passed.extend(range.map(|range| (queue, range)));
             if slot.is_some() {
                 return VictimSearch { slot, ..found };
             }
@@ -146,32 +172,32 @@ impl Policy for Mq {
     }
 
     fn note_passed(&mut self, scope: SearchScope, passed: Passed) {
-        for (queue, gap) in passed {
-            self.queues[usize::from(queue)].note(scope, gap);
+        for (queue, range) in passed {
+            self.queues[usize::from(queue)].save_skip_range(scope, range);
         }
     }
 
     fn forget_passed(&mut self, scope: SearchScope) {
-        self.queues.iter_mut().for_each(|ends| ends.forget_gap(scope));
+        self.queues.iter_mut().for_each(|list| list.clear_skip_range(scope));
     }
 
     fn heat(&self, slot: Slot) -> Option<Heat> {
-        self.entries.get(slot).map(QueuePosition::heat)
+        self.links.get(slot).map(QueueEntry::heat)
     }
 
     fn order_later(&self) -> Later {
-        let (entries, queues) = (self.entries.clone(), self.queues.clone());
+        let (links, queues) = (self.links.clone(), self.queues.clone());
         Box::new(move || {
-            let all = queues.iter().flat_map(|ends| entries.iter(ends));
-            all.filter_map(|s| Some((s, entries.get(s)?.heat()))).collect()
+            let all = queues.iter().flat_map(|list| links.iter(list));
+            all.filter_map(|s| Some((s, links.get(s)?.heat()))).collect()
         })
     }
 
     fn reserve(&mut self, slots: usize) {
-        self.entries.reserve(slots);
+        self.links.reserve(slots);
     }
 
     fn len(&self) -> usize {
-        self.entries.len()
+        self.links.len()
     }
 }

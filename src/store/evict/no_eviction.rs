@@ -1,17 +1,13 @@
-//! The order of another policy, without victims: for work that may not evict.
+//! A policy that never proposes a victim, for commands that must not evict.
 
 use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict};
 
-/// Keeps what the other one has.
+/// Wraps a policy, and keeps its order up to date.
 pub(super) struct NoEviction(pub(super) Box<dyn Policy>);
 
 impl Policy for NoEviction {
     fn insert(&mut self, slot: Slot, admission: Admission) {
         self.0.insert(slot, admission);
-    }
-
-    fn end_run(&mut self, slot: Slot) {
-        self.0.end_run(slot);
     }
 
     fn restore(&mut self, slot: Slot, heat: Heat) {

@@ -1,14 +1,14 @@
-//! The policies of one list. `lru`: least recently opened or published, first out; `lru-chain`: the same, but the keys of
-//! one run from its end; `fifo`: first published, first out, so that nothing moves a key but a new value.
+//! The policies with one list: `fifo`, `lru`, and `lru-chain`, which evicts the keys of a run from its end.
 
-use super::list::{At, Ends, Entries};
+use super::list::{Links, List, Position};
 use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict};
 
-/// Slots in the order in which they came, or of their last touch; with chains those of a run in the opposite order.
+/// Slots in the order of their publication or last use.
 #[derive(Default, Clone)]
 pub(super) struct OneList {
-    entries: Entries<()>,
-    ends: Ends,
+    links: Links<()>,
+    list: List,
+    /// Whether a use moves a slot: LRU, not FIFO.
     moves: bool,
     chain: bool,
 }
@@ -23,12 +23,13 @@ impl OneList {
     }
 
     fn place(&mut self, slot: Slot, after: Option<Slot>) {
-        if !self.moves && self.entries.get(slot).is_some() {
+        let stays = !self.moves || self.chain && after == Some(slot);
+        if stays && self.links.get(slot).is_some() {
             return;
         }
-        self.entries.unlink(&mut self.ends, slot);
-        let after = after.filter(|a| self.chain && self.entries.get(*a).is_some());
-        self.entries.link(&mut self.ends, slot, (), after.map_or(At::HotEnd, At::Behind));
+        self.links.unlink(&mut self.list, slot);
+        let after = after.filter(|a| self.chain && self.links.get(*a).is_some());
+        self.links.link(&mut self.list, slot, (), after.map_or(Position::HotEnd, Position::ColderThan));
     }
 }
 
@@ -37,19 +38,12 @@ impl Policy for OneList {
         self.place(slot, admission.after);
     }
 
-    fn end_run(&mut self, slot: Slot) {
-        if self.chain && self.entries.get(slot).is_some() {
-            self.entries.unlink(&mut self.ends, slot);
-            self.entries.link(&mut self.ends, slot, (), At::ColdEnd);
-        }
-    }
-
     fn restore(&mut self, slot: Slot, _: Heat) {
         self.place(slot, None);
     }
 
     fn touch(&mut self, slot: Slot, after: Option<Slot>) {
-        if self.entries.get(slot).is_some() {
+        if self.links.get(slot).is_some() {
             self.place(slot, after);
         }
     }
@@ -59,36 +53,36 @@ impl Policy for OneList {
     }
 
     fn heat(&self, slot: Slot) -> Option<Heat> {
-        self.entries.get(slot).map(|()| Heat::default())
+        self.links.get(slot).map(|()| Heat::default())
     }
 
     fn remove(&mut self, slot: Slot) {
-        self.entries.unlink(&mut self.ends, slot);
+        self.links.unlink(&mut self.list, slot);
     }
 
     fn victim(&self, scope: SearchScope, ask: &mut dyn FnMut(Slot) -> VictimVerdict) -> VictimSearch {
-        let (slot, gap) = self.entries.search(&self.ends, scope, ask);
-        VictimSearch { slot, passed: gap.into_iter().map(|gap| (0, gap)).collect() }
+        let (slot, range) = self.links.search(&self.list, scope, ask);
+        VictimSearch { slot, passed: range.into_iter().map(|range| (0, range)).collect() }
     }
 
     fn note_passed(&mut self, scope: SearchScope, passed: Passed) {
-        passed.into_iter().for_each(|(_, gap)| self.ends.note(scope, gap));
+        passed.into_iter().for_each(|(_, range)| self.list.save_skip_range(scope, range));
     }
 
     fn forget_passed(&mut self, scope: SearchScope) {
-        self.ends.forget_gap(scope);
+        self.list.clear_skip_range(scope);
     }
 
     fn order_later(&self) -> Later {
         let copy = self.clone();
-        Box::new(move || copy.entries.iter(&copy.ends).map(|s| (s, Heat::default())).collect())
+        Box::new(move || copy.links.iter(&copy.list).map(|s| (s, Heat::default())).collect())
     }
 
     fn reserve(&mut self, slots: usize) {
-        self.entries.reserve(slots);
+        self.links.reserve(slots);
     }
 
     fn len(&self) -> usize {
-        self.entries.len()
+        self.links.len()
     }
 }

@@ -1,171 +1,176 @@
-//! The order of a store's keys: a policy, what was set aside from it, what is too young to go, and the runs that say which
-//! keys go together.
+//! The eviction order of a store: a policy, the keys that are protected from it or too young for it, and the runs that
+//! chain keys.
+//!
+//! Several calls take `is_linked`. It tells whether a run's earlier key still exists, unpinned and in the same tenant.
+//! Only such a key can be a predecessor: its slot may have been reused, or lie in a range that searches skip.
 
 use std::time::Instant;
 
-use super::protected_keys::Aside;
-use super::runs::{Placing, Runs, Step, Use};
-use super::young::Young;
+use super::protected_keys::ProtectedKeys;
+use super::runs::{Access, Runs, Tenant, Use};
+use super::young::YoungKeys;
 use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict};
 use crate::store::index::node::NodeId;
 
 /// The eviction order of every linked value and symlink.
 pub struct Order {
     policy: Box<dyn Policy>,
-    /// Colder than all that the policy has.
-    aside: Aside,
-    young: Young,
+    /// Keys that a reserve protects. They count as colder than all keys of the policy.
+    protected: ProtectedKeys,
+    young: YoungKeys,
     runs: Runs,
     uses: u64,
 }
 
 impl Order {
-    /// An empty order of a policy.
+    /// Creates an empty order.
     pub fn new(policy: Box<dyn Policy>) -> Order {
-        Order { policy, aside: Aside::default(), young: Young::default(), runs: Runs::default(), uses: 0 }
+        Order {
+            policy,
+            protected: ProtectedKeys::default(),
+            young: YoungKeys::default(),
+            runs: Runs::default(),
+            uses: 0,
+        }
     }
 
-    /// Behind which key a use places its own, and the tail of a run that goes to the cold end now. A node that a run ended with counts while `is_there` says so: its slot may have another
-    /// key by now, or it may be one that searches for this key's tenant pass.
-    fn step(&mut self, step: Option<Step>, is_there: &impl Fn(NodeId) -> bool) -> Placing {
+    /// A tenant that is taken to have all keys of the store.
+    fn only_tenant(&self, number: u32) -> Tenant {
+        Tenant { number, keys: self.len() }
+    }
+
+    /// Records a use. `apply` passes it to the policy, with the slot to place the key behind. Returns the key's predecessor in its
+    /// run, if the key was moved behind one.
+    fn record_use(
+        &mut self,
+        access: Option<Access>,
+        is_linked: impl Fn(NodeId) -> bool,
+        apply: impl FnOnce(&mut dyn Policy, Option<Slot>),
+    ) -> Option<NodeId> {
         self.uses += 1;
-        let Some(step) = step else { return Placing::default() };
-        let Placing { after, tail } = self.runs.step(&step, self.len());
-        let [after, tail] = [after, tail].map(|id| id.filter(|id| is_there(*id)));
-        Placing { after: after.filter(|id| id.slot() != step.id.slot()), tail }
+        let Some(access) = access else {
+            self.runs.record_anonymous();
+            apply(&mut *self.policy, None);
+            return None;
+        };
+        let slot = access.id.slot();
+        // A key that its run already has keeps its place, ahead of the keys that followed it, unless it changes queues.
+        let is_repeat = self.runs.record(&access, self.len());
+        let old_queue = self.policy.heat(slot).map(Heat::queue).filter(|_| is_repeat);
+        apply(&mut *self.policy, is_repeat.then_some(slot));
+        let queue_of = |slot| self.policy.heat(slot).map(Heat::queue);
+        let queue = queue_of(slot).filter(|queue| Some(*queue) != old_queue)?;
+        let is_in_queue = |id: NodeId| is_linked(id) && queue_of(id.slot()) == Some(queue);
+        let predecessor = self.runs.enter_queue(&access, queue, is_in_queue)?;
+        self.policy.insert(slot, Admission { key: 0, after: Some(predecessor.slot()) });
+        Some(predecessor)
     }
 
-    /// A key was opened, or marked as used.
+    /// Records that a key of tenant 0 was opened or touched. Its size does not affect the order.
     pub fn opened(
         &mut self,
         id: NodeId,
         by: Option<Use>,
-        size_bytes: Option<u64>,
-        is_there: impl Fn(NodeId) -> bool,
+        _size_bytes: Option<u64>,
+        is_linked: impl Fn(NodeId) -> bool,
     ) {
-        self.opened_in(0, id, by, size_bytes, is_there);
+        self.opened_in(self.only_tenant(0), id, by, is_linked);
     }
 
-    /// [`Order::opened`] in a store with tenants.
+    /// Records that a key of a tenant was opened or touched.
     pub(in crate::store) fn opened_in(
         &mut self,
-        tenant: u32,
+        tenant: Tenant,
         id: NodeId,
         by: Option<Use>,
-        size_bytes: Option<u64>,
-        is_there: impl Fn(NodeId) -> bool,
+        is_linked: impl Fn(NodeId) -> bool,
     ) {
-        let step = by.map(|by| Step { by, tenant, id, size_bytes, publishes: false });
-        let Placing { after, tail } = self.step(step, &is_there);
         if self.policy.moves() {
-            self.take_back(id.slot());
+            self.return_to_policy(id.slot());
         }
-        self.policy.touch(id.slot(), after.map(NodeId::slot));
-        self.place_in_queue(step, after, &is_there);
-        self.end_run(tail);
+        let access = by.map(|by| Access { by, tenant, id, publishes: false });
+        self.record_use(access, is_linked, |policy, after| policy.touch(id.slot(), after));
     }
 
-    /// Moves the key of a step behind the last key of its run in its queue, if `after` is in another queue. With interleaved requests,
-    /// `after` may be another request's. Returns the key that it is behind.
-    fn place_in_queue(
-        &mut self,
-        step: Option<Step>,
-        after: Option<NodeId>,
-        is_there: &impl Fn(NodeId) -> bool,
-    ) -> Option<NodeId> {
-        let queue_of = |id: NodeId| self.policy.heat(id.slot()).map(Heat::queue);
-        let Some((step, queue)) = step.and_then(|step| Some((step, queue_of(step.id)?))) else {
-            return after;
-        };
-        let is_beside = |id: &NodeId| is_there(*id) && queue_of(*id) == Some(queue);
-        match self.runs.entered_queue(&step, queue).filter(is_beside) {
-            Some(before) if !after.as_ref().is_some_and(is_beside) => {
-                self.policy.insert(step.id.slot(), Admission { key: 0, after: Some(before.slot()) });
-                Some(before)
-            }
-            _ => after,
-        }
-    }
-
-    fn end_run(&mut self, tail: Option<NodeId>) {
-        if let Some(tail) = tail.map(NodeId::slot) {
-            if let Some(heat) = self.young.let_go(tail) {
-                self.policy.restore(tail, heat);
-            }
-            self.policy.end_run(tail);
-        }
-    }
-
-    /// A value of a tenant was finished, and may be renamed next: until it had the time for that, others go first.
+    /// Records that a value was closed and published. It is young until its rename, or for a short time.
     pub fn finished(
         &mut self,
         (id, tenant): (NodeId, u32),
         key: u64,
         by: Option<Use>,
-        size_bytes: Option<u64>,
-        is_there: impl Fn(NodeId) -> bool,
+        _size_bytes: Option<u64>,
+        is_linked: impl Fn(NodeId) -> bool,
     ) {
-        let after = self.published_in(tenant, id, key, by, size_bytes, is_there);
+        self.finished_in(self.only_tenant(tenant), id, key, by, is_linked);
+    }
+
+    /// [`Order::finished`] in a store that may have several tenants.
+    pub(in crate::store) fn finished_in(
+        &mut self,
+        tenant: Tenant,
+        id: NodeId,
+        key: u64,
+        by: Option<Use>,
+        is_linked: impl Fn(NodeId) -> bool,
+    ) {
+        let after = self.published_in(tenant, id, key, by, is_linked);
         if self.policy.gives() {
-            self.young.enter(id.slot(), tenant, after, Instant::now());
+            self.young.insert(id.slot(), tenant.number, after, Instant::now());
         }
     }
 
-    /// A value was published, or got the name that `key` is a hash of.
+    /// Records that a value of tenant 0 was published or renamed. `key` is the hash of its name. Its size does not affect
+    /// the order.
     pub fn published(
         &mut self,
         id: NodeId,
         key: u64,
         by: Option<Use>,
-        size_bytes: Option<u64>,
-        is_there: impl Fn(NodeId) -> bool,
+        _size_bytes: Option<u64>,
+        is_linked: impl Fn(NodeId) -> bool,
     ) {
-        self.published_in(0, id, key, by, size_bytes, is_there);
+        self.published_in(self.only_tenant(0), id, key, by, is_linked);
     }
 
-    /// [`Order::published`] in a store with tenants. Returns the key that it is behind.
+    /// Records that a value of a tenant was published or renamed. Returns its predecessor in its run, if it was moved
+    /// behind one.
     pub(in crate::store) fn published_in(
         &mut self,
-        tenant: u32,
+        tenant: Tenant,
         id: NodeId,
         key: u64,
         by: Option<Use>,
-        size_bytes: Option<u64>,
-        is_there: impl Fn(NodeId) -> bool,
+        is_linked: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
-        let step = by.map(|by| Step { by, tenant, id, size_bytes, publishes: true });
-        let Placing { after, tail } = self.step(step, &is_there);
-        self.take_back(id.slot());
-        self.young.leave(id.slot());
-        self.policy.insert(id.slot(), Admission { key, after: after.map(NodeId::slot) });
-        let after = self.place_in_queue(step, after, &is_there);
-        self.end_run(tail);
-        after
+        self.return_to_policy(id.slot());
+        self.young.remove(id.slot());
+        let access = by.map(|by| Access { by, tenant, id, publishes: true });
+        self.record_use(access, is_linked, |policy, after| policy.insert(id.slot(), Admission { key, after }))
     }
 
-    /// Before a search of a scope with so many keys: what is young no longer is as any other key.
-    pub fn grow_up(&mut self, scope: SearchScope, keys: u64, is_there: impl Fn(u32, NodeId) -> bool) {
+    /// Returns keys that are no longer young to the policy. Call it before a search of a scope that has `keys` keys.
+    pub fn grow_up(&mut self, scope: SearchScope, keys: u64, is_linked: impl Fn(u32, NodeId) -> bool) {
         let now = Instant::now();
-        while let Some((slot, tenant)) = self.young.grown_up(scope, keys, now) {
-            let Some((heat, after)) = self.young.leave(slot) else { continue };
+        while let Some((slot, tenant)) = self.young.next_expired(scope, keys, now) {
+            let Some((heat, after)) = self.young.remove(slot) else { continue };
             self.policy.restore(slot, heat);
-            if let Some(after) = after.filter(|id| is_there(tenant, *id)) {
+            if let Some(after) = after.filter(|id| is_linked(tenant, *id)) {
                 self.policy.insert(slot, Admission { key: 0, after: Some(after.slot()) });
             }
         }
     }
 
-    /// Whether a key goes only where no other one can.
+    /// Whether a key is young, and so is evicted only if no other key can be.
     pub fn is_young(&self, slot: Slot) -> bool {
-        self.young.has(slot)
+        self.young.contains(slot)
     }
 
-    /// Whether a value was finished a moment ago and has not been renamed since.
+    /// Whether a value was closed a moment ago and has not been renamed since.
     pub fn is_fresh(&self, slot: Slot) -> bool {
         self.young.is_fresh(slot)
     }
 
-    /// Has searches not meet a young key again until it is used or has grown up.
+    /// Hides a young key from searches until it is used or stops being young.
     pub fn hold_young(&mut self, slot: Slot) {
         if let Some(heat) = self.policy.heat(slot) {
             self.policy.remove(slot);
@@ -175,98 +180,100 @@ impl Order {
 
     /// The young keys of a scope, the oldest first.
     pub fn young_of(&self, scope: SearchScope) -> impl Iterator<Item = Slot> + '_ {
-        self.young.of(scope)
+        self.young.in_scope(scope)
     }
 
-    /// A key is as a start found it.
+    /// Adds a key that was found at startup, at the hot end of its saved queue.
     pub fn restored(&mut self, slot: Slot, heat: Heat) {
         self.policy.restore(slot, heat);
     }
 
-    /// A key is gone for good.
+    /// Forgets a key that was deleted, and its frequency.
     pub fn removed(&mut self, slot: Slot) {
-        self.young.leave(slot);
-        if self.aside.take(slot).is_none() {
+        self.young.remove(slot);
+        if self.protected.take(slot).is_none() {
             self.policy.remove(slot);
         }
     }
 
-    /// A key was evicted, or its value replaced: what is known of its use is kept for its next value.
+    /// Forgets a key that was evicted or replaced. Its frequency is kept for the next value with the hash `key`.
     pub fn evicted(&mut self, slot: Slot, key: u64) {
-        self.take_back(slot);
-        self.young.leave(slot);
+        self.return_to_policy(slot);
+        self.young.remove(slot);
         self.policy.evicted(slot, key);
     }
 
-    /// Whether the hash of a key is of any use to the policy.
+    /// Whether the policy uses the hashes of keys.
     pub fn needs_keys(&self) -> bool {
         self.policy.remembers()
     }
 
-    /// Sets a key of a tenant aside: [`Order::victim`] does not ask about it until it is used.
+    /// Sets a key aside for its tenant's reserve. [`Order::victim`] does not propose it until it is used again.
     pub fn set_aside(&mut self, slot: Slot, tenant: u32) {
         if let Some(heat) = self.policy.heat(slot) {
             self.policy.remove(slot);
-            self.aside.put(tenant, slot, heat);
+            self.protected.put(tenant, slot, heat);
         }
     }
 
-    fn take_back(&mut self, slot: Slot) {
-        if let Some(heat) = self.aside.take(slot).or_else(|| self.young.let_go(slot)) {
+    /// Returns a key to the policy if it is set aside or held.
+    fn return_to_policy(&mut self, slot: Slot) {
+        if let Some(heat) = self.protected.take(slot).or_else(|| self.young.release(slot)) {
             self.policy.restore(slot, heat);
         }
     }
 
-    /// What was set aside of a tenant, coldest first.
+    /// A tenant's keys that are set aside, coldest first.
     pub fn set_aside_of(&self, tenant: u32) -> impl Iterator<Item = Slot> + '_ {
-        self.aside.of(tenant)
+        self.protected.of_tenant(tenant)
     }
 
-    /// How many slots were set aside.
+    /// The number of keys that are set aside.
     pub fn set_aside_len(&self) -> usize {
-        self.aside.len()
+        self.protected.len()
     }
 
-    /// The coldest slot of a scope that goes, of those that were not set aside.
+    /// Proposes slots to `ask`, coldest first, until one goes. Keys that are set aside or held are left out.
     pub fn victim(&self, scope: SearchScope, ask: &mut dyn FnMut(Slot) -> VictimVerdict) -> VictimSearch {
         self.policy.victim(scope, ask)
     }
 
-    /// Has the next searches of a scope step over what this one passed. Nothing has changed since.
+    /// Saves the ranges that a search passed, so that later searches of its scope skip them. The order must not have
+    /// changed since the search.
     pub fn note_passed(&mut self, scope: SearchScope, passed: Passed) {
         self.policy.note_passed(scope, passed);
     }
 
-    /// A key of a tenant may go that could not.
+    /// Records that a key of a tenant was unpinned, so that searches stop skipping it.
     pub fn unpinned(&mut self, tenant: u32) {
         self.policy.forget_passed(Some(tenant));
         self.policy.forget_passed(None);
     }
 
-    /// A key of a tenant that could not be deleted goes to the hot end, and behind all that can go: it is tried again when its
-    /// turn has come again, and is not in the way of every eviction until then.
+    /// Moves a victim that could not be deleted to the hot end and makes it young, so that it does not block every
+    /// eviction.
     pub fn postpone(&mut self, slot: Slot, tenant: u32) {
-        self.take_back(slot);
+        self.return_to_policy(slot);
         if let Some(heat) = self.policy.heat(slot) {
-            // By way of a removal: not every policy moves what it has.
+            // Remove it first: FIFO does not move a slot that it has.
             self.policy.remove(slot);
             self.policy.restore(slot, heat);
-            self.young.enter(slot, tenant, None, Instant::now());
+            self.young.insert(slot, tenant, None, Instant::now());
         }
     }
 
-    /// All slots, coldest first, as they are now.
+    /// All slots, coldest first.
     pub fn all(&self) -> Vec<(Slot, Heat)> {
         self.all_later()()
     }
 
-    /// The same, to be walked through when nobody waits for it.
+    /// Takes a snapshot of all slots, which can be listed without the index lock.
     pub fn all_later(&self) -> Later {
-        let (mut all, rest, young) = (self.aside.all(), self.policy.order_later(), self.young.all_held());
+        let (mut all, rest, young) = (self.protected.all(), self.policy.order_later(), self.young.all_held());
         Box::new(move || {
             let mut rest = rest();
             if !young.is_empty() {
-                // Each at the hot end of its queue.
+                // Each held key goes to the hot end of its queue.
                 rest.extend(young);
                 rest.sort_by_key(|(_, heat)| heat.queue());
             }
@@ -275,22 +282,22 @@ impl Order {
         })
     }
 
-    /// Makes room for the slots below this one, in one piece.
+    /// Allocates memory for the slot numbers below `slots`.
     pub fn reserve(&mut self, slots: usize) {
         self.policy.reserve(slots);
     }
 
-    /// How many slots there are.
+    /// The number of slots in the order.
     pub fn len(&self) -> usize {
-        self.policy.len() + self.aside.len() + self.young.held_len()
+        self.policy.len() + self.protected.len() + self.young.held_len()
     }
 
-    /// Whether there is none.
+    /// Whether the order has no slots.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Uses so far.
+    /// The number of uses recorded so far.
     pub fn uses(&self) -> u64 {
         self.uses
     }

@@ -1,30 +1,27 @@
-//! Which keys belong together: the runs of a client.
+//! Runs: the keys that one process has used in a row in one tenant. The chain policies evict a run from its end.
 //!
-//! A client of a KV cache reads the blocks of a request in order, then publishes the rest in order. Each block is of use only with those
-//! before it. A run is such a sequence of keys of one process in one tenant, in any directories. Engines spread a request over a pool of
-//! threads, and load and store at the same time. So a process has one run of reads and one of publications. The keys of concurrent
-//! requests interleave in them, and each request still keeps its order.
+//! An engine reads the blocks of a prompt in order and then publishes the rest in order, and a block is useful only with
+//! those before it. Any stretch of a process's uses therefore has each prompt in order, whatever the layout, the threads
+//! and the concurrent requests. Engines do not mark where a prompt ends, and a run need not know: it may hold many prompts.
 //!
-//! Clients do not mark the end of a request. A run ends when
-//! - one of its keys is read again: requests share their first blocks;
-//! - the thread that published last reads: a request writes only behind its last hit;
-//! - a value is shorter than the one before it, of the same thread and directory: the last block of a request is seldom full;
-//! - the process pauses, or the run has reached the greatest length.
+//! A run must end at some point, because its new keys rank below its first one. That may cut a prompt, whose start is then
+//! evicted a little before its rest. So a run ends only by its age or length: from a lower limit on where a request seems to begin, and at twice
+//! that limit anywhere. Age is counted in keys that the whole store has placed, not in time.
 
 use std::time::Instant;
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 
 use super::Slot;
-use crate::config::limits;
+use crate::config::{MAX_QUEUES, limits};
 use crate::store::index::node::NodeId;
 
-/// A thread of a client. The low 22 bits are the id of its process, and the others tell the threads of a process apart.
+/// A client's thread. The low 22 bits are its process id, and the others tell the threads of a process apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Opener(pub u32);
 
 impl Opener {
-    /// Linux has no longer process ids (`PID_MAX_LIMIT`).
+    /// The bits of the longest process id that Linux gives out (`PID_MAX_LIMIT`).
     const PROCESS_BITS: u32 = 22;
 
     /// The thread `tid` of a process.
@@ -37,284 +34,311 @@ impl Opener {
     }
 }
 
-/// A use of a key: by whom, in which directory, when.
+/// Who used a key, where and when.
 #[derive(Debug, Clone, Copy)]
 pub struct Use {
-    /// Who.
+    /// The thread that used the key.
     pub opener: Opener,
     /// The key's directory.
     pub directory: Slot,
-    /// When.
+    /// The time of the use.
     pub at: Instant,
 }
 
-/// A use, and what it tells.
+/// The tenant of a key that is used.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Step {
+pub(in crate::store) struct Tenant {
+    pub(in crate::store) number: u32,
+    /// How many keys the tenant has.
+    pub(in crate::store) keys: usize,
+}
+
+/// One use of a key, as a run sees it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Access {
     pub(super) by: Use,
-    pub(super) tenant: u32,
+    pub(super) tenant: Tenant,
     pub(super) id: NodeId,
-    /// The value's length, where that is known.
-    pub(super) size_bytes: Option<u64>,
     pub(super) publishes: bool,
 }
 
-/// What a use means for the order.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Placing {
-    /// The key before it in its run.
-    pub(super) after: Option<NodeId>,
-    /// The tail of a run, this one or the one before it: its value is shorter than the one before it, and it has the name that
-    /// it is to have. A temporary file at the cold end would be evicted before it is renamed.
-    pub(super) tail: Option<NodeId>,
+impl Access {
+    fn client(&self) -> Client {
+        Client { process: self.by.opener.process(), tenant: self.tenant.number }
+    }
 }
 
-#[derive(Default)]
+/// The owner of a run.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Client {
+    process: u32,
+    tenant: u32,
+}
+
 struct Run {
-    /// The last step, with the last length that is known.
-    last: Option<Step>,
-    /// Each key with the one before it: a temporary file is placed again when it gets its name.
-    keys: HashMap<NodeId, Option<NodeId>>,
-    /// The last key in each queue of the policy.
-    last_in_queue: Vec<(u8, NodeId)>,
-    /// The last value was shorter than the one before it.
-    ended: bool,
+    /// The value of [`Runs::clock`] when the run began.
+    began: u64,
+    last: Access,
+    keys: HashSet<NodeId>,
+    /// For each queue of the policy, the run's keys in the order in which they entered it. Some may have left it since.
+    queues: [Vec<NodeId>; MAX_QUEUES as usize],
 }
 
 impl Run {
-    fn clear(&mut self) {
-        self.keys.clear();
-        self.last_in_queue.clear();
-        (self.last, self.ended) = (None, false);
+    fn new(began: u64, first: Access) -> Run {
+        Run { began, last: first, keys: HashSet::new(), queues: Default::default() }
     }
 
-    /// The last step, unless the process has paused since.
-    fn last_before(&self, now: Instant) -> Option<Step> {
-        self.last.filter(|last| now.saturating_duration_since(last.by.at) <= limits::RUN_PAUSE)
+    /// Whether a request seems to begin with `next`: a request reads before it publishes, and shares its first keys with others.
+    fn suggests_new_request(&self, next: &Access) -> bool {
+        let has_paused = next.by.at.saturating_duration_since(self.last.by.at) > limits::RUN_PAUSE;
+        has_paused || !next.publishes && (self.last.publishes || self.keys.contains(&next.id))
     }
 
-    /// Adds a key behind `before`.
-    fn push(&mut self, step: &Step, before: Option<Step>) {
-        let alike = before.filter(|b| (b.by.opener, b.by.directory) == (step.by.opener, step.by.directory));
-        let size_before = alike.and_then(|before| before.size_bytes);
-        self.ended = step.size_bytes.zip(size_before).is_some_and(|(this, before)| this < before);
-        self.keys.insert(step.id, before.map(|before| before.id));
-        self.last = Some(Step { size_bytes: step.size_bytes.or(size_before), ..*step });
+    /// Whether the run ends before `next`, at this clock, in a store of so many keys.
+    fn ends_before(&self, next: &Access, clock: u64, store_keys: usize) -> bool {
+        if next.id == self.last.id && next.publishes {
+            // The rename of a temporary file is no new use.
+            return false;
+        }
+        let divisor = if self.suggests_new_request(next) { 2 } else { 1 };
+        let limit = |keys: usize| (2 * keys / limits::RUN_SHARE).max(limits::SHORTEST_RUN_BOUND) / divisor;
+        clock - self.began >= limit(store_keys) as u64
+            // A tenant at its quota evicts only its own keys, so a run must not cover all of them.
+            || self.keys.len() >= limit(next.tenant.keys)
+            || self.queues.iter().map(Vec::len).sum::<usize>() >= 2 * limits::RUN_KEYS / divisor
     }
 }
 
-/// The runs of one process in one tenant.
-struct Client {
-    reads: Run,
-    publications: Run,
-    /// The value that ended the publications, while it may still be a temporary file.
-    tail: Option<Step>,
-    at: Instant,
-}
-
-impl Client {
-    fn step(&mut self, step: &Step, longest: usize) -> Placing {
-        let now = step.by.at;
-        self.at = now;
-        let published = self.publications.last_before(now);
-        let is_its_last = |last: &Option<Step>| last.is_some_and(|last| last.id == step.id);
-        if (step.publishes && published.is_some() || is_its_last(&published))
-            && let Some(&after) = self.publications.keys.get(&step.id)
-        {
-            // The rename of a temporary file, or a read right after the publication.
-            let tail = self.tail.take_if(|tail| step.publishes && tail.id == step.id);
-            return Placing { after, tail: tail.map(|tail| tail.id) };
-        }
-        if is_its_last(&self.reads.last_before(now)) {
-            return Placing { after: self.reads.keys.get(&step.id).copied().flatten(), tail: None };
-        }
-        let tail = self.tail.take_if(|tail| tail.by.opener == step.by.opener).map(|tail| tail.id);
-        let goes_on = |run: &Run| run.last_before(now).filter(|_| !run.ended && run.keys.len() < longest);
-        let before = if step.publishes {
-            goes_on(&self.publications).or_else(|| {
-                let is_first = published.is_none();
-                self.publications.clear();
-                goes_on(&self.reads).filter(|_| is_first)
-            })
-        } else {
-            if published.is_some_and(|last| last.by.opener == step.by.opener) {
-                self.publications.clear();
-                self.reads.clear();
-            }
-            goes_on(&self.reads).filter(|_| !self.reads.keys.contains_key(&step.id)).or_else(|| {
-                self.reads.clear();
-                None
-            })
-        };
-        self.run_of(step).push(step, before);
-        if step.publishes && self.publications.ended {
-            self.tail = Some(*step);
-        }
-        Placing { after: before.map(|before| before.id), tail }
-    }
-
-    fn run_of(&mut self, step: &Step) -> &mut Run {
-        if step.publishes { &mut self.publications } else { &mut self.reads }
-    }
-}
-
-/// The runs under way, by process and tenant.
+/// The current run of each process in each tenant.
 #[derive(Default)]
 pub(super) struct Runs {
-    runs: HashMap<(u32, u32), Client>,
-}
-
-/// The longest run among so many keys.
-fn longest(resident: usize) -> usize {
-    (resident / limits::RUN_SHARE).clamp(limits::SHORTEST_RUN_BOUND, limits::RUN_KEYS)
+    runs: HashMap<Client, Run>,
+    /// How many keys have been placed in the eviction order.
+    clock: u64,
 }
 
 impl Runs {
-    /// A use of a key, among so many in all.
-    pub(super) fn step(&mut self, step: &Step, resident: usize) -> Placing {
-        let of = (step.by.opener.process(), step.tenant);
-        if self.runs.len() >= limits::RUNS && !self.runs.contains_key(&of) {
-            let oldest = self.runs.iter().min_by_key(|(_, client)| client.at).map(|(of, _)| *of);
-            oldest.and_then(|of| self.runs.remove(&of));
+    /// Adds a use to its process's run, or begins a new run with it. Returns whether the run already had the key.
+    pub(super) fn record(&mut self, access: &Access, store_keys: usize) -> bool {
+        let client = access.client();
+        if self.runs.len() >= limits::RUNS && !self.runs.contains_key(&client) {
+            let idlest = self.runs.iter().min_by_key(|(_, run)| run.last.by.at).map(|(client, _)| *client);
+            idlest.and_then(|client| self.runs.remove(&client));
         }
-        let new =
-            || Client { reads: Run::default(), publications: Run::default(), tail: None, at: step.by.at };
-        self.runs.entry(of).or_insert_with(new).step(step, longest(resident))
+        let run = self.runs.entry(client).or_insert_with(|| Run::new(self.clock, *access));
+        if run.ends_before(access, self.clock, store_keys) {
+            *run = Run::new(self.clock, *access);
+        }
+        run.last = *access;
+        let is_repeat = !run.keys.insert(access.id);
+        self.clock += u64::from(!is_repeat);
+        is_repeat
     }
 
-    /// Notes the queue that the policy has given the key of the last step. Returns the key of its run that entered that queue before.
-    pub(super) fn entered_queue(&mut self, step: &Step, queue: u8) -> Option<NodeId> {
-        let run = self.runs.get_mut(&(step.by.opener.process(), step.tenant))?.run_of(step);
-        run.last.filter(|last| last.id == step.id)?;
-        match run.last_in_queue.iter_mut().find(|(of, _)| *of == queue) {
-            Some((_, last)) => Some(std::mem::replace(last, step.id)).filter(|before| *before != step.id),
-            None => {
-                run.last_in_queue.push((queue, step.id));
-                None
-            }
-        }
+    /// Counts a use by an unknown process, which ages all runs.
+    pub(super) fn record_anonymous(&mut self) {
+        self.clock += 1;
+    }
+
+    /// Notes that a recorded key has entered a queue. Returns its predecessor: the run's latest key for which `is_in_queue` holds.
+    pub(super) fn enter_queue(
+        &mut self,
+        access: &Access,
+        queue: u8,
+        is_in_queue: impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
+        let keys = self.runs.get_mut(&access.client())?.queues.get_mut(usize::from(queue))?;
+        while keys.pop_if(|id| *id == access.id || !is_in_queue(*id)).is_some() {}
+        let predecessor = keys.last().copied();
+        keys.push(access.id);
+        predecessor
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
     use std::time::Duration;
 
     use super::*;
+    use crate::config::{EvictOptions, PolicyName};
+    use crate::store::evict::{self, Heat, Order};
 
-    const KEYS: usize = 1 << 20;
+    const CHAINED: [PolicyName; 2] = [PolicyName::LruChain, PolicyName::MqChain];
+    /// The slots of the keys that fill the store. With them a run may end at an age of 64, and must at 128.
+    const OLD_KEYS: Range<Slot> = 10_000..11_024;
 
-    struct ClientRun {
-        runs: Runs,
-        now: Instant,
-        directory: Slot,
-        opener: u32,
-        tenant: u32,
+    /// A store's order, and the thread that uses it. A key is its slot.
+    struct Engine {
+        order: Order,
+        by: Use,
     }
 
-    impl ClientRun {
-        fn new() -> ClientRun {
-            ClientRun { runs: Runs::default(), now: Instant::now(), directory: 1, opener: 1, tenant: 0 }
+    impl Engine {
+        fn new(policy: PolicyName) -> Engine {
+            let mut order = Order::new(evict::new(policy, EvictOptions::default()));
+            OLD_KEYS.for_each(|slot| order.restored(slot, Heat::default()));
+            Engine { order, by: Use { opener: Opener(1), directory: 0, at: Instant::now() } }
         }
 
-        /// The key before it, and the tail that is known by now.
-        fn step(&mut self, key: u64, size_bytes: Option<u64>, publishes: bool) -> (Option<u64>, Option<u64>) {
-            let by = Use { opener: Opener(self.opener), directory: self.directory, at: self.now };
-            let placing = self
-                .runs
-                .step(&Step { by, tenant: self.tenant, id: NodeId(key), size_bytes, publishes }, KEYS);
-            (placing.after.map(|id| id.0), placing.tail.map(|id| id.0))
+        /// Publishes each key under a temporary name, and renames it.
+        fn put_sized(&mut self, keys: impl IntoIterator<Item = Slot>, size_bytes: u64) {
+            for key in keys.into_iter().map(u64::from) {
+                for hash in [0, key + 2] {
+                    self.order.published(NodeId(key), hash, Some(self.by), Some(size_bytes), |_| true);
+                }
+            }
         }
 
-        fn reads(&mut self, key: u64) -> Option<u64> {
-            self.step(key, Some(9), false).0
+        fn put(&mut self, keys: impl IntoIterator<Item = Slot>) {
+            self.put_sized(keys, 64);
         }
 
-        fn puts(&mut self, key: u64) -> Option<u64> {
-            self.step(key, Some(9), true).0
+        fn get(&mut self, keys: impl IntoIterator<Item = Slot>) {
+            for key in keys {
+                self.order.opened(NodeId(key.into()), Some(self.by), None, |_| true);
+            }
+        }
+
+        fn pause(&mut self) {
+            self.by.at += limits::RUN_PAUSE + Duration::from_secs(60);
+        }
+
+        /// The keys below `end`, in the order of their eviction.
+        fn victims(&self, end: Slot) -> Vec<Slot> {
+            self.order.all().into_iter().map(|(slot, _)| slot).filter(|slot| *slot < end).collect()
         }
     }
 
     #[test]
-    fn keys_of_one_process_and_tenant_are_a_run_in_any_directory() {
-        let mut client = ClientRun::new();
-        assert_eq!([client.reads(10), client.reads(11), client.puts(12)], [None, Some(10), Some(11)]);
-        client.opener = 2;
-        assert_eq!([client.reads(20), client.puts(21)], [None, Some(20)]);
-        (client.opener, client.tenant) = (1, 1);
-        assert_eq!(client.puts(30), None);
-        (client.tenant, client.directory) = (0, 2);
-        assert_eq!(client.step(13, Some(4), true), (Some(12), None));
-        assert_eq!(client.step(14, Some(4), true), (Some(13), None), "shorter, but in another directory");
+    fn a_prompt_goes_from_its_end_after_older_keys_whatever_its_sizes() {
+        for policy in CHAINED {
+            let mut engine = Engine::new(policy);
+            for (key, size_bytes) in [(0, 256), (1, 64), (2, 16), (3, 64), (4, 1)] {
+                engine.put_sized([key], size_bytes);
+            }
+            assert_eq!(
+                engine.victims(Slot::MAX),
+                OLD_KEYS.chain((0..5).rev()).collect::<Vec<_>>(),
+                "{policy:?}"
+            );
+        }
     }
 
     #[test]
-    fn threads_of_a_pool_share_their_runs() {
-        let mut client = ClientRun::new();
-        let mut on = |thread: u32, key, publishes| {
-            client.opener = Opener::thread_of(500, 500 + thread).0;
-            client.step(key, Some(9), publishes).0
+    fn a_prompt_goes_from_its_end_across_pauses_threads_and_other_requests() {
+        for policy in CHAINED {
+            let mut engine = Engine::new(policy);
+            for chunk in 0..4 {
+                engine.by.opener = Opener::thread_of(1, 2 + chunk);
+                engine.put([2 * chunk, 2 * chunk + 1]);
+                engine.pause();
+                // Another request reads the system prompt, and stores a block.
+                engine.get([OLD_KEYS.start]);
+                engine.put([100 + chunk]);
+            }
+            assert_eq!(engine.victims(100), [7, 6, 5, 4, 3, 2, 1, 0], "{policy:?}");
+        }
+    }
+
+    #[test]
+    fn a_start_that_is_read_again_stays_ahead_of_the_rest() {
+        for policy in CHAINED {
+            let mut engine = Engine::new(policy);
+            engine.put(0..4);
+            for end in [4, 2, 3, 1] {
+                engine.get(0..end);
+                assert_eq!(engine.victims(100), [3, 2, 1, 0], "{policy:?}, after reading {end}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_prompt_that_is_read_in_a_store_of_few_keys_goes_from_its_end() {
+        for policy in CHAINED {
+            let mut engine = Engine::new(policy);
+            OLD_KEYS.for_each(|slot| engine.order.removed(slot));
+            for prompt in [0..8, 8..16, 16..24] {
+                engine.put(prompt.clone());
+                engine.get(prompt);
+            }
+            assert_eq!(engine.victims(8), [7, 6, 5, 4, 3, 2, 1, 0], "{policy:?}");
+        }
+    }
+
+    #[test]
+    fn a_deleted_key_does_not_break_its_run() {
+        for policy in CHAINED {
+            let mut engine = Engine::new(policy);
+            engine.put(0..3);
+            engine.order.removed(2);
+            engine.put([3]);
+            assert_eq!(engine.victims(100), [3, 1, 0], "{policy:?}");
+        }
+    }
+
+    #[test]
+    fn an_old_run_ends_between_requests() {
+        let between: [fn(&mut Engine); 2] = [Engine::pause, |engine| engine.get([OLD_KEYS.start])];
+        for (policy, between) in
+            CHAINED.into_iter().flat_map(|policy| between.map(|between| (policy, between)))
+        {
+            let mut engine = Engine::new(policy);
+            for prompt in 0..4 {
+                engine.put(50 * prompt..50 * (prompt + 1));
+                between(&mut engine);
+            }
+            assert_eq!(
+                engine.victims(200),
+                (0..100).rev().chain((100..200).rev()).collect::<Vec<_>>(),
+                "{policy:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn an_idle_process_does_not_put_new_keys_among_old_ones() {
+        for policy in CHAINED {
+            let mut engine = Engine::new(policy);
+            engine.put([0]);
+            engine.by.opener = Opener(2);
+            engine.put(100..300);
+            engine.by.opener = Opener(1);
+            engine.put([1]);
+            assert_eq!(engine.victims(300).last(), Some(&1), "{policy:?}");
+        }
+    }
+
+    #[test]
+    fn a_small_tenant_in_a_large_store_loses_its_old_keys_first() {
+        for policy in CHAINED {
+            let mut engine = Engine::new(policy);
+            let tenant = Tenant { number: 1, keys: 32 };
+            for key in 0..32 {
+                engine.order.published_in(tenant, NodeId(key), key + 2, Some(engine.by), |_| true);
+            }
+            assert_eq!(engine.victims(100)[..8], [7, 6, 5, 4, 3, 2, 1, 0], "{policy:?}");
+        }
+    }
+
+    #[test]
+    fn runs_are_bounded_in_length_and_number() {
+        let (mut runs, mut at) = (Runs::default(), Instant::now());
+        let mut put = |process, key| {
+            at += Duration::from_micros(1);
+            let by = Use { opener: Opener(process), directory: 0, at };
+            let access =
+                Access { by, tenant: Tenant { number: 0, keys: 1 << 20 }, id: NodeId(key), publishes: true };
+            runs.record(&access, 1 << 20);
+            runs.enter_queue(&access, 0, |_| true)
         };
-        assert_eq!([on(1, 1, true), on(2, 2, true), on(3, 3, true)], [None, Some(1), Some(2)]);
-        assert_eq!(on(2, 2, true), Some(1), "a rename keeps its place");
-        assert_eq!([on(7, 10, false), on(8, 11, false)], [None, Some(10)]);
-        assert_eq!([on(1, 4, true), on(7, 12, false)], [Some(3), Some(11)], "loads beside stores end no run");
-    }
-
-    #[test]
-    fn a_run_ends_with_a_key_of_its_own_a_read_after_a_publication_and_a_pause() {
-        let mut client = ClientRun::new();
-        assert_eq!(
-            [client.reads(1), client.reads(2), client.reads(1)],
-            [None, Some(1), None],
-            "its first key"
-        );
-        assert_eq!([client.puts(3), client.reads(4)], [Some(1), None], "a read after a publication");
-        client.now += limits::RUN_PAUSE;
-        assert_eq!(client.reads(5), Some(4), "no longer than the pause");
-        client.now += limits::RUN_PAUSE + Duration::from_millis(1);
-        assert_eq!(client.reads(6), None, "a pause");
-    }
-
-    #[test]
-    fn a_key_that_is_used_twice_at_once_is_used_once() {
-        let mut client = ClientRun::new();
-        assert_eq!(
-            [client.puts(1), client.puts(2), client.puts(2), client.reads(2)].map(|a| a.unwrap_or(0)),
-            [0, 1, 1, 1]
-        );
-        assert_eq!(client.puts(3), Some(2));
-    }
-
-    #[test]
-    fn a_shorter_value_is_the_tail_and_ends_the_run() {
-        let mut client = ClientRun::new();
-        assert_eq!(client.step(1, Some(9), false), (None, None));
-        assert_eq!(
-            client.step(2, None, false),
-            (Some(1), None),
-            "as long as the one before, for all that is known"
-        );
-        assert_eq!(client.step(3, Some(4), true), (Some(2), None), "it may be a temporary file");
-        assert_eq!(client.step(3, Some(4), true), (Some(2), Some(3)), "the same once more: it got its name");
-        assert_eq!(client.step(4, Some(4), true), (None, None));
-        assert_eq!(client.step(5, Some(9), true), (Some(4), None));
-        assert_eq!(client.step(6, Some(8), true), (Some(5), None));
-        assert_eq!(client.step(7, Some(9), true), (None, Some(6)), "it had its name from the beginning");
-    }
-
-    #[test]
-    fn runs_and_their_number_are_bounded() {
-        let mut client = ClientRun::new();
-        let begun = (0..3 * limits::RUN_KEYS as u64).filter(|key| client.puts(*key).is_none()).count();
-        assert_eq!(begun, 3);
-        for opener in 0..2 * limits::RUNS as u32 {
-            client.opener = opener;
-            client.now += Duration::from_micros(1);
-            client.puts(u64::from(opener));
+        assert_eq!((0..6 * limits::RUN_KEYS as u64).filter(|key| put(1, *key).is_none()).count(), 3);
+        let processes = 2 * limits::RUNS as u32;
+        for process in 2..=processes {
+            assert_eq!(put(process, process.into()), None);
         }
-        assert_eq!(client.runs.runs.len(), limits::RUNS);
-        assert_eq!(client.puts(1 << 20), Some(u64::from(client.opener)), "the last ones are there");
-        assert_eq!([longest(3), longest(1600), longest(1 << 20)], [limits::SHORTEST_RUN_BOUND, 100, 1024]);
+        assert_eq!(put(processes, 1 << 20), Some(NodeId(processes.into())), "the latest runs are kept");
+        assert_eq!(runs.runs.len(), limits::RUNS);
     }
 }

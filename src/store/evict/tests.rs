@@ -1,4 +1,4 @@
-//! Each policy against its rules.
+//! Tests of each policy against its rules.
 
 use super::*;
 use crate::random::Random;
@@ -16,7 +16,7 @@ fn policy(name: PolicyName) -> Box<dyn Policy> {
     new(name, EvictOptions::default())
 }
 
-/// A key whose hash is known by its slot.
+/// The hash of the key that a test stores in a slot.
 fn key(slot: Slot) -> u64 {
     (u64::from(slot) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
@@ -43,7 +43,7 @@ fn filled(name: PolicyName, slots: &[Slot]) -> Box<dyn Policy> {
     policy
 }
 
-/// A full cache of three: put A, put B, get B, put C, get A; what goes when D comes.
+/// A full cache of three gets put A, put B, get B, put C, get A. The test checks the next victim.
 #[test]
 fn each_policy_evicts_its_own_victim() {
     for (name, victim) in [
@@ -62,7 +62,7 @@ fn each_policy_evicts_its_own_victim() {
     }
 }
 
-/// One run X0 X1 X2 fills a cache of three; what goes when Y0 comes.
+/// One run fills a cache of three. The test checks the next two victims.
 #[test]
 fn a_run_goes_from_its_end_where_there_are_chains() {
     for (name, victim) in [
@@ -83,7 +83,7 @@ fn a_run_goes_from_its_end_where_there_are_chains() {
     }
 }
 
-/// The run is read again: all of it moves up, and its end is still colder than its root.
+/// A run that is read again moves up, and its end stays colder than its start.
 #[test]
 fn a_run_that_is_read_again_keeps_its_shape() {
     for name in CHAINED {
@@ -99,7 +99,7 @@ fn a_run_that_is_read_again_keeps_its_shape() {
     }
 }
 
-/// A key that was used often, evicted, and comes back is what it was and one more; one that was removed is new.
+/// An evicted key resumes its frequency plus one. A deleted key starts at 1.
 #[test]
 fn an_evicted_key_comes_back_with_its_frequency() {
     for name in MULTI {
@@ -112,7 +112,7 @@ fn an_evicted_key_comes_back_with_its_frequency() {
             } else {
                 policy.remove(A);
             }
-            // Another slot: it is the key that counts.
+            // The ghost follows the key's hash, not its slot.
             policy.insert(9, plain(A));
             let heat = policy.order_later()().into_iter().find(|(s, _)| *s == 9).unwrap().1;
             assert_eq!(heat.frequency(), expected, "{name:?}, evicted: {evicted}");
@@ -143,37 +143,45 @@ fn ghosts_are_twice_as_many_as_keys() {
     }
 }
 
-#[test]
-fn a_short_tail_goes_first() {
-    for name in ALL {
-        let mut policy = filled(name, &[A, B]);
-        policy.insert(C, Admission { after: Some(B), ..plain(C) });
-        policy.end_run(C);
-        policy.end_run(99);
-        assert_eq!(any(&*policy) == Some(C), CHAINED.contains(&name), "{name:?}");
-    }
+fn heat(policy: &dyn Policy, slot: Slot) -> (u8, u8) {
+    policy.heat(slot).map(|heat| (heat.queue(), heat.frequency())).unwrap()
 }
 
-/// What is not touched for a lifetime, half as many touches as there are keys, moves down.
+/// With 22 keys the lifetime is 11 accesses: as long as 4 hits, the key's own included, or 176 new keys.
 #[test]
-fn popularity_ends_with_its_lifetime() {
+fn an_idle_key_drops_a_queue_after_few_hits_or_many_new_keys() {
+    let slots: Vec<Slot> = (0..22).collect();
+    let hit: fn(&mut dyn Policy) = |policy| policy.touch(21, None);
+    let new_key: fn(&mut dyn Policy) = |policy| {
+        policy.remove(21);
+        put(policy, 21);
+    };
     for name in MULTI {
-        let mut policy = filled(name, &[0, 1, 2, 3, 4, 5, 6, 7]);
-        policy.touch(0, None);
-        let queue = |policy: &dyn Policy| {
-            policy.order_later()().into_iter().find(|(s, _)| *s == 0).unwrap().1.queue()
-        };
-        for touches in 1..=3 {
-            policy.touch(7, None);
-            assert_eq!(queue(&*policy), 1, "{name:?} after {touches} touches");
+        for (traffic, survives) in [(hit, 3), (new_key, 132)] {
+            let mut policy = filled(name, &slots);
+            policy.touch(0, None);
+            (0..survives).for_each(|_| traffic(&mut *policy));
+            assert_eq!(heat(&*policy, 0), (1, 2), "{name:?}");
+            traffic(&mut *policy);
+            assert_eq!(heat(&*policy, 0), (0, 2), "{name:?}");
+            assert!(order(&*policy)[20..].contains(&0), "{name:?}: at the hot end of the queue below");
         }
-        policy.touch(7, None);
-        assert_eq!(queue(&*policy), 0, "{name:?}");
-        assert_eq!(order(&*policy), [1, 2, 3, 4, 5, 6, 0, 7], "{name:?}: to the hot end of the queue below");
     }
 }
 
-/// What may not go (a pinned key) is passed over, and nobody behind the victim is asked.
+#[test]
+fn ranks_that_read_one_file_for_one_request_count_once() {
+    for name in MULTI {
+        let mut policy = filled(name, &(0..1000).collect::<Vec<_>>());
+        for expected in [2, 3] {
+            (0..8).for_each(|_rank| policy.touch(A, None));
+            assert_eq!(heat(&*policy, A), (1, expected), "{name:?}");
+            (100..120).for_each(|other| policy.touch(other, None));
+        }
+    }
+}
+
+/// A search skips a slot that cannot go, and proposes none after the victim.
 #[test]
 fn refused_slots_are_skipped_and_hotter_ones_not_asked() {
     for name in ALL {
@@ -239,13 +247,13 @@ fn order_restores_a_policy() {
     }
 }
 
-/// A policy as its rules say it, searched from end to end.
+/// A naive model of the policies.
 struct Model {
     name: PolicyName,
-    /// Queue, frequency, the touch of the last placing; each queue from its cold end.
+    /// Each queue from its cold end: slot, frequency, and the clock at its last placement.
     queues: Vec<Vec<(Slot, u8, u32)>>,
     ghosts: Vec<(u64, u8)>,
-    touches: u32,
+    clock: u32,
 }
 
 impl Model {
@@ -264,16 +272,16 @@ impl Model {
         let queue = &mut self.queues[queue];
         let chained = after.filter(|_| CHAINED.contains(&self.name));
         let at = queue.iter().position(|k| Some(k.0) == chained).unwrap_or(queue.len());
-        queue.insert(at, (slot, frequency, self.touches));
+        queue.insert(at, (slot, frequency, self.clock));
     }
 
-    fn tick(&mut self) {
-        self.touches += 1;
-        let lifetime = self.len() as u32 / 2;
+    fn advance(&mut self, ticks: u32) {
+        self.clock += ticks;
+        let lifetime = (self.len() as u32 * 8).max(88);
         for queue in 1..self.queues.len() {
-            if self.queues[queue].first().is_some_and(|k| self.touches - k.2 > lifetime) {
+            if self.queues[queue].first().is_some_and(|k| self.clock - k.2 > lifetime) {
                 let (slot, frequency, _) = self.queues[queue].remove(0);
-                self.queues[queue - 1].push((slot, frequency, self.touches));
+                self.queues[queue - 1].push((slot, frequency, self.clock));
             }
         }
     }
@@ -287,23 +295,34 @@ impl Model {
         }
         let frequency = was.unwrap_or(1).max(ghost.filter(|f| *f > 0).map_or(1, |f| f + 1)).min(31);
         self.place(slot, frequency, admission.after);
-        if was.is_none() {
-            self.tick();
-        }
-    }
-
-    fn end_run(&mut self, slot: Slot) {
-        if CHAINED.contains(&self.name)
-            && let Some(frequency) = self.take(slot)
-        {
-            self.queues[0].insert(0, (slot, frequency, self.touches));
+        if ghost.is_some_and(|f| f > 0) {
+            self.advance(16);
+        } else if was.is_none() {
+            self.advance(1);
         }
     }
 
     fn touch(&mut self, slot: Slot, after: Option<Slot>) {
-        if let Some(frequency) = self.take(slot) {
+        let period = self.len() as u32 * 16 * 3 / 100;
+        let is_correlated = |queue: usize, &(s, frequency, placed_at): &(Slot, u8, u32)| {
+            s == slot
+                && queue > 0
+                && queue == (frequency.ilog2() as usize).min(3)
+                && self.clock - placed_at < period
+        };
+        let mut all = self
+            .queues
+            .iter()
+            .enumerate()
+            .flat_map(|(queue, keys)| keys.iter().map(move |key| (queue, *key)));
+        if let Some((queue, key)) = all.find(|(queue, key)| is_correlated(*queue, key)) {
+            self.take(slot);
+            self.place(slot, key.1, after);
+            self.queues[queue].iter_mut().filter(|k| k.0 == slot).for_each(|k| *k = key);
+            self.advance(1);
+        } else if let Some(frequency) = self.take(slot) {
             self.place(slot, (frequency + 1).min(31), after);
-            self.tick();
+            self.advance(44);
         }
     }
 
@@ -318,12 +337,12 @@ impl Model {
     }
 }
 
-/// Any sequence agrees, step by step, with the rules written down plainly.
+/// Random operations give the same order as the naive model.
 #[test]
 fn policies_agree_with_a_list() {
     for name in [PolicyName::Lru, PolicyName::LruChain, PolicyName::Mq, PolicyName::MqChain] {
         let queues = if MULTI.contains(&name) { 4 } else { 1 };
-        let mut model = Model { name, queues: vec![Vec::new(); queues], ghosts: Vec::new(), touches: 0 };
+        let mut model = Model { name, queues: vec![Vec::new(); queues], ghosts: Vec::new(), clock: 0 };
         let (mut policy, mut random) = (policy(name), Random(7));
         for step in 0..20_000 {
             let slot = random.below(24) as Slot;
@@ -333,10 +352,6 @@ fn policies_agree_with_a_list() {
                     let admission = Admission { after, ..plain(slot) };
                     policy.insert(slot, admission);
                     model.insert(slot, admission);
-                    if random.below(8) == 0 {
-                        policy.end_run(slot);
-                        model.end_run(slot);
-                    }
                 }
                 2 => {
                     policy.remove(slot);
@@ -358,7 +373,7 @@ fn policies_agree_with_a_list() {
     }
 }
 
-/// The victim of a tenant, where a slot is the tenant's that it is told to be, and how many slots were asked about.
+/// Searches a scope and saves what was passed. Returns the victim, and the number of slots that were proposed.
 fn victim_of(
     policy: &mut dyn Policy,
     scope: SearchScope,
@@ -388,31 +403,22 @@ fn a_search_passes_what_is_not_its_own_once() {
             steps.push(asked);
         }
         assert_eq!(steps, [vec![OTHERS as usize + 1], vec![1; 9]].concat(), "{name:?}");
-        // Others' keys may go at either end of what was passed, and come back behind it.
+        // Other tenants' keys leave the skip range, at its ends too, and return at the hot end.
         for slot in [0, 1, OTHERS - 1, 500] {
             policy.remove(slot);
             put(&mut *policy, slot);
         }
         assert_eq!(victim_of(&mut *policy, Some(1), &own), (Some(OTHERS + 10), 1), "{name:?}");
-        // A search of all has a memory of its own.
+        // A search of all tenants has its own skip range.
         assert_eq!(victim_of(&mut *policy, None, &|_| VictimVerdict::Goes), (Some(2), 1), "{name:?}");
-        if CHAINED.contains(&name) {
-            // A tail goes to the cold end, before all that was passed.
-            for (slot, expected) in [(OTHERS + 500, (Some(OTHERS + 500), 1)), (0, (Some(OTHERS + 10), 2))] {
-                policy.insert(slot, plain(slot));
-                policy.end_run(slot);
-                assert_eq!(victim_of(&mut *policy, Some(1), &own), expected, "{name:?}");
-                policy.remove(slot);
-            }
-        }
-        // One that has nothing that may go learns so at once.
+        // The second search of a tenant without victims proposes no slot.
         let none = |_| VictimVerdict::Passed;
         victim_of(&mut *policy, Some(2), &none);
         assert_eq!(victim_of(&mut *policy, Some(2), &none), (None, 0), "{name:?}");
     }
 }
 
-/// What is remembered of searches changes no victim, whatever moves, goes, comes, is pinned and unpinned.
+/// Skip ranges never change the victim, under random uses, removals, pins and unpins.
 #[test]
 fn searches_agree_with_a_list() {
     const SLOTS: usize = 200;
@@ -428,12 +434,7 @@ fn searches_agree_with_a_list() {
             let leads = |a: &Slot| *a != slot && tenant_of(*a) == tenant_of(slot) && !pinned[*a as usize];
             let after = Some(random.below(SLOTS) as Slot).filter(leads);
             match random.below(12) {
-                0..=3 => {
-                    policy.insert(slot, Admission { after, ..plain(slot) });
-                    if random.below(8) == 0 {
-                        policy.end_run(slot);
-                    }
-                }
+                0..=3 => policy.insert(slot, Admission { after, ..plain(slot) }),
                 4 => policy.remove(slot),
                 5 => policy.evicted(slot, key(slot)),
                 6 if random.below(4) == 0 => pinned[slot as usize] = true,

@@ -9,7 +9,7 @@ use super::{Index, Node, NodeId, NodeState};
 use crate::error::Result;
 use crate::key::Digest;
 use crate::os::Timespec;
-use crate::store::evict::{Opener, Order, Slot, Use};
+use crate::store::evict::{Opener, Order, Slot, Tenant, Use};
 
 /// Whether a node is linked still, and searches for this tenant stop at it.
 fn may_lead(nodes: &[Node], tenant: u32, id: NodeId) -> bool {
@@ -42,6 +42,12 @@ impl Index {
         (&mut self.order, move |id| may_lead(nodes, tenant, id))
     }
 
+    /// A node's tenant, as the eviction order needs it.
+    fn order_tenant(&self, id: NodeId) -> Tenant {
+        let number = self.at(id.slot()).tenant;
+        Tenant { number, keys: self.tenants.get(number as usize).map_or(0, |t| t.usage.keys as usize) }
+    }
+
     fn by(&self, id: NodeId, opener: Option<Opener>) -> Option<Use> {
         let directory = self.at(id.slot()).parent;
         opener.map(|opener| Use { opener, directory, at: Instant::now() })
@@ -60,20 +66,20 @@ impl Index {
     }
 
     /// A linked value was opened, or marked as used.
-    pub fn opened(&mut self, id: NodeId, opener: Option<Opener>, size_bytes: Option<u64>) {
+    pub fn opened(&mut self, id: NodeId, opener: Option<Opener>, _size_bytes: Option<u64>) {
         let by = self.by(id, opener);
-        let tenant = self.at(id.slot()).tenant;
-        let (order, is_linked) = self.order_and_links(tenant);
-        order.opened_in(tenant, id, by, size_bytes, is_linked);
+        let tenant = self.order_tenant(id);
+        let (order, is_linked) = self.order_and_links(tenant.number);
+        order.opened_in(tenant, id, by, is_linked);
     }
 
     /// A linked value has got the name that it has now.
-    pub fn published(&mut self, id: NodeId, opener: Option<Opener>, size_bytes: Option<u64>) {
+    pub fn published(&mut self, id: NodeId, opener: Option<Opener>, _size_bytes: Option<u64>) {
         if self.linked(id).is_ok_and(|node| node.dir.is_none()) {
             let (by, key) = (self.by(id, opener), self.key_hash(id.slot()));
-            let tenant = self.at(id.slot()).tenant;
-            let (order, is_linked) = self.order_and_links(tenant);
-            order.published_in(tenant, id, key, by, size_bytes, is_linked);
+            let tenant = self.order_tenant(id);
+            let (order, is_linked) = self.order_and_links(tenant.number);
+            order.published_in(tenant, id, key, by, is_linked);
             self.newest = Some(id);
         }
     }
@@ -81,10 +87,9 @@ impl Index {
     /// A linked value was finished, and may be renamed next.
     pub(in crate::store) fn finished(&mut self, id: NodeId, opener: Option<Opener>, size_bytes: Option<u64>) {
         if self.linked(id).is_ok_and(|node| node.dir.is_none()) {
-            let (by, key, tenant) =
-                (self.by(id, opener), self.key_hash(id.slot()), self.at(id.slot()).tenant);
-            let (order, is_linked) = self.order_and_links(tenant);
-            order.finished((id, tenant), key, by, size_bytes, is_linked);
+            let (by, key, tenant) = (self.by(id, opener), self.key_hash(id.slot()), self.order_tenant(id));
+            let (order, is_linked) = self.order_and_links(tenant.number);
+            order.finished_in(tenant, id, key, by, is_linked);
             self.newest = Some(id);
             self.watch_allocation(id, size_bytes.unwrap_or(u64::MAX));
         }

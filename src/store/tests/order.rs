@@ -129,12 +129,9 @@ fn a_renamed_file_takes_its_place_in_the_run() {
     }
     let names: Vec<_> = order(&bench).into_iter().map(|(name, _)| name).collect();
     assert_eq!(names, ["old", "x2", "x1", "x0"]);
-    // A short tail of the run after it goes before all, once it has its name: until then its writer needs it.
-    put_by(&bench, b"t", b"v", ONE);
-    assert_eq!(order(&bench)[0].0, "old");
-    let dir = default_dir(&bench);
-    bench.rename_by((dir, b"t"), (dir, b"x3"), RenameHow::Replace, ONE).unwrap();
-    assert_eq!(order(&bench)[0].0, "x3");
+    // A shorter value is placed like any other.
+    put_renamed(&bench, b"x3", b"v");
+    assert_eq!(order(&bench).into_iter().map(|(name, _)| name).take(2).collect::<Vec<_>>(), ["old", "x3"]);
     bench.sound();
 }
 
