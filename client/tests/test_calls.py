@@ -3,6 +3,7 @@
 import array
 import asyncio
 import ctypes
+import importlib.metadata
 import json
 import mmap
 import os
@@ -288,6 +289,11 @@ def test_a_long_lookup_lets_a_short_one_pass(mounts):
             long, short = cache.submit_contains(names("k", 200)), cache.submit_contains(["k"])
         cache.drain()
         assert [done.id for done in cache.completions()] == [short, long]
+
+
+def test_the_wheel_has_a_description_and_the_licence():
+    package = importlib.metadata.distribution("fencefs")
+    assert "fencefs.Cache(" in package.read_text("METADATA") and "Apache License" in package.read_text("licenses/LICENSE")
 
 
 def test_the_annotations_can_be_evaluated():
