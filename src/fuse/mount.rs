@@ -201,6 +201,7 @@ impl Mount {
 
     /// Mounts a store at `mountpoint`, instead of the dead mount of the connection `replaced` if there is one, or serves the
     /// connection that was handed over; live when this returns.
+    #[deprecated(note = "fencefs no longer uses it; mount with the program `fencefs mount`")]
     pub fn new(
         removals: Arc<Removals>,
         place: (&Path, Option<u32>),

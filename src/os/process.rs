@@ -347,6 +347,7 @@ pub fn descends_from(tid: u32, ancestor: u32) -> bool {
 }
 
 /// The process of a thread, and those whose descriptors it may have inherited.
+#[deprecated(note = "fencefs no longer uses it; to test for an ancestor, use `descends_from`")]
 pub fn lineage(tid: u32) -> Vec<u32> {
     std::iter::once(of_thread(tid)).chain(ancestors(tid)).collect()
 }

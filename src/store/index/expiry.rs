@@ -29,20 +29,20 @@ pub struct Life {
 pub struct Deadlines {
     lives: HashMap<NodeId, (Life, Timespec)>,
     /// The keys, ordered by when the keeper must next check them.
-    turns: BTreeSet<(Timespec, NodeId)>,
+    queue: BTreeSet<(Timespec, NodeId)>,
 }
 
 impl Deadlines {
-    fn set(&mut self, id: NodeId, life: Life, turn: Timespec) {
+    fn set(&mut self, id: NodeId, life: Life, due_at: Timespec) {
         self.forget(id);
-        self.lives.insert(id, (life, turn));
-        self.turns.insert((turn, id));
+        self.lives.insert(id, (life, due_at));
+        self.queue.insert((due_at, id));
     }
 
     /// Removes a key that is gone or no longer expires.
     pub(super) fn forget(&mut self, id: NodeId) {
-        if let Some((_, turn)) = self.lives.remove(&id) {
-            self.turns.remove(&(turn, id));
+        if let Some((_, due_at)) = self.lives.remove(&id) {
+            self.queue.remove(&(due_at, id));
         }
     }
 
@@ -53,18 +53,18 @@ impl Deadlines {
 
     /// Returns when the next key is due to be checked.
     pub(in crate::store) fn next(&self) -> Option<Timespec> {
-        self.turns.first().map(|(turn, _)| *turn)
+        self.queue.first().map(|(due_at, _)| *due_at)
     }
 
     /// Returns up to `most` keys that are due at `now`, earliest first.
     pub(in crate::store) fn due(&self, now: Timespec, most: usize) -> Vec<NodeId> {
-        self.turns.iter().take_while(|(turn, _)| *turn <= now).take(most).map(|(_, id)| *id).collect()
+        self.queue.iter().take_while(|(due_at, _)| *due_at <= now).take(most).map(|(_, id)| *id).collect()
     }
 
     /// Moves a key's check to `until`, if it is still queued and due at `now`.
     pub(in crate::store) fn postpone(&mut self, id: NodeId, now: Timespec, until: Timespec) {
-        if let Some((life, turn)) = self.lives.get(&id).copied()
-            && turn <= now
+        if let Some((life, due_at)) = self.lives.get(&id).copied()
+            && due_at <= now
         {
             self.set(id, life, until);
         }
@@ -73,19 +73,19 @@ impl Deadlines {
     /// Checks the queue's invariants, and returns a sentence for each violation.
     pub(super) fn check(&self, is_value: impl Fn(NodeId) -> bool) -> Vec<String> {
         let mut found = Vec::new();
-        for (id, (_, turn)) in &self.lives {
+        for (id, (_, due_at)) in &self.lives {
             if !is_value(*id) {
                 found.push(format!("node {} has a time to live but is not a key", id.slot()));
             }
-            if !self.turns.contains(&(*turn, *id)) {
+            if !self.queue.contains(&(*due_at, *id)) {
                 found.push(format!("node {} has a time to live but is not in the expiry queue", id.slot()));
             }
         }
-        if self.lives.len() != self.turns.len() {
+        if self.lives.len() != self.queue.len() {
             found.push(format!(
                 "{} keys have a time to live, but the expiry queue has {} entries",
                 self.lives.len(),
-                self.turns.len()
+                self.queue.len()
             ));
         }
         found
@@ -125,7 +125,7 @@ impl Index {
         if self.deadlines.of(id) != Some(life) || self.deadlines.lives[&id].1 != deadline {
             self.deadlines.set(id, life, deadline);
         }
-        self.deadlines.turns.first() == Some(&(deadline, id))
+        self.deadlines.queue.first() == Some(&(deadline, id))
     }
 
     /// Gives the node `to` the expiry data of the node that it was copied from.
@@ -189,8 +189,8 @@ mod tests {
         let mut deadlines = Deadlines::default();
         let life = Life { changed: at(1, 0), own_seconds: None };
         let (a, b, c) = (NodeId(1), NodeId(2), NodeId(3));
-        for (id, turn) in [(a, at(30, 0)), (b, at(10, 5)), (c, at(10, 4)), (a, at(20, 0))] {
-            deadlines.set(id, life, turn);
+        for (id, due_at) in [(a, at(30, 0)), (b, at(10, 5)), (c, at(10, 4)), (a, at(20, 0))] {
+            deadlines.set(id, life, due_at);
         }
         assert_eq!(deadlines.check(|_| true), [""; 0]);
         assert_eq!(deadlines.next(), Some(at(10, 4)));

@@ -45,8 +45,10 @@ impl TenantEpoch {
     /// Describes a tenant's epoch below `tenants`, the directory `data/t`. Creates nothing on disk.
     pub(in crate::store) fn new(
         tenants: &Arc<Dir>,
-        (tenant, number): (Tenant, u32),
-        (epoch, shards): (Epoch, Shards),
+        tenant: Tenant,
+        number: u32,
+        epoch: Epoch,
+        shards: Shards,
         fence: Arc<Fence>,
     ) -> TenantEpoch {
         let (top, dir) = (tenant.to_string(), format!("{tenant}/{epoch}"));

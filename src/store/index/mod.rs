@@ -94,6 +94,14 @@ pub struct Index {
     pub(super) newest: Option<NodeId>,
 }
 
+/// The readdir cookie that an entry is to have in its directory.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ListingPosition {
+    pub(super) dir: Slot,
+    pub(super) cookie: u64,
+    pub(super) entry: Slot,
+}
+
 impl Index {
     /// An index with nothing but the root directory.
     pub fn new(order: Order, root: DirAttr) -> Self {
@@ -382,7 +390,7 @@ impl Index {
 
     /// Makes `cookie` the next readdir cookie of `dir`. Returns `false`, and changes nothing, unless it is
     /// higher than all others.
-    pub(super) fn expect_at(&mut self, dir: NodeId, cookie: u64) -> Result<bool> {
+    pub(super) fn set_next_cookie(&mut self, dir: NodeId, cookie: u64) -> Result<bool> {
         let dir = self.dir_mut(dir)?;
         let is_behind = cookie >= dir.next_cookie && cookie < u64::MAX;
         if is_behind {
@@ -393,13 +401,13 @@ impl Index {
 
     /// Gives entries new readdir cookies, and re-sorts their directories. Returns `false` if a cookie is
     /// invalid or used twice.
-    pub(super) fn seat(&mut self, mut seats: Vec<(Slot, u64, Slot)>) -> bool {
-        seats.sort_unstable();
-        seats.chunk_by(|a, b| a.0 == b.0).all(|seats| {
-            for &(_, cookie, slot) in seats {
-                self.nodes[slot as usize].cookie = cookie;
+    pub(super) fn reposition(&mut self, mut positions: Vec<ListingPosition>) -> bool {
+        positions.sort_unstable();
+        positions.chunk_by(|a, b| a.dir == b.dir).all(|positions| {
+            for &ListingPosition { cookie, entry, .. } in positions {
+                self.nodes[entry as usize].cookie = cookie;
             }
-            let dir = self.id_of(seats[0].0);
+            let dir = self.id_of(positions[0].dir);
             let Ok(old) = self.dir(dir) else { return false };
             let mut places: Vec<(u64, Slot)> =
                 old.children.slots().map(|slot| (self.at(slot).cookie, slot)).collect();
@@ -425,12 +433,12 @@ impl Index {
         self.relink(b, self.id_of(a_place.0), &a_place.1, now)?;
         self.relink(a, self.id_of(b_place.0), &b_place.1, now)?;
         // Both names keep their positions in the listings.
-        let seats = [(a, b_place.0, b_place.2), (b, a_place.0, a_place.2)];
-        for (id, parent, _) in seats {
+        let positions = [(a, b_place.0, b_place.2), (b, a_place.0, a_place.2)];
+        for (id, parent, _) in positions {
             let cookie = self.at(id.slot()).cookie;
             self.dir_mut(self.id_of(parent))?.children.remove(cookie);
         }
-        for (id, parent, cookie) in seats {
+        for (id, parent, cookie) in positions {
             self.dir_mut(self.id_of(parent))?.children.insert(cookie, id.slot());
             self.nodes[id.slot() as usize].cookie = cookie;
         }

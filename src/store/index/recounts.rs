@@ -23,7 +23,7 @@ pub(in crate::store) fn is_allocated_ahead(blocks: u64, size_bytes: u64) -> bool
 pub(in crate::store) struct Recounts {
     /// The time of each node's next recount, and how many it has had.
     waiting: BTreeMap<NodeId, (Instant, u32)>,
-    turns: BTreeSet<(Instant, NodeId)>,
+    queue: BTreeSet<(Instant, NodeId)>,
 }
 
 impl Recounts {
@@ -37,13 +37,13 @@ impl Recounts {
         if done < MOST_RECOUNTS {
             let at = now + FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(done)).min(LONGEST_PAUSE);
             self.waiting.insert(id, (at, done));
-            self.turns.insert((at, id));
+            self.queue.insert((at, id));
         }
     }
 
     pub(in crate::store) fn forget(&mut self, id: NodeId) {
         if let Some((at, _)) = self.waiting.remove(&id) {
-            self.turns.remove(&(at, id));
+            self.queue.remove(&(at, id));
         }
     }
 
@@ -58,7 +58,7 @@ impl Recounts {
     /// Returns up to `most` nodes whose recount is due, and schedules the next recount of each.
     pub(in crate::store) fn take_due(&mut self, now: Instant, most: usize) -> Vec<NodeId> {
         let due: Vec<_> =
-            self.turns.iter().take_while(|(at, _)| *at <= now).take(most).map(|(_, id)| *id).collect();
+            self.queue.iter().take_while(|(at, _)| *at <= now).take(most).map(|(_, id)| *id).collect();
         for &id in &due {
             self.schedule(id, self.waiting[&id].1 + 1, now);
         }
@@ -67,7 +67,7 @@ impl Recounts {
 
     /// The time of the next recount.
     pub(in crate::store) fn next(&self) -> Option<Instant> {
-        self.turns.first().map(|(at, _)| *at)
+        self.queue.first().map(|(at, _)| *at)
     }
 }
 

@@ -24,7 +24,14 @@ use crate::sync::Mutex;
 pub(super) const LOCK_FILE: &str = ".mooncake_local_disk.lock";
 
 /// A value listed in a pack's index. The field order is the sort order: by key, then oldest first.
-type Known = (u128, Pack, u64, Place);
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct IndexedValue {
+    /// The hash of the storage key.
+    digest: u128,
+    pack: Pack,
+    sequence: u64,
+    place: Place,
+}
 
 /// One entry read from a pack.
 pub(super) enum Found {
@@ -44,7 +51,7 @@ pub(in crate::store) struct Packs {
     in_place: bool,
     /// The store's spare blocks, once it has attached the directory.
     pub(super) spare: Spare,
-    known: OnceLock<Box<[Known]>>,
+    known: OnceLock<Box<[IndexedValue]>>,
     /// Deleted values whose bytes are still in their bucket, because they are open or freeing them failed.
     pub(super) unfreed: Mutex<BTreeMap<Pack, Vec<Packed>>>,
 }
@@ -184,26 +191,26 @@ impl Packs {
     }
 
     /// Reads the indexes of `packs` to find each key's current value. Only the first call does anything.
-    pub(super) fn learn(&self, walkers: &Walkers<'_>, packs: &[Pack]) -> Result<()> {
+    pub(super) fn load_indexes(&self, walkers: &Walkers<'_>, packs: &[Pack]) -> Result<()> {
         if self.known.get().is_some() {
             return Ok(());
         }
-        let read = |pack: &Pack, told: &jobs::JobReporter<'_, Vec<Known>>| {
+        let read = |pack: &Pack, reporter: &jobs::JobReporter<'_, Vec<IndexedValue>>| {
             let mut found = Vec::new();
             let mut show = |value| {
                 if let Found::Value(sequence, Packed { key, place }) = value {
-                    found.push((xxh3_128(&key), *pack, sequence, place));
+                    found.push(IndexedValue { digest: xxh3_128(&key), pack: *pack, sequence, place });
                 }
                 Ok(())
             };
-            if !told.is_over() {
+            if !reporter.is_over() {
                 self.read(*pack, &|_| true, &mut show)?;
             }
             Ok(found)
         };
         let mut known = jobs::run(walkers, packs, read, &mut |_| {})?.concat();
         known.sort_unstable_by(|a, b| b.cmp(a));
-        known.dedup_by_key(|(digest, ..)| *digest);
+        known.dedup_by_key(|value| value.digest);
         // Another thread may have set it first.
         drop(self.known.set(known.into()));
         Ok(())
@@ -212,8 +219,8 @@ impl Packs {
     /// Returns the pack and position of a storage key's current value.
     pub(super) fn find(&self, storage_key: &[u8]) -> Option<(Pack, Place)> {
         let (known, digest) = (self.known.get()?, xxh3_128(storage_key));
-        let at = known.binary_search_by(|(found, ..)| digest.cmp(found)).ok()?;
-        let (_, pack, _, place) = known[at];
+        let at = known.binary_search_by(|value| digest.cmp(&value.digest)).ok()?;
+        let IndexedValue { pack, place, .. } = known[at];
         Some((pack, place))
     }
 

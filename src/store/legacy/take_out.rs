@@ -19,6 +19,7 @@ use super::packs::{Packs, reading};
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::{Pack, Packed, Part, Span, bucket};
 use crate::os::{self, Attr, RangeLock, RenameHow, SetTime};
+use crate::store::disk::Applied;
 
 /// The suffix of a bucket's new index while it is being written.
 const UNFINISHED: &str = ".new";
@@ -34,15 +35,15 @@ pub(in crate::store) struct Taken {
 }
 
 impl Packs {
-    /// Deletes the values that `goes` selects from a bucket. With `tidy`, also frees the gaps that earlier
+    /// Deletes the values that `is_selected` selects from a bucket. With `tidy`, also frees the gaps that earlier
     /// daemons left.
     pub(in crate::store) fn take_out(
         &self,
         pack: Pack,
         tidy: bool,
-        goes: &dyn Fn(&Packed) -> bool,
+        is_selected: &dyn Fn(&Packed) -> bool,
     ) -> Result<Taken> {
-        self.take_out_in_steps(pack, tidy, goes).flatten()
+        self.take_out_in_steps(pack, tidy, is_selected)?.outcome
     }
 
     /// Like [`Packs::take_out`], but an error in the outcome means that the values are deleted, and only the
@@ -51,30 +52,31 @@ impl Packs {
         &self,
         pack: Pack,
         tidy: bool,
-        goes: &dyn Fn(&Packed) -> bool,
-    ) -> Result<Result<Taken>> {
+        is_selected: &dyn Fn(&Packed) -> bool,
+    ) -> Result<Applied<Taken>> {
         // One bucket changes at a time.
         let mut unfreed = self.unfreed.lock();
         let (Some((index, of_index)), Some((_, attr))) =
             (self.open(pack, Part::Index)?, self.open(pack, Part::Values)?)
         else {
-            return Ok(Ok(Taken::default()));
+            return Ok(Applied { outcome: Ok(Taken::default()) });
         };
         // Leave a bucket with a damaged index unchanged.
         let Ok(parsed) = bucket::read_entries(&index, attr.size_bytes).map_err(reading)? else {
-            return Ok(Ok(Taken::default()));
+            return Ok(Applied { outcome: Ok(Taken::default()) });
         };
-        let (gone, kept): (Vec<_>, Vec<_>) = parsed.entries.into_iter().partition(|(value, _)| goes(value));
+        let (gone, kept): (Vec<_>, Vec<_>) =
+            parsed.entries.into_iter().partition(|(value, _)| is_selected(value));
         let (gone, gone_keys): (Vec<Packed>, Vec<Span>) = gone.into_iter().unzip();
         let kept: Vec<Packed> = kept.into_iter().map(|(value, _)| value).collect();
         let values = gone.len() as u64;
         if kept.is_empty() {
             let finished = self.unlink_files(pack)?;
             unfreed.remove(&pack);
-            return Ok(finished.map(|()| Taken { values, is_open: false }));
+            return Ok(Applied { outcome: finished.outcome.map(|()| Taken { values, is_open: false }) });
         }
-        if !tidy && gone.is_empty() && !unfreed.get(&pack).is_some_and(|left| left.iter().any(goes)) {
-            return Ok(Ok(Taken::default()));
+        if !tidy && gone.is_empty() && !unfreed.get(&pack).is_some_and(|left| left.iter().any(is_selected)) {
+            return Ok(Applied { outcome: Ok(Taken::default()) });
         }
         // From here on, an error may leave the values out of the index but their bytes in the bucket.
         let left = unfreed.entry(pack).or_default();
@@ -98,14 +100,14 @@ impl Packs {
             // Bytes that are freed before the index is durable would be served as zeros after a loss of power.
             let synced = os::sync_data(&index).and_then(|()| self.dir.sync());
             if let Err(e) = synced.and_then(|()| self.free(pack, &attr, tidy, &kept, left)) {
-                return Ok(Err(e));
+                return Ok(Applied { outcome: Err(e) });
             }
         }
-        let is_open = left.iter().any(goes);
+        let is_open = left.iter().any(is_selected);
         if left.is_empty() {
             unfreed.remove(&pack);
         }
-        Ok(Ok(Taken { values, is_open }))
+        Ok(Applied { outcome: Ok(Taken { values, is_open }) })
     }
 
     /// Replaces a bucket's index by one of the values that stay.
@@ -176,19 +178,20 @@ impl Packs {
     /// Unlinks a bucket, whatever is in it.
     pub(in crate::store) fn unlink(&self, pack: Pack) -> Result<()> {
         let mut unfreed = self.unfreed.lock();
-        self.unlink_files(pack).flatten()?;
+        self.unlink_files(pack)?.outcome?;
         unfreed.remove(&pack);
         Ok(())
     }
 
     /// Unlinks a bucket's files. The values file goes first, so that a crash leaves no values without an
     /// index.
-    fn unlink_files(&self, pack: Pack) -> Result<Result<()>> {
+    fn unlink_files(&self, pack: Pack) -> Result<Applied> {
         self.dir.unlink(pack.name(Part::Values))?;
         let unlinked = self.dir.unlink(pack.name(Part::Index));
-        Ok(unlinked
+        let outcome = unlinked
             .and_then(|_| self.dir.unlink(pack.name(Part::Index) + UNFINISHED))
-            .and_then(|_| self.dir.sync()))
+            .and_then(|_| self.dir.sync());
+        Ok(Applied { outcome })
     }
 
     /// Fails if the filesystem cannot punch holes, which deleting a value from a bucket needs.

@@ -39,9 +39,15 @@ pub struct Tree {
 }
 
 /// Progress is reported after this many values of a pack.
-const TOLD_AT_ONCE: u64 = 1000;
+const PROGRESS_INTERVAL: u64 = 1000;
 
 type Visit<'a> = &'a (dyn Fn(TreeEntry) -> Result<()> + Sync);
+
+/// The result of validating a file of a Mooncake directory.
+enum Verdict {
+    Valid(LegacyFile),
+    Rejected(Why),
+}
 
 impl Tree {
     /// Opens Mooncake's storage directory `dir` for reading, whichever backend wrote it. Files of single keys
@@ -174,20 +180,20 @@ impl Tree {
         let canonical = entries.iter().any(|e| is_level(e, true));
         let (levels, others): (Vec<_>, Vec<_>) =
             entries.into_iter().partition(|e| is_level(e, true) || is_level(e, false));
-        let is_like_one = !levels.is_empty() || !packs.is_empty();
-        let walk = TreeWalk { tree: self, visit, canonical, has_levels: !levels.is_empty(), is_like_one };
+        let has_layout = !levels.is_empty() || !packs.is_empty();
+        let walk = TreeWalk { tree: self, visit, canonical, has_levels: !levels.is_empty(), has_layout };
         for entry in others {
             walk.reject(&self.fsdir, &[], &entry)?;
         }
         others_of_packs.into_iter().map(TreeEntry::Rejected).try_for_each(visit)?;
-        self.packs.learn(walkers, &packs).map_err(|e| e.context(self.path.display()))?;
+        self.packs.load_indexes(walkers, &packs).map_err(|e| e.context(self.path.display()))?;
         let mut count = 0;
-        let upper = |level: &DirEntry, told: &JobReporter<'_, ()>| walk.upper(level, told);
+        let upper = |level: &DirEntry, reporter: &JobReporter<'_, ()>| walk.upper(level, reporter);
         jobs::run(walkers, &levels, upper, &mut |n| {
             count = n;
             progress(n);
         })?;
-        let pack = |pack: &Pack, told: &JobReporter<'_, ()>| walk.pack(*pack, told);
+        let pack = |pack: &Pack, reporter: &JobReporter<'_, ()>| walk.pack(*pack, reporter);
         jobs::run(walkers, &packs, pack, &mut |n| progress(count + n)).map(drop)
     }
 
@@ -216,7 +222,7 @@ impl Tree {
         storage_key: &StorageKey,
     ) -> Result<Option<(File, LegacyFile)>> {
         if let Layout::Packed(pack, place) = layout {
-            return self.open_packed((pack, place), storage_key);
+            return self.open_packed(pack, place, storage_key);
         }
         let Some(path) = layout.path(storage_key) else { return Ok(None) };
         let opened = match self.fsdir.read_file(&path) {
@@ -225,15 +231,16 @@ impl Tree {
             Err(e) => return Err(e.context(self.path.display())),
         };
         let Some(file) = opened else { return Ok(None) };
-        match self.judge(&file, &path).map_err(|e| e.context(self.display_path(&path)))? {
-            Ok(found) if found.storage_key == *storage_key => Ok(Some((file, found))),
+        match self.validate(&file, &path).map_err(|e| e.context(self.display_path(&path)))? {
+            Verdict::Valid(found) if found.storage_key == *storage_key => Ok(Some((file, found))),
             _ => Ok(None),
         }
     }
 
     fn open_packed(
         &self,
-        (pack, place): (Pack, Place),
+        pack: Pack,
+        place: Place,
         storage_key: &StorageKey,
     ) -> Result<Option<(File, LegacyFile)>> {
         let opened =
@@ -253,7 +260,10 @@ impl Tree {
             Err(e) => return Err(e.context(self.display_path(path))),
         };
         let Some(file) = opened else { return Ok(None) };
-        self.judge(&file, path).map(std::result::Result::ok).map_err(|e| e.context(self.display_path(path)))
+        match self.validate(&file, path).map_err(|e| e.context(self.display_path(path)))? {
+            Verdict::Valid(found) => Ok(Some(found)),
+            Verdict::Rejected(_) => Ok(None),
+        }
     }
 
     /// Opens the record of `key` that takes precedence, if the key has any.
@@ -269,20 +279,20 @@ impl Tree {
     }
 
     /// Checks that `file` is a valid record whose key matches `path`.
-    fn judge(&self, file: &File, path: &[u8]) -> Result<Result<LegacyFile, Why>> {
+    fn validate(&self, file: &File, path: &[u8]) -> Result<Verdict> {
         let attr = os::stat(file)?;
         if !attr.is_file() {
-            return Ok(Err(if attr.is_dir() { Why::Directory } else { Why::Special }));
+            return Ok(Verdict::Rejected(if attr.is_dir() { Why::Directory } else { Why::Special }));
         }
-        let Some(place) = LegacyPath::parse(path) else { return Ok(Err(Why::Stranger)) };
+        let Some(place) = LegacyPath::parse(path) else { return Ok(Verdict::Rejected(Why::Stranger)) };
         step!("legacy.locate");
         let located = legacy::locate(file).map_err(|e: io::Error| Error::os("cannot read", e))?;
         let record = match located {
             Ok(record) => record,
-            Err(why) => return Ok(Err(Why::Malformed(why))),
+            Err(why) => return Ok(Verdict::Rejected(Why::Malformed(why))),
         };
         if !place.binds(record.storage_key.as_bytes()) {
-            return Ok(Err(Why::Misplaced(record.storage_key)));
+            return Ok(Verdict::Rejected(Why::Misplaced(record.storage_key)));
         }
         let layout = match place {
             LegacyPath::Canonical(_) => Layout::Canonical,
@@ -291,9 +301,9 @@ impl Tree {
         Ok(match self.tenants.owner(&record.storage_key) {
             Ok((tenant, key)) => {
                 let legacy::Record { storage_key, value } = record;
-                Ok(LegacyFile { layout, storage_key, tenant, key, value, attr })
+                Verdict::Valid(LegacyFile { layout, storage_key, tenant, key, value, attr })
             }
-            Err(why) => Err(Why::Unowned(why)),
+            Err(why) => Verdict::Rejected(Why::Unowned(why)),
         })
     }
 }
@@ -342,33 +352,33 @@ struct TreeWalk<'a> {
     /// The fsdir has shard directories of either layout.
     has_levels: bool,
     /// The tree has shard directories or packs, so it looks like Mooncake's.
-    is_like_one: bool,
+    has_layout: bool,
 }
 
 impl TreeWalk<'_> {
     /// Walks one top-level shard directory and everything below it.
-    fn upper(&self, level: &DirEntry, told: &JobReporter<'_, ()>) -> Result<()> {
+    fn upper(&self, level: &DirEntry, reporter: &JobReporter<'_, ()>) -> Result<()> {
         let canonical = Shards::MANY.is_level(&level.name);
         let Some((dir, entries)) = self.list(&self.tree.fsdir, &[], &level.name)? else { return Ok(()) };
         for entry in entries {
-            if told.is_over() {
+            if reporter.is_over() {
                 return Ok(());
             }
             if is_level(&entry, canonical) {
-                self.lower(&dir, &level.name, &entry.name, told)?;
+                self.lower(&dir, &level.name, &entry.name, reporter)?;
             } else {
                 self.reject(&dir, &level.name, &entry)?;
-                told.found(1);
+                reporter.found(1);
             }
         }
         Ok(())
     }
 
-    fn lower(&self, upper: &Dir, at: &[u8], name: &[u8], told: &JobReporter<'_, ()>) -> Result<()> {
+    fn lower(&self, upper: &Dir, at: &[u8], name: &[u8], reporter: &JobReporter<'_, ()>) -> Result<()> {
         let Some((dir, entries)) = self.list(upper, at, name)? else { return Ok(()) };
         let at = below(at, name);
         for entry in &entries {
-            if told.is_over() {
+            if reporter.is_over() {
                 return Ok(());
             }
             if entry.kind == EntryType::File {
@@ -378,7 +388,7 @@ impl TreeWalk<'_> {
                 self.reject(&dir, &at, entry)?;
             }
         }
-        told.found(entries.len() as u64);
+        reporter.found(entries.len() as u64);
         Ok(())
     }
 
@@ -392,7 +402,7 @@ impl TreeWalk<'_> {
             Ok(Some((dir, entries)))
         };
         match list() {
-            Err(e) if is_obstacle(&e) => self.tell(&path, obstacle(&e)).map(|()| None),
+            Err(e) if is_obstacle(&e) => self.report(&path, obstacle(&e)).map(|()| None),
             done => done.map_err(|e| e.context(self.tree.display_path(&path))),
         }
     }
@@ -403,20 +413,20 @@ impl TreeWalk<'_> {
         let file = match dir.read_file(name) {
             Ok(Some(file)) => file,
             Ok(None) => return Ok(()),
-            Err(e) if is_obstacle(&e) => return self.tell(path, obstacle(&e)),
+            Err(e) if is_obstacle(&e) => return self.report(path, obstacle(&e)),
             Err(e) => return Err(e),
         };
-        match self.tree.judge(&file, path)? {
-            Ok(found) => match self.counts_before(&found)? {
+        match self.tree.validate(&file, path)? {
+            Verdict::Valid(found) => match self.shadowed_by(&found)? {
                 None => (self.visit)(TreeEntry::Record(found)),
-                Some(by) => self.tell(path, Why::Shadow { by: by.into() }),
+                Some(by) => self.report(path, Why::Shadow { by: by.into() }),
             },
-            Err(why) => self.tell(path, why),
+            Verdict::Rejected(why) => self.report(path, why),
         }
     }
 
     /// Validates every value of a pack, and passes each result to the visitor.
-    fn pack(&self, pack: Pack, told: &JobReporter<'_, ()>) -> Result<()> {
+    fn pack(&self, pack: Pack, reporter: &JobReporter<'_, ()>) -> Result<()> {
         let packs = &self.tree.packs;
         let path = packs.path(pack, Part::Values);
         let shown = |e: Error| e.context(self.tree.display_path(&path));
@@ -425,8 +435,8 @@ impl TreeWalk<'_> {
         let mut count = 0;
         let mut show = |found| {
             count += 1;
-            if count % TOLD_AT_ONCE == 0 {
-                told.found(TOLD_AT_ONCE);
+            if count % PROGRESS_INTERVAL == 0 {
+                reporter.found(PROGRESS_INTERVAL);
             }
             let reject = |at, why| {
                 (self.visit)(TreeEntry::Rejected(Rejected { path: (*path).into(), at: Some(at), why }))
@@ -454,18 +464,18 @@ impl TreeWalk<'_> {
             };
             let (layout, attr) = (Layout::Packed(pack, place), attr_of(attr, place));
             let found = LegacyFile { layout, storage_key, tenant, key, value: place.value, attr };
-            match self.counts_before(&found)? {
+            match self.shadowed_by(&found)? {
                 None => (self.visit)(TreeEntry::Record(found)),
                 Some(by) => reject(at, Why::Shadow { by: by.into() }),
             }
         };
         let whole = packs.read(pack, &is_new, &mut show).map_err(shown)?;
-        told.found(count % TOLD_AT_ONCE);
+        reporter.found(count % PROGRESS_INTERVAL);
         whole.map_or(Ok(()), |rejected| (self.visit)(TreeEntry::Rejected(rejected)))
     }
 
     /// Returns the path of a record of the same key that takes precedence over `found`, if there is one.
-    fn counts_before(&self, found: &LegacyFile) -> Result<Option<Vec<u8>>> {
+    fn shadowed_by(&self, found: &LegacyFile) -> Result<Option<Vec<u8>>> {
         for storage_key in self.tree.tenants.spellings(&found.tenant, &found.key) {
             for layout in self.tree.layouts(&storage_key) {
                 if storage_key == found.storage_key && layout == found.layout {
@@ -491,7 +501,7 @@ impl TreeWalk<'_> {
             EntryType::File => Why::Stranger,
             EntryType::Dir if at.is_empty() && entry.name == STAGING.as_bytes() => Why::Staging,
             // lost+found belongs to the filesystem, and does not suggest a wrong path.
-            EntryType::Dir if self.is_like_one || entry.name == b"lost+found" => Why::Directory,
+            EntryType::Dir if self.has_layout || entry.name == b"lost+found" => Why::Directory,
             EntryType::Dir => Why::Unlike,
             EntryType::Other => {
                 match dir.stat(&entry.name).map_err(|e| e.context(self.tree.display_path(&path)))? {
@@ -501,7 +511,7 @@ impl TreeWalk<'_> {
                 }
             }
         };
-        self.tell(&path, why)
+        self.report(&path, why)
     }
 
     /// Classifies a symbolic link: `Linked` if Mooncake, which follows links, could find values behind it.
@@ -517,7 +527,7 @@ impl TreeWalk<'_> {
         if is_in_place { Why::Linked } else { Why::Symlink }
     }
 
-    fn tell(&self, path: &[u8], why: Why) -> Result<()> {
+    fn report(&self, path: &[u8], why: Why) -> Result<()> {
         (self.visit)(TreeEntry::Rejected(Rejected { path: path.into(), at: None, why }))
     }
 }

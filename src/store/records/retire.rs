@@ -70,7 +70,7 @@ impl<'a> Records<'a> {
             let taken =
                 attached.tree.packs().take_out_in_steps(pack, false, &|value| value.place == place)?;
             step!("retire.unlinked");
-            return Ok(Applied { outcome: taken.map(|taken| taken.values > 0) });
+            return Ok(Applied { outcome: taken.outcome.map(|taken| taken.values > 0) });
         }
         let Some(path) = found.layout.path(&found.storage_key) else {
             return Ok(Applied { outcome: Ok(false) });

@@ -8,7 +8,7 @@ use std::collections::BinaryHeap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::order_file::{NO_RANK, Turn};
+use super::order_file::{NO_RANK, SavedRank};
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, RecordKind};
 use crate::os::{Attr, Timespec};
@@ -36,7 +36,7 @@ pub(in crate::store) struct ScannedRecord<'a> {
     pub(in crate::store) attached: bool,
     pub(in crate::store) attr: &'a Attr,
     /// The record's position in the saved eviction order.
-    pub(in crate::store) turn: Turn,
+    pub(in crate::store) saved_rank: SavedRank,
 }
 
 /// A scanned record in compact form. A start holds one for each key, in addition to the index.
@@ -73,13 +73,20 @@ impl LoadRow {
     }
 }
 
+/// A directory's scanned record, with the attributes that its node keeps.
+#[derive(Debug)]
+struct DirRow {
+    row: LoadRow,
+    attr: DirAttr,
+}
+
 /// Scanned records of one tenant. Their keys are concatenated in one buffer.
 #[derive(Debug)]
 pub(in crate::store) struct Batch {
     tenant_epoch: Arc<TenantEpoch>,
     keys: Vec<u8>,
     values: Vec<LoadRow>,
-    dirs: Vec<(LoadRow, DirAttr)>,
+    dirs: Vec<DirRow>,
 }
 
 impl Batch {
@@ -101,10 +108,14 @@ impl Batch {
         let too_much = |_| Error::new(Kind::TooMany, "the store has more keys than the index can hold");
         let row = LoadRow {
             blocks: seen.attr.blocks,
-            warmth: if seen.turn.rank == NO_RANK { changed(seen.attr) } else { seen.turn.rank.into() },
+            warmth: if seen.saved_rank.rank == NO_RANK {
+                changed(seen.attr)
+            } else {
+                seen.saved_rank.rank.into()
+            },
             at: u32::try_from(self.keys.len()).map_err(too_much)?,
             length: u16::try_from(key.len()).map_err(too_much)?,
-            heat: seen.turn.heat,
+            heat: seen.saved_rank.heat,
             marks: (u8::from(seen.pinned) * PINNED)
                 | (u8::from(seen.unverified) * UNVERIFIED)
                 | (u8::from(seen.attached) * ATTACHED)
@@ -117,7 +128,7 @@ impl Batch {
         };
         self.keys.extend_from_slice(key);
         match seen.kind {
-            RecordKind::Directory => self.dirs.push((row, DirAttr::of(seen.attr))),
+            RecordKind::Directory => self.dirs.push(DirRow { row, attr: DirAttr::of(seen.attr) }),
             RecordKind::File | RecordKind::Symlink => self.values.push(row),
         }
         Ok(())
@@ -140,15 +151,15 @@ impl Batch {
 impl Store {
     /// Links the records of all `batches` into the index.
     pub(super) fn fill(&self, batches: &[Batch]) -> Result<()> {
-        let mut dirs: Vec<(&Batch, &(LoadRow, DirAttr))> =
+        let mut dirs: Vec<(&Batch, &DirRow)> =
             batches.iter().flat_map(|b| b.dirs.iter().map(move |d| (b, d))).collect();
-        dirs.sort_by_key(|(_, (row, _))| (row.length, row.warmth));
+        dirs.sort_by_key(|(_, DirRow { row, .. })| (row.length, row.warmth));
         step!("recover.commit");
         let mut index = self.index.lock();
         index.reserve(batches.iter().map(Batch::len).sum());
-        for (batch, (row, attr)) in dirs {
-            let key = Key::new(batch.key(row))?;
-            if directory_of(&mut index, batch, &key, Some((row, *attr)))?.is_none() {
+        for (batch, dir) in dirs {
+            let key = Key::new(batch.key(&dir.row))?;
+            if directory_of(&mut index, batch, &key, Some(dir))?.is_none() {
                 log::warn!(
                     "the directory {key} of tenant {} is not shown: its key is not a valid path",
                     batch.tenant_epoch.tenant
@@ -182,21 +193,16 @@ fn coldest_first(batches: &[Batch]) -> impl Iterator<Item = (&Batch, &LoadRow)> 
 
 /// Returns the parent directory of `key`, and creates missing directories on the way. If `own` is given,
 /// `key` is a directory record, and that directory is returned. `None` if the key is not a valid path.
-fn directory_of(
-    index: &mut Index,
-    batch: &Batch,
-    key: &Key,
-    own: Option<(&LoadRow, DirAttr)>,
-) -> Result<Option<NodeId>> {
+fn directory_of(index: &mut Index, batch: &Batch, key: &Key, own: Option<&DirRow>) -> Result<Option<NodeId>> {
     let Some(path) = key.path() else { return Ok(None) };
     let mut at = index.tenants[batch.tenant_epoch.number as usize].node;
     let mut parts = path.peekable();
     while let Some(part) = parts.next() {
-        match (index.entry(at.slot(), part), parts.peek().is_none(), &own) {
+        match (index.entry(at.slot(), part), parts.peek().is_none(), own) {
             (_, true, None) => {}
             (Some(id), _, _) => at = id,
             (None, false, _) => at = implied_dir(index, at, part)?,
-            (None, true, Some((row, attr))) => {
+            (None, true, Some(DirRow { row, attr })) => {
                 at = link(index, at, part, &row.recovered(), Some(Directory::new(*attr, true)))?;
             }
         }

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use super::checkpoint::{count_at_stop, take_mark};
-use super::root::{Held, Ledgered};
+use super::root::{LedgerState, LockedRoot};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::{layout, layout::Shards, record, record::Record, renamed_directory};
@@ -175,7 +175,7 @@ impl FsckSummary {
 /// [`Kind::Locked`] if a daemon holds the store; [`Kind::Corrupt`] if `root` is not a store; disk errors
 /// before the check begins. Later errors become findings.
 pub fn check(root: &Path, options: FsckOptions, report: &dyn Report) -> Result<FsckSummary> {
-    let held = Held::take(root)?;
+    let held = LockedRoot::take(root)?;
     let nothing = |what, path: &str, e: &Error| FsckFinding {
         path: path.to_owned(),
         tenant: None,
@@ -204,20 +204,20 @@ pub fn check(root: &Path, options: FsckOptions, report: &dyn Report) -> Result<F
         serial: AtomicU64::new(Timespec::now().sec as u64 * 1_000_000_000),
         kept: AtomicUsize::new(0),
         stop: AtomicBool::new(false),
-        is_blind: AtomicBool::new(false),
+        is_incomplete: AtomicBool::new(false),
     };
     let ledger = match ledger {
         Ok(ledger) => Some(ledger),
         Err(e) => {
-            check.tell(nothing(FsckIssue::Ledger, layout::LEDGER, &e));
+            check.report(nothing(FsckIssue::Ledger, layout::LEDGER, &e));
             None
         }
     };
     if data.is_none()
         && ledger.is_some()
-        && let Err(e) = held.judge(superblock.storage_id)
+        && let Err(e) = held.check_ledger(superblock.storage_id)
     {
-        check.tell(nothing(FsckIssue::Unreadable, layout::DATA, &e));
+        check.report(nothing(FsckIssue::Unreadable, layout::DATA, &e));
     }
     if let Some(data) = data {
         let before = ledger.as_ref().filter(|ledger| ledger.pending.is_empty());
@@ -227,7 +227,7 @@ pub fn check(root: &Path, options: FsckOptions, report: &dyn Report) -> Result<F
             take_mark(&data)?;
         }
         check.data(&data, ledger.as_ref())?;
-        check.miss(before.unwrap_or(0));
+        check.report_missing(before.unwrap_or(0));
     }
     Ok(check.sums.summary())
 }
@@ -269,12 +269,12 @@ struct Check<'a> {
     kept: AtomicUsize,
     stop: AtomicBool,
     /// Part of the store was unreadable, so the record count is incomplete.
-    is_blind: AtomicBool,
+    is_incomplete: AtomicBool,
 }
 
 impl Check<'_> {
-    fn tell(&self, finding: FsckFinding) {
-        self.is_blind.fetch_or(finding.what == FsckIssue::Unreadable, Ordering::Relaxed);
+    fn report(&self, finding: FsckFinding) {
+        self.is_incomplete.fetch_or(finding.what == FsckIssue::Unreadable, Ordering::Relaxed);
         let count = |n: &AtomicU64| n.fetch_add(1, Ordering::Relaxed);
         count(if finding.what.is_error() { &self.sums.errors } else { &self.sums.warnings });
         if finding.repaired {
@@ -284,7 +284,7 @@ impl Check<'_> {
     }
 
     /// Runs `repair` if repairs are enabled, then reports `finding` with the outcome.
-    fn tell_repaired(&self, mut finding: FsckFinding, repair: impl FnOnce() -> Result<()>) {
+    fn repair_and_report(&self, mut finding: FsckFinding, repair: impl FnOnce() -> Result<()>) {
         if self.repair {
             match repair() {
                 Ok(()) => finding.repaired = true,
@@ -293,7 +293,7 @@ impl Check<'_> {
         } else if self.cannot_repair {
             finding.why.push_str("; not repaired: the filesystem is read-only");
         }
-        self.tell(finding);
+        self.report(finding);
     }
 
     /// Builds the finding for a file at a path where a mount needs a directory.
@@ -308,9 +308,9 @@ impl Check<'_> {
     }
 
     /// Turns an error from checking `path` into a finding, so that the rest of the check goes on.
-    fn area(&self, path: &str, looked: Result<()>) {
-        if let Err(e) = looked {
-            self.tell(self.finding(FsckIssue::Unreadable, path.to_owned(), e.to_string()));
+    fn area(&self, path: &str, checked: Result<()>) {
+        if let Err(e) = checked {
+            self.report(self.finding(FsckIssue::Unreadable, path.to_owned(), e.to_string()));
         }
     }
 
@@ -321,10 +321,10 @@ impl Check<'_> {
             Some(libc::S_IFREG | libc::S_IFDIR) | None => FsckIssue::Stranger,
             Some(_) => FsckIssue::Special,
         };
-        self.tell(FsckFinding { tenant: tenant.cloned(), ..self.finding(what, path, why) });
+        self.report(FsckFinding { tenant: tenant.cloned(), ..self.finding(what, path, why) });
     }
 
-    fn data(&self, data: &Dir, ledger: Option<&Ledgered>) -> Result<()> {
+    fn data(&self, data: &Dir, ledger: Option<&LedgerState>) -> Result<()> {
         let shown = |name: &[u8]| format!("{}/{}", layout::DATA, name.escape_ascii());
         for entry in data.entries()? {
             let known = [layout::STAGING, layout::TRASH, layout::QUARANTINE, layout::TENANTS];
@@ -366,16 +366,16 @@ impl Check<'_> {
     }
 
     /// Reports missing records, if the check found fewer than the `before` of the last clean stop.
-    fn miss(&self, before: u64) {
+    fn report_missing(&self, before: u64) {
         let FsckSummary { records, errors, .. } = self.sums.summary();
         if let Some(gone @ 1..) = before.checked_sub(records + errors)
-            && !self.is_blind.load(Ordering::Relaxed)
+            && !self.is_incomplete.load(Ordering::Relaxed)
         {
             let why = format!(
                 "{gone} of the {before} records that existed at the last clean stop are gone: the store \
                  was copied in part, or files in it were deleted; a mount serves the others"
             );
-            self.tell(self.finding(FsckIssue::Missing, layout::DATA.to_owned(), why));
+            self.report(self.finding(FsckIssue::Missing, layout::DATA.to_owned(), why));
         }
     }
 
@@ -388,7 +388,7 @@ impl Check<'_> {
             let record = file.as_ref().and_then(decoded);
             let (tenant, key) = record.map(|r| (r.tenant, r.key)).unzip();
             let finding = self.finding(FsckIssue::Quarantined, path, "it was quarantined earlier");
-            self.tell(FsckFinding { tenant, key, ..finding });
+            self.report(FsckFinding { tenant, key, ..finding });
         }
         Ok(())
     }
@@ -401,7 +401,7 @@ impl Check<'_> {
                 continue;
             }
             let finding = self.finding(FsckIssue::Staging, path, "it was never published");
-            self.tell_repaired(finding, || self.step().and_then(|()| dir.unlink(&entry.name).map(drop)));
+            self.repair_and_report(finding, || self.step().and_then(|()| dir.unlink(&entry.name).map(drop)));
         }
         Ok(())
     }
@@ -417,7 +417,7 @@ impl Check<'_> {
                 "a removal moved it to the trash and has not deleted it yet",
             );
             let finding = FsckFinding { tenant: Some(trashed.tenant.clone()), ..finding };
-            self.tell_repaired(finding, || self.finish(dir, trashed, places));
+            self.repair_and_report(finding, || self.finish(dir, trashed, places));
         }
         if self.repair {
             for entry in dir.entries()?.iter().filter(|e| layout::parse_epoch(&e.name).is_some()) {
@@ -442,14 +442,14 @@ impl Check<'_> {
         above.rmdir(&trashed.name).map(drop)
     }
 
-    fn tenants(&self, dir: &Dir, ledger: Option<&Ledgered>, places: &FsckPlaces<'_>) -> Result<()> {
+    fn tenants(&self, dir: &Dir, ledger: Option<&LedgerState>, places: &FsckPlaces<'_>) -> Result<()> {
         for entry in dir.entries()? {
             let path = format!("{}/{}/{}", layout::DATA, layout::TENANTS, entry.name.escape_ascii());
             match Tenant::new(&entry.name) {
                 Ok(tenant) if entry.kind == EntryType::Dir => {
                     self.area(&path, self.tenant(dir, &tenant, &path, ledger, places));
                 }
-                Ok(tenant) if tenant == Tenant::default_tenant() => self.tell(self.in_the_way(path)),
+                Ok(tenant) if tenant == Tenant::default_tenant() => self.report(self.in_the_way(path)),
                 _ => self.report_foreign_file(
                     path,
                     None,
@@ -466,7 +466,7 @@ impl Check<'_> {
         tenants: &Dir,
         tenant: &Tenant,
         shown: &str,
-        ledger: Option<&Ledgered>,
+        ledger: Option<&LedgerState>,
         places: &FsckPlaces<'_>,
     ) -> Result<()> {
         let top = tenants.open_dir(tenant.as_str())?;
@@ -479,11 +479,11 @@ impl Check<'_> {
         }
         let pending = ledger.and_then(|l| l.pending_of(tenant));
         let newest = epochs.iter().max().copied().unwrap_or_default();
-        let counts = ledger.map_or(newest, |l| l.applied.epoch_of(tenant).max(pending.unwrap_or_default()));
+        let current = ledger.map_or(newest, |l| l.applied.epoch_of(tenant).max(pending.unwrap_or_default()));
         for (name, epoch) in others {
             let path = format!("{shown}/{}", name.escape_ascii());
-            if epoch == Some(counts) {
-                self.tell(FsckFinding { tenant: Some(tenant.clone()), ..self.in_the_way(path) });
+            if epoch == Some(current) {
+                self.report(FsckFinding { tenant: Some(tenant.clone()), ..self.in_the_way(path) });
             } else {
                 self.report_foreign_file(
                     path,
@@ -499,21 +499,21 @@ impl Check<'_> {
                 tenant: Some(tenant.clone()),
                 ..self.finding(what, path.clone(), why)
             };
-            if epoch == counts {
+            if epoch == current {
                 self.area(&path, self.noted_rename(&top, tenant, epoch, &path));
                 self.area(&path, self.epoch(&top, tenant, epoch, &path, places));
-            } else if epoch > counts {
+            } else if epoch > current {
                 let why = format!(
                     "it comes from a removal that {} does not know: restore the newest one",
                     layout::LEDGER
                 );
-                self.tell(of(FsckIssue::Ledger, why));
+                self.report(of(FsckIssue::Ledger, why));
             } else if pending.is_some() {
-                self.tell(of(FsckIssue::Pending, format!("the pending removal {counts} will delete it")));
+                self.report(of(FsckIssue::Pending, format!("the pending removal {current} will delete it")));
             } else if ledger.is_some() {
-                let why = format!("it predates the applied removal {counts}");
-                self.tell_repaired(of(FsckIssue::Epoch, why), || {
-                    self.discard(&top, tenant, (epoch, counts), places)
+                let why = format!("it predates the applied removal {current}");
+                self.repair_and_report(of(FsckIssue::Epoch, why), || {
+                    self.discard(&top, tenant, epoch, current, places)
                 });
             }
         }
@@ -525,11 +525,11 @@ impl Check<'_> {
         &self,
         top: &Dir,
         tenant: &Tenant,
-        epochs: (Epoch, Epoch),
+        stale: Epoch,
+        applied: Epoch,
         places: &FsckPlaces<'_>,
     ) -> Result<()> {
         let trash = places.trash.ok_or_else(|| Error::new(Kind::NotFound, "there is no data/.trash"))?;
-        let (stale, applied) = epochs;
         self.step()?;
         let trashed = Trashed {
             generation: Generation(applied.0),
@@ -551,7 +551,7 @@ impl Check<'_> {
         if let Some(NotedRename::Leftover) = NotedRename::read(&at, epoch, &self.walkers())? {
             let why = "it records a directory rename that predates the tenant's last removal";
             let finding = self.finding(FsckIssue::Rename, shown.to_owned(), why);
-            self.tell_repaired(FsckFinding { tenant: Some(tenant.clone()), ..finding }, || {
+            self.repair_and_report(FsckFinding { tenant: Some(tenant.clone()), ..finding }, || {
                 self.step()?;
                 os::xattr_remove(&dir, renamed_directory::XATTR).map(drop)
             });
@@ -568,8 +568,8 @@ impl Check<'_> {
         places: &FsckPlaces<'_>,
     ) -> Result<()> {
         let Some(dir) = top.open_dir_if_any(epoch.to_string())? else { return Ok(()) };
-        let look = EpochCheck { check: self, dir: &dir, tenant, epoch, places };
-        EpochDir { dir: &dir, tenant, shards: self.shards, shown }.walk(&self.walkers(), &look)
+        let visitor = EpochCheck { check: self, dir: &dir, tenant, epoch, places };
+        EpochDir { dir: &dir, tenant, shards: self.shards, shown }.walk(&self.walkers(), &visitor)
     }
 
     /// Moves a file to the quarantine. Fails if the quarantine is full, and never deletes to make room.
@@ -644,17 +644,24 @@ impl EpochCheck<'_> {
     }
 
     /// Reports a bad record, and quarantines it if repairs are enabled.
-    fn bad(&self, what: FsckIssue, shard: &Dir, digest: Digest, key: Option<Key>, why: &str) {
+    fn report_bad_record(&self, what: FsckIssue, shard: &Dir, digest: Digest, key: Option<Key>, why: &str) {
         let finding = self.check.finding(what, self.path(digest), why);
         let finding = FsckFinding { tenant: Some(self.tenant.clone()), key, ..finding };
-        self.check.tell_repaired(finding, || {
+        self.check.repair_and_report(finding, || {
             let (name, called) = (digest.to_string(), format!("{}.{digest}", self.tenant));
             self.check.set_aside(shard, name.as_bytes(), &called, self.places)
         });
     }
 
-    fn sound(&self, shard: &Dir, digest: Digest, file: &File, found: (Attr, Record, Key)) -> Result<()> {
-        let (attr, mut record, key) = found;
+    fn check_valid_record(
+        &self,
+        shard: &Dir,
+        digest: Digest,
+        file: &File,
+        attr: Attr,
+        mut record: Record,
+        key: Key,
+    ) -> Result<()> {
         let of = |what, why: &str| FsckFinding {
             tenant: Some(self.tenant.clone()),
             key: Some(key.clone()),
@@ -663,7 +670,7 @@ impl EpochCheck<'_> {
         if record.kind == RecordKind::Directory {
             let value = Digest::of(self.tenant, key.as_bytes(), RecordKind::File);
             if self.dir.stat(format!("{}/{value}", self.check.shards.path(value)))?.is_some() {
-                self.check.tell(of(FsckIssue::Duplicate, "the key is both a directory and a value"));
+                self.check.report(of(FsckIssue::Duplicate, "the key is both a directory and a value"));
             }
             return Ok(());
         }
@@ -672,7 +679,7 @@ impl EpochCheck<'_> {
             record.editing = false;
             record.payload_bytes = attr.size_bytes;
             record.checksum = None;
-            self.check.tell_repaired(finding, || {
+            self.check.repair_and_report(finding, || {
                 self.check.step()?;
                 os::xattr_set(file, record::XATTR, &record.encode()?, XattrMode::Set)
             });
@@ -687,9 +694,9 @@ impl EpochCheck<'_> {
                 Ok((found, _)) if found == sum => drop(count(&self.check.sums.verified)),
                 Ok(_) => {
                     let why = "its content does not match its checksum";
-                    self.bad(FsckIssue::Content, shard, digest, Some(key), why);
+                    self.report_bad_record(FsckIssue::Content, shard, digest, Some(key), why);
                 }
-                Err(e) => self.check.tell(of(FsckIssue::Unreadable, &e.to_string())),
+                Err(e) => self.check.report(of(FsckIssue::Unreadable, &e.to_string())),
             },
         }
         Ok(())
@@ -703,9 +710,11 @@ impl Visitor for EpochCheck<'_> {
         let Some(digest) = Digest::parse(&entry.name) else { return Ok(()) };
         let attr = os::stat(file)?;
         match record_file::judge_file(file, attr, self.tenant, self.epoch, digest)? {
-            Validation::Valid { record, key } => self.sound(shard, digest, file, (attr, record, key)),
+            Validation::Valid { record, key } => {
+                self.check_valid_record(shard, digest, file, attr, record, key)
+            }
             Validation::Invalid(why) => {
-                self.bad(FsckIssue::Record, shard, digest, decoded(file).map(|r| r.key), why);
+                self.report_bad_record(FsckIssue::Record, shard, digest, decoded(file).map(|r| r.key), why);
                 Ok(())
             }
         }
@@ -723,7 +732,7 @@ impl Visitor for EpochCheck<'_> {
                 Err(e) if is_obstacle(&e) => None,
                 Err(e) => return Err(e),
             };
-            self.bad(FsckIssue::Record, dir, digest, record.map(|r| r.key), why);
+            self.report_bad_record(FsckIssue::Record, dir, digest, record.map(|r| r.key), why);
         } else {
             let path = format!("{at}/{}", name.escape_ascii());
             self.check.report_foreign_file(path, Some(self.tenant), attr, why);

@@ -30,7 +30,7 @@ pub(super) fn without_ledger(path: &Path) -> Error {
 /// Opens the ledger of a store; a new store gets one.
 pub(super) fn open_ledger(root: &Dir, path: &Path, storage_id: Uuid) -> Result<Arc<Database>> {
     match root.open_file(layout::LEDGER, false)? {
-        Some(found) => settle(root, &found),
+        Some(found) => disable_copy_on_write(root, &found),
         None if root.stat(layout::DATA)?.is_some() => return Err(without_ledger(path)),
         None => {
             make(root, |file| Database::initialise(file, storage_id))?;
@@ -57,8 +57,8 @@ pub(super) fn open_ledger(root: &Dir, path: &Path, storage_id: Uuid) -> Result<A
 
 /// Replaces a copy-on-write ledger file, left by an earlier version or a copy, with one that is written in
 /// place. If that fails, the old file stays in use.
-fn settle(root: &Dir, found: &File) {
-    let settled = os::is_moved_by_changes(found).and_then(|is_moved| {
+fn disable_copy_on_write(root: &Dir, found: &File) {
+    let replaced = os::is_moved_by_changes(found).and_then(|is_moved| {
         if !is_moved {
             return Ok(());
         }
@@ -71,7 +71,7 @@ fn settle(root: &Dir, found: &File) {
         })?;
         root.sync()
     });
-    if let Err(e) = settled {
+    if let Err(e) = replaced {
         log::info!(
             "cannot turn off copy-on-write for the ledger's file, so each change to it needs free space: \
              {e}"

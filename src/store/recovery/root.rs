@@ -53,7 +53,7 @@ impl StoreRoot {
     /// [`Kind::AccessDenied`] if another user could change the store; [`Kind::Locked`] if another process
     /// holds it; [`Kind::Corrupt`] if a part of it is missing, damaged, or older than another part.
     pub fn lock(root: &Path) -> Result<StoreRoot> {
-        StoreRoot::lock_if(root, refuse_removals_of_nobody)
+        StoreRoot::lock_if(root, refuse_unknown_removals)
     }
 
     /// Like [`StoreRoot::lock`], but accepts data from removals that the ledger does not know.
@@ -62,10 +62,10 @@ impl StoreRoot {
         StoreRoot::lock_if(root, |_, _| Ok(()))
     }
 
-    fn lock_if(root: &Path, judge: fn(&Dir, &Applied) -> Result<()>) -> Result<StoreRoot> {
+    fn lock_if(root: &Path, check_removals: fn(&Dir, &Applied) -> Result<()>) -> Result<StoreRoot> {
         let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
         let missing: Vec<&Path> = root.ancestors().take_while(is_missing).collect();
-        let opened = StoreRoot::lock_or_begin(root, judge);
+        let opened = StoreRoot::lock_or_begin(root, check_removals);
         if opened.is_err() {
             // Remove the directories created for the refused store, as far as they are empty.
             missing.iter().take_while(|dir| std::fs::remove_dir(dir).is_ok()).for_each(drop);
@@ -73,7 +73,7 @@ impl StoreRoot {
         opened.map_err(|e| if e.errno() == libc::EROFS { on_read_only_disk(root) } else { e })
     }
 
-    fn lock_or_begin(root: &Path, judge: fn(&Dir, &Applied) -> Result<()>) -> Result<StoreRoot> {
+    fn lock_or_begin(root: &Path, check_removals: fn(&Dir, &Applied) -> Result<()>) -> Result<StoreRoot> {
         make_root(root).map_err(|e| not_made(root, e))?;
         let path = root
             .canonicalize()
@@ -93,7 +93,7 @@ impl StoreRoot {
         let superblock = decode(&text, &path)?;
         permissions::restrict_modes(&dir, &path)?;
         require_renames(&dir, &path)?;
-        judge_ledger(&dir, &path, superblock.storage_id, judge)?;
+        check_ledger_against_data(&dir, &path, superblock.storage_id, check_removals)?;
         let spare = Spare::open(&dir)?;
         let ledger = open_ledger(&dir, &path, superblock.storage_id)?;
         let storage = Arc::new(StorageFile::open(Arc::clone(&ledger))?);
@@ -148,16 +148,16 @@ impl StoreRoot {
 }
 
 /// Checks that the ledger and the data are consistent, before either is opened for writing.
-fn judge_ledger(
+fn check_ledger_against_data(
     root: &Dir,
     path: &Path,
     storage_id: Uuid,
-    judge: fn(&Dir, &Applied) -> Result<()>,
+    check_removals: fn(&Dir, &Applied) -> Result<()>,
 ) -> Result<()> {
     let Some(file) = root.open_file(layout::LEDGER, false)? else { return Ok(()) };
     let known = ledger::look(&path.join(layout::LEDGER), storage_id, &file)?;
     match root.open_dir_if_any(layout::DATA)? {
-        Some(data) => judge(&data, &known.removed),
+        Some(data) => check_removals(&data, &known.removed),
         None if known.registered => Err(Error::new(
             Kind::Corrupt,
             format!(
@@ -174,7 +174,7 @@ fn judge_ledger(
 
 /// Fails if an epoch directory or the trash comes from a removal that the ledger does not know. Such a ledger
 /// is older than the data, and may have lost pending removals.
-fn refuse_removals_of_nobody(data: &Dir, removed: &Applied) -> Result<()> {
+fn refuse_unknown_removals(data: &Dir, removed: &Applied) -> Result<()> {
     if let Some(trash) = data.open_dir_if_any(layout::TRASH)? {
         for trashed in trash::list(&trash, &mut |_| {})? {
             let known = removed.epoch_of(&trashed.tenant);
@@ -199,7 +199,7 @@ fn refuse_removals_of_nobody(data: &Dir, removed: &Applied) -> Result<()> {
 
 /// A store that is locked for fsck. Unlike [`StoreRoot`], it does not create missing parts.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct LockedRoot {
     pub(super) dir: Dir,
     /// The store is on a snapshot or a read-only mount.
     pub(super) is_read_only: bool,
@@ -209,13 +209,13 @@ pub(super) struct Held {
 
 /// The applied and pending removals in a ledger.
 #[derive(Debug, Default)]
-pub(super) struct Ledgered {
+pub(super) struct LedgerState {
     pub(super) applied: Applied,
     /// Removals that were requested and are not applied yet.
     pub(super) pending: Vec<(Scope, Generation)>,
 }
 
-impl Ledgered {
+impl LedgerState {
     /// Returns the epoch that a tenant will have after its pending removals, if it has any.
     pub(super) fn pending_of(&self, tenant: &Tenant) -> Option<Epoch> {
         let its = self.pending.iter().filter(|(scope, _)| scope.includes_tenant(tenant));
@@ -223,9 +223,9 @@ impl Ledgered {
     }
 }
 
-impl Held {
+impl LockedRoot {
     /// Locks the store at `root`. A directory that is not a store is refused and left unchanged.
-    pub(super) fn take(root: &Path) -> Result<Held> {
+    pub(super) fn take(root: &Path) -> Result<LockedRoot> {
         let dir = Dir::open_root(root)?;
         let path = root
             .canonicalize()
@@ -243,12 +243,12 @@ impl Held {
             }
             lock => (Some(lock?), false),
         };
-        Ok(Held { dir, is_read_only, path, _lock: lock })
+        Ok(LockedRoot { dir, is_read_only, path, _lock: lock })
     }
 
     /// Checks that the ledger and the data are consistent, as a start does.
-    pub(super) fn judge(&self, storage_id: Uuid) -> Result<()> {
-        judge_ledger(&self.dir, &self.path, storage_id, refuse_removals_of_nobody)
+    pub(super) fn check_ledger(&self, storage_id: Uuid) -> Result<()> {
+        check_ledger_against_data(&self.dir, &self.path, storage_id, refuse_unknown_removals)
     }
 
     pub(super) fn superblock(&self) -> Result<Superblock> {
@@ -256,12 +256,12 @@ impl Held {
     }
 
     /// Reads the ledger from a copy of its file, since opening it may write.
-    pub(super) fn read_ledger(&self, storage_id: Uuid) -> Result<Ledgered> {
+    pub(super) fn read_ledger(&self, storage_id: Uuid) -> Result<LedgerState> {
         if self.dir.stat(layout::LEDGER)?.is_none() {
             return if self.dir.stat(layout::DATA)?.is_some() {
                 Err(without_ledger(&self.path))
             } else {
-                Ok(Ledgered::default())
+                Ok(LedgerState::default())
             };
         }
         let file = self.dir.open_file(layout::LEDGER, false)?;
@@ -281,7 +281,7 @@ impl Held {
         };
         let applied = Applied::clone(&storage.applied());
         let pending = asked.into_iter().filter(|(scope, generation)| !applied.covers(scope, *generation));
-        Ok(Ledgered { pending: pending.collect(), applied })
+        Ok(LedgerState { pending: pending.collect(), applied })
     }
 }
 

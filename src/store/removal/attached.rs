@@ -37,7 +37,7 @@ impl Removing<'_> {
     /// includes files beside the fsdir.
     pub(super) fn refuse_other_backends(&self) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
-        attached.refuse_those_with_values(attached.tree.unread()?)
+        attached.refuse_unread_values(attached.tree.unread()?)
     }
 
     /// Deletes the scope's values from the attached directory. Safe to repeat.
@@ -72,7 +72,7 @@ impl Removing<'_> {
             // another program's.
             let mut unread = attached.tree.unread()?;
             unread.retain(|rejected| !rejected.path.starts_with(b"../"));
-            attached.refuse_those_with_values(unread)?;
+            attached.refuse_unread_values(unread)?;
         }
         let rejected = AtomicU64::new(0);
         let visit = |entry| {

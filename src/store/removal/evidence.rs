@@ -82,6 +82,15 @@ impl ListedShard {
     }
 }
 
+/// The times that show whether a later change to a shard's directory can be detected.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::store) struct ListingTimes {
+    /// The directory's ctime before it was listed.
+    pub(in crate::store) changed: Timespec,
+    /// When the listing began.
+    pub(in crate::store) listed: Timespec,
+}
+
 fn nanoseconds(time: Timespec) -> i64 {
     time.sec.saturating_mul(1_000_000_000).saturating_add(i64::from(time.nsec))
 }
@@ -168,17 +177,12 @@ impl Evidence {
     ///
     /// A very recent ctime is not stored: filesystem clocks are coarse, so a further change in the same tick
     /// would go unnoticed.
-    pub(in crate::store) fn learn(
-        &self,
-        listed: &ListedShard,
-        before: u64,
-        (changed, at): (Timespec, Timespec),
-    ) {
+    pub(in crate::store) fn learn(&self, listed: &ListedShard, before: u64, times: ListingTimes) {
         let shard = listed.number;
         if listed.has_others || self.of(shard) != before {
             return;
         }
-        let (changed, at) = (nanoseconds(changed), nanoseconds(at));
+        let (changed, at) = (nanoseconds(times.changed), nanoseconds(times.listed));
         let mut known = self.known.lock();
         self.groups(shard).zip(&listed.sums).for_each(|(group, sum)| known.set(group, *sum));
         if at.saturating_sub(changed) > limits::CLOCK_STEP.as_nanos() as i64 {
@@ -187,7 +191,7 @@ impl Evidence {
     }
 
     /// Stores the ctime of a shard that the recovery scan has read, if it holds only proven records.
-    pub(in crate::store) fn confirm(&self, shard: u16, times: (Timespec, Timespec), entries: &[DirEntry]) {
+    pub(in crate::store) fn confirm(&self, shard: u16, times: ListingTimes, entries: &[DirEntry]) {
         let listed = self.compare(shard, entries);
         if listed.is_known() {
             self.learn(&listed, self.of(shard), times);
@@ -290,7 +294,11 @@ mod tests {
             let at = |sec| Timespec { sec, nsec: 7 };
             evidence.add(digest, 10);
             let learn = |changed, listed| {
-                evidence.learn(&evidence.compare(0, &[entry(1, 10)]), evidence.of(0), (changed, listed));
+                evidence.learn(
+                    &evidence.compare(0, &[entry(1, 10)]),
+                    evidence.of(0),
+                    ListingTimes { changed, listed },
+                );
             };
             assert!(!evidence.is_unchanged(0, at(5)), "it was never listed");
             learn(at(5), Timespec { sec: 5, nsec: 8 });

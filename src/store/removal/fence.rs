@@ -13,12 +13,12 @@ use crate::sync::{Condvar, Mutex};
 #[derive(Debug)]
 struct FenceState {
     epoch: Epoch,
-    door: Door,
+    gate: Gate,
     leases: u32,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Door {
+enum Gate {
     Open,
     /// Closed briefly, without a removal.
     Held,
@@ -53,7 +53,7 @@ impl Fence {
     /// Creates an open fence at `epoch`.
     pub fn new(epoch: Epoch) -> Arc<Fence> {
         Arc::new(Fence {
-            state: Mutex::new(FenceState { epoch, door: Door::Open, leases: 0 }),
+            state: Mutex::new(FenceState { epoch, gate: Gate::Open, leases: 0 }),
             changed: Condvar::new(),
         })
     }
@@ -65,9 +65,9 @@ impl Fence {
 
     /// Returns the epoch that will follow the current removal, or `None` if no removal has closed the fence.
     pub fn closed_towards(&self) -> Option<Epoch> {
-        match self.state.lock().door {
-            Door::Closed(next) => Some(next),
-            Door::Open | Door::Held => None,
+        match self.state.lock().gate {
+            Gate::Closed(next) => Some(next),
+            Gate::Open | Gate::Held => None,
         }
     }
 
@@ -75,7 +75,7 @@ impl Fence {
     /// and with [`Kind::Stale`] if the epoch has changed.
     pub fn enter(self: &Arc<Self>, epoch: Epoch) -> Result<Lease> {
         let mut state = self.state.lock();
-        if state.door != Door::Open {
+        if state.gate != Gate::Open {
             return Err(busy());
         }
         if state.epoch != epoch {
@@ -95,9 +95,9 @@ impl Fence {
     /// Fails with [`Kind::Stale`] if a removal has cancelled the writes that began under `epoch`.
     pub fn admits(&self, epoch: Epoch) -> Result<()> {
         let state = self.state.lock();
-        match state.door {
-            Door::Closed(next) if epoch < next => Err(stale(epoch, next)),
-            Door::Closed(_) => Ok(()),
+        match state.gate {
+            Gate::Closed(next) if epoch < next => Err(stale(epoch, next)),
+            Gate::Closed(_) => Ok(()),
             _ if state.epoch != epoch => Err(stale(epoch, state.epoch)),
             _ => Ok(()),
         }
@@ -107,9 +107,9 @@ impl Fence {
     /// epoch wins. New leases are refused, but those in progress are not awaited.
     pub fn close(&self, next: Epoch) {
         let mut state = self.state.lock();
-        state.door = match state.door {
-            Door::Closed(other) => Door::Closed(next.max(other)),
-            Door::Open | Door::Held => Door::Closed(next),
+        state.gate = match state.gate {
+            Gate::Closed(other) => Gate::Closed(next.max(other)),
+            Gate::Open | Gate::Held => Gate::Closed(next),
         };
     }
 
@@ -126,10 +126,10 @@ impl Fence {
     /// [`Kind::Busy`] if it is not open.
     pub fn hold(&self) -> Result<()> {
         let mut state = self.state.lock();
-        if state.door != Door::Open {
+        if state.gate != Gate::Open {
             return Err(busy());
         }
-        state.door = Door::Held;
+        state.gate = Gate::Held;
         drop(state);
         self.drain();
         Ok(())
@@ -138,8 +138,8 @@ impl Fence {
     /// Ends [`Fence::hold`], unless a removal has closed the fence meanwhile.
     pub fn unhold(&self) {
         let mut state = self.state.lock();
-        if state.door == Door::Held {
-            state.door = Door::Open;
+        if state.gate == Gate::Held {
+            state.gate = Gate::Open;
         }
     }
 
@@ -153,8 +153,8 @@ impl Fence {
     pub fn open(&self, epoch: Epoch) {
         let mut state = self.state.lock();
         state.epoch = state.epoch.max(epoch);
-        if !matches!(state.door, Door::Closed(next) if next > state.epoch) {
-            state.door = Door::Open;
+        if !matches!(state.gate, Gate::Closed(next) if next > state.epoch) {
+            state.gate = Gate::Open;
         }
     }
 }

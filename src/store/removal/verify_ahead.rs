@@ -32,7 +32,7 @@ impl Removing<'_> {
     /// Updates a tenant's evidence from the shards that have changed since they were last listed.
     pub(in crate::store) fn verify_ahead(&self, tenant_epoch: &TenantEpoch) {
         let walkers = self.walkers().at_most(1);
-        let look = |dir: &Dir| {
+        let verify = |dir: &Dir| {
             let epoch = EpochDir {
                 dir,
                 tenant: &tenant_epoch.tenant,
@@ -41,7 +41,7 @@ impl Removing<'_> {
             };
             epoch.walk(&walkers, &Learn(&tenant_epoch.known))
         };
-        if let Err(e) = tenant_epoch.dir.with(look) {
+        if let Err(e) = tenant_epoch.dir.with(verify) {
             log::debug!(
                 "cannot check the records of tenant {} in advance; its next removal will: {e}",
                 tenant_epoch.tenant
