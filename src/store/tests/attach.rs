@@ -1,5 +1,4 @@
-//! A Mooncake directory that is attached: what is served, what a change of a key does to its copies, what is counted,
-//! what a removal takes.
+//! Tests of an attached Mooncake directory: serving, changes to its keys, accounting and removals.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -44,13 +43,13 @@ pub(super) fn files(dir: &Path) -> Vec<(PathBuf, u64)> {
     found
 }
 
-/// Sums agree with one another, and usage with the record files and the `legacy` ones.
+/// Asserts that the index is consistent, and that its usage equals the record files plus the `legacy` files.
 #[track_caller]
 pub(super) fn sound_with(store: &Store, legacy: &[(PathBuf, u64)]) {
     assert_sound_with(store, legacy.iter().map(|(_, bytes)| bytes).sum());
 }
 
-/// Two tenants, three keys, an entry that is none.
+/// Builds a Mooncake directory with two tenants, three keys and one invalid entry.
 pub(super) fn written() -> Written {
     let dir = Written::new();
     dir.record(Layout::Legacy, b"a\0one", b"first");
@@ -104,7 +103,7 @@ fn two_keys_of_one_path_are_two_keys() {
     let bench = Bench::new(attaching(&dir.path().join("mooncake-real/collision"), &[]));
     assert_eq!(get(&bench, b"c__:___").unwrap(), b"VALUE-1");
     assert_eq!(get(&bench, b"c::::/_"), None, "the file is of another key");
-    // A rewrite of the one that is absent retires nothing of the other.
+    // Writing the absent key must not delete the other key's legacy file.
     let dir = bench.place_of_key(&tenant("default"), &key(b"c::::"));
     assert!(dir.is_ok());
     let sub = bench.make_dir(default_dir(&bench), b"c::::", OWNER).unwrap();
@@ -139,7 +138,7 @@ fn storage_key(bytes: &[u8]) -> legacy::StorageKey {
     legacy::StorageKey::new(bytes).unwrap()
 }
 
-/// Every change of a key that is not a replacement copies it up first.
+/// Every change to an attached value, except a replacement, first migrates it into the store.
 #[test]
 fn changes_in_place_copy_the_value_up_first() {
     type Change = fn(&Arc<Store>, NodeId);
@@ -235,7 +234,7 @@ fn renames_move_records_and_retire_both_names() {
 #[test]
 fn unlinking_takes_every_copy() {
     let dir = written();
-    // Both layouts, and the spelling without a tenant.
+    // Store the key in both layouts, with and without a tenant prefix.
     for (layout, k) in [
         (Layout::Canonical, &b"default\0k"[..]),
         (Layout::Legacy, b"default\0k"),
@@ -253,10 +252,11 @@ fn unlinking_takes_every_copy() {
     assert_eq!(get(&bench, b"k"), None);
 }
 
-/// Canonical and legacy records of one key are one, whatever order they are met in, and the canonical one counts.
+/// A key with a canonical and a legacy record counts once, and the canonical one is served, in either scan
+/// order.
 #[test]
 fn duplicates_count_once_in_either_order() {
-    // The two levels of one precede those of the other, and the reverse.
+    // For some of these keys the canonical shard sorts first, for others the legacy one.
     for (n, storage) in [&b"default\0x"[..], b"default\0y", b"default\0z1", b"q\0x"].into_iter().enumerate() {
         for canonical_first in [true, false] {
             let dir = Written::new();
@@ -295,7 +295,7 @@ fn an_older_spelling_stays_behind_its_key_and_is_counted() {
     assert_eq!(get(&bench, b"k").unwrap(), b"newer");
 }
 
-/// A record of the store counts before any file of the directory, from the start.
+/// A start deletes the legacy file of a key that has a record in the store.
 #[test]
 fn a_start_retires_what_has_a_record() {
     let dir = written();
@@ -323,7 +323,7 @@ fn odd_entries_are_left_alone_and_counted() {
     symlink("/etc/passwd", dir.at(b"a/b/default_link")).unwrap();
     // A record at the path of another key.
     dir.put(&Layout::Legacy.path(&storage_key(b"a\0other")).unwrap(), &record(b"a\0another", b"v"));
-    // What Mooncake had not published is nobody's: a start clears it away.
+    // A start deletes the values that Mooncake never published.
     let mut before = files(dir.path());
     before.retain(|(path, _)| !path.ends_with(".staging/half"));
     let bench = Bench::new(attaching(dir.path(), &[]));
@@ -350,13 +350,13 @@ fn a_name_that_is_no_tenant_is_mapped_or_left_alone() {
     assert_eq!(get_of(&bench, "team-1", b"k").unwrap(), b"mapped");
     assert_eq!(status(&bench).rejected, 0);
     bench.prove_ownership(&Scope::Tenant(tenant("a"))).unwrap();
-    // The copy is the mapped tenant's, and so is its retirement.
+    // Migration uses the mapped tenant, both for the new record and to delete the legacy file.
     bench.migrate(id_of(&bench, "team-1", b"k")).unwrap();
     assert_eq!(files(dir.path()).len(), 3);
     sound_with(&bench, &files(dir.path()));
 }
 
-/// A removal from its first step to the opening of the scope.
+/// Runs a whole removal: proves ownership, removes, and reopens the scope.
 #[track_caller]
 pub(super) fn remove(store: &Arc<Store>, removal: &Pending) {
     store.prove_ownership(&removal.scope).unwrap();
@@ -387,7 +387,7 @@ fn a_tenants_removal_takes_its_legacy_files_and_no_others() {
             sound_with(&bench, &files(&at));
             bench.reopen();
         }
-        // A write after it is a record, and stays.
+        // A value written after the removal is a normal record, and survives a restart.
         let a_node = bench.tenant_node(&tenant("tenantA")).unwrap();
         put_in(&bench, a_node, b"only-a", b"again").unwrap();
         bench.reopen();
@@ -409,7 +409,7 @@ fn a_global_removal_takes_every_tenants_legacy_files_and_leaves_the_rest() {
     sound_with(&bench, &[]);
 }
 
-/// Files that a pending removal has not deleted yet get no name at the next start, and it finds them.
+/// A start does not index the legacy files of a pending removal, and the removal then deletes them.
 #[test]
 fn a_pending_removal_is_not_recovered_and_takes_the_files_afterwards() {
     let dir = written();
@@ -429,7 +429,8 @@ fn a_pending_removal_is_not_recovered_and_takes_the_files_afterwards() {
     sound_with(&store, &files(dir.path()));
 }
 
-/// While a removal is pending, it is about the directory that was attached when it was asked for.
+/// While a removal is pending, the store opens only with the directory that was attached when it was
+/// requested.
 #[test]
 fn a_pending_removal_holds_the_directory_that_it_is_about() {
     let (dir, other) = (written(), written());
@@ -441,7 +442,7 @@ fn a_pending_removal_holds_the_directory_that_it_is_about() {
         open_pending(root, &attached.unwrap_or_default(), std::slice::from_ref(&removal))
     };
     let open = |root: &Path, attach: Option<&Path>| open_as(root, attach, &[]);
-    // Under other names the files would be others'.
+    // A different tenant map is refused too, since it changes who owns the files.
     for (wrong, map) in [(None, &[][..]), (Some(other.path()), &[]), (Some(dir.path()), &["a=b", "c=b"])] {
         let refused = open_as(&bench.root(), wrong, map).unwrap_err();
         assert_eq!(refused.kind(), Kind::Busy);
@@ -449,7 +450,7 @@ fn a_pending_removal_holds_the_directory_that_it_is_about() {
     }
     assert_eq!(files(other.path()).len(), 3);
     drop(open(&bench.root(), Some(dir.path())).unwrap());
-    // And none that was not attached then is attached meanwhile.
+    // Nor can a directory be attached to a store that had none when the removal was requested.
     let bare = bench.dir.path().join("bare");
     drop(open_store(&bare, &StoreSettings::default()).unwrap());
     let refused = open(&bare, Some(other.path())).unwrap_err();
@@ -476,7 +477,7 @@ fn one_daemon_has_the_directory_and_nothing_is_nested() {
     assert_eq!(missing.kind(), Kind::NotFound, "{missing}");
 }
 
-/// The configured fsdir is opened, not what has a name like it.
+/// Only the configured fsdir is opened, not another with a similar name.
 #[test]
 fn exactly_the_configured_fsdir_is_attached() {
     let dir = tempfile::tempdir().unwrap();
@@ -497,7 +498,7 @@ fn quota(bytes: u64) -> Quota {
     Quota { size_bytes: Some(bytes), max_keys: None, high_percent: 100, low_percent: 100 }
 }
 
-/// Both copies count while both are there; without room for that nothing is touched.
+/// A migration needs quota for both copies. Without it, nothing changes.
 #[test]
 fn a_tight_quota_rolls_a_migration_back() {
     let dir = Written::new();
@@ -518,7 +519,7 @@ fn a_tight_quota_rolls_a_migration_back() {
     sound_with(&bench, &[]);
 }
 
-/// Legacy values are evicted like others, in their order, and a migration keeps a key's place in it.
+/// Legacy values are evicted in order like others, and a migrated key keeps its position.
 #[test]
 fn eviction_takes_legacy_values_in_order() {
     for migrated in [false, true] {
@@ -579,7 +580,8 @@ fn a_file_that_vanishes_or_changes_is_a_miss() {
     assert_eq!(status(&bench).records, 1);
 }
 
-/// A stop leaves no checkpoint, and without the directory nothing of it is served.
+/// A stop with an attached directory writes no checkpoint, and a start without the directory serves none of
+/// its values.
 #[test]
 fn no_checkpoint_tells_of_an_attached_directory() {
     let dir = written();

@@ -1,5 +1,5 @@
-//! Every named step of a migration, a replacement and a removal of attached values: failing while the process lives, and
-//! as a crash leaves it. A start that fails.
+//! Injects errors and crashes at each fail point of a migration, replacement, removal and start with an
+//! attached directory.
 
 use std::fs;
 use std::process::Command;
@@ -28,9 +28,9 @@ fn rig(durability: Durability) -> Rig {
 }
 
 const DURABILITIES: [Durability; 2] = [Durability::Rename, Durability::Fsync];
-/// Before the record is visible.
+/// The fail points of a migration before the new record is visible.
 const BEFORE: [&str; 3] = ["migrate.stage", "migrate.reserve", "migrate.rename"];
-/// While the record counts and the legacy file is there.
+/// The fail points of a migration at which the new record is served but the legacy file still exists.
 const BETWEEN: [&str; 3] = ["migrate.renamed", "retire.begin", "retire.unlink"];
 
 fn append(store: &Store, value: &[u8]) -> Result<()> {
@@ -63,8 +63,8 @@ fn a_failure_before_the_rename_leaves_the_legacy_record() {
     }
 }
 
-/// After the rename the record counts; the file that cannot be unlinked is counted too, until a rewrite, an eviction, an
-/// unlink or the next start gets rid of it.
+/// After the rename the new record is served. A legacy file that cannot be unlinked stays counted until a
+/// rewrite, an eviction, an unlink or the next start deletes it.
 #[test]
 fn a_legacy_file_that_stays_is_counted_and_retried() {
     type Retry = fn(&mut Rig) -> Option<&'static [u8]>;
@@ -114,7 +114,7 @@ fn a_legacy_file_that_stays_is_counted_and_retried() {
             assert_eq!((status(&rig.bench).records, status(&rig.bench).shadows), (2, 1), "{step}");
             sound_with(&rig.bench, &before);
             if step == "retire.unlink" {
-                // Nothing may lose its name while an older value would come back under it.
+                // The record must not be unlinked while that would expose the older legacy value.
                 let at = rig.bench.tenant_node(&tenant("a")).unwrap();
                 rig.bench.unlink(at, b"one").unwrap_err();
                 rig.bench
@@ -165,7 +165,7 @@ fn a_replacement_that_fails_leaves_the_old_value_or_the_new_one() {
     }
 }
 
-/// Store and directory as they are at a step: what was visible survives the crash.
+/// Simulates a crash: copies the store and the legacy directory when `run` reaches `step`.
 fn crashed_at(rig: &Rig, step: &'static str, run: impl FnOnce(&Store)) -> TempDir {
     crashed_after(rig, step, 0, run)
 }
@@ -181,7 +181,7 @@ fn crashed_after(rig: &Rig, step: &'static str, times_before: usize, run: impl F
         for (from, name) in [(&store, "store"), (&legacy, "legacy")] {
             let done = Command::new("cp").arg("-a").args([from, &to.join(name)]).output().unwrap();
             let said = String::from_utf8_lossy(&done.stderr);
-            // Another thread of a removal may go on meanwhile.
+            // Another thread of the removal may delete files during the copy.
             let deleted = |line: &str| line.contains("/data/.trash/") || line.contains("No such file");
             assert!(done.status.success() || said.lines().all(deleted), "{said}");
         }
@@ -190,7 +190,7 @@ fn crashed_after(rig: &Rig, step: &'static str, times_before: usize, run: impl F
     run(&rig.bench);
     fail::remove(step);
     assert!(dir.path().join("store").exists(), "{step} was not met");
-    // The note is about where the directory was.
+    // Point the store's note of the attached directory at the copy.
     fs::write(
         dir.path().join("store/attached"),
         dir.path().join("legacy/file_per_key_dir").as_os_str().as_encoded_bytes(),
@@ -224,7 +224,7 @@ fn a_crash_at_any_step_of_a_migration_leaves_one_value_and_no_rest() {
     }
 }
 
-/// Eviction of everything, in the middle of a transaction, leaves the pair of that transaction.
+/// Evicting everything during a migration or replacement spares both copies of that key.
 #[test]
 fn eviction_leaves_the_pair_of_a_running_transaction() {
     let replace: fn(&Arc<Store>) = |s| {
@@ -253,7 +253,7 @@ fn eviction_leaves_the_pair_of_a_running_transaction() {
     }
 }
 
-/// Of several files of a key the one that counts goes last: what is cut short brings no older value up.
+/// Of a key's legacy files, the current one is deleted last, so a crash exposes no older value.
 #[test]
 fn a_crash_in_an_unlink_brings_no_older_copy_up() {
     let remove: fn(&Store) = |s| s.unlink(default_dir(s), b"k").unwrap();
@@ -285,7 +285,8 @@ fn a_crash_in_an_unlink_brings_no_older_copy_up() {
     }
 }
 
-/// A removal in whose middle the process ends is finished by the next, and what it had still to take has no name.
+/// After a crash during a removal, the remaining legacy values stay hidden, and the next start finishes the
+/// removal.
 #[test]
 fn a_crash_in_a_removal_brings_no_legacy_value_back() {
     let steps = [
@@ -338,7 +339,7 @@ fn a_removal_that_cannot_unlink_a_legacy_file_acknowledges_nothing() {
     }
 }
 
-/// Whatever of a start fails, nothing is served, the file is named, and the next start does it all again.
+/// A start that fails at any step serves nothing and names the file. The next start succeeds.
 #[test]
 fn a_start_that_fails_anywhere_in_the_directory_can_be_repeated_in_full() {
     let steps = [
@@ -368,7 +369,7 @@ fn a_start_that_fails_anywhere_in_the_directory_can_be_repeated_in_full() {
             for _ in 0..2 {
                 match open_when_free(&bench.root(), &settings) {
                     Err(e) => assert!(e.to_string().contains(step), "{step}: {e}"),
-                    // A step that comes once has passed.
+                    // The step runs only once, so a failure set for a later hit never fires.
                     Ok(_) => assert_ne!(action, "return", "{step}"),
                 }
             }
@@ -386,7 +387,8 @@ fn a_start_that_fails_anywhere_in_the_directory_can_be_repeated_in_full() {
     }
 }
 
-/// Without durable names a loss of power could take both copies; so the record is made durable before the file goes.
+/// With durable writes, the new record is synced before the legacy file is deleted. Otherwise a power loss
+/// could lose both.
 #[test]
 fn a_durable_migration_syncs_the_record_before_the_file_goes() {
     let rig = rig(Durability::Fsync);

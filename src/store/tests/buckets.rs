@@ -1,4 +1,4 @@
-//! Buckets that are attached: what is served from them, what leaves them, and that it leaves the others there.
+//! Tests of attached buckets: serving their values, and deleting some without harming the others.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -31,13 +31,13 @@ fn shared() -> TempDir {
     dir
 }
 
-/// The files of a directory. Beside them stands what it is known by, and nothing is in that.
+/// Lists the files of a bucket directory, and asserts that the fsdir beside them is empty.
 fn names(dir: &Path) -> Vec<String> {
     assert_eq!(names_in(&dir.join(FSDIR)), [""; 0]);
     names_in(dir).into_iter().filter(|name| name != FSDIR).collect()
 }
 
-/// Whether bytes stand anywhere in the files of a directory.
+/// Returns whether any file in `dir` contains `bytes`.
 fn holds(dir: &Path, bytes: &[u8]) -> bool {
     let files = names(dir).into_iter().map(|name| fs::read(dir.join(name)).unwrap());
     files.into_iter().any(|file| file.windows(bytes.len()).any(|found| found == bytes))
@@ -113,7 +113,8 @@ fn a_removal_of_everything_leaves_no_bucket() {
     assert_eq!((of(&bench, "a"), of(&bench, "b")), (vec![], vec![]));
 }
 
-/// An unlink, an eviction, a replacement, an edit and a rename each take one value out, for good; the last takes the bucket.
+/// An unlink, eviction, replacement, edit and rename each delete one value from its bucket. The last deletion
+/// unlinks the bucket.
 #[test]
 fn keys_leave_their_bucket_one_by_one() {
     let dir = shared();
@@ -143,7 +144,7 @@ fn keys_leave_their_bucket_one_by_one() {
     assert_eq!((names(dir.path()), status(&bench).records), (vec![], 0));
 }
 
-/// As of an unlinked file: who has a value open reads it to its end. What it occupies is free later.
+/// An open value stays readable after its deletion, like an unlinked file. Its space is freed later.
 #[test]
 fn a_value_that_is_open_is_read_to_its_end() {
     use std::os::unix::fs::FileExt;
@@ -179,7 +180,7 @@ fn an_open_value_of_another_tenant_does_not_delay_a_removal() {
     let dir = shared();
     write_bucket(dir.path(), 3, &[(b"b\0four", b"fourth of b"), (b"b\0five", b"fifth of b")]);
     let bench = Bench::new(attaching(dir.path(), &[]));
-    // One lies beside a value of a, the other in a bucket without any.
+    // One value shares a bucket with tenant `a`; the other does not.
     let open = [(&b"two"[..], &[b'B'; 20_000][..]), (b"four", b"fourth of b")].map(|(key, value)| {
         let id = id_of(&bench, "b", key);
         let open = bench.open_value(id, None).unwrap().unwrap();
@@ -195,7 +196,8 @@ fn an_open_value_of_another_tenant_does_not_delay_a_removal() {
     }
 }
 
-/// What has a record in the store, or in a later bucket, leaves at the start; so does what Mooncake was writing when it ended.
+/// A start deletes values that a record or a later bucket supersedes, and buckets that Mooncake did not
+/// finish.
 #[test]
 fn a_start_leaves_one_value_of_each_key() {
     let dir = shared();
@@ -232,7 +234,7 @@ fn buckets_count_and_are_evicted_to_fit() {
     assert_eq!(bench.check(), [""; 0]);
 }
 
-/// Of the allocator's pool nothing can be taken, so it is not served, and says so.
+/// Attaching the allocator's pool is refused with a reason, since single values cannot be deleted from it.
 #[test]
 fn a_pool_is_imported_not_attached() {
     let dir = unpacked("mooncake-offset.tar.gz");
@@ -250,7 +252,7 @@ mod crashes {
 
     use super::*;
 
-    /// Store and buckets as they are at a step.
+    /// Simulates a crash: copies the store and the buckets when `run` reaches `step`.
     fn crashed_at(step: &'static str, run: fn(&Arc<Store>)) -> TempDir {
         let (legacy, dir) = (shared(), tempfile::tempdir().unwrap());
         let bench = Bench::new(attaching(legacy.path(), &[]));
@@ -259,7 +261,7 @@ mod crashes {
         let copy = move || {
             for (from, name) in [(&store, "store"), (&from, "legacy")] {
                 let to = to.join(name);
-                // The first time counts.
+                // Copy only at the first hit.
                 if !to.exists() {
                     assert!(Command::new("cp").arg("-a").args([from, &to]).status().unwrap().success());
                 }
@@ -291,7 +293,7 @@ mod crashes {
         assert_eq!(status(&bench).records, 40);
     }
 
-    /// The batch cannot be written, as if the process had died within it.
+    /// The deferred deletions fail, as if the process had died during the batch of evictions.
     #[test]
     fn an_evicted_value_never_comes_back_in_place_of_a_newer_one() {
         let dir = shared();

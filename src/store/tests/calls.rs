@@ -1,5 +1,5 @@
-//! Every call of the disk of every operation, failing: once, and from then on as when a disk goes away. Named steps are
-//! asked about by name elsewhere; here nothing is named, so nothing is forgotten.
+//! Fails each disk call of each operation in turn: once, or from then on as when a disk goes away. Unlike the
+//! tests of named fail points, this cannot miss a call.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -10,7 +10,7 @@ use crate::os::{RenameHow, SetTime};
 use crate::step::at_calls;
 use crate::store::writing::attributes::SetAttr;
 
-/// What the disk says, and whether it says so from then on.
+/// The errnos to inject, each with whether all later calls fail too.
 const FAULTS: [(i32, bool); 4] =
     [(libc::EIO, false), (libc::EROFS, true), (libc::ENOSPC, false), (libc::EDQUOT, false)];
 
@@ -55,12 +55,12 @@ const OPERATIONS: [Operation; 25] = [
 const PRIVATE: SetAttr =
     SetAttr { mode: Some(0o600), uid: None, gid: None, atime: SetTime::Keep, mtime: SetTime::Keep };
 
-/// With two such keys the metadata takes a block more.
+/// Returns a key so long that a record holding two of them needs an extra block.
 fn long(letter: u8) -> Vec<u8> {
     vec![letter; 150]
 }
 
-/// Two such keys do not fit one record.
+/// Returns a key so long that two of them do not fit in one record's attribute.
 fn longest(letter: u8) -> Vec<u8> {
     [vec![letter; 1000], vec![letter; 1000], vec![letter; 1000]].join(&b'/')
 }
@@ -70,7 +70,7 @@ fn rename(store: &Arc<Store>, from: &[u8], to: &[u8], how: RenameHow) -> Result<
     store.rename((from.0, &from.1), (to.0, &to.1), how).map(drop)
 }
 
-/// The directory and the name of a key, whose directories are there.
+/// Returns the parent directory and the last name of `key`. Its directories must exist.
 fn place(store: &Store, key: &[u8]) -> (NodeId, Vec<u8>) {
     let mut parts: Vec<&[u8]> = key.split(|b| *b == b'/').collect();
     let name = parts.pop().unwrap().to_vec();
@@ -100,7 +100,7 @@ fn rig(durability: Durability) -> Bench {
     bench
 }
 
-/// Has the n-th call of the disk from now on fail, on this thread; how many there were.
+/// Runs `work` with its `nth` disk call on this thread failing. Also returns the number of calls made.
 fn failing<T>(nth: usize, (errno, for_good): (i32, bool), work: impl FnOnce() -> T) -> (T, usize) {
     let calls = Rc::new(Cell::new(0));
     let seen = Rc::clone(&calls);
@@ -113,21 +113,22 @@ fn failing<T>(nth: usize, (errno, for_good): (i32, bool), work: impl FnOnce() ->
     (done, calls.get())
 }
 
-/// What an operation leads to where nothing fails.
+/// Returns the tree that `operation` produces when nothing fails.
 fn outcome(operation: Operation, durability: Durability) -> Tree {
     let bench = rig(durability);
     operation.1(&bench).unwrap_or_else(|e| panic!("{}: {e}", operation.0));
     tree(&bench)
 }
 
-/// What is wrong after an operation that met an error, by itself and after a restart.
+/// Lists the inconsistencies after an operation that met an error, and also after a restart if `restart` is
+/// set.
 fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, restart: bool) -> Vec<String> {
-    // The keeper would have them follow while they are counted.
+    // Finish directory renames now, or the keeper would move records while they are counted.
     bench.advance_relocations(usize::MAX);
-    // First: looking at a key would count it again.
+    // Read the usage first, since reading a key recounts it.
     let (used, on_disk) = (bench.usage(None).0, disk_bytes(bench.path()));
     let (mut wrong, now) = (bench.check(), tree(bench));
-    // A copy that could not take the old one away leaves both.
+    // A rename by copying leaves both keys if it cannot delete the old one.
     let both = || before.iter().chain(after).map(|(k, v)| (k.clone(), v.clone())).collect::<Tree>();
     if now != *after && (done.is_ok() || now != *before && now != both()) {
         let lost = before.keys().filter(|key| !now.contains_key(*key));
@@ -162,7 +163,7 @@ fn sweep(durability: Durability, faults: &[(i32, bool)]) {
                 let at = format!("{}, call {nth} of {calls} with {fault:?}: {done:?}", operation.0);
                 all.extend(found.iter().map(|what| format!("{at}: {what}")));
                 if is_over {
-                    // It goes through once the disk is well, whatever failed before.
+                    // Without a fault the operation succeeds, whatever failed before.
                     assert!(done.is_ok(), "{at}");
                     break;
                 }
@@ -186,14 +187,14 @@ fn an_error_at_any_call_leaves_the_old_state_or_the_new_one_where_all_is_synced(
     sweep(Durability::Fsync, &FAULTS);
 }
 
-/// A start that fails has lost nothing, and one that does not fail serves all there is.
+/// A failed start loses nothing, and a successful one serves every key.
 #[test]
 fn an_error_at_any_call_of_a_start_or_a_stop_loses_nothing() {
     for fault in FAULTS {
         for nth in 0.. {
             let mut bench = rig(Durability::Rename);
             let before = tree(&bench);
-            // Every second one begins with a checkpoint, every third ends with a failure.
+            // Every second round starts from a checkpoint, and every third has a failing stop.
             let (_, stop_calls) = if nth % 3 == 2 {
                 failing(nth, fault, || bench.close())
             } else {

@@ -1,4 +1,4 @@
-//! What a clean stop leaves for the next start, and when the start does not believe it.
+//! Tests of the checkpoint: what it restores, and when a start rejects it.
 
 use std::fs::{self, File};
 use std::sync::atomic::Ordering;
@@ -13,7 +13,7 @@ use crate::store::SetAttr;
 
 const MARK: &str = "user.fencefs.stopped";
 
-/// Two tenants, implied directories, pins, a link, in an order of their own.
+/// Builds a store with two tenants, implied directories, pins, a symlink and a non-trivial eviction order.
 fn rich() -> Bench {
     let settings = StoreSettings { policy: PolicyName::Lru, ..StoreSettings::default() };
     let bench = Bench::new(settings);
@@ -22,7 +22,7 @@ fn rich() -> Bench {
         put(&bench, name.as_bytes(), name.as_bytes()).unwrap();
     }
     get(&bench, b"one").unwrap();
-    // Shared by a record that is gone, so that no record keeps the directory.
+    // A directory with its own mode and times, which the checkpoint must restore.
     let dir = bench.make_dir(default_dir(&bench), b"dir", OWNER).unwrap();
     put_in(&bench, dir, b"below", b"below").unwrap();
     let time = SetTime::At(Timespec { sec: -7, nsec: 5 });
@@ -31,7 +31,7 @@ fn rich() -> Bench {
     bench
 }
 
-/// Everything that a start must bring back, beside the tree: order, attributes, sums.
+/// Returns what a start must restore besides the tree: the eviction order, attributes and totals.
 fn state(store: &Store) -> (Vec<(String, Key)>, Vec<String>, u64, u64) {
     let index = store.index.lock();
     let named = |slot| {
@@ -68,7 +68,7 @@ fn mark(bench: &Bench) -> Option<Vec<u8>> {
     os::xattr_get(data(bench), MARK, 64).unwrap()
 }
 
-/// What a clean stop left, to be put back.
+/// The checkpoint and the mark of a clean stop, saved so that a test can put them back.
 struct Left(Vec<u8>, Vec<u8>);
 
 impl Left {
@@ -103,7 +103,7 @@ fn a_clean_stop_is_believed_once() {
     bench.sound();
 }
 
-/// Who lists a directory while the store is closed and opened again goes on behind the last entry that he had.
+/// A listing resumes after its last entry when the store was cleanly closed and reopened meanwhile.
 #[test]
 fn places_in_listings_outlast_a_clean_stop() {
     let mut bench = Bench::new(StoreSettings { policy: PolicyName::Lru, ..StoreSettings::default() });
@@ -111,7 +111,7 @@ fn places_in_listings_outlast_a_clean_stop() {
     for name in &names {
         put(&bench, name.as_bytes(), b"v").unwrap();
     }
-    // The order of eviction is another one, and there are gaps.
+    // Make the eviction order differ from the listing order, and leave gaps in the cookies.
     get(&bench, b"7").unwrap();
     names
         .iter()
@@ -157,13 +157,13 @@ fn an_older_checkpoint_that_is_copied_back_is_not_believed() {
     put(&bench, b"new", b"new").unwrap();
     bench.unlink(default_dir(&bench), b"one").unwrap();
     let after = tree(&bench);
-    // After an unclean stop.
+    // Put the old checkpoint back after an unclean stop.
     bench.drop_store();
     fs::write(checkpoint(&bench), &old.0).unwrap();
     bench.open();
     assert!(scanned(&bench) > 0);
     assert_eq!(tree(&bench), after);
-    // In the place of the one that a later clean stop left.
+    // Put the old checkpoint in place of that of a later clean stop.
     Left::by(&mut bench);
     fs::write(checkpoint(&bench), &old.0).unwrap();
     bench.open();
@@ -197,7 +197,7 @@ fn a_damaged_checkpoint_is_not_believed_at_any_byte() {
     }
 }
 
-/// The checksum is right, what it says is not: nothing of it stays behind.
+/// A checkpoint with a valid checksum but inconsistent content leaves nothing in the index.
 #[test]
 fn a_checkpoint_that_contradicts_itself_leaves_nothing_behind() {
     let mut bench = rich();
@@ -237,7 +237,7 @@ fn a_checkpoint_of_another_store_or_format_file_is_not_believed() {
     assert!(scanned(&bench) > 0);
     assert_eq!(tree(&bench), before);
     bench.drop_store();
-    // The same store by its identity, yet of a format file that was written since.
+    // The store's identity is the same, but its format file has changed since the checkpoint.
     own.put_back(&bench, &own.0);
     let format = bench.root().join(layout::SUPERBLOCK);
     fs::write(&format, format!("{}\n", fs::read_to_string(&format).unwrap())).unwrap();
@@ -248,7 +248,7 @@ fn a_checkpoint_of_another_store_or_format_file_is_not_believed() {
 
 #[test]
 fn a_checkpoint_from_before_a_removal_is_not_believed() {
-    // The tenant's own; one that is not there; all.
+    // Remove an existing tenant, a missing one, and all tenants.
     let scopes = [Scope::Tenant(tenant("a")), Scope::Tenant(tenant("ghost")), Scope::Global];
     for scope in scopes {
         let mut bench = rich();
@@ -327,7 +327,7 @@ fn what_somebody_takes_from_a_stopped_store_is_a_miss() {
     assert_eq!(get(&bench, b"three").unwrap(), b"three");
     bench.sound();
     bench.drop_store();
-    // A whole shard, a tenant more, a tenant less: noticed, and everything is looked at.
+    // A missing shard, an extra tenant and a missing tenant each force a scan.
     let epoch = bench.root().join("data/t/default/0");
     let take = |_: &Bench| fs::remove_dir_all(epoch.join(&names_in(&epoch)[0]));
     type Change<'a> = Box<dyn Fn(&Bench) -> std::io::Result<()> + 'a>;
@@ -347,7 +347,7 @@ fn what_somebody_takes_from_a_stopped_store_is_a_miss() {
         bench.sound();
         bench.drop_store();
     }
-    // And the first one names a stop that is long past.
+    // The first checkpoint belongs to an old stop, and is ignored.
     fs::write(checkpoint(&bench), &left.0).unwrap();
     bench.open();
     bench.sound();

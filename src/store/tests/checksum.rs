@@ -1,4 +1,4 @@
-//! Checksums of contents: when a record has one, that it is the right one, and what a wrong one does.
+//! Tests of value checksums: when a record gets one, that it is correct, and what a mismatch does.
 
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
@@ -25,7 +25,7 @@ fn sum_of(bench: &Bench, key: &[u8]) -> Option<u64> {
     record_at(&bench.record(key)).checksum
 }
 
-/// Changes a byte of a record behind the store, leaving its length.
+/// Flips a bit in a record's content without the store's knowledge.
 fn flip(path: &Path) {
     let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
     let mut byte = [0];
@@ -64,19 +64,19 @@ fn without_the_option_there_is_none() {
 #[test]
 fn what_was_said_to_have_passed_is_believed_only_when_it_is_all() {
     let bench = with_checksums();
-    // All of it, in order.
+    // The daemon sees all bytes, in order.
     let mut staged = stage(&bench, default_dir(&bench), b"a", b"abcdef").unwrap();
     let passing = staged.passing().unwrap();
     passing.passed(0, b"abc");
     passing.passed(3, b"def");
     bench.publish(&mut staged, false).unwrap();
     assert_eq!(sum_of(&bench, b"a"), Some(xxh3_64(b"abcdef")));
-    // A part: the rest was written by somebody else.
+    // The daemon sees only some of the bytes.
     let mut staged = stage(&bench, default_dir(&bench), b"b", b"abcdef").unwrap();
     staged.passing().unwrap().passed(0, b"abc");
     bench.publish(&mut staged, false).unwrap();
     assert_eq!(sum_of(&bench, b"b"), Some(xxh3_64(b"abcdef")));
-    // Overwritten.
+    // The daemon sees some bytes overwritten.
     let mut staged = stage(&bench, default_dir(&bench), b"c", b"abcdef").unwrap();
     for part in [&b"xxx"[..], b"abc"] {
         staged.passing().unwrap().passed(0, part);
@@ -100,7 +100,7 @@ fn a_value_whose_writer_goes_on_has_one_at_the_end() {
     assert!(!record_at(&bench.record(b"k")).editing);
 }
 
-/// What passed at the creation says nothing once somebody else has edited the record.
+/// The checksum computed while writing is discarded if another writer has edited the record since.
 #[test]
 fn an_edit_between_publication_and_last_close_is_read_back() {
     let bench = with_checksums();
@@ -130,7 +130,7 @@ fn an_edit_takes_the_checksum_away_and_its_end_makes_a_new_one() {
     assert_eq!(sum_of(&bench, b"k"), Some(xxh3_64(b"012a")));
     bench.truncate(id, 6).unwrap();
     assert_eq!(sum_of(&bench, b"k"), Some(xxh3_64(b"012a\0\0")));
-    // Without the option what is edited has none any more, and what is not keeps its own.
+    // With checksums off, an edited value loses its checksum and the others keep theirs.
     put(&bench, b"kept", b"kept").unwrap();
     bench.settings.checksum = Checksum::Off;
     bench.close_and_reopen();
@@ -164,7 +164,7 @@ fn a_value_that_may_change_unseen_has_none() {
     assert_eq!(sum_of(&bench, b"k"), None);
     bench.truncate(id, 3).unwrap();
     assert_eq!(sum_of(&bench, b"k"), None);
-    // What replaces it is another file.
+    // A replacement is a new file, and gets a checksum again.
     put(&bench, b"k", b"anew").unwrap();
     assert_eq!(sum_of(&bench, b"k"), Some(xxh3_64(b"anew")));
 }
@@ -203,7 +203,7 @@ fn the_first_open_after_an_unclean_stop_verifies() {
     assert_eq!(get(&bench, b"none").unwrap(), b"012345678");
     assert_eq!(names(&bench), ["good", "none"]);
     bench.sound();
-    // The key is free, and what is written now is known to be good.
+    // The key can be written again, and the new value needs no verification.
     let id = put(&bench, b"bad", b"anew").unwrap();
     assert!(!bench.verifies_first(id));
 }
@@ -220,7 +220,7 @@ fn an_edit_does_not_begin_on_what_fails() {
     assert_eq!((get(&bench, b"k"), quarantined(&bench)), (None, 1));
 }
 
-/// A stop is clean when nothing is left to verify; until then each start verifies again.
+/// Unverified values stay unverified across clean stops, until each has been checked.
 #[test]
 fn what_was_not_verified_is_remembered_over_clean_stops() {
     let mut bench = with_checksums();

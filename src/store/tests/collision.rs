@@ -1,4 +1,5 @@
-//! Two keys of one digest. The seam is global; every key here begins with `collide`, and no other test's does.
+//! Tests of two keys with the same digest. The collision hook is global, so only these tests use keys that
+//! begin with `collide`.
 
 use std::sync::atomic::Ordering;
 
@@ -9,7 +10,7 @@ use crate::os::RenameHow;
 const A: &[u8] = b"collide-a";
 const B: &[u8] = b"collide-b";
 
-/// A store whose keys collide for as long as it lives.
+/// A store whose `collide` keys share one digest until it is dropped.
 struct Colliding(Bench);
 
 impl Colliding {
@@ -26,7 +27,7 @@ impl Drop for Colliding {
     }
 }
 
-/// Both published: only the second exists.
+/// Publishes two colliding keys, so that the second replaces the first.
 fn shadowed() -> Colliding {
     let it = Colliding::new();
     put(&it.0, A, &[b'a'; 9000]).unwrap();

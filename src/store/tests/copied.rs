@@ -1,4 +1,4 @@
-//! Stores that lost attributes on the way to where they are.
+//! Tests of copied stores, with and without their extended attributes.
 
 use std::fs::File;
 
@@ -12,7 +12,7 @@ fn strip(path: &Path) {
     assert!(os::xattr_remove(File::open(path).unwrap(), XATTR).unwrap());
 }
 
-/// What the quarantine has no room for stays where it is.
+/// Files without a record attribute stay in place when the quarantine is full.
 #[test]
 fn a_start_deletes_no_file_that_lacks_its_attribute() {
     let mut bench = Bench::new(StoreSettings::default());
@@ -39,7 +39,8 @@ fn a_start_deletes_no_file_that_lacks_its_attribute() {
     assert_eq!(get(&bench, b"bare").unwrap(), b"again");
 }
 
-/// The store of a killed daemon, copied with all that belongs to it: to another disk, and after another start of the machine.
+/// A full copy of a killed daemon's store keeps its values on another disk. After a reboot it keeps the
+/// synced ones.
 #[test]
 fn a_copy_has_the_values_that_the_original_has() {
     const HORIZON: &str = "user.fencefs.horizon";
@@ -66,7 +67,7 @@ fn a_copy_has_the_values_that_the_original_has() {
     }
 }
 
-/// One sound record is enough: it is a store with damage then, and no copy that lost everything.
+/// A store with even one valid record counts as damaged, not as a copy without attributes.
 #[test]
 fn only_a_store_without_any_attribute_is_taken_for_a_bare_copy() {
     let mut bench = Bench::new(StoreSettings::default());

@@ -1,7 +1,7 @@
-//! Every named step, failing while the process lives and crashing.
+//! Injects an error and a crash at each named fail point.
 //!
-//! A crash is a copy of the store's directory at the moment of the step: what was visible survives. The step itself
-//! makes the copy, so nothing that unwinds after it can tidy up.
+//! A crash is simulated by copying the store's directory at the fail point itself, so that no later cleanup
+//! affects the copy.
 
 use std::process::Command;
 use std::sync::atomic::Ordering;
@@ -20,14 +20,15 @@ const STAGE: &[&str] = &["stage.create"];
 const PUBLISH: &[&str] = &["publish.metadata", "publish.sync", "publish.rename"];
 const RENAME: &[&str] = &["rename.metadata", "rename.move"];
 
-/// A store with every step off, and fail points of its own.
+/// A store and exclusive use of the fail points, which all start off.
 struct Rig {
     bench: Bench,
     _scenario: FailScenario<'static>,
 }
 
 impl Rig {
-    /// `k` and `target` hold values; the metadata of `long` takes a block more once it has two keys.
+    /// Stores the values `k` and `target`, and `long`, whose record needs an extra block once it holds two
+    /// keys.
     fn new() -> Rig {
         let settings = StoreSettings { durability: Durability::Fsync, ..StoreSettings::default() };
         let bench = Bench::new(settings);
@@ -47,7 +48,7 @@ impl Rig {
         assert!(e.to_string().contains(step), "{step}: {e}");
     }
 
-    /// Runs `operation` and opens what the disk held when it came to `step`.
+    /// Simulates a crash: copies the store when `operation` reaches `step`, and opens the copy.
     fn crashed(&self, step: &str, operation: &dyn Fn(&Arc<Store>) -> Result<()>) -> (TempDir, Arc<Store>) {
         let dir = tempfile::tempdir().unwrap();
         let (from, to) = (self.bench.root(), dir.path().join("store"));
@@ -116,7 +117,7 @@ fn a_failed_step_before_the_commit_changes_nothing() {
                 rig.bench.reopen();
                 assert_eq!(before.0, tree(&rig.bench), "{step}: after a restart");
                 rig.bench.sound();
-                // And it goes through once the disk is well again.
+                // The operation succeeds once the fault is gone.
                 operation(&rig.bench).unwrap();
                 rig.bench.sound();
             }
@@ -124,7 +125,7 @@ fn a_failed_step_before_the_commit_changes_nothing() {
     }
 }
 
-/// Behind the commit point an error says that the change may not be durable; it has been made.
+/// An error after the commit point means that the change was made but may not be durable.
 #[test]
 fn a_failed_step_after_the_commit_leaves_index_and_disk_agreed() {
     let mut rig = Rig::new();
@@ -168,7 +169,8 @@ fn a_crash_in_a_rename_keeps_the_value_under_one_name() {
     assert_eq!((get(&store, &long()), target(&store)), (None, OLD.to_vec()));
 }
 
-/// A step of an earlier, failed rename stays in the metadata; a later one starts from the name the file has.
+/// A failed rename leaves its target in the record's attribute. A later rename must still start from the
+/// file's real name.
 #[test]
 fn a_rename_after_a_failed_one_finds_the_value() {
     let mut rig = Rig::new();

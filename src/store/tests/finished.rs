@@ -1,4 +1,4 @@
-//! A finished value is no victim until it has had time to get its name.
+//! Tests that a just-closed value is not evicted before its writer has had time to rename it.
 
 use std::time::Instant;
 
@@ -7,8 +7,8 @@ use super::*;
 use crate::config::{PolicyName, limits};
 use crate::os::RenameHow;
 
-/// Runs something that must be over before a value that waits for its name has waited too long: where the machine was
-/// held up, again.
+/// Returns the keys that `run` lost. Retries if it lost some but was so slow that their protection may have
+/// expired.
 fn in_time(mut run: impl FnMut() -> Vec<String>) -> Vec<String> {
     for _ in 0..10 {
         let begin = Instant::now();
@@ -24,7 +24,8 @@ fn rename(bench: &Bench, dir: NodeId, from: &str, to: &str) -> bool {
     bench.rename((dir, from.as_bytes()), (dir, to.as_bytes()), RenameHow::Replace).is_ok()
 }
 
-/// Keys that are in use, temporary files that are finished, and then whatever makes room.
+/// Fills a store with used keys and just-closed temporary files, calls `make_room`, and returns the temporary
+/// files that were evicted.
 fn lost_beside(policy: PolicyName, make_room: fn(&Bench, NodeId)) -> Vec<String> {
     in_time(|| {
         let bench = with_limits(4096, Some(40), policy);
@@ -80,7 +81,7 @@ fn whatever_makes_room_leaves_a_finished_value_until_it_has_its_name() {
     }
 }
 
-/// Nothing else can go: the quota holds, and the newest go last.
+/// If only just-closed values can be evicted, the quota still holds and the newest go last.
 #[test]
 fn where_only_finished_values_can_go_the_newest_go_last() {
     for (_, policy) in PolicyName::NAMES {

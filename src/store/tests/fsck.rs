@@ -1,4 +1,4 @@
-//! What a check finds, by path; what a repair leaves.
+//! Tests of fsck: its findings and their paths, and the state after a repair.
 
 use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
 use std::sync::atomic::Ordering;
@@ -65,7 +65,7 @@ fn shown(bench: &Bench, path: &Path) -> String {
     path.strip_prefix(bench.root()).unwrap().to_str().unwrap().to_owned()
 }
 
-/// Looks, repairs and looks again: the error is found, repaired and gone; and a mount is content.
+/// Asserts that fsck finds the error, repairs it and then finds nothing, and that the store opens afterwards.
 #[track_caller]
 fn found_and_repaired(bench: &mut Bench, what: FsckIssue, path: &str, key: Option<&[u8]>) {
     let (summary, found) = checked(bench, FsckOptions { verify_data: true, ..LOOK });
@@ -114,7 +114,7 @@ fn records_that_fail_validation() {
     found_and_repaired(&mut bench, FsckIssue::Record, &path, Some(b"a"));
     let kept = names_in(&bench.root().join("data/.quarantine"));
     assert!(kept.len() == 1 && kept[0].starts_with("default."), "{kept:?}");
-    // What was set aside is listed with its key, and is no error.
+    // The quarantined file is listed with its key, as a warning.
     let (summary, found) = checked(&bench, LOOK);
     assert_eq!((summary.errors, summary.warnings), (0, 1));
     assert_eq!(found[0].path, format!("data/.quarantine/{}", kept[0]));
@@ -180,7 +180,7 @@ fn leftovers_of_a_crash() {
     assert_eq!(get(&bench, b"a").unwrap(), b"0123456789");
 }
 
-/// A logical removal leaves its trash; a record in it that is not the tenant's is kept.
+/// A repair deletes a logical removal's trash, but quarantines files in it that are not the tenant's records.
 #[test]
 fn what_removals_left() {
     let mut bench = store(Checksum::Off);
@@ -212,7 +212,7 @@ fn epochs_are_judged_by_the_ledger() {
     let (summary, found) = checked(&bench, REPAIR);
     assert_eq!((summary.errors, summary.repaired), (1, 0));
     assert_eq!((found[0].what, found[0].path.as_str()), (FsckIssue::Ledger, "data/t/other/9"));
-    // A removal that is pending takes epoch 0 itself.
+    // Epoch 0 is no error while a pending removal is about to delete it.
     let scope = Scope::Tenant(tenant("other"));
     std::fs::remove_dir(root.join("data/t/other/9")).unwrap();
     let marked = {
@@ -225,7 +225,7 @@ fn epochs_are_judged_by_the_ledger() {
     assert_eq!((summary.errors, summary.warnings), (0, 1), "{found:?}");
     assert_eq!((found[0].what, found[0].path.as_str()), (FsckIssue::Pending, "data/t/other/0"));
     assert!(root.join("data/t/other/0").exists());
-    // Once it is applied and acknowledged, what is below is garbage.
+    // Once the removal is applied and acknowledged, older epochs are garbage.
     {
         let held = StoreRoot::lock(&root).unwrap();
         held.storage().mark(&scope, marked, 0).unwrap();
@@ -339,7 +339,7 @@ fn format_file_and_ledger_are_never_made_anew() {
     );
     assert_eq!(std::fs::read(&superblock).unwrap(), b"{");
     std::fs::write(&superblock, &good).unwrap();
-    // Damaged, emptied, gone; meanwhile nothing else is repaired either.
+    // With a damaged, empty or missing ledger, nothing else is repaired either.
     let left = root.join("data/.staging/0.1");
     std::fs::write(&left, b"half").unwrap();
     let mut torn = whole.clone();

@@ -1,5 +1,5 @@
-//! A start that fails: nothing of it is served, the file is named, and the next one does it all again. A start or a
-//! stop that is killed: the next one believes only what is so.
+//! Tests of failed and killed starts and stops. A failed start serves nothing, names the file, and can be
+//! repeated. After a kill, the next start trusts no outdated state.
 
 use std::fs::{self, File};
 use std::process::Command;
@@ -11,10 +11,10 @@ use super::*;
 use crate::format::record::XATTR;
 use crate::os;
 
-/// Something to do for every step of a start.
+/// A store whose contents exercise every step of a start.
 struct Rig {
     bench: Bench,
-    /// What is served once all is well.
+    /// The keys that a successful start must serve.
     sound: BTreeMap<(String, Vec<u8>), Content>,
     _scenario: FailScenario<'static>,
 }
@@ -31,8 +31,8 @@ impl Rig {
         Rig { bench, sound, _scenario: scenario }
     }
 
-    /// A store that was killed: half a value in staging, a record that is none, one that was being edited, shards that
-    /// are empty.
+    /// Builds a killed store with a half-staged value, an invalid record, an interrupted edit and empty
+    /// shards.
     fn killed() -> Rig {
         let mut rig = Rig::new();
         put(&rig.bench, b"bad", b"bad").unwrap();
@@ -74,7 +74,7 @@ fn a_start_that_fails_names_the_file_and_can_be_repeated() {
         ("recover.commit", ""),
     ];
     for (step, path) in steps {
-        // At its first time, and in the middle.
+        // Fail at every hit, from the second hit on, and at the first hit only.
         for action in ["return", "1*off->return", "1*return->off"] {
             let mut rig = Rig::killed();
             fail::cfg(step, action).unwrap();
@@ -84,7 +84,7 @@ fn a_start_that_fails_names_the_file_and_can_be_repeated() {
                         let text = e.to_string();
                         assert!(text.contains(step) && text.contains(path), "{step}: {text}");
                     }
-                    // A step that comes once has passed.
+                    // The step runs only once, so this failure never fires.
                     Ok(()) => assert!(action != "return" || again > 0, "{step} passes"),
                 }
                 rig.bench.drop_store();
@@ -113,17 +113,18 @@ fn progress_only_grows() {
     rig.is_whole("progress");
 }
 
-/// What the disk held when an operation came to `step`, opened: whether a checkpoint told what it holds.
+/// Copies the store when `operation` reaches `step`, and opens the copy. Returns whether it started from the
+/// checkpoint.
 fn at_step(rig: &mut Rig, step: &str, operation: impl FnOnce(&mut Rig)) -> bool {
     let dir = tempfile::tempdir().unwrap();
     let (from, to) = (rig.bench.root(), dir.path().join("store"));
     let once = std::sync::Once::new();
-    // The other thread of a walk may prune what is being copied, which cp reports; no sound record moves.
+    // Another scan thread may prune shards during the copy, which cp reports. No valid record moves.
     let copy = move || {
         once.call_once(|| {
             let done = Command::new("cp").arg("-a").arg("--sparse=never").args([&from, &to]).output();
             assert!(done.unwrap().status.code().is_some());
-            // As if it were the same disk: a checkpoint that is older than its data is a copy's.
+            // Touch the checkpoint: one that is older than the data directory would reveal the copy.
             if let Ok(checkpoint) = std::fs::File::options().write(true).open(to.join("checkpoint")) {
                 checkpoint.set_modified(std::time::SystemTime::now()).unwrap();
             }
@@ -154,7 +155,7 @@ fn a_kill_at_any_step_of_a_stop_or_a_start_is_believed_for_what_it_is() {
         rig.bench.close().unwrap();
         rig.bench.drop_store();
         assert_eq!(at_step(&mut rig, step, |rig| rig.open().unwrap()), believed, "{step}");
-        // A start that went on from there has no mark, whatever it did since.
+        // The start has removed the mark, so the next start scans and finds later changes.
         put(&rig.bench, b"since", b"since").unwrap();
         rig.sound = tree(&rig.bench);
         rig.bench.reopen();
@@ -179,7 +180,8 @@ fn a_stop_that_fails_leaves_nothing_to_believe() {
     }
 }
 
-/// A mark that cannot be taken away would outlive what it vouches for: the store stays shut.
+/// A start that cannot remove the checkpoint's mark is refused, since the mark would outlive the state that
+/// it vouches for.
 #[test]
 fn a_start_that_cannot_take_the_mark_away_is_refused() {
     for step in ["checkpoint.unmark", "checkpoint.unmarked"] {

@@ -1,4 +1,5 @@
-//! What grows beside publications: allocations, attributes, values that are open and have no name, edits of what is pinned.
+//! Tests of usage that grows without a publication: allocations, attributes, unlinked open values and edits
+//! of pinned values.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -22,7 +23,7 @@ fn child(bench: &Bench, name: &[u8]) -> NodeId {
     bench.child(default_dir(bench), name).unwrap()
 }
 
-/// One call takes any amount at once: what all together may not have is refused before it is there.
+/// An allocation is refused in advance if, together with all files being written, it would exceed the quota.
 #[test]
 fn allocations_are_judged_by_all_that_is_written() {
     let bench = of_size(1024);
@@ -34,11 +35,11 @@ fn allocations_are_judged_by_all_that_is_written() {
     let refused = bench.allocate(second.node(), second.file(), false, range(0, 600 * KIB)).unwrap_err();
     assert_eq!((refused.kind(), allocated(second.file())), (Kind::NoSpace, 0));
     bench.allocate(second.node(), second.file(), false, range(0, 300 * KIB)).unwrap();
-    // What is there already takes nothing, and a hole before it is no space.
+    // Ranges that are already allocated, and holes, need no space.
     bench.allocate(first.node(), first.file(), false, range(0, 600 * KIB)).unwrap();
     bench.allocate(first.node(), first.file(), false, range(100 * KIB, 100 * KIB)).unwrap();
     bench.allocate(second.node(), second.file(), false, range(1 << 40, 4 * KIB)).unwrap();
-    // A key that is edited in place grows beside them.
+    // A key edited in place shares the quota with the staged files.
     let (file, _) = bench.begin_edit(child(&bench, b"k")).unwrap().unwrap();
     let edited = child(&bench, b"k");
     assert_eq!(bench.allocate(edited, &file, true, range(0, 200 * KIB)).unwrap_err().kind(), Kind::NoSpace);
@@ -50,7 +51,7 @@ fn allocations_are_judged_by_all_that_is_written() {
     bench.sound();
 }
 
-/// An attribute may take a block of its own, or more.
+/// Blocks taken by extended attributes count as usage.
 #[test]
 fn attributes_are_counted() {
     let bench = of_size(256);
@@ -64,7 +65,8 @@ fn attributes_are_counted() {
     bench.sound();
 }
 
-/// An evicted value that somebody reads on occupies the disk: with what is written it stays within the quota.
+/// An evicted value that is still open takes disk space, so it counts against the quota with the files being
+/// written.
 #[test]
 fn what_is_open_without_a_name_counts_as_being_written() {
     let bench = of_size(256);
@@ -83,7 +85,7 @@ fn what_is_open_without_a_name_counts_as_being_written() {
     );
     open.truncate(4);
     put(&bench, b"f", b"small").unwrap();
-    // They and this one do not fit.
+    // The open values and this staged one together exceed the quota.
     let staged = stage(&bench, default_dir(&bench), b"g", &VALUE).unwrap();
     bench.sample_writes();
     assert!(staged.is_doomed());
@@ -115,7 +117,7 @@ fn a_value_on_its_way_into_the_index_is_not_taken_for_growth() {
     assert_eq!(get(&bench, b"a").unwrap().len(), 160 << 10);
 }
 
-/// What a reader keeps gives the disk nothing back.
+/// Eviction for free disk space skips open values, since deleting them frees nothing.
 #[test]
 fn free_space_is_not_looked_for_in_what_is_open() {
     let bench = of_size(1024);
@@ -124,7 +126,7 @@ fn free_space_is_not_looked_for_in_what_is_open() {
     let open = bench.keep_open(nodes[0]);
     assert_eq!(bench.capacity().evict_some(1), 1);
     assert_eq!(names(&bench), ["a", "c"]);
-    // For the quota's sake it goes: its readers finish.
+    // Eviction for the quota does take an open value. Its readers can still finish.
     bench.evict_to_percent(0);
     assert_eq!(names(&bench), [""; 0]);
     drop(open);
@@ -132,7 +134,7 @@ fn free_space_is_not_looked_for_in_what_is_open() {
     bench.sound();
 }
 
-/// A quota that what is pinned does not fit is a mistake, and costs nothing: neither at once nor when one is opened.
+/// A quota smaller than the pinned bytes evicts no pinned key, neither at once nor when one is opened.
 #[test]
 fn a_quota_below_what_is_pinned_takes_no_pinned_key() {
     let mut bench = of_size(256);
@@ -143,7 +145,7 @@ fn a_quota_below_what_is_pinned_takes_no_pinned_key() {
     let refused = bench.set_quota_bytes(96 * KIB).unwrap_err();
     assert!(refused.kind() == Kind::Invalid && refused.to_string().contains("are pinned"), "{refused}");
     assert_eq!(bench.quota_bytes(), 256 * KIB);
-    // A mount may be given any.
+    // A mount's settings can still set such a quota.
     bench.settings.quota = Quota { size_bytes: Some(32 * KIB), ..bench.settings.quota };
     bench.reopen();
     bench.stop_keeper();
@@ -158,7 +160,7 @@ fn a_quota_below_what_is_pinned_takes_no_pinned_key() {
     bench.sound();
 }
 
-/// Each append is small and closed before the watch has seen it.
+/// Each append is small, and is closed before the write watch samples it.
 #[test]
 fn pinned_keys_that_grow_by_little_stay_within_the_quota() {
     let bench = of_size(512);
@@ -184,7 +186,7 @@ fn pinned_keys_that_grow_by_little_stay_within_the_quota() {
     bench.sound();
 }
 
-/// The kernel goes on writing for a program whose daemon has died: to a value that nobody will publish, and to a key.
+/// With passthrough, writes go on after the daemon dies, both to a staged value and to a key edited in place.
 #[test]
 fn writers_outlive_their_daemon() {
     let mut bench = of_size(256);
@@ -216,7 +218,7 @@ fn writers_outlive_their_daemon() {
     assert_eq!(bench.counters.scanned.load(Ordering::Relaxed), 0, "there was nothing to look for");
 }
 
-/// While no daemon watches: what has outgrown the quota by the next start goes, and nobody else for it.
+/// If an edit outgrows the quota while no daemon runs, the next start evicts that key and no other.
 #[test]
 fn an_edit_that_outgrows_the_quota_unwatched_takes_only_its_own_key() {
     for is_written in [true, false] {

@@ -1,10 +1,11 @@
-//! The quota of a tenant that never evicts, through changes that write no content. Attributes take blocks on ext4.
+//! Tests that changes without content, such as attributes that take blocks on ext4, respect the quota of a
+//! tenant that never evicts.
 
 use super::*;
 use crate::config::TenantEviction;
 use crate::os::RenameHow;
 
-/// Has tenant `default` never evict, with `spare_bytes` of its quota left; the quota.
+/// Makes tenant `default` never evict, with `spare_bytes` of quota left. Returns the quota.
 fn cap(store: &Store, spare_bytes: u64) -> u64 {
     let quota = store.usage(None).0 + spare_bytes;
     let change = |limits: &mut crate::store::namespace::tenant_limits::TenantLimits| {
@@ -46,7 +47,7 @@ fn a_full_tenant_gets_no_block_for_a_longer_key_or_a_time_to_live() {
     for (to, how) in [(&empty[..], RenameHow::Replace), (&long, RenameHow::Exchange)] {
         assert_eq!(bench.rename((dir, b"k"), (dir, to), how).unwrap_err().kind(), Kind::TenantQuota);
     }
-    // It is accepted where the inode has room for it.
+    // Setting the time to live succeeds only if the attribute fits in the inode.
     if let Err(e) = bench.set_ttl(id, Some(1_000_000)) {
         assert_eq!((e.kind(), bench.deadline(id)), (Kind::TenantQuota, None));
     }

@@ -1,5 +1,5 @@
-//! What a start believes after the disk was cut off. The cut itself is real elsewhere (`scripts/powerloss`); here the disk
-//! says that it had another life.
+//! Tests which values a start keeps after a power loss. They simulate it by editing the horizon's attribute;
+//! `scripts/powerloss` tests the real thing.
 
 use std::os::unix::fs::FileExt;
 
@@ -20,7 +20,7 @@ fn sorted(store: &Store) -> Vec<String> {
     names
 }
 
-/// What stands on the disk as the horizon: the moment, and the life of the cache.
+/// Returns the two parts of the stored horizon: its time, and the ID of the page cache's lifetime.
 fn noted(bench: &Bench) -> (String, String) {
     let data = std::fs::File::open(bench.root().join("data")).unwrap();
     let text = String::from_utf8(os::xattr_get(&data, XATTR, 256).unwrap().unwrap()).unwrap();
@@ -28,12 +28,13 @@ fn noted(bench: &Bench) -> (String, String) {
     (moment.to_owned(), life.to_owned())
 }
 
-/// Files are made by a clock that ticks: until then a value is as old as the horizon, and synced by itself.
+/// Waits until the filesystem's coarse clock has passed the horizon. Until then, each new value is synced by
+/// itself.
 fn pass_horizon(bench: &Bench) {
     while bench.syncs(&bench.probe_file().unwrap()).unwrap() {}
 }
 
-/// The daemon is gone, and the disk was cut off from it.
+/// Drops the store and simulates a power loss.
 fn cut_off(bench: &mut Bench) {
     bench.drop_store();
     let (moment, _) = noted(bench);
@@ -50,7 +51,7 @@ fn what_was_not_synced_is_gone_after_a_loss_of_power_and_only_then() {
     pass_horizon(&bench);
     put(&bench, b"new", b"value").unwrap();
     bench.make_dir(default_dir(&bench), b"dir", OWNER).unwrap();
-    // A daemon that dies alone takes nothing.
+    // A daemon crash without a power loss loses nothing.
     bench.reopen();
     assert_eq!(sorted(&bench), ["dir", "new", "synced"]);
     assert_eq!(bench.status().last_error, None);
@@ -58,10 +59,10 @@ fn what_was_not_synced_is_gone_after_a_loss_of_power_and_only_then() {
     assert_eq!(sorted(&bench), ["dir", "synced"]);
     assert!(bench.status().last_error.unwrap().contains("1 recently written values"));
     bench.sound();
-    // What is left is believed from then on.
+    // The surviving values are kept by later starts.
     bench.reopen();
     assert_eq!(sorted(&bench), ["dir", "synced"]);
-    // And a clean stop syncs all.
+    // A clean stop syncs everything.
     put(&bench, b"new", b"value").unwrap();
     bench.close().unwrap();
     cut_off(&mut bench);
@@ -88,7 +89,8 @@ fn what_is_synced_by_itself_or_has_a_checksum_is_kept() {
     assert_eq!(get(&bench, b"k").unwrap(), b"value");
 }
 
-/// fsync(2) of a new value or of a published one waits for that alone, and counts under any name and through later changes.
+/// fsync(2) of a new or published value syncs only that value. It then survives a power loss, also after
+/// renames and later changes.
 #[test]
 fn a_value_that_was_synced_since_the_horizon_is_kept_and_no_other() {
     let mut bench = bench(StoreSettings::default());
@@ -116,7 +118,7 @@ fn a_value_that_was_synced_since_the_horizon_is_kept_and_no_other() {
     bench.sound();
 }
 
-/// An earlier release takes no record that says it was synced.
+/// Earlier releases reject records that are flagged as synced, so format 1 must not use the flag.
 #[test]
 fn in_a_store_of_the_first_format_the_horizon_moves_for_a_sync() {
     let dir = tempfile::tempdir().unwrap();
@@ -140,7 +142,7 @@ fn in_a_store_of_the_first_format_the_horizon_moves_for_a_sync() {
     assert_eq!(record.parent().unwrap().file_name().unwrap().len(), 2, "{}", record.display());
 }
 
-/// A store that was served with the one setting and then with the other, killed in between.
+/// The daemon is killed, and the store is reopened with another durability setting.
 #[test]
 fn a_change_of_durability_believes_no_more_than_was_synced() {
     for clean in [false, true] {
@@ -166,7 +168,8 @@ fn a_change_of_durability_believes_no_more_than_was_synced() {
     }
 }
 
-/// Its file is older than the horizon, so it would be believed: it is synced before it gets its name.
+/// A file created before the horizon would be trusted after a power loss, so it is synced before it is
+/// published.
 #[test]
 fn who_writes_longer_than_the_horizon_rests_is_synced() {
     let bench = bench(StoreSettings::default());
@@ -177,7 +180,7 @@ fn who_writes_longer_than_the_horizon_rests_is_synced() {
     assert!(bench.syncs(staged.file()).unwrap());
 }
 
-/// The record's word of its length may be of before the edit, or after it.
+/// After a power loss, the length in the record's attribute may be from before or after the edit.
 #[test]
 fn a_value_that_was_edited_has_the_length_of_its_file() {
     let mut bench = bench(StoreSettings::default());

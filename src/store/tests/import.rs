@@ -1,4 +1,5 @@
-//! Imports: what the released program wrote arrives whole, once, beside what is there.
+//! Tests of imports: each value that a real Mooncake wrote arrives intact and once, and existing keys are
+//! kept.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -29,7 +30,8 @@ fn import_from(store: &Arc<Store>, dir: &Path, replace: bool) -> Result<ImportSu
     import(store, &tree, ImportOptions { replace }, &mut |_, _, _| {})
 }
 
-/// Imports where every entry must arrive or be there; how many of each.
+/// Imports `dir` and asserts that there are no findings. Returns the counts of imported and already present
+/// values.
 #[track_caller]
 fn import_all(store: &Arc<Store>, dir: &Path) -> (u64, u64) {
     let summary = import_from(store, dir, false).unwrap();
@@ -55,7 +57,7 @@ fn sha256(bytes: &[u8]) -> String {
     String::from_utf8(out.stdout).unwrap()[..64].to_owned()
 }
 
-/// The 26 values of the fixtures are what the released program was given.
+/// Asserts that the store has the 26 values that Mooncake was given when the fixtures were made.
 #[track_caller]
 fn assert_the_26(store: &Store) {
     let vectors = include_str!("../../../mount-tests/fixtures/path_vectors.json");
@@ -206,7 +208,7 @@ fn a_store_that_is_over_its_quota_loses_nothing_to_an_import() {
     bench.sound();
 }
 
-/// Records allocate more than their values where their metadata takes a block: then the import ends on its way.
+/// Long keys need extra blocks that the initial estimate misses, so the import runs out of space midway.
 #[test]
 fn an_import_that_runs_out_of_room_keeps_what_it_has() {
     let dir = Written::new();
@@ -264,7 +266,7 @@ fn keys_that_no_path_spells_arrive() {
         bench.sound();
         bench.close_and_reopen();
     }
-    // What stood in the way of a directory does not after a start that looks at the disk.
+    // After a scanning start the directory has the path, and the conflicting value is pathless.
     let unspelled = bench.unspelled(&tenant("default")).unwrap();
     let listed = bench.list(unspelled, 0, usize::MAX).unwrap();
     assert!(listed.iter().any(|e| *e.name == *b"value") && listed.iter().any(|e| *e.name == *b"both"));
@@ -332,8 +334,8 @@ fn what_is_no_record_is_told_and_the_rest_arrives() {
     assert!(names_in(&bench.root().join("data/t")) == ["default"]);
 }
 
-/// The directory is to be nobody else's meanwhile. Where something writes it all the same, after all that was there has been
-/// copied, the store does not have every value of it.
+/// Values that another program writes to the directory during an import are reported, since the store may
+/// lack them.
 #[test]
 fn what_comes_or_changes_behind_an_import_is_told() {
     let dir = Written::new();
@@ -369,7 +371,7 @@ mod steps {
     use super::*;
     use crate::store::legacy::import::ImportIssue;
 
-    /// The steps that an import of the rig comes to.
+    /// The fail points that an import of the `Rig` passes.
     const STEPS: &[&str] = &[
         "legacy.list",
         "legacy.open",
@@ -386,7 +388,8 @@ mod steps {
         "publish.renamed",
     ];
 
-    /// Values of two tenants, some there already and one with another content.
+    /// A directory with values of two tenants, and a store that already has some of them and a different
+    /// value for one.
     struct Rig {
         dir: Written,
         bench: Bench,
@@ -410,7 +413,7 @@ mod steps {
             Rig { dir, bench, _scenario: scenario }
         }
 
-        /// Whatever an import came to, the next one does the rest.
+        /// Asserts that another import completes whatever an interrupted one left.
         #[track_caller]
         fn completes(&self, store: &Arc<Store>, step: &str) {
             let summary = import_from(store, self.dir.path(), false).expect(step);

@@ -1,4 +1,4 @@
-//! Reading Mooncake's directories: what is a record that counts, and what is told of everything else.
+//! Tests of reading Mooncake's directories: which entries are valid records, and how the others are reported.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -19,7 +19,7 @@ use crate::store::legacy::{Layout, LegacyFile, TenantMap, TenantRule, Tree, Tree
 use crate::store::threads::walkers::Walkers;
 use crate::sync::Mutex;
 
-/// The fixtures, unpacked.
+/// Unpacks the directories that a real Mooncake wrote.
 pub(super) fn fixtures() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let packed = Path::new(env!("CARGO_MANIFEST_DIR")).join("mount-tests/fixtures/mooncake-real.tar.gz");
@@ -28,7 +28,7 @@ pub(super) fn fixtures() -> TempDir {
     dir
 }
 
-/// A directory that a Mooncake might have written.
+/// A Mooncake directory that a test builds by hand.
 pub(super) struct Written(TempDir);
 
 impl Written {
@@ -46,13 +46,13 @@ impl Written {
         self.0.path().join(FSDIR).join(OsStr::from_bytes(path))
     }
 
-    /// Puts bytes below the fsdir.
+    /// Writes a file at `path` below the fsdir.
     pub(super) fn put(&self, path: &[u8], bytes: &[u8]) {
         fs::create_dir_all(self.at(path).parent().unwrap()).unwrap();
         fs::write(self.at(path), bytes).unwrap();
     }
 
-    /// Puts a record where it belongs; its path.
+    /// Writes a record at the path for its key, and returns that path.
     pub(super) fn record(&self, layout: Layout, storage_key: &[u8], value: &[u8]) -> Vec<u8> {
         let path = layout.path(&StorageKey::new(storage_key).unwrap()).unwrap();
         self.put(&path, &record(storage_key, value));
@@ -64,7 +64,7 @@ impl Written {
     }
 }
 
-/// The bytes of a record.
+/// Encodes a record in Mooncake's format.
 pub(super) fn record(storage_key: &[u8], value: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let storage_key = StorageKey::new(storage_key).unwrap();
@@ -109,7 +109,7 @@ fn value(tree: &Tree, found: &LegacyFile) -> Vec<u8> {
     value
 }
 
-/// Given as its own fsdir a directory has nothing beside it: what is in it is met once, by the path that it has.
+/// When a directory is its own fsdir, each entry is visited once, under its real path.
 #[test]
 fn a_directory_that_is_its_own_fsdir_is_read_once() {
     let dir = tempfile::tempdir().unwrap();
@@ -231,11 +231,11 @@ fn of_two_records_of_a_key_one_counts() {
     let dir = Written::new();
     let legacy = dir.record(Layout::Legacy, b"default\0both", b"old");
     let canonical = dir.record(Layout::Canonical, b"default\0both", b"new");
-    // A canonical file that is no record of the key hides nothing.
+    // An invalid canonical file does not shadow the valid legacy record.
     dir.record(Layout::Legacy, b"default\0sound", b"value");
     let broken = legacy::canonical_path(b"default\0sound").into_bytes();
     dir.put(&broken, &record(b"default\0sound", &[1; 300])[..100]);
-    // Written without a tenant by an old version, then again by one that has them.
+    // An old Mooncake wrote the key without a tenant, and a newer one with it.
     let bare = dir.record(Layout::Canonical, b"bare", b"old");
     let scoped = dir.record(Layout::Legacy, b"default\0bare", b"new");
     dir.record(Layout::Legacy, b"alone", b"value");
@@ -290,7 +290,7 @@ fn the_directory_is_found_or_refused_with_a_sentence() {
         assert!(refused.contains(&dir.path().display().to_string()), "{refused}");
     }
     assert_eq!(open(&dir.path().join("none"), FSDIR).unwrap_err().kind(), Kind::NotFound);
-    // A link above is the person's own.
+    // A symbolic link in the path that the user gives is followed.
     let above = tempfile::tempdir().unwrap();
     symlink(dir.path(), above.path().join("link")).unwrap();
     assert_eq!(walk(&open(&above.path().join("link"), FSDIR).unwrap()).unwrap().records.len(), 1);

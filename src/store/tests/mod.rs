@@ -1,4 +1,4 @@
-//! Engine tests: a store in a temporary directory of a real filesystem, no mount.
+//! Tests of the store alone, in a temporary directory on a real filesystem, without a mount.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -64,7 +64,7 @@ mod ttl;
 mod unspelled;
 mod victims;
 
-/// Fail points and the collision seam are global to the process: whoever sets one, or runs into one, holds this.
+/// Serialises the tests, because fail points and the collision hook are global to the process.
 static GLOBAL: Mutex<()> = Mutex::new(());
 
 pub(super) const OWNER: Owner = Owner { mode: 0o644, uid: 0, gid: 0 };
@@ -107,7 +107,8 @@ impl Bench {
         Bench::at(tempfile::tempdir().unwrap(), settings)
     }
 
-    /// In memory, for what would wait for a disk a thousand times; on a disk where memory keeps no attributes (Linux 6.6).
+    /// Creates a store in tmpfs, for tests with many disk writes. Uses the disk if tmpfs has no user
+    /// attributes (before Linux 6.6).
     fn in_memory(settings: StoreSettings) -> Bench {
         let keeps = |dir: &TempDir| {
             let opened = crate::os::Dir::open_root(dir.path());
@@ -139,8 +140,7 @@ impl Bench {
         self.removing().verifier().join();
     }
 
-    /// Ends without the checkpoint of a clean stop. The lock is free afterwards: the store's own threads may hold it for
-    /// a moment longer than its owner.
+    /// Drops the store without a clean stop, and waits until its background threads have released the lock.
     fn drop_store(&mut self) {
         self.store = None;
         if let Ok(lock) = std::fs::File::open(self.root().join("lock")) {
@@ -160,12 +160,12 @@ impl Bench {
         self.reopen();
     }
 
-    /// Where the record of a value of tenant `default` stands.
+    /// Returns the path of the record of `key` in tenant `default`.
     fn record(&self, key: &[u8]) -> PathBuf {
         record_path(&self.root(), "default", key, RecordKind::File)
     }
 
-    /// Makes a record one that cannot be removed; false where that cannot be done.
+    /// Sets or clears the immutable flag of a key's record. Returns whether `chattr` succeeded.
     fn set_immutable(&self, key: &[u8], on: bool) -> bool {
         let flag = if on { "+i" } else { "-i" };
         let done = std::process::Command::new("chattr").arg(flag).arg(self.record(key)).output();
@@ -176,7 +176,7 @@ impl Bench {
         done
     }
 
-    /// Sums agree with one another and with the disk, and nothing is left in staging.
+    /// Asserts that the index is consistent, that its usage matches the disk, and that staging is empty.
     #[track_caller]
     fn sound(&self) {
         assert_sound(self);
@@ -188,17 +188,18 @@ fn assert_sound(store: &Store) {
     assert_sound_with(store, 0);
 }
 
-/// The same for a store that also counts `legacy_bytes` in an attached directory.
+/// Asserts that the index is consistent, that its usage is the disk's plus `legacy_bytes` in an attached
+/// directory, and that staging is empty.
 #[track_caller]
 fn assert_sound_with(store: &Store, legacy_bytes: u64) {
-    // In the middle of an eviction a record is deleted and still counted.
+    // Pause the keeper: during an eviction a record is deleted but still counted.
     let _idle = store.capacity.keeper_rounds.lock();
     assert_eq!(store.check(), [""; 0]);
     assert_eq!(store.usage(None).0, disk_bytes(store.path()) + legacy_bytes, "usage differs from the files");
     assert_eq!(names_in(&store.path().join("data/.staging")), [""; 0]);
 }
 
-/// A proof of ownership need not look into a single record: every shard holds what is known, and nothing else.
+/// Asserts that every shard matches its tenant's ownership evidence, so a proof would read no record.
 #[track_caller]
 fn assert_known(store: &Store) {
     for tenant_epoch in store.records().tenant_epochs_in(&Scope::Global) {
@@ -229,7 +230,7 @@ fn open_store(root: &Path, settings: &StoreSettings) -> Result<Arc<Store>> {
     Store::open(StoreRoot::lock(root)?, settings, &[], &mut |_, _| {})
 }
 
-/// The same with removals that are pending.
+/// Opens a store with the `pending` removals, and waits for its lock if needed.
 fn open_pending(root: &Path, settings: &StoreSettings, pending: &[Pending]) -> Result<Arc<Store>> {
     loop {
         match StoreRoot::lock_unjudged(root) {
@@ -253,7 +254,7 @@ fn record_path(root: &Path, tenant_name: &str, key: &[u8], kind: RecordKind) -> 
     root.join(shards.canonical_path(&tenant, Epoch(0), Digest::of(&tenant, key, kind)))
 }
 
-/// A shard below an epoch directory that is not there, and that no record of this name belongs into.
+/// Returns the path of a shard of `epoch` that does not exist, and is not the shard of the record `name`.
 fn free_shard(epoch: &Path, name: &str) -> PathBuf {
     let (shards, digest) = (Superblock::new().shards(), Digest::parse(name.as_bytes()).unwrap());
     let mut others = (0..=u16::MAX).map(|n| Digest::from_u128(u128::from(n) << 112));
@@ -353,7 +354,7 @@ fn disk_bytes(root: &Path) -> u64 {
     bytes_below(&root.join("data/t"))
 }
 
-/// Of the records below `data/t` or `data/.trash`.
+/// Sums the allocated bytes of the records below `top`, which is `data/t` or `data/.trash`.
 fn bytes_below(top: &Path) -> u64 {
     // The keeper may delete one meanwhile.
     records_below(top).iter().filter_map(|p| p.symlink_metadata().ok()).map(|m| m.blocks() * 512).sum()

@@ -1,4 +1,4 @@
-//! Records that are opened by their handles. Root's alone: for others there are none.
+//! Tests of opening records by kernel file handle, which only root can do.
 
 use std::fs;
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::at_once::at_once;
 use crate::store::record_file::RecordPath;
 
-/// What the way by the handle leads to, wherever the kernel knows the path.
+/// Reads a value through its file handle, even if its path is cached.
 fn by_handle(store: &Store, id: NodeId) -> Result<Option<Vec<u8>>> {
     let locked = store.records().lock_key(id)?.unwrap();
     let (tenant_epoch, place) = (&locked.tenant_epoch, &locked.place);
@@ -33,7 +33,7 @@ fn a_record_is_found_by_its_handle_while_it_is_its_keys() {
     assert_eq!(by_handle(&bench, id).unwrap().unwrap(), b"one", "it is the same file");
     let next = put(&bench, b"b", b"two").unwrap();
     assert_eq!(by_handle(&bench, next).unwrap().unwrap(), b"two");
-    // Its path decides, once its file is no record of its key, or has no name.
+    // The handle is not used once its file is unlinked or is no longer the key's record.
     let open = fs::File::open(path_of(&bench, next)).unwrap();
     fs::remove_file(path_of(&bench, next)).unwrap();
     assert_eq!(by_handle(&bench, next).unwrap(), None);

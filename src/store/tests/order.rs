@@ -1,4 +1,4 @@
-//! The eviction order: what makes a use, and what outlasts a stop.
+//! Tests of the eviction order: what counts as a use, and what survives a restart.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ fn put_by(bench: &Bench, name: &[u8], value: &[u8], opener: Option<Opener>) {
     bench.publish(&mut staged, false).unwrap();
 }
 
-/// A temporary file first, as many clients do.
+/// Puts a value by writing a temporary file and renaming it, as many clients do.
 fn put_renamed(bench: &Bench, name: &[u8], value: &[u8]) {
     put_by(bench, b".tmp", value, ONE);
     let dir = default_dir(bench);
@@ -38,7 +38,7 @@ fn order(bench: &Bench) -> Vec<(String, u8)> {
     index.order.all().into_iter().map(|(slot, heat)| (name(slot), heat.byte())).collect()
 }
 
-/// Keys that were used differently often, by nobody whose runs are followed.
+/// Builds a store whose keys have different use counts and belong to no client's run.
 fn used(policy: PolicyName) -> Bench {
     let bench = Bench::new(of_policy(policy));
     for name in [b"a", b"b", b"c", b"d"] {
@@ -58,7 +58,7 @@ fn the_order_survives_a_clean_stop_and_a_walk() {
         bench.close_and_reopen();
         assert_eq!(order(&bench), before, "{policy:?}, by the checkpoint");
         bench.close_and_reopen();
-        // The same from the file `order`, by a walk.
+        // A scanning start restores the same order from the file `order`.
         bench.write_order().unwrap();
         bench.reopen();
         assert_eq!(order(&bench), before, "{policy:?}, by the file");
@@ -66,7 +66,7 @@ fn the_order_survives_a_clean_stop_and_a_walk() {
     }
 }
 
-/// A daemon that is killed leaves the order of the last write; what came after it is newer, by its time.
+/// After a kill, the last saved order applies. Later keys count as newer, sorted by ctime.
 #[test]
 fn an_unclean_stop_leaves_the_order_that_was_written_last() {
     for policy in [PolicyName::Lru, PolicyName::MqChain] {
@@ -77,7 +77,7 @@ fn an_unclean_stop_leaves_the_order_that_was_written_last() {
         }
         get(&bench, b"a").unwrap();
         let before = order(&bench);
-        // The keeper is not due: its write would share the temporary file with this one.
+        // Wait for the background writer, which would use the same temporary file.
         bench.join_order_writer();
         bench.write_order().unwrap();
         bench.reopen();
@@ -85,7 +85,7 @@ fn an_unclean_stop_leaves_the_order_that_was_written_last() {
     }
 }
 
-/// The file of an earlier version has digests alone.
+/// Version 1 of the file `order` has digests but no heats.
 #[test]
 fn an_order_of_the_first_version_is_read() {
     let mut bench = used(PolicyName::Lru);
@@ -119,7 +119,7 @@ fn each_policy_evicts_its_own_victim() {
     }
 }
 
-/// Published through temporary files, a run of two and the name of a third: its end goes first.
+/// Keys published through temporary files form a run, whose last key is evicted first.
 #[test]
 fn a_renamed_file_takes_its_place_in_the_run() {
     let bench = Bench::new(of_policy(PolicyName::MqChain));

@@ -1,4 +1,4 @@
-//! Buckets and pools: every value that is in one arrives, and what is none is told.
+//! Tests of importing buckets and pools: every value arrives, and invalid entries are reported.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -12,7 +12,7 @@ use crate::format::legacy::FSDIR;
 use crate::store::legacy::import::{ImportOptions, ImportSummary, import};
 use crate::store::legacy::{TenantMap, TenantRule, Tree};
 
-/// A fixture, unpacked.
+/// Unpacks the fixture archive `name` into a temporary directory.
 pub(super) fn unpacked(name: &str) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let packed = Path::new(env!("CARGO_MANIFEST_DIR")).join("mount-tests/fixtures").join(name);
@@ -22,10 +22,10 @@ pub(super) fn unpacked(name: &str) -> TempDir {
     dir
 }
 
-/// Writes a bucket as Mooncake does, by nothing that reads one.
+/// Writes a bucket in Mooncake's format, independently of the code under test.
 pub(super) fn write_bucket(dir: &Path, id: u64, values: &[(&[u8], &[u8])]) {
     fn number(field: u8, value: usize) -> Vec<u8> {
-        // Five bytes, padded: as right as the shortest.
+        // A varint padded to five bytes is as valid as the shortest form.
         let group = |n: usize| (value >> (7 * n)) as u8 & 127;
         let all = [field << 3, group(0) | 128, group(1) | 128, group(2) | 128, group(3) | 128, group(4)];
         if value == 0 { Vec::new() } else { all.to_vec() }
@@ -59,7 +59,7 @@ fn value_of(store: &Store, name: &str, key_bytes: &[u8]) -> Option<Vec<u8>> {
     store.find_key(&tenant(name), &key(key_bytes)).ok()?.and_then(|id| read(store, id))
 }
 
-/// The 40 values that the released program was given.
+/// Asserts that the store has the 40 values that Mooncake was given when the fixtures were made.
 #[track_caller]
 pub(super) fn assert_the_40(store: &Store) {
     for n in 0..40 {
@@ -69,7 +69,7 @@ pub(super) fn assert_the_40(store: &Store) {
     assert_eq!(store.usage(None).1, 40);
 }
 
-/// Where something is left, its kind, whether that is a value.
+/// Summarises each finding as its path, offset, kind, and whether it leaves a value behind.
 fn told(summary: &ImportSummary) -> Vec<(String, Option<u64>, &'static str, bool)> {
     let findings = summary.findings.iter();
     findings
@@ -129,7 +129,7 @@ fn tenants_of_one_bucket_get_their_keys_and_the_latest_bucket_counts() {
     bench.sound();
 }
 
-/// What a record of its own says of a key counts before a bucket, and both are in one storage directory.
+/// A key's own file takes precedence over its value in a bucket of the same storage directory.
 #[test]
 fn packs_stand_beside_records() {
     let dir = super::legacy_tree::Written::new();

@@ -1,4 +1,4 @@
-//! What is known of a tenant's records, so that its removal is accepted without a look into each.
+//! Tests of the ownership evidence, which lets a removal be accepted without reading every record.
 
 use std::fs::File;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,7 +9,7 @@ use crate::os::{Dir, DirEntry, RenameHow};
 use crate::store::removal::evidence::Evidence;
 use crate::store::removal::ownership::{EpochDir, Visitor};
 
-/// Whatever is done to keys, and however the store is closed.
+/// The evidence stays complete through every kind of change and every kind of stop.
 #[test]
 fn the_records_of_a_tenant_stay_known() {
     let mut bench = Bench::new(StoreSettings::default());
@@ -30,7 +30,7 @@ fn the_records_of_a_tenant_stay_known() {
     assert_known(&bench);
     bench.close_and_reopen();
     assert_known(&bench);
-    // A start that walks has looked into all of them.
+    // A scanning start has read every record.
     bench.reopen();
     assert_known(&bench);
     put_in(&bench, bench.tenant_node(&tenant("a")).unwrap(), b"k1", b"again").unwrap();
@@ -42,11 +42,11 @@ fn the_records_of_a_tenant_stay_known() {
     bench.sound();
 }
 
-/// Whoever looks into records learns what they are, also where nothing was known of them.
+/// A proof that reads records adds them to the evidence, even if that was empty.
 #[test]
 fn a_proof_is_remembered() {
     let bench = Bench::new(StoreSettings::default());
-    // The keeper would look through the records too.
+    // Stop the keeper, which would verify the records too.
     bench.stop_keeper();
     fill(&bench, "a");
     let tenant_epoch = bench.home(&tenant("a")).unwrap();
@@ -60,12 +60,12 @@ fn a_proof_is_remembered() {
     assert_known(&bench);
 }
 
-/// Counts the records that were looked into, the strangers, and the directories that were listed.
+/// A visitor that counts the records read, the foreign files, and the directories listed.
 #[derive(Debug)]
 struct Looks<'a>(&'a Evidence, AtomicUsize, AtomicUsize, AtomicUsize);
 
 impl Looks<'_> {
-    /// The records, the strangers, and the shards that a proof of a tenant lists.
+    /// Proves the tenant `name`. Returns the numbers of records read, foreign files found, and shards listed.
     fn of(bench: &Bench, name: &str) -> (usize, usize, usize) {
         let tenant_epoch = bench.home(&tenant(name)).unwrap();
         let looks = Looks(&tenant_epoch.known, AtomicUsize::new(0), AtomicUsize::new(0), AtomicUsize::new(0));
@@ -100,7 +100,7 @@ impl Visitor for Looks<'_> {
     }
 }
 
-/// What the daemon has made itself costs no look; what anybody else has put there is always found, and not known to be the tenant's.
+/// A proof reads none of the daemon's own records, and always finds files that other programs have added.
 #[test]
 fn a_proof_looks_into_the_shards_that_others_have_changed_and_no_more() {
     let bench = Bench::new(StoreSettings::default());
@@ -119,7 +119,7 @@ fn a_proof_looks_into_the_shards_that_others_have_changed_and_no_more() {
         let below = bench.root().join("data/t").join(name);
         records(&bench.root()).into_iter().filter(|path| path.starts_with(&below)).collect::<Vec<_>>()
     };
-    // Another tenant's value under the name of one that is a's: the same names are there as before.
+    // Replace one of a's records with one of b's, so that the listed names stay the same.
     let (place, foreign) = (of("a").pop().unwrap(), of("b").pop().unwrap());
     std::fs::rename(&foreign, &place).unwrap();
     let inode = place.symlink_metadata().unwrap().ino();
@@ -127,7 +127,7 @@ fn a_proof_looks_into_the_shards_that_others_have_changed_and_no_more() {
     assert!(looked_into < 5, "{looked_into}");
     assert_eq!(strangers, 1);
     assert_eq!(bench.prove_ownership(&of_tenant("a", 1).scope).unwrap_err().kind(), Kind::UnprovenOwnership);
-    // A removal that was accepted before it came sets it aside.
+    // A removal that is already accepted quarantines the foreign record.
     bench.remove(&of_tenant("a", 1)).unwrap();
     let aside = bench.root().join("data/.quarantine");
     let kept: Vec<_> =
@@ -135,13 +135,13 @@ fn a_proof_looks_into_the_shards_that_others_have_changed_and_no_more() {
     assert_eq!(kept, [inode]);
 }
 
-/// The answer to a removal waits for the proof. That lists nothing but what was changed since somebody looked, however many keys there are.
+/// Accepting a removal waits for the proof. The proof lists only changed shards, however many keys there are.
 #[test]
 fn a_proof_costs_no_more_for_more_keys() {
     let mut bench = Bench::new(StoreSettings::default());
     let rest = |bench: &mut Bench, at_rest: &dyn Fn(&mut Bench)| {
         let end = std::time::Instant::now() + std::time::Duration::from_secs(60);
-        // What has changed this very moment is listed once more.
+        // A shard that changed in the current clock tick is listed once more.
         while Looks::of(bench, "a").2 > 0 {
             assert!(std::time::Instant::now() < end, "shards that nobody changes are listed again and again");
             at_rest(bench);
@@ -156,11 +156,11 @@ fn a_proof_costs_no_more_for_more_keys() {
         rest(&mut bench, &|bench| bench.removing().verify_ahead(&bench.home(&tenant("a")).unwrap()));
         assert_eq!(Looks::of(&bench, "a"), (0, 0, 0), "{many} keys");
     }
-    // A start that has walked knows as much, and one that has not soon does.
+    // A scanning start has this evidence at once, and a start from the checkpoint soon after.
     rest(&mut bench, &|bench| bench.reopen());
     bench.close_and_reopen();
     rest(&mut bench, &|_| std::thread::yield_now());
-    // Whoever puts something there is found.
+    // A foreign file added afterwards is still found.
     let shard = records(&bench.root()).pop().unwrap().parent().unwrap().to_owned();
     std::fs::write(shard.join("notes"), "mine").unwrap();
     let refused = bench.prove_ownership(&of_tenant("a", 1).scope).unwrap_err();

@@ -1,4 +1,4 @@
-//! Two threads at one key.
+//! Tests of two threads that race on one key.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -21,7 +21,7 @@ fn beside(store: &Arc<Store>, other: impl Fn(&Store) + Send + 'static, main: imp
     thread.join().unwrap();
 }
 
-/// Whoever holds a node finds it, whatever it is called at the moment.
+/// A node ID leads to its value at every moment of a rename.
 #[test]
 fn a_value_is_found_while_it_is_being_renamed() {
     let bench = Bench::new(StoreSettings::default());
@@ -45,7 +45,7 @@ fn a_value_is_found_while_it_is_being_renamed() {
     bench.sound();
 }
 
-/// A look at one of two values that change places counts its own blocks, not the other's.
+/// Reading the attributes of a value during an exchange counts its own blocks, not those of the other value.
 #[test]
 fn a_look_during_an_exchange_counts_the_right_file() {
     let bench = Bench::new(StoreSettings::default());
@@ -62,7 +62,7 @@ fn a_look_during_an_exchange_counts_the_right_file() {
     bench.sound();
 }
 
-/// A name is a value or a directory, never both, whoever comes first.
+/// When a put and a mkdir race for one name, it becomes a value or a directory, never both.
 #[test]
 fn a_value_and_a_directory_of_one_name() {
     let bench = Bench::new(StoreSettings::default());
@@ -74,7 +74,7 @@ fn a_value_and_a_directory_of_one_name() {
             match put_in(&store, dir, b"x", b"value") {
                 Ok(_) => {
                     published += 1;
-                    // A directory may have come meanwhile only after the value went.
+                    // The directory cannot have been created while the value exists.
                     let gone = store.unlink(dir, b"x");
                     assert!(gone.is_ok(), "{gone:?}");
                 }

@@ -1,4 +1,5 @@
-//! Used space against the disk. A truncation frees blocks beyond a file's end here, as XFS does by itself.
+//! Tests that usage follows the disk when blocks beyond a file's end are freed. A truncation stands in for
+//! XFS doing so.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! What a start makes of what it finds.
+//! Tests of how a start handles damaged records and foreign files.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, symlink};
@@ -13,7 +13,8 @@ fn fifo(path: &Path) {
     rustix::fs::mknodat(rustix::fs::CWD, path, rustix::fs::FileType::Fifo, mode, 0).unwrap();
 }
 
-/// A store that holds `good`, and `bad` to be spoiled.
+/// Builds a store with the keys `good` and `bad`, and lets `spoil` damage the record of `bad` while it is
+/// closed.
 fn spoiled(spoil: impl FnOnce(&Bench, &Path)) -> Bench {
     let mut bench = Bench::new(StoreSettings::default());
     put(&bench, b"good", b"good").unwrap();
@@ -24,7 +25,8 @@ fn spoiled(spoil: impl FnOnce(&Bench, &Path)) -> Bench {
     bench
 }
 
-/// Only `good` is served; how many records were quarantined, which a second start does not count again.
+/// Asserts that only `good` is served, and that the first start quarantines `quarantined` records and the
+/// second none.
 #[track_caller]
 fn only_good(mut bench: Bench, quarantined: u64) {
     for expected in [quarantined, 0] {
@@ -58,7 +60,7 @@ fn staging_is_emptied() {
     only_good(bench, 0);
 }
 
-/// A record counts where its digest belongs. Elsewhere no key leads to it, and it is left to whoever put it there.
+/// A record in the wrong shard is a foreign file: it is not served, and is left in place.
 #[test]
 fn a_record_in_another_shard_is_no_record() {
     let bench = spoiled(|bench, bad| {
@@ -99,7 +101,7 @@ fn a_record_of_another_key_is_quarantined() {
     only_good(spoiled(|_, bad| rewrite(bad, |r| r.key = key(b"good"))), 1);
 }
 
-/// Each byte of the metadata that says whose record it is.
+/// Flips, in turn, each byte of the attribute that identifies the record.
 #[test]
 fn a_flipped_byte_of_the_identity_is_quarantined() {
     let packed = |path: &Path| os::xattr_get(File::open(path).unwrap(), XATTR, 4096).unwrap().unwrap();
@@ -152,7 +154,7 @@ fn a_record_that_is_spoiled_while_the_store_is_open_is_a_miss() {
             let bad = put(&bench, b"bad", b"bad").unwrap();
             spoil(&bench.record(b"bad"));
             if look {
-                // A bare look may be content with a file; it never fails.
+                // A mere stat may miss the damage, but never fails.
                 bench.attr(bad).unwrap();
             }
             assert_eq!(get(&bench, b"bad"), None, "case {n}");
@@ -163,7 +165,8 @@ fn a_record_that_is_spoiled_while_the_store_is_open_is_a_miss() {
     }
 }
 
-/// A stranger of every kind at every level: left, not followed, not served, never waited for.
+/// Foreign files of every type, at every level, are left in place. They are not followed or served, and never
+/// block the start.
 #[test]
 fn strangers_are_left_at_every_level() {
     let mut bench = Bench::new(StoreSettings::default());
@@ -186,7 +189,7 @@ fn strangers_are_left_at_every_level() {
         shard,
     ];
     for dir in &levels {
-        // Names that a reader could take for its own: a tenant, an epoch, a level of a shard, a record.
+        // Use names that look like a tenant, an epoch, a shard and a record.
         let level = ["0", "1"].into_iter().find(|name| !dir.join(name).exists()).unwrap();
         for name in ["tenant", "7", level, &"0".repeat(32)] {
             let path = dir.join(name);
@@ -247,14 +250,14 @@ fn a_value_that_was_being_edited_takes_its_length_from_the_file() {
         bench.sound();
         bench.drop_store();
     }
-    // Settled by the first start: a change behind the store's back is found out again.
+    // The first start ended the edit, so a later change from outside is detected as damage.
     File::options().write(true).open(bench.record(b"k")).unwrap().set_len(5).unwrap();
     bench.open();
     assert_eq!(get(&bench, b"k"), None);
     assert_eq!(bench.counters.quarantined.load(Ordering::Relaxed), 1);
 }
 
-/// Somebody deletes the records of a tenant, or all that is its, under the open store: what is written afterwards is there.
+/// After a tenant's directories are deleted from under the open store, new writes still succeed.
 #[test]
 fn directories_that_are_taken_away_are_made_again() {
     let mut bench = Bench::new(StoreSettings::default());
@@ -273,7 +276,7 @@ fn directories_that_are_taken_away_are_made_again() {
         put_in(&bench, below, b"deep", b"deep").unwrap();
     }
     for name in ["d0", "d1"] {
-        // Their values are misses, which is found when they are opened.
+        // The deleted values become misses when they are opened.
         let below = bench.child(dir, name.as_bytes()).unwrap();
         assert_eq!(read(&bench, bench.child(below, b"deep").unwrap()), None);
     }

@@ -1,4 +1,5 @@
-//! Removals of one store, without a ledger: what goes, what stays, who is refused.
+//! Tests of removals on one store, without a ledger: what is deleted, what stays, and which writes are
+//! refused.
 
 use std::os::unix::fs::PermissionsExt;
 use std::sync::mpsc;
@@ -18,7 +19,7 @@ pub(super) fn global(generation: u64) -> Pending {
     Pending { scope: Scope::Global, generation: Generation(generation), mode: Mode::Physical }
 }
 
-/// A removal from its first step to the opening of the scope.
+/// Runs a removal and reopens its scope.
 #[track_caller]
 fn remove(store: &Arc<Store>, removal: &Pending) {
     store.remove(removal).unwrap();
@@ -50,8 +51,8 @@ pub(super) fn of(store: &Store, name: &str) -> Vec<Vec<u8>> {
     tree(store).into_keys().filter(|(t, _)| t == name).map(|(_, path)| path).collect()
 }
 
-/// Somebody took a directory of a live store away by hand. A missing directory is an empty one: it holds up no removal,
-/// its own tenant's or a global one.
+/// A directory deleted by hand from a live store counts as empty. It blocks neither its tenant's removal nor
+/// a global one.
 #[test]
 fn a_missing_directory_is_an_empty_one() {
     for (gone, removal) in [("a", global(1)), ("a/0", global(1)), ("a", of_tenant("a", 1))] {
@@ -75,7 +76,8 @@ fn a_missing_directory_is_an_empty_one() {
     }
 }
 
-/// What cannot be made again is named in full, and the same request goes on once it can.
+/// If a file blocks a tenant's directory, the error gives its full path, and the removal succeeds once it is
+/// gone.
 #[test]
 fn what_stands_in_the_place_of_a_tenants_directory_is_named() {
     let bench = Bench::new(StoreSettings::default());
@@ -92,7 +94,7 @@ fn what_stands_in_the_place_of_a_tenants_directory_is_named() {
     bench.sound();
 }
 
-/// The proof walks into nothing that is mounted there, and says how to take it away.
+/// The proof of ownership does not enter a mount point, and its error says to unmount it.
 #[test]
 fn a_mount_inside_a_tenant_is_found_before_anything_changes() {
     let bench = Bench::new(StoreSettings::default());
@@ -121,7 +123,7 @@ fn a_mount_inside_a_tenant_is_found_before_anything_changes() {
     bench.sound();
 }
 
-/// A path is said once.
+/// The error of a refused removal contains the path only once.
 #[test]
 fn a_refusal_names_its_path_once() {
     let bench = Bench::new(StoreSettings::default());
@@ -137,7 +139,8 @@ fn a_refusal_names_its_path_once() {
     assert!(said.contains("--logical"), "{said}");
 }
 
-/// Whoever caches the names may hang: the removal goes on after a while, since nothing of it opens any more.
+/// If invalidating the kernel's cache hangs, the removal continues after a timeout, since the keys can no
+/// longer be opened.
 #[test]
 fn a_removal_does_not_wait_for_ever_until_its_nodes_are_forgotten() {
     let bench = Bench::new(StoreSettings::default());
@@ -200,7 +203,7 @@ fn a_global_removal_empties_every_tenant() {
     }
     assert!(beside.exists());
     bench.sound();
-    // What is made later is of that epoch from the start.
+    // A tenant created later starts in the global removal's epoch.
     fill(&bench, "c");
     assert_eq!(status_of(&bench, "c").0, 5);
     remove(&bench, &of_tenant("a", 6));
@@ -221,7 +224,7 @@ fn a_tenant_made_again_keeps_its_epoch() {
     assert_eq!(status_of(&bench, "a").0, 3);
 }
 
-/// Whoever comes while a tenant is removed by its name is refused for the moment, and waits: it is told to go on.
+/// Operations that were refused during a tenant's rmdir are woken by an event when it ends.
 #[test]
 fn who_waits_for_a_tenant_that_goes_is_told() {
     let bench = Bench::new(StoreSettings::default());
@@ -236,7 +239,7 @@ fn who_waits_for_a_tenant_that_goes_is_told() {
     assert!(events.try_iter().any(|event| matches!(event, Event::Opened)));
 }
 
-/// Nothing admitted before may commit after, whatever it is.
+/// No write that began before a removal can commit after it.
 #[test]
 fn what_was_admitted_before_a_removal_is_stale() {
     let bench = Bench::new(StoreSettings::default());
@@ -252,7 +255,7 @@ fn what_was_admitted_before_a_removal_is_stale() {
     remove(&bench, &of_tenant("a", 1));
     assert_eq!(names_in(&bench.root().join("data/.staging")), [""; 0], "they are given up at once");
     bench.retarget(&moved, dir, b"elsewhere").unwrap();
-    // Not even by naming the new epoch: it was not admitted under it.
+    // Claiming the new epoch does not help a write that began under the old one.
     told.expect_epoch(Epoch(1));
     for staged in [&mut staged, &mut moved, &mut told, &mut deep] {
         assert_eq!(bench.publish(staged, false).unwrap_err().kind(), Kind::Stale);
@@ -287,7 +290,7 @@ fn a_conditional_put_is_refused_once_the_scope_has_moved_on() {
     assert_eq!(of(&bench, "a"), [b"k"]);
 }
 
-/// Between the fence and the acknowledgement the scope takes nothing, and others do not notice.
+/// From the fence until the acknowledgement, the scope accepts no writes. Other tenants are unaffected.
 #[test]
 fn a_scope_is_closed_until_it_is_opened() {
     let bench = Bench::new(StoreSettings::default());
@@ -334,7 +337,7 @@ fn an_earlier_removal_does_not_open_a_scope_for_a_later_one() {
     assert_eq!(status_of(&bench, "a").0, 2);
 }
 
-/// Whoever caches the namespace hears of it, with every node that it still refers to, before the removal goes on.
+/// A removal sends the still-referenced nodes to the kernel's cache, and waits until they are invalidated.
 #[test]
 fn a_removal_waits_until_its_nodes_are_forgotten() {
     let bench = Bench::new(StoreSettings::default());
@@ -368,7 +371,7 @@ fn a_removal_waits_until_its_nodes_are_forgotten() {
     bench.sound();
 }
 
-/// Paths that cannot be proven to be a tenant's, one at a time: what to plant below `data/t/a`, and where.
+/// A description of a foreign file, and a function that plants it below `data/t/a`.
 type Plant = (&'static str, fn(&Path, &Path));
 
 fn plants() -> Vec<Plant> {
@@ -436,7 +439,8 @@ fn a_tenants_removal_is_refused_where_ownership_is_not_proven() {
         assert!(refused.to_string().contains("data/t/a/"), "{what}: {refused}");
         assert_eq!(tree(&bench), before, "{what}");
         bench.prove_ownership(&Scope::Tenant(tenant("b"))).expect(what);
-        // What appears after the proof is kept aside: it is neither deleted nor in the way.
+        // A foreign file that appears after the proof is quarantined. It is not deleted, and does not block
+        // the removal.
         remove(&bench, &of_tenant("a", 1));
         assert_eq!(names_in(&bench.root().join("data/.quarantine")).len(), 1, "{what}");
         assert_eq!(of(&bench, "a"), [b""; 0], "{what}");
@@ -482,7 +486,7 @@ fn a_logical_removal_hides_now_and_deletes_later() {
     assert_eq!(names_in(&trash), [""; 0]);
     assert_eq!(bench.status().used_bytes, 0);
     assert!(!bench.collect_trash().unwrap());
-    // A physical removal that follows takes along what a logical one has left.
+    // A later physical removal also deletes the trash of a logical one.
     fill(&bench, "a");
     remove(&bench, &Pending { mode: Mode::Logical, ..of_tenant("a", 2) });
     bench.reopen();
@@ -494,7 +498,8 @@ fn a_logical_removal_hides_now_and_deletes_later() {
     bench.sound();
 }
 
-/// A store that is opened with something pending keeps that scope closed, empty and unscanned, and applies it first.
+/// A store opened with a pending removal keeps that scope closed, empty and unscanned until the removal is
+/// applied.
 #[test]
 fn a_pending_scope_is_not_recovered() {
     let mut bench = Bench::new(StoreSettings::default());
@@ -542,7 +547,8 @@ pub(super) fn open_pending(root: &Path, pending: &[Pending]) -> Arc<Store> {
     panic!("the store stays locked");
 }
 
-/// The names of directories say it all: older than the marker is garbage, newer than anything known is a lost ledger.
+/// An epoch directory older than the marker is garbage. One newer than any known removal means that the
+/// ledger is outdated.
 #[test]
 fn epoch_directories_are_judged_by_the_markers() {
     let mut bench = Bench::new(StoreSettings::default());
@@ -563,7 +569,7 @@ fn epoch_directories_are_judged_by_the_markers() {
     bench.collect_trash().unwrap();
     bench.sound();
     bench.drop_store();
-    // An old record in the directory of the new epoch is no record of it.
+    // An old record copied into the new epoch's directory is not served.
     std::fs::remove_dir(bench.root().join("data/t/a/4")).unwrap();
     copy(&saved, &bench.root().join("data/t/a/4"));
     bench.open();
@@ -577,7 +583,8 @@ fn epoch_directories_are_judged_by_the_markers() {
     assert!(ledger() == before, "a refused start changed the ledger");
     assert_eq!(names_in(&bench.root()), beside, "a refused start made or took a file");
     assert!(refused.to_string().contains("data/t/a/5"), "{refused}");
-    // A removal that nobody knows any more has left this: what it has yet to delete would be its last trace.
+    // Trash from a removal that the ledger does not know also refuses the start, since it is that removal's
+    // only trace.
     std::fs::remove_dir(bench.root().join("data/t/a/5")).unwrap();
     let forgotten = bench.root().join("data/.trash/6");
     std::fs::create_dir(&forgotten).unwrap();
@@ -589,7 +596,7 @@ fn epoch_directories_are_judged_by_the_markers() {
     assert!(ledger() == before, "a refused start changed the ledger");
 }
 
-/// Others find room at once, also where the quota was full of what is being removed.
+/// Other tenants get the removed tenant's space at once, even if it had filled the quota.
 #[test]
 fn a_removal_makes_room_for_others_at_once() {
     let mut settings = StoreSettings::default();
@@ -618,7 +625,8 @@ fn modes_of_what_is_made_are_private() {
     assert_eq!(mode(""), 0o700, "the store's own directory keeps everybody else out");
 }
 
-/// Nothing is deleted to make room for what a removal must keep: it fails, says so, and can be repeated.
+/// If the quarantine is full, a removal deletes nothing to make room. It fails with a reason, and can be
+/// repeated.
 #[test]
 fn a_full_quarantine_fails_a_removal_and_loses_nothing() {
     let bench = Bench::new(StoreSettings::default());
@@ -680,7 +688,8 @@ fn the_table_of_tenants_does_not_grow_with_those_that_come_and_go() {
     let bench = Bench::new(StoreSettings::default());
     bench.stop_keeper();
     for n in 0..20 {
-        // Each begins before the last one ends, so the end of the table is often in use.
+        // Each tenant is created before the previous one is deleted, so the table's last entry is often in
+        // use.
         fill(&bench, &format!("pod-{}", n + 1));
         if n > 0 {
             remove(&bench, &of_tenant(&format!("pod-{n}"), n));

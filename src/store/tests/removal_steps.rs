@@ -1,4 +1,4 @@
-//! Every named step of a removal: failing while the process lives, crashing, and stalling while others go on.
+//! Injects an error, a crash and a stall at each fail point of a removal.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,7 +43,7 @@ fn removals() -> [Pending; 2] {
     [of_tenant("a", 1), global(1)]
 }
 
-/// What must hold once a removal went through, however long it took.
+/// Opens the scope and asserts that the removal is complete.
 #[track_caller]
 fn assert_removed(store: &Arc<Store>, removal: &Pending, what: &str) {
     store.open_scope(&removal.scope, removal.generation).unwrap();
@@ -71,7 +71,7 @@ fn a_failed_step_leaves_the_scope_closed_and_counted_and_can_be_repeated() {
             store.note_removal_failed(&removal.scope, removal.generation, &e);
             let applied = store.storage().applied().covers(&removal.scope, removal.generation);
             assert_eq!(applied, step == "removal.counters", "{step}");
-            // No false zero: what was counted is counted until all of it is gone for good.
+            // The usage stays counted until the removal has deleted everything.
             let now = status_of(store, "a");
             assert_eq!((now.2, now.3), (a.2, a.3), "{step}");
             assert_eq!(now.1, "failed", "{step}");
@@ -95,7 +95,7 @@ fn a_failed_step_leaves_the_scope_closed_and_counted_and_can_be_repeated() {
     }
 }
 
-/// A copy of the store's directory as it is at a step: what was visible survives the crash.
+/// Simulates a crash: copies the store when the removal reaches `step`, after `times_before` earlier hits.
 fn crashed_at(rig: &Rig, step: &'static str, times_before: usize, removal: &Pending) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let (from, to) = (rig.bench.root(), dir.path().join("store"));
@@ -125,14 +125,15 @@ fn a_crash_at_any_step_is_followed_by_the_same_removal() {
             let store = open_pending(&dir.path().join("store"), std::slice::from_ref(&removal));
             assert_eq!(of(&store, "a"), [b""; 0], "{step}: nothing of a pending scope is recovered");
             assert_eq!(status_of(&store, "a").1, "removing", "{step}");
-            // Where the marker is there, the agent does not even ask for this.
+            // If the marker exists, the agent would not even repeat the removal.
             store.remove(&removal).expect(step);
             assert_removed(&store, &removal, step);
         }
     }
 }
 
-/// The same between the marker and the counters of a logical one: what is in the trash is counted until it is deleted.
+/// If a logical removal fails between its marker and its counters, the trash stays counted until it is
+/// deleted.
 #[test]
 fn a_logical_removal_that_fails_at_its_counters_goes_on_counting_the_trash() {
     let rig = rig();
@@ -153,7 +154,7 @@ fn a_logical_removal_that_fails_at_its_counters_goes_on_counting_the_trash() {
     assert_sound(store);
 }
 
-/// A disk without a free block has no room for the trash: what a removal takes is deleted where it is.
+/// On a full disk, a removal deletes the records in place instead of moving them to the trash.
 #[test]
 fn a_removal_needs_no_room_for_the_trash() {
     let logical = Pending { mode: crate::scope::Mode::Logical, ..of_tenant("a", 1) };
@@ -173,7 +174,7 @@ fn a_removal_needs_no_room_for_the_trash() {
     }
 }
 
-/// A logical removal leaves its trash for later, unless the disk has no block for the directory that comes next.
+/// A logical removal empties its trash at once if the disk has no block for the next epoch's directory.
 #[test]
 fn a_logical_removal_deletes_at_once_what_the_next_epoch_needs() {
     let rig = rig();
@@ -184,7 +185,7 @@ fn a_logical_removal_deletes_at_once_what_the_next_epoch_needs() {
     assert_removed(store, &removal, "logical");
 }
 
-/// Another error of the trash is none of a full disk: nothing is deleted out of turn.
+/// Errors other than a full disk do not make a removal delete records in place.
 #[test]
 fn only_a_full_disk_has_records_deleted_where_they_are() {
     let rig = rig();
@@ -195,7 +196,7 @@ fn only_a_full_disk_has_records_deleted_where_they_are() {
     assert_ne!(names_in(&store.path().join("data/t/a/0")), [""; 0]);
 }
 
-/// An attempt that gets nowhere leaves no directory of its generation behind.
+/// A failed attempt leaves no empty generation directory in the trash.
 #[test]
 fn failed_attempts_leave_no_empty_directories() {
     let rig = rig();
@@ -211,7 +212,7 @@ fn failed_attempts_leave_no_empty_directories() {
     assert_eq!(names_in(&trash), [""; 0]);
 }
 
-/// Some records could not be deleted: nothing is acknowledged, zeroed or forgotten.
+/// If some records cannot be deleted, the removal is not marked as applied and the usage stays unchanged.
 #[test]
 fn a_partial_deletion_is_counted_in_full_and_repeated() {
     let rig = rig();
@@ -226,7 +227,7 @@ fn a_partial_deletion_is_counted_in_full_and_repeated() {
     assert_removed(&rig.bench, &of_tenant("a", 1), "after a partial deletion");
 }
 
-/// The disk itself refuses one record; the error names it.
+/// The filesystem refuses to delete one record, and the error names it.
 #[test]
 fn a_record_that_cannot_be_deleted_is_named() {
     let rig = rig();
@@ -255,7 +256,7 @@ fn find(dir: &Path, name: &str) -> PathBuf {
     PathBuf::from(String::from_utf8(found.stdout).unwrap().trim())
 }
 
-/// Stalls whoever comes to a step, until it is told to go on.
+/// Blocks each thread that reaches a fail point, until the test releases it.
 struct Stall {
     step: &'static str,
     came: mpsc::Receiver<()>,
@@ -269,7 +270,7 @@ impl Stall {
         let wait = Mutex::new(wait);
         let stall = move || {
             if sender.send(()).is_ok() {
-                // The end of the test lets everybody go.
+                // Dropping the sender at the end of the test releases all threads.
                 wait.lock().recv().unwrap_or_default();
             }
         };
@@ -284,7 +285,7 @@ impl Stall {
     }
 }
 
-/// A write that holds its lease finishes first, and its value goes with the rest.
+/// A write that holds its lease finishes first, and the removal then deletes its value too.
 #[test]
 fn a_commit_in_progress_finishes_before_anything_is_deleted() {
     let rig = rig();
@@ -348,7 +349,7 @@ fn other_tenants_go_on_during_a_removal() {
     }
 }
 
-/// The quota fills up while another tenant's removal hangs: what must go goes, from those that are open.
+/// While one tenant's removal is stalled, a full quota still evicts keys of the other tenants.
 #[test]
 fn eviction_goes_on_during_another_tenants_stalled_removal() {
     let mut settings = StoreSettings::default();
@@ -398,10 +399,10 @@ fn a_removal_ends_where_it_is_when_the_store_closes() {
     assert_removed(&store, &of_tenant("a", 1), "after a stop");
 }
 
-/// What is left, and how it comes to be there.
+/// The path of a leftover, and a function that creates it.
 type Left = (&'static str, fn(&Path));
 
-/// What is found when the removal looks again makes the attempt fail, whatever deletion said.
+/// A leftover found by the removal's verification fails the attempt, even if every deletion succeeded.
 #[test]
 fn what_is_left_when_a_removal_looks_again_is_no_success() {
     let left: [Left; 4] = [
@@ -431,7 +432,7 @@ fn what_is_left_when_a_removal_looks_again_is_no_success() {
     }
 }
 
-/// The same of a value that was being written.
+/// A staged file that remains after the deletion fails the attempt.
 #[test]
 fn a_staged_value_that_is_left_is_no_success() {
     let rig = rig();

@@ -1,4 +1,4 @@
-//! Directories that are renamed with what is in them: at every moment everything is there, under one name.
+//! Tests of directory renames: at every moment, each key exists under exactly one name.
 
 use std::cell::Cell;
 use std::process::Command;
@@ -15,7 +15,8 @@ use crate::store::recovery::fsck::FsckIssue;
 
 type Tree = BTreeMap<(String, Vec<u8>), Content>;
 
-/// `from` with a value, a link, and a directory with a value; `to`, which is empty.
+/// Builds a store with the empty directory `to`, and `from`, which holds a value, a symlink and a
+/// subdirectory with a value.
 fn rig() -> Bench {
     let bench = Bench::new(StoreSettings::default());
     let [from, _] =
@@ -40,7 +41,7 @@ fn is_settled(store: &Store) -> bool {
     !store.home(&Tenant::default_tenant()).unwrap().relocation.is_under_way()
 }
 
-/// The rig with `other`, a directory that has a name in common with `from`, and the value `value`.
+/// Extends `rig` with the value `value` and the directory `other`, which shares an entry name with `from`.
 fn exchange_rig() -> Bench {
     let bench = rig();
     let other = bench.make_dir(default_dir(&bench), b"other", OWNER).unwrap();
@@ -54,7 +55,7 @@ fn exchange(store: &Arc<Store>, other: &[u8]) -> Result<()> {
     store.rename((top, other), (top, b"from"), RenameHow::Exchange).map(drop)
 }
 
-/// A tree in which each of these subtrees has its new name.
+/// Returns `tree` with each `(from, to)` rename in `names` applied.
 fn moved(tree: &Tree, names: &[(&[u8], &[u8])]) -> Tree {
     let now = |path: &[u8]| {
         let new = names.iter().find_map(|(from, to)| key(path).renamed(&key(from), &key(to)).unwrap());
@@ -71,9 +72,10 @@ fn exchanged(tree: &Tree, other: &[u8]) -> Tree {
     moved(tree, &[(b"from", other), (other, b"from")])
 }
 
-/// Copies the store before each call that `change` makes of the disk, and opens each copy: it has the tree of before or of after.
+/// Simulates a crash before each disk call of `change`, and asserts that each copy opens with the old tree or
+/// with `after`.
 fn sweep_crashes(bench: &Bench, change: impl FnOnce() -> Result<()>, after: &Tree) {
-    // It would have some records follow itself.
+    // Stop the keeper, which would move some of the records itself.
     bench.stop_keeper();
     let before = tree(bench);
     let copies = tempfile::tempdir().unwrap();
@@ -81,7 +83,7 @@ fn sweep_crashes(bench: &Bench, change: impl FnOnce() -> Result<()>, after: &Tre
     let (from, to, count) = (bench.root(), copies.path().to_owned(), std::rc::Rc::clone(&calls));
     at_calls(Some(Box::new(move |call: &str| {
         if ["open", "stat", "statfs", "getxattr"].contains(&call) {
-            // It changes nothing: the next call finds the same.
+            // This call changes nothing, so the copy at the next call covers it.
             return None;
         }
         let to = to.join(count.replace(count.get() + 1).to_string());
@@ -124,7 +126,8 @@ fn a_crash_at_any_call_leaves_a_directory_exchanged_or_not() {
     }
 }
 
-/// The records stop after each number of steps. Meanwhile the file under a key's digest may be the other directory's.
+/// Stops moving records after each number of steps. At that point, the file under a key's digest may belong
+/// to the other directory.
 #[test]
 fn at_every_step_of_an_exchange_a_key_leads_to_its_own_record() {
     for steps in 0..12 {
@@ -164,7 +167,8 @@ fn at_every_step_of_an_exchange_a_key_leads_to_its_own_record() {
     }
 }
 
-/// The disk refuses to have records follow: they are served, changed and deleted where they stand, and their old names stay theirs.
+/// While moving records fails, they are served, changed and deleted in place, and their old names stay
+/// reserved.
 #[test]
 fn records_that_have_yet_to_follow_are_as_good_as_others() {
     let mut bench = rig();
@@ -182,7 +186,7 @@ fn records_that_have_yet_to_follow_are_as_good_as_others() {
     expected.insert(path(b"to/k"), Content::Value { bytes: b"va".to_vec(), pinned: true });
     expected.remove(&path(b"to/link"));
     assert_eq!(tree(&bench), expected);
-    // Nothing gets one of the old names, and nothing takes the place of a record that is elsewhere.
+    // The old names cannot be reused, and a record that has not moved yet cannot be replaced.
     assert!(bench.make_dir(default_dir(&bench), b"from", OWNER).is_err());
     assert!(put_in(&bench, to, b"k", b"new").is_err());
     assert!(rename(&bench, b"to", b"third").is_err());
@@ -205,7 +209,7 @@ fn records_that_have_yet_to_follow_are_as_good_as_others() {
     bench.sound();
 }
 
-/// More than a rename waits for: the keeper has them follow, while they are evicted, removed and written.
+/// The rename leaves most records for the keeper to move, while keys are evicted, removed and written.
 #[test]
 fn a_large_directory_is_renamed_while_it_is_used() {
     const KEYS: usize = 3000;
@@ -316,7 +320,8 @@ fn a_rename_that_an_older_release_began_after_a_removal_is_finished() {
         fail::cfg("rename.follow", &format!("{steps}*off->return")).unwrap();
         bench.rename((top, b"from"), (top, b"to"), RenameHow::Exchange).unwrap();
         note_without_epoch(&bench, Target::ExchangedDirectory, steps / 2);
-        // As after a new shard: only the records show that the rename is of this epoch.
+        // Touch the epoch directory, as a new shard would. Then only the records show that the rename belongs
+        // to this epoch.
         let tenant_epoch = bench.home(&Tenant::default_tenant()).unwrap();
         tenant_epoch.dir.with(|dir| os::set_times(dir, os::SetTime::Keep, os::SetTime::Now)).unwrap();
         bench.drop_store();

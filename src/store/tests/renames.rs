@@ -1,4 +1,4 @@
-//! Renames that the model does not reach.
+//! Tests of renames that the model tests do not cover.
 
 use std::os::unix::fs::FileExt;
 
@@ -9,7 +9,7 @@ fn long(first: u8) -> Vec<u8> {
     [&[first], &[b'L'; 2500][..]].concat()
 }
 
-/// A copy would not see what the writer still writes.
+/// A rename by copying would lose the writer's later writes.
 #[test]
 fn a_long_key_that_is_being_edited_is_not_renamed_by_copying() {
     let bench = Bench::new(StoreSettings::default());
@@ -50,7 +50,7 @@ fn listed(bench: &Bench, behind: u64) -> Vec<(u64, String)> {
     listing.iter().map(|e| (e.cookie, String::from_utf8_lossy(e.name).into_owned())).collect()
 }
 
-/// Who lists a new file early and goes on once it is published meets it once.
+/// A listing that began while a value was staged, and continues after its publication, shows it once.
 #[test]
 fn a_value_is_published_where_it_was_listed() {
     let bench = Bench::new(StoreSettings::default());
@@ -67,7 +67,7 @@ fn a_value_is_published_where_it_was_listed() {
     bench.sound();
 }
 
-/// Whoever renames each entry that a listing shows comes to its end, and a busy key is not met again behind itself.
+/// A listing ends even if each entry is renamed as it is listed, and a rewritten key does not appear twice.
 #[test]
 fn a_name_keeps_its_place_in_listings() {
     let bench = Bench::new(StoreSettings::default());

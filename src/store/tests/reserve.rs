@@ -1,4 +1,4 @@
-//! A tenant's reserve: what others' pressure leaves it.
+//! Tests of a tenant's reserve: the bytes that other tenants' writes cannot evict.
 
 use super::room::{KIB, VALUE, of_size, with_limits};
 use super::*;
@@ -6,7 +6,7 @@ use crate::config::{PolicyName, limits};
 
 const VALUE_BYTES: u64 = VALUE.len() as u64;
 
-/// A tenant `t` with this reserve and these keys, one value each.
+/// Creates the tenant `t` with a reserve of `bytes`, and puts a value under each of `names`.
 fn reserving(bench: &Bench, bytes: u64, names: &[&[u8]]) -> NodeId {
     let node = bench.make_tenant(b"t", 0o755, 0, 0).unwrap();
     bench.set_tenant_reserve(&tenant("t"), Some(bytes)).unwrap();
@@ -26,7 +26,7 @@ fn others_never_take_a_tenant_below_its_reserve() {
     for policy in [PolicyName::Fifo, PolicyName::Lru] {
         let bench = with_limits(256, None, policy);
         let t = reserving(&bench, 2 * VALUE_BYTES, &[b"x", b"y", b"z"]);
-        // The coldest three are t's: what it has above its reserve goes, the rest stays, whatever comes.
+        // The three coldest keys are t's. Only the one above its reserve is evicted.
         for n in 0..20 {
             put(&bench, format!("k{n:02}").as_bytes(), &VALUE).unwrap();
         }
@@ -35,7 +35,7 @@ fn others_never_take_a_tenant_below_its_reserve() {
         bench.evict_to_percent(0);
         assert_eq!((names_of(&bench, t).len(), names(&bench).len()), (2, 0), "{policy:?}");
         bench.sound();
-        // Without it they are as others are.
+        // Without the reserve, t's keys are evicted like any others.
         bench.set_tenant_reserve(&tenant("t"), None).unwrap();
         bench.evict_to_percent(0);
         assert_eq!(names_of(&bench, t), [""; 0], "{policy:?}");
@@ -51,7 +51,7 @@ fn what_cannot_fit_beside_reserves_evicts_nothing() {
     assert_eq!(put(&bench, b"large", &[1; 160 * 1024]).unwrap_err().kind(), Kind::NoSpace);
     assert_eq!((names_of(&bench, t).len(), names(&bench)), (2, vec!["a".to_owned()]));
     assert_eq!(bench.counters.evicted_keys(), 0);
-    // What does fit beside them takes what is nobody's.
+    // A value that fits beside the reserve evicts only unreserved keys.
     put(&bench, b"fits", &[1; 120 * 1024]).unwrap();
     assert_eq!((names_of(&bench, t).len(), names(&bench)), (2, vec!["fits".to_owned()]));
     bench.sound();
@@ -65,16 +65,16 @@ fn a_tenants_own_values_take_from_others_first_and_then_from_its_own() {
     for name in [b"y", b"z"] {
         put_in(&bench, t, name, &VALUE).unwrap();
     }
-    // Its reserve is not reached: room comes from `a`, although `x` is colder.
+    // Tenant t is within its reserve, so `a` is evicted although `x` is colder.
     put_in(&bench, t, b"w", &VALUE).unwrap();
     assert_eq!(
         (names_of(&bench, t), names(&bench)),
         (["x", "y", "z", "w"].map(str::to_owned).to_vec(), vec![])
     );
-    // Everything is its own now: its coldest goes.
+    // Tenant t now fills the store, so its own coldest key is evicted.
     put_in(&bench, t, b"v", &VALUE).unwrap();
     assert_eq!(names_of(&bench, t), ["y", "z", "w", "v"]);
-    // The others find no room, and nothing goes for them.
+    // Other tenants find no room, and evict nothing.
     assert_eq!(put(&bench, b"b", &VALUE).unwrap_err().kind(), Kind::NoSpace);
     assert_eq!(names_of(&bench, t), ["y", "z", "w", "v"]);
     bench.sound();
@@ -100,13 +100,13 @@ fn reserves_that_cannot_be_kept_are_refused() {
     assert_eq!((bench.quota_bytes(), bench.tenant_limits(&u).unwrap()), (256 * KIB, Default::default()));
     bench.set_tenant_quota(&t, Some(200 * KIB)).unwrap();
     refused(bench.set_tenant_reserve(&t, Some(201 * KIB)), "more than the quota of tenant t");
-    // At once they are judged by what results.
+    // Limits that change together are validated by their result.
     bench
         .change_tenant_limits(&t, |l| (l.quota_bytes, l.reserve_bytes) = (Some(100 * KIB), Some(50 * KIB)))
         .unwrap();
     bench.set_quota_bytes(199 * KIB).unwrap();
     bench.set_quota_bytes(256 * KIB).unwrap();
-    // They last, and a start with less is refused.
+    // The limits survive a restart, and a start with a smaller quota is refused.
     bench.close_and_reopen();
     let limits = bench.tenant_limits(&t).unwrap();
     assert_eq!((limits.quota_bytes, limits.reserve_bytes), (Some(100 * KIB), Some(50 * KIB)));
@@ -116,14 +116,14 @@ fn reserves_that_cannot_be_kept_are_refused() {
     less.quota.size_bytes = Some(49 * KIB);
     let refusal = open_when_free(&bench.root(), &less).expect_err("the reserves do not fit");
     assert!(refusal.to_string().contains("store's quota"), "{refusal}");
-    // What a tenant reserved goes with it.
+    // Deleting a tenant releases its reserve.
     bench.open();
     bench.remove_tenant(b"t").unwrap();
     bench.set_tenant_reserve(&u, Some(256 * KIB)).unwrap();
 }
 
-/// A search steps over a key that a reserve protects once, whatever number of them there is, and a bounded number of
-/// them at once; none of them loses its place among its tenant's.
+/// The search for a victim skips each key that a reserve protects only once, and a bounded number at a time.
+/// The keys keep their order within their tenant.
 #[test]
 fn protected_keys_are_stepped_over_once() {
     const COLD: usize = limits::SET_ASIDE_AT_ONCE + 200;
@@ -137,7 +137,7 @@ fn protected_keys_are_stepped_over_once() {
         COLD as u64 * 4 * KIB,
         "blocks of 4 KiB are what this counts in"
     );
-    // As keys that were not finished just now: those go last.
+    // Restart, so that the keys lose the protection of just-closed values.
     bench.close_and_reopen();
     let t = bench.tenant_node(&tenant("t")).unwrap();
     let in_order = |bench: &Bench| {
@@ -152,7 +152,8 @@ fn protected_keys_are_stepped_over_once() {
     }
     assert_eq!((in_order(&bench), names(&bench).len()), (4, 4));
     bench.sound();
-    // One that is used is in the order again; of the others the coldest goes once there is more than the reserve.
+    // A used key returns to the eviction order. Once the tenant exceeds its reserve, its coldest other key is
+    // evicted.
     let first = bench.child(t, b"0000").unwrap();
     bench.touch(first, None);
     assert_eq!(in_order(&bench), 5);
@@ -160,7 +161,7 @@ fn protected_keys_are_stepped_over_once() {
     put(&bench, b"z", &VALUE).unwrap();
     assert!(bench.child(t, b"0000").is_some() && bench.child(t, b"0001").is_none());
     assert_eq!(names_of(&bench, t).len(), COLD);
-    // The order of all of them lasts.
+    // The order of the protected keys survives a restart.
     bench.close_and_reopen();
     let t = bench.tenant_node(&tenant("t")).unwrap();
     bench.set_tenant_reserve(&tenant("t"), None).unwrap();

@@ -51,7 +51,7 @@ fn what_is_pinned_counts_before_anything_is_evicted() {
     bench.sound();
 }
 
-/// Of two tenants whose users pin all they can, neither keeps the other from writing.
+/// Even if the users of two tenants pin all they can, other writes still find room.
 #[test]
 fn pins_leave_room_for_other_tenants() {
     let bench = of_size(2048);
@@ -72,7 +72,7 @@ fn pins_leave_room_for_other_tenants() {
         assert!(pinned >= 7, "{pinned}");
         let refused = put_pinned(dir, "more", user).unwrap_err();
         assert_eq!(refused.kind(), Kind::TenantQuota);
-        // Another way to the same, and one that adds nothing.
+        // Pinning an existing value is refused too, but rewriting a pinned one at the same size is not.
         let plain = put_in(&bench, dir, b"plain", &VALUE).unwrap();
         let record = File::open(record_path(&bench.root(), name, b"plain", RecordKind::File)).unwrap();
         crate::os::chown(&record, Some(1502), None).unwrap();
@@ -85,7 +85,7 @@ fn pins_leave_room_for_other_tenants() {
     bench.sound();
 }
 
-/// One that is replaced by a larger value, or grows in place, holds no more than may be pinned.
+/// A pinned value cannot exceed the limit on pinned bytes, whether it is replaced or grows in place.
 #[test]
 fn a_pinned_value_does_not_outgrow_what_may_be_pinned() {
     let bench = of_size(2048);
@@ -107,11 +107,11 @@ fn a_pinned_value_does_not_outgrow_what_may_be_pinned() {
     assert!(bench.is_pinned(id));
     let (file, _) = bench.begin_edit(id).unwrap().unwrap();
     bench.closes_edit(id, &file).unwrap();
-    // Where the daemon is asked first, nothing of it is written.
+    // A write that goes through the daemon is refused in advance.
     assert_eq!(bench.room_to_edit(id, &file, 1500 << 10).unwrap_err().kind(), Kind::TenantQuota);
     bench.room_to_edit(id, &file, 200 << 10).unwrap();
     assert!(bench.is_pinned(id));
-    // The kernel asks nobody: the value is kept, the pin is not, and its writer is told.
+    // A passthrough write cannot be refused. The value is kept but unpinned, and the close fails.
     (&*file).write_all(&vec![8; 1500 << 10]).unwrap();
     assert_eq!(bench.closes_edit(id, &file).unwrap_err().kind(), Kind::TenantQuota);
     assert!(!bench.is_pinned(id));
@@ -156,13 +156,13 @@ fn a_quota_below_what_is_pinned_is_refused() {
     bench.sound();
 }
 
-/// The old value counts until the new one stands: a neighbour goes, not the target.
+/// The old value counts until its replacement is published, and another key is evicted to make room.
 #[test]
 fn a_replacement_reserves_its_whole_size_and_protects_its_target() {
     let bench = three();
     put(&bench, b"a", &[1; 128 * 1024]).unwrap();
     assert_eq!(names(&bench), ["a", "c"]);
-    // Not even alone would both fit: the old value stays.
+    // The old and new values together exceed the quota, so the old one stays.
     assert_eq!(put(&bench, b"a", &[2; 160 * 1024]).unwrap_err().kind(), Kind::NoSpace);
     assert_eq!(get(&bench, b"a").unwrap(), [1; 128 * 1024]);
     assert_eq!(names(&bench), ["a", "c"]);
@@ -171,7 +171,7 @@ fn a_replacement_reserves_its_whole_size_and_protects_its_target() {
 
 #[test]
 fn publications_never_pass_the_quota_whatever_their_metadata_takes() {
-    // The value alone would fit once more, with its metadata it does not.
+    // One more value would fit, but not with the block that its long key needs.
     let bench = of_size(60);
     for n in 0..40_u32 {
         let name = [&[b'L'; 2500][..], &n.to_be_bytes().map(|b| b + b'0')].concat();
@@ -206,7 +206,7 @@ fn a_tenant_quota_evicts_the_tenants_own_keys() {
     assert_eq!((bench.child(node, b"x"), names(&bench)), (None, vec!["a".to_owned()]));
     let large = put_in(&bench, node, b"large", &[1; 129 * 1024]).unwrap_err();
     assert_eq!(large.kind(), Kind::TenantQuota);
-    // Nothing of the tenant may go any more.
+    // Pin the tenant's remaining keys, so that none can be evicted.
     for name in [b"y", b"z"] {
         bench.set_pinned(bench.child(node, name).unwrap(), true).unwrap();
     }
@@ -215,7 +215,7 @@ fn a_tenant_quota_evicts_the_tenants_own_keys() {
     bench.sound();
 }
 
-/// What can never fit beside the tenant's pinned values costs it nothing.
+/// A value that cannot fit beside the tenant's pinned values evicts none of its keys.
 #[test]
 fn a_tenant_keeps_its_keys_when_the_value_cannot_fit_anyway() {
     let bench = of_size(1024);
@@ -270,7 +270,7 @@ fn one_victim_that_cannot_be_removed_does_not_stop_eviction() {
     bench.sound();
 }
 
-/// Puts that leave the keeper its time never wait for an eviction; those that do not find room all the same.
+/// Puts never evict inline if the keeper has time to run. Faster puts evict inline, and still succeed.
 #[test]
 fn evictions_are_in_line_only_where_the_keeper_cannot_be_ahead() {
     let quota = Quota { size_bytes: Some(4096 * KIB), max_keys: None, high_percent: 97, low_percent: 95 };
@@ -278,7 +278,7 @@ fn evictions_are_in_line_only_where_the_keeper_cannot_be_ahead() {
     let inline = |bench: &Bench| bench.counters.evictions_inline.load(Ordering::Relaxed);
     let high = 4096 * KIB * 97 / 100;
     for n in 0..200_u32 {
-        // 1.6 % of the quota: from the high mark it still fits.
+        // Each value is 1.6 % of the quota, so it fits above the high watermark.
         put(&bench, &n.to_be_bytes().map(|b| b + b'0'), &VALUE).unwrap();
         while bench.usage(None).0 > high {
             std::thread::yield_now();
@@ -286,7 +286,7 @@ fn evictions_are_in_line_only_where_the_keeper_cannot_be_ahead() {
     }
     assert!(bench.counters.evicted_keys() >= 200 - 64);
     assert_eq!(inline(&bench), 0);
-    // From the low mark to the quota there is less than one of these: whoever comes makes room for itself.
+    // These values exceed the gap between the low watermark and the quota, so each put must evict inline.
     let large = vec![1; 320 * 1024];
     for n in 0..8_u32 {
         put(&bench, &[b'L', n as u8 + b'0'], &large).unwrap();
@@ -296,7 +296,7 @@ fn evictions_are_in_line_only_where_the_keeper_cannot_be_ahead() {
     bench.sound();
 }
 
-/// A quota that was cut far is the keeper's to reach: a put frees twice what it adds, whatever there is above.
+/// After a large quota cut, a put frees only twice what it adds. The keeper evicts the rest.
 #[test]
 fn a_put_does_not_wait_for_all_that_a_smaller_quota_asks_for() {
     let bench = of_size(16384);
@@ -313,7 +313,7 @@ fn a_put_does_not_wait_for_all_that_a_smaller_quota_asks_for() {
     bench.set_quota_bytes(40 * one).unwrap();
     put(&bench, b"y", &VALUE).unwrap();
     assert_eq!((bench.usage(None).1, inline()), (98, 4));
-    // A value beyond the quota still does not fit, and costs nobody anything.
+    // A value larger than the quota still fails, and evicts nothing.
     let large = vec![1; 21 * one as usize];
     assert_eq!(put_in(&bench, node, b"z", &large).unwrap_err().kind(), Kind::TenantQuota);
     assert_eq!((bench.usage(None).1, inline()), (98, 4));
@@ -332,7 +332,7 @@ fn a_quota_of_nothing_is_refused() {
     assert_eq!(bench.tenant_limits(&tenant("default")).unwrap().quota_bytes, None);
 }
 
-/// Growth in place is nobody else's cost, until it has come to rest.
+/// A value that is still growing in place evicts no other key.
 #[test]
 fn an_edit_that_outgrows_the_quota_takes_only_its_own_key() {
     let bench = of_size(256);
@@ -364,7 +364,7 @@ fn an_edit_that_outgrows_the_quota_takes_only_its_own_key() {
     bench.sound();
 }
 
-/// Below the high watermark one tenant's quota is nothing to the others.
+/// Below the high watermark, one tenant exceeding its quota evicts no keys of others.
 #[test]
 fn a_tenant_over_its_quota_costs_others_nothing() {
     let quota = Quota { size_bytes: Some(1024 * KIB), max_keys: None, high_percent: 90, low_percent: 10 };
@@ -382,7 +382,8 @@ fn a_tenant_over_its_quota_costs_others_nothing() {
     bench.sound();
 }
 
-/// A tenant that cannot come back under its quota, since all it has is pinned, is no excuse for another.
+/// A tenant that stays over its quota because of pins does not keep the keeper from evicting for another
+/// tenant.
 #[test]
 fn the_keeper_brings_every_tenant_back_that_it_can() {
     let bench = of_size(1024);
@@ -396,7 +397,7 @@ fn the_keeper_brings_every_tenant_back_that_it_can() {
     for key in [b"x", b"y"] {
         bench.set_pinned(bench.child(t, key).unwrap(), true).unwrap();
     }
-    // It would be refused now; a store may have it from before.
+    // Set the quota directly: the API refuses it now, but an older store may have it.
     let number = bench.home(&tenant("t")).unwrap().number;
     bench.index.lock().change_tenant(number, |entry| entry.quota_bytes = Some(64 * KIB));
     bench.set_tenant_quota(&tenant("u"), Some(64 * KIB)).unwrap();
@@ -407,12 +408,13 @@ fn the_keeper_brings_every_tenant_back_that_it_can() {
     bench.sound();
 }
 
-/// The watch finds it too large between the publication's look at it and its rename: it is published whole.
+/// If the write watch finds a value too large after its publication has begun, the value is still published
+/// whole.
 #[cfg(feature = "failpoints")]
 #[test]
 fn a_value_on_its_way_into_place_is_not_emptied() {
     let bench = of_size(256);
-    // They would look at the quota too.
+    // Stop the background threads, which would check the quota too.
     bench.stop_keeper();
     let _scenario = fail::FailScenario::setup();
     let (store, looks) = (Arc::downgrade(&bench), Arc::new(std::sync::atomic::AtomicUsize::new(0)));
@@ -428,7 +430,7 @@ fn a_value_on_its_way_into_place_is_not_emptied() {
     put(&bench, b"a", &VALUE).unwrap();
     fail::remove("publish.rename");
     assert_eq!(get(&bench, b"a").unwrap(), VALUE);
-    // Before its publication has begun it is lost, and that is told.
+    // Before its publication begins, the value is discarded and the publication fails.
     let mut staged = stage(&bench, default_dir(&bench), b"b", &VALUE).unwrap();
     look();
     assert_eq!(bench.publish(&mut staged, false).unwrap_err().kind(), Kind::NoSpace);
@@ -437,7 +439,7 @@ fn a_value_on_its_way_into_place_is_not_emptied() {
     bench.sound();
 }
 
-/// One that its disk holds up for long, while others go on writing past the quota.
+/// A slow truncation of one oversized value does not delay that of others which are written past the quota.
 #[cfg(feature = "failpoints")]
 #[test]
 fn values_are_emptied_beside_each_other() {
@@ -470,7 +472,7 @@ fn values_are_emptied_beside_each_other() {
     }
 }
 
-/// A value that is begun at the very moment when the watch would rest, and believes it awake.
+/// A write begins just as the write watch is about to sleep, so the writer thinks that it is awake.
 #[cfg(feature = "failpoints")]
 #[test]
 fn the_watch_does_not_rest_beside_a_writer() {
@@ -490,8 +492,8 @@ fn the_watch_does_not_rest_beside_a_writer() {
     assert!(bench.writes.may_rest(), "it was given up");
 }
 
-/// Where all others were used more often, the value that was published last is the coldest. What was written just now is not what the
-/// watermarks take.
+/// Background eviction spares the value published last, even if it is the coldest because all others were
+/// used more often.
 #[test]
 fn the_watermarks_leave_what_was_published_last() {
     for policy in [PolicyName::Mq, PolicyName::MqChain] {

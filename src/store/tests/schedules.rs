@@ -1,7 +1,8 @@
-//! Operations on a real store, in the orders that a scheduler chooses (`sync::scheduled`). Beside the production code stand
-//! faulty operations, one fault each, which it must find: if one is not found, the orders are too few or the checks too weak.
+//! Runs concurrent operations on a real store, in interleavings that `sync::scheduled` chooses. Some tests
+//! use a deliberately faulty operation, which must be caught: if it is not, the interleavings are too few or
+//! the checks too weak.
 //!
-//! `FENCEFS_TEST_SCHEDULES=N` runs N times as many orders.
+//! `FENCEFS_TEST_SCHEDULES=N` runs N times as many interleavings.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -18,10 +19,11 @@ use crate::store::removal::fence::Fence;
 use crate::sync::scheduled::{explore, find, point};
 
 static VALUE: [u8; 20_000] = [7; 20_000];
-/// A value and its attribute.
+/// The disk space of one test value, with the block for its attribute.
 const VALUE_BYTES: u64 = 20_480;
 
-/// A store without threads of its own, which would know of no schedule, and with room for so many values.
+/// Creates a store with room for `values` values, and without background threads, which the scheduler cannot
+/// control.
 fn quiet(values: u64) -> Bench {
     let quota = Quota {
         size_bytes: Some(values * VALUE_BYTES + 4096),
@@ -37,7 +39,7 @@ fn quiet(values: u64) -> Bench {
     bench
 }
 
-/// Runs an operation beside the others.
+/// Runs an operation on a new thread that the scheduler controls.
 fn beside<T: Send + 'static>(
     store: &Arc<Store>,
     run: impl FnOnce(&Arc<Store>) -> T + Send + 'static,
@@ -46,7 +48,7 @@ fn beside<T: Send + 'static>(
     thread::spawn(move || run(&store))
 }
 
-/// Does what a closed fence refuses again, as the mount does once it opens.
+/// Retries `run` while a closed fence refuses it, as the mount does.
 fn when_open<T>(mut run: impl FnMut() -> Result<T>) -> Result<T> {
     loop {
         match run() {
@@ -69,7 +71,7 @@ fn put_beside(store: &Arc<Store>, dir: NodeId, name: &[u8]) -> Option<Epoch> {
     }
 }
 
-/// As an event loop does, and the thread that it hands over to.
+/// Runs `serve` as the mount does: first without blocking, as on the event loop, then again if it must wait.
 fn as_a_request<T>(serve: impl Fn() -> Result<T>) -> Result<T> {
     match at_once(&serve) {
         Err(e) if e.kind() == Kind::WouldWait => serve(),
@@ -81,7 +83,7 @@ fn open_beside(store: &Store, id: NodeId) -> Result<Option<OpenValue>> {
     as_a_request(|| store.open_value(id, None))
 }
 
-/// Whoever finds a key reads all of its value.
+/// Reads a key twice, and asserts that any value found is complete.
 fn read_beside(store: &Arc<Store>, dir: NodeId, name: &[u8]) {
     for _ in 0..2 {
         if let Some(id) = store.child(dir, name)
@@ -112,8 +114,8 @@ fn logical(epoch: Epoch) -> Pending {
     }
 }
 
-/// A put that a removal finds under way or that comes after it, a reader, and the removal: what was acknowledged under an
-/// epoch is there exactly as long as that epoch is. `wire` changes the store once the value is staged.
+/// Races puts and a reader against a removal. A published value must exist exactly as long as its epoch.
+/// `wire` can inject a fault once the first value is staged.
 fn put_beside_removal(store: &Arc<Store>, remove: fn(&Arc<Store>, &Pending), wire: fn(&Arc<Store>)) {
     let dir = default_dir(store);
     let next = Epoch(store.home_of(dir).unwrap().epoch.0 + 1);
@@ -156,7 +158,7 @@ fn in_every_order_a_removal_takes_what_was_before_it_and_nothing_after() {
     explore(250, move || put_beside_removal(&store, remove_and_open, |_| ()));
 }
 
-/// The epoch is checked, and nothing is held that a removal would wait for.
+/// Injected fault: a put checks its epoch, but holds a lease that the removal does not wait for.
 #[test]
 fn a_lease_that_no_removal_waits_for_is_found() {
     let other_fence = |store: &Arc<Store>| {
@@ -168,11 +170,11 @@ fn a_lease_that_no_removal_waits_for_is_found() {
     let bench = quiet(3);
     let store = Arc::clone(&bench);
     let found = find(1000, move || put_beside_removal(&store, remove_and_open, other_fence));
-    // Before the removal looks again, or after that.
+    // The fault shows either in the removal's verification or after it.
     assert!(found.contains("still exists after the removal") || found.contains("outlives it"), "{found}");
 }
 
-/// The scope is opened as soon as its names are gone, before the marker.
+/// Injected fault: the scope is opened as soon as its keys are hidden, before the marker.
 #[test]
 fn a_scope_that_is_opened_too_early_is_found() {
     let open_early = |store: &Arc<Store>, removal: &Pending| {
@@ -188,7 +190,7 @@ fn a_scope_that_is_opened_too_early_is_found() {
     assert!(found.contains("admitted under"), "{found}");
 }
 
-/// A full store: two puts, one of them a replacement, a rename and a reader. `evict` is somebody else's eviction.
+/// Races two puts (one a replacement), a rename and a reader against `evict`, in a full store.
 fn puts_beside_eviction(store: &Arc<Store>, evict: fn(&Arc<Store>)) {
     let dir = default_dir(store);
     for name in [b"a", b"b", b"c"] {
@@ -218,7 +220,7 @@ fn in_every_order_a_full_store_keeps_its_quota_and_its_values() {
     explore(1000, move || puts_beside_eviction(&store, |store| _ = store.capacity().evict_some(1)));
 }
 
-/// The requests of a put on as many threads as the pool may give them: nobody waits for the last close, so it meets the rename.
+/// The kernel does not wait for a put's last close, so the close can race with the rename that follows.
 #[test]
 fn in_every_order_a_last_close_and_the_rename_behind_it_leave_a_settled_record() {
     let bench = quiet(3);
@@ -241,7 +243,7 @@ fn in_every_order_a_last_close_and_the_rename_behind_it_leave_a_settled_record()
     });
 }
 
-/// It deletes the record of the key that it saw, whoever has the name by then.
+/// Injected fault: an eviction deletes its victim's record without checking that the key is unchanged.
 #[test]
 fn an_eviction_that_does_not_look_again_is_found() {
     let blindly = |store: &Arc<Store>| {
@@ -258,7 +260,7 @@ fn an_eviction_that_does_not_look_again_is_found() {
     assert!(found.contains("usage differs"), "{found}");
 }
 
-/// Renames that cross, an exchange and a removal of one of the names: nobody waits for ever, and no value is lost.
+/// Races crossing renames, an exchange and an unlink. There must be no deadlock and no lost value.
 fn renames_that_cross(store: &Arc<Store>, other: fn(&Arc<Store>)) {
     let dir = default_dir(store);
     for name in [b"a", b"b"] {
@@ -297,7 +299,8 @@ fn a_thread_that_holds_two_key_locks_is_found() {
     assert!(found.contains("max_steps"), "{found}");
 }
 
-/// The quota is cut for a moment, and the watch looks: a value that is being published is whole, or is not there.
+/// Races a publication against a brief quota cut and the write watch. The value must end up complete or
+/// absent.
 fn put_beside_watch(store: &Arc<Store>, look: fn(&Arc<Store>, &std::fs::File)) {
     let dir = default_dir(store);
     let quota = store.quota_bytes();
@@ -344,7 +347,7 @@ fn a_watch_that_empties_what_is_claimed_is_found() {
     assert!(found.contains("a part of a value"), "{found}");
 }
 
-/// A tenant that is made, filled and removed by several at once: it is there with its keys, or it is not.
+/// Races creating, filling and deleting a tenant. It must end up present with its keys, or absent.
 #[test]
 fn in_every_order_a_tenant_goes_only_empty() {
     let bench = quiet(3);
@@ -373,8 +376,8 @@ fn in_every_order_a_tenant_goes_only_empty() {
     });
 }
 
-/// A directory moves while a value is published into it and another is moved there: each is found where the directory is,
-/// or its owner was told that it is not.
+/// Races a directory rename against a put and a rename into it. Each value ends up in the renamed directory,
+/// or its operation fails.
 #[test]
 fn in_every_order_a_directory_that_moves_loses_nothing() {
     let bench = quiet(9);
@@ -409,7 +412,8 @@ fn in_every_order_a_directory_that_moves_loses_nothing() {
     });
 }
 
-/// What is in a directory is read, replaced, deleted and evicted while that is renamed: each key is gone, or whole under its new name.
+/// Races a directory rename against reads, replacements, deletions and evictions in it. Each key ends up
+/// gone, or intact under its new name.
 #[test]
 fn in_every_order_a_renamed_directory_has_what_was_in_it() {
     let bench = quiet(9);
@@ -468,7 +472,7 @@ fn in_every_order_exchanged_directories_keep_their_own_values() {
     });
 }
 
-/// Programs that sync at once: each gets a sync that was begun after it had asked, and some share one.
+/// Of concurrent sync requests, each is served by a sync that began after it, and some share one.
 #[test]
 fn in_every_order_who_syncs_is_served_by_a_later_sync() {
     let bench = quiet(2);

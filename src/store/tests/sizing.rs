@@ -1,4 +1,4 @@
-//! What the store tells its estimator of sizes.
+//! Tests that the store reports its gets and puts to the hit-ratio estimator.
 
 use super::*;
 use crate::config::{PolicyName, Quota};

@@ -1,5 +1,5 @@
-//! Time to live: whose it is, when it is over, what then is gone, and what brings the deadline back after a restart. But
-//! for the last test the keeper's threads are stopped, and its turns are taken here.
+//! Tests of time to live: tenants' and keys' own, expiry, and deadlines after a restart. All but the last
+//! test stop the keeper and run its rounds by hand.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::store::SetAttr;
 use crate::store::counters::Reason;
 use crate::store::space::ttl;
 
-/// A store whose keeper does nothing by itself.
+/// Creates a store whose keeper is stopped.
 fn still() -> Bench {
     let bench = Bench::new(StoreSettings::default());
     bench.stop_keeper();
@@ -23,7 +23,7 @@ fn ttl_of_default(store: &Store, seconds: Option<u64>) {
     store.set_tenant_ttl(&Tenant::default_tenant(), seconds).unwrap();
 }
 
-/// Sets the last change of a value so many seconds back.
+/// Sets a value's mtime to `seconds` ago.
 fn age(store: &Store, id: NodeId, seconds: i64) {
     let now = Timespec::now();
     let mtime = SetTime::At(Timespec { sec: now.sec - seconds, ..now });
@@ -37,7 +37,7 @@ fn aged(store: &Arc<Store>, name: &[u8], seconds: i64) -> NodeId {
     id
 }
 
-/// Whether anybody finds a value: all ways of asking say the same.
+/// Returns whether a value can be found, and asserts that all ways of accessing it agree.
 #[track_caller]
 fn lives(store: &Store, id: NodeId) -> bool {
     let has_attr = store.attr(id).unwrap().is_some();
@@ -53,7 +53,7 @@ fn lives(store: &Store, id: NodeId) -> bool {
     has_attr
 }
 
-/// Takes the keeper's turns until there is nothing to do; when it would be back.
+/// Runs the keeper's expiry until nothing is due. Returns the time until its next round.
 fn keep(store: &Store) -> Duration {
     for _ in 0..1_000 {
         let next = store.capacity().expire_due();
@@ -103,7 +103,7 @@ fn a_time_that_is_set_counts_at_once_for_keys_that_are_there() {
     assert_eq!(bench.capacity().expire_due(), Duration::ZERO, "it goes over them in parts");
     keep(&bench);
     assert_eq!((names(&bench).len(), expired(&bench)), (many / 2, many as u64 / 2));
-    // Shorter, longer, and none.
+    // Shorten the tenant's time to live, then lengthen it, then remove it.
     let second = bench.child(default_dir(&bench), b"k2").unwrap();
     ttl_of_default(&bench, Some(40));
     assert!(bench.has_expired(second));
@@ -171,7 +171,7 @@ fn a_change_of_content_or_of_its_time_puts_the_deadline_off() {
     for id in [touched, edited, cut] {
         assert!(bench.time_left(id).unwrap() > Duration::from_secs(90));
     }
-    // An access is no change.
+    // Reads and attribute changes do not extend a value's life.
     let set = SetAttr { mode: Some(0o600), uid: None, gid: None, atime: SetTime::Now, mtime: SetTime::Keep };
     age(&bench, cut, 99);
     bench.set_attr(cut, &set).unwrap();
@@ -207,14 +207,14 @@ fn what_is_over_gives_way_and_leaves_nothing_to_its_successor() {
     assert_eq!(bench.publish(&mut staged, false).unwrap(), Some(id));
     assert_eq!((get(&bench, b"k").unwrap(), bench.deadline(staged.node())), (b"new".to_vec(), None));
     assert_eq!((keep(&bench), expired(&bench)), (Duration::MAX, 0));
-    // What is made under the name of one that is over does not meet it.
+    // The name of an expired key can be reused once `give_way` has deleted it.
     bench.set_ttl(staged.node(), Some(10)).unwrap();
     age(&bench, staged.node(), 100);
     assert_eq!(bench.make_dir(default_dir(&bench), b"k", OWNER).unwrap_err().kind(), Kind::Exists);
     bench.give_way(default_dir(&bench), b"k").unwrap();
     bench.make_dir(default_dir(&bench), b"k", OWNER).unwrap();
     assert_eq!(expired(&bench), 1);
-    // One that is set before the value is published.
+    // A time to live can be set before the value is published.
     let mut staged = stage(&bench, default_dir(&bench), b"set", b"v").unwrap();
     bench.set_ttl_of(staged.file(), Some(50)).unwrap();
     bench.publish(&mut staged, false).unwrap();
@@ -245,8 +245,8 @@ fn names_of_id(store: &Store, id: NodeId) -> String {
     String::from_utf8_lossy(&store.place(id).unwrap().1).into_owned()
 }
 
-/// By the checkpoint, which says nothing of it, and by a walk: keys that are over are not found, those that are not are
-/// deleted when they are, and the limit is what it was.
+/// After a start from the checkpoint, which holds no deadlines, or by a scan: expired keys are not found, the
+/// others expire on time, and the tenant's limit is unchanged.
 #[test]
 fn a_restart_finds_what_lives_for_a_time() {
     for clean in [true, false] {
@@ -264,7 +264,7 @@ fn a_restart_finds_what_lives_for_a_time() {
         if clean {
             bench.close().unwrap();
         }
-        // While it is stopped, time passes.
+        // Simulate time passing while the store is closed.
         for (tenant, name) in [("default", &b"a"[..]), ("default", b"for-ever"), ("t", b"mortal")] {
             let path = record_path(&bench.root(), tenant, name, RecordKind::File);
             let before = Timespec { sec: Timespec::now().sec - 500, nsec: 0 };
@@ -314,7 +314,7 @@ fn attached_values_live_for_ever_until_they_are_the_stores() {
     assert_eq!(bench.check(), [""; 0]);
 }
 
-/// The keeper itself: nobody asks for the key.
+/// The running keeper deletes an expired key without any access to it.
 #[test]
 fn the_keeper_deletes_a_key_when_its_time_is_over_and_not_before() {
     let bench = Bench::new(StoreSettings::default());
@@ -332,7 +332,7 @@ fn the_keeper_deletes_a_key_when_its_time_is_over_and_not_before() {
     };
     let gone_at = once(&|| names(&bench).is_empty());
     assert!(gone_at >= deadline, "gone at {gone_at:?}, before {deadline:?}");
-    // Counted once it is gone.
+    // The counter is updated only after the key is gone.
     once(&|| expired(&bench) == 1);
     bench.sound();
 }

@@ -1,4 +1,4 @@
-//! Keys that no path spells, as an import leaves them on the disk, and as they are made by key.
+//! Tests of pathless keys, which no path can name. They come from imports or from writes by key.
 
 use super::*;
 use crate::format::record::{Record, XATTR};
@@ -6,7 +6,7 @@ use crate::ledger::Pending;
 use crate::os::{self, RenameHow, XattrMode};
 use crate::scope::{Generation, Mode, Scope};
 
-/// Every kind of key that no path spells.
+/// One example of each kind of key that no path can name.
 const UNSPELLABLE: [&[u8]; 14] = [
     b"",
     b"/",
@@ -45,7 +45,7 @@ fn craft(bench: &Bench, key_bytes: &[u8], value: &[u8], kind: RecordKind, pinned
     os::xattr_set(&file, XATTR, &record.encode().unwrap(), XattrMode::Set).unwrap();
 }
 
-/// A store that was given these values while it was closed.
+/// Builds a store whose records for `keys` were written while it was closed.
 fn imported(settings: StoreSettings, keys: &[&[u8]]) -> Bench {
     let mut bench = Bench::new(settings);
     bench.drop_store();
@@ -60,7 +60,7 @@ fn value_of(key_bytes: &[u8]) -> Vec<u8> {
     [b"value of ", key_bytes].concat()
 }
 
-/// The keys of tenant `default` that no path spells, in order.
+/// Returns the sorted keys of tenant `default` that no path can name.
 fn unspelled(store: &Store) -> Vec<Vec<u8>> {
     let dir = store.unspelled(&Tenant::default_tenant()).unwrap();
     let mut found: Vec<_> = store.list(dir, 0, usize::MAX).unwrap().iter().map(|e| e.name.to_vec()).collect();
@@ -182,7 +182,7 @@ fn a_key_whose_obstacle_goes_is_found_by_its_path_and_has_one_node() {
     assert_eq!(read(&bench, old).unwrap(), b"value of a");
     assert_eq!(bench.make_dir(top, b"a", OWNER).unwrap_err().kind(), Kind::Exists);
     bench.sound();
-    // A value that is made at the path is the key's new value, and the old one is gone.
+    // A put at the path replaces the pathless value of the same key.
     bench.retain(old).unwrap();
     let events = bench.subscribe();
     put(&bench, b"a", b"new").unwrap();

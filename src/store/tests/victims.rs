@@ -1,4 +1,4 @@
-//! Searches for a victim: what they cost, and that what they remember hides no key.
+//! Tests of the search for eviction victims: its cost, and that its caching hides no key.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -10,7 +10,7 @@ use crate::store::evict::{
     self, Admission, Heat, Later, Order, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict,
 };
 
-/// A policy that counts what its searches ask about.
+/// A policy wrapper that counts the keys that searches for a victim examine.
 struct Counting {
     policy: Box<dyn Policy>,
     asked: Arc<AtomicUsize>,
@@ -65,7 +65,7 @@ impl Policy for Counting {
     }
 }
 
-/// A store without background eviction, and how many keys its searches have asked about.
+/// Creates a store without background eviction, and a counter of the keys that its searches examine.
 fn counting(kib: u64, name: PolicyName) -> (Bench, Arc<AtomicUsize>) {
     let (bench, asked) = (with_limits(kib, None, name), Arc::new(AtomicUsize::new(0)));
     let policy = evict::new(name, EvictOptions::default());
@@ -92,7 +92,7 @@ fn a_tenant_at_its_quota_steps_over_the_keys_of_others_once() {
             put_in(&bench, t, format!("own{n}").as_bytes(), &VALUE).unwrap();
         }
         assert_eq!(bench.counters.evicted_keys(), 38);
-        // The keeper may have looked as well: 38 victims, and the others' keys.
+        // The keeper may have searched too, so allow twice the 38 victims and the 500 other keys.
         let asked = asked.load(Ordering::Relaxed);
         assert!(asked < 2 * (500 + 38), "{name:?}: {asked}");
         bench.sound();
@@ -119,13 +119,14 @@ fn pinned_keys_are_stepped_over_once() {
     bench.sound();
 }
 
-/// With chains a key goes behind the one before it in its run: not where no search looks.
+/// A chain policy places a key next to its predecessor in the run. It must be evictable even if that one is
+/// pinned.
 #[test]
 fn a_key_that_follows_a_pinned_one_can_be_evicted() {
     for (_, name) in PolicyName::NAMES {
         let bench = with_limits(4096, None, name);
         let one = Some(Opener(1));
-        // A run of so few keys ends after eight: the last one is in the middle of it.
+        // A short run ends after eight keys, so stop pinning in the middle of one.
         let pinned = 2 * limits::GAP_SLOTS - 3;
         for n in 0..pinned {
             let key = format!("pinned{n:02}");
@@ -141,7 +142,7 @@ fn a_key_that_follows_a_pinned_one_can_be_evicted() {
     }
 }
 
-/// However many victims cannot be deleted, they do not stand before those that can for ever.
+/// Victims that cannot be deleted, however many, do not block the eviction of other keys for ever.
 #[test]
 fn victims_that_cannot_be_deleted_wait_for_their_next_turn() {
     for policy in [PolicyName::Fifo, PolicyName::MqChain] {
@@ -155,7 +156,7 @@ fn victims_that_cannot_be_deleted_wait_for_their_next_turn() {
         while bench.usage(None).0 + 2 * VALUE.len() as u64 <= 2048 * KIB {
             filled.push(put(&bench, format!("v{}", filled.len()).as_bytes(), &VALUE));
         }
-        // The first that needs room may give up; whoever comes after it finds room.
+        // The first puts that need room may fail, but later ones must succeed.
         for name in [b"first", b"other"] {
             put(&bench, name, &VALUE).ok();
         }
