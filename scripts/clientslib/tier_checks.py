@@ -74,6 +74,8 @@ class TierChecks(EngineChecks):
     def hit_counts(self) -> str:
         """the mount counts the hits and misses that the engine saw"""
         self.mount.evict_all()
+        # An adapter's first store also misses the description of its namespace, and writes it again.
+        self.first.ask(prompt=["before-the-counts"])
         before, hits, misses = self.counts(), 0, 0
         # Six conversations of four turns. Each turn adds two blocks, and goes to another process than the last.
         for turn in range(4):
