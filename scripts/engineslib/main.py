@@ -11,6 +11,7 @@ Each server is started with its command from the manual. Plain torch stands in f
 import argparse
 import fnmatch
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -18,10 +19,10 @@ import tempfile
 from clientslib.install import CLIENT, ENVIRONMENT, Environment, Unavailable
 from clientslib.mount import build, target_directory
 
-from engineslib import install
+from engineslib import install, manual
 from engineslib.checks import CHECKS
 from engineslib.plan import Plan
-from engineslib.setups import SETUPS
+from engineslib.setups import CLIENTS_PAGE, README, SETUPS
 
 SCRIPTS = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 # When the first process of these namespaces ends, no server, mount or file in /dev/shm is left. The network has only loopback.
@@ -59,12 +60,16 @@ def arguments() -> argparse.Namespace:
     return args
 
 
+def read_manual() -> None:
+    """Fails at once, before anything is installed, if the manual has lost a command that a setup needs."""
+    for setup in (README, *SETUPS.values()):
+        manual.Command.parse(manual.command(setup.page, setup.marker))
+        manual.commands(CLIENTS_PAGE, setup.server.NEW_WEIGHTS)
+
+
 def print_list(chosen: dict[str, list[str]]) -> None:
-    for name, checks in chosen.items():
-        print(f"{name:26}{' '.join(checks)}")
-    print()
-    for name, check in CHECKS.items():
-        print(f"{name:15}{check.__doc__}")
+    setups = [f"{name:26}{' '.join(checks)}" for name, checks in chosen.items()]
+    print("\n".join([*setups, "", *(f"{name:15}{check.__doc__}" for name, check in CHECKS.items())]))
 
 
 def run_isolated(environment: Environment, plan: Plan, variables: dict[str, str]) -> bool:
@@ -103,10 +108,12 @@ def run(args: argparse.Namespace, scratch: str) -> bool:
 
 def main() -> None:
     args = arguments()
+    read_manual()
     if args.list:
         return print_list(args.chosen)
     if os.geteuid() != 0:
         sys.exit("engines: needs root, for supervised mounts and a network namespace")
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     try:
         with tempfile.TemporaryDirectory(prefix="fencefs-engines-", dir=args.directory and os.path.abspath(args.directory)) as scratch:
             passed = run(args, scratch)
