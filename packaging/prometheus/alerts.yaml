@@ -82,7 +82,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "tenant {{ $labels.tenant }} on {{ $labels.instance }} is at its quota"
-          action: "normal for a cache in use; fencefs status --sizing estimates what a larger quota would give"
+          action: "background eviction cannot keep room in it: look at its pins, its reserve and --evict never; fencefs status --sizing estimates what a larger quota would give"
       - alert: FencefsNoPassthrough
         expr: fencefs_passthrough == 0
         for: 10m

@@ -354,17 +354,27 @@ impl Dir {
         let st =
             rustix::fs::fstatvfs(&self.0).map_err(|e| failed("cannot read the free space of", self, e))?;
         Ok(FsSpace {
-            total_bytes: st.f_blocks * st.f_frsize,
-            available_bytes: st.f_bavail * st.f_frsize,
+            total_bytes: st.f_blocks.saturating_mul(st.f_frsize),
+            available_bytes: free_of(st.f_bavail, st.f_blocks).saturating_mul(st.f_frsize),
             total_inodes: st.f_files,
-            available_inodes: st.f_favail,
+            available_inodes: free_of(st.f_favail, st.f_files),
         })
     }
+}
+
+/// The free part of `total`. A full XFS briefly reports a negative number, which wraps to more than the total.
+fn free_of(free: u64, total: u64) -> u64 {
+    if free > total { 0 } else { free }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_negative_number_of_free_blocks_is_none() {
+        assert_eq!([0, 7, 100, (-32_i64) as u64].map(|free| free_of(free, 100)), [0, 7, 100, 0]);
+    }
 
     #[test]
     fn a_directory_that_was_removed_lists_nothing() {

@@ -33,18 +33,25 @@ impl Disk {
         })
     }
 
-    /// Whether less than `min_free_bytes` would be free even without `written_bytes` of unfinished values. Eviction then has no
-    /// limit, however fast other programs take what it frees.
-    pub(in crate::store) fn is_below_min_free(&self, written_bytes: u64) -> bool {
-        let needed = self.min_free_bytes().saturating_sub(written_bytes);
-        needed > 0 && self.data().space().is_ok_and(|space| space.available_bytes < needed)
+    /// The bytes by which the filesystem's free space is below `--min-free`. `usable` is a recent sample.
+    pub(in crate::store) fn min_free_deficit(&self, usable: &FsSpace) -> u64 {
+        if usable.available_bytes > 0 || self.min_free_bytes() == 0 {
+            return 0;
+        }
+        self.data().space().map_or(0, |space| self.min_free_bytes().saturating_sub(space.available_bytes))
     }
 
-    /// What the disk has. Where that is short, with all that was deleted.
+    /// Samples the usable free space.
     pub(in crate::store) fn space(&self) -> Result<FsSpace> {
+        self.space_with_margin(0)
+    }
+
+    /// Samples the usable free space. If less than `margin` is free above the floor, a filesystem that frees blocks late is synced first.
+    pub(in crate::store) fn space_with_margin(&self, margin: u64) -> Result<FsSpace> {
         let sample = || self.usable_space().inspect(|space| self.headroom.note(space));
         let space = sample()?;
-        if space.available_bytes >= free_floor(&space) || !os::frees_late(self.data()) {
+        if space.available_bytes >= free_floor(&space).saturating_add(margin) || !os::frees_late(self.data())
+        {
             return Ok(space);
         }
         crate::at_once::may_block("a sync")?;
@@ -52,7 +59,7 @@ impl Disk {
         if is_reclaimed { sample() } else { Ok(space) }
     }
 
-    /// Whether the backing filesystem has no room left: a writer may have missed a write without the daemon's knowing.
+    /// Returns whether the disk is so full that a passthrough write may have failed unseen.
     pub(in crate::store) fn is_full(&self) -> bool {
         let space =
             self.space().or_else(|e| if e.kind() == Kind::WouldWait { self.usable_space() } else { Err(e) });
@@ -65,17 +72,17 @@ impl Disk {
     }
 }
 
-/// The floor of free space, and room for values of `bytes` to grow or to follow.
-pub(in crate::store) fn free_ahead(space: &FsSpace, bytes: u64) -> u64 {
-    free_floor(space).saturating_add(bytes.min(space.total_bytes / limits::DISK_PART))
+/// The space that is kept free for values of `bytes` to grow: as much again, up to an eighth of the disk.
+pub(in crate::store) fn room_to_grow(space: &FsSpace, bytes: u64) -> u64 {
+    bytes.min(space.total_bytes / limits::DISK_PART)
 }
 
 /// Bytes of the backing filesystem that eviction keeps free.
 pub(in crate::store) fn free_floor(space: &FsSpace) -> u64 {
-    (space.total_bytes / 20).min(limits::FREE_FLOOR_BYTES)
+    (space.total_bytes / 20).clamp(4 * limits::FULL_DISK_BYTES, limits::FREE_FLOOR_BYTES)
 }
 
-/// Free bytes below which the disk may fill up between two looks at it: well below the floor, which eviction has lost by then.
+/// The free bytes below which the disk may fill up between two samples. Eviction has failed to keep the floor by then.
 pub(in crate::store) fn nearly_full_bytes(space: &FsSpace) -> u64 {
     (free_floor(space) / 2).min(limits::STAGED_RUSH_BYTES)
 }

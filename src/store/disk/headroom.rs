@@ -14,6 +14,7 @@ use crate::os::FsSpace;
 #[derive(Debug, Default)]
 pub(in crate::store) struct Headroom {
     is_ample: AtomicBool,
+    is_nearly_full: AtomicBool,
     /// The number of samples that found the disk nearly full.
     shortages: AtomicU64,
 }
@@ -25,9 +26,14 @@ pub(in crate::store) struct AmpleAt(u64);
 impl Headroom {
     pub(in crate::store) fn note(&self, space: &FsSpace) {
         self.is_ample.store(space.available_bytes >= limits::AMPLE_DISK_BYTES, Ordering::SeqCst);
-        if space.available_bytes < nearly_full_bytes(space) {
-            self.shortages.fetch_add(1, Ordering::SeqCst);
-        }
+        let is_nearly_full = space.available_bytes < nearly_full_bytes(space);
+        self.is_nearly_full.store(is_nearly_full, Ordering::SeqCst);
+        self.shortages.fetch_add(u64::from(is_nearly_full), Ordering::SeqCst);
+    }
+
+    /// Returns whether the last sample found the disk nearly full.
+    pub(in crate::store) fn is_nearly_full(&self) -> bool {
+        self.is_nearly_full.load(Ordering::SeqCst)
     }
 
     /// Returns a token for the present moment, if the last sample found ample free space.

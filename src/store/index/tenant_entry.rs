@@ -41,11 +41,6 @@ impl TenantEntry {
         self.usage.bytes - self.hidden.bytes
     }
 
-    /// Returns whether the tenant exists and uses more than its quota.
-    pub(in crate::store) fn is_over_quota(&self) -> bool {
-        self.live && self.quota_bytes.is_some_and(|quota| self.charged_bytes() > quota)
-    }
-
     pub(in crate::store) fn never_evicts(&self) -> bool {
         self.evict == TenantEviction::Never
     }

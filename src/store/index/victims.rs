@@ -1,14 +1,11 @@
-//! Which key the index gives up next, and what a reserve keeps from the others' pressure.
+//! Finds the next key to evict, and keeps reserves from the pressure of other tenants.
 //!
-//! A tenant that has no more than its reserve gives up nothing for anybody else. A key that is met in the eviction order
-//! while that holds is *set aside*: it leaves the order for a queue of its tenant's. So a search steps over each
-//! such key once, not once an eviction, however many cold keys a reserve protects; one search sets a bounded number
-//! aside under the lock. What was set aside was colder than all that stayed in the order, so once its tenant has more
-//! than its reserve, these keys go first. A key that is used goes back into the order. All keys of a tenant that never evicts
-//! count as reserved.
+//! A key that a reserve protects is *set aside* when a search meets it: it leaves the eviction order for a queue of its tenant. So
+//! searches step over it once, and one search sets a bounded number aside under the lock. These keys were colder than all that
+//! stayed in the order, so they go first once their tenant exceeds its reserve. A use puts a key back. All keys of a tenant that
+//! never evicts count as reserved.
 //!
-//! A value that was finished a moment ago may be about to get its name, and goes only where no other key can, the oldest of
-//! them first ([`crate::store::evict`]).
+//! A just-closed value may be about to be renamed, so it goes only if no other key can, the oldest first ([`crate::store::evict`]).
 
 use super::tenant_entry::TenantEntry;
 use super::{Index, Node, NodeId, Source};
@@ -19,16 +16,25 @@ use crate::store::evict::{Slot, VictimVerdict};
 /// What a search for a victim found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Search {
-    /// This one may go.
+    /// This key may be evicted.
     Found(NodeId),
-    /// There were many to step over: ask again, after others had the lock.
+    /// The search reached its bound. Release the lock and search again.
     Again,
-    /// None may go.
+    /// No key may be evicted.
     Nothing,
 }
 
+/// The keys that a search for a victim leaves out.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::store) struct Exclusions<'a> {
+    pub(in crate::store) protect: Option<NodeId>,
+    pub(in crate::store) skip: &'a [NodeId],
+    /// Leaves out the keys whose eviction frees nothing on the store's disk: open ones, and attached ones on another disk.
+    pub(in crate::store) frees_disk: bool,
+}
+
 impl TenantEntry {
-    /// What nobody else's pressure can take of it.
+    /// The tenant's bytes that no other tenant's writes can evict.
     pub(super) fn held_bytes(&self) -> u64 {
         if self.never_evicts() {
             return self.charged_bytes().max(self.pinned_bytes);
@@ -38,7 +44,7 @@ impl TenantEntry {
 }
 
 impl Index {
-    /// Keeps a linked value that is open where it is; `false` where it is not linked.
+    /// Protects an open value from eviction and expiry. Returns `false` if the node is not linked.
     pub(in crate::store) fn hold(&mut self, id: NodeId) -> bool {
         let linked = self.linked(id).is_ok();
         if linked {
@@ -47,7 +53,7 @@ impl Index {
         linked
     }
 
-    /// It is open no more.
+    /// Ends one [`Index::hold`].
     pub(in crate::store) fn let_go(&mut self, id: NodeId) {
         if let Some(holders) = self.held.get_mut(&id) {
             *holders -= 1;
@@ -57,7 +63,7 @@ impl Index {
         }
     }
 
-    /// Whether somebody may change it in place, or holds it: then neither eviction nor time takes it.
+    /// Returns whether a value has a writer or is held. Such a value is neither evicted nor expired.
     pub(in crate::store) fn is_in_use(&self, id: NodeId) -> bool {
         self.get(id).is_ok_and(|node| node.writers > 0)
             || (!self.held.is_empty() && self.held.contains_key(&id))
@@ -70,13 +76,13 @@ impl Index {
             self.order.unpinned(node.tenant);
         }
         if pinned {
-            // It lives for ever.
+            // A pinned key does not expire.
             self.deadlines.forget(id);
         }
         self.count_pinned(id, pinned)
     }
 
-    /// What is pinned counts.
+    /// Sets a node's pin, and updates the pinned bytes of its tenant and the store.
     pub(super) fn count_pinned(&mut self, id: NodeId, pinned: bool) -> Result<()> {
         let node = self.linked(id)?;
         let count = |on: bool| if on { node.blocks * 512 } else { 0 };
@@ -93,7 +99,7 @@ impl Index {
         self.held_bytes - own.map_or(0, |t| t.held_bytes() - t.pinned_bytes)
     }
 
-    /// Changes what a tenant has, or may have, and with that what all of them keep.
+    /// Changes a tenant's entry, and updates the store's `held_bytes`.
     pub(in crate::store) fn change_tenant(&mut self, number: u32, change: impl FnOnce(&mut TenantEntry)) {
         if let Some(tenant) = self.tenants.get_mut(number as usize) {
             self.held_bytes -= tenant.held_bytes();
@@ -102,34 +108,31 @@ impl Index {
         }
     }
 
-    /// The coldest value that may go, of one tenant or of all, other than `protect` and `skip`. Of all, a tenant keeps
-    /// its reserve.
+    /// The coldest value that may be evicted, of one tenant or of all, other than `protect` and `skip`. A search of all tenants
+    /// respects their reserves.
     pub fn victim_of(&mut self, tenant: Option<u32>, protect: Option<NodeId>, skip: &[NodeId]) -> Search {
+        self.victim(tenant, Exclusions { protect, skip, frees_disk: false })
+    }
+
+    /// [`Index::victim_of`] with all exclusions.
+    pub(in crate::store) fn victim(&mut self, tenant: Option<u32>, except: Exclusions<'_>) -> Search {
         if tenant.and_then(|number| self.tenants.get(number as usize)).is_some_and(TenantEntry::never_evicts)
         {
             return Search::Nothing;
         }
-        let asked = |_: &Index, _: &Node, id| Some(id) != protect && !skip.contains(&id);
-        self.victim(tenant, &asked)
-    }
-
-    /// The same, of what gives the store's own filesystem something back: not what somebody has open.
-    pub(in crate::store) fn victim_for_space(&mut self, skip: &[NodeId]) -> Search {
-        let asked = |index: &Index, node: &Node, id| {
-            let elsewhere = index.attached.elsewhere && node.content.source == Source::Attached;
-            !elsewhere && !index.is_open(id) && !skip.contains(&id)
+        let is_excluded = |index: &Index, node: &Node, id| {
+            let is_elsewhere = index.attached.elsewhere && node.content.source == Source::Attached;
+            Some(id) == except.protect
+                || except.skip.contains(&id)
+                || except.frees_disk && (is_elsewhere || index.is_open(id))
         };
-        self.victim(None, &asked)
-    }
-
-    fn victim(&mut self, tenant: Option<u32>, asked: &dyn Fn(&Index, &Node, NodeId) -> bool) -> Search {
         let judge = |index: &Index, slot| {
             let (id, node) = (index.id_of(slot), index.at(slot));
             if node.pinned || tenant.is_some_and(|t| node.tenant != t) {
                 return VictimVerdict::Passed;
             }
             let goes = !index.is_in_use(id)
-                && asked(index, node, id)
+                && !is_excluded(index, node, id)
                 && !index.is_closed(node.tenant)
                 && !index.in_transaction(id);
             if goes { VictimVerdict::Goes } else { VictimVerdict::Stays }
@@ -168,7 +171,7 @@ impl Index {
         }
     }
 
-    /// One that was set aside and may go now: of the tenant that asks, or of one with more than its reserve.
+    /// A key that was set aside and may go now: of `tenant`, or else of a tenant above its reserve.
     fn set_aside_before(&self, tenant: Option<u32>, may_go: &dyn Fn(&Index, Slot) -> bool) -> Option<Slot> {
         if let Some(number) = tenant {
             return self.order.set_aside_of(number).find(|slot| may_go(self, *slot));
@@ -178,14 +181,14 @@ impl Index {
         }
         let with_surplus = |t: &&TenantEntry| !t.never_evicts() && t.charged_bytes() >= t.reserve_bytes;
         self.tenants.iter().filter(with_surplus).find_map(|t| {
-            // Where the coldest are larger than what there is above the reserve, no more than these are asked.
+            // Bounded, because the coldest keys may all be larger than the excess over the reserve.
             let coldest = self.order.set_aside_of(t.home.number).take(limits::ASKED_OF_ASIDE);
             coldest.into_iter().find(|slot| may_go(self, *slot) && !self.is_reserved(*slot))
         })
     }
 
-    /// Whether its tenant would have less than its reserve without it.
-    fn is_reserved(&self, slot: Slot) -> bool {
+    /// Returns whether evicting a key would take its tenant below its reserve.
+    pub(in crate::store) fn is_reserved(&self, slot: Slot) -> bool {
         let node = self.at(slot);
         let tenant = self.tenants.get(node.tenant as usize);
         tenant.is_some_and(|t| {

@@ -47,7 +47,7 @@ impl Store {
             let Some((digest, key, kind)) = tenant_epoch.relocation.next(behind) else { break };
             let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
             let place = RecordPath::new(tenant_epoch, key, kind);
-            let followed = self.capacity().with_room(|| {
+            let followed = self.capacity().with_room(tenant_epoch.number, || {
                 let _key = self.records().key_locks().lock(tenant_epoch, &place);
                 self.records().relocate(tenant_epoch, &place)
             });

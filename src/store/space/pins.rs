@@ -12,8 +12,7 @@ use crate::store::index::home::TenantEpoch;
 use crate::store::index::tenant_entry::TenantEntry;
 
 impl Capacity<'_> {
-    /// Room for a value of a tenant to be pinned that holds so much more than is pinned of it. What root pins is not bounded; others
-    /// leave half of what no other tenant has pinned, and a tenth of it where theirs is the only tenant.
+    /// Refuses to pin `more_bytes` of a file beyond its tenant's limit for pins.
     pub(in crate::store) fn room_to_pin(
         &self,
         tenant_epoch: &TenantEpoch,
@@ -23,14 +22,15 @@ impl Capacity<'_> {
         self.room_to_pin_for(tenant_epoch, os::stat(file)?.uid, more_bytes)
     }
 
-    /// The same for a value of this owner.
+    /// Refuses to pin `more_bytes` for `owner` beyond the tenant's limit: half of the quota that other tenants have not pinned,
+    /// or nine tenths for a store's only tenant. Root and the daemon's user have no limit.
     fn room_to_pin_for(&self, tenant_epoch: &TenantEpoch, owner: u32, more_bytes: u64) -> Result<()> {
         if owner == 0 || owner == self.disk.daemon_uid() || more_bytes == 0 {
             return Ok(());
         }
         let index = self.index.lock();
         if index.tenants[tenant_epoch.number as usize].never_evicts() {
-            // A pin takes nothing more from the others.
+            // Such a tenant's whole quota is reserved already.
             return Ok(());
         }
         let counts = |t: &&TenantEntry| {
@@ -52,7 +52,7 @@ impl Capacity<'_> {
         Err(Error::new(Kind::TenantQuota, sentence))
     }
 
-    /// [`Kind::TenantQuota`] where it has lost its pin while it was edited.
+    /// Fails with [`Kind::TenantQuota`] if a value has lost its pin by growing during an edit.
     pub(in crate::store) fn check_pin_kept(&self, id: NodeId) -> Result<()> {
         if self.writes.has_lost_pin(id) && !self.records.is_pinned(id) {
             let sentence =
@@ -62,7 +62,8 @@ impl Capacity<'_> {
         Ok(())
     }
 
-    /// Room for a value, if it is pinned, to have so many bytes and stay so. It does no I/O, so an error is always a refusal.
+    /// Refuses to let a pinned value grow to `bytes` beyond its tenant's limit for pins. Does no I/O, so an error is always
+    /// that refusal.
     pub(in crate::store) fn room_to_stay_pinned(&self, id: NodeId, owner: u32, bytes: u64) -> Result<()> {
         let (tenant_epoch, pinned_bytes) = {
             let index = self.index.lock();

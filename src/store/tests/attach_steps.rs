@@ -90,7 +90,7 @@ fn a_legacy_file_that_stays_is_counted_and_retried() {
             None
         }),
         ("eviction", |r| {
-            r.bench.capacity().evict_down_to(0, None, crate::store::counters::Reason::Command);
+            r.bench.capacity().evict_down_to(0);
             assert_eq!(r.bench.usage(None), (0, 0, r.bench.quota_bytes()));
             None
         }),
@@ -239,7 +239,7 @@ fn eviction_leaves_the_pair_of_a_running_transaction() {
         let evict = {
             let met = Arc::clone(&met);
             move || {
-                store.capacity().evict_down_to(0, None, crate::store::counters::Reason::Command);
+                store.capacity().evict_down_to(0);
                 met.store(1 + usize::from(path.exists()), Ordering::SeqCst);
             }
         };

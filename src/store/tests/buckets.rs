@@ -227,7 +227,7 @@ fn buckets_count_and_are_evicted_to_fit() {
     write_bucket(dir.path(), 1, &values);
     let quota = Quota::new(Some(1 << 20), None, None, None).unwrap();
     let bench = Bench::new(StoreSettings { quota, ..attaching(dir.path(), &[]) });
-    bench.capacity().evict_down_to(1 << 20, None, Reason::Command);
+    bench.capacity().evict_down_to(1 << 20);
     let (used, left, _) = bench.usage(None);
     assert!(left > 40 && left < 60 && used <= 1 << 20, "{left} keys, {used} bytes");
     assert!(allocated(dir.path()) < (1 << 20) + 50_000, "{} bytes", allocated(dir.path()));
@@ -287,7 +287,10 @@ mod crashes {
         let (_scenario, indexes) = (FailScenario::setup(), Arc::new(AtomicU32::new(0)));
         let count = Arc::clone(&indexes);
         fail::cfg_callback("bucket.index", move || _ = count.fetch_add(1, Ordering::Relaxed)).unwrap();
-        assert_eq!((bench.capacity().evict_some(60), indexes.load(Ordering::Relaxed)), (60, 1));
+        assert_eq!(
+            (bench.capacity().evict_keys(60, Evictor::Keeper), indexes.load(Ordering::Relaxed)),
+            (60, 1)
+        );
         assert!(allocated(dir.path()) < 50 * 20_000 + 40 * 8192);
         bench.reopen();
         assert_eq!(status(&bench).records, 40);
@@ -303,7 +306,11 @@ mod crashes {
         let batch = bench.records().batch_evictions();
         assert!(bench.capacity().evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap());
         drop(batch);
-        assert_eq!(bench.capacity().evict_some(1), 0, "nothing more is given up while no space comes of it");
+        assert_eq!(
+            bench.capacity().evict_keys(1, Evictor::Keeper),
+            0,
+            "nothing more is given up while no space comes of it"
+        );
         put_in(&bench, tenant_a, b"one", b"newer").unwrap();
         bench.unlink(tenant_a, b"one").unwrap_err();
         fail::remove("bucket.index");

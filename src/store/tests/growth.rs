@@ -124,13 +124,13 @@ fn free_space_is_not_looked_for_in_what_is_open() {
     bench.stop_keeper();
     let nodes = [b"a", b"b", b"c"].map(|name| put(&bench, name, &VALUE).unwrap());
     let open = bench.keep_open(nodes[0]);
-    assert_eq!(bench.capacity().evict_some(1), 1);
+    assert_eq!(bench.capacity().evict_keys(1, Evictor::Keeper), 1);
     assert_eq!(names(&bench), ["a", "c"]);
     // Eviction for the quota does take an open value. Its readers can still finish.
     bench.evict_to_percent(0);
     assert_eq!(names(&bench), [""; 0]);
     drop(open);
-    assert_eq!(bench.capacity().evict_some(1), 0);
+    assert_eq!(bench.capacity().evict_keys(1, Evictor::Keeper), 0);
     bench.sound();
 }
 

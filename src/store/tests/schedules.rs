@@ -217,7 +217,9 @@ fn puts_beside_eviction(store: &Arc<Store>, evict: fn(&Arc<Store>)) {
 fn in_every_order_a_full_store_keeps_its_quota_and_its_values() {
     let bench = quiet(3);
     let store = Arc::clone(&bench);
-    explore(1000, move || puts_beside_eviction(&store, |store| _ = store.capacity().evict_some(1)));
+    explore(1000, move || {
+        puts_beside_eviction(&store, |store| _ = store.capacity().evict_keys(1, Evictor::Keeper))
+    });
 }
 
 /// The kernel does not wait for a put's last close, so the close can race with the rename that follows.
@@ -428,7 +430,7 @@ fn in_every_order_a_renamed_directory_has_what_was_in_it() {
             beside(&store, move |store| read_beside(store, from, b"c")),
             beside(&store, move |store| assert!(put_beside(store, from, b"a").is_some())),
             beside(&store, move |store| drop(store.unlink(from, b"b"))),
-            beside(&store, move |store| _ = store.capacity().evict_some(1)),
+            beside(&store, move |store| _ = store.capacity().evict_keys(1, Evictor::Keeper)),
         ];
         store.rename((top, b"from"), (top, b"to"), RenameHow::Replace).unwrap();
         others.into_iter().for_each(|other| other.join().unwrap());

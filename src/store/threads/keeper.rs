@@ -46,7 +46,7 @@ impl Store {
         start_thread("fencefs-keeper", run)
     }
 
-    /// Has a thread of its own look through the tenants that are due, now and then.
+    /// Periodically starts a thread that proves the ownership of idle tenants' records, so that their next removal is quick.
     pub(in crate::store) fn verify_idle_tenants_when_due(self: &Arc<Self>) {
         self.removing().verifier().start_if_due(limits::LOOK_THROUGH_INTERVAL, || {
             let mut due = self.records().tenant_epochs_in(&Scope::Global);

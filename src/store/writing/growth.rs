@@ -48,7 +48,8 @@ impl Store {
         if written.saturating_add(more) > self.capacity().quota_bytes() {
             return Err(self.capacity().no_space("the values being written would together exceed the quota"));
         }
-        self.capacity().free_for(more)?;
+        let tenant = self.index.lock().get(id)?.tenant;
+        self.capacity().free_for(tenant, more)?;
         os::fallocate(file, mode, offset, length)
     }
 

@@ -14,6 +14,7 @@ use crate::store::evict::Opener;
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::{DirAttr, Directory, NodeId};
 use crate::store::space::growth::Allocation;
+use crate::store::space::room::Evictor;
 
 /// The owner and permission bits of a new file or directory.
 #[derive(Debug, Clone, Copy)]
@@ -241,7 +242,7 @@ impl Store {
             let index = self.index.lock();
             index.dir(parent)?;
             self.records().refuse_long_key(&index, parent, name)?;
-            (Arc::clone(&index.tenant_of(parent)?.home), index.child(parent, name).is_some())
+            (Arc::clone(&index.tenant_of(parent)?.home), index.child(parent, name))
         };
         // Hold the lease until the file is registered, so that a removal finds every staged file that it must
         // discard.
@@ -250,7 +251,10 @@ impl Store {
         let staged_name = format!("{}.{n}", Digest::of(&tenant_epoch.tenant, name, kind));
         step!("stage.create");
         let create = || self.disk.staging().create_file(&staged_name, owner.mode & 0o7777);
-        let file = self.capacity().with_room_to_replace(replaces, || self.disk.restoring(create))?;
+        let (capacity, tenant) = (self.capacity(), tenant_epoch.number);
+        capacity.make_room_to_stage(Evictor::Writer { tenant, replaces })?;
+        let file =
+            capacity.with_room_to_replace(tenant, replaces.is_some(), || self.disk.restoring(create))?;
         let made = (|| {
             self.disk.own(&file, owner.uid, owner.gid)?;
             // The owner change drops set-id bits, and the daemon's umask may have taken others.

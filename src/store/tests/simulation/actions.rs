@@ -123,9 +123,12 @@ impl World<'_> {
                 self.writers.fill_with(|| None);
                 store.close()
             }
-            Op::Restart { .. } | Op::FillDisk | Op::FreeDisk | Op::BreakDisk { .. } | Op::RepairDisk => {
-                Ok(())
-            }
+            Op::Restart { .. }
+            | Op::FillDisk
+            | Op::FreeDisk
+            | Op::Squeeze
+            | Op::BreakDisk { .. }
+            | Op::RepairDisk => Ok(()),
         }
     }
 

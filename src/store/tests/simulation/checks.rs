@@ -6,9 +6,10 @@ use std::sync::atomic::Ordering;
 
 use super::Verdict;
 use super::actions::{LONG_AGO, epoch_attributes, node};
+use super::limits::MOST_KEYS;
 use super::model::{Answer, Entry, Model, TENANTS, Tree, Value};
 use super::steps::{Op, Path};
-use super::world::{LOW_WATERMARK_PERCENT, STORE_QUOTA_BYTES, World};
+use super::world::{LOW_WATERMARK_PERCENT, STORE_QUOTA_BYTES, WRITERS, World};
 use crate::config::{Checksum, TenantEviction};
 use crate::error::{Kind, Result};
 use crate::key::RecordKind;
@@ -30,19 +31,20 @@ macro_rules! require {
         }
     };
 }
+pub(super) use require;
 
 /// What the store counts for a tenant.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Account {
     pub(super) bytes: u64,
-    keys: u64,
+    pub(super) keys: u64,
     /// The part of `bytes` that is in the attached directory.
     attached_bytes: u64,
 }
 
 /// The store's counters of evictions.
 pub(super) struct Evictions {
-    for_room: u64,
+    pub(super) for_room: u64,
     expired: u64,
     failed: u64,
 }
@@ -98,6 +100,7 @@ impl World<'_> {
         }
         self.check_counters(&outcome, &seen)?;
         self.check_quotas(&outcome, &seen)?;
+        self.check_limits(&outcome, &seen)?;
         if outcome.restarts {
             self.in_doubt.clear();
         }
@@ -158,15 +161,22 @@ impl World<'_> {
         let moving: usize =
             self.store().index.lock().tenants.iter().filter_map(|t| t.home.relocation.left()).sum();
         let needs = adds + written + (3 + moving as u64) * BLOCK_BYTES;
+        let low = |size: u64| size * u64::from(LOW_WATERMARK_PERCENT) / 100;
         let is_near_quota = |(name, account): (&&str, &Account)| {
             let is_involved = self.tenant_of(op).is_none_or(|own| own == *name);
             is_involved
-                && self.model.limits_of(name).quota_bytes.is_some_and(|quota| account.bytes + needs > quota)
+                && self
+                    .model
+                    .limits_of(name)
+                    .quota_bytes
+                    .is_some_and(|quota| account.bytes + needs > low(quota))
         };
         let used: u64 = self.accounts.values().map(|account| account.bytes).sum();
         self.is_full
             || matches!(op, Op::Evict { .. })
-            || used + needs > STORE_QUOTA_BYTES * u64::from(LOW_WATERMARK_PERCENT) / 100
+            || self.is_squeezed
+            || used + needs + if self.is_under_pressure { written } else { 0 } > low(STORE_QUOTA_BYTES)
+            || self.binding.counts_keys() && self.binding_use().1 + WRITERS as u64 + 2 > low(MOST_KEYS)
             || self.accounts.iter().any(is_near_quota)
             || matches!(op, Op::Close { writer } if self.writers[*writer].as_ref().is_some_and(|w| w.staged.is_doomed()))
     }
@@ -489,7 +499,7 @@ impl World<'_> {
         let sum =
             |accounts: &BTreeMap<&str, Account>| accounts.values().map(|account| account.bytes).sum::<u64>();
         require!(
-            !publishes || sum(&accounts) <= STORE_QUOTA_BYTES.max(sum(&self.accounts)) + slack,
+            !publishes || sum(&accounts) <= self.binding.quota_bytes().max(sum(&self.accounts)) + slack,
             "the store passes its quota"
         );
         Ok(())

@@ -1,6 +1,6 @@
 //! The simulation's disk: a real, small filesystem that can be filled, and errors injected into the store's calls of it.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,6 +15,8 @@ use crate::os;
 pub(super) struct Disk {
     dir: TempDir,
     is_mounted: bool,
+    /// The files that [`Disk::leave_inodes`] has made.
+    inodes_taken: Cell<u64>,
 }
 
 fn succeeds(command: &mut Command) -> bool {
@@ -33,6 +35,9 @@ impl Disk {
         let (mebibytes, mkfs): (u64, &[&str]) = match filesystem {
             // Without a journal ext4 frees blocks at once, so that a history repeats.
             "ext4" => (48, &["mkfs.ext4", "-qF", "-b4096", "-I256", "-m0", "-O", "^has_journal"]),
+            "ext4 with few inodes" => {
+                (48, &["mkfs.ext4", "-qF", "-b4096", "-I256", "-m0", "-N1536", "-O", "^has_journal"])
+            }
             "xfs" => (320, &["mkfs.xfs", "-qf"]),
             "btrfs" => (160, &["mkfs.btrfs", "-qf"]),
             other => panic!("FENCEFS_TEST_SIMULATION_FS is {other}, not ext4, xfs or btrfs"),
@@ -53,7 +58,7 @@ impl Disk {
         if !is_mounted {
             eprintln!("skipped: the simulation's full disks need root, {} and a loop device", mkfs[0]);
         }
-        Disk { dir, is_mounted }
+        Disk { dir, is_mounted, inodes_taken: Cell::new(0) }
     }
 
     pub(super) fn store(&self) -> PathBuf {
@@ -71,7 +76,10 @@ impl Disk {
     /// Deletes everything of the last run.
     pub(super) fn wipe(&self) {
         self.free();
-        for dir in [self.store(), self.legacy()].into_iter().filter(|dir| dir.exists()) {
+        for dir in [self.store(), self.legacy(), self.dir.path().join("inodes")]
+            .into_iter()
+            .filter(|dir| dir.exists())
+        {
             fs::remove_dir_all(dir).unwrap();
         }
     }
@@ -85,6 +93,36 @@ impl Disk {
             }
         }
         self.is_mounted
+    }
+
+    pub(super) fn is_mounted(&self) -> bool {
+        self.is_mounted
+    }
+
+    fn space(&self) -> os::FsSpace {
+        os::Dir::open_root(self.dir.path()).unwrap().space().unwrap()
+    }
+
+    /// Takes or frees blocks, as another program would, until about `bytes` are free.
+    pub(super) fn leave_bytes(&self, bytes: u64) {
+        let filler = File::options().append(true).create(true).open(self.filler()).unwrap();
+        let length =
+            (filler.metadata().unwrap().len() + self.space().available_bytes - bytes).next_multiple_of(4096);
+        filler.set_len(length).unwrap();
+        os::fallocate(&filler, 0, 0, length).unwrap();
+    }
+
+    /// Creates or deletes files, as another program would, until `count` inodes are free.
+    pub(super) fn leave_inodes(&self, count: u64) {
+        let dir = self.dir.path().join("inodes");
+        if fs::create_dir(&dir).is_ok() {
+            self.inodes_taken.set(0);
+        }
+        let (taken, free) = (self.inodes_taken.get(), self.space().available_inodes);
+        let wanted = taken + free - count;
+        (taken..wanted).for_each(|n| drop(File::create(dir.join(n.to_string())).unwrap()));
+        (wanted..taken).for_each(|n| fs::remove_file(dir.join(n.to_string())).unwrap());
+        self.inodes_taken.set(wanted);
     }
 
     pub(super) fn free(&self) {

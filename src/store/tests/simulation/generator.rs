@@ -1,8 +1,9 @@
 //! Draws the next step. Each seed has its own mix of operations and faults, so that rare combinations are frequent in some seeds.
 
+use super::limits::LONGEST_VALUE;
 use super::model::{Entry, TENANTS, TTL_SECONDS};
 use super::steps::{Data, Fault, Op, Path, Step};
-use super::world::{WRITERS, World};
+use super::world::{STORE_QUOTA_BYTES, WRITERS, World};
 use crate::config::TenantEviction;
 use crate::os::RenameHow;
 use crate::random::Random;
@@ -71,6 +72,21 @@ const OPS: [(usize, Draw); 27] = [
     (1, |g, w| Op::Put { path: g.value(w), data: Data { tag: 0, length: 0 }, pinned: false }),
 ];
 
+/// The operations of a history that presses on a limit. Its keys are new, so the store fills up.
+const PRESSING_OPS: [(usize, Draw); 10] = [
+    (50, |g, _| Op::Put { path: g.new_key(), data: g.large_data(), pinned: g.one_in(40) }),
+    (8, |g, _| Op::Put { path: g.new_key(), data: Data { tag: 0, length: 0 }, pinned: false }),
+    (4, |g, w| Op::Put { path: g.value(w), data: g.large_data(), pinned: false }),
+    (4, |g, w| Op::Get(g.value(w))),
+    (2, |g, w| Op::Pin(g.value(w), false)),
+    // The record of so long a name takes a block.
+    (14, |g, _| Op::MakeDir(Path::top("default").join(&format!("{:d>150}", g.steps_left)))),
+    (14, |_, _| Op::Background),
+    (3, Generator::pressing_limits),
+    (2, |_, _| Op::Squeeze),
+    (1, |g, _| Op::Restart { is_clean: g.one_in(2), runs_fsck: false }),
+];
+
 pub(super) struct Generator {
     random: Random,
     steps_left: usize,
@@ -105,6 +121,42 @@ impl Generator {
         }
         generator.fault_rarity = generator.pick(&[usize::MAX, 20, 6, 3]);
         generator
+    }
+
+    /// A generator without faults, whose steps fill the store.
+    pub(super) fn pressing(seed: u64, steps: usize) -> Generator {
+        let mut generator =
+            Generator { urn: Vec::new(), fault_rarity: usize::MAX, ..Generator::new(seed, steps) };
+        for (n, (weight, draw)) in PRESSING_OPS.into_iter().enumerate() {
+            let factor = if n == 0 { 1 } else { generator.pick(&[0, 1, 1, 1, 2]) };
+            generator.urn.extend(std::iter::repeat_n(draw, weight * factor));
+        }
+        generator
+    }
+
+    /// A new key, most often of the tenant that may get a large reserve.
+    fn new_key(&mut self) -> Path {
+        Path::top(self.pick(&["a", "a", "a", "b", "b", "default"])).join(&format!("k{}", self.steps_left))
+    }
+
+    fn large_data(&mut self) -> Data {
+        Data { length: self.pick(&[9000, 20_000, LONGEST_VALUE as usize]), ..self.data() }
+    }
+
+    /// For tenant `a` a reserve of up to all the room, for tenant `b` a small quota.
+    fn pressing_limits(&mut self, _: &World<'_>) -> Op {
+        if self.one_in(2) {
+            let reserve_bytes = self.pick(&[
+                None,
+                Some(STORE_QUOTA_BYTES / 2),
+                Some(STORE_QUOTA_BYTES),
+                Some(STORE_QUOTA_BYTES),
+            ]);
+            Op::SetLimits("a", TenantLimits { reserve_bytes, ..TenantLimits::default() })
+        } else {
+            let quota_bytes = self.pick(&[None, Some(STORE_QUOTA_BYTES / 4), Some(STORE_QUOTA_BYTES / 2)]);
+            Op::SetLimits("b", TenantLimits { quota_bytes, ..TenantLimits::default() })
+        }
     }
 
     pub(super) fn next(&mut self, world: &World<'_>) -> Option<Step> {

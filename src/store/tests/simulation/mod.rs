@@ -14,21 +14,26 @@ mod actions;
 mod checks;
 mod disk;
 mod generator;
+mod limits;
 mod model;
 mod regressions;
 mod steps;
 mod world;
 
+use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
 use disk::Disk;
 use generator::Generator;
+use limits::Binding;
 use steps::Step;
-use world::World;
+use world::{Setup, World};
 
 /// Seeds of a run without variables.
-const SEEDS: std::ops::RangeInclusive<u64> = 1..=72;
+const SEEDS: RangeInclusive<u64> = 1..=72;
+/// Seeds that press on a limit, each limit in turn.
+const PRESSING_SEEDS: RangeInclusive<u64> = 1..=20;
 const STEPS_PER_SEED: usize = 300;
 /// Time spent on shortening a history that failed.
 const SHORTENING: Duration = Duration::from_secs(40);
@@ -39,12 +44,12 @@ type Verdict = Result<(), String>;
 /// Runs the steps that `next` gives on a new store; the history up to the first failure, and that failure.
 fn run(
     disk: &Disk,
-    seed: u64,
+    setup: Setup,
     mut next: impl FnMut(&World<'_>) -> Option<Step>,
 ) -> Option<(Vec<Step>, String)> {
     let mut history = Vec::new();
     let ran = catch_unwind(AssertUnwindSafe(|| -> Verdict {
-        let mut world = World::new(disk, seed);
+        let mut world = World::new(disk, setup);
         while let Some(step) = next(&world) {
             history.push(step.clone());
             world.step(&step)?;
@@ -60,13 +65,13 @@ fn run(
 }
 
 /// Drops ever smaller runs of steps, and then single faults, as long as the same rule fails.
-fn shorten(disk: &Disk, seed: u64, mut failed: (Vec<Step>, String)) -> (Vec<Step>, String) {
+fn shorten(disk: &Disk, setup: Setup, mut failed: (Vec<Step>, String)) -> (Vec<Step>, String) {
     let deadline = Instant::now() + SHORTENING;
     let rule = |failure: &str| failure.split(':').next().map(str::to_owned);
     let broken = rule(&failed.1);
     let replay = |steps: Vec<Step>| {
         let mut steps = (Instant::now() < deadline).then_some(steps)?.into_iter();
-        run(disk, seed, |_| steps.next()).filter(|(_, failure)| rule(failure) == broken)
+        run(disk, setup, |_| steps.next()).filter(|(_, failure)| rule(failure) == broken)
     };
     let mut length = failed.0.len().div_ceil(2);
     while length > 0 {
@@ -94,29 +99,45 @@ fn number_from(variable: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{variable} must be a whole number")))
 }
 
-#[test]
-fn the_store_agrees_with_a_map_whatever_happens() {
-    let _global = super::GLOBAL.lock();
+/// Runs the histories of the seeds that the variables select, or else of `usual`. Panics with the first failure, shortened.
+fn simulate(disk: &Disk, usual: RangeInclusive<u64>, draw: impl Fn(u64) -> (Setup, Generator)) {
     let duration = number_from("FENCEFS_TEST_SIMULATION_SECONDS").map(Duration::from_secs);
     let seeds = match (number_from("FENCEFS_TEST_SEED"), duration) {
         (Some(seed), None) => seed..=seed,
         (first, Some(_)) => first.unwrap_or_else(|| crate::os::Timespec::now().millis())..=u64::MAX,
-        (None, None) => SEEDS,
+        (None, None) => usual,
     };
-    let (disk, begin, first) = (Disk::new(), Instant::now(), *seeds.start());
+    let (begin, first) = (Instant::now(), *seeds.start());
     let mut count = 0;
     for seed in seeds.take_while(|_| duration.is_none_or(|most| begin.elapsed() < most)) {
-        let mut generator = Generator::new(seed, STEPS_PER_SEED);
-        if let Some(failed) = run(&disk, seed, |world| generator.next(world)) {
+        let (setup, mut generator) = draw(seed);
+        if let Some(failed) = run(disk, setup, |world| generator.next(world)) {
             let (steps, elapsed) = (failed.0.len(), begin.elapsed());
-            let (history, failure) = shorten(&disk, seed, failed);
+            let (history, failure) = shorten(disk, setup, failed);
             let history: String = history.iter().map(|step| format!("  {step}\n")).collect();
-            let settings = world::Setup::of(seed);
             panic!(
-                "FENCEFS_TEST_SEED={seed} fails at step {steps}, after {elapsed:.0?}. {settings:?}\n{history}{failure}"
+                "FENCEFS_TEST_SEED={seed} fails at step {steps}, after {elapsed:.0?}. {setup:?}\n{history}{failure}"
             );
         }
         count += 1;
     }
     eprintln!("{count} seeds from {first} on, of {STEPS_PER_SEED} steps each, in {:.0?}", begin.elapsed());
+}
+
+#[test]
+fn the_store_agrees_with_a_map_whatever_happens() {
+    let _global = super::GLOBAL.lock();
+    simulate(&Disk::new(), SEEDS, |seed| (Setup::of(seed), Generator::new(seed, STEPS_PER_SEED)));
+}
+
+#[test]
+fn every_limit_is_kept_ahead_of_time_and_blocks_no_put_that_fits() {
+    let _global = super::GLOBAL.lock();
+    let disk = Disk::of("ext4 with few inodes");
+    if disk.is_mounted() {
+        simulate(&disk, PRESSING_SEEDS, |seed| {
+            let binding = Binding::ALL[seed as usize % Binding::ALL.len()];
+            (Setup::pressing(seed, binding), Generator::pressing(seed, STEPS_PER_SEED))
+        });
+    }
 }

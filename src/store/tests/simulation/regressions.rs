@@ -2,6 +2,7 @@
 
 use super::disk::Disk;
 use super::steps::{Data, Fault, Op, Path, Step};
+use super::world::Setup;
 use crate::config::TenantEviction;
 use crate::os::RenameHow;
 use crate::scope::Mode;
@@ -17,7 +18,7 @@ const CRASH: Op = Op::Restart { is_clean: false, runs_fsck: false };
 fn passes(filesystem: &str, seed: u64, steps: impl IntoIterator<Item = impl Into<Step>>) {
     let _global = crate::store::tests::GLOBAL.lock();
     let mut steps = steps.into_iter().map(Into::into);
-    if let Some((history, failure)) = super::run(&Disk::of(filesystem), seed, |_| steps.next()) {
+    if let Some((history, failure)) = super::run(&Disk::of(filesystem), Setup::of(seed), |_| steps.next()) {
         panic!("step {} fails: {failure}", history.len());
     }
 }
@@ -181,7 +182,7 @@ fn a_failed_mkdir_of_a_tenant_leaves_nothing() {
     let make =
         |call| Step { op: Op::MakeTenant("a"), fault: Some(Fault::Once { call, errno: libc::ENOSPC }) };
     let mut steps = (0..20).flat_map(|call| [Op::RemoveTenant("a").into(), make(call)]);
-    let failed = super::run(&Disk::of("ext4"), WITHOUT_BUCKETS, |world| {
+    let failed = super::run(&Disk::of("ext4"), Setup::of(WITHOUT_BUCKETS), |world| {
         assert_eq!(world.disk.store().join("data/t/a").exists(), world.model.is_dir(&Path::top("a")));
         steps.next()
     });
@@ -254,7 +255,7 @@ fn a_key_that_is_served_after_a_failed_unlink_is_still_in_its_bucket() {
     for call in 0..40 {
         let unlink = failing_from(call, Op::Unlink(Path::top("default").join("b")));
         let mut steps = [unlink, CRASH.into()].into_iter();
-        let failed = super::run(&disk, WITH_BUCKETS_AND_FSYNC, |_| steps.next());
+        let failed = super::run(&disk, Setup::of(WITH_BUCKETS_AND_FSYNC), |_| steps.next());
         assert!(failed.is_none(), "{failed:?}");
     }
 }

@@ -132,6 +132,8 @@ pub(super) enum Op {
     /// From now on another program takes every block that becomes free.
     FillDisk,
     FreeDisk,
+    /// Another program takes nearly all free space for the time of the next step.
+    Squeeze,
     /// From now on every call of this kind fails.
     BreakDisk {
         call: &'static str,

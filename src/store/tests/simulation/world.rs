@@ -7,6 +7,7 @@ use super::Verdict;
 use super::actions::node;
 use super::checks::{Account, Outcome};
 use super::disk::{Disk, Injector};
+use super::limits::{Binding, MOST_KEYS};
 use super::model::{Answer, Entry, Model, TENANTS, Tree, Value};
 use super::steps::{Data, Fault, Op, Path, Step};
 use crate::config::{Checksum, Durability, PolicyName, Quota, StoreSettings, TenantEviction, limits};
@@ -19,6 +20,7 @@ use crate::store::{Staged, Store};
 /// Values that can be open at once.
 pub(super) const WRITERS: usize = 3;
 pub(super) const STORE_QUOTA_BYTES: u64 = 512 << 10;
+pub(super) const HIGH_WATERMARK_PERCENT: u8 = 90;
 pub(super) const LOW_WATERMARK_PERCENT: u8 = 80;
 
 /// The settings that a seed chooses.
@@ -29,6 +31,8 @@ pub(super) struct Setup {
     policy: PolicyName,
     has_buckets: bool,
     has_large_directory: bool,
+    /// The limit that the history presses on; `None` for a history of all operations under the quota.
+    pub(super) pressure: Option<Binding>,
 }
 
 impl Setup {
@@ -40,7 +44,13 @@ impl Setup {
             policy: [PolicyName::MqChain, PolicyName::Lru, PolicyName::Fifo][random.below(3)],
             has_buckets: random.below(3) == 0,
             has_large_directory: random.below(5) == 0,
+            pressure: None,
         }
+    }
+
+    /// The settings of a seed whose history presses on one limit.
+    pub(super) fn pressing(seed: u64, binding: Binding) -> Setup {
+        Setup { has_buckets: false, has_large_directory: false, pressure: Some(binding), ..Setup::of(seed) }
     }
 }
 
@@ -65,6 +75,11 @@ pub(super) struct World<'a> {
     pub(super) generation: u64,
     pub(super) pending: Vec<Pending>,
     pub(super) is_full: bool,
+    pub(super) binding: Binding,
+    /// The history is one that presses on the binding limit.
+    pub(super) is_under_pressure: bool,
+    /// The last step was [`Op::Squeeze`].
+    pub(super) is_squeezed: bool,
     pub(super) broken: Option<(&'static str, i32)>,
     /// An error was injected since the last start.
     pub(super) has_met_errors: bool,
@@ -83,14 +98,22 @@ pub(super) struct World<'a> {
 }
 
 impl<'a> World<'a> {
-    pub(super) fn new(disk: &'a Disk, seed: u64) -> World<'a> {
+    pub(super) fn new(disk: &'a Disk, setup: Setup) -> World<'a> {
         crate::step::set_single_threaded(true);
         disk.wipe();
-        let Setup { durability, checksum, policy, has_buckets, has_large_directory } = Setup::of(seed);
+        let Setup { durability, checksum, policy, has_buckets, has_large_directory, pressure } = setup;
+        let binding = pressure.unwrap_or(Binding::Quota);
+        let max_keys = (binding == Binding::MaxKeys).then_some(MOST_KEYS);
         let mut model = Model::default();
         model.tree.extend(TENANTS.map(|name| (Path::top(name), Entry::Dir)));
         let base = if has_buckets { write_buckets(disk, &mut model) } else { StoreSettings::default() };
-        let quota = Quota::new(Some(STORE_QUOTA_BYTES), None, Some(90), Some(LOW_WATERMARK_PERCENT)).unwrap();
+        let quota = Quota::new(
+            Some(binding.quota_bytes()),
+            max_keys,
+            Some(HIGH_WATERMARK_PERCENT),
+            Some(LOW_WATERMARK_PERCENT),
+        )
+        .unwrap();
         let settings = StoreSettings { quota, durability, checksum, policy, keep_awake: false, ..base };
         let store = open_pending(&disk.store(), &settings, &[]).unwrap();
         for name in TENANTS.into_iter().filter(|name| store.home(&tenant(name)).is_err()) {
@@ -108,6 +131,9 @@ impl<'a> World<'a> {
             generation: 0,
             pending: Vec::new(),
             is_full: false,
+            binding,
+            is_under_pressure: pressure.is_some(),
+            is_squeezed: false,
             broken: None,
             has_met_errors: false,
             is_write_cut: false,
@@ -151,6 +177,7 @@ impl<'a> World<'a> {
     pub(super) fn step(&mut self, Step { op, fault }: &Step) -> Verdict {
         let Some((answer, after)) = self.expect(op) else { return Ok(()) };
         self.prepare_disk(op);
+        self.adjust_room();
         self.note_directories(op);
         let (evictions_before, was_moving) = (self.evictions(), self.is_moving());
         let (tenant, is_tight) = (self.tenant_of(op), self.is_tight(op));
@@ -187,7 +214,10 @@ impl<'a> World<'a> {
             restarts,
             was_moving,
         };
-        self.check(outcome)
+        self.check(outcome)?;
+        self.is_squeezed =
+            matches!(op, Op::Squeeze) && matches!(self.binding, Binding::MinFree | Binding::Disk);
+        Ok(())
     }
 
     /// The answer and the model after an operation; `None` if the operation makes no sense now.

@@ -1,0 +1,150 @@
+//! Room on the disk for what no reservation covers: new files, allocations, and calls that the filesystem has refused.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::Capacity;
+use super::limit::{Level, Limit};
+use super::relief::RoomFor;
+use super::room::Evictor;
+use crate::at_once::may_block;
+use crate::config::{format_size, limits};
+use crate::error::{Error, Kind, Result};
+use crate::store::disk::free_space::nearly_full_bytes;
+
+/// How often writes that `--min-free` has refused are logged, at most.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+impl Capacity<'_> {
+    /// Makes room before a file is created on a nearly full disk. Its writes could fail there, and it would never get as far as the
+    /// close that evicts for it. Evicts nothing if the disk would stay full.
+    pub(in crate::store) fn make_room_to_stage(&self, by: Evictor) -> Result<()> {
+        if !self.disk.headroom().is_nearly_full() {
+            return Ok(());
+        }
+        may_block("eviction")?;
+        let Ok(space) = self.sample_disk(0) else { return Ok(()) };
+        let lacking = self.disk.min_free_deficit(&space);
+        let index = self.index.lock();
+        let level = self.level(&index, Limit::DiskBytes).with_room(&index, 0, limits::STAGED_RUSH_BYTES);
+        let can_help = lacking < index.charged().bytes - index.pinned_bytes.min(index.charged().bytes);
+        drop(index);
+        if can_help && self.disk.headroom().is_nearly_full() {
+            self.evict_to(self.unless_futile(level, RoomFor::Writing), by);
+        }
+        Ok(())
+    }
+
+    /// Evicts until the disk has room for an allocation of `bytes`. Evicts nothing if all that can go is too little.
+    pub(in crate::store) fn free_for(&self, tenant: u32, bytes: u64) -> Result<()> {
+        let space = self.sample_disk(0)?;
+        // A value that is begun on a disk with ample room gets passthrough, and would be discarded on a nearly full one.
+        let spare =
+            self.disk.headroom().ample_now().map_or(limits::FULL_DISK_BYTES, |_| nearly_full_bytes(&space));
+        let least = bytes.saturating_add(spare);
+        let index = self.index.lock();
+        let evictable = index.charged().bytes.saturating_sub(index.held_from(tenant));
+        let level = self.level(&index, Limit::DiskBytes);
+        let level = Level { target: level.size.saturating_sub(bytes), ..level };
+        let is_lacking = level.lacking(&index) > 0;
+        drop(index);
+        if space.available_bytes.saturating_add(evictable) >= least {
+            if is_lacking {
+                may_block("eviction")?;
+                self.evict_to(self.unless_futile(level, RoomFor::Allocation), Evictor::writer(tenant));
+            }
+            if self.disk.space()?.available_bytes >= least {
+                return Ok(());
+            }
+        }
+        Err(self.no_disk_space("the store's filesystem has no room for the allocation"))
+    }
+
+    /// Runs a step of a tenant's operation. If the filesystem refuses it for lack of blocks or inodes, evicts and retries.
+    pub(in crate::store) fn with_room<T>(
+        &self,
+        tenant: u32,
+        mut run: impl FnMut() -> Result<T>,
+    ) -> Result<T> {
+        for _ in 0..limits::ROOM_TRIES {
+            match run() {
+                Err(e) if e.kind() == Kind::NoSpace => {
+                    may_block("eviction")?;
+                    if let Err(e) = self.sample_disk(0) {
+                        log::debug!("evicting by an earlier sample of the disk: {e}");
+                    }
+                    let evicted = self.evict_keys(limits::EVICTED_FOR_ROOM, Evictor::writer(tenant));
+                    if self.prune_shards() == 0 && evicted == 0 {
+                        return Err(e);
+                    }
+                }
+                done => return done,
+            }
+        }
+        run()
+    }
+
+    /// [`Capacity::with_room`] for a step that `may_free` space, as O_TRUNC does. Such a step gets the spare blocks.
+    pub(in crate::store) fn with_room_to_replace<T>(
+        &self,
+        tenant: u32,
+        may_free: bool,
+        run: impl Fn() -> Result<T>,
+    ) -> Result<T> {
+        self.with_room(tenant, || if may_free { self.disk.spare().retry(&run) } else { run() })
+    }
+
+    /// Removes the empty shard directories of all tenants, and returns their number.
+    fn prune_shards(&self) -> usize {
+        let tenant_epochs: Vec<_> =
+            self.index.lock().tenants.iter().filter(|t| t.live).map(|t| Arc::clone(&t.home)).collect();
+        let removed = |removed: Result<bool>| usize::from(removed.is_ok_and(|there| there));
+        self.disk.shards().close();
+        let mut pruned = 0;
+        for tenant_epoch in tenant_epochs {
+            for upper in tenant_epoch.dir.entries().unwrap_or_default() {
+                let Ok(Some(dir)) = tenant_epoch.dir.open_dir_if_any(&upper.name) else { continue };
+                for lower in dir.entries().unwrap_or_default() {
+                    pruned += removed(dir.rmdir(&lower.name));
+                }
+                pruned += removed(tenant_epoch.dir.rmdir(&upper.name));
+            }
+            tenant_epoch.durable_shards.lock().clear();
+        }
+        pruned
+    }
+
+    /// Sets the bytes of the backing filesystem that the store leaves to other programs.
+    pub(in crate::store) fn set_min_free_bytes(&self, bytes: u64) {
+        self.disk.set_min_free_bytes(bytes);
+        self.wake_keeper();
+    }
+
+    /// The error for a write that the backing filesystem has no room for.
+    pub(in crate::store) fn no_disk_space(&self, why: &str) -> Error {
+        self.explain_min_free();
+        self.no_space(why)
+    }
+
+    /// Reports in the status and the log that `--min-free`, if it is set, has refused a write. `df` shows free space then, so
+    /// ENOSPC alone would mislead.
+    pub(in crate::store) fn explain_min_free(&self) {
+        if self.disk.min_free_bytes() == 0 {
+            return;
+        }
+        let Ok(space) = self.disk.data().space() else { return };
+        let sentence = format!(
+            "a write failed with ENOSPC because --min-free keeps {} of the store's filesystem free ({} is free now); \
+             delete other files there, unpin keys, or lower --min-free",
+            format_size(self.disk.min_free_bytes()),
+            format_size(space.available_bytes)
+        );
+        let mut logged_at = self.state.min_free_logged_at.lock();
+        if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            *logged_at = Some(Instant::now());
+            log::warn!("{sentence}");
+        }
+        drop(logged_at);
+        self.errors.note_error(sentence);
+    }
+}

@@ -1,0 +1,166 @@
+//! The limits of a store. Each one only says how much is used and how much may be; `room.rs` decides what goes.
+//!
+//! The disk is a quota like the others: its size is what the store holds there, plus the free space, less the floor that stays free.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::Capacity;
+use crate::error::Result;
+use crate::os::FsSpace;
+use crate::store::counters::Reason;
+use crate::store::disk::free_space::{free_floor, free_inodes_floor};
+use crate::store::index::Index;
+use crate::store::index::tenant_entry::Usage;
+
+/// Something that the store can run out of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Limit {
+    /// The quota of the tenant with this number.
+    TenantQuota(u32),
+    Quota,
+    MaxKeys,
+    /// The disk's blocks, without those that `--min-free` leaves to other programs.
+    DiskBytes,
+    Inodes,
+}
+
+impl Limit {
+    pub(super) fn counts_keys(self) -> bool {
+        matches!(self, Limit::MaxKeys | Limit::Inodes)
+    }
+
+    /// Returns whether the limit is the disk's. Such a limit has a floor of free space behind it, so a write may pass it.
+    pub(super) fn is_of_disk(self) -> bool {
+        matches!(self, Limit::DiskBytes | Limit::Inodes)
+    }
+
+    pub(super) fn tenant(self) -> Option<u32> {
+        if let Limit::TenantQuota(number) = self { Some(number) } else { None }
+    }
+
+    pub(super) fn reason(self) -> Reason {
+        match self {
+            Limit::TenantQuota(_) => Reason::TenantQuota,
+            Limit::Quota | Limit::MaxKeys => Reason::Quota,
+            Limit::DiskBytes | Limit::Inodes => Reason::FreeSpace,
+        }
+    }
+
+    /// The part of an amount that the limit counts.
+    pub(super) fn of(self, usage: Usage) -> u64 {
+        if self.counts_keys() { usage.keys } else { usage.bytes }
+    }
+
+    /// What the published records use of the limit.
+    pub(super) fn stored(self, index: &Index) -> u64 {
+        match self {
+            Limit::TenantQuota(number) => index.tenants.get(number as usize).map_or(0, |t| t.charged_bytes()),
+            _ if self.is_of_disk() && index.attached.elsewhere => {
+                self.of(index.charged()).saturating_sub(self.of(index.attached.served))
+            }
+            _ => self.of(index.charged()),
+        }
+    }
+
+    /// [`Limit::stored`] plus reservations and grants. The disk has counted those values already.
+    pub(super) fn used(self, index: &Index) -> u64 {
+        match self {
+            Limit::TenantQuota(number) if (number as usize) < index.tenants.len() => {
+                index.promised_to(number)
+            }
+            Limit::Quota | Limit::MaxKeys => self.of(index.promised()),
+            _ => self.stored(index),
+        }
+    }
+}
+
+/// A limit, its size, and the use that eviction is to bring it down to.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Level {
+    pub(super) limit: Limit,
+    pub(super) size: u64,
+    pub(super) target: u64,
+}
+
+impl Level {
+    pub(super) fn lacking(&self, index: &Index) -> u64 {
+        self.limit.used(index).saturating_sub(self.target)
+    }
+
+    /// The level that leaves `room` unused. Far above it, `step` is freed and the rest is left to the keeper.
+    pub(super) fn with_room(self, index: &Index, room: u64, step: u64) -> Level {
+        Level {
+            target: self.size.saturating_sub(room).max(self.limit.used(index).saturating_sub(step)),
+            ..self
+        }
+    }
+}
+
+/// The sizes of the disk's two limits at the last sample.
+pub(super) struct DiskSize {
+    bytes: AtomicU64,
+    keys: AtomicU64,
+}
+
+impl Default for DiskSize {
+    fn default() -> Self {
+        DiskSize { bytes: u64::MAX.into(), keys: u64::MAX.into() }
+    }
+}
+
+pub(super) fn percent(size: u64, percent: u8) -> u64 {
+    (u128::from(size) * u128::from(percent) / 100) as u64
+}
+
+impl Capacity<'_> {
+    /// Measures the disk's limits again, and returns its free space. `margin` is passed to `Disk::space_with_margin`.
+    pub(super) fn sample_disk(&self, margin: u64) -> Result<FsSpace> {
+        // Read first, so that a concurrent eviction makes the disk seem larger and not smaller.
+        let index = self.index.lock();
+        let (bytes, keys) = (Limit::DiskBytes.stored(&index), Limit::Inodes.stored(&index));
+        drop(index);
+        let space = self.disk.space_with_margin(margin)?;
+        let kept_free = free_floor(&space).saturating_add(self.disk.min_free_deficit(&space));
+        let bytes = bytes.saturating_add(space.available_bytes).saturating_sub(kept_free);
+        // btrfs has no fixed number of inodes, and reports none.
+        let free_inodes = if space.total_inodes == 0 { u64::MAX } else { space.available_inodes };
+        self.state.disk_size.bytes.store(bytes, Ordering::Relaxed);
+        let keys = keys.saturating_add(free_inodes).saturating_sub(free_inodes_floor(&space));
+        self.state.disk_size.keys.store(keys, Ordering::Relaxed);
+        Ok(space)
+    }
+
+    /// A limit with its size as the target. One that is not set has the size `u64::MAX`.
+    pub(super) fn level(&self, index: &Index, limit: Limit) -> Level {
+        let size = match limit {
+            Limit::TenantQuota(number) => index.tenants.get(number as usize).and_then(|t| t.quota_bytes),
+            Limit::Quota => Some(self.quota_bytes()),
+            Limit::MaxKeys => self.settings.quota.max_keys,
+            Limit::DiskBytes => Some(self.state.disk_size.bytes.load(Ordering::Relaxed)),
+            Limit::Inodes => Some(self.state.disk_size.keys.load(Ordering::Relaxed)),
+        };
+        let size = size.unwrap_or(u64::MAX);
+        Level { limit, size, target: size }
+    }
+
+    /// Every limit on a tenant's keys, its own first.
+    pub(super) fn levels(&self, index: &Index, tenant: u32) -> [Level; 5] {
+        [Limit::TenantQuota(tenant), Limit::Quota, Limit::MaxKeys, Limit::DiskBytes, Limit::Inodes]
+            .map(|limit| self.level(index, limit))
+    }
+
+    /// The use of a limit above which the keeper evicts. A tenant that never evicts may use its whole quota.
+    pub(super) fn high_watermark(&self, index: &Index, level: Level) -> u64 {
+        let tenant = level.limit.tenant().and_then(|number| index.tenants.get(number as usize));
+        let kept =
+            tenant.map_or(0, |t| if t.never_evicts() { level.size } else { t.reserve_bytes.min(level.size) });
+        percent(level.size, self.settings.quota.high_percent).max(kept)
+    }
+
+    /// Returns whether the keeper has work after a tenant has grown.
+    pub(in crate::store) fn over_high(&self, index: &Index, tenant: u32) -> bool {
+        self.levels(index, tenant)
+            .into_iter()
+            .any(|level| level.limit.stored(index) > self.high_watermark(index, level))
+    }
+}

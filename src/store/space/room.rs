@@ -1,0 +1,193 @@
+//! Decides what is evicted, for every limit: in the background between the watermarks, or for a writer that lacks room.
+//!
+//! Tenants that have more than their share of what is lacking pay first. Then the eviction policy chooses among all keys
+//! outside the reserves. A writer then pays from its own reserve, and last with empty directories.
+
+use super::Capacity;
+use super::limit::{Level, Limit, percent};
+use super::relief::RoomFor;
+use crate::at_once::blocks;
+use crate::config::limits;
+use crate::store::counters::Reason;
+use crate::store::disk::free_space::room_to_grow;
+use crate::store::index::tenant_entry::TenantEntry;
+use crate::store::index::victims::{Exclusions, Search};
+use crate::store::index::{Index, NodeId};
+
+/// What evicts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::store) enum Evictor {
+    Keeper,
+    /// The control file's `evict`.
+    Command,
+    /// An operation of this tenant, which waits for the room. The value that it `replaces` is not evicted.
+    Writer {
+        tenant: u32,
+        replaces: Option<NodeId>,
+    },
+}
+
+impl Evictor {
+    /// An operation of this tenant that replaces no value.
+    pub(in crate::store) fn writer(tenant: u32) -> Evictor {
+        Evictor::Writer { tenant, replaces: None }
+    }
+
+    fn tenant(self) -> Option<u32> {
+        if let Evictor::Writer { tenant, .. } = self { Some(tenant) } else { None }
+    }
+}
+
+/// The result of [`Capacity::evict_to`].
+pub(super) struct Evicted {
+    pub(super) keys: u64,
+    /// The level's target was reached.
+    pub(super) is_enough: bool,
+}
+
+impl Capacity<'_> {
+    /// One round of the keeper: brings each limit that is above its high watermark down to the low one.
+    pub(in crate::store) fn keep(&self) {
+        let mut index = self.index.lock();
+        index.drop_removed_tenants();
+        let with_quota = index.tenants.iter().filter(|t| t.live && t.quota_bytes.is_some());
+        let tenants: Vec<_> = with_quota.map(|t| Limit::TenantQuota(t.home.number)).collect();
+        drop(index);
+        tenants
+            .into_iter()
+            .chain([Limit::Quota, Limit::MaxKeys])
+            .for_each(|limit| self.keep_within(limit, 0));
+        let stored = Limit::DiskBytes.stored(&self.index.lock());
+        if let Ok(space) = self.sample_disk(stored - percent(stored, self.settings.quota.high_percent)) {
+            // The last sample of the staged values may be old, and a published one grows no more.
+            let written = if self.writes.staged_bytes() > 0 { self.written_bytes() } else { 0 };
+            self.keep_within(Limit::DiskBytes, room_to_grow(&space, written));
+            self.keep_within(Limit::Inodes, 0);
+        }
+        self.disk.spare().refill();
+    }
+
+    /// Applies the watermarks to a limit, of which `ahead` stays free for values that are still growing.
+    fn keep_within(&self, limit: Limit, ahead: u64) {
+        let index = self.index.lock();
+        let size = self.level(&index, limit).size.saturating_sub(ahead);
+        let level = Level { limit, size, target: percent(size, self.settings.quota.low_percent) };
+        let is_high = limit.stored(&index) > self.high_watermark(&index, level);
+        drop(index);
+        if is_high {
+            self.evict_to(self.unless_futile(level, RoomFor::Writing), Evictor::Keeper);
+        }
+    }
+
+    /// Evicts until `percent` of the quota is used. Returns the number of keys evicted.
+    pub(in crate::store) fn evict_to_percent(&self, to_percent: u8) -> u64 {
+        self.evict_down_to(percent(self.quota_bytes(), to_percent))
+    }
+
+    /// Evicts until at most `bytes` are used. Returns the number of keys evicted.
+    pub(in crate::store) fn evict_down_to(&self, bytes: u64) -> u64 {
+        self.evict_to(
+            Level { limit: Limit::Quota, size: self.quota_bytes(), target: bytes },
+            Evictor::Command,
+        )
+        .keys
+    }
+
+    /// Evicts up to `count` keys whose inodes the disk gets back. Returns the number evicted.
+    pub(in crate::store) fn evict_keys(&self, count: usize, by: Evictor) -> u64 {
+        let index = self.index.lock();
+        let target = Limit::Inodes.used(&index).saturating_sub(count as u64);
+        let level = Level { target, ..self.level(&index, Limit::Inodes) };
+        drop(index);
+        self.evict_to(self.unless_futile(level, RoomFor::Writing), by).keys
+    }
+
+    /// Evicts until a level is reached, or nothing more can go.
+    pub(super) fn evict_to(&self, level: Level, by: Evictor) -> Evicted {
+        blocks("eviction");
+        let reason = if by == Evictor::Command { Reason::Command } else { level.limit.reason() };
+        let _batch = self.records.batch_evictions();
+        let mut payers = self.over_their_share(&self.index.lock(), level);
+        let (mut stuck, mut keys) = (Vec::new(), 0);
+        while stuck.len() < limits::STUCK_VICTIMS {
+            let mut index = self.index.lock();
+            if level.lacking(&index) == 0 {
+                return Evicted { keys, is_enough: true };
+            }
+            let search = self.next_victim(&mut index, level, by, &mut payers, &stuck);
+            drop(index);
+            match search {
+                Search::Found(victim) => match self.evict_for(victim, reason, by.tenant().is_some()) {
+                    Ok(is_evicted) => keys += u64::from(is_evicted),
+                    Err(_) => stuck.push(victim),
+                },
+                Search::Again => {}
+                Search::Nothing
+                    if by.tenant().is_some() && self.reclaim_directories_for_room(level.limit) => {}
+                Search::Nothing => break,
+            }
+        }
+        Evicted { keys, is_enough: false }
+    }
+
+    /// Chooses the next victim, in the order that the head of this file gives.
+    fn next_victim(
+        &self,
+        index: &mut Index,
+        level: Level,
+        by: Evictor,
+        payers: &mut Vec<u32>,
+        stuck: &[NodeId],
+    ) -> Search {
+        // Within the limit the keeper only works ahead: it spares the newest value, and a tenant's reserve from its own quota.
+        let is_ahead = by == Evictor::Keeper && level.limit.stored(index) <= level.size;
+        let protect = match by {
+            Evictor::Writer { replaces, .. } => replaces,
+            _ => index.newest.filter(|_| is_ahead),
+        };
+        let except = Exclusions { protect, skip: stuck, frees_disk: level.limit.is_of_disk() };
+        if let Some(tenant) = level.limit.tenant() {
+            return match index.victim(Some(tenant), except) {
+                Search::Found(id) if is_ahead && index.is_reserved(id.slot()) => Search::Nothing,
+                search => search,
+            };
+        }
+        while let Some(&payer) = payers.last() {
+            if index.tenants.get(payer as usize).is_some_and(|tenant| self.excess(tenant, level) > 0) {
+                // A reserve is of bytes, so it does not protect a key without any.
+                let may_go = |index: &Index, id: NodeId| {
+                    by.tenant() == Some(payer)
+                        || index.counted_bytes(id) == 0
+                        || !index.is_reserved(id.slot())
+                };
+                match index.victim(Some(payer), except) {
+                    Search::Found(id) if !may_go(index, id) => {}
+                    Search::Nothing => {}
+                    search => return search,
+                }
+            }
+            payers.pop();
+        }
+        match (index.victim(None, except), by.tenant()) {
+            (Search::Nothing, Some(writer)) => index.victim(Some(writer), except),
+            (search, _) => search,
+        }
+    }
+
+    /// The tenants that have more than their share of a limit, the one with the largest excess last.
+    fn over_their_share(&self, index: &Index, level: Level) -> Vec<u32> {
+        let mut over: Vec<_> = index.tenants.iter().filter(|tenant| self.excess(tenant, level) > 0).collect();
+        over.sort_by_key(|tenant| self.excess(tenant, level));
+        over.into_iter().map(|tenant| tenant.home.number).collect()
+    }
+
+    /// What a tenant has beyond its share. Its share of bytes is its quota, and of keys the same fraction of the store's.
+    fn excess(&self, tenant: &TenantEntry, level: Level) -> u64 {
+        let Some(quota) = tenant.quota_bytes else { return 0 };
+        if !level.limit.counts_keys() {
+            return tenant.charged_bytes().saturating_sub(quota);
+        }
+        let share = u128::from(level.size) * u128::from(quota) / u128::from(self.quota_bytes().max(1));
+        (tenant.usage.keys - tenant.hidden.keys).saturating_sub(share.try_into().unwrap_or(u64::MAX))
+    }
+}

@@ -1,0 +1,219 @@
+//! Makes each limit the binding one, and checks that it is kept ahead of time, fairly, and without blocking a put that fits.
+//!
+//! Before each step the disk or `--min-free` is adjusted, so that the store has the same room whatever its shards and ledger take.
+
+use super::Verdict;
+use super::checks::{Outcome, require};
+use super::model::{Entry, Model};
+use super::steps::{Op, Path};
+use super::world::{HIGH_WATERMARK_PERCENT, STORE_QUOTA_BYTES, World};
+use crate::config::TenantEviction;
+use crate::error::Kind;
+use crate::store::disk::free_space::{free_floor, free_inodes_floor};
+use crate::store::index::directory_tally::Cost;
+use crate::store::index::grants::BLOCK_BYTES;
+
+/// The keys that the store has room for under a limit on keys.
+pub(super) const MOST_KEYS: u64 = 24;
+/// The longest value that a step writes.
+pub(super) const LONGEST_VALUE: u64 = 50_000;
+/// The usable free space that [`Op::Squeeze`] leaves, so little that the disk counts as full.
+const SQUEEZED_BYTES: u64 = 128 << 10;
+
+/// The limit that the store reaches first. A limit on bytes gives it `STORE_QUOTA_BYTES`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Binding {
+    Quota,
+    MinFree,
+    Disk,
+    MaxKeys,
+    Inodes,
+}
+
+impl Binding {
+    pub(super) const ALL: [Binding; 5] =
+        [Binding::Quota, Binding::MinFree, Binding::Disk, Binding::MaxKeys, Binding::Inodes];
+
+    pub(super) fn counts_keys(self) -> bool {
+        matches!(self, Binding::MaxKeys | Binding::Inodes)
+    }
+
+    pub(super) fn quota_bytes(self) -> u64 {
+        if self == Binding::Quota { STORE_QUOTA_BYTES } else { 8 * STORE_QUOTA_BYTES }
+    }
+}
+
+/// The keys of a tenant that its own writes may evict.
+fn evictable<'a>(model: &'a Model, name: &'a str) -> impl Iterator<Item = &'a Path> {
+    let evicts = model.limits_of(name).evict == TenantEviction::Auto;
+    let is_key = move |path: &&Path| {
+        evicts
+            && path.tenant == name
+            && model.tree[*path] != Entry::Dir
+            && !model.value(path).is_some_and(|v| v.pinned)
+    };
+    model.tree.keys().filter(is_key)
+}
+
+impl World<'_> {
+    /// Gives the store its room on the disk, or after [`Op::Squeeze`] almost none.
+    pub(super) fn adjust_room(&self) {
+        let store = self.store();
+        let (stored, space) = (store.index.lock().charged(), store.disk.data().space().unwrap());
+        let free_for = |floor: u64| {
+            if self.is_squeezed {
+                SQUEEZED_BYTES
+            } else {
+                (STORE_QUOTA_BYTES + floor).saturating_sub(stored.bytes)
+            }
+        };
+        match self.binding {
+            Binding::Quota | Binding::MaxKeys => return,
+            Binding::MinFree => {
+                // The floor is a part of what `--min-free` leaves, so the two are found together.
+                for _ in 0..4 {
+                    let floor = free_floor(&store.disk.usable_space().unwrap());
+                    store.set_min_free_bytes(space.available_bytes - free_for(floor));
+                }
+            }
+            Binding::Disk => self.disk.leave_bytes(free_for(free_floor(&space))),
+            Binding::Inodes => {
+                self.disk.leave_inodes((MOST_KEYS + free_inodes_floor(&space)).saturating_sub(stored.keys))
+            }
+        }
+        // The write watch would sample the disk within milliseconds.
+        store.disk.space().unwrap();
+    }
+
+    /// The size of the binding limit, and what the store uses of it.
+    pub(super) fn binding_use(&self) -> (u64, u64) {
+        let stored = self.store().index.lock().charged();
+        if self.binding.counts_keys() { (MOST_KEYS, stored.keys) } else { (STORE_QUOTA_BYTES, stored.bytes) }
+    }
+
+    pub(super) fn check_limits(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
+        if outcome.is_faulted
+            || outcome.restarts
+            || self.is_full
+            || self.has_met_errors
+            || outcome.was_moving
+            || !self.in_buckets_is_empty()
+        {
+            return Ok(());
+        }
+        match outcome.op {
+            Op::Put { path, data, pinned: false } => {
+                self.check_put(outcome, seen, path, data.length as u64)?
+            }
+            Op::Background => self.check_background(seen)?,
+            _ => return Ok(()),
+        }
+        self.check_shares(outcome, seen)
+    }
+
+    fn in_buckets_is_empty(&self) -> bool {
+        self.in_buckets.keys().all(|path| path.key.is_empty())
+    }
+
+    /// While its tenant has a key to evict, a put that fits succeeds, and does not take the store further past the limit.
+    fn check_put(&self, outcome: &Outcome<'_>, seen: &Model, path: &Path, length: u64) -> Verdict {
+        if !evictable(seen, path.tenant).any(|other| other != path) {
+            return Ok(());
+        }
+        let index = self.store().index.lock();
+        let Some(own) = index.tenants.iter().find(|t| t.live && t.home.tenant.as_str() == path.tenant) else {
+            return Ok(());
+        };
+        let needs = length + seen.value(path).map_or(0, |old| old.bytes.len() as u64) + 4 * BLOCK_BYTES;
+        let fits = needs + index.held_from(own.home.number) + index.granted().bytes <= STORE_QUOTA_BYTES
+            && own.quota_bytes.is_none_or(|quota| needs + own.pinned_bytes <= quota);
+        drop(index);
+        match &outcome.result {
+            Err(e) if matches!(e.kind(), Kind::NoSpace | Kind::TenantQuota) => {
+                require!(!fits, "a put that fits is refused while its tenant has keys to evict: {e}");
+            }
+            Ok(()) if !self.is_squeezed && (length > 0 || self.binding.counts_keys()) => {
+                let (size, used) = self.binding_use();
+                let before: u64 = self
+                    .accounts
+                    .values()
+                    .map(|a| if self.binding.counts_keys() { a.keys } else { a.bytes })
+                    .sum();
+                // A checksum may take a block at the release.
+                let slack = if self.binding.counts_keys() { 0 } else { BLOCK_BYTES };
+                require!(
+                    used <= size.max(before) + slack,
+                    "a put passes the limit: {used} of {size}, {:?}",
+                    self.binding
+                );
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// After a round of the keeper every limit is at most at its high watermark, and empty directories have their share.
+    fn check_background(&self, seen: &Model) -> Verdict {
+        let high = |size: u64| size * u64::from(HIGH_WATERMARK_PERCENT) / 100;
+        let (size, used) = self.binding_use();
+        for (name, account) in self.read_accounts().into_iter().filter(|(name, _)| !self.is_closed(name)) {
+            let limits = seen.limits_of(name);
+            // One key may be the newest, which the keeper spares.
+            if limits.reserve_bytes.is_none() && evictable(seen, name).count() > 1 {
+                require!(used <= high(size), "the keeper is not ahead: {used} of {size}, {:?}", self.binding);
+                require!(
+                    limits.quota_bytes.is_none_or(|quota| account.bytes <= high(quota)),
+                    "the keeper is not ahead of a tenant's quota: {name} has {account:?}"
+                );
+            }
+            let number =
+                self.store().home(&crate::store::tests::tenant(name)).map_err(|e| e.to_string())?.number;
+            let empty = self
+                .store()
+                .index
+                .lock()
+                .directories
+                .get(&number)
+                .map_or(0, |tally| tally.empty(Cost::Block) as u64);
+            let is_full = !self.binding.counts_keys()
+                && self.accounts.values().map(|a| a.bytes).sum::<u64>() > size / 10 * 8;
+            let are_idle = self.is_under_pressure && limits.evict == TenantEviction::Auto;
+            require!(
+                !(is_full && are_idle) || empty * BLOCK_BYTES <= size / 4,
+                "empty directories are not reclaimed: {name} has {empty}"
+            );
+        }
+        Ok(())
+    }
+
+    /// For a limit on keys, no tenant within its share pays while another one is above its own.
+    fn check_shares(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
+        if !self.binding.counts_keys() || outcome.evictions.for_room == 0 {
+            return Ok(());
+        }
+        let accounts = self.read_accounts();
+        let is_above = |name: &&&str| {
+            let limits = seen.limits_of(name);
+            let share = limits
+                .quota_bytes
+                .map_or(u64::MAX, |quota| MOST_KEYS * quota / self.binding.quota_bytes() + 1);
+            accounts[**name].keys > share
+                && limits.reserve_bytes.is_none()
+                && evictable(seen, name).count() > 1
+        };
+        let Some(above) = accounts.keys().filter(|name| !self.is_closed(name)).find(is_above) else {
+            return Ok(());
+        };
+        // A tenant without a quota has no share to exceed, and no quota of its own that evicts.
+        let paid = self.model.tree.keys().find(|path| {
+            seen.limits_of(path.tenant).quota_bytes.is_none()
+                && self.model.value(path).is_some()
+                && !seen.tree.contains_key(path)
+        });
+        require!(
+            paid.is_none(),
+            "the wrong tenant pays for keys: {paid:?}, although {above} is above its share"
+        );
+        Ok(())
+    }
+}
