@@ -8,8 +8,8 @@ from engineslib.servers import Answer
 from engineslib.session import Session, assert_whole
 
 TEXT_CHARACTERS = 7000
-QUESTION = "What is the name of this licence?"
-ANSWER_TOKENS = 16
+QUESTION = "What is this text about?"
+ANSWER_TOKENS = 20
 END_OF_TURN = "<|im_end|>"
 
 

@@ -69,7 +69,8 @@ def read_manual() -> None:
 
 def print_list(chosen: dict[str, list[str]]) -> None:
     setups = [f"{name:26}{' '.join(checks)}" for name, checks in chosen.items()]
-    print("\n".join([*setups, "", *(f"{name:15}{check.__doc__}" for name, check in CHECKS.items())]))
+    checks = [f"{name:15}{check.__doc__}" for name, check in CHECKS.items()]
+    sys.stdout.write("\n".join([*setups, "", *checks, ""]))
 
 
 def run_isolated(environment: Environment, plan: Plan, variables: dict[str, str]) -> bool:
