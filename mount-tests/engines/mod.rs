@@ -5,6 +5,7 @@ mod cold_gets;
 mod direct_io;
 mod directories;
 mod hits;
+mod traffic;
 
 use crate::harness::Mount;
 use crate::peer::Peer;

@@ -167,6 +167,11 @@ fn human(status: &Value, now_ms: u64) -> String {
         out.push('\n');
         out.push_str(&tenant_table(tenants));
     }
+    // An older daemon does not count a tenant's traffic.
+    if tenants.iter().any(|tenant| tenant["read_bytes"].is_u64()) {
+        out.push('\n');
+        out.push_str(&traffic_table(tenants));
+    }
     if let Some(storages) = status["fleet"].as_array() {
         out.push('\n');
         out.push_str(&fleet_table(storages, now_ms));
@@ -264,6 +269,38 @@ fn tenant_table(tenants: &[Value]) -> String {
                 "{name:w0$}  {state:w1$}  {epoch:>w2$}  {keys:>w3$}  {used:>w4$}  {quota:>w5$}{note}"
             ),
         );
+    }
+    out
+}
+
+/// Each tenant's hits, bytes read and written, and evictions, a line each.
+fn traffic_table(tenants: &[Value]) -> String {
+    let head = ["TENANT", "HITS", "READ", "WRITTEN", "EVICTIONS", "EVICTED", "NEVER READ", "MEAN AGE"];
+    let mut rows = vec![head.map(str::to_owned)];
+    rows.extend(tenants.iter().map(|t| {
+        let plain = |name: &str| t[name].as_u64().map(|n| n.to_string());
+        let size = |name: &str| t[name].as_u64().map(format_size);
+        let age = t["eviction_age_seconds"]["mean"].as_u64().map(|s| since(0, s.saturating_mul(1000)));
+        [
+            text_of(&t["name"]),
+            plain("hits"),
+            size("read_bytes"),
+            size("written_bytes"),
+            plain("evicted_keys"),
+            size("evicted_bytes"),
+            size("evicted_unread_bytes"),
+            age,
+        ]
+        .map(|cell| cell.unwrap_or("-".to_owned()))
+    }));
+    let widths: [usize; 8] =
+        std::array::from_fn(|n| rows.iter().map(|row| row[n].chars().count()).max().unwrap_or(0));
+    let [name_width, widths @ ..] = widths;
+    let mut out = String::new();
+    for [name, figures @ ..] in &rows {
+        let figures: Vec<_> =
+            figures.iter().zip(widths).map(|(cell, width)| format!("{cell:>width$}")).collect();
+        line(&mut out, format_args!("{name:name_width$}  {}", figures.join("  ")));
     }
     out
 }

@@ -18,3 +18,4 @@ pub mod reply;
 pub mod report;
 pub(crate) mod request_times;
 mod sizing_metrics;
+mod tenant_metrics;

@@ -316,35 +316,7 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
             family.sample(&[("state", state.as_str())], n);
         }
     }
-    let tenants = &status.tenants;
-    let counts: Vec<_> = tenants.iter().zip(removals.store().tenant_counts(&status)).collect();
-    let mut family = m.gauges("fencefs_tenant_used_bytes", "Allocated bytes, by tenant.");
-    tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.bytes));
-    let mut family = m.gauges("fencefs_tenant_quota_bytes", "The tenant's own quota; 0 is none.");
-    tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.quota_bytes.unwrap_or(0)));
-    let mut family = m.gauges(
-        "fencefs_tenant_reserve_bytes",
-        "Bytes of the tenant that other tenants' writes cannot evict; 0 is none.",
-    );
-    tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.reserve_bytes.unwrap_or(0)));
-    let mut family = m.gauges(
-        "fencefs_tenant_ttl_seconds",
-        "How long a tenant's keys live after their last change; 0 is for ever.",
-    );
-    tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.ttl_seconds.unwrap_or(0)));
-    let mut family = m.gauges("fencefs_tenant_keys", "Keys, by tenant.");
-    tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.keys));
-    let mut family = m.gauges("fencefs_tenant_directories", "Directories, by tenant.");
-    counts.iter().for_each(|(t, c)| _ = family.sample(&[("tenant", &t.name)], c.directories));
-    let mut family = m.counters("fencefs_tenant_hits_total", "Values opened for reading, by tenant.");
-    counts.iter().for_each(|(t, c)| _ = family.sample(&[("tenant", &t.name)], c.hits));
-    let mut family = m.counters("fencefs_tenant_misses_total", "Look-ups of missing keys, by tenant.");
-    counts.iter().for_each(|(t, c)| _ = family.sample(&[("tenant", &t.name)], c.misses));
-    let mut family = m.gauges("fencefs_tenant_epoch", "Epoch of new writes, by tenant.");
-    tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.epoch));
-    let mut family =
-        m.gauges("fencefs_tenant_ready", "Whether a tenant accepts writes: 0 while a removal blocks it.");
-    tenants.iter().for_each(|t| _ = family.sample(&[("tenant", &t.name)], t.state == "ready"));
+    super::tenant_metrics::add(&mut m, removals.store(), &status);
     super::sizing_metrics::add(&mut m, removals.store(), tenant);
     if tenant.is_none() {
         removals.request_times.add_to(&mut m);

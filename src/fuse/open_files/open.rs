@@ -251,12 +251,14 @@ impl Fs {
         if let Ok(open) = self.open_ref(id, None) {
             if self.store.is_named(id) {
                 self.store.touch(id, opener);
-            } else {
-                // After a last close, or an unlink in `by-key`, a path may still lead here.
-                open.admitted()?;
-                let is_whole = open.writing.as_ref().is_none_or(|writing| writing.integrity.is_published());
-                rules::may_read_nameless(who.arrival, is_whole).then_some(()).ok_or_else(Error::lost_key)?;
+                let opened = self.open_existing(op, open, Access::Read)?;
+                self.store.count_read_bytes(id, opened.attr.size);
+                return Ok(opened);
             }
+            // After a last close, or an unlink in `by-key`, a path may still lead here.
+            open.admitted()?;
+            let is_whole = open.writing.as_ref().is_none_or(|writing| writing.integrity.is_published());
+            rules::may_read_nameless(who.arrival, is_whole).then_some(()).ok_or_else(Error::lost_key)?;
             return self.open_existing(op, open, Access::Read);
         }
         let (file, span) = match (self.store.open_value(id, opener)?, self.retries.found(who, id)) {

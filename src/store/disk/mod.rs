@@ -43,6 +43,13 @@ pub(super) struct Applied<T = ()> {
     pub(super) outcome: Result<T>,
 }
 
+impl<T> Applied<T> {
+    /// Converts the value of a successful outcome.
+    pub(super) fn map<U>(self, convert: impl FnOnce(T) -> U) -> Applied<U> {
+        Applied { outcome: self.outcome.map(convert) }
+    }
+}
+
 impl Applied {
     /// A change that has no further step that could fail.
     pub(super) const DONE: Applied = Applied { outcome: Ok(()) };

@@ -36,6 +36,7 @@ use crate::error::Result;
 use crate::key::{MAX_KEY_BYTES, RecordKind};
 use crate::os::{FileHandle, Timespec};
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
+use crate::store::report::traffic::Traffic;
 use children::Children;
 use directory_tally::DirectoryTally;
 use expiry::Deadlines;
@@ -92,6 +93,8 @@ pub struct Index {
     pub(super) held: HashMap<NodeId, u32>,
     /// The value that was published last.
     pub(super) newest: Option<NodeId>,
+    /// Each tenant's bytes read and written, and which values are unread.
+    pub(super) traffic: Traffic,
 }
 
 /// The readdir cookie that an entry is to have in its directory.
@@ -152,6 +155,7 @@ impl Index {
             nameless_bytes: 0,
             held: HashMap::new(),
             newest: None,
+            traffic: Traffic::default(),
         }
     }
 
@@ -202,6 +206,7 @@ impl Index {
             });
             (self.nodes.len() - 1) as Slot
         });
+        self.traffic.clear_unread(slot);
         let node = &mut self.nodes[slot as usize];
         *node = Node {
             generation: node.generation,

@@ -31,34 +31,53 @@ pub(in crate::store) struct PendingHits {
 /// The kind of call that creates a name, which decides whether the kernel looks the name up first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NewName {
-    /// By open(2) without O_EXCL. The kernel looks the name up only if it has no negative entry.
+    /// An open(2) with O_CREAT and without O_EXCL. The kernel looks the name up only if it has no negative entry.
     Created,
-    /// By any other call. The kernel always looks the name up.
+    /// An open(2) with O_EXCL, a mkdir, a symlink or a rename. The kernel always looks the name up.
     Exclusive,
 }
 
 impl Store {
-    fn count(&self, tenant: &Counters, counter: impl Fn(&Counters) -> &AtomicU64) {
+    /// Adds one to a counter of the store, and to the same counter of a tenant.
+    fn increment(&self, tenant: &Counters, counter: impl Fn(&Counters) -> &AtomicU64) {
         for counters in [&self.counters, tenant] {
             counter(counters).fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Counts a hit on a value, for the store and for its tenant.
-    pub(in crate::store) fn count_hit(&self, id: NodeId) {
-        let index = self.index.lock();
+    /// Counts a hit, and `size_bytes` as read.
+    fn count_hit(&self, id: NodeId, size_bytes: u64) {
+        let mut index = self.index.lock();
         let Ok(tenant) = index.tenant_of(id) else { return };
-        self.count(&tenant.home.counters, |c| &c.hits);
+        let tenant_epoch = Arc::clone(&tenant.home);
+        self.increment(&tenant_epoch.counters, |c| &c.hits);
+        index.traffic.count_read(tenant_epoch.number, id.slot(), size_bytes);
         if let Ok(key) = index.key_of(id.slot()) {
-            self.sample_hit(&index, id, Digest::of(&tenant.home.tenant, key.as_bytes(), RecordKind::File));
+            self.sample_hit(&index, id, Digest::of(&tenant_epoch.tenant, key.as_bytes(), RecordKind::File));
         }
     }
 
-    /// [`Store::count_hit`] for a caller that has the index and the digest of the key.
-    pub(in crate::store) fn count_hit_locked(&self, index: &Index, id: NodeId, digest: Digest) {
+    /// Counts a hit, and `size_bytes` as read, for a caller that holds the index lock and has the key's digest.
+    pub(in crate::store) fn count_hit_locked(
+        &self,
+        index: &mut Index,
+        id: NodeId,
+        digest: Digest,
+        size_bytes: u64,
+    ) {
         if let Ok(tenant) = index.tenant_of(id) {
-            self.count(&tenant.home.counters, |c| &c.hits);
+            self.increment(&tenant.home.counters, |c| &c.hits);
+            let number = tenant.home.number;
+            index.traffic.count_read(number, id.slot(), size_bytes);
             self.sample_hit(index, id, digest);
+        }
+    }
+
+    /// Counts a linked value's length as read, after [`Store::touch`] has counted the hit.
+    pub(crate) fn count_read_bytes(&self, id: NodeId, size_bytes: u64) {
+        let mut index = self.index.lock();
+        if let Ok(tenant) = index.linked(id).map(|node| node.tenant) {
+            index.traffic.count_read(tenant, id.slot(), size_bytes);
         }
     }
 
@@ -67,13 +86,13 @@ impl Store {
     #[deprecated(note = "the mount counts misses itself")]
     pub fn count_miss(&self, dir: NodeId) {
         if let Ok(tenant) = self.index.lock().tenant_of(dir) {
-            self.count(&tenant.home.counters, |c| &c.misses);
+            self.increment(&tenant.home.counters, |c| &c.misses);
         }
     }
 
     fn commit_miss(&self, miss: Option<PendingMiss>) {
         if let Some(miss) = miss {
-            self.count(&miss.tenant, |c| &c.misses);
+            self.increment(&miss.tenant, |c| &c.misses);
         }
     }
 
@@ -132,15 +151,18 @@ impl Store {
     /// Ends an open for reading and writing, and counts a hit if the value was not modified.
     pub(in crate::store) fn end_read_write(&self, id: NodeId, file: &File) {
         let modified = self.pending_hits.read_write.lock().remove(&id);
-        if modified.is_some_and(|then| os::stat(file).is_ok_and(|now| now.mtime == then)) {
-            self.count_hit(id);
+        if let Some(modified) = modified
+            && let Ok(attr) = os::stat(file)
+            && attr.mtime == modified
+        {
+            self.count_hit(id, attr.size_bytes);
         }
     }
 
-    /// Counts a use of a linked value, and a hit.
+    /// Marks a linked value as used for eviction, and counts a hit. The value's length is not counted as read.
     pub fn touch(&self, id: NodeId, opener: Option<Opener>) {
         if self.mark_used(id, opener) {
-            self.count_hit(id);
+            self.count_hit(id, 0);
         }
     }
 

@@ -6,7 +6,7 @@ use super::Records;
 use super::record_file::{RecordLookup, RecordPath, judge};
 use crate::error::{Kind, Result};
 use crate::key::Digest;
-use crate::os::{Dir, RenameHow};
+use crate::os::{Dir, RenameHow, Timespec};
 use crate::store::disk::Applied;
 use crate::store::index::NodeId;
 use crate::store::index::home::TenantEpoch;
@@ -125,21 +125,31 @@ impl Records<'_> {
         tenant_epoch: &TenantEpoch,
         place: &RecordPath,
     ) -> Result<Applied> {
+        self.delete_record_with_mtime(tenant_epoch, place).map(|deleted| deleted.map(drop))
+    }
+
+    /// Deletes a record like [`Records::delete_record`], and returns its modification time if it was there.
+    pub(super) fn delete_record_with_mtime(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        place: &RecordPath,
+    ) -> Result<Applied<Option<Timespec>>> {
         match self.open_record(tenant_epoch, place, false)? {
             RecordLookup::Record(_, attr, _) => {
                 let place = place.on_disk(tenant_epoch);
                 let Some(shard) = self.disk.shard(tenant_epoch, place.digest)? else {
-                    return Ok(Applied::DONE);
+                    return Ok(Applied { outcome: Ok(None) });
                 };
                 if shard.unlink(place.digest.to_string())? {
                     tenant_epoch.known.take(place.digest, attr.ino);
                 }
-                Ok(Applied { outcome: if self.disk.is_durable() { shard.sync() } else { Ok(()) } })
+                let synced = if self.disk.is_durable() { shard.sync() } else { Ok(()) };
+                Ok(Applied { outcome: synced.map(|()| Some(attr.mtime)) })
             }
             RecordLookup::Invalid(why) => {
-                self.quarantine_key(tenant_epoch, place, why).map(|()| Applied::DONE)
+                self.quarantine_key(tenant_epoch, place, why).map(|()| Applied { outcome: Ok(None) })
             }
-            RecordLookup::Absent | RecordLookup::OtherKey => Ok(Applied::DONE),
+            RecordLookup::Absent | RecordLookup::OtherKey => Ok(Applied { outcome: Ok(None) }),
         }
     }
 

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use super::Records;
 use crate::error::{Error, Result};
 use crate::key::{Key, Tenant};
+use crate::os::Timespec;
 use crate::store::disk::Applied;
 use crate::store::index::NodeId;
 use crate::store::index::check::Checked;
@@ -145,14 +146,21 @@ impl<'a> Records<'a> {
 
     /// Deletes every copy of a locked key: its older legacy copy first, then its record. The result is as for
     /// [`Records::delete_record`].
-    pub(in crate::store) fn delete_copies(&self, locked: &LockedKey<'_>) -> Result<Applied> {
+    ///
+    /// The outcome is the deleted record's modification time; a value of the attached directory gives none.
+    pub(in crate::store) fn delete_copies(
+        &self,
+        locked: &LockedKey<'_>,
+    ) -> Result<Applied<Option<Timespec>>> {
         let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
         self.retire_first(tenant_epoch, &place.key)?;
         self.delete_surplus(tenant_epoch, place)?;
         match self.attached().filter(|_| self.is_attached(id)) {
-            Some(attached) if attached.defer(&tenant_epoch.tenant, &place.key)? => Ok(Applied::DONE),
-            Some(_) => self.delete_attached(&tenant_epoch.tenant, &place.key),
-            None => self.delete_record(tenant_epoch, place),
+            Some(attached) if attached.defer(&tenant_epoch.tenant, &place.key)? => {
+                Ok(Applied { outcome: Ok(None) })
+            }
+            Some(_) => Ok(self.delete_attached(&tenant_epoch.tenant, &place.key)?.map(|()| None)),
+            None => self.delete_record_with_mtime(tenant_epoch, place),
         }
     }
 

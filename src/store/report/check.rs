@@ -7,7 +7,7 @@ use crate::store::Store;
 use crate::store::index::NodeId;
 use crate::store::space::recount::Comparison;
 
-/// The faults of one tenant.
+/// The mismatches between the index and one tenant's records.
 #[derive(Default)]
 pub(in crate::store) struct Faults {
     differing: u64,
@@ -18,7 +18,7 @@ pub(in crate::store) struct Faults {
 }
 
 impl Faults {
-    fn sentences(self, tenant: &Tenant) -> Vec<String> {
+    fn messages(self, tenant: &Tenant) -> Vec<String> {
         let Faults { differing, counted_bytes, disk_bytes, missing, unreadable } = self;
         let mut found = Vec::new();
         if differing > 0 {
@@ -36,8 +36,8 @@ impl Faults {
 }
 
 impl Store {
-    /// Compares the count of every record with its file, and corrects the count; what was wrong, as sentences. Other operations go on
-    /// meanwhile. Values that are being written, or that stand in an attached directory, are left out.
+    /// Compares every record's counted size with its file, corrects it, and returns a message for each kind of mismatch. Other
+    /// operations go on meanwhile. Values that are being written, or that are in an attached directory, are left out.
     pub(crate) fn check_against_disk(&self) -> Vec<String> {
         let ids: Vec<NodeId> = {
             let index = self.index.lock();
@@ -63,6 +63,6 @@ impl Store {
             }
         }
         self.capacity().wake_keeper();
-        by_tenant.into_iter().flat_map(|(tenant, faults)| faults.sentences(&tenant)).collect()
+        by_tenant.into_iter().flat_map(|(tenant, faults)| faults.messages(&tenant)).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! What happened since the store was opened, counted.
+//! Counters of operations and evictions since the store was opened.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,50 +11,50 @@ pub enum Reason {
     TenantQuota,
     /// The backing filesystem runs out of space.
     FreeSpace,
-    /// Somebody asked.
+    /// An administrator ran the `evict` command.
     Command,
-    /// Its time to live is over.
+    /// The key's time to live has passed.
     Expired,
-    /// It was edited in place until no quota could hold it.
+    /// The value was edited in place until no quota could hold it.
     Overgrown,
 }
 
 impl Reason {
-    /// The words for them, in order.
+    /// The name of each reason in the status and the metrics, in the order of the variants.
     pub const WORDS: [&'static str; 6] =
         ["quota", "tenant_quota", "free_space", "command", "expired", "overgrown"];
 }
 
-/// Counters since the store was opened: of all that it holds, or of one tenant's keys.
+/// Counters since the store was opened: of the whole store, or of one tenant's keys.
 #[derive(Debug, Default)]
 pub struct Counters {
-    /// Values opened.
+    /// Values opened for reading.
     pub hits: AtomicU64,
     /// Look-ups of keys that do not exist.
     pub misses: AtomicU64,
     /// Values published.
     pub publications: AtomicU64,
-    /// Values being written that were given up: their close failed, or their writer was killed.
+    /// Staged values that were discarded: their close failed, or their writer was killed.
     pub abandoned: AtomicU64,
-    /// What they occupied when they were published.
+    /// Allocated bytes of published values, as of their publication.
     pub published_bytes: AtomicU64,
     /// Bytes that the daemon read for programs; the kernel's own reads are not seen.
     pub read_bytes: AtomicU64,
     /// Bytes that programs wrote through the daemon; the kernel's own writes are not seen.
     pub written_bytes: AtomicU64,
-    /// Renames.
+    /// Keys and directories renamed.
     pub renames: AtomicU64,
     /// Evictions by [`Reason`].
     pub evictions: [AtomicU64; Reason::WORDS.len()],
-    /// Those of them that somebody's operation waited for.
+    /// Evictions that a client's operation waited for.
     pub evictions_inline: AtomicU64,
-    /// What evicted values occupied.
+    /// Allocated bytes of evicted values.
     pub evicted_bytes: AtomicU64,
-    /// Victims that could not be removed.
+    /// Keys chosen for eviction that could not be deleted.
     pub eviction_errors: AtomicU64,
     /// Records that failed validation.
     pub quarantined: AtomicU64,
-    /// Records that the start walked over; none where the checkpoint told it.
+    /// Records scanned when the store was opened; 0 if it was loaded from a checkpoint.
     pub scanned: AtomicU64,
     /// Records that removals deleted, and trash that was emptied after them.
     pub removed_records: AtomicU64,
@@ -63,26 +63,26 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// How often somebody has used the store, in whatever way.
+    /// The sum of hits, misses, publications and renames: it grows while clients use the store.
     pub fn uses(&self) -> u64 {
         let of = |n: &AtomicU64| n.load(Ordering::Relaxed);
         of(&self.hits) + of(&self.misses) + of(&self.publications) + of(&self.renames)
     }
 
-    /// Counts a key that was evicted; `waited` where somebody's operation waited for the room.
+    /// Counts an evicted key. `waited` is set if a client's operation waited for the eviction.
     pub(in crate::store) fn count_evicted(&self, reason: Reason, bytes: u64, waited: bool) {
         self.evictions[reason as usize].fetch_add(1, Ordering::Relaxed);
         self.evicted_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.evictions_inline.fetch_add(u64::from(waited), Ordering::Relaxed);
     }
 
-    /// Evictions, by the word for their reason.
+    /// The name of each reason, with its number of evictions.
     pub fn evictions_by_reason(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let count = |n: &AtomicU64| n.load(Ordering::Relaxed);
         Reason::WORDS.into_iter().zip(self.evictions.each_ref().map(count))
     }
 
-    /// Evictions for whatever reason.
+    /// The number of evictions, for all reasons together.
     pub fn evicted_keys(&self) -> u64 {
         self.evictions.iter().map(|n| n.load(Ordering::Relaxed)).sum()
     }

@@ -1,4 +1,4 @@
-//! What went wrong beside an operation, until it is known to be over.
+//! Errors of the disk and of background work, kept for the status's `last_error` until they are resolved.
 
 use std::collections::BTreeMap;
 
@@ -8,16 +8,16 @@ use crate::os::Timespec;
 use crate::scope::Scope;
 use crate::sync::Mutex;
 
-/// What an error is about: whom to tell, and when it is over.
+/// An error's subject, which decides which tenants see the error and what resolves it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum About {
-    /// The store. Nothing says that it is over.
+    /// The whole store. The error stays until a later one replaces it.
     Store,
-    /// The keys of a tenant: others are not told.
+    /// One tenant's keys. Other tenants do not see the error.
     Keys(Tenant),
-    /// A removal; over when its scope is open again.
+    /// A removal. The error is resolved when its scope reopens.
     Removal(Scope),
-    /// Something that is done again and again, by the beginning of its sentence; over when it succeeds.
+    /// A recurring task, identified by the prefix of its message. The error is resolved when the task succeeds.
     Work(&'static str),
 }
 
@@ -31,32 +31,34 @@ impl About {
     }
 }
 
-/// Of everything that an error was about the last one.
+/// The latest unresolved error of each subject.
 #[derive(Debug, Default)]
 struct LastErrors {
-    noted: u64,
-    of: BTreeMap<About, Noted>,
+    count: u64,
+    by_subject: BTreeMap<About, LastError>,
 }
 
 #[derive(Debug)]
-struct Noted {
-    /// How many were noted before: a clock may be set back.
-    turn: u64,
+struct LastError {
+    /// Orders the errors, since the clock may be set back.
+    sequence: u64,
     at_ms: u64,
-    sentence: String,
+    message: String,
 }
 
 impl LastErrors {
-    fn note(&mut self, about: About, sentence: String) {
-        self.noted += 1;
-        self.of.insert(about, Noted { turn: self.noted, at_ms: Timespec::now().millis(), sentence });
+    fn note(&mut self, about: About, message: String) {
+        self.count += 1;
+        self.by_subject
+            .insert(about, LastError { sequence: self.count, at_ms: Timespec::now().millis(), message });
     }
 
-    /// The last one that is not over, and when it was (milliseconds since 1970); for a tenant, of what concerns it.
+    /// The latest error and its time in milliseconds since 1970. With a tenant, only errors that concern it count.
     pub(in crate::store) fn last(&self, tenant: Option<&Tenant>) -> Option<(String, u64)> {
-        let told = self.of.iter().filter(|(about, _)| tenant.is_none_or(|tenant| about.concerns(tenant)));
-        let (_, last) = told.max_by_key(|(_, noted)| noted.turn)?;
-        Some((last.sentence.clone(), last.at_ms))
+        let visible =
+            self.by_subject.iter().filter(|(about, _)| tenant.is_none_or(|tenant| about.concerns(tenant)));
+        let (_, last) = visible.max_by_key(|(_, error)| error.sequence)?;
+        Some((last.message.clone(), last.at_ms))
     }
 }
 
@@ -65,38 +67,38 @@ impl LastErrors {
 pub(in crate::store) struct Errors(Mutex<LastErrors>);
 
 impl Errors {
-    /// The latest open error of the store, or of one tenant, and its time in milliseconds since 1970.
+    /// The latest unresolved error of the store, or of one tenant, and its time in milliseconds since 1970.
     pub(in crate::store) fn last(&self, tenant: Option<&Tenant>) -> Option<(String, u64)> {
         self.0.lock().last(tenant)
     }
 
-    /// Shows in the status what went wrong beside an operation.
-    pub(in crate::store) fn note_error(&self, sentence: String) {
-        self.note_error_about(About::Store, sentence);
+    /// Records an error of the whole store, for the status.
+    pub(in crate::store) fn note_error(&self, message: String) {
+        self.note_error_about(About::Store, message);
     }
 
-    /// The same, with what it is about.
-    pub(in crate::store) fn note_error_about(&self, about: About, sentence: String) {
-        self.0.lock().note(about, sentence);
+    /// Records an error for the status, in place of its subject's previous one.
+    pub(in crate::store) fn note_error_about(&self, about: About, message: String) {
+        self.0.lock().note(about, message);
     }
 
-    /// The same of something that is done again and again: shown until it goes well. `what` begins the sentence: "cannot ...".
+    /// Records the error of a recurring task, or clears it if the task succeeded. `what` begins the message: "cannot ...".
     pub(in crate::store) fn note_work<T>(&self, what: &'static str, done: &Result<T>) {
         let mut errors = self.0.lock();
         match done {
-            Ok(_) => _ = errors.of.remove(&About::Work(what)),
+            Ok(_) => _ = errors.by_subject.remove(&About::Work(what)),
             Err(e) => errors.note(About::Work(what), format!("{what}: {e}")),
         }
     }
 
-    /// A scope was cleared or removed: the errors about its keys and its removals are over.
+    /// Clears the errors about a scope's keys and removals, after the scope was emptied or removed.
     pub(in crate::store) fn end_errors(&self, done: &Scope) {
-        let is_over = |about: &About| match about {
+        let is_resolved = |about: &About| match about {
             About::Removal(scope) => done.includes(scope),
             About::Keys(tenant) => done.includes_tenant(tenant),
             About::Store | About::Work(_) => false,
         };
-        self.0.lock().of.retain(|about, _| !is_over(about));
+        self.0.lock().by_subject.retain(|about, _| !is_resolved(about));
     }
 }
 
@@ -105,17 +107,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_is_shown_until_it_is_over() {
+    fn an_error_is_shown_until_it_is_resolved() {
         let mut errors = LastErrors::default();
-        let last = |errors: &LastErrors, tenant| errors.last(tenant).map(|(sentence, at)| (sentence, at > 0));
-        let shown = |sentence: &str| Some((sentence.to_owned(), true));
+        let last = |errors: &LastErrors, tenant| errors.last(tenant).map(|(message, at)| (message, at > 0));
+        let shown = |message: &str| Some((message.to_owned(), true));
         let [a, b] = ["a", "b"].map(|name| Tenant::new(name.as_bytes()).unwrap());
         errors.note(About::Store, "one".into());
         errors.note(About::Removal(Scope::Tenant(a.clone())), "two".into());
         errors.note(About::Keys(b.clone()), "three".into());
         assert_eq!(last(&errors, None), shown("three"));
         assert_eq!((last(&errors, Some(&a)), last(&errors, Some(&b))), (shown("two"), shown("three")));
-        errors.of.remove(&About::Keys(b.clone()));
+        errors.by_subject.remove(&About::Keys(b.clone()));
         assert_eq!((last(&errors, None), last(&errors, Some(&b))), (shown("two"), shown("one")));
     }
 }

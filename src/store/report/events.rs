@@ -1,4 +1,4 @@
-//! Events: how the store tells the mount of changes that no request asked for, and what it reports to the feed.
+//! Events: the store's notifications to the mount of changes that no request caused, and the entries of `.fencefs/events`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
@@ -11,42 +11,42 @@ use crate::store::Store;
 use crate::store::index::{Index, NodeId};
 use crate::sync::Mutex;
 
-/// Something that happened below whoever caches the namespace, and that it did not ask for.
+/// A change in the store that the mount did not request, and that may outdate the kernel's caches.
 #[derive(Debug)]
 pub enum Event {
     /// The entry `name` of `parent` is gone (evicted, or its record vanished).
     Gone {
-        /// The directory.
+        /// The directory of the entry.
         parent: NodeId,
-        /// The entry.
+        /// The entry's name.
         name: Box<[u8]>,
-        /// The node that it was.
+        /// The node that the entry named.
         node: NodeId,
     },
-    /// A removal took everything below the directories of tenants. It goes on when `forgotten` is dropped: by then nobody may
-    /// believe any more that one of the nodes exists.
+    /// A removal took everything below the directories of tenants. The removal waits until `forgotten` is dropped, so the
+    /// subscriber must invalidate its caches of these nodes first.
     Emptied {
         /// The tenants' directories, which stay, with their names in the root.
         directories: Vec<(NodeId, Tenant)>,
-        /// The nodes below them that somebody still refers to.
+        /// The removed nodes that still have references.
         known: Vec<NodeId>,
-        /// Dropped when all is forgotten.
+        /// The subscriber drops this once it has invalidated its caches.
         forgotten: mpsc::Sender<()>,
     },
-    /// A key lives for a shorter time than was said: whoever remembers it asks again.
+    /// A key now expires earlier than its cached entry does, so the entry must be looked up again.
     Ages {
-        /// The directory.
+        /// The directory of the entry.
         parent: NodeId,
-        /// The entry.
+        /// The entry's name.
         name: Box<[u8]>,
-        /// The node that it is.
+        /// The node that the entry names.
         node: NodeId,
     },
-    /// A fence opened: whoever was refused with [`crate::Kind::Busy`] may come back.
+    /// A fence opened: operations that failed with [`crate::Kind::Busy`] can be retried.
     Opened,
 }
 
-/// What readers of `.fencefs/events` are told.
+/// An event for the readers of `.fencefs/events`.
 #[derive(Debug)]
 pub(crate) enum FeedEvent {
     /// A key was evicted, or expired.
@@ -64,11 +64,11 @@ pub(crate) struct Eviction {
     pub(crate) tenant: Tenant,
     pub(crate) key: Key,
     pub(crate) reason: Reason,
-    /// The directory that listed it and those above, up to the tenant's, with the mode and owner they had then.
+    /// The key's directory and its ancestors up to the tenant's, with their mode and owner at the eviction.
     pub(crate) directories: Vec<(NodeId, Attr)>,
 }
 
-/// Receives the feed. It must not block.
+/// A callback that receives the events for `.fencefs/events`. It must not block.
 pub(crate) type FeedSink = Box<dyn Fn(FeedEvent) + Send>;
 
 /// The channels to the mount.
@@ -132,7 +132,7 @@ impl Events {
 }
 
 impl Store {
-    /// Starts or stops the feed.
+    /// Sets the receiver of the event feed; `None` stops the feed.
     pub(crate) fn set_feed(&self, sink: Option<FeedSink>) {
         let mut feed = self.events.feed.lock();
         self.events.has_feed.store(sink.is_some(), Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! What the store reports: counters, errors, events, the status and the sizing estimates.
+//! What the store reports: counters, errors, events, the status, traffic by tenant and the sizing estimates.
 
 mod check;
 pub mod counters;
@@ -6,3 +6,4 @@ pub(super) mod errors;
 pub(super) mod events;
 pub(crate) mod sizing;
 pub mod status;
+pub(super) mod traffic;

@@ -1,4 +1,4 @@
-//! What the store says of itself.
+//! The store's part of the status object, and its figures for statfs(2).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde::Serialize;
 
 use super::counters::Counters;
+use super::traffic::TenantTraffic;
 use crate::config::limits;
 use crate::error::Result;
 use crate::key::Tenant;
@@ -20,36 +21,42 @@ use crate::store::removal::remove::ScopeState;
 /// A tenant's line of the status.
 #[derive(Debug, Serialize)]
 pub struct TenantStatus {
-    /// Name.
+    /// The tenant's name.
     pub name: String,
     /// The epoch that a new write is admitted under.
     pub epoch: u64,
-    /// `ready`, `removing` or `failed`.
+    /// The state of removals: `ready`, `removing` or `failed`.
     pub state: &'static str,
-    /// Values and symlinks.
+    /// The number of values and symlinks.
     pub keys: u64,
-    /// Allocated bytes.
+    /// Allocated bytes of the tenant's records.
     pub bytes: u64,
-    /// Quota, if any.
+    /// The tenant's own quota, if it has one.
     pub quota_bytes: Option<u64>,
-    /// What other tenants' pressure leaves it, if that is set.
+    /// The tenant's reserve, if set: bytes that other tenants' writes cannot evict.
     pub reserve_bytes: Option<u64>,
-    /// How long its keys live after the last change, if that is set.
+    /// The tenant's time to live, if set: how long a key lives after its last change.
     pub ttl_seconds: Option<u64>,
-    /// `auto` or `never`.
+    /// Whether the tenant's keys are evicted: `auto` or `never`.
     pub evict: &'static str,
 }
 
-/// More members of a tenant's line. They are apart because programs may build and destructure a [`TenantStatus`].
+/// More members of a tenant's line of the status. They are a separate type because programs may build and destructure a [`TenantStatus`].
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub(crate) struct TenantCounts {
     /// Values opened for reading since the store was opened.
     pub(crate) hits: u64,
-    /// Look-ups of missing keys since then.
+    /// Look-ups of missing keys since the store was opened.
     pub(crate) misses: u64,
     pub(crate) directories: u64,
     /// The part of the tenant's bytes that the records of its directories take.
     pub(crate) directory_bytes: u64,
+    /// Keys evicted since the store was opened.
+    pub(crate) evicted_keys: u64,
+    /// Allocated bytes of the values evicted since the store was opened.
+    pub(crate) evicted_bytes: u64,
+    #[serde(flatten)]
+    pub(crate) traffic: TenantTraffic,
 }
 
 /// Size and use of the store or of one tenant.
@@ -57,11 +64,11 @@ pub(crate) struct TenantCounts {
 pub struct SpaceReport {
     /// The quota that applies.
     pub quota_bytes: u64,
-    /// What counts against it.
+    /// The bytes that count against the quota.
     pub used_bytes: u64,
     /// The rest of the quota, as far as the disk has it free or eviction can free it.
     pub available_bytes: u64,
-    /// Values and symlinks.
+    /// The number of values and symlinks.
     pub keys: u64,
 }
 
@@ -70,59 +77,59 @@ pub struct SpaceReport {
 pub struct StoreStatus {
     /// Identity of the store.
     pub storage_id: String,
-    /// `ready`, `removing` or `failed`.
+    /// The state of removals: `ready`, `removing` or `failed`.
     pub state: &'static str,
-    /// Quota.
+    /// The store's quota.
     pub quota_bytes: u64,
     /// Allocated bytes of all records.
     pub used_bytes: u64,
-    /// Values and symlinks.
+    /// The number of values and symlinks.
     pub keys: u64,
-    /// Policy.
+    /// The name of the eviction policy.
     pub evict: &'static str,
     /// Keys evicted since the store was opened.
     pub evicted_keys: u64,
-    /// Those of them that somebody's operation waited for.
+    /// Evictions that a client's operation waited for.
     pub evictions_inline: u64,
     /// Keys evicted since the store was opened, by reason.
     pub evictions: BTreeMap<&'static str, u64>,
-    /// Victims that could not be removed.
+    /// Keys chosen for eviction that could not be deleted.
     pub eviction_errors: u64,
-    /// Values opened since the store was opened.
+    /// Values opened for reading since the store was opened.
     pub hits: u64,
     /// Look-ups of keys that did not exist.
     pub misses: u64,
     /// Allocated bytes of values being written.
     pub staged_bytes: u64,
-    /// Bytes out of eviction's reach.
+    /// Bytes of pinned values, which are never evicted.
     pub pinned_bytes: u64,
     /// Records that failed validation since the store was opened.
     pub quarantined: u64,
     /// The longest key that the default tenant can have.
     pub longest_key_bytes: usize,
-    /// Highest generation.
+    /// The highest generation of a removal that any tenant has as its epoch.
     pub generation: u64,
-    /// What went wrong last beside an operation, and is not known to be over.
+    /// The latest unresolved error of the disk or of background work.
     pub last_error: Option<String>,
-    /// When that was: milliseconds since 1970.
+    /// The time of `last_error`, in milliseconds since 1970.
     pub last_error_ms: Option<u64>,
     /// The legacy directory that is served beside the store's own records.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub attached: Option<AttachedStatus>,
-    /// Tenants, by name.
+    /// The tenants, sorted by name.
     pub tenants: Vec<TenantStatus>,
 }
 
-/// The state that scopes which are closed add up to.
-fn word<'a>(closed: impl Iterator<Item = &'a ScopeState>) -> &'static str {
+/// `failed` if the removal of any closed scope has failed, `removing` if any scope is closed, else `ready`.
+fn state_name<'a>(closed: impl Iterator<Item = &'a ScopeState>) -> &'static str {
     closed.fold(
         "ready",
-        |word, scope| if scope.failed.is_some() || word == "failed" { "failed" } else { "removing" },
+        |state, scope| if scope.failed.is_some() || state == "failed" { "failed" } else { "removing" },
     )
 }
 
 impl StoreStatus {
-    fn count(&mut self, counters: &Counters) {
+    fn copy_counters(&mut self, counters: &Counters) {
         let of = |n: &AtomicU64| n.load(Ordering::Relaxed);
         self.evictions = counters.evictions_by_reason().collect();
         self.evicted_keys = counters.evicted_keys();
@@ -134,7 +141,7 @@ impl StoreStatus {
 }
 
 impl Store {
-    /// What one tenant is to see of the store's state: what it has, and what has happened to that.
+    /// The status as one tenant sees it: with its own usage, counters and errors.
     ///
     /// # Errors
     /// [`crate::error::Kind::UnknownTenant`].
@@ -147,9 +154,9 @@ impl Store {
         status.staged_bytes = self.capacity().written_bytes_of(tenant_epoch.number);
         status.pinned_bytes = self.index.lock().tenants[tenant_epoch.number as usize].pinned_bytes;
         (status.last_error, status.last_error_ms) = self.errors.last(Some(tenant)).unzip();
-        // What it counts is of all tenants.
+        // The attached directory's figures include other tenants.
         status.attached = None;
-        status.count(&tenant_epoch.counters);
+        status.copy_counters(&tenant_epoch.counters);
         Ok(status)
     }
 
@@ -168,7 +175,7 @@ impl Store {
             .map(|t| TenantStatus {
                 name: t.home.tenant.to_string(),
                 epoch: t.home.fence.epoch().0,
-                state: word(scopes.of(&t.home.tenant)),
+                state: state_name(scopes.of(&t.home.tenant)),
                 keys: t.usage.keys,
                 bytes: t.usage.bytes,
                 quota_bytes: t.quota_bytes,
@@ -180,7 +187,7 @@ impl Store {
         tenants.sort_by(|a, b| a.name.cmp(&b.name));
         let mut status = StoreStatus {
             storage_id: self.root.storage_id().to_string(),
-            state: word(scopes.all()),
+            state: state_name(scopes.all()),
             quota_bytes: self.capacity().quota_bytes(),
             used_bytes: index.usage.bytes,
             keys: index.usage.keys,
@@ -201,11 +208,11 @@ impl Store {
             attached,
             tenants,
         };
-        status.count(&self.counters);
+        status.copy_counters(&self.counters);
         status
     }
 
-    /// The counts of the tenants of a status, in its order.
+    /// The counts of each tenant in `status.tenants`, in that order.
     pub(crate) fn tenant_counts(&self, status: &StoreStatus) -> Vec<TenantCounts> {
         let index = self.index.lock();
         let counts = |line: &TenantStatus| {
@@ -216,12 +223,15 @@ impl Store {
                 misses: tenant_epoch.counters.misses.load(Ordering::Relaxed),
                 directories: tally.map_or(0, |tally| tally.count),
                 directory_bytes: tally.map_or(0, |tally| tally.bytes),
+                evicted_keys: tenant_epoch.counters.evicted_keys(),
+                evicted_bytes: tenant_epoch.counters.evicted_bytes.load(Ordering::Relaxed),
+                traffic: index.traffic.of(tenant_epoch.number),
             })
         };
         status.tenants.iter().map(|line| counts(line).unwrap_or_default()).collect()
     }
 
-    /// What statfs(2) tells at a node: the figures of its tenant if that never evicts or is all that the mount shows, else the store's.
+    /// The figures for statfs(2) at a node: its tenant's if that never evicts or the mount is a view, else the store's.
     pub fn space_report(&self, at: NodeId, is_view: bool) -> SpaceReport {
         let disk_bytes = self.disk.usable_space().map_or(u64::MAX, |space| space.available_bytes);
         let (index, store_quota) = (self.index.lock(), self.capacity().quota_bytes());
@@ -235,11 +245,11 @@ impl Store {
         };
         let used_bytes = index.promised_to(tenant.home.number);
         let in_store = store_quota.saturating_sub(index.held_bytes).saturating_sub(index.granted().bytes);
-        let room = quota_bytes
+        let free_bytes = quota_bytes
             .saturating_sub(used_bytes)
             .min(in_store)
             .min(on_disk.saturating_sub(limits::FULL_DISK_BYTES));
         // A file of exactly this length fits, with its record.
-        SpaceReport { quota_bytes, used_bytes, available_bytes: room.saturating_sub(BLOCK_BYTES), keys }
+        SpaceReport { quota_bytes, used_bytes, available_bytes: free_bytes.saturating_sub(BLOCK_BYTES), keys }
     }
 }

@@ -9,25 +9,25 @@
 
 use hashbrown::HashMap;
 
-use super::miniature::{Arrival, Miniature, Room, Value};
+use super::miniature::{Arrival, Limits, Miniature, Value};
 use super::tally::{Estimates, FACTORS, Missed, Tally};
 use crate::config::{EvictOptions, PolicyName};
 use crate::store::evict::{self, Slot};
 
-/// Keys in the sample. Beyond that the sampling rate is halved.
-pub(super) const MOST_KEYS: usize = 1 << 15;
+/// The most keys in the sample. With more, the sampling rate is halved.
+pub(super) const MAX_SAMPLED_KEYS: usize = 1 << 15;
 /// A full simulation with fewer keys was sampled for values much smaller than today's, and starts over.
-const FEWEST_KEYS: usize = MOST_KEYS / 16;
+const MIN_SAMPLED_KEYS: usize = MAX_SAMPLED_KEYS / 16;
 
 /// A use of a key, with the limits that apply to it now.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Access {
     pub(super) digest: u64,
     pub(super) tenant: u32,
-    /// What the value is charged.
+    /// The bytes that the value counts against the quotas.
     pub(super) bytes: u64,
-    /// What eviction lets the store and the tenant hold.
-    pub(super) room: Room,
+    /// The bytes that the store and the tenant may hold before eviction.
+    pub(super) limits: Limits,
     pub(super) is_evictable: bool,
 }
 
@@ -41,15 +41,15 @@ struct Sampled {
 #[derive(Clone, Copy)]
 enum LastUse {
     Hit,
-    /// The put that follows belongs to the same use.
+    /// A miss. The put that follows it is not counted as another use.
     Miss,
-    /// With what it was counted as, in case it turns out to be a temporary file.
+    /// A put, with the misses counted for it. They are subtracted if a rename shows that it was a temporary file.
     Put(Missed),
 }
 
 pub(super) struct Estimator {
     policy: (PolicyName, EvictOptions),
-    /// Keys whose digest begins with so many zero bits are sampled.
+    /// Keys whose digest begins with this many zero bits are sampled.
     zero_bits: u32,
     keys: HashMap<u64, Sampled>,
     free_slots: Vec<Slot>,
@@ -71,22 +71,22 @@ impl Estimator {
         }
     }
 
-    /// A value was opened for reading.
+    /// Records that a value was opened for reading.
     pub(super) fn hit(&mut self, access: Access) {
         self.tallies(access.tenant).into_iter().for_each(Tally::count_hit);
         if !self.is_sampled(access.digest) {
             return;
         }
-        let lacking = self.lacking(access.digest);
+        let absent_from = self.absent_from(access.digest);
         // A key from before the daemon's start is in no simulation, but any larger store would have it too.
         let is_known = self.keys.contains_key(&access.digest);
-        let simulated = std::array::from_fn(|at| lacking[at] && (is_known || FACTORS[at] < 1.0));
-        self.count(access.tenant, Missed { really: false, simulated });
+        let simulated = std::array::from_fn(|at| absent_from[at] && (is_known || FACTORS[at] < 1.0));
+        self.count(access.tenant, Missed { actual: false, simulated });
         self.touch(access.digest);
-        self.store_in(lacking, access, Arrival::Written, LastUse::Hit);
+        self.store_in(absent_from, access, Arrival::Written, LastUse::Hit);
     }
 
-    /// A key was looked up and not found. That counts only if a simulated store has it, and once until it is put again:
+    /// Records a look-up of a missing key. It counts only if a simulated store has the key, and once until it is put again:
     /// the kernel answers repeated look-ups itself, and creates and renames look names up too.
     pub(super) fn miss(&mut self, digest: u64) {
         if !self.is_sampled(digest) {
@@ -95,35 +95,35 @@ impl Estimator {
         let Some(key) = self.keys.get_mut(&digest) else { return };
         let tenant = key.tenant;
         if !matches!(std::mem::replace(&mut key.last, LastUse::Miss), LastUse::Miss) {
-            self.count(tenant, Missed { really: true, simulated: self.lacking(digest) });
+            self.count(tenant, Missed { actual: true, simulated: self.absent_from(digest) });
             self.touch(digest);
         }
     }
 
-    /// A value was published. If it `replaces` one, it would be written at any size.
+    /// Records a publication. One that `replaces` a value counts as a miss at every size.
     pub(super) fn put(&mut self, access: Access, replaces: bool) {
-        self.named(access, replaces, Arrival::Written);
+        self.record_put(access, replaces, Arrival::Written);
     }
 
-    /// A value moved from the name with this digest to another. If nobody has read it under the old name, that was a
+    /// Records a rename from the key with the digest `from`. A value that was not read under its old name was a
     /// temporary file, and its put counts for the new name only.
     pub(super) fn renamed(&mut self, from: u64, access: Access, replaces: bool) {
         if self.is_sampled(from) {
             if let Some(&Sampled { tenant, last: LastUse::Put(missed), .. }) = self.keys.get(&from) {
                 let weight = self.weight();
-                self.tallies(tenant).into_iter().for_each(|tally| tally.take_back(missed, weight));
+                self.tallies(tenant).into_iter().for_each(|tally| tally.uncount_sampled(missed, weight));
             }
             self.unlinked(from);
         }
-        self.named(access, replaces, Arrival::Renamed);
+        self.record_put(access, replaces, Arrival::Renamed);
     }
 
-    fn named(&mut self, access: Access, replaces: bool, arrival: Arrival) {
+    fn record_put(&mut self, access: Access, replaces: bool, arrival: Arrival) {
         if !self.is_sampled(access.digest) {
             return;
         }
-        let simulated = self.lacking(access.digest).map(|lacks| lacks || replaces);
-        let missed = Missed { really: true, simulated };
+        let simulated = self.absent_from(access.digest).map(|is_absent| is_absent || replaces);
+        let missed = Missed { actual: true, simulated };
         if !self.keys.get(&access.digest).is_some_and(|key| matches!(key.last, LastUse::Miss)) {
             self.count(access.tenant, missed);
             if !replaces {
@@ -133,7 +133,7 @@ impl Estimator {
         self.store_in(simulated, access, arrival, LastUse::Put(missed));
     }
 
-    /// A key was deleted for a reason that no quota changes.
+    /// Drops a key from all simulated stores, after a deletion that would happen at any quota.
     pub(super) fn unlinked(&mut self, digest: u64) {
         if let Some(key) = self.keys.remove(&digest) {
             self.miniatures.iter_mut().for_each(|miniature| miniature.remove(key.slot));
@@ -141,9 +141,9 @@ impl Estimator {
         }
     }
 
-    /// All keys of a tenant were removed.
+    /// Drops a tenant's sampled keys and counts, after a removal.
     pub(super) fn tenant_removed(&mut self, tenant: u32) {
-        // A removal of all tenants comes here for each one, and most have nothing in the sample.
+        // A global removal calls this for each tenant, and most have nothing in the sample.
         if self.miniatures.iter().any(|miniature| miniature.used_by(Some(tenant)) > 0) {
             self.drop_keys(|_, key| key.tenant == tenant);
         }
@@ -157,7 +157,7 @@ impl Estimator {
         tally.unwrap_or(&Tally::default()).estimates(quota_bytes)
     }
 
-    /// The counts of a tenant, or all counts, were made under another quota.
+    /// Drops a tenant's counts, or with `None` all counts, since they were made under another quota.
     pub(super) fn quota_changed(&mut self, tenant: Option<u32>) {
         match tenant {
             Some(tenant) => drop(self.tenants.remove(&tenant)),
@@ -188,8 +188,8 @@ impl Estimator {
         self.tallies(tenant).into_iter().for_each(|tally| tally.count_sampled(missed, weight));
     }
 
-    /// Which simulated stores do not hold a key.
-    fn lacking(&self, digest: u64) -> [bool; FACTORS.len()] {
+    /// For each simulated store, whether the key is absent from it.
+    fn absent_from(&self, digest: u64) -> [bool; FACTORS.len()] {
         let key = self.keys.get(&digest);
         self.miniatures.each_ref().map(|miniature| !key.is_some_and(|key| miniature.holds(key.slot)))
     }
@@ -202,7 +202,7 @@ impl Estimator {
 
     /// Writes a value into the `chosen` simulated stores.
     fn store_in(&mut self, chosen: [bool; FACTORS.len()], access: Access, arrival: Arrival, last: LastUse) {
-        let Access { digest, tenant, bytes, room, is_evictable } = access;
+        let Access { digest, tenant, bytes, limits, is_evictable } = access;
         let next_slot = self.keys.len() as Slot;
         let new = || Sampled { slot: self.free_slots.pop().unwrap_or(next_slot), tenant, last };
         let key = self.keys.entry(digest).or_insert_with(new);
@@ -211,10 +211,12 @@ impl Estimator {
         let (mut evicted, mut is_largest_full) = (Vec::new(), false);
         for at in (0..FACTORS.len()).filter(|at| chosen[*at]) {
             let scaled = |bytes: u64| (bytes as f64 * FACTORS[at] / self.weight()) as u64;
-            let room =
-                Room { store_bytes: scaled(room.store_bytes), tenant_bytes: room.tenant_bytes.map(scaled) };
+            let limits = Limits {
+                store_bytes: scaled(limits.store_bytes),
+                tenant_bytes: limits.tenant_bytes.map(scaled),
+            };
             let before = evicted.len();
-            self.miniatures[at].put(slot, value, room, arrival, &mut evicted);
+            self.miniatures[at].put(slot, value, limits, arrival, &mut evicted);
             for (_, victim) in &evicted[before..] {
                 self.tallies(victim.tenant).into_iter().for_each(|tally| tally.filled[at] = true);
                 is_largest_full |= at + 1 == FACTORS.len();
@@ -229,12 +231,12 @@ impl Estimator {
     }
 
     fn adjust_rate(&mut self, is_largest_full: bool) {
-        while self.keys.len() > MOST_KEYS {
+        while self.keys.len() > MAX_SAMPLED_KEYS {
             self.zero_bits += 1;
             let zero_bits = self.zero_bits;
             self.drop_keys(|digest, _| digest.leading_zeros() < zero_bits);
         }
-        if is_largest_full && self.zero_bits > 0 && self.keys.len() < FEWEST_KEYS {
+        if is_largest_full && self.zero_bits > 0 && self.keys.len() < MIN_SAMPLED_KEYS {
             *self = Estimator::new(self.policy.0, self.policy.1);
         }
     }

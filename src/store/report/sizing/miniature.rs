@@ -20,19 +20,19 @@ pub(super) enum Arrival {
     Renamed,
 }
 
-/// What a value must fit into.
+/// The bytes that the store and a tenant may hold before eviction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Room {
+pub(super) struct Limits {
     pub(super) store_bytes: u64,
     pub(super) tenant_bytes: Option<u64>,
 }
 
 pub(super) struct Miniature {
     policy: Box<dyn Policy>,
-    /// By slot of the sample.
+    /// The values held, indexed by their slot in the sample.
     values: Vec<Option<Value>>,
     used_bytes: u64,
-    /// Only tenants that use any.
+    /// Used bytes by tenant number; a tenant that uses none has no entry.
     tenant_bytes: HashMap<u32, u64>,
 }
 
@@ -53,18 +53,18 @@ impl Miniature {
         self.policy.touch(slot, None);
     }
 
-    /// Stores a value, in place of the slot's old one. Adds what it evicts for that to `evicted`.
+    /// Stores a value, in place of the slot's old one. The values evicted to make room are added to `evicted`.
     pub(super) fn put(
         &mut self,
         slot: Slot,
         value: Value,
-        room: Room,
+        limits: Limits,
         arrival: Arrival,
         evicted: &mut Vec<(Slot, Value)>,
     ) {
         self.evict(slot);
         let scope = Some(value.tenant);
-        for (scope, limit) in [(scope, room.tenant_bytes), (None, Some(room.store_bytes))] {
+        for (scope, limit) in [(scope, limits.tenant_bytes), (None, Some(limits.store_bytes))] {
             while limit.is_some_and(|limit| self.used_by(scope).saturating_add(value.bytes) > limit)
                 && let Some(victim) = self.victim(scope)
                 && let Some(gone) = self.evict(victim)
@@ -87,13 +87,13 @@ impl Miniature {
         }
     }
 
-    /// Drops a key without leaving the policy a ghost of it.
+    /// Drops a key. Unlike after an eviction, the policy does not remember it.
     pub(super) fn remove(&mut self, slot: Slot) {
         self.policy.remove(slot);
         self.take(slot);
     }
 
-    /// Drops what the policy keeps to speed up a tenant's searches.
+    /// Drops the policy's cached positions for a tenant's victim searches.
     pub(super) fn forget_tenant(&mut self, tenant: u32) {
         self.policy.forget_passed(Some(tenant));
     }

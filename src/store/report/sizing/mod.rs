@@ -1,4 +1,4 @@
-//! Estimates the hit ratio that other quotas would give. This file tells the estimator what happens in the store.
+//! Estimates the hit ratio that other quotas would give. This file passes the store's operations to the estimator.
 //!
 //! The estimator's lock may be taken under the index's, and no lock is taken under it.
 
@@ -18,7 +18,7 @@ use crate::key::{Digest, RecordKind, Tenant};
 use crate::store::Store;
 use crate::store::index::{Index, NodeId};
 use estimator::{Access, Estimator};
-use miniature::Room;
+use miniature::Limits;
 pub(crate) use tally::Estimates;
 
 /// The store's estimator.
@@ -29,7 +29,7 @@ pub(in crate::store) struct Sizing(Mutex<Estimator>);
 pub(crate) struct SizingReport {
     #[serde(flatten)]
     pub(crate) whole: Estimates,
-    /// Only those with enough traffic to tell.
+    /// The estimates of each tenant that has enough traffic, by name.
     pub(crate) tenants: BTreeMap<String, Estimates>,
 }
 
@@ -38,7 +38,7 @@ impl Sizing {
         Sizing(Mutex::new(Estimator::new(settings.policy, settings.evict)))
     }
 
-    /// A look-up found no entry `name` in a directory.
+    /// Records a look-up that found no entry `name` in a directory.
     pub(in crate::store) fn miss(&self, index: &Index, dir: NodeId, name: &[u8]) {
         if let (Ok(tenant), Ok(key)) = (index.tenant_of(dir), index.key_in(dir, name)) {
             let digest = Digest::of(&tenant.home.tenant, key.as_bytes(), RecordKind::File);
@@ -54,36 +54,37 @@ impl Sizing {
         self.0.lock().tenant_removed(number);
     }
 
-    /// The quota of the tenant with this number has changed, or the store's.
+    /// Restarts the counts after a change of a tenant's quota, or with `None` of the store's.
     pub(in crate::store) fn quota_changed(&self, tenant: Option<u32>) {
         self.0.lock().quota_changed(tenant);
     }
 }
 
 impl Store {
-    /// Tells the estimator that a value was opened for reading.
+    /// Records for the estimates that a value was opened for reading.
     pub(in crate::store) fn sample_hit(&self, index: &Index, id: NodeId, digest: Digest) {
         if let Some(access) = self.access(index, id, digest) {
             self.sizing.0.lock().hit(access);
         }
     }
 
-    /// Tells the estimator that a value was published, perhaps in place of another one.
+    /// Records for the estimates that a value was published, perhaps in place of another one.
     pub(in crate::store) fn sample_put(&self, index: &Index, id: NodeId, digest: Digest, replaces: bool) {
         if let Some(access) = self.access(index, id, digest) {
             self.sizing.0.lock().put(access, replaces);
         }
     }
 
-    /// Tells the estimator that a value has moved between the keys with these digests, perhaps in place of another one.
+    /// Records for the estimates that a value was renamed from one key to another, perhaps in place of another one.
     pub(in crate::store) fn sample_rename(
         &self,
         index: &Index,
-        (from, digest): (Digest, Digest),
         id: NodeId,
+        from: Digest,
+        to: Digest,
         replaces: bool,
     ) {
-        if let Some(access) = self.access(index, id, digest) {
+        if let Some(access) = self.access(index, id, to) {
             self.sizing.0.lock().renamed(from.low(), access, replaces);
         }
     }
@@ -91,16 +92,16 @@ impl Store {
     fn access(&self, index: &Index, id: NodeId, digest: Digest) -> Option<Access> {
         let node = index.linked(id).ok().filter(|node| node.kind == RecordKind::File)?;
         let tenant = index.tenant_of(id).ok()?;
-        // A full store moves between its watermarks.
+        // A full store's usage is on average halfway between its low and high watermarks.
         let quota = &self.settings.quota;
         let store_bytes = self.capacity().quota_bytes() / 200
             * (u64::from(quota.low_percent) + u64::from(quota.high_percent));
         Some(Access {
             digest: digest.low(),
             tenant: node.tenant,
-            // The estimator tells by their bytes which tenants have keys.
+            // At least 1, since the estimator takes a tenant with 0 bytes to have no keys.
             bytes: (node.blocks * 512).max(1),
-            room: Room { store_bytes, tenant_bytes: tenant.quota_bytes },
+            limits: Limits { store_bytes, tenant_bytes: tenant.quota_bytes },
             is_evictable: self.settings.evicts && !tenant.never_evicts(),
         })
     }

@@ -5,8 +5,8 @@ use serde::Serialize;
 /// The multiples of the quotas that are simulated.
 pub(super) const FACTORS: [f64; 4] = [0.5, 2.0, 4.0, 8.0];
 /// With fewer uses of sampled keys, the sampling error alone exceeds about two points.
-const LEAST_SAMPLED_USES: u64 = 2000;
-/// After so many uses of sampled keys all counts are halved, so that the estimates follow a changing load.
+const MIN_SAMPLED_USES: u64 = 2000;
+/// After this many uses of sampled keys all counts are halved, so that the estimates follow a changing load.
 const HALVE_AFTER_SAMPLED_USES: u64 = 1 << 18;
 
 /// What the hit ratio of the store or of a tenant would be with other quotas.
@@ -14,9 +14,9 @@ const HALVE_AFTER_SAMPLED_USES: u64 = 1 << 18;
 pub(crate) struct Estimates {
     /// The quota that applies now.
     pub(crate) quota_bytes: u64,
-    /// Hits as a share of hits and puts; `None` while there is too little traffic to tell.
+    /// Hits as a share of hits and puts; `None` while there is too little traffic for an estimate.
     pub(crate) hit_ratio: Option<f64>,
-    /// Empty while there is too little traffic to tell.
+    /// The hit ratio for each multiple of the quota; empty while there is too little traffic.
     pub(crate) estimates: Vec<Estimate>,
 }
 
@@ -25,10 +25,12 @@ pub(crate) struct Estimates {
 pub(crate) struct Estimate {
     pub(crate) factor: f64,
     pub(crate) hit_ratio: f64,
-    /// Whether a store of that size would have evicted any of these keys yet. Until then its ratio may still rise.
+    /// Whether the simulated store of this size has evicted a key yet. Until then its ratio may still rise.
     pub(crate) filled: bool,
 }
 
+/// The hits and misses of the store or of one tenant, actual and simulated.
+///
 /// Hits are counted for all keys, and misses are scaled up from the sample. Sampled hits would not do: one popular
 /// key, such as the first block of a system prompt, would distort them by being in the sample or not.
 #[derive(Debug, Clone, Default)]
@@ -40,10 +42,10 @@ pub(super) struct Tally {
     pub(super) filled: [bool; FACTORS.len()],
 }
 
-/// Where one use of a sampled key was a miss.
+/// Whether one use of a sampled key missed in the actual store, and in each simulated one.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Missed {
-    pub(super) really: bool,
+    pub(super) actual: bool,
     pub(super) simulated: [bool; FACTORS.len()],
 }
 
@@ -65,14 +67,14 @@ impl Tally {
     }
 
     /// Undoes [`Tally::count_sampled`].
-    pub(super) fn take_back(&mut self, missed: Missed, weight: f64) {
+    pub(super) fn uncount_sampled(&mut self, missed: Missed, weight: f64) {
         self.add_misses(missed, -weight);
         self.sampled_uses = self.sampled_uses.saturating_sub(1);
     }
 
     fn add_misses(&mut self, missed: Missed, weight: f64) {
         let simulated = self.simulated_misses.iter_mut().zip(missed.simulated);
-        for (count, is_miss) in simulated.chain([(&mut self.misses, missed.really)]) {
+        for (count, is_miss) in simulated.chain([(&mut self.misses, missed.actual)]) {
             if is_miss {
                 *count = (*count + weight).max(0.0);
             }
@@ -81,7 +83,7 @@ impl Tally {
 
     pub(super) fn estimates(&self, quota_bytes: u64) -> Estimates {
         let uses = self.hits + self.misses;
-        if self.sampled_uses < LEAST_SAMPLED_USES || uses <= 0.0 {
+        if self.sampled_uses < MIN_SAMPLED_USES || uses <= 0.0 {
             return Estimates { quota_bytes, hit_ratio: None, estimates: Vec::new() };
         }
         let ratio = |misses: f64| ((1.0 - misses / uses).max(0.0) * 1e4).round() / 1e4;

@@ -1,7 +1,7 @@
 //! The estimator against caches that really have the estimated sizes.
 
-use super::estimator::{Access, Estimator, MOST_KEYS};
-use super::miniature::Room;
+use super::estimator::{Access, Estimator, MAX_SAMPLED_KEYS};
+use super::miniature::Limits;
 use super::tally::FACTORS;
 use crate::config::{EvictOptions, PolicyName};
 use crate::random::Random;
@@ -15,9 +15,9 @@ fn estimator(policy: PolicyName) -> Estimator {
 
 /// A use of a block in a store with room for `store_keys`.
 fn access(tenant: u32, block: u64, store_keys: u64) -> Access {
-    let room = Room { store_bytes: store_keys * BYTES, tenant_bytes: None };
+    let limits = Limits { store_bytes: store_keys * BYTES, tenant_bytes: None };
     let digest = Random(u64::from(tenant) << 40 | block).next();
-    Access { digest, tenant, bytes: BYTES, room, is_evictable: true }
+    Access { digest, tenant, bytes: BYTES, limits, is_evictable: true }
 }
 
 fn ratios(estimator: &Estimator, tenant: Option<u32>) -> Vec<f64> {
@@ -81,7 +81,7 @@ fn sampled_estimates_are_within_two_points_of_real_caches() {
     let (requests, keys, policy) = (conversations(8000), 5000, PolicyName::MqChain);
     let mut estimator = estimator(policy);
     let now = play(&requests, policy, keys, Some(&mut estimator));
-    assert!(estimator.sampled_keys() <= MOST_KEYS, "fewer than the 40,000 keys of the largest size");
+    assert!(estimator.sampled_keys() <= MAX_SAMPLED_KEYS, "fewer than the 40,000 keys of the largest size");
     assert!((estimator.estimates(None, 0).hit_ratio.unwrap() - now).abs() < 0.01);
     let real = FACTORS.map(|factor| play(&requests, policy, (keys as f64 * factor) as u64, None));
     let estimated = ratios(&estimator, None);
@@ -100,7 +100,7 @@ fn a_tenant_s_own_quota_is_scaled_too() {
     cycle(|block| {
         for (tenant, quota_keys) in [(1, 100), (2, 200)] {
             let mut used = access(tenant, block, 10_000);
-            used.room.tenant_bytes = Some(quota_keys * BYTES);
+            used.limits.tenant_bytes = Some(quota_keys * BYTES);
             estimator.put(used, false);
         }
     });
@@ -173,9 +173,9 @@ fn a_tenant_that_never_evicts_keeps_its_room() {
 #[test]
 fn the_sample_is_bounded_and_recovers_when_values_grow() {
     let mut estimator = estimator(PolicyName::Lru);
-    for block in 0..3 * MOST_KEYS as u64 {
+    for block in 0..3 * MAX_SAMPLED_KEYS as u64 {
         estimator.put(access(1, block, 20_000), false);
-        assert!(estimator.sampled_keys() <= MOST_KEYS);
+        assert!(estimator.sampled_keys() <= MAX_SAMPLED_KEYS);
     }
     // 100 of these fill the store. Only an unsampled simulation gives the exact figures.
     let large = |block| Access { bytes: 200 * BYTES, ..access(2, block, 20_000) };

@@ -511,12 +511,19 @@ impl World<'_> {
             return Ok(());
         };
         let Some(value) = self.model.value(path) else { return Ok(()) };
+        let read_bytes = || {
+            let index = self.store().index.lock();
+            index.tenants.iter().map(|t| index.traffic.of(t.home.number).read_bytes).sum::<u64>()
+        };
+        let read_before = read_bytes();
         let opened = node(self.store(), path).and_then(|id| self.store().open_value(id, None));
         let got = opened.map_err(|e| format!("a get fails: {e}"))?.map(|opened| content(&opened));
         require!(
             got.as_ref() == (!self.model.is_expired(path)).then_some(&*value.bytes),
             "a get is wrong: {path:?}"
         );
+        let counted = read_bytes() - read_before;
+        require!(counted == got.map_or(0, |got| got.len() as u64), "a get counts {counted} bytes: {path:?}");
         Ok(())
     }
 

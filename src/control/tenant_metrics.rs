@@ -1,0 +1,80 @@
+//! The metrics that have a sample for each tenant.
+
+use super::prometheus::Metrics;
+use crate::store::Store;
+use crate::store::status::{StoreStatus, TenantCounts, TenantStatus};
+
+/// A metric's name, its help, and the function that reads its value from a `T`.
+type Metric<T> = (&'static str, &'static str, fn(&T) -> u64);
+
+const GAUGES: [Metric<TenantStatus>; 7] = [
+    ("fencefs_tenant_used_bytes", "Allocated bytes, by tenant.", |t| t.bytes),
+    ("fencefs_tenant_quota_bytes", "The tenant's own quota; 0 is none.", |t| t.quota_bytes.unwrap_or(0)),
+    (
+        "fencefs_tenant_reserve_bytes",
+        "Bytes of the tenant that other tenants' writes cannot evict; 0 is none.",
+        |t| t.reserve_bytes.unwrap_or(0),
+    ),
+    (
+        "fencefs_tenant_ttl_seconds",
+        "How long a tenant's keys live after their last change; 0 is for ever.",
+        |t| t.ttl_seconds.unwrap_or(0),
+    ),
+    ("fencefs_tenant_keys", "Keys, by tenant.", |t| t.keys),
+    ("fencefs_tenant_epoch", "Epoch of new writes, by tenant.", |t| t.epoch),
+    ("fencefs_tenant_ready", "Whether a tenant accepts writes: 0 while a removal blocks it.", |t| {
+        u64::from(t.state == "ready")
+    }),
+];
+
+const COUNTERS: [Metric<TenantCounts>; 7] = [
+    ("fencefs_tenant_hits_total", "Values opened for reading, by tenant.", |c| c.hits),
+    ("fencefs_tenant_misses_total", "Look-ups of missing keys, by tenant.", |c| c.misses),
+    (
+        "fencefs_tenant_read_bytes_total",
+        "Lengths of the values opened for reading, by tenant; also with passthrough.",
+        |c| c.traffic.read_bytes,
+    ),
+    (
+        "fencefs_tenant_written_bytes_total",
+        "Lengths of the values published, and growth in place, by tenant; also with passthrough.",
+        |c| c.traffic.written_bytes,
+    ),
+    ("fencefs_tenant_evictions_total", "Keys evicted, by tenant.", |c| c.evicted_keys),
+    ("fencefs_tenant_evicted_bytes_total", "Allocated bytes of evicted values, by tenant.", |c| {
+        c.evicted_bytes
+    }),
+    (
+        "fencefs_tenant_evicted_unread_bytes_total",
+        "Allocated bytes of values published since the daemon started and evicted without a hit, by tenant.",
+        |c| c.traffic.evicted_unread_bytes,
+    ),
+];
+
+/// Adds the metrics of the tenants that `status` lists.
+pub(super) fn add(m: &mut Metrics, store: &Store, status: &StoreStatus) {
+    for (name, help, value) in GAUGES {
+        let mut family = m.gauges(name, help);
+        for tenant in &status.tenants {
+            family.sample(&[("tenant", &tenant.name)], value(tenant));
+        }
+    }
+    let names = status.tenants.iter().map(|tenant| tenant.name.as_str());
+    let tenants: Vec<_> = names.zip(store.tenant_counts(status)).collect();
+    let mut family = m.gauges("fencefs_tenant_directories", "Directories, by tenant.");
+    for (tenant, counts) in &tenants {
+        family.sample(&[("tenant", *tenant)], counts.directories);
+    }
+    for (name, help, value) in COUNTERS {
+        let mut family = m.counters(name, help);
+        for (tenant, counts) in &tenants {
+            family.sample(&[("tenant", *tenant)], value(counts));
+        }
+    }
+    let help = "Time from a value's modification time to its eviction, by tenant.";
+    let mut family = m.histograms("fencefs_tenant_eviction_age_seconds", help);
+    for (tenant, counts) in &tenants {
+        let ages = &counts.traffic.eviction_age_seconds;
+        family.histogram(("tenant", *tenant), ages.buckets(), ages.sum_seconds());
+    }
+}

@@ -1,0 +1,147 @@
+//! Each tenant's traffic since the store was opened: bytes read and written, and what eviction took.
+//!
+//! The index owns one [`Traffic`], since a hit, a publication and an eviction hold its lock anyway. It takes one bit a key.
+
+use std::time::Duration;
+
+use hashbrown::HashMap;
+use serde::{Serialize, Serializer};
+
+use crate::os::Timespec;
+use crate::store::evict::Slot;
+
+/// The upper bounds of the buckets of [`AgeHistogram`], in seconds: from ten seconds to a week.
+const AGE_BOUNDS: [u64; 9] = [10, 60, 300, 900, 3600, 3 * 3600, 8 * 3600, 86_400, 7 * 86_400];
+
+/// The ages of evicted values. The status shows a summary of it, or null while it is empty.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct AgeHistogram {
+    /// The count of each bucket, not cumulative. The last bucket has no upper bound.
+    counts: [u64; AGE_BOUNDS.len() + 1],
+    sum: Duration,
+    max: Duration,
+}
+
+impl AgeHistogram {
+    fn add(&mut self, age: Duration) {
+        let bucket = AGE_BOUNDS.iter().take_while(|bound| age > Duration::from_secs(**bound)).count();
+        self.counts[bucket] += 1;
+        self.sum = self.sum.saturating_add(age);
+        self.max = self.max.max(age);
+    }
+
+    /// Each bucket's upper bound in seconds, and its count. The last bound is infinity.
+    pub(crate) fn buckets(&self) -> impl Iterator<Item = (f64, u64)> {
+        AGE_BOUNDS.into_iter().map(|bound| bound as f64).chain([f64::INFINITY]).zip(self.counts)
+    }
+
+    /// The sum of all ages, in seconds.
+    pub(crate) fn sum_seconds(&self) -> f64 {
+        self.sum.as_secs_f64()
+    }
+}
+
+impl Serialize for AgeHistogram {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        #[derive(Serialize)]
+        struct Summary {
+            count: u64,
+            mean: u64,
+            max: u64,
+        }
+        let count = self.counts.iter().sum();
+        let mean = self.sum.as_secs().checked_div(count);
+        mean.map(|mean| Summary { count, mean, max: self.max.as_secs() }).serialize(serializer)
+    }
+}
+
+/// One tenant's traffic, with the names that it has in the status.
+#[derive(Debug, Clone, Copy, Default, Serialize)]
+pub(crate) struct TenantTraffic {
+    /// The lengths of the values opened for reading, added up for each hit.
+    pub(crate) read_bytes: u64,
+    /// The lengths of the values published, plus the growth of values edited in place.
+    pub(crate) written_bytes: u64,
+    /// Allocated bytes of values that were published since the store was opened, and evicted without a hit.
+    pub(crate) evicted_unread_bytes: u64,
+    /// The time from each evicted value's modification time to its eviction.
+    pub(crate) eviction_age_seconds: AgeHistogram,
+}
+
+/// The traffic of all tenants, and which values have had no hit yet.
+#[derive(Debug, Default)]
+pub(in crate::store) struct Traffic {
+    by_tenant_number: HashMap<u32, TenantTraffic>,
+    /// A bit for each slot of the index, set from a value's publication to its first hit. Values found at the start have it clear.
+    unread: Vec<u64>,
+}
+
+impl Traffic {
+    /// The traffic of the tenant with this number.
+    pub(in crate::store) fn of(&self, tenant: u32) -> TenantTraffic {
+        self.by_tenant_number.get(&tenant).copied().unwrap_or_default()
+    }
+
+    /// Zeroes the counts of a tenant number, which a new tenant is about to use.
+    pub(in crate::store) fn reset_tenant(&mut self, tenant: u32) {
+        self.by_tenant_number.remove(&tenant);
+    }
+
+    /// Counts the publication of a value, which is unread from now on.
+    pub(in crate::store) fn count_put(&mut self, tenant: u32, slot: Slot, size_bytes: u64) {
+        self.count_written(tenant, size_bytes);
+        let (word, bit) = bit_of(slot);
+        if self.unread.len() <= word {
+            self.unread.resize(word + 1, 0);
+        }
+        self.unread[word] |= bit;
+    }
+
+    /// Adds to the bytes that a tenant has written.
+    pub(in crate::store) fn count_written(&mut self, tenant: u32, bytes: u64) {
+        let traffic = self.by_tenant_number.entry(tenant).or_default();
+        traffic.written_bytes = traffic.written_bytes.saturating_add(bytes);
+    }
+
+    /// Counts a value of this length as read.
+    pub(in crate::store) fn count_read(&mut self, tenant: u32, slot: Slot, size_bytes: u64) {
+        self.clear_unread(slot);
+        let traffic = self.by_tenant_number.entry(tenant).or_default();
+        traffic.read_bytes = traffic.read_bytes.saturating_add(size_bytes);
+    }
+
+    /// Counts the eviction of a value. Without its modification time, the value is left out of the ages.
+    pub(in crate::store) fn count_eviction(
+        &mut self,
+        tenant: u32,
+        slot: Slot,
+        allocated_bytes: u64,
+        modified: Option<Timespec>,
+    ) {
+        let was_unread = self.clear_unread(slot);
+        let traffic = self.by_tenant_number.entry(tenant).or_default();
+        if was_unread {
+            traffic.evicted_unread_bytes += allocated_bytes;
+        }
+        if let Some(modified) = modified {
+            // A client can set any modification time. One in the future gives an age of 0.
+            let now = Timespec::now();
+            let age_ms = now.millis() - modified.min(now).millis();
+            traffic.eviction_age_seconds.add(Duration::from_millis(age_ms));
+        }
+    }
+
+    /// Clears a slot's unread bit, and returns whether it was set.
+    pub(in crate::store) fn clear_unread(&mut self, slot: Slot) -> bool {
+        let (word, bit) = bit_of(slot);
+        let Some(word) = self.unread.get_mut(word) else { return false };
+        let was_set = *word & bit != 0;
+        *word &= !bit;
+        was_set
+    }
+}
+
+/// The index of a slot's word in [`Traffic::unread`], and the mask of its bit.
+fn bit_of(slot: Slot) -> (usize, u64) {
+    (slot as usize / 64, 1 << (slot % 64))
+}
