@@ -6,6 +6,7 @@
 
 use super::acl::Acl;
 use super::idmap::Mapping;
+use super::thread_status::ThreadStatus;
 
 /// What an access wants, as the bits of one class of a mode.
 pub const READ: u32 = 0o4;
@@ -54,17 +55,8 @@ impl Credentials {
 
     /// The same for a request that may have come through an idmapped mount.
     pub(crate) fn through(mapping: Option<Mapping>, uid: u32, gid: u32, tid: u32) -> Credentials {
-        // "status" takes no lock that a program in execve(2) could hold.
-        let status = match tid {
-            0 => String::new(),
-            tid => std::fs::read(format!("/proc/{tid}/status"))
-                .map(|text| String::from_utf8_lossy(&text).into_owned())
-                .unwrap_or_default(),
-        };
-        let line = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-        let groups =
-            line("Groups:").and_then(|ids| ids.split_ascii_whitespace().map(|id| id.parse().ok()).collect());
-        let effective = line("CapEff:").and_then(|bits| u64::from_str_radix(bits, 16).ok());
+        let status = ThreadStatus::of(tid);
+        let (groups, effective) = (status.numbers("Groups"), status.mask("CapEff"));
         let capabilities = match &mapping {
             None if uid == 0 => effective.unwrap_or(u64::MAX),
             Some(mapping) if mapping.users.on_files(uid) == 0 => effective.unwrap_or(0),

@@ -2,26 +2,15 @@
 
 use std::fs;
 
-const CAP_SYS_ADMIN: u32 = 21;
+use super::thread_status::ThreadStatus;
 
-/// Bit masks of `/proc/TID/status`; `None` for a caller in another pid namespace, or one that is gone.
-fn masks<const N: usize>(tid: u32, names: [&str; N]) -> Option<[u64; N]> {
-    let status = fs::read(format!("/proc/{tid}/status")).ok()?;
-    let status = String::from_utf8_lossy(&status);
-    let mut masks = [0; N];
-    for (mask, name) in masks.iter_mut().zip(names) {
-        let digits = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
-        *mask = u64::from_str_radix(digits.trim(), 16).ok()?;
-    }
-    Some(masks)
-}
+const CAP_SYS_ADMIN: u32 = 21;
 
 /// Whether a thread has `CAP_SYS_ADMIN` in the daemon's user namespace; `None` if that cannot be known.
 ///
 /// Not for a FLUSH: its caller may be in execve(2), for which the link of a namespace can wait.
 pub(crate) fn has_sys_admin(tid: u32) -> Option<bool> {
-    let [effective] = masks(tid, ["CapEff"])?;
-    if effective >> CAP_SYS_ADMIN & 1 == 0 {
+    if ThreadStatus::of(tid).mask("CapEff")? >> CAP_SYS_ADMIN & 1 == 0 {
         return Some(false);
     }
     // In a user namespace of its own, any process has every capability.
@@ -36,6 +25,6 @@ pub(crate) fn has_sys_admin(tid: u32) -> Option<bool> {
 
 /// Whether a thread has a signal to handle, or was killed; `None` if that cannot be known.
 pub(crate) fn has_signal(tid: u32) -> Option<bool> {
-    let [own, shared, blocked] = masks(tid, ["SigPnd", "ShdPnd", "SigBlk"])?;
-    Some((own | shared) & !blocked != 0)
+    let status = ThreadStatus::of(tid);
+    Some((status.mask("SigPnd")? | status.mask("ShdPnd")?) & !status.mask("SigBlk")? != 0)
 }

@@ -9,6 +9,8 @@ use linux_raw_sys::general::{
     STATMOUNT_MNT_UIDMAP, STATMOUNT_SB_BASIC, mnt_id_req, statmount,
 };
 
+use super::thread_status::ThreadStatus;
+
 /// The ID of a user or group that is not known. No file has it.
 pub(crate) const UNKNOWN_ID: u32 = u32::MAX;
 /// A container with more mounts gets no mapping.
@@ -20,21 +22,15 @@ const MOST_MAP_BYTES: usize = 4096;
 ///
 /// Also `None` for a kernel thread. Those of the NFS server, for one, act for other users while /proc shows root.
 pub(crate) fn ids_of(tid: u32) -> Option<(u32, u32)> {
-    let status = std::fs::read(format!("/proc/{tid}/status")).ok()?;
-    let status = String::from_utf8_lossy(&status);
-    let number = |name: &str, column: usize| -> Option<u32> {
-        let line = status.lines().find_map(|line| line.strip_prefix(name))?;
-        line.split_ascii_whitespace().nth(column)?.parse().ok()
-    };
+    let status = ThreadStatus::of(tid);
     // The columns are the real, effective, saved and filesystem ID.
-    number("Uid:", 3).zip(number("Gid:", 3)).filter(|_| number("Kthread:", 0) == Some(0))
+    let for_files = |field| status.numbers(field)?.get(3).copied();
+    for_files("Uid").zip(for_files("Gid")).filter(|_| status.number("Kthread") == Some(0))
 }
 
 /// Whether /proc numbers threads as this process's PID namespace does. Otherwise [`ids_of`] would read of another thread.
 pub(crate) fn has_own_proc() -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let numbers = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
-    numbers.is_some_and(|numbers| numbers.split_ascii_whitespace().count() == 1)
+    ThreadStatus::own().numbers("NSpid").is_some_and(|numbers| numbers.len() == 1)
 }
 
 /// The mount namespace of a container that root started in a user namespace of its own.

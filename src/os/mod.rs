@@ -26,6 +26,7 @@ pub mod process;
 mod ranges;
 mod reopen;
 mod spare;
+mod thread_status;
 mod waited;
 mod write_out;
 

@@ -10,6 +10,7 @@ use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 
+use super::thread_status::ThreadStatus;
 use crate::error::{Error, Result};
 
 /// How a thread that closes a descriptor is doing.
@@ -70,9 +71,9 @@ impl ThreadInfo {
         if pidfd.is_some() || tid == 0 {
             return info(tid, pidfd, false);
         }
-        let status = read_proc(tid, "status").unwrap_or_default();
-        let pid = line_of(&status, "Tgid").and_then(|pid| pid.parse().ok()).unwrap_or(tid);
-        info(pid, open_pidfd(pid), line_of(&status, "Name").is_some_and(|name| name.starts_with("iou-")))
+        let status = ThreadStatus::of(tid);
+        let pid = status.number("Tgid").unwrap_or(tid);
+        info(pid, open_pidfd(pid), status.text("Name").is_some_and(|name| name.starts_with("iou-")))
     }
 }
 
@@ -217,15 +218,6 @@ fn read_proc(tid: u32, what: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// A line of what /proc tells of a thread, by its name.
-fn status(tid: u32, name: &str) -> Option<String> {
-    line_of(&read_proc(tid, "status")?, name).map(str::to_owned)
-}
-
-fn line_of<'a>(status: &'a str, name: &str) -> Option<&'a str> {
-    status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim)
-}
-
 /// The process of a thread: the id of its first thread. What is not known any more stands for itself.
 pub fn of_thread(tid: u32) -> u32 {
     Process::of_thread(tid).pid
@@ -323,19 +315,19 @@ pub fn program(tid: u32) -> Option<String> {
 
 /// The process that started a process, or the one that has taken it in.
 pub fn parent(pid: u32) -> Option<u32> {
-    status(pid, "PPid")?.parse().ok()
+    ThreadStatus::of(pid).number("PPid")
 }
 
 /// Whether a process runs as root, whoever owns what /proc has of it.
 pub fn is_of_root(pid: u32) -> bool {
-    status(pid, "Uid").is_some_and(|ids| ids.split_whitespace().all(|id| id == "0"))
+    ThreadStatus::of(pid).numbers("Uid").is_some_and(|ids| ids.iter().all(|id| *id == 0))
 }
 
 /// The processes that have started that of thread `tid`, over at most a few generations.
 pub(crate) fn ancestors(tid: u32) -> impl Iterator<Item = u32> {
     let mut at = tid;
     let parents = std::iter::from_fn(move || {
-        at = status(at, "PPid")?.parse().ok().filter(|parent| *parent != 0)?;
+        at = parent(at).filter(|parent| *parent != 0)?;
         Some(at)
     });
     parents.take(8)
