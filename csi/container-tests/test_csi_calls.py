@@ -108,6 +108,20 @@ def test_a_name_is_one_volume(node, kubelet):
     assert sorted(map(kubelet.create, names)) == sorted(node.tenants())
 
 
+def test_a_volume_that_keeps_its_directories_is_deleted(node, kubelet):
+    claim, inline = kubelet.create("a"), inline_handle("pod")
+    claimed = kubelet.publish(claim, node.target("a pod"))
+    own = kubelet.publish_inline(inline, node.target("pod"))
+    for target in (claimed, own):
+        os.setxattr(target, "user.fencefs.keep_directories", b"1")
+        (target / "model").mkdir()
+        (target / "model/page").write_bytes(b"x")
+    kubelet.unpublish(inline, own)
+    kubelet.unpublish(claim, claimed)
+    kubelet.delete(claim)
+    assert not node.tenants()
+
+
 def test_a_refused_claim_leaves_nothing(node, kubelet):
     wrong = [
         {"uid": "-1"},

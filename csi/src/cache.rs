@@ -3,7 +3,7 @@
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-use rustix::fs::{AtFlags, Gid, Mode, OFlags, Uid};
+use rustix::fs::{AtFlags, Gid, Mode, OFlags, Uid, XattrFlags};
 use rustix::io::Errno;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -137,6 +137,7 @@ impl Cache {
         if tenant.state != "ready" {
             return Err(Status::aborted(format!("a removal of {id} is in progress")));
         }
+        self.stop_keeping_directories(id)?;
         // No `id=`: a later volume of the same name would be answered with this request, and keep its values.
         let command = format!("remove-all tenant={id}");
         let mut exchange = send(&self.root, &command)?;
@@ -145,6 +146,21 @@ impl Cache {
         self.remove_empty(id)?;
         log::info!("deleted {id} with {} keys", tenant.keys);
         Ok(())
+    }
+
+    /// Otherwise the removal would make the tenant's directories again, and the tenant would never be empty.
+    fn stop_keeping_directories(&self, id: &VolumeId) -> Result<()> {
+        const KEEP_DIRECTORIES: &str = "user.fencefs.keep_directories";
+        let (directory, mut value) = (self.directory(id)?, [0_u8]);
+        let cleared = match rustix::fs::fgetxattr(&directory, KEEP_DIRECTORIES, &mut value) {
+            Ok(_) if value == *b"1" => {
+                rustix::fs::fsetxattr(&directory, KEEP_DIRECTORIES, b"0", XattrFlags::empty())
+            }
+            // A daemon before 0.2.0 does not have the attribute.
+            Ok(_) | Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(()),
+            Err(e) => Err(e),
+        };
+        cleared.map_err(|e| os_error(format!("cannot clear {KEEP_DIRECTORIES} of tenant {id}"), e))
     }
 
     fn remove_empty(&self, id: &VolumeId) -> Result<()> {
