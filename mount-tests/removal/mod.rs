@@ -11,6 +11,8 @@ mod feed;
 mod fence;
 mod full_disk;
 pub(crate) mod interfaces;
+#[cfg(feature = "failpoints")]
+mod kernel_cache;
 mod neighbours;
 #[cfg(feature = "failpoints")]
 mod queued;

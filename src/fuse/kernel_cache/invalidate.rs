@@ -30,6 +30,8 @@ pub(in crate::fuse) enum Invalidation {
     Inode { ino: INodeNo },
     /// Nothing: when it is dropped, all that came before is done.
     Settled { _tell: mpsc::Sender<()> },
+    /// Nothing but a job that has waited for its turn in a lane.
+    Then(Job),
 }
 
 type Ask = Box<dyn FnOnce(&Notifier) -> std::io::Result<()> + Send>;
@@ -66,6 +68,7 @@ impl Invalidator {
                 }
             }
             Invalidation::Inode { ino } => self.inode(ino),
+            Invalidation::Then(job) => job(),
             // Dropped with the invalidation.
             Invalidation::Settled { .. } => {}
         }
@@ -107,6 +110,7 @@ impl Invalidator {
     }
 
     pub(super) fn entry(&self, parent: INodeNo, name: Box<[u8]>) {
+        stall!("invalidate.entry");
         self.ask("an entry", move |notifier| notifier.inval_entry(parent, OsStr::from_bytes(&name)));
     }
 

@@ -20,10 +20,8 @@ const MOST_THREADS: usize = 32;
 
 /// The number of a tenant; `None` for inodes of no tenant.
 pub(super) type Lane = Option<u32>;
-/// Queues an invalidation.
-pub(super) type Sink = Arc<dyn Fn(Lane, Invalidation) + Send + Sync>;
 
-struct Lanes {
+pub(super) struct Lanes {
     /// The lanes that a thread drains, or is about to.
     waiting: Mutex<HashMap<Lane, VecDeque<Invalidation>>>,
     run: Box<dyn Fn(Invalidation) + Send + Sync>,
@@ -31,9 +29,9 @@ struct Lanes {
 }
 
 /// Starts a queue whose invalidations go to a connection.
-pub(super) fn start(name: &str, notifier: Notifier, connection: Number) -> Result<Sink> {
+pub(super) fn start(name: &str, notifier: Notifier, connection: Number) -> Result<Arc<Lanes>> {
     let idle = Mutex::new(vec![Invalidator::of(notifier.clone(), connection)]);
-    sink(name, move |invalidation| {
+    Lanes::start(name, move |invalidation| {
         let reused = idle.lock().pop();
         let invalidator = reused.unwrap_or_else(|| Invalidator::of(notifier.clone(), connection));
         invalidator.run(invalidation);
@@ -45,14 +43,16 @@ pub(super) fn start(name: &str, notifier: Notifier, connection: Number) -> Resul
     })
 }
 
-fn sink(name: &str, run: impl Fn(Invalidation) + Send + Sync + 'static) -> Result<Sink> {
-    let pool = Pool::start(name, MOST_THREADS)?;
-    let lanes = Arc::new(Lanes { waiting: Mutex::default(), run: Box::new(run), pool });
-    Ok(Arc::new(move |lane, invalidation| lanes.push(lane, invalidation)))
-}
-
 impl Lanes {
-    fn push(self: &Arc<Self>, lane: Lane, invalidation: Invalidation) {
+    pub(super) fn start(
+        name: &str,
+        run: impl Fn(Invalidation) + Send + Sync + 'static,
+    ) -> Result<Arc<Lanes>> {
+        let pool = Pool::start(name, MOST_THREADS)?;
+        Ok(Arc::new(Lanes { waiting: Mutex::default(), run: Box::new(run), pool }))
+    }
+
+    pub(super) fn push(self: &Arc<Self>, lane: Lane, invalidation: Invalidation) {
         let mut waiting = self.waiting.lock();
         if let Invalidation::Settled { _tell: tell } = &invalidation {
             // It waits for every lane.
@@ -60,10 +60,28 @@ impl Lanes {
                 .values_mut()
                 .for_each(|lane| lane.push_back(Invalidation::Settled { _tell: tell.clone() }));
         }
+        drop(waiting);
+        self.add(lane, |queued| queued.push_back(invalidation));
+    }
+
+    /// Queues an invalidation ahead of all others in its lane.
+    pub(super) fn push_front(self: &Arc<Self>, lane: Lane, invalidation: Invalidation) {
+        self.add(lane, |queued| queued.push_front(invalidation));
+    }
+
+    /// Takes the first `count` invalidations out of a lane that has more than `limit`.
+    pub(super) fn take_excess(&self, lane: Lane, limit: usize, count: usize) -> Vec<Invalidation> {
+        let mut waiting = self.waiting.lock();
+        let queued = waiting.get_mut(&lane).filter(|queued| queued.len() > limit.max(count));
+        queued.map(|queued| queued.drain(..count).collect()).unwrap_or_default()
+    }
+
+    fn add(self: &Arc<Self>, lane: Lane, add: impl FnOnce(&mut VecDeque<Invalidation>)) {
+        let mut waiting = self.waiting.lock();
         match waiting.entry(lane) {
-            Entry::Occupied(busy) => busy.into_mut().push_back(invalidation),
+            Entry::Occupied(busy) => add(busy.into_mut()),
             Entry::Vacant(idle) => {
-                idle.insert(VecDeque::from([invalidation]));
+                add(idle.insert(VecDeque::new()));
                 drop(waiting);
                 let lanes = Arc::clone(self);
                 self.pool.run(move || std::iter::from_fn(|| lanes.next(lane)).for_each(&lanes.run));
@@ -96,7 +114,7 @@ mod tests {
         let (sender, done) = mpsc::channel();
         let lock = Arc::new(Barrier::new(2));
         let locked = Arc::clone(&lock);
-        let queue = sink("lanes", move |invalidation| {
+        let queue = Lanes::start("lanes", move |invalidation| {
             let Invalidation::Inode { ino } = invalidation else { return };
             if ino.0 == 1 {
                 locked.wait();
@@ -105,10 +123,10 @@ mod tests {
         })
         .unwrap();
         for (tenant, ino) in [(7, 1), (7, 2), (8, 3)] {
-            queue(Some(tenant), Invalidation::Inode { ino: INodeNo(ino) });
+            queue.push(Some(tenant), Invalidation::Inode { ino: INodeNo(ino) });
         }
         let (tell, settled) = mpsc::channel();
-        queue(None, Invalidation::Settled { _tell: tell });
+        queue.push(None, Invalidation::Settled { _tell: tell });
         assert_eq!(done.recv_timeout(Duration::from_secs(60)), Ok(3));
         assert_eq!(settled.try_recv(), Err(mpsc::TryRecvError::Empty));
         lock.wait();

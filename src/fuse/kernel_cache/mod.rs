@@ -18,17 +18,23 @@ use super::inodes::Inodes;
 use super::writes::EntryName;
 use crate::error::Result;
 use crate::os::device::Number;
+use crate::store::index::home::TenantEpoch;
 use crate::store::{NodeId, Store};
 use crate::sync::Mutex;
 use crate::workers::pool::Job;
 use crate::workers::timing::carry;
 use invalidate::{Invalidation, Invalidator};
-use lanes::{Lane, Sink};
+use lanes::{Lane, Lanes};
 
 /// An entry that the kernel must forget before a request is answered.
 pub(super) type Stale = Option<EntryName>;
 /// The way to the threads that notify; none without a kernel.
-type Queue = Mutex<Option<Sink>>;
+type Queue = Mutex<Option<Arc<Lanes>>>;
+
+/// With more invalidations than this queued for a tenant, its closes wait for some.
+const MOST_QUEUED: usize = 128;
+/// How many each close then waits for. A put causes one eviction on average, so two shorten the queue.
+const AWAITED_PER_CLOSE: usize = 2;
 
 /// What the mount knows of the kernel's caches, and its ways to invalidate them.
 pub(super) struct KernelCache {
@@ -50,6 +56,10 @@ pub(super) struct KernelCache {
     listed_early: Mutex<HashSet<NodeId>>,
     replaced: Mutex<HashSet<NodeId>>,
     maps_uncached: AtomicBool,
+}
+
+fn is_closed(home: &TenantEpoch) -> bool {
+    home.fence.closed_towards().is_some()
 }
 
 impl KernelCache {
@@ -101,7 +111,9 @@ impl KernelCache {
     /// waits for that.
     pub(super) fn invalidate(&self, invalidation: Invalidation) {
         match invalidation {
-            Invalidation::Entry { parent, name, then } if self.is_being_removed(parent) => {
+            Invalidation::Entry { parent, name, then }
+                if self.inodes.node(parent).is_ok_and(|dir| self.is_being_removed(dir)) =>
+            {
                 self.invalidate_later(Invalidation::Entry { parent, name, then: None });
                 if let Some(then) = then {
                     then();
@@ -117,12 +129,32 @@ impl KernelCache {
     }
 
     fn send(&self, queue: &Queue, invalidation: Invalidation) {
-        let sink = queue.lock().clone();
-        match (sink, invalidation) {
-            (Some(sink), invalidation) => sink(self.lane_of(&invalidation), invalidation),
+        let lanes = queue.lock().clone();
+        match (lanes, invalidation) {
+            (Some(lanes), invalidation) => lanes.push(self.lane_of(&invalidation), invalidation),
             (None, Invalidation::Entry { then: Some(then), .. }) => then(),
             (None, _) => {}
         }
+    }
+
+    /// Runs `then`, the answer to a writer's close, at once unless the tenant's invalidations have fallen behind.
+    ///
+    /// Each one needs a turn at its directory's lock in the kernel, and gets no more turns than one writer. So the writers must wait
+    /// where they hold no lock, or the queue would grow for as long as they write.
+    pub(super) fn after_catching_up(&self, home: &TenantEpoch, then: Job) {
+        let (lane, awaited, unawaited) =
+            (Some(home.number), self.awaited.lock().clone(), self.unawaited.lock().clone());
+        let Some((awaited, unawaited)) = awaited.zip(unawaited).filter(|_| !is_closed(home)) else {
+            return then();
+        };
+        let excess = unawaited.take_excess(lane, MOST_QUEUED, AWAITED_PER_CLOSE);
+        if excess.is_empty() {
+            return then();
+        }
+        excess
+            .into_iter()
+            .chain([Invalidation::Then(Box::new(carry(then)))])
+            .for_each(|next| awaited.push(lane, next));
     }
 
     fn lane_of(&self, invalidation: &Invalidation) -> Lane {
@@ -141,9 +173,9 @@ impl KernelCache {
         }
     }
 
-    fn is_being_removed(&self, dir: INodeNo) -> bool {
-        let home = self.inodes.node(dir).and_then(|id| self.store.home_of(id));
-        home.is_ok_and(|home| home.fence.closed_towards().is_some())
+    /// Whether a removal has closed the fence of a node's tenant.
+    pub(super) fn is_being_removed(&self, id: NodeId) -> bool {
+        self.store.home_of(id).is_ok_and(|home| is_closed(&home))
     }
 
     /// Runs `then` once the kernel has forgotten a stale entry; at once if there is none.
@@ -268,7 +300,8 @@ mod tests {
 
     fn listen(queue: &Queue) -> mpsc::Receiver<Invalidation> {
         let (sender, receiver) = mpsc::channel();
-        *queue.lock() = Some(Arc::new(move |_, invalidation| sender.send(invalidation).unwrap()));
+        *queue.lock() =
+            Some(Lanes::start("listen", move |invalidation| _ = sender.send(invalidation)).unwrap());
         receiver
     }
 
@@ -288,9 +321,7 @@ mod tests {
         let (kernel, top) = (listen(&fs.cache.awaited), fs.inodes.top());
         let answer = close(&fs.cache);
         assert!(answer.try_recv().is_err() && fs.cache.is_stale(top, b"k"));
-        let Ok(Invalidation::Entry { then: Some(forgotten), .. }) = kernel.try_recv() else {
-            panic!("no entry")
-        };
+        let Ok(Invalidation::Entry { then: Some(forgotten), .. }) = kernel.recv() else { panic!("no entry") };
         forgotten();
         assert!(answer.try_recv().is_ok() && !fs.cache.is_stale(top, b"k"));
         fs.cache.disconnect();
@@ -307,7 +338,56 @@ mod tests {
             mode: Mode::Physical,
         });
         assert!(close(&fs.cache).try_recv().is_ok());
-        assert!(awaited.try_recv().is_err() && unawaited.try_recv().is_ok());
+        assert!(unawaited.recv().is_ok() && awaited.try_recv().is_err());
+    }
+
+    /// Fills the late lane of the mount's tenant, whose thread is stuck until the returned sender is dropped. The receiver gets what it runs.
+    fn fall_behind(cache: &KernelCache, count: usize) -> (mpsc::Sender<()>, mpsc::Receiver<Invalidation>) {
+        let ((unlock, locked), (sender, ran)) = (mpsc::channel(), mpsc::channel());
+        let locked = Mutex::new(locked);
+        let run = move |invalidation| {
+            _ = sender.send(invalidation);
+            _ = locked.lock().recv();
+        };
+        *cache.unawaited.lock() = Some(Lanes::start("behind", run).unwrap());
+        let evicted = Invalidation::Inode { ino: INodeNo::ROOT };
+        cache.invalidate_later(evicted);
+        ran.recv().unwrap();
+        (0..count).for_each(|_| cache.invalidate_later(Invalidation::Inode { ino: INodeNo::ROOT }));
+        (unlock, ran)
+    }
+
+    #[test]
+    fn closes_wait_for_invalidations_while_too_many_are_queued() {
+        let (_dir, fs) = quiet();
+        let (kernel, home) = (listen(&fs.cache.awaited), fs.store.home_of(fs.inodes.top()).unwrap());
+        let _stuck = fall_behind(&fs.cache, MOST_QUEUED + 3 * AWAITED_PER_CLOSE);
+        let (reply, answers) = mpsc::channel();
+        for n in 0..4 {
+            let reply = reply.clone();
+            fs.cache.after_catching_up(&home, Box::new(move || reply.send(n).unwrap()));
+        }
+        assert_eq!(answers.try_iter().collect::<Vec<_>>(), [3], "the first three have shortened the queue");
+        let is_answer = |next| matches!(next, Invalidation::Then(_));
+        assert_eq!(kernel.iter().take(3).map(is_answer).collect::<Vec<_>>(), [false, false, true]);
+    }
+
+    #[test]
+    fn a_removal_invalidates_its_directories_first() {
+        let (_dir, fs) = quiet();
+        let (top, owner) = (fs.inodes.top(), crate::store::Owner { mode: 0o755, uid: 0, gid: 0 });
+        let dir = fs.store.make_dir(top, b"d", owner).unwrap();
+        let link = fs.store.make_symlink(top, b"l", b"d", owner).unwrap();
+        [dir, link].iter().for_each(|id| fs.store.retain(*id).unwrap());
+        fs.store
+            .remove(&Removal { scope: Scope::Global, generation: Generation(1), mode: Mode::Physical })
+            .unwrap();
+        let (unlock, ran) = fall_behind(&fs.cache, 100);
+        assert!(!fs.cache.forget_entries(&[dir, link]), "the lane is stuck");
+        drop(unlock);
+        let name =
+            |next| if let Invalidation::Entry { name, .. } = next { name.to_vec() } else { Vec::new() };
+        assert_eq!(ran.iter().take(2).map(name).collect::<Vec<_>>(), [b"d", b"l"]);
     }
 
     #[test]

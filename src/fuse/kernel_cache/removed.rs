@@ -90,25 +90,40 @@ impl KernelCache {
         known
     }
 
-    /// Invalidates the entries of nodes, directories first; whether that was done in time. It also ends look-ups that were
+    /// Invalidates the entries of nodes, ahead of those of evicted keys; whether that was done in time. It also ends look-ups that were
     /// answered before.
-    fn forget_entries(&self, nodes: &[NodeId]) -> bool {
-        let (sender, forgotten) = mpsc::channel();
-        for (parent, name) in nodes.iter().rev().filter_map(|id| self.store.last_place(*id).ok()) {
-            if self.store.child(parent, &name).is_none() {
-                let sender = sender.clone();
-                let then = Some(Box::new(move || _ = sender.send(())) as Job);
-                self.invalidate_later(Invalidation::Entry { parent: self.inodes.number(parent), name, then });
+    ///
+    /// The topmost directories go first, and get all the time. Each takes the entries below it along, and would otherwise hide the
+    /// directory that `keep_directories` makes in its place. The kernel renews the entry of a removed file by itself.
+    pub(super) fn forget_entries(&self, nodes: &[NodeId]) -> bool {
+        let Some(lanes) = self.unawaited.lock().clone() else { return true };
+        let is_topmost = |id: &&NodeId| {
+            self.store.is_directory(**id)
+                && self.store.parent(**id).is_ok_and(|dir| self.store.is_tenant_dir(dir))
+        };
+        let (topmost, others): (Vec<_>, Vec<_>) = nodes.iter().partition(is_topmost);
+        let queue = |nodes: Vec<NodeId>| {
+            let (sender, forgotten) = mpsc::channel();
+            for (parent, name) in nodes.into_iter().filter_map(|id| self.store.last_place(id).ok()) {
+                if self.store.child(parent, &name).is_none() {
+                    let sender = sender.clone();
+                    let then = Some(Box::new(move || _ = sender.send(())) as Job);
+                    let entry = Invalidation::Entry { parent: self.inodes.number(parent), name, then };
+                    lanes.push_front(self.lane_of(&entry), entry);
+                }
             }
-        }
-        drop(sender);
+            forgotten
+        };
+        let (others, topmost) = (queue(others), queue(topmost));
         let deadline = Instant::now() + ENTRIES_WAIT;
-        loop {
-            match forgotten.recv_timeout(ENTRY_WAIT.min(deadline.saturating_duration_since(Instant::now()))) {
-                Ok(()) => {}
-                Err(e) => return e == mpsc::RecvTimeoutError::Disconnected,
+        let are_forgotten = |forgotten: mpsc::Receiver<()>, wait: Duration| loop {
+            if let Err(e) =
+                forgotten.recv_timeout(wait.min(deadline.saturating_duration_since(Instant::now())))
+            {
+                return e == mpsc::RecvTimeoutError::Disconnected;
             }
-        }
+        };
+        are_forgotten(topmost, ENTRIES_WAIT) && are_forgotten(others, ENTRY_WAIT)
     }
 
     /// Drops what the mount noted about nodes that are no more.

@@ -27,8 +27,11 @@ impl Fs {
             }
             return self.written_attr(id, &own);
         }
+        // The end of a removal may bring directories back. Asked first, since the fence may open at any moment.
+        let may_change = self.cache.is_being_removed(id);
         if let Some(attr) = self.store.attr(id)? {
-            return Ok(TimedAttr { attr: self.file_attr(id, &attr), ttl: self.cache_ttl(id) });
+            let ttl = if may_change { NO_CACHE } else { self.cache_ttl(id) };
+            return Ok(TimedAttr { attr: self.file_attr(id, &attr), ttl });
         }
         let lost = match (self.opens.node(id), self.retries.found(who, id)) {
             // The kernel asks while a process works in it, and would answer ESTALE with no look-up of it.

@@ -52,7 +52,11 @@ impl Fs {
             self.closes_slowly(&handle, Some(attr)) || self.workers.crowd().meets_others(who.tid, None);
         let run = move |fs: &Arc<Fs>, _: &_| fs.flush_write(who, &writing, &attr);
         let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<Stale>| match done {
-            Ok(stale) => fs.cache.after_forgetting(stale, Box::new(move || reply.ok())),
+            Ok(stale) => {
+                let later = Arc::clone(fs);
+                let answer = move || later.cache.after_catching_up(&value.home, Box::new(move || reply.ok()));
+                fs.cache.after_forgetting(stale, Box::new(answer));
+            }
             Err(e) => {
                 log::info!("a value was not published: {e}");
                 fs.fail(&value, &e);
