@@ -22,8 +22,8 @@ mod tests;
 mod virtual_files;
 mod writes;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fuser::INodeNo;
@@ -55,6 +55,8 @@ enum Inode {
 
 /// The filesystem, shared by the event loops and the threads beside them. Each part keeps its fields to its own file or folder.
 struct Fs {
+    /// For work that a method without an `Arc` hands to another thread.
+    me: Weak<Fs>,
     store: Arc<Store>,
     removals: Arc<Removals>,
     settings: MountSettings,

@@ -165,7 +165,8 @@ impl Fs {
     pub(super) fn new(removals: Arc<Removals>, settings: &MountSettings, inodes: Inodes) -> Result<Arc<Fs>> {
         let (store, inodes) = (Arc::clone(removals.store()), Arc::new(inodes));
         let workers = Workers::start(store.settings().keep_awake)?;
-        Ok(Arc::new(Fs {
+        Ok(Arc::new_cyclic(|me| Fs {
+            me: me.clone(),
             settings: settings.clone(),
             cache: KernelCache::new(&store, &inodes),
             opens: table::OpenFileTable::new(inodes.incarnation()),

@@ -7,8 +7,9 @@ use crate::harness::each;
 
 /// One process. It runs the calls that it reads from its socket.
 const WORKER: &str = r#"
-import ctypes, errno, os, sys
+import _thread, ctypes, errno, os, sys
 FLAGS = {'put': os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 'append': os.O_WRONLY | os.O_CREAT | os.O_APPEND,
+         'part': os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND,
          'exclusive': os.O_WRONLY | os.O_CREAT | os.O_EXCL, 'path': os.O_PATH, 'read': os.O_RDONLY}
 def serve(source, top, sockets, me, fd):
     def call(name, key=None, flags=None):
@@ -26,6 +27,7 @@ def serve(source, top, sockets, me, fd):
         elif name == 'Pid': return str(os.getpid())
         elif name == 'Fork':
             if not os.fork(): serve(source, top, sockets, me + 1, fd)
+        elif name == 'Spawn': _thread.start_new_thread(serve, (source, top, sockets, me + 1, -1))
         elif name == 'Exec':
             os.dup2(fd, 1); os.set_inheritable(fd, True)
             os.execv(sys.executable, [sys.executable, '-c', f'{source}\nos.write({sockets[me]}, b"=")\nserve{source, top, sockets, me, fd}'])
@@ -53,7 +55,7 @@ def replay(before, steps, after):
     ours, theirs = zip(*(socket.socketpair() for _ in range(3)))
     sockets, exits = [s.fileno() for s in theirs], {}
     start = lambda me: subprocess.Popen([sys.executable, '-IS', '-c', f'{WORKER}\nserve{WORKER, M, sockets, me, -1}'], pass_fds=sockets)
-    started = [start(me) for me in range(3) if f'{me} ' in steps.replace(', ', '') and not (me == 1 and 'Fork' in steps)]
+    started = [start(me) for me in range(3) if f'{me} ' in steps.replace(', ', '') and not (me == 1 and re.search('Fork|Spawn', steps))]
     def ask(me, words):
         ours[me].send(' '.join(words).encode())
         return ours[me].recv(99).decode()[1:]

@@ -100,6 +100,31 @@ fn two_threads_that_put_one_new_key_write_two_values() {
     });
 }
 
+/// The opens race each other. A short old value lends its inode, and a long one does not.
+#[test]
+fn threads_write_one_value_in_parts() {
+    each(|m| {
+        m.peer().run(
+            "from concurrent.futures import ThreadPoolExecutor
+from threading import Barrier
+def part(n):
+    barrier.wait(60); fd = os.open(M + '/k', os.O_CREAT | os.O_TRUNC | flags)
+    barrier.wait(60); os.pwrite(fd, b'xyz'[n:n + 1] * 8192, n * 8192)
+    return fd
+with ThreadPoolExecutor(3) as threads:
+    for flags in [os.O_WRONLY, os.O_RDWR] * 10:
+        for old in (None, b'', b'short', b'long' * 1000):
+            if old is not None: write(M + '/k', old)
+            barrier = Barrier(3); *others, last = threads.map(part, range(3))
+            for fd in others: os.close(fd)
+            assert old is None or read(M + '/k') == old, (flags, old)
+            os.close(last)
+            assert read(M + '/k') == b'x' * 8192 + b'y' * 8192 + b'z' * 8192, (flags, old)
+            os.unlink(M + '/k')",
+        );
+    });
+}
+
 /// A parent and a child share what the parent opened: who lives on and writes keeps all of it, who only had it open does not
 /// make half a value whole.
 #[test]

@@ -1,7 +1,6 @@
 //! FLUSH and RELEASE: the closes of a descriptor.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use fuser::{FileHandle, ReplyEmpty};
 
@@ -14,12 +13,9 @@ use crate::fuse::caller::Caller;
 use crate::fuse::kernel_cache::Stale;
 use crate::fuse::reply::{Answer, errno};
 use crate::fuse::schedule::Plan;
-use crate::fuse::writes::rules;
 use crate::fuse::writes::state::{Action, Content, Event, Flush};
 use crate::os::process::Closer;
-use crate::os::{self, Attr, SetTime};
-use crate::store::SetAttr;
-use crate::store::writing::attributes::have_same_attributes;
+use crate::os::{self, Attr};
 
 impl Fs {
     /// FLUSH: one close(2) of a descriptor.
@@ -50,7 +46,7 @@ impl Fs {
         let (value, attr, after) = (Arc::clone(&writing), writing.attr(), self.closing_beside(&writing));
         let is_slow =
             self.closes_slowly(&handle, Some(attr)) || self.workers.crowd().meets_others(who.tid, None);
-        let run = move |fs: &Arc<Fs>, _: &_| fs.flush_write(who, &writing, &attr);
+        let run = move |fs: &Arc<Fs>, _: &_| fs.flush_write(who, handle.opened_by, &writing, &attr);
         let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<Stale>| match done {
             Ok(stale) => {
                 let later = Arc::clone(fs);
@@ -67,9 +63,10 @@ impl Fs {
     }
 
     /// FLUSH of a value that had `attr` when the request came.
-    fn flush_write(&self, who: Caller, writing: &PendingWrite, attr: &Attr) -> Result<Stale> {
+    fn flush_write(&self, who: Caller, opened_by: u32, writing: &PendingWrite, attr: &Attr) -> Result<Stale> {
         if writing.is_staged()
-            && writing.step(Event::Flushed(self.flush_facts(who, writing, attr))) == Action::Publish
+            && writing.step(Event::Flushed(self.flush_facts(who, opened_by, writing, attr)))
+                == Action::Publish
         {
             return self.publish(writing, true);
         }
@@ -85,7 +82,7 @@ impl Fs {
         Ok(Some(writing.place()).filter(|at| self.cache.is_stale(at.dir, &at.name)))
     }
 
-    fn flush_facts(&self, who: Caller, writing: &PendingWrite, attr: &Attr) -> Flush {
+    fn flush_facts(&self, who: Caller, opened_by: u32, writing: &PendingWrite, attr: &Attr) -> Flush {
         let (process, closer) = (self.opens.processes.of(who), Closer::of(who.tid));
         let may_redirect = attr.size_bytes == 0 && writing.state(|w| w.flushes == 0 && w.is_opener(process));
         if may_redirect {
@@ -95,7 +92,8 @@ impl Fs {
         let (signal, has_failed_call) = (closer.signal(), writing.integrity.has_failed_call());
         let program =
             (signal.is_some() || may_redirect).then(|| closer.program(process, &writing.place().name));
-        Flush { process, signal, program: program.flatten(), content: Content::from(attr), has_failed_call }
+        let (program, content) = (program.flatten(), Content::from(attr));
+        Flush { process, opened_by, signal, program, content, has_failed_call }
     }
 
     /// Whether a close may take long: then it happens beside the event loop. `attr` is that of the handle's file, if known.
@@ -128,8 +126,9 @@ impl Fs {
         let Some(handle) = self.opens.take_handle(number) else { return done(None) };
         let attr =
             handle.writing.as_ref().filter(|writing| writing.is_staged()).map(|writing| writing.attr());
-        let release =
-            |writing: &Arc<PendingWrite>| writing.release(attr.as_ref(), handle.open.has_other_opens());
+        let release = |writing: &Arc<PendingWrite>| {
+            writing.release(handle.opened_by, attr.as_ref(), handle.open.has_other_opens())
+        };
         let action = handle.writing.as_ref().map_or(Action::Nothing, release);
         if action == Action::Nothing && handle.edits.is_none() {
             self.leave(&handle.open);
@@ -139,88 +138,17 @@ impl Fs {
         if let Some(writing) =
             handle.writing.clone().filter(|_| action == Action::Publish && !handle.replaces())
         {
-            let run = move |fs: &Arc<Fs>, _: &_| fs.publish(&writing, false);
+            let value = Arc::clone(&writing);
+            let run = move |fs: &Arc<Fs>, _: &_| fs.publish(&value, false);
             let plan = Plan { waits: false, ..Plan::change(is_slow) };
-            return self.schedule(plan, handle, run, |fs, handle, ended| done(fs.end_write(&handle, ended)));
+            return self.schedule(plan, handle, run, move |fs, handle, published| {
+                done(fs.end_write(&writing, Some(&handle.open), published))
+            });
         }
         // The other kinds of RELEASE cannot be run again, so they leave the event loop if they might block.
         let is_slow = is_slow || action == Action::Publish || !self.store.has_ample_room();
         let fs = Arc::clone(self);
         let finish = move || fs.workers.pace().of(|| done(fs.finish(&handle, action)));
         if is_slow || !self.workers.is_quick() { self.workers.run(finish) } else { finish() }
-    }
-
-    /// The work of a RELEASE that ends a write or an edit in place. No caller can be told of an error any more, so it is logged.
-    fn finish(&self, handle: &Handle, action: Action) -> Stale {
-        let Some(writing) = &handle.writing else {
-            if let Err(e) = self.store.end_edit(handle.open.node, &handle.file)
-                && handle.admitted().is_ok()
-            {
-                log::warn!("cannot update the record of a value that was edited in place: {e}");
-            }
-            handle.open.uses.edits.fetch_sub(1, Ordering::Release);
-            self.leave(&handle.open);
-            return None;
-        };
-        let kept = if action == Action::Publish { self.keep_lock_file(handle, writing) } else { Ok(()) };
-        if handle.replaces() {
-            // Before the inode loses its key, or the next open by path would be taken for a reopen of it.
-            self.leave(&handle.open);
-        }
-        if action == Action::Discard {
-            self.discard(writing);
-        }
-        // Of a value that is no longer staged, `publish` only ends the writing.
-        self.end_write(handle, kept.and_then(|()| self.publish(writing, false)))
-    }
-
-    /// Ends a write whose last close has tried to publish it.
-    fn end_write(&self, handle: &Handle, published: Result<Stale>) -> Stale {
-        let writing = handle.writing.as_ref()?;
-        self.discard(writing);
-        if let Err(e) = &published {
-            let level = if e.kind() == Kind::Stale { log::Level::Debug } else { log::Level::Warn };
-            log::log!(level, "a value was not published at its last close: {e}");
-        }
-        if !handle.replaces() {
-            self.leave(&handle.open);
-        }
-        writing.step(Event::Closed);
-        published.unwrap_or_default()
-    }
-
-    /// Drops an empty overwrite of an equal empty value, so that the key keeps its inode and its locks, and only its time changes. If that
-    /// inode was unlinked meanwhile, the name may be another lock's by now, and stays as it is.
-    fn keep_lock_file(&self, handle: &Handle, writing: &PendingWrite) -> Result<()> {
-        if !handle.replaces() || writing.integrity.is_doomed() || handle.open.span.is_some() {
-            return Ok(());
-        }
-        let (new, old, at) = (os::stat(&*writing.file)?, os::stat(&*handle.open.file)?, writing.place());
-        if (new.size_bytes, old.size_bytes, old.mode, old.uid, old.gid) != (0, 0, new.mode, new.uid, new.gid)
-            || !have_same_attributes(&writing.file, &handle.open.file)?
-        {
-            return Ok(());
-        }
-        let key = self.store.child(at.dir, &at.name);
-        if key
-            .is_some_and(|key| key != handle.open.node && !writing.state(|w| rules::empty_yields_to(w, key)))
-        {
-            // Its writer has truncated the value that replaced this inode's.
-            return Ok(());
-        }
-        let now = SetAttr { mode: None, uid: None, gid: None, atime: SetTime::Keep, mtime: SetTime::Now };
-        let touched =
-            key.filter(|id| *id == handle.open.node).map_or(Ok(()), |id| self.store.set_attr(id, &now));
-        // Dropped here so that it does not count as abandoned.
-        writing.staged.lock().discard();
-        if let Some(made) =
-            handle.open.staged_write().filter(|made| made.step(Event::Touched) == Action::Publish)
-        {
-            let published = self.publish(made, false);
-            self.discard(made);
-            made.step(Event::Closed);
-            self.cache.after_forgetting(published?, Box::new(|| ()));
-        }
-        touched.or_else(|e| if e.kind() == Kind::NotFound { Ok(()) } else { Err(e) })
     }
 }

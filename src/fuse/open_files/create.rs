@@ -66,7 +66,8 @@ impl Fs {
         let written = self.writes.at(at.dir, &*at.name);
         // The kernel knows of no such file, and has checked no permission.
         written.first().map_or(Ok(()), |first| self.may_use(who, first.node, &first.file, flags))?;
-        let created = written.iter().filter(|w| w.is_created() && !w.is_second_put(who, flags));
+        let created =
+            written.iter().filter(|w| w.is_created() && !w.decide(rules::is_second_put, who, flags));
         let verdicts: Vec<_> =
             created.map(|w| (w.node, rules::create(flags, w.relation(who), w.is_empty()))).collect();
         let with = |wanted| verdicts.iter().find(|(_, verdict)| *verdict == wanted).map(|(node, _)| *node);

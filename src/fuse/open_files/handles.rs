@@ -192,8 +192,8 @@ impl Fs {
             Access::Edit(file) => (file, None, Some(open.node)),
             Access::Write(writing) => (Arc::clone(&writing.file), Some(writing), None),
         };
-        let handle =
-            Arc::new(Handle { open: open.keep(), file, writing, edits, client: self.opens.client(op.who) });
+        let (client, opened_by) = (self.opens.client(op.who), op.who.tid);
+        let handle = Arc::new(Handle { open: open.keep(), file, writing, edits, client, opened_by });
         // In this order, a reader that is given the page cache is among those whom an overwrite waits for.
         let fh = FileHandle(self.opens.add_handle(&handle));
         let attr = if op.is_create() { self.keeping_length(handle.open.node, attr, false) } else { attr };

@@ -2,6 +2,7 @@
 
 mod close;
 pub(super) mod create;
+mod ending;
 mod guards;
 mod handles;
 mod io;

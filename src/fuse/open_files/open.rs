@@ -147,6 +147,11 @@ impl Fs {
                 (InodeUse::Shared { .. }, _) if who.arrival == Arrival::First => {
                     return self.join_apart(op, own);
                 }
+                (InodeUse::Own { .. }, _)
+                    if who.arrival == Arrival::First && own.decide(rules::shares, who, flags) =>
+                {
+                    return self.reserve_share(op, own);
+                }
                 // The second lookup leads to its inode.
                 (InodeUse::Own { .. }, _) if who.arrival == Arrival::First => return Err(Error::lost_key()),
                 _ => {}
@@ -202,10 +207,29 @@ impl Fs {
     /// One more open of such a value, on an inode of its own.
     fn join_apart(&self, op: Opening, writing: &Arc<PendingWrite>) -> Result<OpenedFile> {
         self.join_overwrite(op, writing)?;
-        self.open_new(op, writing).inspect_err(|_| _ = writing.undo_open())
+        self.open_new(op, writing).inspect_err(|_| _ = writing.undo_open(op.who.tid))
+    }
+
+    /// Joins another thread's overwrite on its own inode, ahead of the retry that leads there. The kernel allows no second retry, in
+    /// case that value were written or published by then.
+    fn reserve_share(&self, op: Opening, writing: &Arc<PendingWrite>) -> Result<OpenedFile> {
+        self.with_lookup(writing.node, || {
+            let open = self.open_ref(writing.node, None)?;
+            let attr = self.open_attr(&open)?.attr;
+            writing.share(op.who, op.flags).then_some(()).ok_or_else(Error::raced)?;
+            Ok(self.add_handle(op, open, Access::Write(Arc::clone(writing)), attr))
+        })
     }
 
     fn join_overwrite(&self, op: Opening, writing: &PendingWrite) -> Result<()> {
+        if writing.share(op.who, op.flags) {
+            return Ok(());
+        }
+        if op.who.arrival != Arrival::ByDescriptor
+            && !writing.decide(rules::joins_overwrite, op.who, op.flags)
+        {
+            return Err(Error::raced());
+        }
         // It may be published by now, and is emptied all the same.
         writing.join(op.who, op.flags.without_truncation())?;
         if op.flags.truncates() {
@@ -222,7 +246,9 @@ impl Fs {
         let writing = open.writing.as_ref().ok_or_else(Error::raced)?;
         let (relation, is_empty) = (writing.relation(op.who), writing.is_empty());
         match writing.state(|write| rules::open_staged(write, op.flags, relation, op.who.arrival, is_empty)) {
-            Verdict::Join if !writing.is_second_put(op.who, op.flags) => self.join_staged(op, open),
+            Verdict::Join if !writing.decide(rules::is_second_put, op.who, op.flags) => {
+                self.join_staged(op, open).map(OpenedFile::claim)
+            }
             Verdict::Join | Verdict::StageOnInode | Verdict::StageApart => self.stage_on_inode(op, open),
             Verdict::Retry => Err(Error::lost_key()),
             Verdict::Miss => miss("the value is still being written"),

@@ -74,6 +74,9 @@ impl Fs {
             (None, Some(held)) => Value::of(id, &held.file)?,
             (None, None) => self.open_successor(op, id)?,
         };
+        if old.node != id && self.missed_share(op, &old) {
+            return Err(Error::lost_key());
+        }
         let is_read = self.opens.node(old.node).is_some_and(|open| open.is_read());
         let mapped = self.writes_on(id).into_iter().find(|writing| writing.state(|write| write.is_mapped));
         let verdict = rules::overwrite(Overwrite {
@@ -109,6 +112,19 @@ impl Fs {
                 self.outwait_readers(op, id).and_then(|()| self.open_shared(op, id, &old))
             }
         }
+    }
+
+    /// Whether another thread has an overwrite of `old` that this open would share if it began again.
+    fn missed_share(&self, op: Opening, old: &Value) -> bool {
+        let shares = |other: &Arc<PendingWrite>| {
+            !other.is_created()
+                && !other.integrity.is_doomed()
+                && other.decide(rules::shares, op.who, op.flags)
+        };
+        op.who.arrival == Arrival::First
+            && !op.is_create()
+            && self.written_for(old.node).iter().any(shares)
+            && !self.store.is_pending(old.node)
     }
 
     /// Waits for the readers of an inode that a writer must share; EBUSY if one remains. New readers bypass the page cache.
@@ -236,6 +252,9 @@ impl Fs {
         let name = (!op.is_create()).then(|| self.writes.lock(&names, None));
         // If it has missed a rename, it would replace another file.
         if self.place_of(old)? != at {
+            return Err(Error::raced());
+        }
+        if self.missed_share(op, old) {
             return Err(Error::raced());
         }
         self.writes.list(writing.node);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::error::{Error, Result};
 use crate::fuse::caller::{Caller, Processes};
-use crate::fuse::writes::rules::{self, Relation, Visibility};
+use crate::fuse::writes::rules::{self, OpenRule, Relation, Visibility};
 use crate::fuse::writes::state::{Action, Content, Event, Intent, LastClose, Release, Truncation, Write};
 use crate::fuse::writes::table::WriteTable;
 use crate::fuse::writes::{EntryName, Flags};
@@ -104,10 +104,7 @@ impl Writes {
         flags: Flags,
         writes: &[Arc<PendingWrite>],
     ) -> Option<&Arc<PendingWrite>> {
-        let joins = |writing: &&Arc<PendingWrite>| {
-            let process = writing.processes.of(who);
-            writing.state(|write| rules::joins_overwrite(write, flags, process, who.tid))
-        };
+        let joins = |writing: &&Arc<PendingWrite>| writing.decide(rules::joins_overwrite, who, flags);
         let whole = writes.iter().filter(|writing| !writing.is_created() && !writing.integrity.is_doomed());
         whole.filter(joins).max_by_key(|writing| writing.state(|write| write.thread == who.tid))
     }
@@ -236,26 +233,41 @@ impl PendingWrite {
     }
 
     /// Takes a handle away at its RELEASE. `attr` is that of the file while it is staged.
-    pub(super) fn release(&self, attr: Option<&Attr>, is_inode_in_use: bool) -> Action {
+    pub(super) fn release(&self, opened_by: u32, attr: Option<&Attr>, is_inode_in_use: bool) -> Action {
         let was_killed = |exit: &Option<ExitWatch>| exit.as_ref().is_some_and(ExitWatch::was_killed);
         let is_opener_killed = attr.and(self.opener_exit.get()).map(was_killed);
         let content = attr.map(Content::from).unwrap_or_default();
-        self.step(Event::Released(Release { content, is_opener_killed, is_inode_in_use }))
+        self.step(Event::Released(Release { opened_by, content, is_opener_killed, is_inode_in_use }))
     }
 
     /// Takes away a handle that the kernel has never heard of.
-    pub(super) fn undo_open(&self) -> Action {
-        self.step(Event::Released(Release { is_opener_killed: Some(false), ..Release::default() }))
+    pub(super) fn undo_open(&self, opened_by: u32) -> Action {
+        self.step(Event::Released(Release { opened_by, is_opener_killed: Some(false), ..Release::default() }))
     }
 
-    /// Whether the caller's open is another thread's put of the same new key.
-    pub(super) fn is_second_put(&self, who: Caller, flags: Flags) -> bool {
+    /// Applies a rule to the caller's open.
+    pub(super) fn decide(&self, rule: OpenRule, who: Caller, flags: Flags) -> bool {
         let process = self.processes.of(who);
-        self.state(|write| rules::is_second_put(write, flags, process, who.tid))
+        let [with_data, when_empty] =
+            self.state(|write| [false, true].map(|is_empty| rule(write, flags, process, who.tid, is_empty)));
+        if with_data != when_empty && self.is_empty() { when_empty } else { with_data }
+    }
+
+    /// Adds a handle if the open is another thread's O_TRUNC that shares the value; whether it did. Nothing is truncated: what the
+    /// other threads write from now on comes after this open.
+    pub(super) fn share(&self, who: Caller, flags: Flags) -> bool {
+        self.decide(rules::shares, who, flags) && self.step(Event::SharedWith(who.tid)) != Action::Refuse
     }
 
     /// Adds a handle. Once the last close has begun, the open must be repeated on the key.
     pub(super) fn join(&self, who: Caller, flags: Flags) -> Result<()> {
+        if self.share(who, flags) {
+            return Ok(());
+        }
+        if self.decide(rules::is_second_put, who, flags) {
+            // It was empty when the caller chose it.
+            return Err(Error::raced());
+        }
         if flags.truncates() {
             // A publication holds this lock, and its readers must not see the value emptied.
             let staged = self.staged.lock();

@@ -171,14 +171,19 @@ impl Fs {
 
     /// Undoes an open that the kernel will never hear of.
     pub(super) fn cancel(&self, reserved: Option<OpenedFile>) {
-        if let Some(handle) = reserved.and_then(|reserved| self.opens.take_handle(reserved.fh.0)) {
-            if let Some(writing) = handle.writing.as_ref().filter(|w| w.undo_open() != Action::Nothing) {
-                // Of a value that was published through another handle, this only ends the writing.
-                self.discard(writing);
-                _ = self.publish(writing, false).inspect_err(|e| log::warn!("cannot end a write: {e}"));
+        let Some(handle) = reserved.and_then(|reserved| self.opens.take_handle(reserved.fh.0)) else {
+            return;
+        };
+        self.store.release(handle.open.node, 1);
+        let action = handle.writing.as_ref().map_or(Action::Nothing, |w| w.undo_open(handle.opened_by));
+        match (action, self.me.upgrade()) {
+            (Action::Nothing, _) => self.leave(&handle.open),
+            // The value's other writers have closed it, and it has waited for this open. A publication may block.
+            (Action::Publish, Some(fs)) => {
+                self.workers
+                    .run(move || fs.cache.after_forgetting(fs.finish(&handle, action), Box::new(|| ())));
             }
-            self.store.release(handle.open.node, 1);
-            self.leave(&handle.open);
+            _ => _ = self.finish(&handle, Action::Discard),
         }
     }
 

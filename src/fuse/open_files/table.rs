@@ -104,6 +104,8 @@ pub(crate) struct Handle {
     /// The node that it edits in place.
     pub(super) edits: Option<NodeId>,
     pub(super) client: Client,
+    /// The thread that opened it.
+    pub(super) opened_by: u32,
 }
 
 impl Handle {

@@ -1,6 +1,6 @@
 //! (tests) The real state machine, rules and tickets against a model of the kernel, in every order.
 //!
-//! Three processes run short programs on two keys. The kernel has cached entries that are invalidated late, a CREATE that fills a negative
+//! Three processes or threads run short programs on two keys. The kernel has cached entries that are invalidated late, a CREATE that fills a negative
 //! entry in place, one retry a call, a FLUSH for each close and a late RELEASE. An eviction, a removal and a kill can come at any moment.
 //! `mount-tests/files/together/histories.rs` replays histories of this model on a real mount.
 
@@ -18,6 +18,8 @@ use crate::store::NodeId;
 
 const PUT: i32 = O_WRONLY | O_CREAT | O_TRUNC;
 const APPEND: i32 = O_WRONLY | O_CREAT | O_APPEND;
+/// A put whose writes add up in a shared file.
+const PART: i32 = PUT | O_APPEND;
 const EXCLUSIVE: i32 = O_WRONLY | O_CREAT | O_EXCL;
 /// One write. It is more than a pid file has, so that an overwrite gets its own inode with and without passthrough.
 const WRITE_BYTES: u64 = 1000;
@@ -35,6 +37,8 @@ enum Syscall {
     Close,
     /// Starts the next process, which inherits the descriptor.
     Fork,
+    /// Starts the next program as a thread of this process.
+    Spawn,
     /// Executes a program of the same name, with the descriptor as its output.
     Exec,
     RenameSelf,
@@ -65,7 +69,7 @@ enum Move {
     Invalidate(usize),
 }
 
-const SCENARIOS: [Scenario; 12] = {
+const SCENARIOS: [Scenario; 14] = {
     use Move::{Evict, Kill, Remove};
     use Syscall::*;
     const fn on(keys: [bool; 2], programs: [&'static [Syscall]; 3], events: &'static [Move]) -> Scenario {
@@ -76,6 +80,8 @@ const SCENARIOS: [Scenario; 12] = {
     const APPENDER: &[Syscall] = &[Open(0, APPEND), Write, Close];
     const FORKS: [&[Syscall]; 3] =
         [&[Open(0, PUT), CloseDuplicate, Fork, Write, Close], &[Write, Close], GET];
+    const THREADS: [&[Syscall]; 3] =
+        [&[Spawn, Open(0, PART), Write, Close], &[Open(0, PART), Write, Close], GET];
     const KILLS: &[Move] = &[Kill(0, SIGKILL), Kill(1, SIGKILL)];
     [
         on([true, false], [WRITER, WRITER, GET], &[Evict, Remove, Kill(0, SIGKILL)]),
@@ -98,6 +104,8 @@ const SCENARIOS: [Scenario; 12] = {
         ),
         on([false, false], [&[Open(0, PUT), Close], WRITER, GET], KILLS),
         on([true, false], [&[Open(0, PUT), Close], WRITER, GET], &[]),
+        on([false, false], THREADS, &[]),
+        on([true, false], THREADS, &[]),
     ]
 };
 
@@ -114,6 +122,9 @@ enum Fault {
     CloseIgnoresRemoval,
     EveryOpenerTouches,
     EmptyCloseAlwaysWins,
+    ThreadsNeverShare,
+    ThreadsAlwaysShare,
+    FirstThreadPublishes,
 }
 
 /// A value, staged or published. Its index is its inode.
@@ -166,7 +177,7 @@ struct Task {
     file: Option<File>,
     ticket: Option<Ticket>,
     reserved: Option<usize>,
-    is_waiting_for_fork: bool,
+    is_unstarted: bool,
     is_fork: bool,
     has_execed: bool,
     is_renamed: bool,
@@ -195,8 +206,8 @@ fn name(key: usize) -> EntryName {
     EntryName::new(NodeId(0), [key as u8])
 }
 
-fn process(n: usize) -> Process {
-    Process { pid: n as u32 + 1, identity: None }
+fn thread(who: usize) -> u32 {
+    who as u32 + 1
 }
 
 fn id(node: usize) -> NodeId {
@@ -214,6 +225,24 @@ impl Machine {
 
     fn require(&mut self, holds: bool, guarantee: &'static str) {
         self.0.broken = self.0.broken.or((!holds).then_some(guarantee));
+    }
+
+    fn process(&self, who: usize) -> Process {
+        let is_spawned = who == 1 && SCENARIOS[self.0.scenario].programs[0].contains(&Syscall::Spawn);
+        Process { pid: thread(if is_spawned { 0 } else { who }), identity: None }
+    }
+
+    /// The files that the other threads of a process have open.
+    fn siblings_files(&self, who: usize) -> Vec<File> {
+        let siblings = (0..3).filter(|other| *other != who && self.process(*other) == self.process(who));
+        siblings.filter_map(|other| self.0.tasks[other].file).collect()
+    }
+
+    /// Applies a rule about threads to an open of a written node.
+    fn decide(&self, rule: rules::OpenRule, who: usize, node: usize, flags: Flags) -> bool {
+        let is_empty = (self.is_empty(node) || self.has(Fault::ThreadsAlwaysShare))
+            && !self.has(Fault::ThreadsNeverShare);
+        rule(self.write(node), flags, self.process(who), thread(who), is_empty)
     }
 
     fn write(&self, node: usize) -> &Write {
@@ -242,9 +271,9 @@ impl Machine {
     }
 
     fn relation(&self, who: usize, node: usize) -> Relation {
-        let descends = self.0.tasks[who].is_fork && self.write(node).is_opener(process(who - 1));
+        let descends = self.0.tasks[who].is_fork && self.write(node).is_opener(self.process(who - 1));
         let by_ancestors = if descends { Relation::Descendant } else { Relation::Stranger };
-        rules::relation(self.write(node), process(who)).unwrap_or(by_ancestors)
+        rules::relation(self.write(node), self.process(who)).unwrap_or(by_ancestors)
     }
 
     fn sees(&self, who: usize, node: usize) -> bool {
@@ -302,6 +331,8 @@ impl Machine {
         self.staged_at(key).into_iter().for_each(|other| self.0.nodes[other].is_overtaken |= !is_empty);
         let inherited = self.0.keys[key].map_or(marks, |old| self.0.nodes[old].marks);
         self.0.nodes[node].marks = inherited & !own_marks | marks & own_marks;
+        let is_written = |who: usize| self.siblings_files(who).iter().any(|file| file.value == node);
+        self.require(!(0..3).any(is_written), "a value waits for its last thread");
         self.require(!is_removed, "removed data never returns");
         let is_shared = self.write(node).openers.len() > 1 || is_touched && is_empty;
         self.require(!is_torn || is_shared, "no half value is published");
@@ -316,7 +347,7 @@ impl Machine {
     }
 
     fn stage(&mut self, who: usize, key: usize, flags: Flags, inode: InodeUse) -> usize {
-        let write = Some(Write::new(name(key), inode, process(who), who as u32 + 1, flags));
+        let write = Some(Write::new(name(key), inode, self.process(who), thread(who), flags));
         let marks = inode.old().map_or(0, |old| self.0.nodes[old.0 as usize].marks);
         self.0.nodes.push(Node { key, marks, write, ..Node::default() });
         let node = self.0.nodes.len() - 1;
@@ -363,11 +394,14 @@ impl Machine {
     }
 
     fn join(&mut self, who: usize, node: usize, flags: Flags) -> usize {
-        if flags.writes() {
-            self.step(node, Event::Joined(process(who), flags));
+        if self.decide(rules::shares, who, node, flags) && !self.has(Fault::FirstThreadPublishes) {
+            self.require(self.is_empty(node), "a put gets no other thread's data");
+            self.step(node, Event::SharedWith(thread(who)));
+        } else if flags.writes() {
+            self.step(node, Event::Joined(self.process(who), flags));
         }
         self.require(
-            flags.writes() || self.write(node).is_opener(process(who)),
+            flags.writes() || self.write(node).is_opener(self.process(who)),
             "no stranger reads staged data",
         );
         node
@@ -390,7 +424,9 @@ impl Machine {
             return Err("EEXIST");
         }
         let verdict = |node: &usize| rules::create(flags, self.relation(who, *node), self.is_empty(*node));
-        let with = |wanted| self.created_at(key).into_iter().find(|node| verdict(node) == wanted);
+        let mut created = self.created_at(key);
+        created.retain(|node| !self.decide(rules::is_second_put, who, *node, flags));
+        let with = |wanted| created.iter().copied().find(|node| verdict(node) == wanted);
         match (with(Verdict::Join), self.0.keys[key], with(Verdict::StageOnInode)) {
             (Some(node), ..) => file(node, self.join(who, node, flags)),
             (None, Some(old), _) => self.open(who, old, flags, Arrival::First, Via::Create),
@@ -435,8 +471,10 @@ impl Machine {
                 arrival,
                 self.is_empty(inode),
             ) {
-                Verdict::Join => file(inode, self.join(who, inode, flags)),
-                Verdict::StageOnInode | Verdict::StageApart => {
+                Verdict::Join if !self.decide(rules::is_second_put, who, inode, flags) => {
+                    file(inode, self.join(who, inode, flags))
+                }
+                Verdict::Join | Verdict::StageOnInode | Verdict::StageApart => {
                     file(inode, self.stage_on_inode(who, inode, flags))
                 }
                 Verdict::Retry if arrival == Arrival::AfterMiss && !flags.writes() => Err("ENOENT"),
@@ -462,6 +500,21 @@ impl Machine {
         let Some(old) = is_kept.then_some(inode).or(self.0.keys[key]) else {
             return self.request_retry(who, call, inode);
         };
+        let is_joined = |node: &usize| {
+            self.write(*node).inode.old().is_some() && self.decide(rules::joins_overwrite, who, *node, flags)
+        };
+        match self.staged_at(key).into_iter().find(is_joined).map(|own| (own, self.write(own).inode)) {
+            Some((own, InodeUse::Shared { old })) if old == id(inode) => {
+                return file(inode, self.join(who, own, flags));
+            }
+            Some((own, _)) if via == Via::Create => return file(own, self.join(who, own, flags)),
+            Some((own, _)) if arrival == Arrival::First => {
+                let retry = self.request_retry(who, call, inode);
+                self.0.tasks[who].reserved = Some(self.join(who, own, flags));
+                return retry;
+            }
+            _ => {}
+        }
         let is_read = self.files().any(|file| file.inode == inode && file.flags == Flags(O_RDONLY));
         let (old_bytes, is_replaced) = (self.content(old).size_bytes, old != inode);
         let facts = Overwrite {
@@ -509,7 +562,7 @@ impl Machine {
         }
         // What the manual promises, stated without the state machine.
         let (is_opener, is_stopped) =
-            (self.write(node).is_opener(process(who)), task.has_execed && signal == Some(SIGTERM));
+            (self.write(node).is_opener(self.process(who)), task.has_execed && signal == Some(SIGTERM));
         let value = &mut self.0.nodes[node];
         match signal.filter(|_| !is_stopped) {
             Some(_) => {
@@ -529,7 +582,14 @@ impl Machine {
         let content = self.content(node);
         self.step(
             node,
-            Event::Flushed(Flush { process: process(who), signal, program, content, has_failed_call: false }),
+            Event::Flushed(Flush {
+                process: self.process(who),
+                opened_by: thread(file.opener),
+                signal,
+                program,
+                content,
+                has_failed_call: false,
+            }),
         );
         Ok(String::new())
     }
@@ -584,6 +644,12 @@ impl Machine {
         }
         let is_explained = self.0.nodes.iter().any(|node| node.is_removed);
         self.require(opened != Err("ESTALE") || is_explained, "only a removal fails an open with ESTALE");
+        let is_split = |own: File, other: &File| {
+            own.value != other.value && self.is_empty(other.value) && self.is_staged(other.value)
+        };
+        let is_split =
+            opened.is_ok_and(|own| self.siblings_files(who).iter().any(|other| is_split(own, other)));
+        self.require(!is_split, "threads share an empty value");
         self.0.tasks[who].file = opened.ok();
         Some(opened.map(|_| String::new()))
     }
@@ -611,7 +677,7 @@ impl Machine {
                 self.0.nodes[node].data.push_str(&who.to_string());
                 self.0.tasks[who].has_written = true;
                 if SCENARIOS[self.0.scenario].passthrough == Some(false) {
-                    self.step(node, Event::Wrote(process(who)));
+                    self.step(node, Event::Wrote(self.process(who)));
                 }
             }
             // The kernel does not retry this ESTALE.
@@ -626,6 +692,7 @@ impl Machine {
             Syscall::Fork => {
                 self.0.tasks[who + 1] = Task { file: file.ok(), is_fork: true, ..Task::default() }
             }
+            Syscall::Spawn => self.0.tasks[who + 1] = Task::default(),
             Syscall::Exec => self.0.tasks[who].has_execed = true,
             Syscall::RenameSelf => self.0.tasks[who].is_renamed = true,
         }
@@ -635,7 +702,7 @@ impl Machine {
     fn next_call(&self, who: usize) -> Option<Syscall> {
         let task = &self.0.tasks[who];
         let call = SCENARIOS[self.0.scenario].programs[who].get(task.next_call);
-        call.copied().filter(|_| !task.is_dead && !task.is_waiting_for_fork)
+        call.copied().filter(|_| !task.is_dead && !task.is_unstarted)
     }
 
     fn moves(&self) -> Vec<Move> {
@@ -695,10 +762,14 @@ impl Machine {
                 (self.0.keys, self.0.entries) = ([None; 2], [None; 2]);
             }
             Move::Release => {
-                let File { inode, value, .. } = self.0.releases.remove(0);
+                let File { inode, value, opener, .. } = self.0.releases.remove(0);
                 let is_inode_in_use = self.files().any(|file| file.inode == inode);
-                let release =
-                    Release { content: self.content(value), is_opener_killed: None, is_inode_in_use };
+                let release = Release {
+                    opened_by: thread(opener),
+                    content: self.content(value),
+                    is_opener_killed: None,
+                    is_inode_in_use,
+                };
                 self.step(value, Event::Released(release));
                 if !is_inode_in_use && self.0.nodes[inode].write.as_ref().is_some_and(Write::is_abandoned) {
                     self.discard(inode);
@@ -722,7 +793,8 @@ impl Model for WritePath {
             let nodes = [0, 1].map(|key| Node { key, data: "o".to_owned(), ..Node::default() }).into();
             let keys = [0, 1].map(|key| keys[key].then_some(key));
             let mut world = World { scenario, nodes, keys, entries: keys, ..World::default() };
-            world.tasks[1].is_waiting_for_fork = programs[0].contains(&Syscall::Fork);
+            world.tasks[1].is_unstarted =
+                programs[0].iter().any(|call| matches!(call, Syscall::Fork | Syscall::Spawn));
             world
         };
         SCENARIOS.iter().enumerate().map(begin).collect()
@@ -783,6 +855,9 @@ fn planted_faults_are_found() {
         (Fault::CloseIgnoresRemoval, "removed data never returns"),
         (Fault::EveryOpenerTouches, "no half value is published"),
         (Fault::EmptyCloseAlwaysWins, "an empty close erases no later value"),
+        (Fault::ThreadsNeverShare, "threads share an empty value"),
+        (Fault::ThreadsAlwaysShare, "a put gets no other thread's data"),
+        (Fault::FirstThreadPublishes, "a value waits for its last thread"),
     ] {
         assert_eq!(broken(Some(fault)), Some(guarantee), "{fault:?}");
     }
@@ -855,8 +930,14 @@ fn the_replayed_histories_are_those_of_the_model() {
     let mut histories = Histories::default();
     WritePath(None).init_states().into_iter().for_each(|world| histories.explore(world, Vec::new()));
     // Flags by name, since their numbers depend on the processor.
-    let names =
-        [(PUT, "put"), (APPEND, "append"), (EXCLUSIVE, "exclusive"), (O_PATH, "path"), (O_RDONLY, "read")];
+    let names = [
+        (PUT, "put"),
+        (PART, "part"),
+        (APPEND, "append"),
+        (EXCLUSIVE, "exclusive"),
+        (O_PATH, "path"),
+        (O_RDONLY, "read"),
+    ];
     let lines = names.iter().fold(histories.lines, |text, (flags, name)| {
         text.replace(&format!(", {flags})"), &format!(", {name})"))
     });

@@ -78,11 +78,35 @@ pub(crate) fn create(flags: Flags, who: Relation, is_empty: bool) -> Verdict {
     }
 }
 
-/// Whether an open by the creator's process is another thread's put of the same key, which must not cut the first one. A file that can
-/// be read, or whose descriptor a shell has moved, is opened again on purpose.
-pub(crate) fn is_second_put(write: &Write, flags: Flags, process: Process, thread: u32) -> bool {
-    let is_put = write.intent == Intent::Plain && !write.is_read_write && write.flushes == 0;
-    is_put && write.is_opener(process) && thread != write.thread && flags.truncates() && !flags.reads()
+/// A rule about an open of a written file: its flags, process and thread, and whether the file is empty.
+pub(crate) type OpenRule = fn(&Write, Flags, Process, u32, bool) -> bool;
+
+/// Whether an open is an O_TRUNC by an opener's thread, while another of its threads may be writing the value.
+fn is_other_threads_put(write: &Write, flags: Flags, process: Process, thread: u32) -> bool {
+    let is_alone = thread == write.thread && !write.is_shared_by_threads;
+    flags.writes() && flags.truncates() && write.is_opener(process) && !is_alone
+}
+
+/// Whether another thread's O_TRUNC joins a value: it does while that is empty, so that threads can write one file in parts. Later it
+/// begins a value of its own, so that it cuts nothing that is written.
+pub(crate) fn shares(write: &Write, flags: Flags, process: Process, thread: u32, is_empty: bool) -> bool {
+    is_other_threads_put(write, flags, process, thread) && is_empty && write.is_shareable()
+}
+
+/// Whether another thread's O_TRUNC of a new key begins a value of its own. A file that can be read, or whose descriptor a shell has
+/// moved, is opened again on purpose.
+pub(crate) fn is_second_put(
+    write: &Write,
+    flags: Flags,
+    process: Process,
+    thread: u32,
+    is_empty: bool,
+) -> bool {
+    let is_moved = write.flushes > 0 && !write.is_shared_by_threads;
+    let is_put = write.intent == Intent::Plain && !write.is_read_write && !is_moved && !flags.reads();
+    is_put
+        && is_other_threads_put(write, flags, process, thread)
+        && !shares(write, flags, process, thread, is_empty)
 }
 
 /// An OPEN of a staged file's inode. It proves no lookup: CREATE fills a negative entry in place while other path walks pass it. A
@@ -127,11 +151,18 @@ pub(crate) fn reads_successor(arrival: Arrival) -> bool {
     matches!(arrival, Arrival::ByDescriptor | Arrival::AfterMiss)
 }
 
-/// Whether another open of a key gets the overwrite that the caller's process has staged. O_TRUNC by another thread does not: threads
-/// that each put a whole value must not cut each other's.
-pub(crate) fn joins_overwrite(write: &Write, flags: Flags, process: Process, thread: u32) -> bool {
-    let is_own = write.phase == Phase::Staged && write.is_open() && write.is_opener(process);
-    is_own && flags.writes() && (!flags.truncates() || thread == write.thread)
+/// Whether another open of a key gets the overwrite that the caller's process has staged.
+pub(crate) fn joins_overwrite(
+    write: &Write,
+    flags: Flags,
+    process: Process,
+    thread: u32,
+    is_empty: bool,
+) -> bool {
+    if is_other_threads_put(write, flags, process, thread) {
+        return shares(write, flags, process, thread, is_empty);
+    }
+    write.phase == Phase::Staged && write.is_open() && write.is_opener(process) && flags.writes()
 }
 
 /// Whether a descriptor of the old inode is reopened on this overwrite. An unlinked one of an empty file gives way to that file, which
@@ -295,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn two_threads_put_two_values() {
+    fn another_threads_put_begins_its_own_value_once_there_is_data() {
         for (first, second, thread, is_separate) in [
             (O_WRONLY | O_TRUNC, O_WRONLY | O_TRUNC, 7, true),
             (O_WRONLY | O_TRUNC, O_WRONLY | O_TRUNC, 1, false),
@@ -304,8 +335,9 @@ mod tests {
             (O_RDWR | O_TRUNC, O_WRONLY | O_TRUNC, 7, false),
             (O_WRONLY | O_EXCL, O_WRONLY | O_TRUNC, 7, false),
         ] {
-            let got = is_second_put(&created(first), Flags(second), OPENER, thread);
-            assert_eq!(got, is_separate, "{first:o}, {second:o}, {thread}");
+            let got = [true, false]
+                .map(|is_empty| is_second_put(&created(first), Flags(second), OPENER, thread, is_empty));
+            assert_eq!(got, [false, is_separate], "{first:o}, {second:o}, {thread}");
         }
     }
 
@@ -341,18 +373,16 @@ mod tests {
 
     #[test]
     fn an_overwriter_joins_its_own_value() {
-        for (flags, process, thread, joins) in [
-            (O_WRONLY | O_TRUNC, OPENER, 1, true),
-            (O_RDWR, OPENER, 7, true),
-            (O_WRONLY | O_TRUNC, OPENER, 7, false),
-            (O_RDONLY, OPENER, 1, false),
-            (O_WRONLY, OTHER, 2, false),
+        for (flags, process, thread, when_empty, with_data) in [
+            (O_WRONLY | O_TRUNC, OPENER, 1, true, true),
+            (O_RDWR, OPENER, 7, true, true),
+            (O_WRONLY | O_TRUNC, OPENER, 7, true, false),
+            (O_RDONLY, OPENER, 1, false, false),
+            (O_WRONLY, OTHER, 2, false, false),
         ] {
-            assert_eq!(
-                joins_overwrite(&created(O_WRONLY), Flags(flags), process, thread),
-                joins,
-                "{flags:o}"
-            );
+            let joins =
+                |is_empty| joins_overwrite(&created(O_WRONLY), Flags(flags), process, thread, is_empty);
+            assert_eq!([true, false].map(joins), [when_empty, with_data], "{flags:o}");
         }
     }
 

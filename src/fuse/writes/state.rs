@@ -33,6 +33,10 @@ pub(crate) struct Write {
     pub(crate) truncation: Truncation,
     /// Another value was staged on its inode meanwhile.
     is_crowded: bool,
+    /// Threads that have opened it with O_TRUNC and not closed it yet.
+    unclosed_threads: Vec<u32>,
+    /// Another thread's O_TRUNC has joined it, so it waits for all of `unclosed_threads`.
+    pub(crate) is_shared_by_threads: bool,
     handles: u32,
     /// The length at the last FLUSH.
     flushed_bytes: Option<u64>,
@@ -137,6 +141,8 @@ pub(crate) struct Content {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Flush {
     pub(crate) process: Process,
+    /// The thread that opened the handle. Any other may close it.
+    pub(crate) opened_by: u32,
     /// The signal that is ending the process.
     pub(crate) signal: Option<i32>,
     /// Needed only with a signal, and for the first close of an empty file.
@@ -149,6 +155,8 @@ pub(crate) struct Flush {
 /// The facts of a RELEASE.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Release {
+    /// The thread that opened the handle.
+    pub(crate) opened_by: u32,
     pub(crate) content: Content,
     /// Whether a signal has ended the opener; `None` unless it was watched because an io_uring may hold the file.
     pub(crate) is_opener_killed: Option<bool>,
@@ -162,6 +170,8 @@ pub(crate) enum Event {
     Claimed,
     /// One more open for writing.
     Joined(Process, Flags),
+    /// One more open, with O_TRUNC, by another thread of an opener that found the file empty.
+    SharedWith(u32),
     /// Another writer has closed an empty value of its own on this file's inode, and leaves the key to this one.
     Touched,
     Truncated(Truncation),
@@ -192,7 +202,7 @@ pub(crate) enum Event {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Action {
     Nothing,
-    /// Fail the open: the last close has begun.
+    /// Fail the open: a close has come first.
     Refuse,
     Publish,
     Discard,
@@ -231,6 +241,8 @@ impl Write {
             is_mapped: false,
             truncation: inode.old().map_or(Truncation::OfNothing, Truncation::Of),
             is_crowded: false,
+            unclosed_threads: flags.truncates().then_some(thread).into_iter().collect(),
+            is_shared_by_threads: false,
             handles: 1,
             flushed_bytes: None,
             sharing: Sharing::Alone,
@@ -269,6 +281,11 @@ impl Write {
         process != Process::UNKNOWN && process.is_among(&self.openers)
     }
 
+    /// Whether another thread can still join it: no close has seen data, which it may be publishing.
+    pub(crate) fn is_shareable(&self) -> bool {
+        self.is_staged() && self.is_open() && self.flushed_bytes.is_none_or(|bytes| bytes == 0)
+    }
+
     pub(crate) fn step(&mut self, event: Event) -> Action {
         match event {
             Event::Claimed if self.phase == Phase::Reserved => self.phase = Phase::Staged,
@@ -280,6 +297,12 @@ impl Write {
                     let sharing = if flags.truncates() { Sharing::AsLockFile } else { Sharing::Joined };
                     self.sharing = self.sharing.max(sharing);
                 }
+            }
+            Event::SharedWith(_) if !self.is_shareable() => return Action::Refuse,
+            Event::SharedWith(thread) => {
+                self.handles += 1;
+                self.unclosed_threads.push(thread);
+                self.is_shared_by_threads = true;
             }
             Event::Touched if self.is_abandoned() => {
                 self.last_close = LastClose::Running;
@@ -319,6 +342,7 @@ impl Write {
         let is_opener = self.is_opener(flush.process);
         let has_written = flush.process.is_among(&self.heirs);
         let is_empty = flush.content.size_bytes == 0;
+        self.flushed_bytes = Some(flush.content.size_bytes);
         match flush.signal.filter(|_| !self.is_stopped_redirection(&flush)) {
             Some(_) if is_opener && self.intent == Intent::Journal => return Action::Publish,
             // A forked worker that merely held a copy of the descriptor.
@@ -330,7 +354,9 @@ impl Write {
             }
             None if is_opener => {
                 self.kill = None;
-                if !is_empty || flush.has_failed_call {
+                self.unclosed_threads.retain(|thread| *thread != flush.opened_by);
+                let awaits_thread = self.is_shared_by_threads && !self.unclosed_threads.is_empty();
+                if !is_empty && !awaits_thread || flush.has_failed_call {
                     return Action::Publish;
                 }
                 if self.sharing == Sharing::AsLockFile {
@@ -344,7 +370,6 @@ impl Write {
                 self.kill.take_if(|kill| has_written || kill.is_of_helpers || kill.content != flush.content);
             }
         }
-        self.flushed_bytes = Some(flush.content.size_bytes);
         self.flushes = self.flushes.wrapping_add(1);
         if self.is_open() {
             self.last_close = LastClose::Possible;
@@ -364,7 +389,9 @@ impl Write {
         flush.signal.is_some_and(asks_to_stop) && !command.is_fork && has_execed
     }
 
-    fn release(&mut self, Release { content, is_opener_killed, is_inode_in_use }: Release) -> Action {
+    fn release(&mut self, release: Release) -> Action {
+        let Release { opened_by, content, is_opener_killed, is_inode_in_use } = release;
+        self.unclosed_threads.retain(|thread| *thread != opened_by);
         let is_empty = content.size_bytes == 0;
         // An empty file without a FLUSH never had a descriptor, unless an io_uring holds it: a kill has broken its open off.
         let is_unopened = is_empty && self.flushes == 0 && self.thread != 0;
@@ -426,7 +453,8 @@ pub(super) mod tests {
 
     fn flush(process: Process, name: &str, size_bytes: u64, signal: Option<i32>) -> Event {
         let content = Content { size_bytes, mtime_nanos: 0 };
-        Event::Flushed(Flush { process, signal, program: program(name), content, has_failed_call: false })
+        let (opened_by, program) = (OPENER.pid, program(name));
+        Event::Flushed(Flush { process, opened_by, signal, program, content, has_failed_call: false })
     }
 
     fn close(process: Process, name: &str, size_bytes: u64) -> Event {
@@ -438,7 +466,7 @@ pub(super) mod tests {
     }
 
     fn released(content: Content, is_opener_killed: Option<bool>) -> Event {
-        Event::Released(Release { content, is_opener_killed, is_inode_in_use: false })
+        Event::Released(Release { content, is_opener_killed, ..Release::default() })
     }
 
     /// Runs the events and then releases every handle; the first action that decides the value.
@@ -469,6 +497,29 @@ pub(super) mod tests {
             (kill(OPENER, "a", 4, SIGTERM), Action::Nothing),
         ] {
             assert_eq!(created(O_WRONLY).step(event.clone()), action, "{event:?}");
+        }
+    }
+
+    #[test]
+    fn a_value_that_threads_share_waits_for_the_last_of_them() {
+        let closes = |opened_by, size_bytes| match close(OPENER, "a", size_bytes) {
+            Event::Flushed(flush) => Event::Flushed(Flush { opened_by, ..flush }),
+            other => other,
+        };
+        let undone =
+            Event::Released(Release { opened_by: 7, is_opener_killed: Some(false), ..Release::default() });
+        for (case, flags, events) in [
+            ("first, then second", O_WRONLY | O_TRUNC, vec![closes(1, 4), closes(7, 8)]),
+            ("second, then first", O_WRONLY | O_TRUNC, vec![closes(7, 4), closes(1, 4)]),
+            ("a duplicate", O_WRONLY | O_TRUNC, vec![closes(1, 4), closes(1, 4), closes(7, 4)]),
+            ("an open that was undone", O_WRONLY | O_TRUNC, vec![undone, closes(1, 4)]),
+            ("a temporary file that its creator keeps open", O_RDWR | O_EXCL, vec![closes(7, 4)]),
+        ] {
+            let mut write = created(flags);
+            write.step(Event::SharedWith(7));
+            let actions: Vec<_> = events.into_iter().map(|event| write.step(event)).collect();
+            assert_eq!(actions.iter().position(|a| *a == Publish), Some(actions.len() - 1), "{case}");
+            assert_eq!(write.step(Event::SharedWith(8)), Refuse, "{case}");
         }
     }
 

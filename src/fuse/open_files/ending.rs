@@ -1,0 +1,93 @@
+//! The end of a write or of an edit in place, once its last handle is gone.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::pending_write::PendingWrite;
+use super::table::{Handle, OpenInode};
+use crate::error::{Kind, Result};
+use crate::fuse::Fs;
+use crate::fuse::kernel_cache::Stale;
+use crate::fuse::writes::rules;
+use crate::fuse::writes::state::{Action, Event};
+use crate::os::{self, SetTime};
+use crate::store::SetAttr;
+use crate::store::writing::attributes::have_same_attributes;
+
+impl Fs {
+    /// The work of a RELEASE that ends a write or an edit in place. No caller can be told of an error any more, so it is logged.
+    pub(super) fn finish(&self, handle: &Handle, action: Action) -> Stale {
+        let Some(writing) = &handle.writing else {
+            if let Err(e) = self.store.end_edit(handle.open.node, &handle.file)
+                && handle.admitted().is_ok()
+            {
+                log::warn!("cannot update the record of a value that was edited in place: {e}");
+            }
+            handle.open.uses.edits.fetch_sub(1, Ordering::Release);
+            self.leave(&handle.open);
+            return None;
+        };
+        let kept = if action == Action::Publish { self.keep_lock_file(handle, writing) } else { Ok(None) };
+        if let Ok(Some(made)) = &kept {
+            let stale = self.end_write(made, None, self.publish(made, false));
+            self.cache.after_forgetting(stale, Box::new(|| ()));
+        }
+        if handle.replaces() {
+            // Before the inode loses its key, or the next open by path would be taken for a reopen of it.
+            self.leave(&handle.open);
+        }
+        if action == Action::Discard {
+            self.discard(writing);
+        }
+        // Of a value that is no longer staged, `publish` only ends the writing.
+        let own_inode = Some(&*handle.open).filter(|_| !handle.replaces());
+        self.end_write(writing, own_inode, kept.and_then(|_| self.publish(writing, false)))
+    }
+
+    /// Ends a write whose last close has tried to publish it, and returns the open of its own inode if that is still counted.
+    pub(super) fn end_write(
+        &self,
+        writing: &PendingWrite,
+        open: Option<&OpenInode>,
+        published: Result<Stale>,
+    ) -> Stale {
+        self.discard(writing);
+        if let Err(e) = &published {
+            let level = if e.kind() == Kind::Stale { log::Level::Debug } else { log::Level::Warn };
+            log::log!(level, "a value was not published at its last close: {e}");
+        }
+        open.inspect(|open| self.leave(open));
+        writing.step(Event::Closed);
+        published.unwrap_or_default()
+    }
+
+    /// Drops an empty overwrite of an equal empty value, so that the key keeps its inode and its locks, and only its time changes. If that
+    /// inode was unlinked meanwhile, the name may be another lock's by now, and stays as it is.
+    ///
+    /// Returns the inode's own value if a killed creator has left that staged, and it is to be published now.
+    fn keep_lock_file(&self, handle: &Handle, writing: &PendingWrite) -> Result<Option<Arc<PendingWrite>>> {
+        if !handle.replaces() || writing.integrity.is_doomed() || handle.open.span.is_some() {
+            return Ok(None);
+        }
+        let (new, old, at) = (os::stat(&*writing.file)?, os::stat(&*handle.open.file)?, writing.place());
+        if (new.size_bytes, old.size_bytes, old.mode, old.uid, old.gid) != (0, 0, new.mode, new.uid, new.gid)
+            || !have_same_attributes(&writing.file, &handle.open.file)?
+        {
+            return Ok(None);
+        }
+        let key = self.store.child(at.dir, &at.name);
+        if key
+            .is_some_and(|key| key != handle.open.node && !writing.state(|w| rules::empty_yields_to(w, key)))
+        {
+            // Its writer has truncated the value that replaced this inode's.
+            return Ok(None);
+        }
+        let now = SetAttr { mode: None, uid: None, gid: None, atime: SetTime::Keep, mtime: SetTime::Now };
+        let touched =
+            key.filter(|id| *id == handle.open.node).map_or(Ok(()), |id| self.store.set_attr(id, &now));
+        // Dropped here so that it does not count as abandoned.
+        writing.staged.lock().discard();
+        touched.or_else(|e| if e.kind() == Kind::NotFound { Ok(()) } else { Err(e) })?;
+        Ok(handle.open.staged_write().filter(|made| made.step(Event::Touched) == Action::Publish).cloned())
+    }
+}
