@@ -422,7 +422,7 @@ pub mod limits {
     pub const SYNCED_ONE_BY_ONE: usize = 8;
     /// Names that a removal takes out of the index before others get at it.
     pub const HIDDEN_AT_ONCE: usize = 32;
-    /// How long a removal waits for kernels to forget what it took.
+    /// How often a removal logs that it is still waiting for the kernel to drop its cached entries.
     pub const FORGET_WAIT: Duration = Duration::from_secs(5);
     /// Longest id of a removal request.
     pub const REQUEST_ID_BYTES: usize = 1024;

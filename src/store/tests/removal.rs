@@ -139,20 +139,28 @@ fn a_refusal_names_its_path_once() {
     assert!(said.contains("--logical"), "{said}");
 }
 
-/// If invalidating the kernel's cache hangs, the removal continues after a timeout, since the keys can no
-/// longer be opened.
 #[test]
-fn a_removal_does_not_wait_for_ever_until_its_nodes_are_forgotten() {
+fn an_acceptance_waits_for_a_slow_kernel_until_the_store_closes() {
     let bench = Bench::new(StoreSettings::default());
     fill(&bench, "a");
+    fill(&bench, "b");
+    bench.on_accepted(Arc::new(|| false));
     let events = bench.subscribe();
-    let begun = std::time::Instant::now();
-    remove(&bench, &of_tenant("a", 1));
-    let took = begun.elapsed();
-    assert!(took >= limits::FORGET_WAIT && took < limits::FORGET_WAIT * 6, "{took:?}");
-    drop(events);
-    assert_eq!(status_of(&bench, "a"), (1, "ready", 0, 0));
-    bench.sound();
+    // The kernel has the keys for as long as the event is held.
+    let accept = |name: &'static str, generation| {
+        let store = Arc::clone(&bench);
+        let accepting = std::thread::spawn(move || store.accept_removal(&of_tenant(name, generation)));
+        (accepting, events.iter().find(|event| matches!(event, Event::Emptied { .. })))
+    };
+    let (slow, cached) = accept("a", 1);
+    std::thread::sleep(limits::FORGET_WAIT / 4);
+    let (stuck, _cached) = accept("b", 2);
+    std::thread::sleep(limits::FORGET_WAIT * 7 / 8);
+    assert!(!slow.is_finished(), "accepted while the kernel still has the keys");
+    drop(cached);
+    slow.join().unwrap();
+    bench.stop_removals();
+    stuck.join().unwrap();
 }
 
 #[test]
