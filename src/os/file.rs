@@ -35,7 +35,8 @@ impl Timespec {
 
     /// Milliseconds since 1970; none before.
     pub fn millis(self) -> u64 {
-        u64::try_from(self.sec).map_or(0, |sec| sec.saturating_mul(1000) + u64::from(self.nsec / 1_000_000))
+        u64::try_from(self.sec)
+            .map_or(0, |sec| sec.saturating_mul(1000).saturating_add(u64::from(self.nsec / 1_000_000)))
     }
 
     /// As the standard library's type.

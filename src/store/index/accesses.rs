@@ -1,7 +1,6 @@
-//! Uses of keys: what the eviction order is told of them.
+//! Passes the uses of keys to the eviction order.
 //!
-//! A use is an open, a publication, a rename to a key's name, or an access time that somebody sets. Reads are the
-//! kernel's, and nobody hears of them.
+//! A use is an open, a publication, a rename onto a key, or a `touch`. A read(2) is none, since the daemon may not see it.
 
 use std::time::Instant;
 
@@ -11,22 +10,23 @@ use crate::key::Digest;
 use crate::os::Timespec;
 use crate::store::evict::{Opener, Order, Slot, Tenant, Use};
 
-/// Whether a node is linked still, and searches for this tenant stop at it.
+/// Returns whether a key of `tenant` may be placed behind this node in the order: the node is linked, of that tenant and not
+/// pinned.
 fn may_lead(nodes: &[Node], tenant: u32, id: NodeId) -> bool {
     let is_linked = |node: &Node| node.state == NodeState::Linked && node.generation == id.generation();
     nodes.get(id.slot() as usize).is_some_and(|node| is_linked(node) && node.tenant == tenant && !node.pinned)
 }
 
 impl Index {
-    /// Links a pending node under its parent and name; what stood there becomes an orphan and is returned.
-    /// The parent must be a linked directory.
+    /// Links a pending node under its parent, which must be a linked directory. Returns the node that it replaced, now an
+    /// orphan.
     pub fn link(&mut self, id: NodeId, blocks: u64, now: Timespec) -> Result<Option<NodeId>> {
         let replaced = self.join(id, blocks, now)?;
         self.published(id, None, None);
         Ok(replaced)
     }
 
-    /// Takes the name of a key away that is evicted or replaced: the eviction order remembers how it was used.
+    /// Unlinks an evicted or replaced key. The eviction order remembers its use count, in case the key is written again.
     pub fn unlink_for_later(&mut self, id: NodeId, now: Timespec) -> Result<()> {
         if self.linked(id)?.dir.is_none() {
             let key = self.key_hash(id.slot());
@@ -35,8 +35,7 @@ impl Index {
         self.unlink(id, now)
     }
 
-    /// The eviction order, and whether a node is linked still and may have one of this tenant behind it, for it to ask: a
-    /// search passes pinned keys and those of other tenants, with what is between them.
+    /// The eviction order, with [`may_lead`] for this tenant as a closure.
     fn order_and_links(&mut self, tenant: u32) -> (&mut Order, impl Fn(NodeId) -> bool + use<'_>) {
         let nodes = &self.nodes;
         (&mut self.order, move |id| may_lead(nodes, tenant, id))
@@ -53,7 +52,8 @@ impl Index {
         opener.map(|opener| Use { opener, directory, at: Instant::now() })
     }
 
-    /// A hash of the key of a node, the same whenever the key comes back; 0 where nobody asks for it, or it has none.
+    /// A hash of a node's key that stays the same when the key is written again. 0 if the policy needs none, or the node has no
+    /// key.
     pub(super) fn key_hash(&self, slot: Slot) -> u64 {
         if !self.order.needs_keys() {
             return 0;
@@ -65,7 +65,7 @@ impl Index {
         Digest::of(&tenant.home.tenant, key.as_bytes(), node.kind).low()
     }
 
-    /// A linked value was opened, or marked as used.
+    /// Tells the eviction order that a value was opened or touched.
     pub fn opened(&mut self, id: NodeId, opener: Option<Opener>, _size_bytes: Option<u64>) {
         let by = self.by(id, opener);
         let tenant = self.order_tenant(id);
@@ -73,7 +73,7 @@ impl Index {
         order.opened_in(tenant, id, by, is_linked);
     }
 
-    /// A linked value has got the name that it has now.
+    /// Tells the eviction order that a value has got its name, by a link or a rename.
     pub fn published(&mut self, id: NodeId, opener: Option<Opener>, _size_bytes: Option<u64>) {
         if self.linked(id).is_ok_and(|node| node.dir.is_none()) {
             let (by, key) = (self.by(id, opener), self.key_hash(id.slot()));
@@ -84,7 +84,7 @@ impl Index {
         }
     }
 
-    /// A linked value was finished, and may be renamed next.
+    /// Tells the eviction order that a value was just closed, and may be renamed next.
     pub(in crate::store) fn finished(&mut self, id: NodeId, opener: Option<Opener>, size_bytes: Option<u64>) {
         if self.linked(id).is_ok_and(|node| node.dir.is_none()) {
             let (by, key, tenant) = (self.by(id, opener), self.key_hash(id.slot()), self.order_tenant(id));
@@ -95,7 +95,7 @@ impl Index {
         }
     }
 
-    /// What is young no longer goes as any other key of this tenant, or of all.
+    /// Ends the protection of just-closed values that are old enough, for one tenant or for all.
     pub(super) fn grow_up(&mut self, tenant: Option<u32>) {
         let keys = tenant
             .and_then(|t| self.tenants.get(t as usize))
