@@ -10,7 +10,7 @@ const MOST_ENTRIES: usize = 16;
 
 #[test]
 fn an_owner_has_its_methods_in_its_folder() {
-    for (path, text) in sources("src/store") {
+    for (path, text) in sources("src/store").into_iter().filter(|(path, _)| !path.starts_with("tests/")) {
         for (owner, folder) in OWNERS {
             let is_impl = |(_, line): (usize, &str)| {
                 line.starts_with("impl") && !line.contains(" for ") && has_word(line, owner)

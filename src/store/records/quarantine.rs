@@ -63,7 +63,7 @@ impl Records<'_> {
             log::warn!("{path}: {why}; moved to data/{}/{name}", layout::QUARANTINE);
         }
         tenant_epoch.known.take(digest, attr.ino);
-        for counters in [&self.counters, &*tenant_epoch.counters] {
+        for counters in [self.counters, &*tenant_epoch.counters] {
             counters.quarantined.fetch_add(1, Ordering::Relaxed);
         }
         Ok(())

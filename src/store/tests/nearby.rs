@@ -10,7 +10,7 @@ use crate::store::record_file::RecordPath;
 fn by_handle(store: &Store, id: NodeId) -> Result<Option<Vec<u8>>> {
     let locked = store.records().lock_key(id)?.unwrap();
     let (tenant_epoch, place) = (&locked.tenant_epoch, &locked.place);
-    let found = store.records().open_by_handle(&tenant_epoch, &place, id)?;
+    let found = store.records().open_by_handle(tenant_epoch, place, id)?;
     found.map(|(file, _)| crate::os::read_all(&file)).transpose()
 }
 
