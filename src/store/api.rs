@@ -1,4 +1,4 @@
-//! The methods of [`Store`] that only pass a call to an owner.
+//! The methods of [`Store`] that only forward a call to one of the store's parts, such as `Removing` or `Capacity`.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use crate::os::{Timespec, XattrMode};
 use crate::scope::{Generation, Scope};
 
 impl Store {
-    /// The number of entries in the attached legacy directory that no removal deletes, as of the last removal
-    /// or the start. `None` if no directory is attached.
+    /// The number of entries in the attached legacy directory that removals leave in place. It is counted at the start
+    /// and at each removal. `None` if no directory is attached.
     pub fn left_alone(&self) -> Option<u64> {
         self.removing().left_alone()
     }
@@ -32,8 +32,8 @@ impl Store {
 
     /// Checks, before a removal, that everything below a tenant's directory belongs to that tenant.
     ///
-    /// A global scope needs no such proof, and it too deletes only records. For it, the check is only that
-    /// whatever is known to hold values has a format that can be cleared.
+    /// A removal of all tenants needs no proof of ownership, and like any removal it deletes only records. For that
+    /// scope, this checks only that every place known to hold values has a format that fencefs can clear.
     ///
     /// # Errors
     /// [`UnprovenOwnership`](crate::error::Kind::UnprovenOwnership) or
@@ -99,8 +99,9 @@ impl Store {
         self.removing().removed_records(scope, generation)
     }
 
-    /// Deletes what logical or interrupted removals left in the trash. Returns whether there was anything.
-    /// The trash of a closed scope is left to its removal.
+    /// Deletes the files that logical removals (which only move records to the trash) or interrupted removals left in the
+    /// trash. Returns whether there were any. Skips the trash of a scope whose removal is unfinished: that removal
+    /// deletes it.
     pub fn collect_trash(&self) -> Result<bool> {
         self.removing().collect_trash()
     }
@@ -132,14 +133,14 @@ impl Store {
         self.capacity().room_to_stage(bytes)
     }
 
-    /// Checks that there is room for a value that is edited in place to grow to offset `end`. If there is
-    /// none, the value is lost as if it were evicted.
+    /// Checks that there is room for a value that is edited in place to grow to offset `end`. If there is no room, the
+    /// call fails, and a value that would outgrow the quota is evicted.
     pub fn room_to_edit(&self, id: NodeId, file: &File, end: u64) -> Result<()> {
         self.capacity().room_to_edit(id, file, end)
     }
 
-    /// Fails with [`NoSpace`](crate::error::Kind::NoSpace) if a value that is edited in place has outgrown
-    /// the quota and is lost.
+    /// Fails with [`NoSpace`](crate::error::Kind::NoSpace) if an edit in place has made the value outgrow the quota. Such
+    /// a value is evicted.
     pub fn keeps_edit(&self, id: NodeId) -> Result<()> {
         self.capacity().keeps_edit(id)
     }
@@ -150,8 +151,8 @@ impl Store {
         self.capacity().needs_grant(id)
     }
 
-    /// Grants a file that is open for writing the space up to offset `end`, and at least its length. Returns
-    /// whether a grant was made: a tenant that evicts needs none.
+    /// Promises a file that is open for writing the space up to offset `end`, or up to its current length if that is
+    /// more. Returns whether a grant was made: only tenants that never evict need grants.
     ///
     /// # Errors
     /// [`TenantQuota`](crate::error::Kind::TenantQuota); [`NoSpace`](crate::error::Kind::NoSpace) if the
@@ -213,8 +214,8 @@ impl Store {
         self.capacity().give_way(parent, name)
     }
 
-    /// Sets or clears the time to live on a file that is staged or already unlinked. Returns whether the file
-    /// had one of its own.
+    /// Sets or clears the time to live on a file that is staged or already unlinked. Returns whether the file had its own
+    /// time to live before.
     pub fn set_ttl_of(&self, file: &File, seconds: Option<u64>) -> Result<bool> {
         self.capacity().set_ttl_of(file, seconds)
     }
@@ -260,7 +261,7 @@ impl Store {
         self.records().is_tenant_dir(id)
     }
 
-    /// Returns whether a node is a directory without a record.
+    /// Returns whether a node is an implied directory: one that has no record and exists only through the keys below it.
     pub(crate) fn is_implied(&self, id: NodeId) -> bool {
         self.records().is_implied(id)
     }

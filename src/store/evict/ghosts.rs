@@ -1,14 +1,15 @@
-//! Ghosts: the frequencies of recently evicted keys, first in, first out.
+//! Ghosts remember how often recently evicted keys were used (their frequency), so that a key that is written again keeps
+//! its rank. The oldest ghost is dropped first.
 //!
-//! There are more ghosts than keys, so they are compact: a four-byte fingerprint in a ring, and five bytes in an open-
-//! addressed table, about eleven bytes in all. Keys with the same fingerprint share a ghost. At a million ghosts that
-//! gives one key in two thousand a wrong frequency.
+//! There are more ghosts than keys, so a ghost is compact: a four-byte fingerprint of the key in a ring, and five bytes
+//! in an open-addressed table, about eleven bytes in all. Keys with the same fingerprint share a ghost. With a million
+//! ghosts, such collisions give one key in two thousand a wrong frequency.
 
 use std::collections::VecDeque;
 
 /// The table's highest load factor, in quarters.
 const MAX_LOAD_QUARTERS: usize = 3;
-/// How often one fingerprint can be in the ring. The count has three bits.
+/// The most times that one fingerprint can be in the ring, since its count is stored in three bits.
 const MAX_OCCURRENCES: u8 = 7;
 const FREQUENCY_BITS: u32 = 5;
 
@@ -35,8 +36,8 @@ impl Ghost {
 #[derive(Default)]
 pub(super) struct Ghosts {
     ring: VecDeque<u32>,
-    /// The table's buckets, with 0 for an empty one. INVARIANT: linear probing finds each fingerprint of the ring before
-    /// a 0.
+    /// The fingerprint in each bucket of the table, or 0 if the bucket is empty. INVARIANT: linear probing reaches every
+    /// fingerprint that is in the ring before it reaches an empty bucket.
     fingerprints: Vec<u32>,
     /// The packed [`Ghost`] in each bucket.
     entries: Vec<u8>,
@@ -59,7 +60,7 @@ impl Ghosts {
         if at + 1 == self.fingerprints.len() { 0 } else { at + 1 }
     }
 
-    /// The bucket that holds a fingerprint, or as the error the empty bucket where it would go.
+    /// Returns `Ok` with the bucket that holds a fingerprint, or `Err` with the empty bucket where it would go.
     fn find(&self, fingerprint: u32) -> Result<usize, usize> {
         let mut at = self.first_bucket(fingerprint);
         while self.fingerprints[at] != 0 {
@@ -151,7 +152,8 @@ impl Ghosts {
         let ghost = Ghost::unpacked(self.entries[at]);
         self.entries[at] = Ghost { frequency: 0, ..ghost }.packed();
         if self.ring.back() == Some(&fingerprint) {
-            // A replacement's ghost is taken at once, and should not push an older ghost out of the ring.
+            // When a value is replaced, its ghost is taken right after it was added. Free its place in the ring, so that
+            // replacements do not push older ghosts out.
             self.ring.pop_back();
             self.release(fingerprint);
         }
@@ -183,7 +185,7 @@ mod tests {
         ghosts.remember(2, 1, 3);
         assert_eq!(ghosts.take(1), Some(4));
         ghosts.remember(1, 5, 3);
-        // The first eviction of 1 leaves the ring; the second stays.
+        // This pushes key 1's first eviction out of the ring. Its second eviction is still remembered.
         ghosts.remember(3, 1, 3);
         assert_eq!(ghosts.take(1), Some(5));
     }
@@ -209,7 +211,7 @@ mod tests {
         for step in 0..60_000_u64 {
             random = random.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
             let most = 1 + (step / 100 % 300) as usize;
-            // Spread over the range of the fingerprints, and dense enough to meet again, but not seven times.
+            // The keys span the range of fingerprints. They are few enough to recur, but rarely seven times in the ring.
             let key = (random >> 33) % 400 * 10_737_417 + 1;
             if random >> 32 & 1 == 0 {
                 while model.len() >= most {

@@ -1,7 +1,8 @@
 //! Doubly linked lists of slots. The links are in one vector indexed by slot, so every operation takes constant time.
 //!
-//! A policy keeps one or more lists over the same vector, and a slot is in at most one. The policy's data for a slot is
-//! stored beside its links, so that a use costs one cache miss for both.
+//! A policy keeps one or more lists over the same vector, and a slot is in at most one list. Eviction starts at a list's
+//! *cold* end, and used keys move to its *hot* end. The policy's data for a slot is stored beside its links, so that a
+//! use of a key costs one cache miss for both.
 
 use super::skip_ranges::{SkipRange, SkipRanges};
 use super::{SearchScope, Slot, VictimVerdict};
@@ -11,7 +12,7 @@ const NIL: Slot = Slot::MAX;
 /// The `hotter` link of a slot that is in no list.
 const ABSENT: Slot = Slot::MAX - 1;
 
-/// A list's two ends, and the ranges of it that victim searches skip.
+/// A list's two ends (eviction starts at `cold`), and the ranges of slots that searches for a victim can skip.
 #[derive(Debug, Clone)]
 pub(super) struct List {
     cold: Slot,
@@ -31,7 +32,7 @@ impl List {
         Some(self.cold).filter(|s| *s != NIL)
     }
 
-    /// Saves a range that searches of a scope can skip.
+    /// Saves a range of slots that later searches for a victim in `scope` can skip.
     pub(super) fn save_skip_range(&mut self, scope: SearchScope, range: SkipRange) {
         self.skip_ranges.save(scope, range);
     }
@@ -61,8 +62,8 @@ struct Entry<T> {
 /// The links of all slots, and a value for each slot that is in a list.
 #[derive(Clone)]
 pub(super) struct Links<T> {
-    // INVARIANT: following `hotter` from the cold end of each list meets slots once each and ends at its hot end;
-    // `colder` is its mirror; the lists have `len` slots together, and every other entry is `ABSENT`.
+    // INVARIANT: following `hotter` from a list's cold end visits each of its slots once and ends at its hot end.
+    // `colder` gives the same order in reverse. The lists have `len` slots together, and every other entry is `ABSENT`.
     entries: Vec<Entry<T>>,
     len: usize,
 }
@@ -139,8 +140,9 @@ impl<T: Copy + Default> Links<T> {
         self.len -= 1;
     }
 
-    /// Finds the coldest slot for which `ask` answers `Goes`, skipping the scope's saved range. Also returns the longest
-    /// range of slots that were passed.
+    /// Finds the coldest slot for which `ask` answers `Goes`, skipping the range saved for `scope`. Also returns the
+    /// longest range of consecutive slots that were skipped or answered `Passed`, which the caller can save for the next
+    /// search.
     pub(super) fn search(
         &self,
         list: &List,

@@ -1,8 +1,8 @@
 //! The eviction order: which key goes when room is needed.
 //!
-//! A policy orders the slots of the index and proposes the coldest. It frees nothing: the caller says which slots may go,
-//! deletes the key, and reports that. These types do no I/O, and the index lock guards them. `docs/capacity.md` describes
-//! the policies.
+//! A policy orders the slots of the index from *cold* (evicted first) to *hot*, and proposes the coldest as the victim.
+//! The policy frees nothing: the caller decides which slots may be evicted, deletes the key, and tells the policy. These
+//! types do no I/O, and the index lock guards them. `docs/capacity.md` describes the policies.
 
 use crate::config::{EvictOptions, PolicyName};
 
@@ -36,12 +36,12 @@ pub enum VictimVerdict {
     Goes,
     /// The slot cannot be evicted now. A later search proposes it again.
     Stays,
-    /// The slot is pinned or another tenant's. Searches of this scope may skip it until it moves, or until
-    /// [`Policy::forget_passed`].
+    /// The slot is pinned or belongs to another tenant. Later searches of this scope may skip it without asking, until it
+    /// moves or [`Policy::forget_passed`] is called.
     Passed,
 }
 
-/// The ranges of slots that a victim search passed, each with the number of its queue.
+/// The ranges of slots that a search for a victim found to be pinned or another tenant's, each with its queue's number.
 pub type Passed = Vec<(u8, skip_ranges::SkipRange)>;
 
 /// The result of a victim search.
@@ -49,20 +49,21 @@ pub type Passed = Vec<(u8, skip_ranges::SkipRange)>;
 pub struct VictimSearch {
     /// The victim, if any slot can be evicted.
     pub slot: Option<Slot>,
-    /// The ranges that the search passed, to give to [`Policy::note_passed`].
+    /// The ranges of slots that later searches can skip. Give them to [`Policy::note_passed`].
     pub passed: Passed,
 }
 
-/// What a policy needs to know of a key that it admits.
+/// What a policy needs to know about a key that is added to it.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Admission {
-    /// A hash of the key's tenant and name, which identifies it after an eviction.
+    /// A hash of the key's tenant and name, by which the policy recognizes an evicted key that is written again.
     pub key: u64,
     /// The key's predecessor in its run, as in [`Policy::touch`].
     pub after: Option<Slot>,
 }
 
-/// A key's frequency and queue, packed into the byte that is saved across restarts.
+/// A key's rank in the eviction policy: its use count (frequency) and its queue, packed into one byte that is saved
+/// across restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Heat(u8);
 
@@ -104,12 +105,13 @@ impl Heat {
     }
 }
 
-/// A snapshot of an eviction order. Calling it lists the slots, coldest first, and needs no lock.
+/// A snapshot of an eviction order. Calling it lists the slots in the order of eviction, and needs no lock.
 pub type Later = Box<dyn FnOnce() -> Vec<(Slot, Heat)> + Send>;
 
 /// An eviction policy: an order of slots from the coldest to the hottest.
 pub trait Policy: Send {
-    /// Admits a key, which counts as its first use. For a slot that the policy has, the key got a new name or value.
+    /// Adds a key, which counts as its first use. If the policy already has the slot, the call means that the key got a
+    /// new name or value.
     fn insert(&mut self, slot: Slot, admission: Admission);
 
     /// Does nothing.
@@ -119,8 +121,9 @@ pub trait Policy: Send {
     /// Puts a slot at the hot end of the queue that `heat` names, without counting a use.
     fn restore(&mut self, slot: Slot, heat: Heat);
 
-    /// Counts a use of a key. A chain policy makes it the next colder key to `after`, if both are in one queue; with
-    /// `after` equal to `slot` it keeps its place. Unknown slots are ignored.
+    /// Counts a use of a key. `after` is the previous key of its run: if both are in one queue, a chain policy places
+    /// `slot` so that it is evicted just before `after`. If `after` equals `slot`, the key keeps its place. Unknown slots
+    /// are ignored.
     fn touch(&mut self, slot: Slot, after: Option<Slot>);
 
     /// Whether [`Policy::touch`] changes the order.
@@ -144,20 +147,20 @@ pub trait Policy: Send {
         true
     }
 
-    /// Whether the policy uses the hashes of keys.
+    /// Whether the policy remembers evicted keys by their hashes. If not, callers need not compute the hashes.
     fn remembers(&self) -> bool {
         false
     }
 
-    /// Proposes slots to `ask`, coldest first, until one goes. Skips the ranges that [`Policy::note_passed`] saved for
-    /// the scope. The victim stays in the order until it is removed.
+    /// Proposes slots to `ask`, coldest first, until it answers `Goes`. Skips the ranges that [`Policy::note_passed`]
+    /// saved for the scope. The victim stays in the order until the caller removes it.
     fn victim(&self, scope: SearchScope, ask: &mut dyn FnMut(Slot) -> VictimVerdict) -> VictimSearch;
 
-    /// Saves the ranges that a search passed, so that later searches of its scope skip them. The order must not have
-    /// changed since the search.
+    /// Saves the ranges of slots that a search answered `Passed` for, so that later searches of the same scope skip them.
+    /// The order must not have changed since the search.
     fn note_passed(&mut self, scope: SearchScope, passed: Passed);
 
-    /// Drops the saved ranges of a scope, because a key in them may have been unpinned.
+    /// Drops the ranges that searches of a scope skip. Call it when a key in them may have been unpinned.
     fn forget_passed(&mut self, scope: SearchScope);
 
     /// Takes a snapshot of the order. Restoring its slots one by one into an empty policy reproduces the order.

@@ -1,26 +1,31 @@
 //! Multi-queue replacement (Zhou, Philbin and Li, USENIX ATC 2001), optionally with chains.
 //!
-//! A key's queue is the logarithm of its frequency, and the victim is the coldest key of the lowest queue. A key that goes
-//! unused for a lifetime drops one queue. An evicted key leaves its frequency in [`Ghosts`] for a while.
+//! A key's frequency is the number of its uses, and the key is in the queue numbered log2(frequency). The victim is the
+//! coldest key of the lowest queue. A key that goes unused for a period, the *lifetime*, drops one queue. [`Ghosts`]
+//! remembers an evicted key's frequency for a while, in case the key is written again.
 //!
-//! The clock counts uses, and hits advance it most. A store that is small for its workload has few hits, so it keeps its reused
-//! keys for many turnovers. A large store has many, and comes close to LRU, which is then hard to beat.
+//! The lifetime is measured on a clock that uses of keys advance, and a hit advances it far more than a new key. A store
+//! that is small for its workload has few hits, so its clock runs slowly, and reused keys stay in the high queues while
+//! the rest of the store is replaced many times. A large store has many hits, so idle keys drop quickly and the policy
+//! behaves almost like LRU, which is hard to beat at that size.
 
 use super::ghosts::Ghosts;
 use super::list::{Links, List, Position};
 use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict};
 use crate::config::EvictOptions;
 
-/// Ticks of the clock in one access, the unit of [`EvictOptions::lifetime_percent`].
+/// The clock ticks that count as one access. [`EvictOptions::lifetime_percent`] is measured in such accesses.
 const ACCESS_TICKS: u32 = 16;
-/// Ticks for a hit. In `scripts/replay`, values from 40 to 48 do about equally well.
+/// The ticks by which a hit advances the clock. In `scripts/replay`, values from 40 to 48 do about equally well.
 const HIT_TICKS: u32 = 44;
-/// Ticks for a key that is written again after its eviction or replacement.
+/// The ticks by which the clock advances when a key is written again after its eviction or replacement.
 const GHOST_HIT_TICKS: u32 = ACCESS_TICKS;
-/// Ticks for a new key or a correlated hit. It is not 0, so that unused keys age under any traffic.
+/// The ticks by which the clock advances for a new key, or for a hit that closely follows another on the same key. It is
+/// not 0, so that unused keys age under any traffic.
 const LEAST_TICKS: u32 = 1;
-/// The correlated reference period (O'Neil, O'Neil and Weikum, SIGMOD 1993), in percent of the keys. Hits within it count once:
-/// with tensor parallelism every rank may read the same file for one request.
+/// Hits on one key within this period count as one use, because with tensor parallelism every rank may read the same file
+/// for one request. The period is a number of accesses, given in percent of the number of keys. It is the "correlated
+/// reference period" of O'Neil, O'Neil and Weikum (SIGMOD 1993).
 const CORRELATED_PERCENT: u32 = 3;
 
 /// A slot's state in the queues. With its links it takes 16 bytes.
@@ -43,7 +48,7 @@ pub(super) struct Mq {
     links: Links<QueueEntry>,
     queues: Vec<List>,
     ghosts: Ghosts,
-    /// Ticks so far. It wraps, and keys reach the lowest queue before that matters.
+    /// The ticks so far. Wrapping is harmless: an idle key drops to the lowest queue before its age could wrap.
     clock: u32,
     options: EvictOptions,
     chain: bool,
@@ -71,7 +76,7 @@ impl Mq {
         QueueEntry { placed_at: self.clock, frequency, queue: self.queue_of(frequency) }
     }
 
-    /// The ticks of as many accesses as `percent` of the keys.
+    /// Converts a period to ticks. The period lasts as many accesses as `percent` percent of the number of keys.
     fn period(&self, percent: u32) -> u32 {
         let ticks = self.links.len() as u64 * u64::from(ACCESS_TICKS) * u64::from(percent) / 100;
         ticks.min(u64::from(u32::MAX / 2)) as u32
@@ -87,7 +92,8 @@ impl Mq {
         Some(entry)
     }
 
-    /// Moves a slot to the hot end of its entry's queue. With chains it goes behind `after` instead, if that is in the queue.
+    /// Moves a slot to the hot end of the queue that `entry` names. With chains, if `after` is in that queue, the slot
+    /// goes next to `after` instead, to be evicted just before it.
     fn place(&mut self, slot: Slot, entry: QueueEntry, after: Option<Slot>) {
         let is_in_queue = |slot: &Slot| self.links.get(*slot).is_some_and(|other| other.queue == entry.queue);
         let position = match after.filter(|after| self.chain && is_in_queue(after)) {
@@ -101,7 +107,8 @@ impl Mq {
     /// Advances the clock, and demotes the coldest key of each queue if its lifetime is over.
     fn advance(&mut self, ticks: u32) {
         self.clock = self.clock.wrapping_add(ticks);
-        // In a store of a few keys, a key would otherwise be demoted before the next one of its run is behind it.
+        // Make the lifetime at least two hits long. In a tiny store, a key could otherwise be demoted before the next key
+        // of its run is queued after it.
         let lifetime = self.period(self.options.lifetime_percent).max(2 * HIT_TICKS);
         for queue in 1..self.options.queues {
             if let Some(slot) = self.queues[usize::from(queue)].coldest()
@@ -121,7 +128,7 @@ impl Policy for Mq {
         match (ghost, old) {
             (Some(_), _) => self.advance(GHOST_HIT_TICKS),
             (None, None) => self.advance(LEAST_TICKS),
-            // A rename is no further use.
+            // The key was only renamed. That is not another use, so the clock stands still.
             (None, Some(_)) => {}
         }
     }

@@ -2,7 +2,7 @@
 
 use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict};
 
-/// Wraps a policy, and keeps its order up to date.
+/// Wraps a policy: keeps its order up to date, but never proposes a victim.
 pub(super) struct NoEviction(pub(super) Box<dyn Policy>);
 
 impl Policy for NoEviction {

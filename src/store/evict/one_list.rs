@@ -8,7 +8,7 @@ use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSea
 pub(super) struct OneList {
     links: Links<()>,
     list: List,
-    /// Whether a use moves a slot: LRU, not FIFO.
+    /// Whether using a key moves its slot in the list: true for LRU, false for FIFO.
     moves: bool,
     chain: bool,
 }

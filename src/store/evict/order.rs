@@ -1,8 +1,9 @@
-//! The eviction order of a store: a policy, the keys that are protected from it or too young for it, and the runs that
-//! chain keys.
+//! The eviction order of a store. It combines a policy, the keys that a reserve protects, the young keys, and the runs by
+//! which the chain policies order keys.
 //!
-//! Several calls take `is_linked`. It tells whether a run's earlier key still exists, unpinned and in the same tenant.
-//! Only such a key can be a predecessor: its slot may have been reused, or lie in a range that searches skip.
+//! Several calls take `is_linked`, which tells whether an earlier key of a run still exists, unpinned and in the same
+//! tenant. A key is placed next to its predecessor only if so. If not, the predecessor's slot may have been reused, or
+//! may lie in a range that searches for a victim skip.
 
 use std::time::Instant;
 
@@ -15,7 +16,8 @@ use crate::store::index::node::NodeId;
 /// The eviction order of every linked value and symlink.
 pub struct Order {
     policy: Box<dyn Policy>,
-    /// Keys that a reserve protects. They count as colder than all keys of the policy.
+    /// Keys that were taken out of the policy because their tenant's reserve protects them. Once a key loses that
+    /// protection, it is evicted before any key of the policy.
     protected: ProtectedKeys,
     young: YoungKeys,
     runs: Runs,
@@ -34,13 +36,13 @@ impl Order {
         }
     }
 
-    /// A tenant that is taken to have all keys of the store.
+    /// Describes tenant `number` as if it owned every key of the store, for callers that do not know its key count.
     fn only_tenant(&self, number: u32) -> Tenant {
         Tenant { number, keys: self.len() }
     }
 
-    /// Records a use. `apply` passes it to the policy, with the slot to place the key behind. Returns the key's predecessor in its
-    /// run, if the key was moved behind one.
+    /// Records a use of a key. `apply` must pass the use to the policy; its second argument is the policy's `after`. If
+    /// the key is then placed next to its predecessor in its run, returns that predecessor.
     fn record_use(
         &mut self,
         access: Option<Access>,
@@ -54,7 +56,8 @@ impl Order {
             return None;
         };
         let slot = access.id.slot();
-        // A key that its run already has keeps its place, ahead of the keys that followed it, unless it changes queues.
+        // A key that is used again within one run keeps its place, so that the keys that followed it are still evicted
+        // first. It moves only if the use takes it to another queue.
         let is_repeat = self.runs.record(&access, self.len());
         let old_queue = self.policy.heat(slot).map(Heat::queue).filter(|_| is_repeat);
         apply(&mut *self.policy, is_repeat.then_some(slot));
@@ -132,8 +135,8 @@ impl Order {
         self.published_in(self.only_tenant(0), id, key, by, is_linked);
     }
 
-    /// Records that a value of a tenant was published or renamed. Returns its predecessor in its run, if it was moved
-    /// behind one.
+    /// Records that a value of a tenant was published or renamed. If the value is placed next to its predecessor in its
+    /// run, returns that predecessor.
     pub(in crate::store) fn published_in(
         &mut self,
         tenant: Tenant,
@@ -148,7 +151,8 @@ impl Order {
         self.record_use(access, is_linked, |policy, after| policy.insert(id.slot(), Admission { key, after }))
     }
 
-    /// Returns keys that are no longer young to the policy. Call it before a search of a scope that has `keys` keys.
+    /// Ends the youth of keys that are old enough or too many, so that they can be normal victims. Call it before
+    /// searching `scope` for a victim. `keys` is the number of keys in the scope.
     pub fn grow_up(&mut self, scope: SearchScope, keys: u64, is_linked: impl Fn(u32, NodeId) -> bool) {
         let now = Instant::now();
         while let Some((slot, tenant)) = self.young.next_expired(scope, keys, now) {
@@ -170,7 +174,8 @@ impl Order {
         self.young.is_fresh(slot)
     }
 
-    /// Hides a young key from searches until it is used or stops being young.
+    /// Takes a young key out of the policy, so that searches for a victim do not meet it again until it is used or stops
+    /// being young.
     pub fn hold_young(&mut self, slot: Slot) {
         if let Some(heat) = self.policy.heat(slot) {
             self.policy.remove(slot);
@@ -183,12 +188,12 @@ impl Order {
         self.young.in_scope(scope)
     }
 
-    /// Adds a key that was found at startup, at the hot end of its saved queue.
+    /// Adds a key that was found at startup, as the most recently used key of the queue that was saved in `heat`.
     pub fn restored(&mut self, slot: Slot, heat: Heat) {
         self.policy.restore(slot, heat);
     }
 
-    /// Forgets a key that was deleted, and its frequency.
+    /// Forgets a key that was deleted. Unlike with an eviction, its use count is not remembered.
     pub fn removed(&mut self, slot: Slot) {
         self.young.remove(slot);
         if self.protected.take(slot).is_none() {
@@ -203,12 +208,13 @@ impl Order {
         self.policy.evicted(slot, key);
     }
 
-    /// Whether the policy uses the hashes of keys.
+    /// Whether the policy remembers evicted keys by their hashes. If not, callers need not compute the hashes.
     pub fn needs_keys(&self) -> bool {
         self.policy.remembers()
     }
 
-    /// Sets a key aside for its tenant's reserve. [`Order::victim`] does not propose it until it is used again.
+    /// Takes a key out of the policy because its tenant's reserve protects it. [`Order::victim`] does not propose the key
+    /// until it is used again.
     pub fn set_aside(&mut self, slot: Slot, tenant: u32) {
         if let Some(heat) = self.policy.heat(slot) {
             self.policy.remove(slot);
@@ -216,46 +222,47 @@ impl Order {
         }
     }
 
-    /// Returns a key to the policy if it is set aside or held.
+    /// Puts a key back into the policy if it was taken out, either for its tenant's reserve or for being young.
     fn return_to_policy(&mut self, slot: Slot) {
         if let Some(heat) = self.protected.take(slot).or_else(|| self.young.release(slot)) {
             self.policy.restore(slot, heat);
         }
     }
 
-    /// A tenant's keys that are set aside, coldest first.
+    /// A tenant's keys that were taken out of the policy because its reserve protects them, in the order of eviction.
     pub fn set_aside_of(&self, tenant: u32) -> impl Iterator<Item = Slot> + '_ {
         self.protected.of_tenant(tenant)
     }
 
-    /// The number of keys that are set aside.
+    /// The number of keys that were taken out of the policy because a reserve protects them.
     pub fn set_aside_len(&self) -> usize {
         self.protected.len()
     }
 
-    /// Proposes slots to `ask`, coldest first, until one goes. Keys that are set aside or held are left out.
+    /// Proposes slots to `ask`, coldest first, until it answers `Goes`. Leaves out the keys that `set_aside` or
+    /// `hold_young` took out of the policy.
     pub fn victim(&self, scope: SearchScope, ask: &mut dyn FnMut(Slot) -> VictimVerdict) -> VictimSearch {
         self.policy.victim(scope, ask)
     }
 
-    /// Saves the ranges that a search passed, so that later searches of its scope skip them. The order must not have
-    /// changed since the search.
+    /// Saves the ranges of slots that a search answered `Passed` for, so that later searches of the same scope skip them.
+    /// The order must not have changed since the search.
     pub fn note_passed(&mut self, scope: SearchScope, passed: Passed) {
         self.policy.note_passed(scope, passed);
     }
 
-    /// Records that a key of a tenant was unpinned, so that searches stop skipping it.
+    /// Records that a key of a tenant was unpinned, so that searches for a victim stop skipping it.
     pub fn unpinned(&mut self, tenant: u32) {
         self.policy.forget_passed(Some(tenant));
         self.policy.forget_passed(None);
     }
 
-    /// Moves a victim that could not be deleted to the hot end and makes it young, so that it does not block every
-    /// eviction.
+    /// Moves a victim that could not be deleted to the back of its eviction queue and makes it young, so that later
+    /// evictions try other keys first.
     pub fn postpone(&mut self, slot: Slot, tenant: u32) {
         self.return_to_policy(slot);
         if let Some(heat) = self.policy.heat(slot) {
-            // Remove it first: FIFO does not move a slot that it has.
+            // Remove the slot first: under FIFO, `restore` does not move a slot that is already in the policy.
             self.policy.remove(slot);
             self.policy.restore(slot, heat);
             self.young.insert(slot, tenant, None, Instant::now());
@@ -273,7 +280,7 @@ impl Order {
         Box::new(move || {
             let mut rest = rest();
             if !young.is_empty() {
-                // Each held key goes to the hot end of its queue.
+                // List each young key that was taken out of the policy at the hot end of its queue. The sort is stable.
                 rest.extend(young);
                 rest.sort_by_key(|(_, heat)| heat.queue());
             }

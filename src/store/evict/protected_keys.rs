@@ -1,5 +1,6 @@
-//! Keys that a victim search set aside because their tenant's reserve protects them. They wait in one queue for each
-//! tenant, and count as colder than all other keys, until they are used or removed.
+//! Keys that a search for a victim *set aside*: took out of the eviction policy, because their tenant's reserve protects
+//! them. They wait in one queue for each tenant until they are used or removed. Once a key loses the protection, it is
+//! evicted before any key of the policy.
 
 use std::collections::VecDeque;
 
@@ -7,7 +8,7 @@ use hashbrown::HashMap;
 
 use super::{Heat, Slot};
 
-/// The state of a key that is set aside.
+/// The eviction state of a key that was taken out of the policy because its tenant's reserve protects it.
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     /// Identifies the key's item in its queue. An item with this slot and another sequence number is stale.
@@ -16,8 +17,9 @@ struct Entry {
     heat: Heat,
 }
 
-/// The keys that are set aside. INVARIANT: each has one live item in its tenant's queue, and a queue has at most twice as
-/// many stale items as live ones.
+/// The keys that were taken out of the policy because a reserve protects them. INVARIANT: each key has one live item in
+/// its tenant's queue. Items of keys that have left are stale, and a queue has at most twice as many stale items as live
+/// ones.
 #[derive(Debug, Default)]
 pub(super) struct ProtectedKeys {
     entries: HashMap<Slot, Entry>,
@@ -32,7 +34,7 @@ struct Queue {
 }
 
 impl ProtectedKeys {
-    /// Sets a key aside, at the hot end of its tenant's queue.
+    /// Adds a protected key at the back of its tenant's queue. `heat` is kept for the key's return to the policy.
     pub(super) fn put(&mut self, tenant: u32, slot: Slot, heat: Heat) {
         self.last_sequence = self.last_sequence.wrapping_add(1);
         let sequence = self.last_sequence;
@@ -42,7 +44,7 @@ impl ProtectedKeys {
         queue.live += 1;
     }
 
-    /// Removes a key and returns its heat, if it was set aside.
+    /// Removes a key and returns the rank that it had in the policy. `None` if the key is not here.
     pub(super) fn take(&mut self, slot: Slot) -> Option<Heat> {
         let Entry { tenant, heat, .. } = self.entries.remove(&slot)?;
         if let Some(queue) = self.queues.get_mut(&tenant) {
@@ -93,7 +95,7 @@ mod tests {
         }
         assert_eq!(protected.all(), [(5, heat), (6, heat), (9, heat), (4, heat)]);
         assert_eq!((protected.take(9), protected.take(9), protected.take(7)), (Some(heat), None, None));
-        // The key's earlier item in the queue is stale.
+        // Slot 9's earlier item is still in the queue, but is stale and must not be listed.
         protected.put(2, 9, heat);
         assert_eq!(protected.of_tenant(2).collect::<Vec<_>>(), [4, 9]);
         assert_eq!(protected.len(), 4);

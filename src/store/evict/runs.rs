@@ -1,12 +1,15 @@
 //! Runs: the keys that one process has used in a row in one tenant. The chain policies evict a run from its end.
 //!
-//! An engine reads the blocks of a prompt in order and then publishes the rest in order, and a block is useful only with
-//! those before it. Any stretch of a process's uses therefore has each prompt in order, whatever the layout, the threads
-//! and the concurrent requests. Engines do not mark where a prompt ends, and a run need not know: it may hold many prompts.
+//! An inference engine reads the cached blocks of a prompt in order, and then publishes the remaining blocks in order. A
+//! block is useful only together with the blocks before it, so a prompt is best evicted from its end. In any stretch of a
+//! process's uses, the blocks of each prompt appear in order, whatever the directory layout, the threads and the
+//! concurrent requests. Engines do not mark where a prompt ends, and a run need not know: one run may hold many prompts.
 //!
-//! A run must end at some point, because its new keys rank below its first one. That may cut a prompt, whose start is then
-//! evicted a little before its rest. So a run ends only by its age or length: from a lower limit on where a request seems to begin, and at twice
-//! that limit anywhere. Age is counted in keys that the whole store has placed, not in time.
+//! A run must end at some point, because each new key is evicted before the run's first key, however old that key is.
+//! Ending a run may split a prompt, whose start is then evicted a little before its rest. To make that rare, a run ends
+//! only when it is too old or too long. Once past a limit, it ends where a new request seems to begin; at twice that
+//! limit, it ends anywhere. A run's age is not a time, but the number of keys that the whole store has placed in the
+//! order since it began.
 
 use std::time::Instant;
 
@@ -21,7 +24,7 @@ use crate::store::index::node::NodeId;
 pub struct Opener(pub u32);
 
 impl Opener {
-    /// The bits of the longest process id that Linux gives out (`PID_MAX_LIMIT`).
+    /// The number of bits in the largest process id that Linux gives out (`PID_MAX_LIMIT`).
     const PROCESS_BITS: u32 = 22;
 
     /// The thread `tid` of a process.
@@ -89,22 +92,25 @@ impl Run {
         Run { began, last: first, keys: HashSet::new(), queues: Default::default() }
     }
 
-    /// Whether a request seems to begin with `next`: a request reads before it publishes, and shares its first keys with others.
+    /// Guesses whether a new request begins with `next`. The signs are a pause, a read after a publication (a request
+    /// reads before it publishes), and a read of a key that the run already has (requests share their first keys).
     fn suggests_new_request(&self, next: &Access) -> bool {
         let has_paused = next.by.at.saturating_duration_since(self.last.by.at) > limits::RUN_PAUSE;
         has_paused || !next.publishes && (self.last.publishes || self.keys.contains(&next.id))
     }
 
-    /// Whether the run ends before `next`, at this clock, in a store of so many keys.
+    /// Whether the run is too old or too long to take the use `next`. `clock` is the current `Runs::clock`, and
+    /// `store_keys` is the number of keys in the store.
     fn ends_before(&self, next: &Access, clock: u64, store_keys: usize) -> bool {
         if next.id == self.last.id && next.publishes {
-            // The rename of a temporary file is no new use.
+            // The last key is published again, as when a temporary file is renamed. That is not a new use.
             return false;
         }
         let divisor = if self.suggests_new_request(next) { 2 } else { 1 };
         let limit = |keys: usize| (2 * keys / limits::RUN_SHARE).max(limits::SHORTEST_RUN_BOUND) / divisor;
         clock - self.began >= limit(store_keys) as u64
-            // A tenant at its quota evicts only its own keys, so a run must not cover all of them.
+            // Also limit the run by its tenant's size. A tenant at its quota evicts only its own keys, and if one run
+            // covered them all, the newest would be evicted first.
             || self.keys.len() >= limit(next.tenant.keys)
             || self.queues.iter().map(Vec::len).sum::<usize>() >= 2 * limits::RUN_KEYS / divisor
     }
@@ -114,7 +120,7 @@ impl Run {
 #[derive(Default)]
 pub(super) struct Runs {
     runs: HashMap<Client, Run>,
-    /// How many keys have been placed in the eviction order.
+    /// How many keys have been placed in the eviction order so far. The age of a run is measured by this count.
     clock: u64,
 }
 
@@ -141,7 +147,8 @@ impl Runs {
         self.clock += 1;
     }
 
-    /// Notes that a recorded key has entered a queue. Returns its predecessor: the run's latest key for which `is_in_queue` holds.
+    /// Notes that a key, whose use was passed to `record`, has entered a queue of the policy. Returns its predecessor:
+    /// the key of the same run that entered that queue last and is still there according to `is_in_queue`.
     pub(super) fn enter_queue(
         &mut self,
         access: &Access,
@@ -166,10 +173,11 @@ mod tests {
     use crate::store::evict::{self, Heat, Order};
 
     const CHAINED: [PolicyName; 2] = [PolicyName::LruChain, PolicyName::MqChain];
-    /// The slots of the keys that fill the store. With them a run may end at an age of 64, and must at 128.
+    /// The slots of the keys that fill the store. In a store of this size, a run may end at an age of 64 keys, and must
+    /// end at 128.
     const OLD_KEYS: Range<Slot> = 10_000..11_024;
 
-    /// A store's order, and the thread that uses it. A key is its slot.
+    /// A store's eviction order, and the thread that uses it. The tests identify a key by its slot number.
     struct Engine {
         order: Order,
         by: Use,

@@ -1,12 +1,12 @@
 //! Ranges of a list that victim searches skip.
 //!
-//! A search for one tenant's victim passes the colder keys of all other tenants, and every search passes pinned keys.
-//! That could be every key of the store for each eviction. So a search saves the range that it passed, and the next
-//! search of its scope jumps over that range and extends it.
+//! A search for one tenant's victim must step over the colder keys of all other tenants, and every search must step over
+//! pinned keys. Each eviction could thus visit every key of the store. So a search saves the range that it stepped over,
+//! and the next search of the same scope (one tenant, or all) jumps over that range and extends it.
 //!
-//! INVARIANT: every search of a range's scope would pass each slot in it. A slot enters a list at the hot end, or next to
-//! an unpinned slot of its own tenant ([`super::Order`]), so never inside a range of its own scope. Unpinning a key
-//! clears the ranges.
+//! INVARIANT: a scope's range holds only slots that the scope cannot evict: pinned ones, and other tenants'. Insertion
+//! keeps this true: a slot enters a list at the hot end, or next to an unpinned slot of its own tenant
+//! ([`super::Order`]), so never inside a range of a scope that could evict it. Unpinning a key clears the ranges.
 
 use hashbrown::HashMap;
 
@@ -18,7 +18,7 @@ use crate::config::limits;
 pub struct SkipRange {
     pub(super) cold: Slot,
     pub(super) hot: Slot,
-    /// An upper bound of the range's length: removals between its ends are not counted.
+    /// An upper bound on the range's length. It is not lowered when a slot leaves from the middle of the range.
     slots: usize,
 }
 

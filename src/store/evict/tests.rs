@@ -99,7 +99,7 @@ fn a_run_that_is_read_again_keeps_its_shape() {
     }
 }
 
-/// An evicted key resumes its frequency plus one. A deleted key starts at 1.
+/// An evicted key that is written again gets its old frequency plus one. A deleted key starts again at 1.
 #[test]
 fn an_evicted_key_comes_back_with_its_frequency() {
     for name in MULTI {
@@ -112,7 +112,7 @@ fn an_evicted_key_comes_back_with_its_frequency() {
             } else {
                 policy.remove(A);
             }
-            // The ghost follows the key's hash, not its slot.
+            // The old frequency is found by the key's hash, even in another slot.
             policy.insert(9, plain(A));
             let heat = policy.order_later()().into_iter().find(|(s, _)| *s == 9).unwrap().1;
             assert_eq!(heat.frequency(), expected, "{name:?}, evicted: {evicted}");
@@ -124,7 +124,7 @@ fn an_evicted_key_comes_back_with_its_frequency() {
     }
 }
 
-/// Of three keys the last six evictions are remembered.
+/// A store of three keys remembers its last six evictions.
 #[test]
 fn ghosts_are_twice_as_many_as_keys() {
     for name in MULTI {
@@ -147,7 +147,7 @@ fn heat(policy: &dyn Policy, slot: Slot) -> (u8, u8) {
     policy.heat(slot).map(|heat| (heat.queue(), heat.frequency())).unwrap()
 }
 
-/// With 22 keys the lifetime is 11 accesses: as long as 4 hits, the key's own included, or 176 new keys.
+/// With 22 keys the lifetime is 11 accesses, or 176 ticks. That is 4 hits (the key's own included), or 176 new keys.
 #[test]
 fn an_idle_key_drops_a_queue_after_few_hits_or_many_new_keys() {
     let slots: Vec<Slot> = (0..22).collect();
@@ -181,7 +181,7 @@ fn ranks_that_read_one_file_for_one_request_count_once() {
     }
 }
 
-/// A search skips a slot that cannot go, and proposes none after the victim.
+/// A search skips a slot that cannot be evicted, and stops at the victim.
 #[test]
 fn refused_slots_are_skipped_and_hotter_ones_not_asked() {
     for name in ALL {
@@ -373,7 +373,8 @@ fn policies_agree_with_a_list() {
     }
 }
 
-/// Searches a scope and saves what was passed. Returns the victim, and the number of slots that were proposed.
+/// Searches a scope for a victim, and saves the ranges that later searches can skip. Returns the victim, and the number
+/// of slots that were proposed.
 fn victim_of(
     policy: &mut dyn Policy,
     scope: SearchScope,
@@ -388,7 +389,7 @@ fn victim_of(
     (found.slot, asked)
 }
 
-/// However many colder keys others have, a tenant's evictions step over each of them once.
+/// A series of evictions for one tenant steps over each colder key of other tenants only once.
 #[test]
 fn a_search_passes_what_is_not_its_own_once() {
     const OTHERS: Slot = 1000;
@@ -411,7 +412,7 @@ fn a_search_passes_what_is_not_its_own_once() {
         assert_eq!(victim_of(&mut *policy, Some(1), &own), (Some(OTHERS + 10), 1), "{name:?}");
         // A search of all tenants has its own skip range.
         assert_eq!(victim_of(&mut *policy, None, &|_| VictimVerdict::Goes), (Some(2), 1), "{name:?}");
-        // The second search of a tenant without victims proposes no slot.
+        // If a tenant has nothing to evict, its second search skips every slot.
         let none = |_| VictimVerdict::Passed;
         victim_of(&mut *policy, Some(2), &none);
         assert_eq!(victim_of(&mut *policy, Some(2), &none), (None, 0), "{name:?}");
@@ -429,7 +430,7 @@ fn searches_agree_with_a_list() {
         let mut saved = 0;
         for step in 0..30_000 {
             let slot = random.below(SLOTS) as Slot;
-            // Long rows of one tenant, and of pinned keys.
+            // Half of the time, use only tenant 0, to get long stretches of one tenant's keys and of pinned keys.
             let slot = if step % 1000 < 500 { slot } else { slot - slot % 3 };
             let leads = |a: &Slot| *a != slot && tenant_of(*a) == tenant_of(slot) && !pinned[*a as usize];
             let after = Some(random.below(SLOTS) as Slot).filter(leads);

@@ -1,9 +1,9 @@
 //! Young keys: values that were just closed and may be about to be renamed. A victim search takes one only if no other
 //! key can go.
 //!
-//! A key stops being young at its rename, after [`limits::YOUNG`], or, oldest first, when more than half of all keys are
-//! young. The policy orders young keys like any others. One that a search meets is *held*: taken out of the policy, so
-//! that later searches need not pass it, until it is used or stops being young.
+//! A key stops being young when it is renamed, or after [`limits::YOUNG`]. If more than half of all keys are young, the
+//! oldest stop early. The policy orders young keys like any others. When a search for a victim meets one, the key is
+//! *held*: taken out of the policy until it is used or stops being young, so that later searches need not step over it.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -14,7 +14,7 @@ use super::{Heat, SearchScope, Slot};
 use crate::config::limits;
 use crate::store::index::node::NodeId;
 
-/// The state of a young key.
+/// The eviction state of a key written too recently to be a normal victim.
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     /// The key's position in the queues of young keys.
@@ -23,7 +23,8 @@ struct Entry {
     since: Instant,
     /// The key's predecessor in its run.
     after: Option<NodeId>,
-    /// While the key is held: its heat, and the sequence number at which a search met it.
+    /// Set while the key is out of the policy because a search for a victim met it: the key's rank in the policy, and a
+    /// sequence number that orders such keys by when they were taken out.
     held: Option<(Heat, u64)>,
 }
 
@@ -48,7 +49,8 @@ impl YoungKeys {
         self.by_tenant.entry(tenant).or_default().insert(sequence, slot);
     }
 
-    /// Ends a key's youth. If it was held, returns its heat and its predecessor in its run.
+    /// Makes a key no longer young. If the key had been taken out of the policy, returns what is needed to put it back:
+    /// its rank and its predecessor in its run.
     pub(super) fn remove(&mut self, slot: Slot) -> Option<(Heat, Option<NodeId>)> {
         let Entry { sequence, tenant, after, held, .. } = self.entries.remove(&slot)?;
         self.oldest_first.remove(&sequence);
@@ -66,7 +68,8 @@ impl YoungKeys {
         self.entries.contains_key(&slot)
     }
 
-    /// Whether a key became young within [`limits::YOUNG`]. `contains` can stay true for longer, until the next search.
+    /// Whether a key became young within the last [`limits::YOUNG`]. `contains` can stay true for longer, because old
+    /// entries are dropped only before a search for a victim.
     pub(super) fn is_fresh(&self, slot: Slot) -> bool {
         self.entries.get(&slot).is_some_and(|entry| entry.since.elapsed() <= limits::YOUNG)
     }
@@ -79,7 +82,8 @@ impl YoungKeys {
         }
     }
 
-    /// Stops holding a key, which stays young. Returns its heat if it was held.
+    /// Notes that a young key returns to the policy; it stays young. Returns its saved rank, or `None` if it was not
+    /// taken out.
     pub(super) fn release(&mut self, slot: Slot) -> Option<Heat> {
         let (heat, _) = self.entries.get_mut(&slot)?.held.take()?;
         self.held -= 1;
@@ -111,7 +115,7 @@ impl YoungKeys {
         self.queue(scope).into_iter().flat_map(BTreeMap::values).copied()
     }
 
-    /// The held keys, in the order in which searches met them.
+    /// The young keys that are out of the policy, in the order in which they were taken out.
     pub(super) fn all_held(&self) -> Vec<(Slot, Heat)> {
         if self.held == 0 {
             return Vec::new();
@@ -122,7 +126,7 @@ impl YoungKeys {
         held.into_iter().map(|(_, slot, heat)| (slot, heat)).collect()
     }
 
-    /// The number of held keys.
+    /// The number of young keys that are out of the policy.
     pub(super) fn held_len(&self) -> usize {
         self.held
     }

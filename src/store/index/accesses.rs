@@ -1,6 +1,7 @@
 //! Passes the uses of keys to the eviction order.
 //!
-//! A use is an open, a publication, a rename onto a key, or a `touch`. A read(2) is none, since the daemon may not see it.
+//! A use is an open, a publication, a rename onto a key, or a `touch`. A read(2) does not count, since with passthrough
+//! the daemon does not see it.
 
 use std::time::Instant;
 
@@ -10,8 +11,8 @@ use crate::key::Digest;
 use crate::os::Timespec;
 use crate::store::evict::{Opener, Order, Slot, Tenant, Use};
 
-/// Returns whether a key of `tenant` may be placed behind this node in the order: the node is linked, of that tenant and not
-/// pinned.
+/// Returns whether node `id` can be the predecessor in a run for a key of `tenant`. It must be linked, unpinned and of
+/// that tenant.
 fn may_lead(nodes: &[Node], tenant: u32, id: NodeId) -> bool {
     let is_linked = |node: &Node| node.state == NodeState::Linked && node.generation == id.generation();
     nodes.get(id.slot() as usize).is_some_and(|node| is_linked(node) && node.tenant == tenant && !node.pinned)
@@ -35,7 +36,7 @@ impl Index {
         self.unlink(id, now)
     }
 
-    /// The eviction order, with [`may_lead`] for this tenant as a closure.
+    /// Returns the eviction order, and the `is_linked` closure that its methods take: [`may_lead`] for this tenant.
     fn order_and_links(&mut self, tenant: u32) -> (&mut Order, impl Fn(NodeId) -> bool + use<'_>) {
         let nodes = &self.nodes;
         (&mut self.order, move |id| may_lead(nodes, tenant, id))
@@ -52,8 +53,8 @@ impl Index {
         opener.map(|opener| Use { opener, directory, at: Instant::now() })
     }
 
-    /// A hash of a node's key that stays the same when the key is written again. 0 if the policy needs none, or the node has no
-    /// key.
+    /// A hash of a node's key, by which the eviction policy recognizes the key when it is written again. 0 if the policy
+    /// uses no hashes, or the node has no key.
     pub(super) fn key_hash(&self, slot: Slot) -> u64 {
         if !self.order.needs_keys() {
             return 0;
@@ -95,7 +96,8 @@ impl Index {
         }
     }
 
-    /// Ends the protection of just-closed values that are old enough, for one tenant or for all.
+    /// Makes young values that are old enough into normal candidates for eviction, before a search in one tenant or in
+    /// all.
     pub(super) fn grow_up(&mut self, tenant: Option<u32>) {
         let keys = tenant
             .and_then(|t| self.tenants.get(t as usize))

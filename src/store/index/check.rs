@@ -1,7 +1,7 @@
 //! Checks the index's invariants by recomputing them from its nodes.
 //!
-//! In debug builds, the index's lock runs the check on release after a change. In release builds it runs only
-//! on request ([`Store::check`], `fencefs status --check`).
+//! In debug builds, the check runs when the index is unlocked after a change. In release builds it runs only on request
+//! ([`Store::check`], `fencefs status --check`).
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};

@@ -1,20 +1,20 @@
 //! A compact map from readdir cookies to the entries of a directory.
 //!
-//! A new entry gets a cookie above all others, and only a replacement reuses one. So entries are kept in
-//! runs: short sorted lists of offsets from the run's first cookie. An entry costs about nine bytes, where a
-//! map would take 25.
+//! A new entry gets a cookie above all others, and only a replacement reuses a cookie. So cookies are dense, and entries
+//! are kept in short sorted lists, here called runs (unrelated to the runs of eviction). A run stores each cookie as an
+//! offset from its base cookie. An entry costs about nine bytes, where a plain map would take 25.
 
 use std::collections::BTreeMap;
 
 use crate::store::evict::Slot;
 
-/// The most entries that are appended to one run.
+/// The most entries that are appended to one sorted list before a new list is started.
 const RUN: usize = 256;
 
 /// The entries of one directory.
 #[derive(Debug, Default)]
 pub struct Children {
-    /// The runs, by base cookie. An entry's cookie is the base plus its offset.
+    /// Short sorted lists of (offset, slot), by base cookie. An entry's cookie is its list's base plus its offset.
     runs: BTreeMap<u64, Vec<(u32, Slot)>>,
 }
 
@@ -62,7 +62,7 @@ impl Children {
         }
     }
 
-    /// Merges the run at `first` with the next one if both are short, and frees spare capacity.
+    /// Merges the list with base cookie `first` and the next list if both are short, and frees spare capacity.
     fn absorb_next(&mut self, first: u64) {
         let Some(mut run) = self.runs.remove(&first) else { return };
         if let Some((&next, others)) = self.runs.range(first..).next()
@@ -133,7 +133,7 @@ mod tests {
         assert!(children.is_empty() && children.behind(0).next().is_none());
     }
 
-    /// When one entry in 256 is left, the runs are merged instead of holding one entry each.
+    /// After all but one entry in 256 are removed, the sorted lists are merged instead of holding one entry each.
     #[test]
     fn few_entries_of_many_need_few_runs() {
         let mut children = Children::default();

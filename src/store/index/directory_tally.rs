@@ -41,10 +41,11 @@ impl DirectoryTally {
     }
 }
 
-/// An empty directory. Candidates sort in the order in which they are reclaimed.
+/// An empty directory that may be deleted to free resources. Candidates sort in the order in which they are deleted.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::store) struct Candidate {
-    /// Directories of the widest layout go first: a program's fixed set is small beside a layout that is made on demand.
+    /// An estimate of how many directories the tenant has at this depth. The highest goes first: a program that creates
+    /// directories on demand makes many, while one that relies on a fixed set has few.
     fan_out: Reverse<u64>,
     changed_at: crate::os::Timespec,
     pub(in crate::store) id: NodeId,
@@ -75,7 +76,8 @@ impl Index {
         }
     }
 
-    /// Updates the tally for a linked directory, which was counted with `old_bytes` so far.
+    /// Updates the tally after a linked directory's size or emptiness changed. `old_bytes` is the size counted for it so
+    /// far.
     pub(super) fn tally_changed(&mut self, slot: Slot, old_bytes: u64) {
         let node = &self.nodes[slot as usize];
         let (Some(dir), true) = (&node.dir, self.is_tallied(slot)) else { return };
@@ -100,7 +102,7 @@ impl Index {
         }
     }
 
-    /// Notes a use of a node, if it is a directory.
+    /// If the node is a directory, notes that it was just used, which keeps it from being reclaimed for a while.
     pub(in crate::store) fn note_directory_use(&mut self, slot: Slot) {
         self.keep_directory(slot, limits::DIRECTORY_IDLE);
     }
@@ -119,12 +121,13 @@ impl Index {
         }
     }
 
-    /// Up to `most` of a tenant's empty directories of one cost, unsorted. The choice is arbitrary, and stable while few change.
+    /// Returns up to `most` of a tenant's empty directories with this `cost`, unsorted. The selection is arbitrary, but
+    /// repeated calls return much the same ones as long as few directories change.
     pub(in crate::store) fn empty_directories(&self, tenant: u32, cost: Cost, most: usize) -> Vec<Candidate> {
         let slots = self.directories.get(&tenant).into_iter().flat_map(|tally| &tally.empty[cost as usize]);
         let candidate = |&slot: &Slot| {
             let changed_at = self.at(slot).dir.as_ref()?.attr.mtime;
-            // All directories without a record were made on demand.
+            // A directory without a record was always made on demand, so there is no need to rank it by fan-out.
             let fan_out = Reverse(if cost == Cost::Memory { 0 } else { self.fan_out(slot) });
             Some(Candidate { fan_out, changed_at, id: self.id_of(slot) })
         };

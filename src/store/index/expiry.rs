@@ -1,9 +1,9 @@
 //! The expiry queue: the keys that have a time to live, ordered by deadline. Other keys cost nothing here.
 //!
-//! Each key keeps two facts from its record: its last change and its own time to live. Its deadline is
-//! computed from those and its tenant's current time to live. So a change to the tenant applies to all its
-//! keys at once, and only the queue must be rebuilt. A record can change unseen, through a writable mapping,
-//! so the keeper reads it again before deleting it.
+//! For each key the queue keeps two facts from its record: its last change and its own time to live. The deadline is
+//! computed from these and the tenant's current time to live. So a new time to live for a tenant applies to all its keys
+//! at once, and only the queue must be rebuilt. A write through a memory mapping changes a record without the daemon's
+//! knowledge, so the keeper reads a record's times again before deleting it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -135,8 +135,8 @@ impl Index {
         }
     }
 
-    /// Scans up to `slots` slots from `at` for up to `most` values that may have a time to live, or for any
-    /// values with `all`. Also returns the slot to continue from, which is `Slot::MAX` at the end.
+    /// Scans up to `slots` slots, starting at `at`, and returns up to `most` values that may have a time to live. With
+    /// `all`, every value qualifies. Also returns the slot to continue from, which is `Slot::MAX` at the end.
     pub(in crate::store) fn mortal_from(
         &self,
         at: Slot,

@@ -1,7 +1,7 @@
 //! Grants: space promised to files that are open for writing in a tenant that never evicts.
 //!
-//! A grant is for the whole file. The part that usage already counts is subtracted whenever grants are summed, so publishing,
-//! recounting or unlinking the file needs no bookkeeping here.
+//! A grant covers the whole file, including bytes that usage already counts. Those bytes are subtracted whenever grants
+//! are summed, so a grant needs no update when its file is published, recounted or unlinked.
 
 use std::collections::HashMap;
 
@@ -24,7 +24,7 @@ impl Index {
         self.tenant_of(id).is_ok_and(|tenant| tenant.never_evicts())
     }
 
-    /// Whether a file of this length has a grant that covers it.
+    /// Whether the node has a grant of at least `size_bytes`.
     pub(in crate::store) fn is_granted(&self, id: NodeId, size_bytes: u64) -> bool {
         self.grants.get(&id).is_some_and(|grant| size_bytes <= grant.bytes)
     }
@@ -54,9 +54,9 @@ impl Index {
         }
     }
 
-    /// Returns the bytes that count against a tenant's quota: records, publications in progress and grants. A
-    /// replacement may use the space of the value it replaces, as after O_TRUNC; several replacements of one
-    /// value share that space.
+    /// Returns the bytes that count against a tenant's quota: records, publications in progress and grants. A staged
+    /// value may reuse the space of the value that it will replace, as after O_TRUNC. If several will replace the same
+    /// value, that space is credited only once.
     pub(in crate::store) fn promised_to(&self, number: u32) -> u64 {
         let mut by_key: HashMap<NodeId, u64> = HashMap::new();
         for (&id, grant) in self.grants.iter().filter(|(_, grant)| grant.tenant == number) {
@@ -65,7 +65,7 @@ impl Index {
         }
         let tenant = &self.tenants[number as usize];
         let uncounted = by_key.into_iter().map(|(id, bytes)| bytes.saturating_sub(self.counted_bytes(id)));
-        // Each record that a directory rename has yet to give a longer key may need one more block.
+        // A directory rename that lengthens keys may need one more block for each record that it has not moved yet.
         let lengthened = if tenant.never_evicts() { tenant.home.relocation.lengthened_left() } else { 0 };
         let reserved = tenant.reserved_bytes + lengthened * BLOCK_BYTES;
         uncounted.fold(tenant.charged_bytes() + reserved, u64::saturating_add)

@@ -8,8 +8,8 @@ use crate::os::Timespec;
 use crate::store::Store;
 
 impl TenantEntry {
-    /// Returns whether an accepted removal covers all of the tenant's keys. Its closed fence admits no new
-    /// keys, so all keys of the old epoch predate the removal.
+    /// Returns whether an accepted removal covers all of the tenant's keys. No key needs checking on its own: the closed
+    /// fence admits no new keys, so every key of the old epoch predates the removal.
     fn is_hidden(&self) -> bool {
         self.home.fence.closed_towards().is_some_and(|next| self.home.epoch < next)
     }
@@ -47,7 +47,7 @@ impl Index {
         Ok(())
     }
 
-    /// Adds usage that has no nodes to the tenant `number`. It stays counted until [`Index::forget_hidden`].
+    /// Counts records that have no nodes as hidden usage of the tenant `number`, until [`Index::forget_hidden`].
     pub fn count_hidden(&mut self, number: u32, hidden: Usage) {
         let count = |usage: &mut Usage| {
             *usage = Usage { bytes: usage.bytes + hidden.bytes, keys: usage.keys + hidden.keys };
@@ -76,15 +76,15 @@ impl Index {
         uncount(&mut self.hidden);
     }
 
-    /// Moves a tenant's hidden bytes to the trash's count after a logical removal. They stay in the store's
-    /// usage until [`Index::forget_trash`].
+    /// Counts a tenant's hidden bytes as trash, after a logical removal has moved its records there without deleting
+    /// them. The bytes stay in the store's usage until [`Index::forget_trash`].
     pub fn discard_hidden(&mut self, number: u32) {
         let bytes = self.tenants.get(number as usize).map_or(0, |t| t.hidden.bytes);
         self.forget_hidden(number);
         self.count_trash(bytes);
     }
 
-    /// Adds to the store's usage bytes in the trash that belong to no pending removal.
+    /// Adds `bytes` of trash to the store's usage. It is for trash that no unfinished removal accounts for.
     pub fn count_trash(&mut self, bytes: u64) {
         self.trash_bytes += bytes;
         self.usage.bytes += bytes;

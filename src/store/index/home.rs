@@ -13,7 +13,7 @@ use crate::store::removal::evidence::Evidence;
 use crate::store::removal::fence::Fence;
 use crate::sync::Mutex;
 
-/// A tenant's directories and state under one epoch. A removal creates a new one, which makes the old one
+/// A tenant's directories and state under one epoch. A removal creates a new `TenantEpoch`, which makes the old one
 /// stale.
 #[derive(Debug)]
 pub struct TenantEpoch {
@@ -95,7 +95,7 @@ impl TenantEpoch {
         TenantEpoch { fence, ..self.after(self.epoch) }
     }
 
-    /// Returns the record attribute of an empty, unpinned value in this epoch.
+    /// Returns the metadata to store in the extended attribute of a new record of this epoch: an empty, unpinned value.
     pub(in crate::store) fn record(&self, kind: RecordKind, key: Key) -> Record {
         Record {
             kind,

@@ -51,12 +51,12 @@ impl Index {
         NodeId::new(slot, self.nodes[slot as usize].generation)
     }
 
-    /// The directory part of a linked directory.
+    /// Returns the entries and attributes of a linked directory. Fails for any other node.
     pub fn dir(&self, id: NodeId) -> Result<&Directory> {
         self.linked(id)?.dir.as_deref().ok_or_else(|| Error::new(Kind::NotDirectory, "not a directory"))
     }
 
-    /// The directory part of a linked directory.
+    /// Returns the entries and attributes of a linked directory mutably. Fails for any other node.
     pub fn dir_mut(&mut self, id: NodeId) -> Result<&mut Directory> {
         self.linked(id)?;
         let dir = self.nodes[id.slot() as usize].dir.as_deref_mut();

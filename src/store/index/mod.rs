@@ -46,15 +46,14 @@ use open_nodes::OpenCount;
 use overwritten::Overwritten;
 use shadows::AttachedUsage;
 
-/// The in-memory tree of tenants, directories and keys. INVARIANT: `usage` is the sum over the tenants and
-/// the trash, and a tenant's is the sum over its linked nodes and hidden usage. [`Index::check`] verifies
-/// both.
+/// The in-memory tree of tenants, directories and keys. INVARIANT: `usage` is the sum of the tenants' usage and the
+/// trash, and a tenant's usage is the sum of its linked nodes and its hidden usage. [`Index::check`] verifies both.
 pub struct Index {
     pub(super) nodes: Vec<Node>,
     free: Vec<Slot>,
     names: HashTable<Slot>,
     hasher: DefaultHashBuilder,
-    /// Tenants by number. The entry of a removed one is not `live`, and is reused once nothing refers to it.
+    /// Tenants by number. A removed tenant's entry has `live` set to false, and is reused once nothing refers to it.
     pub tenants: Vec<TenantEntry>,
     tenant_numbers: tenant_numbers::TenantNumbers,
     /// The usage of the whole store.
@@ -69,7 +68,7 @@ pub struct Index {
     pub reserved_keys: u64,
     /// Space promised to open files of tenants that never evict.
     pub(super) grants: HashMap<NodeId, grants::Grant>,
-    /// Bytes that eviction may not take.
+    /// The bytes of pinned values, which are exempt from eviction.
     pub pinned_bytes: u64,
     /// The bytes that tenants' reserves protect from eviction by other tenants ([`TenantEntry::held_bytes`]).
     pub(in crate::store) held_bytes: u64,
@@ -79,7 +78,8 @@ pub struct Index {
     pub(super) directories: HashMap<u32, DirectoryTally>,
     /// The keys that have a time to live.
     pub(super) deadlines: Deadlines,
-    /// The values whose blocks are to be counted again.
+    /// The values whose size on disk must be measured again, because the filesystem may free blocks that it allocated
+    /// ahead.
     pub(super) recounts: recounts::Recounts,
     /// The attached directory's share of the usage.
     pub(super) attached: AttachedUsage,
@@ -89,11 +89,11 @@ pub struct Index {
     pub(in crate::store) overwritten: Overwritten,
     /// Bytes allocated to files that are unlinked but still open.
     pub(super) nameless_bytes: u64,
-    /// For each empty value that is open, the number of inodes that have it open.
+    /// Open empty values, which must not be evicted or expire, each with the number of inodes that have it open.
     pub(super) held: HashMap<NodeId, u32>,
     /// The value that was published last.
     pub(super) newest: Option<NodeId>,
-    /// Each tenant's bytes read and written, and which values are unread.
+    /// Each tenant's bytes read and written, and which values have not been read yet.
     pub(super) traffic: Traffic,
 }
 
@@ -229,8 +229,8 @@ impl Index {
         NodeId::new(slot, node.generation)
     }
 
-    /// Returns a node's readdir cookie, and assigns one to a pending node that has none. A node that replaces
-    /// another gets that one's cookie instead when it is linked.
+    /// Returns a node's readdir cookie, and assigns one to a pending node that has none. If the node replaces another
+    /// when it is linked, it takes over the replaced node's cookie instead.
     pub fn expected_place(&mut self, id: NodeId) -> Result<u64> {
         let node = self.get(id)?;
         if node.cookie != 0 || node.state != NodeState::Pending {
@@ -253,7 +253,7 @@ impl Index {
         let slot = id.slot();
         let is_dir = self.nodes[slot as usize].dir.is_some();
         let name = &self.nodes[slot as usize].name;
-        // A directory and a value of one key are two records.
+        // A directory does not replace a pathless value with the same key: the two are separate records.
         let replaced = if is_dir { self.entry(parent.slot(), name) } else { self.child(parent, name) };
         let is_here = |old: &&Node| self.parent_of(old) == parent;
         let place = replaced.map(|old| self.at(old.slot())).filter(is_here).map(|old| old.cookie);
@@ -393,8 +393,8 @@ impl Index {
         Ok(())
     }
 
-    /// Makes `cookie` the next readdir cookie of `dir`. Returns `false`, and changes nothing, unless it is
-    /// higher than all others.
+    /// Makes `cookie` the next readdir cookie of `dir`. Returns `false`, and changes nothing, unless `cookie` is higher
+    /// than every cookie that the directory has given out.
     pub(super) fn set_next_cookie(&mut self, dir: NodeId, cookie: u64) -> Result<bool> {
         let dir = self.dir_mut(dir)?;
         let is_behind = cookie >= dir.next_cookie && cookie < u64::MAX;
@@ -432,7 +432,7 @@ impl Index {
     pub fn exchange(&mut self, a: NodeId, b: NodeId, now: Timespec) -> Result<()> {
         let place = |node: &Node| (node.parent, node.name.clone(), node.cookie);
         let (a_place, b_place) = (place(self.linked(a)?), place(self.linked(b)?));
-        // Park `a` in its own directory, under a name that is too long to be a key.
+        // Move `a` out of the way, to a temporary name in its directory. The name is too long to collide with any key.
         let parking = vec![b'/'; MAX_KEY_BYTES + 1];
         self.relink(a, self.id_of(a_place.0), &parking, now)?;
         self.relink(b, self.id_of(a_place.0), &a_place.1, now)?;
@@ -452,7 +452,7 @@ impl Index {
 
     /// Changes the parent and name under which a pending node will be linked. Does nothing to any other node.
     pub fn retarget(&mut self, id: NodeId, parent: NodeId, name: &[u8]) {
-        // The node may have just been abandoned.
+        // The node may no longer be pending: it may have just been abandoned.
         if let Ok(node) = self.get_mut(id)
             && node.state == NodeState::Pending
         {
@@ -542,7 +542,8 @@ impl Index {
         Ok(())
     }
 
-    /// Schedules recounts of a linked value if it has more blocks than `size_bytes` needs.
+    /// If a linked value has more blocks than `size_bytes` needs, schedules measuring it again: the filesystem may free
+    /// the excess later.
     pub(in crate::store) fn watch_allocation(&mut self, id: NodeId, size_bytes: u64) {
         if self
             .linked(id)

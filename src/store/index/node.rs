@@ -10,12 +10,12 @@ use crate::key::RecordKind;
 use crate::os::{Attr, FileHandle, Timespec};
 use crate::store::evict::Slot;
 
-/// Identifies a node by its slot and the slot's generation. The top eight bits are always 0, so callers may
-/// use them.
+/// Identifies a node by its slot and the slot's generation, which counts how often the slot was reused. The top eight
+/// bits are always 0, so callers may use them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct NodeId(pub u64);
 
-/// The number of generations of a slot. It is large enough that an old ID is out of use before it recurs.
+/// How often a slot can be reused before its node IDs repeat. It is large enough that an old ID is out of use by then.
 const GENERATIONS: u32 = 1 << 24;
 
 /// An ID that no node ever has.
@@ -127,8 +127,9 @@ impl DirAttr {
 /// The part of a node that only directories have.
 #[derive(Debug)]
 pub struct Directory {
-    /// The entries by readdir cookie, in order of linking. A replacement inherits the old value's cookie, and
-    /// a rename within the directory keeps the entry's. So a listing ends, whatever is renamed meanwhile.
+    /// The entries by readdir cookie, in the order in which they were linked. A replacement inherits the old value's
+    /// cookie, and a rename within the directory keeps the entry's cookie. Entries thus never move ahead of a listing in
+    /// progress, so renames cannot make it endless.
     pub children: Children,
     pub(super) next_cookie: u64,
     /// Directories among the children.
@@ -141,7 +142,7 @@ pub struct Directory {
     /// Whether the directory has a record on disk. An implied directory has none, and exists only through its
     /// keys.
     pub recorded: bool,
-    /// Whether `attr` has times that the disk does not.
+    /// Whether `attr` has timestamps that are not yet written to disk.
     pub dirty: bool,
     /// A removal has deleted the directory. It is invisible even to programs that have it open.
     pub(in crate::store) taken: bool,
@@ -193,7 +194,7 @@ pub struct Node {
     pub tenant: u32,
     /// The number of references that the mount holds.
     pub(in crate::store) refs: u32,
-    /// Handles that may change the content in place.
+    /// The number of open handles that may change the content in place.
     pub writers: u32,
     /// Whether the node is linked, pending, an orphan or free.
     pub state: NodeState,
@@ -205,7 +206,8 @@ pub struct Node {
     pub content: Content,
     /// The kernel's file handle for the node's record, if known.
     pub handle: FileHandle,
-    /// The stamp of the node's file when it was last validated as its record.
+    /// A hash of the file's inode number, length and change time, taken when the file was last validated as this node's
+    /// record.
     pub(in crate::store) stamp: Stamp,
     /// The 512-byte blocks that usage counts for the node.
     pub blocks: u64,
@@ -220,8 +222,8 @@ pub struct Node {
 pub(in crate::store) const INHERITED_REFS: u32 = u32::MAX / 2;
 
 impl Node {
-    /// Returns whether the kernel may have this directory in its cache. Inherited references are never
-    /// released, so they count only until an invalidation.
+    /// Returns whether the kernel may have this directory in its cache. References inherited from an earlier daemon are
+    /// never released, so they are ignored once the kernel has been told to forget the directory.
     pub(in crate::store) fn is_cached_directory(&self) -> bool {
         let is_forgotten =
             self.refs >= INHERITED_REFS / 2 && self.dir.as_ref().is_some_and(|dir| dir.is_invalidated);

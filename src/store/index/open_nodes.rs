@@ -1,5 +1,5 @@
-//! Tracks open files. An open file keeps its disk space after it is evicted, unlinked or replaced. That space
-//! is counted with the files being written, and evicting an open file frees nothing.
+//! Tracks open files. An open file keeps its disk space after it is evicted, unlinked or replaced, so evicting it frees
+//! nothing. That space is counted together with the space of files being written.
 
 use std::sync::Arc;
 
@@ -20,8 +20,8 @@ impl Index {
         !self.open.is_empty() && self.open.contains_key(&id)
     }
 
-    /// Returns the bytes counted for a node that is unlinked but open. They are updated when its last writer
-    /// leaves.
+    /// Returns the bytes counted for a node that is unlinked but open. The count is updated when the node's last writer
+    /// closes it.
     pub(in crate::store) fn nameless_bytes_of(&self, id: NodeId) -> u64 {
         self.open.get(&id).map_or(0, |opened| opened.nameless_bytes)
     }

@@ -9,12 +9,13 @@ use super::NodeId;
 #[derive(Debug, Default)]
 pub(in crate::store) struct Overwritten {
     now: HashMap<NodeId, NodeId>,
-    /// The reverse of `now`: the overwritten nodes that lead to each current node.
+    /// The reverse of `now`: for each current node, the overwritten nodes that are redirected to it.
     before: HashMap<NodeId, Vec<NodeId>>,
 }
 
 impl Overwritten {
-    /// Notes that `new` has replaced `old`, and redirects the nodes that led to `old`.
+    /// Notes that `new` has replaced `old`. Nodes that were redirected to `old` now go to `new`, and so does `old` itself
+    /// if it `is_referred_to`.
     pub(in crate::store) fn note(&mut self, old: NodeId, new: NodeId, is_referred_to: bool) {
         let mut before = self.before.remove(&old).unwrap_or_default();
         before.extend(is_referred_to.then_some(old));

@@ -1,5 +1,5 @@
-//! XFS allocates ahead of a growing file. It frees the excess at the last close, or minutes later, without
-//! notice.
+//! Schedules recounts: measuring a value's blocks again. XFS allocates blocks ahead of a growing file, and frees the
+//! excess without notice, at the last close or minutes later. Without recounts, usage would stay too high.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -10,7 +10,8 @@ use super::grants::BLOCK_BYTES;
 /// The pause before the first recount. It doubles with each one, up to [`LONGEST_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 const LONGEST_PAUSE: Duration = Duration::from_secs(20);
-/// About a quarter of an hour of recounts; XFS waits five minutes by default. Blocks that last longer were allocated on purpose.
+/// Recounting a value stops after this many tries, about a quarter of an hour. XFS frees excess blocks after five minutes
+/// by default, so blocks that last longer were allocated on purpose.
 const MOST_RECOUNTS: u32 = 56;
 
 /// Whether a file has more blocks than its content and its attributes need.

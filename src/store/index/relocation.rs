@@ -2,6 +2,9 @@
 //! only the index and one attribute; the records are then moved one by one (`store/namespace/followers.rs`).
 //!
 //! INVARIANT: nothing is published under a key for which `Relocation::blocks` is true.
+//!
+//! A rename consists of one or more *moves*, each of which takes records from one path to another. A record's *index key*
+//! is the key that the index already has for it, and under which it will be stored after the last move.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -15,7 +18,7 @@ use crate::sync::Mutex;
 #[derive(Debug, Default)]
 pub struct Relocation(Mutex<Option<Plan>>);
 
-/// A directory rename, and the records that each of its remaining moves must still rename.
+/// A directory rename in progress: its remaining steps (moves), and the records that each must still rename.
 #[derive(Debug)]
 pub(in crate::store) struct Plan {
     rename: DirectoryRename,
@@ -23,8 +26,8 @@ pub(in crate::store) struct Plan {
     moves: Vec<(Move, Followers)>,
     /// How many records get a longer key.
     lengthened: u64,
-    /// The surplus records, by the digest of the index key whose record the current move will put in their
-    /// place.
+    /// The surplus records. Each is filed under the digest of the key whose record will overwrite it during the current
+    /// move.
     surplus: BTreeMap<Digest, Surplus>,
 }
 
@@ -38,10 +41,11 @@ pub(in crate::store) struct Surplus {
     pub blocks: u64,
 }
 
-/// The records that a move must still rename: their index keys and kinds, by digest.
+/// The records that one step of a directory rename must still rename: the final key and kind of each, by that key's
+/// digest.
 type Followers = BTreeMap<Digest, (Key, RecordKind)>;
 
-/// Where a record is stored while a directory rename has not yet moved it to its index key.
+/// Where a record is stored while a directory rename has not yet moved it to the key that the index has for it.
 pub(in crate::store) struct Route {
     /// The key under which the record is stored now.
     pub now: Key,
@@ -86,7 +90,8 @@ impl Relocation {
         *self.0.lock() = Some(plan);
     }
 
-    /// Returns whether a rename still has records to move, or its attribute to remove.
+    /// Returns whether a directory rename is unfinished: records must still be moved, or the attribute that describes the
+    /// rename must still be removed.
     pub(in crate::store) fn is_under_way(&self) -> bool {
         self.0.lock().is_some()
     }
@@ -107,7 +112,8 @@ impl Relocation {
         Some(self.0.lock().as_ref()?.moves.first()?.0.clone())
     }
 
-    /// Returns the rename with its current move counted as done, or `None` if that move still has records.
+    /// Returns the rename as it will be once its current move is counted as done. `None` if that move still has records
+    /// to rename.
     pub(in crate::store) fn advanced(&self) -> Option<DirectoryRename> {
         let plan = self.0.lock();
         let Plan { rename, moves, .. } = plan.as_ref()?;
@@ -135,8 +141,8 @@ impl Relocation {
         Some((*digest, key.clone(), *kind))
     }
 
-    /// Returns where the record of an index key is, or would be, stored. `None` if that is under the key
-    /// itself.
+    /// Returns where the record of `key` is, or would be, stored during a directory rename. `None` if the record is
+    /// stored under `key` itself, as usual.
     pub(in crate::store) fn route(&self, digest: Digest, key: &Key, kind: RecordKind) -> Option<Route> {
         let plan = self.0.lock();
         let ((current, followers), later) = plan.as_ref()?.moves.split_first()?;
@@ -147,8 +153,8 @@ impl Relocation {
         }
     }
 
-    /// Returns whether publishing under `key` must wait, because a move would rename the record or a later
-    /// move targets the key.
+    /// Returns whether publishing under `key` must wait for the directory rename: a remaining move would rename the new
+    /// record by mistake, or a move after the current one has `key` as a destination.
     pub(in crate::store) fn blocks(&self, key: &Key, kind: RecordKind) -> bool {
         let plan = self.0.lock();
         let mut moves = plan.iter().flat_map(|plan| &plan.moves).enumerate();
@@ -163,8 +169,8 @@ impl Relocation {
         }
     }
 
-    /// Sets or clears a key's surplus record. It is kept only if the current move has yet to rename the key's
-    /// own record.
+    /// Sets or clears a key's surplus record. `record` is ignored unless the current move has yet to rename the key's own
+    /// record, which will overwrite the surplus one.
     pub(in crate::store) fn set_surplus(&self, digest: Digest, record: Option<Surplus>) {
         if let Some(Plan { moves, surplus, .. }) = self.0.lock().as_mut() {
             let has_to_follow = moves.first().is_some_and(|(_, followers)| followers.contains_key(&digest));

@@ -22,7 +22,8 @@ pub(in crate::store) struct AttachedUsage {
     shadows: BTreeMap<(u32, Key), u64>,
     /// Nodes whose legacy copy is being replaced by a record. They are not evicted meanwhile.
     transactions: Vec<NodeId>,
-    /// The directory is on another filesystem, so deleting from it frees no space for the store.
+    /// Whether the attached directory is on another filesystem, so that deleting from it frees no space on the store's
+    /// disk.
     pub(in crate::store) elsewhere: bool,
 }
 

@@ -100,8 +100,8 @@ impl Index {
         }
     }
 
-    /// Counts the record under `key` as the node's surplus record, in place of any earlier one. Returns
-    /// whether the node is linked.
+    /// Notes that the record stored under `key` is the node's surplus record, replacing any earlier note, and adds its
+    /// `blocks` to the node's size. Returns `false`, and does nothing, if the node is not linked.
     pub(in crate::store) fn count_surplus(
         &mut self,
         id: NodeId,

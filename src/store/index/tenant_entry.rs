@@ -31,7 +31,7 @@ pub struct TenantEntry {
     pub evict: TenantEviction,
     /// Bytes promised to publications under way.
     pub reserved_bytes: u64,
-    /// False once removed by rmdir.
+    /// False once the tenant has been removed by rmdir.
     pub live: bool,
 }
 

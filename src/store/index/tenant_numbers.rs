@@ -63,12 +63,13 @@ impl Index {
         let is_unused = |number: &mut u32| {
             let TenantEntry { home: tenant_epoch, usage, reserved_bytes, .. } =
                 &self.tenants[*number as usize];
-            // Earlier epochs and leases share the fence, so its reference count covers them.
+            // Leases and the tenant's earlier epochs each hold a reference to the fence, so its count shows whether any
+            // remain.
             let is_held = Arc::strong_count(tenant_epoch) > 1 || Arc::strong_count(&tenant_epoch.fence) > 1;
             !is_held && !nodes.contains_key(&*number) && *usage == Usage::default() && *reserved_bytes == 0
         };
         for number in removed.extract_if(.., is_unused) {
-            // Drops what the eviction order remembers of searches for this tenant.
+            // Drop the ranges that this tenant's searches for a victim skip, since a new tenant may get the number.
             self.order.unpinned(number);
             free.insert(number);
         }

@@ -1,11 +1,13 @@
-//! Finds the next key to evict, and keeps reserves from the pressure of other tenants.
+//! Finds the next key to evict, and protects each tenant's reserve from evictions for other tenants.
 //!
-//! A key that a reserve protects is *set aside* when a search meets it: it leaves the eviction order for a queue of its tenant. So
-//! searches step over it once, and one search sets a bounded number aside under the lock. These keys were colder than all that
-//! stayed in the order, so they go first once their tenant exceeds its reserve. A use puts a key back. All keys of a tenant that
-//! never evicts count as reserved.
+//! When a search for a victim meets a key that a reserve protects, the key is *set aside*: moved from the eviction policy
+//! to a queue of its tenant, so that later searches need not step over it. One search sets only a bounded number aside,
+//! since it holds the index lock. These keys were due for eviction before all that stayed in the policy, so they go first
+//! once their tenant exceeds its reserve. Using a key puts it back into the policy. All keys of a tenant that never
+//! evicts count as reserved.
 //!
-//! A just-closed value may be about to be renamed, so it goes only if no other key can, the oldest first ([`crate::store::evict`]).
+//! A young value may be about to be renamed, so it is evicted only if no other key can be, oldest first
+//! ([`crate::store::evict`]).
 
 use super::tenant_entry::TenantEntry;
 use super::{Index, Node, NodeId, Source};
@@ -18,7 +20,7 @@ use crate::store::evict::{Slot, VictimVerdict};
 pub enum Search {
     /// This key may be evicted.
     Found(NodeId),
-    /// The search reached its bound. Release the lock and search again.
+    /// The search stopped early, so as not to hold the index lock for long. Release the lock and search again.
     Again,
     /// No key may be evicted.
     Nothing,
@@ -63,7 +65,7 @@ impl Index {
         }
     }
 
-    /// Returns whether a value has a writer or is held. Such a value is neither evicted nor expired.
+    /// Returns whether a value has a writer, or is protected by `hold`. Such a value is neither evicted nor expired.
     pub(in crate::store) fn is_in_use(&self, id: NodeId) -> bool {
         self.get(id).is_ok_and(|node| node.writers > 0)
             || (!self.held.is_empty() && self.held.contains_key(&id))
@@ -93,7 +95,7 @@ impl Index {
         Ok(())
     }
 
-    /// Bytes that no eviction on behalf of this tenant can free.
+    /// The bytes that evicting for this tenant cannot free: all pinned bytes, and the reserves of the other tenants.
     pub(in crate::store) fn held_from(&self, number: u32) -> u64 {
         let own = self.tenants.get(number as usize);
         self.held_bytes - own.map_or(0, |t| t.held_bytes() - t.pinned_bytes)
@@ -108,13 +110,13 @@ impl Index {
         }
     }
 
-    /// The coldest value that may be evicted, of one tenant or of all, other than `protect` and `skip`. A search of all tenants
+    /// Finds the next value to evict, in one tenant or in all, other than `protect` and `skip`. A search of all tenants
     /// respects their reserves.
     pub fn victim_of(&mut self, tenant: Option<u32>, protect: Option<NodeId>, skip: &[NodeId]) -> Search {
         self.victim(tenant, Exclusions { protect, skip, frees_disk: false })
     }
 
-    /// [`Index::victim_of`] with all exclusions.
+    /// Like [`Index::victim_of`], but takes the full set of exclusions.
     pub(in crate::store) fn victim(&mut self, tenant: Option<u32>, except: Exclusions<'_>) -> Search {
         if tenant.and_then(|number| self.tenants.get(number as usize)).is_some_and(TenantEntry::never_evicts)
         {
@@ -171,7 +173,8 @@ impl Index {
         }
     }
 
-    /// A key that was set aside and may go now: of `tenant`, or else of a tenant above its reserve.
+    /// Finds a victim among the keys that were taken out of the policy because a reserve protected them. Looks in
+    /// `tenant`, or for `None` in every tenant that now exceeds its reserve.
     fn set_aside_before(&self, tenant: Option<u32>, may_go: &dyn Fn(&Index, Slot) -> bool) -> Option<Slot> {
         if let Some(number) = tenant {
             return self.order.set_aside_of(number).find(|slot| may_go(self, *slot));
@@ -181,7 +184,8 @@ impl Index {
         }
         let with_surplus = |t: &&TenantEntry| !t.never_evicts() && t.charged_bytes() >= t.reserve_bytes;
         self.tenants.iter().filter(with_surplus).find_map(|t| {
-            // Bounded, because the coldest keys may all be larger than the excess over the reserve.
+            // Check only the first few keys. Every key may be larger than the tenant's excess over its reserve, and an
+            // unbounded search would then visit them all in vain.
             let coldest = self.order.set_aside_of(t.home.number).take(limits::ASKED_OF_ASIDE);
             coldest.into_iter().find(|slot| may_go(self, *slot) && !self.is_reserved(*slot))
         })
@@ -196,7 +200,7 @@ impl Index {
         })
     }
 
-    /// Whether a tenant is being removed.
+    /// Whether a removal has closed the tenant's fence.
     pub(in crate::store) fn is_closed(&self, number: u32) -> bool {
         self.tenants.get(number as usize).is_some_and(|t| t.home.fence.closed_towards().is_some())
     }

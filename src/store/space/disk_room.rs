@@ -1,4 +1,5 @@
-//! Room on the disk for what no reservation covers: new files, allocations, and calls that the filesystem has refused.
+//! Makes room on the disk in the cases that no reservation covers: creating a file, allocating space ahead, and retrying
+//! a call that the filesystem refused for lack of space.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,12 +13,12 @@ use crate::config::{format_size, limits};
 use crate::error::{Error, Kind, Result};
 use crate::store::disk::free_space::nearly_full_bytes;
 
-/// How often writes that `--min-free` has refused are logged, at most.
+/// The least time between two log messages about writes that `--min-free` refused.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Capacity<'_> {
-    /// Makes room before a file is created on a nearly full disk. Its writes could fail there, and it would never get as far as the
-    /// close that evicts for it. Evicts nothing if the disk would stay full.
+    /// Evicts before a file is created on a nearly full disk. Eviction for a value normally waits for its close, but on
+    /// such a disk its writes could fail first. Evicts nothing if the disk would stay full anyway.
     pub(in crate::store) fn make_room_to_stage(&self, by: Evictor) -> Result<()> {
         if !self.disk.headroom().is_nearly_full() {
             return Ok(());
@@ -35,10 +36,12 @@ impl Capacity<'_> {
         Ok(())
     }
 
-    /// Evicts until the disk has room for an allocation of `bytes`. Evicts nothing if all that can go is too little.
+    /// Evicts until the disk has room for an allocation of `bytes`. Fails without evicting if even evicting every
+    /// eligible key would not free enough.
     pub(in crate::store) fn free_for(&self, tenant: u32, bytes: u64) -> Result<()> {
         let space = self.sample_disk(0)?;
-        // A value that is begun on a disk with ample room gets passthrough, and would be discarded on a nearly full one.
+        // If the disk has ample room now, the allocation must not leave it nearly full: a value begun now gets
+        // passthrough, and such a value is discarded on a nearly full disk.
         let spare =
             self.disk.headroom().ample_now().map_or(limits::FULL_DISK_BYTES, |_| nearly_full_bytes(&space));
         let least = bytes.saturating_add(spare);
@@ -84,7 +87,8 @@ impl Capacity<'_> {
         run()
     }
 
-    /// [`Capacity::with_room`] for a step that `may_free` space, as O_TRUNC does. Such a step gets the spare blocks.
+    /// Like [`Capacity::with_room`], for a step that may free space, as O_TRUNC does. If `may_free` is set, the step may
+    /// use the spare blocks that the store keeps for a full disk.
     pub(in crate::store) fn with_room_to_replace<T>(
         &self,
         tenant: u32,
@@ -126,8 +130,8 @@ impl Capacity<'_> {
         self.no_space(why)
     }
 
-    /// Reports in the status and the log that `--min-free`, if it is set, has refused a write. `df` shows free space then, so
-    /// ENOSPC alone would mislead.
+    /// If `--min-free` is set, reports in the status and the log that it made a write fail. ENOSPC alone would mislead,
+    /// because `df` still shows free space.
     pub(in crate::store) fn explain_min_free(&self) {
         if self.disk.min_free_bytes() == 0 {
             return;

@@ -1,6 +1,6 @@
-//! The limits of a store. Each one only says how much is used and how much may be; `room.rs` decides what goes.
+//! The limits of a store. A limit only says how much is used and how much is allowed; `room.rs` decides what is evicted.
 //!
-//! The disk is a quota like the others: its size is what the store holds there, plus the free space, less the floor that stays free.
+//! The disk is treated as one more quota. Its size is what the store holds there, plus the free space, less the floor.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -29,7 +29,8 @@ impl Limit {
         matches!(self, Limit::MaxKeys | Limit::Inodes)
     }
 
-    /// Returns whether the limit is the disk's. Such a limit has a floor of free space behind it, so a write may pass it.
+    /// Returns whether the limit is on the disk's blocks or inodes. A write may exceed such a limit, because the floor is
+    /// still free beyond it.
     pub(super) fn is_of_disk(self) -> bool {
         matches!(self, Limit::DiskBytes | Limit::Inodes)
     }
@@ -46,7 +47,7 @@ impl Limit {
         }
     }
 
-    /// The part of an amount that the limit counts.
+    /// The number in `usage` that this limit applies to: keys or bytes.
     pub(super) fn of(self, usage: Usage) -> u64 {
         if self.counts_keys() { usage.keys } else { usage.bytes }
     }
@@ -62,7 +63,8 @@ impl Limit {
         }
     }
 
-    /// [`Limit::stored`] plus reservations and grants. The disk has counted those values already.
+    /// [`Limit::stored`] plus reservations and grants. The disk's limits leave those out, because the disk's free space
+    /// already accounts for the values being written.
     pub(super) fn used(self, index: &Index) -> u64 {
         match self {
             Limit::TenantQuota(number) if (number as usize) < index.tenants.len() => {
@@ -87,7 +89,8 @@ impl Level {
         self.limit.used(index).saturating_sub(self.target)
     }
 
-    /// The level that leaves `room` unused. Far above it, `step` is freed and the rest is left to the keeper.
+    /// Sets the target so that `room` of the limit is unused. If that would take freeing more than `step`, the target
+    /// frees only `step`, and the keeper frees the rest later.
     pub(super) fn with_room(self, index: &Index, room: u64, step: u64) -> Level {
         Level {
             target: self.size.saturating_sub(room).max(self.limit.used(index).saturating_sub(step)),
@@ -96,7 +99,7 @@ impl Level {
     }
 }
 
-/// The sizes of the disk's two limits at the last sample.
+/// The bytes and the keys that the disk has room for in all, as of the last free-space check.
 pub(super) struct DiskSize {
     bytes: AtomicU64,
     keys: AtomicU64,
@@ -115,7 +118,8 @@ pub(super) fn percent(size: u64, percent: u8) -> u64 {
 impl Capacity<'_> {
     /// Measures the disk's limits again, and returns its free space. `margin` is passed to `Disk::space_with_margin`.
     pub(super) fn sample_disk(&self, margin: u64) -> Result<FsSpace> {
-        // Read first, so that a concurrent eviction makes the disk seem larger and not smaller.
+        // Read usage before the free space. An eviction in between then makes the disk seem larger rather than smaller,
+        // and so causes no needless evictions.
         let index = self.index.lock();
         let (bytes, keys) = (Limit::DiskBytes.stored(&index), Limit::Inodes.stored(&index));
         drop(index);
@@ -130,7 +134,8 @@ impl Capacity<'_> {
         Ok(space)
     }
 
-    /// A limit with its size as the target. One that is not set has the size `u64::MAX`.
+    /// Returns a limit's current size, with the eviction target set to that size. A limit that is not set has the size
+    /// `u64::MAX`.
     pub(super) fn level(&self, index: &Index, limit: Limit) -> Level {
         let size = match limit {
             Limit::TenantQuota(number) => index.tenants.get(number as usize).and_then(|t| t.quota_bytes),
@@ -143,7 +148,7 @@ impl Capacity<'_> {
         Level { limit, size, target: size }
     }
 
-    /// Every limit on a tenant's keys, its own first.
+    /// Every limit that applies to a tenant's keys, starting with the tenant's own quota.
     pub(super) fn levels(&self, index: &Index, tenant: u32) -> [Level; 5] {
         [Limit::TenantQuota(tenant), Limit::Quota, Limit::MaxKeys, Limit::DiskBytes, Limit::Inodes]
             .map(|limit| self.level(index, limit))
@@ -157,7 +162,7 @@ impl Capacity<'_> {
         percent(level.size, self.settings.quota.high_percent).max(kept)
     }
 
-    /// Returns whether the keeper has work after a tenant has grown.
+    /// Returns whether any limit that applies to a tenant is above its high watermark, so that the keeper should evict.
     pub(in crate::store) fn over_high(&self, index: &Index, tenant: u32) -> bool {
         self.levels(index, tenant)
             .into_iter()

@@ -22,15 +22,16 @@ impl Capacity<'_> {
         self.room_to_pin_for(tenant_epoch, os::stat(file)?.uid, more_bytes)
     }
 
-    /// Refuses to pin `more_bytes` for `owner` beyond the tenant's limit: half of the quota that other tenants have not pinned,
-    /// or nine tenths for a store's only tenant. Root and the daemon's user have no limit.
+    /// Fails if pinning `more_bytes` of a file owned by `owner` would exceed the tenant's limit for pins. The limit is
+    /// half of the store's quota after subtracting other tenants' pins, or nine tenths if there is no other tenant. Files
+    /// of root and of the daemon's user have no limit.
     fn room_to_pin_for(&self, tenant_epoch: &TenantEpoch, owner: u32, more_bytes: u64) -> Result<()> {
         if owner == 0 || owner == self.disk.daemon_uid() || more_bytes == 0 {
             return Ok(());
         }
         let index = self.index.lock();
         if index.tenants[tenant_epoch.number as usize].never_evicts() {
-            // Such a tenant's whole quota is reserved already.
+            // A tenant that never evicts has its whole quota reserved, so its pins take nothing more from other tenants.
             return Ok(());
         }
         let counts = |t: &&TenantEntry| {
@@ -62,8 +63,8 @@ impl Capacity<'_> {
         Ok(())
     }
 
-    /// Refuses to let a pinned value grow to `bytes` beyond its tenant's limit for pins. Does no I/O, so an error is always
-    /// that refusal.
+    /// Fails if growing a pinned value to `bytes` would exceed its tenant's limit for pins. Does no I/O, so an error
+    /// always means that the limit would be exceeded.
     pub(in crate::store) fn room_to_stay_pinned(&self, id: NodeId, owner: u32, bytes: u64) -> Result<()> {
         let (tenant_epoch, pinned_bytes) = {
             let index = self.index.lock();

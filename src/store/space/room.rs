@@ -1,7 +1,8 @@
 //! Decides what is evicted, for every limit: in the background between the watermarks, or for a writer that lacks room.
 //!
-//! Tenants that have more than their share of what is lacking pay first. Then the eviction policy chooses among all keys
-//! outside the reserves. A writer then pays from its own reserve, and last with empty directories.
+//! Victims come first from tenants that have more than their share of the exceeded limit. Next, the eviction policy
+//! chooses among all keys that no reserve protects. If a writer still lacks room, keys in its own tenant's reserve are
+//! evicted, and last of all empty directories are removed.
 
 use super::Capacity;
 use super::limit::{Level, Limit, percent};
@@ -14,13 +15,13 @@ use crate::store::index::tenant_entry::TenantEntry;
 use crate::store::index::victims::{Exclusions, Search};
 use crate::store::index::{Index, NodeId};
 
-/// What evicts.
+/// On whose behalf an eviction runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum Evictor {
     Keeper,
     /// The control file's `evict`.
     Command,
-    /// An operation of this tenant, which waits for the room. The value that it `replaces` is not evicted.
+    /// A client's operation in this tenant, which waits for the room. The value that it `replaces` is not evicted.
     Writer {
         tenant: u32,
         replaces: Option<NodeId>,
@@ -41,7 +42,7 @@ impl Evictor {
 /// The result of [`Capacity::evict_to`].
 pub(super) struct Evicted {
     pub(super) keys: u64,
-    /// The level's target was reached.
+    /// Whether eviction brought usage down to the target.
     pub(super) is_enough: bool,
 }
 
@@ -59,7 +60,8 @@ impl Capacity<'_> {
             .for_each(|limit| self.keep_within(limit, 0));
         let stored = Limit::DiskBytes.stored(&self.index.lock());
         if let Ok(space) = self.sample_disk(stored - percent(stored, self.settings.quota.high_percent)) {
-            // The last sample of the staged values may be old, and a published one grows no more.
+            // Measure the values being written afresh, since the last sample may be old and published values need no room
+            // to grow.
             let written = if self.writes.staged_bytes() > 0 { self.written_bytes() } else { 0 };
             self.keep_within(Limit::DiskBytes, room_to_grow(&space, written));
             self.keep_within(Limit::Inodes, 0);
@@ -67,7 +69,8 @@ impl Capacity<'_> {
         self.disk.spare().refill();
     }
 
-    /// Applies the watermarks to a limit, of which `ahead` stays free for values that are still growing.
+    /// If a limit's use is above the high watermark, evicts down to the low one. The limit is first reduced by `ahead`,
+    /// which stays free for values that are still growing.
     fn keep_within(&self, limit: Limit, ahead: u64) {
         let index = self.index.lock();
         let size = self.level(&index, limit).size.saturating_sub(ahead);
@@ -93,7 +96,8 @@ impl Capacity<'_> {
         .keys
     }
 
-    /// Evicts up to `count` keys whose inodes the disk gets back. Returns the number evicted.
+    /// Evicts up to `count` keys, choosing only keys whose deletion frees an inode on the store's disk. Returns the
+    /// number evicted.
     pub(in crate::store) fn evict_keys(&self, count: usize, by: Evictor) -> u64 {
         let index = self.index.lock();
         let target = Limit::Inodes.used(&index).saturating_sub(count as u64);
@@ -102,7 +106,7 @@ impl Capacity<'_> {
         self.evict_to(self.unless_futile(level, RoomFor::Writing), by).keys
     }
 
-    /// Evicts until a level is reached, or nothing more can go.
+    /// Evicts until the limit's use is down to `level.target`, or nothing more can be evicted.
     pub(super) fn evict_to(&self, level: Level, by: Evictor) -> Evicted {
         blocks("eviction");
         let reason = if by == Evictor::Command { Reason::Command } else { level.limit.reason() };
@@ -130,7 +134,8 @@ impl Capacity<'_> {
         Evicted { keys, is_enough: false }
     }
 
-    /// Chooses the next victim, in the order that the head of this file gives.
+    /// Chooses the next victim. A tenant's quota takes one from that tenant. Other limits try the tenants over their
+    /// share (`payers`), then all keys outside the reserves, then the writer's own reserve.
     fn next_victim(
         &self,
         index: &mut Index,
@@ -139,7 +144,8 @@ impl Capacity<'_> {
         payers: &mut Vec<u32>,
         stuck: &[NodeId],
     ) -> Search {
-        // Within the limit the keeper only works ahead: it spares the newest value, and a tenant's reserve from its own quota.
+        // While the limit itself is not exceeded, the keeper is only making room in advance. In that case it spares the
+        // newest value, and does not evict a tenant below its reserve for that tenant's own quota.
         let is_ahead = by == Evictor::Keeper && level.limit.stored(index) <= level.size;
         let protect = match by {
             Evictor::Writer { replaces, .. } => replaces,
@@ -154,7 +160,7 @@ impl Capacity<'_> {
         }
         while let Some(&payer) = payers.last() {
             if index.tenants.get(payer as usize).is_some_and(|tenant| self.excess(tenant, level) > 0) {
-                // A reserve is of bytes, so it does not protect a key without any.
+                // A reserve is measured in bytes, so it does not protect a key that occupies none.
                 let may_go = |index: &Index, id: NodeId| {
                     by.tenant() == Some(payer)
                         || index.counted_bytes(id) == 0
@@ -181,7 +187,8 @@ impl Capacity<'_> {
         over.into_iter().map(|tenant| tenant.home.number).collect()
     }
 
-    /// What a tenant has beyond its share. Its share of bytes is its quota, and of keys the same fraction of the store's.
+    /// How far a tenant exceeds its share of a limit. Its share of bytes is its quota. Its share of a limit on keys is
+    /// proportional: the tenant's quota divided by the store's. A tenant without a quota has no excess.
     fn excess(&self, tenant: &TenantEntry, level: Level) -> u64 {
         let Some(quota) = tenant.quota_bytes else { return 0 };
         if !level.limit.counts_keys() {

@@ -1,4 +1,4 @@
-//! Samples what the values that are being written occupy.
+//! Measures the disk space of the values that are being written.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -15,25 +15,26 @@ pub(in crate::store) struct WriteSample {
     pub(in crate::store) bytes: u64,
     pub(in crate::store) allocated_bytes: u64,
     pub(in crate::store) size_bytes: u64,
-    /// The most that an edit in place may allocate; `None` unless the value has a key.
+    /// The most bytes that the value may allocate. `None` unless it is a linked value that is edited in place.
     pub(in crate::store) most_in_place: Option<u64>,
     pub(in crate::store) file: Arc<File>,
     pub(in crate::store) state: Arc<StagedState>,
     /// The node, if its value is edited in place.
     pub(in crate::store) edited: Option<NodeId>,
     pub(in crate::store) tenant: u32,
-    /// Its space was granted before it was written, so it is never truncated.
+    /// Whether a grant covers the file's length. The write watch never truncates such a file.
     pub(in crate::store) is_granted: bool,
 }
 
 impl Capacity<'_> {
-    /// Adds an editor of a published value to the write watch, until `Writes::forget_edited`.
+    /// Makes the write watch sample a published value that is being edited through `file`, until `Writes::forget_edited`.
     pub(in crate::store) fn watch_edited(&self, id: NodeId, file: &Arc<File>) {
         self.writes.add_editor(id, file);
         self.wake_watch();
     }
 
-    /// Wakes the write watch, and the keeper if both were idle.
+    /// Wakes the write watch. If it was idle, also wakes the keeper, which polls more often while values are being
+    /// written.
     pub(in crate::store) fn wake_watch(&self) {
         if self.writes.wake() {
             self.wake_keeper();

@@ -1,5 +1,5 @@
-//! Runs a list of jobs on the threads of a walk, and returns the results in the jobs' order, or the first
-//! error. Once a job has failed, the others stop early.
+//! Runs a list of jobs on several threads (`Walkers`), and returns the results in the jobs' order, or the first error.
+//! Once a job has failed, the others stop early.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc;
@@ -30,7 +30,7 @@ impl<T> JobReporter<'_, T> {
 
     /// Adds `n` items to the progress count.
     pub(in crate::store) fn found(&self, n: u64) {
-        // The receiver outlives every sender.
+        // The send cannot fail, because the receiver outlives every sender.
         drop(self.sender.send(JobEvent::Found(n)));
     }
 }

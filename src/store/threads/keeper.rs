@@ -11,7 +11,7 @@ use crate::scope::Scope;
 use crate::store::Store;
 
 impl Store {
-    /// Starts the keeper. It ends with the store.
+    /// Starts the keeper's thread, which ends when the store is closed.
     pub(in crate::store) fn start_keeper(self: &Arc<Self>) -> Result<()> {
         self.capacity().warn_of_small_disk();
         self.capacity().warn_of_small_quota();

@@ -15,8 +15,8 @@ pub(in crate::store) struct Yielder {
 }
 
 impl Yielder {
-    /// Yields the processor, unless the thread is still making up for its last yield. Call it before each
-    /// step.
+    /// Yields the processor, unless the thread is still owed working time for what its last yield cost. Call it before
+    /// each step.
     pub(in crate::store) fn give_way(&self) {
         let began = Instant::now();
         if self.is_due(began) {
