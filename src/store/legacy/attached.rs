@@ -11,10 +11,10 @@ use crate::key::{Key, Tenant};
 /// A Mooncake directory that is served in place.
 #[derive(Debug)]
 pub(in crate::store) struct Attached {
-    /// The directory. Its descriptor holds the flock.
+    /// The legacy directory. Its open descriptor holds the flock that keeps other daemons from attaching it.
     pub(in crate::store) tree: Tree,
     pub(in crate::store) deferred: Deferred,
-    /// The number of rejected entries, not counting shadowed records.
+    /// The number of rejected entries, not counting files that are merely superseded by another file of the same key.
     pub(in crate::store) rejected: AtomicU64,
     /// Failed attempts to unlink an outdated legacy file.
     pub(in crate::store) failed_retirements: AtomicU64,
@@ -23,8 +23,9 @@ pub(in crate::store) struct Attached {
 }
 
 impl Attached {
-    /// Defers the deletion of a key's only copy, if it is in a bucket and this thread is in an eviction
-    /// batch. Returns whether it was deferred.
+    /// Postpones deleting the legacy value of `key`, its only copy, until this thread's batch of evictions ends.
+    /// Returns `false` if the value is not in a bucket or the deletion cannot be deferred; the caller must then delete
+    /// the value now.
     pub(in crate::store) fn defer(&self, tenant: &Tenant, key: &Key) -> Result<bool> {
         Ok(match self.tree.find(tenant, key)?.map(|(_, found)| found.layout) {
             Some(Layout::Packed(pack, place)) => self.deferred.defer(self.tree.packs(), pack, place),

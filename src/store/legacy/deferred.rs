@@ -1,8 +1,8 @@
 //! Defers the deletion of evicted values from their buckets until the batch of evictions ends.
 //!
-//! A crash during the batch brings the values back. An outdated value never reappears: it is deleted before a
-//! newer record of its key is unlinked. All deferred values are also deleted before a directory or tenant is
-//! removed or renamed.
+//! A crash during the batch brings the evicted values back. It never brings back an outdated value, because such a
+//! value is deleted from its bucket before a newer record of its key is unlinked. All deferred values are also deleted
+//! before a directory or tenant is removed or renamed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::thread::ThreadId;
@@ -12,10 +12,10 @@ use crate::error::Result;
 use crate::format::legacy::{Pack, Place};
 use crate::sync::{Mutex, turn};
 
-/// A batch is flushed at this size. With more, the free-space check would take the unfreed bytes for another
-/// program filling the disk.
+/// Once a thread has deferred this many bytes, the values are deleted without waiting for its batch to end. If more
+/// evicted bytes stayed on disk, the free-space check would conclude that another program is filling the disk.
 const MOST_BYTES: u64 = 8 << 20;
-/// The minimum size charged for a deferred value. It bounds the number of values in a batch.
+/// Each deferred value counts as at least this many bytes towards `MOST_BYTES`, which bounds the number of tiny values.
 const LEAST_VALUE_BYTES: u64 = 4096;
 
 #[derive(Debug, Default)]
@@ -26,7 +26,8 @@ struct State {
     values: BTreeMap<Pack, BTreeSet<Place>>,
     /// The threads that are in a batch, and the bytes that each has deferred since its last flush.
     batches: HashMap<(ThreadId, usize), u64>,
-    /// The last flush failed. Until one succeeds nothing is deferred, so that evictions report their errors.
+    /// Whether the last flush failed. Until a flush succeeds, no deletion is deferred, so that each eviction sees its
+    /// own error.
     has_failed: bool,
 }
 
@@ -35,13 +36,13 @@ fn this_thread() -> (ThreadId, usize) {
 }
 
 impl Deferred {
-    /// Begins a batch on this thread. Returns `false` if the thread is already in one.
+    /// Begins a batch of evictions on this thread. Returns `false` if the thread is already in a batch.
     pub(in crate::store) fn begin(&self) -> bool {
         let mut state = self.0.lock();
         !state.batches.contains_key(&this_thread()) && state.batches.insert(this_thread(), 0).is_none()
     }
 
-    /// Ends this thread's batch, and flushes if it has deferred anything.
+    /// Ends this thread's batch of evictions. If the thread has deferred any deletions, carries them out now.
     pub(in crate::store) fn end(&self, packs: &Packs) -> Result<()> {
         let bytes = self.0.lock().batches.remove(&this_thread());
         if bytes.is_some_and(|bytes| bytes > 0) { self.flush(packs) } else { Ok(()) }
@@ -89,7 +90,8 @@ impl Deferred {
     }
 
     fn flush_bucket(&self, packs: &Packs, pack: Pack) -> Result<()> {
-        // The values stay listed until they are deleted, so that `flush_value` waits for the deletion.
+        // Keep the values in the deferred list until they are deleted, so that a concurrent `flush_value` still finds
+        // them and waits for the deletion.
         let Some(places) = self.0.lock().values.get(&pack).cloned() else { return Ok(()) };
         packs.take_out(pack, false, &|value| places.contains(&value.place))?;
         let mut state = self.0.lock();

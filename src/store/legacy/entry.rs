@@ -23,8 +23,8 @@ impl Layout {
         if let Layout::Packed(_, place) = self { Some(place) } else { None }
     }
 
-    /// Returns the path of a storage key's file below the fsdir, or the name of its pack. `None` if the key
-    /// is not usable as a file name.
+    /// Returns the path, below the fsdir, of the file that holds `storage_key` in this layout. For a packed value,
+    /// returns the name of the pack's values file. Returns `None` if the key is not usable as a file name.
     pub fn path(self, storage_key: &StorageKey) -> Option<Vec<u8>> {
         let bytes = storage_key.as_bytes();
         match self {
@@ -57,22 +57,22 @@ pub struct LegacyFile {
 pub enum Why {
     /// A symbolic link.
     Symlink,
-    /// A symbolic link that replaces a record or a directory of records, and may lead to values.
+    /// A symbolic link where Mooncake expects a record or a directory of records, so there may be values behind it.
     Linked,
     /// A device, socket or FIFO.
     Special,
     /// A directory that belongs to no layout. Its contents were not read.
     Directory,
-    /// An unknown directory in a tree with no sign of any layout. The wrong path may have been given, so it
-    /// may hold values.
+    /// An unknown directory in a tree that shows no sign of any Mooncake layout. The user may have given the wrong
+    /// path, so the unknown directory may hold values.
     Unlike,
-    /// A file of a Mooncake backend that is not read in this mode.
+    /// A pack file that fencefs does not read, such as the offset allocator's pool in an attached directory.
     Unread(Pack, Part),
     /// A pack's values file whose index file is missing.
     NoIndex(Pack),
     /// A pack's index file whose values file is missing.
     NoValues(Pack),
-    /// Values whose index cannot be read.
+    /// A pack's values file whose index file cannot be read.
     BadIndex(Pack, Malformed),
     /// A file whose path belongs to no layout.
     Stranger,
@@ -118,7 +118,8 @@ impl Why {
         match self {
             Why::Unread(_, part) => *part == Part::Values,
             Why::BadIndex(_, why) if bucket::unknown_field(*why).is_some() => true,
-            // Mooncake itself deletes a bucket that it cannot read.
+            // Of packs without a usable index, only the pool counts: Mooncake itself deletes a bucket that it cannot
+            // read.
             Why::NoIndex(pack) | Why::BadIndex(pack, _) => *pack == Pack::Pool,
             Why::Linked | Why::Unlike | Why::Mount | Why::Unowned(_) => true,
             Why::Symlink
@@ -219,8 +220,8 @@ pub struct Rejected {
 /// An entry found by a walk of a Mooncake directory.
 #[derive(Debug)]
 pub enum TreeEntry {
-    /// A valid record that no other record of its key shadows.
+    /// A valid legacy file that is not superseded by another file with the same key.
     Record(LegacyFile),
-    /// An entry that is invalid or shadowed.
+    /// An entry that is invalid, or is superseded by another file with the same key.
     Rejected(Rejected),
 }

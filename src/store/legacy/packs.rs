@@ -1,8 +1,9 @@
 //! Packs: Mooncake's files that hold many values. These are buckets, and the pool of the offset allocator.
 //!
-//! A key's current value is the one in the latest bucket, or with the highest sequence number, so all indexes
-//! must be read first. Only a digest and a position are kept for each key. A value is served only if its key
-//! precedes it in the file, so an outdated position finds nothing.
+//! A key may occur several times. Its current value is the one in the latest bucket or, in the pool, the one with the
+//! highest sequence number, so all indexes must be read before any look-up. Only a digest and a position are kept in
+//! memory for each key. Before a value is served, the key stored just ahead of it in the file is compared with the
+//! requested key, so an outdated position finds nothing rather than a wrong value.
 
 use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
@@ -47,9 +48,10 @@ pub(in crate::store) struct Packs {
     pub(super) dir: Dir,
     /// The path from the fsdir to `dir`: empty, or `../`.
     way: &'static str,
-    /// Whether the packs are attached, and so may be changed.
+    /// Whether the directory is attached, so that fencefs may change its packs. An import only reads them.
     in_place: bool,
-    /// The store's spare blocks, once it has attached the directory.
+    /// The store's spare disk blocks, which are released to let a bucket change on a full disk. Set when the directory
+    /// is attached.
     pub(super) spare: Spare,
     known: OnceLock<Box<[IndexedValue]>>,
     /// Deleted values whose bytes are still in their bucket, because they are open or freeing them failed.
@@ -77,8 +79,8 @@ impl Packs {
         }
     }
 
-    /// Keeps Mooncake from starting on the directory while the result is open; `None` without a lock file. The lock is shared,
-    /// so that imports do not exclude each other.
+    /// Takes Mooncake's lock file, which keeps Mooncake from starting on the directory while the returned file is open.
+    /// Returns `None` if there is no lock file. The lock is shared, so that several imports can run at once.
     pub(super) fn lock_out_mooncake(&self) -> Result<Option<File>> {
         let Some(file) = self.dir.read_file(LOCK_FILE)? else { return Ok(None) };
         match file.try_lock_shared() {
@@ -144,7 +146,7 @@ impl Packs {
         Ok(self.list_unread()?.is_empty())
     }
 
-    /// Opens a file of a pack; `None` where it is gone.
+    /// Opens the values file or the index file of a pack. Returns `None` if the file is gone.
     pub(super) fn open(&self, pack: Pack, part: Part) -> Result<Option<(File, Attr)>> {
         let Some(file) = self.dir.read_file(pack.name(part))? else { return Ok(None) };
         let attr = os::stat_unsettled(&file)?;
@@ -211,7 +213,7 @@ impl Packs {
         let mut known = jobs::run(walkers, packs, read, &mut |_| {})?.concat();
         known.sort_unstable_by(|a, b| b.cmp(a));
         known.dedup_by_key(|value| value.digest);
-        // Another thread may have set it first.
+        // Ignore a failure to set `known`: it means that another thread has loaded the indexes first.
         drop(self.known.set(known.into()));
         Ok(())
     }

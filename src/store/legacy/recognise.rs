@@ -27,7 +27,8 @@ fn backend_of(dir: &Dir, fsdir: &Path) -> Result<Option<&'static str>> {
     Ok(None)
 }
 
-/// Returns advice on which path to give instead, if `dir` is an fsdir or contains a storage directory.
+/// Returns advice on which path to give instead of `dir`, if `dir` is one level too deep (it is the fsdir, inside the
+/// storage directory) or one level too high (it contains the storage directory).
 pub(super) fn below(dir: &Dir, fsdir: &Path) -> Result<Option<String>> {
     let dirs: Vec<_> = entries_of(dir)?.into_iter().filter(|entry| entry.kind == EntryType::Dir).collect();
     let is_level = |name: &[u8]| Shards::MANY.is_level(name) || matches!(name, [b'a'..=b'p']);

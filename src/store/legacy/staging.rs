@@ -7,11 +7,12 @@ use crate::format::legacy::STAGING;
 use crate::os::{Dir, EntryType};
 use crate::store::record_file::is_obstacle;
 
-/// The depth to which the staging directory is emptied. Mooncake nests less deeply.
+/// The staging directory is emptied down to this many levels of subdirectories, which is more than Mooncake creates.
 const LEVELS: usize = 8;
 
 impl Attached {
-    /// Empties Mooncake's staging directory. A read-only filesystem or an obstacle is not an error.
+    /// Empties Mooncake's staging directory. It is not an error if the filesystem is read-only, or if something
+    /// unexpected, such as a symbolic link or a mount point, is in the way.
     pub(super) fn empty_staging(&self) -> Result<()> {
         let emptied = match self.tree.fsdir().read_dir(STAGING) {
             Ok(Some(dir)) => empty(&dir, LEVELS),
@@ -19,7 +20,7 @@ impl Attached {
             Err(e) => Err(e),
         };
         match emptied {
-            // The scan reports whatever is left.
+            // Leave the files in place. The scan that follows reports a staging directory that is not empty.
             Err(e) if is_obstacle(&e) || e.errno() == libc::EROFS => Ok(()),
             done => done.map_err(|e| e.context(self.tree.display_path(STAGING.as_bytes()))),
         }

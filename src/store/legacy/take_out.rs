@@ -3,12 +3,13 @@
 //! | step | what | when it fails, or the process dies |
 //! |---|---|---|
 //! | `bucket.index` | write the index without the deleted values, beside the old one | no value is deleted |
-//! | `bucket.rename` | rename it onto the old one | no value is deleted |
-//! | `bucket.erase` | instead of both, on a full disk: overwrite their keys in the index with zeros | each value is either intact or deleted |
+//! | `bucket.rename` | rename the new index over the old one | no value is deleted |
+//! | `bucket.erase` | on a full disk, instead of the two steps above: zero the deleted keys in the old index | each value is either intact or deleted |
 //! | `bucket.punch` | sync, then punch out the keys and values that the index does not list | the values are deleted; the bucket's next change, or the next start, frees their space |
 //!
-//! At each moment the two files are a bucket that Mooncake reads. A bucket without values is unlinked. A value that is open
-//! is locked, and keeps its bytes until a later change of its bucket, or the next start.
+//! After every step, the index file and the values file still form a bucket that Mooncake can read. A bucket with no
+//! values left is unlinked. A reader holds a range lock on the value that it has open, so that value's bytes are not
+//! freed until a later change of its bucket, or the next start.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -35,8 +36,8 @@ pub(in crate::store) struct Taken {
 }
 
 impl Packs {
-    /// Deletes the values that `is_selected` selects from a bucket. With `tidy`, also frees the gaps that earlier
-    /// daemons left.
+    /// Deletes the values that `is_selected` selects from a bucket. With `tidy`, also frees the space of values that
+    /// earlier daemons deleted from the index but did not punch out.
     pub(in crate::store) fn take_out(
         &self,
         pack: Pack,
@@ -46,15 +47,15 @@ impl Packs {
         self.take_out_in_steps(pack, tidy, is_selected)?.outcome
     }
 
-    /// Like [`Packs::take_out`], but an error in the outcome means that the values are deleted, and only the
-    /// sync or the freeing of their space failed.
+    /// Like [`Packs::take_out`], but tells two kinds of failure apart. An error inside the returned `Applied`, unlike
+    /// an outer error, means that the values are deleted and only the sync or the freeing of their space failed.
     pub(in crate::store) fn take_out_in_steps(
         &self,
         pack: Pack,
         tidy: bool,
         is_selected: &dyn Fn(&Packed) -> bool,
     ) -> Result<Applied<Taken>> {
-        // One bucket changes at a time.
+        // Holding this lock throughout ensures that only one bucket is changed at a time.
         let mut unfreed = self.unfreed.lock();
         let (Some((index, of_index)), Some((_, attr))) =
             (self.open(pack, Part::Index)?, self.open(pack, Part::Values)?)
@@ -78,12 +79,14 @@ impl Packs {
         if !tidy && gone.is_empty() && !unfreed.get(&pack).is_some_and(|left| left.iter().any(is_selected)) {
             return Ok(Applied { outcome: Ok(Taken::default()) });
         }
-        // From here on, an error may leave the values out of the index but their bytes in the bucket.
+        // From here on, an error may leave the values deleted from the index with their bytes still in the bucket. List
+        // them as unfreed first, so that a later call frees their space.
         let left = unfreed.entry(pack).or_default();
         left.extend(gone);
         left.sort_unstable_by_key(|value| value.place);
         left.dedup();
-        // An earlier attempt may have failed before it changed the index.
+        // Never free a value that stays in the index. An earlier call may have listed it and then failed to change the
+        // index.
         left.retain(|value| kept.binary_search_by_key(&value.place, |kept| kept.place).is_err());
         let unfinished = pack.name(Part::Index) + UNFINISHED;
         self.dir.unlink(&unfinished)?;
@@ -97,7 +100,8 @@ impl Packs {
             }
         }
         if !left.is_empty() || !gaps(&kept, &[], attr.size_bytes).is_empty() {
-            // Bytes that are freed before the index is durable would be served as zeros after a loss of power.
+            // Sync the index before freeing any bytes. Otherwise a power loss could bring back the old index, and the
+            // freed values would be served as zeros.
             let synced = os::sync_data(&index).and_then(|()| self.dir.sync());
             if let Err(e) = synced.and_then(|()| self.free(pack, &attr, tidy, &kept, left)) {
                 return Ok(Applied { outcome: Err(e) });
@@ -110,7 +114,7 @@ impl Packs {
         Ok(Applied { outcome: Ok(Taken { values, is_open }) })
     }
 
-    /// Replaces a bucket's index by one of the values that stay.
+    /// Replaces a bucket's index with a new index that lists only the values in `kept`.
     fn replace_index(&self, pack: Pack, old: &Attr, kept: &[Packed]) -> Result<()> {
         let (name, new) = (pack.name(Part::Index), pack.name(Part::Index) + UNFINISHED);
         step!("bucket.index");
@@ -126,7 +130,8 @@ impl Packs {
         self.dir.rename(&new, &self.dir, &name, RenameHow::Replace)
     }
 
-    /// Erases entries of an index in place, which needs no free block or inode.
+    /// Deletes entries from a bucket's index by overwriting their keys with zeros. Unlike replacing the index, this
+    /// needs no free block or inode.
     fn erase_keys(&self, pack: Pack, keys: &[Span]) -> Result<()> {
         let name = pack.name(Part::Index);
         let Some(index) = self.dir.open_file(&name, true)? else { return Ok(()) };
@@ -138,8 +143,8 @@ impl Packs {
         Ok(())
     }
 
-    /// Punches out the values in `unfreed` that are not open, and drops them from the list. With `tidy`,
-    /// punches out every other gap too.
+    /// Punches holes for the values in `unfreed` that no reader has open, and drops those values from the list. With
+    /// `tidy`, also punches out every other range that belongs to no kept or open value.
     fn free(
         &self,
         pack: Pack,
@@ -170,7 +175,7 @@ impl Packs {
             }
         }
         *unfreed = open;
-        // Restore the file's times, which give the age of the remaining values.
+        // Punching holes changed the file's times. Restore them, because they give the age of the remaining values.
         os::set_times(&file, SetTime::At(attr.atime), SetTime::At(attr.mtime))?;
         Ok(())
     }
@@ -200,7 +205,8 @@ impl Packs {
         let Some(pack) = packs.first() else { return Ok(()) };
         let file = match self.dir.open_file(pack.name(Part::Values), true) {
             Ok(Some(file)) => file,
-            // The bucket is not writable. Each deletion will report that itself.
+            // The bucket is not writable, so the test cannot run. Accept the directory: each deletion will report its
+            // own error.
             Err(e) if matches!(e.errno(), libc::EROFS | libc::EACCES) => return Ok(()),
             opened => return opened.map(drop),
         };
@@ -211,14 +217,14 @@ impl Packs {
                 "its filesystem cannot punch holes in files, so nothing could be evicted from its buckets \
                  (copy them into a store with fencefs import)",
             )),
-            // btrfs can punch holes, but not on a full disk.
+            // A full disk does not mean that hole punching is unsupported: btrfs needs free space to punch a hole.
             Err(e) if e.is_full_disk() => Ok(()),
             done => done,
         }
     }
 }
 
-/// The parts of a bucket that belong to no value that is kept or open.
+/// Returns the byte ranges of a bucket's values file that belong to no value in `kept` or `open`.
 fn gaps(kept: &[Packed], open: &[Packed], file_bytes: u64) -> Vec<Span> {
     let mut used: Vec<_> = kept.iter().chain(open).map(|v| (v.place.key_at, v.place.value.end())).collect();
     used.sort_unstable();

@@ -1,9 +1,8 @@
 //! Reads a Mooncake directory. Each entry is either a validated record or is rejected with a reason.
 //!
-//! Reading changes nothing, follows no symbolic link and enters no other filesystem. A record is valid only
-//! if the key inside it matches its path. Of two records of one key the canonical one takes precedence,
-//! whatever the order of the walk. A read error ends the walk and names the path, so no entry is skipped
-//! silently.
+//! Reading changes nothing, follows no symbolic link and enters no other filesystem. A record is valid only if the key
+//! inside it matches its path. If a key has two records, the one in the canonical layout takes precedence, whichever
+//! the walk finds first. A read error ends the walk and names the path, so no entry is skipped silently.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -33,7 +32,8 @@ pub struct Tree {
     tenants: TenantMap,
     /// The files that hold many values each, such as buckets.
     packs: Packs,
-    /// The packs in the parent directory, if the fsdir has packs too. They are reported but not read.
+    /// The packs in the fsdir's parent directory. Set only if the fsdir has packs of its own, in which case the
+    /// parent's packs are reported but not read.
     above: Option<Packs>,
     _mooncake_lock: Option<File>,
 }
@@ -50,8 +50,8 @@ enum Verdict {
 }
 
 impl Tree {
-    /// Opens Mooncake's storage directory `dir` for reading, whichever backend wrote it. Files of single keys
-    /// are in its subdirectory `fsdir`, or in `dir` itself if it has that name.
+    /// Opens Mooncake's storage directory `dir` for reading, whichever backend wrote it. Files that hold one key each
+    /// are expected in the subdirectory `fsdir`, or in `dir` itself if `dir` is named `fsdir`.
     pub fn open(dir: &Path, fsdir: &Path, tenants: TenantMap) -> Result<Tree> {
         Tree::open_packs(dir, fsdir, tenants, false)
     }
@@ -71,7 +71,7 @@ impl Tree {
         Tree::open_packs(dir, fsdir, tenants, true)
     }
 
-    /// Lets changes of buckets use a store's spare blocks.
+    /// Lets changes to buckets release the store's spare blocks when the disk is full.
     pub(super) fn use_spare(&mut self, spare: &Spare) {
         self.packs.spare = spare.clone();
     }
@@ -103,7 +103,7 @@ impl Tree {
             });
         };
         let place = |dir: &Dir| dir.attr().map(|attr| (attr.dev, attr.ino));
-        // The fsdir may be ".": then its packs must not be listed twice.
+        // If the fsdir is ".", it is the storage directory itself, and its packs must not be listed twice.
         let (packs, above) = if place(&opened)? == place(&above)? {
             (packs, None)
         } else if open(&at, "")?.is_empty()? {
@@ -155,7 +155,8 @@ impl Tree {
 
     /// Formats a path relative to the fsdir as a full path, for messages.
     pub fn display_path(&self, at: &[u8]) -> String {
-        // Without the "." of an fsdir that is the storage directory itself.
+        // Collecting the components drops the trailing "." that the path has if the fsdir is the storage directory
+        // itself.
         let path: PathBuf = self.path.components().collect();
         match (at.strip_prefix(b"../"), path.parent()) {
             (Some(beside), Some(above)) => format!("{}/{}", above.display(), beside.escape_ascii()),
@@ -333,8 +334,8 @@ fn no_directory(path: &Path, dir: &Dir, fsdir: &Path) -> Result<Error> {
     Ok(Error::new(Kind::NotFound, format!("{} is not a Mooncake storage directory: {hint}", path.display())))
 }
 
-/// Returns whether `entry` is a shard directory of the canonical layout or, without `canonical`, of the
-/// legacy one.
+/// Returns whether `entry` is a shard directory of the canonical layout (if `canonical` is true) or of the legacy
+/// layout (if it is false).
 fn is_level(entry: &DirEntry, canonical: bool) -> bool {
     entry.kind == EntryType::Dir
         && if canonical {
@@ -347,7 +348,7 @@ fn is_level(entry: &DirEntry, canonical: bool) -> bool {
 struct TreeWalk<'a> {
     tree: &'a Tree,
     visit: Visit<'a>,
-    /// There may be records in the canonical layout.
+    /// The fsdir has shard directories of the canonical layout. If it has none, look-ups in that layout are skipped.
     canonical: bool,
     /// The fsdir has shard directories of either layout.
     has_levels: bool,
@@ -392,7 +393,8 @@ impl TreeWalk<'_> {
         Ok(())
     }
 
-    /// Opens a directory and lists it; `None` where it vanished, or cannot be entered.
+    /// Opens and lists the directory `name`. Returns `None` if it has vanished, or if it cannot be entered, which is
+    /// reported as a rejected entry.
     fn list(&self, above: &Dir, at: &[u8], name: &[u8]) -> Result<Option<(Dir, Vec<DirEntry>)>> {
         let path = below(at, name);
         let list = || -> Result<Option<(Dir, Vec<DirEntry>)>> {

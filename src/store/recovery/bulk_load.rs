@@ -1,7 +1,7 @@
 //! Loads the records that a start has scanned into the index, in one step after all scans have succeeded.
 //!
-//! The scans deliver batches in any order. Directories are linked first, parents before children, then
-//! values, coldest first.
+//! The scans deliver batches in any order. Directories are linked first, parents before children. Values follow in
+//! eviction order, starting with the value to evict first (the coldest).
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -18,7 +18,8 @@ use crate::store::index::home::TenantEpoch;
 use crate::store::index::recounts::is_allocated_ahead;
 use crate::store::index::{DirAttr, Directory, Index, NodeId};
 
-/// Returns a record's ctime in nanoseconds, raised if needed so that it sorts after every rank.
+/// Returns a record's ctime in nanoseconds, as its sort key for eviction. The result is at least `NO_RANK`, so that the
+/// record sorts after every record that has a position in the saved eviction order.
 fn changed(attr: &Attr) -> u64 {
     let sec = u64::try_from(attr.ctime.sec).unwrap_or(0);
     sec.saturating_mul(1_000_000_000).saturating_add(attr.ctime.nsec.into()).max(NO_RANK.into())
@@ -39,11 +40,13 @@ pub(in crate::store) struct ScannedRecord<'a> {
     pub(in crate::store) saved_rank: SavedRank,
 }
 
-/// A scanned record in compact form. A start holds one for each key, in addition to the index.
+/// A scanned record in compact form. It must be small, because a start keeps one for every key in memory while it also
+/// builds the index.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LoadRow {
     blocks: u64,
-    /// The sort key for eviction: the saved rank or, without one, the ctime, which sorts after all ranks.
+    /// The sort key for eviction; the lowest is evicted first. It is the record's position in the saved eviction order
+    /// or, if the record has none, its ctime, which sorts after all positions.
     warmth: u64,
     /// The offset of the key in `Batch::keys`.
     at: u32,
@@ -134,7 +137,8 @@ impl Batch {
         Ok(())
     }
 
-    /// Sorts the complete batch for [`coldest_first`], and frees spare capacity.
+    /// Sorts the batch's values into eviction order, as [`coldest_first`] requires, and frees unused capacity. Call it
+    /// after the last `push`.
     pub(in crate::store) fn finish(&mut self) {
         self.values.sort_unstable_by_key(|row| (row.warmth, row.at));
         self.keys.shrink_to_fit();
@@ -166,8 +170,8 @@ impl Store {
                 );
             }
         }
-        // Create all implied directories before any value. If a key is both a value and a directory, the
-        // directory then always gets the path.
+        // Create the parent directories of all values before linking any value. If a path is both a value's key and a
+        // directory, this ensures that the directory gets the path.
         for (batch, row) in batches.iter().flat_map(|b| b.values.iter().map(move |row| (b, row))) {
             directory_of(&mut index, batch, &Key::new(batch.key(row))?, None)?;
         }
@@ -178,8 +182,8 @@ impl Store {
     }
 }
 
-/// Merges the values of the sorted `batches`, coldest first: those in the saved eviction order, then the rest
-/// by ctime.
+/// Merges the values of the sorted `batches` into eviction order, next victim first. Values that the saved eviction
+/// order lists come first, followed by the rest in order of ctime.
 fn coldest_first(batches: &[Batch]) -> impl Iterator<Item = (&Batch, &LoadRow)> {
     debug_assert!(batches.iter().all(|b| b.values.is_sorted_by_key(|row| (row.warmth, row.at))));
     let next = |batch: usize, n: usize| Some(Reverse((batches[batch].values.get(n)?.warmth, batch, n)));
@@ -191,8 +195,9 @@ fn coldest_first(batches: &[Batch]) -> impl Iterator<Item = (&Batch, &LoadRow)> 
     })
 }
 
-/// Returns the parent directory of `key`, and creates missing directories on the way. If `own` is given,
-/// `key` is a directory record, and that directory is returned. `None` if the key is not a valid path.
+/// Returns the parent directory of `key`, and adds any missing ancestors to the index. If `own` is given, `key` names a
+/// directory and `own` is its record: that directory itself is added and returned. Returns `None` if the key is not a
+/// valid path.
 fn directory_of(index: &mut Index, batch: &Batch, key: &Key, own: Option<&DirRow>) -> Result<Option<NodeId>> {
     let Some(path) = key.path() else { return Ok(None) };
     let mut at = index.tenants[batch.tenant_epoch.number as usize].node;

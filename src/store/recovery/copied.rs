@@ -1,7 +1,7 @@
 //! Detects a store that was copied without extended attributes, and so has its values but not their keys.
 //!
-//! Every daemon leaves attributes on the data directory. If that has none, and no record has one either, the
-//! store is such a copy. It is refused before anything is changed, because a start would treat all its
+//! Every daemon leaves extended attributes on the data directory. If neither the data directory nor any record has one,
+//! the store is such a copy. The store is then refused before anything is changed, because a start would treat all its
 //! records as damaged.
 
 use std::path::Path;
@@ -14,7 +14,8 @@ use crate::store::disk::record_attribute::read_record_attribute;
 
 /// The prefix of all extended attributes of a store.
 const PREFIX: &str = "user.fencefs";
-/// The search ends after this many records without an attribute.
+/// After finding this many records without their extended attribute, and none with it, conclude that all records lack
+/// it.
 const ENOUGH: usize = 1000;
 
 /// Fails if the store was copied without its extended attributes.
@@ -22,7 +23,7 @@ pub(super) fn refuse_without_attributes(store: &Dir, path: &Path) -> Result<()> 
     let Some(data) = store.read_dir(layout::DATA)? else { return Ok(()) };
     match os::xattr_list(&data) {
         Ok(names) if names.iter().any(|name| name.starts_with(PREFIX)) => return Ok(()),
-        // A filesystem without extended attributes gets its own error later.
+        // The filesystem has no extended attributes at all. A later check reports that with a more fitting error.
         Err(e) if e.kind() == Kind::Unsupported => return Ok(()),
         names => names?,
     };
@@ -48,7 +49,7 @@ pub(super) const HOW: &str =
 /// Returns whether any record has its attribute. Counts those without in `bare`, and gives up at [`ENOUGH`].
 fn has_a_record(data: &Dir, bare: &mut usize) -> Result<bool> {
     let Some(tenants) = data.read_dir(layout::TENANTS)? else { return Ok(false) };
-    // Tenant, epoch, and both levels of a shard.
+    // Walk the tree depth first. Records are four directories down: tenant, epoch, and two levels of shards.
     let mut todo = vec![(tenants, 0)];
     while let Some((dir, depth)) = todo.pop() {
         for entry in dir.entries()? {

@@ -12,8 +12,8 @@ use crate::store::removal::evidence::{self, cut};
 /// The first bytes of the file.
 const MAGIC: &[u8; 16] = b"FENCEFS-PROVEN1\n";
 
-/// Parses the evidence file into the group sums of each epoch directory. `None` if it is truncated or has
-/// another format.
+/// Parses the evidence file. Returns, for each tenant and epoch, the evidence sum of each group of records. Returns
+/// `None` if the file is truncated or has another format.
 fn decode(bytes: &[u8]) -> Option<HashMap<(Tenant, Epoch), HashMap<u16, u64>>> {
     let mut rest = bytes.strip_prefix(MAGIC)?;
     let mut found = HashMap::new();
@@ -28,7 +28,8 @@ fn decode(bytes: &[u8]) -> Option<HashMap<(Tenant, Epoch), HashMap<u16, u64>>> {
 }
 
 impl Store {
-    /// Saves every tenant's ownership evidence, since a start from the checkpoint reads no records.
+    /// Saves every tenant's ownership evidence. A start that loads the checkpoint reads no records, so it could not
+    /// rebuild the evidence itself.
     pub(in crate::store) fn write_evidence(&self) -> Result<()> {
         let mut bytes = MAGIC.to_vec();
         for tenant_epoch in self.records().tenant_epochs_in(&Scope::Global) {

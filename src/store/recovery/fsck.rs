@@ -1,5 +1,5 @@
-//! Checks an unmounted store, and makes the repairs that lose nothing a mount would serve. Findings go to a
-//! callback; nothing is printed here.
+//! Checks an unmounted store, and optionally repairs it. No repair loses data that a mount would serve. Findings go to
+//! a callback; nothing is printed here.
 //!
 //! INVARIANT: each repair is one rename, unlink, rmdir or attribute change, and leaves a store that the next
 //! check or a mount can continue from. The ledger is read from a copy and never written.
@@ -44,7 +44,7 @@ pub enum FsckIssue {
     Superblock,
     /// The ledger is missing, damaged, another store's, or older than the data.
     Ledger,
-    /// An epoch directory below the applied generation.
+    /// An epoch directory that should be gone, because it is older than the last removal applied to its tenant.
     Epoch,
     /// An unfinished directory rename that predates the tenant's last removal.
     Rename,
@@ -68,7 +68,7 @@ pub enum FsckIssue {
     Special,
     /// A file that was quarantined earlier.
     Quarantined,
-    /// A key that is a value and a directory.
+    /// A key that exists both as a value and as a directory.
     Duplicate,
     /// An epoch directory that a pending removal will delete.
     Pending,
@@ -223,7 +223,7 @@ pub fn check(root: &Path, options: FsckOptions, report: &dyn Report) -> Result<F
         let before = ledger.as_ref().filter(|ledger| ledger.pending.is_empty());
         let before = before.and_then(|_| count_at_stop(&held.dir, &data, superblock.storage_id));
         if check.repair {
-            // Repairs invalidate the checkpoint.
+            // Remove the mark that makes the checkpoint valid, because repairs would leave the checkpoint out of date.
             take_mark(&data)?;
         }
         check.data(&data, ledger.as_ref())?;
@@ -365,7 +365,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Reports missing records, if the check found fewer than the `before` of the last clean stop.
+    /// Reports missing records if the check found fewer than `before`, the number of records at the last clean stop.
     fn report_missing(&self, before: u64) {
         let FsckSummary { records, errors, .. } = self.sums.summary();
         if let Some(gone @ 1..) = before.checked_sub(records + errors)
@@ -545,7 +545,7 @@ impl Check<'_> {
     }
 
     fn noted_rename(&self, top: &Dir, tenant: &Tenant, epoch: Epoch, shown: &str) -> Result<()> {
-        // The walk of the records reports a directory that cannot be opened.
+        // If the epoch directory cannot be opened, report nothing here: the walk over its records reports that error.
         let Ok(Some(dir)) = top.open_dir_if_any(epoch.to_string()) else { return Ok(()) };
         let at = EpochDir { dir: &dir, tenant, shards: self.shards, shown };
         if let Some(NotedRename::Leftover) = NotedRename::read(&at, epoch, &self.walkers())? {
@@ -587,7 +587,7 @@ impl Check<'_> {
         self.serial.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// The fail point before each repair.
+    /// Marks the point before each repair at which tests can inject a failure.
     fn step(&self) -> Result<()> {
         step!("fsck.repair");
         Ok(())
@@ -601,7 +601,7 @@ impl Check<'_> {
     }
 }
 
-/// The directories into which repairs move files, where they exist.
+/// The directories into which repairs move files. Each is `None` if it is missing or cannot be opened.
 struct FsckPlaces<'a> {
     quarantine: Option<&'a Dir>,
     trash: Option<&'a Dir>,
@@ -723,7 +723,8 @@ impl Visitor for EpochCheck<'_> {
     fn stranger(&self, dir: &Dir, name: &[u8], at: &str, why: &str) -> Result<()> {
         let attr = dir.stat(name)?;
         let here = |d: &Digest| at.ends_with(&format!("/{}", self.check.shards.path(*d)));
-        // A file with a record's name and place is a bad record. A mount would quarantine it too.
+        // A regular file that is named like a record and lies in the matching shard counts as a bad record, not as a
+        // foreign file. A mount would quarantine it too.
         if let Some(digest) = Digest::parse(name).filter(here)
             && attr.is_some_and(|a| a.is_file())
         {

@@ -1,7 +1,7 @@
 //! Opens or creates the ledger's file at a start.
 //!
-//! Removals must work on a full disk, and the ledger records them. So its file is written in place, even on a
-//! copy-on-write filesystem (btrfs).
+//! Removals must work on a full disk, and each removal writes to the ledger. So the ledger's file is overwritten in
+//! place, which needs no free space, even on a copy-on-write filesystem (btrfs).
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -55,8 +55,8 @@ pub(super) fn open_ledger(root: &Dir, path: &Path, storage_id: Uuid) -> Result<A
     })
 }
 
-/// Replaces a copy-on-write ledger file, left by an earlier version or a copy, with one that is written in
-/// place. If that fails, the old file stays in use.
+/// If the ledger file is copy-on-write, replaces it with a file that is overwritten in place. An earlier fencefs
+/// version, or copying the store, may have left such a file. If the replacement fails, the old file stays in use.
 fn disable_copy_on_write(root: &Dir, found: &File) {
     let replaced = os::is_moved_by_changes(found).and_then(|is_moved| {
         if !is_moved {

@@ -25,8 +25,8 @@ use crate::store::writing::Writes;
 use crate::store::{Store, evict, legacy};
 
 impl Store {
-    /// Recovers a store. The scopes that are `pending` stay closed and unscanned until [`Store::open_scope`].
-    /// `progress` is called with a phase and a count.
+    /// Opens and recovers a store. Tenants covered by the `pending` removals are not scanned, and their fences stay
+    /// closed until [`Store::open_scope`]. `progress` is called with a phase and a count.
     pub fn open(
         root: StoreRoot,
         settings: &StoreSettings,
@@ -70,7 +70,7 @@ impl Store {
         store.recover(stop, progress)?;
         store.resume_horizon()?;
         store.capacity().ttls().start_round();
-        // A wrong usage count is no reason to refuse the start.
+        // If this fails, only the usage count is wrong, so note the error and let the start continue.
         if let Err(e) = store.removing().count_removed() {
             store.errors.note_error(format!("cannot count the bytes that removals have yet to delete: {e}"));
         }

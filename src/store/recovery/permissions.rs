@@ -25,7 +25,7 @@ pub(super) fn check_owner(store: &Dir, path: &Path) -> Result<()> {
         let Some(attr) = store.stat(name)? else { continue };
         let path = path.join(name);
         belongs_to_us(&attr, &path)?;
-        // Do not chmod the file: it may be a hard link to a file outside the store.
+        // Refuse the store instead of fixing the mode: the file may be a hard link to a file outside the store.
         if attr.is_file() && attr.mode & 0o022 != 0 {
             let sentence = format!(
                 "other users may write to {0}, which fencefs must be able to trust: if nobody has changed \
@@ -38,8 +38,8 @@ pub(super) fn check_owner(store: &Dir, path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Removes group and other write access to the store's directory, and all their access to `data`. A `chmod
-/// -R` or a volume's defaults may have granted it. Values must be reached only through the mount.
+/// Takes write access to the store's directory, and all access to `data`, away from the group and from other users, so
+/// that values can be reached only through the mount. A `chmod -R` or a volume's defaults may have granted such access.
 pub(super) fn restrict_modes(store: &Dir, path: &Path) -> Result<()> {
     restrict(store, 0o022, path)?;
     let data = store.open_dir_if_any(layout::DATA)?;
@@ -75,7 +75,8 @@ fn restrict(dir: &Dir, denied: u32, path: &Path) -> Result<()> {
                 path.display()
             )
         }
-        // The sticky bit already keeps other users from replacing the store's files.
+        // A failed chmod is acceptable if the sticky bit is set, which keeps other users from replacing the store's
+        // files.
         Err(_) if was & libc::S_ISVTX != 0 => {}
         Err(e) => return Err(e.context(format!("other users may write to {}", path.display()))),
     }

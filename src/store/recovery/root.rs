@@ -1,9 +1,9 @@
 //! The root directory of a store before recovery: its lock, format file, identity and ledger.
 //!
-//! INVARIANT: a new store gets its format file first, then its ledger, then `data`. So a store with data had
-//! a ledger. A missing or damaged ledger is never recreated, because it records the removals. Nor is `data`
-//! recreated once the store has been opened. A start that is refused for either reason has changed only the
-//! lock file.
+//! INVARIANT: a new store gets its format file first, then its ledger, then `data`. So a store that has `data` must
+//! once have had a ledger. A missing or damaged ledger is never recreated, because the record of removals would be
+//! lost. A missing `data` is not recreated either, once the store has been opened. A start that refuses the store
+//! because of its ledger or a missing `data` has changed only the lock file.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
@@ -36,7 +36,7 @@ pub struct StoreRoot {
     ledger: Arc<Database>,
     /// How records are spread over the shards of an epoch directory.
     pub(in crate::store) shards: Shards,
-    /// Whether the store's format lets a record note that it was synced.
+    /// Whether the store's format version allows a record to carry a flag saying that the record was synced to disk.
     pub(in crate::store) notes_syncs: bool,
     pub(in crate::store) spare: Spare,
     /// XXH3-64 of the format file.
@@ -67,7 +67,8 @@ impl StoreRoot {
         let missing: Vec<&Path> = root.ancestors().take_while(is_missing).collect();
         let opened = StoreRoot::lock_or_begin(root, check_removals);
         if opened.is_err() {
-            // Remove the directories created for the refused store, as far as they are empty.
+            // The store could not be opened, so remove the directories that this call created, provided that they are
+            // empty.
             missing.iter().take_while(|dir| std::fs::remove_dir(dir).is_ok()).for_each(drop);
         }
         opened.map_err(|e| if e.errno() == libc::EROFS { on_read_only_disk(root) } else { e })
@@ -113,13 +114,13 @@ impl StoreRoot {
         Ok(decode(&text, root)?.storage_id)
     }
 
-    /// Notes on the lock file whether the store was closed cleanly. The process that unmounts has no other
-    /// way to find out.
+    /// Records in an attribute of the lock file whether the store was closed cleanly. The process that asked for the
+    /// unmount has no other way to learn that.
     pub(in crate::store) fn note_closed(&self, closed: bool) {
         let (word, mode) = if closed { (b"1", XattrMode::Replace) } else { (b"0", XattrMode::Set) };
         if let Err(e) = self.spare.retry(|| os::xattr_set(&self._lock, layout::CLOSED_XATTR, word, mode)) {
             log::debug!("cannot record whether the store is closed: {e}");
-            // A missing note is better than an outdated one.
+            // Remove the attribute, so that nobody reads the outdated value as the current state.
             drop(os::xattr_remove(&self._lock, layout::CLOSED_XATTR));
         }
     }
@@ -236,7 +237,8 @@ impl LockedRoot {
         copied::refuse_without_attributes(&dir, &path)?;
         let (lock, is_read_only) = match take_lock(&dir, &path) {
             Err(e) if e.errno() == libc::EROFS => {
-                // The store may still be in use through another, writable mount.
+                // The filesystem is read-only here, but a daemon may be using the store through another, writable
+                // mount. So still take the lock, on a read-only descriptor.
                 let file = dir.open_file(layout::LOCK, false)?;
                 file.iter().try_for_each(|file| lock_or_name_holder(file, &path))?;
                 (file, true)
@@ -274,7 +276,7 @@ impl LockedRoot {
         let asked = match storage.asked_elsewhere()? {
             Some(asked) => asked,
             None => match LocalLedger::new(database).poll(storage_id) {
-                // It never registered, so it was never asked to remove anything.
+                // The store never registered with the ledger, so no removal was ever requested of it.
                 Err(e) if e.kind() == Kind::NotFound => Vec::new(),
                 polled => polled?.into_iter().map(|p| (p.scope, p.generation)).collect(),
             },
@@ -311,7 +313,8 @@ fn take_lock(root: &Dir, path: &Path) -> Result<std::fs::File> {
         },
     };
     lock_or_name_holder(&file, path)?;
-    // Overwrite before truncating: on a full disk, another program could take the freed block.
+    // Overwrite the old pid first and truncate afterwards. Truncating first would free the file's block, and on a full
+    // disk another program could take that block before the write.
     let text = format!("{}\n", std::process::id());
     let padded = format!("{text:\n<20}");
     let written =
@@ -341,8 +344,8 @@ fn lock_or_name_holder(mut file: &std::fs::File, path: &Path) -> Result<()> {
     Err(Error::new(Kind::Locked, format!("cannot open store {path}: held by {by} (unmount it first)")))
 }
 
-/// Creates the store's directory with mode 0700, since other users go through the mount. An existing
-/// directory keeps its mode. The modes are explicit because the daemon's umask does not restrict them.
+/// Creates the store's directory with mode 0700, since other users must go through the mount. An existing directory
+/// keeps its mode. The modes are set explicitly because the daemon's umask would not restrict them.
 fn make_root(root: &Path) -> std::io::Result<()> {
     if let Some(above) = root.parent().filter(|p| !p.as_os_str().is_empty()) {
         DirBuilder::new().recursive(true).mode(0o755).create(above)?;
@@ -463,8 +466,8 @@ fn open_superblock(root: &Dir, path: &Path) -> Result<String> {
 /// The name of the temporary file that tests the filesystem's renames.
 const PROBE: &str = "probe.new";
 
-/// Fails if the filesystem lacks RENAME_NOREPLACE, which puts and removals need. Other errors of the test,
-/// such as a full disk, are left for the operations that meet them.
+/// Fails if the filesystem lacks RENAME_NOREPLACE, which puts and removals need. If the trial rename fails for another
+/// reason, such as a full disk, the error is ignored here; later operations report it if it affects them.
 fn require_renames(root: &Dir, path: &Path) -> Result<()> {
     let begun = format!("{}.new", layout::SUPERBLOCK);
     root.unlink(&begun)?;

@@ -15,7 +15,7 @@ use crate::scope::{Mode, Scope};
 use crate::store::SetAttr;
 use crate::store::legacy::{AttachedStatus, Layout};
 
-/// Settings that attach a directory.
+/// Returns store settings that attach the Mooncake directory `dir`, with the tenant rules in `map`.
 pub(super) fn attaching(dir: &Path, map: &[&str]) -> StoreSettings {
     let tenants = map.iter().map(OsString::from).collect();
     let attach = AttachLegacy { dir: dir.to_owned(), fsdir: FSDIR.into(), tenants };
@@ -49,7 +49,7 @@ pub(super) fn sound_with(store: &Store, legacy: &[(PathBuf, u64)]) {
     assert_sound_with(store, legacy.iter().map(|(_, bytes)| bytes).sum());
 }
 
-/// Builds a Mooncake directory with two tenants, three keys and one invalid entry.
+/// Builds a Mooncake directory with two tenants and three keys.
 pub(super) fn written() -> Written {
     let dir = Written::new();
     dir.record(Layout::Legacy, b"a\0one", b"first");
@@ -103,7 +103,8 @@ fn two_keys_of_one_path_are_two_keys() {
     let bench = Bench::new(attaching(&dir.path().join("mooncake-real/collision"), &[]));
     assert_eq!(get(&bench, b"c__:___").unwrap(), b"VALUE-1");
     assert_eq!(get(&bench, b"c::::/_"), None, "the file is of another key");
-    // Writing the absent key must not delete the other key's legacy file.
+    // `c::::/_` maps to the same legacy file name as `c__:___`. Writing the first key must not delete the second key's
+    // file.
     let dir = bench.place_of_key(&tenant("default"), &key(b"c::::"));
     assert!(dir.is_ok());
     let sub = bench.make_dir(default_dir(&bench), b"c::::", OWNER).unwrap();
@@ -321,7 +322,7 @@ fn odd_entries_are_left_alone_and_counted() {
     dir.record(Layout::Legacy, b"team:1\0k", b"of a tenant with an odd name");
     fs::write(dir.at(b"stray"), b"").unwrap();
     symlink("/etc/passwd", dir.at(b"a/b/default_link")).unwrap();
-    // A record at the path of another key.
+    // Plant a record at the path that belongs to another key. Neither key may be served.
     dir.put(&Layout::Legacy.path(&storage_key(b"a\0other")).unwrap(), &record(b"a\0another", b"v"));
     // A start deletes the values that Mooncake never published.
     let mut before = files(dir.path());

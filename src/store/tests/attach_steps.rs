@@ -40,7 +40,8 @@ fn append(store: &Store, value: &[u8]) -> Result<()> {
     store.end_edit(id, &file)
 }
 
-/// Before the rename a failure leaves the legacy file the only copy, and nothing in staging.
+/// If a migration fails before its rename, the legacy file remains the only copy of the value, and staging is left
+/// empty.
 #[test]
 fn a_failure_before_the_rename_leaves_the_legacy_record() {
     for durability in DURABILITIES {
@@ -137,7 +138,8 @@ fn a_legacy_file_that_stays_is_counted_and_retried() {
     }
 }
 
-/// A replacement that fails before its rename leaves the legacy file, and after it the new value.
+/// If a replacement fails before its rename, the legacy value is still served. If it fails later, the new value is
+/// served.
 #[test]
 fn a_replacement_that_fails_leaves_the_old_value_or_the_new_one() {
     let steps = [
@@ -190,7 +192,7 @@ fn crashed_after(rig: &Rig, step: &'static str, times_before: usize, run: impl F
     run(&rig.bench);
     fail::remove(step);
     assert!(dir.path().join("store").exists(), "{step} was not met");
-    // Point the store's note of the attached directory at the copy.
+    // The store remembers the path of its attached directory. Make the copied store name the copied legacy directory.
     fs::write(
         dir.path().join("store/attached"),
         dir.path().join("legacy/file_per_key_dir").as_os_str().as_encoded_bytes(),
@@ -253,7 +255,7 @@ fn eviction_leaves_the_pair_of_a_running_transaction() {
     }
 }
 
-/// Of a key's legacy files, the current one is deleted last, so a crash exposes no older value.
+/// If a key has several legacy files, the one that is served is deleted last, so a crash midway exposes no older value.
 #[test]
 fn a_crash_in_an_unlink_brings_no_older_copy_up() {
     let remove: fn(&Store) = |s| s.unlink(default_dir(s), b"k").unwrap();
@@ -317,7 +319,8 @@ fn a_crash_in_a_removal_brings_no_legacy_value_back() {
     }
 }
 
-/// A step of a removal that fails leaves the scope closed and counted, and can be repeated.
+/// If a step of a removal fails, the tenant's fence stays closed, its usage stays counted, and the removal can be
+/// repeated.
 #[test]
 fn a_removal_that_cannot_unlink_a_legacy_file_acknowledges_nothing() {
     for step in ["removal.legacy", "retire.unlink", "legacy.open", "legacy.list", "legacy.locate"] {
@@ -369,7 +372,8 @@ fn a_start_that_fails_anywhere_in_the_directory_can_be_repeated_in_full() {
             for _ in 0..2 {
                 match open_when_free(&bench.root(), &settings) {
                     Err(e) => assert!(e.to_string().contains(step), "{step}: {e}"),
-                    // The step runs only once, so a failure set for a later hit never fires.
+                    // The start may succeed only if the failure was set for a later hit of a fail point that the start
+                    // reaches just once.
                     Ok(_) => assert_ne!(action, "return", "{step}"),
                 }
             }

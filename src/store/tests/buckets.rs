@@ -261,7 +261,7 @@ mod crashes {
         let copy = move || {
             for (from, name) in [(&store, "store"), (&from, "legacy")] {
                 let to = to.join(name);
-                // Copy only at the first hit.
+                // Take the copy only the first time that the fail point is reached.
                 if !to.exists() {
                     assert!(Command::new("cp").arg("-a").args([from, &to]).status().unwrap().success());
                 }
@@ -296,7 +296,8 @@ mod crashes {
         assert_eq!(status(&bench).records, 40);
     }
 
-    /// The deferred deletions fail, as if the process had died during the batch of evictions.
+    /// The deletions that a batch of evictions has deferred fail, which leaves the evicted value in its bucket as a
+    /// crash would. That value must not reappear once its key has had a newer value.
     #[test]
     fn an_evicted_value_never_comes_back_in_place_of_a_newer_one() {
         let dir = shared();
@@ -338,7 +339,8 @@ mod crashes {
             assert!(!holds(dir.path(), b"sub/two") && !holds(dir.path(), b"AAAA"));
             assert_eq!(names(dir.path()), ["1.bucket", "1.meta", "2.bucket", "2.meta"]);
             assert_all_of_b(&bench);
-            // With room again, a start drops the erased entries.
+            // Once the disk has room again, a start rewrites the bucket's index without the entries that were zeroed in
+            // place.
             drop(scenario);
             let index_bytes = || fs::metadata(dir.path().join("1.meta")).unwrap().len();
             let with_erased = index_bytes();

@@ -55,7 +55,7 @@ const OPERATIONS: [Operation; 25] = [
 const PRIVATE: SetAttr =
     SetAttr { mode: Some(0o600), uid: None, gid: None, atime: SetTime::Keep, mtime: SetTime::Keep };
 
-/// Returns a key so long that a record holding two of them needs an extra block.
+/// Returns a key so long that a record needs an extra block when its attribute holds two such keys, as during a rename.
 fn long(letter: u8) -> Vec<u8> {
     vec![letter; 150]
 }
@@ -120,12 +120,12 @@ fn outcome(operation: Operation, durability: Durability) -> Tree {
     tree(&bench)
 }
 
-/// Lists the inconsistencies after an operation that met an error, and also after a restart if `restart` is
-/// set.
+/// Describes everything that is inconsistent after an operation met an error. With `restart`, also restarts the store
+/// and checks it again.
 fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, restart: bool) -> Vec<String> {
     // Finish directory renames now, or the keeper would move records while they are counted.
     bench.advance_relocations(usize::MAX);
-    // Read the usage first, since reading a key recounts it.
+    // Sample the usage before reading the tree: reading a key corrects its counted size, which would hide a miscount.
     let (used, on_disk) = (bench.usage(None).0, disk_bytes(bench.path()));
     let (mut wrong, now) = (bench.check(), tree(bench));
     // A rename by copying leaves both keys if it cannot delete the old one.
@@ -163,7 +163,8 @@ fn sweep(durability: Durability, faults: &[(i32, bool)]) {
                 let at = format!("{}, call {nth} of {calls} with {fault:?}: {done:?}", operation.0);
                 all.extend(found.iter().map(|what| format!("{at}: {what}")));
                 if is_over {
-                    // Without a fault the operation succeeds, whatever failed before.
+                    // This round's fault came after the operation's last call, so the operation must succeed despite
+                    // the earlier failed rounds.
                     assert!(done.is_ok(), "{at}");
                     break;
                 }

@@ -88,7 +88,7 @@ impl Left {
 fn a_clean_stop_is_believed_once() {
     let mut bench = rich();
     let (tree_before, before) = (tree(&bench), state(&bench));
-    // Reading the tree touches its values.
+    // The state was captured after reading the tree, because those reads change the eviction order.
     for round in 0..3 {
         bench.close_and_reopen();
         assert_eq!(state(&bench), before, "round {round}");
@@ -103,7 +103,8 @@ fn a_clean_stop_is_believed_once() {
     bench.sound();
 }
 
-/// A listing resumes after its last entry when the store was cleanly closed and reopened meanwhile.
+/// A directory listing can resume after its last returned entry, even if the store was cleanly closed and reopened in
+/// between.
 #[test]
 fn places_in_listings_outlast_a_clean_stop() {
     let mut bench = Bench::new(StoreSettings { policy: PolicyName::Lru, ..StoreSettings::default() });
@@ -163,7 +164,7 @@ fn an_older_checkpoint_that_is_copied_back_is_not_believed() {
     bench.open();
     assert!(scanned(&bench) > 0);
     assert_eq!(tree(&bench), after);
-    // Put the old checkpoint in place of that of a later clean stop.
+    // Replace the checkpoint of a later clean stop with the old checkpoint.
     Left::by(&mut bench);
     fs::write(checkpoint(&bench), &old.0).unwrap();
     bench.open();

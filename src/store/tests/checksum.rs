@@ -220,7 +220,8 @@ fn an_edit_does_not_begin_on_what_fails() {
     assert_eq!((get(&bench, b"k"), quarantined(&bench)), (None, 1));
 }
 
-/// Unverified values stay unverified across clean stops, until each has been checked.
+/// After an unclean stop, a value must be verified against its checksum before its first use. That requirement survives
+/// later clean stops, until the value has been verified.
 #[test]
 fn what_was_not_verified_is_remembered_over_clean_stops() {
     let mut bench = with_checksums();

@@ -10,7 +10,7 @@ use crate::os::RenameHow;
 const A: &[u8] = b"collide-a";
 const B: &[u8] = b"collide-b";
 
-/// A store whose `collide` keys share one digest until it is dropped.
+/// A store in which all keys that begin with `collide` have the same digest. Dropping it turns the collisions off.
 struct Colliding(Bench);
 
 impl Colliding {

@@ -39,8 +39,8 @@ fn a_start_deletes_no_file_that_lacks_its_attribute() {
     assert_eq!(get(&bench, b"bare").unwrap(), b"again");
 }
 
-/// A full copy of a killed daemon's store keeps its values on another disk. After a reboot it keeps the
-/// synced ones.
+/// If the store of a killed daemon is copied in full to another disk, the copy keeps all values. If the copy is opened
+/// after a reboot or on another machine, it keeps only the values that were synced.
 #[test]
 fn a_copy_has_the_values_that_the_original_has() {
     const HORIZON: &str = "user.fencefs.horizon";

@@ -27,8 +27,8 @@ struct Rig {
 }
 
 impl Rig {
-    /// Stores the values `k` and `target`, and `long`, whose record needs an extra block once it holds two
-    /// keys.
+    /// Creates a store with the keys `k`, `target` and `long()`. The last is so long that its record needs an extra
+    /// block when a rename adds a second key to the record's attribute.
     fn new() -> Rig {
         let settings = StoreSettings { durability: Durability::Fsync, ..StoreSettings::default() };
         let bench = Bench::new(settings);
@@ -169,8 +169,8 @@ fn a_crash_in_a_rename_keeps_the_value_under_one_name() {
     assert_eq!((get(&store, &long()), target(&store)), (None, OLD.to_vec()));
 }
 
-/// A failed rename leaves its target in the record's attribute. A later rename must still start from the
-/// file's real name.
+/// A failed rename leaves the intended new key in the record's attribute. A later rename must not mistake that key for
+/// the record's current key, which the file's name determines.
 #[test]
 fn a_rename_after_a_failed_one_finds_the_value() {
     let mut rig = Rig::new();

@@ -7,8 +7,8 @@ use super::*;
 use crate::config::{PolicyName, limits};
 use crate::os::RenameHow;
 
-/// Returns the keys that `run` lost. Retries if it lost some but was so slow that their protection may have
-/// expired.
+/// Calls `run` and returns the keys that it reports as evicted. Just-closed values are protected only briefly, so a run
+/// that lost keys is repeated if it was slow enough for that protection to have expired.
 fn in_time(mut run: impl FnMut() -> Vec<String>) -> Vec<String> {
     for _ in 0..10 {
         let begin = Instant::now();

@@ -26,7 +26,7 @@ impl Report for Heard {
 pub(super) const LOOK: FsckOptions = FsckOptions { repair: false, verify_data: false };
 pub(super) const REPAIR: FsckOptions = FsckOptions { repair: true, verify_data: false };
 
-/// A store with values in two tenants, closed. Its lock is free.
+/// Builds a store with values in two tenants, and closes it so that fsck can take its lock.
 fn store(checksum: Checksum) -> Bench {
     let mut bench = Bench::new(StoreSettings { checksum, ..StoreSettings::default() });
     bench.make_dir(ROOT, b"other", OWNER).unwrap();

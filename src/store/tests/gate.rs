@@ -31,8 +31,8 @@ impl Rig {
         Rig { bench, sound, _scenario: scenario }
     }
 
-    /// Builds a killed store with a half-staged value, an invalid record, an interrupted edit and empty
-    /// shards.
+    /// Builds a store as a killed daemon might leave it: with a half-written staged value, an invalid record, an
+    /// interrupted edit and empty shards.
     fn killed() -> Rig {
         let mut rig = Rig::new();
         put(&rig.bench, b"bad", b"bad").unwrap();
@@ -84,7 +84,8 @@ fn a_start_that_fails_names_the_file_and_can_be_repeated() {
                         let text = e.to_string();
                         assert!(text.contains(step) && text.contains(path), "{step}: {text}");
                     }
-                    // The step runs only once, so this failure never fires.
+                    // The start may succeed only if the fail point was not set to fail at every hit, or an earlier
+                    // attempt got past it.
                     Ok(()) => assert!(action != "return" || again > 0, "{step} passes"),
                 }
                 rig.bench.drop_store();
@@ -119,12 +120,14 @@ fn at_step(rig: &mut Rig, step: &str, operation: impl FnOnce(&mut Rig)) -> bool 
     let dir = tempfile::tempdir().unwrap();
     let (from, to) = (rig.bench.root(), dir.path().join("store"));
     let once = std::sync::Once::new();
-    // Another scan thread may prune shards during the copy, which cp reports. No valid record moves.
+    // Another scan thread may delete empty shards during the copy, so tolerate errors from cp. No valid record is
+    // affected.
     let copy = move || {
         once.call_once(|| {
             let done = Command::new("cp").arg("-a").arg("--sparse=never").args([&from, &to]).output();
             assert!(done.unwrap().status.code().is_some());
-            // Touch the checkpoint: one that is older than the data directory would reveal the copy.
+            // Update the checkpoint's mtime. A start treats a store whose checkpoint is older than its data directory
+            // as a copy, and would ignore the checkpoint.
             if let Ok(checkpoint) = std::fs::File::options().write(true).open(to.join("checkpoint")) {
                 checkpoint.set_modified(std::time::SystemTime::now()).unwrap();
             }
@@ -180,8 +183,8 @@ fn a_stop_that_fails_leaves_nothing_to_believe() {
     }
 }
 
-/// A start that cannot remove the checkpoint's mark is refused, since the mark would outlive the state that
-/// it vouches for.
+/// A start fails if it cannot remove the mark that declares the checkpoint valid. Otherwise the mark would remain while
+/// the store changes, and a later start could load an outdated checkpoint.
 #[test]
 fn a_start_that_cannot_take_the_mark_away_is_refused() {
     for step in ["checkpoint.unmark", "checkpoint.unmarked"] {

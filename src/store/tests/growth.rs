@@ -35,7 +35,8 @@ fn allocations_are_judged_by_all_that_is_written() {
     let refused = bench.allocate(second.node(), second.file(), false, range(0, 600 * KIB)).unwrap_err();
     assert_eq!((refused.kind(), allocated(second.file())), (Kind::NoSpace, 0));
     bench.allocate(second.node(), second.file(), false, range(0, 300 * KIB)).unwrap();
-    // Ranges that are already allocated, and holes, need no space.
+    // Allocating a range again needs no space. A range far beyond the end needs only its own size, not the hole before
+    // it.
     bench.allocate(first.node(), first.file(), false, range(0, 600 * KIB)).unwrap();
     bench.allocate(first.node(), first.file(), false, range(100 * KIB, 100 * KIB)).unwrap();
     bench.allocate(second.node(), second.file(), false, range(1 << 40, 4 * KIB)).unwrap();
@@ -134,7 +135,8 @@ fn free_space_is_not_looked_for_in_what_is_open() {
     bench.sound();
 }
 
-/// A quota smaller than the pinned bytes evicts no pinned key, neither at once nor when one is opened.
+/// If the quota is set below the pinned bytes, no pinned key is evicted, either at once or when it is opened for
+/// writing.
 #[test]
 fn a_quota_below_what_is_pinned_takes_no_pinned_key() {
     let mut bench = of_size(256);
@@ -145,7 +147,7 @@ fn a_quota_below_what_is_pinned_takes_no_pinned_key() {
     let refused = bench.set_quota_bytes(96 * KIB).unwrap_err();
     assert!(refused.kind() == Kind::Invalid && refused.to_string().contains("are pinned"), "{refused}");
     assert_eq!(bench.quota_bytes(), 256 * KIB);
-    // A mount's settings can still set such a quota.
+    // The running store refuses such a quota, but a start still accepts it from the mount's settings.
     bench.settings.quota = Quota { size_bytes: Some(32 * KIB), ..bench.settings.quota };
     bench.reopen();
     bench.stop_keeper();
@@ -160,7 +162,8 @@ fn a_quota_below_what_is_pinned_takes_no_pinned_key() {
     bench.sound();
 }
 
-/// Each append is small, and is closed before the write watch samples it.
+/// Pinned keys cannot outgrow the quota through small appends, even if each file is closed before the write watch
+/// samples it.
 #[test]
 fn pinned_keys_that_grow_by_little_stay_within_the_quota() {
     let bench = of_size(512);

@@ -20,7 +20,8 @@ fn sorted(store: &Store) -> Vec<String> {
     names
 }
 
-/// Returns the two parts of the stored horizon: its time, and the ID of the page cache's lifetime.
+/// Returns the two parts of the stored horizon: its time, and an ID that changes whenever the page cache is lost, as in
+/// a reboot.
 fn noted(bench: &Bench) -> (String, String) {
     let data = std::fs::File::open(bench.root().join("data")).unwrap();
     let text = String::from_utf8(os::xattr_get(&data, XATTR, 256).unwrap().unwrap()).unwrap();
@@ -28,8 +29,8 @@ fn noted(bench: &Bench) -> (String, String) {
     (moment.to_owned(), life.to_owned())
 }
 
-/// Waits until the filesystem's coarse clock has passed the horizon. Until then, each new value is synced by
-/// itself.
+/// Waits until the filesystem's coarse clock has passed the horizon. A value created earlier would seem to predate the
+/// horizon, so the store would sync that value individually.
 fn pass_horizon(bench: &Bench) {
     while bench.syncs(&bench.probe_file().unwrap()).unwrap() {}
 }
@@ -118,7 +119,8 @@ fn a_value_that_was_synced_since_the_horizon_is_kept_and_no_other() {
     bench.sound();
 }
 
-/// Earlier releases reject records that are flagged as synced, so format 1 must not use the flag.
+/// Earlier releases reject records that are flagged as synced. So in a store of format 1, syncing a value must advance
+/// the horizon instead of setting that flag.
 #[test]
 fn in_a_store_of_the_first_format_the_horizon_moves_for_a_sync() {
     let dir = tempfile::tempdir().unwrap();
@@ -142,7 +144,7 @@ fn in_a_store_of_the_first_format_the_horizon_moves_for_a_sync() {
     assert_eq!(record.parent().unwrap().file_name().unwrap().len(), 2, "{}", record.display());
 }
 
-/// The daemon is killed, and the store is reopened with another durability setting.
+/// When the store is reopened with another durability setting, it must not assume that unsynced values are on disk.
 #[test]
 fn a_change_of_durability_believes_no_more_than_was_synced() {
     for clean in [false, true] {
@@ -168,8 +170,8 @@ fn a_change_of_durability_believes_no_more_than_was_synced() {
     }
 }
 
-/// A file created before the horizon would be trusted after a power loss, so it is synced before it is
-/// published.
+/// After a power loss, a file that was created before the horizon is assumed to be complete. So if the horizon passes a
+/// value that is still being written, that value must be synced before it is published.
 #[test]
 fn who_writes_longer_than_the_horizon_rests_is_synced() {
     let bench = bench(StoreSettings::default());

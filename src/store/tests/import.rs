@@ -266,7 +266,7 @@ fn keys_that_no_path_spells_arrive() {
         bench.sound();
         bench.close_and_reopen();
     }
-    // After a scanning start the directory has the path, and the conflicting value is pathless.
+    // After a start that scans the records, each directory owns its path, and a value with the same key is pathless.
     let unspelled = bench.unspelled(&tenant("default")).unwrap();
     let listed = bench.list(unspelled, 0, usize::MAX).unwrap();
     assert!(listed.iter().any(|e| *e.name == *b"value") && listed.iter().any(|e| *e.name == *b"both"));
@@ -371,7 +371,7 @@ mod steps {
     use super::*;
     use crate::store::legacy::import::ImportIssue;
 
-    /// The fail points that an import of the `Rig` passes.
+    /// The fail points that are reached when the directory of a `Rig` is imported.
     const STEPS: &[&str] = &[
         "legacy.list",
         "legacy.open",
@@ -388,8 +388,8 @@ mod steps {
         "publish.renamed",
     ];
 
-    /// A directory with values of two tenants, and a store that already has some of them and a different
-    /// value for one.
+    /// A Mooncake directory with values of two tenants, and a store that already has some of those keys, one of them
+    /// with a different value.
     struct Rig {
         dir: Written,
         bench: Bench,

@@ -235,7 +235,8 @@ fn of_two_records_of_a_key_one_counts() {
     dir.record(Layout::Legacy, b"default\0sound", b"value");
     let broken = legacy::canonical_path(b"default\0sound").into_bytes();
     dir.put(&broken, &record(b"default\0sound", &[1; 300])[..100]);
-    // An old Mooncake wrote the key without a tenant, and a newer one with it.
+    // An older Mooncake wrote the key without a tenant prefix, and a newer Mooncake wrote it with one. The prefixed key
+    // wins.
     let bare = dir.record(Layout::Canonical, b"bare", b"old");
     let scoped = dir.record(Layout::Legacy, b"default\0bare", b"new");
     dir.record(Layout::Legacy, b"alone", b"value");

@@ -132,7 +132,7 @@ impl Bench {
         self.dir.path().join("store")
     }
 
-    /// Returns once the background work of a start is done, which would otherwise come at any point of the test.
+    /// Opens the store and waits for the start's background work, which could otherwise run at any point in the test.
     fn open(&mut self) {
         self.store = Some(open_store(&self.root(), &self.settings).unwrap());
         while !crate::step::is_single_threaded() && *self.capacity.keeper_rounds.lock() == 0 {
@@ -193,14 +193,15 @@ fn assert_sound(store: &Store) {
 /// directory, and that staging is empty.
 #[track_caller]
 fn assert_sound_with(store: &Store, legacy_bytes: u64) {
-    // Pause the keeper: during an eviction a record is deleted but still counted.
+    // Pause the keeper, because in the middle of an eviction a record is already deleted but still counted as usage.
     let _idle = store.capacity.keeper_rounds.lock();
     assert_eq!(store.check(), [""; 0]);
     assert_eq!(store.usage(None).0, disk_bytes(store.path()) + legacy_bytes, "usage differs from the files");
     assert_eq!(names_in(&store.path().join("data/.staging")), [""; 0]);
 }
 
-/// Asserts that every shard matches its tenant's ownership evidence, so a proof would read no record.
+/// Asserts that every shard matches its tenant's ownership evidence, so that a removal could prove ownership without
+/// opening any record.
 #[track_caller]
 fn assert_known(store: &Store) {
     for tenant_epoch in store.records().tenant_epochs_in(&Scope::Global) {
@@ -357,7 +358,7 @@ fn disk_bytes(root: &Path) -> u64 {
 
 /// Sums the allocated bytes of the records below `top`, which is `data/t` or `data/.trash`.
 fn bytes_below(top: &Path) -> u64 {
-    // The keeper may delete one meanwhile.
+    // Skip files that the keeper has deleted since they were listed.
     records_below(top).iter().filter_map(|p| p.symlink_metadata().ok()).map(|m| m.blocks() * 512).sum()
 }
 
@@ -365,7 +366,8 @@ fn records(root: &Path) -> Vec<PathBuf> {
     records_below(&root.join("data/t"))
 }
 
-/// Every regular file in a shard: `<tenant>/<epoch>/<level>/<level>/<file>`, in the trash `<generation>/<tenant@epoch>/...`.
+/// Lists every regular file in a shard below `top`. The paths have the form `<tenant>/<epoch>/<level>/<level>/<file>`
+/// or, in the trash, `<generation>/<tenant@epoch>/...`.
 fn records_below(top: &Path) -> Vec<PathBuf> {
     let mut level = vec![top.to_owned()];
     for depth in 0..5 {

@@ -85,7 +85,8 @@ fn a_change_that_would_wait_is_known_beforehand() {
     let bench = Bench::new(StoreSettings::default());
     let (id, dir) = (put(&bench, b"a", b"one").unwrap(), default_dir(&bench));
     bench.rename((dir, b"a"), (dir, b"b"), crate::os::RenameHow::Replace).unwrap();
-    // An open file keeps its path in memory. A mount anywhere on the machine can still fail one cached lookup.
+    // Keep the file open so that its path stays in the kernel's cache. A cache-only lookup can still fail if anything
+    // on the machine is mounted at that moment, so try several times.
     let _open = fs::File::open(path_of(&bench, id)).unwrap();
     assert!((0..100).any(|_| !bench.is_cold(id)) && !bench.is_cold(dir));
     let held = bench.records().lock_key(id).unwrap();

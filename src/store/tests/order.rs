@@ -31,7 +31,8 @@ fn put_renamed(bench: &Bench, name: &[u8], value: &[u8]) {
     bench.rename_by((dir, b".tmp"), (dir, name), RenameHow::Replace, ONE).unwrap();
 }
 
-/// The keys and their heats, coldest first.
+/// Returns the keys in eviction order, next victim first, each with the byte that encodes its use count and queue
+/// (`Heat`).
 fn order(bench: &Bench) -> Vec<(String, u8)> {
     let index = bench.index.lock();
     let name = |slot| String::from_utf8(index.at(slot).name.to_vec()).unwrap();
@@ -85,7 +86,7 @@ fn an_unclean_stop_leaves_the_order_that_was_written_last() {
     }
 }
 
-/// Version 1 of the file `order` has digests but no heats.
+/// Version 1 of the file `order` lists only digests, without each key's use count and queue. It must still be readable.
 #[test]
 fn an_order_of_the_first_version_is_read() {
     let mut bench = used(PolicyName::Lru);
@@ -100,7 +101,8 @@ fn an_order_of_the_first_version_is_read() {
     assert_eq!(order(&bench), expected);
 }
 
-/// A full store of three: put A, put B, get B, put C, get A, put D.
+/// In a store with room for three keys: put A, put B, get B, put C, get A, put D. The policy decides which key D
+/// displaces.
 #[test]
 fn each_policy_evicts_its_own_victim() {
     for (policy, gone) in
@@ -129,13 +131,14 @@ fn a_renamed_file_takes_its_place_in_the_run() {
     }
     let names: Vec<_> = order(&bench).into_iter().map(|(name, _)| name).collect();
     assert_eq!(names, ["old", "x2", "x1", "x0"]);
-    // A shorter value is placed like any other.
+    // A value that is shorter than the others gets no special treatment: it ends the run, so it goes first among its
+    // keys.
     put_renamed(&bench, b"x3", b"v");
     assert_eq!(order(&bench).into_iter().map(|(name, _)| name).take(2).collect::<Vec<_>>(), ["old", "x3"]);
     bench.sound();
 }
 
-/// A rewrite is one more use of the key, whatever slot its value is in.
+/// Rewriting a key counts as one more use of it, although the new value has another node and slot than the old one.
 #[test]
 fn a_replaced_value_leaves_its_frequency_to_the_next() {
     let bench = Bench::new(of_policy(PolicyName::Mq));

@@ -183,7 +183,8 @@ fn damaged_cut_and_foreign_files_are_named_and_the_rest_arrives() {
 #[test]
 fn a_bucket_with_unknown_fields_is_not_read() {
     let dir = tempfile::tempdir().unwrap();
-    // Key `k`, and its place with a fifth field; the same with a fourth field of the index itself.
+    // Two bucket indexes for the key `k`. The first has an unknown field 5 in the value's position entry; the second
+    // has an unknown field 4 at the top level.
     let indexes: [&[u8]; 2] =
         [b"\x12\x01k\x1a\x06\x10\x01\x18\x01\x28\x01", b"\x12\x01k\x1a\x04\x10\x01\x18\x01\x20\x01"];
     for (index, field) in indexes.into_iter().zip([5, 4]) {
@@ -218,7 +219,7 @@ fn mooncakes_lock_is_honoured_and_held() {
 fn a_torn_value_of_a_pool_is_told_and_no_other_is() {
     let unpacked = unpacked("mooncake-offset.tar.gz");
     let dir = unpacked.path().join("mco");
-    // The second record is at 4608, its value 4096 behind.
+    // Damage the second record's value. The record starts at offset 4608, and its value 4096 bytes later.
     change(&dir.join("kv_cache.data"), 4608 + 4096 + 5, b"x");
     let bench = Bench::new(settings());
     let summary = import_from(&bench, &dir, &[]).unwrap();

@@ -30,7 +30,7 @@ fn the_records_of_a_tenant_stay_known() {
     assert_known(&bench);
     bench.close_and_reopen();
     assert_known(&bench);
-    // A scanning start has read every record.
+    // Without a clean stop, the next start scans every record, so the evidence covers all of them again.
     bench.reopen();
     assert_known(&bench);
     put_in(&bench, bench.tenant_node(&tenant("a")).unwrap(), b"k1", b"again").unwrap();
@@ -42,7 +42,7 @@ fn the_records_of_a_tenant_stay_known() {
     bench.sound();
 }
 
-/// A proof that reads records adds them to the evidence, even if that was empty.
+/// When a proof of ownership has to read records, it adds them to the evidence, even if the evidence was empty before.
 #[test]
 fn a_proof_is_remembered() {
     let bench = Bench::new(StoreSettings::default());
@@ -65,7 +65,8 @@ fn a_proof_is_remembered() {
 struct Looks<'a>(&'a Evidence, AtomicUsize, AtomicUsize, AtomicUsize);
 
 impl Looks<'_> {
-    /// Proves the tenant `name`. Returns the numbers of records read, foreign files found, and shards listed.
+    /// Walks the tenant `name` as a proof of ownership does. Returns the numbers of records read, foreign files found,
+    /// and shards listed.
     fn of(bench: &Bench, name: &str) -> (usize, usize, usize) {
         let tenant_epoch = bench.home(&tenant(name)).unwrap();
         let looks = Looks(&tenant_epoch.known, AtomicUsize::new(0), AtomicUsize::new(0), AtomicUsize::new(0));
@@ -135,13 +136,14 @@ fn a_proof_looks_into_the_shards_that_others_have_changed_and_no_more() {
     assert_eq!(kept, [inode]);
 }
 
-/// Accepting a removal waits for the proof. The proof lists only changed shards, however many keys there are.
+/// A removal is accepted only after its proof of ownership, so the proof must be fast. It lists only the shards that
+/// have changed, however many keys there are.
 #[test]
 fn a_proof_costs_no_more_for_more_keys() {
     let mut bench = Bench::new(StoreSettings::default());
     let rest = |bench: &mut Bench, at_rest: &dyn Fn(&mut Bench)| {
         let end = std::time::Instant::now() + std::time::Duration::from_secs(60);
-        // A shard that changed in the current clock tick is listed once more.
+        // Repeat until no shard is listed. A shard that changed in the current clock tick has to be listed once more.
         while Looks::of(bench, "a").2 > 0 {
             assert!(std::time::Instant::now() < end, "shards that nobody changes are listed again and again");
             at_rest(bench);
@@ -156,7 +158,8 @@ fn a_proof_costs_no_more_for_more_keys() {
         rest(&mut bench, &|bench| bench.removing().verify_ahead(&bench.home(&tenant("a")).unwrap()));
         assert_eq!(Looks::of(&bench, "a"), (0, 0, 0), "{many} keys");
     }
-    // A scanning start has this evidence at once, and a start from the checkpoint soon after.
+    // No shard needs listing after a restart either: at once if the start scanned, and soon after if it loaded the
+    // checkpoint.
     rest(&mut bench, &|bench| bench.reopen());
     bench.close_and_reopen();
     rest(&mut bench, &|_| std::thread::yield_now());

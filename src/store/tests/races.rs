@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::*;
 use crate::os::RenameHow;
 
-/// Runs `other` again and again beside `main`.
+/// Runs `other` repeatedly on a second thread while `main` runs.
 fn beside(store: &Arc<Store>, other: impl Fn(&Store) + Send + 'static, main: impl FnOnce()) {
     let stop = Arc::new(AtomicBool::new(false));
     let thread = std::thread::spawn({

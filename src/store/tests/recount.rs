@@ -1,5 +1,5 @@
-//! Tests that usage follows the disk when blocks beyond a file's end are freed. A truncation stands in for
-//! XFS doing so.
+//! Tests that usage drops when blocks allocated beyond a file's end are freed. XFS frees such blocks on its own; the
+//! tests simulate that with a truncation.
 
 use super::*;
 

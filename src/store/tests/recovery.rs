@@ -13,8 +13,8 @@ fn fifo(path: &Path) {
     rustix::fs::mknodat(rustix::fs::CWD, path, rustix::fs::FileType::Fifo, mode, 0).unwrap();
 }
 
-/// Builds a store with the keys `good` and `bad`, and lets `spoil` damage the record of `bad` while it is
-/// closed.
+/// Builds a store with the keys `good` and `bad`, lets `spoil` damage the record of `bad` while the store is closed,
+/// and reopens the store.
 fn spoiled(spoil: impl FnOnce(&Bench, &Path)) -> Bench {
     let mut bench = Bench::new(StoreSettings::default());
     put(&bench, b"good", b"good").unwrap();
@@ -105,7 +105,8 @@ fn a_record_of_another_key_is_quarantined() {
 #[test]
 fn a_flipped_byte_of_the_identity_is_quarantined() {
     let packed = |path: &Path| os::xattr_get(File::open(path).unwrap(), XATTR, 4096).unwrap().unwrap();
-    // Version, kind, length of the tenant, then length, tenant, NUL and key.
+    // The bytes to flip are the version, kind and tenant length (0, 2 and 3), and everything from offset 20: a length,
+    // the tenant, a NUL and the key.
     let length = {
         let bench = Bench::new(StoreSettings::default());
         put(&bench, b"bad", b"bad").unwrap();

@@ -69,7 +69,7 @@ fn a_directory_with_something_in_it_is_no_new_store() {
     open_store(dir.path(), &StoreSettings::default()).unwrap();
 }
 
-/// A missing `data` may be an unmounted filesystem. Recreating it would silently lose every key.
+/// A missing `data` directory may mean that its filesystem is not mounted. Recreating it would silently lose every key.
 #[test]
 fn data_that_is_missing_is_not_made_anew() {
     let mut bench = Bench::new(StoreSettings::default());

@@ -26,7 +26,8 @@ fn remove(store: &Arc<Store>, removal: &Pending) {
     store.open_scope(&removal.scope, removal.generation).unwrap();
 }
 
-/// A tenant with a value, a value in a directory, an empty directory, a link and a pinned value.
+/// Fills the tenant `name`, creating it if needed, with a value, a value in a directory, an empty directory, a symlink
+/// and a pinned value. Returns the tenant's node.
 pub(super) fn fill(store: &Arc<Store>, name: &str) -> NodeId {
     let dir = match store.tenant_node(&tenant(name)) {
         Ok(dir) => dir,
@@ -76,8 +77,8 @@ fn a_missing_directory_is_an_empty_one() {
     }
 }
 
-/// If a file blocks a tenant's directory, the error gives its full path, and the removal succeeds once it is
-/// gone.
+/// If a file stands where a tenant's directory should be, the removal's error gives the file's full path. The removal
+/// succeeds once the file is gone.
 #[test]
 fn what_stands_in_the_place_of_a_tenants_directory_is_named() {
     let bench = Bench::new(StoreSettings::default());
@@ -146,7 +147,7 @@ fn an_acceptance_waits_for_a_slow_kernel_until_the_store_closes() {
     fill(&bench, "b");
     bench.on_accepted(Arc::new(|| false));
     let events = bench.subscribe();
-    // The kernel has the keys for as long as the event is held.
+    // Holding on to the `Emptied` event simulates a kernel that has not yet dropped the tenant's keys from its cache.
     let accept = |name: &'static str, generation| {
         let store = Arc::clone(&bench);
         let accepting = std::thread::spawn(move || store.accept_removal(&of_tenant(name, generation)));
@@ -184,7 +185,7 @@ fn a_tenants_removal_takes_what_is_the_tenants_and_nothing_else() {
     assert_eq!(bench.attr(dir).unwrap().unwrap().attr.mode & 0o7777, 0o2750);
     assert_eq!(bench.tenant_limits(&tenant("a")).unwrap().quota_bytes, Some(1 << 30));
     bench.sound();
-    // And it takes new values, under the new epoch.
+    // The tenant accepts new values again, under the new epoch.
     let id = put_in(&bench, dir, b"value", b"new").unwrap();
     assert_eq!(bench.identity(id).unwrap().epoch, Epoch(3));
     bench.close_and_reopen();
@@ -232,7 +233,7 @@ fn a_tenant_made_again_keeps_its_epoch() {
     assert_eq!(status_of(&bench, "a").0, 3);
 }
 
-/// Operations that were refused during a tenant's rmdir are woken by an event when it ends.
+/// Operations that were refused while a tenant's rmdir ran are woken by an event when the rmdir ends.
 #[test]
 fn who_waits_for_a_tenant_that_goes_is_told() {
     let bench = Bench::new(StoreSettings::default());
@@ -298,7 +299,8 @@ fn a_conditional_put_is_refused_once_the_scope_has_moved_on() {
     assert_eq!(of(&bench, "a"), [b"k"]);
 }
 
-/// From the fence until the acknowledgement, the scope accepts no writes. Other tenants are unaffected.
+/// From the moment a removal closes the fence until it is acknowledged, its tenants accept no writes. Other tenants are
+/// unaffected.
 #[test]
 fn a_scope_is_closed_until_it_is_opened() {
     let bench = Bench::new(StoreSettings::default());
@@ -331,7 +333,7 @@ fn a_tenant_made_during_a_global_removal_is_born_closed() {
     assert_eq!(of(&bench, "born"), [b"k"]);
 }
 
-/// A later removal of the scope, or of everything, keeps it closed when an earlier one is done.
+/// Finishing an earlier removal does not reopen a tenant that a later removal, of that tenant or of all, still covers.
 #[test]
 fn an_earlier_removal_does_not_open_a_scope_for_a_later_one() {
     let bench = Bench::new(StoreSettings::default());
@@ -345,7 +347,8 @@ fn an_earlier_removal_does_not_open_a_scope_for_a_later_one() {
     assert_eq!(status_of(&bench, "a").0, 2);
 }
 
-/// A removal sends the still-referenced nodes to the kernel's cache, and waits until they are invalidated.
+/// A removal asks for the nodes that the kernel still references to be invalidated in the kernel's cache, and waits
+/// until they are.
 #[test]
 fn a_removal_waits_until_its_nodes_are_forgotten() {
     let bench = Bench::new(StoreSettings::default());
@@ -468,7 +471,7 @@ fn what_takes_the_place_of_a_proven_record_is_looked_into_again() {
     bench.prove_ownership(&Scope::Tenant(tenant("a"))).unwrap();
     let is_its = |p: &PathBuf| p.to_str().unwrap().contains("/t/a/");
     let proven = records(&bench.root()).into_iter().find(is_its).unwrap();
-    // The old inode lives on, so that its number is not used again.
+    // Keep the old file open, so that the replacement cannot get the same inode number.
     let _old = std::fs::File::open(&proven).unwrap();
     std::fs::remove_file(&proven).unwrap();
     std::fs::write(&proven, "no record").unwrap();
@@ -555,8 +558,8 @@ pub(super) fn open_pending(root: &Path, pending: &[Pending]) -> Arc<Store> {
     panic!("the store stays locked");
 }
 
-/// An epoch directory older than the marker is garbage. One newer than any known removal means that the
-/// ledger is outdated.
+/// An epoch directory that is older than the last applied removal is garbage. An epoch directory that is newer than
+/// every known removal means that the ledger is outdated.
 #[test]
 fn epoch_directories_are_judged_by_the_markers() {
     let mut bench = Bench::new(StoreSettings::default());
@@ -591,8 +594,8 @@ fn epoch_directories_are_judged_by_the_markers() {
     assert!(ledger() == before, "a refused start changed the ledger");
     assert_eq!(names_in(&bench.root()), beside, "a refused start made or took a file");
     assert!(refused.to_string().contains("data/t/a/5"), "{refused}");
-    // Trash from a removal that the ledger does not know also refuses the start, since it is that removal's
-    // only trace.
+    // The start is also refused if the trash comes from a removal that the ledger does not know, since that trash is
+    // the only trace of the removal.
     std::fs::remove_dir(bench.root().join("data/t/a/5")).unwrap();
     let forgotten = bench.root().join("data/.trash/6");
     std::fs::create_dir(&forgotten).unwrap();
@@ -675,7 +678,7 @@ fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
     bench
         .errors
         .note_error_about(crate::store::report::errors::About::Keys(tenant("gone")), "cannot evict".into());
-    // The second attempt is that of an agent whose acknowledgement failed.
+    // Run the removal twice, as the removal agent does if its acknowledgement fails.
     bench.remove(&global(1)).unwrap();
     remove(&bench, &global(1));
     for name in ["gone", "written", "open"] {
@@ -696,8 +699,8 @@ fn the_table_of_tenants_does_not_grow_with_those_that_come_and_go() {
     let bench = Bench::new(StoreSettings::default());
     bench.stop_keeper();
     for n in 0..20 {
-        // Each tenant is created before the previous one is deleted, so the table's last entry is often in
-        // use.
+        // Create each tenant before deleting the previous one, so that the last entry of the index's tenant table is
+        // often in use. The table must stay small all the same.
         fill(&bench, &format!("pod-{}", n + 1));
         if n > 0 {
             remove(&bench, &of_tenant(&format!("pod-{n}"), n));

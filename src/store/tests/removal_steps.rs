@@ -104,7 +104,8 @@ fn crashed_at(rig: &Rig, step: &'static str, times_before: usize, removal: &Pend
         if seen.fetch_add(1, Ordering::SeqCst) == times_before && !copied.swap(true, Ordering::SeqCst) {
             let done =
                 Command::new("cp").arg("-a").arg("--sparse=never").args([&from, &to]).output().unwrap();
-            // Another thread of the removal may go on deleting meanwhile; nothing else is missing.
+            // Another thread of the removal may delete files in the trash during the copy. Tolerate only those errors
+            // from cp.
             let said = String::from_utf8_lossy(&done.stderr);
             let only_deleted = said.lines().all(|line| line.contains("/data/.trash/"));
             assert!(done.status.success() || step == "removal.delete" && only_deleted, "{said}");
@@ -125,15 +126,16 @@ fn a_crash_at_any_step_is_followed_by_the_same_removal() {
             let store = open_pending(&dir.path().join("store"), std::slice::from_ref(&removal));
             assert_eq!(of(&store, "a"), [b""; 0], "{step}: nothing of a pending scope is recovered");
             assert_eq!(status_of(&store, "a").1, "removing", "{step}");
-            // If the marker exists, the agent would not even repeat the removal.
+            // Repeat the removal at every step, although the removal agent would skip that if the marker was already
+            // written.
             store.remove(&removal).expect(step);
             assert_removed(&store, &removal, step);
         }
     }
 }
 
-/// If a logical removal fails between its marker and its counters, the trash stays counted until it is
-/// deleted.
+/// If a logical removal fails after writing its marker but before updating the usage counters, its trash still counts
+/// as usage until the trash is deleted.
 #[test]
 fn a_logical_removal_that_fails_at_its_counters_goes_on_counting_the_trash() {
     let rig = rig();
@@ -143,7 +145,8 @@ fn a_logical_removal_that_fails_at_its_counters_goes_on_counting_the_trash() {
     store.remove(&removal).unwrap_err();
     fail::remove("removal.counters");
     assert!(store.storage().applied().covers(&removal.scope, removal.generation));
-    // The agent has only the acknowledgement left to make.
+    // The marker exists, so the removal agent would not repeat the removal. It would only acknowledge it and reopen the
+    // scope.
     store.open_scope(&removal.scope, removal.generation).unwrap();
     assert_eq!(status_of(store, "a"), (1, "ready", 0, 0));
     let in_trash = bytes_below(&store.path().join("data/.trash"));
@@ -402,7 +405,8 @@ fn a_removal_ends_where_it_is_when_the_store_closes() {
 /// The path of a leftover, and a function that creates it.
 type Left = (&'static str, fn(&Path));
 
-/// A leftover found by the removal's verification fails the attempt, even if every deletion succeeded.
+/// A removal ends by checking that nothing is left. If that check finds a leftover, the attempt fails, even if every
+/// deletion succeeded.
 #[test]
 fn what_is_left_when_a_removal_looks_again_is_no_success() {
     let left: [Left; 4] = [

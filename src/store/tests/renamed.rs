@@ -72,8 +72,8 @@ fn exchanged(tree: &Tree, other: &[u8]) -> Tree {
     moved(tree, &[(b"from", other), (other, b"from")])
 }
 
-/// Simulates a crash before each disk call of `change`, and asserts that each copy opens with the old tree or
-/// with `after`.
+/// Simulates a crash before each disk call of `change` by copying the store. Asserts that each copy opens with either
+/// the old tree or `after`.
 fn sweep_crashes(bench: &Bench, change: impl FnOnce() -> Result<()>, after: &Tree) {
     // Stop the keeper, which would move some of the records itself.
     bench.stop_keeper();
@@ -126,8 +126,8 @@ fn a_crash_at_any_call_leaves_a_directory_exchanged_or_not() {
     }
 }
 
-/// Stops moving records after each number of steps. At that point, the file under a key's digest may belong
-/// to the other directory.
+/// Interrupts an exchange of two directories after each possible number of record moves. Midway, the file named by a
+/// key's digest may belong to the other directory, yet the key must still lead to its own value.
 #[test]
 fn at_every_step_of_an_exchange_a_key_leads_to_its_own_record() {
     for steps in 0..12 {
@@ -135,7 +135,8 @@ fn at_every_step_of_an_exchange_a_key_leads_to_its_own_record() {
         let _scenario = FailScenario::setup();
         let mut expected = exchanged(&tree(&bench), b"other");
         fail::cfg("rename.follow", &format!("{steps}*off->return")).unwrap();
-        // The five records of `from` move twice, the two of `other` once.
+        // An exchange has three phases: the five records of `from` move aside, the two of `other` move, and then the
+        // five move again. That makes twelve steps.
         let top = default_dir(&bench);
         bench.rename((top, b"from"), (top, b"other"), RenameHow::Exchange).unwrap();
         assert!(!is_settled(&bench));
@@ -146,7 +147,8 @@ fn at_every_step_of_an_exchange_a_key_leads_to_its_own_record() {
         let it = bench.identity(id).unwrap();
         let file = bench.root().join(it.shards.canonical_path(&it.tenant, it.epoch, it.digest));
         assert_eq!(std::fs::read(file).unwrap(), b"value");
-        // Seven steps take the first two moves.
+        // The first two of the three phases take seven steps. Until they are over, a put in the exchanged directory
+        // must fail.
         assert!(steps > 7 || put_in(&bench, other, b"k", b"must wait").is_err());
         bench.truncate(id, 2).unwrap();
         bench.unlink(from, b"k").unwrap();
@@ -167,8 +169,8 @@ fn at_every_step_of_an_exchange_a_key_leads_to_its_own_record() {
     }
 }
 
-/// While moving records fails, they are served, changed and deleted in place, and their old names stay
-/// reserved.
+/// While the records of a renamed directory cannot be moved to their new keys, they are still served, changed and
+/// deleted where they are, and their old names cannot be reused.
 #[test]
 fn records_that_have_yet_to_follow_are_as_good_as_others() {
     let mut bench = rig();
@@ -262,7 +264,8 @@ fn noted(store: &Store) -> Option<Vec<u8>> {
     tenant_epoch.dir.with(|dir| os::xattr_get(dir, XATTR, MAX_BYTES)).unwrap()
 }
 
-/// Writes the attribute as older releases did, without an epoch.
+/// Records an unfinished directory rename in the epoch directory's attribute as older releases did, without naming the
+/// epoch.
 fn note_without_epoch(store: &Store, target: Target, moves_done: u8) {
     let rename = DirectoryRename { from: key(b"from"), to: key(b"to"), target, moves_done };
     let tenant_epoch = store.home(&Tenant::default_tenant()).unwrap();
@@ -320,8 +323,8 @@ fn a_rename_that_an_older_release_began_after_a_removal_is_finished() {
         fail::cfg("rename.follow", &format!("{steps}*off->return")).unwrap();
         bench.rename((top, b"from"), (top, b"to"), RenameHow::Exchange).unwrap();
         note_without_epoch(&bench, Target::ExchangedDirectory, steps / 2);
-        // Touch the epoch directory, as a new shard would. Then only the records show that the rename belongs
-        // to this epoch.
+        // Update the epoch directory's mtime, as creating a shard would. The timestamps then no longer show that the
+        // rename belongs to this epoch, so the start must tell that from the records.
         let tenant_epoch = bench.home(&Tenant::default_tenant()).unwrap();
         tenant_epoch.dir.with(|dir| os::set_times(dir, os::SetTime::Keep, os::SetTime::Now)).unwrap();
         bench.drop_store();

@@ -9,7 +9,8 @@ fn long(first: u8) -> Vec<u8> {
     [&[first], &[b'L'; 2500][..]].concat()
 }
 
-/// A rename by copying would lose the writer's later writes.
+/// A very long key is renamed by copying its record. That is refused while the key is being edited, because the copy
+/// would miss the writer's later writes.
 #[test]
 fn a_long_key_that_is_being_edited_is_not_renamed_by_copying() {
     let bench = Bench::new(StoreSettings::default());
@@ -50,7 +51,8 @@ fn listed(bench: &Bench, behind: u64) -> Vec<(u64, String)> {
     listing.iter().map(|e| (e.cookie, String::from_utf8_lossy(e.name).into_owned())).collect()
 }
 
-/// A listing that began while a value was staged, and continues after its publication, shows it once.
+/// A listing that begins while a value is staged, and continues after the value is published, shows that value exactly
+/// once.
 #[test]
 fn a_value_is_published_where_it_was_listed() {
     let bench = Bench::new(StoreSettings::default());

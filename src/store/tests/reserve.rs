@@ -26,7 +26,7 @@ fn others_never_take_a_tenant_below_its_reserve() {
     for policy in [PolicyName::Fifo, PolicyName::Lru] {
         let bench = with_limits(256, None, policy);
         let t = reserving(&bench, 2 * VALUE_BYTES, &[b"x", b"y", b"z"]);
-        // The three coldest keys are t's. Only the one above its reserve is evicted.
+        // Tenant t owns the three least recently used keys. Its reserve covers two, so only one of them is evicted.
         for n in 0..20 {
             put(&bench, format!("k{n:02}").as_bytes(), &VALUE).unwrap();
         }
@@ -100,7 +100,7 @@ fn reserves_that_cannot_be_kept_are_refused() {
     assert_eq!((bench.quota_bytes(), bench.tenant_limits(&u).unwrap()), (256 * KIB, Default::default()));
     bench.set_tenant_quota(&t, Some(200 * KIB)).unwrap();
     refused(bench.set_tenant_reserve(&t, Some(201 * KIB)), "more than the quota of tenant t");
-    // Limits that change together are validated by their result.
+    // When a quota and a reserve change together, only the resulting pair is validated.
     bench
         .change_tenant_limits(&t, |l| (l.quota_bytes, l.reserve_bytes) = (Some(100 * KIB), Some(50 * KIB)))
         .unwrap();
@@ -122,8 +122,8 @@ fn reserves_that_cannot_be_kept_are_refused() {
     bench.set_tenant_reserve(&u, Some(256 * KIB)).unwrap();
 }
 
-/// The search for a victim skips each key that a reserve protects only once, and a bounded number at a time.
-/// The keys keep their order within their tenant.
+/// The search for a victim takes keys that a reserve protects out of the eviction order, so that it passes each of them
+/// only once. It takes out a bounded number per call. Those keys keep their order within their tenant.
 #[test]
 fn protected_keys_are_stepped_over_once() {
     const COLD: usize = limits::SET_ASIDE_AT_ONCE + 200;
@@ -152,8 +152,8 @@ fn protected_keys_are_stepped_over_once() {
     }
     assert_eq!((in_order(&bench), names(&bench).len()), (4, 4));
     bench.sound();
-    // A used key returns to the eviction order. Once the tenant exceeds its reserve, its coldest other key is
-    // evicted.
+    // Using a protected key puts it back into the eviction order. Once the tenant exceeds its reserve, the least
+    // recently used of its other keys is evicted.
     let first = bench.child(t, b"0000").unwrap();
     bench.touch(first, None);
     assert_eq!(in_order(&bench), 5);

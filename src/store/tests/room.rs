@@ -9,7 +9,8 @@ use crate::config::{PolicyName, Quota};
 pub(super) const KIB: u64 = 1024;
 pub(super) static VALUE: [u8; 64 * 1024] = [7; 64 * 1024];
 
-/// A store of this quota, without background eviction below it.
+/// Creates a store with a quota of `kib` KiB, and watermarks at 100 % so that nothing is evicted until the quota is
+/// reached.
 pub(super) fn of_size(kib: u64) -> Bench {
     with_limits(kib, None, PolicyName::Lru)
 }
@@ -80,7 +81,7 @@ fn pins_leave_room_for_other_tenants() {
         put_pinned(dir, "0", user).unwrap();
     }
     put(&bench, b"other", &VALUE).unwrap();
-    // Root is not bounded.
+    // The limit on pinned bytes does not apply to root.
     put_pinned(tenants[0].1, "root", OWNER).unwrap();
     bench.sound();
 }
@@ -118,7 +119,7 @@ fn a_pinned_value_does_not_outgrow_what_may_be_pinned() {
     bench.end_edit(id, &file).unwrap();
     drop(file);
     assert_eq!(read(&bench, id).unwrap().len(), 1500 << 10);
-    // Others find room.
+    // The value is no longer pinned, so other tenants' puts can evict it.
     for n in 0..16 {
         put(&bench, format!("other{n}").as_bytes(), &VALUE).unwrap();
     }
@@ -253,7 +254,7 @@ fn readers_of_an_evicted_value_finish() {
     assert_eq!((bytes, get(&bench, b"a")), (VALUE.to_vec(), None));
 }
 
-/// chattr +i makes the coldest record one that cannot be removed.
+/// The record that is next to be evicted is made undeletable with `chattr +i`. Eviction must move on to other keys.
 #[test]
 fn one_victim_that_cannot_be_removed_does_not_stop_eviction() {
     let bench = three();
@@ -270,7 +271,8 @@ fn one_victim_that_cannot_be_removed_does_not_stop_eviction() {
     bench.sound();
 }
 
-/// Puts never evict inline if the keeper has time to run. Faster puts evict inline, and still succeed.
+/// A put does not have to evict by itself (inline) if the keeper has had time to make room. Puts that outrun the keeper
+/// evict inline, and still succeed.
 #[test]
 fn evictions_are_in_line_only_where_the_keeper_cannot_be_ahead() {
     let quota = Quota { size_bytes: Some(4096 * KIB), max_keys: None, high_percent: 97, low_percent: 95 };
@@ -278,7 +280,7 @@ fn evictions_are_in_line_only_where_the_keeper_cannot_be_ahead() {
     let inline = |bench: &Bench| bench.counters.evictions_inline.load(Ordering::Relaxed);
     let high = 4096 * KIB * 97 / 100;
     for n in 0..200_u32 {
-        // Each value is 1.6 % of the quota, so it fits above the high watermark.
+        // Each value is 1.6 % of the quota, so it fits in the 3 % between the high watermark and the quota.
         put(&bench, &n.to_be_bytes().map(|b| b + b'0'), &VALUE).unwrap();
         while bench.usage(None).0 > high {
             std::thread::yield_now();
@@ -382,8 +384,8 @@ fn a_tenant_over_its_quota_costs_others_nothing() {
     bench.sound();
 }
 
-/// A tenant that stays over its quota because of pins does not keep the keeper from evicting for another
-/// tenant.
+/// A tenant that stays over its quota because its keys are pinned does not stop the keeper from enforcing another
+/// tenant's quota.
 #[test]
 fn the_keeper_brings_every_tenant_back_that_it_can() {
     let bench = of_size(1024);
@@ -430,7 +432,8 @@ fn a_value_on_its_way_into_place_is_not_emptied() {
     put(&bench, b"a", &VALUE).unwrap();
     fail::remove("publish.rename");
     assert_eq!(get(&bench, b"a").unwrap(), VALUE);
-    // Before its publication begins, the value is discarded and the publication fails.
+    // If the write watch finds the value too large before its publication begins, the value is discarded and the
+    // publication fails.
     let mut staged = stage(&bench, default_dir(&bench), b"b", &VALUE).unwrap();
     look();
     assert_eq!(bench.publish(&mut staged, false).unwrap_err().kind(), Kind::NoSpace);
@@ -439,7 +442,8 @@ fn a_value_on_its_way_into_place_is_not_emptied() {
     bench.sound();
 }
 
-/// A slow truncation of one oversized value does not delay that of others which are written past the quota.
+/// The write watch truncates values that are written past the quota. If one such truncation is slow, it must not delay
+/// the others.
 #[cfg(feature = "failpoints")]
 #[test]
 fn values_are_emptied_beside_each_other() {
@@ -472,7 +476,8 @@ fn values_are_emptied_beside_each_other() {
     }
 }
 
-/// A write begins just as the write watch is about to sleep, so the writer thinks that it is awake.
+/// A write begins just as the write watch is about to sleep. The writer sees the watch as awake and does not wake it,
+/// so the watch must notice the write by itself.
 #[cfg(feature = "failpoints")]
 #[test]
 fn the_watch_does_not_rest_beside_a_writer() {
@@ -492,8 +497,8 @@ fn the_watch_does_not_rest_beside_a_writer() {
     assert!(bench.writes.may_rest(), "it was given up");
 }
 
-/// Background eviction spares the value published last, even if it is the coldest because all others were
-/// used more often.
+/// Background eviction spares the most recently published value, even if the policy ranks it as the next victim because
+/// all other values were used more often.
 #[test]
 fn the_watermarks_leave_what_was_published_last() {
     for policy in [PolicyName::Mq, PolicyName::MqChain] {

@@ -1,6 +1,6 @@
-//! Runs concurrent operations on a real store, in interleavings that `sync::scheduled` chooses. Some tests
-//! use a deliberately faulty operation, which must be caught: if it is not, the interleavings are too few or
-//! the checks too weak.
+//! Runs concurrent operations on a real store, in interleavings that `sync::scheduled` chooses. Some tests use a
+//! deliberately faulty operation and expect the fault to be caught. If it goes unnoticed, the interleavings are too few
+//! or the checks too weak.
 //!
 //! `FENCEFS_TEST_SCHEDULES=N` runs N times as many interleavings.
 
@@ -58,7 +58,7 @@ fn when_open<T>(mut run: impl FnMut() -> Result<T>) -> Result<T> {
     }
 }
 
-/// Publishes a value; the epoch that it was published under, or `None` where a removal cancelled it.
+/// Publishes a value. Returns the epoch that it was published under, or `None` if a removal cancelled the put.
 fn put_beside(store: &Arc<Store>, dir: NodeId, name: &[u8]) -> Option<Epoch> {
     let put = when_open(|| {
         let mut staged = stage(store, dir, name, &VALUE)?;
@@ -114,8 +114,8 @@ fn logical(epoch: Epoch) -> Pending {
     }
 }
 
-/// Races puts and a reader against a removal. A published value must exist exactly as long as its epoch.
-/// `wire` can inject a fault once the first value is staged.
+/// Races puts and a reader against a removal. A published value must survive if and only if the removal did not end the
+/// epoch that it was published under. `wire` runs once the first value is staged, and can inject a fault.
 fn put_beside_removal(store: &Arc<Store>, remove: fn(&Arc<Store>, &Pending), wire: fn(&Arc<Store>)) {
     let dir = default_dir(store);
     let next = Epoch(store.home_of(dir).unwrap().epoch.0 + 1);
@@ -474,7 +474,8 @@ fn in_every_order_exchanged_directories_keep_their_own_values() {
     });
 }
 
-/// Of concurrent sync requests, each is served by a sync that began after it, and some share one.
+/// With concurrent sync requests, each request is served by a sync that began after the request, and some requests
+/// share a sync.
 #[test]
 fn in_every_order_who_syncs_is_served_by_a_later_sync() {
     let bench = quiet(2);

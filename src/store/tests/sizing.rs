@@ -11,7 +11,7 @@ fn ratios(store: &Store) -> (Option<f64>, Vec<f64>) {
     (report.hit_ratio, report.estimates.iter().map(|estimate| estimate.hit_ratio).collect())
 }
 
-/// Gets a key, or puts it as an engine does.
+/// Gets a key and, on a miss, puts it through a temporary file and a rename, as an inference engine does.
 fn get_or_put(store: &Arc<Store>, name: &str) {
     if get(store, name.as_bytes()).is_none() {
         let dir = default_dir(store);
@@ -33,7 +33,7 @@ fn gets_and_renamed_puts_give_the_ratios_of_other_quotas() {
         get_or_put(&store, &format!("k{}", turn / 10 % 40));
     }
     assert_eq!(ratios(&store), (Some(0.9), vec![0.9, 0.9, 0.98, 0.98]));
-    // A deleted key would be missing at any size.
+    // A miss on a deleted key would happen with any quota, so it lowers the estimates for larger quotas too.
     for _ in 0..20 {
         store.unlink(default_dir(&store), b"k39").unwrap();
         get_or_put(&store, "k39");

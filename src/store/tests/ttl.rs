@@ -1,5 +1,5 @@
-//! Tests of time to live: tenants' and keys' own, expiry, and deadlines after a restart. All but the last
-//! test stop the keeper and run its rounds by hand.
+//! Tests of time to live, set per tenant or per key: expiry, and deadlines after a restart. All but the last test stop
+//! the keeper and run its rounds by hand.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -245,8 +245,9 @@ fn names_of_id(store: &Store, id: NodeId) -> String {
     String::from_utf8_lossy(&store.place(id).unwrap().1).into_owned()
 }
 
-/// After a start from the checkpoint, which holds no deadlines, or by a scan: expired keys are not found, the
-/// others expire on time, and the tenant's limit is unchanged.
+/// After a restart, expired keys are not found, the other keys expire on time, and the tenant's time to live is
+/// unchanged. This holds both for a scan and for a start from the checkpoint, although the checkpoint stores no
+/// deadlines.
 #[test]
 fn a_restart_finds_what_lives_for_a_time() {
     for clean in [true, false] {

@@ -162,7 +162,7 @@ fn a_key_that_a_path_spells_is_one_node_by_either_name() {
     assert_eq!(bench.child(dir, b"k"), Some(id));
     let missing = bench.place_of_key(&Tenant::default_tenant(), &key(b"nowhere/k")).unwrap_err();
     assert_eq!(missing.kind(), Kind::NotFound);
-    // Below a value, and beside a directory: no path can spell these.
+    // Both keys are pathless: the first lies below a value, and the second has the path of a directory.
     put_key(&bench, b"d/k/deeper", b"1");
     put_key(&bench, b"d", b"2");
     assert_eq!(unspelled(&bench), sorted(&[b"d", b"d/k/deeper"]));

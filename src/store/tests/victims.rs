@@ -92,7 +92,8 @@ fn a_tenant_at_its_quota_steps_over_the_keys_of_others_once() {
             put_in(&bench, t, format!("own{n}").as_bytes(), &VALUE).unwrap();
         }
         assert_eq!(bench.counters.evicted_keys(), 38);
-        // The keeper may have searched too, so allow twice the 38 victims and the 500 other keys.
+        // A search should examine each of the 38 victims and the 500 other keys once. Allow twice that, since the
+        // keeper may have searched too.
         let asked = asked.load(Ordering::Relaxed);
         assert!(asked < 2 * (500 + 38), "{name:?}: {asked}");
         bench.sound();
@@ -119,14 +120,15 @@ fn pinned_keys_are_stepped_over_once() {
     bench.sound();
 }
 
-/// A chain policy places a key next to its predecessor in the run. It must be evictable even if that one is
-/// pinned.
+/// A chain policy places a key next to its predecessor in the run. The key must be evictable even if that predecessor
+/// is pinned.
 #[test]
 fn a_key_that_follows_a_pinned_one_can_be_evicted() {
     for (_, name) in PolicyName::NAMES {
         let bench = with_limits(4096, None, name);
         let one = Some(Opener(1));
-        // A short run ends after eight keys, so stop pinning in the middle of one.
+        // A short run ends after eight keys. Stop pinning in the middle of a run, so that the next key joins a run
+        // whose previous key is pinned.
         let pinned = 2 * limits::GAP_SLOTS - 3;
         for n in 0..pinned {
             let key = format!("pinned{n:02}");

@@ -15,7 +15,7 @@ use crate::scope::{Generation, Scope};
 use crate::store::tests::{OWNER, key, tenant};
 use crate::store::{NodeId, SetAttr, Staged, Store};
 
-/// The time of a backdated value.
+/// The mtime that `Op::Age` gives a value: so far in the past that any time to live has run out.
 pub(super) const LONG_AGO: Timespec = Timespec { sec: 1000, nsec: 0 };
 
 fn gone() -> Error {
@@ -79,7 +79,8 @@ impl World<'_> {
                 Ok(())
             }
             Op::Sync { writer } => self.writers[*writer].as_mut().map_or(Ok(()), |writer| {
-                // After a failed sync Linux marks the pages clean, and may drop them: what was written reads as zeros.
+                // Simulate the data loss of a failed sync: Linux marks the pages clean and may drop them, so the
+                // written data reads as zeros.
                 writer.staged.write_out().inspect_err(|_| {
                     let file = writer.staged.file();
                     file.set_len(0).and_then(|()| file.set_len(writer.data.length as u64)).unwrap();
@@ -142,7 +143,8 @@ impl World<'_> {
         Ok(staged)
     }
 
-    /// A close publishes while the file is still open, and the release ends the writing. Or the release does both.
+    /// Publishes a staged value as the mount does. With `still_open`, FUSE's flush publishes and the later release ends
+    /// the writing. Without it, the release does both at once.
     fn publish(&self, staged: &mut Staged, still_open: bool) -> Result<()> {
         let published = self.store().publish(staged, still_open).map(drop);
         if still_open && staged.is_published() {
@@ -184,7 +186,7 @@ impl World<'_> {
     }
 }
 
-/// The attributes of a tenant's epoch directory.
+/// Returns the names of the user extended attributes on a tenant's epoch directory.
 pub(super) fn epoch_attributes(store: &Store, name: &str) -> Vec<String> {
     let listed =
         store.home(&tenant(name)).and_then(|tenant_epoch| tenant_epoch.dir.with(|dir| os::xattr_list(dir)));

@@ -1,4 +1,5 @@
-//! What must hold after every step: the answer, every tenant's values, the quotas, and the counters against the disk.
+//! The checks after every step: the operation's result, every tenant's values, the quotas, and whether the counters
+//! match the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::FileExt;
@@ -59,13 +60,13 @@ impl Evictions {
     }
 }
 
-/// What a step should have done, and what is known of how it went.
+/// The expected and the observed result of one step.
 pub(super) struct Outcome<'a> {
     pub(super) op: &'a Op,
     pub(super) tenant: Option<&'static str>,
     pub(super) answer: Answer,
     pub(super) result: Result<()>,
-    /// The model if the operation took effect.
+    /// The state that the model has if the operation took effect.
     pub(super) after: Model,
     pub(super) evictions: Evictions,
     /// A quota or the disk may have had too little room.
@@ -73,7 +74,7 @@ pub(super) struct Outcome<'a> {
     /// An error was injected.
     pub(super) is_faulted: bool,
     pub(super) restarts: bool,
-    /// Records had yet to follow a renamed directory.
+    /// Before the step, a directory rename still had records to move to their new keys.
     pub(super) was_moving: bool,
 }
 
@@ -140,10 +141,12 @@ impl World<'_> {
         TENANTS.into_iter().filter_map(account).collect()
     }
 
-    /// Whether the operation may be refused for lack of room, or evict. It errs towards yes by a few blocks.
+    /// Returns whether space is so short that the operation may be refused, or may evict. The estimate is a few blocks
+    /// too cautious, so borderline cases count as tight.
     pub(super) fn is_tight(&self, op: &Op) -> bool {
         let length_of = |path: &Path| self.model.value(path).map_or(0, |value| value.bytes.len() as u64);
-        // An attached value is copied before it changes.
+        // Allow for a full copy of each value: a value in the attached directory is copied into the store before it
+        // changes.
         let cost_of =
             |path: &Path| self.model.within(path).map(|path| length_of(path) + 2 * BLOCK_BYTES).sum::<u64>();
         let adds = match op {
@@ -152,7 +155,7 @@ impl World<'_> {
             Op::Truncate { path, length } => cost_of(path) + *length as u64,
             Op::Rename { from, to, .. } => cost_of(from) + cost_of(to),
             Op::Pin(path, _) | Op::SetTtl(path, _) | Op::Age(path) => cost_of(path),
-            // Empty directories are reclaimed a tenth before a limit.
+            // The keeper starts to delete empty directories when usage is within a tenth of a limit.
             Op::Background => STORE_QUOTA_BYTES / 10,
             _ => 0,
         };
@@ -188,7 +191,8 @@ impl World<'_> {
             Op::Truncate { path, length } => {
                 is_own(path) && self.model.value(path).is_some_and(|v| *length < v.bytes.len())
             }
-            // O_TRUNC. The record of a longer key takes a block.
+            // An empty put stands for an open with O_TRUNC. Only short keys qualify, because a longer key's record
+            // needs a block.
             Op::Put { path, data, pinned: false } if data.length == 0 && path.key.len() <= 20 => {
                 let is_within_quota = self
                     .model
@@ -249,7 +253,8 @@ impl World<'_> {
             let Ok(top) = self.store().tenant_node(&tenant(name)) else { continue };
             seen.limits.insert(name, self.store().tenant_limits(&tenant(name))?);
             read_tree(self.store(), top, Path::top(name), &mut seen.tree)?;
-            // A key that lands outside the tree is shown as it is.
+            // No key should be pathless. Add any that is to the tree with a `?` prefix, so that the comparison fails
+            // and names it.
             for entry in self.store().list(self.store().unspelled(&tenant(name))?, 0, usize::MAX)?.iter() {
                 seen.tree.insert(
                     Path::top(name).join(&format!("?{}", entry.name.escape_ascii())),
@@ -260,7 +265,9 @@ impl World<'_> {
         Ok(seen)
     }
 
-    /// Adds the directories that a removal has made again. It owes them all only if nothing came in between.
+    /// Adds to the expected state the directories that a removal has recreated, for tenants that keep their
+    /// directories. All of them are required only if the removal ran in this one step without a fault; otherwise any
+    /// may be missing.
     fn expect_kept_directories(&mut self, outcome: &mut Outcome<'_>, seen: &Model) {
         let is_undisturbed = matches!(outcome.op, Op::Remove { .. }) && !outcome.is_faulted;
         let (waiting, done): (BTreeSet<_>, _) =
@@ -274,7 +281,8 @@ impl World<'_> {
         }
     }
 
-    /// Adds the evicted values that a start has found in their buckets. One whose key was written or removed since must not come back.
+    /// Adds to the expected state the evicted values that a start has found still in their buckets. Such a value must
+    /// not come back if its key was written or removed after the eviction.
     fn expect_left_in_buckets(&mut self, outcome: &mut Outcome<'_>, seen: &Model) {
         let is_removed = |path: &Path| match outcome.op {
             Op::Remove { tenant, .. } => tenant.is_none_or(|name| name == path.tenant),
@@ -308,19 +316,19 @@ impl World<'_> {
         }
     }
 
-    /// The states that the answer allows, before evictions.
+    /// Returns the states that the store may be in, given the operation's result and ignoring evictions.
     fn allowed_states(&self, outcome: &Outcome<'_>, seen: &Model) -> Vec<Model> {
         let (before, after) = (self.model.clone(), outcome.after.clone());
         match outcome.op {
             _ if outcome.result.is_ok() => vec![after],
-            // It counts from its acceptance.
+            // A removal hides its keys as soon as it is accepted, even if a later step fails.
             Op::Remove { .. } | Op::FinishRemovals => vec![after],
             Op::Edit { path, .. } if self.is_write_cut => {
                 let mut cut = before;
                 cut.tree.extend(seen.tree.get(path).map(|entry| (path.clone(), entry.clone())));
                 vec![cut]
             }
-            // Its close reports an exceeded quota, but the write has happened.
+            // An edit can fail at its close, for an exceeded quota, after its write has already taken effect.
             Op::Edit { .. } => vec![before, after],
             // A rename by a copy leaves both keys if it cannot delete the old one.
             Op::Rename { from, .. }
@@ -335,7 +343,8 @@ impl World<'_> {
         }
     }
 
-    /// The store holds what is expected, less what eviction and expiry were entitled to take and have counted.
+    /// Checks that the store holds exactly the `expected` state, except for keys that eviction or expiry was allowed to
+    /// delete and has counted.
     fn compare(
         &self,
         outcome: &Outcome<'_>,
@@ -362,7 +371,7 @@ impl World<'_> {
         for (path, entry) in expected.tree.iter().filter(|(path, _)| !seen.tree.contains_key(path)) {
             let limits = expected.limits_of(path.tenant);
             if *entry == Entry::Dir {
-                // By its name, since the step may have renamed a directory above it.
+                // Match the directory by its last name only, since the step may have renamed a directory above it.
                 let is_it = |dir: &Path| dir.tenant == path.tenant && dir.name() == path.name();
                 let is_implied = outcome.restarts && self.unrecorded_dirs.iter().any(is_it);
                 let is_reclaimed =
@@ -414,7 +423,8 @@ impl World<'_> {
         let store = self.store();
         require!(store.check().is_empty(), "the index is inconsistent: {:?}", store.check());
         store.capacity().recount_waiting();
-        // After an injected error a record may be miscounted, since it could not be asked. This corrects it.
+        // An injected error may have kept the store from reading a record's size, and so left it miscounted. The check
+        // against the disk also corrects the count.
         let differences = store.check_against_disk();
         require!(outcome.is_faulted || differences.is_empty(), "a record is miscounted: {differences:?}");
         let accounts = self.read_accounts();
@@ -460,7 +470,8 @@ impl World<'_> {
         let publishes =
             matches!(outcome.op, Op::Put { .. } | Op::Close { .. } | Op::MakeDir(_) | Op::MakeLink(..))
                 && !outcome.was_moving;
-        // A key that gets no longer takes no more space. An attached value is copied first, and may.
+        // A rename to a key that is no longer than the old key must not use more space. Attached values are exempt,
+        // because a rename first copies them into the store.
         if let Op::Rename { from, to, how } = outcome.op
             && *how != crate::os::RenameHow::Exchange
             && to.key.len() <= from.key.len()
@@ -473,7 +484,8 @@ impl World<'_> {
                 "a rename takes space: {before:?}, then {now:?}"
             );
         }
-        // The checksum is added at the release, and may take a block. Background eviction makes up for that.
+        // Allow one block over the quota: the checksum is added when the file is released, and may take a block.
+        // Background eviction frees that much later.
         let slack = if self.store().settings().checksum == Checksum::On { BLOCK_BYTES } else { 0 };
         for (name, account) in &accounts {
             let limits = seen.limits_of(name);
@@ -505,7 +517,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// A get returns the value, unless it has expired.
+    /// Checks that a get of the operation's key returns its value, unless the value has expired.
     fn check_get(&self, op: &Op) -> Verdict {
         let (Op::Get(path) | Op::Age(path) | Op::Put { path, .. } | Op::Rename { to: path, .. }) = op else {
             return Ok(());
@@ -527,14 +539,15 @@ impl World<'_> {
         Ok(())
     }
 
-    /// fsck finds nothing but what a crash or a pending removal leaves.
+    /// Checks that fsck finds no errors other than the leftovers of a crash or of a pending removal.
     pub(super) fn check_with_fsck(&self) -> Verdict {
-        // The simulation's pending removals are not in the ledger that fsck reads.
+        // Skip the check while removals are pending: the simulation keeps them in memory, not in the ledger that fsck
+        // reads.
         if !self.pending.is_empty() {
             return Ok(());
         }
         let heard = Heard::default();
-        // A child that another test is starting may hold the store's lock for a moment.
+        // Retry while the store is locked: a child process that another test is starting may briefly inherit the lock.
         while fsck::check(&self.disk.store(), LOOK, &heard).is_err_and(|e| e.kind() == Kind::Locked) {}
         let mut findings = heard.0.into_inner();
         findings.retain(|f| {

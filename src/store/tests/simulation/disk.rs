@@ -1,4 +1,4 @@
-//! The simulation's disk: a real, small filesystem that can be filled, and errors injected into the store's calls of it.
+//! The simulation's disk: a real, small filesystem that can be filled. Also injects errors into the store's disk calls.
 
 use std::cell::{Cell, RefCell};
 use std::fs::{self, File};
@@ -33,7 +33,7 @@ impl Disk {
 
     pub(super) fn of(filesystem: &str) -> Disk {
         let (mebibytes, mkfs): (u64, &[&str]) = match filesystem {
-            // Without a journal ext4 frees blocks at once, so that a history repeats.
+            // Without a journal, ext4 frees blocks at once, which makes runs reproducible.
             "ext4" => (48, &["mkfs.ext4", "-qF", "-b4096", "-I256", "-m0", "-O", "^has_journal"]),
             "ext4 with few inodes" => {
                 (48, &["mkfs.ext4", "-qF", "-b4096", "-I256", "-m0", "-N1536", "-O", "^has_journal"])
@@ -42,7 +42,7 @@ impl Disk {
             "btrfs" => (160, &["mkfs.btrfs", "-qf"]),
             other => panic!("FENCEFS_TEST_SIMULATION_FS is {other}, not ext4, xfs or btrfs"),
         };
-        // In memory a sync costs nothing.
+        // Keep the disk image in memory if there is room, so that syncs cost nothing.
         let memory = os::Dir::open_root(Path::new("/dev/shm")).and_then(|dir| dir.space());
         let has_memory = memory.is_ok_and(|space| space.available_bytes > 4 * (mebibytes << 20));
         let image = tempfile::NamedTempFile::new_in(if has_memory {
@@ -84,7 +84,8 @@ impl Disk {
         }
     }
 
-    /// Takes every free block, as another program would; whether the disk is full now.
+    /// Takes every free block, as another program would. Returns `false` if the disk is a plain directory and cannot be
+    /// filled.
     pub(super) fn fill(&self) -> bool {
         if self.is_mounted {
             let filler = File::options().append(true).create(true).open(self.filler()).unwrap();
@@ -128,7 +129,7 @@ impl Disk {
     pub(super) fn free(&self) {
         if self.filler().exists() {
             fs::remove_file(self.filler()).unwrap();
-            // XFS and btrfs give the space back later.
+            // Sync, because XFS and btrfs would otherwise free the space only later.
             os::Dir::open_root(self.dir.path()).unwrap().sync_filesystem().unwrap();
         }
     }
@@ -152,7 +153,7 @@ pub(super) struct Injected {
     pub(super) has_crashed: bool,
 }
 
-/// Injects errors into this thread's calls of the disk, until it is dropped.
+/// Injects errors into this thread's disk calls, until the injector is dropped.
 pub(super) struct Injector(pub(super) Rc<RefCell<Injected>>);
 
 impl Injector {

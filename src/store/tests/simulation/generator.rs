@@ -13,13 +13,14 @@ use crate::store::namespace::tenant_limits::TenantLimits;
 /// A name, as a letter and a length.
 type Name = (&'static str, usize);
 
-/// Short, medium and long names. On ext4 one key of 20 to 30 bytes fits in the inode and two do not, and one of 150 takes a block.
+/// Short, medium and long names. On ext4, a record's attribute fits in the inode with one key of 20 to 30 bytes, but
+/// not with two (as during a rename). With a key of 150 bytes it needs an extra block.
 const NAMES: [&[Name]; 3] = [
     &[("a", 1), ("b", 1), ("\n", 1), ("d", 1), ("e", 1)],
     &[("o", 30), ("p", 30), ("q", 26), ("r", 26), ("s", 20)],
     &[("t", 150), ("u", 150)],
 ];
-/// Two of these do not fit one record.
+/// Names so long that a record's attribute cannot hold two of them, so a rename between them must copy the record.
 const LONGEST_NAMES: [Name; 2] = [("x", 2500), ("y", 2500)];
 const LENGTHS: [usize; 8] = [0, 1, 100, 4096, 4097, 9000, 20_000, 50_000];
 const ERRNOS: [i32; 5] = [libc::EIO, libc::EIO, libc::EROFS, libc::ENOSPC, libc::EDQUOT];
@@ -72,14 +73,15 @@ const OPS: [(usize, Draw); 27] = [
     (1, |g, w| Op::Put { path: g.value(w), data: Data { tag: 0, length: 0 }, pinned: false }),
 ];
 
-/// The operations of a history that presses on a limit. Its keys are new, so the store fills up.
+/// The operations, with their weights, for a run that drives the store to one of its limits. Most puts use new keys, so
+/// the store fills up.
 const PRESSING_OPS: [(usize, Draw); 10] = [
     (50, |g, _| Op::Put { path: g.new_key(), data: g.large_data(), pinned: g.one_in(40) }),
     (8, |g, _| Op::Put { path: g.new_key(), data: Data { tag: 0, length: 0 }, pinned: false }),
     (4, |g, w| Op::Put { path: g.value(w), data: g.large_data(), pinned: false }),
     (4, |g, w| Op::Get(g.value(w))),
     (2, |g, w| Op::Pin(g.value(w), false)),
-    // The record of so long a name takes a block.
+    // With so long a name, the directory's record needs a block, so empty directories take space too.
     (14, |g, _| Op::MakeDir(Path::top("default").join(&format!("{:d>150}", g.steps_left)))),
     (14, |_, _| Op::Background),
     (3, Generator::pressing_limits),
@@ -90,13 +92,14 @@ const PRESSING_OPS: [(usize, Draw); 10] = [
 pub(super) struct Generator {
     random: Random,
     steps_left: usize,
-    /// Each operation as often as its weight in this seed.
+    /// The operations to draw from at random. Each is repeated as often as its weight for this seed.
     urn: Vec<Draw>,
-    /// Each name as often as the weight of its length in this seed.
+    /// The names to draw from at random. Each is repeated as often as the weight that this seed gives to names of its
+    /// length.
     names: Vec<Name>,
     /// The tenant from which this step takes its paths; any if `None`.
     focus: Option<&'static str>,
-    /// One step in so many has a fault.
+    /// On average, one in this many steps gets an injected fault.
     fault_rarity: usize,
 }
 
@@ -111,7 +114,7 @@ impl Generator {
             fault_rarity: 0,
         };
         for (n, (weight, draw)) in OPS.into_iter().enumerate() {
-            // Every seed has puts.
+            // Never give the first operation, the put, a weight of zero: every seed needs puts.
             let factor = if n == 0 { 1 } else { generator.pick(&[0, 1, 1, 1, 3]) };
             generator.urn.extend(std::iter::repeat_n(draw, weight * factor));
         }
@@ -134,7 +137,7 @@ impl Generator {
         generator
     }
 
-    /// A new key, most often of the tenant that may get a large reserve.
+    /// Returns a key that was not used before, most often in tenant `a`, which may get a large reserve.
     fn new_key(&mut self) -> Path {
         Path::top(self.pick(&["a", "a", "a", "b", "b", "default"])).join(&format!("k{}", self.steps_left))
     }
@@ -143,7 +146,8 @@ impl Generator {
         Data { length: self.pick(&[9000, 20_000, LONGEST_VALUE as usize]), ..self.data() }
     }
 
-    /// For tenant `a` a reserve of up to all the room, for tenant `b` a small quota.
+    /// Draws a change of limits: either a reserve for tenant `a`, of up to the whole store, or a small quota for tenant
+    /// `b`.
     fn pressing_limits(&mut self, _: &World<'_>) -> Op {
         if self.one_in(2) {
             let reserve_bytes = self.pick(&[
@@ -161,9 +165,9 @@ impl Generator {
 
     pub(super) fn next(&mut self, world: &World<'_>) -> Option<Step> {
         self.steps_left = self.steps_left.checked_sub(1)?;
-        // Rare states get more than their share of the steps: a full tenant, and a directory rename that is pending.
+        // Spend extra steps on two states that are otherwise rare: a full tenant, and an unfinished directory rename.
         self.focus = world.full_tenant().filter(|_| self.one_in(2));
-        // Bad conditions last for some steps.
+        // End a full or broken disk only with a small chance per step, so that the condition lasts for several steps.
         let op = if world.is_full && self.one_in(14) {
             Op::FreeDisk
         } else if let Some(tenant) = world.moving_tenant().filter(|_| self.one_in(3)) {
@@ -185,7 +189,7 @@ impl Generator {
     }
 
     fn fault(&mut self, op: &Op) -> Fault {
-        // About as many calls as the operation makes.
+        // Estimate how many disk calls the operation makes, so that the fault is likely to hit one of them.
         let calls = match op {
             Op::Sync { .. } => 1,
             Op::Restart { .. } => self.pick(&[40, 150, 600]),
@@ -213,7 +217,7 @@ impl Generator {
         Data { tag: self.steps_left as u16, length: self.pick(&LENGTHS) }
     }
 
-    /// A name in a directory that exists, of one tenant or of any.
+    /// Draws a path whose parent directory exists, in `tenant` if given, and otherwise in any tenant.
     fn path_in(&mut self, world: &World<'_>, tenant: Option<&str>) -> Path {
         let is_fit =
             |path: &Path| tenant.is_none_or(|t| t == path.tenant) && path.key.matches('/').count() < 2;
@@ -231,7 +235,8 @@ impl Generator {
         self.path_in(world, self.focus)
     }
 
-    /// An entry below a tenant that `is_fit`; any path if there is none.
+    /// Draws an existing entry, other than a tenant directory, that satisfies `is_fit`. If there is none, draws any
+    /// path.
     fn existing(&mut self, world: &World<'_>, is_fit: impl Fn(&Path, &Entry) -> bool) -> Path {
         let found =
             world.model.tree.iter().filter(|(path, entry)| !path.key.is_empty() && is_fit(path, entry));
@@ -261,14 +266,15 @@ impl Generator {
         Op::Rename { from, to, how }
     }
 
-    /// The removal of this tenant, or now and then of all.
+    /// Draws a removal of `tenant` or, now and then, of all tenants.
     fn removal(&mut self, tenant: &'static str) -> Op {
         let tenant = (!self.one_in(6)).then_some(tenant);
         let mode = if tenant.is_some() && self.one_in(3) { Mode::Logical } else { Mode::Physical };
         Op::Remove { tenant, mode, at_once: !self.one_in(5) }
     }
 
-    /// Limits near what the tenant uses, so that they bind soon. Those of all tenants together fit the store.
+    /// Draws tenant limits close to the tenant's current usage, so that they are soon reached. They are small enough
+    /// that the limits of all tenants together fit in the store.
     fn limits(&mut self, world: &World<'_>) -> Op {
         let tenant = self.pick(&TENANTS);
         let used = world.accounts.get(tenant).map_or(0, |account| account.bytes);

@@ -1,6 +1,8 @@
-//! Makes each limit the binding one, and checks that it is kept ahead of time, fairly, and without blocking a put that fits.
+//! Makes each limit in turn the one that the store reaches first (the *binding* limit). Checks that eviction runs
+//! before the limit is reached, is fair between tenants, and never lets a put fail that would fit.
 //!
-//! Before each step the disk or `--min-free` is adjusted, so that the store has the same room whatever its shards and ledger take.
+//! Before each step, the disk's free space or `--min-free` is adjusted, so that the store has the same room for values
+//! however much space its shards and ledger take.
 
 use super::Verdict;
 use super::checks::{Outcome, require};
@@ -20,7 +22,8 @@ pub(super) const LONGEST_VALUE: u64 = 50_000;
 /// The usable free space that [`Op::Squeeze`] leaves, so little that the disk counts as full.
 const SQUEEZED_BYTES: u64 = 128 << 10;
 
-/// The limit that the store reaches first. A limit on bytes gives it `STORE_QUOTA_BYTES`.
+/// The limit that the store reaches first. Each limit on bytes is set so that the store has room for
+/// `STORE_QUOTA_BYTES`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Binding {
     Quota,
@@ -56,7 +59,8 @@ fn evictable<'a>(model: &'a Model, name: &'a str) -> impl Iterator<Item = &'a Pa
 }
 
 impl World<'_> {
-    /// Gives the store its room on the disk, or after [`Op::Squeeze`] almost none.
+    /// Adjusts the disk or `--min-free` so that the binding limit leaves the store its fixed amount of room or, after
+    /// [`Op::Squeeze`], almost none.
     pub(super) fn adjust_room(&self) {
         let store = self.store();
         let (stored, space) = (store.index.lock().charged(), store.disk.data().space().unwrap());
@@ -70,7 +74,8 @@ impl World<'_> {
         match self.binding {
             Binding::Quota | Binding::MaxKeys => return,
             Binding::MinFree => {
-                // The floor is a part of what `--min-free` leaves, so the two are found together.
+                // The floor depends on the space above `--min-free`, and the right `--min-free` depends on the floor,
+                // so iterate.
                 for _ in 0..4 {
                     let floor = free_floor(&store.disk.usable_space().unwrap());
                     store.set_min_free_bytes(space.available_bytes - free_for(floor));
@@ -81,7 +86,8 @@ impl World<'_> {
                 self.disk.leave_inodes((MOST_KEYS + free_inodes_floor(&space)).saturating_sub(stored.keys))
             }
         }
-        // The write watch would sample the disk within milliseconds.
+        // Make the store sample the disk's free space now, as the write watch of a real daemon would within
+        // milliseconds.
         store.disk.space().unwrap();
     }
 
@@ -115,7 +121,8 @@ impl World<'_> {
         self.in_buckets.keys().all(|path| path.key.is_empty())
     }
 
-    /// While its tenant has a key to evict, a put that fits succeeds, and does not take the store further past the limit.
+    /// Checks a put whose tenant has another key that could be evicted. The put must succeed if the value fits, and
+    /// must not take the store further past the limit.
     fn check_put(&self, outcome: &Outcome<'_>, seen: &Model, path: &Path, length: u64) -> Verdict {
         if !evictable(seen, path.tenant).any(|other| other != path) {
             return Ok(());
@@ -139,7 +146,7 @@ impl World<'_> {
                     .values()
                     .map(|a| if self.binding.counts_keys() { a.keys } else { a.bytes })
                     .sum();
-                // A checksum may take a block at the release.
+                // Allow one extra block, which the checksum may take when the file is released.
                 let slack = if self.binding.counts_keys() { 0 } else { BLOCK_BYTES };
                 require!(
                     used <= size.max(before) + slack,
@@ -152,13 +159,14 @@ impl World<'_> {
         Ok(())
     }
 
-    /// After a round of the keeper every limit is at most at its high watermark, and empty directories have their share.
+    /// Checks that after a round of the keeper, no limit's usage is above its high watermark, and empty directories
+    /// take no more than their allowed share.
     fn check_background(&self, seen: &Model) -> Verdict {
         let high = |size: u64| size * u64::from(HIGH_WATERMARK_PERCENT) / 100;
         let (size, used) = self.binding_use();
         for (name, account) in self.read_accounts().into_iter().filter(|(name, _)| !self.is_closed(name)) {
             let limits = seen.limits_of(name);
-            // One key may be the newest, which the keeper spares.
+            // Require at least two evictable keys, because the keeper spares the newest key.
             if limits.reserve_bytes.is_none() && evictable(seen, name).count() > 1 {
                 require!(used <= high(size), "the keeper is not ahead: {used} of {size}, {:?}", self.binding);
                 require!(
@@ -186,7 +194,8 @@ impl World<'_> {
         Ok(())
     }
 
-    /// For a limit on keys, no tenant within its share pays while another one is above its own.
+    /// Checks fairness under a limit on keys: no tenant within its share of the keys loses one while another tenant is
+    /// above its share.
     fn check_shares(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
         if !self.binding.counts_keys() || outcome.evictions.for_room == 0 {
             return Ok(());
@@ -204,7 +213,8 @@ impl World<'_> {
         let Some(above) = accounts.keys().filter(|name| !self.is_closed(name)).find(is_above) else {
             return Ok(());
         };
-        // A tenant without a quota has no share to exceed, and no quota of its own that evicts.
+        // Look only at tenants without a quota. They cannot exceed a share, and cannot have lost a key to a quota of
+        // their own.
         let paid = self.model.tree.keys().find(|path| {
             seen.limits_of(path.tenant).quota_bytes.is_none()
                 && self.model.value(path).is_some()

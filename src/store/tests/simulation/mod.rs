@@ -1,13 +1,14 @@
-//! A seeded simulation of the whole store: every operation, under full disks, errors and crashes, against a map.
+//! A seeded simulation of the whole store. It runs every operation under full disks, errors and crashes, and compares
+//! the store with a simple in-memory model.
 //!
-//! A seed chooses the settings and a history of steps. The store runs in one thread, and its background work is a step like any other, so a
-//! history repeats. (Eviction reads the clock, so its choice of victims may differ; the checks allow every choice.) A failure prints its
-//! seed and a shortened history.
+//! A seed chooses the settings and a sequence of steps (a *history*). The store runs in one thread, and its background
+//! work is a step like any other, so a history is reproducible. (Eviction reads the clock, so its choice of victims may
+//! differ; the checks allow every choice.) A failure prints its seed and a shortened history.
 //!
 //! | variable | meaning |
 //! |---|---|
-//! | `FENCEFS_TEST_SEED` | runs this seed alone; with a duration, begins there |
-//! | `FENCEFS_TEST_SIMULATION_SECONDS` | runs seed after seed for so long, from the clock's |
+//! | `FENCEFS_TEST_SEED` | runs only this seed; if a duration is set too, starts at this seed |
+//! | `FENCEFS_TEST_SIMULATION_SECONDS` | runs consecutive seeds for this long; by default the clock gives the first seed |
 //! | `FENCEFS_TEST_SIMULATION_FS` | `ext4` (the default), `xfs` or `btrfs` |
 
 mod actions;
@@ -30,9 +31,9 @@ use limits::Binding;
 use steps::Step;
 use world::{Setup, World};
 
-/// Seeds of a run without variables.
+/// The seeds that run if no environment variable selects others.
 const SEEDS: RangeInclusive<u64> = 1..=72;
-/// Seeds that press on a limit, each limit in turn.
+/// The default seeds for runs that drive the store to a limit. They cycle through the kinds of limit.
 const PRESSING_SEEDS: RangeInclusive<u64> = 1..=20;
 const STEPS_PER_SEED: usize = 300;
 /// Time spent on shortening a history that failed.
@@ -41,7 +42,8 @@ const SHORTENING: Duration = Duration::from_secs(40);
 /// Why a step failed its checks. The text before the first colon names the rule.
 type Verdict = Result<(), String>;
 
-/// Runs the steps that `next` gives on a new store; the history up to the first failure, and that failure.
+/// Runs the steps that `next` gives on a new store. If a step fails, returns the history up to that step and the
+/// failure.
 fn run(
     disk: &Disk,
     setup: Setup,
@@ -64,7 +66,8 @@ fn run(
     verdict.err().map(|failure| (history, failure))
 }
 
-/// Drops ever smaller runs of steps, and then single faults, as long as the same rule fails.
+/// Shortens a failing history. Drops ever smaller groups of consecutive steps, and then single faults, keeping each
+/// change after which the same check still fails.
 fn shorten(disk: &Disk, setup: Setup, mut failed: (Vec<Step>, String)) -> (Vec<Step>, String) {
     let deadline = Instant::now() + SHORTENING;
     let rule = |failure: &str| failure.split(':').next().map(str::to_owned);
@@ -99,7 +102,8 @@ fn number_from(variable: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{variable} must be a whole number")))
 }
 
-/// Runs the histories of the seeds that the variables select, or else of `usual`. Panics with the first failure, shortened.
+/// Runs the seeds that the environment variables select, or else the seeds in `usual`. Panics at the first failure, and
+/// prints its shortened history.
 fn simulate(disk: &Disk, usual: RangeInclusive<u64>, draw: impl Fn(u64) -> (Setup, Generator)) {
     let duration = number_from("FENCEFS_TEST_SIMULATION_SECONDS").map(Duration::from_secs);
     let seeds = match (number_from("FENCEFS_TEST_SEED"), duration) {

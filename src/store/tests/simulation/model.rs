@@ -12,7 +12,7 @@ use crate::os::RenameHow;
 use crate::store::namespace::tenant_limits::TenantLimits;
 
 pub(super) const TENANTS: [&str; 3] = ["default", "a", "b"];
-/// Longer than any run: only a backdated value expires.
+/// A time to live that is longer than any run, so that a value expires only if a step backdates it.
 pub(super) const TTL_SECONDS: u64 = 1_000_000;
 
 #[derive(Clone, PartialEq, Eq, Default)]
@@ -46,12 +46,12 @@ pub(super) struct Model {
     pub(super) limits: BTreeMap<&'static str, TenantLimits>,
 }
 
-/// The answer that the store owes an operation.
+/// The result that the store must give for an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Answer {
     Done,
     Refused(Kind),
-    /// It depends on the filesystem, or on the space in use.
+    /// Either result is correct: which one occurs depends on the filesystem, or on the space in use.
     DoneOrRefused(Kind),
 }
 
@@ -84,7 +84,8 @@ impl Model {
         self.within(dir).count() == 1
     }
 
-    /// Applies an operation, unless it is refused. `None` where the kernel would not pass it on to the store.
+    /// Applies an operation to the model, unless the store must refuse it, and returns the expected result. Returns
+    /// `None` if the kernel would reject the operation before it reached the store.
     pub(super) fn apply(&mut self, op: &Op) -> Option<Answer> {
         let done = match op {
             Op::Put { path, data, pinned } => {
@@ -175,7 +176,7 @@ impl Model {
         if let Err(kind) = self.may_rename(from, to, how) {
             return Some(Answer::Refused(kind));
         }
-        // Both keys go into one attribute, which has about 4,000 bytes on ext4.
+        // A rename writes both keys into the record's attribute, which holds about 4,000 bytes on ext4.
         let is_too_long = from.key.len() + to.key.len() + 60 > MAX_XATTR_BYTES;
         let answer = match how {
             _ if !is_too_long => Answer::Done,

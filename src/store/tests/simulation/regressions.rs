@@ -1,4 +1,4 @@
-//! Histories with which the simulation has found faults, shortened.
+//! Shortened histories with which the simulation has found bugs.
 
 use super::disk::Disk;
 use super::steps::{Data, Fault, Op, Path, Step};
@@ -8,7 +8,7 @@ use crate::os::RenameHow;
 use crate::scope::Mode;
 use crate::store::namespace::tenant_limits::TenantLimits;
 
-/// A seed with these settings.
+/// This seed and the next two are used only for the settings that they choose, which their names describe.
 const WITH_BUCKETS_AND_CHECKSUMS: u64 = 1_798_275_991_056;
 const WITH_BUCKETS_AND_FSYNC: u64 = 1_798_280_134_566;
 const WITHOUT_BUCKETS: u64 = 1_798_280_432_196;
@@ -29,7 +29,7 @@ impl From<Op> for Step {
     }
 }
 
-/// An operation whose calls of the disk fail from the given one on.
+/// Returns a step that runs `op` with its disk call number `call`, and all later calls, failing with EIO.
 fn failing_from(call: usize, op: Op) -> Step {
     Step { op, fault: Some(Fault::From { call, errno: libc::EIO }) }
 }
@@ -76,7 +76,7 @@ fn a_full_xfs_blocks_neither_a_start_nor_what_frees_space() {
 
 #[test]
 fn a_truncate_succeeds_when_a_full_disk_has_no_block_for_the_checksum() {
-    // With this key the record fills the inode.
+    // With a key of this length, the record's attribute just fills the inode, so adding a checksum needs a block.
     let path = Path::top("default").join("m").join(&"r".repeat(26));
     let edit = Op::Edit { path: path.clone(), offset: 3534, data: Data { tag: 2, length: 1 } };
     passes(
@@ -116,7 +116,7 @@ fn a_full_btrfs_blocks_neither_a_start_nor_taking_values_out_of_buckets() {
 
 #[test]
 fn a_replaced_directory_is_counted_until_its_record_is_gone_and_never_returns() {
-    // The record of so long a key takes a block.
+    // With so long a key, the directory's record needs a block, so it shows in the usage.
     let (from, to) = (Path::top("a").join("d"), Path::top("a").join(&"u".repeat(150)));
     let ops = [
         Op::MakeDir(from.clone()),
@@ -142,7 +142,8 @@ fn an_evicted_value_does_not_come_back_after_its_directory_has_lost_its_name() {
             Op::RemoveTenant(_) => vec![unlink("m/a"), Op::RemoveDir(dir.clone())],
             _ => Vec::new(),
         };
-        // The batch cannot unlink the buckets, so the values stay in them.
+        // Make unlinks fail, so that the batch of evictions cannot delete the buckets and the evicted values stay in
+        // them.
         ops.extend([
             Op::BreakDisk { call: "unlink", errno: libc::EIO },
             Op::Evict { to_percent: 0 },
@@ -229,7 +230,8 @@ fn a_grant_does_not_outlast_a_change_to_eviction_and_a_lower_quota() {
 
 #[test]
 fn a_copy_that_a_directory_rename_cannot_delete_is_counted_and_never_served() {
-    // The record has no room for both keys, so it follows its directory by a copy.
+    // The record's attribute has no room for both the old and the new key, so the directory rename must copy the
+    // record.
     let (from, to, name) = (Path::top("a").join("d"), Path::top("a").join("e"), "y".repeat(2500));
     let moved = to.join(&name);
     for last in [Op::Unlink(moved.clone()), Op::Truncate { path: moved.clone(), length: 50 }, Op::Background]

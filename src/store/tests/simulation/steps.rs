@@ -1,4 +1,5 @@
-//! What a history is made of. A step names paths and not nodes, so it still means something when earlier steps are dropped.
+//! The steps that make up a simulated history. A step names paths rather than nodes, so it stays meaningful when
+//! earlier steps are dropped to shorten a failing history.
 
 use std::fmt;
 
@@ -39,7 +40,7 @@ impl Path {
 }
 
 impl fmt::Debug for Path {
-    /// A long name repeats one letter, and is shown as that letter and its length.
+    /// Abbreviates each long name, which consists of one repeated letter, to that letter and the name's length.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let short = |name: &str| match name.len() {
             0..8 => name.escape_debug().to_string(),
@@ -49,7 +50,7 @@ impl fmt::Debug for Path {
     }
 }
 
-/// Bytes to write: none is zero, and different tags give different bytes.
+/// Describes the bytes to write. No byte is zero, and different tags give different bytes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Data {
     pub(super) tag: u16,
@@ -109,7 +110,7 @@ pub(super) enum Op {
     MakeTenant(&'static str),
     RemoveTenant(&'static str),
     SetLimits(&'static str, TenantLimits),
-    /// Whether the tenant's removals keep its directories.
+    /// Sets whether removals of the tenant keep its directories.
     KeepDirectories(&'static str, bool),
     /// Accepts the removal of one tenant or of all. `at_once` also carries it out.
     Remove {
@@ -160,7 +161,8 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    /// The same fault, for what follows the first `calls` calls.
+    /// Returns the same fault with its call number reduced by `calls`, for use after that many calls have already been
+    /// made.
     pub(super) fn after(mut self, calls: usize) -> Fault {
         let (Fault::Once { call, .. } | Fault::From { call, .. } | Fault::Crash { call }) = &mut self;
         *call = call.saturating_sub(calls);

@@ -1,4 +1,4 @@
-//! One run: the store, its disk and the model, taken through one step after the other.
+//! One run of the simulation: the store, its disk and the model, which advance together step by step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::random::Random;
 use crate::store::tests::{attach, open_pending, packs, tenant};
 use crate::store::{Staged, Store};
 
-/// Values that can be open at once.
+/// The most values that can be open for writing at once.
 pub(super) const WRITERS: usize = 3;
 pub(super) const STORE_QUOTA_BYTES: u64 = 512 << 10;
 pub(super) const HIGH_WATERMARK_PERCENT: u8 = 90;
@@ -31,7 +31,8 @@ pub(super) struct Setup {
     policy: PolicyName,
     has_buckets: bool,
     has_large_directory: bool,
-    /// The limit that the history presses on; `None` for a history of all operations under the quota.
+    /// The limit that this run drives the store to. `None` for a general run, which mixes all operations under the
+    /// store's quota.
     pub(super) pressure: Option<Binding>,
 }
 
@@ -48,7 +49,7 @@ impl Setup {
         }
     }
 
-    /// The settings of a seed whose history presses on one limit.
+    /// Returns the settings for a run that drives the store to the limit `binding`.
     pub(super) fn pressing(seed: u64, binding: Binding) -> Setup {
         Setup { has_buckets: false, has_large_directory: false, pressure: Some(binding), ..Setup::of(seed) }
     }
@@ -59,7 +60,7 @@ pub(super) struct Writer {
     pub(super) staged: Staged,
     pub(super) tenant: &'static str,
     pub(super) data: Data,
-    /// Its tenant was cleared or removed since: it must never be published.
+    /// The value's tenant was cleared or deleted after the value was opened, so the value must never be published.
     pub(super) is_cancelled: bool,
 }
 
@@ -71,23 +72,25 @@ pub(super) struct World<'a> {
     pub(super) model: Model,
     /// What each tenant used after the last step.
     pub(super) accounts: BTreeMap<&'static str, Account>,
-    /// The ledger's part: the last generation, and the removals that are not acknowledged.
+    /// The generation of the last removal. This field and `pending`, the unacknowledged removals, stand in for the
+    /// ledger.
     pub(super) generation: u64,
     pub(super) pending: Vec<Pending>,
     pub(super) is_full: bool,
     pub(super) binding: Binding,
-    /// The history is one that presses on the binding limit.
+    /// This run is meant to drive the store to the limit in `binding`.
     pub(super) is_under_pressure: bool,
     /// The last step was [`Op::Squeeze`].
     pub(super) is_squeezed: bool,
     pub(super) broken: Option<(&'static str, i32)>,
     /// An error was injected since the last start.
     pub(super) has_met_errors: bool,
-    /// A write in place met the full disk in this step, and may have written a part.
+    /// An in-place write ran into the full disk in this step, so only part of its data may have been written.
     pub(super) is_write_cut: bool,
-    /// Tenants whose mkdir, rmdir or change of limits failed. The next start may find it done, or partly done.
+    /// Tenants whose mkdir, rmdir or change of limits failed. The next start may find that operation done, or partly
+    /// done.
     pub(super) in_doubt: BTreeSet<&'static str>,
-    /// Directories that pending removals are to make again.
+    /// Directories that pending removals must recreate, because their tenants are set to keep directories.
     pub(super) kept_dirs: BTreeSet<Path>,
     /// Directories that had no record before this step. A restart drops those that are empty.
     pub(super) unrecorded_dirs: Vec<Path>,
@@ -148,7 +151,7 @@ impl<'a> World<'a> {
         world
     }
 
-    /// Writes a directory of so many empty values that its rename is left to the background.
+    /// Creates a directory with so many empty values that renaming it leaves some records for the keeper to move.
     fn write_large_directory(&mut self) {
         let (dir, data) = (Path::top("a").join("d"), Data { tag: 0, length: 0 });
         let put = |n: usize| Op::Put { path: dir.join(&n.to_string()), data, pinned: false };
@@ -198,7 +201,7 @@ impl<'a> World<'a> {
             if matches!(op, Op::Restart { runs_fsck: true, .. }) {
                 self.check_with_fsck()?;
             }
-            // A fault that the stop did not reach is the start's.
+            // If the fault did not fire during the stop, apply it to the start that follows.
             is_faulted |=
                 self.start(fault.filter(|_| !injected.has_failed).map(|f| f.after(injected.calls)))?;
         }
@@ -220,7 +223,8 @@ impl<'a> World<'a> {
         Ok(())
     }
 
-    /// The answer and the model after an operation; `None` if the operation makes no sense now.
+    /// Returns the expected result of an operation and the model after it. Returns `None` if the operation makes no
+    /// sense in the current state.
     fn expect(&self, op: &Op) -> Option<(Answer, Model)> {
         let mut after = self.model.clone();
         let answer = match op {
@@ -256,7 +260,7 @@ impl<'a> World<'a> {
         Some(Path { tenant, key: text(dir.key.as_bytes()) }.join(&text(&name)))
     }
 
-    /// The tenant for which an operation works.
+    /// Returns the tenant on whose behalf an operation runs, if there is one.
     pub(super) fn tenant_of(&self, op: &Op) -> Option<&'static str> {
         match op {
             Op::Put { path, .. }
@@ -280,12 +284,12 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Whether records have yet to follow a renamed directory.
+    /// Returns whether a directory rename still has records to move to their new keys.
     pub(super) fn is_moving(&self) -> bool {
         self.store().index.lock().tenants.iter().any(|entry| entry.home.relocation.is_under_way())
     }
 
-    /// A tenant whose records have yet to follow a renamed directory.
+    /// Returns a tenant in which a directory rename still has records to move, if there is one.
     pub(super) fn moving_tenant(&self) -> Option<&'static str> {
         let is_moving = |name| {
             self.store().home(&tenant(name)).is_ok_and(|tenant_epoch| tenant_epoch.relocation.is_under_way())
@@ -336,7 +340,8 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Opens the store; whether an error was injected. A start that this makes fail is followed by one on a sound disk.
+    /// Opens the store, and returns whether an error was injected. If the injected error makes the start fail, starts
+    /// again without faults.
     fn start(&mut self, fault: Option<Fault>) -> Result<bool, String> {
         let open = || open_pending(&self.disk.store(), &self.settings, &self.pending);
         let injector = Injector::start(fault, self.broken);
@@ -355,7 +360,8 @@ impl Drop for World<'_> {
     }
 }
 
-/// Writes two buckets that all tenants share, and enters their values; the settings that attach them.
+/// Writes two buckets that hold values of all tenants, and adds those values to `model`. Returns the settings that
+/// attach the buckets.
 fn write_buckets(disk: &Disk, model: &mut Model) -> StoreSettings {
     std::fs::create_dir(disk.legacy()).unwrap();
     for (bucket, keys) in [(1, ["a", "m/a", "k1"]), (2, ["b", "k2", "k3"])] {
