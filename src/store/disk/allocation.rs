@@ -14,8 +14,8 @@ pub struct Allocation {
 }
 
 impl Allocation {
-    /// The most bytes that a file with `attr` has allocated after this call. Part of the range may be
-    /// allocated already.
+    /// An upper bound on the bytes allocated to the file described by `attr` after this fallocate call. It is only
+    /// a bound because part of the range may be allocated already.
     pub(in crate::store) fn leaves(&self, attr: &Attr) -> u64 {
         let has = attr.allocated_bytes();
         let end = self.offset.saturating_add(self.length).max(attr.size_bytes);

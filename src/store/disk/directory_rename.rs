@@ -9,8 +9,8 @@ use crate::os::{self, XattrMode};
 use crate::store::index::home::TenantEpoch;
 
 impl Disk {
-    /// Stores a pending directory rename in the epoch directory's attribute, or removes the attribute if no
-    /// move is left.
+    /// Stores a pending directory rename in the epoch directory's attribute. Removes the attribute instead if the
+    /// rename has no more records to move.
     pub(in crate::store) fn note_rename(
         &self,
         tenant_epoch: &TenantEpoch,
@@ -24,8 +24,8 @@ impl Disk {
         })
     }
 
-    /// Removes the rename attribute from these epoch directories. After a checkpoint without pending renames,
-    /// any such attribute is out of date.
+    /// Removes the rename attribute from these epoch directories. If a checkpoint was written while no rename was
+    /// pending, any such attribute is out of date.
     pub(in crate::store) fn forget_renames(&self, tenant_epochs: &[Arc<TenantEpoch>]) -> Result<()> {
         tenant_epochs.iter().try_for_each(|tenant_epoch| {
             if has_epoch_dir(tenant_epoch)? { self.forget_rename_of(tenant_epoch) } else { Ok(()) }

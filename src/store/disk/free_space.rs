@@ -1,4 +1,4 @@
-//! How much of the backing filesystem is free, and how much of it stays free.
+//! Measures the free space of the backing filesystem, and defines how much of it must stay free.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -13,7 +13,7 @@ impl Disk {
         self.min_free_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Notes that a record was evicted, whose blocks the filesystem may free late.
+    /// Notes that a record was evicted. Some filesystems (btrfs) need a sync before its blocks show up as free.
     pub(in crate::store) fn note_evicted(&self) {
         self.late_space.note_evicted();
     }
@@ -22,8 +22,8 @@ impl Disk {
         self.min_free_bytes.load(Ordering::Relaxed)
     }
 
-    /// The backing filesystem without the part that `min_free_bytes` sets aside. The store treats the rest as its whole disk: it
-    /// evicts before that is full, and refuses writes when it is.
+    /// The size and free space of the backing filesystem, each reduced by `--min-free`. The store treats what
+    /// remains as its whole disk: it evicts before that space runs out, and refuses writes once it has.
     pub(in crate::store) fn usable_space(&self) -> Result<FsSpace> {
         let (space, set_aside) = (self.data().space()?, self.min_free_bytes());
         Ok(FsSpace {
@@ -33,7 +33,8 @@ impl Disk {
         })
     }
 
-    /// The bytes by which the filesystem's free space is below `--min-free`. `usable` is a recent sample.
+    /// How many bytes the filesystem's free space falls short of `--min-free`. `usable` is a recent result of
+    /// `usable_space`.
     pub(in crate::store) fn min_free_deficit(&self, usable: &FsSpace) -> u64 {
         if usable.available_bytes > 0 || self.min_free_bytes() == 0 {
             return 0;
@@ -41,12 +42,14 @@ impl Disk {
         self.data().space().map_or(0, |space| self.min_free_bytes().saturating_sub(space.available_bytes))
     }
 
-    /// Samples the usable free space.
+    /// Measures the free space that the store may use, which excludes `--min-free`.
     pub(in crate::store) fn space(&self) -> Result<FsSpace> {
         self.space_with_margin(0)
     }
 
-    /// Samples the usable free space. If less than `margin` is free above the floor, a filesystem that frees blocks late is synced first.
+    /// Measures the free space that the store may use. If that is less than the floor plus `margin`, and the
+    /// filesystem frees deleted blocks late (btrfs), may sync the filesystem to release those blocks and measure
+    /// again.
     pub(in crate::store) fn space_with_margin(&self, margin: u64) -> Result<FsSpace> {
         let sample = || self.usable_space().inspect(|space| self.headroom.note(space));
         let space = sample()?;
@@ -59,20 +62,21 @@ impl Disk {
         if is_reclaimed { sample() } else { Ok(space) }
     }
 
-    /// Returns whether the disk is so full that a passthrough write may have failed unseen.
+    /// Returns whether the disk is so full that a passthrough write may have failed without the daemon noticing.
     pub(in crate::store) fn is_full(&self) -> bool {
         let space =
             self.space().or_else(|e| if e.kind() == Kind::WouldWait { self.usable_space() } else { Err(e) });
         space.is_ok_and(|s| s.available_bytes < limits::FULL_DISK_BYTES)
     }
 
-    /// Whether the disk had so much room at its last sample that no change of metadata needs an eviction.
+    /// Returns whether the last free-space check found so much room that metadata can be changed without evicting.
     pub(in crate::store) fn has_ample_room(&self) -> bool {
         self.headroom.ample_now().is_some()
     }
 }
 
-/// The space that is kept free for values of `bytes` to grow: as much again, up to an eighth of the disk.
+/// The free space to keep so that values that now occupy `bytes` can grow: enough for them to double, but at most
+/// an eighth of the disk.
 pub(in crate::store) fn room_to_grow(space: &FsSpace, bytes: u64) -> u64 {
     bytes.min(space.total_bytes / limits::DISK_PART)
 }
@@ -82,12 +86,13 @@ pub(in crate::store) fn free_floor(space: &FsSpace) -> u64 {
     (space.total_bytes / 20).clamp(4 * limits::FULL_DISK_BYTES, limits::FREE_FLOOR_BYTES)
 }
 
-/// The free bytes below which the disk may fill up between two samples. Eviction has failed to keep the floor by then.
+/// With less free space than this, the disk could fill up before the next free-space check. It is at most half the
+/// floor that eviction keeps free.
 pub(in crate::store) fn nearly_full_bytes(space: &FsSpace) -> u64 {
     (free_floor(space) / 2).min(limits::STAGED_RUSH_BYTES)
 }
 
-/// Free inodes that eviction defends.
+/// The number of inodes that eviction tries to keep free.
 pub(in crate::store) fn free_inodes_floor(space: &FsSpace) -> u64 {
     (space.total_inodes / 50).min(limits::FREE_FLOOR_INODES)
 }

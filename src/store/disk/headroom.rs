@@ -1,8 +1,10 @@
 //! Whether the disk has room for writes that the daemon does not see.
 //!
-//! With passthrough only the writer learns that a write met a full disk, and it closes the file all the same. The daemon samples free
-//! space, and a disk can fill and be freed between two samples. So the kernel writes a new value only if it is begun on a disk with
-//! ample room, and the value is given up once any sample finds the disk nearly full. All other values are written through the daemon.
+//! With passthrough, only the writing program learns that a write failed on a full disk, and it still closes the
+//! file as usual. The daemon only samples the free space, and the disk can fill up and be freed again between two
+//! samples. So a new value uses passthrough only if the disk has ample room when the value is created, and the
+//! value is discarded if any later sample finds the disk nearly full. All other values are written through the
+//! daemon, which sees the errors.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -19,7 +21,8 @@ pub(in crate::store) struct Headroom {
     shortages: AtomicU64,
 }
 
-/// A moment at which the disk had ample room.
+/// A token for a moment at which the disk had ample room. It holds the number of nearly-full samples up to that
+/// moment, so that a later shortage can be detected.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct AmpleAt(u64);
 

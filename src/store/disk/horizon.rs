@@ -1,16 +1,17 @@
 //! The horizon: the time up to which all published values are known to be on the disk.
 //!
-//! With `--durability rename` no close waits for the disk. After a power loss a recent value may then be
-//! partial or stale, in a file of the right length, and the file does not show it. So while values are
-//! published, a thread syncs the filesystem periodically and records the time: the horizon. A start after a
-//! power loss trusts a value whose file was created before the horizon, or that has a checksum to verify. It
-//! deletes the others.
+//! With `--durability rename`, closing a file does not wait for the disk. After a power loss a recent value may
+//! therefore be partial or stale, although its file has the right length and looks intact. So while values are
+//! being published, a thread syncs the filesystem periodically and records the time of the sync: the horizon. A
+//! start after a power loss trusts a value whose file was created before the horizon, or that has a checksum to
+//! verify. It deletes all other values.
 //!
-//! A value that was synced individually has a flag in its record, and is trusted whenever it was created.
-//! Records of format 1 have no such flag, so there the horizon is advanced instead.
+//! A value that was synced individually has a flag in its record, and is trusted no matter when it was created.
+//! Records of format 1 have no such flag, so in that format syncing a value advances the horizon instead.
 //!
-//! INVARIANT: a value whose file was created before the horizon is completely on the disk before it is
-//! published. If the horizon passes a file that is still being written, its publication syncs it.
+//! INVARIANT: a value whose file was created before the horizon is completely on the disk before it is published.
+//! So if the horizon advances past the creation time of a file that is still being written, that file is synced
+//! when it is published.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -24,10 +25,11 @@ use crate::store::disk::record_attribute::read_record_attribute;
 use crate::store::threads::worker::WakeSignal;
 use crate::sync::Mutex;
 
-/// The attribute of the data directory that holds the horizon: seconds, nanoseconds, and an id of the page
-/// cache's lifetime.
+/// The attribute of the data directory that holds the horizon (seconds and nanoseconds), followed by an id that
+/// changes when the page cache is lost: at a reboot, or when the disk is detached.
 const XATTR: &str = "user.fencefs.horizon";
-/// The horizon of a store that syncs every value before it is published.
+/// A horizon in the infinite future, which covers all values. Used by a store that syncs every value before
+/// publishing it.
 const ALL: Timespec = Timespec { sec: i64::MAX, nsec: 0 };
 
 #[derive(Debug, Clone, Copy)]
@@ -35,17 +37,18 @@ struct HorizonTimes {
     /// The horizon that is stored on the disk. `None` in a new store, and in one written by a version without
     /// a horizon.
     noted: Option<Timespec>,
-    /// The horizon that a running sync will store; otherwise equal to `noted`.
+    /// While a sync is running, the horizon that will be stored when it finishes. At other times, equal to `noted`.
     next: Timespec,
 }
 
 /// The time up to which published values are on the disk, and the state of the syncs that advance it.
 pub(in crate::store) struct Horizon {
     times: Mutex<HorizonTimes>,
-    /// After a power loss, the horizon that the start found: files created from then on may be torn.
+    /// Set only if this start follows a power loss: the horizon that was stored at the time. Files created since
+    /// that horizon may be torn (only partly on the disk).
     torn_from: Option<Timespec>,
-    /// The store is a copy. Its files' birth times are those of the copying, so their modification times are
-    /// used instead.
+    /// The store was copied from elsewhere. The birth times of its files only tell when they were copied, so their
+    /// modification times are compared with the horizon instead.
     is_copy: bool,
     /// The number of values that the start deleted because they may be torn.
     lost: AtomicU64,
@@ -72,7 +75,7 @@ impl Horizon {
         let data: &Dir = disk.data();
         let text = os::xattr_get(data, XATTR, 256)?;
         let noted = text.as_deref().and_then(parse);
-        // A directory that is younger than the horizon stored on it must be a copy.
+        // If the data directory was created later than the horizon stored on it, the store must have been copied.
         let is_copy = match noted {
             Some((at, _)) => at != ALL && os::born(data)? > at,
             None => false,
@@ -80,8 +83,8 @@ impl Horizon {
         let is_cut_off = match noted {
             Some((at, cache_id)) => {
                 let now = os::process::life_of_cache(os::stat(data)?.dev);
-                // A copy reads through the page cache, so a different device loses nothing. A reboot may have
-                // lost data.
+                // Copying reads through the page cache, so a copy has the unsynced data too, although its device
+                // may differ. For a copy, only a reboot counts as a loss of the cache.
                 let machine = |cache_id: &str| cache_id.split(' ').next().map(str::to_owned);
                 let is_same = if is_copy { machine(cache_id) == machine(&now) } else { cache_id == now };
                 unclean && at != ALL && !is_same
@@ -131,7 +134,8 @@ impl Horizon {
         self.lost.load(Ordering::Relaxed)
     }
 
-    /// Returns whether a file was created before the horizon that is on the disk, so that a start trusts it.
+    /// Returns whether a file was created before the stored horizon, so that a start after a power loss would trust
+    /// it.
     pub(in crate::store) fn covers(&self, file: &File) -> bool {
         let noted = self.times.lock().noted;
         noted.is_some_and(|at| os::born(file).is_ok_and(|born| born < at))
@@ -153,10 +157,12 @@ impl Horizon {
     pub(in crate::store) fn resume(&self, was_unclean: bool) -> Result<()> {
         let noted = self.times.lock().noted;
         match noted {
-            // A horizon that promises less than the old one must be durable before the first unsynced put.
+            // This daemon does not sync each put. The stored horizon must stop covering new files, durably, before
+            // the first put.
             None | Some(ALL) if !self.disk.is_durable() => self.note_horizon(Timespec::now()),
             Some(at) if !self.disk.is_durable() => self.write_horizon(at),
-            // The last daemon may have left unsynced values in the page cache.
+            // The last daemon may have left unsynced values in the page cache. Sync them before the horizon covers
+            // all values.
             _ if was_unclean && noted != Some(ALL) => self.sync_names(),
             _ => self.note_horizon(ALL),
         }
@@ -175,8 +181,8 @@ impl Horizon {
             return Ok(true);
         }
         let (next, born) = (self.times.lock().next, os::born(file)?);
-        // If the clock went back, the horizon must be reset too. Otherwise every put would sync until the
-        // clock caught up.
+        // Request a new horizon if the current one does not cover this file, or if it is in the future because the
+        // clock was set back. With a horizon in the future, every put would sync until the clock caught up.
         if born >= next || next > Timespec::now() {
             self.behind.store(true, Ordering::Relaxed);
         }
@@ -199,7 +205,8 @@ impl Horizon {
         let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
         let next = if self.disk.is_durable() { ALL } else { Timespec::now() };
         self.behind.store(false, Ordering::Relaxed);
-        // Set before the sync, so that an older file that is published from now on is synced individually.
+        // Set `next` before syncing. A file that was created earlier but is published from now on may miss this
+        // sync, and `next` makes its publication sync it individually.
         self.times.lock().next = next;
         let done = self.disk.data().sync_filesystem().and_then(|()| self.note_horizon(next));
         match done {
@@ -225,7 +232,7 @@ impl Horizon {
     }
 }
 
-/// Returns whether a file's record has the flag that it was synced individually.
+/// Returns whether a record's metadata has the `synced` flag, which says that the value was synced individually.
 pub(in crate::store) fn is_marked_synced(file: &File) -> Result<bool> {
     let packed = read_record_attribute(file)?;
     Ok(packed.is_some_and(|packed| Record::decode(&packed).is_ok_and(|record| record.synced)))

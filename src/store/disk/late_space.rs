@@ -22,8 +22,9 @@ impl LateSpace {
         self.evicted.store(true, Ordering::Relaxed);
     }
 
-    /// Calls `sync` to free the space of deleted files, if a value was evicted or `LATE_SPACE_PAUSE` has
-    /// passed since the last call. Returns whether it did. Callers wait for a sync that is under way.
+    /// Calls `sync` to free the space of deleted files, if a value was evicted since the last sync or that sync is
+    /// at least `LATE_SPACE_PAUSE` old. Returns whether it synced. If another thread is syncing, waits for it
+    /// first.
     pub(super) fn reclaim(
         &self,
         clock: impl Fn() -> Instant,

@@ -1,4 +1,5 @@
-//! The owner of the disk: the store's directories, free space and a record's attribute. It knows nothing of the index.
+//! Manages the store on the disk: its directories, its free space and the metadata attribute of records. This
+//! module knows nothing of the index.
 
 pub(super) mod allocation;
 pub(super) mod directory_rename;
@@ -35,7 +36,8 @@ use spare::Spare;
 /// The attribute that is set on the data directory once any record has an ACL.
 const ACLS_XATTR: &str = "user.fencefs.acls";
 
-/// A change that has taken effect on the disk, so the index must follow it.
+/// A change that has taken effect on the disk. The caller must update the index to match, even if `outcome` is an
+/// error.
 #[must_use]
 #[derive(Debug)]
 pub(super) struct Applied<T = ()> {
@@ -192,12 +194,13 @@ impl Disk {
         &self.shards
     }
 
-    /// The longest metadata that a record can have on this filesystem.
+    /// The maximum size in bytes of a record's metadata attribute on this filesystem.
     pub(super) fn record_bytes(&self) -> usize {
         self.record_bytes
     }
 
-    /// A number for a unique name. It starts from the clock, so that names from before a restart are not used again.
+    /// Returns a serial number for making a unique file name. The numbers start from the clock's time, so that
+    /// names from before a restart are not reused.
     pub(super) fn next_serial(&self) -> u64 {
         self.serial.fetch_add(1, Ordering::Relaxed)
     }
@@ -258,7 +261,8 @@ fn probe_record_bytes(staging: &Dir) -> Result<usize> {
             Err(e) => Err(e),
         };
         let (mut least, mut most) = (0, record::MAX_XATTR_BYTES);
-        // On a full disk a failed probe proves nothing.
+        // Assume the format's limit on a full disk too: there a write fails for lack of space, whatever the real
+        // limit is.
         if fits(most)? || staging.space()?.available_bytes < limits::FULL_DISK_BYTES {
             return Ok(most);
         }

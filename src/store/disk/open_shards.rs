@@ -1,7 +1,8 @@
-//! A cache of open shard directories: a put needs three, and a busy tenant uses the same 256 repeatedly.
+//! A cache of open shard directories. A put needs three shard directories, and a busy tenant uses the same 256
+//! repeatedly.
 //!
-//! All are closed once a second, so an idle store holds none, and a shard that another program moves is not
-//! used for long.
+//! The cache is emptied once a second. So an idle store keeps no shard open, and a shard that another program has
+//! moved is not used for long.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -36,8 +37,8 @@ struct Kept {
 
 impl Kept {
     fn new() -> Kept {
-        // With few descriptors, leave them to clients' files. Caching only some of a tenant's shards would
-        // rarely hit.
+        // If the descriptor limit is low, cache nothing and leave the descriptors for clients' files. A smaller
+        // cache, with only some of a tenant's shards, would rarely hit.
         let limit = descriptor_limit();
         let most = if limit < limits::DESCRIPTORS_FOR_OPEN_SHARDS { 0 } else { limits::OPEN_SHARDS };
         Kept { dirs: HashMap::new(), most, since: Instant::now() }

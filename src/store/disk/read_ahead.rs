@@ -1,6 +1,6 @@
-//! Reads a tenant's shard directories into the kernel's cache in parallel. A caller that waits for one cold
-//! shard would wait for the next as well, and a waiting rename blocks all other work in its directory of the
-//! mount.
+//! Reads a tenant's shard directories into the kernel's cache in parallel. If one shard is not cached, the others
+//! probably are not either, and each operation would wait for a disk read of its own. That is worst for a rename,
+//! which blocks all other work in its directory of the mount while it waits.
 
 use std::thread;
 
@@ -20,8 +20,8 @@ fn read(epoch: &Below, upper: &[u8]) -> Result<()> {
 }
 
 impl Disk {
-    /// Starts reading all shards of a tenant in the background, if they are few. Called when one of them was
-    /// not cached.
+    /// Starts reading all shards of a tenant in the background, unless the tenant has too many. Called when one
+    /// shard was found missing from the kernel's cache.
     pub(super) fn read_shards_ahead(&self, tenant_epoch: &TenantEpoch) {
         if tenant_epoch.shards.most_uppers() > limits::READ_AHEAD_AT_ONCE {
             return;

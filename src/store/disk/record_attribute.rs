@@ -13,7 +13,8 @@ impl Disk {
         self.write_attribute(file, record::XATTR, &rec.encode()?, XattrMode::Set)
     }
 
-    /// Rewrites the flags or the length in a record's metadata. That takes no space, so a full disk must not refuse it.
+    /// Rewrites the flags or the length in a record's metadata. The change needs no more space and should succeed
+    /// on a full disk, so it may use the spare blocks.
     pub(in crate::store) fn update_record(&self, file: &File, rec: &Record) -> Result<()> {
         self.spare.retry(|| self.write_record(file, rec))
     }
@@ -29,8 +30,8 @@ impl Disk {
         }
     }
 
-    /// Writes an extended attribute without counting its space. Fails with [`Kind::AttributesFull`] if the
-    /// file has no room for it although the disk is not full.
+    /// Writes an extended attribute without adding its space to usage. Fails with [`Kind::AttributesFull`] if the
+    /// file has no room for the attribute although the disk is not full.
     pub(in crate::store) fn write_attribute(
         &self,
         file: &File,
@@ -48,7 +49,8 @@ impl Disk {
         ))
     }
 
-    /// Rewrites a moved record without its old key, and returns its blocks. If that fails the record stays valid.
+    /// Removes the old key (`origin`) from the metadata of a renamed record, and returns the file's block count
+    /// afterwards. On failure returns `None`, and the record stays valid.
     pub(in crate::store) fn drop_origin(&self, file: &File, record: &Record) -> Option<u64> {
         let written = self.write_record(file, &Record { origin: None, ..record.clone() });
         let attr = written.and_then(|()| os::stat(file));

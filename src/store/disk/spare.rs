@@ -1,8 +1,9 @@
 //! Spare blocks, so that a full XFS or btrfs blocks neither a start nor an operation that frees space.
 //!
-//! XFS reserves blocks for every create and every change of an attribute, though it seldom uses them. btrfs needs a new block for every
-//! write, also for one that takes a value out of a bucket. The file `STORE/spare` holds a few blocks. They are released for one such
-//! operation and taken back right after it. Other filesystems have no such file.
+//! XFS reserves blocks for every create and every change of an attribute, though it seldom uses them. btrfs needs a
+//! new block for every write, even one that deletes a value from a legacy bucket (a file of many values). So the
+//! file `STORE/spare` occupies a few blocks, which are released for one such operation and allocated again right
+//! after it. On other filesystems the file is not created.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -12,15 +13,15 @@ use crate::format::layout;
 use crate::os::{self, Dir};
 use crate::sync::Mutex;
 
-/// The size of the spare file: several times the largest reservation of XFS, which is for a create.
+/// The size of the spare file: several times the most that XFS reserves for one operation (creating a file).
 const SPARE_BYTES: u64 = 2 << 20;
 
 /// The spare blocks of one store.
 #[derive(Debug, Default, Clone)]
 pub(in crate::store) struct Spare(Option<Arc<Mutex<State>>>);
 
-// The exported `legacy::Tree` holds a `Spare`. After a panic the state is still valid: at worst the blocks
-// are not taken back.
+// This keeps the public type `legacy::Tree`, which contains a `Spare`, unwind-safe. The state is still valid after
+// a panic: at worst the spare blocks are not allocated again.
 impl std::panic::UnwindSafe for Spare {}
 
 #[derive(Debug)]
@@ -28,7 +29,7 @@ struct State {
     file: File,
     /// The number of operations that are using the released blocks.
     users: usize,
-    /// The file holds all its blocks.
+    /// The spare file has all its blocks allocated.
     is_complete: bool,
 }
 
@@ -51,7 +52,8 @@ impl Spare {
         Ok(spare)
     }
 
-    /// Runs an operation that frees space or takes none. If it meets a full disk, runs it again with the spare blocks released.
+    /// Runs an operation that frees space or needs none. If the operation fails because the disk is full, releases
+    /// the spare blocks and runs it again.
     pub(in crate::store) fn retry<T>(&self, mut run: impl FnMut() -> Result<T>) -> Result<T> {
         let first = run();
         let is_full = first.as_ref().is_err_and(|e| e.is_full_disk());

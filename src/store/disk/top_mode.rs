@@ -1,13 +1,14 @@
 //! The mode of the mount's root and of a tenant's directory, which are real directories in the store.
 //!
-//! A daemon without root needs all owner permissions on them. It keeps those bits set on the disk, and
-//! records in an attribute which of them the mount must hide.
+//! A daemon that is not root needs owner read, write and search permission on these directories. So it keeps those
+//! bits set on the disk, and records in an attribute which of them the mount must show as cleared.
 
 use crate::error::Result;
 use crate::os::{self, Dir, XattrMode};
 use crate::store::index::DirAttr;
 
-/// The attribute that holds the owner's permission bits that the mount hides, as one octal digit.
+/// The attribute that lists, as one octal digit, the owner's permission bits that are set on the disk but shown as
+/// cleared in the mount.
 const HIDDEN_XATTR: &str = "user.fencefs.hidden-mode";
 
 /// The attributes that the mount shows for its root or for a tenant's directory.

@@ -1,4 +1,5 @@
-//! Gives implied directories a record, when their attributes must outlast a crash.
+//! Creates records for directories that exist only in the index (implied directories), when their attributes must
+//! survive a crash.
 
 use std::fs::File;
 
@@ -33,7 +34,8 @@ impl Store {
         if self.records().is_implied(id) { self.directory_record(id).map(drop) } else { Ok(()) }
     }
 
-    /// Gives the implied subdirectories a record, before the owner or mode that they would inherit after a crash is changed.
+    /// Creates a record for each subdirectory of `id` that has none. Call it before changing the owner or mode of
+    /// `id`: after a crash, a directory without a record gets its parent's owner and mode.
     pub(in crate::store) fn record_subdirectories(&self, id: NodeId) -> Result<()> {
         let subdirectories: Vec<NodeId> = {
             let index = self.index.lock();

@@ -1,7 +1,8 @@
 //! Reads the directory rename that is noted on an epoch directory, and decides whether it belongs to that epoch.
 //!
-//! On a full disk a removal reuses the emptied epoch directory for the next epoch. Older releases left the attribute on it, and did not
-//! write the epoch into the attribute. Such an attribute counts only with evidence that the rename was made in this epoch.
+//! On a full disk a removal reuses the emptied epoch directory for the next epoch. Older releases left the rename
+//! attribute on the reused directory, and did not store the epoch in the attribute. So an attribute without an
+//! epoch is applied only if the directory shows signs that the rename was made in the current epoch.
 
 use std::fs::File;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,16 +39,17 @@ impl NotedRename {
         };
         let is_pending = match noted_in {
             Some(noted_in) => noted_in == epoch,
-            // No removal precedes the first epoch.
+            // The attribute names no epoch. In epoch 0 it cannot be a leftover, since there has been no removal
+            // yet.
             None => epoch == Epoch(0) || is_newer_than_shards(at.dir)? || has_begun(at, &rename, walkers)?,
         };
         Ok(Some(if is_pending { NotedRename::Pending(rename) } else { NotedRename::Leftover }))
     }
 }
 
-/// Returns whether an epoch directory's attribute was set after its last shard was created. A leftover
-/// attribute is older than every shard, since the removal deleted them all. The times of a copied directory
-/// prove nothing.
+/// Returns whether an epoch directory's rename attribute was set after its last shard was created, which shows that
+/// the rename belongs to this epoch. An attribute left from an earlier epoch is older than every shard, since the
+/// removal deleted all shards. Returns false for a copied directory, whose times prove nothing.
 fn is_newer_than_shards(dir: &Dir) -> Result<bool> {
     let attr = dir.attr()?;
     Ok(attr.ctime > attr.mtime && os::born(dir)? <= attr.mtime && !dir.entries()?.is_empty())
@@ -64,8 +66,8 @@ fn has_begun(at: &EpochDir<'_>, rename: &DirectoryRename, walkers: &Walkers<'_>)
     Ok(search.found.into_inner())
 }
 
-/// Searches for a record that only a directory rename produces: a directory record with an origin, or a key
-/// below a target directory that has no record.
+/// Searches for a record that only a directory rename can have produced: a directory's record that holds an old key
+/// (`origin`), or a key below the rename's target directory while that directory has no record.
 struct MovedRecords {
     unmade_target: Option<Key>,
     found: AtomicBool,

@@ -32,15 +32,16 @@ impl Store {
         loop {
             let followed = self.relocate_some(tenant_epoch, most)?;
             most -= followed;
-            // A pass misses records if another thread begins the next move during it.
+            // Stop only after a pass that moved nothing. A pass can miss records if another thread starts the
+            // rename's next step (move) meanwhile.
             if !self.records().end_move(tenant_epoch)? && followed == 0 {
                 return Ok(());
             }
         }
     }
 
-    /// Moves up to `most` records in the current move of a directory rename, and returns their number. One
-    /// that fails does not stop the others.
+    /// Moves up to `most` records in the current step (move) of a directory rename, and returns how many. If one
+    /// record fails, the others are still moved and the first error is returned.
     fn relocate_some(&self, tenant_epoch: &TenantEpoch, most: usize) -> Result<usize> {
         let (mut behind, mut failed, mut count) = (None, None, 0);
         while count < most {
@@ -118,7 +119,8 @@ impl Store {
             };
             let DirectoryRename { from, to, target, .. } = rename.clone();
             log::info!("finishing the rename of directory {from} of tenant {} to {to}", tenant_epoch.tenant);
-            // An older release's attribute gets its epoch now: the evidence for it may not last until the next start.
+            // Rewrite the attribute with the epoch, which older releases did not store. The signs that showed the
+            // rename to belong to this epoch may be gone by the next start.
             if let Err(e) = self.disk.note_rename(tenant_epoch, &rename) {
                 log::warn!(
                     "cannot record the epoch of a directory rename of tenant {}: {e}",

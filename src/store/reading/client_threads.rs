@@ -1,4 +1,5 @@
-//! What the store remembers of each recent thread of its clients, for counting misses and for directories on demand.
+//! State kept for each recently seen client thread. It is used to count misses, and to recognize directories that
+//! are made just for the next put (`namespace/on_demand.rs`).
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -17,10 +18,11 @@ pub(in crate::store) struct ClientThreads(Mutex<LruCache<u32, ClientThread>>);
 #[derive(Default)]
 pub(in crate::store) struct ClientThread {
     pub(in crate::store) miss: Option<PendingMiss>,
-    /// The thread's last create had no O_EXCL, and no rename followed.
+    /// The thread seems to write values directly under their final names: its last create had no O_EXCL, and no
+    /// rename followed.
     pub(in crate::store) creates_in_place: bool,
-    /// What the thread created last, while its next mkdir may be one on demand (see
-    /// `namespace/on_demand.rs`).
+    /// What the thread created last. `Some` while its next mkdir may count as made on demand, that is, just for the
+    /// next put (see `namespace/on_demand.rs`).
     pub(in crate::store) made: Option<Made>,
 }
 
@@ -28,7 +30,8 @@ pub(in crate::store) struct ClientThread {
 pub(in crate::store) struct PendingMiss {
     /// A hash of directory and name.
     pub(in crate::store) entry: u64,
-    /// Whether the name was looked up more than once in a row. A create accounts for the last look-up only.
+    /// Whether the name was looked up more than once in a row. If so, it counts as a miss even if a create follows,
+    /// since a create explains only the last look-up.
     pub(in crate::store) is_repeated: bool,
     pub(in crate::store) tenant: Arc<Counters>,
 }

@@ -18,7 +18,8 @@ impl Store {
         self.open_and_count(id, opener, true)
     }
 
-    /// Opens a value for another purpose than a get, such as an overwrite. That is a use of the key, and no hit.
+    /// Opens a value for a purpose other than a get, such as an overwrite. The open counts as a use in the eviction
+    /// order, but not as a hit.
     pub(crate) fn open_without_hit(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<OpenValue>> {
         self.open_and_count(id, opener, false)
     }
@@ -58,13 +59,14 @@ impl Store {
         self.index.lock().get(id).is_ok_and(|node| node.blocks * 512 > LARGE_BYTES)
     }
 
-    /// Returns whether a change of this node is likely to wait: its record is not in memory, or another
-    /// thread holds its key.
+    /// Returns whether changing this node is likely to block, because its record is not in the kernel's cache or
+    /// another thread holds its key's lock.
     pub fn is_cold(&self, id: NodeId) -> bool {
         {
             let index = self.index.lock();
             let is_value = index.linked(id).is_ok_and(|node| node.dir.is_none());
-            // A value that was just written is in memory, and a put need not pay for the probe.
+            // A value that is in use or was just written is cached. Skip the probe below for it, so that puts stay
+            // cheap.
             if !is_value || index.is_in_use(id) || index.order.is_fresh(id.slot()) {
                 return false;
             }

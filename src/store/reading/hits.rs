@@ -1,8 +1,8 @@
 //! Hits and misses, as a client would count them.
 //!
-//! A hit is an open that reads a value. A miss is a look-up of a missing name, unless the kernel made that
-//! look-up for a create, a mkdir or a rename. That is known only at the thread's next request, so each
-//! thread's last miss is pending until then, or until the counters are read.
+//! A hit is an open that reads a value. A miss is a look-up of a missing name, unless the kernel made that look-up
+//! for a create, a mkdir or a rename. The purpose of a look-up shows only in the thread's next request. So each
+//! thread's last miss stays pending until that request arrives or the counters are read.
 
 use std::fs::File;
 use std::hash::BuildHasher;
@@ -20,7 +20,8 @@ use crate::store::evict::Opener;
 use crate::store::index::{Index, NodeId};
 use crate::sync::Mutex;
 
-/// Opens that may yet count as hits, and the hasher of pending misses.
+/// State for hits and misses that are not decided yet: the read-write opens, which are hits if they change nothing,
+/// and the hasher that identifies the name of a pending miss.
 #[derive(Default)]
 pub(in crate::store) struct PendingHits {
     /// The modification time of each value that is open for reading and writing, as of that open.
@@ -45,7 +46,7 @@ impl Store {
         }
     }
 
-    /// Counts a hit, and `size_bytes` as read.
+    /// Counts a hit, and adds `size_bytes` to the tenant's bytes read.
     fn count_hit(&self, id: NodeId, size_bytes: u64) {
         let mut index = self.index.lock();
         let Ok(tenant) = index.tenant_of(id) else { return };
@@ -57,7 +58,8 @@ impl Store {
         }
     }
 
-    /// Counts a hit, and `size_bytes` as read, for a caller that holds the index lock and has the key's digest.
+    /// Counts a hit, and adds `size_bytes` to the tenant's bytes read. For callers that already hold the index lock
+    /// and know the key's digest.
     pub(in crate::store) fn count_hit_locked(
         &self,
         index: &mut Index,
@@ -73,7 +75,8 @@ impl Store {
         }
     }
 
-    /// Counts a linked value's length as read, after [`Store::touch`] has counted the hit.
+    /// Adds `size_bytes` to the tenant's bytes read, unless the value has been unlinked. Call it after
+    /// [`Store::touch`], which counts the hit but no bytes.
     pub(crate) fn count_read_bytes(&self, id: NodeId, size_bytes: u64) {
         let mut index = self.index.lock();
         if let Ok(tenant) = index.linked(id).map(|node| node.tenant) {
@@ -110,8 +113,9 @@ impl Store {
 
     /// Notes a thread's look-up of a missing name. Returns whether the kernel may cache the negative entry.
     ///
-    /// With a cached entry, a miss and the create that follows it would send the same requests as a create
-    /// alone. So a thread that creates in place is given the entry only at its second look-up.
+    /// Once the kernel caches the negative entry, a create sends no look-up of its own. A real miss followed by a
+    /// create would then look the same as a create alone. So for a thread that creates files directly under their
+    /// final names, caching is allowed only from its second look-up of the name.
     pub(crate) fn note_missing(&self, tid: u32, dir: NodeId, name: &[u8]) -> bool {
         let tenant = {
             let index = self.index.lock();
@@ -159,7 +163,8 @@ impl Store {
         }
     }
 
-    /// Marks a linked value as used for eviction, and counts a hit. The value's length is not counted as read.
+    /// Records a use of a linked value in the eviction order, and counts a hit. Adds nothing to the tenant's bytes
+    /// read.
     pub fn touch(&self, id: NodeId, opener: Option<Opener>) {
         if self.mark_used(id, opener) {
             self.count_hit(id, 0);

@@ -1,4 +1,4 @@
-//! Values from the hot end of the eviction order, for a reader that must not change that order.
+//! Lists and opens values, starting with those that would be evicted last, without changing the eviction order.
 
 use crate::config::limits;
 use crate::error::Result;
@@ -11,7 +11,8 @@ impl Index {
     fn is_value_below(&self, id: NodeId, dir: NodeId) -> bool {
         let parent =
             |id: &NodeId| self.linked(*id).ok().filter(|_| *id != ROOT).map(|node| self.parent_of(node));
-        // Check the tenant too: a key that is not a valid path is not below the tenant's directory node.
+        // Also match by tenant: a pathless key belongs to its tenant, but its node is not below the tenant's
+        // directory node.
         let is_below = || {
             self.tenant_of(id).is_ok_and(|tenant| dir == ROOT || dir == tenant.node)
                 || std::iter::successors(Some(id), parent).any(|above| above == dir)
@@ -21,7 +22,8 @@ impl Index {
 }
 
 impl Store {
-    /// Lists all values below a directory, hottest first. For a value, lists only that value.
+    /// Lists all values below the directory `at`, starting with the one that would be evicted last. If `at` is a
+    /// value, lists only that value.
     pub fn hottest(&self, at: NodeId) -> Vec<NodeId> {
         if !self.records().is_directory(at) {
             return vec![at];

@@ -1,5 +1,5 @@
-//! Opens a value in the attached legacy directory. The key inside the file is checked, and the value is a
-//! byte range of that file.
+//! Opens a value in the attached legacy directory. A legacy file embeds its key, which is checked here, and the
+//! value is only a byte range of the file.
 
 use std::fs::File;
 
@@ -13,8 +13,9 @@ use crate::store::index::NodeId;
 use crate::store::index::home::TenantEpoch;
 use crate::store::legacy::entry::{Layout, LegacyFile};
 
-/// Takes a shared lock on a value that shares its file with others, so that its range is not reused while the
-/// file is open. Returns whether the value is safe to read. A value with a file of its own always is.
+/// For a value that is packed into one file with others, takes a shared lock on its byte range, so that the range
+/// is not reused while `file` is open. Returns whether the value is safe to read, which is always so for a value
+/// with a file of its own.
 fn lock_if_packed(file: &File, found: &LegacyFile) -> bool {
     let Layout::Packed(_, place) = found.layout else { return true };
     let Span { offset, bytes } = found.value;
@@ -23,8 +24,8 @@ fn lock_if_packed(file: &File, found: &LegacyFile) -> bool {
 }
 
 impl Records<'_> {
-    /// Opens an attached value whose key is locked. If its file is gone or invalid, the key leaves the index
-    /// and the result is `None`.
+    /// Opens a value in the attached legacy directory. The caller holds the key's lock. If the file is gone or
+    /// invalid, removes the key from the index and returns `None`.
     pub(super) fn open_attached(
         &self,
         tenant_epoch: &TenantEpoch,

@@ -1,4 +1,4 @@
-//! The records of directories.
+//! Creates and deletes the records that store the mount's directories.
 
 use std::fs::File;
 
@@ -63,8 +63,8 @@ impl<'a> Records<'a> {
         deleted.inspect_err(|_| self.index.lock().restore_dir(&tenant_epoch, was))?.outcome.map(|()| true)
     }
 
-    /// Calls `visit` with the key and kind of each node's record. The keys must not change meanwhile. The
-    /// index is unlocked between batches, so that other tenants can use it.
+    /// Calls `visit` with the key and kind of each node's record. The caller must keep the keys from changing
+    /// during the call. The index is unlocked between batches, so that other tenants can use it.
     pub(in crate::store) fn each_record(
         &self,
         nodes: &[NodeId],
@@ -78,8 +78,8 @@ impl<'a> Records<'a> {
         Ok(())
     }
 
-    /// Creates the record of an implied directory, which has none so far. The caller keeps its key from
-    /// changing.
+    /// Creates the record of a directory that so far exists only in the index (an implied directory). The caller
+    /// must keep the directory's key from changing during the call.
     pub(in crate::store) fn record_directory_at(
         &self,
         id: NodeId,

@@ -1,8 +1,9 @@
 //! Opening a record with as few disk reads as a plain file takes.
 //!
-//! Two shard directories lead to a record, each as cold as the record itself. So the file is opened by its path only if the dentries are
-//! cached, else by its file handle. A long key puts the record attribute into a block of its own. So the attribute is read only if the
-//! file has changed since the daemon last wrote or validated it ([`Stamp`]).
+//! A record's path goes through two shard directories, and each is as unlikely to be cached as the record itself.
+//! So the file is opened by path only if the dentries are cached, and otherwise by file handle. Reading the
+//! record's metadata can cost another disk read, since a long key puts it into a block of its own. So the metadata
+//! is read only if the file has changed since the daemon last wrote or validated it ([`Stamp`]).
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -17,7 +18,7 @@ use crate::store::index::NodeId;
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::node::Stamp;
 
-/// Less than a fast SSD takes for one read.
+/// An open that takes less than this was served from memory: even a fast SSD needs longer for one read.
 const BRIEF_OPEN: Duration = Duration::from_micros(40);
 
 /// Opens records by file handle, and tracks whether recent opens were fast enough to have been served from
@@ -47,8 +48,8 @@ impl Records<'_> {
         self.state.handles.handles.of(file)
     }
 
-    /// Opens the record of a locked key by its cached path or its file handle. `None` if a full lookup by
-    /// path is needed.
+    /// Opens the record of a locked key, by path if the kernel has the path cached and otherwise by file handle.
+    /// `None` if a full lookup by path is needed.
     pub(super) fn open_fast(
         &self,
         tenant_epoch: &TenantEpoch,
@@ -116,7 +117,7 @@ impl Records<'_> {
         id: NodeId,
     ) -> Result<Option<(File, Attr)>> {
         let attr = os::stat(&file)?;
-        // A handle also opens an unlinked file that is still open elsewhere.
+        // Reject a deleted file: opening by handle still succeeds while the file is open elsewhere.
         if !attr.named {
             return Ok(None);
         }

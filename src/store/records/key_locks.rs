@@ -1,7 +1,7 @@
 //! Locks by key. Moving, opening or deleting a record takes its key's lock, so that the index and the file
 //! agree.
 //!
-//! The locks are exact: no two keys share one, so no tenant waits for another.
+//! Each key has its own lock, not one from a shared pool, so no tenant ever waits for another.
 
 use super::record_file::RecordPath;
 use crate::at_once::may_wait;
@@ -120,7 +120,8 @@ impl KeyLocks {
         self.take(Lock { tenant: tenant_epoch.number, cover: Cover::Relocation })
     }
 
-    /// Locks what a rename changes: two keys, or for a directory all keys of its tenant.
+    /// Locks the keys that a rename changes: the old and the new key, or all keys of the tenant if a directory is
+    /// renamed.
     pub(in crate::store) fn lock_renamed(
         &self,
         tenant_epoch: &TenantEpoch,

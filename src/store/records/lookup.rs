@@ -47,7 +47,8 @@ impl<'a> Records<'a> {
         Ok((Arc::clone(&tenant_epoch), RecordPath::new(&tenant_epoch, key, node.kind)))
     }
 
-    /// Finds the entry `name` of a directory, unless a removal hides it. Counts no reference.
+    /// Finds the entry `name` of a directory, unless a removal hides it. Does not increase the node's reference
+    /// count.
     pub(in crate::store) fn child(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
         let index = self.index.lock();
         index.child(parent, name).filter(|id| !index.is_hidden(*id))
@@ -156,8 +157,8 @@ impl<'a> Records<'a> {
         old.is_some_and(|id| !self.is_attached(id))
     }
 
-    /// Unlinks a node whose record is gone from the index, and sends the event that invalidates cached
-    /// entries.
+    /// Removes a node from its directory in the index, because its record is gone. Also tells the mount to
+    /// invalidate the kernel's cached entry.
     pub(in crate::store) fn forget_linked(&self, id: NodeId) {
         let gone = {
             let mut index = self.index.lock();

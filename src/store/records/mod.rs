@@ -1,5 +1,5 @@
-//! The owner of the records: it keeps a key's file and its node in the index in step. It never evicts and never reserves
-//! space, so its methods may be called under a key's lock.
+//! Manages the records: keeps each key's file consistent with its node in the index. Nothing here evicts or
+//! reserves space, so these methods may be called while a key's lock is held.
 
 mod attached;
 mod directories;

@@ -15,7 +15,7 @@ use crate::store::index::home::TenantEpoch;
 use crate::store::legacy::copy_span;
 use crate::store::writing::attributes::copy_attributes;
 
-/// A node that is to get another key: its record's path now, and afterwards.
+/// A change of a node's key, with the paths of its record before and after.
 #[derive(Clone, Copy)]
 pub(in crate::store) struct KeyChange<'a> {
     pub(in crate::store) id: NodeId,
@@ -38,9 +38,9 @@ pub(in crate::store) struct Moved {
 }
 
 impl Records<'_> {
-    /// Writes the new key into a record's metadata, then renames its file. Does nothing for an implied
-    /// directory, which has no record. With `follows`, the record is part of a directory rename, and is
-    /// synced later with the others.
+    /// Writes the new key into a record's metadata, then renames its file. Does nothing for a directory without a
+    /// record. `follows` means that the record is moved as part of a directory rename, which syncs all its records
+    /// together later.
     pub(in crate::store) fn move_record(
         &self,
         tenant_epoch: &TenantEpoch,
@@ -63,7 +63,8 @@ impl Records<'_> {
         let written = self.disk.write_record(&file, &record);
         if written.as_ref().is_err_and(|e| matches!(e.kind(), Kind::NameTooLong | Kind::AttributesFull)) {
             if self.index.lock().get(id).is_ok_and(|node| node.writers > 0) {
-                // The rename needs a copy, which would miss the writer's later writes.
+                // The record would have to be copied to rename it, and the copy would miss the open writer's later
+                // writes.
                 return Err(Error::new(
                     Kind::Locked,
                     format!(
@@ -77,8 +78,8 @@ impl Records<'_> {
             return self.copy_record(tenant_epoch, change, &file, record);
         }
         let moved = written.and_then(|()| {
-            // The second key may have taken a block. Stat before the rename: after it, nothing that the index
-            // needs may fail.
+            // Storing both keys may have allocated a block. Stat before the rename, because once the file is
+            // renamed the index must be updated, and no step needed for that may fail.
             let Attr { blocks, ino, .. } = os::stat(&file)?;
             step!("rename.move");
             if new.digest != old.digest {
@@ -100,8 +101,8 @@ impl Records<'_> {
                 return Err(e);
             }
         };
-        // Otherwise the old key stays in the metadata: that saves a write, and a shorter name then does not
-        // change st_blocks.
+        // Drop the old key from the metadata only if the record is below a renamed directory, or the old key cost a
+        // block. Keeping it saves a write, and keeps st_blocks from changing in a rename to a shorter name.
         let is_inside =
             follows && tenant_epoch.relocation.current().is_some_and(|current| current.from != old.key);
         if is_inside || blocks > before.blocks {
@@ -123,8 +124,8 @@ impl Records<'_> {
         Ok(Moved { blocks: Some(blocks), payload_bytes, delete_error: None, synced })
     }
 
-    /// Renames a record by copying it, because its metadata has no room for both keys. No crash in between
-    /// loses the value.
+    /// Renames a record by copying it, because its metadata has no room for both the old and the new key. The
+    /// original is deleted last, so a crash cannot lose the value.
     fn copy_record(
         &self,
         tenant_epoch: &TenantEpoch,

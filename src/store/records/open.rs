@@ -1,4 +1,4 @@
-//! Opens and validates the record of a key. A key whose record is missing or invalid leaves the index.
+//! Opens and validates the record of a key. If the record is missing or invalid, the key is removed from the index.
 
 use std::fs::File;
 
@@ -37,8 +37,8 @@ impl Records<'_> {
         Ok(self.open_or_forget(locked)?.map(OpenValue::from))
     }
 
-    /// Opens the record of a locked key. If the record is gone or invalid, the key leaves the index and the
-    /// result is `None`.
+    /// Opens the record of a locked key. If the record is gone or invalid, removes the key from the index and
+    /// returns `None`.
     pub(in crate::store) fn open_or_forget(&self, locked: &LockedKey<'_>) -> Result<Option<(File, Attr)>> {
         let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
         if let Some(found) = self.open_fast(tenant_epoch, &place.on_disk(tenant_epoch), id)? {

@@ -1,4 +1,4 @@
-//! Renames a file into its shard, and deletes it there.
+//! Puts record files into their shard directories, and deletes them from there.
 
 use std::sync::Arc;
 
@@ -48,9 +48,9 @@ impl Records<'_> {
         Ok(Arc::new(dir))
     }
 
-    /// Renames a file to the record path of a key. `known` says that the key has a record there. Any other
-    /// file at that path is replaced too: if it is the record of another key with the same digest, that key
-    /// leaves the index.
+    /// Renames a file to the record path of a key. `known` means that the key is known to have a record at that
+    /// path, which is replaced. An unexpected file at the path is replaced too. If that file is the record of
+    /// another key with the same digest, the other key is removed from the index.
     pub(in crate::store) fn put_in_place(
         &self,
         source: SourceFile<'_>,
@@ -118,8 +118,9 @@ impl Records<'_> {
         Ok(())
     }
 
-    /// Deletes the record of a key. A record of another key is left, and an invalid one is quarantined. After
-    /// `Ok` the record is gone and the index must follow, even if the sync in [`Applied::outcome`] failed.
+    /// Deletes the record of a key. If the file at its path is another key's record, leaves it; if the file is
+    /// invalid, quarantines it. After `Ok` the record is gone and the caller must update the index, even if the
+    /// sync in [`Applied::outcome`] failed.
     pub(in crate::store) fn delete_record(
         &self,
         tenant_epoch: &TenantEpoch,

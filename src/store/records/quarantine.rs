@@ -10,7 +10,7 @@ use crate::key::Digest;
 use crate::os::{self, RenameHow, XattrMode};
 use crate::store::index::home::TenantEpoch;
 
-/// The attribute of a quarantined record that names the tenant whose key it was.
+/// The attribute that is set on a quarantined record to name the tenant that it belonged to.
 pub(in crate::store) const OWNER_XATTR: &str = "user.fencefs.owner";
 
 impl Records<'_> {
@@ -56,7 +56,8 @@ impl Records<'_> {
             let name = format!("{}.{digest}.{n}", tenant_epoch.tenant);
             shard.rename(digest.to_string(), self.disk.quarantine(), &name, RenameHow::Replace)?;
             if why == MISPLACED {
-                // The key that the record belongs to could still open it by its file handle.
+                // The file was stored under the wrong name. The key that it really belongs to could still open it
+                // by file handle, so forget that handle.
                 let aside = self.disk.quarantine().open_file(&name, false)?;
                 aside.iter().for_each(|file| self.forget_handle(file));
             }

@@ -20,11 +20,13 @@ pub struct RecordPath {
     pub kind: RecordKind,
     /// The digest of tenant, key and kind, which is the file's name.
     pub digest: Digest,
-    /// The digest that the key has as a value, whatever `kind` is. It identifies the key's lock.
+    /// The digest that the key would have if `kind` were a value. It identifies the key's lock, so that a value and
+    /// a directory of the same name share one lock.
     pub name: Digest,
     /// The layout of the tenant's shard directories.
     pub shards: Shards,
-    /// The key is that of the file on the disk: no directory rename is left to be applied to it.
+    /// `key` is the key under which the file is stored right now, so it must not be adjusted for a pending
+    /// directory rename.
     pub is_resolved: bool,
 }
 
@@ -39,8 +41,8 @@ impl RecordPath {
         RecordPath { key, kind, digest, name, shards: tenant_epoch.shards, is_resolved: false }
     }
 
-    /// The path that the record of a locked key has on the disk: this one, or its old one if a pending
-    /// directory rename has not moved it yet.
+    /// Returns where the record is on the disk right now: at this path, or at its old path if a pending directory
+    /// rename has not moved it yet. The caller holds the key's lock.
     pub(in crate::store) fn on_disk(&self, tenant_epoch: &TenantEpoch) -> Cow<'_, RecordPath> {
         if !self.is_resolved
             && let Some(route) = tenant_epoch.relocation.route(self.digest, &self.key, self.kind)
@@ -50,8 +52,8 @@ impl RecordPath {
         Cow::Borrowed(self)
     }
 
-    /// The path of this record under `key`, which it has on the disk during a directory rename. The key's
-    /// lock stays the same.
+    /// Returns the path of this record under another `key`, which the file has on the disk at some stage of a
+    /// directory rename. The result still uses the lock of this path's key.
     pub(super) fn resolved(&self, tenant_epoch: &TenantEpoch, key: Key, kind: RecordKind) -> RecordPath {
         RecordPath { name: self.name, is_resolved: true, ..RecordPath::new(tenant_epoch, key, kind) }
     }

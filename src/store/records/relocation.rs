@@ -9,8 +9,9 @@ use crate::store::index::home::TenantEpoch;
 use crate::store::index::relocation::{Route, Surplus};
 
 impl Records<'_> {
-    /// Moves the record of a locked key as the current move of a pending directory rename requires.
-    /// Afterwards the record is at the key's own path, unless the rename still blocks that key.
+    /// Moves one record as the current step (move) of a pending directory rename requires. The caller holds the
+    /// key's lock. Afterwards the record is at the path of its new key, unless it must wait for a later step of the
+    /// rename.
     pub(in crate::store) fn relocate(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<()> {
         let route = tenant_epoch.relocation.route(place.digest, &place.key, place.kind);
         let Some(Route { now, next: Some(next), kind }) = route else { return Ok(()) };
@@ -25,8 +26,8 @@ impl Records<'_> {
         let change = KeyChange { id, old: &old, new: &new, target: None };
         let Moved { blocks, delete_error, .. } = self.move_record(tenant_epoch, change, true)?;
         if let Some(e) = delete_error {
-            // The record was copied and the original cannot be deleted, so delete the copy. It counts as
-            // usage until then.
+            // The record was copied but the original cannot be deleted, so delete the copy instead. The copy counts
+            // as usage until it is deleted.
             let is_linked = self.index.lock().count_surplus(id, place, &new.key, blocks.unwrap_or(0))?;
             let deleted = match is_linked {
                 true => self.delete_surplus(tenant_epoch, place),
@@ -42,8 +43,8 @@ impl Records<'_> {
         }
     }
 
-    /// Deletes the surplus record that a directory rename has left for a locked key, if there is one. A start
-    /// would otherwise serve it once the key is changed or gone.
+    /// Deletes the surplus record that a directory rename has left for a locked key, if there is one. Call it
+    /// before changing or deleting the key, or the next start would serve the outdated surplus record.
     pub(super) fn delete_surplus(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<()> {
         let Some(Surplus { key, blocks }) = tenant_epoch.relocation.surplus(place.digest) else {
             return Ok(());
@@ -56,11 +57,12 @@ impl Records<'_> {
         index.set_blocks(id, own).and(deleted.outcome)
     }
 
-    /// Ends the current move of a pending directory rename if all its records have moved. Returns whether
-    /// they have.
+    /// Ends the current step (move) of a pending directory rename, if all records of that step have moved. Returns
+    /// whether they have.
     pub(in crate::store) fn end_move(&self, tenant_epoch: &TenantEpoch) -> Result<bool> {
         let Some(rename) = tenant_epoch.relocation.advanced() else { return Ok(false) };
-        // Without a lease the attribute could be written after a removal has cleared the directory.
+        // Take a lease, so that the rename attribute cannot be written after a removal has cleared the epoch
+        // directory.
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         if self.disk.is_durable() {
             self.disk.data().sync_filesystem()?;
@@ -78,8 +80,8 @@ impl Records<'_> {
         Ok(true)
     }
 
-    /// Applies a pending directory rename to the key under which a scan found a record. `None` if a copy of
-    /// the record is already at its new path.
+    /// Returns the key that clients see for a record that the start's scan found under `key`, taking a pending
+    /// directory rename into account. `None` if a copy of the record is already at its new path.
     pub(in crate::store) fn current_key(
         &self,
         tenant_epoch: &TenantEpoch,

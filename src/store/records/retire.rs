@@ -1,9 +1,10 @@
 //! Retiring: deleting a key's files in the attached legacy directory, once the key has a newer record or is
 //! removed. Each file is validated just before it is unlinked.
 //!
-//! A *shadow* is a legacy file that a record of the same key hides. A record is visible before its shadow is
-//! deleted, and a shadow is deleted before its record, so no crash brings an older value back. A shadow that
-//! cannot be unlinked stays counted; a rewrite, an eviction, a removal or the next start tries again.
+//! A *shadow* is a legacy file that is hidden by a record of the same key. So that no crash brings an older value
+//! back, a new record is made visible before its shadow is deleted, and deleting a key deletes the shadow before
+//! the record. A shadow that cannot be unlinked still counts as usage; a rewrite, an eviction, a removal or the
+//! next start tries to delete it again.
 
 use std::sync::atomic::Ordering;
 
@@ -35,8 +36,8 @@ impl Drop for Transaction<'_> {
 }
 
 impl<'a> Records<'a> {
-    /// Protects a node that is about to be replaced from eviction. Does nothing without an attached
-    /// directory, since only then can a key have two copies.
+    /// Keeps eviction away from a node that is about to be replaced, until the guard is dropped. Does nothing
+    /// without an attached legacy directory, since a key can have two copies only if there is one.
     pub(in crate::store) fn transaction(&self, node: Option<NodeId>) -> Transaction<'a> {
         let node = node.filter(|_| self.attached().is_some());
         if let Some(node) = node {
@@ -45,8 +46,8 @@ impl<'a> Records<'a> {
         Transaction { index: self.index, node }
     }
 
-    /// Deletes a legacy file, unless it was replaced since it was found. The outcome is whether it was
-    /// deleted; after an error in the outcome it is gone as well. Errors name the file.
+    /// Deletes a legacy file, unless it was replaced since it was found. `outcome` tells whether the file was
+    /// deleted. If `outcome` is an error, the file is gone but a later step failed. Errors include the file's path.
     pub(in crate::store) fn unlink_found(
         &self,
         attached: &Attached,
@@ -59,8 +60,8 @@ impl<'a> Records<'a> {
             .map_err(named)
     }
 
-    /// Deletes a legacy file that a walk has found, and returns whether it did. The walk adds the file's path
-    /// to errors itself.
+    /// Deletes a legacy file that a directory walk has found, and returns whether it was deleted. Errors lack the
+    /// file's path, because the walk adds it.
     pub(in crate::store) fn unlink_walked(&self, attached: &Attached, found: &LegacyFile) -> Result<bool> {
         self.unlink_in_steps(attached, found).and_then(|applied| applied.outcome)
     }
@@ -82,7 +83,8 @@ impl<'a> Records<'a> {
             return Ok(Applied { outcome: Ok(false) });
         };
         let name = &path[at + 1..];
-        // The file was replaced. The new one is validated when its key is next used.
+        // The file is gone or was replaced since it was found. Leave a replacement alone: it is validated when its
+        // key is next used.
         if dir.stat(name)?.is_none_or(|a| (a.dev, a.ino) != (found.attr.dev, found.attr.ino)) {
             return Ok(Applied { outcome: Ok(false) });
         }
@@ -91,17 +93,18 @@ impl<'a> Records<'a> {
         Ok(Applied { outcome: if self.disk.is_durable() { dir.sync().map(|()| gone) } else { Ok(gone) } })
     }
 
-    /// Unlinks every file of a key in the attached directory, in both layouts and each spelling of the key.
+    /// Unlinks every file of a key in the attached legacy directory, under both directory layouts and under every
+    /// name that the key can have there.
     pub(in crate::store) fn unlink_attached(&self, tenant: &Tenant, key: &Key) -> Result<()> {
         self.delete_attached(tenant, key).and_then(|applied| applied.outcome)
     }
 
-    /// Unlinks every file of a key in the attached directory. After an error in [`Applied::outcome`] the key
-    /// is gone as well.
+    /// Unlinks every file of a key in the attached directory. An error in [`Applied::outcome`] means that the files
+    /// are gone but a later step, such as the sync, failed.
     fn delete_attached(&self, tenant: &Tenant, key: &Key) -> Result<Applied> {
         let Some(attached) = self.attached() else { return Ok(Applied::DONE) };
         let mut files = Vec::new();
-        // Delete in ascending order of precedence, so that an interruption uncovers no older value.
+        // Delete the file that a lookup would prefer last, so that an interruption never exposes an older value.
         for storage_key in attached.tree.tenants().spellings(tenant, key).iter().rev() {
             for layout in attached.tree.layouts(storage_key).rev() {
                 files.extend(attached.tree.open_record(layout, storage_key)?.map(|(_, found)| found));
@@ -144,10 +147,11 @@ impl<'a> Records<'a> {
         Ok(())
     }
 
-    /// Deletes every copy of a locked key: its older legacy copy first, then its record. The result is as for
-    /// [`Records::delete_record`].
+    /// Deletes every copy of a locked key: its older legacy copy first, then its record. As with
+    /// [`Records::delete_record`], the caller must update the index after `Ok`.
     ///
-    /// The outcome is the deleted record's modification time; a value of the attached directory gives none.
+    /// `outcome` holds the deleted record's modification time, or `None` if the value was served from the attached
+    /// directory.
     pub(in crate::store) fn delete_copies(
         &self,
         locked: &LockedKey<'_>,
@@ -170,16 +174,17 @@ impl<'a> Records<'a> {
         EvictionBatch(attached.map(|attached| (self.errors, attached)))
     }
 
-    /// Deletes all evicted values from their legacy buckets now. Call it before a directory is renamed or
-    /// removed, or a crash would bring them back under its old name.
+    /// Carries out the deferred deletions of evicted values from legacy buckets (files of many values). Call it
+    /// before renaming or removing a directory, or a crash would bring the evicted keys back under the directory's
+    /// old name.
     pub(in crate::store) fn flush_evictions(&self) -> Result<()> {
         let attached = self.attached().filter(|attached| !attached.deferred.is_empty());
         attached.map_or(Ok(()), |attached| attached.deferred.flush(attached.tree.packs()))
     }
 }
 
-/// A guard that defers deleting from legacy buckets the values that this thread evicts. Dropping it writes to
-/// the disk, so do not hold the index lock then.
+/// While this guard lives, values that this thread evicts are not yet deleted from their legacy buckets (files of
+/// many values). Dropping the guard deletes them on the disk, so do not drop it while holding the index lock.
 pub(in crate::store) struct EvictionBatch<'a>(Option<(&'a Errors, &'a Attached)>);
 
 impl Drop for EvictionBatch<'_> {

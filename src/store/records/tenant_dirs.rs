@@ -8,8 +8,8 @@ use crate::store::disk::top_mode::set_top_mode;
 use crate::store::index::home::TenantEpoch;
 
 impl Records<'_> {
-    /// Opens the directory of a tenant. If another program has deleted it, recreates it durably with its
-    /// attributes, so that a removal does not wait for it forever.
+    /// Opens the directory of a tenant. If another program has deleted the directory, recreates it durably with its
+    /// attributes, so that a removal does not keep failing for lack of it.
     pub(in crate::store) fn ensure_tenant_dir(&self, tenant_epoch: &TenantEpoch) -> Result<Dir> {
         if let Some(top) = self.disk.tenants().open_dir_if_any(tenant_epoch.tenant.as_str())? {
             return Ok(top);

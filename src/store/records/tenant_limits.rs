@@ -45,7 +45,8 @@ impl TenantLimits {
         }
     }
 
-    /// Refuses limits for a tenant that never evicts if they have no quota, or one below the `used` bytes.
+    /// Checks the limits of a tenant that never evicts: it must have a quota, and the quota must be at least the
+    /// `used` bytes.
     pub(in crate::store) fn check_hard_quota(&self, tenant: &Tenant, used: u64) -> Result<()> {
         let sentence = match (self.evict, self.quota_bytes) {
             (TenantEviction::Never, None) => {
@@ -72,8 +73,8 @@ impl TenantLimits {
         })
     }
 
-    /// Writes the limits that differ from `old`, in an order that is safe in a crash: the reserve is never
-    /// above the quota, and a tenant never stops evicting before its checked quota is stored.
+    /// Writes the limits that differ from `old`. The order keeps the stored limits valid if a crash interrupts it:
+    /// the reserve is never above the quota, and eviction is turned off only after the new quota is stored.
     pub(in crate::store) fn write(&self, top: &Dir, old: &TenantLimits) -> Result<()> {
         let stored = |limits: &Self| (limits.evict == TenantEviction::Never).then_some(limits.evict.as_str());
         let mode = || write(top, EVICT_XATTR, stored(self), stored(old));

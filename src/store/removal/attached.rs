@@ -1,8 +1,9 @@
 //! Removes a scope's files from the attached directory: exactly those whose embedded key belongs to the
 //! scope.
 //!
-//! These files have no epoch and cannot be moved to the store's trash, so even a logical removal unlinks them
-//! before its marker. Nothing writes there meanwhile. After a crash, the next start repeats the removal.
+//! Legacy files have no epoch and cannot be moved to the store's trash. So even a logical removal, which otherwise
+//! leaves deleting for later, unlinks them before it writes its marker. Nothing writes to the attached directory
+//! meanwhile. After a crash, the next start repeats the removal.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -33,8 +34,8 @@ impl Removing<'_> {
         attached.tree.walk(&self.walkers(), &visit, &mut |_| {})
     }
 
-    /// Fails if the attached directory holds values of a Mooncake backend that fencefs cannot clear. This
-    /// includes files beside the fsdir.
+    /// Fails if the attached directory holds values of a Mooncake backend that fencefs cannot delete. Files next to
+    /// Mooncake's data subdirectory (the fsdir) are checked too.
     pub(super) fn refuse_other_backends(&self) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
         attached.refuse_unread_values(attached.tree.unread()?)
@@ -52,7 +53,8 @@ impl Removing<'_> {
             if found.layout.place().is_none() {
                 step!("removal.legacy");
             }
-            // Values in buckets are only counted here. `clear_packs` deletes them together.
+            // A value in a bucket (a file of many values) is only counted here. `clear_packs` below deletes all
+            // such values together.
             if found.layout.place().is_some() || self.records.unlink_walked(attached, &found)? {
                 deleted.fetch_add(1, Ordering::Relaxed);
                 self.counters.removed_records.fetch_add(1, Ordering::Relaxed);
@@ -68,8 +70,8 @@ impl Removing<'_> {
     pub(super) fn verify_attached(&self, removal: &Pending) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
         if removal.mode == Mode::Physical {
-            // Files that appeared beside the fsdir since the removal was accepted are newer than it, and
-            // another program's.
+            // Ignore files next to Mooncake's data subdirectory (the fsdir). Another program has written them since
+            // the removal was accepted, so the removal does not cover them.
             let mut unread = attached.tree.unread()?;
             unread.retain(|rejected| !rejected.path.starts_with(b"../"));
             attached.refuse_unread_values(unread)?;
@@ -90,8 +92,8 @@ impl Removing<'_> {
         Ok(())
     }
 
-    /// Returns how many entries of the attached directory no removal deletes, as of the last walk. `None` if
-    /// nothing is attached.
+    /// Returns the number of entries in the attached directory that removals leave alone, as counted by the last
+    /// walk. `None` if nothing is attached.
     pub(in crate::store) fn left_alone(&self) -> Option<u64> {
         self.records.attached().map(|attached| attached.rejected.load(Ordering::Relaxed))
     }

@@ -27,7 +27,8 @@ pub struct Evidence {
 struct Known {
     /// The sum of each group that has records.
     sums: HashMap<u16, u64>,
-    /// By shard, the directory's ctime in nanoseconds when a listing last found only proven records.
+    /// For each shard, the ctime (in nanoseconds) that its directory had when a listing last found only proven
+    /// records in it.
     unchanged_since: HashMap<u16, i64>,
     /// The number of changes since the shards were last verified, or `usize::MAX` if they never were.
     changes: usize,
@@ -58,7 +59,7 @@ pub(in crate::store) struct ListedShard {
     sums: Vec<u64>,
     /// For each group, whether its listed sum matches the evidence.
     are_known: Vec<bool>,
-    /// The shard has an entry whose name or type rules out a record.
+    /// The shard has an entry that cannot be a record, judging by its name or type.
     has_others: bool,
 }
 
@@ -82,7 +83,8 @@ impl ListedShard {
     }
 }
 
-/// The times that show whether a later change to a shard's directory can be detected.
+/// The times of a shard listing. If they are too close together, a later change to the shard might leave its ctime
+/// the same and go unnoticed.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct ListingTimes {
     /// The directory's ctime before it was listed.
@@ -172,8 +174,8 @@ impl Evidence {
         listed
     }
 
-    /// Stores the sums of a listing whose records are all proven. Does nothing if the shard's sum is no
-    /// longer `before`.
+    /// Stores the sums of a listing whose records are all proven, and the shard's ctime. `before` is the shard's
+    /// sum from before the listing; if the sum has changed since, the listing is outdated and nothing is stored.
     ///
     /// A very recent ctime is not stored: filesystem clocks are coarse, so a further change in the same tick
     /// would go unnoticed.
@@ -198,8 +200,9 @@ impl Evidence {
         }
     }
 
-    /// Returns whether the shards should be verified now: much has changed since they last were, and nothing
-    /// since the last call. Returning `true` resets the count, so the caller must verify them.
+    /// Returns whether the shards should be verified now: many records have changed since the last verification,
+    /// and none since the last call of this function. Returning `true` resets the change count, so the caller must
+    /// then verify the shards.
     pub(in crate::store) fn take_verification_due(&self) -> bool {
         let mut known = self.known.lock();
         let is_at_rest = !std::mem::replace(&mut known.in_use, false);
@@ -274,7 +277,7 @@ mod tests {
         }
     }
 
-    /// A foreign change invalidates only its own group, however many records the shard has.
+    /// A change by another program invalidates the evidence of one group only, however many records the shard has.
     #[test]
     fn what_others_have_changed_has_no_more_than_its_own_group_looked_into() {
         let evidence = Evidence::new(Shards::FEW);

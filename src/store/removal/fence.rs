@@ -58,7 +58,7 @@ impl Fence {
         })
     }
 
-    /// The epoch that a new write is admitted under.
+    /// The tenant's current epoch, in which new writes begin.
     pub fn epoch(&self) -> Epoch {
         self.state.lock().epoch
     }
@@ -143,13 +143,13 @@ impl Fence {
         }
     }
 
-    /// Raises the epoch after a removal, without opening the fence, which a later removal still holds.
+    /// Raises the epoch after a removal, but leaves the fence closed because a later removal is still pending.
     pub fn advance(&self, epoch: Epoch) {
         let mut state = self.state.lock();
         state.epoch = state.epoch.max(epoch);
     }
 
-    /// Opens the fence under `epoch`, unless it is closed towards a later one. The epoch never decreases.
+    /// Raises the epoch to at least `epoch` and opens the fence, unless a removal with a later epoch has closed it.
     pub fn open(&self, epoch: Epoch) {
         let mut state = self.state.lock();
         state.epoch = state.epoch.max(epoch);
@@ -215,7 +215,8 @@ mod tests {
                 sender.send(()).unwrap();
             }
         });
-        // The closer shows itself by refusing new leases; it cannot have returned while ours is held.
+        // Wait until the other thread has closed the fence, which shows as a refused lease. Its `drain` cannot have
+        // returned yet, since this thread still holds a lease.
         while fence.enter(Epoch(0)).is_ok() {
             std::thread::yield_now();
         }

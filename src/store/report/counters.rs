@@ -56,7 +56,7 @@ pub struct Counters {
     pub quarantined: AtomicU64,
     /// Records scanned when the store was opened; 0 if it was loaded from a checkpoint.
     pub scanned: AtomicU64,
-    /// Records that removals deleted, and trash that was emptied after them.
+    /// Records deleted by removals, including those deleted later from the trash.
     pub removed_records: AtomicU64,
     /// Attempts at removals that failed.
     pub removal_failures: AtomicU64,

@@ -40,7 +40,7 @@ struct LastErrors {
 
 #[derive(Debug)]
 struct LastError {
-    /// Orders the errors, since the clock may be set back.
+    /// The error's sequence number. Errors are ordered by it and not by time, since the clock may be set back.
     sequence: u64,
     at_ms: u64,
     message: String,

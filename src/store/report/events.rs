@@ -23,8 +23,8 @@ pub enum Event {
         /// The node that the entry named.
         node: NodeId,
     },
-    /// A removal took everything below the directories of tenants. The removal waits until `forgotten` is dropped, so the
-    /// subscriber must invalidate its caches of these nodes first.
+    /// A removal has emptied the directories of these tenants. The subscriber must invalidate its caches of the
+    /// listed nodes and then drop `forgotten`, which the removal waits for.
     Emptied {
         /// The tenants' directories, which stay, with their names in the root.
         directories: Vec<(NodeId, Tenant)>,
@@ -33,7 +33,7 @@ pub enum Event {
         /// The subscriber drops this once it has invalidated its caches.
         forgotten: mpsc::Sender<()>,
     },
-    /// A key now expires earlier than its cached entry does, so the entry must be looked up again.
+    /// A key will now expire before the kernel's cached entry for it times out, so that entry must be invalidated.
     Ages {
         /// The directory of the entry.
         parent: NodeId,
@@ -53,7 +53,7 @@ pub(crate) enum FeedEvent {
     Evicted(Eviction),
     /// A removal was accepted.
     Removed(Scope, Generation),
-    /// Every open feed ends.
+    /// Ends the stream for every current reader of `.fencefs/events`.
     End,
 }
 
@@ -76,7 +76,8 @@ pub(crate) type FeedSink = Box<dyn Fn(FeedEvent) + Send>;
 pub(in crate::store) struct Events {
     subscriber: Mutex<Option<mpsc::Sender<Event>>>,
     feed: Mutex<Option<FeedSink>>,
-    /// Whether `feed` is set: without a reader an eviction pays only for this load.
+    /// Whether `feed` is set. While nobody reads the feed, an eviction only loads this flag and takes no lock for
+    /// it.
     has_feed: AtomicBool,
 }
 
@@ -99,7 +100,8 @@ impl Events {
         self.send(Event::Gone { parent, name: name.into(), node });
     }
 
-    /// Describes the eviction of a node that is still linked, for [`Events::publish`]; `None` without a reader.
+    /// Builds the feed event for the eviction of a node, to pass to [`Events::publish`]. Call it while the node is
+    /// still linked. `None` if nobody reads the feed.
     pub(in crate::store) fn eviction(
         &self,
         index: &Index,

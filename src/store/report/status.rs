@@ -23,7 +23,7 @@ use crate::store::removal::remove::ScopeState;
 pub struct TenantStatus {
     /// The tenant's name.
     pub name: String,
-    /// The epoch that a new write is admitted under.
+    /// The tenant's current epoch, in which new writes begin.
     pub epoch: u64,
     /// The state of removals: `ready`, `removing` or `failed`.
     pub state: &'static str,
@@ -41,7 +41,8 @@ pub struct TenantStatus {
     pub evict: &'static str,
 }
 
-/// More members of a tenant's line of the status. They are a separate type because programs may build and destructure a [`TenantStatus`].
+/// Further fields of a tenant's entry in the status. They are not in [`TenantStatus`] because new fields there
+/// would break programs that build or destructure it.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub(crate) struct TenantCounts {
     /// Values opened for reading since the store was opened.
@@ -66,7 +67,7 @@ pub struct SpaceReport {
     pub quota_bytes: u64,
     /// The bytes that count against the quota.
     pub used_bytes: u64,
-    /// The rest of the quota, as far as the disk has it free or eviction can free it.
+    /// The unused part of the quota, capped by the disk space that is free or that eviction could free.
     pub available_bytes: u64,
     /// The number of values and symlinks.
     pub keys: u64,
@@ -107,7 +108,7 @@ pub struct StoreStatus {
     pub quarantined: u64,
     /// The longest key that the default tenant can have.
     pub longest_key_bytes: usize,
-    /// The highest generation of a removal that any tenant has as its epoch.
+    /// The highest epoch of any tenant, which is the generation of the latest applied removal.
     pub generation: u64,
     /// The latest unresolved error of the disk or of background work.
     pub last_error: Option<String>,
@@ -154,7 +155,7 @@ impl Store {
         status.staged_bytes = self.capacity().written_bytes_of(tenant_epoch.number);
         status.pinned_bytes = self.index.lock().tenants[tenant_epoch.number as usize].pinned_bytes;
         (status.last_error, status.last_error_ms) = self.errors.last(Some(tenant)).unzip();
-        // The attached directory's figures include other tenants.
+        // Leave out the attached directory's figures, since they include other tenants' data.
         status.attached = None;
         status.copy_counters(&tenant_epoch.counters);
         Ok(status)
@@ -231,7 +232,8 @@ impl Store {
         status.tenants.iter().map(|line| counts(line).unwrap_or_default()).collect()
     }
 
-    /// The figures for statfs(2) at a node: its tenant's if that never evicts or the mount is a view, else the store's.
+    /// The figures for statfs(2) on a node. They describe the node's tenant if that tenant never evicts or the
+    /// mount is a view, and the whole store otherwise.
     pub fn space_report(&self, at: NodeId, is_view: bool) -> SpaceReport {
         let disk_bytes = self.disk.usable_space().map_or(u64::MAX, |space| space.available_bytes);
         let (index, store_quota) = (self.index.lock(), self.capacity().quota_bytes());
@@ -249,7 +251,7 @@ impl Store {
             .saturating_sub(used_bytes)
             .min(in_store)
             .min(on_disk.saturating_sub(limits::FULL_DISK_BYTES));
-        // A file of exactly this length fits, with its record.
+        // Subtract a block for the record's metadata, so that a file of exactly `available_bytes` still fits.
         SpaceReport { quota_bytes, used_bytes, available_bytes: free_bytes.saturating_sub(BLOCK_BYTES), keys }
     }
 }

@@ -1,6 +1,7 @@
 //! Each tenant's traffic since the store was opened: bytes read and written, and what eviction took.
 //!
-//! The index owns one [`Traffic`], since a hit, a publication and an eviction hold its lock anyway. It takes one bit a key.
+//! The index owns the [`Traffic`], since hits, publications and evictions hold the index lock anyway. It needs one
+//! bit of memory per key.
 
 use std::time::Duration;
 
@@ -72,7 +73,8 @@ pub(crate) struct TenantTraffic {
 #[derive(Debug, Default)]
 pub(in crate::store) struct Traffic {
     by_tenant_number: HashMap<u32, TenantTraffic>,
-    /// A bit for each slot of the index, set from a value's publication to its first hit. Values found at the start have it clear.
+    /// A bit for each slot of the index, set from a value's publication until its first hit. The bit is clear for
+    /// values that existed before the daemon started.
     unread: Vec<u64>,
 }
 
@@ -103,14 +105,14 @@ impl Traffic {
         traffic.written_bytes = traffic.written_bytes.saturating_add(bytes);
     }
 
-    /// Counts a value of this length as read.
+    /// Adds `size_bytes` to the tenant's bytes read, and marks the value in `slot` as having been read.
     pub(in crate::store) fn count_read(&mut self, tenant: u32, slot: Slot, size_bytes: u64) {
         self.clear_unread(slot);
         let traffic = self.by_tenant_number.entry(tenant).or_default();
         traffic.read_bytes = traffic.read_bytes.saturating_add(size_bytes);
     }
 
-    /// Counts the eviction of a value. Without its modification time, the value is left out of the ages.
+    /// Counts the eviction of a value. If `modified` is `None`, the value is left out of the histogram of ages.
     pub(in crate::store) fn count_eviction(
         &mut self,
         tenant: u32,

@@ -1,4 +1,4 @@
-//! Operations that make a value or its attributes grow: each gets room first.
+//! Operations that make a value or its attributes grow. Each checks or frees the space that it needs first.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -86,8 +86,8 @@ impl Store {
         }
     }
 
-    /// Checks a value that was edited in place, for its close. Fails with [`Kind::NoSpace`] or
-    /// [`Kind::TenantQuota`] if it has outgrown a quota; it is then deleted, now or at its last close.
+    /// Checks the limits when a value that was edited in place is closed. Fails with [`Kind::NoSpace`] or
+    /// [`Kind::TenantQuota`] if the value has outgrown a quota. Such a value is deleted, now or at its last close.
     pub fn closes_edit(&self, id: NodeId, file: &File) -> Result<()> {
         self.capacity().keeps_edit(id)?;
         self.capacity().overgrown(id, os::stat(file)?.allocated_bytes())?;

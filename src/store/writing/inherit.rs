@@ -1,4 +1,5 @@
-//! What a new value inherits from the record that it replaces. It is merged once, at the publication, under the key's lock.
+//! The owner, mode and extended attributes that a new value inherits from the record that it replaces. They are
+//! merged into the new value once, when it is published, under the key's lock.
 
 use std::fs::File;
 
@@ -10,7 +11,7 @@ use crate::os::{self, Attr, Timespec, XattrMode};
 /// The extended attribute by which clients pin a value. The pin itself is stored in the record's metadata.
 pub(crate) const PIN: &str = "user.fencefs.pin";
 
-/// Whether a staged value inherits the extended attributes and the pin of its key.
+/// Whether a staged value inherits the extended attributes and the pin of the value that it replaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Inheritance {
     Never,
@@ -23,13 +24,14 @@ pub(super) enum Inheritance {
 }
 
 impl Inheritance {
-    /// Returns whether the record that is replaced may have attributes that were not copied.
+    /// Returns whether the attributes must be merged at publication: the value inherits them, and has not copied
+    /// them from the current version of `old`, the record that it replaces.
     pub(super) fn is_outdated(self, old: &Attr) -> bool {
         self != Inheritance::Never && self != Inheritance::Copied { ino: old.ino, ctime: old.ctime }
     }
 }
 
-/// The `user.` attributes of a record, including its ACLs. Empty if it has only its own metadata.
+/// The `user.` attributes of a record, including its ACLs. Empty if the only one is the record metadata attribute.
 pub(super) fn attributes_of(file: &File) -> Result<Vec<(String, Vec<u8>)>> {
     let mut names = os::xattr_list(file)?;
     names.retain(|name| name.starts_with("user."));
@@ -50,7 +52,8 @@ pub(super) fn merge_attributes(old: &File, file: &File, state: &StagedState) -> 
         Ok(attributes)
     };
     let (wanted, present) = (inherited(old)?, inherited(file)?);
-    // Remove before setting, since all attributes share one block.
+    // Remove outdated attributes first to make room for the new ones, since all attributes of a file share one
+    // block.
     for (name, _) in present.iter().filter(|attribute| !wanted.contains(attribute)) {
         os::xattr_remove(file, name)?;
     }
@@ -68,9 +71,9 @@ pub(super) fn keep_owner(file: &File, old: &Attr, lost_bits: u32) -> Result<()> 
     if is_another || attr.mode & 0o7777 != mode { os::chmod(file, mode) } else { Ok(()) }
 }
 
-/// Copies a record's extended attributes to the file that will replace it, repeating until they stop
-/// changing. They are copied in order and with the record's own metadata, so that they fit as they did in the
-/// original.
+/// Copies a record's extended attributes to the file that will replace it, and repeats if they changed during the
+/// copy. The order is kept and the record metadata attribute is included, so that the attributes fit into the new
+/// file as they did in the old one.
 pub fn copy_attributes(from: &File, to: &File) -> Result<()> {
     let mut copied = Vec::new();
     loop {

@@ -48,8 +48,8 @@ pub struct Staged {
     /// Whether the value will be published pinned, as set with `user.fencefs.pin`.
     pub pinned: bool,
     store: Arc<Store>,
-    /// `Some` if the value overwrites the file at its key: it keeps that file's owner and mode, less these
-    /// set-id bits, which writing has cleared. `None` if it is a new file that replaces whatever has the key.
+    /// `Some(bits)` if the value overwrites an existing file: it keeps that file's owner and mode, except for the
+    /// set-id `bits` that writing has cleared. `None` if it is a new file, which replaces whatever has the key.
     pub overwrites: Option<u32>,
     pub(super) inheritance: Inheritance,
     /// The data was synced by [`Staged::write_out`], so the record may be marked as synced.
@@ -64,7 +64,8 @@ pub struct Staged {
 }
 
 impl Staged {
-    /// The open file: written in staging first, the canonical record after publication.
+    /// The open file. It is in the staging directory until the value is published, and is the key's record
+    /// afterwards.
     pub fn file(&self) -> &Arc<File> {
         &self.file
     }
@@ -101,7 +102,8 @@ impl Staged {
         self.is_staged() && self.store.target_of(self).is_ok_and(|(_, old)| old.is_none())
     }
 
-    /// The epoch that the write was admitted under.
+    /// The epoch that the tenant must be in for the value to be published: the one that the writer asked for, or
+    /// else the one in which the write began.
     pub fn epoch(&self) -> Epoch {
         self.expected.unwrap_or(self.tenant_epoch.epoch)
     }
@@ -111,7 +113,7 @@ impl Staged {
         self.expected = Some(epoch);
     }
 
-    /// The tenant epoch that the write was admitted under.
+    /// The value's tenant, in the epoch in which the write began.
     pub fn home(&self) -> &Arc<TenantEpoch> {
         &self.tenant_epoch
     }
@@ -129,8 +131,8 @@ impl Staged {
         self.state.fail(cause);
     }
 
-    /// Records that the value could not be extended. It is still published, unless its writer leaves it
-    /// empty.
+    /// Records that a request to extend the value was refused for lack of space. The value can still be published,
+    /// unless its writer leaves it empty.
     pub fn note_refusal(&mut self, cause: &Error) {
         self.state.note_refusal(cause);
     }
@@ -165,13 +167,15 @@ impl Staged {
         self.state.error()
     }
 
-    /// Copies the attributes of the value that it overwrites, which had `attr` before. Later changes are merged at the publication.
+    /// Copies the extended attributes of `old`, the record that this value overwrites. `attr` is the stat of `old`
+    /// from before the copy, so that the publication can detect and merge later changes.
     pub(crate) fn inherit_from(&mut self, old: &File, attr: &Attr) -> Result<()> {
         self.inheritance = Inheritance::Copied { ino: attr.ino, ctime: attr.ctime };
         self.store.disk.spare().retry(|| inherit::copy_attributes(old, &self.file))
     }
 
-    /// Makes a new key inherit from a value that another writer publishes first.
+    /// For a value whose key does not exist yet: if another writer publishes that key first, this value will
+    /// inherit the attributes and the pin of that writer's value.
     pub(crate) fn inherit_at_publication(&mut self) {
         self.inheritance = Inheritance::Always;
     }
@@ -181,7 +185,8 @@ impl Staged {
         &self.state
     }
 
-    /// Writes the data to the disk, so that the record can say that it was synced. A failure loses the value.
+    /// Writes the data to the disk, so that the record can be flagged as synced. After a failure the value is never
+    /// published.
     pub fn write_out(&mut self) -> Result<()> {
         if !self.store.root.notes_syncs {
             return self.sync_with(|file| os::sync_file(file));
@@ -191,8 +196,9 @@ impl Staged {
         Ok(())
     }
 
-    /// Every sync of a staged file goes through here. Linux reports a writeback error once and marks the pages clean, so the next
-    /// sync would succeed without the data.
+    /// Runs `sync`, and marks the value as failed on an error. Every sync of a staged file must go through here:
+    /// Linux reports a writeback error only once and marks the pages clean, so a second sync would succeed although
+    /// the data is lost.
     pub(super) fn sync_with(&self, sync: impl FnOnce(&File) -> Result<()>) -> Result<()> {
         self.is_whole()?;
         let synced = || {
@@ -206,8 +212,8 @@ impl Staged {
     pub fn discard(&mut self) {
         if self.progress == PublishProgress::Staged {
             self.progress = PublishProgress::Discarded;
-            // A program that has the file open may keep writing, so the write watch samples it until the
-            // drop.
+            // Only unlink the file. A program that has it open may keep writing, so the write watch keeps sampling
+            // it until this `Staged` is dropped.
             if let Err(e) = self.store.disk.staging().unlink(&self.name) {
                 log::warn!(
                     "cannot delete a discarded value; it stays in data/.staging until the next start: {e}"
@@ -230,7 +236,8 @@ impl Drop for Staged {
 }
 
 impl Store {
-    /// Begins a value for the entry `name` of `parent`. The node that it will become is pending.
+    /// Creates a staged value for the entry `name` of `parent`, with a pending node that gets the name at
+    /// publication.
     pub fn stage(
         self: &Arc<Self>,
         parent: NodeId,

@@ -1,7 +1,7 @@
-//! The shared state of a value that is being written, in staging or in place. Either the write watch fails
-//! and truncates the value, or a publication claims it.
+//! The shared state of a value that is being written, in staging or in place. The write watch may mark the value as
+//! failed and truncate it, or a publication may claim it.
 //!
-//! INVARIANT: never both, so no value is truncated while it is being published.
+//! INVARIANT: only one of the two succeeds, so no value is truncated while it is being published.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -19,11 +19,13 @@ const CLAIMED: u8 = 2;
 const EMPTYING: u8 = 4;
 const PUBLISHED: u8 = 8;
 
-/// Whether a value is still whole. It has no lock that is held for long, so it can be used during a sync or a publication.
+/// Tracks whether a value that is being written has lost data. No lock in it is held for long, so other threads can
+/// use it during a sync or a publication.
 #[derive(Debug, Default)]
 pub(crate) struct StagedState {
     marks: AtomicU8,
-    /// The bytes that the value occupied when all values being written last fitted the quota.
+    /// The bytes that this value occupied at the last sample in which all values being written fitted the quota
+    /// together.
     accepted_bytes: AtomicU64,
     /// The moment from which passthrough writes to the value were allowed.
     unseen_since: OnceLock<AmpleAt>,
@@ -52,7 +54,8 @@ impl StagedState {
         self.mark_failed();
     }
 
-    /// Records that the value could not be extended. It is still published, unless its writer leaves it empty.
+    /// Records that a request to extend the value was refused for lack of space. The value can still be published,
+    /// unless its writer leaves it empty.
     pub(crate) fn note_refusal(&self, cause: &Error) {
         if matches!(cause.kind(), Kind::NoSpace | Kind::TenantQuota) && !self.is_doomed() {
             self.refusal.get_or_init(|| cause.kind());
@@ -91,8 +94,8 @@ impl StagedState {
         }
     }
 
-    /// Records a successful fallocate. The range does not count as preallocated if a write before it may have
-    /// met a full disk.
+    /// Records a successful fallocate. The range does not count as preallocated if an earlier write to the value
+    /// may have failed on a full disk, because that would hide the loss.
     pub(super) fn note_allocation(&self, range: Allocation, size_before: u64, headroom: &Headroom) {
         if range.mode & !(libc::FALLOC_FL_KEEP_SIZE | libc::FALLOC_FL_ZERO_RANGE) != 0 {
             return self.note_deallocation(range.offset);
@@ -108,18 +111,20 @@ impl StagedState {
         self.preallocated_bytes.fetch_min(offset, Ordering::AcqRel);
     }
 
-    /// Returns whether a value of this length lies within its preallocation, where a full disk fails no
-    /// write.
+    /// Returns whether fallocate has reserved the first `size_bytes` of the value, so that no write within them can
+    /// fail on a full disk.
     pub(super) fn is_preallocated(&self, size_bytes: u64) -> bool {
         size_bytes.max(1) <= self.preallocated_bytes.load(Ordering::Acquire)
     }
 
-    /// Records that a descriptor can read the value, which would show zeros after a truncation by the watch.
+    /// Records that the value is open for reading too. The write watch avoids truncating such a value, since the
+    /// reader would see zeros in place of its data.
     pub(crate) fn note_readable(&self) {
         self.is_readable.store(true, Ordering::Release);
     }
 
-    /// Records whether the last change of an attribute was the writer's own, which the publication does not replace by the key's.
+    /// Records whether this value's writer made the last change to the extended attribute `name`. If so, the
+    /// publication keeps that change instead of inheriting the attribute from the replaced value.
     pub(crate) fn set_own_attribute(&self, name: &str, is_own: bool) {
         let mut own = self.own_attributes.lock();
         if is_own {
@@ -185,9 +190,9 @@ impl StagedState {
         self.marks.load(Ordering::Acquire) & EMPTYING != 0
     }
 
-    /// Fails a value and truncates its file, unless a publication has claimed it. The writer gets the error
-    /// at its close. `remove` first hides the value from readers; if it returns false, the file is not
-    /// truncated.
+    /// Marks a value as failed and truncates its file, unless a publication has claimed it. The writer gets the
+    /// error when it closes the file. `remove` is called first, to hide the value from readers; if it returns
+    /// false, the file is not truncated.
     ///
     /// On a busy disk the truncation takes long, and blocks the value's writer but no other. With
     /// `in_background` it runs on a new thread, and this call returns at once.
@@ -225,8 +230,8 @@ impl StagedState {
     }
 }
 
-/// A publication's hold on a staged value. If it is dropped before [`Claim::published`], the value is simply
-/// staged again.
+/// A publication's claim on a staged value, which keeps the write watch from truncating it. Dropping the claim
+/// without calling [`Claim::published`] returns the value to the ordinary staged state.
 pub(super) struct Claim {
     state: Arc<StagedState>,
 }

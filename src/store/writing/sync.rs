@@ -28,7 +28,8 @@ impl Store {
                 noted => noted?,
             }
         }
-        // This sync also covers the record's synced flag, and a rename that has just published it.
+        // This sync also makes the record's `synced` flag durable, and the rename that published the record if that
+        // was recent.
         os::sync_file(file)
     }
 }

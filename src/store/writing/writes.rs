@@ -31,7 +31,8 @@ struct Edited {
     editors: u32,
     /// The value's allocated bytes at the last sample, and the time when they last changed.
     seen: (u64, Instant),
-    /// The value was unpinned because it outgrew what may be pinned. Every close reports that.
+    /// The value was unpinned because it grew beyond the limit on pinned bytes. Every close of the value reports
+    /// this as an error.
     lost_pin: bool,
 }
 
@@ -152,7 +153,7 @@ impl Writes {
         }
     }
 
-    /// The file names of the staged values that were admitted under these tenant epochs.
+    /// The file names of the staged values whose writes began in one of these tenant epochs.
     pub(in crate::store) fn staged_under(&self, tenant_epochs: &[Arc<TenantEpoch>]) -> Vec<String> {
         let epochs: HashSet<_> =
             tenant_epochs.iter().map(|tenant_epoch| (tenant_epoch.number, tenant_epoch.epoch)).collect();
@@ -165,8 +166,8 @@ impl Writes {
         self.written.lock().edited.get(&id).is_some_and(|edited| edited.lost_pin)
     }
 
-    /// Records what an edited value occupies. Returns whether that has been constant for long enough to count
-    /// as usage.
+    /// Records the space that an edited value occupies. Returns whether that size has stayed the same for long
+    /// enough to be added to usage.
     pub(super) fn has_stopped_growing(&self, id: NodeId, allocated_bytes: u64, now: Instant) -> bool {
         let mut written = self.written.lock();
         let Some(edited) = written.edited.get_mut(&id) else { return false };
@@ -251,8 +252,8 @@ impl Writes {
     pub(in crate::store) fn may_rest(&self) -> bool {
         stall!("watch.rest");
         self.sampling.store(false, Ordering::SeqCst);
-        // Check the table after clearing the flag: a writer that came while it was set sent no wake-up, and
-        // would go unwatched.
+        // Check the table only after clearing `sampling`. A writer that arrived while the flag was set sent no
+        // wake-up, so the watch would otherwise sleep without seeing it.
         let rests = self.written.lock().is_empty();
         if !rests {
             self.sampling.store(true, Ordering::SeqCst);

@@ -3,9 +3,9 @@
 //! The sampling is that of SHARDS (Waldspurger et al., FAST '15). Its reuse distances hold for LRU only, so each size
 //! gets a miniature simulation of the store's own policy instead (Waldspurger et al., USENIX ATC '17).
 //!
-//! A client reads a prompt's blocks up to the first miss and puts the rest without asking for them. So a *use* is a hit
-//! or a put: those are the same at every size, whereas the misses are not. A put of a key that a simulated store still
-//! holds would have been a hit there.
+//! A client reads a prompt's blocks up to the first miss, and puts the remaining blocks without looking them up. So
+//! the number of misses depends on the store's size, but the number of hits plus puts does not. A *use* is
+//! therefore a hit or a put. A put of a key that a simulated store still holds counts as a hit in that store.
 
 use hashbrown::HashMap;
 
@@ -16,7 +16,8 @@ use crate::store::evict::{self, Slot};
 
 /// The most keys in the sample. With more, the sampling rate is halved.
 pub(super) const MAX_SAMPLED_KEYS: usize = 1 << 15;
-/// A full simulation with fewer keys was sampled for values much smaller than today's, and starts over.
+/// If the largest simulated store is full with fewer sampled keys than this, the sampling rate was chosen when
+/// values were much smaller and is now too low. The estimator then starts over.
 const MIN_SAMPLED_KEYS: usize = MAX_SAMPLED_KEYS / 16;
 
 /// A use of a key, with the limits that apply to it now.
@@ -43,7 +44,8 @@ enum LastUse {
     Hit,
     /// A miss. The put that follows it is not counted as another use.
     Miss,
-    /// A put, with the misses counted for it. They are subtracted if a rename shows that it was a temporary file.
+    /// A put, with the misses that were counted for it. Those misses are subtracted again if a rename shows that
+    /// the put only wrote a temporary file.
     Put(Missed),
 }
 
@@ -78,7 +80,8 @@ impl Estimator {
             return;
         }
         let absent_from = self.absent_from(access.digest);
-        // A key from before the daemon's start is in no simulation, but any larger store would have it too.
+        // A key written before the daemon started is in no simulated store. The real store has it, so any larger
+        // store would too: count a miss only for the smaller sizes.
         let is_known = self.keys.contains_key(&access.digest);
         let simulated = std::array::from_fn(|at| absent_from[at] && (is_known || FACTORS[at] < 1.0));
         self.count(access.tenant, Missed { actual: false, simulated });
@@ -86,8 +89,9 @@ impl Estimator {
         self.store_in(absent_from, access, Arrival::Written, LastUse::Hit);
     }
 
-    /// Records a look-up of a missing key. It counts only if a simulated store has the key, and once until it is put again:
-    /// the kernel answers repeated look-ups itself, and creates and renames look names up too.
+    /// Records a look-up of a missing key. The miss counts only if a simulated store has the key, and only once
+    /// until the key is put again. Raw look-up counts would mislead: the kernel answers repeated look-ups itself,
+    /// and creates and renames also look names up.
     pub(super) fn miss(&mut self, digest: u64) {
         if !self.is_sampled(digest) {
             return;
@@ -100,13 +104,13 @@ impl Estimator {
         }
     }
 
-    /// Records a publication. One that `replaces` a value counts as a miss at every size.
+    /// Records a publication. If it `replaces` an existing value, it counts as a miss in every simulated store.
     pub(super) fn put(&mut self, access: Access, replaces: bool) {
         self.record_put(access, replaces, Arrival::Written);
     }
 
-    /// Records a rename from the key with the digest `from`. A value that was not read under its old name was a
-    /// temporary file, and its put counts for the new name only.
+    /// Records a rename from the key with the digest `from`. A value that was never read under its old name is
+    /// taken to be a temporary file, so its put is counted only for the new name.
     pub(super) fn renamed(&mut self, from: u64, access: Access, replaces: bool) {
         if self.is_sampled(from) {
             if let Some(&Sampled { tenant, last: LastUse::Put(missed), .. }) = self.keys.get(&from) {

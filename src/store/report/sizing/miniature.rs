@@ -80,7 +80,8 @@ impl Miniature {
         *self.tenant_bytes.entry(value.tenant).or_default() += value.bytes;
         if value.is_evictable {
             if arrival == Arrival::Renamed {
-                // The temporary file has advanced the policy's clock. Inserting a known slot does not do so again.
+                // The put of the temporary file has already advanced the policy's clock. Make the slot known to the
+                // policy first, so that `insert` does not advance the clock a second time.
                 self.policy.restore(slot, Heat::default());
             }
             self.policy.insert(slot, Admission { key: value.digest, after: None });
@@ -93,7 +94,7 @@ impl Miniature {
         self.take(slot);
     }
 
-    /// Drops the policy's cached positions for a tenant's victim searches.
+    /// Makes the policy forget where it would resume looking for this tenant's next victim.
     pub(super) fn forget_tenant(&mut self, tenant: u32) {
         self.policy.forget_passed(Some(tenant));
     }

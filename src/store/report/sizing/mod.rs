@@ -1,6 +1,7 @@
 //! Estimates the hit ratio that other quotas would give. This file passes the store's operations to the estimator.
 //!
-//! The estimator's lock may be taken under the index's, and no lock is taken under it.
+//! Lock order: the estimator's lock may be taken while the index lock is held. No other lock is taken while the
+//! estimator's is held.
 
 mod estimator;
 mod miniature;
@@ -54,7 +55,8 @@ impl Sizing {
         self.0.lock().tenant_removed(number);
     }
 
-    /// Restarts the counts after a change of a tenant's quota, or with `None` of the store's.
+    /// Resets the hit and miss counts after a quota has changed: those of one tenant, or with `None` (the store's
+    /// quota) all of them.
     pub(in crate::store) fn quota_changed(&self, tenant: Option<u32>) {
         self.0.lock().quota_changed(tenant);
     }
@@ -92,7 +94,8 @@ impl Store {
     fn access(&self, index: &Index, id: NodeId, digest: Digest) -> Option<Access> {
         let node = index.linked(id).ok().filter(|node| node.kind == RecordKind::File)?;
         let tenant = index.tenant_of(id).ok()?;
-        // A full store's usage is on average halfway between its low and high watermarks.
+        // Simulate a capacity halfway between the low and high watermarks, since that is a full store's average
+        // usage.
         let quota = &self.settings.quota;
         let store_bytes = self.capacity().quota_bytes() / 200
             * (u64::from(quota.low_percent) + u64::from(quota.high_percent));

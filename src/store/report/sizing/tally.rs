@@ -4,7 +4,8 @@ use serde::Serialize;
 
 /// The multiples of the quotas that are simulated.
 pub(super) const FACTORS: [f64; 4] = [0.5, 2.0, 4.0, 8.0];
-/// With fewer uses of sampled keys, the sampling error alone exceeds about two points.
+/// The fewest uses of sampled keys for which estimates are given. With fewer, the sampling error of a hit ratio
+/// exceeds about two percentage points.
 const MIN_SAMPLED_USES: u64 = 2000;
 /// After this many uses of sampled keys all counts are halved, so that the estimates follow a changing load.
 const HALVE_AFTER_SAMPLED_USES: u64 = 1 << 18;
@@ -31,8 +32,9 @@ pub(crate) struct Estimate {
 
 /// The hits and misses of the store or of one tenant, actual and simulated.
 ///
-/// Hits are counted for all keys, and misses are scaled up from the sample. Sampled hits would not do: one popular
-/// key, such as the first block of a system prompt, would distort them by being in the sample or not.
+/// Hits are counted for all keys, and misses are scaled up from the sample. Scaling up sampled hits would be
+/// unreliable: the result would depend heavily on whether one popular key, such as the first block of a system
+/// prompt, happens to be in the sample.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Tally {
     hits: f64,

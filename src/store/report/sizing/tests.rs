@@ -1,4 +1,4 @@
-//! The estimator against caches that really have the estimated sizes.
+//! Tests that compare the estimator's predictions with caches that really have the estimated sizes.
 
 use super::estimator::{Access, Estimator, MAX_SAMPLED_KEYS};
 use super::miniature::Limits;
@@ -177,7 +177,8 @@ fn the_sample_is_bounded_and_recovers_when_values_grow() {
         estimator.put(access(1, block, 20_000), false);
         assert!(estimator.sampled_keys() <= MAX_SAMPLED_KEYS);
     }
-    // 100 of these fill the store. Only an unsampled simulation gives the exact figures.
+    // 100 of these large values fill the store. The exact ratios below result only if the estimator has started
+    // over and samples every key.
     let large = |block| Access { bytes: 200 * BYTES, ..access(2, block, 20_000) };
     (1000..3000).for_each(|block| estimator.put(large(block), false));
     estimator.quota_changed(None);
