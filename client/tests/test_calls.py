@@ -59,6 +59,15 @@ def test_any_buffer_and_any_number_of_pieces(mount):
     assert b"".join(map(bytes, pieces)) == content
 
 
+def test_a_buffer_may_have_no_dimensions(tmp_path):
+    class Header(ctypes.Structure):
+        _fields_ = [("Offset", ctypes.c_int32)]
+
+    header = Header()
+    with fencefs.Cache(tmp_path) as cache:
+        assert cache.put(["k"], [ctypes.c_int32(7)]) == cache.get(["k"], [header]) == [True] and header.Offset == 7
+
+
 def test_keys_stay_text(mount):
     keys = ["", ".", "..", "../escape", "/absolute", "a/b", "a%2Fb", "a", ".fencefs", ".fencefs/control", "nul\0", "line\n", "%", "é漢",
             "k" * 1024]
@@ -312,6 +321,40 @@ wait_for(lambda: (os.listdir("/proc/self/task"), os.listdir("/proc/self/fd")) ==
         assert process.wait() == 0
 
 
+def test_a_second_close_waits_for_the_jobs_too(mounts):
+    def is_closing():
+        try:
+            cache.contains([])
+        except ValueError:
+            return True
+
+    mount, was_done = mounts(), []
+    cache = fencefs.Cache(mount.tenant, timeout=PATIENCE)
+    closers = [threading.Thread(target=lambda: (cache.close(), was_done.append(job.done()))) for _ in range(2)]
+    with mount.suspended():
+        job = cache.submit_put(["k"], [b"v"])
+        closers[0].start()
+        wait_for(is_closing)
+        closers[1].start()
+        closers[1].join(0.2)
+    for closer in closers:
+        closer.join()
+    assert was_done == [True, True]
+
+
+def test_python_exits_cleanly_while_a_daemon_thread_is_in_a_call(tmp_path):
+    code = """
+cache, has_run = fencefs.Cache(sys.argv[1]), threading.Event()
+def look_up():
+    while cache.contains(["k"]):
+        has_run.set()
+threading.Thread(target=look_up, daemon=True).start()
+has_run.wait()
+"""
+    with python(code, tmp_path) as process:
+        assert process.wait(PATIENCE) == 0
+
+
 def test_a_forked_child_gets_an_error_not_a_hang(tmp_path):
     code = """
 cache = fencefs.Cache(sys.argv[1])
@@ -337,6 +380,8 @@ os.wait()
     (lambda cache: cache.put(["k", "l"], [b"v", "text"]), TypeError, r"buffers\[1\] is not a buffer"),
     (lambda cache: cache.put(["k"], [memoryview(b"value")[::2]]), ValueError, "contiguous"),
     (lambda cache: cache.get(["k"], [[bytearray(1), b"v"]]), TypeError, "read-only"),
+    (lambda cache: cache.get(["k"], [(ctypes.py_object * 2)()]), TypeError, "Python objects"),
+    (lambda cache: cache.get(["k"], [memoryview((ctypes.py_object * 2)())]), TypeError, "Python objects"),
     (lambda cache: cache.delete(b"key"), TypeError, "not one bytes"),
     (lambda cache: cache.put(["k"], [Tensor(b"12", device="cuda")]), ValueError, "must be on the CPU"),
     (lambda cache: cache.put(["k"], [Tensor(b"12", is_contiguous=False)]), ValueError, "not contiguous"),

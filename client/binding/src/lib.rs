@@ -26,6 +26,8 @@ struct Cache {
     /// `None` once it is closed. A call in progress holds its own reference.
     inner: Mutex<Option<Arc<Inner>>>,
     completions: Completions,
+    /// Held during a close, so that a second one also waits for the jobs. Taken only without the GIL.
+    closing: Mutex<()>,
     /// The stats at the close.
     last_stats: OnceLock<String>,
     owner: Owner,
@@ -116,6 +118,7 @@ impl Cache {
         Ok(Cache {
             inner,
             completions: Completions::new()?,
+            closing: Mutex::new(()),
             last_stats: OnceLock::new(),
             owner: Owner::current(),
         })
@@ -183,14 +186,15 @@ impl Cache {
 
     /// Returns the last warnings.
     fn close(&self, py: Python<'_>) -> Vec<String> {
-        let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let take = || self.inner.lock().unwrap_or_else(PoisonError::into_inner).take();
         if !self.owner.is_current() {
             // A forked child has no threads that would finish the jobs.
-            std::mem::forget(inner);
+            std::mem::forget(take());
             return Vec::new();
         }
         let warnings = py.detach(|| {
-            let inner = inner?;
+            let _closing = self.closing.lock().unwrap_or_else(PoisonError::into_inner);
+            let inner = take()?;
             inner.drain();
             self.last_stats.get_or_init(|| inner.stats().to_string());
             Some(inner.warnings())

@@ -48,9 +48,22 @@ impl Value {
     }
 }
 
-/// PyO3 refuses a buffer without strides, as ctypes exports it. A memoryview of it has them.
+/// PyO3 refuses a buffer without strides or dimensions, such as a ctypes array or a scalar. A memoryview supplies both.
 fn export(object: &Bound<'_, PyAny>) -> PyResult<PyUntypedBuffer> {
-    PyUntypedBuffer::get(object).or_else(|_| PyUntypedBuffer::get(PyMemoryView::from(object)?.as_any()))
+    if let Ok(piece) = PyUntypedBuffer::get(object) {
+        return check_format(&piece.format().to_string_lossy()).map(|()| piece);
+    }
+    let view = PyMemoryView::from(object)?;
+    check_format(&view.getattr("format")?.extract::<String>()?)?;
+    PyUntypedBuffer::get(&view).or_else(|_| PyUntypedBuffer::get(&view.call_method1("cast", ("B",))?))
+}
+
+/// Refuses references to Python objects, which a get would overwrite. Field names stand between colons (PEP 3118).
+fn check_format(format: &str) -> PyResult<()> {
+    if format.split(':').step_by(2).any(|codes| codes.contains('O')) {
+        return Err(PyTypeError::new_err("its items are Python objects"));
+    }
+    Ok(())
 }
 
 #[allow(unsafe_code)]
