@@ -518,13 +518,11 @@ impl Mount {
         Peer::start([&self.keys(), &self.mnt, &self.scratch])
     }
 
-    /// The status without the tenants' hits and misses, which reading changes and a start resets.
+    /// The status without the tenants' traffic.
     #[track_caller]
     pub(crate) fn holdings(&self) -> Value {
         let mut status = self.status();
-        for tenant in status["tenants"].as_array_mut().unwrap() {
-            tenant.as_object_mut().unwrap().retain(|name, _| name != "hits" && name != "misses");
-        }
+        status["tenants"].as_array_mut().unwrap().iter_mut().for_each(drop_traffic);
         status
     }
 
@@ -681,4 +679,13 @@ pub(crate) fn processes_of(store: &Path) -> Vec<Pid> {
         }
     }
     found
+}
+
+/// Removes from a tenant's status the counters that reading changes and a start resets.
+pub(crate) fn drop_traffic(tenant: &mut Value) {
+    let is_traffic = |name: &str| {
+        ["hits", "misses", "read_bytes", "written_bytes", "eviction_age_seconds"].contains(&name)
+            || name.starts_with("evicted_")
+    };
+    tenant.as_object_mut().unwrap().retain(|name, _| !is_traffic(name));
 }

@@ -296,9 +296,8 @@ impl Bystander {
         let mut records = m.records();
         records.retain(|(path, _)| path.starts_with(m.store.join("data/t/b")));
         records.sort();
-        // Reading the values of B counts hits.
         let mut status = tenant(m, "b");
-        status.as_object_mut().unwrap().retain(|name, _| name != "hits" && name != "misses");
+        crate::harness::drop_traffic(&mut status);
         Bystander { status, owner: (meta.uid(), meta.gid(), meta.mode()), records }
     }
 

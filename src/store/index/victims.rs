@@ -33,6 +33,8 @@ pub(in crate::store) struct Exclusions<'a> {
     pub(in crate::store) skip: &'a [NodeId],
     /// Leaves out the keys whose eviction frees nothing on the store's disk: open ones, and attached ones on another disk.
     pub(in crate::store) frees_disk: bool,
+    /// Makes a search within one tenant respect its reserve too, except for keys that occupy no bytes.
+    pub(in crate::store) keeps_reserve: bool,
 }
 
 impl TenantEntry {
@@ -113,7 +115,7 @@ impl Index {
     /// Finds the next value to evict, in one tenant or in all, other than `protect` and `skip`. A search of all tenants
     /// respects their reserves.
     pub fn victim_of(&mut self, tenant: Option<u32>, protect: Option<NodeId>, skip: &[NodeId]) -> Search {
-        self.victim(tenant, Exclusions { protect, skip, frees_disk: false })
+        self.victim(tenant, Exclusions { protect, skip, frees_disk: false, keeps_reserve: false })
     }
 
     /// Like [`Index::victim_of`], but takes the full set of exclusions.
@@ -140,8 +142,14 @@ impl Index {
             if goes { VictimVerdict::Goes } else { VictimVerdict::Stays }
         };
         let may_go = |index: &Index, slot| judge(index, slot) == VictimVerdict::Goes;
+        let is_protected = |index: &Index, slot| {
+            (tenant.is_none() || except.keeps_reserve && index.at(slot).blocks > 0) && index.is_reserved(slot)
+        };
         self.grow_up(tenant);
-        if let Some(slot) = self.set_aside_before(tenant, &may_go) {
+        let most = if tenant.is_none() || except.keeps_reserve { limits::ASKED_OF_ASIDE } else { usize::MAX };
+        if let Some(slot) =
+            self.set_aside_before(tenant, most, |slot| may_go(self, slot) && !is_protected(self, slot))
+        {
             return Search::Found(self.id_of(slot));
         }
         let (mut reserved, mut young, mut stepped) = (Vec::new(), Vec::new(), 0);
@@ -149,7 +157,7 @@ impl Index {
             let is_young = self.order.is_young(slot);
             let over = match judge(self, slot) {
                 VictimVerdict::Goes if is_young => &mut young,
-                VictimVerdict::Goes if tenant.is_none() && self.is_reserved(slot) => &mut reserved,
+                VictimVerdict::Goes if is_protected(self, slot) => &mut reserved,
                 verdict => return verdict,
             };
             over.push(slot);
@@ -163,7 +171,7 @@ impl Index {
         }
         young.into_iter().for_each(|slot| self.order.hold_young(slot));
         let oldest_young = || {
-            let goes = |slot: &Slot| may_go(self, *slot) && !(tenant.is_none() && self.is_reserved(*slot));
+            let goes = |slot: &Slot| may_go(self, *slot) && !is_protected(self, *slot);
             self.order.young_of(tenant).find(goes)
         };
         match found.slot {
@@ -174,21 +182,20 @@ impl Index {
     }
 
     /// Finds a victim among the keys that were taken out of the policy because a reserve protected them. Looks in
-    /// `tenant`, or for `None` in every tenant that now exceeds its reserve.
-    fn set_aside_before(&self, tenant: Option<u32>, may_go: &dyn Fn(&Index, Slot) -> bool) -> Option<Slot> {
-        if let Some(number) = tenant {
-            return self.order.set_aside_of(number).find(|slot| may_go(self, *slot));
-        }
-        if self.order.set_aside_len() == 0 {
-            return None;
+    /// `tenant`, or for `None` in every tenant that now exceeds its reserve. Checks only the `most` coldest keys of a tenant,
+    /// since its reserve may still protect all of them.
+    fn set_aside_before(
+        &self,
+        tenant: Option<u32>,
+        most: usize,
+        goes: impl Fn(Slot) -> bool,
+    ) -> Option<Slot> {
+        let find_in = |number| self.order.set_aside_of(number).take(most).find(|slot| goes(*slot));
+        if tenant.is_some() || self.order.set_aside_len() == 0 {
+            return tenant.and_then(find_in);
         }
         let with_surplus = |t: &&TenantEntry| !t.never_evicts() && t.charged_bytes() >= t.reserve_bytes;
-        self.tenants.iter().filter(with_surplus).find_map(|t| {
-            // Check only the first few keys. Every key may be larger than the tenant's excess over its reserve, and an
-            // unbounded search would then visit them all in vain.
-            let coldest = self.order.set_aside_of(t.home.number).take(limits::ASKED_OF_ASIDE);
-            coldest.into_iter().find(|slot| may_go(self, *slot) && !self.is_reserved(*slot))
-        })
+        self.tenants.iter().filter(with_surplus).find_map(|t| find_in(t.home.number))
     }
 
     /// Returns whether evicting a key would take its tenant below its reserve.

@@ -28,7 +28,8 @@ impl Capacity<'_> {
         let lacking = self.disk.min_free_deficit(&space);
         let index = self.index.lock();
         let level = self.level(&index, Limit::DiskBytes).with_room(&index, 0, limits::STAGED_RUSH_BYTES);
-        let can_help = lacking < index.charged().bytes - index.pinned_bytes.min(index.charged().bytes);
+        let held = by.tenant().map_or(index.held_bytes, |tenant| index.held_from(tenant));
+        let can_help = lacking < index.charged().bytes.saturating_sub(held);
         drop(index);
         if can_help && self.disk.headroom().is_nearly_full() {
             self.evict_to(self.unless_futile(level, RoomFor::Writing), by);

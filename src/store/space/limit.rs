@@ -117,7 +117,7 @@ pub(super) fn percent(size: u64, percent: u8) -> u64 {
 
 impl Capacity<'_> {
     /// Measures the disk's limits again, and returns its free space. `margin` is passed to `Disk::space_with_margin`.
-    pub(super) fn sample_disk(&self, margin: u64) -> Result<FsSpace> {
+    pub(in crate::store) fn sample_disk(&self, margin: u64) -> Result<FsSpace> {
         // Read usage before the free space. An eviction in between then makes the disk seem larger rather than smaller,
         // and so causes no needless evictions.
         let index = self.index.lock();

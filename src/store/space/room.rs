@@ -15,6 +15,9 @@ use crate::store::index::tenant_entry::TenantEntry;
 use crate::store::index::victims::{Exclusions, Search};
 use crate::store::index::{Index, NodeId};
 
+/// The smallest share of a limit on keys, so that a tiny tenant has room for its temporary files.
+const LEAST_SHARE_OF_KEYS: u64 = 64;
+
 /// On whose behalf an eviction runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum Evictor {
@@ -34,7 +37,7 @@ impl Evictor {
         Evictor::Writer { tenant, replaces: None }
     }
 
-    fn tenant(self) -> Option<u32> {
+    pub(super) fn tenant(self) -> Option<u32> {
         if let Evictor::Writer { tenant, .. } = self { Some(tenant) } else { None }
     }
 }
@@ -145,29 +148,27 @@ impl Capacity<'_> {
         stuck: &[NodeId],
     ) -> Search {
         // While the limit itself is not exceeded, the keeper is only making room in advance. In that case it spares the
-        // newest value, and does not evict a tenant below its reserve for that tenant's own quota.
+        // newest value, and for a tenant's own quota also that tenant's reserve and its last key.
         let is_ahead = by == Evictor::Keeper && level.limit.stored(index) <= level.size;
         let protect = match by {
             Evictor::Writer { replaces, .. } => replaces,
             _ => index.newest.filter(|_| is_ahead),
         };
-        let except = Exclusions { protect, skip: stuck, frees_disk: level.limit.is_of_disk() };
+        let except =
+            Exclusions { protect, skip: stuck, frees_disk: level.limit.is_of_disk(), keeps_reserve: false };
         if let Some(tenant) = level.limit.tenant() {
+            let is_last = index.tenants.get(tenant as usize).is_some_and(|t| t.usage.keys <= 1);
             return match index.victim(Some(tenant), except) {
-                Search::Found(id) if is_ahead && index.is_reserved(id.slot()) => Search::Nothing,
+                Search::Found(id) if is_ahead && (is_last || index.is_reserved(id.slot())) => Search::Nothing,
                 search => search,
             };
         }
         while let Some(&payer) = payers.last() {
             if index.tenants.get(payer as usize).is_some_and(|tenant| self.excess(tenant, level) > 0) {
-                // A reserve is measured in bytes, so it does not protect a key that occupies none.
-                let may_go = |index: &Index, id: NodeId| {
-                    by.tenant() == Some(payer)
-                        || index.counted_bytes(id) == 0
-                        || !index.is_reserved(id.slot())
-                };
+                let except = Exclusions { keeps_reserve: by.tenant() != Some(payer), ..except };
                 match index.victim(Some(payer), except) {
-                    Search::Found(id) if !may_go(index, id) => {}
+                    // A just-closed value may be a temporary file, so other tenants' keys go before it.
+                    Search::Found(id) if index.order.is_young(id.slot()) => {}
                     Search::Nothing => {}
                     search => return search,
                 }
@@ -182,6 +183,9 @@ impl Capacity<'_> {
 
     /// The tenants that have more than their share of a limit, the one with the largest excess last.
     fn over_their_share(&self, index: &Index, level: Level) -> Vec<u32> {
+        if level.limit.tenant().is_some() {
+            return Vec::new();
+        }
         let mut over: Vec<_> = index.tenants.iter().filter(|tenant| self.excess(tenant, level) > 0).collect();
         over.sort_by_key(|tenant| self.excess(tenant, level));
         over.into_iter().map(|tenant| tenant.home.number).collect()
@@ -195,6 +199,7 @@ impl Capacity<'_> {
             return tenant.charged_bytes().saturating_sub(quota);
         }
         let share = u128::from(level.size) * u128::from(quota) / u128::from(self.quota_bytes().max(1));
-        (tenant.usage.keys - tenant.hidden.keys).saturating_sub(share.try_into().unwrap_or(u64::MAX))
+        let share = u64::try_from(share).unwrap_or(u64::MAX).max(LEAST_SHARE_OF_KEYS.min(level.size / 4));
+        (tenant.usage.keys - tenant.hidden.keys).saturating_sub(share)
     }
 }

@@ -516,3 +516,15 @@ fn the_watermarks_leave_what_was_published_last() {
         bench.sound();
     }
 }
+
+#[test]
+fn the_watermarks_leave_a_tenant_its_only_key() {
+    let quota = Quota { size_bytes: Some(1024 * KIB), max_keys: None, high_percent: 50, low_percent: 50 };
+    let bench = Bench::new(StoreSettings { quota, ..StoreSettings::default() });
+    let node = bench.make_tenant(b"t", 0o755, 0, 0).unwrap();
+    bench.set_tenant_quota(&tenant("t"), Some(80 * KIB)).unwrap();
+    put_in(&bench, node, b"only", &VALUE).unwrap();
+    put(&bench, b"newer", b"x").unwrap();
+    bench.capacity().keep();
+    assert!(bench.child(node, b"only").is_some());
+}

@@ -63,7 +63,11 @@ impl Store {
         mode: XattrMode,
     ) -> Result<()> {
         let (name, value) = attribute;
-        let needs = SpaceRequest { bytes: (value.len() as u64).next_multiple_of(4096), key: false };
+        let needs = SpaceRequest {
+            bytes: (value.len() as u64).next_multiple_of(4096),
+            key: false,
+            is_content: false,
+        };
         let _reservation = self.capacity().reserve(&*self.records().tenant_epoch_of(id)?, needs, Some(id))?;
         self.disk.write_attribute(file, name, value, mode)?;
         self.capacity().recount(id, file)

@@ -88,7 +88,7 @@ impl World<'_> {
         }
         // Make the store sample the disk's free space now, as the write watch of a real daemon would within
         // milliseconds.
-        store.disk.space().unwrap();
+        store.capacity().sample_disk(0).unwrap();
     }
 
     /// The size of the binding limit, and what the store uses of it.
@@ -203,9 +203,9 @@ impl World<'_> {
         let accounts = self.read_accounts();
         let is_above = |name: &&&str| {
             let limits = seen.limits_of(name);
-            let share = limits
-                .quota_bytes
-                .map_or(u64::MAX, |quota| MOST_KEYS * quota / self.binding.quota_bytes() + 1);
+            let share = limits.quota_bytes.map_or(u64::MAX, |quota| {
+                (MOST_KEYS * quota / self.binding.quota_bytes()).max(MOST_KEYS / 4) + 1
+            });
             accounts[**name].keys > share
                 && limits.reserve_bytes.is_none()
                 && evictable(seen, name).count() > 1
