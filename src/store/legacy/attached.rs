@@ -23,9 +23,9 @@ pub(in crate::store) struct Attached {
 }
 
 impl Attached {
-    /// Postpones deleting the legacy value of `key`, its only copy, until this thread's batch of evictions ends.
-    /// Returns `false` if the value is not in a bucket or the deletion cannot be deferred; the caller must then delete
-    /// the value now.
+    /// Postpones deleting the legacy value of the evicted `key` until this thread's batch of evictions ends. The legacy
+    /// value must be the key's only copy. Returns `false` if the value is not in a bucket or the deletion cannot be
+    /// deferred; the caller must then delete the value now.
     pub(in crate::store) fn defer(&self, tenant: &Tenant, key: &Key) -> Result<bool> {
         Ok(match self.tree.find(tenant, key)?.map(|(_, found)| found.layout) {
             Some(Layout::Packed(pack, place)) => self.deferred.defer(self.tree.packs(), pack, place),

@@ -1,8 +1,8 @@
 //! Defers the deletion of evicted values from their buckets until the batch of evictions ends.
 //!
-//! A crash during the batch brings the evicted values back. It never brings back an outdated value, because such a
-//! value is deleted from its bucket before a newer record of its key is unlinked. All deferred values are also deleted
-//! before a directory or tenant is removed or renamed.
+//! A crash during the batch brings the evicted values back, but never a value that has since been overwritten: if a key
+//! gets a newer record, its old value is deleted from the bucket before that record can be unlinked. All deferred
+//! deletions are also carried out before a directory or tenant is removed or renamed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::thread::ThreadId;

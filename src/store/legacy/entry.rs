@@ -63,8 +63,8 @@ pub enum Why {
     Special,
     /// A directory that belongs to no layout. Its contents were not read.
     Directory,
-    /// An unknown directory in a tree that shows no sign of any Mooncake layout. The user may have given the wrong
-    /// path, so the unknown directory may hold values.
+    /// An unknown directory in a tree that has nothing resembling a Mooncake layout. The user may have given the wrong
+    /// path, in which case the values could be inside this directory.
     Unlike,
     /// A pack file that fencefs does not read, such as the offset allocator's pool in an attached directory.
     Unread(Pack, Part),
@@ -118,8 +118,8 @@ impl Why {
         match self {
             Why::Unread(_, part) => *part == Part::Values,
             Why::BadIndex(_, why) if bucket::unknown_field(*why).is_some() => true,
-            // Of packs without a usable index, only the pool counts: Mooncake itself deletes a bucket that it cannot
-            // read.
+            // A pool without a usable index may still hold values. A bucket without one does not count, because
+            // Mooncake would delete that bucket instead of serving it.
             Why::NoIndex(pack) | Why::BadIndex(pack, _) => *pack == Pack::Pool,
             Why::Linked | Why::Unlike | Why::Mount | Why::Unowned(_) => true,
             Why::Symlink

@@ -50,8 +50,8 @@ pub(in crate::store) struct Packs {
     way: &'static str,
     /// Whether the directory is attached, so that fencefs may change its packs. An import only reads them.
     in_place: bool,
-    /// The store's spare disk blocks, which are released to let a bucket change on a full disk. Set when the directory
-    /// is attached.
+    /// Disk blocks that the store keeps allocated for emergencies. They are freed if a full disk prevents a change to a
+    /// bucket. Set when the directory is attached.
     pub(super) spare: Spare,
     known: OnceLock<Box<[IndexedValue]>>,
     /// Deleted values whose bytes are still in their bucket, because they are open or freeing them failed.
@@ -239,7 +239,8 @@ impl Packs {
     }
 }
 
-/// Returns a pack's attributes, with `blocks` reduced to the one key and value at `place`.
+/// Returns the attributes of the value at `place`: those of its pack's `file`, except that `blocks` counts only this
+/// value and its key.
 pub(super) fn attr_of(file: Attr, place: Place) -> Attr {
     Attr { blocks: (place.value.end() - place.key_at).div_ceil(512), ..file }
 }

@@ -47,8 +47,9 @@ impl Packs {
         self.take_out_in_steps(pack, tidy, is_selected)?.outcome
     }
 
-    /// Like [`Packs::take_out`], but tells two kinds of failure apart. An error inside the returned `Applied`, unlike
-    /// an outer error, means that the values are deleted and only the sync or the freeing of their space failed.
+    /// Like [`Packs::take_out`], but tells the caller how far a failed call got. An error inside the returned `Applied`
+    /// means that the values are deleted, and only syncing or freeing their space failed. Any earlier failure is
+    /// returned as the outer error.
     pub(in crate::store) fn take_out_in_steps(
         &self,
         pack: Pack,
@@ -85,8 +86,8 @@ impl Packs {
         left.extend(gone);
         left.sort_unstable_by_key(|value| value.place);
         left.dedup();
-        // Never free a value that stays in the index. An earlier call may have listed it and then failed to change the
-        // index.
+        // Never free a value that stays in the index. Such a value can be in `unfreed` if an earlier call added it
+        // there and then failed to change the index.
         left.retain(|value| kept.binary_search_by_key(&value.place, |kept| kept.place).is_err());
         let unfinished = pack.name(Part::Index) + UNFINISHED;
         self.dir.unlink(&unfinished)?;

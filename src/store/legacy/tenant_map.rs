@@ -72,9 +72,9 @@ impl TenantMap {
         Ok((tenant.clone(), key))
     }
 
-    /// Returns every storage key that maps to `tenant` and `key`, in order of precedence. A storage key with the
-    /// tenant's own name comes before those with names that a rule maps to the tenant. A storage key that names a
-    /// tenant comes before the form without a tenant, which older Mooncake versions wrote.
+    /// Returns every storage key that maps to `tenant` and `key`, in order of precedence: first under the tenant's own
+    /// name, then under each Mooncake name that a rule maps to the tenant. For the default tenant's name, the form with
+    /// a tenant prefix comes before the form without one, which older Mooncake versions wrote.
     pub fn spellings(&self, tenant: &Tenant, key: &Key) -> Vec<StorageKey> {
         let own = Some(tenant.as_str().as_bytes()).filter(|name| !self.0.contains_key(*name));
         let others = self.0.iter().filter(|(_, new)| *new == tenant).map(|(old, _)| &**old);

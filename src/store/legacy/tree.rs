@@ -71,7 +71,7 @@ impl Tree {
         Tree::open_packs(dir, fsdir, tenants, true)
     }
 
-    /// Lets changes to buckets release the store's spare blocks when the disk is full.
+    /// Gives the packs the store's spare disk blocks, which they can free if a full disk prevents a change to a bucket.
     pub(super) fn use_spare(&mut self, spare: &Spare) {
         self.packs.spare = spare.clone();
     }
@@ -114,12 +114,12 @@ impl Tree {
         Ok(Tree { _mooncake_lock: lock(&packs)?, fsdir: opened, path: at, tenants, packs, above })
     }
 
-    /// Returns the path of the fsdir, the directory that holds Mooncake's files of single keys.
+    /// Returns the path of the fsdir, the directory in which Mooncake keeps one file per key.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Returns the open fsdir, the directory that holds Mooncake's files of single keys.
+    /// Returns the open fsdir, the directory in which Mooncake keeps one file per key.
     pub fn fsdir(&self) -> &Dir {
         &self.fsdir
     }
@@ -155,8 +155,7 @@ impl Tree {
 
     /// Formats a path relative to the fsdir as a full path, for messages.
     pub fn display_path(&self, at: &[u8]) -> String {
-        // Collecting the components drops the trailing "." that the path has if the fsdir is the storage directory
-        // itself.
+        // If the fsdir is the storage directory itself, its path ends in ".". Collecting the components drops that dot.
         let path: PathBuf = self.path.components().collect();
         match (at.strip_prefix(b"../"), path.parent()) {
             (Some(beside), Some(above)) => format!("{}/{}", above.display(), beside.escape_ascii()),
@@ -516,7 +515,8 @@ impl TreeWalk<'_> {
         self.report(&path, why)
     }
 
-    /// Classifies a symbolic link: `Linked` if Mooncake, which follows links, could find values behind it.
+    /// Returns why the symbolic link at `path` is rejected. Mooncake follows links, so the reason is `Linked` if the
+    /// link stands in for a shard directory or a record and may lead to values. Any other link gets `Symlink`.
     fn link(&self, path: &[u8]) -> Why {
         let Ok(behind) = std::fs::metadata(self.tree.path.join(OsStr::from_bytes(path))) else {
             return Why::Symlink;

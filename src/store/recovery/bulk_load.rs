@@ -170,8 +170,8 @@ impl Store {
                 );
             }
         }
-        // Create the parent directories of all values before linking any value. If a path is both a value's key and a
-        // directory, this ensures that the directory gets the path.
+        // Create the parent directories of all values before linking any value. That way, if a path is both a value's
+        // key and a directory, the directory gets the path.
         for (batch, row) in batches.iter().flat_map(|b| b.values.iter().map(move |row| (b, row))) {
             directory_of(&mut index, batch, &Key::new(batch.key(row))?, None)?;
         }
@@ -195,9 +195,9 @@ fn coldest_first(batches: &[Batch]) -> impl Iterator<Item = (&Batch, &LoadRow)> 
     })
 }
 
-/// Returns the parent directory of `key`, and adds any missing ancestors to the index. If `own` is given, `key` names a
-/// directory and `own` is its record: that directory itself is added and returned. Returns `None` if the key is not a
-/// valid path.
+/// Adds the missing ancestors of `key` to the index, and returns its parent directory. If `key` itself names a
+/// directory, pass that directory's record as `own`: the function then also adds the directory, and returns it instead
+/// of the parent. Returns `None` if the key is not a valid path.
 fn directory_of(index: &mut Index, batch: &Batch, key: &Key, own: Option<&DirRow>) -> Result<Option<NodeId>> {
     let Some(path) = key.path() else { return Ok(None) };
     let mut at = index.tenants[batch.tenant_epoch.number as usize].node;

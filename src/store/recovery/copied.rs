@@ -14,8 +14,8 @@ use crate::store::disk::record_attribute::read_record_attribute;
 
 /// The prefix of all extended attributes of a store.
 const PREFIX: &str = "user.fencefs";
-/// After finding this many records without their extended attribute, and none with it, conclude that all records lack
-/// it.
+/// How many records to sample. If this many lack their extended attribute and none has it, all records are assumed to
+/// lack it.
 const ENOUGH: usize = 1000;
 
 /// Fails if the store was copied without its extended attributes.
@@ -46,7 +46,8 @@ pub(super) fn refuse_without_attributes(store: &Dir, path: &Path) -> Result<()> 
 pub(super) const HOW: &str =
     "cp -a, rsync -aX, or tar --xattrs --xattrs-include='user.*' (to pack and to unpack)";
 
-/// Returns whether any record has its attribute. Counts those without in `bare`, and gives up at [`ENOUGH`].
+/// Searches the store for a record that has its extended attribute, and returns whether it found one. Counts the
+/// records without the attribute in `bare`, and gives up when that count reaches [`ENOUGH`].
 fn has_a_record(data: &Dir, bare: &mut usize) -> Result<bool> {
     let Some(tenants) = data.read_dir(layout::TENANTS)? else { return Ok(false) };
     // Walk the tree depth first. Records are four directories down: tenant, epoch, and two levels of shards.

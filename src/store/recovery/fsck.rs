@@ -296,7 +296,8 @@ impl Check<'_> {
         self.report(finding);
     }
 
-    /// Builds the finding for a file at a path where a mount needs a directory.
+    /// Builds the finding for a `path` that must be a directory for the store to be mounted, but is some other kind of
+    /// file.
     fn in_the_way(&self, path: String) -> FsckFinding {
         let why = "it is not a directory, but a mount needs one here: restore the original directory, or move \
              this away";

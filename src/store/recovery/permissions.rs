@@ -38,8 +38,8 @@ pub(super) fn check_owner(store: &Dir, path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Takes write access to the store's directory, and all access to `data`, away from the group and from other users, so
-/// that values can be reached only through the mount. A `chmod -R` or a volume's defaults may have granted such access.
+/// Restricts the group and other users: they lose write access to the store's directory and all access to `data`, so
+/// they can reach values only through the mount. A `chmod -R` or a volume's defaults may have granted such access.
 pub(super) fn restrict_modes(store: &Dir, path: &Path) -> Result<()> {
     restrict(store, 0o022, path)?;
     let data = store.open_dir_if_any(layout::DATA)?;

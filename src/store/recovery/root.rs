@@ -56,7 +56,8 @@ impl StoreRoot {
         StoreRoot::lock_if(root, refuse_unknown_removals)
     }
 
-    /// Like [`StoreRoot::lock`], but accepts data from removals that the ledger does not know.
+    /// Like [`StoreRoot::lock`], but does not refuse a store whose data shows removals that are missing from its
+    /// ledger.
     #[cfg(test)]
     pub(in crate::store) fn lock_unjudged(root: &Path) -> Result<StoreRoot> {
         StoreRoot::lock_if(root, |_, _| Ok(()))
@@ -140,7 +141,8 @@ impl StoreRoot {
         &self.ledger
     }
 
-    /// Opens the directory `data`. Creates it if the first start ended right after making the ledger.
+    /// Opens the directory `data`, and creates it if it is missing. That can happen if the store's first start was
+    /// interrupted right after it created the ledger.
     pub(in crate::store) fn data(&self) -> Result<Dir> {
         let data = self.dir.ensure_dir(layout::DATA, 0o700)?;
         self.spare.retry(|| require_xattrs(&data, &self.path))?;
@@ -173,8 +175,8 @@ fn check_ledger_against_data(
     }
 }
 
-/// Fails if an epoch directory or the trash comes from a removal that the ledger does not know. Such a ledger
-/// is older than the data, and may have lost pending removals.
+/// Fails if an epoch directory or the trash was created by a removal that is missing from the ledger. In that case the
+/// ledger is older than the data, so pending removals may be missing from it too.
 fn refuse_unknown_removals(data: &Dir, removed: &Applied) -> Result<()> {
     if let Some(trash) = data.open_dir_if_any(layout::TRASH)? {
         for trashed in trash::list(&trash, &mut |_| {})? {

@@ -115,7 +115,8 @@ fn a_legacy_file_that_stays_is_counted_and_retried() {
             assert_eq!((status(&rig.bench).records, status(&rig.bench).shadows), (2, 1), "{step}");
             sound_with(&rig.bench, &before);
             if step == "retire.unlink" {
-                // The record must not be unlinked while that would expose the older legacy value.
+                // Unlinking the key must fail while its legacy file cannot be deleted, because the older legacy value
+                // would reappear.
                 let at = rig.bench.tenant_node(&tenant("a")).unwrap();
                 rig.bench.unlink(at, b"one").unwrap_err();
                 rig.bench
@@ -372,8 +373,8 @@ fn a_start_that_fails_anywhere_in_the_directory_can_be_repeated_in_full() {
             for _ in 0..2 {
                 match open_when_free(&bench.root(), &settings) {
                     Err(e) => assert!(e.to_string().contains(step), "{step}: {e}"),
-                    // The start may succeed only if the failure was set for a later hit of a fail point that the start
-                    // reaches just once.
+                    // A start must not succeed if the fail point fails at every hit. It may succeed if the failure is
+                    // set for a later hit, because a start reaches some fail points only once.
                     Ok(_) => assert_ne!(action, "return", "{step}"),
                 }
             }

@@ -296,8 +296,8 @@ mod crashes {
         assert_eq!(status(&bench).records, 40);
     }
 
-    /// The deletions that a batch of evictions has deferred fail, which leaves the evicted value in its bucket as a
-    /// crash would. That value must not reappear once its key has had a newer value.
+    /// Evicts a value and makes the deferred deletion from its bucket fail, so the value stays in the bucket as it
+    /// would after a crash. The key is then rewritten and unlinked. The evicted value must not reappear.
     #[test]
     fn an_evicted_value_never_comes_back_in_place_of_a_newer_one() {
         let dir = shared();

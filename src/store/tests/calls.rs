@@ -1,5 +1,6 @@
-//! Fails each disk call of each operation in turn: once, or from then on as when a disk goes away. Unlike the
-//! tests of named fail points, this cannot miss a call.
+//! Runs each operation many times, with a different one of its disk calls failing each time. Either that call alone
+//! fails, or all later calls fail too, as when a disk goes away. Unlike the tests of named fail points, this cannot
+//! miss a call.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -163,8 +164,8 @@ fn sweep(durability: Durability, faults: &[(i32, bool)]) {
                 let at = format!("{}, call {nth} of {calls} with {fault:?}: {done:?}", operation.0);
                 all.extend(found.iter().map(|what| format!("{at}: {what}")));
                 if is_over {
-                    // This round's fault came after the operation's last call, so the operation must succeed despite
-                    // the earlier failed rounds.
+                    // `nth` is past the operation's last disk call, so no error was injected in this round. The
+                    // operation must succeed, whatever the earlier, failed rounds left behind.
                     assert!(done.is_ok(), "{at}");
                     break;
                 }

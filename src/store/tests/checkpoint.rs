@@ -13,7 +13,8 @@ use crate::store::SetAttr;
 
 const MARK: &str = "user.fencefs.stopped";
 
-/// Builds a store with two tenants, implied directories, pins, a symlink and a non-trivial eviction order.
+/// Builds a store with varied state for a checkpoint to restore: two tenants, directories, a pinned value and a
+/// symlink. One key is read after the puts, so that the eviction order differs from the order of writing.
 fn rich() -> Bench {
     let settings = StoreSettings { policy: PolicyName::Lru, ..StoreSettings::default() };
     let bench = Bench::new(settings);
@@ -88,7 +89,7 @@ impl Left {
 fn a_clean_stop_is_believed_once() {
     let mut bench = rich();
     let (tree_before, before) = (tree(&bench), state(&bench));
-    // The state was captured after reading the tree, because those reads change the eviction order.
+    // `before` was captured after `tree_before`, because reading the tree changes the eviction order.
     for round in 0..3 {
         bench.close_and_reopen();
         assert_eq!(state(&bench), before, "round {round}");

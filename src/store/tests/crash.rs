@@ -169,8 +169,8 @@ fn a_crash_in_a_rename_keeps_the_value_under_one_name() {
     assert_eq!((get(&store, &long()), target(&store)), (None, OLD.to_vec()));
 }
 
-/// A failed rename leaves the intended new key in the record's attribute. A later rename must not mistake that key for
-/// the record's current key, which the file's name determines.
+/// A failed rename leaves both the old and the intended new key in the record's attribute. A later rename must start
+/// from the old key, which is the one that matches the file's name.
 #[test]
 fn a_rename_after_a_failed_one_finds_the_value() {
     let mut rig = Rig::new();

@@ -7,8 +7,9 @@ use super::*;
 use crate::config::{PolicyName, limits};
 use crate::os::RenameHow;
 
-/// Calls `run` and returns the keys that it reports as evicted. Just-closed values are protected only briefly, so a run
-/// that lost keys is repeated if it was slow enough for that protection to have expired.
+/// Calls `run` and returns the keys that it reports as evicted. Just-closed values are protected only briefly, so on a
+/// slow machine they may be evicted legitimately. If `run` lost keys and took too long for the protection to last, it
+/// is called again.
 fn in_time(mut run: impl FnMut() -> Vec<String>) -> Vec<String> {
     for _ in 0..10 {
         let begin = Instant::now();

@@ -84,8 +84,8 @@ fn a_start_that_fails_names_the_file_and_can_be_repeated() {
                         let text = e.to_string();
                         assert!(text.contains(step) && text.contains(path), "{step}: {text}");
                     }
-                    // The start may succeed only if the fail point was not set to fail at every hit, or an earlier
-                    // attempt got past it.
+                    // If the fail point fails at every hit, the first attempt to start must fail. In all other cases
+                    // the start may succeed.
                     Ok(()) => assert!(action != "return" || again > 0, "{step} passes"),
                 }
                 rig.bench.drop_store();

@@ -66,8 +66,8 @@ fn attributes_are_counted() {
     bench.sound();
 }
 
-/// An evicted value that is still open takes disk space, so it counts against the quota with the files being
-/// written.
+/// A deleted value that is still open takes disk space, so it counts against the quota in the same way as a file that
+/// is being written.
 #[test]
 fn what_is_open_without_a_name_counts_as_being_written() {
     let bench = of_size(256);

@@ -1,5 +1,5 @@
-//! Tests that changes without content, such as attributes that take blocks on ext4, respect the quota of a
-//! tenant that never evicts.
+//! Tests that the quota of a tenant that never evicts also limits changes that write no content. For example, an
+//! extended attribute can take a block on ext4.
 
 use super::*;
 use crate::config::TenantEviction;

@@ -182,7 +182,8 @@ fn who_writes_longer_than_the_horizon_rests_is_synced() {
     assert!(bench.syncs(staged.file()).unwrap());
 }
 
-/// After a power loss, the length in the record's attribute may be from before or after the edit.
+/// After a power loss, an edited file's length may differ from the length in its attribute. The start must then trust
+/// the file. Without a power loss, the same mismatch counts as damage.
 #[test]
 fn a_value_that_was_edited_has_the_length_of_its_file() {
     let mut bench = bench(StoreSettings::default());

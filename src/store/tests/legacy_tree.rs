@@ -46,13 +46,15 @@ impl Written {
         self.0.path().join(FSDIR).join(OsStr::from_bytes(path))
     }
 
-    /// Writes a file at `path` below the fsdir.
+    /// Writes `bytes` to a file, and creates its missing parent directories. `path` is relative to the fsdir, the
+    /// subdirectory in which Mooncake keeps its values.
     pub(super) fn put(&self, path: &[u8], bytes: &[u8]) {
         fs::create_dir_all(self.at(path).parent().unwrap()).unwrap();
         fs::write(self.at(path), bytes).unwrap();
     }
 
-    /// Writes a record at the path for its key, and returns that path.
+    /// Writes a valid Mooncake record at the path that `layout` gives to `storage_key`. Returns that path, relative to
+    /// the fsdir.
     pub(super) fn record(&self, layout: Layout, storage_key: &[u8], value: &[u8]) -> Vec<u8> {
         let path = layout.path(&StorageKey::new(storage_key).unwrap()).unwrap();
         self.put(&path, &record(storage_key, value));
@@ -109,7 +111,8 @@ fn value(tree: &Tree, found: &LegacyFile) -> Vec<u8> {
     value
 }
 
-/// When a directory is its own fsdir, each entry is visited once, under its real path.
+/// If the fsdir is the storage directory itself rather than a subdirectory, a walk still visits each entry only once,
+/// and reports its real path.
 #[test]
 fn a_directory_that_is_its_own_fsdir_is_read_once() {
     let dir = tempfile::tempdir().unwrap();

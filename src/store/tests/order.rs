@@ -131,8 +131,8 @@ fn a_renamed_file_takes_its_place_in_the_run() {
     }
     let names: Vec<_> = order(&bench).into_iter().map(|(name, _)| name).collect();
     assert_eq!(names, ["old", "x2", "x1", "x0"]);
-    // A value that is shorter than the others gets no special treatment: it ends the run, so it goes first among its
-    // keys.
+    // A value that is shorter than the others gets no special treatment. As the run's last key, it is evicted before
+    // the run's other keys.
     put_renamed(&bench, b"x3", b"v");
     assert_eq!(order(&bench).into_iter().map(|(name, _)| name).take(2).collect::<Vec<_>>(), ["old", "x3"]);
     bench.sound();

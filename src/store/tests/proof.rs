@@ -158,8 +158,8 @@ fn a_proof_costs_no_more_for_more_keys() {
         rest(&mut bench, &|bench| bench.removing().verify_ahead(&bench.home(&tenant("a")).unwrap()));
         assert_eq!(Looks::of(&bench, "a"), (0, 0, 0), "{many} keys");
     }
-    // No shard needs listing after a restart either: at once if the start scanned, and soon after if it loaded the
-    // checkpoint.
+    // After a restart, the proof again needs to list no shard. That holds immediately if the start scanned the store,
+    // and after a short wait if the start loaded the checkpoint.
     rest(&mut bench, &|bench| bench.reopen());
     bench.close_and_reopen();
     rest(&mut bench, &|_| std::thread::yield_now());

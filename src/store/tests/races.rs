@@ -21,7 +21,7 @@ fn beside(store: &Arc<Store>, other: impl Fn(&Store) + Send + 'static, main: imp
     thread.join().unwrap();
 }
 
-/// A node ID leads to its value at every moment of a rename.
+/// While a value is being renamed, it can be opened, examined and edited by its node ID at every moment.
 #[test]
 fn a_value_is_found_while_it_is_being_renamed() {
     let bench = Bench::new(StoreSettings::default());
@@ -45,7 +45,7 @@ fn a_value_is_found_while_it_is_being_renamed() {
     bench.sound();
 }
 
-/// Reading the attributes of a value during an exchange counts its own blocks, not those of the other value.
+/// While two values are being exchanged, a stat of one must report and count its own size, never the other value's.
 #[test]
 fn a_look_during_an_exchange_counts_the_right_file() {
     let bench = Bench::new(StoreSettings::default());
@@ -74,7 +74,8 @@ fn a_value_and_a_directory_of_one_name() {
             match put_in(&store, dir, b"x", b"value") {
                 Ok(_) => {
                     published += 1;
-                    // The directory cannot have been created while the value exists.
+                    // The unlink must succeed: as long as the value has the name, the other thread's mkdir cannot take
+                    // it.
                     let gone = store.unlink(dir, b"x");
                     assert!(gone.is_ok(), "{gone:?}");
                 }

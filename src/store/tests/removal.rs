@@ -264,7 +264,7 @@ fn what_was_admitted_before_a_removal_is_stale() {
     remove(&bench, &of_tenant("a", 1));
     assert_eq!(names_in(&bench.root().join("data/.staging")), [""; 0], "they are given up at once");
     bench.retarget(&moved, dir, b"elsewhere").unwrap();
-    // Claiming the new epoch does not help a write that began under the old one.
+    // A write that began before the removal must fail even if its client says that it expects the new epoch.
     told.expect_epoch(Epoch(1));
     for staged in [&mut staged, &mut moved, &mut told, &mut deep] {
         assert_eq!(bench.publish(staged, false).unwrap_err().kind(), Kind::Stale);
@@ -347,8 +347,8 @@ fn an_earlier_removal_does_not_open_a_scope_for_a_later_one() {
     assert_eq!(status_of(&bench, "a").0, 2);
 }
 
-/// A removal asks for the nodes that the kernel still references to be invalidated in the kernel's cache, and waits
-/// until they are.
+/// If the kernel still references some of the removed nodes, the removal requests their invalidation in the kernel's
+/// cache, and does not finish until the kernel has forgotten them.
 #[test]
 fn a_removal_waits_until_its_nodes_are_forgotten() {
     let bench = Bench::new(StoreSettings::default());

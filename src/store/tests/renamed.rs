@@ -83,7 +83,7 @@ fn sweep_crashes(bench: &Bench, change: impl FnOnce() -> Result<()>, after: &Tre
     let (from, to, count) = (bench.root(), copies.path().to_owned(), std::rc::Rc::clone(&calls));
     at_calls(Some(Box::new(move |call: &str| {
         if ["open", "stat", "statfs", "getxattr"].contains(&call) {
-            // This call changes nothing, so the copy at the next call covers it.
+            // This call changes nothing on disk, so skip the copy: the copy at the next call captures the same state.
             return None;
         }
         let to = to.join(count.replace(count.get() + 1).to_string());

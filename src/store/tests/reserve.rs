@@ -122,8 +122,9 @@ fn reserves_that_cannot_be_kept_are_refused() {
     bench.set_tenant_reserve(&u, Some(256 * KIB)).unwrap();
 }
 
-/// The search for a victim takes keys that a reserve protects out of the eviction order, so that it passes each of them
-/// only once. It takes out a bounded number per call. Those keys keep their order within their tenant.
+/// When the search for a victim meets a key that a reserve protects, it takes the key out of the eviction order, so
+/// that later searches need not skip it again. One call takes out only a bounded number of keys. The keys that are
+/// taken out keep their order within their tenant.
 #[test]
 fn protected_keys_are_stepped_over_once() {
     const COLD: usize = limits::SET_ASIDE_AT_ONCE + 200;

@@ -157,7 +157,8 @@ fn a_quota_below_what_is_pinned_is_refused() {
     bench.sound();
 }
 
-/// The old value counts until its replacement is published, and another key is evicted to make room.
+/// A replacement needs room for both the old and the new value until it is published. Other keys are evicted to make
+/// that room, never the key that is being replaced.
 #[test]
 fn a_replacement_reserves_its_whole_size_and_protects_its_target() {
     let bench = three();
@@ -172,7 +173,7 @@ fn a_replacement_reserves_its_whole_size_and_protects_its_target() {
 
 #[test]
 fn publications_never_pass_the_quota_whatever_their_metadata_takes() {
-    // One more value would fit, but not with the block that its long key needs.
+    // At some point the content of the next value fits in the quota, but the extra block for its long key does not.
     let bench = of_size(60);
     for n in 0..40_u32 {
         let name = [&[b'L'; 2500][..], &n.to_be_bytes().map(|b| b + b'0')].concat();
@@ -334,7 +335,8 @@ fn a_quota_of_nothing_is_refused() {
     assert_eq!(bench.tenant_limits(&tenant("default")).unwrap().quota_bytes, None);
 }
 
-/// A value that is still growing in place evicts no other key.
+/// An in-place edit evicts no other key while the file is still open. If the edit outgrows the quota, only the edited
+/// key is evicted.
 #[test]
 fn an_edit_that_outgrows_the_quota_takes_only_its_own_key() {
     let bench = of_size(256);

@@ -174,7 +174,8 @@ fn a_lease_that_no_removal_waits_for_is_found() {
     assert!(found.contains("still exists after the removal") || found.contains("outlives it"), "{found}");
 }
 
-/// Injected fault: the scope is opened as soon as its keys are hidden, before the marker.
+/// Injected fault: the removal's scope is reopened to writers as soon as its keys are hidden, without waiting for the
+/// removal's marker to be written.
 #[test]
 fn a_scope_that_is_opened_too_early_is_found() {
     let open_early = |store: &Arc<Store>, removal: &Pending| {

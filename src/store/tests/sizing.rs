@@ -27,7 +27,8 @@ fn gets_and_renamed_puts_give_the_ratios_of_other_quotas() {
     let quota = Quota::new(Some(1 << 20), None, None, None).unwrap();
     let store =
         Bench::in_memory(StoreSettings { quota, policy: PolicyName::Lru, ..StoreSettings::default() });
-    // Five rounds over 40 keys, which fit into four times the quota. Each is read nine times right after its put.
+    // Make five passes over 40 keys, which would all fit if the quota were four times as large. In each pass, a key is
+    // put once and then read nine times.
     for turn in 0..2000 {
         assert_eq!(ratios(&store).0, None, "after {turn} uses");
         get_or_put(&store, &format!("k{}", turn / 10 % 40));

@@ -265,9 +265,9 @@ impl World<'_> {
         Ok(seen)
     }
 
-    /// Adds to the expected state the directories that a removal has recreated, for tenants that keep their
-    /// directories. All of them are required only if the removal ran in this one step without a fault; otherwise any
-    /// may be missing.
+    /// Some tenants are set to keep their directories, so a removal recreates them. This adds those directories to the
+    /// expected state. If the whole removal ran in this step without a fault, every directory that had a record must
+    /// exist. After any other removal, only the directories that the store actually has (`seen`) are expected.
     fn expect_kept_directories(&mut self, outcome: &mut Outcome<'_>, seen: &Model) {
         let is_undisturbed = matches!(outcome.op, Op::Remove { .. }) && !outcome.is_faulted;
         let (waiting, done): (BTreeSet<_>, _) =
@@ -281,8 +281,8 @@ impl World<'_> {
         }
     }
 
-    /// Adds to the expected state the evicted values that a start has found still in their buckets. Such a value must
-    /// not come back if its key was written or removed after the eviction.
+    /// After an error, an evicted value may remain in its bucket and reappear at the next start. This adds such values
+    /// to the expected state. A value is not allowed to reappear if its key was written or removed after the eviction.
     fn expect_left_in_buckets(&mut self, outcome: &mut Outcome<'_>, seen: &Model) {
         let is_removed = |path: &Path| match outcome.op {
             Op::Remove { tenant, .. } => tenant.is_none_or(|name| name == path.tenant),
@@ -343,8 +343,8 @@ impl World<'_> {
         }
     }
 
-    /// Checks that the store holds exactly the `expected` state, except for keys that eviction or expiry was allowed to
-    /// delete and has counted.
+    /// Checks that the store holds exactly the `expected` state. A key may be missing only if eviction or expiry was
+    /// allowed to delete it, and the store's counters show the deletion.
     fn compare(
         &self,
         outcome: &Outcome<'_>,
@@ -384,7 +384,8 @@ impl World<'_> {
                 expired += 1;
             } else {
                 evicted += 1;
-                // A value that outgrows every quota in place is evicted whatever protects it.
+                // If an in-place edit makes a value larger than every quota, the value is evicted even if it is
+                // otherwise protected.
                 if matches!(outcome.op, Op::Edit { path: edited, .. } if edited == path)
                     && limits.evict == TenantEviction::Auto
                 {
@@ -485,7 +486,7 @@ impl World<'_> {
             );
         }
         // Allow one block over the quota: the checksum is added when the file is released, and may take a block.
-        // Background eviction frees that much later.
+        // Background eviction makes up for that block later.
         let slack = if self.store().settings().checksum == Checksum::On { BLOCK_BYTES } else { 0 };
         for (name, account) in &accounts {
             let limits = seen.limits_of(name);

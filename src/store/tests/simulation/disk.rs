@@ -157,7 +157,8 @@ pub(super) struct Injected {
 pub(super) struct Injector(pub(super) Rc<RefCell<Injected>>);
 
 impl Injector {
-    /// `broken` is a kind of call that always fails, with its errno.
+    /// Starts injecting `fault`, if given. In addition, `broken` can name a kind of disk call that fails every time,
+    /// and the errno that it fails with.
     pub(super) fn start(fault: Option<Fault>, broken: Option<(&'static str, i32)>) -> Injector {
         let injected = Rc::new(RefCell::new(Injected::default()));
         let shared = Rc::clone(&injected);

@@ -121,8 +121,8 @@ impl World<'_> {
         self.in_buckets.keys().all(|path| path.key.is_empty())
     }
 
-    /// Checks a put whose tenant has another key that could be evicted. The put must succeed if the value fits, and
-    /// must not take the store further past the limit.
+    /// Checks that a put succeeds if its value fits, and does not take the store further past the limit. The check is
+    /// skipped if the put's tenant has no other key that could be evicted.
     fn check_put(&self, outcome: &Outcome<'_>, seen: &Model, path: &Path, length: u64) -> Verdict {
         if !evictable(seen, path.tenant).any(|other| other != path) {
             return Ok(());
@@ -194,8 +194,8 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Checks fairness under a limit on keys: no tenant within its share of the keys loses one while another tenant is
-    /// above its share.
+    /// Checks that eviction is fair when the number of keys is the limit. While one tenant has more than its share of
+    /// the keys, a tenant that is within its share must not lose a key.
     fn check_shares(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
         if !self.binding.counts_keys() || outcome.evictions.for_room == 0 {
             return Ok(());
@@ -213,8 +213,8 @@ impl World<'_> {
         let Some(above) = accounts.keys().filter(|name| !self.is_closed(name)).find(is_above) else {
             return Ok(());
         };
-        // Look only at tenants without a quota. They cannot exceed a share, and cannot have lost a key to a quota of
-        // their own.
+        // Look for a lost key only in tenants without a quota. Such a tenant is always within its share, and has no
+        // quota of its own that could explain the eviction.
         let paid = self.model.tree.keys().find(|path| {
             seen.limits_of(path.tenant).quota_bytes.is_none()
                 && self.model.value(path).is_some()

@@ -213,7 +213,8 @@ impl Model {
         }
     }
 
-    /// Takes a path and everything below it out of the map, and returns them under another path.
+    /// Removes `from` and everything below it from the model's tree, and returns those entries with their paths renamed
+    /// from `from` to `to`.
     fn take(&mut self, from: &Path, to: &Path) -> Tree {
         let (taken, left): (Tree, Tree) =
             std::mem::take(&mut self.tree).into_iter().partition(|(path, _)| path.is_within(from));

@@ -8,7 +8,8 @@ use crate::os::RenameHow;
 use crate::scope::Mode;
 use crate::store::namespace::tenant_limits::TenantLimits;
 
-/// This seed and the next two are used only for the settings that they choose, which their names describe.
+/// A seed determines the store's settings. This seed and the next two serve only to select the settings that their
+/// names describe.
 const WITH_BUCKETS_AND_CHECKSUMS: u64 = 1_798_275_991_056;
 const WITH_BUCKETS_AND_FSYNC: u64 = 1_798_280_134_566;
 const WITHOUT_BUCKETS: u64 = 1_798_280_432_196;
