@@ -43,8 +43,8 @@ impl Store {
         self.removing().prove_ownership(scope)
     }
 
-    /// Accepts a removal: hides every key in its scope, under any name, and makes changes in the scope wait
-    /// for the removal's end. Nothing is deleted yet.
+    /// Accepts a removal: hides every key in its scope, both at its path and in `by-key`, and makes changes in the scope
+    /// wait until the removal ends. Nothing is deleted yet.
     ///
     /// The keys are hidden by closing their tenants' fences (`Index::is_hidden`), so the call cannot fail and
     /// its time does not depend on the number of keys.
@@ -62,8 +62,8 @@ impl Store {
         self.removing().on_accepted(forget_names)
     }
 
-    /// Makes one attempt to carry out a removal. It may be repeated, also after a restart. The scope stays
-    /// closed until [`Store::open_scope`].
+    /// Makes one attempt to carry out a removal. The call may be repeated, even after a restart. The removal's tenants
+    /// stay closed to clients until [`Store::open_scope`].
     ///
     /// # Errors
     /// Any disk error, with the path; the scope then stays closed and its usage counted.
@@ -72,8 +72,8 @@ impl Store {
         self.removing().remove(removal)
     }
 
-    /// Reopens a scope under its new epoch once its removal is acknowledged, unless a later removal keeps it
-    /// closed.
+    /// Lets clients use a scope's tenants again, under their new epoch. Call it once the removal is acknowledged. The
+    /// scope stays closed if a later removal of it is unfinished.
     pub fn open_scope(&self, scope: &Scope, generation: Generation) -> Result<()> {
         self.removing().open_scope(scope, generation)
     }
@@ -99,9 +99,8 @@ impl Store {
         self.removing().removed_records(scope, generation)
     }
 
-    /// Deletes the files that logical removals (which only move records to the trash) or interrupted removals left in the
-    /// trash. Returns whether there were any. Skips the trash of a scope whose removal is unfinished: that removal
-    /// deletes it.
+    /// Deletes the files in the trash, and returns whether there were any. Logical removals and interrupted removals
+    /// leave such files. The trash of an unfinished removal is skipped, because that removal deletes its own trash.
     pub fn collect_trash(&self) -> Result<bool> {
         self.removing().collect_trash()
     }
@@ -139,8 +138,8 @@ impl Store {
         self.capacity().room_to_edit(id, file, end)
     }
 
-    /// Fails with [`NoSpace`](crate::error::Kind::NoSpace) if an edit in place has made the value outgrow the quota. Such
-    /// a value is evicted.
+    /// Checks that a value has survived being edited in place. If an edit made the value outgrow the quota, evicts the
+    /// value and fails with [`NoSpace`](crate::error::Kind::NoSpace).
     pub fn keeps_edit(&self, id: NodeId) -> Result<()> {
         self.capacity().keeps_edit(id)
     }
@@ -151,8 +150,8 @@ impl Store {
         self.capacity().needs_grant(id)
     }
 
-    /// Promises a file that is open for writing the space up to offset `end`, or up to its current length if that is
-    /// more. Returns whether a grant was made: only tenants that never evict need grants.
+    /// Promises disk space to a file that is open for writing: enough to reach offset `end`, or the file's current length
+    /// if that is more. Returns whether a grant was made: only tenants that never evict need grants.
     ///
     /// # Errors
     /// [`TenantQuota`](crate::error::Kind::TenantQuota); [`NoSpace`](crate::error::Kind::NoSpace) if the
@@ -184,7 +183,7 @@ impl Store {
         self.capacity().largest_value_bytes()
     }
 
-    /// Returns whether publishing `bytes` more would have to evict first.
+    /// Returns whether keys would have to be evicted before another `bytes` can be published.
     pub fn must_evict_for(&self, bytes: u64) -> bool {
         self.capacity().must_evict_for(bytes)
     }
@@ -286,7 +285,8 @@ impl Store {
         self.horizon.syncs(file)
     }
 
-    /// Predicts [`Store::syncs`] without a system call, for a file created at about this time.
+    /// Returns whether a file created at about the time `created` would have to be synced before it is published. This
+    /// predicts [`Store::syncs`] without a system call.
     pub fn is_behind_horizon(&self, created: Timespec) -> bool {
         self.horizon.is_behind_horizon(created)
     }
@@ -313,16 +313,16 @@ impl Store {
         self.disk.note_acls();
     }
 
-    /// Writes an extended attribute to a file without counting its space. Fails with
-    /// [`AttributesFull`](crate::error::Kind::AttributesFull) if the file has no room for it although the
-    /// disk is not full.
+    /// Writes an extended attribute to a file, without updating the store's usage. Fails with
+    /// [`AttributesFull`](crate::error::Kind::AttributesFull) if the disk has room but the file cannot hold any more
+    /// attribute data.
     pub fn write_attribute(&self, file: &File, attribute: (&str, &[u8]), mode: XattrMode) -> Result<()> {
         let (name, value) = attribute;
         self.disk.write_attribute(file, name, value, mode)
     }
 
-    /// Returns whether the disk had so much room at its last sample that no change of metadata needs an
-    /// eviction.
+    /// Returns whether the last free-space check found so much room on the disk that metadata can be changed without
+    /// evicting first.
     pub(crate) fn has_ample_room(&self) -> bool {
         self.disk.has_ample_room()
     }

@@ -112,8 +112,8 @@ impl Ghosts {
         }
     }
 
-    /// Records an evicted key's frequency, and drops the oldest ghosts beyond `most`. The newest ghost always stays, so
-    /// that a replaced value passes its frequency to its successor.
+    /// Records an evicted key's frequency, and drops the oldest ghosts so that at most `most` remain. The new ghost is
+    /// kept even if `most` is 0, so that a value that is overwritten can pass its frequency to the new value.
     pub(super) fn remember(&mut self, key: u64, frequency: u8, most: usize) {
         while self.ring.len() >= most.max(1)
             && let Some(oldest) = self.ring.pop_front()

@@ -12,7 +12,8 @@ const NIL: Slot = Slot::MAX;
 /// The `hotter` link of a slot that is in no list.
 const ABSENT: Slot = Slot::MAX - 1;
 
-/// A list's two ends (eviction starts at `cold`), and the ranges of slots that searches for a victim can skip.
+/// One doubly linked list of slots: its two ends (eviction starts at `cold`), and the ranges of slots that searches for a
+/// victim can skip.
 #[derive(Debug, Clone)]
 pub(super) struct List {
     cold: Slot,
@@ -140,9 +141,9 @@ impl<T: Copy + Default> Links<T> {
         self.len -= 1;
     }
 
-    /// Finds the coldest slot for which `ask` answers `Goes`, skipping the range saved for `scope`. Also returns the
-    /// longest range of consecutive slots that were skipped or answered `Passed`, which the caller can save for the next
-    /// search.
+    /// Finds the victim: walks the list from its cold end until `ask` answers `Goes`, and jumps over the range saved for
+    /// `scope`. Also returns a range that the next search can jump over: the longest stretch of slots that this search
+    /// jumped over or for which `ask` answered `Passed`.
     pub(super) fn search(
         &self,
         list: &List,

@@ -36,12 +36,13 @@ pub enum VictimVerdict {
     Goes,
     /// The slot cannot be evicted now. A later search proposes it again.
     Stays,
-    /// The slot is pinned or belongs to another tenant. Later searches of this scope may skip it without asking, until it
-    /// moves or [`Policy::forget_passed`] is called.
+    /// The slot is pinned or belongs to another tenant. Later searches of the same scope may skip the slot without asking
+    /// again, until the slot moves in the order or [`Policy::forget_passed`] is called.
     Passed,
 }
 
-/// The ranges of slots that a search for a victim found to be pinned or another tenant's, each with its queue's number.
+/// The ranges of slots that later searches for a victim can skip, because their keys are pinned or belong to other
+/// tenants. Each range is paired with the number of the queue that contains it.
 pub type Passed = Vec<(u8, skip_ranges::SkipRange)>;
 
 /// The result of a victim search.
@@ -58,7 +59,7 @@ pub struct VictimSearch {
 pub struct Admission {
     /// A hash of the key's tenant and name, by which the policy recognizes an evicted key that is written again.
     pub key: u64,
-    /// The key's predecessor in its run, as in [`Policy::touch`].
+    /// The key that the same process used just before this one, if any. See `after` in [`Policy::touch`].
     pub after: Option<Slot>,
 }
 
@@ -121,9 +122,9 @@ pub trait Policy: Send {
     /// Puts a slot at the hot end of the queue that `heat` names, without counting a use.
     fn restore(&mut self, slot: Slot, heat: Heat);
 
-    /// Counts a use of a key. `after` is the previous key of its run: if both are in one queue, a chain policy places
-    /// `slot` so that it is evicted just before `after`. If `after` equals `slot`, the key keeps its place. Unknown slots
-    /// are ignored.
+    /// Counts a use of the key in `slot`. `after` is the previous key of the same run. If both keys are in the same
+    /// queue, a chain policy places `slot` so that it is evicted just before `after`. Pass `slot` itself as `after` to
+    /// keep the key in its place. Unknown slots are ignored.
     fn touch(&mut self, slot: Slot, after: Option<Slot>);
 
     /// Whether [`Policy::touch`] changes the order.
@@ -156,11 +157,12 @@ pub trait Policy: Send {
     /// saved for the scope. The victim stays in the order until the caller removes it.
     fn victim(&self, scope: SearchScope, ask: &mut dyn FnMut(Slot) -> VictimVerdict) -> VictimSearch;
 
-    /// Saves the ranges of slots that a search answered `Passed` for, so that later searches of the same scope skip them.
-    /// The order must not have changed since the search.
+    /// Saves the ranges of slots that a search for a victim found to be pinned or another tenant's, so that later
+    /// searches of the same scope skip those ranges. The order must not have changed since that search.
     fn note_passed(&mut self, scope: SearchScope, passed: Passed);
 
-    /// Drops the ranges that searches of a scope skip. Call it when a key in them may have been unpinned.
+    /// Drops the saved ranges of slots that a scope's searches for a victim skip. Call it when a key may have been
+    /// unpinned, so that the searches consider that key again.
     fn forget_passed(&mut self, scope: SearchScope);
 
     /// Takes a snapshot of the order. Restoring its slots one by one into an empty policy reproduces the order.

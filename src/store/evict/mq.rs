@@ -14,7 +14,8 @@ use super::list::{Links, List, Position};
 use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict};
 use crate::config::EvictOptions;
 
-/// The clock ticks that count as one access. [`EvictOptions::lifetime_percent`] is measured in such accesses.
+/// The policy's clock counts ticks, and this many ticks make one nominal access to a key. Periods such as
+/// [`EvictOptions::lifetime_percent`] are given in these accesses.
 const ACCESS_TICKS: u32 = 16;
 /// The ticks by which a hit advances the clock. In `scripts/replay`, values from 40 to 48 do about equally well.
 const HIT_TICKS: u32 = 44;
@@ -23,9 +24,9 @@ const GHOST_HIT_TICKS: u32 = ACCESS_TICKS;
 /// The ticks by which the clock advances for a new key, or for a hit that closely follows another on the same key. It is
 /// not 0, so that unused keys age under any traffic.
 const LEAST_TICKS: u32 = 1;
-/// Hits on one key within this period count as one use, because with tensor parallelism every rank may read the same file
-/// for one request. The period is a number of accesses, given in percent of the number of keys. It is the "correlated
-/// reference period" of O'Neil, O'Neil and Weikum (SIGMOD 1993).
+/// Hits on one key within a short period count as one use, because with tensor parallelism every GPU worker may read the
+/// same file for one request. This is that period's length: 3 means 3 accesses for every 100 keys in the store. It is the
+/// "correlated reference period" of O'Neil, O'Neil and Weikum (SIGMOD 1993).
 const CORRELATED_PERCENT: u32 = 3;
 
 /// A slot's state in the queues. With its links it takes 16 bytes.
@@ -76,7 +77,7 @@ impl Mq {
         QueueEntry { placed_at: self.clock, frequency, queue: self.queue_of(frequency) }
     }
 
-    /// Converts a period to ticks. The period lasts as many accesses as `percent` percent of the number of keys.
+    /// Returns the length, in clock ticks, of a period that grows with the store: `percent` accesses for every 100 keys.
     fn period(&self, percent: u32) -> u32 {
         let ticks = self.links.len() as u64 * u64::from(ACCESS_TICKS) * u64::from(percent) / 100;
         ticks.min(u64::from(u32::MAX / 2)) as u32
@@ -92,8 +93,8 @@ impl Mq {
         Some(entry)
     }
 
-    /// Moves a slot to the hot end of the queue that `entry` names. With chains, if `after` is in that queue, the slot
-    /// goes next to `after` instead, to be evicted just before it.
+    /// Moves a slot to the hot end of the queue that `entry` names. Under `mq-chain`, if `after` (the previous key of the
+    /// run) is in that queue, the slot is instead placed so that it is evicted just before `after`.
     fn place(&mut self, slot: Slot, entry: QueueEntry, after: Option<Slot>) {
         let is_in_queue = |slot: &Slot| self.links.get(*slot).is_some_and(|other| other.queue == entry.queue);
         let position = match after.filter(|after| self.chain && is_in_queue(after)) {
@@ -104,7 +105,8 @@ impl Mq {
         self.links.link(&mut self.queues[usize::from(entry.queue)], slot, entry, position);
     }
 
-    /// Advances the clock, and demotes the coldest key of each queue if its lifetime is over.
+    /// Advances the clock. Then moves each queue's coldest key down one queue, if that key has been idle for longer than
+    /// the lifetime.
     fn advance(&mut self, ticks: u32) {
         self.clock = self.clock.wrapping_add(ticks);
         // Make the lifetime at least two hits long. In a tiny store, a key could otherwise be demoted before the next key

@@ -41,8 +41,8 @@ impl Order {
         Tenant { number, keys: self.len() }
     }
 
-    /// Records a use of a key. `apply` must pass the use to the policy; its second argument is the policy's `after`. If
-    /// the key is then placed next to its predecessor in its run, returns that predecessor.
+    /// Records a use of a key, and places the key next to the previous key of its run if possible. Returns that previous
+    /// key if so. `apply` must report the use to the policy, and pass its own second argument on as `after`.
     fn record_use(
         &mut self,
         access: Option<Access>,
@@ -69,7 +69,7 @@ impl Order {
         Some(predecessor)
     }
 
-    /// Records that a key of tenant 0 was opened or touched. Its size does not affect the order.
+    /// Records that a key was opened or touched, in a store whose only tenant is number 0. The value's size is ignored.
     pub fn opened(
         &mut self,
         id: NodeId,
@@ -95,7 +95,8 @@ impl Order {
         self.record_use(access, is_linked, |policy, after| policy.touch(id.slot(), after));
     }
 
-    /// Records that a value was closed and published. It is young until its rename, or for a short time.
+    /// Records that a value was closed and published. The value counts as young, and so is evicted last, until it is
+    /// renamed or a short time has passed.
     pub fn finished(
         &mut self,
         (id, tenant): (NodeId, u32),
@@ -107,7 +108,8 @@ impl Order {
         self.finished_in(self.only_tenant(tenant), id, key, by, is_linked);
     }
 
-    /// [`Order::finished`] in a store that may have several tenants.
+    /// Records that a value of `tenant` was closed and published, and is now young. Unlike [`Order::finished`], it takes
+    /// the tenant's own key count, so it suits a store with several tenants.
     pub(in crate::store) fn finished_in(
         &mut self,
         tenant: Tenant,
@@ -122,8 +124,8 @@ impl Order {
         }
     }
 
-    /// Records that a value of tenant 0 was published or renamed. `key` is the hash of its name. Its size does not affect
-    /// the order.
+    /// Records that a value was published or renamed, in a store whose only tenant is number 0. `key` is the hash of the
+    /// value's name. The value's size is ignored.
     pub fn published(
         &mut self,
         id: NodeId,
@@ -151,8 +153,9 @@ impl Order {
         self.record_use(access, is_linked, |policy, after| policy.insert(id.slot(), Admission { key, after }))
     }
 
-    /// Ends the youth of keys that are old enough or too many, so that they can be normal victims. Call it before
-    /// searching `scope` for a victim. `keys` is the number of keys in the scope.
+    /// Turns young keys into normal candidates for eviction: those that are old enough, and the oldest ones if too many
+    /// of the scope's keys are young. Call it before searching `scope` for a victim. `keys` is the number of keys in the
+    /// scope.
     pub fn grow_up(&mut self, scope: SearchScope, keys: u64, is_linked: impl Fn(u32, NodeId) -> bool) {
         let now = Instant::now();
         while let Some((slot, tenant)) = self.young.next_expired(scope, keys, now) {
@@ -188,7 +191,8 @@ impl Order {
         self.young.in_scope(scope)
     }
 
-    /// Adds a key that was found at startup, as the most recently used key of the queue that was saved in `heat`.
+    /// Adds a key that was found at startup. The key becomes the most recently used one of its queue; `heat` is its saved
+    /// rank, which names that queue.
     pub fn restored(&mut self, slot: Slot, heat: Heat) {
         self.policy.restore(slot, heat);
     }
@@ -245,8 +249,8 @@ impl Order {
         self.policy.victim(scope, ask)
     }
 
-    /// Saves the ranges of slots that a search answered `Passed` for, so that later searches of the same scope skip them.
-    /// The order must not have changed since the search.
+    /// Saves the ranges of slots that a search for a victim found to be pinned or another tenant's, so that later
+    /// searches of the same scope skip those ranges. The order must not have changed since that search.
     pub fn note_passed(&mut self, scope: SearchScope, passed: Passed) {
         self.policy.note_passed(scope, passed);
     }
@@ -280,7 +284,8 @@ impl Order {
         Box::new(move || {
             let mut rest = rest();
             if !young.is_empty() {
-                // List each young key that was taken out of the policy at the hot end of its queue. The sort is stable.
+                // Young keys that were taken out of the policy belong at the hot end of their queues. Appending them
+                // achieves that, because the sort by queue is stable.
                 rest.extend(young);
                 rest.sort_by_key(|(_, heat)| heat.queue());
             }

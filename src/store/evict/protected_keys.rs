@@ -11,15 +11,16 @@ use super::{Heat, Slot};
 /// The eviction state of a key that was taken out of the policy because its tenant's reserve protects it.
 #[derive(Debug, Clone, Copy)]
 struct Entry {
-    /// Identifies the key's item in its queue. An item with this slot and another sequence number is stale.
+    /// Matches this entry to its item in the tenant's queue. A queue item with the same slot but another sequence number
+    /// is left over from an earlier time, and is ignored.
     sequence: u32,
     tenant: u32,
     heat: Heat,
 }
 
-/// The keys that were taken out of the policy because a reserve protects them. INVARIANT: each key has one live item in
-/// its tenant's queue. Items of keys that have left are stale, and a queue has at most twice as many stale items as live
-/// ones.
+/// The keys that were taken out of the policy because a reserve protects them. A key that leaves is not deleted from its
+/// tenant's queue at once: its item there becomes stale. INVARIANT: each key has one live item in its tenant's queue, and
+/// a queue has at most twice as many stale items as live ones.
 #[derive(Debug, Default)]
 pub(super) struct ProtectedKeys {
     entries: HashMap<Slot, Entry>,

@@ -71,7 +71,7 @@ impl Access {
     }
 }
 
-/// The owner of a run.
+/// The process and tenant that a run belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct Client {
     process: u32,
@@ -99,8 +99,8 @@ impl Run {
         has_paused || !next.publishes && (self.last.publishes || self.keys.contains(&next.id))
     }
 
-    /// Whether the run is too old or too long to take the use `next`. `clock` is the current `Runs::clock`, and
-    /// `store_keys` is the number of keys in the store.
+    /// Returns whether the run must end before the use `next`, because it is too old or too long. `clock` is the current
+    /// `Runs::clock`, and `store_keys` is the number of keys in the store.
     fn ends_before(&self, next: &Access, clock: u64, store_keys: usize) -> bool {
         if next.id == self.last.id && next.publishes {
             // The last key is published again, as when a temporary file is renamed. That is not a new use.
@@ -147,8 +147,8 @@ impl Runs {
         self.clock += 1;
     }
 
-    /// Notes that a key, whose use was passed to `record`, has entered a queue of the policy. Returns its predecessor:
-    /// the key of the same run that entered that queue last and is still there according to `is_in_queue`.
+    /// Notes that a key has entered a queue of the policy. Call `record` for the key's use first. Returns the key's
+    /// predecessor: of the same run's keys that are still in that queue (`is_in_queue`), the one that entered last.
     pub(super) fn enter_queue(
         &mut self,
         access: &Access,

@@ -84,7 +84,8 @@ impl SkipRanges {
         }
     }
 
-    /// Shortens the ranges that end at a slot which is leaving the list. `colder` and `hotter` are its neighbours.
+    /// Keeps the ranges valid when `slot` leaves the list: shortens each range that begins or ends at `slot`. `colder`
+    /// and `hotter` are the slot's neighbours.
     pub(super) fn on_unlink(&mut self, slot: Slot, colder: Slot, hotter: Slot) {
         if self.endpoints.remove(&slot).is_none() {
             return;

@@ -83,7 +83,7 @@ fn a_run_goes_from_its_end_where_there_are_chains() {
     }
 }
 
-/// A run that is read again moves up, and its end stays colder than its start.
+/// When a run is read again, its keys move towards the hot end, and its last key is still evicted before its first.
 #[test]
 fn a_run_that_is_read_again_keeps_its_shape() {
     for name in CHAINED {
@@ -147,7 +147,8 @@ fn heat(policy: &dyn Policy, slot: Slot) -> (u8, u8) {
     policy.heat(slot).map(|heat| (heat.queue(), heat.frequency())).unwrap()
 }
 
-/// With 22 keys the lifetime is 11 accesses, or 176 ticks. That is 4 hits (the key's own included), or 176 new keys.
+/// An idle key drops one queue when its lifetime is over. With 22 keys the lifetime is 11 accesses, or 176 clock ticks,
+/// which pass after 4 hits (including the key's own) or after 176 new keys.
 #[test]
 fn an_idle_key_drops_a_queue_after_few_hits_or_many_new_keys() {
     let slots: Vec<Slot> = (0..22).collect();

@@ -23,8 +23,8 @@ struct Entry {
     since: Instant,
     /// The key's predecessor in its run.
     after: Option<NodeId>,
-    /// Set while the key is out of the policy because a search for a victim met it: the key's rank in the policy, and a
-    /// sequence number that orders such keys by when they were taken out.
+    /// Set while the key is taken out of the eviction policy, so that searches for a victim need not step over it. Holds
+    /// the key's rank in the policy, and a sequence number that orders such keys by when they were taken out.
     held: Option<(Heat, u64)>,
 }
 
@@ -90,7 +90,8 @@ impl YoungKeys {
         Some(heat)
     }
 
-    /// The oldest key that should stop being young, and its tenant. `keys` is the number of keys in the scope.
+    /// Returns the next key that should stop being young, with its tenant: the oldest young key if its time is up, or
+    /// else the scope's oldest if too many of the scope's keys are young. `keys` is the number of keys in the scope.
     pub(super) fn next_expired(&self, scope: SearchScope, keys: u64, now: Instant) -> Option<(Slot, u32)> {
         let first = |queue: &BTreeMap<u64, Slot>| {
             let slot = *queue.values().next()?;

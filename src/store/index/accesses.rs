@@ -11,8 +11,8 @@ use crate::key::Digest;
 use crate::os::Timespec;
 use crate::store::evict::{Opener, Order, Slot, Tenant, Use};
 
-/// Returns whether node `id` can be the predecessor in a run for a key of `tenant`. It must be linked, unpinned and of
-/// that tenant.
+/// Returns whether a key of `tenant` may be placed next to node `id` in the eviction order, as the next key of the same
+/// run. Node `id` must be linked, unpinned and in that tenant.
 fn may_lead(nodes: &[Node], tenant: u32, id: NodeId) -> bool {
     let is_linked = |node: &Node| node.state == NodeState::Linked && node.generation == id.generation();
     nodes.get(id.slot() as usize).is_some_and(|node| is_linked(node) && node.tenant == tenant && !node.pinned)
@@ -36,7 +36,8 @@ impl Index {
         self.unlink(id, now)
     }
 
-    /// Returns the eviction order, and the `is_linked` closure that its methods take: [`may_lead`] for this tenant.
+    /// Returns the eviction order, together with the closure that its methods take as `is_linked`. The closure calls
+    /// [`may_lead`] for `tenant`.
     fn order_and_links(&mut self, tenant: u32) -> (&mut Order, impl Fn(NodeId) -> bool + use<'_>) {
         let nodes = &self.nodes;
         (&mut self.order, move |id| may_lead(nodes, tenant, id))
@@ -96,8 +97,8 @@ impl Index {
         }
     }
 
-    /// Makes young values that are old enough into normal candidates for eviction, before a search in one tenant or in
-    /// all.
+    /// Turns young values that are old enough into normal candidates for eviction. Call it before searching `tenant` for
+    /// a victim; `None` means all tenants.
     pub(super) fn grow_up(&mut self, tenant: Option<u32>) {
         let keys = tenant
             .and_then(|t| self.tenants.get(t as usize))

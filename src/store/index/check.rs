@@ -14,14 +14,15 @@ use crate::sync::{Mutex, MutexGuard};
 
 /// An index with at most this many nodes is checked after every change.
 const SMALL: usize = 64;
-/// A larger index of N nodes is checked once in N / `NODES_A_CHANGE` changes, so that tests with many keys
-/// stay fast.
+/// Sets how often a larger index is checked: with N nodes, once in every N / `NODES_A_CHANGE` changes. Checking after
+/// every change would make tests with many keys slow.
 const NODES_A_CHANGE: usize = 4;
 
 /// The index behind its lock. Debug builds check the index's invariants on unlock.
 pub(in crate::store) struct Checked {
     index: Mutex<Index>,
-    /// Grows by `NODES_A_CHANGE` with each change. A check is due when it reaches the number of nodes.
+    /// Spaces out the checks of a large index. Each change adds `NODES_A_CHANGE`, and the next check is due when the sum
+    /// reaches the number of nodes.
     paid: AtomicUsize,
 }
 

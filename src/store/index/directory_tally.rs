@@ -10,7 +10,7 @@ use super::{Index, NodeId};
 use crate::config::limits;
 use crate::store::evict::Slot;
 
-/// The scarcest resource that a directory takes.
+/// What it costs to keep a directory: only memory, an inode as well, or a disk block too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum Cost {
     /// The directory has no record, and exists only in the index.
@@ -44,8 +44,9 @@ impl DirectoryTally {
 /// An empty directory that may be deleted to free resources. Candidates sort in the order in which they are deleted.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::store) struct Candidate {
-    /// An estimate of how many directories the tenant has at this depth. The highest goes first: a program that creates
-    /// directories on demand makes many, while one that relies on a fixed set has few.
+    /// An estimate of how many directories the tenant has at this directory's depth. Directories with a high estimate are
+    /// deleted first: many siblings suggest a program that creates directories on demand, while few suggest a fixed set
+    /// that a program relies on.
     fan_out: Reverse<u64>,
     changed_at: crate::os::Timespec,
     pub(in crate::store) id: NodeId,
@@ -122,7 +123,7 @@ impl Index {
     }
 
     /// Returns up to `most` of a tenant's empty directories with this `cost`, unsorted. The selection is arbitrary, but
-    /// repeated calls return much the same ones as long as few directories change.
+    /// repeated calls return nearly the same directories unless many have changed in between.
     pub(in crate::store) fn empty_directories(&self, tenant: u32, cost: Cost, most: usize) -> Vec<Candidate> {
         let slots = self.directories.get(&tenant).into_iter().flat_map(|tally| &tally.empty[cost as usize]);
         let candidate = |&slot: &Slot| {
@@ -134,8 +135,8 @@ impl Index {
         slots.filter_map(candidate).take(most).collect()
     }
 
-    /// Estimates how many directories the tenant has at this one's depth, assuming that each level is as wide
-    /// as on the path to it.
+    /// Estimates how many directories the tenant has at the depth of `slot`, by multiplying the subdirectory counts of
+    /// its ancestors.
     fn fan_out(&self, slot: Slot) -> u64 {
         let above = |slot: &Slot| Some(self.at(*slot).parent).filter(|parent| *parent != ROOT_SLOT);
         let ancestors = std::iter::successors(above(&slot), above);

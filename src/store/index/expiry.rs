@@ -61,7 +61,8 @@ impl Deadlines {
         self.queue.iter().take_while(|(due_at, _)| *due_at <= now).take(most).map(|(_, id)| *id).collect()
     }
 
-    /// Moves a key's check to `until`, if it is still queued and due at `now`.
+    /// Postpones the keeper's next expiry check of a key to `until`. Does nothing unless the key is queued and due at
+    /// `now`.
     pub(in crate::store) fn postpone(&mut self, id: NodeId, now: Timespec, until: Timespec) {
         if let Some((life, due_at)) = self.lives.get(&id).copied()
             && due_at <= now
@@ -135,8 +136,9 @@ impl Index {
         }
     }
 
-    /// Scans up to `slots` slots, starting at `at`, and returns up to `most` values that may have a time to live. With
-    /// `all`, every value qualifies. Also returns the slot to continue from, which is `Slot::MAX` at the end.
+    /// Finds values that may have a time to live (with `all`, every value), in one batch of a scan of the index. The
+    /// batch starts at slot `at`, and ends after `slots` slots or `most` values. Also returns the slot at which the next
+    /// batch starts, or `Slot::MAX` if the scan is complete.
     pub(in crate::store) fn mortal_from(
         &self,
         at: Slot,

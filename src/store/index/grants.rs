@@ -36,7 +36,7 @@ impl Index {
         }
     }
 
-    /// Granted space that usage does not count yet.
+    /// Returns the space that has been granted to open files but is not yet counted in usage.
     pub(in crate::store) fn granted(&self) -> Usage {
         let adds_key = |id| self.is_staged(id) && self.replaced_by(id).is_none();
         self.grants.iter().fold(Usage::default(), |sum, (&id, grant)| Usage {
@@ -55,8 +55,8 @@ impl Index {
     }
 
     /// Returns the bytes that count against a tenant's quota: records, publications in progress and grants. A staged
-    /// value may reuse the space of the value that it will replace, as after O_TRUNC. If several will replace the same
-    /// value, that space is credited only once.
+    /// value that will replace another, as after O_TRUNC, is charged only for what it needs beyond the old value's size.
+    /// If several staged values will replace the same value, the old size is subtracted only once.
     pub(in crate::store) fn promised_to(&self, number: u32) -> u64 {
         let mut by_key: HashMap<NodeId, u64> = HashMap::new();
         for (&id, grant) in self.grants.iter().filter(|(_, grant)| grant.tenant == number) {

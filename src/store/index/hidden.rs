@@ -8,8 +8,8 @@ use crate::os::Timespec;
 use crate::store::Store;
 
 impl TenantEntry {
-    /// Returns whether an accepted removal covers all of the tenant's keys. No key needs checking on its own: the closed
-    /// fence admits no new keys, so every key of the old epoch predates the removal.
+    /// Returns whether an accepted removal hides this tenant's keys. One answer holds for all of them: the removal's
+    /// closed fence admits no new keys, so every key of the old epoch is older than the removal.
     fn is_hidden(&self) -> bool {
         self.home.fence.closed_towards().is_some_and(|next| self.home.epoch < next)
     }
@@ -47,7 +47,8 @@ impl Index {
         Ok(())
     }
 
-    /// Counts records that have no nodes as hidden usage of the tenant `number`, until [`Index::forget_hidden`].
+    /// Adds `hidden` to the usage of tenant `number`, for records that a removal has yet to delete and that have no nodes
+    /// in the index. They stay counted until [`Index::forget_hidden`].
     pub fn count_hidden(&mut self, number: u32, hidden: Usage) {
         let count = |usage: &mut Usage| {
             *usage = Usage { bytes: usage.bytes + hidden.bytes, keys: usage.keys + hidden.keys };
@@ -84,7 +85,8 @@ impl Index {
         self.count_trash(bytes);
     }
 
-    /// Adds `bytes` of trash to the store's usage. It is for trash that no unfinished removal accounts for.
+    /// Adds `bytes` of files in the trash to the store's usage. Use it only for trash that is not already counted as an
+    /// unfinished removal's hidden usage.
     pub fn count_trash(&mut self, bytes: u64) {
         self.trash_bytes += bytes;
         self.usage.bytes += bytes;

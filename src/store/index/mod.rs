@@ -89,7 +89,8 @@ pub struct Index {
     pub(in crate::store) overwritten: Overwritten,
     /// Bytes allocated to files that are unlinked but still open.
     pub(super) nameless_bytes: u64,
-    /// Open empty values, which must not be evicted or expire, each with the number of inodes that have it open.
+    /// The empty values that are open, and so must not be evicted or expire. The number is how many of the mount's inodes
+    /// have the value open.
     pub(super) held: HashMap<NodeId, u32>,
     /// The value that was published last.
     pub(super) newest: Option<NodeId>,
@@ -229,8 +230,8 @@ impl Index {
         NodeId::new(slot, node.generation)
     }
 
-    /// Returns a node's readdir cookie, and assigns one to a pending node that has none. If the node replaces another
-    /// when it is linked, it takes over the replaced node's cookie instead.
+    /// Returns a node's readdir cookie. A pending node that has none is assigned one now. That cookie is provisional: if
+    /// the node replaces another when it is linked, it takes the replaced node's cookie.
     pub fn expected_place(&mut self, id: NodeId) -> Result<u64> {
         let node = self.get(id)?;
         if node.cookie != 0 || node.state != NodeState::Pending {
@@ -542,8 +543,8 @@ impl Index {
         Ok(())
     }
 
-    /// If a linked value has more blocks than `size_bytes` needs, schedules measuring it again: the filesystem may free
-    /// the excess later.
+    /// Schedules measuring a linked value's disk usage again if it has more blocks than `size_bytes` needs, because the
+    /// filesystem may free the extra blocks later.
     pub(in crate::store) fn watch_allocation(&mut self, id: NodeId, size_bytes: u64) {
         if self
             .linked(id)

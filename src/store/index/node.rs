@@ -15,7 +15,8 @@ use crate::store::evict::Slot;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct NodeId(pub u64);
 
-/// How often a slot can be reused before its node IDs repeat. It is large enough that an old ID is out of use by then.
+/// How many times a slot can be reused before its node IDs repeat. The number is so large that nothing still uses an old
+/// ID when it repeats.
 const GENERATIONS: u32 = 1 << 24;
 
 /// An ID that no node ever has.
@@ -136,8 +137,8 @@ pub struct Directory {
     pub subdirs: u32,
     /// The directory's mode, owner and times.
     pub attr: DirAttr,
-    /// The number of values being published into the directory. While there are any, it does not count as
-    /// empty.
+    /// The number of values that are being published into the directory. The directory does not count as empty while this
+    /// is above 0.
     pub(in crate::store) arrivals: u32,
     /// Whether the directory has a record on disk. An implied directory has none, and exists only through its
     /// keys.
@@ -218,7 +219,8 @@ pub struct Node {
     pub dir: Option<Box<Directory>>,
 }
 
-/// A large reference count that stands in for the unknown number of references taken under an earlier daemon.
+/// The reference count of a node that the kernel got from an earlier daemon. The true count is unknown, so this one is
+/// large enough never to drop to 0.
 pub(in crate::store) const INHERITED_REFS: u32 = u32::MAX / 2;
 
 impl Node {

@@ -14,8 +14,8 @@ pub(in crate::store) struct Overwritten {
 }
 
 impl Overwritten {
-    /// Notes that `new` has replaced `old`. Nodes that were redirected to `old` now go to `new`, and so does `old` itself
-    /// if it `is_referred_to`.
+    /// Notes that `new` has replaced `old`. Nodes that were redirected to `old` are now redirected to `new`. If
+    /// `is_referred_to` is set, `old` still has references, and is redirected to `new` too.
     pub(in crate::store) fn note(&mut self, old: NodeId, new: NodeId, is_referred_to: bool) {
         let mut before = self.before.remove(&old).unwrap_or_default();
         before.extend(is_referred_to.then_some(old));

@@ -14,7 +14,8 @@ use crate::format::renamed_directory::{DirectoryRename, Move};
 use crate::key::{Digest, Key, RecordKind, Tenant};
 use crate::sync::Mutex;
 
-/// A tenant's last directory rename, until all its records have been moved.
+/// Tracks a tenant's unfinished directory rename, if it has one. A rename is unfinished until all its records have been
+/// moved to their new keys.
 #[derive(Debug, Default)]
 pub struct Relocation(Mutex<Option<Plan>>);
 
@@ -24,15 +25,14 @@ pub(in crate::store) struct Plan {
     rename: DirectoryRename,
     /// The remaining moves, each with its records. The first is the *current* move.
     moves: Vec<(Move, Followers)>,
-    /// How many records get a longer key.
+    /// How many records the rename gives a longer key. Each may need one more block.
     lengthened: u64,
-    /// The surplus records. Each is filed under the digest of the key whose record will overwrite it during the current
-    /// move.
+    /// The surplus records that the current move will overwrite, each by the digest of the key whose record replaces it.
     surplus: BTreeMap<Digest, Surplus>,
 }
 
-/// An obsolete record at the destination of a pending move: that of a replaced empty directory, or a copy
-/// left by an error.
+/// An obsolete record that lies where a directory rename has yet to move another record. It belongs to an empty directory
+/// that the rename replaced, or is a copy left by an error.
 #[derive(Debug, Clone)]
 pub(in crate::store) struct Surplus {
     /// The key under which the record is stored.
@@ -41,15 +41,16 @@ pub(in crate::store) struct Surplus {
     pub blocks: u64,
 }
 
-/// The records that one step of a directory rename must still rename: the final key and kind of each, by that key's
-/// digest.
+/// The records that one step of a directory rename has yet to move. Maps the digest of each record's final key to that
+/// key and the record's kind.
 type Followers = BTreeMap<Digest, (Key, RecordKind)>;
 
 /// Where a record is stored while a directory rename has not yet moved it to the key that the index has for it.
 pub(in crate::store) struct Route {
     /// The key under which the record is stored now.
     pub now: Key,
-    /// The key to which the current move will rename the record, if that is still to come.
+    /// The key to which the current step of the rename will move the record. `None` if that step has no move left to make
+    /// for this record.
     pub next: Option<Key>,
     /// Whether the record is a file, a directory or a symlink.
     pub kind: RecordKind,
@@ -62,12 +63,13 @@ impl Plan {
         Ok(Plan { rename, moves, lengthened: 0, surplus: BTreeMap::new() })
     }
 
-    /// How many records get a longer key.
+    /// How many records the rename gives a longer key. Each may need one more block.
     pub(in crate::store) fn lengthened(&self) -> u64 {
         self.lengthened
     }
 
-    /// Adds the record stored under `key` to the moves that apply to it, and returns its final key.
+    /// Registers the record stored under `key` with each step of the rename that will move it. Returns the key that the
+    /// record will have after the last step.
     pub(in crate::store) fn add(&mut self, tenant: &Tenant, mut key: Key, kind: RecordKind) -> Key {
         let (mut taken_by, old_bytes) = (Vec::new(), key.as_bytes().len());
         for (one, followers) in &mut self.moves {
@@ -112,8 +114,8 @@ impl Relocation {
         Some(self.0.lock().as_ref()?.moves.first()?.0.clone())
     }
 
-    /// Returns the rename as it will be once its current move is counted as done. `None` if that move still has records
-    /// to rename.
+    /// Returns a copy of the directory rename's description, with the current step counted as done. `None` if that step
+    /// still has records to move, or if no rename is in progress.
     pub(in crate::store) fn advanced(&self) -> Option<DirectoryRename> {
         let plan = self.0.lock();
         let Plan { rename, moves, .. } = plan.as_ref()?;
@@ -132,7 +134,8 @@ impl Relocation {
         }
     }
 
-    /// Returns the current move's next record in digest order, after `behind` if given.
+    /// Returns the next record that the current step of the rename must move, in digest order. If `behind` is given,
+    /// starts after that digest.
     pub(in crate::store) fn next(&self, behind: Option<Digest>) -> Option<(Digest, Key, RecordKind)> {
         let behind = behind.map_or(Bound::Unbounded, Bound::Excluded);
         let plan = self.0.lock();
@@ -153,8 +156,8 @@ impl Relocation {
         }
     }
 
-    /// Returns whether publishing under `key` must wait for the directory rename: a remaining move would rename the new
-    /// record by mistake, or a move after the current one has `key` as a destination.
+    /// Returns whether publishing under `key` must wait for the directory rename to finish. It must if a remaining step
+    /// of the rename would move the new record by mistake, or if a step after the current one moves records onto `key`.
     pub(in crate::store) fn blocks(&self, key: &Key, kind: RecordKind) -> bool {
         let plan = self.0.lock();
         let mut moves = plan.iter().flat_map(|plan| &plan.moves).enumerate();
@@ -169,8 +172,8 @@ impl Relocation {
         }
     }
 
-    /// Sets or clears a key's surplus record. `record` is ignored unless the current move has yet to rename the key's own
-    /// record, which will overwrite the surplus one.
+    /// Sets or clears the note of a key's surplus record. The note is set only if the current step of the directory
+    /// rename has yet to move the key's real record, which will then overwrite the surplus one.
     pub(in crate::store) fn set_surplus(&self, digest: Digest, record: Option<Surplus>) {
         if let Some(Plan { moves, surplus, .. }) = self.0.lock().as_mut() {
             let has_to_follow = moves.first().is_some_and(|(_, followers)| followers.contains_key(&digest));

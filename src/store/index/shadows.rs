@@ -68,8 +68,8 @@ impl Index {
         Ok(was)
     }
 
-    /// Counts an attached value's files as a shadow, because a record is replacing it. Returns whether the
-    /// value was attached, and so has files to delete.
+    /// Call it when a record replaces a value that is served from the attached directory: counts the value's legacy files
+    /// as a shadow from now on. Returns whether the value was attached, and so has legacy files to delete.
     pub(in crate::store) fn leave_shadow(&mut self, id: NodeId) -> Result<bool> {
         if !self.unmark_attached(id)? {
             return Ok(false);
@@ -104,7 +104,7 @@ impl Index {
         !self.attached.shadows.is_empty() && self.attached.shadows.contains_key(&(number, key.clone()))
     }
 
-    /// Moves a tenant's outdated legacy files into its hidden usage, for a removal.
+    /// Counts a tenant's outdated legacy files as hidden usage, because a removal is about to delete them.
     pub(in crate::store) fn hide_shadows(&mut self, number: u32) {
         let bytes = self.attached.shadow_bytes(number);
         self.attached.shadows.retain(|(of, _), _| *of != number);

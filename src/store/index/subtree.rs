@@ -100,8 +100,8 @@ impl Index {
         }
     }
 
-    /// Notes that the record stored under `key` is the node's surplus record, replacing any earlier note, and adds its
-    /// `blocks` to the node's size. Returns `false`, and does nothing, if the node is not linked.
+    /// Charges a node for its surplus record, which is stored under `key`: adds `blocks` to the node's size, and notes
+    /// the record in place of any noted earlier. Returns `false`, and does nothing, if the node is not linked.
     pub(in crate::store) fn count_surplus(
         &mut self,
         id: NodeId,

@@ -69,7 +69,8 @@ impl Index {
             !is_held && !nodes.contains_key(&*number) && *usage == Usage::default() && *reserved_bytes == 0
         };
         for number in removed.extract_if(.., is_unused) {
-            // Drop the ranges that this tenant's searches for a victim skip, since a new tenant may get the number.
+            // A new tenant may get this number, so drop the ranges of keys that the old tenant's searches for a victim
+            // skipped.
             self.order.unpinned(number);
             free.insert(number);
         }

@@ -33,7 +33,8 @@ pub(in crate::store) struct Exclusions<'a> {
     pub(in crate::store) skip: &'a [NodeId],
     /// Leaves out the keys whose eviction frees nothing on the store's disk: open ones, and attached ones on another disk.
     pub(in crate::store) frees_disk: bool,
-    /// Makes a search within one tenant respect its reserve too, except for keys that occupy no bytes.
+    /// Leaves out the keys that the tenant's reserve protects, even in a search within that one tenant. Keys that occupy
+    /// no bytes can still be chosen.
     pub(in crate::store) keeps_reserve: bool,
 }
 
@@ -97,7 +98,8 @@ impl Index {
         Ok(())
     }
 
-    /// The bytes that evicting for this tenant cannot free: all pinned bytes, and the reserves of the other tenants.
+    /// The bytes that eviction cannot free to make room for tenant `number`: all pinned bytes, and the other tenants'
+    /// reserves.
     pub(in crate::store) fn held_from(&self, number: u32) -> u64 {
         let own = self.tenants.get(number as usize);
         self.held_bytes - own.map_or(0, |t| t.held_bytes() - t.pinned_bytes)
@@ -112,8 +114,8 @@ impl Index {
         }
     }
 
-    /// Finds the next value to evict, in one tenant or in all, other than `protect` and `skip`. A search of all tenants
-    /// respects their reserves.
+    /// Finds the next value to evict in `tenant`, or in all tenants for `None`. Never chooses `protect` or a value in
+    /// `skip`. A search of all tenants also leaves out the keys that a reserve protects.
     pub fn victim_of(&mut self, tenant: Option<u32>, protect: Option<NodeId>, skip: &[NodeId]) -> Search {
         self.victim(tenant, Exclusions { protect, skip, frees_disk: false, keeps_reserve: false })
     }
@@ -181,9 +183,9 @@ impl Index {
         }
     }
 
-    /// Finds a victim among the keys that were taken out of the policy because a reserve protected them. Looks in
-    /// `tenant`, or for `None` in every tenant that now exceeds its reserve. Checks only the `most` coldest keys of a tenant,
-    /// since its reserve may still protect all of them.
+    /// Finds a victim among the keys that earlier searches took out of the policy because a reserve protected them.
+    /// Searches `tenant`, or for `None` every tenant that now exceeds its reserve. Tries only the first `most` keys of
+    /// each tenant, to avoid walking a long queue whose keys may all still be protected.
     fn set_aside_before(
         &self,
         tenant: Option<u32>,

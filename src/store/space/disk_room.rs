@@ -17,8 +17,9 @@ use crate::store::disk::free_space::nearly_full_bytes;
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Capacity<'_> {
-    /// Evicts before a file is created on a nearly full disk. Eviction for a value normally waits for its close, but on
-    /// such a disk its writes could fail first. Evicts nothing if the disk would stay full anyway.
+    /// Evicts before a file is created, if the disk is nearly full. Room for a value is normally made when its file is
+    /// closed, but on a nearly full disk the writes could fail before then. Evicts nothing if eviction could not free
+    /// enough.
     pub(in crate::store) fn make_room_to_stage(&self, by: Evictor) -> Result<()> {
         if !self.disk.headroom().is_nearly_full() {
             return Ok(());
@@ -41,8 +42,8 @@ impl Capacity<'_> {
     /// eligible key would not free enough.
     pub(in crate::store) fn free_for(&self, tenant: u32, bytes: u64) -> Result<()> {
         let space = self.sample_disk(0)?;
-        // If the disk has ample room now, the allocation must not leave it nearly full: a value begun now gets
-        // passthrough, and such a value is discarded on a nearly full disk.
+        // If the disk has ample room now, the allocation must not leave it nearly full. Files opened while there is ample
+        // room are written through passthrough, and their values would be discarded once the disk is nearly full.
         let spare =
             self.disk.headroom().ample_now().map_or(limits::FULL_DISK_BYTES, |_| nearly_full_bytes(&space));
         let least = bytes.saturating_add(spare);
@@ -88,8 +89,8 @@ impl Capacity<'_> {
         run()
     }
 
-    /// Like [`Capacity::with_room`], for a step that may free space, as O_TRUNC does. If `may_free` is set, the step may
-    /// use the spare blocks that the store keeps for a full disk.
+    /// Like [`Capacity::with_room`], runs a step and evicts if the disk has no room for it. Set `may_free` if the step
+    /// may free space, as O_TRUNC does: it may then also use the spare blocks that the store keeps for a full disk.
     pub(in crate::store) fn with_room_to_replace<T>(
         &self,
         tenant: u32,

@@ -29,8 +29,8 @@ impl Limit {
         matches!(self, Limit::MaxKeys | Limit::Inodes)
     }
 
-    /// Returns whether the limit is on the disk's blocks or inodes. A write may exceed such a limit, because the floor is
-    /// still free beyond it.
+    /// Returns whether the limit is on the disk's blocks or inodes. A write may exceed such a limit, because the limit is
+    /// set below the disk's real capacity, by the size of the floor.
     pub(super) fn is_of_disk(self) -> bool {
         matches!(self, Limit::DiskBytes | Limit::Inodes)
     }
@@ -47,12 +47,12 @@ impl Limit {
         }
     }
 
-    /// The number in `usage` that this limit applies to: keys or bytes.
+    /// Picks from `usage` the number that this limit restricts: keys or bytes.
     pub(super) fn of(self, usage: Usage) -> u64 {
         if self.counts_keys() { usage.keys } else { usage.bytes }
     }
 
-    /// What the published records use of the limit.
+    /// How much of the limit the published records use.
     pub(super) fn stored(self, index: &Index) -> u64 {
         match self {
             Limit::TenantQuota(number) => index.tenants.get(number as usize).map_or(0, |t| t.charged_bytes()),
@@ -76,7 +76,7 @@ impl Limit {
     }
 }
 
-/// A limit, its size, and the use that eviction is to bring it down to.
+/// A goal for eviction: a limit, its current size, and the usage (`target`) down to which to evict.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Level {
     pub(super) limit: Limit,
@@ -89,8 +89,8 @@ impl Level {
         self.limit.used(index).saturating_sub(self.target)
     }
 
-    /// Sets the target so that `room` of the limit is unused. If that would take freeing more than `step`, the target
-    /// frees only `step`, and the keeper frees the rest later.
+    /// Sets the eviction target so that `room` bytes or keys of the limit are left free, but so that at most `step` must
+    /// be evicted now. The keeper evicts any remainder later.
     pub(super) fn with_room(self, index: &Index, room: u64, step: u64) -> Level {
         Level {
             target: self.size.saturating_sub(room).max(self.limit.used(index).saturating_sub(step)),
@@ -99,7 +99,7 @@ impl Level {
     }
 }
 
-/// The bytes and the keys that the disk has room for in all, as of the last free-space check.
+/// How many bytes and keys the store can hold on its disk in total, as of the last free-space check.
 pub(super) struct DiskSize {
     bytes: AtomicU64,
     keys: AtomicU64,
@@ -154,7 +154,8 @@ impl Capacity<'_> {
             .map(|limit| self.level(index, limit))
     }
 
-    /// The use of a limit above which the keeper evicts. A tenant that never evicts may use its whole quota.
+    /// The usage above which the keeper starts to evict for a limit. For a tenant that never evicts, this is its whole
+    /// quota.
     pub(super) fn high_watermark(&self, index: &Index, level: Level) -> u64 {
         let tenant = level.limit.tenant().and_then(|number| index.tenants.get(number as usize));
         let kept =

@@ -12,7 +12,7 @@ use crate::store::index::home::TenantEpoch;
 use crate::store::index::tenant_entry::TenantEntry;
 
 impl Capacity<'_> {
-    /// Refuses to pin `more_bytes` of a file beyond its tenant's limit for pins.
+    /// Fails if pinning another `more_bytes` of `file` would exceed the bytes that its tenant may pin.
     pub(in crate::store) fn room_to_pin(
         &self,
         tenant_epoch: &TenantEpoch,
@@ -22,9 +22,9 @@ impl Capacity<'_> {
         self.room_to_pin_for(tenant_epoch, os::stat(file)?.uid, more_bytes)
     }
 
-    /// Fails if pinning `more_bytes` of a file owned by `owner` would exceed the tenant's limit for pins. The limit is
-    /// half of the store's quota after subtracting other tenants' pins, or nine tenths if there is no other tenant. Files
-    /// of root and of the daemon's user have no limit.
+    /// Fails if pinning `more_bytes` of a file owned by `owner` would exceed the bytes that the tenant may pin. A tenant
+    /// may pin half of what other tenants' pins leave of the store's quota, or nine tenths if it is the only tenant.
+    /// Files owned by root or by the daemon's user are exempt.
     fn room_to_pin_for(&self, tenant_epoch: &TenantEpoch, owner: u32, more_bytes: u64) -> Result<()> {
         if owner == 0 || owner == self.disk.daemon_uid() || more_bytes == 0 {
             return Ok(());
@@ -53,7 +53,8 @@ impl Capacity<'_> {
         Err(Error::new(Kind::TenantQuota, sentence))
     }
 
-    /// Fails with [`Kind::TenantQuota`] if a value has lost its pin by growing during an edit.
+    /// Fails with [`Kind::TenantQuota`] if a value was unpinned because an edit grew it past the bytes that its tenant
+    /// may pin.
     pub(in crate::store) fn check_pin_kept(&self, id: NodeId) -> Result<()> {
         if self.writes.has_lost_pin(id) && !self.records.is_pinned(id) {
             let sentence =

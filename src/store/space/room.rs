@@ -15,7 +15,8 @@ use crate::store::index::tenant_entry::TenantEntry;
 use crate::store::index::victims::{Exclusions, Search};
 use crate::store::index::{Index, NodeId};
 
-/// The smallest share of a limit on keys, so that a tiny tenant has room for its temporary files.
+/// When a limit on the number of keys is divided among tenants, each share is at least this many keys (or a quarter of
+/// the limit, if less), so that a tiny tenant has room for its temporary files.
 const LEAST_SHARE_OF_KEYS: u64 = 64;
 
 /// On whose behalf an eviction runs.
@@ -63,8 +64,8 @@ impl Capacity<'_> {
             .for_each(|limit| self.keep_within(limit, 0));
         let stored = Limit::DiskBytes.stored(&self.index.lock());
         if let Ok(space) = self.sample_disk(stored - percent(stored, self.settings.quota.high_percent)) {
-            // Measure the values being written afresh, since the last sample may be old and published values need no room
-            // to grow.
+            // Measure the values being written again. The last sample may include values that have since been published,
+            // and those need no room to grow.
             let written = if self.writes.staged_bytes() > 0 { self.written_bytes() } else { 0 };
             self.keep_within(Limit::DiskBytes, room_to_grow(&space, written));
             self.keep_within(Limit::Inodes, 0);
@@ -137,8 +138,9 @@ impl Capacity<'_> {
         Evicted { keys, is_enough: false }
     }
 
-    /// Chooses the next victim. A tenant's quota takes one from that tenant. Other limits try the tenants over their
-    /// share (`payers`), then all keys outside the reserves, then the writer's own reserve.
+    /// Chooses the next victim. If the limit is a tenant's quota, the victim comes from that tenant. For any other limit,
+    /// tries in order: the tenants that exceed their share of the limit (`payers`), all keys that no reserve protects,
+    /// and the writer's own reserve.
     fn next_victim(
         &self,
         index: &mut Index,
@@ -181,7 +183,7 @@ impl Capacity<'_> {
         }
     }
 
-    /// The tenants that have more than their share of a limit, the one with the largest excess last.
+    /// The tenants that use more than their share of a limit, sorted so that the largest excess comes last.
     fn over_their_share(&self, index: &Index, level: Level) -> Vec<u32> {
         if level.limit.tenant().is_some() {
             return Vec::new();
@@ -191,8 +193,9 @@ impl Capacity<'_> {
         over.into_iter().map(|tenant| tenant.home.number).collect()
     }
 
-    /// How far a tenant exceeds its share of a limit. Its share of bytes is its quota. Its share of a limit on keys is
-    /// proportional: the tenant's quota divided by the store's. A tenant without a quota has no excess.
+    /// How many bytes or keys a tenant uses beyond its share of a limit. For a limit on bytes, the share is the tenant's
+    /// quota. For a limit on keys, the share is the same fraction of the limit as the tenant's quota is of the store's.
+    /// The result is 0 for a tenant without a quota.
     fn excess(&self, tenant: &TenantEntry, level: Level) -> u64 {
         let Some(quota) = tenant.quota_bytes else { return 0 };
         if !level.limit.counts_keys() {

@@ -9,7 +9,7 @@ use crate::store::index::NodeId;
 use crate::store::writing::StagedState;
 use crate::store::writing::writes::Write;
 
-/// One value that is being written, at one moment.
+/// A measurement of the disk space of one value that is being written.
 pub(in crate::store) struct WriteSample {
     /// The allocated bytes that usage does not count yet.
     pub(in crate::store) bytes: u64,

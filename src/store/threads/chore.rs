@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::sync::Mutex;
 
-/// An occasional background task. At most one run is under way at a time.
+/// An occasional background task, executed on a temporary thread. At most one execution is under way at a time.
 pub(in crate::store) struct Chore {
     thread_name: &'static str,
     last: Mutex<LastRun>,

@@ -6,17 +6,17 @@ use std::time::Instant;
 
 use crate::config::limits;
 
-/// Yields the processor between short steps of long work. On a busy machine each yield costs milliseconds, so
-/// a million steps would take hours. After a yield the thread therefore works for a fraction of the time that
-/// it lost before it yields again.
+/// Yields the processor between short steps of long work, but not at every step: on a busy machine each yield costs
+/// milliseconds, so a million steps would take hours. After each yield, the thread works without yielding for a fixed
+/// fraction of the time that the yield took.
 #[derive(Debug, Default)]
 pub(in crate::store) struct Yielder {
     owed_until: Cell<Option<Instant>>,
 }
 
 impl Yielder {
-    /// Yields the processor, unless the thread is still owed working time for what its last yield cost. Call it before
-    /// each step.
+    /// Yields the processor, unless the last yield was too recent in relation to how long it took. Call it before each
+    /// step.
     pub(in crate::store) fn give_way(&self) {
         let began = Instant::now();
         if self.is_due(began) {
