@@ -24,8 +24,8 @@ impl Disk {
         })
     }
 
-    /// Removes the rename attribute from these epoch directories. If a checkpoint was written while no rename was
-    /// pending, any such attribute is out of date.
+    /// Removes the attribute that records a pending directory rename from each of these epoch directories. Use it when
+    /// the attribute is known to be out of date, as when the checkpoint says that no rename was pending.
     pub(in crate::store) fn forget_renames(&self, tenant_epochs: &[Arc<TenantEpoch>]) -> Result<()> {
         tenant_epochs.iter().try_for_each(|tenant_epoch| {
             if has_epoch_dir(tenant_epoch)? { self.forget_rename_of(tenant_epoch) } else { Ok(()) }

@@ -21,8 +21,8 @@ pub(in crate::store) struct Headroom {
     shortages: AtomicU64,
 }
 
-/// A token for a moment at which the disk had ample room. It holds the number of nearly-full samples up to that
-/// moment, so that a later shortage can be detected.
+/// A token for a moment at which the disk had ample room. It holds the number of samples that had found the disk nearly
+/// full by that moment. If that number is higher later, the disk was nearly full in between.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct AmpleAt(u64);
 

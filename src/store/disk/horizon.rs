@@ -83,8 +83,9 @@ impl Horizon {
         let is_cut_off = match noted {
             Some((at, cache_id)) => {
                 let now = os::process::life_of_cache(os::stat(data)?.dev);
-                // Copying reads through the page cache, so a copy has the unsynced data too, although its device
-                // may differ. For a copy, only a reboot counts as a loss of the cache.
+                // A copy of the store may be on another device, but that does not mean that data was lost: the copying
+                // read through the page cache, so it got the unsynced data too. For a copy, only a reboot counts as a
+                // loss of the cache.
                 let machine = |cache_id: &str| cache_id.split(' ').next().map(str::to_owned);
                 let is_same = if is_copy { machine(cache_id) == machine(&now) } else { cache_id == now };
                 unclean && at != ALL && !is_same
@@ -157,12 +158,12 @@ impl Horizon {
     pub(in crate::store) fn resume(&self, was_unclean: bool) -> Result<()> {
         let noted = self.times.lock().noted;
         match noted {
-            // This daemon does not sync each put. The stored horizon must stop covering new files, durably, before
-            // the first put.
+            // This daemon does not sync each put, but the stored horizon is missing or says that all values are on the
+            // disk. Durably store the present time before the first put, so that the horizon does not cover new files.
             None | Some(ALL) if !self.disk.is_durable() => self.note_horizon(Timespec::now()),
             Some(at) if !self.disk.is_durable() => self.write_horizon(at),
-            // The last daemon may have left unsynced values in the page cache. Sync them before the horizon covers
-            // all values.
+            // This daemon syncs each put, but the last daemon may have left unsynced values in the page cache. Sync
+            // those values before storing a horizon that says that all values are on the disk.
             _ if was_unclean && noted != Some(ALL) => self.sync_names(),
             _ => self.note_horizon(ALL),
         }
@@ -189,7 +190,8 @@ impl Horizon {
         Ok(born < next)
     }
 
-    /// Predicts [`Horizon::syncs`] without a system call, for a file created at about this time.
+    /// Predicts whether a file created at about the time `created` must be synced before it is published. Unlike
+    /// [`Horizon::syncs`], this needs no system call.
     pub(in crate::store) fn is_behind_horizon(&self, created: Timespec) -> bool {
         created < self.times.lock().next
     }
@@ -205,8 +207,8 @@ impl Horizon {
         let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
         let next = if self.disk.is_durable() { ALL } else { Timespec::now() };
         self.behind.store(false, Ordering::Relaxed);
-        // Set `next` before syncing. A file that was created earlier but is published from now on may miss this
-        // sync, and `next` makes its publication sync it individually.
+        // Set `next` before syncing. A file that is still being written may get more data after this sync. When such a
+        // file is published, its creation time is found to be before `next`, so the file is synced individually.
         self.times.lock().next = next;
         let done = self.disk.data().sync_filesystem().and_then(|()| self.note_horizon(next));
         match done {

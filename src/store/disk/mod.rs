@@ -156,7 +156,8 @@ impl Disk {
         self.read_ahead.join();
     }
 
-    /// Runs `publish` with a unique name in staging. If it fails, a file of that name is deleted.
+    /// Calls `publish` with an unused file name for the staging directory. If `publish` fails, deletes the file that it
+    /// may have left under that name.
     pub(super) fn with_staging_name<T>(
         &self,
         digest: Digest,
@@ -248,8 +249,9 @@ fn ensure_dir(data: &Dir, name: &str) -> Result<Dir> {
 /// The name of the temporary file in staging with which the attribute size is probed.
 const PROBE: &str = "probe.attribute";
 
-/// Probes the longest record attribute that this filesystem can store. On a full disk it returns the format's
-/// limit, and the filesystem itself refuses a key that is too long.
+/// Finds the size of the largest record attribute that this filesystem can store, by trial writes. A full disk cannot
+/// be probed, so there the result is the record format's own limit, and a key that is too long fails only when it is
+/// written.
 fn probe_record_bytes(staging: &Dir) -> Result<usize> {
     staging.unlink(PROBE)?;
     let tried = staging.create_file(PROBE, 0o600).and_then(|file| {
@@ -261,8 +263,8 @@ fn probe_record_bytes(staging: &Dir) -> Result<usize> {
             Err(e) => Err(e),
         };
         let (mut least, mut most) = (0, record::MAX_XATTR_BYTES);
-        // Assume the format's limit on a full disk too: there a write fails for lack of space, whatever the real
-        // limit is.
+        // On a full disk the probe proves nothing, since its write fails for lack of space whatever the filesystem's
+        // limit is. So assume the record format's limit there too.
         if fits(most)? || staging.space()?.available_bytes < limits::FULL_DISK_BYTES {
             return Ok(most);
         }

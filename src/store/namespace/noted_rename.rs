@@ -39,8 +39,9 @@ impl NotedRename {
         };
         let is_pending = match noted_in {
             Some(noted_in) => noted_in == epoch,
-            // The attribute names no epoch. In epoch 0 it cannot be a leftover, since there has been no removal
-            // yet.
+            // The attribute does not say which epoch it belongs to. In epoch 0 it cannot be left from an earlier epoch,
+            // since there has been no removal yet. In a later epoch, look for signs that the rename was made in this
+            // one.
             None => epoch == Epoch(0) || is_newer_than_shards(at.dir)? || has_begun(at, &rename, walkers)?,
         };
         Ok(Some(if is_pending { NotedRename::Pending(rename) } else { NotedRename::Leftover }))
@@ -66,8 +67,9 @@ fn has_begun(at: &EpochDir<'_>, rename: &DirectoryRename, walkers: &Walkers<'_>)
     Ok(search.found.into_inner())
 }
 
-/// Searches for a record that only a directory rename can have produced: a directory's record that holds an old key
-/// (`origin`), or a key below the rename's target directory while that directory has no record.
+/// Finds out whether a directory rename has already moved any record. Either of these proves it: a directory's record
+/// that still stores its key from before the rename (`origin`), or a record below a target directory that has no record
+/// of its own.
 struct MovedRecords {
     unmade_target: Option<Key>,
     found: AtomicBool,

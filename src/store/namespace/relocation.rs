@@ -32,8 +32,8 @@ impl Store {
         loop {
             let followed = self.relocate_some(tenant_epoch, most)?;
             most -= followed;
-            // Stop only after a pass that moved nothing. A pass can miss records if another thread starts the
-            // rename's next step (move) meanwhile.
+            // Stop only after a pass that moved no record. A pass that did move some may have missed others, if another
+            // thread began the rename's next step meanwhile.
             if !self.records().end_move(tenant_epoch)? && followed == 0 {
                 return Ok(());
             }
@@ -119,8 +119,9 @@ impl Store {
             };
             let DirectoryRename { from, to, target, .. } = rename.clone();
             log::info!("finishing the rename of directory {from} of tenant {} to {to}", tenant_epoch.tenant);
-            // Rewrite the attribute with the epoch, which older releases did not store. The signs that showed the
-            // rename to belong to this epoch may be gone by the next start.
+            // Older releases did not store the epoch in the rename attribute, so rewrite the attribute with it. Without
+            // the epoch, the next start would have to infer it from the directory's contents, which may have changed by
+            // then.
             if let Err(e) = self.disk.note_rename(tenant_epoch, &rename) {
                 log::warn!(
                     "cannot record the epoch of a directory rename of tenant {}: {e}",

@@ -21,8 +21,8 @@ pub(in crate::store) struct ClientThread {
     /// The thread seems to write values directly under their final names: its last create had no O_EXCL, and no
     /// rename followed.
     pub(in crate::store) creates_in_place: bool,
-    /// What the thread created last. `Some` while its next mkdir may count as made on demand, that is, just for the
-    /// next put (see `namespace/on_demand.rs`).
+    /// What the thread created last. If this is `Some`, the thread's next mkdir may be treated as made just for the
+    /// next put, and may then get no record (see `namespace/on_demand.rs`).
     pub(in crate::store) made: Option<Made>,
 }
 

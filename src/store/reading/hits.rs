@@ -20,8 +20,9 @@ use crate::store::evict::Opener;
 use crate::store::index::{Index, NodeId};
 use crate::sync::Mutex;
 
-/// State for hits and misses that are not decided yet: the read-write opens, which are hits if they change nothing,
-/// and the hasher that identifies the name of a pending miss.
+/// State for counting hits and misses whose outcome is not known yet. An open for reading and writing is a hit only if
+/// the value is unchanged at the close. A failed look-up is a miss only if no create of the same name follows; names
+/// are compared by their hash.
 #[derive(Default)]
 pub(in crate::store) struct PendingHits {
     /// The modification time of each value that is open for reading and writing, as of that open.
@@ -32,7 +33,8 @@ pub(in crate::store) struct PendingHits {
 /// The kind of call that creates a name, which decides whether the kernel looks the name up first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NewName {
-    /// An open(2) with O_CREAT and without O_EXCL. The kernel looks the name up only if it has no negative entry.
+    /// An open(2) with O_CREAT and without O_EXCL. The kernel looks the name up only if it has not already cached that
+    /// the name is missing.
     Created,
     /// An open(2) with O_EXCL, a mkdir, a symlink or a rename. The kernel always looks the name up.
     Exclusive,
@@ -99,8 +101,8 @@ impl Store {
         }
     }
 
-    /// Updates the state of a client thread. If that drops another thread from the table, its pending miss is
-    /// counted.
+    /// Updates the state of a client thread. If the table of threads is full and drops another thread to make room, the
+    /// dropped thread's pending miss is counted.
     pub(in crate::store) fn with_thread<T>(
         &self,
         tid: u32,

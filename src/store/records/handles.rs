@@ -1,4 +1,4 @@
-//! Opening a record with as few disk reads as a plain file takes.
+//! Opens a record with no more disk reads than opening an ordinary file would take.
 //!
 //! A record's path goes through two shard directories, and each is as unlikely to be cached as the record itself.
 //! So the file is opened by path only if the dentries are cached, and otherwise by file handle. Reading the

@@ -63,8 +63,8 @@ impl Records<'_> {
         let written = self.disk.write_record(&file, &record);
         if written.as_ref().is_err_and(|e| matches!(e.kind(), Kind::NameTooLong | Kind::AttributesFull)) {
             if self.index.lock().get(id).is_ok_and(|node| node.writers > 0) {
-                // The record would have to be copied to rename it, and the copy would miss the open writer's later
-                // writes.
+                // This record can be renamed only by copying it. But a writer has it open, and the copy would miss that
+                // writer's later writes.
                 return Err(Error::new(
                     Kind::Locked,
                     format!(
@@ -101,8 +101,9 @@ impl Records<'_> {
                 return Err(e);
             }
         };
-        // Drop the old key from the metadata only if the record is below a renamed directory, or the old key cost a
-        // block. Keeping it saves a write, and keeps st_blocks from changing in a rename to a shorter name.
+        // The metadata now holds both the new and the old key. Remove the old key only if the record is below a renamed
+        // directory, or if storing the old key took an extra block. In other cases leave it: that saves a write, and
+        // keeps st_blocks from changing in a rename to a shorter name.
         let is_inside =
             follows && tenant_epoch.relocation.current().is_some_and(|current| current.from != old.key);
         if is_inside || blocks > before.blocks {

@@ -154,8 +154,8 @@ impl Records<'_> {
         }
     }
 
-    /// Invalidates the cached entry of a replaced value, if that value was in another directory than
-    /// `parent`.
+    /// If the replaced value was in a directory other than `parent`, tells the mount to invalidate the kernel's cached
+    /// entry for that value.
     pub(in crate::store) fn notify_replaced(&self, replaced: Option<NodeId>, parent: NodeId) {
         if let Some(old) = replaced
             && let Ok((at, name)) = self.last_place(old)

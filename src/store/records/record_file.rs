@@ -20,13 +20,13 @@ pub struct RecordPath {
     pub kind: RecordKind,
     /// The digest of tenant, key and kind, which is the file's name.
     pub digest: Digest,
-    /// The digest that the key would have if `kind` were a value. It identifies the key's lock, so that a value and
-    /// a directory of the same name share one lock.
+    /// Identifies the key's lock. It is the key's digest computed as for a value, whatever `kind` is, so that a value
+    /// and a directory of the same name share one lock.
     pub name: Digest,
     /// The layout of the tenant's shard directories.
     pub shards: Shards,
-    /// `key` is the key under which the file is stored right now, so it must not be adjusted for a pending
-    /// directory rename.
+    /// Whether `key` is already the key under which the file is stored on the disk. If false, a pending directory
+    /// rename may still have the file under its old key, which `on_disk` finds.
     pub is_resolved: bool,
 }
 
@@ -52,8 +52,8 @@ impl RecordPath {
         Cow::Borrowed(self)
     }
 
-    /// Returns the path of this record under another `key`, which the file has on the disk at some stage of a
-    /// directory rename. The result still uses the lock of this path's key.
+    /// During a directory rename, a record's file may be stored under another key than the one that clients see.
+    /// Returns the record's path under that other `key`. The result still uses the same key lock as `self`.
     pub(super) fn resolved(&self, tenant_epoch: &TenantEpoch, key: Key, kind: RecordKind) -> RecordPath {
         RecordPath { name: self.name, is_resolved: true, ..RecordPath::new(tenant_epoch, key, kind) }
     }

@@ -9,16 +9,17 @@ use crate::store::index::home::TenantEpoch;
 use crate::store::index::relocation::{Route, Surplus};
 
 impl Records<'_> {
-    /// Moves one record as the current step (move) of a pending directory rename requires. The caller holds the
-    /// key's lock. Afterwards the record is at the path of its new key, unless it must wait for a later step of the
-    /// rename.
+    /// Moves one record of a renamed directory to its next path. The caller holds the key's lock. A directory rename
+    /// runs in one or more steps, called moves. After this call the record is at the path of its new key, unless a
+    /// later step has yet to move it.
     pub(in crate::store) fn relocate(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<()> {
         let route = tenant_epoch.relocation.route(place.digest, &place.key, place.kind);
         let Some(Route { now, next: Some(next), kind }) = route else { return Ok(()) };
         let (old, new) = (place.resolved(tenant_epoch, now, kind), place.resolved(tenant_epoch, next, kind));
         step!("rename.follow");
         if !matches!(self.open_record_at(tenant_epoch, &old, false)?, RecordLookup::Record(..)) {
-            // The record was deleted. An invalid file is left for the next start to quarantine.
+            // No valid record is at the old path, so there is nothing to move. If an invalid file is there, the next
+            // start will quarantine it.
             tenant_epoch.relocation.followed(place.digest);
             return Ok(());
         }

@@ -46,8 +46,9 @@ impl<'a> Records<'a> {
         Transaction { index: self.index, node }
     }
 
-    /// Deletes a legacy file, unless it was replaced since it was found. `outcome` tells whether the file was
-    /// deleted. If `outcome` is an error, the file is gone but a later step failed. Errors include the file's path.
+    /// Deletes a legacy file, unless another file has replaced it since it was found. In the result, `outcome` is `Ok`
+    /// with whether the file was deleted, or an error if the file is gone but a later step failed. Errors include the
+    /// file's path.
     pub(in crate::store) fn unlink_found(
         &self,
         attached: &Attached,
@@ -104,7 +105,8 @@ impl<'a> Records<'a> {
     fn delete_attached(&self, tenant: &Tenant, key: &Key) -> Result<Applied> {
         let Some(attached) = self.attached() else { return Ok(Applied::DONE) };
         let mut files = Vec::new();
-        // Delete the file that a lookup would prefer last, so that an interruption never exposes an older value.
+        // A key can have several legacy files. Delete them in reverse order of a lookup's preference, so that an
+        // interruption never uncovers an older value.
         for storage_key in attached.tree.tenants().spellings(tenant, key).iter().rev() {
             for layout in attached.tree.layouts(storage_key).rev() {
                 files.extend(attached.tree.open_record(layout, storage_key)?.map(|(_, found)| found));

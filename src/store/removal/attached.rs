@@ -70,8 +70,8 @@ impl Removing<'_> {
     pub(super) fn verify_attached(&self, removal: &Pending) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
         if removal.mode == Mode::Physical {
-            // Ignore files next to Mooncake's data subdirectory (the fsdir). Another program has written them since
-            // the removal was accepted, so the removal does not cover them.
+            // Ignore files that lie outside Mooncake's data subdirectory (the fsdir), next to it. Any such file was
+            // written by another program after the removal was accepted, so the removal does not cover it.
             let mut unread = attached.tree.unread()?;
             unread.retain(|rejected| !rejected.path.starts_with(b"../"));
             attached.refuse_unread_values(unread)?;

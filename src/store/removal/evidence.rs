@@ -27,8 +27,8 @@ pub struct Evidence {
 struct Known {
     /// The sum of each group that has records.
     sums: HashMap<u16, u64>,
-    /// For each shard, the ctime (in nanoseconds) that its directory had when a listing last found only proven
-    /// records in it.
+    /// For each shard, its directory's ctime (in nanoseconds) as of the last listing that found only proven records.
+    /// While the ctime stays the same, the shard need not be listed again.
     unchanged_since: HashMap<u16, i64>,
     /// The number of changes since the shards were last verified, or `usize::MAX` if they never were.
     changes: usize,
@@ -83,8 +83,8 @@ impl ListedShard {
     }
 }
 
-/// The times of a shard listing. If they are too close together, a later change to the shard might leave its ctime
-/// the same and go unnoticed.
+/// When a shard directory last changed, and when it was listed. Filesystem clocks are coarse, so if the two times are
+/// too close together, a change after the listing might leave the directory's ctime the same and go unnoticed.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct ListingTimes {
     /// The directory's ctime before it was listed.
@@ -200,9 +200,9 @@ impl Evidence {
         }
     }
 
-    /// Returns whether the shards should be verified now: many records have changed since the last verification,
-    /// and none since the last call of this function. Returning `true` resets the change count, so the caller must
-    /// then verify the shards.
+    /// Returns whether now is a good time to list the shards and update the evidence: many records have changed since
+    /// the last such verification, but none since the previous call, so the tenant seems idle. Returning `true` resets
+    /// the change count, so the caller must then verify the shards.
     pub(in crate::store) fn take_verification_due(&self) -> bool {
         let mut known = self.known.lock();
         let is_at_rest = !std::mem::replace(&mut known.in_use, false);

@@ -20,7 +20,7 @@ struct FenceState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Gate {
     Open,
-    /// Closed briefly, without a removal.
+    /// Closed briefly by `Fence::hold`, not by a removal.
     Held,
     /// Closed by a removal, which will open it under this epoch.
     Closed(Epoch),

@@ -33,7 +33,8 @@ pub enum Event {
         /// The subscriber drops this once it has invalidated its caches.
         forgotten: mpsc::Sender<()>,
     },
-    /// A key will now expire before the kernel's cached entry for it times out, so that entry must be invalidated.
+    /// The mount must invalidate the kernel's cached entry for a name: either a key will now expire before that entry
+    /// times out, or an idle empty directory is to be reclaimed.
     Ages {
         /// The directory of the entry.
         parent: NodeId,

@@ -1,5 +1,5 @@
-//! The owner, mode and extended attributes that a new value inherits from the record that it replaces. They are
-//! merged into the new value once, when it is published, under the key's lock.
+//! When a new value overwrites a record, it inherits that record's owner, mode and extended attributes. These are
+//! merged into the new value once, at its publication, under the key's lock.
 
 use std::fs::File;
 
@@ -24,8 +24,8 @@ pub(super) enum Inheritance {
 }
 
 impl Inheritance {
-    /// Returns whether the attributes must be merged at publication: the value inherits them, and has not copied
-    /// them from the current version of `old`, the record that it replaces.
+    /// Returns whether the publication must still merge in the attributes of `old`, the record being replaced. That is
+    /// so if the staged value inherits attributes, and has not copied them from `old` since `old` last changed.
     pub(super) fn is_outdated(self, old: &Attr) -> bool {
         self != Inheritance::Never && self != Inheritance::Copied { ino: old.ino, ctime: old.ctime }
     }

@@ -174,8 +174,8 @@ impl Staged {
         self.store.disk.spare().retry(|| inherit::copy_attributes(old, &self.file))
     }
 
-    /// For a value whose key does not exist yet: if another writer publishes that key first, this value will
-    /// inherit the attributes and the pin of that writer's value.
+    /// Makes a value for a new key inherit at its publication. If another writer publishes the same key first, this
+    /// value then takes over the attributes and the pin of the other writer's value.
     pub(crate) fn inherit_at_publication(&mut self) {
         self.inheritance = Inheritance::Always;
     }
@@ -228,7 +228,8 @@ impl Drop for Staged {
     fn drop(&mut self) {
         self.discard();
         self.store.index.lock().end_grant(self.node);
-        // A discarded value stayed under the write watch until now, since its writer could still write.
+        // The writer of a discarded value could still write to its file, so the write watch kept sampling it. Stop that
+        // now.
         if self.progress == PublishProgress::Discarded {
             self.store.writes.forget_staged(&self.name);
         }

@@ -24,14 +24,14 @@ const PUBLISHED: u8 = 8;
 #[derive(Debug, Default)]
 pub(crate) struct StagedState {
     marks: AtomicU8,
-    /// The bytes that this value occupied at the last sample in which all values being written fitted the quota
-    /// together.
+    /// The space that this value took the last time that the write watch found all values being written to fit the
+    /// quota. When they no longer fit, the value that has grown most beyond this size is truncated first.
     accepted_bytes: AtomicU64,
     /// The moment from which passthrough writes to the value were allowed.
     unseen_since: OnceLock<AmpleAt>,
     /// The kind of the first error that lost data.
     loss: OnceLock<Kind>,
-    /// The kind of the first refusal of space that lost no data.
+    /// The error kind of the first request for more space that was refused. Unlike `loss`, such a refusal lost no data.
     refusal: OnceLock<Kind>,
     /// The length of the prefix that fallocate has reserved on the disk.
     preallocated_bytes: AtomicU64,
@@ -94,8 +94,9 @@ impl StagedState {
         }
     }
 
-    /// Records a successful fallocate. The range does not count as preallocated if an earlier write to the value
-    /// may have failed on a full disk, because that would hide the loss.
+    /// Records a successful fallocate. Writes to a preallocated range are trusted not to have failed on a full disk. So
+    /// if an earlier write to the value may already have failed that way, the range is not recorded as preallocated:
+    /// doing so would hide the lost write.
     pub(super) fn note_allocation(&self, range: Allocation, size_before: u64, headroom: &Headroom) {
         if range.mode & !(libc::FALLOC_FL_KEEP_SIZE | libc::FALLOC_FL_ZERO_RANGE) != 0 {
             return self.note_deallocation(range.offset);
@@ -147,8 +148,8 @@ impl StagedState {
         self.marks.fetch_or(FAILED, Ordering::AcqRel);
     }
 
-    /// Marks the value as incomplete, unless a publication has claimed it. Returns whether it did, so that
-    /// the file may be truncated.
+    /// Marks the value as incomplete, unless a publication has claimed it. Returns true if the value was marked; only
+    /// then may the caller truncate the file.
     pub(super) fn fail_unclaimed(&self) -> bool {
         let unclaimed = |marks| (marks & CLAIMED == 0).then_some(marks | FAILED);
         self.marks.fetch_update(Ordering::AcqRel, Ordering::Acquire, unclaimed).is_ok()

@@ -16,8 +16,8 @@ use crate::store::evict::{self, Slot};
 
 /// The most keys in the sample. With more, the sampling rate is halved.
 pub(super) const MAX_SAMPLED_KEYS: usize = 1 << 15;
-/// If the largest simulated store is full with fewer sampled keys than this, the sampling rate was chosen when
-/// values were much smaller and is now too low. The estimator then starts over.
+/// The estimator starts over if the largest simulated store is full with fewer sampled keys than this. So few keys mean
+/// that values have become much larger since the sampling rate was chosen, and the rate is now too low.
 const MIN_SAMPLED_KEYS: usize = MAX_SAMPLED_KEYS / 16;
 
 /// A use of a key, with the limits that apply to it now.
@@ -44,8 +44,8 @@ enum LastUse {
     Hit,
     /// A miss. The put that follows it is not counted as another use.
     Miss,
-    /// A put, with the misses that were counted for it. Those misses are subtracted again if a rename shows that
-    /// the put only wrote a temporary file.
+    /// A put, with the misses that were counted for it. They are kept so that they can be subtracted again if the key
+    /// is renamed next, which shows that the put only wrote a temporary file.
     Put(Missed),
 }
 
@@ -80,8 +80,8 @@ impl Estimator {
             return;
         }
         let absent_from = self.absent_from(access.digest);
-        // A key written before the daemon started is in no simulated store. The real store has it, so any larger
-        // store would too: count a miss only for the smaller sizes.
+        // A key that no simulated store has, such as one written before the daemon started, was still a hit in the real
+        // store. Assume that any larger store would have it too, and count a miss only for the smaller sizes.
         let is_known = self.keys.contains_key(&access.digest);
         let simulated = std::array::from_fn(|at| absent_from[at] && (is_known || FACTORS[at] < 1.0));
         self.count(access.tenant, Missed { actual: false, simulated });
@@ -178,7 +178,7 @@ impl Estimator {
         digest.leading_zeros() >= self.zero_bits
     }
 
-    /// How many keys a sampled one stands for.
+    /// The number of real keys that each sampled key represents: the inverse of the sampling rate.
     fn weight(&self) -> f64 {
         f64::from(self.zero_bits).exp2()
     }

@@ -80,8 +80,8 @@ impl Miniature {
         *self.tenant_bytes.entry(value.tenant).or_default() += value.bytes;
         if value.is_evictable {
             if arrival == Arrival::Renamed {
-                // The put of the temporary file has already advanced the policy's clock. Make the slot known to the
-                // policy first, so that `insert` does not advance the clock a second time.
+                // A renamed value must advance the policy's clock only once, and the put of its temporary file already
+                // did. `insert` advances the clock for a slot that is new to the policy, so register the slot first.
                 self.policy.restore(slot, Heat::default());
             }
             self.policy.insert(slot, Admission { key: value.digest, after: None });
