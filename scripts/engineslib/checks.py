@@ -251,13 +251,18 @@ def drive(session: Session) -> str:
             assert drives[0].values(), "the drive was not in use"
             tenant.fail_drive(drives[0])
 
+        def leave_only_disk() -> None:
+            for each in drives[1:]:
+                each.settled_values()
+            session.server.empty_memory_tiers()
+
         load = session.serve_during([fail, lambda: None])
+        # LMCache drops a store that finds its memory tier full, and evicts only once a second. The empty tier holds 8 prompts.
+        leave_only_disk()
         prompts = [session.new_prompt() for _ in range(6)]
         for prompt in prompts:
             session.compute(prompt)
-        for each in drives[1:]:
-            each.settled_values()
-        session.server.empty_memory_tiers()
+        leave_only_disk()
         whole = sum(session.ask(prompt).cached_tokens >= BLOCK_TOKENS for prompt in prompts)
     assert whole == len(prompts), f"only {whole} of {len(prompts)} new prompts were served whole"
     return f"{load}; {whole} of {len(prompts)} new prompts whole"
