@@ -207,8 +207,8 @@ impl Horizon {
         let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
         let next = if self.disk.is_durable() { ALL } else { Timespec::now() };
         self.behind.store(false, Ordering::Relaxed);
-        // Set `next` before syncing. A file that is still being written may get more data after this sync. When such a
-        // file is published, its creation time is found to be before `next`, so the file is synced individually.
+        // Set `next`, the coming horizon, before syncing. It will also cover files that are still open and get more data after
+        // this sync, so a publication syncs any file created before `next` by itself.
         self.times.lock().next = next;
         let done = self.disk.data().sync_filesystem().and_then(|()| self.note_horizon(next));
         match done {

@@ -65,7 +65,8 @@ impl Index {
         }
         let tenant = &self.tenants[number as usize];
         let uncounted = by_key.into_iter().map(|(id, bytes)| bytes.saturating_sub(self.counted_bytes(id)));
-        // A directory rename that lengthens keys may need one more block for each record that it has not moved yet.
+        // A record's key is in an extended attribute, and a longer key may take an extra block. Allow one block for each
+        // record that a pending directory rename has yet to give a longer key.
         let lengthened = if tenant.never_evicts() { tenant.home.relocation.lengthened_left() } else { 0 };
         let reserved = tenant.reserved_bytes + lengthened * BLOCK_BYTES;
         uncounted.fold(tenant.charged_bytes() + reserved, u64::saturating_add)

@@ -28,7 +28,7 @@ pub(in crate::store) struct Recounts {
 }
 
 impl Recounts {
-    /// Schedules a node's first recount.
+    /// Schedules the first of several re-reads of a value's allocated size, which can still shrink after the file is closed.
     pub(in crate::store) fn begin(&mut self, id: NodeId, now: Instant) {
         self.schedule(id, 0, now);
     }

@@ -192,7 +192,8 @@ impl Relocation {
         self.0.lock().as_ref().is_some_and(|plan| !plan.surplus.is_empty())
     }
 
-    /// Notes that the current move has renamed the record `digest`, or found it missing.
+    /// Takes the record `digest` off the list of those that the pending directory rename has yet to move, because it was moved
+    /// or no longer exists.
     pub(in crate::store) fn followed(&self, digest: Digest) {
         if let Some(Plan { moves, surplus, .. }) = self.0.lock().as_mut()
             && let Some((_, followers)) = moves.first_mut()

@@ -133,7 +133,8 @@ impl Evidence {
         self.change(digest, |sum| sum.wrapping_sub(part(digest, inode)));
     }
 
-    /// The groups of a shard.
+    /// The numbers of the groups in `shard`. A group is the records whose digests share their first 16 bits; the evidence keeps
+    /// one sum for each.
     fn groups(&self, shard: u16) -> impl Iterator<Item = u16> + use<> {
         let count = 1 << 16 >> self.shards.bits();
         (0..count).map(move |n| (u32::from(shard) * count + n) as u16)

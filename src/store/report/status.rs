@@ -63,7 +63,7 @@ pub(crate) struct TenantCounts {
 /// Size and use of the store or of one tenant.
 #[derive(Debug, Clone, Copy)]
 pub struct SpaceReport {
-    /// The quota that applies.
+    /// The quota of the store. In a tenant's report, that tenant's quota if it is smaller.
     pub quota_bytes: u64,
     /// The bytes that count against the quota.
     pub used_bytes: u64,

@@ -94,9 +94,9 @@ impl StagedState {
         }
     }
 
-    /// Records a successful fallocate. Writes to a preallocated range are trusted not to have failed on a full disk. So
-    /// if an earlier write to the value may already have failed that way, the range is not recorded as preallocated:
-    /// doing so would hide the lost write.
+    /// Records a successful fallocate. The daemon may not see a write fail on a full disk, so it discards values that were
+    /// written during a shortage, except within a preallocated range. If a write may be lost already, the range is not marked
+    /// as preallocated.
     pub(super) fn note_allocation(&self, range: Allocation, size_before: u64, headroom: &Headroom) {
         if range.mode & !(libc::FALLOC_FL_KEEP_SIZE | libc::FALLOC_FL_ZERO_RANGE) != 0 {
             return self.note_deallocation(range.offset);

@@ -104,7 +104,7 @@ impl Estimator {
         }
     }
 
-    /// Records a publication. If it `replaces` an existing value, it counts as a miss in every simulated store.
+    /// Records a put. An overwrite (`replaces`) is a miss at every simulated size, since a larger store would not have avoided it.
     pub(super) fn put(&mut self, access: Access, replaces: bool) {
         self.record_put(access, replaces, Arrival::Written);
     }
