@@ -82,7 +82,7 @@ const PRESSING_OPS: [(usize, Draw); 10] = [
     (4, |g, w| Op::Get(g.value(w))),
     (2, |g, w| Op::Pin(g.value(w), false)),
     // With so long a name, the directory's record needs a block, so empty directories take space too.
-    (14, |g, _| Op::MakeDir(Path::top("default").join(&format!("{:d>150}", g.steps_left)))),
+    (24, |g, _| Op::MakeDir(Path::top("default").join(&format!("{:d>150}", g.steps_left)))),
     (14, |_, _| Op::Background),
     (3, Generator::pressing_limits),
     (2, |_, _| Op::Squeeze),

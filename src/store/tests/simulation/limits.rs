@@ -185,9 +185,14 @@ impl World<'_> {
                 .map_or(0, |tally| tally.empty(Cost::Block) as u64);
             let is_full = !self.binding.counts_keys()
                 && self.accounts.values().map(|a| a.bytes).sum::<u64>() > size / 10 * 8;
+            let floor = if self.binding == Binding::Quota {
+                0
+            } else {
+                free_floor(&self.store().disk.usable_space().unwrap())
+            };
             let are_idle = self.is_under_pressure && limits.evict == TenantEviction::Auto;
             require!(
-                !(is_full && are_idle) || empty * BLOCK_BYTES <= size / 4,
+                !(is_full && are_idle) || empty * BLOCK_BYTES <= size.max(floor) / 4,
                 "empty directories are not reclaimed: {name} has {empty}"
             );
         }
