@@ -1,6 +1,7 @@
 //! Shortened histories with which the simulation has found bugs.
 
 use super::disk::Disk;
+use super::limits::Binding;
 use super::steps::{Data, Fault, Op, Path, Step};
 use super::world::Setup;
 use crate::config::TenantEviction;
@@ -260,5 +261,24 @@ fn a_key_that_is_served_after_a_failed_unlink_is_still_in_its_bucket() {
         let mut steps = [unlink, CRASH.into()].into_iter();
         let failed = super::run(&disk, Setup::of(WITH_BUCKETS_AND_FSYNC), |_| steps.next());
         assert!(failed.is_none(), "{failed:?}");
+    }
+}
+
+/// A random history is too short to make more empty directories than a limit of the disk allows.
+#[test]
+fn empty_directories_are_reclaimed_under_every_limit_on_bytes() {
+    let _global = crate::store::tests::GLOBAL.lock();
+    let disk = Disk::of("ext4");
+    if !disk.is_mounted() {
+        return;
+    }
+    for binding in [Binding::Quota, Binding::MinFree, Binding::Disk] {
+        // With so long a name, the directory's record needs a block.
+        let make_dir = |n: usize| Op::MakeDir(Path::top("default").join(&format!("{n:d>150}")));
+        let mut steps =
+            (1..=250).map(|n| if n % 5 == 0 { Op::Background } else { make_dir(n) }).map(Step::from);
+        if let Some((history, failure)) = super::run(&disk, Setup::pressing(1, binding), |_| steps.next()) {
+            panic!("{binding:?}: step {} fails: {failure}", history.len());
+        }
     }
 }
