@@ -58,8 +58,9 @@ impl Disk {
             return Ok(space);
         }
         crate::at_once::may_block("a sync")?;
-        let is_reclaimed = self.late_space.reclaim(Instant::now, || self.data().sync_filesystem())?;
-        if is_reclaimed { sample() } else { Ok(space) }
+        self.late_space.reclaim(Instant::now, || self.data().sync_filesystem())?;
+        // Measure again even if this thread did not sync: it may have waited for the sync of another.
+        sample()
     }
 
     /// Returns whether the disk is so full that a passthrough write may have failed without the daemon noticing.

@@ -23,22 +23,21 @@ impl LateSpace {
     }
 
     /// Calls `sync` to free the space of deleted files, if a value was evicted since the last sync or that sync is
-    /// at least `LATE_SPACE_PAUSE` old. Returns whether it synced. If another thread is syncing, waits for it
-    /// first.
+    /// at least `LATE_SPACE_PAUSE` old. If another thread is syncing, waits for it first.
     pub(super) fn reclaim(
         &self,
         clock: impl Fn() -> Instant,
         sync: impl FnOnce() -> Result<()>,
-    ) -> Result<bool> {
+    ) -> Result<()> {
         let mut synced_at = self.synced_at.lock();
         // Sync periodically even without evictions: unlinks and other programs delete files too.
         let is_due = synced_at.is_none_or(|at| clock() >= at + limits::LATE_SPACE_PAUSE);
         if !self.evicted.swap(false, Ordering::Relaxed) && !is_due {
-            return Ok(false);
+            return Ok(());
         }
         sync()?;
         *synced_at = Some(clock());
-        Ok(true)
+        Ok(())
     }
 }
 
@@ -49,7 +48,16 @@ mod tests {
     #[test]
     fn the_disk_is_synced_once_after_an_eviction_or_a_pause() {
         let (space, begin) = (LateSpace::default(), Instant::now());
-        let twice = |now| [(); 2].map(|()| space.reclaim(|| now, || Ok(())).unwrap());
+        let syncs = |now| {
+            let mut has_synced = false;
+            let sync = || {
+                has_synced = true;
+                Ok(())
+            };
+            space.reclaim(|| now, sync).unwrap();
+            has_synced
+        };
+        let twice = |now| [syncs(now), syncs(now)];
         assert_eq!(twice(begin), [true, false]);
         space.note_evicted();
         assert_eq!(twice(begin), [true, false]);
