@@ -63,16 +63,14 @@ PY
 #[test]
 fn a_write_that_cannot_get_room_costs_no_reserve_and_blocks_no_attribute() {
     modes_of("80%", |m, mount| {
-        let script = format!(
-            r#"for t in a:2 b:12; do
-                   mkdir $W/mnt/${{t%:*}}; $F quota $W/mnt --tenant ${{t%:*}} --reserve 16M
-                   for i in $(seq ${{t#*:}}); do head -c 1M /dev/zero > $W/mnt/${{t%:*}}/$i; done
+        let script = r#"for t in a:2 b:12; do
+                   mkdir $W/mnt/${t%:*}; $F quota $W/mnt --tenant ${t%:*} --reserve 16M
+                   for i in $(seq ${t#*:}); do head -c 1M /dev/zero > $W/mnt/${t%:*}/$i; done
                done
                fallocate -l $(( $(stat -f -c '%a * %S' $W/disk) - (14 << 20) )) $W/disk/other
                for i in 1 2 3; do used keys; dd if=/dev/zero of=$W/mnt/a/new bs=4K count=1 && exit 1; done
                [ $(used keys) = 14 ]
-               setfattr -n user.x -v 1 $W/mnt/b/12; : > $W/log"#
-        );
-        on_disk(m, "64M", "", &format!("{mount} --min-free 20M --log-file $W/log"), &script);
+               setfattr -n user.x -v 1 $W/mnt/b/12; : > $W/log"#;
+        on_disk(m, "64M", "", &format!("{mount} --min-free 20M --log-file $W/log"), script);
     });
 }
