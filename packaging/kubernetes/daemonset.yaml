@@ -57,7 +57,7 @@ spec:
       hostPID: true
       containers:
         - name: fencefs
-          image: fencefs:0.2.0
+          image: fencefs:0.3.0
           args:
             - mount
             - --foreground
