@@ -17,5 +17,6 @@ mod succession;
 mod supervise;
 mod takeover;
 pub(crate) mod unanswered;
+mod underlay;
 mod upgrade;
 mod watchdog;

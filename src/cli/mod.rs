@@ -8,6 +8,7 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
 
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::control::reply;
@@ -46,6 +47,7 @@ mod sizing;
 mod status;
 mod table;
 mod umount;
+mod underlay;
 mod watch;
 
 /// A filesystem for the KV caches of LLM engines: atomic values, eviction within a quota, and confirmed removals.
@@ -139,6 +141,7 @@ fn parse(argv: Vec<OsString>) -> Result<Parsed, clap::Error> {
         Err(e) if argv.get(1).is_some_and(|command| command == "mount") => {
             return Err(mount::options::advise(&mut root, e));
         }
+        Err(e) if e.kind() == ErrorKind::InvalidSubcommand => return Err(advise_command(&mut root, e)),
         matches => matches?,
     };
     let (mut kernel_options, mut remount) = (Vec::new(), false);
@@ -165,6 +168,22 @@ fn parse(argv: Vec<OsString>) -> Result<Parsed, clap::Error> {
         args.check().map_err(|e| mount::options::usage(&mut root, &e.to_string()))?;
     }
     Ok(Parsed { cli, daemon_argv })
+}
+
+/// Improves clap's guess at an unknown command: it answers the known intents, and suggests no internal command.
+fn advise_command(root: &mut clap::Command, mut error: clap::Error) -> clap::Error {
+    let typed = error.get(ContextKind::InvalidSubcommand).map(ToString::to_string).unwrap_or_default();
+    if matches!(typed.as_str(), "reload" | "upgrade" | "update" | "restart") {
+        let advice = "to hand the mount to a new daemon, run `systemctl reload fencefs@NAME`, or send SIGUSR1 to the supervisor";
+        return root.error(ErrorKind::InvalidSubcommand, format!("there is no command {typed}: {advice}"));
+    }
+    if let Some(ContextValue::Strings(mut similar)) = error.remove(ContextKind::SuggestedSubcommand) {
+        similar.retain(|name| !root.find_subcommand(name).is_some_and(clap::Command::is_hide_set));
+        if !similar.is_empty() {
+            error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(similar));
+        }
+    }
+    error
 }
 
 impl Command {
@@ -346,12 +365,26 @@ mod tests {
 
     #[test]
     fn options_of_other_programs_are_answered_with_ours() {
-        for (option, advice) in
-            [("--quota", "--size"), ("--cache-size=1G", "--size"), ("--ttl", "fencefs quota")]
-        {
+        for (option, advice) in [
+            ("--quota", "--size"),
+            ("--cache-size=1G", "--size"),
+            ("--ttl", "fencefs quota"),
+            ("--daemon", "by default"),
+        ] {
             let error = parsed(&["mount", "/s", "/m", option, "1G"]).err().unwrap();
             assert!(error.exit_code() == 2 && error.to_string().contains(advice), "{error}");
         }
+    }
+
+    #[test]
+    fn an_unknown_command_gets_advice_and_no_internal_command() {
+        let answer = |command| parsed(&[command, "/m"]).err().unwrap();
+        for command in ["reload", "upgrade"] {
+            let error = answer(command);
+            assert!(error.exit_code() == 2 && error.to_string().contains("systemctl reload"), "{error}");
+        }
+        assert!(!answer("replay").to_string().contains("'relay'"));
+        assert!(answer("staus").to_string().contains("'status'"));
     }
 
     #[test]

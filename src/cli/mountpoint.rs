@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{self, Write};
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::FlockOperation;
@@ -57,11 +58,16 @@ pub(super) fn prepare(store: &Path, mountpoint: &Path) -> Result<MountPaths> {
     }
     let store = resolve_new(store)?;
     refuse_a_list(&store)?;
+    refuse_a_device(&store)?;
     let mounts = mountinfo::read()?;
     let live = mountinfo::topmost(&mounts, &mountpoint).filter(|m| m.is_fencefs() && replaced.is_none());
     if let Some(mount) = live {
         let why = if mount.source == store {
-            format!("{} is mounted there already", store.display())
+            format!(
+                "{} is mounted there already (`fencefs quota` changes its size; for other options use `systemctl reload` under systemd, else \
+                 --supervise --take-over, or unmount first)",
+                store.display()
+            )
         } else {
             format!("the store {} is mounted there (unmount it first)", mount.source.display())
         };
@@ -80,6 +86,15 @@ fn refuse_a_list(store: &Path) -> Result<()> {
     }
     let why = "a store is one directory on a local disk, not a list or a URL (join several drives with RAID 0, or mount a store on each)";
     Err(Error::new(Kind::Invalid, format!("cannot create the store {}: {why}", store.display())))
+}
+
+/// Refuses `/dev/nvme0n1`, which is what mount(8) would take.
+fn refuse_a_device(store: &Path) -> Result<()> {
+    if !fs::metadata(store).is_ok_and(|meta| meta.file_type().is_block_device()) {
+        return Ok(());
+    }
+    let why = "it is a device, and a store is a directory (make a filesystem on it, mount that, and name a directory there)";
+    Err(Error::new(Kind::NotDirectory, format!("cannot create the store {}: {why}", store.display())))
 }
 
 fn require_directory(what: &str, mountpoint: &Path) -> Result<()> {
@@ -293,6 +308,11 @@ mod tests {
         assert!(refusal(&store, &root.join("missing")).contains("--make-mountpoint"));
         for list in ["d1:/srv/d2", "d1,/srv/d2", "s3://bucket"] {
             assert!(refusal(&root.join(list), &mountpoint).contains("one directory"), "{list}");
+        }
+        let (device, kind) = (root.join("nvme0n1"), rustix::fs::FileType::BlockDevice);
+        // Only root can make the node. It has no driver, and is never opened.
+        if rustix::fs::mknodat(rustix::fs::CWD, &device, kind, rustix::fs::Mode::empty(), 0).is_ok() {
+            assert!(refusal(&device, &mountpoint).contains("make a filesystem on it"));
         }
         fs::create_dir(root.join("odd:")).unwrap();
         prepare(&root.join("odd:/store"), &mountpoint).unwrap();

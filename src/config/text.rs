@@ -93,7 +93,16 @@ pub(crate) fn parse_disk_amount(text: &str) -> Result<DiskAmount> {
     match typed(text).strip_suffix('%').map(str::trim_end) {
         Some("0") => Ok(DiskAmount::Bytes(0)),
         Some(_) => parse_percent(text).map(DiskAmount::Percent),
-        None => parse_size(text).map(DiskAmount::Bytes),
+        None => match typed(text).parse::<f64>() {
+            Ok(share) if share > 0.0 && share <= 1.0 && text.contains('.') => {
+                let percent = (share * 100.0).round().max(1.0);
+                Err(invalid(format!(
+                    "size {:?} has no unit (write a share of the disk as {percent}%)",
+                    typed(text)
+                )))
+            }
+            _ => parse_size(text).map(DiskAmount::Bytes),
+        },
     }
 }
 
@@ -268,6 +277,9 @@ mod tests {
     fn a_share_of_the_disk_needs_its_percent_sign() {
         assert_eq!(parse_disk_amount(" 80 %").unwrap(), DiskAmount::Percent(80));
         assert_eq!(parse_disk_amount("0%").unwrap(), DiskAmount::Bytes(0));
+        for (ratio, percent) in [("0.8", "as 80%"), (".2", "as 20%"), ("1.0", "as 100%")] {
+            assert!(parse_disk_amount(ratio).unwrap_err().to_string().contains(percent), "{ratio}");
+        }
         assert_eq!(parse_disk_amount("2G").unwrap(), DiskAmount::Bytes(2 << 30));
         for wrong in ["80", "101%", "-1%", "%", "1G%"] {
             refusal(parse_disk_amount(wrong));

@@ -37,6 +37,9 @@ pub(in crate::cli) struct MountArgs {
     /// Create MOUNTPOINT if it is missing
     #[arg(long)]
     pub(super) make_mountpoint: bool,
+    /// Make the directory below the mount immutable, so that nothing is written there while the mount is away; `chattr -i` undoes it (root only)
+    #[arg(long)]
+    pub(super) seal_mountpoint: bool,
     /// Stay in the foreground until the filesystem is unmounted
     #[arg(short, long)]
     pub(in crate::cli) foreground: bool,

@@ -81,6 +81,7 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<ExitCode
         None => mountpoint::prepare(&args.store, &args.mountpoint)?,
     };
     check_fuse(args)?;
+    super::underlay::prepare(&place, args.seal_mountpoint);
     if let Some(quota_bytes) = args.store_settings()?.quota.size_bytes {
         shrink_warning::warn_before_mount(&place.store, quota_bytes);
     }

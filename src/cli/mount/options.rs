@@ -163,7 +163,8 @@ pub(in crate::cli) fn expand(root: &mut clap::Command, given: Vec<String>) -> Re
 }
 
 /// Options that people expect of `mount`, each with what to use instead.
-const EXPECTED: [(&str, &str); 6] = [
+const EXPECTED: [(&str, &str); 7] = [
+    ("--daemon", "fencefs mount goes to the background by default"),
     ("--quota", STORE_QUOTA),
     ("--cache-size", STORE_QUOTA),
     ("--free-space-ratio", "use --min-free, such as --min-free 20%"),

@@ -1,0 +1,74 @@
+//! The directories that a mount relies on: the one that it covers, and the store's parent.
+//!
+//! Both show when a drive or a mount was absent. Engines make their directories before each put, so while the mount is away they
+//! write into the covered directory, where no quota or removal reaches their values.
+
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use rustix::fs::{CWD, Dir, IFlags, Mode, OFlags};
+use rustix::mount::OpenTreeFlags;
+
+use super::complain;
+use super::mountinfo;
+use super::mountpoint::MountPaths;
+
+/// Warns of missing parents of the store and of files that the mount hides. With `seal`, makes the covered directory immutable.
+pub(super) fn prepare(place: &MountPaths, seal: bool) {
+    warn_of_missing_parents(&place.store);
+    let at = place.mountpoint.display();
+    let covered = open_covered(&place.mountpoint);
+    if covered.as_ref().is_ok_and(has_entries) {
+        let unseal = if seal { " run chattr -i on it," } else { "" };
+        complain(&format!(
+            "warning: the mountpoint {at} is not empty: the mount hides what is there, and no quota or removal reaches it \
+             (unmount,{unseal} and delete what was written while the mount was away)"
+        ));
+    }
+    if seal && let Err(e) = covered.and_then(|dir| make_immutable(&dir)) {
+        complain(&format!(
+            "warning: cannot seal the mountpoint {at}: {e}; programs can write there while the mount is away \
+             (sealing needs root, and a filesystem that supports chattr +i)"
+        ));
+    }
+}
+
+fn warn_of_missing_parents(store: &Path) {
+    let is_missing = |dir: &&Path| matches!(dir.try_exists(), Ok(false));
+    if let Some(first) = store.ancestors().skip(1).take_while(is_missing).last() {
+        complain(&format!(
+            "warning: {} does not exist, and is created for the store {} (is its drive mounted, and the path right?)",
+            first.display(),
+            store.display()
+        ));
+    }
+}
+
+/// Opens the directory that the mount will cover, also if an earlier fencefs mount covers it now.
+fn open_covered(mountpoint: &Path) -> std::io::Result<OwnedFd> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let mounts = mountinfo::read().map_err(std::io::Error::other)?;
+    let is_covered = mountinfo::topmost(&mounts, mountpoint).is_some_and(|mount| mount.is_fencefs());
+    match mountpoint.parent().zip(mountpoint.file_name()).filter(|_| is_covered) {
+        Some((parent, name)) => {
+            // A clone without AT_RECURSIVE has none of the mounts below the parent.
+            let clone = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+            let parent = rustix::mount::open_tree(CWD, parent, clone)?;
+            Ok(rustix::fs::openat(&parent, name, flags, Mode::empty())?)
+        }
+        None => Ok(rustix::fs::open(mountpoint, flags, Mode::empty())?),
+    }
+}
+
+fn has_entries(dir: &OwnedFd) -> bool {
+    let mut entries = Dir::read_from(dir).into_iter().flatten().map_while(Result::ok);
+    entries.any(|entry| !matches!(entry.file_name().to_bytes(), b"." | b".."))
+}
+
+fn make_immutable(dir: &OwnedFd) -> std::io::Result<()> {
+    let flags = rustix::fs::ioctl_getflags(dir)?;
+    if !flags.contains(IFlags::IMMUTABLE) {
+        rustix::fs::ioctl_setflags(dir, flags | IFlags::IMMUTABLE)?;
+    }
+    Ok(())
+}
