@@ -1,6 +1,7 @@
 """Fixtures, and the closing line that scripts/test counts."""
 
 import os
+import subprocess
 import tempfile
 from contextlib import contextmanager
 from pathlib import Path
@@ -25,6 +26,8 @@ def shared_directory():
         finally:
             while left := mounts_below(root):
                 run("umount", "--lazy", "--no-canonicalize", max(left))
+            for sealed in root.glob("var/lib/fencefs/mnt"):
+                subprocess.run(["chattr", "-i", sealed], check=False)
 
 
 @pytest.fixture

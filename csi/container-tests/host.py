@@ -52,7 +52,7 @@ class Node:
         self.socket = root / "var/lib/kubelet/plugins/csi.fencefs/csi.sock"
         self.driver_log = root / "driver.log"
         self.processes: list[subprocess.Popen[bytes]] = []
-        for directory in (self.store.parent, self.pods, self.socket.parent):
+        for directory in (self.store, self.pods, self.socket.parent):
             directory.mkdir(parents=True)
 
     def start_daemon(self, *options: str) -> None:

@@ -1,6 +1,5 @@
 """The images, run as the manifests say: one container mounts, and others use the mount without privileges."""
 
-import json
 import os
 import re
 import signal
@@ -51,7 +50,8 @@ def daemon_of(podman, container):
 def test_other_containers_read_only_whole_values(podman, node, host_pid):
     container = start_mount(podman, node, hostPID=host_pid)
     probe = pod_spec("daemonset.yaml")["containers"][0]["livenessProbe"]["exec"]["command"]
-    assert json.loads(podman("exec", container, *probe))["tells_clients_apart"] == host_pid
+    podman("exec", container, *probe)
+    assert node.status()["tells_clients_apart"] == host_pid
     writer, reader = start_client(podman, node), start_client(podman, node)
     (node.mount / "team-b").mkdir(0o700)
     assert "Permission denied" in reader(f"ls {TENANT}/../team-b")
@@ -102,6 +102,12 @@ def test_a_replaced_container_reaches_running_clients(podman, node):
         assert client(f"ls {TENANT}; cat {TENANT}/key") == f"key\n{end}"
         if node.status()["passthrough"]:
             assert client("cat <&3") == end
+
+
+def test_nothing_is_written_below_the_mount_while_it_is_away(podman, node):
+    podman("stop", start_mount(podman, node))
+    with pytest.raises(PermissionError):
+        (node.mount / "team-a/model").mkdir(parents=True)
 
 
 def test_the_drivers_container_reaches_the_mount(podman, node):

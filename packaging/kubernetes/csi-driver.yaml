@@ -152,4 +152,4 @@ spec:
         - {name: socket, hostPath: {path: /var/lib/kubelet/plugins/csi.fencefs, type: DirectoryOrCreate}}
         - {name: registration, hostPath: {path: /var/lib/kubelet/plugins_registry, type: Directory}}
         - {name: pods, hostPath: {path: /var/lib/kubelet/pods, type: Directory}}
-        - {name: fencefs, hostPath: {path: /var/lib/fencefs, type: DirectoryOrCreate}}
+        - {name: fencefs, hostPath: {path: /var/lib/fencefs, type: Directory}}

@@ -1,6 +1,6 @@
 # A mount on every node that has the label fencefs=yes: the store is /var/lib/fencefs/store of the node, the mount
-# /var/lib/fencefs/mnt, seen by the node and by each pod that mounts it with propagation. Give /var/lib/fencefs a disk of
-# its own where you can.
+# /var/lib/fencefs/mnt, seen by the node and by each pod that mounts it with propagation. Mount the cache's drive at
+# /var/lib/fencefs, then run `mkdir /var/lib/fencefs/store`: the pod waits for that directory, and so for the drive.
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -65,8 +65,10 @@ spec:
             - --take-over
             - --watchdog=20s
             - --make-mountpoint
+            - --seal-mountpoint
+            # For a disk that kubelet uses too: it evicts pods below 10 % (nodefs) and 15 % (imagefs) of free space.
+            # On a drive of its own, delete both lines.
             - --size=80%
-            # kubelet evicts pods below 10 % (nodefs) and 15 % (imagefs).
             - --min-free=20%
             - --direct-io=native
             - --allow-other
@@ -92,9 +94,10 @@ spec:
             timeoutSeconds: 2
             failureThreshold: 43200
           # The last resort, after five minutes: the supervisor replaces a frozen daemon without ending the mount.
+          # Not `status`, which fails with the disk: a restart repairs no disk.
           livenessProbe:
             exec:
-              command: ["fencefs", "status", "/srv/fencefs/mnt", "--json"]
+              command: ["fencefs", "quota", "/srv/fencefs/mnt"]
             periodSeconds: 30
             timeoutSeconds: 15
             failureThreshold: 10
@@ -106,6 +109,10 @@ spec:
             - name: fencefs
               mountPath: /srv/fencefs
               mountPropagation: Bidirectional
+            # Unused, but kubelet checks only the volumes that a container mounts.
+            - name: drive
+              mountPath: /drive
+              readOnly: true
       volumes:
         - name: fuse
           hostPath:
@@ -114,4 +121,8 @@ spec:
         - name: fencefs
           hostPath:
             path: /var/lib/fencefs
-            type: DirectoryOrCreate
+            type: Directory
+        - name: drive
+          hostPath:
+            path: /var/lib/fencefs/store
+            type: Directory
