@@ -42,9 +42,19 @@ impl Tenant {
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct StoreStatus {
+    #[serde(default)]
+    state: String,
     pub(crate) quota_bytes: u64,
     /// Sorted by name.
     pub(crate) tenants: Vec<Tenant>,
+}
+
+impl StoreStatus {
+    /// Why no volume of this node takes values until an operator acts.
+    pub(crate) fn fault(&self) -> Option<String> {
+        (self.state == "disk_failed")
+            .then(|| "the disk of the node's fencefs store has failed: see `fencefs status`".to_owned())
+    }
 }
 
 /// The mount, opened for one call. All paths are relative to `root`, so an unmount cannot redirect them to the disk below.

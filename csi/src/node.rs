@@ -153,7 +153,10 @@ pub(crate) fn stats(
             let dead = mount.is_superseded_by(&cache.mount).then(|| {
                 "the node's fencefs mount was replaced, and the volume is not mounted again yet".to_owned()
             });
-            (usage(tenant, cache.status.quota_bytes), dead.or_else(|| tenant.fault()))
+            (
+                usage(tenant, cache.status.quota_bytes),
+                dead.or_else(|| cache.status.fault()).or_else(|| tenant.fault()),
+            )
         }
         // kubelet discards a response that has no usage, and the condition with it.
         Err(e) => (vec![measure(Unit::Bytes, 0, 0)], Some(e.message().to_owned())),
