@@ -1,11 +1,9 @@
-"""Several processes or threads that begin together."""
+"""Several processes that begin together."""
 
 import mmap
 import os
-import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 
@@ -45,19 +43,3 @@ def seconds_together(clients: int, keys: int, operation: Callable[[int], Any]) -
             operation(key)
 
     return together(clients, share)
-
-
-def seconds_in_threads(threads: int, keys: int, operation: Callable[[int, int], Any]) -> float:
-    """As `seconds_together`, with threads; the operation gets the thread's number and the key's."""
-    gate = threading.Barrier(threads)
-
-    def share(thread: int) -> tuple[float, float]:
-        gate.wait()
-        begun = time.perf_counter()
-        for key in range(thread, keys, threads):
-            operation(thread, key)
-        return begun, time.perf_counter()
-
-    with ThreadPoolExecutor(threads) as pool:
-        starts, ends = zip(*pool.map(share, range(threads)))
-    return float(max(ends) - min(starts))

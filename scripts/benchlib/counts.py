@@ -28,10 +28,10 @@ SPIN = "ppoll"
 TOLERANCE = 1.15
 
 
-def count(events: list[Event], operations: int) -> dict[str, dict[str, float]]:
+def count(events: list[Event], operations: int, least: float = 0.1) -> dict[str, dict[str, float]]:
     requests = Counter(found[1] for event in events if (found := re.match(r"fuse_request_send: .*\(FUSE_(\w+)\)", event.text)))
     calls = Counter(name for event, name, _ in spans(events, *CALL) if event.of_daemon and name != SPIN)
-    return {what: {name: round(n / operations, 1) for name, n in counted.most_common() if n >= operations / 10}
+    return {what: {name: round(n / operations, 2) for name, n in counted.most_common() if n >= operations * least}
             for what, counted in (("requests", requests), ("system calls", calls))}
 
 
@@ -61,7 +61,7 @@ def worse(before: dict[str, Any], now: dict[str, Any]) -> tuple[list[str], int]:
 
 def count_table(counts: dict[str, dict[str, dict[str, float]]]) -> str:
     rows = [[row, *(f"{sum(of.values()):.1f}" for of in counted.values()),
-             *(", ".join(f"{name} {n:g}" for name, n in of.items()) for of in counted.values())] for row, counted in counts.items()]
+             *(", ".join(f"{name} {round(n, 1):g}" for name, n in of.items()) for of in counted.values())] for row, counted in counts.items()]
     return markdown_table(["operation", "requests", "system calls", "which requests", "which system calls"], rows, text_columns=2)
 
 

@@ -1,247 +1,202 @@
 """Puts and gets as the engines make them, on fencefs and on the ext4 below it (the part `engines`)."""
 
 import argparse
-import mmap
 import os
 import random
 import re
 import shutil
+import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
 
-from benchlib import peers, plot
-from benchlib.clients import seconds_in_threads, seconds_together
-from benchlib.devices import Device, Devices, ResidentDevice, drop_caches, passthrough_of, run
-from benchlib.figures import Rounds, record, summed_up
-from benchlib.operations import PAUSE_SECONDS
-from benchlib.page import about, markdown_table
-from benchlib.processes import processor_seconds
-from benchlib.shapes import LMCACHE, SGLANG, VLLM, Backend, aligned
-from benchlib.slow_disk import READ_US, SlowDevice
-from benchlib.targets import DIRECT, FULL
+from benchlib import counts, engine_mounts, engine_page
+from benchlib.devices import drop_caches, run
+from benchlib.engine_clients import Engine, Library, Took, build_library
+from benchlib.engine_mounts import Place
+from benchlib.engine_page import FULL_MIB, MOST_KEYS, STANDING_KEYS
+from benchlib.engine_rows import FENCEFS, FLOOR, MEMORY, MERGERFS, OTHER, PLAIN, REAL, ROWS, SLOW, Row
+from benchlib.figures import read_json, record, summed_up
+from benchlib.page import about, first_line
+from benchlib.processes import event_loop_seconds, processor_seconds
+from benchlib.shapes import FS_NATIVE
+from benchlib.trace import traced
 
-SIZES_KIB = (128, 2048, 8192)
-MOST_KEYS = 480
-# Many times what 8 writers have in flight, or their temporary files would be evicted.
-FULL_MIB = 256
-IMAGE_BYTES = 4 << 30
-# With the small journal that an image gets by default, puts would wait for checkpoints.
-JOURNAL = ("-J", "size=256")
+# For what a turn has left to do in the background.
+PAUSE_SECONDS = 0.05
+# A full store is between its watermarks, 95 and 97 %.
+FULL_SHARE = 0.96
+TABLES = ("rows", "processor", "event loop")
 
-def size_name(kib: int) -> str:
-    return f"{kib >> 10} MiB" if kib >= 1024 else f"{kib} KiB"
 
-class Row(NamedTuple):
-    backend: Backend
-    operation: str
-    kib: int
-    workers: int
-    in_processes: bool = False
+def keys_a_round(row: Row, round_mib: int) -> int:
+    mib = round_mib // 2 if row.disk == SLOW else round_mib
+    most = MOST_KEYS // 4 if row.disk == SLOW and row.threads == 1 else MOST_KEYS
+    return max(row.threads, min(most, (mib << 10) // row.kib))
 
-    def __str__(self) -> str:
-        workers = "processes" if self.in_processes else "threads" if self.workers > 1 else "thread"
-        return f"{self.backend.name} {self.operation} {size_name(self.kib)}, {self.workers} {workers}"
 
-# Each put, with the get that reads its values back.
-WARM: dict[Row, Row | None] = {
-    **{Row(VLLM, "put", kib, 8): Row(VLLM, "get", kib, 8) for kib in SIZES_KIB},
-    **{Row(SGLANG, "put", kib, 8): Row(SGLANG, "get", kib, 1) for kib in SIZES_KIB},
-    **{Row(SGLANG, "put", kib, 8, in_processes=True): None for kib in (64, 128)},
-}
-COLD = [
-    *(Row(VLLM, "cold get", kib, 16) for kib in SIZES_KIB),
-    *(Row(SGLANG, "cold get", kib, 1) for kib in SIZES_KIB),
-    *(Row(LMCACHE, "cold get", 2048, workers) for workers in (1, 16)),
-]
-ROWS = [*WARM, *filter(None, WARM.values()), *COLD]
+@contextmanager
+def busy_processes(count: int) -> Iterator[None]:
+    with ExitStack() as undo:
+        for _ in range(count):
+            undo.callback(undo.enter_context(subprocess.Popen(["sh", "-c", "while :; do :; done"])).kill)
+        yield
 
-class Place(NamedTuple):
-    directory: str
-    daemon: int | None = None
 
-class Bench:
-    """Times rows, and collects microseconds a value: elapsed, and of the daemon's processor time."""
+def touch_page_cache(directory: str, mib: int) -> None:
+    """Writes and deletes a file. In a virtual machine, memory that was free for a while is several times slower at its first use."""
+    with tempfile.TemporaryFile(dir=directory, buffering=0) as scratch:
+        block = bytes(1 << 20)
+        for _ in range(mib):
+            scratch.write(block)
 
-    def __init__(self, args: argparse.Namespace) -> None:
-        self.args = args
-        self.rng = random.Random(args.seed)
-        self.values = {row.kib: aligned(os.urandom(row.kib << 10)) for row in ROWS if row.operation == "put"}
-        self.elapsed: Rounds = {}
-        self.processor: Rounds = {}
 
-    def is_wanted(self, row: Row | None) -> bool:
-        return row is not None and re.search(self.args.rows or "", str(row)) is not None
+class Column:
+    """One row's work in one place."""
 
-    def shuffled(self, places: dict[str, Place]) -> list[tuple[str, Place]]:
-        return self.rng.sample(list(places.items()), len(places))
-
-    def keys_a_round(self, row: Row) -> int:
-        mib = self.args.round_mib // 2 if row in COLD else self.args.round_mib
-        return max(row.workers, min(MOST_KEYS, (mib << 10) // row.kib))
-
-    def new_paths(self, backend: Backend, top: str, count: int) -> list[str]:
-        os.makedirs(top, exist_ok=True)
-        return [backend.path(top, self.rng.randbytes(32).hex()) for _ in range(count)]
-
-    def work(self, row: Row, paths: list[str]) -> float:
-        """Seconds that the row's workers take for these keys."""
-        value = self.values[row.kib]
-        if row.in_processes:
-            return seconds_together(row.workers, len(paths), lambda n: row.backend.put(paths[n], value))
+    def __init__(self, row: Row, name: str, on: str, args: argparse.Namespace, undo: ExitStack) -> None:
+        self.row, self.on, self.keys = row, on, keys_a_round(row, args.round_mib)
+        self.evicts = row.is_full and row.operation == "put"
+        self.place: Place = engine_mounts.mount(name, on, FULL_MIB if self.evicts else None, args, undo)
+        directory, rng = self.place.directory, random.Random(args.seed)
+        is_library = row.backend == FS_NATIVE and name != PLAIN
+        self.client = Library(row, directory, rng, args, undo) if is_library else Engine(row, directory, rng)
         if row.operation == "put":
-            return seconds_in_threads(row.workers, len(paths), lambda _, n: row.backend.put(paths[n], value))
-        buffers: list[mmap.mmap] = [aligned(bytes(len(value))) for _ in range(row.workers)]
-        took = seconds_in_threads(row.workers, len(paths), lambda worker, n: row.backend.get(paths[n], buffers[worker]))
-        if buffers[0][:] != value[:]:
-            sys.exit(f"bench: {row}: wrong bytes near {paths[0]}")
+            Engine(row._replace(kib=4), directory, rng).put(STANDING_KEYS)
+            if self.evicts:
+                self.client.put((FULL_MIB << 10) // row.kib)
+        else:
+            self.client.put(self.keys)
+            run("sync", "-f", on)
+            if self.place.is_fencefs:
+                self.shrink_quota(args.binary)
+
+    def shrink_quota(self, binary: str) -> None:
+        """Makes the store full, with no value evicted."""
+        space = os.statvfs(self.place.mountpoint)
+        used_kib = (space.f_blocks - space.f_bfree) * space.f_frsize >> 10
+        run(binary, "quota", self.place.mountpoint, f"{int(used_kib / FULL_SHARE)}KiB", stdout=subprocess.DEVNULL)
+
+    def prepare(self) -> None:
+        if self.row.disk == SLOW:
+            drop_caches()
+        elif self.row.operation == "put":
+            if not self.evicts and self.client.stored:
+                self.client.delete_all()
+            run("sync", "-f", self.on)
+        time.sleep(PAUSE_SECONDS)
+        if self.row.operation == "put" and not self.row.backend.flags & os.O_DIRECT:
+            touch_page_cache(self.on, self.keys * self.row.kib >> 10)
+
+    def work(self) -> Took:
+        if self.row.operation == "get":
+            return self.client.get_all()
+        took = self.client.put_and_evict(self.keys) if self.evicts and not self.place.is_fencefs else self.client.put(self.keys)
+        if self.row.disk == REAL:
+            begun = time.perf_counter()
+            run("sync", "-f", self.on)
+            took = took._replace(seconds=took.seconds + time.perf_counter() - begun)
         return took
 
-    def time(self, row: Row, name: str, place: Place, paths: list[str]) -> None:
-        time.sleep(PAUSE_SECONDS)
-        before = processor_seconds(place.daemon) if place.daemon else 0
-        took = self.work(row, paths)
-        if not self.is_wanted(row):
-            return
-        self.elapsed.setdefault(str(row), {}).setdefault(name, []).append(took / len(paths) * 1e6)
-        if place.daemon:
-            used = processor_seconds(place.daemon) - before
-            self.processor.setdefault(str(row), {}).setdefault(name, []).append(used / len(paths) * 1e6)
+    def server_seconds(self) -> tuple[float, float]:
+        """The processor time of the server, and of its event loops."""
+        server = self.place.server
+        return (processor_seconds(server), event_loop_seconds(server)) if server else (0, 0)
 
-    def rounds(self, what: str, one_round: Callable[[], None]) -> None:
-        for number in range(self.args.rounds):
-            begun = time.monotonic()
-            one_round()
-            print(f"engines: {what} round {number + 1} of {self.args.rounds} took {time.monotonic() - begun:.0f} s", file=sys.stderr)
+    def turn(self) -> dict[str, float]:
+        """Microseconds a value, for each of `TABLES`."""
+        self.prepare()
+        with busy_processes(self.row.busy_processes):
+            before = self.server_seconds()
+            took = self.work()
+            server, loops = (now - earlier for now, earlier in zip(self.server_seconds(), before, strict=True))
+        figures = (took.seconds, took.processor_seconds + server, loops)
+        return {table: seconds / self.keys * 1e6 for table, seconds in zip(TABLES, figures, strict=True)}
 
-def common_places(device: Device) -> dict[str, Place]:
-    return {"native": Place(device.native), "fencefs": Place(device.targets()["fencefs"], device.daemon())}
+    def count(self) -> dict[str, dict[str, float]]:
+        assert self.place.server
+        self.prepare()
+        return counts.count(traced(self.place.server, ["syscalls", "fuse/fuse_request_send"], self.work), self.keys, least=0.01)
 
-def warm_places(bench: Bench, device: Device, puts: list[Row], there: dict[str, peers.Peer]) -> dict[Row, dict[str, Place]]:
-    """Mounts what each put runs on. There is a full store for each size, so that a put evicts one value."""
-    # A program from before this option has the default only.
-    has_option = "--direct-io" in run(device.binary, "mount", "--help", capture_output=True).stdout
-    direct_io = ["--direct-io", "native"] if has_option else []
-    direct = {DIRECT: Place(*device.add_store("direct", *direct_io))} if has_option else {}
-    for peer in there.values():
-        device.add_peer(peer, lambda _: None)
-    full = {}
-    for kib in {put.kib for put in puts if not put.in_processes}:
-        full[kib] = Place(*device.add_store(f"full{kib}", "--size", f"{FULL_MIB}MiB", *direct_io))
-        bench.work(Row(SGLANG, "put", kib, 1), bench.new_paths(SGLANG, full[kib].directory, (FULL_MIB << 10) // kib))
-    places = {put: common_places(device) for put in puts}
-    for put, of_put in places.items():
-        if put.in_processes:
-            of_put |= {name: Place(device.targets()[name]) for name in there}
-        else:
-            of_put |= (direct if put.backend.flags & os.O_DIRECT else {}) | {FULL: full[put.kib]}
-    return places
 
-def measure_warm(bench: Bench, device: Device, puts: list[Row], there: dict[str, peers.Peer]) -> None:
-    places = warm_places(bench, device, puts, there)
-
-    def one_round() -> None:
-        for put in puts:
-            get = WARM[put]
-            for name, place in bench.shuffled(places[put]):
-                top = os.path.join(place.directory, put.backend.name)
-                paths = bench.new_paths(put.backend, top, bench.keys_a_round(put))
-                run("sync", "-f", device.mnt)
-                bench.time(put, name, place, paths)
-                if name == FULL:
-                    continue
-                if get and bench.is_wanted(get):
-                    bench.time(get, name, place, paths)
-                shutil.rmtree(top)
-
-    # The first round makes the stores' shard directories, and does not count.
-    one_round()
-    bench.elapsed.clear()
-    bench.processor.clear()
-    bench.rounds("warm", one_round)
-
-def measure_cold(bench: Bench, device: Device, rows: list[Row]) -> None:
-    places = common_places(device)
-    paths: dict[tuple[Backend, int, str], list[str]] = {}
-    for row in reversed(rows):
-        for name, place in places.items():
-            if (row.backend, row.kib, name) not in paths:
-                made = bench.new_paths(row.backend, f"{place.directory}/{row.backend.name}{row.kib}", bench.keys_a_round(row))
-                paths[row.backend, row.kib, name] = made
-                bench.work(row._replace(operation="put", workers=1), made)
-                # The first read changes the access time; later ones leave the inode clean.
-                bench.work(row, made)
-    # The journal pins changed metadata in memory until a checkpoint, which a freeze forces.
+def checkpoint_journal(mountpoint: str) -> None:
+    """The journal pins changed metadata in memory until a checkpoint, which a freeze forces."""
     try:
-        run("fsfreeze", "--freeze", device.mnt)
+        run("fsfreeze", "--freeze", mountpoint)
     finally:
-        run("fsfreeze", "--unfreeze", device.mnt)
+        run("fsfreeze", "--unfreeze", mountpoint)
 
-    def one_round() -> None:
-        for row in rows:
-            for name, place in bench.shuffled(places):
-                drop_caches()
-                bench.time(row, name, place, paths[row.backend, row.kib, name])
 
-    bench.rounds("cold", one_round)
+def measure(row: Row, on: str, args: argparse.Namespace, measured: dict[str, Any]) -> None:
+    """Adds one row to `measured`."""
+    with ExitStack() as undo:
+        columns: dict[str, Column] = {}
+        for name in [*row.columns, *([OTHER] if args.against else [])]:
+            if (name == MERGERFS and not shutil.which("mergerfs")) or (name == FLOOR and not columns[FENCEFS].place.has_passthrough()):
+                print(f"bench: no column for {name}: mergerfs needs its package, and bare FUSE needs passthrough", file=sys.stderr)
+            else:
+                columns[name] = Column(row, name, on, args, undo)
+        # The first turn does not count. It changes the values' access times, which later reads leave alone.
+        for column in columns.values():
+            column.turn()
+        if row.disk == SLOW:
+            checkpoint_journal(on)
+        rng, rounds = random.Random(f"{args.seed} {row}"), dict[str, dict[str, list[float]]]()
+        for _ in range(args.rounds):
+            for name in rng.sample(list(columns), len(columns)):
+                for table, figure in columns[name].turn().items():
+                    rounds.setdefault(table, {}).setdefault(name, []).append(figure)
+        for table, figures in summed_up(rounds).items():
+            measured[table][str(row)] = figures
+        measured["about"] = about(args, columns[FENCEFS].place.has_passthrough(), names="")
+        if row.is_counted and not args.no_counts:
+            counted = {name: column.count() for name, column in columns.items() if name in engine_page.COUNTED}
+            measured["counts"][str(row)] = counted
 
-def table(measured: dict[str, Any]) -> str:
-    rows = measured["rows"]
-    columns = [name for name in ("fencefs", DIRECT, FULL, *peers.NAMES) if any(name in of for of in rows.values())]
-    lines = [[row, f"{of['native'][0]:,.0f}", *(f"{of[name][0] / of['native'][0]:.2f}" if name in of else "" for name in columns),
-              f"{measured['processor'][row]['fencefs'][0]:,.0f}"] for row, of in rows.items()]
-    return markdown_table(["work", "ext4, us a value", *columns, "daemon, us a value"], lines)
 
-def method(measured: dict[str, Any], command: str) -> str:
-    return f"""- **vLLM** (`fs` tier): O_DIRECT, in 4,096 x 256 directories. The tree is young, so most puts make two of them.
-- **SGLang** (`file`, `fast_file`): buffered, in one directory. A get that is not cold is served from the page cache.
-- **LMCache** (`fs_native` with O_DIRECT): one directory.
-- A put is a look-up, a temporary file, one write, close and rename. Names have 64 digits and the engine's prefix or suffix.
-- The full store has `--direct-io native` and a quota of {FULL_MIB} MiB, so that each put evicts.
-- Cold gets read a simulated disk with {READ_US / 1000:g} ms a request, after the caches were dropped.
-  All else runs on a loop image in memory.
-- Median of {measured["rounds"]} rounds, all mounts interleaved in a shuffled order (seed {measured["seed"]}).
-  A round puts {measured["round_mib"]} MiB or {MOST_KEYS} values, whichever is less; a cold one reads half as many MiB.
-  Command: `{command}`.
-{measured["about"]}
-- peers: {"; ".join(measured["peers"]) or "none"}"""
-
-def section(measured: dict[str, Any], plot_name: str) -> str:
-    command = f"scripts/bench --parts engines --rounds {measured['rounds']} --round-mib {measured['round_mib']}"
-    return f"""Time as a multiple of plain ext4's on the same device; less is better.
-The last column is the processor time of the daemon with default options.
-
-{table(measured)}
-
-{method(measured, command)}
-
-![The table as bars]({plot_name})
-"""
-
-def run_engines(args: argparse.Namespace) -> str:
-    bench = Bench(args)
-    puts = [put for put, get in WARM.items() if bench.is_wanted(put) or bench.is_wanted(get)]
-    cold = list(filter(bench.is_wanted, COLD))
-    if not puts and not cold:
-        sys.exit("bench: --rows matches none of these:\n" + "\n".join(map(str, ROWS)))
-    there = peers.found(args) if any(put.in_processes for put in puts) else {}
-    load = f"\n- load of the machine before: {os.getloadavg()[0]:.1f}"
-    if puts:
-        with Devices(["ext4"], args, IMAGE_BYTES, JOURNAL, ResidentDevice) as [device]:
-            measure_warm(bench, device, puts, there)
-            machine = about(args, passthrough_of(device), names="")
-    if cold:
-        with Devices(["ext4"], args, IMAGE_BYTES, JOURNAL, SlowDevice) as [device]:
-            measure_cold(bench, device, cold)
-            machine = about(args, passthrough_of(device), names="")
-    elapsed = summed_up(bench.elapsed)
-    measured = {
-        "about": machine + load, "rounds": args.rounds, "seed": args.seed, "round_mib": args.round_mib,
-        "peers": [peer.version for peer in there.values()],
-        "rows": {str(row): elapsed[str(row)] for row in ROWS if str(row) in elapsed}, "processor": summed_up(bench.processor),
+def begin(args: argparse.Namespace) -> tuple[dict[str, Any], list[Row]]:
+    """The figures that a run begins with, and the rows that it measures."""
+    method = {"rounds": args.rounds, "seed": args.seed, "round_mib": args.round_mib, "options": engine_mounts.options_of(args.binary)}
+    measured: dict[str, Any] = {**method} | {table: {} for table in (*TABLES, "counts")} | {
+        "load": os.getloadavg()[0],
+        "mergerfs": first_line("mergerfs", "--version").replace(" version:", ""),
+        "real disk": first_line("findmnt", "-no", "FSTYPE", "-T", args.disk),
     }
+    if args.resume:
+        measured = read_json(args.baseline).get("engines", {}).get("ext4", {})
+        if any(measured.get(name) != value for name, value in method.items()):
+            sys.exit(f"bench: --resume: {args.baseline} has no run with these rounds, sizes and options")
+    rows = [row for row in ROWS if (re.search(args.rows, str(row)) if args.rows else str(row) not in measured["rows"])]
+    if args.rows and not rows:
+        sys.exit("bench: --rows matches none of these:\n" + "\n".join(map(str, ROWS)))
+    return measured, rows
+
+
+def run_engines(args: argparse.Namespace, save: Callable[[str], None]) -> str:
+    """Calls `save` with the section after each row. A row that fails is added to `args.failed`, and the others go on."""
+    measured, rows = begin(args)
+    if args.library is None and any(row.backend == FS_NATIVE for row in rows):
+        args.library = build_library()
+    for kind in (MEMORY, REAL, SLOW):
+        if not any(row.disk == kind for row in rows):
+            continue
+        with engine_mounts.disk(kind, args) as on:
+            for row in (row for row in rows if row.disk == kind):
+                begun = time.monotonic()
+                try:
+                    measure(row, on, args, measured)
+                except (OSError, subprocess.SubprocessError) as e:
+                    args.failed.append(f"{row}: {e}")
+                    print(f"bench: FAILED: {args.failed[-1]}", file=sys.stderr)
+                finally:
+                    if str(row) in measured["rows"]:
+                        record(args, "engines", measured)
+                        save(engine_page.section(measured))
+                        print(f"{time.monotonic() - begun:3.0f} s  {engine_page.progress(measured, row)}", file=sys.stderr)
+    if not measured["rows"]:
+        sys.exit("bench: no row of engines was measured")
     record(args, "engines", measured)
-    if args.output != "-" and not args.check:
-        plot.draw(measured["rows"], args.plot)
-    return section(measured, os.path.relpath(args.plot, os.path.dirname(os.path.abspath(args.output))))
+    return engine_page.section(measured)

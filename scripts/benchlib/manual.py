@@ -1,63 +1,73 @@
-"""Fills the marked blocks of docs/performance.md and README.md with the figures of one run."""
+"""Fills the marked blocks of docs/performance.md and README.md with measured figures."""
 
 import os
+import re
 from collections.abc import Mapping
-from typing import Any
 
-from benchlib import engines
-from benchlib.page import markdown_table
-from benchlib.shapes import LMCACHE, SGLANG, VLLM
-from benchlib.targets import DIRECT, FULL
+from benchlib import engine_page
+from benchlib.engine_page import Measured, cell, ratio
+from benchlib.engine_rows import COPYING, FENCEFS, HEADLINE, MANUAL, PLAIN, SIZES_KIB, Row, size_name
+from benchlib.page import HEADINGS, markdown_table
 
-Row = engines.Row
+SIZES = [size_name(kib) for kib in SIZES_KIB]
 
-# The summary's lines: a row of the part `engines` at any size, and which of its mounts.
-SUMMARY = {
-    "vLLM cold get, 16 threads": (Row(VLLM, "cold get", 0, 16), "fencefs"),
-    "SGLang cold get, 1 thread": (Row(SGLANG, "cold get", 0, 1), "fencefs"),
-    "LMCache cold get, 16 threads": (Row(LMCACHE, "cold get", 0, 16), "fencefs"),
-    "vLLM get, 8 threads": (Row(VLLM, "get", 0, 8), "fencefs"),
-    "SGLang get from the page cache, 1 thread": (Row(SGLANG, "get", 0, 1), "fencefs"),
-    "vLLM put, 8 threads": (Row(VLLM, "put", 0, 8), "fencefs"),
-    "the same with `--direct-io native`": (Row(VLLM, "put", 0, 8), DIRECT),
-    "the same into a full store": (Row(VLLM, "put", 0, 8), FULL),
-    "SGLang put, 8 threads": (Row(SGLANG, "put", 0, 8), "fencefs"),
-}
-MACHINE_LINES = ("- machine:", "- kernel:", "- versions:", "- passthrough:")
 
-def summary(measured: dict[str, Any]) -> str:
-    def cell(row: Row, mount: str) -> str:
-        figures = measured["rows"].get(str(row), {})
-        if mount not in figures:
-            return ""
-        plain = figures["native"][0]
-        return f"**{figures[mount][0] / plain:.2f}** ({plain / 1000:.2f} ms)"
+def summary(measured: Measured) -> str:
+    def figures(row: Row) -> str:
+        plain = measured["rows"][str(row)][PLAIN][0]
+        return f"**{cell(ratio(measured, row, FENCEFS))}** / {cell(ratio(measured, row, COPYING))} ({plain / 1000:.2f} ms)"
 
-    lines = [[label, *(cell(row._replace(kib=kib), mount) for kib in engines.SIZES_KIB)] for label, (row, mount) in SUMMARY.items()]
-    return markdown_table(["Operation", *map(engines.size_name, engines.SIZES_KIB)], lines)
+    lines = [[str(row).replace(f" {size_name(0)}", ""), *(figures(row._replace(kib=kib)) for kib in SIZES_KIB)]
+             for rows in HEADLINE.values() for row in rows]
+    return markdown_table(["Operation", *SIZES], lines)
 
-def headline(measured: dict[str, Any]) -> str:
-    """The README's table: the range of each operation over the engines, on a mount with `--direct-io native`."""
 
-    def cell(operation: str, kib: int) -> str:
-        rows = [measured["rows"][str(row)] for row in engines.ROWS if (row.operation, row.kib) == (operation, kib)]
-        # The option changes nothing for buffered writers and for readers, so not every row has that mount.
-        ratios = [figures.get(DIRECT, figures["fencefs"])[0] / figures["native"][0] for figures in rows]
-        least, most = f"{min(ratios):.1f}", f"{max(ratios):.1f}"
-        return least if least == most else f"{least} to {most}"
+def headline(measured: Measured) -> str:
+    """The README's table: the range of each operation over the engines."""
 
-    operations = {"Get from a disk with 1 ms reads": "cold get", "Get from memory": "get", "Put into memory": "put"}
-    lines = [[label, *(cell(operation, kib) for kib in engines.SIZES_KIB)] for label, operation in operations.items()]
-    return markdown_table(["Value size", *map(engines.size_name, engines.SIZES_KIB)], lines)
+    def over_engines(rows: list[Row], kib: int, column: str) -> str:
+        ratios = sorted(ratio(measured, row._replace(kib=kib), column) or 0 for row in rows)
+        return " to ".join(dict.fromkeys(f"{figure:.1f}" for figure in ratios))
 
-def blocks(measured: dict[str, Any] | None, neighbours: str | None, command: str) -> dict[str, str]:
-    """The blocks that a run of `engines`, `neighbours` or both fills. No older figure stays beside a new summary."""
-    if measured is None:
-        return {} if neighbours is None else {"neighbours": f"From a separate run: `{command}`.\n\n{neighbours}"}
-    beside = "This run did not measure them: `scripts/bench --parts engines neighbours` does."
-    if neighbours is not None:
-        beside = "\n".join(line for line in neighbours.splitlines() if not line.startswith(MACHINE_LINES))
-    return {"headline": headline(measured), "summary": summary(measured), "method": engines.method(measured, command), "neighbours": beside}
+    lines = [[label if column == FENCEFS else f"the same {COPYING}", *(over_engines(rows, kib, column) for kib in SIZES_KIB)]
+             for label, rows in HEADLINE.items() for column in (FENCEFS, COPYING)]
+    kernel = re.findall(r"Linux \d+\.\d+", measured["about"])[0]
+    return markdown_table([f"Full store, {kernel}", *SIZES], lines)
+
+
+def is_complete(measured: Measured) -> bool:
+    return all(str(row) in measured["rows"] for row in MANUAL)
+
+
+def engine_blocks(measured: Measured) -> dict[str, str]:
+    return {"headline": headline(measured), "summary": summary(measured), "method": engine_page.method(measured)}
+
+
+def large_block(results: str) -> dict[str, str]:
+    """Starts, removals and memory, as the page of results has them from the last run of each part."""
+
+    def found(part: str, pattern: str) -> str:
+        return str(re.findall(pattern, results.partition(HEADINGS[part])[2].split("\n## ")[0])[0])
+
+    def median(label: str) -> str:
+        return found("recovery", label + r"\W+[\d.]+ / ([\d.]+)")
+
+    def line(part: str, what: str, result: str) -> list[str]:
+        return [what, result, found(part, r"versions: fencefs ([\w.]+)")]
+
+    keys, plain, fenced = found("clear", r"\| ([\d,]+ keys \| [\d.]+ \| [\d.]+)").split(" | ")
+    at_rest = int(found("memory", r"empty store \| ([\d,]+)").replace(",", "")) / 1024
+    a_key, records = found("memory", r"known to the kernel: (\d+)"), found("recovery", r"([\d,]+) records")
+    growth = max(map(float, re.findall(r"([\d.]+) \|$", found("growth", r"(?s)\| tenants.*"), re.MULTILINE)))
+    lines = [
+        line("recovery", f"Start with {records} keys, after a clean stop", f"{median('start after a clean stop, s')} s"),
+        line("recovery", "The same after a crash", f"{median('start after an unclean stop, s')} s"),
+        line("clear", f"`remove-all` of {keys}", f"{fenced} s; `rm -rf` and a sync on ext4 take {plain} s"),
+        line("memory", "The daemon's memory", f"{at_rest:.0f} MiB, plus {a_key} bytes and the name for each key"),
+        line("growth", "Ten times as many keys, tenants or open files", f"at most {growth:.2f} times the processor time per operation"),
+    ]
+    return {"large": markdown_table(["What", "Result", "Version"], lines, text_columns=2)}
+
 
 def filled(text: str, by_name: Mapping[str, str]) -> str:
     """Replaces what stands between `<!-- NAME -->` and `<!-- /NAME -->`."""
@@ -67,6 +77,7 @@ def filled(text: str, by_name: Mapping[str, str]) -> str:
         if end:
             text = f"{before}{begin}\n\n{block.strip()}\n\n{end}{after}"
     return text
+
 
 def write(root: str, by_name: Mapping[str, str]) -> None:
     for page in ("README.md", "docs/performance.md"):

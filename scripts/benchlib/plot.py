@@ -3,9 +3,9 @@
 import html
 import math
 
-from benchlib.targets import DIRECT, FULL
+from benchlib.engine_rows import COPYING, FENCEFS
 
-COLOURS = {"fencefs": "#0072b2", DIRECT: "#009e73", FULL: "#56b4e9", "passthrough_hp": "#e69f00", "mergerfs": "#999999"}
+COLOURS = {FENCEFS: "#0072b2", COPYING: "#e69f00"}
 LEAST, MOST = 0.4, 16
 MARKS = (0.5, 1, 1.5, 2, 3, 5, 10)
 LEFT, WIDTH, RIGHT, BAR, GAP, TOP = 230, 480, 40, 10, 6, 48
@@ -37,7 +37,7 @@ def draw(rows, path):
     width, height = LEFT + WIDTH + RIGHT, bottom + 22
     out = [f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" font-family="sans-serif" font-size="11">',
            f'<rect width="{width}" height="{height}" fill="white"/>',
-           '<text x="20" y="18" font-size="14">Time as a multiple of plain ext4, median of rounds (left is faster)</text>']
+           '<text x="20" y="18" font-size="14">A full store: time as a multiple of plain ext4 (left is faster)</text>']
     x = 20
     for name, colour in COLOURS.items():
         if any(name in figures for figures in rows.values()):

@@ -28,6 +28,12 @@ def threads_of(pid: int) -> list[int]:
     return [int(tid) for tid in os.listdir(f"/proc/{pid}/task")]
 
 
+def event_loop_seconds(pid: int) -> float:
+    """The processor time of a daemon's event loops."""
+    loops = [tid for tid in threads_of(pid) if proc_file(pid, f"task/{tid}/comm").startswith("fuser-")]
+    return sum(int(proc_file(pid, f"task/{tid}/schedstat").split()[0]) for tid in loops) / 1e9
+
+
 def serving(mountpoint: str) -> int:
     """The process that was started with this mount point as its last argument."""
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):

@@ -5,8 +5,8 @@ import os
 import tempfile
 from typing import Any
 
-from benchlib import counts, engines, figures, manual, neighbours, operations, peers, plot, targets, throughput, trace, values
-from benchlib.clients import seconds_in_threads, seconds_together
+from benchlib import counts, engine_page, engine_rows, figures, manual, neighbours, operations, peers, plot, targets, throughput, trace, values
+from benchlib.clients import seconds_together
 from benchlib.devices import ROOT
 from benchlib.page import page
 
@@ -61,41 +61,49 @@ def test_page():
         expect(figures.read_json(path) == {"cold": {}, "values": {"ext4": made_up(50)}}, "each part's figures are kept")
 
 
-def test_engines() -> None:
-    def measured(direct: float) -> dict[str, Any]:
-        rows = {str(row): {"native": [100, 100], "fencefs": [200, 200], targets.DIRECT: [direct, direct]} for row in engines.ROWS}
-        return {"about": "- machine: made up", "rounds": 7, "seed": 1, "round_mib": 8, "peers": [], "rows": rows, "processor": rows}
+def made_up_engines(fence: float) -> dict[str, Any]:
+    figures = {"native": 100, "fencefs": fence, engine_rows.COPYING: 300, engine_rows.MERGERFS: 200}
+    rows = {str(row): {name: [figures.get(name, 150)] * 2 for name in row.columns} for row in engine_rows.ROWS}
+    counted = {"fencefs": {"requests": {"LOOKUP": 3, "CREATE": 5}, "system calls": {"read": 8}}}
+    return {"about": "- kernel: Linux 6.1.0", "rounds": 7, "seed": 1, "round_mib": 8, "options": [], "load": 0, "mergerfs": "", "real disk": "",
+            "rows": rows, "processor": rows, "event loop": rows, "counts": {str(row): counted for row in engine_rows.ROWS if row.is_counted}}
 
-    row = "vLLM put 2 MiB, 8 threads"
-    expect(set(targets.engine_targets()) <= set(measured(1)["rows"]), "every target of the engines is a row's")
-    expect([targets.verdict(measured(n)["rows"], row)[1] for n in (139, 141)] == ["met", "met; NOT MET"], "each mode has its target")
-    expect(len(targets.verdicts({"ext4": measured(1)})) == len(targets.engine_targets()), "a verdict for each row with a target")
-    expect(len(targets.worse({"ext4": measured(100)}, {"ext4": measured(126)})[0]) == len(engines.ROWS), "--check sees each mode")
-    whole = page({"engines": engines.section(measured(140), "plot.svg")}, page({"cold": "old\n"}, ""))
-    expect(whole.index(f"| {row} | 100 | 2.00 | 1.40 | 200 |") < whole.index("old\n"), "the page leads with the engines' ratios")
+
+def test_engines() -> None:
+    def verdicts(measured: dict[str, Any], beginning: str) -> list[str]:
+        lines = (engine_page.verdict(measured, target) for target in engine_rows.TARGETS)
+        return [line[-1] for line in lines if line[0].startswith(beginning)]
+
+    expect(verdicts(made_up_engines(199), "SGLang put 2 MiB, 8 threads, with") == ["met"] * 2, "within 2 x ext4, and ahead of mergerfs")
+    expect(verdicts(made_up_engines(201), "SGLang put 2 MiB, 8 threads, with") == ["NOT MET"] * 2, "neither")
+    expect(verdicts(made_up_engines(100), "library put 128") == ["met", "NOT MET"], "8 requests are too many for the library")
+    expect([verdicts(made_up_engines(n), "vLLM cold get")[1] for n in (149, 151)] == ["NOT MET", "met"], "twice passthrough's processor time")
+    before, now = ({"ext4": made_up_engines(n)} for n in (100, 126))
+    expect(len(targets.worse(before, now)[0]) == len(engine_rows.ROWS), "--check sees each row")
+    partial = made_up_engines(140)
+    del partial["rows"]["vLLM put 2 MiB, 8 threads"], partial["rows"]["vLLM put 128 KiB, 8 threads, with room"]
+    section = engine_page.section(partial)
+    expect(section.count("not measured") == 1 and not manual.is_complete(partial), "an interrupted run has a page, and leaves the manual")
+    expect("| vLLM put 8 MiB, 8 threads | 100 | 1.40 | 3.00 |" in section, "a cell is a multiple of ext4's time")
     with tempfile.TemporaryDirectory() as scratch:
-        plot.draw(measured(140)["rows"], os.path.join(scratch, "plot.svg"))
+        plot.draw({str(row): made_up_engines(140)["rows"][str(row)] for row in engine_rows.MANUAL}, os.path.join(scratch, "plot.svg"))
         with open(os.path.join(scratch, "plot.svg"), encoding="ascii") as drawn:
-            expect(drawn.read().count("<rect") == 1 + 2 + 2 * len(engines.ROWS), "a bar for each figure")
+            expect(drawn.read().count("<rect") == 1 + 2 + 2 * len(engine_rows.MANUAL), "a bar for each figure")
 
 
 def test_manual() -> None:
-    rows = {str(row): {"native": [500, 500], "fencefs": [1000, 1000]} for row in engines.ROWS}
-    rows["vLLM put 2 MiB, 8 threads"][targets.DIRECT] = [700, 700]
-    measured = {"about": "- machine: made up", "rounds": 7, "seed": 1, "round_mib": 8, "peers": [], "rows": rows}
-    beside = "latencies\n- machine: made up"
-    both = manual.blocks(measured, beside, "COMMAND")
-    expect("| Put into memory | 2.0 | 1.4 to 2.0 | 2.0 |" in both["headline"], "the headline is the range over the engines")
-    expect("native` |  | **1.40** (0.50 ms) |  |" in both["summary"], "the summary has each figure under its size")
-    expect(both["neighbours"] == "latencies", "one run names its machine once")
-    expect("did not measure" in manual.blocks(measured, None, "")["neighbours"], "no older latencies stay beside a new summary")
-    expect(list(manual.blocks(None, beside, "")) == ["neighbours"], "latencies alone leave the summary")
-    pages = ""
-    for name in ("README.md", "docs/performance.md"):
+    def read(name: str) -> str:
         with open(os.path.join(ROOT, name), encoding="utf-8") as text:
-            pages += manual.filled(text.read(), both)
-    expect(all(block in pages for block in both.values()), "the manual has a place for each block")
-    expect(manual.filled(pages, both) == pages, "a second run replaces the first one's blocks")
+            return text.read()
+
+    measured = made_up_engines(200)
+    measured["rows"]["vLLM put 2 MiB, 8 threads"]["fencefs"] = [140, 140]
+    blocks = manual.engine_blocks(measured) | manual.large_block(read("scripts/benchlib/results.md"))
+    expect("| Put into memory | 2.0 | 1.4 to 2.0 | 2.0 |" in blocks["headline"], "the headline is the range over the engines")
+    expect("ms) | **1.40** / 3.00 (0.10 ms) | **2.00**" in blocks["summary"], "the summary has each figure under its size")
+    pages = "".join(manual.filled(read(name), blocks) for name in ("README.md", "docs/performance.md"))
+    expect(all(block in pages for block in blocks.values()), "the manual has a place for each block")
+    expect(manual.filled(pages, blocks) == pages, "a second run replaces the first one's blocks")
 
 
 def test_neighbours() -> None:
@@ -153,9 +161,6 @@ def test_clients():
     with tempfile.TemporaryDirectory() as scratch:
         took = seconds_together(3, 10, lambda key: os.mkdir(os.path.join(scratch, str(key))))
         expect(took > 0 and len(os.listdir(scratch)) == 10, "each key is some client's, and nobody else's")
-    done = []
-    seconds_in_threads(3, 10, lambda thread, key: done.append((key, thread)))
-    expect(sorted(done) == [(key, key % 3) for key in range(10)], "and so it is with threads")
     try:
         seconds_together(2, 2, lambda key: 1 // key)
     except OSError:

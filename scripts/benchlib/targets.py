@@ -4,6 +4,7 @@ import collections
 from typing import Any, NamedTuple
 
 from benchlib import peers
+from benchlib.engine_rows import COPYING, DEFAULTS
 from benchlib.operations import CLIENTS, SIZES, clients_row
 
 # How much a ratio to the native filesystem may grow from one run to the next.
@@ -13,12 +14,11 @@ KEYS = 400
 SYNCED_KEYS = 100
 ROUND_BYTES = 96 << 20
 FULL = "fencefs, full"
-DIRECT = "fencefs, --direct-io native"
 BETTER_PEER = "the better peer"
 CLEAR = "remove-all"
 
-Target = collections.namedtuple("Target", "text peer holds subject", defaults=["fencefs"])
-# `holds` is asked with the subject's figure, and the other's: the native one, the peer's, or that of one client.
+Target = collections.namedtuple("Target", "text peer holds")
+# `holds` is asked with fencefs's figure, and the other's: the native one, the peer's, or that of one client.
 
 
 def at_most(factor, text=None):
@@ -88,23 +88,6 @@ def throughput_targets() -> dict[str, list[Target]]:
     return {str(row): of for row, of in wanted.items()}
 
 
-def engine_targets() -> dict[str, list[Target]]:
-    def with_option(factor: float) -> Target:
-        return at_most(factor, f"with --direct-io native at most {factor:g} x native")._replace(subject=DIRECT)
-
-    wanted = {
-        "vLLM put 2 MiB, 8 threads": [at_most(2.0), with_option(1.4)],
-        "vLLM put 8 MiB, 8 threads": [at_most(1.6), with_option(1.15)],
-        "SGLang put 2 MiB, 8 threads": [at_most(1.5)],
-        "SGLang put 8 MiB, 8 threads": [at_most(1.1)],
-    }
-    wanted |= {f"vLLM get {size}, 8 threads": [at_most(1.1), with_option(1.1)] for size in ("2 MiB", "8 MiB")}
-    wanted |= {f"SGLang put {size}, 8 processes": [AHEAD_OF_BOTH] for size in ("64 KiB", "128 KiB")}
-    for backend, threads in (("vLLM", "16 threads"), ("SGLang", "1 thread"), ("LMCache", "1 thread"), ("LMCache", "16 threads")):
-        wanted[f"{backend} cold get 2 MiB, {threads}"] = [at_most(1.15)]
-    return wanted
-
-
 def targets():
     """{row: what it should be}, of the values part."""
     wanted = {
@@ -126,13 +109,13 @@ def targets():
 
 def verdict(rows, row, by_row=None):
     """The target of a row in words, and whether the medians meet it; each part of it by itself where they differ."""
-    by_row = by_row or engine_targets() | targets() | throughput_targets() | {CLEAR: [at_most(1, "not slower than rm -rf")]}
+    by_row = by_row or targets() | throughput_targets() | {CLEAR: [at_most(1, "not slower than rm -rf")]}
     wanted, figures = by_row.get(row, []), dict(rows[row])
     if all(name in figures for name in peers.NAMES):
         figures[BETTER_PEER] = min(figures[name] for name in peers.NAMES)
     said = []
     for target in wanted:
-        fence = figures.get(target.subject)
+        fence = figures.get("fencefs")
         other = rows.get(target.peer, {}).get("fencefs") if target.peer in rows else figures.get(target.peer)
         if fence is None or other is None:
             said.append("not compared")
@@ -162,7 +145,7 @@ def worse(before, now):
         old_rows = before.get(kind, {}).get("rows", {})
         for row, figures in measured["rows"].items():
             old = old_rows.get(row, {})
-            for name in ("fencefs", DIRECT, FULL):
+            for name in ("fencefs", COPYING, DEFAULTS, FULL):
                 if any(figure.get(target) is None for figure in (old, figures) for target in ("native", name)):
                     continue
                 compared += 1

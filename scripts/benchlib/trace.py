@@ -40,13 +40,13 @@ def traced(daemon: int, events: list[str], work: Callable[[], Any]) -> list[Even
 
         def configure(name: str, value: object) -> None:
             if not os.path.exists(os.path.join(instance, name)):
-                raise SystemExit(f"bench: this kernel's tracefs has no {name}; leave the part `counts` out with --parts")
+                raise SystemExit(f"bench: this kernel's tracefs has no {name}; leave the part `counts` out with --parts, and give --no-counts")
             with open(os.path.join(instance, name), "w", encoding="ascii") as setting:
                 setting.write(str(value))
 
         configure("tracing_on", 0)
         configure("buffer_size_kb", BUFFER_KIB)
-        configure("set_event_pid", " ".join(map(str, [os.getpid(), *threads_of(daemon)])))
+        configure("set_event_pid", " ".join(map(str, [*threads_of(os.getpid()), *threads_of(daemon)])))
         for name in ["options/event-fork", "options/record-tgid", *(f"events/{event}/enable" for event in events), "tracing_on"]:
             configure(name, 1)
         work()

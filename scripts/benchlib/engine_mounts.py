@@ -1,0 +1,86 @@
+"""Mounts what a column of the part `engines` runs on."""
+
+import argparse
+import functools
+import json
+import os
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import NamedTuple
+
+from benchlib import peers
+from benchlib.devices import Devices, ResidentDevice, daemon_of, run
+from benchlib.engine_clients import compiled
+from benchlib.engine_rows import COPYING, DEFAULTS, FLOOR, LIBRARY_PLAIN, MERGERFS, OPTIONS, OTHER, PLAIN, REAL, SLOW
+from benchlib.processes import serving
+from benchlib.slow_disk import SlowDevice
+
+IMAGE_BYTES = 4 << 30
+# With the small journal that an image gets by default, puts would wait for checkpoints.
+JOURNAL = ("-J", "size=256")
+
+
+class Place(NamedTuple):
+    directory: str
+    server: int | None = None
+    is_fencefs: bool = False
+
+    @property
+    def mountpoint(self) -> str:
+        return os.path.dirname(self.directory)
+
+    def has_passthrough(self) -> bool:
+        with open(os.path.join(self.mountpoint, ".fencefs", "status"), encoding="utf-8") as status:
+            return bool(json.load(status)["passthrough"])
+
+
+@contextmanager
+def disk(kind: str, args: argparse.Namespace) -> Iterator[str]:
+    """A directory on a disk of this kind."""
+    if kind == REAL:
+        yield args.disk
+    else:
+        with Devices(["ext4"], args, IMAGE_BYTES, JOURNAL, SlowDevice if kind == SLOW else ResidentDevice) as [device]:
+            yield device.mnt
+
+
+@functools.cache
+def options_of(binary: str) -> list[str]:
+    """The README's options, as far as this version has them."""
+    known = run(binary, "mount", "--help", capture_output=True).stdout
+    return [word for word in OPTIONS if not word.startswith("--") or word in known]
+
+
+def unmount_and_delete(base: str, mountpoint: str, binary: str | None) -> None:
+    if binary:
+        # It returns when the store is closed.
+        subprocess.run([binary, "umount", mountpoint], check=False, timeout=120)
+    subprocess.run(["umount", "--lazy", "--quiet", mountpoint], check=False, stderr=subprocess.DEVNULL, timeout=60)
+    shutil.rmtree(base)
+
+
+def mount(column: str, on: str, quota_mib: int | None, args: argparse.Namespace, undo: ExitStack) -> Place:
+    """A new place below `on`. All are equally deep, since a path is looked up name by name."""
+    base = tempfile.mkdtemp(prefix="fencefs-bench-", dir=on)
+    source, mountpoint = os.path.join(base, "source"), os.path.join(base, "mount")
+    directory = os.path.join(mountpoint, "default")
+    binary = None if column in (PLAIN, LIBRARY_PLAIN, FLOOR, MERGERFS) else args.against if column == OTHER else args.binary
+    undo.callback(unmount_and_delete, base, mountpoint, binary)
+    os.mkdir(source)
+    os.mkdir(mountpoint)
+    if binary:
+        options = [] if column == DEFAULTS else options_of(binary) + (["--passthrough", "off"] if column == COPYING else [])
+        run(binary, "mount", source, mountpoint, *options, *(["--size", f"{quota_mib}MiB"] if quota_mib else []))
+        place = Place(directory, daemon_of(source), is_fencefs=True)
+    elif column in (FLOOR, MERGERFS):
+        run(*([compiled("floor")] if column == FLOOR else ["mergerfs", "-o", peers.MERGERFS_OPTIONS]), source, mountpoint)
+        place = Place(directory, serving(mountpoint))
+    else:
+        place = Place(directory)
+    os.makedirs(directory, exist_ok=True)
+    # A mount point stays in the kernel's cache, and so must a plain directory in its place.
+    undo.callback(os.close, os.open(mountpoint, os.O_PATH))
+    return place

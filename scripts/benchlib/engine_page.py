@@ -1,0 +1,123 @@
+"""The figures of the part `engines` as text."""
+
+from typing import Any
+
+from benchlib import peers
+from benchlib.engine_rows import COLUMNS, COPYING, DEFAULTS, FENCEFS, OTHER, PLAIN, ROWS, TARGETS, Row, Target
+from benchlib.page import markdown_table
+from benchlib.slow_disk import READ_US
+
+MOST_KEYS = 480
+# Many times what 8 writers have in flight, or their temporary files would be evicted.
+FULL_MIB = 256
+# Enough to make the store's shards, and in vLLM's layout over 1,024 directories, from where on new ones get no records.
+STANDING_KEYS = 1100
+COUNTED = (FENCEFS, DEFAULTS, OTHER)
+# Background requests, such as for the status, may add this much to a count.
+COUNT_SLACK = 0.05
+
+Measured = dict[str, Any]
+
+
+def ratio(measured: Measured, row: Row, column: str, against: str = PLAIN, table: str = "rows") -> float | None:
+    """Of two columns' medians, if both were measured."""
+    figures = measured[table].get(str(row), {})
+    return float(figures[column][0] / figures[against][0]) if column in figures and against in figures else None
+
+
+def cell(figure: float | None) -> str:
+    return "" if figure is None else f"{figure:.2f}"
+
+
+def progress(measured: Measured, row: Row) -> str:
+    ratios = [f"{name} {figure:.2f}" for name in COLUMNS if (figure := ratio(measured, row, name))]
+    return f"{row}: ext4 {measured['rows'][str(row)][PLAIN][0]:,.0f} us, {', '.join(ratios)}"
+
+
+def verdict(measured: Measured, target: Target) -> list[str]:
+    """A line of the table of targets."""
+    row, most, column, against, what = target
+    if what == "requests":
+        counted = measured["counts"].get(str(row), {}).get(column)
+        figure, limit = counted and sum(counted[what].values()), most + COUNT_SLACK
+    else:
+        figure, limit = ratio(measured, row, column, against, "rows" if what == "time" else "processor"), most
+        other = {PLAIN: "ext4", FENCEFS: "passthrough"}.get(against, against)
+        what = f"{what}{f' {column}' if column != FENCEFS else ''}, against {other}"
+    return [f"{row}: {what}", cell(figure), f"{most:g}", "not measured" if figure is None else "met" if figure <= limit else "NOT MET"]
+
+
+def targets(measured: Measured) -> str:
+    lines = [verdict(measured, target) for target in TARGETS]
+    return markdown_table(["figure", "measured", "at most", "target"], lines, text_columns=1)
+
+
+def times(measured: Measured, table: str) -> str:
+    rows = [row for row in ROWS if str(row) in measured[table]]
+    columns = [name for name in COLUMNS if any(name in measured[table][str(row)] for row in rows)]
+    lines = [[str(row), f"{measured[table][str(row)][PLAIN][0]:,.0f}",
+              *(cell(ratio(measured, row, name, table=table)) for name in columns)] for row in rows]
+    return markdown_table(["work", "ext4, us a value", *columns], lines)
+
+
+def event_loop(measured: Measured) -> str:
+    columns = (FENCEFS, COPYING, DEFAULTS)
+    lines = [[str(row), *(f"{figures[name][0]:,.0f}" if name in figures else "" for name in columns)]
+             for row in ROWS if (figures := measured["event loop"].get(str(row)))]
+    return markdown_table(["work", *columns], lines)
+
+
+def counts(measured: Measured) -> str:
+    lines = [[row if name == FENCEFS else f"{row}, {name}", *(f"{sum(of.values()):.1f}" for of in counted.values()),
+              *(", ".join(f"{call} {n:.1f}" for call, n in of.items() if n >= 0.05) for of in counted.values())]
+             for row, by_column in measured["counts"].items() for name, counted in by_column.items()]
+    return markdown_table(["work", "requests", "system calls", "which requests", "which system calls"], lines, text_columns=2)
+
+
+def method(measured: Measured) -> str:
+    """Of the rows in the manual."""
+    return f"""- **vLLM** (`fs` tier): O_DIRECT, in 4,096 x 256 directories. The tree is young, so most puts make one or two.
+- **SGLang** (`file`, `fast_file`): buffered, in one directory. A get that is not cold is served from the page cache.
+- A put is a look-up, a temporary file, one write, close and rename. Names have 64 digits and the engine's prefix or suffix.
+- Mounts have `{" ".join(measured["options"])}`. Puts go into a full store of {FULL_MIB} MiB, and on ext4 a thread deletes the oldest.
+- Cold gets read a simulated disk with {READ_US / 1000:g} ms a request, after the caches were dropped. The rest use a loop image in memory.
+- Median of {measured["rounds"]} rounds of {measured["round_mib"]} MiB or {MOST_KEYS} values, fewer if cold, in shuffled order.
+{measured["about"]}"""
+
+
+def section(measured: Measured) -> str:
+    return f"""Time as a multiple of plain ext4's on the same device; less is better. A store is full unless its row says "with room".
+
+{times(measured, "rows")}
+
+{method(measured)}
+- **LMCache** (`fs_native` with O_DIRECT): one directory.
+- **library**: the Python package with `direct=False`, in jobs of 128 values, against `fs_native`'s buffered calls on ext4.
+- **bare FUSE** is `floor.c`, which checks nothing. **mergerfs**: {measured["mergerfs"]} with `-o {peers.MERGERFS_OPTIONS}`.
+- The real disk is the machine's own, with {measured["real disk"]}. Its rows include a sync at the end of each round.
+- Puts begin beside {STANDING_KEYS:,} small values. Before a buffered round, a scratch file of its size is written and deleted.
+- load of the machine before: {measured["load"]:.1f}
+- command: `scripts/bench --parts engines --rounds {measured["rounds"]} --round-mib {measured["round_mib"]} --seed {measured["seed"]}`
+
+### Targets
+
+{targets(measured)}
+
+### Processor time
+
+Of the client and the server together, as a multiple of ext4's. Kernel threads and the simulated disk are left out.
+
+{times(measured, "processor")}
+
+### The event loop
+
+Microseconds of processor time a value, polling included.
+
+{event_loop(measured)}
+
+### Counts
+
+For each value, from kernel trace events. System calls are those of all the daemon's threads, without polling.
+
+{counts(measured)}
+"""

@@ -1,0 +1,107 @@
+"""What the part `engines` measures: its rows, the columns of each, and their targets."""
+
+from typing import NamedTuple
+
+from benchlib.shapes import FS_NATIVE, LMCACHE, SGLANG, VLLM, Backend
+
+SIZES_KIB = (128, 2048, 8192)
+OPTIONS = ("--direct-io", "native", "--defer-temp-files")
+
+# Disks.
+MEMORY, SLOW, REAL = "memory", "slow", "real"
+
+# Columns.
+PLAIN = "native"
+FENCEFS = "fencefs"
+COPYING = "without passthrough"
+DEFAULTS = "default options"
+FLOOR = "bare FUSE"
+MERGERFS = "mergerfs"
+LIBRARY_PLAIN = "library on ext4"
+OTHER = "other binary"
+COLUMNS = (FENCEFS, COPYING, DEFAULTS, OTHER, FLOOR, MERGERFS, LIBRARY_PLAIN)
+
+
+def size_name(kib: int) -> str:
+    return f"{kib >> 10} MiB" if kib >= 1024 else f"{kib} KiB"
+
+
+class Row(NamedTuple):
+    """One kind of work. The rows of `FS_NATIVE` compare the library with that backend's calls on ext4."""
+
+    backend: Backend
+    operation: str
+    kib: int
+    threads: int = 8
+    disk: str = MEMORY
+    is_full: bool = True
+    busy_processes: int = 0
+
+    def __str__(self) -> str:
+        parts = [
+            f"{self.backend.name} {'cold ' if self.disk == SLOW else ''}{self.operation} {size_name(self.kib)}",
+            f"{self.threads} thread{'s' if self.threads > 1 else ''}",
+            "" if self.is_full else "with room",
+            "real disk" if self.disk == REAL else "",
+            f"{self.busy_processes} busy processes" if self.busy_processes else "",
+        ]
+        return ", ".join(filter(None, parts))
+
+    @property
+    def is_counted(self) -> bool:
+        """Whether its requests and system calls are counted. Only those of a copy depend on the size."""
+        return self.kib == SIZES_KIB[0] and self.disk == MEMORY and not self.busy_processes
+
+    @property
+    def columns(self) -> list[str]:
+        if self.backend == FS_NATIVE:
+            return [PLAIN, FENCEFS, LIBRARY_PLAIN]
+        if self.is_full:
+            return [PLAIN, FENCEFS] if self.disk == REAL else [PLAIN, FENCEFS, COPYING]
+        if self.busy_processes:
+            return [PLAIN, FENCEFS, FLOOR]
+        return [PLAIN, FENCEFS, FLOOR, *([MERGERFS] if self.backend == SGLANG else []), *([DEFAULTS] if self.kib < 8192 else [])]
+
+
+def with_room(backend: Backend, kib: int) -> Row:
+    return Row(backend, "put", kib, is_full=False)
+
+
+# The manual's tables: an operation by each engine, at any size.
+HEADLINE = {
+    "Get from a disk with 1 ms reads": [Row(VLLM, "get", 0, 16, SLOW), Row(SGLANG, "get", 0, 1, SLOW)],
+    "Get from memory": [Row(VLLM, "get", 0), Row(SGLANG, "get", 0, 1)],
+    "Put into memory": [Row(VLLM, "put", 0), Row(SGLANG, "put", 0)],
+}
+MANUAL = [row._replace(kib=kib) for rows in HEADLINE.values() for row in rows for kib in SIZES_KIB]
+
+
+class Target(NamedTuple):
+    """A figure of one column must be at most `most`: by itself for requests, or else as a multiple of another column's."""
+
+    row: Row
+    most: float
+    column: str = FENCEFS
+    against: str = PLAIN
+    figure: str = "time"
+
+
+COLD_GETS = [Row(backend, "get", 2048, 16, SLOW) for backend in (VLLM, LMCACHE)]
+TARGETS = [
+    *(Target(with_room(SGLANG, kib), most) for kib, most in zip(SIZES_KIB, (3.7, 2.0, 1.4), strict=True)),
+    *(Target(with_room(SGLANG, kib), 1, against=MERGERFS) for kib in SIZES_KIB),
+    Target(with_room(VLLM, 128), 3.3),
+    Target(with_room(VLLM, 2048), 1.3),
+    Target(with_room(SGLANG, 128)._replace(busy_processes=2), 3.6),
+    Target(with_room(FS_NATIVE, 128), 3.0),
+    Target(with_room(FS_NATIVE, 2048), 1.5),
+    *(Target(Row(backend, "put", 2048, disk=REAL), 1.1) for backend in (SGLANG, VLLM)),
+    Target(with_room(SGLANG, 128), 8, figure="requests"),
+    Target(with_room(FS_NATIVE, 128), 4.2, figure="requests"),
+    Target(Row(FS_NATIVE, "get", 128), 2, figure="requests"),
+    *(Target(row, 1.25, COPYING) for row in COLD_GETS),
+    *(Target(row, 2, COPYING, FENCEFS, "processor time") for row in COLD_GETS),
+    *(Target(row, 1.15) for row in (*COLD_GETS, Row(SGLANG, "get", 2048, 1, SLOW))),
+    *(Target(Row(VLLM, "get", kib), 1.1) for kib in SIZES_KIB[1:]),
+]
+ROWS = list(dict.fromkeys([*(target.row for target in TARGETS), *MANUAL]))
