@@ -45,6 +45,11 @@ def eventually(condition):
     raise AssertionError(f"the condition never held: {last}")
 
 
+def prepare_drive():
+    """What an operator does on a node once its drive is mounted."""
+    (STATE / "lib/fencefs/store").mkdir(parents=True)
+
+
 def start_sidecars():
     environment = [f"{name}={os.environ[name]}" for name in ("PYTHONPATH", "PYTHONPYCACHEPREFIX")] + [f"FENCEFS_TEST_TOOLS={TOOLS}"]
     detached = 'setsid --fork "$@" </dev/null >>/var/log/sidecars.log 2>&1'

@@ -1,7 +1,7 @@
 """One cluster for all tests, with the shipped manifests applied."""
 
 import pytest
-from cluster import STATE, WAIT, eventually, kubectl, node, start_sidecars, tenants, wait_for_daemon_sets
+from cluster import STATE, WAIT, eventually, kubectl, node, prepare_drive, start_sidecars, tenants, wait_for_daemon_sets
 from host import TOOLS
 from pods import MANIFESTS, pod_spec
 
@@ -16,6 +16,7 @@ def installed():
     for sidecar in sidecars:
         node("idle-image", sidecar["image"])
     start_sidecars()
+    prepare_drive()
     kubectl("label", "node", "node1", "fencefs=yes")
     kubectl("apply", "-k", MANIFESTS)
     wait_for_daemon_sets()

@@ -1,8 +1,10 @@
 """What happens to pods on a real node: a full disk, a wiped one, a taint, an upgrade, a frozen daemon."""
 
 import shutil
+import subprocess
 import time
 
+import pytest
 from cluster import (
     STATE,
     WAIT,
@@ -16,6 +18,7 @@ from cluster import (
     node,
     of_claim,
     pod,
+    prepare_drive,
     sh,
     start,
     start_sidecars,
@@ -27,6 +30,7 @@ from host import MIB, TOOLS
 from pods import MANIFESTS
 
 PROPAGATED = {"mountPropagation": "HostToContainer"}
+OLD_KERNEL_LACKS = ["passthrough", "resend", "epoch", "prune"]
 # Puts and gets through a plain mount, a subPath, an inline volume and a working directory. Prints only what fails.
 WRITER = """exec 2>&1; mkdir /cache/work; cd /cache/work; n=0
 while :; do
@@ -66,7 +70,13 @@ def test_a_full_cache_evicts_no_pod():
     assert not get("node", "node1")["spec"].get("taints")
 
 
-def test_an_upgrade_fails_no_call():
+def update(tag):
+    """A rolling update of the DaemonSet to an image of that tag."""
+    node("image", f"fencefs:{tag}", TOOLS / "fencefs")
+    kubectl("-n", "fencefs", "set", "image", "ds/fencefs", f"fencefs=fencefs:{tag}")
+
+
+def start_writer():
     mounts = [
         mount("cache"),
         mount("cache", "/sub", subPath="part"),
@@ -75,24 +85,57 @@ def test_an_upgrade_fails_no_call():
     ]
     start(claim("cache", "100Mi"), pod("writer", WRITER, [of_claim("cache"), inline("scratch")], mounts))
 
-    def advances():
-        before = int(eventually(lambda: sh("writer", "cat /cache/key")))
-        eventually(lambda: int(sh("writer", "cat /cache/key")) > before + 10)
 
+def writer_advances():
+    before = int(eventually(lambda: sh("writer", "cat /cache/key")))
+    eventually(lambda: int(sh("writer", "cat /cache/key")) > before + 10)
+
+
+@pytest.fixture
+def old_kernel():
+    """The node has a new mount, whose daemons meet a kernel before 6.9. Afterwards it has an ordinary one again."""
+
+    def remount(variable):
+        kubectl("-n", "fencefs", "set", "env", "ds/fencefs", variable)
+        # A take-over would keep what the first daemon has agreed with the kernel.
+        kubectl("-n", "fencefs", "delete", "pods", "-l", "app=fencefs", WAIT)
+        wait_for_daemon_sets()
+
+    remount("FAILPOINTS=" + ";".join(f"kernel.{feature}=return" for feature in OLD_KERNEL_LACKS))
+    yield
+    remount("FAILPOINTS-")
+
+
+def test_an_upgrade_fails_no_call():
+    start_writer()
     for tag in ("second", "third"):
-        advances()
+        writer_advances()
         daemon = daemon_pid()
-        node("image", f"fencefs:{tag}", TOOLS / "fencefs")
-        kubectl("-n", "fencefs", "set", "image", "ds/fencefs", f"fencefs=fencefs:{tag}")
+        update(tag)
         kubectl("-n", "fencefs", "rollout", "restart", "ds/fencefs-csi")
         wait_for_daemon_sets()
         assert daemon_pid() != daemon
-    advances()
+    writer_advances()
     assert kubectl("logs", "writer") == ""
     assert "Read-only" in sh("writer", "touch /read-only/other || true")
     assert_undisturbed()
     start(pod("late", "", [of_claim("cache")], [mount("cache", subPath="part")]))
     assert sh("late", "cat /cache/key").isdigit()
+
+
+def test_an_update_on_an_old_kernel_ends_by_itself(old_kernel):
+    start_writer()
+    writer_advances()
+    daemon = daemon_pid()
+    update("on-an-old-kernel")
+    wait_for_daemon_sets()
+    assert daemon_pid() != daemon
+    assert status()["kernel_lacks"] == OLD_KERNEL_LACKS
+    (new,) = get("-n", "fencefs", "pods", "-l", "app=fencefs")["items"]
+    assert new["status"]["containerStatuses"][0]["restartCount"] == 0
+    writer_advances()
+    assert kubectl("logs", "writer") == ""
+    assert_undisturbed()
 
 
 def test_a_frozen_daemon_is_replaced_within_30_seconds():
@@ -141,7 +184,9 @@ def test_a_node_with_a_wiped_store_strands_no_pod():
     start(storage_class, claim("cache", "100Mi", "owned"), pod("client", "", [of_claim("cache")], [mount("cache")], fsGroup=None))
     sh("client", "echo value >/cache/key")
     node("stop")
+    subprocess.run(["chattr", "-i", STATE / "lib/fencefs/mnt"], check=True)
     shutil.rmtree(STATE / "lib/fencefs")
+    prepare_drive()
     node("start")
     start_sidecars()
     assert eventually(lambda: sh("client", "stat -c '%u %g %a' /cache; ls /cache")) == "10001 7 750"
