@@ -1,0 +1,187 @@
+"""What an operator does and meets on a node: the manual's recipe, reloads, a pulled drive and a boot without it."""
+
+import contextlib
+import json
+import re
+from collections.abc import Iterator
+from typing import Any
+
+from .debian import REPOSITORY
+from .guest import DRIVE_BYTES, DRIVES, Failure, Guest
+from .programs import WRITER
+from .writer import KEYS
+
+# The names that the recipe uses.
+UNIT, SETTINGS, DRIVE, MOUNT = "fencefs@cache", "/etc/fencefs/cache.conf", "/srv/kv", "/mnt/cache"
+METRICS = r"exec 3<>/dev/tcp/127.0.0.1/9469; printf 'GET /metrics HTTP/1.0\r\n\r\n' >&3; cat <&3"
+VALUES = f"{MOUNT}/default/values"
+PULLED = 2
+# For scripts.log: what the unit has logged since the last time.
+JOURNAL = f"journalctl --unit {UNIT} --cursor-file /var/cursor --output short-monotonic --no-hostname"
+
+
+def expect(what: str, seen: object, right: object) -> None:
+    if seen != right:
+        raise Failure(f"{what}: {seen!r}, expected {right!r}")
+
+
+def wait_until(guest: Guest, condition: str, seconds: int = 60) -> None:
+    """Waits for a shell command to succeed, by the guest's clock."""
+    if guest.attempt(f"until {condition}; do ((SECONDS < {seconds})); sleep 0.5; done")[0] != 0:
+        raise Failure(f"not within {seconds} s: {condition}")
+
+
+def status(guest: Guest) -> dict[str, Any]:
+    return json.loads(guest.run(f"cat {MOUNT}/.fencefs/status"))
+
+
+def once(guest: Guest, mode: str) -> dict[str, int]:
+    return json.loads(guest.run(f"python3 {WRITER} {mode} {VALUES}"))
+
+
+@contextlib.contextmanager
+def writing(guest: Guest, directory: str) -> Iterator[dict[str, int]]:
+    """A writer works in a new directory from before the block until after it. The dictionary then has its counts."""
+    counts: dict[str, int] = {}
+    guest.run(f"mkdir {directory}; python3 {WRITER} load {directory} >/run/writer 2>&1 & echo $! >/run/writer.pid")
+    try:
+        writer_advances(guest)
+        yield counts
+        writer_advances(guest)
+    finally:
+        guest.attempt("pid=$(</run/writer.pid); kill $pid; timeout 60 tail --pid=$pid -f /dev/null")
+    counts |= json.loads(guest.run("tail -1 /run/writer"))
+
+
+def writer_advances(guest: Guest) -> None:
+    wait_until(guest, f"(($(wc -l </run/writer) > {guest.run('wc -l </run/writer')} + 1))")
+
+
+def follow_recipe(guest: Guest) -> None:
+    """Runs the manual's commands as they are written and puts some values, unless an earlier check has."""
+    if guest.attempt(f"test -e {SETTINGS}")[0] == 0:
+        return
+    block = re.search(r"<!-- recipe -->\n```sh\n(.*?)```", (REPOSITORY / "docs/operators.md").read_text(), re.DOTALL)
+    if not block:
+        raise Failure("docs/operators.md has no block of commands after <!-- recipe -->")
+    wait_until(guest, f"(($(ls /dev/nvme?n1 | wc -l) == {DRIVES}))")
+    guest.run(block[1])
+    guest.run(f"mkdir {VALUES}")
+    expect("puts", once(guest, "put"), {"put ok": KEYS})
+
+
+def expect_store_on_array(guest: Guest) -> None:
+    expect("the store's device", guest.run(f"findmnt -no SOURCE -T {DRIVE}/store")[:7], "/dev/md")
+
+
+def recipe(guest: Guest) -> str:
+    follow_recipe(guest)
+    guest.reboot()
+    wait_until(guest, f"systemctl is-active -q {UNIT}", 120)
+    expect_store_on_array(guest)
+    expect("gets after a reboot", once(guest, "get"), {"get ok": KEYS})
+    share = status(guest)["quota_bytes"] / (DRIVES * DRIVE_BYTES)
+    expect(f"a quota of {share:.0%} is most of the drives", 0.8 < share <= 0.9, True)
+    return f"the quota is {share:.0%} of the drives"
+
+
+def daemon(guest: Guest) -> str:
+    """The process ID of the only daemon, which must be the unit's and run the installed program."""
+    pid = guest.run("pgrep --full -- '^[^ ]*fencefs .*--handed='")
+    guest.run(f"grep -q {UNIT}.service /proc/{pid}/cgroup; test /proc/{pid}/exe -ef /usr/bin/fencefs")
+    return pid
+
+
+def upgrade(guest: Guest) -> str:
+    follow_recipe(guest)
+    # The writer uses a bind mount, as in a container: it would not get a mount that was replaced.
+    guest.run(f"cp {SETTINGS} /run/settings; mkdir /run/volume; mount --bind {MOUNT}/default /run/volume")
+    try:
+        with writing(guest, "/run/volume/upgrade") as counts:
+            reload_three_ways(guest)
+    finally:
+        guest.attempt(f"cp /run/settings {SETTINGS}; umount -l /run/volume")
+    expect("the writer's failures", {name: number for name, number in counts.items() if not name.endswith(" ok")}, {})
+    expect("gets of earlier values", once(guest, "get"), {"get ok": KEYS})
+    expect("the unit's restarts", guest.run(f"systemctl show -P NRestarts {UNIT}"), "0")
+    return f"{sum(counts.values())} puts and gets, none failed"
+
+
+def reload_three_ways(guest: Guest) -> None:
+    first = daemon(guest)
+    # As dpkg installs a new version.
+    guest.run(f"cp /usr/bin/fencefs /usr/bin/fencefs.new; mv /usr/bin/fencefs.new /usr/bin/fencefs; systemctl reload {UNIT}")
+    expect("a reload starts a new daemon", daemon(guest) != first, True)
+    writer_advances(guest)
+
+    guest.run(f"sed -i '/^OPTIONS=/s/$/ --size 2GiB/' {SETTINGS}; systemctl reload {UNIT}")
+    expect("the quota after a reload with --size 2GiB", status(guest)["quota_bytes"], 2 << 30)
+    writer_advances(guest)
+
+    serving = daemon(guest)
+    guest.run(f"sed -i 's/--size 2GiB/--size much/' {SETTINGS}")
+    expect("a reload with a wrong option fails", guest.attempt(f"systemctl reload {UNIT}")[0] != 0, True)
+    expect("the daemon after that", daemon(guest), serving)
+    guest.run(f"systemctl is-active {UNIT}")
+
+
+def pull(guest: Guest) -> str:
+    follow_recipe(guest)
+    expect("the state before", status(guest)["state"], "ready")
+    expect("fencefs_disk_up before", disk_up(guest), ["1"])
+    with writing(guest, f"{MOUNT}/default/pull") as counts:
+        guest.pull(PULLED)
+        wait_until(guest, f"(($(ls /dev/nvme?n1 | wc -l) < {DRIVES}))")
+        began = uptime(guest)
+        wait_until(guest, f"grep -q '\"state\": *\"disk_failed\"' {MOUNT}/.fencefs/status", 30)
+        seconds = uptime(guest) - began
+        expect("the exit status of `fencefs status`", guest.attempt(f"fencefs status {MOUNT}")[0], 4)
+        expect("fencefs_disk_up", disk_up(guest), ["0"])
+        expect("gets from the failed disk", once(guest, "get"), {"get ENOENT": KEYS})
+    expect("gets with wrong bytes", counts.get("get wrong bytes", 0), 0)
+    lines = int(guest.run(f"journalctl -q --unit {UNIT} --since=-{uptime(guest) - began + 2:.0f}s | wc -l"))
+    expect(f"{lines} lines in the log tell of it briefly", 0 < lines <= 20, True)
+    guest.run(f"systemctl is-active {UNIT}")
+    return f"shown after {seconds:.0f} s, with {lines} lines in the log; the writer had {counts}"
+
+
+def uptime(guest: Guest) -> float:
+    return float(guest.run("cat /proc/uptime").split()[0])
+
+
+def disk_up(guest: Guest) -> list[str]:
+    return re.findall(r"^fencefs_disk_up\S* (\S+)", guest.run(METRICS), re.MULTILINE)
+
+
+def boot_without_a_drive(guest: Guest) -> str:
+    follow_recipe(guest)
+    if PULLED in guest.drives:
+        guest.drives.remove(PULLED)
+    guest.reboot()
+    # This waits until systemd gives the array up.
+    expect("starting the unit fails", guest.attempt(f"systemctl start {UNIT}")[0] != 0, True)
+    nothing_runs_or_is_written(guest)
+
+    # As on a node that was set up without the recipe's drop-in and DRIVE: fstab alone tells of the array.
+    guest.run(f"rm -rf /etc/systemd/system/{UNIT}.service.d; sed -i /^DRIVE=/d {SETTINGS}; systemctl daemon-reload")
+    expect("starting the unit without DRIVE fails", guest.attempt(f"systemctl start {UNIT}")[0] != 0, True)
+    nothing_runs_or_is_written(guest)
+
+    guest.run(f"systemctl restart --no-block {UNIT}; sleep 3")
+    guest.insert(PULLED)
+    wait_until(guest, f"systemctl is-active -q {UNIT}", 120)
+    expect_store_on_array(guest)
+    # The array may have lost writes with its drive.
+    counts = once(guest, "get")
+    expect("gets that are neither right nor misses", set(counts) - {"get ok", "get ENOENT"}, set())
+    return f"with the drive back: {counts}"
+
+
+def nothing_runs_or_is_written(guest: Guest) -> None:
+    expect("processes of fencefs", guest.attempt("pgrep --list-full --exact fencefs")[1], "")
+    # Engines create their directories before each put, often as root.
+    guest.attempt(f"mkdir -p {VALUES}")
+    expect("files on the root disk", guest.run(f"find {DRIVE} {MOUNT} -mindepth 1"), "")
+
+
+CHECKS = {"recipe": recipe, "upgrade": upgrade, "pull": pull, "boot": boot_without_a_drive}

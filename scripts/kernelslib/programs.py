@@ -1,0 +1,43 @@
+"""What a guest gets from this repository: the program, the package's files and the mount tests."""
+
+import json
+import re
+import shutil
+import sys
+from pathlib import Path
+
+from .debian import REPOSITORY, output
+
+TESTS = Path("/usr/local/bin/mount-tests")
+WRITER = Path("/usr/local/bin/writer.py")
+
+
+def build(*command: str) -> dict[str, Path]:
+    """Builds as the gate does. Returns the executables by their targets' names."""
+    if not shutil.which("cargo"):
+        sys.exit("kernels: cargo is missing: install Rust, or give --program and --tests")
+    flags = ["--locked", "--profile", "gate", "--features", "failpoints", "--message-format", "json-render-diagnostics"]
+    messages = map(json.loads, output("cargo", *command, *flags, cwd=REPOSITORY).splitlines())
+    return {message["target"]["name"]: Path(message["executable"]) for message in messages if message.get("executable")}
+
+
+def compiled_paths(tests: Path) -> tuple[Path, Path]:
+    """Where the mount tests look for the program and for the repository. rustc notes both beside the executable."""
+    noted = dict(re.findall(r"^# env-dep:(\w+)=(.*)", tests.with_suffix(".d").read_text(), re.MULTILINE))
+    return Path(noted.get("FENCEFS_TEST_PROGRAM", noted["CARGO_BIN_EXE_fencefs"])), Path(noted["CARGO_MANIFEST_DIR"])
+
+
+def files(program: Path | None, tests: Path | None, with_tests: bool) -> dict[Path, Path]:
+    """Maps paths in the guest to the files and directories that go there. Builds what was not given."""
+    found = {
+        Path("/usr/lib/systemd/system/fencefs@.service"): REPOSITORY / "packaging/systemd/fencefs@.service",
+        Path("/usr/share/doc/fencefs/examples/example.conf"): REPOSITORY / "packaging/systemd/example.conf",
+        WRITER: Path(__file__).with_name("writer.py"),
+    }
+    if with_tests:
+        tests = tests or build("test", "--no-run", "--test", "mount")["mount"]
+        tested, repository = compiled_paths(tests)
+        program = program or tested
+        found |= {TESTS: tests, tested: program}
+        found |= {repository / name: REPOSITORY / name for name in ("mount-tests/fixtures", "packaging")}
+    return found | {Path("/usr/bin/fencefs"): program or build("build", "--bin", "fencefs")["fencefs"]}
