@@ -14,6 +14,7 @@ mod own_value;
 mod posix;
 mod publish;
 mod renamed_directories;
-pub mod together;
+pub mod temporary;
+mod together;
 mod unpublished;
 mod xattrs;

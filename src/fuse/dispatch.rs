@@ -343,17 +343,26 @@ impl Filesystem for Dispatcher {
         let [old, new] = [RequestName::new(parent, name), RequestName::new(newparent, newname)];
         self.note_new_name(locked.who, &new, NewName::Exclusive);
         let [from, to] = [&old, &new].map(|at| (fs.inodes.node_or_nowhere(at.parent), &*at.name));
-        let backlog =
-            fs.store.backlog_of_rename(from.into(), to.into(), flags.contains(RenameFlags::RENAME_EXCHANGE));
-        let plan = fs.plan_names(locked, &[&old, &new]);
+        let is_exchange = flags.contains(RenameFlags::RENAME_EXCHANGE);
+        let backlog = fs.store.backlog_of_rename(from.into(), to.into(), is_exchange);
+        let mut plan = fs.plan_names(locked, &[&old, &new]);
+        let deferred = if is_exchange { None } else { fs.take_renamed(&mut plan, locked.who, from) };
         let run = move |fs: &Arc<Fs>, _: &_| fs.rename(locked.who, &old, &new, flags);
-        fs.schedule_locked(locked, backlog, plan, reply, run, |fs, reply: ReplyEmpty, done| match done {
-            Ok(moved) => {
-                reply.ok();
-                moved.into_iter().for_each(|entry| fs.cache.invalidate(entry));
-            }
-            Err(e) => reply.error(errno(&e)),
-        });
+        fs.schedule_locked(
+            locked,
+            backlog,
+            plan,
+            reply,
+            run,
+            move |fs, reply: ReplyEmpty, done| match done {
+                Ok(moved) => {
+                    reply.ok();
+                    moved.into_iter().for_each(|entry| fs.cache.invalidate(entry));
+                    deferred.iter().for_each(|writing| fs.end_deferral(writing));
+                }
+                Err(e) => reply.error(errno(&e)),
+            },
+        );
     }
 
     /// There are no hard links. A link into another directory stands for a copy, which programs make on EXDEV. Within one
@@ -526,7 +535,11 @@ impl Filesystem for Dispatcher {
 
     fn fsyncdir(&self, _req: &Request, _ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         let _request = self.begin(Operation::Fsync);
-        self.0.on_pool(reply, |fs| fs.store.sync_names());
+        let fs = Arc::clone(&self.0);
+        self.0.on_pool(reply, move |_| {
+            fs.publish_all_deferred();
+            fs.store.sync_names()
+        });
     }
 
     fn statfs(&self, _req: &Request, ino: INodeNo, reply: ReplyStatfs) {
@@ -554,6 +567,10 @@ impl Filesystem for Dispatcher {
         let _request = self.begin(Operation::Getxattr);
         known!(self, ino, reply);
         self.0.getxattr(self.caller_at(req, Call::Inspect, ino), ino, Some(name.as_bytes()), size, reply);
+        // The kernel asks for this before a first write, so the client is now busy with its value.
+        if name == "security.capability" && self.0.workers.is_quick() {
+            self.0.store.prepare_next_temporary();
+        }
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {

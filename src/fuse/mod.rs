@@ -67,6 +67,7 @@ struct Fs {
     added_loops: parking_lot::Mutex<Vec<crate::os::device::Number>>,
     opens: open_files::table::OpenFileTable,
     writes: Arc<open_files::pending_write::Writes>,
+    deferred: open_files::deferred::Deferred,
     /// Threads whose request was answered with ESTALE, which the kernel retries.
     retries: open_files::retried_lookups::Retries,
     locked: locked_dirs::LockedDirs,

@@ -171,6 +171,7 @@ impl Fs {
             cache: KernelCache::new(&store, &inodes),
             opens: table::OpenFileTable::new(inodes.incarnation()),
             writes: Arc::default(),
+            deferred: Default::default(),
             retries: Default::default(),
             added_loops: Default::default(),
             locked: super::locked_dirs::LockedDirs::new(),
@@ -192,6 +193,11 @@ impl Mount {
     /// Chooses the rules for writers with O_DIRECT. Called before [`Mount::run`].
     pub(crate) fn set_direct_io(&self, rules: DirectIo) {
         self.fs.has_native_direct_io.store(rules == DirectIo::Native, Ordering::Relaxed);
+    }
+
+    /// Sets `--defer-temp-files`. Called before [`Mount::run`].
+    pub(crate) fn set_defers_temp_files(&self, defers: bool) {
+        self.fs.deferred.is_enabled.store(defers, Ordering::Relaxed);
     }
 
     /// Tells what the mount alone knows of itself, whenever it is called.
@@ -373,6 +379,7 @@ impl Mount {
         }
         drop(over);
         fs.cache.disconnect();
+        fs.publish_all_deferred();
         fs.workers.fences().end();
         fs.streams.end();
         fs.opens.discard_all();

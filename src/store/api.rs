@@ -327,6 +327,11 @@ impl Store {
         self.disk.has_ample_room()
     }
 
+    /// Returns whether any key may have a time to live.
+    pub(crate) fn has_ttls(&self) -> bool {
+        self.capacity().ttls().is_used()
+    }
+
     /// Records a background error, which the status shows as the last error.
     pub fn note_error(&self, sentence: String) {
         self.errors.note_error(sentence)

@@ -208,6 +208,7 @@ fn mount_and_run(
         args.allow_idmap,
     )?;
     mount.set_direct_io(args.direct_io);
+    mount.set_defers_temp_files(args.defer_temp_files);
     // Held until the mount is over.
     let _answer = orphan::keep(mount.answer())?;
     let _running = match connection {

@@ -41,7 +41,15 @@ pub(crate) struct NewOwner {
 impl NewOwner {
     /// Stages a new value.
     pub(crate) fn stage(&self, store: &Arc<Store>, at: &EntryName) -> Result<Staged> {
-        let staged = store.stage(at.dir, &at.name, RecordKind::File, self.owner)?;
+        self.with_acl(store.stage(at.dir, &at.name, RecordKind::File, self.owner)?)
+    }
+
+    /// Stages a new temporary file.
+    pub(crate) fn stage_temporary(&self, store: &Arc<Store>, at: &EntryName) -> Result<Staged> {
+        self.with_acl(store.stage_temporary(at.dir, &at.name, self.owner)?)
+    }
+
+    fn with_acl(&self, staged: Staged) -> Result<Staged> {
         write_acl(staged.file(), KEPT_ACCESS, self.access.as_ref()).map(|()| staged)
     }
 

@@ -12,7 +12,7 @@ use crate::fuse::kernel_cache::invalidate::Invalidation;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::{self, Visibility};
-use crate::fuse::writes::state::Event;
+use crate::fuse::writes::state::{Event, Write};
 use crate::fuse::{Fs, Inode};
 use crate::os::RenameHow;
 
@@ -60,7 +60,7 @@ impl Fs {
         // Also one that a removal has cancelled, whose writer is to get ESTALE.
         let mut staged = self.writes.staged(from.dir, Some(&from.name)).into_iter();
         let mut own = staged.rfind(|writing| self.is_published_by_rename(who, writing, how));
-        if own.is_some() {
+        if own.as_ref().is_some_and(|writing| !writing.state(Write::is_deferred)) {
             may_block("a publication by rename")?;
         }
         let _names = self.lock_names(&names, own.as_ref().map(|writing| writing.node));
@@ -132,9 +132,19 @@ impl Fs {
             return Err(Error::new(Kind::Invalid, "a value that is still being written cannot be exchanged"));
         }
         self.retarget(writing, change.to)?;
-        writing.staged.lock().overwrites = None;
+        writing.staged.lock().note_renamed(self.opens.processes.opener(who));
         // The kernel moves its entry by itself: nothing is stale.
-        self.publish(writing, true)?;
+        match self.publish(writing, true) {
+            Ok(_) => {}
+            Err(e) if !writing.is_staged() => return Err(e),
+            // The request runs again, and must find the value under its old name.
+            Err(e) => {
+                self.retarget(writing, change.from)?;
+                if self.store.child(change.to.dir, &change.to.name) != Some(writing.node) {
+                    return Err(e);
+                }
+            }
+        }
         if self.store.child(change.from.dir, &change.from.name) == Some(writing.node) {
             // Another thread's close published it under its old name meanwhile.
             self.rename_key(who, change)?;

@@ -63,12 +63,18 @@ impl Fs {
     }
 
     /// FLUSH of a value that had `attr` when the request came.
-    fn flush_write(&self, who: Caller, opened_by: u32, writing: &PendingWrite, attr: &Attr) -> Result<Stale> {
+    fn flush_write(
+        self: &Arc<Self>,
+        who: Caller,
+        opened_by: u32,
+        writing: &Arc<PendingWrite>,
+        attr: &Attr,
+    ) -> Result<Stale> {
         if writing.is_staged()
             && writing.step(Event::Flushed(self.flush_facts(who, opened_by, writing, attr)))
                 == Action::Publish
         {
-            return self.publish(writing, true);
+            return if self.defer(writing)? { Ok(None) } else { self.publish(writing, true) };
         }
         if writing.is_staged() {
             return Ok(None);
@@ -130,6 +136,21 @@ impl Fs {
             writing.release(handle.opened_by, attr.as_ref(), handle.open.has_other_opens())
         };
         let action = handle.writing.as_ref().map_or(Action::Nothing, release);
+        if let Some(writing) = handle.writing.clone().filter(|_| action == Action::Keep) {
+            self.keep_released(&writing, handle);
+            return done(None);
+        }
+        self.end_handle(handle, action, attr, done);
+    }
+
+    /// Does what the RELEASE of a handle has decided. `attr` is that of its file, if known.
+    pub(super) fn end_handle(
+        self: &Arc<Self>,
+        handle: Arc<Handle>,
+        action: Action,
+        attr: Option<Attr>,
+        done: impl FnOnce(Stale) + Send + 'static,
+    ) {
         if action == Action::Nothing && handle.edits.is_none() {
             self.leave(&handle.open);
             return done(None);

@@ -8,14 +8,14 @@ use super::handles::{OpenReply, OpenedFile, Opening};
 use super::overwrite::Value;
 use super::pending_write::Writes;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Fs;
 use crate::fuse::locked_dirs::Locked;
 use crate::fuse::namespace::access::NewMode;
 use crate::fuse::namespace::entry::{NamedEntry, RequestName};
 use crate::fuse::schedule::send;
 use crate::fuse::writes::Flags;
 use crate::fuse::writes::rules::{self, Verdict};
-use crate::fuse::writes::state::InodeUse;
+use crate::fuse::writes::state::{Event, InodeUse};
+use crate::fuse::{CACHE_TTL, Fs, NO_CACHE};
 use crate::store::NodeId;
 
 impl Fs {
@@ -84,10 +84,19 @@ impl Fs {
         if let Some(made) = with(Verdict::StageOnInode).and_then(|id| self.opens.node(id)) {
             return self.with_lookup(made.node, || self.stage_on_inode(op, &made));
         }
+        let is_temporary = self.defers_temp_files()
+            && written.is_empty()
+            && !named.by_key
+            && rules::is_temporary(&at.name, flags);
         let mut staged = match written.first() {
             Some(first) => self.stage_replacement(who, &Value::of(first.node, &first.file)?, at)?,
             None => {
-                let mut staged = self.new_owner(who, at.dir, mode)?.stage(&self.store, at)?;
+                let owner = self.new_owner(who, at.dir, mode)?;
+                let mut staged = if is_temporary {
+                    owner.stage_temporary(&self.store, at)
+                } else {
+                    owner.stage(&self.store, at)
+                }?;
                 self.opens.spare_descriptors(who, staged.file())?;
                 staged.opener = self.opens.processes.opener(who);
                 // Another process may create it too, and be faster.
@@ -105,7 +114,14 @@ impl Fs {
             return self.open_entry(Opening { flags: flags.without_truncation(), ..op }, staged.node());
         }
         let writing = self.begin_write(op, staged, at.clone(), InodeUse::Created { by_key: named.by_key });
-        self.open_new(op, &writing).inspect(|_| self.writes.list(writing.node))
+        let mut opened = self.open_new(op, &writing)?;
+        if is_temporary {
+            writing.step(Event::Temporary);
+            // The entry moves to the key with its timeout, which must not outlast a time to live.
+            opened.ttl = if self.store.has_ttls() { NO_CACHE } else { CACHE_TTL };
+        }
+        self.writes.list(writing.node);
+        Ok(opened)
     }
 
     /// Opens a key for a CREATE, whose answer also counts as a lookup of the inode that it names.

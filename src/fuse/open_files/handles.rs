@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use fuser::{BackingId, FileAttr, FileHandle, FopenFlags, Generation, ReplyCreate, ReplyOpen};
 
@@ -31,17 +32,14 @@ pub(super) enum OpenReply {
 impl Answer<OpenedFile> for OpenReply {
     fn answer(self, opened: Result<OpenedFile>) {
         let backing = opened.as_ref().ok().and_then(|opened| opened.handle.open.backing.as_ref());
-        // The entry holds for one look-up only: whether the value is published decides who may see it.
         match (self, &opened, backing) {
             (OpenReply::Open(r), Err(e), _) => r.error(errno(e)),
             (OpenReply::Open(r), Ok(o), None) => r.opened(o.fh, o.flags),
             (OpenReply::Open(r), Ok(o), Some(id)) => r.opened_passthrough(o.fh, o.flags, id),
             (OpenReply::Create(r), Err(e), _) => r.error(errno(e)),
-            (OpenReply::Create(r), Ok(o), None) => {
-                r.created(&NO_CACHE, &o.attr, Generation(0), o.fh, o.flags)
-            }
+            (OpenReply::Create(r), Ok(o), None) => r.created(&o.ttl, &o.attr, Generation(0), o.fh, o.flags),
             (OpenReply::Create(r), Ok(o), Some(id)) => {
-                r.created_passthrough(&NO_CACHE, &o.attr, Generation(0), o.fh, o.flags, id)
+                r.created_passthrough(&o.ttl, &o.attr, Generation(0), o.fh, o.flags, id)
             }
             #[cfg(test)]
             (OpenReply::Nobody, ..) => {}
@@ -68,6 +66,8 @@ pub(super) struct OpenedFile {
     pub(super) attr: FileAttr,
     pub(super) fh: FileHandle,
     flags: FopenFlags,
+    /// How long the kernel may cache the entry of a CREATE. Usually not at all, since the caller decides whether a staged value is found.
+    pub(super) ttl: Duration,
     pub(super) handle: Arc<Handle>,
 }
 
@@ -198,7 +198,13 @@ impl Fs {
         let fh = FileHandle(self.opens.add_handle(&handle));
         let attr = if op.is_create() { self.keeping_length(handle.open.node, attr, false) } else { attr };
         let flush = if op.flags.writes() { FopenFlags::empty() } else { FopenFlags::FOPEN_NOFLUSH };
-        OpenedFile { attr, fh, flags: self.cache_flags(&handle, op.flags, attr.size) | flush, handle }
+        OpenedFile {
+            attr,
+            fh,
+            flags: self.cache_flags(&handle, op.flags, attr.size) | flush,
+            ttl: NO_CACHE,
+            handle,
+        }
     }
 
     /// Whether a handle bypasses passthrough and the page cache, or keeps what is cached.

@@ -2,6 +2,7 @@
 
 mod close;
 pub(super) mod create;
+pub(super) mod deferred;
 mod ending;
 mod guards;
 mod handles;

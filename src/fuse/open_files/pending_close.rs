@@ -59,13 +59,9 @@ impl Fs {
 
     /// If the caller has seen close(2) return, the kernel has sent the RELEASE before this request, and an event loop has read it. So
     /// none is on its way once every loop has been seen idle.
-    fn wait_for_close(&self, closing: &[Arc<PendingWrite>]) {
-        for writing in closing.iter().filter(|writing| writing.is_orphaned_journal()) {
-            match self.publish(writing, true) {
-                Ok(stale) => self.cache.after_forgetting(stale, Box::new(|| ())),
-                Err(e) => log::info!("the file of a killed process was not published: {e}"),
-            }
-        }
+    fn wait_for_close(self: &Arc<Self>, closing: &[Arc<PendingWrite>]) {
+        self.publish_deferred(closing);
+        closing.iter().filter(|writing| writing.is_orphaned_journal()).for_each(|w| self.publish_unasked(w));
         let (nodes, flushes): (Vec<_>, Vec<_>) =
             closing.iter().map(|w| (w.node, w.state(|s| s.flushes))).unzip();
         let (deadline, mut busy, mut wait) = (Instant::now() + CLOSE_WAIT_MOST, None, CLOSE_WAIT);

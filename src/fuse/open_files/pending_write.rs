@@ -212,8 +212,9 @@ impl PendingWrite {
 
     /// Whether a last close that decides the value may be on its way.
     pub(super) fn may_be_closing(&self) -> bool {
-        self.state(|write| write.is_staged() && write.last_close != LastClose::NotInSight)
-            || self.is_orphaned_journal()
+        self.state(|write| {
+            write.is_deferred() || write.is_staged() && write.last_close != LastClose::NotInSight
+        }) || self.is_orphaned_journal()
     }
 
     /// Whether the last close is deciding the value.

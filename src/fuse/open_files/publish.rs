@@ -36,6 +36,7 @@ impl Fs {
             let ends = !still_open && staged.is_published();
             return if ends { self.store.end_writing(&staged).map(|()| None) } else { Ok(None) };
         }
+        let still_open = still_open && writing.state(|write| write.is_open() || !write.is_deferred());
         let (at, published) = (writing.place(), self.store.publish(&mut staged, still_open));
         if published.is_ok() {
             writing.step(Event::Committed);
@@ -52,6 +53,10 @@ impl Fs {
             Err(e) => return Err(e).inspect_err(|e| self.fail(writing, e)),
         };
         self.cache.listing_changed(at.dir);
+        if self.store.has_ttls() && writing.state(|write| write.is_temporary) {
+            // The kernel has cached it without a time to live.
+            self.cache.forget_attributes(writing.node);
+        }
         // The kernel may hold the entry as the replaced inode, or as absent while nobody was creating it.
         let created_here = self.opens.node(writing.node).is_some()
             && writing.state(|write| write.inode == InodeUse::Created { by_key: false });
@@ -64,6 +69,14 @@ impl Fs {
             return Err(e);
         }
         Ok(stale)
+    }
+
+    /// Publishes a value outside any request of its writer, so an error is only logged.
+    pub(super) fn publish_unasked(&self, writing: &PendingWrite) {
+        match self.publish(writing, true) {
+            Ok(stale) => self.cache.after_forgetting(stale, Box::new(|| ())),
+            Err(e) => log::info!("a value was not published: {e}"),
+        }
     }
 
     /// Whether a value is empty, and its key has got data since it was opened.
@@ -88,6 +101,12 @@ impl Fs {
         let mut staged = writing.staged.lock();
         self.store.counters.abandoned.fetch_add(staged.is_staged().into(), Ordering::Relaxed);
         staged.discard();
+        let is_cached = !staged.is_published() && writing.state(|w| w.is_temporary && w.is_staged());
         writing.step(if staged.is_published() { Event::Committed } else { Event::Dropped });
+        drop(staged);
+        if is_cached {
+            let at = writing.place();
+            self.cache.forget_entry(at.dir, at.name, writing.node);
+        }
     }
 }

@@ -10,7 +10,7 @@ use crate::error::Result;
 use crate::fuse::Fs;
 use crate::fuse::kernel_cache::Stale;
 use crate::fuse::schedule::Plan;
-use crate::fuse::writes::state::Event;
+use crate::fuse::writes::state::{Event, Write};
 
 /// How long an FSYNC that has published waits for the kernel to forget the entry. The close waits for the rest.
 const FORGET_WAIT: Duration = Duration::from_millis(50);
@@ -39,7 +39,8 @@ impl Fs {
         };
         // A read-only descriptor, as `sync /dev/fd/3` opens it, publishes nothing.
         // Nor does an empty value on another writer's inode, which must keep its locks.
-        let may_publish = handle.writing.is_some() && !(handle.replaces() && writing.is_empty());
+        let may_publish = handle.writing.is_some() && !(handle.replaces() && writing.is_empty())
+            || writing.state(Write::is_deferred);
         let publishes = may_publish && writing.is_staged() && writing.staged.lock().is_new();
         if !publishes {
             writing.step(Event::Synced);

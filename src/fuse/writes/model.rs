@@ -24,6 +24,9 @@ const EXCLUSIVE: i32 = O_WRONLY | O_CREAT | O_EXCL;
 /// One write. It is more than a pid file has, so that an overwrite gets its own inode with and without passthrough.
 const WRITE_BYTES: u64 = 1000;
 
+/// The key whose name is taken for a temporary file's, in a scenario that renames it.
+const TEMPORARY: usize = 1;
+
 /// A system call. A process has one descriptor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Syscall {
@@ -43,6 +46,8 @@ enum Syscall {
     Exec,
     RenameSelf,
     Unlink(usize),
+    /// Renames the temporary name to key 0.
+    Rename,
     /// As another user, below a sticky directory.
     UnlinkByKey(usize),
 }
@@ -67,9 +72,18 @@ enum Move {
     Remove,
     Release,
     Invalidate(usize),
+    /// The timer publishes a deferred value.
+    Overdue,
 }
 
-const SCENARIOS: [Scenario; 14] = {
+impl Scenario {
+    /// Whether the mount has `--defer-temp-files`.
+    fn defers(&self) -> bool {
+        self.programs[0].contains(&Syscall::Rename)
+    }
+}
+
+const SCENARIOS: [Scenario; 17] = {
     use Move::{Evict, Kill, Remove};
     use Syscall::*;
     const fn on(keys: [bool; 2], programs: [&'static [Syscall]; 3], events: &'static [Move]) -> Scenario {
@@ -82,6 +96,8 @@ const SCENARIOS: [Scenario; 14] = {
         [&[Open(0, PUT), CloseDuplicate, Fork, Write, Close], &[Write, Close], GET];
     const THREADS: [&[Syscall]; 3] =
         [&[Spawn, Open(0, PART), Write, Close], &[Open(0, PART), Write, Close], GET];
+    const RENAMER: &[Syscall] = &[Open(TEMPORARY, PUT), Write, Close, Rename];
+    const PEEK: &[Syscall] = &[Open(TEMPORARY, O_RDONLY), Read, Close];
     const KILLS: &[Move] = &[Kill(0, SIGKILL), Kill(1, SIGKILL)];
     [
         on([true, false], [WRITER, WRITER, GET], &[Evict, Remove, Kill(0, SIGKILL)]),
@@ -106,6 +122,13 @@ const SCENARIOS: [Scenario; 14] = {
         on([true, false], [&[Open(0, PUT), Close], WRITER, GET], &[]),
         on([false, false], THREADS, &[]),
         on([true, false], THREADS, &[]),
+        on([true, false], [RENAMER, PEEK, GET], &[Evict, Remove, Kill(0, SIGKILL)]),
+        on([false, false], [RENAMER, RENAMER, GET], &[Kill(1, SIGKILL)]),
+        on(
+            [false, false],
+            [&[Open(TEMPORARY, EXCLUSIVE), Write, CloseDuplicate, Close, Rename], &[Unlink(TEMPORARY)], PEEK],
+            &[Kill(0, SIGKILL)],
+        ),
     ]
 };
 
@@ -125,6 +148,7 @@ enum Fault {
     ThreadsNeverShare,
     ThreadsAlwaysShare,
     FirstThreadPublishes,
+    DeferredStaysHidden,
 }
 
 /// A value, staged or published. Its index is its inode.
@@ -293,6 +317,7 @@ impl Machine {
 
     fn step(&mut self, node: usize, event: Event) {
         match self.0.nodes[node].write.as_mut().map(|write| write.step(event)) {
+            Some(Action::Publish) if self.defer(node) => {}
             Some(Action::Publish) => self.publish(node),
             Some(Action::Discard) => {
                 self.require(self.0.nodes[node].may_be_lost, "no finished value is lost");
@@ -300,6 +325,56 @@ impl Machine {
             }
             _ => {}
         }
+    }
+
+    fn is_alone_under_name(&self, node: usize) -> bool {
+        let key = self.0.nodes[node].key;
+        self.staged_at(key) == [node] && self.0.keys[key].is_none()
+    }
+
+    fn defer(&mut self, node: usize) -> bool {
+        let is_alone = self.is_alone_under_name(node);
+        let write = self.0.nodes[node].write.as_mut().filter(|_| is_alone);
+        write.is_some_and(|write| write.step(Event::Deferred) != Action::Refuse)
+    }
+
+    fn deferred(&self) -> Option<usize> {
+        (0..self.0.nodes.len())
+            .find(|node| self.0.nodes[*node].write.as_ref().is_some_and(Write::is_deferred))
+    }
+
+    /// What a request that names a key does first.
+    fn publish_deferred(&mut self, key: usize) {
+        let is_there =
+            |machine: &Machine| machine.deferred().filter(|node| machine.0.nodes[*node].key == key);
+        if let Some(node) = is_there(self).filter(|_| !self.has(Fault::DeferredStaysHidden)) {
+            self.publish(node);
+        }
+        self.require(is_there(self).is_none(), "a closed value is found");
+    }
+
+    fn rename(&mut self, who: usize) -> Outcome {
+        let found = self.0.entries[TEMPORARY].or_else(|| self.lookup(who, TEMPORARY)).ok_or("ENOENT")?;
+        let is_own =
+            |node: &usize| self.write(*node).is_opener(self.process(who)) && self.is_alone_under_name(*node);
+        let own = self.deferred().filter(is_own);
+        if own.is_none() {
+            self.publish_deferred(TEMPORARY);
+        }
+        let node = own.or(self.0.keys[TEMPORARY].take()).ok_or("ENOENT")?;
+        self.require(own.is_none_or(|own| own == found), "the kernel moves the entry of the renamed value");
+        self.staged_at(0).into_iter().for_each(|replaced| self.discard(replaced));
+        for moved in self.staged_at(TEMPORARY).into_iter().chain([node]) {
+            self.0.nodes[moved].key = 0;
+            self.step(moved, Event::Renamed(name(0)));
+        }
+        match own {
+            Some(own) => self.publish(own),
+            None => self.0.keys[0] = Some(node),
+        }
+        self.0.entries = [self.0.entries[TEMPORARY], None];
+        self.require(self.0.keys[0] == Some(node) && !self.is_staged(node), "a renamed value is published");
+        Ok(String::new())
     }
 
     fn discard(&mut self, node: usize) {
@@ -381,6 +456,7 @@ impl Machine {
     }
 
     fn lookup(&mut self, who: usize, key: usize) -> Option<usize> {
+        self.publish_deferred(key);
         let is_covered = self.0.tasks[who].ticket.as_mut().is_none_or(|ticket| ticket.look_up(&name(key)));
         if !is_covered && !self.has(Fault::TicketOutlivesCall) {
             self.drop_ticket(who);
@@ -433,8 +509,15 @@ impl Machine {
             (None, None, Some(node)) => file(node, self.stage_on_inode(who, node, flags)),
             (None, None, None) => {
                 let marks = self.staged_at(key).first().map_or(0, |first| self.0.nodes[*first].marks);
+                let is_temporary = SCENARIOS[self.0.scenario].defers() && self.staged_at(key).is_empty();
                 let node = self.stage(who, key, flags, InodeUse::Created { by_key: false });
                 self.0.nodes[node].marks = marks;
+                if is_temporary {
+                    self.step(node, Event::Temporary);
+                }
+                if key == TEMPORARY {
+                    self.0.entries[key] = is_temporary.then_some(node);
+                }
                 file(node, node)
             }
         }
@@ -629,6 +712,7 @@ impl Machine {
             Walk::At(_) if flags.has(O_EXCL) => Err("EEXIST"),
             Walk::At(inode) if flags.has(O_PATH) => Ok(File { inode, value: inode, flags, opener: who }),
             Walk::At(inode) => {
+                self.publish_deferred(self.0.nodes[inode].key);
                 let arrival = self.arrive(who, Call::Open(flags), inode);
                 let opened = self.open(who, inode, flags, arrival, Via::Open);
                 if opened != Err("ESTALE") {
@@ -671,6 +755,7 @@ impl Machine {
             Syscall::CloseDuplicate => return self.flush(who, file?, None),
             Syscall::Read => return Ok(self.0.nodes[file?.value].data.clone()),
             Syscall::Unlink(key) => return self.unlink(who, key, false),
+            Syscall::Rename => return self.rename(who),
             Syscall::UnlinkByKey(key) => return self.unlink(who, key, true),
             Syscall::Write => {
                 let node = file?.value;
@@ -728,6 +813,7 @@ impl Machine {
             .chain(events)
             .chain(outdated.map(Move::Invalidate))
             .chain(release)
+            .chain(self.deferred().map(|_| Move::Overdue))
             .collect()
     }
 
@@ -776,6 +862,7 @@ impl Machine {
                 }
             }
             Move::Invalidate(key) => self.0.entries[key] = None,
+            Move::Overdue => self.publish(self.deferred()?),
         }
         None
     }
@@ -820,8 +907,13 @@ impl Model for WritePath {
                 files.any(|file| file.value == node || file.inode == node)
                     || world.tasks.iter().any(|task| task.reserved == Some(node))
             };
-            let is_staged = |node: &usize| world.nodes[*node].write.as_ref().is_some_and(Write::is_staged);
-            // Nothing stays staged without a handle.
+            let is_staged = |node: &usize| {
+                world.nodes[*node]
+                    .write
+                    .as_ref()
+                    .is_some_and(|write| write.is_staged() && !write.is_deferred())
+            };
+            // Nothing stays staged without a handle, but for the timer.
             world.broken.is_none() && (0..world.nodes.len()).filter(is_staged).all(is_open)
         })]
     }
@@ -858,6 +950,7 @@ fn planted_faults_are_found() {
         (Fault::ThreadsNeverShare, "threads share an empty value"),
         (Fault::ThreadsAlwaysShare, "a put gets no other thread's data"),
         (Fault::FirstThreadPublishes, "a value waits for its last thread"),
+        (Fault::DeferredStaysHidden, "a closed value is found"),
     ] {
         assert_eq!(broken(Some(fault)), Some(guarantee), "{fault:?}");
     }
@@ -928,7 +1021,10 @@ impl Histories {
 #[test]
 fn the_replayed_histories_are_those_of_the_model() {
     let mut histories = Histories::default();
-    WritePath(None).init_states().into_iter().for_each(|world| histories.explore(world, Vec::new()));
+    // A replay cannot hold the timer back. `mount-tests/files/temporary.rs` has those cases.
+    let replayed =
+        WritePath(None).init_states().into_iter().filter(|world| !SCENARIOS[world.scenario].defers());
+    replayed.for_each(|world| histories.explore(world, Vec::new()));
     // Flags by name, since their numbers depend on the processor.
     let names = [
         (PUT, "put"),

@@ -52,6 +52,11 @@ pub(crate) fn visibility(write: &Write, who: Relation, is_empty: bool) -> Visibi
     }
 }
 
+/// Whether a new file outside `by-key` is taken for a temporary file. O_EXCL is no sign: LMCache opens `KEY.tmp` without it.
+pub(crate) fn is_temporary(name: &[u8], flags: Flags) -> bool {
+    flags.writes() && !flags.reads() && name.windows(4).any(|part| part == b".tmp")
+}
+
 /// What an open of a staged file gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {

@@ -16,6 +16,8 @@ pub(crate) struct Write {
     pub(crate) thread: u32,
     pub(crate) phase: Phase,
     pub(crate) last_close: LastClose,
+    /// Its writer is expected to rename it. The kernel caches its entry, and its publication may be deferred.
+    pub(crate) is_temporary: bool,
     /// A sync left it staged, so its publication must sync.
     pub(crate) is_synced: bool,
     /// FLUSH requests that published nothing.
@@ -52,6 +54,8 @@ pub(crate) enum Phase {
     /// Staged for an open that the kernel has yet to retry.
     Reserved,
     Staged,
+    /// A temporary file that a close would have published. It stays staged for its rename.
+    Deferred,
     Published,
     Discarded,
 }
@@ -168,6 +172,8 @@ pub(crate) struct Release {
 pub(crate) enum Event {
     /// The open that the file was reserved for has arrived.
     Claimed,
+    /// It is taken for a temporary file.
+    Temporary,
     /// One more open for writing.
     Joined(Process, Flags),
     /// One more open, with O_TRUNC, by another thread of an opener that found the file empty.
@@ -185,6 +191,8 @@ pub(crate) enum Event {
     Synced,
     Renamed(EntryName),
     Flushed(Flush),
+    /// The publication that a FLUSH has asked for waits for the file's rename.
+    Deferred,
     /// No RELEASE followed the first `flushes` FLUSH requests.
     StillOpen {
         flushes: u32,
@@ -206,6 +214,8 @@ pub(crate) enum Action {
     Refuse,
     Publish,
     Discard,
+    /// Keep the handle until the deferred value is published or discarded.
+    Keep,
     /// End the writing of a value that is published or discarded already.
     Finish,
 }
@@ -232,6 +242,7 @@ impl Write {
             thread,
             phase: if matches!(inode, InodeUse::Own { .. }) { Phase::Reserved } else { Phase::Staged },
             last_close: LastClose::NotInSight,
+            is_temporary: false,
             is_synced: false,
             flushes: 0,
             openers: vec![opener],
@@ -253,7 +264,18 @@ impl Write {
 
     /// Whether it is neither published nor discarded.
     pub(crate) fn is_staged(&self) -> bool {
-        matches!(self.phase, Phase::Reserved | Phase::Staged)
+        matches!(self.phase, Phase::Reserved | Phase::Staged | Phase::Deferred)
+    }
+
+    /// Whether it is closed and waits for its rename.
+    pub(crate) fn is_deferred(&self) -> bool {
+        self.phase == Phase::Deferred
+    }
+
+    /// Whether it is a temporary file that has one handle and needs no sync.
+    pub(crate) fn may_be_deferred(&self) -> bool {
+        let is_alone = self.handles == 1 && self.sharing == Sharing::Alone && !self.is_crowded;
+        self.is_temporary && self.phase == Phase::Staged && is_alone && !self.is_synced
     }
 
     /// Whether it is written through the inode of the old value.
@@ -310,6 +332,7 @@ impl Write {
             }
             Event::Touched => self.sharing = self.sharing.max(Sharing::Touched),
             Event::Truncated(truncation) => self.truncation = truncation,
+            Event::Temporary => self.is_temporary = true,
             Event::Crowded => self.is_crowded = true,
             Event::Mapped => self.is_mapped = true,
             Event::Wrote(process) if process != Process::UNKNOWN && !self.is_opener(process) => {
@@ -319,6 +342,10 @@ impl Write {
             Event::HiddenFrom(process) if process != Process::UNKNOWN => add(&mut self.hidden_from, process),
             Event::Synced => self.is_synced = true,
             Event::Renamed(name) => self.name = name,
+            Event::Deferred if !self.may_be_deferred() => return Action::Refuse,
+            Event::Deferred => self.phase = Phase::Deferred,
+            // The close that was deferred would have published it, whatever has happened since.
+            Event::Flushed(_) if self.is_deferred() => return Action::Publish,
             Event::Flushed(flush) if self.is_staged() => return self.flush(flush),
             Event::StillOpen { flushes } if flushes == self.flushes && self.is_open() => {
                 self.last_close = LastClose::NotInSight;
@@ -410,6 +437,7 @@ impl Write {
                 Action::Nothing
             }
             Phase::Staged | Phase::Reserved => Action::Discard,
+            Phase::Deferred => Action::Keep,
             Phase::Published | Phase::Discarded => Action::Finish,
         }
     }

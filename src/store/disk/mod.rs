@@ -9,6 +9,7 @@ pub(super) mod horizon;
 mod late_space;
 mod open_shards;
 mod read_ahead;
+pub(super) mod ready_files;
 pub(super) mod record_attribute;
 pub(super) mod spare;
 pub(super) mod top_mode;
@@ -76,6 +77,7 @@ pub(super) struct Disk {
     /// The bytes that `--min-free` leaves to other programs.
     min_free_bytes: AtomicU64,
     read_ahead: Chore,
+    ready: crate::sync::Mutex<ready_files::ReadyFiles>,
 }
 
 impl Disk {
@@ -91,6 +93,7 @@ impl Disk {
             late_space: Default::default(),
             min_free_bytes: Default::default(),
             read_ahead: Chore::new("fencefs-ahead"),
+            ready: Default::default(),
             tenants,
             shards: OpenShards::default(),
             record_bytes: probe_record_bytes(&staging)?,

@@ -83,6 +83,7 @@ impl Store {
     /// Ends all mutations and writes the state of a clean stop. Called once, after the last mount is gone.
     pub fn close(&self) -> Result<()> {
         self.stop_keeper();
+        self.disk.drop_ready_files(true);
         self.release_orphaned_writers();
         self.advance_relocations(crate::config::limits::FOLLOWERS_AT_ONCE);
         self.capacity().recount_waiting();

@@ -10,10 +10,12 @@ use crate::error::{Error, Kind, Result};
 use crate::key::{Digest, Epoch, Key, RecordKind};
 use crate::os::{self, Attr};
 use crate::store::Store;
+use crate::store::disk::ready_files::ReadyFile;
 use crate::store::evict::Opener;
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::{DirAttr, Directory, NodeId};
 use crate::store::space::growth::Allocation;
+use crate::store::space::quota::HeldRoom;
 use crate::store::space::room::Evictor;
 
 /// The owner and permission bits of a new file or directory.
@@ -61,6 +63,12 @@ pub struct Staged {
     passing: Option<Arc<StreamingChecksum>>,
     /// The node's edit count (`Writes::edits_of`) when the value was staged.
     pub(super) edits: u64,
+    /// The room that [`Store::hold_room`] has reserved for the publication.
+    pub(super) room: Option<HeldRoom>,
+    /// A rename has given the value its name, so it is no temporary file that waits for one.
+    pub(super) is_renamed: bool,
+    /// The value was published while its writer had it open, so [`Store::end_writing`] has an edit to end.
+    pub(super) is_edited: bool,
 }
 
 impl Staged {
@@ -180,6 +188,18 @@ impl Staged {
         self.inheritance = Inheritance::Always;
     }
 
+    /// Notes that `client` renames the value. It then replaces the key of its new name, and inherits nothing from it.
+    pub(crate) fn note_renamed(&mut self, client: Option<Opener>) {
+        (self.overwrites, self.opener, self.is_renamed) = (None, client.or(self.opener), true);
+    }
+
+    /// Releases the room that was held for the value, if any.
+    pub(super) fn release_room(&mut self) {
+        if let Some(room) = self.room.take() {
+            self.store.capacity().release(room);
+        }
+    }
+
     /// The value's shared state, which other threads can use without access to the `Staged` itself.
     pub(crate) fn state(&self) -> &Arc<StagedState> {
         &self.state
@@ -221,6 +241,7 @@ impl Staged {
             }
             self.store.index.lock().abandon(self.node);
         }
+        self.release_room();
     }
 }
 
@@ -246,6 +267,37 @@ impl Store {
         kind: RecordKind,
         owner: Owner,
     ) -> Result<Staged> {
+        self.stage_in(parent, name, kind, owner, || None)
+    }
+
+    /// [`Store::stage`] for a temporary file, which may get a file that was made ahead.
+    pub(crate) fn stage_temporary(
+        self: &Arc<Self>,
+        parent: NodeId,
+        name: &[u8],
+        owner: Owner,
+    ) -> Result<Staged> {
+        let ready =
+            || self.disk.take_ready_file(owner.mode & 0o7777, |made| self.horizon.is_behind_horizon(made));
+        self.stage_in(parent, name, RecordKind::File, owner, ready)
+    }
+
+    /// Makes a file ahead for the next temporary file, while a client copies its value.
+    pub(crate) fn prepare_next_temporary(&self) {
+        if self.disk.has_ample_room() {
+            self.disk.make_ready_file();
+        }
+    }
+
+    /// Stages a value in the file that `ready` gives, or else in a new one.
+    fn stage_in(
+        self: &Arc<Self>,
+        parent: NodeId,
+        name: &[u8],
+        kind: RecordKind,
+        owner: Owner,
+        ready: impl FnOnce() -> Option<ReadyFile>,
+    ) -> Result<Staged> {
         let (tenant_epoch, replaces) = {
             let index = self.index.lock();
             index.dir(parent)?;
@@ -255,14 +307,20 @@ impl Store {
         // Hold the lease until the file is registered, so that a removal finds every staged file that it must
         // discard.
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
-        let n = self.disk.next_serial();
-        let staged_name = format!("{}.{n}", Digest::of(&tenant_epoch.tenant, name, kind));
         step!("stage.create");
-        let create = || self.disk.staging().create_file(&staged_name, owner.mode & 0o7777);
         let (capacity, tenant) = (self.capacity(), tenant_epoch.number);
         capacity.make_room_to_stage(Evictor::Writer { tenant, replaces })?;
-        let file =
-            capacity.with_room_to_replace(tenant, replaces.is_some(), || self.disk.restoring(create))?;
+        let (staged_name, file) = match ready() {
+            Some(ReadyFile { name, file, .. }) => (name, file),
+            None => {
+                let name =
+                    format!("{}.{}", Digest::of(&tenant_epoch.tenant, name, kind), self.disk.next_serial());
+                let create = || self.disk.staging().create_file(&name, owner.mode & 0o7777);
+                let file = capacity
+                    .with_room_to_replace(tenant, replaces.is_some(), || self.disk.restoring(create))?;
+                (name, file)
+            }
+        };
         let made = (|| {
             self.disk.own(&file, owner.uid, owner.gid)?;
             // The owner change drops set-id bits, and the daemon's umask may have taken others.
@@ -304,6 +362,9 @@ impl Store {
             state,
             passing: checksum::passing(self).filter(|_| kind == RecordKind::File),
             edits: self.writes.edits_of(node),
+            room: None,
+            is_renamed: false,
+            is_edited: false,
         };
         if kind == RecordKind::File {
             self.capacity().grant_new(node)?;
@@ -332,7 +393,7 @@ impl Store {
 
     /// Ends the edit of a value that was published while still open, once its last writer has closed it.
     pub fn end_writing(&self, staged: &Staged) -> Result<()> {
-        self.end_edit_with(staged.node, &staged.file, staged.passed())
+        if staged.is_edited { self.end_edit_with(staged.node, &staged.file, staged.passed()) } else { Ok(()) }
     }
 
     /// Moves a staged value to the entry `name` of `parent` before it is published.

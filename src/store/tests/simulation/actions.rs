@@ -29,6 +29,13 @@ pub(super) fn node(store: &Store, path: &Path) -> Result<NodeId> {
     }
 }
 
+impl Data {
+    /// Whether the value is put as a temporary file under `--defer-temp-files`.
+    fn is_temporary(self) -> bool {
+        self.tag % 3 == 0
+    }
+}
+
 fn write(file: &File, offset: usize, data: Data) -> Result<()> {
     file.write_all_at(&data.bytes(), offset as u64).map_err(|e| Error::os("cannot write", e))
 }
@@ -41,6 +48,10 @@ impl World<'_> {
             Op::Put { path, data, pinned } => {
                 let mut staged = self.stage(path, *data)?;
                 staged.pinned = *pinned;
+                if data.is_temporary() {
+                    store.hold_room(&mut staged)?;
+                    staged.note_renamed(None);
+                }
                 self.publish(&mut staged, data.tag % 2 == 0)
             }
             Op::Get(path) => {
@@ -114,6 +125,7 @@ impl World<'_> {
             }
             Op::Background => {
                 store.sample_writes();
+                store.disk.drop_ready_files(true);
                 store.capacity().expire_due();
                 store.advance_relocations(limits::FOLLOWERS_AT_ONCE);
                 store.capacity().reclaim_directories();
@@ -135,7 +147,11 @@ impl World<'_> {
 
     fn stage(&self, path: &Path, data: Data) -> Result<Staged> {
         let store = self.store();
-        let staged = store.stage(node(store, &path.parent())?, path.name(), RecordKind::File, OWNER)?;
+        let staged = match node(store, &path.parent())? {
+            dir if data.is_temporary() => store.stage_temporary(dir, path.name(), OWNER)?,
+            dir => store.stage(dir, path.name(), RecordKind::File, OWNER)?,
+        };
+        store.prepare_next_temporary();
         if data.length > 0 {
             store.grant(staged.node(), staged.file(), data.length as u64)?;
             write(staged.file(), 0, data)?;

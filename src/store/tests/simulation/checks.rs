@@ -454,7 +454,9 @@ impl World<'_> {
             );
             let (staged, writers) =
                 (names_in(&store.path().join("data/.staging")), self.writers.iter().flatten().count());
-            require!(staged.len() <= writers, "staging is not emptied: {staged:?}");
+            let values = staged.iter().filter(|name| !name.starts_with("ready.")).count();
+            require!(values <= writers, "staging is not emptied: {staged:?}");
+            require!(store.index.lock().reserved_bytes == 0, "room stays reserved");
         }
         if matches!(outcome.op, Op::Background) && self.writers.iter().all(Option::is_none) {
             let entries = store.index.lock().tenants_in_use();

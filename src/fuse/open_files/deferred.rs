@@ -1,0 +1,155 @@
+//! `--defer-temp-files`: a closed temporary file waits in staging, so that its rename publishes it in one step.
+//!
+//! To every other request such a value counts as published: a request that names it publishes it first (`pending_close.rs`). So do
+//! the timer and the end of the mount.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use super::pending_write::PendingWrite;
+use super::table::Handle;
+use crate::error::Result;
+use crate::fuse::Fs;
+use crate::fuse::caller::Caller;
+use crate::fuse::schedule::Plan;
+use crate::fuse::writes::state::{Action, Event, Write};
+use crate::store::NodeId;
+use crate::sync::Mutex;
+
+/// How long a closed temporary file waits for its rename, at least. It waits at most twice as long.
+const RENAME_WAIT: Duration = Duration::from_millis(50);
+/// The most values that wait at once. Each keeps a descriptor open.
+const MOST_DEFERRED: usize = 256;
+
+/// The values whose publication is deferred.
+#[derive(Default)]
+pub(in crate::fuse) struct Deferred {
+    pub(in crate::fuse) is_enabled: AtomicBool,
+    list: Mutex<List>,
+}
+
+#[derive(Default)]
+struct List {
+    entries: HashMap<NodeId, Entry>,
+    has_timer: bool,
+    /// The pool is publishing overdue values. One job at a time, so that a hung disk takes one thread.
+    is_publishing: bool,
+}
+
+struct Entry {
+    writing: Arc<PendingWrite>,
+    closed_at: Instant,
+    /// The handle whose RELEASE was answered. It is ended after the publication.
+    released: Option<Arc<Handle>>,
+}
+
+impl Deferred {
+    fn older_than(&self, age: Duration) -> Vec<Arc<PendingWrite>> {
+        let list = self.list.lock();
+        let due = list.entries.values().filter(|entry| entry.closed_at.elapsed() >= age);
+        due.map(|entry| Arc::clone(&entry.writing)).collect()
+    }
+}
+
+impl Fs {
+    /// Defers the publication that a FLUSH has decided on, if the rename can do it on the event loop; whether it did. The value's room is
+    /// reserved now, so that the close reports a lack of it.
+    pub(super) fn defer(self: &Arc<Self>, writing: &Arc<PendingWrite>) -> Result<bool> {
+        let may_defer = writing.state(Write::may_be_deferred)
+            && self.is_alone_under_name(writing)
+            && self.deferred.list.lock().entries.len() < MOST_DEFERRED
+            && !self.gate.is_closed();
+        if !may_defer
+            || !self.store.hold_room(&mut writing.staged.lock())?
+            || writing.step(Event::Deferred) == Action::Refuse
+        {
+            return Ok(false);
+        }
+        stall!("close.deferred");
+        let mut list = self.deferred.list.lock();
+        let entry = Entry { writing: Arc::clone(writing), closed_at: Instant::now(), released: None };
+        list.entries.insert(writing.node, entry);
+        if !std::mem::replace(&mut list.has_timer, true) {
+            let fs = Arc::downgrade(self);
+            self.workers.timer().repeat(move || fs.upgrade()?.publish_overdue());
+        }
+        Ok(true)
+    }
+
+    /// Whether neither a key nor another staged value has a write's name.
+    fn is_alone_under_name(&self, writing: &PendingWrite) -> bool {
+        let at = writing.place();
+        self.writes.staged(at.dir, Some(&at.name)).len() == 1 && self.store.child(at.dir, &at.name).is_none()
+    }
+
+    /// The timer's task. It ends when no value waits.
+    fn publish_overdue(self: Arc<Self>) -> Option<Duration> {
+        let due = self.deferred.older_than(RENAME_WAIT);
+        let mut list = self.deferred.list.lock();
+        list.has_timer = !list.entries.is_empty();
+        let pause = list.has_timer.then_some(RENAME_WAIT);
+        if due.is_empty() || std::mem::replace(&mut list.is_publishing, true) {
+            return pause;
+        }
+        drop(list);
+        Arc::clone(&self).workers.run(move || {
+            stall!("close.overdue");
+            self.publish_deferred(&due);
+            self.deferred.list.lock().is_publishing = false;
+        });
+        pause
+    }
+
+    /// Keeps the handle of a deferred value whose last RELEASE has come.
+    pub(super) fn keep_released(self: &Arc<Self>, writing: &Arc<PendingWrite>, handle: Arc<Handle>) {
+        let new = || Entry { writing: Arc::clone(writing), closed_at: Instant::now(), released: None };
+        self.deferred.list.lock().entries.entry(writing.node).or_insert_with(new).released = Some(handle);
+        // It may have been published since the RELEASE arrived.
+        self.end_deferral(writing);
+    }
+
+    /// Takes the deferred value that a rename of `name` in `dir` will publish out of the closes that the rename waits for.
+    pub(in crate::fuse) fn take_renamed(
+        &self,
+        plan: &mut Plan,
+        who: Caller,
+        (dir, name): (NodeId, &[u8]),
+    ) -> Option<Arc<PendingWrite>> {
+        let is_source =
+            |write: &Write| write.is_deferred() && write.name.dir == dir && *write.name.name == *name;
+        let is_renamed = |writing: &Arc<PendingWrite>| {
+            writing.state(is_source) && writing.is_opener(who) && self.is_alone_under_name(writing)
+        };
+        plan.after.iter().position(is_renamed).map(|at| plan.after.swap_remove(at))
+    }
+
+    /// Publishes those of `writes` that are deferred under their temporary names. Not for the event loop.
+    pub(super) fn publish_deferred(self: &Arc<Self>, writes: &[Arc<PendingWrite>]) {
+        for writing in writes {
+            if writing.state(Write::is_deferred) {
+                self.publish_unasked(writing);
+            }
+            self.end_deferral(writing);
+        }
+    }
+
+    /// Publishes every deferred value. Not for the event loop.
+    pub(in crate::fuse) fn publish_all_deferred(self: &Arc<Self>) {
+        self.publish_deferred(&self.deferred.older_than(Duration::ZERO));
+    }
+
+    /// Does the work of a deferred value's RELEASE, once the value is published or discarded.
+    pub(in crate::fuse) fn end_deferral(self: &Arc<Self>, writing: &PendingWrite) {
+        let entry = (!writing.is_staged()).then(|| self.deferred.list.lock().entries.remove(&writing.node));
+        if let Some(handle) = entry.flatten().and_then(|entry| entry.released) {
+            self.end_handle(handle, Action::Finish, None, drop);
+        }
+    }
+
+    /// Whether a new file is taken for a temporary one.
+    pub(super) fn defers_temp_files(&self) -> bool {
+        self.deferred.is_enabled.load(Ordering::Relaxed)
+    }
+}

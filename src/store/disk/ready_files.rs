@@ -1,0 +1,74 @@
+//! Empty files in staging that are made while a client copies its value, so that the next temporary file's create need not wait
+//! for the disk's filesystem.
+
+use std::fs::File;
+use std::time::{Duration, Instant};
+
+use super::Disk;
+use crate::os::Timespec;
+
+/// One for each of several writers.
+const MOST_READY: usize = 8;
+/// After this time without a create the files are deleted.
+const KEPT_FOR: Duration = Duration::from_millis(500);
+
+/// An empty file in staging.
+pub(in crate::store) struct ReadyFile {
+    pub(in crate::store) name: String,
+    pub(in crate::store) file: File,
+    mode: u32,
+    made_at: Timespec,
+}
+
+#[derive(Default)]
+pub(super) struct ReadyFiles {
+    /// The mode of the last temporary file, and when it was created.
+    wanted: Option<(u32, Instant)>,
+    /// Oldest first.
+    files: std::collections::VecDeque<ReadyFile>,
+}
+
+impl Disk {
+    /// Takes a ready file of this mode, unless `is_outdated` refuses the time at which it was made. Later files get this mode.
+    pub(in crate::store) fn take_ready_file(
+        &self,
+        mode: u32,
+        is_outdated: impl Fn(Timespec) -> bool,
+    ) -> Option<ReadyFile> {
+        let mut ready = self.ready.lock();
+        ready.wanted = Some((mode, Instant::now()));
+        let oldest = ready.files.pop_front()?;
+        drop(ready);
+        if oldest.mode == mode && !is_outdated(oldest.made_at) {
+            return Some(oldest);
+        }
+        self.delete_ready_file(&oldest);
+        None
+    }
+
+    /// Makes one more ready file, if temporary files are being created. A failure is left for the next create to report.
+    pub(in crate::store) fn make_ready_file(&self) {
+        let ready = self.ready.lock();
+        let Some((mode, _)) = ready.wanted.filter(|_| ready.files.len() < MOST_READY) else { return };
+        drop(ready);
+        let (name, made_at) = (format!("ready.{}", self.next_serial()), Timespec::now());
+        if let Ok(file) = self.staging.create_file(&name, mode) {
+            self.ready.lock().files.push_back(ReadyFile { name, file, mode, made_at });
+        }
+    }
+
+    /// Deletes the ready files if no temporary file was created lately, or if the store `is_closing`.
+    pub(in crate::store) fn drop_ready_files(&self, is_closing: bool) {
+        let mut ready = self.ready.lock();
+        ready.wanted.take_if(|(_, at)| is_closing || at.elapsed() >= KEPT_FOR);
+        let unwanted = if ready.wanted.is_none() { std::mem::take(&mut ready.files) } else { return };
+        drop(ready);
+        unwanted.iter().for_each(|file| self.delete_ready_file(file));
+    }
+
+    fn delete_ready_file(&self, file: &ReadyFile) {
+        if let Err(e) = self.staging.unlink(&file.name) {
+            log::debug!("an empty file stays in data/.staging until the next start: {e}");
+        }
+    }
+}
