@@ -140,17 +140,6 @@ impl Fs {
             self.keep_released(&writing, handle);
             return done(None);
         }
-        self.end_handle(handle, action, attr, done);
-    }
-
-    /// Does what the RELEASE of a handle has decided. `attr` is that of its file, if known.
-    pub(super) fn end_handle(
-        self: &Arc<Self>,
-        handle: Arc<Handle>,
-        action: Action,
-        attr: Option<Attr>,
-        done: impl FnOnce(Stale) + Send + 'static,
-    ) {
         if action == Action::Nothing && handle.edits.is_none() {
             self.leave(&handle.open);
             return done(None);

@@ -143,12 +143,17 @@ impl Fs {
     /// Does the work of a deferred value's RELEASE, once the value is published or discarded.
     pub(in crate::fuse) fn end_deferral(self: &Arc<Self>, writing: &PendingWrite) {
         let entry = (!writing.is_staged()).then(|| self.deferred.list.lock().entries.remove(&writing.node));
-        if let Some(handle) = entry.flatten().and_then(|entry| entry.released) {
-            self.end_handle(handle, Action::Finish, None, drop);
+        let Some(handle) = entry.flatten().and_then(|entry| entry.released) else { return };
+        let fs = Arc::clone(self);
+        let finish = move || fs.cache.after_forgetting(fs.finish(&handle, Action::Finish), Box::new(|| ()));
+        if self.store.has_ample_room() && self.workers.is_quick() {
+            finish()
+        } else {
+            self.workers.run(finish)
         }
     }
 
-    /// Whether a new file is taken for a temporary one.
+    /// Whether the mount has `--defer-temp-files`.
     pub(super) fn defers_temp_files(&self) -> bool {
         self.deferred.is_enabled.load(Ordering::Relaxed)
     }

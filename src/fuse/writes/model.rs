@@ -646,8 +646,9 @@ impl Machine {
         // What the manual promises, stated without the state machine.
         let (is_opener, is_stopped) =
             (self.write(node).is_opener(self.process(who)), task.has_execed && signal == Some(SIGTERM));
+        let is_finished = self.write(node).is_deferred();
         let value = &mut self.0.nodes[node];
-        match signal.filter(|_| !is_stopped) {
+        match signal.filter(|_| !is_stopped && !is_finished) {
             Some(_) => {
                 value.is_torn |= task.has_written || is_opener;
                 value.may_be_lost |= is_opener || !value.data.is_empty();
