@@ -71,6 +71,7 @@ spec:
             - --size=80%
             - --min-free=20%
             - --direct-io=native
+            - --defer-temp-files
             - --allow-other
             # For pods with hostUsers: false.
             - --allow-idmap
