@@ -8,10 +8,13 @@ mod fsck;
 mod idmap;
 mod logs;
 mod min_free;
+#[cfg(feature = "failpoints")]
+mod old_kernel;
 mod ordinary_user;
 mod pid_namespace;
 mod prefetch;
 mod recovery;
+mod reload;
 mod store_dir;
 mod succession;
 mod supervise;

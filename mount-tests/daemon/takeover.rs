@@ -414,3 +414,23 @@ fn a_stop_settles_what_was_edited_through_a_crash() {
         m.mount();
     });
 }
+
+/// The next daemon does not know how many references the kernel has to a directory.
+#[test]
+fn of_inherited_empty_directories_only_the_unused_are_reclaimed() {
+    if !can_mount() {
+        return;
+    }
+    let m = Builder::new().size("8M").arg("--supervise").mount();
+    let [mut worker, mut writer] = [m.peer(), m.peer()];
+    // A directory that never had an entry is kept for a minute.
+    worker.run("for n in range(1100): d = M + '/%d' % n; os.makedirs(d + '/e'); os.rmdir(d + '/e')");
+    worker.run("os.chdir(M + '/0')");
+    hand_on(&m);
+    writer.run("f = os.open(M + '/1/k', os.O_CREAT | os.O_WRONLY); os.write(f, b'x')");
+    writer.run("for n in range(80): write(M + '/v%d' % n, bytes(1 << 17))");
+    assert!(wait_until(2 * PATIENCE, || m.status_number("directories") <= 1024), "{}", m.status());
+    writer.run("os.close(f)");
+    worker.run("write('k', b'x'); os.chdir('/')");
+    m.shell("[ $(cat $M/0/k $M/1/k) = xx ]").ok();
+}

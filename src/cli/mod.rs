@@ -186,6 +186,18 @@ fn advise_command(root: &mut clap::Command, mut error: clap::Error) -> clap::Err
     error
 }
 
+/// Parses the command line of a running `fencefs mount`. Returns its arguments, and those of its daemon.
+fn parse_mount(argv: Vec<OsString>) -> Result<(Box<mount::args::MountArgs>, Vec<OsString>)> {
+    let argv = if let argv::Argv::Run(argv) = argv::normalise(argv) { argv } else { Vec::new() };
+    match parse(argv) {
+        Ok(Parsed { cli: Cli { command: Command::Mount(args), .. }, daemon_argv }) => Ok((args, daemon_argv)),
+        _ => Err(Error::new(
+            Kind::Unsupported,
+            "this version does not understand the options of the running mount",
+        )),
+    }
+}
+
 impl Command {
     /// Whether its result is asked for as JSON.
     fn is_json(&self) -> bool {

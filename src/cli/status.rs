@@ -15,6 +15,7 @@ use super::table::{contact, counted, now_ms, since, text_of};
 use super::{print, sizing, watch};
 use crate::config::format_size;
 use crate::error::{Error, Kind, Result};
+use crate::os::kernel::Feature;
 
 /// How long a check may take: everything else waits for it.
 const CHECK_WAIT: Duration = Duration::from_secs(60);
@@ -144,6 +145,9 @@ fn human(status: &Value, now_ms: u64) -> String {
     row("quarantined", number("quarantined").map(|n| counted(n, "invalid record")));
     row("attached", attached_of(&status["attached"]));
     row("passthrough", status["passthrough"].as_bool().map(|on| if on { "on" } else { "off" }.to_owned()));
+    let is_missing =
+        |f: &Feature| status["kernel_lacks"].as_array().is_some_and(|l| l.contains(&f.name().into()));
+    Feature::ALL.into_iter().filter(is_missing).for_each(|f| row("kernel lacks", Some(f.describe())));
     let apart = status["tells_clients_apart"].as_bool();
     row(
         "clients",

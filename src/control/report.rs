@@ -10,6 +10,7 @@ use super::removals::Removals;
 use crate::error::Result;
 use crate::key::Tenant;
 use crate::ledger::{Pending, Request, RequestState, StorageStatus, Submitted, Trouble};
+use crate::os::kernel;
 use crate::scope::Scope;
 use crate::store::status::TenantCounts;
 
@@ -53,6 +54,8 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
     object.insert("sizing".into(), json!(store.sizing(tenant)));
     object.insert("coordinator".into(), json!(removals.coordinator()));
     object.insert("passthrough".into(), json!(facts.passthrough));
+    object.insert("kernel".into(), json!(kernel::release_name()));
+    object.insert("kernel_lacks".into(), kernel::missing().into_iter().map(kernel::Feature::name).collect());
     object.insert("unlinked_bytes".into(), json!(facts.unlinked_bytes));
     object.insert("tells_clients_apart".into(), json!(facts.tells_clients_apart));
     // Where the ledger does not answer, the store's own number stays: the epochs say how far it was.

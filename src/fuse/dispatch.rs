@@ -28,12 +28,13 @@ use super::reply::{Answer, errno};
 use super::schedule::{Plan, send};
 use super::writes::Flags;
 use super::writes::ticket::{Arrival, Call};
-use super::{Fs, Inode};
+use super::{Fs, Inode, passthrough};
 use crate::config::Passthrough;
 use crate::control::ioctl;
 use crate::control::request_times::Operation;
 use crate::error::Result;
 use crate::fuse::inodes::incarnation::REST;
+use crate::os::kernel;
 use crate::store::space::growth::Allocation;
 use crate::store::{NOWHERE, NewName, SetAttr};
 use crate::workers::Workers;
@@ -194,12 +195,11 @@ impl Filesystem for Dispatcher {
         if config.set_max_background(u16::MAX).and(config.set_congestion_threshold(READS_AHEAD)).is_err() {
             log::info!("background requests stay at the library's limit");
         }
-        // The mount counts as standing on this many filesystems, of two that the kernel allows: only where the store is on an
-        // overlay itself does that leave none for an overlay over the mount.
-        let depth = if self.0.store.is_stacked() { 2 } else { 1 };
+        if !passthrough::is_offered(config) {
+            kernel::note_missing(kernel::Feature::Passthrough);
+        }
         let offered = self.0.settings.passthrough != Passthrough::Off
-            && config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok()
-            && config.set_max_stack_depth(depth).is_ok();
+            && passthrough::negotiate(config, self.0.store.is_stacked());
         self.0.passthrough.store(offered, std::sync::atomic::Ordering::Relaxed);
         Ok(())
     }
@@ -384,7 +384,7 @@ impl Filesystem for Dispatcher {
             // What it comes back for is this daemon's.
             return fs.open(who, ino, Flags(flags.0), reply);
         }
-        self.0.gate.pass(move || fs.open(who, ino, Flags(flags.0), reply));
+        self.0.gate.pass(who, reply, move |reply| fs.open(who, ino, Flags(flags.0), reply));
     }
 
     /// Only where the kernel checks no permissions: those of root, then.
@@ -415,7 +415,12 @@ impl Filesystem for Dispatcher {
         // The kernel leaves these flags out of an OPEN.
         let locked = Locked { call: Call::Open(Flags(flags & !(libc::O_CREAT | libc::O_EXCL))), ..locked };
         let fs = Arc::clone(&self.0);
-        self.0.gate.pass(move || fs.create(locked, name, NewMode { mode, umask }, Flags(flags), reply));
+        let create = move |reply| fs.create(locked, name, NewMode { mode, umask }, Flags(flags), reply);
+        if !locked.may_retry {
+            // The gate may refuse a request, which needs a retry.
+            return create(reply);
+        }
+        self.0.gate.pass(Caller { call: locked.call, ..locked.who }, reply, create);
     }
 
     fn read(

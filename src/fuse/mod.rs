@@ -14,6 +14,7 @@ mod locked_dirs;
 mod mount;
 mod namespace;
 mod open_files;
+mod passthrough;
 mod reply;
 mod schedule;
 mod takeover;

@@ -7,11 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::sync::{Condvar, Mutex};
-use fuser::{BackingId, Config, MountOption, Session, SessionACL};
+use fuser::{Config, MountOption, Session, SessionACL};
 
 use super::Fs;
 use super::dispatch::Dispatcher;
-use super::event_loops;
 use super::identify::Idmap;
 use super::inodes::Inodes;
 use super::kernel_cache::KernelCache;
@@ -22,12 +21,14 @@ use super::takeover::release::{Gate, ReleasePlan};
 use super::takeover::take::{Takeover, close_backings};
 use super::virtual_files::streams;
 use super::virtual_files::streams::Streams;
+use super::{event_loops, passthrough};
 use crate::config::{DirectIo, MountSettings, Passthrough};
 use crate::control::removals::Removals;
 use crate::control::report::MountFacts;
 use crate::error::{Error, Kind, Result};
+use crate::os::kernel::{self, Feature};
 use crate::os::mounts::{detach, detached, number_at, number_of, put_in_place};
-use crate::os::{device, fusermount, idmap};
+use crate::os::{device, fusermount, idmap, notify};
 use crate::store::{ROOT, Store};
 use crate::workers::Workers;
 
@@ -88,9 +89,7 @@ impl Stopper {
     /// cannot be handed on goes on.
     pub fn leave(&self) {
         let Some(hold) = &self.hold else {
-            return log::warn!(
-                "SIGUSR1 is ignored: a hand-over to a new daemon needs --supervise and Linux 6.16"
-            );
+            return log::warn!("SIGUSR1 is ignored: a hand-over to a new daemon needs --supervise");
         };
         match hold.let_go() {
             Ok(()) => {
@@ -135,7 +134,11 @@ fn options(store: &Store, settings: &MountSettings, is_handed: bool) -> Config {
         config.mount_options.push(MountOption::NoSuid);
     }
     config.acl = if settings.allow_other { SessionACL::All } else { SessionACL::Owner };
-    if settings.passthrough == Passthrough::Off {
+    let copies = match settings.passthrough {
+        Passthrough::Auto => !passthrough::will_work(store),
+        mode => mode == Passthrough::Off,
+    };
+    if copies {
         // The daemon copies every byte: more than one loop pays.
         config.n_threads = Some(std::thread::available_parallelism().map_or(2, |n| n.get().clamp(2, 4)));
         // A connection that may be handed on is read through one descriptor, or it could not be let go of.
@@ -255,7 +258,9 @@ impl Mount {
         let failed = |e| Error::os(format!("cannot mount at {}", mountpoint.display()), e);
         let mut unseen = None;
         let (session, answer) = match (takeover, replaced) {
-            (Some(takeover), _) => takeover.session(requests, config)?,
+            (Some(takeover), _) => {
+                takeover.session(requests, config).map(|(session, answer)| (session, Some(answer)))?
+            }
             (None, None) => (Session::new(requests, mountpoint, &config).map_err(failed)?, None),
             (None, Some(_)) => {
                 // The dead mount stays until this one answers.
@@ -280,11 +285,16 @@ impl Mount {
             connection,
         };
         mount.probe_passthrough()?;
+        mount.probe_notifications();
+        if kernel::lacks(Feature::Epoch) {
+            mount.fs.inodes.journal_all_inodes();
+        }
         let device = Arc::new(mount.session.as_fd().try_clone_to_owned().map_err(failed)?);
         mount.fs.cache.connect(&mount.session, Arc::clone(&device))?;
         let for_events = Invalidator::new(&mount.session);
         if mount.fs.inodes.follows_another_daemon() {
             mount.fs.cache.forget_inherited(&for_events);
+            mount.fs.inherit_retries();
         }
         store_events::start(&mount.fs, for_events)?;
         event_loops::start(&mount.fs, device, loops, acl);
@@ -303,23 +313,24 @@ impl Mount {
             );
             return Ok(());
         }
-        let offered = self.fs.is_passthrough();
-        let tried = if offered {
-            let file = self.fs.store.probe_file()?;
+        let tried = if self.fs.is_passthrough() {
             // The id is not given back: one file without a name, for as long as the mount lives.
-            BackingId::create_raw(&self.session, &file).map_err(|e| e.to_string())
+            passthrough::register(&self.session, &self.fs.store.probe_file()?)
         } else {
-            Err("it needs Linux 6.9, built with CONFIG_FUSE_PASSTHROUGH".to_owned())
+            let release = kernel::release_name();
+            let why =
+                format!("it needs Linux 6.9, built with CONFIG_FUSE_PASSTHROUGH, and this is {release}");
+            Err(Error::new(Kind::Unsupported, why))
         };
         match tried {
             Ok(id) if self.fs.inodes.follows_another_daemon() => close_backings(&self.session, id),
             Ok(_) => Ok(()),
-            Err(why) if wanted == Passthrough::On => Err(Error::new(
-                Kind::Unsupported,
-                format!(
-                    "kernel passthrough cannot work here: {why} (mount with --passthrough auto, or as root)"
-                ),
-            )),
+            Err(why) if wanted == Passthrough::On => {
+                let or = if why.kind() == Kind::NotPermitted { ", or as root" } else { "" };
+                let sentence =
+                    format!("kernel passthrough cannot work here: {why} (mount with --passthrough auto{or})");
+                Err(Error::new(Kind::Unsupported, sentence))
+            }
             Err(why) => {
                 log::info!(
                     "no kernel passthrough ({why}): all reads and writes go through the daemon, which is slower"
@@ -330,6 +341,24 @@ impl Mount {
         }
     }
 
+    /// Finds out which notifications the kernel lacks, and logs all that it lacks. They change nothing before the first request is read.
+    fn probe_notifications(&self) {
+        let device = self.session.as_fd();
+        let probes = [
+            (Feature::Resend, notify::resend(device)),
+            (Feature::Epoch, notify::raise_epoch(device)),
+            (Feature::Prune, notify::prune(device, &[])),
+        ];
+        probes.into_iter().filter(|(_, sent)| sent.is_err()).for_each(|(f, _)| kernel::note_missing(f));
+        let missing: Vec<String> = kernel::missing().into_iter().map(Feature::describe).collect();
+        if !missing.is_empty() {
+            let is_slower =
+                kernel::lacks(Feature::Passthrough) && self.fs.settings.passthrough != Passthrough::Off;
+            let level = if is_slower { log::Level::Warn } else { log::Level::Info };
+            log::log!(level, "Linux {} lacks {}", kernel::release_name(), missing.join("; "));
+        }
+    }
+
     /// What was answered to the kernel's first message, where another daemon could take the connection over.
     pub fn answer(&self) -> Option<&[u8]> {
         self.answer.as_deref()
@@ -337,8 +366,7 @@ impl Mount {
 
     /// What ends this mount from another thread.
     pub fn stopper(&self) -> Result<Stopper> {
-        let handed = self.connection.filter(|_| self.answer.is_some());
-        let hold = handed.map(|connection| {
+        let hold = self.connection.map(|connection| {
             ReleasePlan::new(&self.fs, &self.session, connection, &self.mountpoint, self.loops)
         });
         let (end, mountpoint) = (Arc::clone(&self.end), self.mountpoint.clone());

@@ -1,8 +1,86 @@
-//! Facts of the running kernel and its filesystems that no call answers.
+//! Facts of the running kernel and its filesystems.
 
+use std::collections::BTreeSet;
 use std::os::fd::AsFd;
 
-use crate::error::{Error, Result};
+use parking_lot::Mutex;
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
+
+use crate::error::{Error, Kind, Result};
+
+/// A feature of FUSE that a mount uses if the kernel has it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Feature {
+    Passthrough,
+    Resend,
+    Epoch,
+    Prune,
+}
+
+impl Feature {
+    pub(crate) const ALL: [Feature; 4] = [Self::Passthrough, Self::Resend, Self::Epoch, Self::Prune];
+
+    /// Its name in the status.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Passthrough => "passthrough",
+            Self::Resend => "resend",
+            Self::Epoch => "epoch",
+            Self::Prune => "prune",
+        }
+    }
+
+    /// Its name, the release that brought it, and what its absence costs.
+    pub(crate) fn describe(self) -> String {
+        let (release, cost) = match self {
+            Self::Passthrough => ("6.9", "the daemon copies all data, which is slower"),
+            Self::Resend => ("6.9", "a hand-over fails calls that wait for a removal"),
+            Self::Epoch => ("6.16", "removals and hand-overs take longer with many keys"),
+            Self::Prune => ("6.18", "a removal can detach working directories"),
+        };
+        format!("{} (Linux {release}): {cost}", self.name())
+    }
+}
+
+/// What the mount has found missing. Distributions backport features, so the release number does not tell.
+static MISSING: Mutex<BTreeSet<Feature>> = Mutex::new(BTreeSet::new());
+
+/// Records that the kernel lacks a feature.
+pub(crate) fn note_missing(feature: Feature) {
+    MISSING.lock().insert(feature);
+}
+
+/// Whether the kernel was found to lack a feature.
+pub(crate) fn lacks(feature: Feature) -> bool {
+    MISSING.lock().contains(&feature)
+}
+
+/// The features that the kernel was found to lack.
+pub(crate) fn missing() -> Vec<Feature> {
+    MISSING.lock().iter().copied().collect()
+}
+
+/// Refuses a kernel without openat2(2), through which the store opens every file.
+pub(crate) fn require_supported() -> Result<()> {
+    match rustix::fs::openat2(CWD, "/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::empty())
+    {
+        Err(rustix::io::Errno::NOSYS) => {
+            let cause =
+                if release() < (5, 6) { "upgrade the kernel" } else { "a seccomp filter may block it" };
+            let release = release_name();
+            let sentence = format!(
+                "cannot mount: fencefs needs Linux 5.6 or newer for openat2(2), which is missing on this Linux {release} ({cause})"
+            );
+            Err(Error::new(Kind::Unsupported, sentence))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The kernel's release, as `uname -r` prints it.
+pub(crate) fn release_name() -> String {
+    rustix::system::uname().release().to_string_lossy().into_owned()
+}
 
 /// The longest name that FUSE carries: PATH_MAX since Linux 6.14, less before.
 pub fn longest_fuse_name() -> usize {
@@ -11,7 +89,7 @@ pub fn longest_fuse_name() -> usize {
 
 /// The first two numbers of the kernel's release; zeros for one that has none.
 fn release() -> (u32, u32) {
-    numbers_of(&rustix::system::uname().release().to_string_lossy())
+    numbers_of(&release_name())
 }
 
 fn numbers_of(release: &str) -> (u32, u32) {

@@ -21,6 +21,7 @@ pub mod kernel;
 mod lease;
 pub(crate) mod mounts;
 pub mod namespace;
+pub(crate) mod notify;
 mod owner;
 pub mod process;
 mod ranges;

@@ -6,12 +6,13 @@ use std::path::Path;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
 use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, UnmountFlags, fsconfig_create,
-    fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen, move_mount, unmount,
+    FsMountFlags, FsOpenFlags, FsPickFlags, MountAttrFlags, MoveMountFlags, UnmountFlags, fsconfig_create,
+    fsconfig_reconfigure, fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen, fspick, move_mount,
+    unmount,
 };
 
 use crate::config::MountSettings;
-use crate::error::{Error, Result};
+use crate::error::{Error, Kind, Result};
 
 /// `MOVE_MOUNT_BENEATH`, of Linux 6.5.
 const BENEATH: MoveMountFlags = MoveMountFlags::from_bits_retain(0x200);
@@ -87,6 +88,21 @@ pub(crate) fn put_in_place(mount: OwnedFd, mountpoint: &Path, replaced: Option<u
         None => place(MoveMountFlags::empty()),
     };
     done.map_err(|e| Error::os(format!("cannot mount at {}", mountpoint.display()), e))
+}
+
+/// Drops all cached entries that no process uses, in every mount of the connection. The kernel does that for any reconfiguration, also
+/// for one that changes nothing (`reconfigure_super`).
+pub(crate) fn drop_unused_entries(mountpoint: &Path, connection: u32) -> Result<()> {
+    let what = format!("cannot drop the kernel's cached names of {}", mountpoint.display());
+    let failed = |e| Error::os(what.clone(), e);
+    let root = root_of(mountpoint).map_err(failed)?;
+    if number_of(&root) != Ok(connection) {
+        return Err(Error::new(Kind::NotFound, format!("{what}: it is unmounted or covered here")));
+    }
+    let context = fspick(&root, "", FsPickFlags::FSPICK_EMPTY_PATH | FsPickFlags::FSPICK_CLOEXEC);
+    // The context does not keep the mount busy, as its root does.
+    drop(root);
+    fsconfig_reconfigure(context.map_err(failed)?).map_err(failed)
 }
 
 /// Detaches the mount of a connection from a place, also with files open; whether it was there. What covers it, or came there since it

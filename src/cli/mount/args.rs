@@ -52,6 +52,12 @@ pub(in crate::cli) struct MountArgs {
     /// With --supervise: if another supervisor has STORE mounted at MOUNTPOINT, take that mount over without unmounting
     #[arg(long)]
     pub(super) take_over: bool,
+    /// Mount nothing: have the supervisor of this mount start a new daemon with these options, and wait for it. Give paths in options as absolute paths
+    #[arg(long, conflicts_with = "ready_pipe")]
+    pub(super) reload: bool,
+    /// Refuse to start unless a filesystem is mounted at DIR and STORE is below it; an empty DIR checks nothing
+    #[arg(long, value_name = "DIR")]
+    require_drive: Option<OsString>,
     /// With --supervise: kill and restart a daemon that has not answered for this long, such as 20s [default: never]
     #[arg(long, value_name = "TIME", value_parser = watchdog)]
     pub(super) watchdog: Option<Duration>,
@@ -225,7 +231,7 @@ fn disk_bytes(store: &Path) -> Result<u64> {
     Ok(disk.f_blocks.saturating_mul(disk.f_frsize))
 }
 
-fn watchdog(text: &str) -> Result<Duration> {
+pub(super) fn watchdog(text: &str) -> Result<Duration> {
     match config::parse_duration(text)? {
         time if time < Duration::from_secs(1) => Err(Error::new(Kind::Invalid, "it must be at least 1s")),
         time => Ok(time),
@@ -321,7 +327,8 @@ impl MountArgs {
             return Err(Error::new(Kind::Invalid, "--legacy-fsdir and --map-tenant need --attach-legacy"));
         }
         // A daemon's arguments lack --supervise, and may have the other two in `-o`.
-        if (self.take_over || self.watchdog.is_some()) && !self.supervise && !self.ready_pipe {
+        if (self.take_over || self.watchdog.is_some()) && !self.supervise && !self.ready_pipe && !self.reload
+        {
             return Err(Error::new(Kind::Invalid, "--take-over and --watchdog need --supervise"));
         }
         if let (Some(words), None) = (&self.coordinator, &self.coordinator_file)
@@ -333,6 +340,11 @@ impl MountArgs {
         self.evict_options()?;
         self.min_free_bytes()?;
         self.quota.quota(&self.store).map(drop)
+    }
+
+    /// The mountpoint of the drive that must hold the store.
+    pub(super) fn drive(&self) -> Option<&Path> {
+        self.require_drive.as_deref().filter(|dir| !dir.is_empty()).map(Path::new)
     }
 
     /// The bytes of `--min-free`, which must leave something of the disk.
@@ -431,7 +443,7 @@ pub(in crate::cli) fn daemon_argv(root: &clap::Command, matches: &ArgMatches) ->
 /// The option as it would be typed, once a value, where somebody gave it.
 fn spelled(arg: &Arg, matches: &ArgMatches) -> Vec<OsString> {
     let Some(long) = arg.get_long().filter(|long| {
-        !matches!(*long, "foreground" | "ready-pipe" | "handed" | "trial" | "keep-stderr" | "help")
+        !matches!(*long, "foreground" | "reload" | "ready-pipe" | "handed" | "trial" | "keep-stderr" | "help")
     }) else {
         return Vec::new();
     };

@@ -2,11 +2,14 @@
 
 pub(super) mod args;
 mod background;
+mod drive;
 pub(super) mod guard;
 mod logging;
+mod mailbox;
 pub(super) mod options;
 mod orphan;
 mod privileges;
+mod reload;
 mod remount;
 mod sd_notify;
 mod succession;
@@ -38,7 +41,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::{ConnectionInfo, Mount, Stopper, Takeover};
 use crate::os::device::Inherited;
 use crate::os::fusermount;
-use crate::os::namespace;
+use crate::os::{kernel, namespace};
 use args::MountArgs;
 use background::Ready;
 use sd_notify::Service;
@@ -46,9 +49,14 @@ use sd_notify::Service;
 /// Mounts, in this process or in a daemon of its own.
 pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<ExitCode> {
     let inherited = Inherited::note();
+    kernel::require_supported()?;
     args.namespace.as_deref().map_or(Ok(()), enter_mount_namespace)?;
     if args.remount {
         return remount::run(&args.mountpoint, &args.kernel_options);
+    }
+    args.drive().map_or(Ok(()), |drive| drive::require(drive, &args.store))?;
+    if args.reload {
+        return reload::run(args, daemon_argv).map(|()| ExitCode::SUCCESS);
     }
     // A supervised daemon must not look at the mountpoint: it would wait for its own answer.
     if args.make_mountpoint && args.handed.is_none() {
@@ -109,7 +117,7 @@ fn serve(args: &MountArgs, mut ready: Option<&mut Ready>, inherited: Inherited) 
     let log_file = logging::start(args)?;
     // The notification socket of a service manager is its main process's.
     let service = Arc::new(Service::take());
-    let takeover = args.handed.clone().map(take_connection).transpose()?;
+    let takeover = args.handed.clone().map(|handed| take_connection(handed, &args.mountpoint)).transpose()?;
     let place = match &takeover {
         // Its own mount is there already, or about to be, and answers nothing yet.
         Some(_) => MountPaths::given(&args.store, &args.mountpoint),
@@ -175,11 +183,13 @@ impl Live<'_> {
 }
 
 /// The connection on stdin, which is nothing's any more then.
-fn take_connection(handed: ConnectionInfo) -> Result<Takeover> {
+fn take_connection(handed: ConnectionInfo, mountpoint: &Path) -> Result<Takeover> {
     let failed = |e: rustix::io::Errno| Error::os("cannot receive the FUSE connection on stdin", e);
     let kept = rustix::io::fcntl_dupfd_cloexec(std::io::stdin(), 3).map_err(failed)?;
     rustix::stdio::dup2_stdin(background::dev_null()?).map_err(failed)?;
-    handed.take(kept)
+    // A supervisor's first daemon starts before its mount appears. A later one finds the live mount, or the dead one that it replaces.
+    let is_mounted = mountinfo::topmost(&mountinfo::read()?, mountpoint).is_some_and(MountEntry::is_fencefs);
+    Ok(handed.take_at(kept, Some(mountpoint))?.continuing(is_mounted))
 }
 
 fn mount_and_run(

@@ -205,7 +205,7 @@ fn long_names(root: &clap::Command) -> BTreeMap<String, bool> {
     let mount = root.find_subcommand("mount").expect("mount is a command of the tree");
     let seen = mount.get_arguments().filter(|arg| !arg.is_hide_set());
     seen.filter_map(|arg| Some((arg.get_long()?, arg.get_action().takes_values())))
-        .filter(|(long, _)| !matches!(*long, "options" | "help" | "foreground"))
+        .filter(|(long, _)| !matches!(*long, "options" | "help" | "foreground" | "reload"))
         .map(|(long, takes_value)| (long.to_owned(), takes_value))
         .collect()
 }

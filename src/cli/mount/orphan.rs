@@ -4,15 +4,19 @@
 //! the kernel is in a file in memory. So another one takes a descriptor of the connection from it, and has it let go in order.
 //! With `--take-over` the same is done to a daemon whose supervisor lives ([`super::succession`]).
 
+use std::ffi::{OsStr, OsString};
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags};
-use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, getppid, pidfd_getfd, pidfd_open};
+use rustix::process::{
+    Pid, PidfdFlags, PidfdGetfdFlags, Signal, getppid, pidfd_getfd, pidfd_open, pidfd_send_signal,
+};
 use rustix::time::Timespec;
 
 use super::args::MountArgs;
@@ -30,7 +34,7 @@ const ANSWER: &str = "fencefs-answer";
 const KNOWN: &str = "fencefs-known";
 
 /// How often to look whether the kernel holds the last threads of a daemon.
-const HELD_POLL: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
+const HELD_POLL: Duration = Duration::from_millis(50);
 
 /// A daemon whose mount this process may take over.
 #[derive(Debug)]
@@ -38,15 +42,18 @@ pub(super) struct Orphan {
     /// Its id.
     pub(super) pid: u32,
     /// A descriptor of the process.
-    pub(super) process: OwnedFd,
+    process: OwnedFd,
     /// Its mount, which is live.
     pub(super) place: MountPaths,
     /// One more descriptor of its connection.
     device: OwnedFd,
     handed: ConnectionInfo,
-    answer: Vec<u8>,
+    /// `None` if the daemon cannot hand its mount over: before version 0.3 that needed Linux 6.16.
+    answer: Option<Vec<u8>>,
     known: File,
-    /// Its supervisor, if that lives.
+    /// The id of its supervisor, if that lives.
+    pub(super) supervisor: Option<u32>,
+    /// The claim on that supervisor.
     predecessor: Option<Predecessor>,
 }
 
@@ -54,6 +61,24 @@ impl Orphan {
     /// The number of its connection.
     pub(super) fn connection(&self) -> u32 {
         self.handed.connection()
+    }
+
+    /// Whether its daemon can release the connection to another one.
+    pub(super) fn can_hand_over(&self) -> bool {
+        self.answer.is_some()
+    }
+
+    /// Makes its daemon close the store and exit. One that cannot hand over has its connection aborted, which leaves the dead mount
+    /// in place until it is replaced.
+    pub(super) fn dismiss(&self) -> Result<()> {
+        if self.can_hand_over() {
+            return match pidfd_send_signal(&self.process, Signal::USR1) {
+                Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
+                Err(e) => Err(Error::os("cannot signal the daemon", e)),
+            };
+        }
+        let aborted = device::abort_file(self.connection())?.write_all(b"1");
+        aborted.map_err(|e| Error::os("cannot abort the FUSE connection", e))
     }
 
     /// Makes it this process's, for as long as that lives.
@@ -67,7 +92,7 @@ impl Orphan {
             None => return Err(Error::new(Kind::Busy, "another process is about to supervise it")),
         }
         // Before the claim, a supervisor may have started a daemon that this process knows nothing of.
-        match self.has_ended(&Timespec::default())? {
+        match has_ended(&self.process, Duration::ZERO)? {
             true => Err(Error::new(Kind::Busy, "its daemon has just ended (try again)")),
             false => Ok(()),
         }
@@ -76,7 +101,7 @@ impl Orphan {
     /// Waits for its end; whether it came in time. Threads that the kernel holds end only once the next daemon answers.
     pub(super) fn is_gone_within(&self, time: Duration) -> Result<bool> {
         let deadline = Instant::now() + time;
-        while !self.has_ended(&HELD_POLL)? && !process::is_held(self.pid, HELD_THREADS) {
+        while !has_ended(&self.process, HELD_POLL)? && !process::is_held(self.pid, HELD_THREADS) {
             if Instant::now() >= deadline {
                 return Ok(false);
             }
@@ -84,21 +109,14 @@ impl Orphan {
         Ok(true)
     }
 
-    fn has_ended(&self, wait: &Timespec) -> Result<bool> {
-        match rustix::event::poll(&mut [PollFd::new(&self.process, PollFlags::IN)], Some(wait)) {
-            Err(rustix::io::Errno::INTR) => Ok(false),
-            ready => ready.map(|n| n > 0).map_err(|e| Error::os("cannot wait for the daemon", e)),
-        }
-    }
-
     /// Its connection, and its supervisor if that stands by. To be called when it has let go of the connection.
     pub(super) fn into_connection(self) -> Result<(Connection, Option<Predecessor>)> {
         let predecessor = self.predecessor.map(Predecessor::displace).transpose()?.flatten();
-        Ok((Connection::take_up(self.device, self.handed, self.answer, self.known), predecessor))
+        Ok((Connection::inherit(self.device, self.handed, self.answer, self.known), predecessor))
     }
 }
 
-/// The daemon that serves the store at the mountpoint, if its supervisor is gone or `--take-over` is given.
+/// The daemon that serves the store at the mountpoint, if its supervisor is gone or `--take-over` or `--reload` is given.
 ///
 /// # Errors
 /// [`Kind::Unsupported`] where it can be given to nobody.
@@ -114,7 +132,8 @@ pub(super) fn find(args: &MountArgs) -> Result<Option<Orphan>> {
     // Anybody can give himself such a name.
     let Some((pid, handed)) = daemons.find(|(pid, _)| process::is_of_root(*pid)) else { return Ok(None) };
     let supervisor = process::parent(pid).filter(|parent| Some(*parent) == handed.keeper());
-    if supervisor.is_some() && !args.take_over {
+    let is_wanted = args.take_over || args.reload;
+    if supervisor.is_some() && !is_wanted {
         return Ok(None);
     }
     let cannot = |why: &str| {
@@ -131,8 +150,18 @@ pub(super) fn find(args: &MountArgs) -> Result<Option<Orphan>> {
     let known = memory_of(pid, KNOWN).ok_or_else(|| cannot("its daemon's hand-over state cannot be read"))?;
     let mut answer = Vec::new();
     let read = memory_of(pid, ANSWER).map(|mut file| file.read_to_end(&mut answer));
-    if !matches!(read, Some(Ok(1..))) {
-        return Err(cannot("its daemon is still starting or too old, or the kernel is older than 6.16"));
+    let answer = matches!(read, Some(Ok(1..))).then_some(answer);
+    // A connection's first daemon has saved its answer, if it ever does, before its mount appears.
+    if answer.is_none() && handed.was_served() {
+        let at = mountpoint.display();
+        let why =
+            format!("the mount at {at} cannot be taken over yet: its daemon is still starting (try again)");
+        return Err(Error::new(Kind::Busy, why));
+    }
+    if answer.is_none() && !is_wanted {
+        return Err(cannot(
+            "its daemon is too old to hand it over on this kernel; add --take-over to replace it",
+        ));
     }
     let served = descriptors(pid).find(|(_, of)| *of == Path::new(device::DEVICE));
     let served = served.and_then(|(n, _)| pidfd_getfd(&process, n, PidfdGetfdFlags::empty()).ok());
@@ -141,15 +170,27 @@ pub(super) fn find(args: &MountArgs) -> Result<Option<Orphan>> {
     let device = device::clone_connection(std::os::fd::AsFd::as_fd(&served))?;
     let predecessor = supervisor.map(|supervisor| match memory_of(supervisor, &offer_name(supervisor)) {
         Some(offer) => Some(Predecessor::with_offer(offer)),
-        None => Some(Predecessor::without_offer(open_process(supervisor)?, memory_of(pid, ANSWER)?)),
+        None => {
+            let lock = memory_of(pid, ANSWER).or_else(|| File::open(format!("/proc/{pid}")).ok())?;
+            Some(Predecessor::without_offer(open_process(supervisor)?, lock))
+        }
     });
     let predecessor =
         predecessor.map(|found| found.ok_or_else(|| cannot("its supervisor has just ended"))).transpose()?;
     let place = MountPaths { store, mountpoint, replaced: Some(number) };
-    Ok(Some(Orphan { pid, process, place, device, handed, answer, known, predecessor }))
+    Ok(Some(Orphan { pid, process, place, device, handed, answer, known, supervisor, predecessor }))
 }
 
-fn open_process(pid: u32) -> Option<OwnedFd> {
+/// Waits at most `wait` for a process to end. Returns whether it has.
+pub(super) fn has_ended(process: &OwnedFd, wait: Duration) -> Result<bool> {
+    let wait = Timespec::try_from(wait).unwrap_or_default();
+    match rustix::event::poll(&mut [PollFd::new(process, PollFlags::IN)], Some(&wait)) {
+        Err(rustix::io::Errno::INTR) => Ok(false),
+        ready => ready.map(|n| n > 0).map_err(|e| Error::os("cannot wait for a process", e)),
+    }
+}
+
+pub(super) fn open_process(pid: u32) -> Option<OwnedFd> {
     pidfd_open(Pid::from_raw(pid.cast_signed())?, PidfdFlags::empty()).ok()
 }
 
@@ -160,9 +201,14 @@ fn handed_to(pid: u32) -> Option<ConnectionInfo> {
 
 /// The value of an option on a daemon's command line, where each is one word.
 fn option_of(pid: u32, prefix: &str) -> Option<String> {
-    let line = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-    let mut words = line.split(|b| *b == 0).filter_map(|word| std::str::from_utf8(word).ok());
-    words.find_map(|word| word.strip_prefix(prefix).map(str::to_owned))
+    command_line(pid).iter().find_map(|word| word.to_str()?.strip_prefix(prefix).map(str::to_owned))
+}
+
+/// The words of a process's command line; none if it has ended.
+pub(super) fn command_line(pid: u32) -> Vec<OsString> {
+    let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let words = line.strip_suffix(&[0]).into_iter().flat_map(|line| line.split(|b| *b == 0));
+    words.map(|word| OsStr::from_bytes(word).into()).collect()
 }
 
 fn descriptors(pid: u32) -> impl Iterator<Item = (i32, std::path::PathBuf)> {
@@ -173,7 +219,7 @@ fn descriptors(pid: u32) -> impl Iterator<Item = (i32, std::path::PathBuf)> {
 }
 
 /// A file in memory that another process has open.
-fn memory_of(pid: u32, name: &str) -> Option<File> {
+pub(super) fn memory_of(pid: u32, name: &str) -> Option<File> {
     let called = format!("/memfd:{name} (deleted)");
     let (n, _) = descriptors(pid).find(|(_, of)| *of == Path::new(&called))?;
     OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/fd/{n}")).ok()

@@ -1,7 +1,7 @@
 //! `fencefs mount --supervise`: the process beside the daemon that starts it again when it dies.
 //!
 //! It keeps the connection to the kernel ([`crate::fuse::Connection`]), so the mount outlives the daemon: programs wait, and
-//! the next daemon takes over where the last one left. Where that cannot be (the kernel cannot hand over, or somebody
+//! the next daemon takes over where the last one left. Where that cannot be (the daemon is too old for this kernel, or somebody
 //! ended the connection) it mounts anew, in the dead mount's place. It serves nothing itself and touches no store.
 //!
 //! A daemon that dies is followed by another one, the later the more of them have died in a row; while none starts, what
@@ -21,11 +21,13 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
 
-use super::args::MountArgs;
+use super::args::{self, MountArgs};
 use super::background::{Line, Ready, ending};
+use super::mailbox::Mailbox;
 use super::orphan::{self, Orphan};
 use super::sd_notify::Service;
 use super::succession::{Offer, Predecessor};
+use super::trial::{self, OWN_PROGRAM};
 use super::watchdog::Watchdog;
 use super::{logging, sd_notify};
 use crate::cli::mountpoint::MountPaths;
@@ -44,10 +46,6 @@ const SERVED_WELL: Duration = Duration::from_secs(60);
 const PATIENT_STARTS: u32 = 2;
 /// How often is looked, during a pause, whether the dead mount is still there.
 const PAUSE_LOOK: Duration = Duration::from_millis(100);
-/// How long a program may take to show that it could serve.
-const TRIAL_WAIT: Duration = Duration::from_secs(30);
-/// This very program, also when its file was replaced.
-const OWN_PROGRAM: &str = "/proc/self/exe";
 /// How long the daemon of a mount that is taken up may take to let go of it and to close the store.
 const LETTING_GO_WAIT: Duration = Duration::from_secs(60);
 /// How long the kernel must hold the last threads of a daemon, which usually go at once.
@@ -93,6 +91,9 @@ struct Supervisor<'a> {
     /// By its path of the start: when the file is replaced, the next daemon is of the new one.
     program: PathBuf,
     daemon_argv: Vec<OsString>,
+    mailbox: Mailbox,
+    /// The arguments of a reload, for the next daemon. They hold once that serves.
+    proposed: Option<Vec<OsString>>,
     ready: Option<&'a mut Ready>,
     service: Arc<Service>,
     shown: progress::Progress,
@@ -137,14 +138,14 @@ pub(super) fn run(
     listen_to_signals(signals, ready.is_some(), sender.clone())?;
     let daemon_argv = argv_of_daemon(daemon_argv, &place, ready.is_some());
     let placed = place.replaced;
-    let frozen = sender.clone();
-    let on_frozen = move || drop(frozen.send(Event::Frozen));
-    let watchdog = Watchdog::start(place.mountpoint.clone(), args.watchdog, Arc::clone(&service), on_frozen)?;
+    let watchdog = start_watchdog(&place, args.watchdog, &service, sender.clone())?;
     let mut supervisor = Supervisor {
         args,
         place,
         program: std::env::current_exe().map_err(|e| Error::os("cannot find the fencefs program", e))?,
         daemon_argv,
+        mailbox: Mailbox::new()?,
+        proposed: None,
         ready,
         service,
         shown: progress::Progress::new(),
@@ -164,10 +165,22 @@ pub(super) fn run(
     supervisor.supervise(orphan)
 }
 
+fn start_watchdog(
+    place: &MountPaths,
+    limit: Option<Duration>,
+    service: &Arc<Service>,
+    tell: Sender<Event>,
+) -> Result<Arc<Watchdog>> {
+    Watchdog::start(place.mountpoint.clone(), limit, Arc::clone(service), move || {
+        drop(tell.send(Event::Frozen))
+    })
+}
+
 /// The daemon's arguments: the paths as they are from everywhere, and none of what is only the supervisor's.
 fn argv_of_daemon(argv: &[OsString], place: &MountPaths, in_background: bool) -> Vec<OsString> {
     let is_supervisors = |arg: &&OsString| {
-        *arg == "--supervise" || *arg == "--take-over" || arg.as_encoded_bytes().starts_with(b"--watchdog=")
+        ["--supervise", "--take-over", "--seal-mountpoint", "--require-drive="].iter().any(|word| arg == word)
+            || arg.as_encoded_bytes().starts_with(b"--watchdog=")
     };
     let mut argv: Vec<OsString> = argv.iter().filter(|arg| !is_supervisors(arg)).cloned().collect();
     argv[1] = place.store.clone().into();
@@ -214,10 +227,7 @@ impl Supervisor<'_> {
                 continue;
             };
             let end = self.serve(&mut connection, &handed)?;
-            if end.live_since.is_none()
-                && self.predecessor.as_ref().is_some_and(|p| !p.is_confirmed())
-                && !connection.is_unseen()
-            {
+            if end.live_since.is_none() && self.predecessor.as_ref().is_some_and(|p| !p.is_confirmed()) {
                 connection.leave();
                 let at = self.place.mountpoint.display();
                 let why = format!(
@@ -306,10 +316,10 @@ impl Supervisor<'_> {
         let at = self.place.mountpoint.display().to_string();
         let stays = |e: Error| e.context(format!("the mount at {at} is not taken over"));
         orphan.claim().map_err(stays)?;
-        let mut trial = self.command(&self.program);
-        trial.arg("--trial").stdin(Stdio::null());
-        try_out(trial).and_then(|()| self.refuse_mounts_inside(orphan.connection())).map_err(stays)?;
-        send(&orphan.process, Signal::USR1);
+        trial::ask(self.command(&self.program, None))
+            .and_then(|()| self.refuse_mounts_inside(orphan.connection()))
+            .map_err(stays)?;
+        orphan.dismiss().map_err(stays)?;
         if !orphan.is_gone_within(LETTING_GO_WAIT)? {
             let why =
                 format!("its daemon (process {}) did not release it within {LETTING_GO_WAIT:?}", orphan.pid);
@@ -317,9 +327,10 @@ impl Supervisor<'_> {
         }
         // From here on nobody else serves it.
         self.announced = true;
-        let connection;
-        (connection, self.predecessor) = orphan.into_connection()?;
-        if !connection.is_alive() || !self.has_own_mount()? {
+        let is_handed_over = orphan.can_hand_over();
+        let (connection, predecessor) = orphan.into_connection()?;
+        self.predecessor = predecessor;
+        if (is_handed_over && !connection.is_alive()) || !self.has_own_mount()? {
             return Err(stays(Error::new(Kind::NotFound, "it was unmounted meanwhile (mount it again)")));
         }
         log::info!("the mount at {at} is taken over from another supervisor");
@@ -390,15 +401,49 @@ impl Supervisor<'_> {
                     return self.is_over(connection).map(|_| false);
                 }
                 // Somebody has mended what was wrong.
-                Ok(Event::Replace) => return Ok(true),
+                Ok(Event::Replace) => return self.read_mailbox().map(|()| true),
                 _ => {}
             }
         }
     }
 
-    /// Starts a daemon and stays with it until it is gone.
+    /// Starts a daemon and stays with it until it is gone. A reload fails if its daemon does not come up.
     fn serve(&mut self, connection: &mut Connection, handed: &ConnectionInfo) -> Result<End> {
-        let process = match self.start(connection, handed) {
+        let mut reload = self.proposed.take();
+        if reload.is_some() && !self.mailbox.is_awaited()? {
+            reload = None;
+        }
+        let end = self.follow(connection, handed, reload.as_deref())?;
+        if reload.is_some() && end.live_since.is_none() {
+            let why = format!("the new daemon did not start, so the old options stay: {}", end.cause());
+            self.mailbox.answer(Some(&why))?;
+        }
+        Ok(end)
+    }
+
+    /// Takes the request of a reload, if the last SIGUSR1 came with one.
+    fn read_mailbox(&mut self) -> Result<()> {
+        self.proposed = self.mailbox.take()?.or(self.proposed.take());
+        Ok(())
+    }
+
+    /// Keeps the arguments of a reload whose daemon serves.
+    fn adopt(&mut self, argv: &[OsString]) -> Result<()> {
+        self.daemon_argv = argv_of_daemon(argv, &self.place, self.ready.is_some());
+        let limit =
+            argv.iter().find_map(|arg| args::watchdog(arg.to_str()?.strip_prefix("--watchdog=")?).ok());
+        self.watchdog = start_watchdog(&self.place, limit, &self.service, self.tell.clone())?;
+        self.mailbox.answer(None)
+    }
+
+    /// Runs one daemon, with the arguments of `reload` if given, and handles events until it is gone.
+    fn follow(
+        &mut self,
+        connection: &mut Connection,
+        handed: &ConnectionInfo,
+        reload: Option<&[OsString]>,
+    ) -> Result<End> {
+        let process = match self.start(connection, handed, reload) {
             // Its file may be missing for a moment, while it is replaced.
             Err(e) if self.announced => {
                 return Ok(End { status: None, live_since: None, refusal: Some(e.to_string()) });
@@ -426,11 +471,13 @@ impl Supervisor<'_> {
                         connection.attach(&self.place.mountpoint, self.placed)?;
                         self.placed = Some(connection.number());
                     }
+                    reload.map_or(Ok(()), |argv| self.adopt(argv))?;
                     self.watchdog.set_serving(true);
                     self.predecessor.as_mut().map_or(Ok(()), Predecessor::confirm)?;
                     self.live()?;
                     if std::mem::take(&mut replace) {
                         is_trying = true;
+                        self.read_mailbox()?;
                         self.try_out()?;
                     }
                 }
@@ -440,6 +487,7 @@ impl Supervisor<'_> {
                     send(&process, Signal::TERM);
                 }
                 Event::Replace if live_since.is_some() => {
+                    self.read_mailbox()?;
                     // Whoever asks twice is answered once.
                     if !std::mem::replace(&mut is_trying, true) {
                         self.try_out()?;
@@ -451,7 +499,7 @@ impl Supervisor<'_> {
                     is_trying = false;
                     match found.and_then(|()| self.refuse_mounts_inside(connection.number())) {
                         Ok(()) => send(&process, Signal::USR1),
-                        Err(e) => self.keeps_serving(&e),
+                        Err(e) => self.keeps_serving(&e)?,
                     }
                 }
                 // One that is starting does not listen yet, and may be of a program that was replaced since.
@@ -506,44 +554,54 @@ impl Supervisor<'_> {
         Err(Error::new(Kind::Busy, why))
     }
 
-    fn keeps_serving(&self, why: &Error) {
+    fn keeps_serving(&mut self, why: &Error) -> Result<()> {
         log::error!("the mount is not handed on: {why}");
         self.service.status(&format!("Serving {}; not handed on: {why}", self.place.mountpoint.display()));
+        self.proposed = None;
+        self.mailbox.answer(Some(&format!("the old daemon goes on: {why}")))
     }
 
     /// Has the program that is installed now show whether it could serve. [`Event::Tried`] tells.
     fn try_out(&self) -> Result<()> {
-        let (mut command, program, tell) =
-            (self.command(&self.program), self.program.clone(), self.tell.clone());
-        command.arg("--trial").stdin(Stdio::null());
+        let command = self.command(&self.program, self.proposed.as_deref());
+        let (program, tell) = (self.program.clone(), self.tell.clone());
         let spawned = std::thread::Builder::new().name("trial".into()).spawn(move || {
-            let found =
-                try_out(command).map_err(|e| e.context(format!("{} could not serve it", program.display())));
+            let found = trial::ask(command)
+                .map_err(|e| e.context(format!("{} could not serve it", program.display())));
             drop(tell.send(Event::Tried(found)));
         });
         spawned.map(drop).map_err(|e| Error::os("cannot start a thread", e))
     }
 
-    /// A program with the daemon's arguments, which says on a pipe how it goes.
-    fn command(&self, program: &Path) -> Command {
+    /// A program with the daemon's arguments or those of a reload, which says on a pipe how it goes.
+    fn command(&self, program: &Path, reload: Option<&[OsString]>) -> Command {
+        let reload = reload.map(|argv| argv_of_daemon(argv, &self.place, self.ready.is_some()));
         let mut command = Command::new(program);
         command
             .arg0(&self.program)
-            .args(&self.daemon_argv)
+            .args(reload.as_ref().unwrap_or(&self.daemon_argv))
             .env_remove(sd_notify::SOCKET)
             .env_remove(sd_notify::WATCHDOG)
             .stdout(Stdio::piped());
         command
     }
 
-    fn start(&self, connection: &Connection, handed: &ConnectionInfo) -> Result<OwnedFd> {
+    fn start(
+        &self,
+        connection: &Connection,
+        handed: &ConnectionInfo,
+        reload: Option<&[OsString]>,
+    ) -> Result<OwnedFd> {
         // Where the installed one does not start, the one that this is has served before.
-        let program =
-            if self.failed_starts.is_multiple_of(2) { &self.program } else { Path::new(OWN_PROGRAM) };
+        let program = if reload.is_some() || self.failed_starts.is_multiple_of(2) {
+            &self.program
+        } else {
+            Path::new(OWN_PROGRAM)
+        };
         let failed = |e| Error::os(format!("cannot start {}", program.display()), e);
         let device = connection.device().try_clone_to_owned().map_err(failed)?;
         let mut child = self
-            .command(program)
+            .command(program, reload)
             .arg(format!("--handed={handed}"))
             .stdin(Stdio::from(device))
             .spawn()
@@ -603,38 +661,6 @@ fn pause_after(deaths: u32) -> Duration {
     }
 }
 
-/// Runs a program that is to say whether it could serve.
-fn try_out(mut command: Command) -> Result<()> {
-    let failed = |e| Error::os("it cannot be started", e);
-    let mut child = command.spawn().map_err(failed)?;
-    let stdout = child.stdout.take().expect("stdout is piped");
-    let (sender, receiver) = channel();
-    let listen = move || {
-        let lines = BufReader::new(stdout).lines().map_while(|line| line.ok());
-        let word =
-            lines.filter_map(|line| Line::parse(&line)).find(|l| matches!(l, Line::Ready | Line::Failed(_)));
-        drop(sender.send(word));
-    };
-    std::thread::Builder::new().spawn(listen).map_err(failed)?;
-    let word = receiver.recv_timeout(TRIAL_WAIT);
-    if word.is_err() {
-        child.kill().map_err(failed)?;
-        return Err(Error::new(
-            Kind::NoAnswer,
-            format!("its self-check did not finish within {TRIAL_WAIT:?}"),
-        ));
-    }
-    let status = child.wait().map_err(failed)?;
-    match word.ok().flatten() {
-        Some(Line::Ready) => Ok(()),
-        Some(Line::Failed(sentence)) => Err(Error::new(Kind::Invalid, sentence)),
-        _ => Err(Error::new(
-            Kind::Invalid,
-            format!("its self-check ended without a result ({})", ending(status)),
-        )),
-    }
-}
-
 /// Whether this is the mount of a store through a connection. The number alone may be another mount's by now: the kernel gives it
 /// again once the mount is gone.
 fn is_of(mount: &mountinfo::MountEntry, store: &Path, connection: u32) -> bool {
@@ -673,19 +699,6 @@ mod tests {
     fn pauses_grow_and_end() {
         let pauses = [0, 1, 2, 3, 4, 7, 8, 100, u32::MAX].map(|deaths| pause_after(deaths).as_millis());
         assert_eq!(pauses, [0, 0, 100, 200, 400, 3200, 6400, 10_000, 10_000]);
-    }
-
-    #[test]
-    fn a_program_shows_whether_it_could_serve() {
-        let says = |script: &str| {
-            let mut command = Command::new("sh");
-            command.args(["-c", script]).stdout(Stdio::piped());
-            try_out(command).map_err(|e| e.to_string())
-        };
-        assert_eq!(says("echo progress x 1; echo ready"), Ok(()));
-        assert_eq!(says("echo error: no such store; exit 1"), Err("no such store".to_owned()));
-        assert!(says("exit 3").unwrap_err().contains("exit status 3"));
-        assert!(says("echo usage").is_err());
     }
 
     #[test]

@@ -40,8 +40,7 @@ impl Watchdog {
         let ping_interval = service.watchdog();
         let ticks = [ping_interval, limit.map(|limit| (limit / 4).min(LONGEST_TICK))];
         let Some(tick) = ticks.into_iter().flatten().min() else { return Ok(watchdog) };
-        let (asker, timer) = (Arc::clone(&watchdog), Arc::clone(&watchdog));
-        repeat("watchdog-ask", tick, move || {
+        repeat("watchdog-ask", tick, &watchdog, move |asker| {
             if asker.times.lock().serving_since.is_some() {
                 asker.times.lock().asked_at = Some(Instant::now());
                 // An error is an answer too.
@@ -51,7 +50,7 @@ impl Watchdog {
                 log::debug!("the mount answers the watchdog: {:?}", answer.err());
             }
         })?;
-        repeat("watchdog", tick, move || {
+        repeat("watchdog", tick, &watchdog, move |timer| {
             // Between two daemons there is no silence: the supervisor is at work, and the manager must not restart it.
             if ping_interval.is_some_and(|interval| timer.silence() < interval) {
                 service.well();
@@ -81,10 +80,16 @@ impl Watchdog {
     }
 }
 
-fn repeat(name: &str, pause: Duration, work: impl Fn() + Send + 'static) -> Result<()> {
+/// Runs `work` on a thread of its own until the watchdog is dropped.
+fn repeat(
+    name: &str,
+    pause: Duration,
+    watchdog: &Arc<Watchdog>,
+    work: impl Fn(&Watchdog) + Send + 'static,
+) -> Result<()> {
+    let watchdog = Arc::downgrade(watchdog);
     let run = move || {
-        loop {
-            work();
+        while watchdog.upgrade().map(|watchdog| work(&watchdog)).is_some() {
             std::thread::sleep(pause);
         }
     };

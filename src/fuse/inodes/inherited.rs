@@ -21,6 +21,10 @@ pub(in crate::fuse) struct InheritedInodes {
     lost: Vec<u64>,
     /// Whose places in listings the earlier daemon gave, if it let go in order.
     cookies: Option<Incarnation>,
+    /// Names that directories were moved away from and that are free. The kernel may have missed the last move.
+    vacated: Vec<(NodeId, Box<[u8]>)>,
+    /// The thread and the flags of each open that the earlier daemon sent into a retry.
+    refused_opens: Vec<(u32, i32)>,
 }
 
 impl InheritedInodes {
@@ -42,7 +46,22 @@ impl InheritedInodes {
                 known.lost.push(*number);
             }
         }
+        for JournalPlace { parent, name, .. } in &places.origins {
+            let free = places.find(store, top, *parent).filter(|dir| store.child(*dir, name).is_none());
+            known.vacated.extend(free.map(|dir| (dir, name.clone())));
+        }
+        known.refused_opens = places.refused_opens;
         known
+    }
+
+    /// Free names that directories were moved away from, each with its parent.
+    pub(in crate::fuse) fn vacated(&self) -> &[(NodeId, Box<[u8]>)] {
+        &self.vacated
+    }
+
+    /// The thread and the flags of each open that the earlier daemon sent into a retry.
+    pub(in crate::fuse) fn refused_opens(&self) -> &[(u32, i32)] {
+        &self.refused_opens
     }
 
     /// The daemon whose places in listings the earlier one gave, if that let go in order.
@@ -112,12 +131,24 @@ pub(super) enum Line {
     Moving(u64, JournalPlace),
     /// It stands for nothing.
     Gone(u64),
+    /// The kernel may have an inode of this number.
+    Cached(u64),
+    /// A thread's open with these flags was answered with ESTALE.
+    Refused { tid: u32, flags: i32 },
+}
+
+/// The numbers of all inodes that the kernel may have, if it lacks the epoch.
+pub(in crate::fuse) fn cached_numbers(text: &str) -> Vec<u64> {
+    let lines = text.split_inclusive('\n').filter_map(Line::parse);
+    lines.filter_map(|line| if let Line::Cached(number) = line { Some(number) } else { None }).collect()
 }
 
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (kind, number, JournalPlace { parent, name, .. }) = match self {
             Line::Gone(number) => return writeln!(f, "x {number}"),
+            Line::Cached(number) => return writeln!(f, "k {number}"),
+            Line::Refused { tid, flags } => return writeln!(f, "r {tid} {flags}"),
             Line::Moving(number, place) => ('m', number, place),
             Line::At(number, place) => (if place.is_directory { 'd' } else { 'f' }, number, place),
         };
@@ -129,9 +160,13 @@ impl Line {
     /// A line without its end was cut off by the daemon's death, and says nothing.
     fn parse(line: &str) -> Option<Line> {
         let mut words = line.strip_suffix('\n')?.splitn(4, ' ');
-        let (kind, number) = (words.next()?, words.next()?.parse().ok()?);
+        let (kind, number): (_, u64) = (words.next()?, words.next()?.parse().ok()?);
         match (kind, words.next(), words.next()) {
             ("x", None, None) => Some(Line::Gone(number)),
+            ("k", None, None) => Some(Line::Cached(number)),
+            ("r", Some(flags), None) => {
+                Some(Line::Refused { tid: number.try_into().ok()?, flags: flags.parse().ok()? })
+            }
             ("d" | "f" | "m", Some(parent), Some(name)) => {
                 let (parent, name) = (parent.parse().ok()?, decode(name.as_bytes())?.into());
                 let place = JournalPlace { is_directory: kind != "f", parent, name };
@@ -148,6 +183,9 @@ struct JournalPlaces {
     /// A place has one number.
     places: HashMap<(u64, Box<[u8]>), u64>,
     moving: HashMap<u64, JournalPlace>,
+    /// Where moves began.
+    origins: Vec<JournalPlace>,
+    refused_opens: Vec<(u32, i32)>,
 }
 
 impl JournalPlaces {
@@ -156,8 +194,13 @@ impl JournalPlaces {
         for line in text.split_inclusive('\n').filter_map(Line::parse) {
             match line {
                 Line::At(number, place) => places.put(number, place),
-                Line::Moving(number, place) => drop(places.moving.insert(number, place)),
+                Line::Moving(number, place) => {
+                    places.origins.extend(places.numbers.get(&number).cloned());
+                    places.moving.insert(number, place);
+                }
                 Line::Gone(number) => places.strike(number),
+                Line::Cached(_) => {}
+                Line::Refused { tid, flags } => places.refused_opens.push((tid, flags)),
             }
         }
         places
@@ -231,7 +274,7 @@ mod tests {
         let file = JournalPlace { is_directory: false, ..place(far, "\u{e9}\u{0}") };
         let lines =
             [at(far, 1, "a b\n%2F"), Line::At(2, file), Line::Moving(7, place(1, "b")), Line::Gone(far)];
-        for line in lines {
+        for line in lines.into_iter().chain([Line::Cached(far), Line::Refused { tid: 9, flags: -1 }]) {
             let text = line.to_string();
             assert_eq!((text.lines().count(), Line::parse(&text)), (1, Some(line)));
             assert_eq!(Line::parse(text.trim_end()), None, "cut off");

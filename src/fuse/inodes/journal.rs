@@ -3,6 +3,8 @@
 //! The file is in memory and belongs to who supervises. Each line is written so early that a number stands for the same directory or
 //! for none, wherever it ends: before the kernel gets a number, before and after a directory moves, and before anybody is told
 //! that one is gone. Open files are added at the end, by a daemon that lets go in order.
+//!
+//! If the kernel lacks the epoch, the number of every inode that it gets is written too: the next daemon invalidates them one by one.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -33,6 +35,8 @@ struct Pages {
     length: u64,
     lines: usize,
     directories: HashSet<NodeId>,
+    /// The nodes that the kernel has. `None` if it has the epoch.
+    cached: Option<HashSet<NodeId>>,
 }
 
 /// The text that an earlier daemon has left.
@@ -53,7 +57,7 @@ impl Journal {
     pub(super) fn new(file: Option<File>) -> Self {
         let pages = |file: File| {
             let length = file.metadata().map_or(0, |meta| meta.len()).max(HEAD_BYTES);
-            Pages { file, length, lines: 0, directories: HashSet::new() }
+            Pages { file, length, lines: 0, directories: HashSet::new(), cached: None }
         };
         Journal(file.map(|file| Mutex::new(pages(file))))
     }
@@ -103,8 +107,13 @@ impl Inodes {
     }
 
     fn write_anew(&self, pages: &mut Pages) {
-        let lines: Vec<Line> =
+        let mut lines: Vec<Line> =
             pages.directories.iter().filter_map(|id| self.line_of_directory(*id)).collect();
+        if let Some(cached) = &mut pages.cached {
+            // A failed request gives its reference back to the store directly.
+            cached.retain(|id| self.store.is_referred_to(*id));
+            lines.extend(cached.iter().map(|id| Line::Cached(self.number(*id).0)));
+        }
         pages.write_anew(&lines);
     }
 
@@ -114,6 +123,31 @@ impl Inodes {
             let mut pages = pages.lock();
             pages.directories.extend(self.inherited.directories());
             self.write_anew(&mut pages);
+        }
+    }
+
+    /// From now on notes every inode that the kernel gets. To be called before the first request.
+    pub(in crate::fuse) fn journal_all_inodes(&self) {
+        if let Some(pages) = &self.journal.0 {
+            let mut pages = pages.lock();
+            pages.cached = Some(pages.directories.clone());
+            self.write_anew(&mut pages);
+        }
+    }
+
+    /// Notes a node whose number the kernel is about to get, and which is counted as referred to.
+    pub(in crate::fuse) fn note_inode(&self, id: NodeId) {
+        let Some(pages) = &self.journal.0 else { return };
+        let mut pages = pages.lock();
+        if pages.cached.as_mut().is_some_and(|cached| cached.insert(id)) {
+            pages.write(&[Line::Cached(self.number(id).0)]);
+        }
+    }
+
+    /// Notes that a thread's open is answered with ESTALE, so that its retry reaches the next daemon.
+    pub(in crate::fuse) fn note_refused_open(&self, tid: u32, flags: i32) {
+        if let Some(pages) = &self.journal.0 {
+            pages.lock().write(&[Line::Refused { tid, flags }]);
         }
     }
 
@@ -146,11 +180,15 @@ impl Inodes {
         let mut pages = self.journal.0.as_ref().map(Mutex::lock);
         self.store.release(id, references);
         if let Some(pages) = &mut pages
-            && pages.directories.contains(&id)
+            && (pages.cached.is_some() || pages.directories.contains(&id))
             && !self.store.is_referred_to(id)
         {
             self.strike(pages, id);
-            if pages.lines > 2 * pages.directories.len() + MOST_IDLE_LINES {
+            let cached = pages.cached.as_mut().map_or(0, |cached| {
+                cached.remove(&id);
+                cached.len()
+            });
+            if pages.lines > 2 * (pages.directories.len() + cached) + MOST_IDLE_LINES {
                 self.write_anew(pages);
             }
         }

@@ -1,10 +1,12 @@
 //! What the kernel remembers of a scope whose removal was accepted: nothing, before anybody is told of that.
 
+use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use super::KernelCache;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::fuse::Fs;
+use crate::os::notify;
 use crate::scope::Scope;
 use crate::store::{NodeId, ROOT};
 
@@ -38,10 +40,8 @@ impl KernelCache {
 
     fn new_epoch(&self) -> Result<()> {
         step!("boundary.epoch");
-        match self.notifier() {
-            Some(notifier) => {
-                notifier.inc_epoch().map_err(|e| Error::os("cannot invalidate all cached entries", e))
-            }
+        match self.device() {
+            Some(device) => notify::raise_epoch(device.as_fd()),
             // Nobody is left who remembers.
             None => Ok(()),
         }

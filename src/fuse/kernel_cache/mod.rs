@@ -18,6 +18,8 @@ use super::inodes::Inodes;
 use super::writes::EntryName;
 use crate::error::Result;
 use crate::os::device::Number;
+use crate::os::kernel::{self, Feature};
+use crate::os::notify;
 use crate::store::index::home::TenantEpoch;
 use crate::store::{NodeId, Store};
 use crate::sync::Mutex;
@@ -98,6 +100,10 @@ impl KernelCache {
 
     fn notifier(&self) -> Option<Notifier> {
         self.notifier.lock().clone()
+    }
+
+    fn device(&self) -> Option<Arc<OwnedFd>> {
+        self.device.lock().clone()
     }
 
     /// Notifies the kernel from this thread, if there is one. It fails where the kernel has no such inode any more.
@@ -203,7 +209,19 @@ impl KernelCache {
     /// Drops a node's attributes at once, and its entry soon.
     pub(super) fn forget_entry(&self, parent: NodeId, name: Box<[u8]>, node: NodeId) {
         self.forget_attributes(node);
-        self.invalidate_later(Invalidation::Entry { parent: self.inodes.number(parent), name, then: None });
+        let then = self.inodes.inherited().number(node).and_then(|number| self.probe_inherited(node, number));
+        self.invalidate_later(Invalidation::Entry { parent: self.inodes.number(parent), name, then });
+    }
+
+    /// A job that tells the store if the kernel has dropped a directory that it got from an earlier daemon. FORGET cannot tell, since
+    /// that daemon's count of references is unknown.
+    fn probe_inherited(&self, id: NodeId, number: u64) -> Option<Job> {
+        let (device, store) = (self.device()?, Arc::clone(&self.store));
+        Some(Box::new(move || {
+            if matches!(notify::invalidate_attributes(device.as_fd(), number), Ok(false)) {
+                store.note_directory_dropped(id);
+            }
+        }))
     }
 
     /// Drops a node's attributes, and with them a directory's listing. This takes no lock in the kernel, so any thread may call it.
@@ -224,6 +242,15 @@ impl KernelCache {
     pub(super) fn forget_inherited(&self, invalidator: &Invalidator) {
         let inherited = self.inodes.inherited();
         inherited.lost().iter().for_each(|number| invalidator.inode(INodeNo(*number)));
+        if kernel::lacks(Feature::Epoch) {
+            for (dir, name) in inherited.vacated().iter().cloned() {
+                self.invalidate_later(Invalidation::Entry {
+                    parent: self.inodes.number(dir),
+                    name,
+                    then: None,
+                });
+            }
+        }
         for id in inherited.directories().chain([self.inodes.top()]) {
             match inherited.cookies() {
                 Some(_) => self.forget_attributes(id),

@@ -5,6 +5,7 @@
 //! and the others lose their attributes first, so that the kernel asks about them.
 
 use std::collections::HashSet;
+use std::os::fd::AsFd;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -12,8 +13,9 @@ use fuser::INodeNo;
 
 use super::KernelCache;
 use super::invalidate::{Invalidation, Invalidator};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::key::Tenant;
+use crate::os::notify;
 use crate::store::{NodeId, ROOT};
 use crate::sync::Mutex;
 use crate::workers::pool::Job;
@@ -25,8 +27,6 @@ const ENTRIES_WAIT: Duration = Duration::from_secs(1);
 /// How long no node is let go of until a removal takes the rest for held.
 const FORGETS_WAIT: Duration = Duration::from_millis(2);
 
-/// `FUSE_NOTIFY_PRUNE`, since Linux 6.18.
-const NOTIFY_PRUNE: i32 = 9;
 const PRUNED_AT_ONCE: usize = 4096;
 
 impl KernelCache {
@@ -65,16 +65,10 @@ impl KernelCache {
     /// Has the kernel drop the entries of those nodes that no process uses.
     fn prune(&self, nodes: &[NodeId]) -> Result<()> {
         step!("boundary.prune");
-        let Some(device) = self.device.lock().clone() else { return Ok(()) };
+        let Some(device) = self.device() else { return Ok(()) };
         for nodes in nodes.chunks(PRUNED_AT_ONCE) {
-            // fuse_out_header (length, code, 0), fuse_notify_prune_out (count, padding), the inode numbers.
-            let mut message = vec![0; 32];
-            message.extend(nodes.iter().flat_map(|id| self.inodes.number(*id).0.to_ne_bytes()));
-            let length = message.len() as u32;
-            message[..4].copy_from_slice(&length.to_ne_bytes());
-            message[4..8].copy_from_slice(&NOTIFY_PRUNE.to_ne_bytes());
-            message[16..20].copy_from_slice(&(nodes.len() as u32).to_ne_bytes());
-            rustix::io::write(&*device, &message).map_err(|e| Error::os("cannot prune entries", e))?;
+            let inodes: Vec<u64> = nodes.iter().map(|id| self.inodes.number(*id).0).collect();
+            notify::prune(device.as_fd(), &inodes)?;
         }
         Ok(())
     }

@@ -8,7 +8,6 @@ use fuser::{FileAttr, FileHandle, FileType, INodeNo, ReplyAttr, ReplyEntry};
 use super::entry::RequestName;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
-use crate::fuse::inodes::incarnation::of_an_earlier_daemon;
 use crate::fuse::open_files::pending_write::{PendingWrite, Writes};
 use crate::fuse::open_files::retried_lookups::Held;
 use crate::fuse::reply::{Answer, TimedAttr, negative};
@@ -19,7 +18,7 @@ use crate::fuse::writes::{EntryName, Flags};
 use crate::fuse::{CACHE_TTL, Fs, Inode, NO_CACHE, virtual_files};
 use crate::key::RecordKind;
 use crate::os::access::SEARCH;
-use crate::store::NodeId;
+use crate::store::{NOWHERE, NodeId};
 
 impl Fs {
     /// LOOKUP.
@@ -192,9 +191,13 @@ impl Fs {
         });
     }
 
-    /// The attributes of a file that was opened when an earlier daemon served.
-    pub(crate) fn attr_of_inherited(&self, who: Caller, ino: INodeNo) -> Result<TimedAttr> {
-        let id = self.inodes.inherited().file(ino.0).ok_or_else(of_an_earlier_daemon)?;
-        Ok(TimedAttr::uncached(FileAttr { ino, ..self.attr_of(id, who)?.attr }))
+    /// The attributes of a file that was opened when an earlier daemon served. Before Linux 6.16 a path may still lead to its inode, so
+    /// a failure starts a retry.
+    pub(crate) fn attr_of_inherited(self: &Arc<Self>, who: Caller, ino: INodeNo) -> Result<TimedAttr> {
+        match self.inodes.inherited().file(ino.0).map(|id| self.attr_of(id, who)) {
+            Some(Ok(found)) => Ok(TimedAttr::uncached(FileAttr { ino, ..found.attr })),
+            Some(Err(e)) if e.is_of_disk() => Err(e),
+            _ => Err(self.request_retry(who, NOWHERE)),
+        }
     }
 }

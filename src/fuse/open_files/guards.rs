@@ -44,6 +44,7 @@ impl Fs {
     /// Makes an answer that counts as a lookup of a node. The kernel returns the count with FORGET; an error returns it here.
     pub(crate) fn with_lookup<T>(&self, id: NodeId, answer: impl FnOnce() -> Result<T>) -> Result<T> {
         self.store.retain(id)?;
+        self.inodes.note_inode(id);
         answer().inspect_err(|_| self.store.release(id, 1))
     }
 

@@ -17,10 +17,10 @@ use super::pending_write::PendingWrite;
 use crate::error::Error;
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
-use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::Visibility;
 use crate::fuse::writes::state::Action;
 use crate::fuse::writes::ticket::{Arrival, Call, Ticket};
+use crate::fuse::writes::{EntryName, Flags};
 use crate::key::RecordKind;
 use crate::store::index::home::TenantEpoch;
 use crate::store::{self, NodeId};
@@ -149,12 +149,22 @@ impl Fs {
         id: NodeId,
         reserved: Option<OpenedFile>,
     ) -> Error {
-        let ticket = Ticket::new(who.call, id, self.last_name(id));
+        self.issue_ticket(who.tid, Ticket::new(who.call, id, self.last_name(id)), reserved);
+        Error::lost_key()
+    }
+
+    /// Issues tickets for the opens that the last daemon answered with ESTALE when it let go.
+    pub(crate) fn inherit_retries(self: &Arc<Self>) {
+        for (tid, flags) in self.inodes.inherited().refused_opens() {
+            self.issue_ticket(*tid, Ticket::new(Call::Open(Flags(*flags)), store::NOWHERE, None), None);
+        }
+    }
+
+    fn issue_ticket(self: &Arc<Self>, tid: u32, ticket: Ticket, reserved: Option<OpenedFile>) {
         let retry = Retry { ticket, until: Instant::now() + TICKET_LIFE, reserved, held: None };
-        let earlier = self.retries.threads.lock().insert(who.tid, retry);
+        let earlier = self.retries.threads.lock().insert(tid, retry);
         self.cancel(earlier.and_then(|retry| retry.reserved));
         self.expire_later();
-        Error::lost_key()
     }
 
     /// Ends the ticket of a call that has its final answer.

@@ -68,10 +68,20 @@ impl Connection {
 
     /// Keeps a connection whose keeper is gone. `handed` is what its last daemon was given, and `answer` what that answered the kernel.
     pub fn take_up(device: OwnedFd, handed: ConnectionInfo, answer: Vec<u8>, known: File) -> Connection {
+        Connection::inherit(device, handed, Some(answer), known)
+    }
+
+    /// The same. Without an `answer`, no daemon can take the connection over.
+    pub(crate) fn inherit(
+        device: OwnedFd,
+        handed: ConnectionInfo,
+        answer: Option<Vec<u8>>,
+        known: File,
+    ) -> Connection {
         let ConnectionInfo { incarnation, connection: number, first_message, .. } = handed;
         let abort = abort_file(number);
         let next = incarnation.next();
-        Connection { device, mount: None, number, first_message, answer: Some(answer), next, known, abort }
+        Connection { device, mount: None, number, first_message, answer, next, known, abort }
     }
 
     /// The number of its device: the minor one in mountinfo, and its directory in fusectl.

@@ -6,7 +6,7 @@
 //! order (`release`).
 //!
 //! Nothing older is believed. The connection's epoch is raised before the store is opened, so the kernel looks every
-//! entry up again. Numbers of inodes and of open files have their daemon's number in their upper bits
+//! entry up again; before Linux 6.16 its cache is swept instead (`sweep`). Numbers of inodes and of open files have their daemon's number in their upper bits
 //! (`inodes/incarnation.rs`); an earlier one's are ESTALE, upon which the kernel walks a path again. Only directories keep
 //! theirs, or working directories and bind mounts would be lost (`inodes/journal.rs`). Backing ids
 //! of earlier daemons are closed, or they would keep the blocks of evicted records.
@@ -16,4 +16,5 @@
 
 pub(super) mod connection;
 pub(super) mod release;
+mod sweep;
 pub(super) mod take;

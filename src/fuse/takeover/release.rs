@@ -4,7 +4,7 @@
 //! serve. Then the event loops are led away from the kernel: their descriptor becomes a socket, from which each gets one
 //! message that has it *rest*; a loop that already waits in the kernel takes a request of ours before. What they had taken
 //! is answered through the socket, which is relayed. At the end the kernel is told to ask again whatever has no answer, and
-//! keeps it for the next daemon.
+//! keeps it for the next daemon. Before Linux 6.9 it cannot: the held opens then get ESTALE, and their retries reach the next daemon.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
@@ -13,17 +13,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use fuser::{Errno, ReplyCreate, ReplyOpen};
 use parking_lot::{Condvar, Mutex};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
 
-use super::take::{RAISE_EPOCH, notify};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
+use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::REST;
+use crate::fuse::writes::ticket::Call;
 use crate::os::device::Number;
+use crate::os::kernel::{self, Feature};
 use crate::os::mounts::number_of;
-use crate::workers::pool::{Job, thread};
+use crate::os::notify;
+use crate::workers::pool::thread;
 
 /// How long a daemon serves at least before it lets go.
 const LEAST_SERVICE: Duration = Duration::from_millis(500);
@@ -39,15 +43,37 @@ const SETTLE_WAIT: Duration = Duration::from_secs(5);
 const MOST_ANSWER_BYTES: usize = (1 << 20) + 4096;
 /// What no answer is: it ends the relay.
 const END: &[u8] = b"end";
-/// `FUSE_NOTIFY_RESEND`.
-const ASK_AGAIN: i32 = 7;
+
+/// The reply to a request that opens a file.
+pub(in crate::fuse) trait Refusable: Send + 'static {
+    fn refuse(self);
+}
+
+impl Refusable for ReplyOpen {
+    fn refuse(self) {
+        self.error(Errno::ESTALE);
+    }
+}
+
+impl Refusable for ReplyCreate {
+    fn refuse(self) {
+        self.error(Errno::ESTALE);
+    }
+}
+
+/// An open that waits at the gate.
+struct HeldOpen {
+    who: Caller,
+    /// Serves it if called with `true`, and refuses it otherwise.
+    finish: Box<dyn FnOnce(bool) + Send>,
+}
 
 /// Whether opens are answered, and how many event loops rest.
 #[derive(Default)]
 pub(in crate::fuse) struct Gate {
     closed: AtomicBool,
     /// Opens that wait, while it is closed.
-    held: Mutex<Option<Vec<Job>>>,
+    held: Mutex<Option<Vec<HeldOpen>>>,
     resting: Mutex<Resting>,
     changed: Condvar,
 }
@@ -65,13 +91,19 @@ impl Gate {
     }
 
     /// Lets a request that opens something through, or holds it.
-    pub(in crate::fuse) fn pass(&self, open: impl FnOnce() + Send + 'static) {
+    pub(in crate::fuse) fn pass<R: Refusable>(
+        &self,
+        who: Caller,
+        reply: R,
+        open: impl FnOnce(R) + Send + 'static,
+    ) {
         if self.is_closed()
             && let Some(held) = &mut *self.held.lock()
         {
-            return held.push(Box::new(open));
+            let finish = Box::new(move |is_served| if is_served { open(reply) } else { reply.refuse() });
+            return held.push(HeldOpen { who, finish });
         }
-        open();
+        open(reply);
     }
 
     fn close(&self) {
@@ -83,7 +115,17 @@ impl Gate {
     fn open(&self) {
         self.closed.store(false, Ordering::Release);
         for open in self.held.lock().take().into_iter().flatten() {
-            open();
+            (open.finish)(true);
+        }
+    }
+
+    /// Sends what was held into the kernel's retry. No loop may read from the kernel any more.
+    fn refuse(&self, fs: &Fs) {
+        for HeldOpen { who, finish } in self.held.lock().replace(Vec::new()).into_iter().flatten() {
+            if let Call::Open(flags) = who.call {
+                fs.inodes.note_refused_open(who.tid, flags.0);
+            }
+            finish(false);
         }
     }
 
@@ -230,6 +272,9 @@ impl ReleasePlan {
             fs.workers.fences().abandon(SETTLE_WAIT);
             fs.streams.abandon(SETTLE_WAIT);
             fs.settle(SETTLE_WAIT);
+            if kernel::lacks(Feature::Resend) {
+                fs.gate.refuse(fs);
+            }
         } else {
             reads.iter().try_for_each(|read| read.becomes(self.kernel.as_fd()))?;
             fs.gate.wake();
@@ -243,11 +288,12 @@ impl ReleasePlan {
         rest.map(|()| stays)
     }
 
-    /// Has the kernel look up again what it remembers, and ask again for whatever was taken and not answered.
+    /// Has the kernel look up again what it remembers, and ask again for whatever was taken and not answered, as far as it can.
     fn ask_again(&self) -> Result<()> {
-        let told =
-            [RAISE_EPOCH, ASK_AGAIN].into_iter().try_for_each(|code| notify(self.kernel.as_fd(), code));
-        told.map_err(|e| Error::os("cannot make the kernel resend its open requests to the next daemon", e))
+        if !kernel::lacks(Feature::Epoch) {
+            notify::raise_epoch(self.kernel.as_fd())?;
+        }
+        if kernel::lacks(Feature::Resend) { Ok(()) } else { notify::resend(self.kernel.as_fd()) }
     }
 }
 

@@ -5,12 +5,12 @@
 //! every time after that. Then the connection takes the socket's place.
 //!
 //! What the kernel remembers of an earlier daemon's is worth nothing: entries are looked up again, because the
-//! connection's epoch is raised before the store is opened (Linux 6.16); numbers of inodes and of open files are
+//! connection's epoch is raised before the store is opened, or its cache is swept ([`super::sweep`]); numbers of inodes and of open files are
 //! recognised ([`crate::fuse::inodes::incarnation`]) and refused as stale.
 
 use std::fmt;
 use std::fs::{File, OpenOptions};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::str::FromStr;
 
@@ -18,13 +18,14 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use fuser::{Config, Filesystem, InitFlags, Session};
 
+use super::sweep;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::inodes::incarnation::Incarnation;
-use crate::os::device;
+use crate::fuse::inodes::{inherited, journal};
+use crate::os::{device, notify};
 use crate::workers::pool;
+use std::path::Path;
 
-/// `FUSE_NOTIFY_INC_EPOCH`.
-pub(super) const RAISE_EPOCH: i32 = 8;
 const MOST_ANSWER_BYTES: usize = 4096;
 
 /// What a daemon is told of the connection that it gets. Its text form stands on the daemon's command line.
@@ -80,24 +81,37 @@ pub struct Takeover {
     kept: OwnedFd,
     own: OwnedFd,
     known: File,
+    continues_mount: bool,
 }
 
 impl ConnectionInfo {
     /// Takes a descriptor of its own of the connection behind `kept`, and has the kernel forget what it was told. To be
     /// called before the store is opened: nothing that changes there must meet what was remembered before.
     pub fn take(self, kept: OwnedFd) -> Result<Takeover> {
+        self.take_at(kept, None)
+    }
+
+    /// The same, also before Linux 6.16 if `mountpoint` is given.
+    pub(crate) fn take_at(self, kept: OwnedFd, mountpoint: Option<&Path>) -> Result<Takeover> {
         let own = device::clone_connection(kept.as_fd())?;
-        if self.answer.is_some() {
-            // It looks every entry up again before it uses it.
-            notify(own.as_fd(), RAISE_EPOCH).map_err(|e| {
-                Error::os("cannot take the mount over: the kernel did not drop its cached names", e)
-            })?;
-        }
         let known = OpenOptions::new().read(true).write(true).open(&self.known);
         let known = known.map_err(|e| {
             Error::os("cannot take the mount over: the supervisor's list of inodes cannot be opened", e)
         })?;
-        Ok(Takeover { handed: self, kept, own, known })
+        if self.answer.is_some() {
+            let forgotten = notify::raise_epoch(own.as_fd()).or_else(|e| {
+                let text =
+                    journal::read(&known).map_err(|e| Error::os("cannot read the list of inodes", e))?;
+                sweep::run(&own, mountpoint.ok_or(e)?, self.connection, inherited::cached_numbers(&text))
+            });
+            forgotten.map_err(|e| e.context("cannot take the mount over"))?;
+        }
+        Ok(Takeover { continues_mount: self.was_served(), handed: self, kept, own, known })
+    }
+
+    /// Whether an earlier daemon has answered the kernel on this connection.
+    pub(crate) fn was_served(&self) -> bool {
+        self.answer.is_some()
     }
 
     /// A session that has heard the kernel's first message, and what it answered.
@@ -133,15 +147,17 @@ impl ConnectionInfo {
     }
 }
 
-/// Tells the kernel something that needs no words: a header of an answer to nothing.
-pub(super) fn notify(device: BorrowedFd<'_>, code: i32) -> rustix::io::Result<()> {
-    let mut message = [0; 16];
-    message[..4].copy_from_slice(&16_u32.to_ne_bytes());
-    message[4..8].copy_from_slice(&code.to_ne_bytes());
-    rustix::io::write(device, &message).map(drop)
-}
-
 impl Takeover {
+    /// Notes whether a mount is in place that this daemon serves or replaces.
+    pub(crate) fn continuing(self, is_mounted: bool) -> Takeover {
+        Takeover { continues_mount: self.continues_mount || is_mounted, ..self }
+    }
+
+    /// Whether this daemon follows another one of the same mount, also on a new connection.
+    pub fn continues_mount(&self) -> bool {
+        self.continues_mount
+    }
+
     /// Which daemon this is.
     pub fn incarnation(&self) -> Incarnation {
         self.handed.incarnation
@@ -165,31 +181,23 @@ impl Takeover {
             .map_err(|e| Error::os("cannot duplicate the descriptor of the supervisor's list of inodes", e))
     }
 
-    /// A session that serves it, and the answer that the next daemon must give as well: none where there cannot be one.
+    /// A session that serves it, and the answer that the next daemon must give as well.
     pub(in crate::fuse) fn session<F: Filesystem>(
         self,
         fs: F,
         config: Config,
-    ) -> Result<(Session<F>, Option<Vec<u8>>)> {
+    ) -> Result<(Session<F>, Vec<u8>)> {
         let (session, answer) = self.handed.greet(fs, config)?;
         if !self.handed.permits(&answer) {
             let why = "cannot take the mount over: it was made with another --passthrough or --allow-other, or by an incompatible version; unmount it and mount again";
             return Err(Error::new(Kind::Unsupported, why));
         }
-        let mut forgets = true;
         if self.handed.answer.is_none() {
             let told = rustix::io::write(&self.kept, &answer);
             told.map_err(|e| Error::os("cannot take the mount over", e))?;
-            // Probe only now: newer kernels refuse every notification until their first message is answered.
-            if let Err(e) = notify(self.own.as_fd(), RAISE_EPOCH) {
-                log::info!(
-                    "this kernel cannot hand a mount over ({e}), so a restart of the daemon replaces the mount; a hand-over needs Linux 6.16"
-                );
-                forgets = false;
-            }
         }
         device::Number::of(session.as_fd()).becomes(self.own.as_fd())?;
-        Ok((session, forgets.then_some(answer)))
+        Ok((session, answer))
     }
 }
 

@@ -4,7 +4,7 @@
 //! are not retried. So a ticket is kept for the thread, and is dropped at the first request that the retry would not send.
 
 use super::{EntryName, Flags};
-use crate::store::NodeId;
+use crate::store::{NOWHERE, NodeId};
 
 /// The kind of a request, other than LOOKUP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -57,7 +57,8 @@ pub(crate) struct Ticket {
 
 impl Ticket {
     pub(crate) fn new(call: Call, inode: NodeId, name: Option<EntryName>) -> Ticket {
-        Ticket { call, inode, name, has_passed_name: false, walk: Walk::NotStarted }
+        // An earlier daemon's inode has no known name, so any walk may be its retry.
+        Ticket { call, inode, name, has_passed_name: inode == NOWHERE, walk: Walk::NotStarted }
     }
 
     /// Whether a request about `inode`, last called `name`, can be part of the retry.

@@ -477,7 +477,7 @@ impl Index {
         let node = self.get_mut(id)?;
         node.refs = node.refs.saturating_add(1);
         if let Some(dir) = &mut node.dir {
-            dir.is_invalidated = false;
+            dir.in_kernel = node::InKernel::Cached;
         }
         Ok(())
     }

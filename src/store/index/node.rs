@@ -149,8 +149,19 @@ pub struct Directory {
     pub(in crate::store) taken: bool,
     /// The directory is not reclaimed before this time, since a client may be about to create a file in it.
     pub(super) kept_until: Option<Instant>,
-    /// The kernel was told to forget the directory, and has not looked it up since.
-    pub(in crate::store) is_invalidated: bool,
+    /// How far the kernel has forgotten the directory since its last look-up.
+    pub(in crate::store) in_kernel: InKernel,
+}
+
+/// The steps by which the kernel forgets a directory that is to be reclaimed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::store) enum InKernel {
+    /// The kernel may have its entry.
+    Cached,
+    /// The kernel was told to drop the entry. A process that uses the directory keeps its inode.
+    Invalidated,
+    /// The kernel has confirmed that the inode is gone.
+    Dropped,
 }
 
 /// First cookie of a real entry; 1 and 2 stand for `.` and `..`.
@@ -169,7 +180,7 @@ impl Directory {
             dirty: false,
             taken: false,
             kept_until: None,
-            is_invalidated: false,
+            in_kernel: InKernel::Cached,
         }
     }
 
@@ -225,10 +236,10 @@ pub(in crate::store) const INHERITED_REFS: u32 = u32::MAX / 2;
 
 impl Node {
     /// Returns whether the kernel may have this directory in its cache. References inherited from an earlier daemon are
-    /// never released, so they are ignored once the kernel has been told to forget the directory.
+    /// never released, so they are ignored once the kernel has dropped the directory's inode.
     pub(in crate::store) fn is_cached_directory(&self) -> bool {
-        let is_forgotten =
-            self.refs >= INHERITED_REFS / 2 && self.dir.as_ref().is_some_and(|dir| dir.is_invalidated);
+        let is_forgotten = self.refs >= INHERITED_REFS / 2
+            && self.dir.as_ref().is_some_and(|dir| dir.in_kernel == InKernel::Dropped);
         self.is_referred_to() && !is_forgotten
     }
 

@@ -1,0 +1,110 @@
+//! Mounts on a kernel before Linux 6.9, which fail points imitate.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+
+use rustix::mount::{UnmountFlags, mount_bind, unmount};
+use serde_json::json;
+
+use super::supervise::{PATIENCE, hand_on, kill};
+use crate::harness::{Builder, Mount, can_mount, is_linux_at_least, wait_until};
+
+const OLD_KERNEL: &str =
+    "kernel.passthrough=return;kernel.resend=return;kernel.epoch=return;kernel.prune=return";
+
+fn old(more_points: &str) -> Builder {
+    Builder::new().env("FAILPOINTS", &format!("{OLD_KERNEL}{more_points}"))
+}
+
+fn supervised(more_points: &str) -> Option<Mount> {
+    can_mount().then(|| old(more_points).arg("--supervise").mount())
+}
+
+#[test]
+fn the_mount_says_what_the_kernel_lacks_and_copies_as_with_passthrough_off() {
+    if !can_mount() {
+        return;
+    }
+    let loops = |m: &Mount| {
+        m.status();
+        let tasks = fs::read_dir(format!("/proc/{}/task", m.pid().as_raw_nonzero())).unwrap();
+        let names = tasks.filter_map(|task| fs::read_to_string(task.unwrap().path().join("comm")).ok());
+        names.filter(|name| name.starts_with("fuser-")).count()
+    };
+    let mut m = old("").prepare();
+    let said = m.try_mount().stderr;
+    m.find_again();
+    assert!(said.contains("lacks passthrough (Linux 6.9)"), "{said}");
+    assert_eq!(m.status()["kernel_lacks"], json!(["passthrough", "resend", "epoch", "prune"]));
+    assert!(wait_until(PATIENCE, || loops(&m) >= 2));
+
+    let (_, said) = old("").arg("--passthrough=on").prepare().try_mount().failed();
+    assert!(said.contains("Linux 6.9") && !said.contains("root"), "{said}");
+    if is_linux_at_least(6, 18) {
+        let m = Builder::new().mount();
+        assert_eq!((&m.status()["kernel_lacks"], loops(&m)), (&json!([]), 1));
+    }
+}
+
+/// The next daemon does not know which keys the kernel has cached, so it could not invalidate them when they go.
+#[test]
+fn no_key_is_found_that_went_after_a_restart() {
+    let Some(m) = supervised("") else { return };
+    let (device, bind) = (fs::metadata(&m.mnt).unwrap().dev(), m.scratch.join("bind"));
+    fs::create_dir(&bind).unwrap();
+    for (restart, clear) in [(kill as fn(&Mount), "evict to=0"), (hand_on, "remove-all scope=global")] {
+        m.shell("mkdir -p $M/d; cd $M/d; for k in idle held rewritten; do seq 999 > $k; done").ok();
+        let [mut a, mut worker] = [m.peer(), m.peer()];
+        a.run("os.stat(M + '/d/idle'); held = [os.open(M + '/d/' + k, os.O_PATH) for k in ('held', 'rewritten')]");
+        worker.run("os.chdir(M + '/d')");
+        mount_bind(m.key("d"), &bind).unwrap();
+        restart(&m);
+        m.status();
+        let seen = fs::read(bind.join("idle"));
+        unmount(&bind, UnmountFlags::DETACH).unwrap();
+        assert!(seen.unwrap().ends_with(b"999\n"));
+        assert_eq!(worker.run("os.getcwd() == M + '/d'"), true);
+        worker.run("write('rewritten', b'new'); assert read('rewritten') == b'new'; os.chdir('/')");
+        m.control(clear).0.unwrap();
+        assert!(wait_until(PATIENCE, || !m.key("d/rewritten").exists() && !m.key("d/idle").exists()));
+        assert_eq!(a.error("os.stat(M + '/d/held')"), "ENOENT");
+        assert_eq!(a.error("read(M + '/d/held')"), "ENOENT");
+    }
+    assert_eq!(fs::metadata(&m.mnt).unwrap().dev(), device, "the same mount");
+}
+
+/// The daemon dies after a rename and before its answer, so the kernel still has the old name, and the new one as missing.
+#[test]
+fn a_rename_that_the_kernel_missed_is_seen() {
+    let Some(m) = supervised(";rename.unnoted=return(kill)") else { return };
+    let [mut a, mut worker] = [m.peer(), m.peer()];
+    worker.run("os.mkdir(M + '/old'); os.chdir(M + '/old')");
+    a.run("assert not any(os.path.exists(M + '/new') for _ in range(3))");
+    assert_eq!(a.error("os.rename(M + '/old', M + '/new')"), "ECONNABORTED");
+    m.status();
+    assert!(wait_until(PATIENCE, || !m.key("old").exists()));
+    worker.run("write('k', b'x')");
+    assert_eq!(fs::read(m.key("new/k")).unwrap(), b"x");
+}
+
+/// The kernel cannot resend the opens that wait during a hand-over.
+#[test]
+fn no_call_fails_in_a_hand_over() {
+    let Some(m) = supervised("") else { return };
+    let mut peers = [m.peer(), m.peer(), m.peer()];
+    let steps = [
+        "write(p, v); assert read(p) == v",
+        "write(p + 't', v); os.rename(p + 't', p)",
+        "write(p, v); os.unlink(p)",
+    ];
+    for (name, (peer, step)) in peers.iter_mut().zip(steps).enumerate() {
+        peer.begin(&format!(
+            "n = 0\nwhile not os.path.exists(W + '/enough'):\n p, v = M + '/{name}', b'%d' % n * 999\n {step}\n n += 1"
+        ));
+    }
+    (0..3).for_each(|_| hand_on(&m));
+    fs::write(m.scratch.join("enough"), "").unwrap();
+    for answer in peers.iter_mut().map(|peer| peer.finish()) {
+        assert!(answer.get("ok").is_some(), "{answer}");
+    }
+}

@@ -1,0 +1,71 @@
+//! `--reload` and `--require-drive`, which the systemd unit uses.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::process::Command;
+
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+
+use super::supervise::kill;
+use crate::harness::{BINARY, Builder, Mount, Output, can_mount, run};
+
+fn reload(m: &Mount, options: &[&str]) -> Output {
+    run(Command::new(BINARY).args(["mount", "--reload"]).args([&m.store, &m.mnt]).args(options))
+}
+
+#[test]
+fn a_reload_applies_new_options_or_fails_and_keeps_the_old_ones() {
+    if !can_mount() {
+        return;
+    }
+    let m = Builder::new().size("100M").arg("--supervise").mount();
+    let (device, mut worker) = (fs::metadata(&m.mnt).unwrap().dev(), m.peer());
+    worker.run("os.mkdir(M + '/d'); os.chdir(M + '/d')");
+    reload(&m, &["--size=200M", "--watchdog=60s"]).ok();
+    assert_eq!(m.status_number("quota_bytes"), 200 << 20);
+
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = taken.local_addr().unwrap().to_string();
+    // Refused by the command, by the trial, and by the new daemon.
+    for (option, cause) in [
+        ("--read-only", "cannot change while it is mounted"),
+        ("--log-file=/proc/none/log", "/proc/none/log"),
+        (&format!("--metrics-listen={port}"), &port),
+    ] {
+        let (code, said) = reload(&m, &["--size=300M", option]).failed();
+        assert!(code == 1 && said.contains(cause), "{said}");
+        assert_eq!(m.status_number("quota_bytes"), 200 << 20, "{option}");
+    }
+    kill(&m);
+    assert_eq!(m.status_number("quota_bytes"), 200 << 20);
+    worker.run("write('k', b'x'); os.chdir('/')");
+    assert_eq!(fs::metadata(&m.mnt).unwrap().dev(), device, "the same mount");
+
+    let (_, said) = reload(&Builder::new().mount(), &[]).failed();
+    assert!(said.contains("no supervised daemon"), "{said}");
+}
+
+#[test]
+fn nothing_is_made_without_the_drive() {
+    if !can_mount() {
+        return;
+    }
+    let top = tempfile::tempdir().unwrap();
+    let [drive, mnt] = ["drive", "mnt"].map(|name| top.path().join(name));
+    let start = |store: &str| {
+        let mut command = Command::new(BINARY);
+        command.args(["mount", "--make-mountpoint", "--require-drive"]).arg(&drive);
+        run(command.args([&top.path().join(store), &mnt])).failed().1
+    };
+    assert!(start("drive/store").contains("no drive is mounted"));
+    fs::create_dir(&drive).unwrap();
+    assert!(start("drive/store").contains("no drive is mounted"));
+    mount("none", &drive, "tmpfs", MountFlags::empty(), None).unwrap();
+    let beside = start("drive  # first");
+    unmount(&drive, UnmountFlags::empty()).unwrap();
+    assert!(beside.contains("not on the drive"), "{beside}");
+    assert_eq!([top.path(), &drive].map(|dir| fs::read_dir(dir).unwrap().count()), [1, 0]);
+    for drive in ["", "/"] {
+        Builder::new().arg(format!("--require-drive={drive}")).mount().status();
+    }
+}

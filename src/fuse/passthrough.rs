@@ -1,0 +1,61 @@
+//! Whether the kernel takes a store's files for passthrough.
+
+use std::fs::File;
+use std::os::fd::AsFd;
+
+use fuser::{BackingId, Config, Filesystem, InitFlags, KernelConfig, Request, Session, SessionACL};
+
+use crate::config::MountSettings;
+use crate::error::{Error, Kind, Result};
+use crate::os::{device, mounts};
+use crate::store::Store;
+
+/// Whether the kernel offers passthrough in its INIT.
+pub(super) fn is_offered(config: &KernelConfig) -> bool {
+    fail::fail_point!("kernel.passthrough", |_| false);
+    config.capabilities().contains(InitFlags::FUSE_PASSTHROUGH)
+}
+
+/// Asks for passthrough in the answer to INIT. Returns whether the kernel offers it.
+pub(super) fn negotiate(config: &mut KernelConfig, is_store_stacked: bool) -> bool {
+    // The mount counts as standing on this many filesystems, of two that the kernel allows: only where the store is on an
+    // overlay itself does that leave none for an overlay over the mount.
+    let depth = if is_store_stacked { 2 } else { 1 };
+    is_offered(config)
+        && config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok()
+        && config.set_max_stack_depth(depth).is_ok()
+}
+
+/// Registers a backing file with a connection, and returns its id.
+pub(super) fn register(connection: impl AsFd, file: &File) -> Result<u32> {
+    BackingId::create_raw(connection, file).map_err(|e| match e.raw_os_error() {
+        Some(libc::EPERM) => Error::new(Kind::NotPermitted, "it needs root, with CAP_SYS_ADMIN"),
+        _ => Error::os("the kernel refuses the store's files", e),
+    })
+}
+
+/// Tries passthrough on a connection that nobody sees. The number of event loops depends on it, and is fixed before the real
+/// connection can be asked.
+pub(super) fn will_work(store: &Store) -> bool {
+    let tried = || {
+        let device = device::open_device()?;
+        let _mount = mounts::detached(&device, store.path(), &MountSettings::default())
+            .map_err(|e| Error::os("cannot mount", e))?;
+        let trial = Trial { is_store_stacked: store.is_stacked() };
+        let session = Session::from_fd(trial, device, SessionACL::Owner, Config::default());
+        register(session.map_err(|e| Error::os("cannot answer the kernel", e))?, &store.probe_file()?)
+    };
+    tried().inspect_err(|e| log::debug!("a trial of passthrough failed: {e}")).is_ok()
+}
+
+/// A filesystem that only answers INIT.
+struct Trial {
+    is_store_stacked: bool,
+}
+
+impl Filesystem for Trial {
+    fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
+        negotiate(config, self.is_store_stacked);
+        Ok(())
+    }
+}

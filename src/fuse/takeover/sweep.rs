@@ -1,0 +1,56 @@
+//! Makes a kernel without the epoch (before Linux 6.16) forget what earlier daemons told it.
+//!
+//! Reconfiguring the filesystem drops every entry that no process uses, negative ones too. Entries that are in use stay, so every inode
+//! in the journal loses its attributes. The kernel then asks before it shows or opens such a file, gets ESTALE, and looks the name up
+//! again. Neither step takes a directory's lock or detaches a working directory or a bind mount.
+
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use crate::error::{Error, Result};
+use crate::fuse::kernel_cache::invalidate::HELD_THREADS;
+use crate::os::device::Number;
+use crate::os::{mounts, notify};
+use crate::workers::pool::thread;
+
+/// How long the start waits for unused entries to be dropped. The kernel then syncs the mount, which may wait for this daemon.
+const DROP_WAIT: Duration = Duration::from_secs(2);
+/// When the attributes are dropped once more. A thread may apply the last daemon's answer late, if it had no processor.
+const SECOND_PASS: Duration = Duration::from_secs(1);
+
+/// Sweeps the kernel's cache of the mount at `mountpoint`. `inodes` are all numbers that the kernel may have.
+pub(super) fn run(device: &OwnedFd, mountpoint: &Path, connection: u32, inodes: Vec<u64>) -> Result<()> {
+    if let Err(e) = drop_unused_entries(device.as_fd(), mountpoint, connection) {
+        log::warn!("{e}; a key that was missing before the daemon restarted may stay invisible for a day");
+    }
+    invalidate(device.as_fd(), &inodes)?;
+    let device = device.try_clone();
+    let device =
+        device.map_err(|e| Error::os("cannot duplicate the descriptor of the FUSE connection", e))?;
+    thread("fencefs-sweep", move || {
+        std::thread::sleep(SECOND_PASS);
+        if let Err(e) = invalidate(device.as_fd(), &inodes) {
+            log::debug!("{e}");
+        }
+    })
+}
+
+fn invalidate(device: BorrowedFd<'_>, inodes: &[u64]) -> Result<()> {
+    inodes.iter().try_for_each(|inode| notify::invalidate_attributes(device, *inode).map(drop))
+}
+
+/// No signal ends the sync, so it runs on a thread that holds none of the daemon's descriptors.
+fn drop_unused_entries(device: BorrowedFd<'_>, mountpoint: &Path, connection: u32) -> Result<()> {
+    let (device, mountpoint) = (Number::of(device), mountpoint.to_owned());
+    let ((parted, is_parted), (done, is_done)) = (mpsc::channel(), mpsc::channel());
+    thread(HELD_THREADS, move || {
+        // Before Linux 5.9 the thread keeps copies of the descriptors, which do not include the store's yet.
+        drop(device.part_from_process());
+        _ = parted.send(());
+        drop(done.send(mounts::drop_unused_entries(&mountpoint, connection)));
+    })?;
+    _ = is_parted.recv();
+    is_done.recv_timeout(DROP_WAIT).unwrap_or(Ok(()))
+}
