@@ -510,5 +510,5 @@ fn a_storm_with_eviction() {
 /// The same where nothing is evicted: what each tenant must hold is known exactly.
 #[test]
 fn a_storm_in_which_no_tenant_loses_a_value_to_another() {
-    storm(|b| b.size("8TiB"), false);
+    storm(|b| b.size("8TiB").arg("--defer-temp-files"), false);
 }

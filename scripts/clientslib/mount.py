@@ -12,7 +12,7 @@ from typing import Any, Self
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 # The mount options of the engines' recipes.
-ENGINE_OPTIONS = ("--direct-io", "native")
+ENGINE_OPTIONS = ("--direct-io", "native", "--defer-temp-files")
 
 
 def target_directory() -> str:
