@@ -28,4 +28,7 @@ fn an_idle_daemon_has_few_threads_wakes_seldom_and_reads_nothing() {
         reads() == read && sleeps().abs_diff(slept) <= MOST_WAKES_A_SECOND * begun.elapsed().as_secs()
     });
     assert!(rests, "it goes on waking or reading");
+    let open = std::fs::read_dir(format!("/proc/{}/fd", m.pid().as_raw_nonzero())).unwrap();
+    let mut files = open.filter_map(|fd| std::fs::read_link(fd.ok()?.path()).ok());
+    assert_eq!(files.find(|file| file.to_string_lossy().contains("/statm")), None);
 }

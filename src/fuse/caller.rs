@@ -9,7 +9,7 @@ use lru::LruCache;
 use super::writes::ticket::{Arrival, Call};
 use crate::config::limits;
 use crate::os::idmap::{self, Container, UNKNOWN_ID};
-use crate::os::process::{self, Process, ThreadInfo};
+use crate::os::process::{self, Closer, Process, Statm, ThreadInfo};
 use crate::store::Opener;
 use crate::sync::Mutex;
 
@@ -49,7 +49,15 @@ impl Caller {
 }
 
 /// The process of each recent thread. /proc is read at most once a request for each fact, and never under the lock.
-pub(crate) struct Processes(Mutex<LruCache<u32, Thread>>);
+pub(crate) struct Processes {
+    threads: Mutex<LruCache<u32, Thread>>,
+    /// Of the threads that closed a written file last.
+    writers: Mutex<LruCache<u32, Statm>>,
+}
+
+/// The most descriptors that are kept for writers, and how many of the daemon's limit it takes to keep one.
+const MOST_WRITERS: u64 = 128;
+const LIMIT_FOR_A_WRITER: u64 = 256;
 
 #[derive(Clone)]
 struct Thread {
@@ -65,8 +73,12 @@ struct Thread {
 
 impl Default for Processes {
     fn default() -> Self {
-        let capacity = NonZeroUsize::new(limits::THREADS_REMEMBERED).unwrap_or(NonZeroUsize::MIN);
-        Processes(Mutex::new(LruCache::new(capacity)))
+        let at_least_one = |entries| NonZeroUsize::new(entries).unwrap_or(NonZeroUsize::MIN);
+        let writers = (process::descriptor_limit() / LIMIT_FOR_A_WRITER).min(MOST_WRITERS);
+        Processes {
+            threads: Mutex::new(LruCache::new(at_least_one(limits::THREADS_REMEMBERED))),
+            writers: Mutex::new(LruCache::new(at_least_one(writers as usize))),
+        }
     }
 }
 
@@ -111,8 +123,24 @@ impl Processes {
         })
     }
 
+    /// The state of a caller that closes a written file. Its `statm` stays open for its next close.
+    pub(crate) fn closer(&self, who: Caller) -> Closer {
+        let read = |statm: Statm| Some((statm.closer()?, statm));
+        let kept = self.writers.lock().pop(&who.tid);
+        let Some((closer, statm)) = kept.and_then(read).or_else(|| read(Statm::open(who.tid)?)) else {
+            return Closer::unknown(who.tid);
+        };
+        let _oldest = self.writers.lock().push(who.tid, statm);
+        closer
+    }
+
+    /// Closes the descriptors that are kept for writers.
+    pub(crate) fn forget_writers(&self) {
+        self.writers.lock().clear();
+    }
+
     fn thread(&self, who: Caller) -> Thread {
-        let known = self.0.lock().get(&who.tid).cloned();
+        let known = self.threads.lock().get(&who.tid).cloned();
         known
             .filter(|thread| thread.since.elapsed() < limits::THREAD_REMEMBERED)
             .unwrap_or_else(|| self.read(who))
@@ -138,7 +166,7 @@ impl Processes {
     }
 
     fn remember(&self, who: Caller, thread: Thread) -> Thread {
-        self.0.lock().put(who.tid, thread.clone());
+        self.threads.lock().put(who.tid, thread.clone());
         thread
     }
 }
@@ -154,5 +182,21 @@ mod tests {
         processes
             .remember(me, Thread { info, since: Instant::now(), request: 1, ancestors: None, uid: None });
         assert_eq!(processes.of(Caller { request: 2, ..me }).pid, me.tid);
+    }
+
+    #[test]
+    fn a_kept_descriptor_shows_that_its_writer_was_killed() {
+        let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        let (processes, who) = (Processes::default(), Caller::new(0, 0, child.id()));
+        assert_eq!(processes.closer(who).signal(), None);
+        assert_eq!(processes.writers.lock().len(), 1);
+        child.kill().unwrap();
+        while process::has_memory(who.tid) == Some(true) {
+            std::thread::yield_now();
+        }
+        assert_eq!(processes.closer(who).signal(), Some(libc::SIGKILL));
+        child.wait().unwrap();
+        assert_eq!(processes.closer(who).signal(), None);
+        assert!(processes.writers.lock().is_empty());
     }
 }

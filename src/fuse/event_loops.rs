@@ -35,6 +35,9 @@ pub(in crate::fuse) fn start(fs: &Arc<Fs>, device: Arc<OwnedFd>, loops: usize, a
     fs.workers.timer().repeat(move || {
         let fs = weak.upgrade()?;
         let before = std::mem::replace(&mut served, fs.workers.requests());
+        if served == before {
+            fs.opens.processes.forget_writers();
+        }
         // A mount at rest reads no /proc. While it is handed on, its loops rest on purpose.
         let is_at_rest = served == before && !was_busy && !has_unread_request(&device);
         let is_busy = !is_at_rest && !fs.gate.is_closed() && !is_any_free();

@@ -8,6 +8,7 @@
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use super::thread_status::ThreadStatus;
@@ -140,13 +141,35 @@ pub(crate) struct Closer {
     has_code: bool,
 }
 
+/// A thread's open `statm` in /proc. Reading it again costs a fraction of opening it.
+pub(crate) struct Statm {
+    tid: u32,
+    file: File,
+}
+
+impl Statm {
+    /// `None` for a thread that is gone, and for thread 0: a caller in a foreign PID namespace.
+    pub(crate) fn open(tid: u32) -> Option<Statm> {
+        File::open(format!("/proc/{tid}/statm")).ok().map(|file| Statm { tid, file })
+    }
+
+    /// The thread's state now. `None` once it is gone, even if another thread has its id.
+    pub(crate) fn closer(&self) -> Option<Closer> {
+        let mut bytes = [0; STATM_BYTES];
+        let length = self.file.read_at(&mut bytes, 0).ok()?;
+        let has_pages = |field| bytes[..length].split(|b| *b == b' ').nth(field).map(|pages| pages != b"0");
+        Some(Closer { tid: self.tid, has_memory: has_pages(0), has_code: has_pages(3) == Some(true) })
+    }
+}
+
 impl Closer {
     pub(crate) fn of(tid: u32) -> Closer {
-        // A caller in a foreign pid namespace is 0.
-        let sizes = read_proc(tid, "statm").filter(|_| tid != 0);
-        let has_pages =
-            |field| sizes.as_ref().and_then(|sizes| sizes.split(' ').nth(field)).map(|pages| pages != "0");
-        Closer { tid, has_memory: has_pages(0), has_code: has_pages(3) == Some(true) }
+        Statm::open(tid).and_then(|statm| statm.closer()).unwrap_or(Closer::unknown(tid))
+    }
+
+    /// A thread that /proc does not show.
+    pub(crate) fn unknown(tid: u32) -> Closer {
+        Closer { tid, has_memory: None, has_code: false }
     }
 
     fn fate(&self) -> ThreadExit {
@@ -188,8 +211,10 @@ impl Closer {
 
 const PF_EXITING: u64 = 0x4;
 const PF_FORKNOEXEC: u64 = 0x40;
-/// Enough for `statm` and `stat`, which a close reads.
+/// Enough for `stat`, which a close may read.
 const FIRST_READ_BYTES: usize = 1024;
+/// Seven numbers of up to 20 digits.
+const STATM_BYTES: usize = 7 * 21;
 
 /// How far the calling thread stands back for every other one of the machine from now on, as in nice(1): below 0 it goes
 /// before them, where that is permitted.
@@ -197,6 +222,26 @@ pub fn stand_back(nice: i32) {
     if let Err(e) = rustix::process::setpriority_process(Some(rustix::thread::gettid()), nice) {
         log::debug!("cannot change a thread's priority: {e}");
     }
+}
+
+/// Gives the calling thread a negative `nice` that its new threads and processes do not inherit. A thread that was started with
+/// another priority or policy than the default keeps that.
+#[expect(unsafe_code, reason = "rustix does not have these calls, and musl refuses them")]
+pub(crate) fn raise_thread_priority(nice: i32) -> std::io::Result<()> {
+    // SAFETY: the call takes one number; 0 is the calling thread.
+    let policy = unsafe { libc::syscall(libc::SYS_sched_getscheduler, 0) };
+    let thread = Some(rustix::thread::gettid());
+    if policy != libc::c_long::from(libc::SCHED_OTHER) || rustix::process::getpriority_process(thread)? != 0 {
+        return Ok(());
+    }
+    // All of the kernel's `struct sched_param`.
+    let real_time_priority: libc::c_int = 0;
+    let policy = libc::SCHED_OTHER | libc::SCHED_RESET_ON_FORK;
+    // SAFETY: the kernel reads one int through the pointer, during the call.
+    if unsafe { libc::syscall(libc::SYS_sched_setscheduler, 0, policy, &raw const real_time_priority) } != 0 {
+        return Err(std::io::Error::last_os_error());
+    }
+    Ok(rustix::process::setpriority_process(thread, nice)?)
 }
 
 /// How many files this process may have open.
@@ -226,7 +271,15 @@ pub fn of_thread(tid: u32) -> u32 {
 /// Whether threads `a` and `b` belong to one process, as far as /proc tells while `a` lives.
 /// Thread id 0 is a caller in a foreign pid namespace, as any other there: nothing is known of it.
 pub fn same_process(a: u32, b: u32) -> bool {
-    a != 0 && (a == b || b != 0 && PathBuf::from(format!("/proc/{a}/task/{b}")).exists())
+    let is_listed = || PathBuf::from(format!("/proc/{a}/task/{b}")).exists();
+    a != 0 && (a == b || b != 0 && (may_signal(a, b) || is_listed()))
+}
+
+/// Whether `tid` is a thread of process `pid` that the daemon may signal. That is much cheaper to ask than /proc.
+#[expect(unsafe_code, reason = "rustix does not have this call")]
+fn may_signal(pid: u32, tid: u32) -> bool {
+    // SAFETY: tgkill takes three numbers, and sends nothing for signal 0.
+    unsafe { libc::syscall(libc::SYS_tgkill, pid, tid, 0) == 0 }
 }
 
 /// Whether a thread still has its memory: who begins to exit gives that up before anything is closed. `None` where nothing is
@@ -370,8 +423,9 @@ mod tests {
     #[test]
     fn threads_of_this_process() {
         let me = std::process::id();
-        let other = std::thread::spawn(|| rustix::thread::gettid().as_raw_nonzero().get() as u32);
-        let _tid = other.join();
+        let tid = || rustix::thread::gettid().as_raw_nonzero().get() as u32;
+        let first = tid();
+        assert!(std::thread::spawn(move || same_process(first, tid())).join().unwrap());
         assert!(same_process(me, rustix::thread::gettid().as_raw_nonzero().get() as u32));
         assert!(!same_process(me, 1));
         assert!(!same_process(0, me) && !same_process(0, 0));

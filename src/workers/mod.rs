@@ -2,9 +2,9 @@
 
 pub(crate) mod busy_poll;
 mod cpu_latency;
-mod crowd;
 pub(crate) mod parked;
 pub(crate) mod pool;
+mod priority;
 pub(crate) mod proc_task;
 pub(crate) mod timer;
 pub(crate) mod timing;
@@ -17,7 +17,6 @@ use crate::error::Result;
 use crate::os::Pace;
 use busy_poll::BusyPoll;
 use cpu_latency::Awake;
-use crowd::Crowd;
 use parked::Parked;
 use pool::Pool;
 use timer::Timer;
@@ -36,7 +35,6 @@ pub(crate) struct Workers {
     pace: Pace,
     /// Has one more reference for each slow change under way.
     slow_changes: Arc<()>,
-    crowd: Crowd,
     awake: Awake,
     busy_poll: BusyPoll,
 }
@@ -50,7 +48,6 @@ impl Workers {
             fences: Parked::new("fencefs-fence", FENCE_THREADS, &timer),
             pace: Pace::new(BRIEF_CHANGE),
             slow_changes: Arc::default(),
-            crowd: Crowd::new(std::thread::available_parallelism().map_or(1, usize::from)),
             awake: Awake::new(keep_awake),
             busy_poll: BusyPoll::default(),
             timer,
@@ -87,17 +84,13 @@ impl Workers {
         Arc::clone(&self.slow_changes)
     }
 
-    /// Which clients have made changes lately.
-    pub(crate) fn crowd(&self) -> &Crowd {
-        &self.crowd
-    }
-
     pub(crate) fn timer(&self) -> &Arc<Timer> {
         &self.timer
     }
 
-    /// Counts a request that a client waits for.
+    /// Counts a request that a client waits for. An event loop's first one raises its priority.
     pub(crate) fn count_request(&self) {
+        priority::raise_event_loop();
         if self.awake.count() {
             self.awake.keep(&self.timer);
         }

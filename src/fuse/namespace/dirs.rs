@@ -31,13 +31,12 @@ pub(crate) enum NewEntry {
 impl Fs {
     /// The plan of a request that holds these locks. With the root's it would be in every tenant's way, so it waits for no fence. It runs
     /// on the pool then, since making or removing a tenant syncs.
-    pub(in crate::fuse) fn plan_locked(&self, Locked { who, dirs, .. }: Locked) -> Plan {
+    pub(in crate::fuse) fn plan_locked(&self, Locked { dirs, .. }: Locked) -> Plan {
         let waits = dirs.iter().all(|dir| match self.inode(*dir) {
             Inode::Node(id) => id != ROOT,
             Inode::Virtual(v) => v.is_by_key(),
         });
-        let is_crowded = self.workers.crowd().meets_others(who.tid, Some(dirs[0].0));
-        Plan { waits, ..Plan::change(!waits || is_crowded) }
+        Plan { waits, ..Plan::change(!waits) }
     }
 
     /// The plan of a change of existing names. It follows the last closes at and below them.

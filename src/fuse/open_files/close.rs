@@ -14,7 +14,6 @@ use crate::fuse::kernel_cache::Stale;
 use crate::fuse::reply::{Answer, errno};
 use crate::fuse::schedule::Plan;
 use crate::fuse::writes::state::{Action, Content, Event, Flush};
-use crate::os::process::Closer;
 use crate::os::{self, Attr};
 
 impl Fs {
@@ -44,8 +43,7 @@ impl Fs {
             return reply.ok();
         };
         let (value, attr, after) = (Arc::clone(&writing), writing.attr(), self.closing_beside(&writing));
-        let is_slow =
-            self.closes_slowly(&handle, Some(attr)) || self.workers.crowd().meets_others(who.tid, None);
+        let is_slow = self.closes_slowly(&handle, Some(attr));
         let run = move |fs: &Arc<Fs>, _: &_| fs.flush_write(who, handle.opened_by, &writing, &attr);
         let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<Stale>| match done {
             Ok(stale) => {
@@ -89,7 +87,7 @@ impl Fs {
     }
 
     fn flush_facts(&self, who: Caller, opened_by: u32, writing: &PendingWrite, attr: &Attr) -> Flush {
-        let (process, closer) = (self.opens.processes.of(who), Closer::of(who.tid));
+        let (process, closer) = (self.opens.processes.of(who), self.opens.processes.closer(who));
         let may_redirect = attr.size_bytes == 0 && writing.state(|w| w.flushes == 0 && w.is_opener(process));
         if may_redirect {
             // An io_uring may still hold the file.
