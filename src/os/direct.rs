@@ -9,6 +9,7 @@ use std::ops::{Deref, Range};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 
+use memmap2::{Advice, MmapMut};
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 
@@ -16,33 +17,45 @@ use super::owner::as_owner;
 
 /// Alignment of memory, offset and length. It satisfies every device with sectors of up to 4 KiB.
 const BLOCK: usize = 4096;
-/// Buffers that are kept for reuse. A new one costs a page fault for each block, which is more than the copy into it.
-const KEPT_BUFFERS: usize = 16;
+/// Each buffer is one transparent huge page, where the kernel has one. The kernel pins a buffer page by page for each transfer, and with
+/// small pages that and the longer scatter lists are a third of the daemon's time for a get.
+const HUGE_PAGE: usize = 2 << 20;
+/// Buffers that are kept for reuse. A new one must be cleared, which costs more than the copy into it.
+const KEPT_BUFFERS: usize = 32;
 
-static SPARE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
+static SPARE: Mutex<Vec<MmapMut>> = Mutex::new(Vec::new());
 
 /// Bytes of a file, placed in memory so that the file's blocks start at aligned addresses.
 pub(crate) struct AlignedBuffer {
-    memory: Vec<u8>,
+    /// `None` only during the drop.
+    memory: Option<MmapMut>,
     content: Range<usize>,
 }
 
 impl AlignedBuffer {
     /// Room for the whole blocks that cover `length` bytes at `offset`.
-    fn new(offset: u64, length: usize) -> AlignedBuffer {
-        let mut memory = SPARE.lock().pop().unwrap_or_default();
-        if memory.len() < length + 3 * BLOCK {
-            memory = vec![0; length + 3 * BLOCK];
-        }
-        let start = memory.as_ptr().addr().wrapping_neg() % BLOCK + within_block(offset);
-        AlignedBuffer { memory, content: start..start + length }
+    fn new(offset: u64, length: usize) -> io::Result<AlignedBuffer> {
+        // One more page, since Linux before 6.7 does not align a mapping. What is never touched takes no memory.
+        let mapped_bytes = (within_block(offset) + length).next_multiple_of(HUGE_PAGE) + HUGE_PAGE;
+        let spare = SPARE.lock().pop().filter(|memory| memory.len() >= mapped_bytes);
+        let memory = match spare {
+            Some(memory) => memory,
+            // A kernel without huge pages refuses the advice.
+            None => MmapMut::map_anon(mapped_bytes).inspect(|memory| _ = memory.advise(Advice::HugePage))?,
+        };
+        let start = memory.as_ptr().addr().wrapping_neg() % HUGE_PAGE + within_block(offset);
+        Ok(AlignedBuffer { memory: Some(memory), content: start..start + length })
     }
 
     /// A copy of data that will be written at `offset`.
-    pub(crate) fn copy_of(data: &[u8], offset: u64) -> AlignedBuffer {
-        let mut buffer = AlignedBuffer::new(offset, data.len());
-        buffer.memory[buffer.content.clone()].copy_from_slice(data);
-        buffer
+    pub(crate) fn copy_of(data: &[u8], offset: u64) -> io::Result<AlignedBuffer> {
+        let mut buffer = AlignedBuffer::new(offset, data.len())?;
+        buffer.part(buffer.content.clone()).copy_from_slice(data);
+        Ok(buffer)
+    }
+
+    fn part(&mut self, range: Range<usize>) -> &mut [u8] {
+        &mut self.memory.as_deref_mut().unwrap_or_default()[range]
     }
 }
 
@@ -50,7 +63,7 @@ impl Deref for AlignedBuffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        &self.memory[self.content.clone()]
+        &self.memory.as_deref().unwrap_or_default()[self.content.clone()]
     }
 }
 
@@ -58,7 +71,7 @@ impl Drop for AlignedBuffer {
     fn drop(&mut self) {
         let mut spare = SPARE.lock();
         if spare.len() < KEPT_BUFFERS {
-            spare.push(std::mem::take(&mut self.memory));
+            spare.extend(self.memory.take());
         }
     }
 }
@@ -104,9 +117,9 @@ pub(crate) fn write_all_at(file: &File, data: &[u8], offset: u64) -> io::Result<
 /// Reads `length` bytes, or up to the end of the file.
 pub(crate) fn read_at(file: &File, offset: u64, length: usize) -> io::Result<AlignedBuffer> {
     crate::at_once::blocks("a direct read");
-    let (mut buffer, head) = (AlignedBuffer::new(offset, length), within_block(offset));
+    let (mut buffer, head) = (AlignedBuffer::new(offset, length)?, within_block(offset));
     let first = buffer.content.start - head;
-    let blocks = &mut buffer.memory[first..first + (head + length).next_multiple_of(BLOCK)];
+    let blocks = buffer.part(first..first + (head + length).next_multiple_of(BLOCK));
     let mut direct = reopen(file, OFlags::RDONLY);
     let mut filled = 0;
     while filled < head + length {
@@ -146,7 +159,7 @@ mod tests {
                 |blocks| (random.below(blocks) * BLOCK + random.below(3)).saturating_sub(1);
             let (at, length) = (near_a_block(8), near_a_block(4).max(1));
             let data: Vec<u8> = (0..length).map(|n| (n % 251) as u8 ^ round).collect();
-            write_all_at(&file, &AlignedBuffer::copy_of(&data, at as u64), at as u64).unwrap();
+            write_all_at(&file, &AlignedBuffer::copy_of(&data, at as u64).unwrap(), at as u64).unwrap();
             expected.resize(expected.len().max(at + length), 0);
             expected[at..at + length].copy_from_slice(&data);
             let (at, length) = (near_a_block(14), near_a_block(4));

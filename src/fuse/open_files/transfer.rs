@@ -8,7 +8,7 @@ use fuser::{FileHandle, ReplyData, ReplyWrite};
 
 use super::mapped_pages::Source;
 use crate::at_once::at_once;
-use crate::error::Kind;
+use crate::error::{Error, Kind};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::reply::Answer;
@@ -78,8 +78,19 @@ impl Fs {
         if !request.is_direct(data.len()) && !needs_grant() {
             return self.write_and_answer(request, data, reply);
         }
-        let (fs, data) = (Arc::clone(self), AlignedBuffer::copy_of(data, request.offset));
-        self.workers.run(move || fs.write_and_answer(request, &data, reply));
+        let fs = Arc::clone(self);
+        match AlignedBuffer::copy_of(data, request.offset) {
+            Ok(data) => self.workers.run(move || fs.write_and_answer(request, &data, reply)),
+            Err(e) => reply.answer(Err(fs.miss_write(request.fh, Error::os("cannot buffer a write", e)))),
+        }
+    }
+
+    /// Notes that a write was not made: its value is not whole.
+    fn miss_write(&self, fh: FileHandle, e: Error) -> Error {
+        if let Some(writing) = self.handle(fh).ok().and_then(|handle| handle.writing.clone()) {
+            writing.integrity.fail(&e);
+        }
+        e
     }
 
     fn write_and_answer(self: &Arc<Self>, request: WriteRequest, data: &[u8], reply: ReplyWrite) {
