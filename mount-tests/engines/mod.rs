@@ -2,6 +2,7 @@
 
 mod chains;
 mod cold_gets;
+mod counts;
 mod direct_io;
 mod directories;
 mod hits;
