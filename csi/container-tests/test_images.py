@@ -1,7 +1,6 @@
 """The images, run as the manifests say: one container mounts, and others use the mount without privileges."""
 
 import os
-import re
 import signal
 from pathlib import Path
 
@@ -66,8 +65,6 @@ def test_other_containers_read_only_whole_values(podman, node, host_pid):
 
 
 def test_clients_outlive_a_daemon_and_an_upgrade_in_place(podman, node):
-    if tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < (6, 16):
-        pytest.skip("a hand-over needs Linux 6.16")
     container = start_mount(podman, node)
     if not node.status()["passthrough"]:
         pytest.skip("open files outlive a daemon only with passthrough")
@@ -119,8 +116,6 @@ def test_the_drivers_container_reaches_the_mount(podman, node):
 
 
 def test_a_new_container_takes_the_mount_over(podman, node):
-    if tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < (6, 16):
-        pytest.skip("a hand-over needs Linux 6.16")
     old = start_mount(podman, node)
     client = start_client(podman, node)
     assert client(f"cd {TENANT}; echo value >key") == ""
