@@ -68,8 +68,8 @@ impl Trace {
 
 impl Drop for Trace {
     fn drop(&mut self) {
-        let _ = fs::remove_dir(&self.instance);
-        let _ = unmount(&self.tracefs, UnmountFlags::DETACH);
+        let _absent = fs::remove_dir(&self.instance);
+        let _gone = unmount(&self.tracefs, UnmountFlags::DETACH);
     }
 }
 
