@@ -96,9 +96,12 @@ def old_kernel():
     """The node has a new mount, whose daemons meet a kernel before 6.9. Afterwards it has an ordinary one again."""
 
     def remount(variable):
-        kubectl("-n", "fencefs", "set", "env", "ds/fencefs", variable)
         # A take-over would keep what the first daemon has agreed with the kernel.
-        kubectl("-n", "fencefs", "delete", "pods", "-l", "app=fencefs", WAIT)
+        kubectl("label", "node", "node1", "fencefs-")
+        eventually(lambda: not get("-n", "fencefs", "pods")["items"])
+        kubectl("-n", "fencefs", "set", "env", "ds/fencefs", variable)
+        kubectl("-n", "fencefs", "rollout", "status", "ds/fencefs", WAIT)
+        kubectl("label", "node", "node1", "fencefs=yes")
         wait_for_daemon_sets()
 
     remount("FAILPOINTS=" + ";".join(f"kernel.{feature}=return" for feature in OLD_KERNEL_LACKS))

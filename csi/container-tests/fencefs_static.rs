@@ -2,5 +2,7 @@
 //! static program for the images without compiling everything again.
 
 fn main() -> std::process::ExitCode {
+    #[cfg(feature = "failpoints")]
+    let _scenario = fail::FailScenario::setup();
     fencefs::cli::main()
 }
