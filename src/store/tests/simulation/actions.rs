@@ -32,7 +32,7 @@ pub(super) fn node(store: &Store, path: &Path) -> Result<NodeId> {
 impl Data {
     /// Whether the value is put as a temporary file under `--defer-temp-files`.
     fn is_temporary(self) -> bool {
-        self.tag % 3 == 0
+        self.tag.is_multiple_of(3)
     }
 }
 
