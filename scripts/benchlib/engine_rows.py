@@ -74,6 +74,9 @@ HEADLINE = {
     "Put into memory": [Row(VLLM, "put", 0), Row(SGLANG, "put", 0)],
 }
 MANUAL = [row._replace(kib=kib) for rows in HEADLINE.values() for row in rows for kib in SIZES_KIB]
+# The rows from which docs/dev/speed.md estimates a large node.
+ESTIMATED = [Row(VLLM, "get", 128), Row(VLLM, "get", 2048), Row(VLLM, "put", 128), Row(VLLM, "put", 2048), Row(SGLANG, "put", 128),
+             with_room(FS_NATIVE, 128)]
 
 
 class Target(NamedTuple):

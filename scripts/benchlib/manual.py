@@ -1,4 +1,4 @@
-"""Fills the marked blocks of docs/performance.md and README.md with measured figures."""
+"""Fills the marked blocks of the README and the manual with measured figures."""
 
 import os
 import re
@@ -6,9 +6,10 @@ from collections.abc import Mapping
 
 from benchlib import engine_page
 from benchlib.engine_page import Measured, cell, ratio
-from benchlib.engine_rows import COPYING, FENCEFS, HEADLINE, MANUAL, PLAIN, SIZES_KIB, Row, size_name
+from benchlib.engine_rows import COPYING, ESTIMATED, FENCEFS, HEADLINE, MANUAL, PLAIN, SIZES_KIB, Row, size_name
 from benchlib.page import HEADINGS, markdown_table
 
+PAGES = ("README.md", "docs/performance.md", "docs/dev/speed.md")
 SIZES = [size_name(kib) for kib in SIZES_KIB]
 
 
@@ -19,7 +20,7 @@ def summary(measured: Measured) -> str:
 
     lines = [[str(row).replace(f" {size_name(0)}", ""), *(figures(row._replace(kib=kib)) for kib in SIZES_KIB)]
              for rows in HEADLINE.values() for row in rows]
-    return markdown_table(["Operation", *SIZES], lines)
+    return markdown_table(["Full store: **with passthrough** / without", *SIZES], lines)
 
 
 def headline(measured: Measured) -> str:
@@ -35,12 +36,26 @@ def headline(measured: Measured) -> str:
     return markdown_table([f"Full store, {kernel}", *SIZES], lines)
 
 
+def estimate(measured: Measured) -> str:
+    """What one event loop can serve if it has a processor to itself."""
+
+    def line(row: Row) -> list[str]:
+        microseconds = measured["event loop"][str(row)][FENCEFS][0]
+        counted = measured["counts"].get(str(row), {}).get(FENCEFS)
+        counts = [f"{sum(of.values()):.1f}" for of in counted.values()] if counted else ["", ""]
+        rate = float(f"{1e6 / microseconds:.2g}")
+        return [str(row).replace(", 8 threads", ""), *counts, f"{microseconds:,.0f}", f"{rate:,.0f}", f"{rate * row.kib * 1024 / 1e9:.1f}"]
+
+    return markdown_table(["Work", "Requests", "System calls", "Event loop, us", "At most a second", "GB/s"], list(map(line, ESTIMATED)))
+
+
 def is_complete(measured: Measured) -> bool:
-    return all(str(row) in measured["rows"] for row in MANUAL)
+    return all(str(row) in measured["rows"] for row in (*MANUAL, *ESTIMATED))
 
 
 def engine_blocks(measured: Measured) -> dict[str, str]:
-    return {"headline": headline(measured), "summary": summary(measured), "method": engine_page.method(measured)}
+    blocks = {"headline": headline, "summary": summary, "method": engine_page.method, "estimate": estimate}
+    return {name: block(measured) for name, block in blocks.items()}
 
 
 def large_block(results: str) -> dict[str, str]:
@@ -69,6 +84,11 @@ def large_block(results: str) -> dict[str, str]:
     return {"large": markdown_table(["What", "Result", "Version"], lines, text_columns=2)}
 
 
+def without_machine(section: str) -> str:
+    """The page names its machine once. The version stays, since the parts may be of different runs."""
+    return re.sub(r"(?m)^- (machine|kernel|passthrough):.*\n", "", section)
+
+
 def filled(text: str, by_name: Mapping[str, str]) -> str:
     """Replaces what stands between `<!-- NAME -->` and `<!-- /NAME -->`."""
     for name, block in by_name.items():
@@ -80,7 +100,7 @@ def filled(text: str, by_name: Mapping[str, str]) -> str:
 
 
 def write(root: str, by_name: Mapping[str, str]) -> None:
-    for page in ("README.md", "docs/performance.md"):
+    for page in PAGES:
         path = os.path.join(root, page)
         with open(path, encoding="utf-8") as old:
             text = filled(old.read(), by_name)

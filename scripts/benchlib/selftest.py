@@ -101,7 +101,7 @@ def test_manual() -> None:
     blocks = manual.engine_blocks(measured) | manual.large_block(read("scripts/benchlib/results.md"))
     expect("| Put into memory | 2.0 | 1.4 to 2.0 | 2.0 |" in blocks["headline"], "the headline is the range over the engines")
     expect("ms) | **1.40** / 3.00 (0.10 ms) | **2.00**" in blocks["summary"], "the summary has each figure under its size")
-    pages = "".join(manual.filled(read(name), blocks) for name in ("README.md", "docs/performance.md"))
+    pages = "".join(manual.filled(read(name), blocks) for name in manual.PAGES)
     expect(all(block in pages for block in blocks.values()), "the manual has a place for each block")
     expect(manual.filled(pages, blocks) == pages, "a second run replaces the first one's blocks")
 
