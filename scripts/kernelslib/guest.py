@@ -4,7 +4,9 @@ import contextlib
 import fcntl
 import json
 import os
+import select
 import shutil
+import signal
 import socket
 import subprocess
 from pathlib import Path
@@ -62,6 +64,11 @@ systemd-update-utmp-runlevel.service systemd-update-utmp.service systemd-user-se
 
 class Failure(Exception):
     """A check did not pass."""
+
+
+def expect(what: str, seen: object, right: object) -> None:
+    if seen != right:
+        raise Failure(f"{what}: {seen!r}, expected {right!r}")
 
 
 def nvme(number: int) -> dict[str, str]:
@@ -152,16 +159,16 @@ class Guest:
             self.process = subprocess.Popen(command, cwd=self.disks, env=environment, stdin=subprocess.DEVNULL, pass_fds=passed)
         for step in (self.serial.close, self.monitor.close, self.process.wait, self.process.kill):
             self.machine.callback(step)
-        self.serial.settimeout(SILENCE)
+        # The monitor's greeting: from now on QEMU handles SIGIO.
+        self.monitor.recv(1 << 16)
         self.monitor.sendall(b'{"execute": "qmp_capabilities"}')
         self.answer()
 
     def reboot(self) -> None:
         self.serial.sendall(b"systemctl poweroff\0")
-        try:
-            self.process.wait(SILENCE)
-        except subprocess.TimeoutExpired:
-            raise Failure("the guest did not shut down; see console.log") from None
+        while self.receive():
+            pass
+        self.process.wait()
         self.machine.close()
         self.boot()
 
@@ -175,16 +182,23 @@ class Guest:
         self.drives.append(number)
         self.monitor.sendall(json.dumps({"execute": "device_add", "arguments": nvme(number)}).encode())
 
+    def receive(self) -> bytes:
+        """The guest's next bytes, or none once the machine has stopped."""
+        for _ in range(SILENCE):
+            if select.select([self.serial], [], [], 1)[0]:
+                with contextlib.suppress(ConnectionResetError):
+                    return self.serial.recv(1 << 16)
+                return b""
+            # With -icount, QEMU sometimes leaves an idle guest's clock standing until something wakes its main loop.
+            self.process.send_signal(signal.SIGIO)
+        self.process.kill()
+        raise Failure(f"the guest was silent for {SILENCE} s; see console.log")
+
     def answer(self) -> tuple[int, str]:
         received = b""
         while received.count(0) < 2:
-            try:
-                part = self.serial.recv(1 << 16)
-            except OSError:
-                part = b""
-            if not part:
-                self.process.kill()
-                raise Failure(f"the guest has stopped, or was silent for {SILENCE} s; see console.log")
+            if not (part := self.receive()):
+                raise Failure("the guest has stopped; see console.log")
             self.log.write(part.decode(errors="replace").replace("\0", "\n"))
             self.log.flush()
             received += part

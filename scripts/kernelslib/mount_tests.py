@@ -6,16 +6,17 @@ import shlex
 from .guest import Failure, Guest
 from .programs import TESTS
 
-# Parts of test names. Emulation is too slow for all tests, so these are the ones that depend most on the kernel.
+# Parts of test names. A test takes 15 s or more of the host's processor, so these are few. Tests that poll for seconds or move
+# many megabytes take minutes each.
 KERNEL_TESTS = [
-    "daemon::succession::",
-    "daemon::supervise::",
-    "daemon::takeover::",
-    "files::overwrite::",
-    "files::publish::",
-    "removal::fence::",
+    "daemon::old_kernel::no_call_fails_in_a_hand_over",
+    "daemon::supervise::nothing_that_the_kernel_remembered_is_believed",
+    "daemon::takeover::a_removed_directory_is_not_listed_after_a_crash",
+    "engines::direct_io::native_writes_do_not_pass_the_daemon",
+    "files::overwrite::a_rename_before_the_close_gives_the_key_the_new_value",
+    "files::publish::duplicate_closed_first",
+    "removal::fence::a_removed_key_is_gone_at_once_whoever_holds_what",
 ]
-ENGINE_TESTS = ["engines::"]
 
 
 def run(guest: Guest, filters: list[str]) -> str:
@@ -23,9 +24,10 @@ def run(guest: Guest, filters: list[str]) -> str:
     names = guest.run(f"{TESTS} --list {shlex.join(filters)}")
     if unmatched := [text for text in filters if text not in names]:
         raise Failure(f"no test matches {', '.join(unmatched)}")
-    status, text = guest.attempt(f"{TESTS} --test-threads 3 --show-output {shlex.join(filters)}")
+    status, text = guest.attempt(f"{TESTS} --test-threads 3 --nocapture {shlex.join(filters)}")
     counts = re.findall(r"^test result: \w+\. (\d+ passed; \d+ failed)", text, re.MULTILINE)
     summary = counts[-1] if counts else f"the tests ended with {status}: {text[-500:]}"
     if status != 0:
-        raise Failure("\n    ".join([summary, *re.findall(r"^test (\S+) \.\.\. FAILED", text, re.MULTILINE)]))
+        panics = re.findall(r"thread '(\S+)'.* panicked at (.*)\n(.*)", text)
+        raise Failure("\n    ".join([summary, *(f"{name} at {place} {said[:300]}" for name, place, said in panics)]))
     return summary

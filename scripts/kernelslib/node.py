@@ -7,22 +7,17 @@ from collections.abc import Iterator
 from typing import Any
 
 from .debian import REPOSITORY
-from .guest import DRIVE_BYTES, DRIVES, Failure, Guest
+from .engines import expect_all, once
+from .guest import DRIVE_BYTES, DRIVES, Failure, Guest, expect
 from .programs import WRITER
-from .writer import KEYS
 
 # The names that the recipe uses.
 UNIT, SETTINGS, DRIVE, MOUNT = "fencefs@cache", "/etc/fencefs/cache.conf", "/srv/kv", "/mnt/cache"
-METRICS = r"exec 3<>/dev/tcp/127.0.0.1/9469; printf 'GET /metrics HTTP/1.0\r\n\r\n' >&3; cat <&3"
+METRICS = r"exec 3<>/dev/tcp/127.0.0.1/9469; printf 'GET /metrics HTTP/1.0\r\n\r\n' >&3; grep disk_up <&3"
 VALUES = f"{MOUNT}/default/values"
 PULLED = 2
-# For scripts.log: what the unit has logged since the last time.
-JOURNAL = f"journalctl --unit {UNIT} --cursor-file /var/cursor --output short-monotonic --no-hostname"
-
-
-def expect(what: str, seen: object, right: object) -> None:
-    if seen != right:
-        raise Failure(f"{what}: {seen!r}, expected {right!r}")
+# For scripts.log: what the unit and its drive have logged since the last time.
+JOURNAL = f"journalctl --unit {UNIT} --unit srv-kv.mount --cursor-file /var/cursor --output short-monotonic --no-hostname"
 
 
 def wait_until(guest: Guest, condition: str, seconds: int = 60) -> None:
@@ -33,10 +28,6 @@ def wait_until(guest: Guest, condition: str, seconds: int = 60) -> None:
 
 def status(guest: Guest) -> dict[str, Any]:
     return json.loads(guest.run(f"cat {MOUNT}/.fencefs/status"))
-
-
-def once(guest: Guest, mode: str) -> dict[str, int]:
-    return json.loads(guest.run(f"python3 {WRITER} {mode} {VALUES}"))
 
 
 @contextlib.contextmanager
@@ -67,7 +58,7 @@ def follow_recipe(guest: Guest) -> None:
     wait_until(guest, f"(($(ls /dev/nvme?n1 | wc -l) == {DRIVES}))")
     guest.run(block[1])
     guest.run(f"mkdir {VALUES}")
-    expect("puts", once(guest, "put"), {"put ok": KEYS})
+    expect_all(guest, "put", VALUES)
 
 
 def expect_store_on_array(guest: Guest) -> None:
@@ -79,7 +70,7 @@ def recipe(guest: Guest) -> str:
     guest.reboot()
     wait_until(guest, f"systemctl is-active -q {UNIT}", 120)
     expect_store_on_array(guest)
-    expect("gets after a reboot", once(guest, "get"), {"get ok": KEYS})
+    expect_all(guest, "get", VALUES)
     share = status(guest)["quota_bytes"] / (DRIVES * DRIVE_BYTES)
     expect(f"a quota of {share:.0%} is most of the drives", 0.8 < share <= 0.9, True)
     return f"the quota is {share:.0%} of the drives"
@@ -102,7 +93,7 @@ def upgrade(guest: Guest) -> str:
     finally:
         guest.attempt(f"cp /run/settings {SETTINGS}; umount -l /run/volume")
     expect("the writer's failures", {name: number for name, number in counts.items() if not name.endswith(" ok")}, {})
-    expect("gets of earlier values", once(guest, "get"), {"get ok": KEYS})
+    expect_all(guest, "get", VALUES)
     expect("the unit's restarts", guest.run(f"systemctl show -P NRestarts {UNIT}"), "0")
     return f"{sum(counts.values())} puts and gets, none failed"
 
@@ -137,11 +128,12 @@ def pull(guest: Guest) -> str:
         seconds = uptime(guest) - began
         expect("the exit status of `fencefs status`", guest.attempt(f"fencefs status {MOUNT}")[0], 4)
         expect("fencefs_disk_up", disk_up(guest), ["0"])
-        expect("gets from the failed disk", once(guest, "get"), {"get ENOENT": KEYS})
+        expect_all(guest, "get", VALUES, "ENOENT")
+        # systemd notices that the array's label is gone, and must not take the mount from the engines for that.
+        guest.run(f"udevadm settle; sleep 2; systemctl is-active {UNIT}")
     expect("gets with wrong bytes", counts.get("get wrong bytes", 0), 0)
     lines = int(guest.run(f"journalctl -q --unit {UNIT} --since=-{uptime(guest) - began + 2:.0f}s | wc -l"))
     expect(f"{lines} lines in the log tell of it briefly", 0 < lines <= 20, True)
-    guest.run(f"systemctl is-active {UNIT}")
     return f"shown after {seconds:.0f} s, with {lines} lines in the log; the writer had {counts}"
 
 
@@ -162,8 +154,8 @@ def boot_without_a_drive(guest: Guest) -> str:
     expect("starting the unit fails", guest.attempt(f"systemctl start {UNIT}")[0] != 0, True)
     nothing_runs_or_is_written(guest)
 
-    # As on a node that was set up without the recipe's drop-in and DRIVE: fstab alone tells of the array.
-    guest.run(f"rm -rf /etc/systemd/system/{UNIT}.service.d; sed -i /^DRIVE=/d {SETTINGS}; systemctl daemon-reload")
+    # As on a node that was set up before DRIVE existed: only a plain line of fstab tells of the array.
+    guest.run(f"sed -i 's/,x-systemd[^ ]*//' /etc/fstab; sed -i /^DRIVE=/d {SETTINGS}; systemctl daemon-reload")
     expect("starting the unit without DRIVE fails", guest.attempt(f"systemctl start {UNIT}")[0] != 0, True)
     nothing_runs_or_is_written(guest)
 
@@ -172,7 +164,7 @@ def boot_without_a_drive(guest: Guest) -> str:
     wait_until(guest, f"systemctl is-active -q {UNIT}", 120)
     expect_store_on_array(guest)
     # The array may have lost writes with its drive.
-    counts = once(guest, "get")
+    counts = once(guest, "get", VALUES)
     expect("gets that are neither right nor misses", set(counts) - {"get ok", "get ENOENT"}, set())
     return f"with the drive back: {counts}"
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from .debian import REPOSITORY, output
 
+EXAMPLE = Path("/usr/share/doc/fencefs/examples/example.conf")
 TESTS = Path("/usr/local/bin/mount-tests")
 WRITER = Path("/usr/local/bin/writer.py")
 
@@ -31,7 +32,7 @@ def files(program: Path | None, tests: Path | None, with_tests: bool) -> dict[Pa
     """Maps paths in the guest to the files and directories that go there. Builds what was not given."""
     found = {
         Path("/usr/lib/systemd/system/fencefs@.service"): REPOSITORY / "packaging/systemd/fencefs@.service",
-        Path("/usr/share/doc/fencefs/examples/example.conf"): REPOSITORY / "packaging/systemd/example.conf",
+        EXAMPLE: REPOSITORY / "packaging/systemd/example.conf",
         WRITER: Path(__file__).with_name("writer.py"),
     }
     if with_tests:
