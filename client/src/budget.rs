@@ -16,6 +16,8 @@ struct Used {
     bytes: usize,
     loads: usize,
     stores: usize,
+    /// The stores that are written and wait for their link. Only their bytes count.
+    written: usize,
     /// Loads that are submitted and have not begun.
     queued_loads: usize,
     /// A lower limit of bytes for stores, in a small store.
@@ -28,7 +30,7 @@ impl Budget {
     }
 
     fn fits(&self, used: &Used, bytes: usize) -> bool {
-        used.loads + used.stores < self.max_values && used.bytes + bytes <= self.max_bytes
+        used.loads + used.stores - used.written < self.max_values && used.bytes + bytes <= self.max_bytes
     }
 
     /// Announces loads, each of which will call `begin_load`.
@@ -69,6 +71,11 @@ impl Budget {
         may_begin
     }
 
+    /// Notes how many of the stores are written.
+    pub(crate) fn set_written(&self, count: usize) {
+        self.used.lock().written = count;
+    }
+
     pub(crate) fn end_store(&self, bytes: usize) {
         let mut used = self.used.lock();
         used.stores -= 1;
@@ -90,6 +97,14 @@ mod tests {
         assert!(!budget.try_begin_store(0));
         budget.end_store(60);
         assert!(budget.try_begin_store(60));
+    }
+
+    #[test]
+    fn a_written_store_gives_up_its_place_and_keeps_its_bytes() {
+        let budget = Budget::new(1, 100);
+        assert!(budget.try_begin_store(60) && !budget.try_begin_store(1));
+        budget.set_written(1);
+        assert!(!budget.try_begin_store(41) && budget.try_begin_store(40));
     }
 
     #[test]

@@ -3,10 +3,10 @@
 //! A get deletes nothing, because its buffer may be what has the wrong length.
 
 use std::collections::HashMap;
-use std::fs::Metadata;
-use std::os::unix::fs::MetadataExt;
 
 use parking_lot::Mutex;
+
+use crate::facts::Facts;
 
 /// Beyond this the list starts again. A key that is forgotten costs one more failed get.
 const MAX_KEYS: usize = 1 << 16;
@@ -17,23 +17,16 @@ pub(crate) enum Flaw {
     Unreadable,
 }
 
-/// Tells a file from one that has replaced it.
-type Version = (u64, i64, i64);
-
-fn version(file: &Metadata) -> Version {
-    (file.len(), file.mtime(), file.mtime_nsec())
-}
-
 #[derive(Default)]
-pub(crate) struct Damage(Mutex<HashMap<String, (Version, Flaw)>>);
+pub(crate) struct Damage(Mutex<HashMap<String, (Facts, Flaw)>>);
 
 impl Damage {
-    pub(crate) fn add(&self, name: &str, file: &Metadata, flaw: Flaw) {
+    pub(crate) fn add(&self, name: &str, file: &Facts, flaw: Flaw) {
         let mut keys = self.0.lock();
         if keys.len() >= MAX_KEYS {
             keys.clear();
         }
-        keys.insert(name.to_owned(), (version(file), flaw));
+        keys.insert(name.to_owned(), (*file, flaw));
     }
 
     pub(crate) fn remove(&self, name: &str) {
@@ -44,7 +37,7 @@ impl Damage {
         self.0.lock().contains_key(name)
     }
 
-    pub(crate) fn flaw(&self, name: &str, file: &Metadata) -> Option<Flaw> {
-        self.0.lock().get(name).filter(|(known, _)| *known == version(file)).map(|&(_, flaw)| flaw)
+    pub(crate) fn flaw(&self, name: &str, file: &Facts) -> Option<Flaw> {
+        self.0.lock().get(name).filter(|(known, _)| known == file).map(|&(_, flaw)| flaw)
     }
 }

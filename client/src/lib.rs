@@ -15,7 +15,7 @@
 //! ```
 //!
 //! A call becomes a job, which asks the drives about its keys in rounds. On each drive one thread opens the keys of loads
-//! and one creates and publishes those of stores, both in the caller's order, from which the daemon learns where a prompt
+//! and one publishes those of stores, both in the caller's order, from which the daemon learns where a prompt
 //! ends. Pools of threads look names up ahead and move the data.
 
 mod budget;
@@ -26,6 +26,7 @@ mod directory;
 mod drive;
 mod drives;
 mod error;
+mod facts;
 mod feed;
 mod health;
 mod job;
@@ -43,6 +44,7 @@ mod staging;
 mod stats;
 mod status;
 mod store;
+mod unnamed;
 mod warnings;
 mod watchdog;
 

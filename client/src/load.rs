@@ -1,7 +1,8 @@
 //! Gets: one thread opens the keys in order, and the pool reads them.
 
-use std::fs::{File, Metadata};
+use std::fs::File;
 use std::io::{Error, ErrorKind, Result};
+use std::path::Path;
 use std::sync::Arc;
 
 use rustix::fs::OFlags;
@@ -10,6 +11,7 @@ use crate::buffer::{self, Buffer, read_into};
 use crate::damage::Flaw;
 use crate::drive::Drive;
 use crate::error::is_disk_error;
+use crate::facts::Facts;
 use crate::health::Call;
 use crate::job::{Key, abandoned};
 use crate::lookup::{look_ahead, metadata, on_file};
@@ -58,20 +60,20 @@ fn read<B: Buffer>(drive: &Drive, key: &Key<B>, file: File, is_direct: bool) -> 
     let length = key.shape().length;
     // The closure owns the file, so that the close is watched too.
     let result = drive.health.watch(Call::Read, move || {
-        let found = file.metadata()?;
-        if found.len() == length as u64 {
+        let found = Facts::of(&file, Path::new(""))?;
+        if found.length == length as u64 {
             key.transfer(|buffer| read_into(buffer, &file, is_direct))?;
         }
         Ok(found)
     });
     match result {
-        Ok(found) if found.len() == length as u64 => {
+        Ok(found) if found.length == length as u64 => {
             drive.damage.remove(key.name());
             drive.count_transfer(Call::Read, length, is_direct);
             Ok(Answer::Transferred)
         }
         Ok(found) => {
-            let problem = format!("has {} bytes, but the buffer has {length}", found.len());
+            let problem = format!("has {} bytes, but the buffer has {length}", found.length);
             mark(drive, key.name(), &found, Flaw::OtherLength, &problem);
             Ok(Answer::Damaged)
         }
@@ -100,7 +102,7 @@ fn may_be_damage(error: &Error) -> bool {
     is_disk_error(error) || matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::PermissionDenied)
 }
 
-fn mark(drive: &Drive, name: &str, file: &Metadata, flaw: Flaw, problem: &str) {
+fn mark(drive: &Drive, name: &str, file: &Facts, flaw: Flaw, problem: &str) {
     drive.damage.add(name, file, flaw);
     drive.report_damage(name, || format!("{problem}; it counts as missing until a put replaces it"));
     drive.report_loss(name, "damaged");

@@ -1,6 +1,6 @@
 //! The steps that move no data: finding, deleting and touching keys.
 
-use std::fs::{self, File, Metadata};
+use std::fs::{self, File};
 use std::io::{ErrorKind, Result};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,6 +10,7 @@ use rustix::io::Errno;
 
 use crate::damage::Flaw;
 use crate::drive::Drive;
+use crate::facts::Facts;
 use crate::health::Call;
 use crate::job::Key;
 use crate::plan::{Answer, Kind};
@@ -27,9 +28,9 @@ pub(crate) fn on_file<T>(drive: &Drive, call: impl FnOnce() -> Result<T>) -> Res
 }
 
 /// This does not count as a use of the key.
-pub(crate) fn metadata(drive: &Drive, name: &str) -> Result<Option<Metadata>> {
-    match on_file(drive, || drive.directory.file(name).metadata())? {
-        Some(file) if file.is_dir() => Err(ErrorKind::IsADirectory.into()),
+pub(crate) fn metadata(drive: &Drive, name: &str) -> Result<Option<Facts>> {
+    match on_file(drive, || Facts::of(CWD, &drive.directory.file(name)))? {
+        Some(file) if file.is_directory => Err(ErrorKind::IsADirectory.into()),
         file => Ok(file),
     }
 }
@@ -41,7 +42,7 @@ pub(crate) fn examine<B>(drive: &Drive, key: &Key<B>) -> Result<Answer> {
     let is_usable = match key.kind() {
         // The load finds out.
         Kind::Get => true,
-        Kind::Put => file.len() == key.shape().length as u64 && flaw != Some(Flaw::Unreadable),
+        Kind::Put => file.length == key.shape().length as u64 && flaw != Some(Flaw::Unreadable),
         _ => flaw.is_none(),
     };
     Ok(if is_usable { Answer::Present } else { Answer::Damaged })

@@ -1,4 +1,4 @@
-//! The temporary file of a put.
+//! The temporary file of a put that cannot use an unnamed one, or that replaces a value.
 //!
 //! Writing under the final name would save a request. But a partial value would then be visible to the writer's own threads,
 //! and published if the process exits or the daemon cannot see that it was killed.

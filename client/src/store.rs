@@ -1,9 +1,15 @@
-//! Puts: one thread creates temporary files in order, the pool writes them, and the first thread renames them in order.
+//! Puts: the pool writes the values, and one thread publishes them in order.
+//!
+//! On a mount the pool creates unnamed files, and one ioctl links several. Without those the one thread also creates the files,
+//! under temporary names, and renames each.
 
 use std::collections::VecDeque;
 use std::io::{Error, ErrorKind, Result};
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::time::{Duration, Instant};
+
+use rustix::io::Errno;
 
 use crate::buffer::{Buffer, write_from};
 use crate::drive::Drive;
@@ -14,9 +20,14 @@ use crate::lookup::{count_use, examine, metadata};
 use crate::plan::Answer;
 use crate::pool::spawn;
 use crate::staging::{DESCRIPTION, Temporary, describe};
+use crate::unnamed::{self, Unnamed};
 
 /// The daemon discards staged values beyond its quota, so one writer stages at most the quota divided by this.
 const WRITERS_PER_QUOTA: u64 = 8;
+/// So many written files are linked by one ioctl, if that many are on their way.
+const LINKS_AT_ONCE: usize = 16;
+/// How long a written file waits for others. A daemon that hands its mount over holds new files back until the open ones are closed.
+const LINK_WAIT: Duration = Duration::from_millis(50);
 
 /// The queue of a drive's puts. Its thread ends when it is dropped.
 pub(crate) struct StoreQueue<B>(Sender<Vec<Key<B>>>);
@@ -28,17 +39,41 @@ struct Put<B> {
     is_retry: bool,
 }
 
-/// A temporary file that the pool is writing, and gives back with the result.
-struct Staged {
-    written: Receiver<(Temporary, Result<()>)>,
-    replaces: bool,
-    is_direct: bool,
+/// The file of a put.
+enum Staged {
+    /// The key has a usable value already.
+    Nothing,
+    Named {
+        temporary: Temporary,
+        replaces: bool,
+    },
+    Unnamed(Unnamed),
 }
+
+/// Whether the drive takes unnamed files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Support {
+    /// Each put tries, on the writer's own thread. The daemon may be replaced by a newer one at any time.
+    Unknown,
+    Seen,
+    /// The ioctl was refused.
+    Never,
+}
+
+/// Whether a put's file has O_DIRECT, and the file once it is written.
+type Written = (bool, Result<Staged>);
 
 impl<B: Buffer> StoreQueue<B> {
     pub(crate) fn new(drive: &Arc<Drive>) -> Result<Self> {
         let (batches, receiver) = channel();
-        let writer = Writer { drive: Arc::clone(drive), begun: VecDeque::new(), retries: Vec::new() };
+        let writer = Writer {
+            drive: Arc::clone(drive),
+            support: Support::Unknown,
+            begun: VecDeque::new(),
+            written: Vec::new(),
+            link_by: Instant::now(),
+            retries: Vec::new(),
+        };
         spawn("fencefs-store", move || writer.run(&receiver))?;
         Ok(StoreQueue(batches))
     }
@@ -51,8 +86,12 @@ impl<B: Buffer> StoreQueue<B> {
 
 struct Writer<B> {
     drive: Arc<Drive>,
-    /// The puts in flight, oldest first. A key that already has a value stages nothing.
-    begun: VecDeque<(Put<B>, Option<Staged>)>,
+    support: Support,
+    /// The puts that the pool has, oldest first.
+    begun: VecDeque<(Put<B>, Receiver<Written>)>,
+    /// Older puts of one epoch, whose unnamed files wait for their link, and until when.
+    written: Vec<(Put<B>, Unnamed)>,
+    link_by: Instant,
     /// Puts that failed, and get a second attempt with nothing else in flight.
     retries: Vec<Put<B>>,
 }
@@ -61,13 +100,22 @@ impl<B: Buffer> Writer<B> {
     fn run(mut self, batches: &Receiver<Vec<Key<B>>>) {
         loop {
             self.retry();
-            let batch = if self.begun.is_empty() { batches.recv().ok() } else { batches.try_recv().ok() };
+            let batch = if self.is_idle() { batches.recv().ok() } else { batches.try_recv().ok() };
             match batch {
                 Some(keys) => self.begin_batch(keys),
-                None if self.begun.is_empty() => return,
-                None => self.end_oldest(true),
+                None if self.is_idle() => return,
+                None => self.advance(),
             }
         }
+    }
+
+    fn is_idle(&self) -> bool {
+        self.begun.is_empty() && self.written.is_empty()
+    }
+
+    /// Takes the next step towards the end of the puts in flight.
+    fn advance(&mut self) {
+        if self.begun.is_empty() { self.link() } else { self.collect_oldest(true) }
     }
 
     fn begin_batch(&mut self, keys: Vec<Key<B>>) {
@@ -101,71 +149,144 @@ impl<B: Buffer> Writer<B> {
     }
 
     fn retry(&mut self) {
-        while !self.retries.is_empty() && !self.begun.is_empty() {
-            self.end_oldest(true);
+        while !self.retries.is_empty() {
+            self.finish_all();
+            for put in std::mem::take(&mut self.retries) {
+                self.begin(Put { is_retry: true, ..put });
+                self.finish_all();
+            }
         }
-        for put in std::mem::take(&mut self.retries) {
-            self.begin(Put { is_retry: true, ..put });
-            self.end_oldest(true);
+    }
+
+    fn finish_all(&mut self) {
+        while !self.is_idle() {
+            self.advance();
         }
     }
 
     fn begin(&mut self, put: Put<B>) {
-        self.end_oldest(false);
+        self.collect_oldest(false);
         // The budget always admits a store when none is in flight.
+        let mut has_waited = false;
         while !self.drive.budget.try_begin_store(put.key.shape().length) {
-            self.end_oldest(true);
+            // Only a link frees bytes. With half of the puts left, the disk stays busy meanwhile.
+            if self.begun.is_empty() || has_waited && self.written.len() >= self.begun.len() {
+                self.link();
+                has_waited = false;
+            } else {
+                self.collect_oldest(true);
+                has_waited = true;
+            }
         }
-        match self.stage(&put) {
-            Ok(staged) => self.begun.push_back((put, staged)),
-            Err(e) => self.end(put, false, Err(e)),
-        }
-    }
-
-    /// Starts writing a value, unless its key has a usable one.
-    fn stage(&self, put: &Put<B>) -> Result<Option<Staged>> {
-        if put.key.is_answered() {
-            return Err(abandoned());
-        }
-        let replaces = match examine(&self.drive, &put.key)? {
-            Answer::Present => return Ok(None),
-            answer => answer == Answer::Damaged,
-        };
         let (drive, key, epoch) = (Arc::clone(&self.drive), put.key.clone(), put.epoch);
-        let wants_direct = drive.uses_direct(key.shape());
-        let temporary =
-            drive.health.watch(Call::Metadata, || Temporary::create(&drive.directory, wants_direct))?;
-        let (is_direct, (sender, written)) = (temporary.is_direct, channel());
-        self.drive.transfers.run(move || {
-            let result = drive.health.watch(Call::Write, || {
-                let file = temporary.for_epoch(epoch)?;
-                key.transfer(|buffer| write_from(buffer, file, is_direct))
-            });
-            let _ = sender.send((temporary, result));
-        });
-        Ok(Some(Staged { written, replaces, is_direct }))
+        let may_be_unnamed = epoch.is_some() && self.support != Support::Never;
+        let (sender, written) = channel();
+        match (self.support != Support::Seen).then(|| create(&drive, &key, may_be_unnamed)) {
+            Some(done @ (Ok(Staged::Nothing) | Err(_))) => drop(sender.send((false, done))),
+            created => {
+                if let Some(Ok(Staged::Unnamed(_))) = created {
+                    self.support = Support::Seen;
+                }
+                self.drive.transfers.run(move || {
+                    let created = created.unwrap_or_else(|| create(&drive, &key, may_be_unnamed));
+                    let _ = sender.send(
+                        created.map_or_else(|e| (false, Err(e)), |staged| write(&drive, &key, epoch, staged)),
+                    );
+                });
+            }
+        }
+        self.begun.push_back((put, written));
     }
 
-    /// Ends the oldest put, if its value is written or the caller `waits` for that.
-    fn end_oldest(&mut self, waits: bool) {
-        let Some((put, staged)) = self.begun.pop_front() else { return };
-        let Some(staged) = staged else {
-            // The use keeps the start of a prompt from being older than the end that is stored now.
-            let result = count_use(&self.drive, put.key.name());
-            let result = result
-                .and_then(|is_there| is_there.then_some(Answer::Done).ok_or(ErrorKind::NotFound.into()));
-            return self.end(put, false, result);
+    /// Takes the oldest put from the pool, if its value is written or the caller `waits` for that.
+    fn collect_oldest(&mut self, waits: bool) {
+        let Some((put, receiver)) = self.begun.pop_front() else { return };
+        let patience = match waits {
+            true if self.written.is_empty() => Duration::MAX,
+            true => self.link_by.saturating_duration_since(Instant::now()),
+            false => Duration::ZERO,
         };
-        let written = match staged.written.try_recv() {
-            Ok(written) => Ok(written),
-            Err(_) if waits => staged.written.recv().map_err(Error::other),
-            Err(_) => return self.begun.push_front((put, Some(staged))),
+        let (is_direct, staged) = match receiver.recv_timeout(patience) {
+            Ok(written) => written,
+            Err(e @ RecvTimeoutError::Disconnected) => (false, Err(Error::other(e))),
+            Err(RecvTimeoutError::Timeout) => {
+                self.begun.push_front((put, receiver));
+                if waits {
+                    self.link();
+                }
+                return;
+            }
         };
-        let result = self.drive.health.watch(Call::Metadata, || {
-            let (temporary, result) = written?;
-            result.and_then(|()| self.publish(&put.key, temporary, staged.replaces))
+        let result = match staged {
+            Ok(Staged::Unnamed(file)) => return self.add_written(put, file),
+            Ok(Staged::Named { temporary, replaces }) => {
+                self.link();
+                if !replaces && self.support == Support::Seen {
+                    self.support = Support::Unknown;
+                }
+                self.drive.health.watch(Call::Metadata, || self.publish(&put.key, temporary, replaces))
+            }
+            Ok(Staged::Nothing) => {
+                self.link();
+                // The use keeps the start of a prompt from being older than the end that is stored now.
+                count_use(&self.drive, put.key.name())
+                    .and_then(|is_there| is_there.then_some(Answer::Done).ok_or(ErrorKind::NotFound.into()))
+            }
+            Err(e) => Err(e),
+        };
+        self.end(put, is_direct, result);
+    }
+
+    fn add_written(&mut self, put: Put<B>, file: Unnamed) {
+        let names = self.written.iter().map(|(put, _)| put).chain([&put]).map(|put| put.key.name());
+        if !unnamed::has_room_for(names)
+            || self.written.first().is_some_and(|(first, _)| first.epoch != put.epoch)
+        {
+            self.link();
+        }
+        if self.written.is_empty() {
+            self.link_by = Instant::now() + LINK_WAIT;
+        }
+        self.written.push((put, file));
+        self.drive.budget.set_written(self.written.len());
+        if self.written.len() >= LINKS_AT_ONCE {
+            self.link();
+        }
+    }
+
+    /// Publishes the unnamed files that are written, and ends their puts.
+    fn link(&mut self) {
+        let Some(epoch) = self.written.first().and_then(|(put, _)| put.epoch) else { return };
+        let (wanted, given_up): (Vec<_>, Vec<_>) =
+            self.written.drain(..).partition(|(put, _)| !put.key.is_answered());
+        let (puts, files): (Vec<_>, Vec<_>) = wanted.into_iter().unzip();
+        let were_direct: Vec<_> = files.iter().map(|file| file.is_direct).collect();
+        let linked = self.drive.health.watch(Call::Metadata, || {
+            Ok(unnamed::link(files.into_iter().zip(puts.iter().map(|put| put.key.name())).collect(), epoch)?)
         });
-        self.end(put, staged.is_direct, result);
+        self.drive.budget.set_written(0);
+        given_up.into_iter().for_each(|(put, _)| self.end(put, false, Err(abandoned())));
+        let results = match linked.map_err(|e| Errno::from_io_error(&e).unwrap_or(Errno::IO)) {
+            Err(e) if unnamed::is_unavailable(e) => {
+                self.support = Support::Never;
+                puts.iter().for_each(|put| self.drive.budget.end_store(put.key.shape().length));
+                return self.retries.extend(puts);
+            }
+            Err(e) => vec![Err(e); puts.len()],
+            Ok(results) => results,
+        };
+        for ((put, is_direct), result) in puts.into_iter().zip(were_direct).zip(results) {
+            let result = match result {
+                Ok(()) => {
+                    self.drive.count_transfer(Call::Write, put.key.shape().length, is_direct);
+                    Ok(Answer::Transferred)
+                }
+                // Another writer was first.
+                Err(Errno::EXIST) => Ok(Answer::Done),
+                Err(e) => Err(e.into()),
+            };
+            self.end(put, false, result);
+        }
     }
 
     fn publish(&self, key: &Key<B>, temporary: Temporary, replaces: bool) -> Result<Answer> {
@@ -210,6 +331,46 @@ impl<B: Buffer> Writer<B> {
         let cause = Error::new(ErrorKind::StaleNetworkFileHandle, "the tenant was cleared meanwhile");
         key.abandon_all(Answer::Fenced, cannot("store", &self.drive.directory.file(key.name()), cause));
     }
+}
+
+/// Creates the file of a put, unless its key has a usable value.
+fn create<B>(drive: &Drive, key: &Key<B>, may_be_unnamed: bool) -> Result<Staged> {
+    if key.is_answered() {
+        return Err(abandoned());
+    }
+    let replaces = match examine(drive, key)? {
+        Answer::Present => return Ok(Staged::Nothing),
+        answer => answer == Answer::Damaged,
+    };
+    let wants_direct = drive.uses_direct(key.shape());
+    drive.health.watch(Call::Metadata, || {
+        // A link replaces nothing.
+        if may_be_unnamed
+            && !replaces
+            && let Some(file) = Unnamed::create(&drive.directory, wants_direct)?
+        {
+            return Ok(Staged::Unnamed(file));
+        }
+        Ok(Staged::Named { temporary: Temporary::create(&drive.directory, wants_direct)?, replaces })
+    })
+}
+
+fn write<B: Buffer>(drive: &Drive, key: &Key<B>, epoch: Option<u64>, staged: Staged) -> Written {
+    let is_direct = match &staged {
+        Staged::Nothing => return (false, Ok(staged)),
+        Staged::Named { temporary, .. } => temporary.is_direct,
+        Staged::Unnamed(file) => file.is_direct,
+    };
+    // The closure owns the file, so that its removal after a failure is watched too.
+    let written = drive.health.watch(Call::Write, move || {
+        let file = match &staged {
+            Staged::Nothing => return Ok(staged),
+            Staged::Named { temporary, .. } => temporary.for_epoch(epoch)?,
+            Staged::Unnamed(unnamed) => &unnamed.file,
+        };
+        key.transfer(|buffer| write_from(buffer, file, is_direct)).map(|()| staged)
+    });
+    (is_direct, written)
 }
 
 /// The kernel repeats a rename that got ESTALE, and gets ENOENT because the daemon has discarded the file.

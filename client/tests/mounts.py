@@ -5,6 +5,7 @@ import hashlib
 import json
 import mmap
 import os
+import re
 import shutil
 import signal
 import socket
@@ -17,6 +18,7 @@ from pathlib import Path
 PROGRAM = os.environ.get("FENCEFS_TEST_PROGRAM", "fencefs")
 PATIENCE = 120
 SIZE = 64 << 10
+HAS_TMPFILE = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) >= (6, 1)
 
 
 def wait_for(condition):

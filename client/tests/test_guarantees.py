@@ -8,7 +8,7 @@ import threading
 
 import fencefs
 import pytest
-from mounts import PATIENCE, SIZE, etcd, load, names, python, store, suspend, value, wait_for, wait_until_suspended
+from mounts import HAS_TMPFILE, PATIENCE, SIZE, etcd, load, names, python, store, suspend, value, wait_for, wait_until_suspended
 
 LARGE = 4 << 20
 
@@ -54,7 +54,7 @@ for round in range(10000):
         writer.send_signal(signal.SIGCONT)
         writer.wait()
     wait_for(lambda: mount.status()["staged_bytes"] == 0)
-    assert all(path.read_bytes() == value("any", LARGE) for path in mount.tenant.iterdir() if not path.name.startswith("."))
+    assert all(path.read_bytes() == value("any", LARGE) for path in mount.tenant.iterdir() if HAS_TMPFILE or not path.name.startswith("."))
 
 
 def test_clear_removes_the_whole_tenant_and_only_it(mount):

@@ -1,0 +1,95 @@
+//! The file of a put on a mount that has O_TMPFILE. It has no name until one ioctl links a batch of such files, so a writer that
+//! ends at any moment leaves nothing.
+
+use std::fs::File;
+use std::io::{ErrorKind, Result};
+
+use rustix::fs::{AtFlags, OFlags, StatxFlags};
+use rustix::io::Errno;
+use rustix::ioctl::{Opcode, Updater, opcode};
+
+use crate::buffer;
+use crate::directory::Directory;
+
+const MAX_LINKS: usize = 64;
+const NAMES_BYTES: usize = 7168;
+const LINK: Opcode = opcode::read_write::<Argument>(0xfc, 3);
+
+/// `struct fencefs_link`, which docs/control-file.md describes.
+#[repr(C)]
+struct Argument {
+    version: u32,
+    count: u32,
+    epoch: u64,
+    reserved: u64,
+    errors: [i32; MAX_LINKS],
+    inodes: [u64; MAX_LINKS],
+    names: [u8; NAMES_BYTES],
+}
+
+pub(crate) struct Unnamed {
+    pub(crate) file: File,
+    pub(crate) is_direct: bool,
+    inode: u64,
+}
+
+impl Unnamed {
+    /// `None` if the daemon or the kernel is too old.
+    pub(crate) fn create(directory: &Directory, wants_direct: bool) -> Result<Option<Unnamed>> {
+        let create = || buffer::open(&directory.file(""), OFlags::WRONLY | OFlags::TMPFILE, wants_direct);
+        let created = match create() {
+            Err(e) if e.kind() == ErrorKind::NotFound => directory.create().and_then(|()| create()),
+            created => created,
+        };
+        let (file, is_direct) = match created {
+            Err(e) if Errno::from_io_error(&e) == Some(Errno::OPNOTSUPP) => return Ok(None),
+            created => created?,
+        };
+        // The kernel knows the number, and need not ask the daemon.
+        match rustix::fs::statx(&file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO) {
+            Err(Errno::NOSYS) => Ok(None),
+            found => Ok(Some(Unnamed { inode: found?.stx_ino, file, is_direct })),
+        }
+    }
+}
+
+/// Whether one call of [`link`] has room for these names.
+pub(crate) fn has_room_for<'a>(names: impl Iterator<Item = &'a str>) -> bool {
+    let (count, bytes) = names.fold((0, 0), |(count, bytes), name| (count + 1, bytes + name.len() + 1));
+    count <= MAX_LINKS && bytes <= NAMES_BYTES
+}
+
+/// Publishes files under their names, in order and only in `epoch`, closes them, and returns a result for each.
+pub(crate) fn link(
+    files: Vec<(Unnamed, &str)>,
+    epoch: u64,
+) -> rustix::io::Result<Vec<rustix::io::Result<()>>> {
+    let Some((first, _)) = files.first() else { return Ok(Vec::new()) };
+    if !has_room_for(files.iter().map(|(_, name)| *name)) {
+        return Err(Errno::TOOBIG);
+    }
+    let (errors, inodes, names) = ([0; MAX_LINKS], [0; MAX_LINKS], [0; NAMES_BYTES]);
+    let mut argument =
+        Argument { version: 1, count: files.len() as u32, epoch, reserved: 0, errors, inodes, names };
+    let mut at = 0;
+    for (inode, (file, name)) in argument.inodes.iter_mut().zip(&files) {
+        *inode = file.inode;
+        argument.names[at..at + name.len()].copy_from_slice(name.as_bytes());
+        at += name.len() + 1;
+    }
+    ioctl(&first.file, &mut argument)?;
+    let result = |&error| if error == 0 { Ok(()) } else { Err(Errno::from_raw_os_error(error)) };
+    Ok(argument.errors[..files.len()].iter().map(result).collect())
+}
+
+/// Whether an error of [`link`] says that the ioctl is unknown here, or that a sandbox forbids it.
+pub(crate) fn is_unavailable(error: Errno) -> bool {
+    matches!(error, Errno::NOTTY | Errno::NOSYS | Errno::INVAL | Errno::PERM | Errno::ACCESS)
+}
+
+#[expect(unsafe_code, reason = "rustix has no safe form of an ioctl")]
+fn ioctl(file: &File, argument: &mut Argument) -> rustix::io::Result<()> {
+    // SAFETY: the kernel reads and writes at most the size that the opcode states, which is that of `Argument`. That has no padding,
+    // and any bytes are a valid value of it.
+    unsafe { rustix::ioctl::ioctl(file, Updater::<LINK, Argument>::new(argument)) }
+}
