@@ -17,7 +17,7 @@ mod recovery;
 mod reload;
 mod store_dir;
 mod succession;
-mod supervise;
+pub(crate) mod supervise;
 mod takeover;
 pub(crate) mod unanswered;
 mod underlay;

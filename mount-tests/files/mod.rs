@@ -16,5 +16,6 @@ mod publish;
 mod renamed_directories;
 pub mod temporary;
 mod together;
+mod unnamed;
 mod unpublished;
 mod xattrs;

@@ -1,4 +1,4 @@
-"""The load during which the power goes: puts, replacements, renames, edits, removals of keys and of tenants, migrations."""
+"""The load during which the power goes: puts, links, replacements, renames, edits, removals of keys and of tenants, migrations."""
 import json, os, random, subprocess, threading, time
 
 from .history import value
@@ -11,6 +11,11 @@ def mount_words(binary, disk, mountpoint, durability, more=()):
     """The command that mounts the store of a disk, with the directory that is attached to it."""
     return [binary, "mount", f"{disk}/{STORE}", mountpoint, "--size", "200MiB", "--durability", durability,
             "--attach-legacy", f"{disk}/{LEGACY}", "--fence-wait", "20s", *more]
+
+
+def link(file, path):
+    """Gives a file from O_TMPFILE a name. Python calls linkat(2) only if it is given a descriptor, which an absolute path ignores."""
+    os.link(f"/proc/self/fd/{file}", path, src_dir_fd=file)
 
 
 def varint(n):
@@ -78,8 +83,8 @@ class Load:
         self.counts[what] = self.counts.get(what, 0) + 1
 
     def write(self, path, data, chance, flags=os.O_CREAT | os.O_TRUNC):
-        """Writes a value in pieces, sometimes its head last, as writers of archives do."""
-        file = os.open(path, os.O_WRONLY | flags, 0o644)
+        """Writes a value in pieces, sometimes its head last, as writers of archives do. With O_TMPFILE it is linked at the end."""
+        file = os.open(os.path.dirname(path) if flags == os.O_TMPFILE else path, os.O_WRONLY | flags, 0o644)
         try:
             late = chance.random() < 0.3
             if late:
@@ -91,6 +96,8 @@ class Load:
                     time.sleep(0.01)
             if late:
                 os.pwrite(file, data[:5000], 0)
+            if flags == os.O_TMPFILE:
+                link(file, path)
         finally:
             os.close(file)
 
@@ -108,8 +115,9 @@ class Load:
             version = thing.next_version()
             data = value(thing.name, version, self.size(chance))
             after = (version, state[1]) if at == 0 else (state[0], version)
-            self.history.change(thing, after, lambda: self.write(path, data, chance))
-            kind = "put" if here is None else "replacement"
+            kind = chance.choice(["put", "link"]) if here is None else "replacement"
+            flags = os.O_TMPFILE if kind == "link" else os.O_CREAT | os.O_TRUNC
+            self.history.change(thing, after, lambda: self.write(path, data, chance, flags))
         elif kind == "rename":
             self.history.change(thing, state[::-1], lambda: os.rename(path, other))
         else:

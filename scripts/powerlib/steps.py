@@ -2,7 +2,7 @@
 import itertools, os, subprocess
 
 from .history import Quota, value
-from .load import write_legacy
+from .load import link, write_legacy
 
 # So many writes have all their subsets tried; of more the telling ones, and some by chance.
 WHOLE = 3
@@ -47,8 +47,11 @@ class Steps:
         after = (version, thing.states[-1][1]) if at == 0 else (thing.states[-1][0], version)
 
         def work():
-            file = os.open(self.path(thing, at), os.O_WRONLY | flags, 0o644)
+            path = self.path(thing, at)
+            file = os.open(os.path.dirname(path) if flags == os.O_TMPFILE else path, os.O_WRONLY | flags, 0o644)
             os.write(file, value(thing.name, version, size))
+            if flags == os.O_TMPFILE:
+                link(file, path)
             os.close(file)
 
         self.history.change(thing, after, work)
@@ -61,9 +64,9 @@ class Steps:
 
     def run(self):
         things = {name: self.history.object("default", name, name in ("edited", "grown"))
-                  for name in ("new", "replaced", "edited", "grown", "renamed", "over", "unlinked", "pinned")}
+                  for name in ("new", "linked", "replaced", "edited", "grown", "renamed", "over", "unlinked", "pinned")}
         for name, thing in things.items():
-            if name != "new":
+            if name not in ("new", "linked"):
                 self.write(thing, 20_000)
         self.write(things["over"], 9_000, at=1)
         os.mkdir(f"{self.mount}/limited")
@@ -81,6 +84,7 @@ class Steps:
     def operations(self, things):
         change, move = self.history.change, lambda thing: os.rename(self.path(thing), self.path(thing, 1))
         yield "put", lambda: self.write(things["new"], 50_000)
+        yield "link an unnamed file", lambda: self.write(things["linked"], 50_000, os.O_TMPFILE)
         yield "replace", lambda: self.write(things["replaced"], 50_000)
         yield "edit in place", lambda: self.write(things["edited"], 20_000, 0)
         yield "grow in place", lambda: self.write(things["grown"], 60_000, 0)

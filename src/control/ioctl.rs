@@ -13,7 +13,7 @@ use crate::ledger::{RequestName, RequestState};
 use crate::scope::{Generation, Mode, Scope};
 
 const BYTES: usize = 288;
-const GROUP: u8 = 0xfc;
+pub(super) const GROUP: u8 = 0xfc;
 const REMOVE_ALL: Opcode = opcode::read_write::<[u8; BYTES]>(GROUP, 1);
 const QUERY: Opcode = opcode::read_write::<[u8; BYTES]>(GROUP, 2);
 

@@ -7,6 +7,7 @@ pub mod execute;
 pub(crate) mod feed;
 mod in_time;
 pub(crate) mod ioctl;
+pub(crate) mod link_ioctl;
 pub mod metrics_server;
 #[cfg(test)]
 mod model;

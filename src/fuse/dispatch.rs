@@ -30,8 +30,8 @@ use super::writes::Flags;
 use super::writes::ticket::{Arrival, Call};
 use super::{Fs, Inode, passthrough};
 use crate::config::Passthrough;
-use crate::control::ioctl;
 use crate::control::request_times::Operation;
+use crate::control::{ioctl, link_ioctl};
 use crate::error::Result;
 use crate::fuse::inodes::incarnation::REST;
 use crate::os::kernel;
@@ -365,13 +365,12 @@ impl Filesystem for Dispatcher {
         );
     }
 
-    /// There are no hard links. A link into another directory stands for a copy, which programs make on EXDEV. Within one
-    /// directory they expect no EXDEV, and fall back on EPERM (docs/clients.md names them).
-    fn link(&self, _req: &Request, ino: INodeNo, newparent: INodeNo, _newname: &OsStr, reply: ReplyEntry) {
-        reply.error(match (self.0.inodes.node(ino), self.0.inodes.node(newparent)) {
-            (Ok(id), Ok(dir)) if !self.0.store.stands_in(id, dir) => Errno::EXDEV,
-            _ => Errno::EPERM,
-        });
+    fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
+        let _request = self.begin(Operation::Other);
+        known!(self, ino, reply);
+        let (locked, new) = (self.locker(req, [newparent; 2]), RequestName::new(newparent, newname));
+        self.note_new_name(locked.who, &new, NewName::Exclusive);
+        self.0.link(locked, ino, new, reply);
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
@@ -421,6 +420,25 @@ impl Filesystem for Dispatcher {
             return create(reply);
         }
         self.0.gate.pass(Caller { call: locked.call, ..locked.who }, reply, create);
+    }
+
+    fn tmpfile(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _kill_suid_gid: bool,
+        owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        let _request = self.begin(Operation::Create);
+        let (fs, locked) = (Arc::clone(&self.0), self.creator(req, parent, owner));
+        fs.store.note_value_created(locked.who.tid);
+        self.0.gate.pass(locked.who, reply, move |reply| {
+            fs.tmpfile(locked, NewMode { mode, umask }, Flags(flags), reply)
+        });
     }
 
     fn read(
@@ -594,7 +612,7 @@ impl Filesystem for Dispatcher {
         &self,
         req: &Request,
         ino: INodeNo,
-        _fh: FileHandle,
+        fh: FileHandle,
         _flags: IoctlFlags,
         cmd: u32,
         in_data: &[u8],
@@ -607,6 +625,10 @@ impl Filesystem for Dispatcher {
                 self.0.on_pool(reply, move |fs| {
                     ioctl::execute(&fs.removals, &fs.asker(who, v)?, cmd, &argument)
                 });
+            }
+            Inode::Node(_) if cmd == link_ioctl::LINK => {
+                let _request = self.begin(Operation::Other);
+                self.0.link_batch(self.caller(req), fh, in_data, reply);
             }
             _ => reply.error(Errno::ENOTTY),
         }

@@ -3,7 +3,7 @@
 //! A line of `histories.txt` is `passthrough | keys before | steps | keys after`. A step is `process Call=outcome`, and a key is its
 //! data, a letter a write, and the bits of its attributes.
 
-use crate::harness::each;
+use crate::harness::{each, is_linux_at_least};
 
 /// One process. It runs the calls that it reads from its socket.
 const WORKER: &str = r#"
@@ -15,6 +15,8 @@ def serve(source, top, sockets, me, fd):
     def call(name, key=None, flags=None):
         nonlocal me, fd
         if name == 'Open': fd = os.open(f'{top}/d/{key}', FLAGS[flags])
+        elif name == 'Tmpfile': fd = os.open(f'{top}/d', os.O_WRONLY | os.O_TMPFILE)
+        elif name == 'Link': os.link(f'/proc/self/fd/{fd}', f'{top}/d/{key}', src_dir_fd=fd)
         elif name == 'Write': os.write(fd, b'%d' % me * 1000)
         elif name == 'Read': return os.pread(fd, 9000, 0)[::1000].decode()
         elif name == 'Fstat': os.fstat(fd)
@@ -100,7 +102,9 @@ fn a_mount_does_what_the_model_does() {
             let [mode, before, steps, after] = line.split(" | ").collect::<Vec<_>>()[..] else {
                 panic!("{line}")
             };
-            if mode == "any" || mode == passthrough {
+            if (mode == "any" || mode == passthrough)
+                && (is_linux_at_least(6, 1) || !steps.contains("Tmpfile"))
+            {
                 assert_eq!(driver.text(&format!("replay({before:?}, {steps:?}, {after:?})")), "", "{line}");
                 replayed += 1;
             }

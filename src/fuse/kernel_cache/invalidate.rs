@@ -26,6 +26,8 @@ pub const HELD_THREADS: &str = "fencefs-forget";
 pub(in crate::fuse) enum Invalidation {
     /// The entry of a directory, and then whatever waited for that.
     Entry { parent: INodeNo, name: Box<[u8]>, then: Option<Job> },
+    /// Several entries of a directory, in one turn of the notifying thread.
+    Entries { parent: INodeNo, names: Vec<Box<[u8]>> },
     /// Cached content and attributes of an inode.
     Inode { ino: INodeNo },
     /// Nothing: when it is dropped, all that came before is done.
@@ -67,6 +69,10 @@ impl Invalidator {
                     then();
                 }
             }
+            Invalidation::Entries { parent, names } => self.ask("entries", move |notifier| {
+                let forget = |name: Box<[u8]>| notifier.inval_entry(parent, OsStr::from_bytes(&name));
+                names.into_iter().filter_map(|name| forget(name).err()).fold(Ok(()), |_, e| Err(e))
+            }),
             Invalidation::Inode { ino } => self.inode(ino),
             Invalidation::Then(job) => job(),
             // Dropped with the invalidation.

@@ -3,6 +3,7 @@
 pub(super) mod boundary;
 pub(super) mod invalidate;
 mod lanes;
+mod linked;
 mod removed;
 pub(super) mod store_events;
 

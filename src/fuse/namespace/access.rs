@@ -53,6 +53,12 @@ impl NewOwner {
         write_acl(staged.file(), KEPT_ACCESS, self.access.as_ref()).map(|()| staged)
     }
 
+    /// Stages a new value without a name.
+    pub(crate) fn stage_unnamed(&self, store: &Arc<Store>, dir: NodeId) -> Result<Staged> {
+        let staged = store.stage_unnamed(dir, self.owner)?;
+        write_acl(staged.file(), KEPT_ACCESS, self.access.as_ref()).map(|()| staged)
+    }
+
     /// Makes a directory for thread `tid`.
     pub(super) fn make_dir(&self, store: &Arc<Store>, tid: u32, at: &EntryName) -> Result<NodeId> {
         let owner = Owner { mode: self.owner.mode | self.inherited_bits, ..self.owner };

@@ -51,7 +51,7 @@ impl Fs {
     }
 
     /// The entry of a change that `by-key` does not offer.
-    pub(super) fn named_by_path(&self, RequestName { parent, name }: &RequestName) -> Result<EntryName> {
+    pub(crate) fn named_by_path(&self, RequestName { parent, name }: &RequestName) -> Result<EntryName> {
         let dir = self.inodes.node(*parent)?;
         self.unreserved(dir, name).map(|()| EntryName::new(dir, &**name))
     }

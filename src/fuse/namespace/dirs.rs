@@ -73,7 +73,9 @@ impl Fs {
                 "only regular files, symbolic links and directories can be created",
             ));
         }
-        let owner = self.new_owner(who, at.dir, mode)?;
+        let (owner, names) = (self.new_owner(who, at.dir, mode)?, [&at]);
+        // A batch of links does not hold the kernel's lock of the directory.
+        let _name = self.writes.lock(&names, None);
         self.store.give_way(at.dir, &at.name)?;
         self.refuse_taken(&at)?;
         let id = match what {

@@ -93,7 +93,7 @@ impl Fs {
     }
 
     /// The attributes of a node whose number the kernel is about to get. It is counted as referred to.
-    pub(super) fn entry_of(&self, who: Caller, id: NodeId) -> Result<TimedAttr> {
+    pub(crate) fn entry_of(&self, who: Caller, id: NodeId) -> Result<TimedAttr> {
         let found = self.with_lookup(id, || self.attr_of(id, who))?;
         if found.attr.kind == FileType::Directory {
             self.inodes.note_directory(id);

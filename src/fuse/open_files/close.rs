@@ -68,7 +68,7 @@ impl Fs {
         writing: &Arc<PendingWrite>,
         attr: &Attr,
     ) -> Result<Stale> {
-        if writing.is_staged()
+        if writing.state(|write| write.is_staged() && !write.is_unnamed())
             && writing.step(Event::Flushed(self.flush_facts(who, opened_by, writing, attr)))
                 == Action::Publish
         {

@@ -156,7 +156,7 @@ impl Fs {
     /// Opens a new value on an inode of its own, which counts as looked up. A value with a checksum is written through the daemon.
     pub(super) fn open_new(&self, op: Opening, writing: &Arc<PendingWrite>) -> Result<OpenedFile> {
         let (id, file) = (writing.node, &writing.file);
-        let attr = self.value_attr(id, crate::os::stat(&**file)?, true);
+        let attr = self.value_attr(id, crate::os::stat(&**file)?, !writing.state(Write::is_unnamed));
         let backing = if self.store.keeps_checksums() { None } else { self.back(op, file) };
         backing.as_ref().inspect(|_| writing.staged.lock().leave_to_kernel());
         let inode = self.new_inode(id, Arc::clone(&writing.home), file);
@@ -197,7 +197,11 @@ impl Fs {
         // In this order, a reader that is given the page cache is among those whom an overwrite waits for.
         let fh = FileHandle(self.opens.add_handle(&handle));
         let attr = if op.is_create() { self.keeping_length(handle.open.node, attr, false) } else { attr };
-        let flush = if op.flags.writes() { FopenFlags::empty() } else { FopenFlags::FOPEN_NOFLUSH };
+        // No close publishes an unnamed file.
+        let is_unnamed =
+            !self.always_syncs() && handle.writing.as_ref().is_some_and(|w| w.state(Write::is_unnamed));
+        let flush =
+            if op.flags.writes() && !is_unnamed { FopenFlags::empty() } else { FopenFlags::FOPEN_NOFLUSH };
         OpenedFile {
             attr,
             fh,

@@ -162,7 +162,11 @@ impl Handle {
         let write = writing.state(Clone::clone);
         let named = |pid| format!("{pid} ({})", process::program(pid).unwrap_or_default());
         let by = write.openers.iter().map(|opener| named(opener.pid)).collect::<Vec<_>>().join(", ");
-        let name = String::from_utf8_lossy(&write.name.name);
+        let name = if write.is_unnamed() {
+            "an unnamed file".into()
+        } else {
+            String::from_utf8_lossy(&write.name.name)
+        };
         format!("{name} of tenant {}, which process {by} writes", writing.home.tenant)
     }
 }

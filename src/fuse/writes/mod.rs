@@ -10,7 +10,7 @@ pub(super) mod table;
 pub(super) mod ticket;
 
 use crate::os::access::{READ, WRITE};
-use crate::store::NodeId;
+use crate::store::{NOWHERE, NodeId};
 
 /// A directory and a name in it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -22,6 +22,11 @@ pub(crate) struct EntryName {
 impl EntryName {
     pub(crate) fn new(dir: NodeId, name: impl Into<Box<[u8]>>) -> EntryName {
         EntryName { dir, name: name.into() }
+    }
+
+    /// The place of an unnamed file, where no key can be.
+    pub(crate) fn none() -> EntryName {
+        EntryName::new(NOWHERE, [])
     }
 }
 

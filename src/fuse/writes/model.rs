@@ -6,11 +6,13 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use libc::{O_APPEND, O_CREAT, O_EXCL, O_PATH, O_RDONLY, O_TRUNC, O_WRONLY, SIGKILL, SIGTERM};
+use libc::{O_APPEND, O_CREAT, O_EXCL, O_PATH, O_RDONLY, O_TMPFILE, O_TRUNC, O_WRONLY, SIGKILL, SIGTERM};
 use stateright::{Checker, Model, Property};
 
 use super::rules::{self, Overwrite, OverwriteVerdict, Relation, Verdict, Via, Visibility};
-use super::state::{Action, Content, Event, Flush, InodeUse, LastClose, Phase, Release, Truncation, Write};
+use super::state::{
+    Action, Content, Event, Flush, InodeUse, LastClose, Origin, Phase, Release, Truncation, Write,
+};
 use super::ticket::{Arrival, Call, Ticket};
 use super::{EntryName, Flags};
 use crate::os::process::{Process, Program};
@@ -31,6 +33,10 @@ const TEMPORARY: usize = 1;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Syscall {
     Open(usize, i32),
+    /// An open with O_TMPFILE.
+    Tmpfile,
+    /// linkat of the descriptor.
+    Link(usize),
     Write,
     Read,
     Fstat,
@@ -83,7 +89,7 @@ impl Scenario {
     }
 }
 
-const SCENARIOS: [Scenario; 17] = {
+const SCENARIOS: [Scenario; 19] = {
     use Move::{Evict, Kill, Remove};
     use Syscall::*;
     const fn on(keys: [bool; 2], programs: [&'static [Syscall]; 3], events: &'static [Move]) -> Scenario {
@@ -129,6 +135,12 @@ const SCENARIOS: [Scenario; 17] = {
             [&[Open(TEMPORARY, EXCLUSIVE), Write, CloseDuplicate, Close, Rename], &[Unlink(TEMPORARY)], PEEK],
             &[Kill(0, SIGKILL)],
         ),
+        on(
+            [false, false],
+            [&[Tmpfile, Write, Link(0), Write, Close], WRITER, GET],
+            &[Remove, Kill(0, SIGKILL)],
+        ),
+        on([false, false], [&[Tmpfile, Write, Fork, Link(0), Close], &[Link(1), Close], GET], KILLS),
     ]
 };
 
@@ -149,6 +161,7 @@ enum Fault {
     ThreadsAlwaysShare,
     FirstThreadPublishes,
     DeferredStaysHidden,
+    LastCloseLinks,
 }
 
 /// A value, staged or published. Its index is its inode.
@@ -170,6 +183,8 @@ struct Node {
     is_overtaken: bool,
     /// Another writer has finished an empty value on its inode.
     is_touched: bool,
+    /// It is from O_TMPFILE, and no link is under way.
+    is_unnamed: bool,
 }
 
 /// An open file of the kernel.
@@ -207,6 +222,8 @@ struct Task {
     is_renamed: bool,
     has_written: bool,
     is_dead: bool,
+    /// Its link holds the lock of this key.
+    linking: Option<usize>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
@@ -283,7 +300,9 @@ impl Machine {
 
     fn staged_at(&self, key: usize) -> Vec<usize> {
         let is_there = |node: &usize| self.0.nodes[*node].key == key && !self.0.nodes[*node].is_removed;
-        (0..self.0.nodes.len()).filter(|node| is_there(node) && self.is_staged(*node)).collect()
+        (0..self.0.nodes.len())
+            .filter(|node| is_there(node) && self.is_staged(*node) && !self.write(*node).is_unnamed())
+            .collect()
     }
 
     fn created_at(&self, key: usize) -> Vec<usize> {
@@ -385,6 +404,7 @@ impl Machine {
         let Node { key, marks, own_marks, is_removed, is_torn, is_overtaken, is_touched, .. } =
             self.0.nodes[node];
         let (inode, is_empty) = (self.write(node).inode, self.is_empty(node));
+        self.require(!self.0.nodes[node].is_unnamed, "only a link publishes an unnamed file");
         if is_removed && !self.has(Fault::CloseIgnoresRemoval) {
             return self.discard(node);
         }
@@ -678,6 +698,41 @@ impl Machine {
         Ok(String::new())
     }
 
+    fn tmpfile(&mut self, who: usize) -> File {
+        let flags = Flags(O_WRONLY | O_TMPFILE);
+        let node = self.stage(who, 0, flags, InodeUse::Created { by_key: false });
+        (self.0.nodes[node].is_unnamed, self.0.nodes[node].may_be_lost) = (true, true);
+        self.step(node, Event::Unnamed(Origin { dir: NodeId(0), uid: 0 }));
+        File { inode: node, value: node, flags, opener: who }
+    }
+
+    /// One of the two steps of a link; its outcome if that was the last.
+    fn link(&mut self, who: usize, key: usize) -> Option<Outcome> {
+        let Some(File { value: node, .. }) = self.0.tasks[who].file else { return Some(Err("EBADF")) };
+        if self.0.tasks[who].linking.take().is_some() {
+            self.require(self.0.keys[key].is_none(), "a link replaces nothing");
+            self.publish(node);
+            self.step(node, Event::LinkEnded);
+            return Some(if self.0.nodes[node].is_removed { Err("ESTALE") } else { Ok(String::new()) });
+        }
+        let refusal = match self.lookup(who, key) {
+            Some(_) => "EEXIST",
+            None if self.write(node).phase == Phase::Published => "EPERM",
+            None if self.0.nodes[node].is_removed => "ESTALE",
+            None if !self.staged_at(key).is_empty() => "EEXIST",
+            None => match self.0.nodes[node].write.as_mut()?.step(Event::LinkBegun(name(key))) {
+                Action::Refuse => "ENOENT",
+                _ => {
+                    self.require(self.0.nodes[node].is_unnamed, "a file gets one name");
+                    (self.0.nodes[node].key, self.0.nodes[node].is_unnamed) = (key, false);
+                    self.0.tasks[who].linking = Some(key);
+                    return None;
+                }
+            },
+        };
+        Some(Err(refusal))
+    }
+
     fn unlink(&mut self, who: usize, key: usize, is_other_user: bool) -> Outcome {
         let found = self.lookup(who, key).ok_or("ENOENT")?;
         if is_other_user && !(self.has(Fault::StickyBitOnlyForKeys) && self.is_staged(found)) {
@@ -741,7 +796,8 @@ impl Machine {
 
     fn close(&mut self, who: usize, signal: Option<i32>) -> Outcome {
         let file = self.0.tasks[who].file.take().ok_or("EBADF")?;
-        let flushed = self.flush(who, file, signal);
+        let flushed =
+            if file.flags.has(O_TMPFILE) { Ok(String::new()) } else { self.flush(who, file, signal) };
         if file.flags.writes() && self.0.tasks.iter().all(|task| task.file != Some(file)) {
             self.0.releases.push(file);
         }
@@ -751,7 +807,8 @@ impl Machine {
     fn call(&mut self, who: usize, call: Syscall) -> Outcome {
         let file = self.0.tasks[who].file.ok_or("EBADF");
         match call {
-            Syscall::Open(..) => unreachable!("an open takes several steps"),
+            Syscall::Open(..) | Syscall::Link(_) => unreachable!("these take several steps"),
+            Syscall::Tmpfile => self.0.tasks[who].file = Some(self.tmpfile(who)),
             Syscall::Close => return self.close(who, None),
             Syscall::CloseDuplicate => return self.flush(who, file?, None),
             Syscall::Read => return Ok(self.0.nodes[file?.value].data.clone()),
@@ -792,15 +849,19 @@ impl Machine {
     }
 
     fn moves(&self) -> Vec<Move> {
+        let is_locked = |key: usize| self.0.tasks.iter().any(|task| task.linking == Some(key));
         let can_run = |who: &usize| match self.next_call(*who) {
-            Some(Syscall::Open(key, _) | Syscall::Unlink(key) | Syscall::UnlinkByKey(key)) => {
-                !self.awaits_close(key)
-            }
+            _ if self.0.tasks[*who].linking.is_some() => true,
+            Some(Syscall::Open(key, flags)) if flags & O_CREAT != 0 && is_locked(key) => false,
+            Some(Syscall::Link(key)) if is_locked(key) => false,
+            Some(
+                Syscall::Open(key, _) | Syscall::Link(key) | Syscall::Unlink(key) | Syscall::UnlinkByKey(key),
+            ) => !self.awaits_close(key),
             call => call.is_some(),
         };
         let can_happen = |(n, event): &(usize, &Move)| match event {
             _ if self.0.happened & 1 << n != 0 => false,
-            Move::Kill(who, _) => self.0.tasks[*who].file.is_some(),
+            Move::Kill(who, _) => self.0.tasks[*who].file.is_some() && self.0.tasks[*who].linking.is_none(),
             _ => true,
         };
         let events =
@@ -826,6 +887,7 @@ impl Machine {
             Move::Run(who) => {
                 let outcome = match self.next_call(who)? {
                     Syscall::Open(key, flags) => self.walk(who, key, Flags(flags))?,
+                    Syscall::Link(key) => self.link(who, key)?,
                     call => self.call(who, call),
                 };
                 self.0.tasks[who].next_call += 1;
@@ -857,6 +919,9 @@ impl Machine {
                     is_opener_killed: None,
                     is_inode_in_use,
                 };
+                if self.has(Fault::LastCloseLinks) && self.write(value).is_unnamed() {
+                    self.publish(value);
+                }
                 self.step(value, Event::Released(release));
                 if !is_inode_in_use && self.0.nodes[inode].write.as_ref().is_some_and(Write::is_abandoned) {
                     self.discard(inode);
@@ -952,6 +1017,7 @@ fn planted_faults_are_found() {
         (Fault::ThreadsAlwaysShare, "a put gets no other thread's data"),
         (Fault::FirstThreadPublishes, "a value waits for its last thread"),
         (Fault::DeferredStaysHidden, "a closed value is found"),
+        (Fault::LastCloseLinks, "only a link publishes an unnamed file"),
     ] {
         assert_eq!(broken(Some(fault)), Some(guarantee), "{fault:?}");
     }

@@ -1,7 +1,7 @@
 //! The tables of docs/semantics.md: who sees a staged file, and what an open gets.
 
 use super::Flags;
-use super::state::{Intent, Phase, Truncation, Write};
+use super::state::{Intent, Origin, Phase, Truncation, Write};
 use super::ticket::Arrival;
 use crate::os::process::Process;
 use crate::store::NodeId;
@@ -108,7 +108,11 @@ pub(crate) fn is_second_put(
     is_empty: bool,
 ) -> bool {
     let is_moved = write.flushes > 0 && !write.is_shared_by_threads;
-    let is_put = write.intent == Intent::Plain && !write.is_read_write && !is_moved && !flags.reads();
+    let is_put = write.intent == Intent::Plain
+        && !write.is_unnamed()
+        && !write.is_read_write
+        && !is_moved
+        && !flags.reads();
     is_put
         && is_other_threads_put(write, flags, process, thread)
         && !shares(write, flags, process, thread, is_empty)
@@ -123,6 +127,10 @@ pub(crate) fn open_staged(
     arrival: Arrival,
     is_empty: bool,
 ) -> Verdict {
+    if write.is_unnamed() {
+        // Only a descriptor leads to it.
+        return Verdict::Join;
+    }
     let as_create = match create(flags, who, is_empty) {
         Verdict::Join => Verdict::Join,
         // An OPEN cannot answer with another inode.
@@ -142,6 +150,12 @@ pub(crate) fn open_staged(
         (false, false) if saw_name_only => Verdict::Miss,
         (false, _) => Verdict::Retry,
     }
+}
+
+/// Whether `process` may link a file by an ioctl on a descriptor whose own file has this `origin`. Processes in a foreign PID namespace
+/// cannot be told apart, so there the user and the directory decide.
+pub(crate) fn may_link_in_batch(write: &Write, origin: Option<Origin>, process: Process) -> bool {
+    origin.is_some() && write.origin == origin && write.openers.first().is_some_and(|maker| maker.is(process))
 }
 
 /// Whether a reader gets an open inode that has no key. A discarded value is not whole, so only a descriptor or the caller's own lookup

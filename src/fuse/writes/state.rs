@@ -10,6 +10,8 @@ pub(crate) struct Write {
     /// Where it will be published.
     pub(crate) name: EntryName,
     pub(crate) inode: InodeUse,
+    /// Set if O_TMPFILE has made it.
+    pub(crate) origin: Option<Origin>,
     pub(crate) intent: Intent,
     pub(crate) is_read_write: bool,
     /// The thread that began it.
@@ -53,11 +55,22 @@ pub(crate) struct Write {
 pub(crate) enum Phase {
     /// Staged for an open that the kernel has yet to retry.
     Reserved,
+    /// From O_TMPFILE. Only a link publishes it.
+    Unnamed,
+    /// A link is publishing it, and counts as one of its handles meanwhile.
+    Linking,
     Staged,
     /// A temporary file that a close would have published. It stays staged for its rename.
     Deferred,
     Published,
     Discarded,
+}
+
+/// The directory and the user of an open with O_TMPFILE.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct Origin {
+    pub(crate) dir: NodeId,
+    pub(crate) uid: u32,
 }
 
 /// The kernel inode that the file is written through.
@@ -95,7 +108,7 @@ pub(crate) enum Truncation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Intent {
     Plain,
-    /// O_EXCL: a temporary file or a lock.
+    /// O_EXCL: a temporary file or a lock. With O_TMPFILE, a file that cannot be linked.
     Exclusive,
     /// O_RDWR without O_TRUNC, O_EXCL or O_DIRECT: a database or its journal. Engines put values with O_RDWR|O_DIRECT.
     Journal,
@@ -170,6 +183,12 @@ pub(crate) struct Release {
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Event {
+    /// Its open had O_TMPFILE.
+    Unnamed(Origin),
+    /// A link is about to publish it under this name.
+    LinkBegun(EntryName),
+    /// That link has succeeded or failed.
+    LinkEnded,
     /// The open that the file was reserved for has arrived.
     Claimed,
     /// It is taken for a temporary file.
@@ -210,7 +229,7 @@ pub(crate) enum Event {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Action {
     Nothing,
-    /// Fail the open: a close has come first.
+    /// Fail the open or the link: a close or another link has come first.
     Refuse,
     Publish,
     Discard,
@@ -237,6 +256,7 @@ impl Write {
         Write {
             name,
             inode,
+            origin: None,
             intent,
             is_read_write: flags.is_read_write(),
             thread,
@@ -264,7 +284,7 @@ impl Write {
 
     /// Whether it is neither published nor discarded.
     pub(crate) fn is_staged(&self) -> bool {
-        matches!(self.phase, Phase::Reserved | Phase::Staged | Phase::Deferred)
+        self.is_unnamed() || matches!(self.phase, Phase::Reserved | Phase::Staged | Phase::Deferred)
     }
 
     /// Whether it is closed and waits for its rename.
@@ -278,6 +298,11 @@ impl Write {
         self.is_temporary && self.phase == Phase::Staged && is_alone && !self.is_synced
     }
 
+    /// Whether it is from O_TMPFILE, and no link has published it yet.
+    pub(crate) fn is_unnamed(&self) -> bool {
+        matches!(self.phase, Phase::Unnamed | Phase::Linking)
+    }
+
     /// Whether it is written through the inode of the old value.
     pub(crate) fn shares_inode(&self) -> bool {
         matches!(self.inode, InodeUse::Shared { .. })
@@ -288,7 +313,8 @@ impl Write {
         self.handles > 0
     }
 
-    /// Whether a killed writer has left it empty, and it stays staged only for the locks on its inode.
+    /// Whether it stays staged only while its inode is open: a killed writer has left it empty and it may be locked, or it is unnamed
+    /// and may be linked through a reader's descriptor.
     pub(crate) fn is_abandoned(&self) -> bool {
         self.is_staged() && !self.is_open() && self.last_close == LastClose::NotInSight
     }
@@ -310,6 +336,10 @@ impl Write {
 
     pub(crate) fn step(&mut self, event: Event) -> Action {
         match event {
+            Event::Unnamed(origin) => (self.phase, self.origin) = (Phase::Unnamed, Some(origin)),
+            Event::LinkBegun(name) => return self.begin_link(name),
+            Event::LinkEnded => return self.end_link(),
+            Event::Flushed(_) if self.is_unnamed() => {}
             Event::Claimed if self.phase == Phase::Reserved => self.phase = Phase::Staged,
             Event::Joined(..) if !self.is_open() && !self.is_abandoned() => return Action::Refuse,
             Event::Joined(process, flags) => {
@@ -360,6 +390,27 @@ impl Write {
             | Event::Flushed(_)
             | Event::StillOpen { .. }
             | Event::Dropped => {}
+        }
+        Action::Nothing
+    }
+
+    fn begin_link(&mut self, name: EntryName) -> Action {
+        let is_reachable = self.is_open() || self.is_abandoned();
+        if self.phase != Phase::Unnamed || self.intent == Intent::Exclusive || !is_reachable {
+            return Action::Refuse;
+        }
+        (self.phase, self.name) = (Phase::Linking, name);
+        self.handles += 1;
+        Action::Nothing
+    }
+
+    fn end_link(&mut self) -> Action {
+        self.handles = self.handles.saturating_sub(1);
+        if self.phase == Phase::Linking {
+            (self.phase, self.name) = (Phase::Unnamed, EntryName::none());
+        } else if !self.is_open() {
+            self.last_close = LastClose::Running;
+            return Action::Finish;
         }
         Action::Nothing
     }
@@ -436,7 +487,11 @@ impl Write {
                 self.last_close = LastClose::NotInSight;
                 Action::Nothing
             }
-            Phase::Staged | Phase::Reserved => Action::Discard,
+            Phase::Unnamed if is_inode_in_use => {
+                self.last_close = LastClose::NotInSight;
+                Action::Nothing
+            }
+            Phase::Staged | Phase::Reserved | Phase::Unnamed | Phase::Linking => Action::Discard,
             Phase::Deferred => Action::Keep,
             Phase::Published | Phase::Discarded => Action::Finish,
         }

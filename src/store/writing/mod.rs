@@ -10,6 +10,7 @@ pub mod publish;
 mod staged;
 mod staged_state;
 mod sync;
+mod unnamed;
 mod write_watch;
 pub(super) mod writes;
 

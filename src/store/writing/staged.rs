@@ -36,6 +36,14 @@ pub(super) enum PublishProgress {
     Discarded,
 }
 
+/// The call that has given a staged value its name. Only after a create may that be a temporary name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum NamedBy {
+    Create,
+    Rename,
+    Link,
+}
+
 /// A value being written. Dropped before publication, it leaves nothing behind.
 #[derive(Debug)]
 pub struct Staged {
@@ -65,8 +73,7 @@ pub struct Staged {
     pub(super) edits: u64,
     /// The room that [`Store::hold_room`] has reserved for the publication.
     pub(super) room: Option<HeldRoom>,
-    /// A rename has given the value its name, so it is no temporary file that waits for one.
-    pub(super) is_renamed: bool,
+    pub(super) named_by: NamedBy,
     /// The value was published while its writer had it open, so [`Store::end_writing`] has an edit to end.
     pub(super) is_edited: bool,
 }
@@ -190,7 +197,7 @@ impl Staged {
 
     /// Notes that `client` renames the value. It then replaces the key of its new name, and inherits nothing from it.
     pub(crate) fn note_renamed(&mut self, client: Option<Opener>) {
-        (self.overwrites, self.opener, self.is_renamed) = (None, client.or(self.opener), true);
+        (self.overwrites, self.opener, self.named_by) = (None, client.or(self.opener), NamedBy::Rename);
     }
 
     /// Releases the room that was held for the value, if any.
@@ -363,7 +370,7 @@ impl Store {
             passing: checksum::passing(self).filter(|_| kind == RecordKind::File),
             edits: self.writes.edits_of(node),
             room: None,
-            is_renamed: false,
+            named_by: NamedBy::Create,
             is_edited: false,
         };
         if kind == RecordKind::File {

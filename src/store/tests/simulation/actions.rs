@@ -89,6 +89,15 @@ impl World<'_> {
                     Some(Writer { staged, tenant: path.tenant, data: *data, is_cancelled: false });
                 Ok(())
             }
+            Op::OpenUnnamed { writer, dir, data } => {
+                let staged = self.fill(store.stage_unnamed(node(&store, dir)?, OWNER)?, *data)?;
+                self.writers[*writer] =
+                    Some(Writer { staged, tenant: dir.tenant, data: *data, is_cancelled: false });
+                Ok(())
+            }
+            Op::Name { writer, path } => self.writers[*writer]
+                .as_mut()
+                .map_or(Ok(()), |writer| store.name(&mut writer.staged, parent(path)?, path.name(), None)),
             Op::Sync { writer } => self.writers[*writer].as_mut().map_or(Ok(()), |writer| {
                 // Simulate the data loss of a failed sync: Linux marks the pages clean and may drop them, so the
                 // written data reads as zeros.
@@ -152,8 +161,12 @@ impl World<'_> {
             dir => store.stage(dir, path.name(), RecordKind::File, OWNER)?,
         };
         store.prepare_next_temporary();
+        self.fill(staged, data)
+    }
+
+    fn fill(&self, staged: Staged, data: Data) -> Result<Staged> {
         if data.length > 0 {
-            store.grant(staged.node(), staged.file(), data.length as u64)?;
+            self.store().grant(staged.node(), staged.file(), data.length as u64)?;
             write(staged.file(), 0, data)?;
         }
         Ok(staged)

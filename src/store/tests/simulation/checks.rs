@@ -150,7 +150,7 @@ impl World<'_> {
         let cost_of =
             |path: &Path| self.model.within(path).map(|path| length_of(path) + 2 * BLOCK_BYTES).sum::<u64>();
         let adds = match op {
-            Op::Put { data, .. } | Op::Open { data, .. } => data.length as u64,
+            Op::Put { data, .. } | Op::Open { data, .. } | Op::OpenUnnamed { data, .. } => data.length as u64,
             Op::Edit { path, offset, data } => cost_of(path) + (offset + data.length) as u64,
             Op::Truncate { path, length } => cost_of(path) + *length as u64,
             Op::Rename { from, to, .. } => cost_of(from) + cost_of(to),

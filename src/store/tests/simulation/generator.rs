@@ -51,6 +51,13 @@ const OPS: [(usize, Draw); 27] = [
     (2, |g, w| Op::SetTtl(g.value(w), !g.one_in(4))),
     (3, |g, w| Op::Age(g.value(w))),
     (10, |g, w| match g.random.below(WRITERS) {
+        writer if !w.has_writer(writer) && g.one_in(3) => {
+            Op::OpenUnnamed { writer, dir: g.any_path(w).parent(), data: g.data() }
+        }
+        writer if w.has_unnamed_writer(writer) && !g.one_in(3) => {
+            g.focus = w.writers[writer].as_ref().map(|writer| writer.tenant).filter(|_| !g.one_in(8));
+            Op::Name { writer, path: g.any_path(w) }
+        }
         writer if !w.has_writer(writer) => Op::Open { writer, path: g.any_path(w), data: g.data() },
         writer if g.one_in(2) => Op::Sync { writer },
         writer => Op::Close { writer },

@@ -95,6 +95,8 @@ impl Model {
             Op::MakeDir(path) => self.create(path, Entry::Dir)?,
             Op::MakeLink(path, target) => self.create(path, Entry::Link(target.bytes()))?,
             Op::Open { path, .. } => self.is_dir(&path.parent()).then(|| fits(path))?,
+            Op::OpenUnnamed { dir, .. } => self.is_dir(dir).then(|| fits(&dir.join("")))?,
+            Op::Name { path, .. } => self.is_dir(&path.parent()).then(|| fits(path))?,
             Op::Get(path) => self.change(path, |_| ())?,
             Op::Edit { path, .. } | Op::Truncate { path, .. } if self.is_expired(path) => return None,
             Op::Edit { data, .. } if data.length == 0 => return None,

@@ -101,6 +101,17 @@ pub(super) enum Op {
         path: Path,
         data: Data,
     },
+    /// The same with O_TMPFILE. Its close fails unless it has been named.
+    OpenUnnamed {
+        writer: usize,
+        dir: Path,
+        data: Data,
+    },
+    /// Gives an open value the name that its close publishes, as a link does.
+    Name {
+        writer: usize,
+        path: Path,
+    },
     Sync {
         writer: usize,
     },

@@ -171,6 +171,10 @@ impl<'a> World<'a> {
         self.writers[writer].is_some()
     }
 
+    pub(super) fn has_unnamed_writer(&self, writer: usize) -> bool {
+        self.writers[writer].as_ref().is_some_and(|writer| !self.store().is_named(writer.staged.node()))
+    }
+
     /// Whether a pending removal covers the tenant.
     pub(super) fn is_closed(&self, name: &str) -> bool {
         self.pending.iter().any(|removal| removal.scope.includes_tenant(&tenant(name)))
@@ -231,7 +235,13 @@ impl<'a> World<'a> {
             Op::KeepDirectories(name, _) if self.is_closed(name) || !self.model.is_dir(&Path::top(name)) => {
                 return None;
             }
-            Op::Open { writer, .. } if self.has_writer(*writer) => return None,
+            Op::Open { writer, .. } | Op::OpenUnnamed { writer, .. } if self.has_writer(*writer) => {
+                return None;
+            }
+            Op::Name { writer, path } => match self.writers[*writer].as_ref().filter(|w| !w.is_cancelled)? {
+                writer if writer.tenant == path.tenant => after.apply(op)?,
+                _ => after.apply(op).map(|_| Answer::Refused(Kind::CrossTenant))?,
+            },
             Op::Sync { writer } if self.writers[*writer].as_ref()?.staged.is_doomed() => return None,
             Op::Close { writer } => match self.writers[*writer].as_ref()? {
                 Writer { is_cancelled: true, .. } => Answer::Refused(Kind::Stale),
@@ -244,7 +254,12 @@ impl<'a> World<'a> {
         };
         let waits = matches!(
             op,
-            Op::Put { .. } | Op::MakeDir(_) | Op::MakeLink(..) | Op::Open { .. } | Op::RemoveTenant(_)
+            Op::Put { .. }
+                | Op::MakeDir(_)
+                | Op::MakeLink(..)
+                | Op::Open { .. }
+                | Op::OpenUnnamed { .. }
+                | Op::RemoveTenant(_)
         );
         if waits && answer == Answer::Done && self.tenant_of(op).is_some_and(|name| self.is_closed(name)) {
             return Some((Answer::Refused(Kind::Busy), self.model.clone()));
@@ -267,6 +282,7 @@ impl<'a> World<'a> {
             | Op::Edit { path, .. }
             | Op::Truncate { path, .. }
             | Op::Open { path, .. }
+            | Op::OpenUnnamed { dir: path, .. }
             | Op::Rename { from: path, .. }
             | Op::Get(path)
             | Op::Unlink(path)

@@ -1,0 +1,113 @@
+//! The argument of the ioctl that links a batch of files from O_TMPFILE.
+//!
+//! `struct fencefs_link` in the byte order of the machine: u32 version, count; u64 epoch, reserved; i32 error[64]; u64 inode[64];
+//! char names[7168]. The names follow each other, each ended by a NUL.
+
+use rustix::ioctl::{Opcode, opcode};
+
+use crate::error::{Error, Kind, Result};
+use crate::key::Epoch;
+
+const VERSION: u32 = 1;
+const MAX_LINKS: usize = 64;
+const ERRORS_AT: usize = 24;
+const INODES_AT: usize = ERRORS_AT + 4 * MAX_LINKS;
+const NAMES_AT: usize = INODES_AT + 8 * MAX_LINKS;
+/// Room for the longest name, in an argument below 8 KiB, the limit of some architectures.
+const BYTES: usize = NAMES_AT + 7168;
+
+pub(crate) const LINK: Opcode = opcode::read_write::<[u8; BYTES]>(super::ioctl::GROUP, 3);
+
+/// One file of a batch, and the name that it is to get.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Link {
+    pub(crate) inode: u64,
+    pub(crate) name: Box<[u8]>,
+}
+
+/// What a program asks.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct LinkBatch {
+    pub(crate) epoch: Epoch,
+    pub(crate) links: Vec<Link>,
+}
+
+fn invalid(why: &'static str) -> Error {
+    Error::new(Kind::Invalid, why)
+}
+
+impl LinkBatch {
+    pub(crate) fn parse(bytes: &[u8]) -> Result<LinkBatch> {
+        let bytes: &[u8; BYTES] =
+            bytes.try_into().map_err(|_| invalid("the ioctl's argument has the wrong size"))?;
+        let word = |at: usize| u32::from_ne_bytes(std::array::from_fn(|n| bytes[at + n]));
+        let long_word = |at: usize| u64::from_ne_bytes(std::array::from_fn(|n| bytes[at + n]));
+        let count = word(4) as usize;
+        if word(0) != VERSION || long_word(16) != 0 || count > MAX_LINKS {
+            return Err(invalid(
+                "the ioctl's argument must be of version 1, with at most 64 files and `reserved` zero",
+            ));
+        }
+        let mut names = bytes[NAMES_AT..].split_inclusive(|byte| *byte == 0);
+        let link = |n: usize| {
+            let name = names.next().and_then(|name| name.strip_suffix(&[0]));
+            let name = name.ok_or_else(|| invalid("a name has no terminating NUL"))?;
+            Ok(Link { inode: long_word(INODES_AT + 8 * n), name: name.into() })
+        };
+        Ok(LinkBatch { epoch: Epoch(long_word(8)), links: (0..count).map(link).collect::<Result<_>>()? })
+    }
+
+    /// The start of the argument as the program gets it back, with an errno or 0 for each file. The kernel leaves the rest as it is.
+    pub(crate) fn answer(&self, errors: &[i32]) -> Vec<u8> {
+        let head = [VERSION, self.links.len() as u32].into_iter().flat_map(u32::to_ne_bytes);
+        let head = head.chain([self.epoch.0, 0].into_iter().flat_map(u64::to_ne_bytes));
+        head.chain(errors.iter().flat_map(|error| error.to_ne_bytes())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn argument(version: u32, count: u32, reserved: u64, names: &[u8]) -> Vec<u8> {
+        let mut bytes = [version.to_ne_bytes(), count.to_ne_bytes()].concat();
+        bytes.extend([7, reserved].into_iter().flat_map(u64::to_ne_bytes));
+        bytes.resize(INODES_AT, 0);
+        bytes.extend((100..100 + MAX_LINKS as u64).flat_map(u64::to_ne_bytes));
+        bytes.extend_from_slice(names);
+        bytes.resize(BYTES, 0);
+        bytes
+    }
+
+    #[test]
+    #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+    fn the_command_is_that_of_the_c_macro() {
+        assert_eq!(LINK, 0xdf18_fc03);
+    }
+
+    #[test]
+    fn an_answer_changes_only_the_errors() {
+        let bytes = argument(1, 2, 0, b"a\0bc\0d\0");
+        let batch = LinkBatch::parse(&bytes).unwrap();
+        let links =
+            vec![Link { inode: 100, name: (*b"a").into() }, Link { inode: 101, name: (*b"bc").into() }];
+        assert_eq!(batch, LinkBatch { epoch: Epoch(7), links });
+        assert_eq!(batch.answer(&[0, 17]), [&bytes[..ERRORS_AT], &[0; 4], &17i32.to_ne_bytes()].concat());
+    }
+
+    #[test]
+    fn a_malformed_argument_is_refused() {
+        let last_byte = [&[b'a'; BYTES - NAMES_AT - 1][..], &[0]].concat();
+        assert!(LinkBatch::parse(&argument(1, 1, 0, &last_byte)).is_ok());
+        for (why, bytes) in [
+            ("version", argument(2, 1, 0, b"a")),
+            ("count", argument(1, 65, 0, b"a")),
+            ("reserved", argument(1, 1, 1, b"a")),
+            ("no end", argument(1, 1, 0, &[b'a'; BYTES])),
+            ("too few names", argument(1, 2, 0, &last_byte)),
+            ("short", argument(1, 1, 0, b"a")[1..].to_vec()),
+        ] {
+            assert_eq!(LinkBatch::parse(&bytes).unwrap_err().kind(), Kind::Invalid, "{why}");
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! The ioctl that links a batch of unnamed files, in order.
+//!
+//! The kernel checks no permission for it. So each file is linked only in the directory of its TMPFILE, for which the kernel has
+//! checked the permission, and only for the process that made it.
+
+use std::sync::Arc;
+
+use fuser::{FileHandle, INodeNo, ReplyIoctl};
+
+use super::pending_write::PendingWrite;
+use crate::at_once::may_wait;
+use crate::control::link_ioctl::{Link, LinkBatch};
+use crate::error::{Error, Kind, Result};
+use crate::fuse::Fs;
+use crate::fuse::caller::Caller;
+use crate::fuse::reply::{Answer, errno};
+use crate::fuse::schedule::Plan;
+use crate::fuse::writes::{EntryName, rules};
+use crate::os::kernel::longest_fuse_name;
+use crate::os::process::Process;
+use crate::store::NodeId;
+use crate::sync::Mutex;
+
+/// One call of the ioctl.
+struct Linking {
+    who: Caller,
+    process: Process,
+    /// The file whose descriptor was used.
+    through: Arc<PendingWrite>,
+    dir: NodeId,
+    batch: LinkBatch,
+    longest_name: usize,
+    /// The errno of each link that was tried, or 0. A call that has waited for a fence continues after these.
+    errors: Mutex<Vec<i32>>,
+}
+
+fn not_own() -> Error {
+    Error::new(Kind::NotPermitted, "it is no unnamed file that this process has made in this directory")
+}
+
+impl Fs {
+    /// `FENCEFS_IOC_LINK` on the open file `fh`.
+    pub(in crate::fuse) fn link_batch(
+        self: &Arc<Self>,
+        who: Caller,
+        fh: FileHandle,
+        argument: &[u8],
+        reply: ReplyIoctl,
+    ) {
+        let call = match self.begin_linking(who, fh, argument) {
+            Ok(call) => Arc::new(call),
+            Err(e) => return reply.answer(Err(e)),
+        };
+        let own = Arc::clone(&call);
+        let run = move |fs: &Arc<Fs>, _: &_| may_wait().and_then(|()| fs.link_rest(&own));
+        self.schedule(Plan { waits: true, ..Plan::READ }, reply, run, move |fs, reply: ReplyIoctl, done| {
+            let (mut errors, links) = (call.errors.lock(), &call.batch.links);
+            errors.resize(links.len(), done.map_or_else(|e| e.errno(), |()| 0));
+            // Another writer's link of a name may not have reached the kernel yet, and this caller will look for the value next.
+            let has_value =
+                |name| fs.store.child(call.dir, name).is_some_and(|id| !fs.store.is_directory(id));
+            let names = links.iter().zip(errors.iter());
+            let names = names
+                .filter(|(link, error)| **error == 0 || **error == libc::EEXIST && has_value(&link.name));
+            let (names, answer) =
+                (names.map(|(link, _)| link.name.clone()).collect(), call.batch.answer(&errors));
+            fs.cache.after_forgetting_all(
+                &call.through.home,
+                call.dir,
+                names,
+                Box::new(move || reply.answer(Ok(answer))),
+            );
+        });
+    }
+
+    fn begin_linking(&self, who: Caller, fh: FileHandle, argument: &[u8]) -> Result<Linking> {
+        let through = self.handle(fh)?.open.writing.clone();
+        let origin = through.as_ref().and_then(|writing| writing.state(|write| write.origin));
+        let not_unnamed = || Error::new(Kind::Io(libc::ENOTTY), "the file is not from O_TMPFILE");
+        let (through, origin) = through.zip(origin).ok_or_else(not_unnamed)?;
+        let (batch, process) = (LinkBatch::parse(argument)?, self.opens.processes.of(who));
+        let longest_name = longest_fuse_name();
+        Ok(Linking { who, process, through, dir: origin.dir, batch, longest_name, errors: Mutex::default() })
+    }
+
+    /// Links the files that have no result yet. Fails where the request must be run again.
+    fn link_rest(&self, call: &Linking) -> Result<()> {
+        let done = call.errors.lock().len();
+        for link in call.batch.links.iter().skip(done) {
+            let error = match self.link_one(call, link) {
+                Err(e) if e.kind() == Kind::Busy || e.is_repeatable() => return Err(e),
+                Err(e) => errno(&e).code(),
+                Ok(()) => 0,
+            };
+            call.errors.lock().push(error);
+        }
+        Ok(())
+    }
+
+    fn link_one(&self, call: &Linking, Link { inode, name }: &Link) -> Result<()> {
+        let writing = self.unnamed(self.inodes.node(INodeNo(*inode))?).ok_or_else(not_own)?;
+        let origin = call.through.state(|write| write.origin);
+        if !writing.state(|write| rules::may_link_in_batch(write, origin, call.process)) {
+            return Err(not_own());
+        }
+        if writing.home.epoch != call.batch.epoch {
+            return Err(Error::new(Kind::Stale, "the file belongs to another epoch than the caller expects"));
+        }
+        if matches!(&**name, b"" | b"." | b"..") || name.contains(&b'/') {
+            return Err(Error::new(Kind::Invalid, "that is not the name of a file"));
+        }
+        if name.len() > call.longest_name {
+            return Err(Error::new(Kind::NameTooLong, "the kernel passes on no name of that length"));
+        }
+        self.unreserved(call.dir, name)?;
+        self.link_unnamed(call.who, &writing, &EntryName::new(call.dir, &**name))
+    }
+}
