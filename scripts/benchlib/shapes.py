@@ -41,6 +41,14 @@ class Backend(NamedTuple):
             os.close(fd)
         os.rename(temporary, path)
 
+    def get(self, path: str, into: mmap.mmap) -> None:
+        fd = os.open(path, os.O_RDONLY | self.flags)
+        try:
+            if (self.checks_length and os.fstat(fd).st_size != len(into)) or os.readv(fd, [into]) != len(into):
+                raise OSError(f"{path} has the wrong length")
+        finally:
+            os.close(fd)
+
 
 VLLM = Backend("vLLM", "Qwen_Qwen3-32B_0123456789ab_r0/{1}/{2}_g0/{0}.bin", os.O_DIRECT, makes_directories=True)
 SGLANG = Backend("SGLang", "{0}" + SUFFIX, 0, checks_length=True)
