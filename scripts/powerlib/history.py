@@ -66,7 +66,7 @@ class Object(Thing):
 
     def __init__(self, tenant, name, edited=False):
         super().__init__(tenant, name, (None, None))
-        self.names, self.edited, self.version = (name, name + ".moved"), edited, 0
+        self.names, self.edited, self.version = (name, name + ".tmp"), edited, 0
 
     def next_version(self):
         self.version += 1

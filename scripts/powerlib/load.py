@@ -10,7 +10,7 @@ STORE, LEGACY = "store", "mooncake"
 def mount_words(binary, disk, mountpoint, durability, more=()):
     """The command that mounts the store of a disk, with the directory that is attached to it."""
     return [binary, "mount", f"{disk}/{STORE}", mountpoint, "--size", "200MiB", "--durability", durability,
-            "--attach-legacy", f"{disk}/{LEGACY}", "--fence-wait", "20s", *more]
+            "--attach-legacy", f"{disk}/{LEGACY}", "--fence-wait", "20s", "--defer-temp-files", *more]
 
 
 def link(file, path):
@@ -109,7 +109,8 @@ class Load:
         state, keys = thing.states[-1], f"{self.mount}/{thing.tenant}"
         here = 0 if state[0] is not None else 1 if state[1] is not None else None
         kind = "put" if here is None else chance.choices(["put", "rename", "unlink"], [6, 2, 1])[0]
-        at = here or 0
+        # A third of the new values are temporary files, which are renamed at once.
+        at = int(chance.random() < 1 / 3) if here is None else here
         path, other = f"{keys}/{thing.names[at]}", f"{keys}/{thing.names[1 - at]}"
         if kind == "put":
             version = thing.next_version()
@@ -118,6 +119,9 @@ class Load:
             kind = chance.choice(["put", "link"]) if here is None else "replacement"
             flags = os.O_TMPFILE if kind == "link" else os.O_CREAT | os.O_TRUNC
             self.history.change(thing, after, lambda: self.write(path, data, chance, flags))
+            if here is None and at == 1:
+                self.history.change(thing, after[::-1], lambda: os.rename(path, other))
+                kind = "temporary file"
         elif kind == "rename":
             self.history.change(thing, state[::-1], lambda: os.rename(path, other))
         else:

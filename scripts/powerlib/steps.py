@@ -64,9 +64,9 @@ class Steps:
 
     def run(self):
         things = {name: self.history.object("default", name, name in ("edited", "grown"))
-                  for name in ("new", "linked", "replaced", "edited", "grown", "renamed", "over", "unlinked", "pinned")}
+                  for name in ("new", "linked", "temporary", "replaced", "edited", "grown", "renamed", "over", "unlinked", "pinned")}
         for name, thing in things.items():
-            if name not in ("new", "linked"):
+            if name not in ("new", "linked", "temporary"):
                 self.write(thing, 20_000)
         self.write(things["over"], 9_000, at=1)
         os.mkdir(f"{self.mount}/limited")
@@ -85,6 +85,7 @@ class Steps:
         change, move = self.history.change, lambda thing: os.rename(self.path(thing), self.path(thing, 1))
         yield "put", lambda: self.write(things["new"], 50_000)
         yield "link an unnamed file", lambda: self.write(things["linked"], 50_000, os.O_TMPFILE)
+        yield "put by a temporary file", lambda: self.put_by_rename(things["temporary"])
         yield "replace", lambda: self.write(things["replaced"], 50_000)
         yield "edit in place", lambda: self.write(things["edited"], 20_000, 0)
         yield "grow in place", lambda: self.write(things["grown"], 60_000, 0)
@@ -100,6 +101,10 @@ class Steps:
         yield "set a quota", lambda: self.limit("limited")
         yield "remove a tenant", lambda: self.remove("physical")
         yield "remove a tenant logically", lambda: self.remove("logical", "--logical")
+
+    def put_by_rename(self, thing):
+        self.write(thing, 50_000, at=1)
+        self.history.change(thing, (1, None), lambda: os.rename(self.path(thing, 1), self.path(thing)))
 
     def first_of_tenant(self):
         os.mkdir(f"{self.mount}/made")
