@@ -421,16 +421,19 @@ fn of_inherited_empty_directories_only_the_unused_are_reclaimed() {
     if !can_mount() {
         return;
     }
-    let m = Builder::new().size("8M").arg("--supervise").mount();
+    let m = Builder::new().size("1M").arg("--supervise").mount();
     let [mut worker, mut writer] = [m.peer(), m.peer()];
-    // A directory that never had an entry is kept for a minute.
-    worker.run("for n in range(1100): d = M + '/%d' % n; os.makedirs(d + '/e'); os.rmdir(d + '/e')");
-    worker.run("os.chdir(M + '/0')");
+    // A long name makes the record take a block, of which this quota allows 64. A directory that never had an entry is kept longer.
+    worker.run("for n in range(70): d = M + '/%0999d' % n; os.makedirs(d + '/e'); os.rmdir(d + '/e')");
+    if m.status_number("directory_bytes") < 70 * 4096 {
+        return eprintln!("skipped: directories take no blocks on this filesystem");
+    }
+    worker.run("os.chdir(M + '/%0999d' % 0)");
     hand_on(&m);
-    writer.run("f = os.open(M + '/1/k', os.O_CREAT | os.O_WRONLY); os.write(f, b'x')");
-    writer.run("for n in range(80): write(M + '/v%d' % n, bytes(1 << 17))");
-    assert!(wait_until(2 * PATIENCE, || m.status_number("directories") <= 1024), "{}", m.status());
+    writer.run("f = os.open(M + '/%0999d/k' % 1, os.O_CREAT | os.O_WRONLY); os.write(f, b'x')");
+    writer.run("for n in range(16): write(M + '/v%d' % n, bytes(1 << 16))");
+    writer.run("for n in range(8): write(M + '/w%d' % n, bytes(1 << 13))");
+    assert!(wait_until(PATIENCE, || m.status_number("directories") <= 64), "{}", m.status());
     writer.run("os.close(f)");
     worker.run("write('k', b'x'); os.chdir('/')");
-    m.shell("[ $(cat $M/0/k $M/1/k) = xx ]").ok();
 }
