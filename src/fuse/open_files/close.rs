@@ -5,7 +5,7 @@ use std::sync::Arc;
 use fuser::{FileHandle, ReplyEmpty};
 
 use super::pending_write::PendingWrite;
-use super::table::Handle;
+use super::table::{Handle, NO_FLUSH_BIT};
 use crate::config::limits;
 use crate::error::{Kind, Result};
 use crate::fuse::Fs;
@@ -19,6 +19,9 @@ use crate::os::{self, Attr};
 impl Fs {
     /// FLUSH: one close(2) of a descriptor.
     pub(crate) fn flush(self: &Arc<Self>, who: Caller, fh: FileHandle, reply: ReplyEmpty) {
+        if fh.0 & NO_FLUSH_BIT != 0 {
+            return reply.ok();
+        }
         let handle = match self.handle(fh) {
             Ok(handle) => handle,
             // What was written for an earlier daemon was not published, and its writer must know.

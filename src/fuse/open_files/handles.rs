@@ -195,7 +195,7 @@ impl Fs {
         let (client, opened_by) = (self.opens.client(op.who), op.who.tid);
         let handle = Arc::new(Handle { open: open.keep(), file, writing, edits, client, opened_by });
         // In this order, a reader that is given the page cache is among those whom an overwrite waits for.
-        let fh = FileHandle(self.opens.add_handle(&handle));
+        let fh = FileHandle(self.opens.add_handle(&handle, op.flags.writes()));
         let attr = if op.is_create() { self.keeping_length(handle.open.node, attr, false) } else { attr };
         // No close publishes an unnamed file.
         let is_unnamed =

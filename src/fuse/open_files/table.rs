@@ -179,6 +179,9 @@ struct Tables {
     clients: Clients,
 }
 
+/// Set in the number of a handle that was opened with FOPEN_NOFLUSH, which kernels before Linux 5.16 ignore. A later daemon sees it too.
+pub(super) const NO_FLUSH_BIT: u64 = 1 << 55;
+
 /// The tables of everything open.
 pub(crate) struct OpenFileTable {
     tables: Mutex<Tables>,
@@ -236,10 +239,10 @@ impl OpenFileTable {
         open.uses.opens.fetch_sub(1, Ordering::Relaxed) == 1 && tables.nodes.remove(&open.node).is_some()
     }
 
-    pub(super) fn add_handle(&self, handle: &Arc<Handle>) -> u64 {
+    pub(super) fn add_handle(&self, handle: &Arc<Handle>, needs_flush: bool) -> u64 {
         let mut tables = self.tables.lock();
         tables.next_handle += 1;
-        let number = self.incarnation.mark(tables.next_handle);
+        let number = self.incarnation.mark(tables.next_handle | if needs_flush { 0 } else { NO_FLUSH_BIT });
         handle.open.uses.readers.fetch_add(handle.only_reads().into(), Ordering::Relaxed);
         tables.clients.count(handle.client, 1);
         tables.handles.insert(number, Arc::clone(handle));
