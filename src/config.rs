@@ -320,6 +320,14 @@ pub mod limits {
     /// How often the disk is told to write everything out, while values are published that nobody syncs: as long as Linux
     /// leaves a page unwritten by itself.
     pub const SYNC_INTERVAL: Duration = Duration::from_secs(30);
+    /// How often one block is written to find out whether the disk works.
+    pub(crate) const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(10);
+    /// The same while the disk counts as failed.
+    pub(crate) const FAILED_DISK_INTERVAL: Duration = Duration::from_secs(1);
+    /// The least pause between two checks of the disk, however many requests fail.
+    pub(crate) const DISK_CHECK_REST: Duration = Duration::from_secs(1);
+    /// An error of the disk is logged again only after so long without one of its kind.
+    pub(crate) const DISK_ERROR_QUIET: Duration = Duration::from_secs(60);
     /// Keys whose place in the eviction order is looked up at once: the index waits that long.
     pub const ORDERED_AT_ONCE: usize = 1024;
     /// Threads that an import copies with, at most.

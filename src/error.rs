@@ -145,6 +145,11 @@ impl Error {
         Error { context: format!("{what}: {}", self.context).into(), ..self }
     }
 
+    /// What the operating system said, without the context, which may name a key.
+    pub(crate) fn os_message(&self) -> Option<String> {
+        self.source.as_ref().map(io::Error::to_string)
+    }
+
     /// What went wrong.
     pub fn kind(&self) -> Kind {
         self.kind

@@ -5,6 +5,9 @@
 #[cfg(test)]
 pub(crate) mod scheduled;
 
+use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
 #[cfg(test)]
 pub use scheduled::{AtomicU8, Condvar, Mutex, MutexGuard, turn};
 #[cfg(not(test))]
@@ -17,6 +20,23 @@ pub use {
 #[cfg(not(test))]
 pub fn turn() -> usize {
     0
+}
+
+thread_local! {
+    static CATCHES_PANICS: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `work` and catches its panic. Any other panic ends a daemon.
+pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> std::thread::Result<T> {
+    let outer = CATCHES_PANICS.replace(true);
+    let result = catch_unwind(AssertUnwindSafe(work));
+    CATCHES_PANICS.set(outer);
+    result
+}
+
+/// Returns whether this thread is inside [`catch_panic`].
+pub(crate) fn catches_panics() -> bool {
+    CATCHES_PANICS.get()
 }
 
 /// Starts a thread that nobody waits for.

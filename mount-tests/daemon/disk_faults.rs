@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::harness::{BINARY, can_mount, has_program};
+use crate::harness::{BINARY, Builder, can_mount, has_program};
 use crate::peer::python3;
 use crate::space::full_disk::{modes_of, on_disk};
 
@@ -18,6 +18,11 @@ fn fails(how: &str, sentence: &str) {
                [ "$(ls $D | xargs)" = 'd k' ]
                (echo new > $D/new) 2> $W/said && exit 1; grep -q '{sentence}' $W/said
                used last_error | grep "the disk of the store $S: {sentence}"
+               for i in $(seq 300); do [ $(used state) = disk_failed ] && [ ! -e $D/k ] && break; sleep 0.1; done
+               (! cat $D/k) 2>&1 | grep 'No such file'; [ "$(ls $D | xargs)" = 'd k' ]
+               status=0; $F status $W/mnt > $W/said || status=$?; [ $status = 4 ]; grep '^disk  *failed' $W/said
+               grep -x 'fencefs_disk_up 0' $W/mnt/.fencefs/metrics; $F quota $W/mnt
+               $F status --check $W/mnt > $W/said 2>&1 && exit 1; grep 'disk has failed' $W/said
                $F umount $W/mnt 2> $W/said && exit 1; grep -q 'could not close' $W/said
                for i in $(seq 100); do umount $W/disk && break; read -t 0.1 < <(:) || sleep 0.1; done
                mount -o loop $W/img $W/disk; $F mount $S $W/mnt {mount}
@@ -38,6 +43,56 @@ fn a_disk_that_goes_away_loses_nothing_and_is_told_of() {
     let cut_off = "python3 -c \"import fcntl, os, struct
 fcntl.ioctl(os.open('$W/disk', os.O_RDONLY), 0x8004587D, struct.pack('I', 2))\"";
     fails(cut_off, "Input/output error");
+}
+
+/// A thin disk has no room for a moment, so data is lost although ext4 stays writable. The daemon learns of that from
+/// its own sync, from the file at a get, or, after a crash, from the file at the next start.
+#[test]
+fn a_passing_write_error_gives_misses_and_the_disk_is_used_again() {
+    if !can_mount() {
+        return;
+    }
+    let script = format!(
+        r#"set -e; F={BINARY}; S=$W/disk/store; D=$W/mnt/default; mkdir $W/thin $W/disk $W/mnt
+           trap '$F umount --lazy $W/mnt || true; umount --lazy $W/disk $W/thin' EXIT
+           trap 'echo "failed: $BASH_COMMAND, in $round" >&2; cat $W/log >&2' ERR
+           mount -t tmpfs -o size=80M,huge=never thin $W/thin; truncate -s 64M $W/thin/img
+           mkfs.ext4 -q -b 4096 -N 2048 -J size=4 -E lazy_itable_init=0,lazy_journal_init=0 $W/thin/img
+           fallocate -l 64M $W/thin/img; mount -o loop $W/thin/img $W/disk
+           start() {{ $F mount $S $W/mnt --size 32MiB --log-file $W/log; }}
+           start; head -c 1M /dev/urandom > $W/value; cp $W/value $D/kept
+           for round in sync get crash; do
+               # The shard gets its block now, so that only data is lost.
+               echo > $D/k; rm $D/k; sync $D; fstrim -m 1M $W/disk; sleep 0.02
+               cat /dev/zero > $W/thin/filler 2> /dev/null || true
+               cp $W/value $D/k
+               if [ $round = sync ]; then sync $D && exit 1; else sync -f $W/disk && exit 1; fi
+               rm $W/thin/filler
+               if [ $round = crash ]; then kill -9 $(cat $S/lock); $F umount $W/mnt || true; start; fi
+               (! cat $D/k > /dev/null) 2>&1 | grep 'No such file'
+               for i in $(seq 300); do sync $D && break; sleep 0.1; done
+               cmp $W/value $D/kept; cp $W/value $D/k; cmp $W/value $D/k; $F status --check $W/mnt; $F status $W/mnt
+           done
+           [ $(grep -c 'disk has failed, so' $W/log) -ge 2 ]; [ $(wc -l < $W/log) -lt 20 ]"#
+    );
+    Builder::new().mount().shell(&script).ok();
+}
+
+/// The device stays attached, so only the new mount of its filesystem tells that the page cache was lost.
+#[test]
+fn unsynced_values_do_not_outlast_a_failed_filesystem_that_is_mounted_again() {
+    if !can_mount() {
+        return;
+    }
+    let script = r#"echo kept > $D/k; sync $D; sleep 0.02; head -c 1M /dev/urandom > $D/unsynced
+        device=$(findmnt -no SOURCE $W/disk); exec 9< $device
+        python3 -c "import fcntl, os, struct
+fcntl.ioctl(os.open('$W/disk', os.O_RDONLY), 0x8004587D, struct.pack('I', 1))"
+        $F umount $W/mnt || true
+        for i in $(seq 100); do umount $W/disk && break; sleep 0.1; done
+        mount $device $W/disk; exec 9<&-; $F mount $S $W/mnt
+        [ "$(cat $D/k)" = kept ]; [ ! -e $D/unsynced ]; [ $(used lost_values) = 1 ]"#;
+    on_disk(&Builder::new().mount(), "256M", "", "--size 64MiB", script);
 }
 
 #[test]

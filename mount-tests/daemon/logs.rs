@@ -98,3 +98,24 @@ fn an_error_or_a_panic_that_ends_the_daemon_is_logged() {
         });
     }
 }
+
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_panic_of_a_background_thread_ends_the_daemon() {
+    with_syslog(
+        Builder::new().arg("--supervise").env("FAILPOINTS", "keeper.round=40*off->panic"),
+        |m, socket| {
+            let unclean = |m: &Mount| {
+                let metrics = std::fs::read_to_string(m.mnt.join(".fencefs/metrics"));
+                metrics.is_ok_and(|text| text.contains("fencefs_unclean_start 1"))
+            };
+            // Each quota wakes the keeper.
+            let is_replaced = || {
+                m.control_if_it_lives("quota bytes=1GiB");
+                unclean(m)
+            };
+            assert!(wait_until(PATIENCE, is_replaced));
+            heard(socket, "its thread fencefs-keeper has failed");
+        },
+    );
+}

@@ -6,6 +6,7 @@ mod cases;
 mod disk_faults;
 mod fsck;
 mod idmap;
+mod kept_quota;
 mod logs;
 mod min_free;
 #[cfg(feature = "failpoints")]

@@ -10,14 +10,14 @@ use super::control_client::{ControlClient, Reply};
 use super::mount::args;
 use super::patience::ANSWER_WAIT;
 use super::{complain, print, shrink_warning};
-use crate::config::{self, TenantEviction, format_size};
+use crate::config::{self, DiskAmount, TenantEviction, format_size};
 use crate::error::Result;
 use crate::key::Tenant;
 
 /// Show or set the quota of the store or of one tenant, or a tenant's reserve, time to live and eviction mode
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Sizes need a unit: 100G and 100GiB are powers of 1024, 100GB is a power of 1000. Durations: 30s, 10m, 24h."
+    after_help = "The store's quota lasts as long as the mount; a new mount takes --size. A tenant's settings are stored.\n\nSizes need a unit: 100G and 100GiB are powers of 1024, 100GB is a power of 1000. Durations: 30s, 10m, 24h."
 )]
 pub(in crate::cli) struct QuotaArgs {
     /// Where the filesystem is mounted, or the directory of a tenant in it
@@ -26,8 +26,8 @@ pub(in crate::cli) struct QuotaArgs {
     /// The tenant [default: the one whose directory is given, else the whole store]
     #[arg(long, value_name = "NAME", value_parser = args::tenant)]
     tenant: Option<Tenant>,
-    /// The new quota; `none` removes a tenant's [default: show the current one]
-    #[arg(value_name = "SIZE|none", value_parser = limit)]
+    /// The new quota; the store's may be a share of its filesystem such as 80%, and `none` removes a tenant's [default: show the current one]
+    #[arg(value_name = "SIZE|PERCENT|none", value_parser = limit)]
     size: Option<Limit>,
     /// How much of this tenant's data is never evicted to make room for other tenants
     #[arg(long, value_name = "SIZE|none", value_parser = limit)]
@@ -49,7 +49,7 @@ pub(in crate::cli) struct QuotaArgs {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Limit {
     None,
-    Bytes(u64),
+    Size(DiskAmount),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,7 +66,7 @@ fn limit(text: &str) -> Result<Limit> {
     if text.eq_ignore_ascii_case("none") {
         Ok(Limit::None)
     } else {
-        config::parse_size(text).map(Limit::Bytes)
+        config::parse_disk_amount(text).map(Limit::Size)
     }
 }
 
@@ -98,7 +98,7 @@ pub(super) fn run(args: &QuotaArgs) -> Result<ExitCode> {
         return Ok(refused);
     }
     print(if args.json { reply.json_line() } else { human(args.tenant.as_ref(), args.size, &reply) })?;
-    if let (Some(Limit::Bytes(bytes)), Some(_)) = (args.size, tenant_of(&reply))
+    if let (Some(Limit::Size(DiskAmount::Bytes(bytes))), Some(_)) = (args.size, tenant_of(&reply))
         && let Some(store) = store_quota(args).filter(|store| *store < bytes)
     {
         complain(&format!(
@@ -119,12 +119,16 @@ fn store_quota(args: &QuotaArgs) -> Option<u64> {
 
 /// Says first what a quota is about to delete, where that is most of what there is.
 fn warn_of_loss(control: &mut ControlClient, args: &QuotaArgs) -> Result<()> {
-    let Some(Limit::Bytes(bytes)) = args.size else { return Ok(()) };
+    let Some(Limit::Size(size)) = args.size else { return Ok(()) };
     let now = control.ask(&command(args.tenant.as_ref(), None, None, None), ANSWER_WAIT)?;
     if args.evict.map_or(never_evicts(&now), |mode| mode == TenantEviction::Never) {
         return Ok(());
     }
-    shrink_warning::warn(now.get("used_bytes").and_then(Value::as_u64).unwrap_or(0), bytes);
+    let number = |name| now.get(name).and_then(Value::as_u64);
+    shrink_warning::warn(
+        number("used_bytes").unwrap_or(0),
+        size.bytes_of(number("disk_bytes").unwrap_or(u64::MAX)),
+    );
     Ok(())
 }
 
@@ -136,7 +140,7 @@ fn command(tenant: Option<&Tenant>, size: Option<Limit>, reserve: Option<Limit>,
     }
     for (word, limit) in [("bytes", size), ("reserve", reserve)] {
         match limit {
-            Some(Limit::Bytes(bytes)) => line.push_str(&format!(" {word}={bytes}B")),
+            Some(Limit::Size(size)) => line.push_str(&format!(" {word}={size}")),
             Some(Limit::None) => line.push_str(&format!(" {word}=none")),
             None => {}
         }
@@ -162,12 +166,16 @@ pub(super) fn tenant_of(reply: &Reply) -> Option<&str> {
 fn human(tenant: Option<&Tenant>, asked: Option<Limit>, reply: &Reply) -> String {
     let tenant = tenant.map(Tenant::as_str).or_else(|| tenant_of(reply));
     let whose = tenant.map_or("store".to_owned(), |tenant| format!("tenant {tenant}"));
-    let told = reply.get("quota_bytes").map(|value| value.as_u64().map_or(Limit::None, Limit::Bytes));
+    let told = reply
+        .get("quota_bytes")
+        .map(|value| value.as_u64().map_or(Limit::None, |bytes| Limit::Size(DiskAmount::Bytes(bytes))));
     let quota = match told.or(asked) {
-        Some(Limit::Bytes(bytes)) => format!("quota {}", format_size(bytes)),
+        Some(Limit::Size(DiskAmount::Bytes(bytes))) => format!("quota {}", format_size(bytes)),
         Some(Limit::None) => "no quota".to_owned(),
-        None => "quota unknown".to_owned(),
+        _ => "quota unknown".to_owned(),
     };
+    let share = reply.get("quota_percent").and_then(Value::as_u64);
+    let share = share.map_or(String::new(), |percent| format!("; the quota is {percent} % of the disk"));
     let used = reply.get("used_bytes").or(reply.get("bytes")).and_then(Value::as_u64);
     let used = used.map_or(String::new(), |used| format!(", {} used", format_size(used)));
     let reserve = reply.get("reserve_bytes").and_then(Value::as_u64);
@@ -175,7 +183,7 @@ fn human(tenant: Option<&Tenant>, asked: Option<Limit>, reply: &Reply) -> String
     let ttl = reply.get("ttl_seconds").and_then(Value::as_u64);
     let ttl = ttl.map_or(String::new(), |seconds| format!(", keys live {seconds} s"));
     let mode = if never_evicts(reply) { ", never evicts" } else { "" };
-    format!("{whose}: {quota}{mode}{reserve}{ttl}{used}\n")
+    format!("{whose}: {quota}{mode}{reserve}{ttl}{used}{share}\n")
 }
 
 #[cfg(test)]
@@ -189,6 +197,7 @@ mod tests {
         assert_eq!(command(Some(&a), None, None, None), "quota tenant=a");
         assert_eq!(command(Some(&a), Some(limit("1K").unwrap()), None, None), "quota tenant=a bytes=1024B");
         assert_eq!(command(None, Some(limit("none").unwrap()), None, None), "quota bytes=none");
+        assert_eq!(command(None, Some(limit("80 %").unwrap()), None, None), "quota bytes=80%");
         let reserve = command(Some(&a), None, Some(limit("2K").unwrap()), None);
         assert_eq!(reserve, "quota tenant=a reserve=2048B");
         let with = |text| command(Some(&a), None, None, Some(ttl(text).unwrap()));

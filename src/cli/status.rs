@@ -16,12 +16,17 @@ use super::{print, sizing, watch};
 use crate::config::format_size;
 use crate::error::{Error, Kind, Result};
 use crate::os::kernel::Feature;
+use crate::store::status::DISK_FAILED;
 
 /// How long a check may take: everything else waits for it.
 const CHECK_WAIT: Duration = Duration::from_secs(60);
 
+/// The exit status if the store's disk has failed.
+const DISK_FAILED_STATUS: u8 = 4;
+
 /// Show a mount's usage, hit ratio, evictions, errors and tenants
 #[derive(Debug, Args)]
+#[command(after_help = "The exit status is 4 while the store's disk has failed.")]
 pub(super) struct StatusArgs {
     /// Where the filesystem is mounted, or the directory of a tenant in it
     #[arg(value_name = "MOUNTPOINT")]
@@ -63,7 +68,7 @@ pub(super) fn run(args: &StatusArgs) -> Result<ExitCode> {
         let shown = if args.json { format!("{status}\n") } else { human(&status, now_ms()) };
         print(shown)?;
         if !args.watch {
-            return Ok(ExitCode::SUCCESS);
+            return Ok(ExitCode::from(if status["state"] == DISK_FAILED { DISK_FAILED_STATUS } else { 0 }));
         }
         std::thread::sleep(Duration::from_secs(1));
     }
@@ -131,6 +136,14 @@ fn human(status: &Value, now_ms: u64) -> String {
     let mut row = |label, value: Option<String>| rows.extend(value.map(|value| (label, value)));
     row("state", text_of(&status["state"]));
     let ago = |name: &str| status[name].as_u64().map(|moment| since(moment, now_ms));
+    let failure = |cause| {
+        let since = ago("disk_error_ms").unwrap_or_default();
+        format!(
+            "failed {since} ago: {cause}; values are misses and puts fail. If it does not recover, unmount, repair it \
+             and mount again"
+        )
+    };
+    row("disk", text_of(&status["disk_error"]).map(failure));
     let told = |e| ago("last_error_ms").map_or_else(|| String::clone(&e), |ago| format!("{e} ({ago} ago)"));
     row("last error", text_of(&status["last_error"]).map(told));
     row("used", number("used_bytes").map(|used| used_of(used, number("quota_bytes"))));
@@ -143,6 +156,7 @@ fn human(status: &Value, now_ms: u64) -> String {
     row("evicted", number("evicted_keys").map(evicted));
     row("failed evictions", number("eviction_errors").filter(|n| *n > 0).map(|n| n.to_string()));
     row("quarantined", number("quarantined").map(|n| counted(n, "invalid record")));
+    row("lost", number("lost_values").filter(|n| *n > 0).map(|n| counted(n, "possibly damaged value")));
     row("attached", attached_of(&status["attached"]));
     row("passthrough", status["passthrough"].as_bool().map(|on| if on { "on" } else { "off" }.to_owned()));
     let is_missing =

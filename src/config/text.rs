@@ -88,6 +88,29 @@ pub(crate) enum DiskAmount {
     Percent(u8),
 }
 
+impl DiskAmount {
+    /// The quota of a store without `--size`.
+    pub(crate) const DEFAULT_QUOTA: DiskAmount = DiskAmount::Percent(90);
+
+    /// The bytes on a filesystem of this size.
+    pub(crate) fn bytes_of(self, disk_bytes: u64) -> u64 {
+        match self {
+            DiskAmount::Bytes(bytes) => bytes,
+            DiskAmount::Percent(percent) => (u128::from(disk_bytes) * u128::from(percent) / 100) as u64,
+        }
+    }
+}
+
+/// The exact form, which [`parse_disk_amount`] reads.
+impl std::fmt::Display for DiskAmount {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            DiskAmount::Bytes(bytes) => write!(f, "{bytes}B"),
+            DiskAmount::Percent(percent) => write!(f, "{percent}%"),
+        }
+    }
+}
+
 /// Parses `80%`, `0%`, or a size as [`parse_size`] does.
 pub(crate) fn parse_disk_amount(text: &str) -> Result<DiskAmount> {
     match typed(text).strip_suffix('%').map(str::trim_end) {

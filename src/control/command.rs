@@ -4,7 +4,9 @@
 //! guesses would turn a typing error into a removal. Parsing touches nothing and knows no store.
 
 use super::prefetch::{DEFAULT_SHARE_PERCENT, DEFAULT_TIME, PrefetchBounds};
-use crate::config::{TenantEviction, parse_duration, parse_percent, parse_size, parse_ttl};
+use crate::config::{
+    DiskAmount, TenantEviction, parse_disk_amount, parse_duration, parse_percent, parse_size, parse_ttl,
+};
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::ledger::RequestName;
@@ -20,7 +22,10 @@ pub const COMMANDS: [(&str, &str); 15] = [
     ("help", ""),
     ("status", ""),
     ("tenants", ""),
-    ("quota", "[tenant=NAME] [bytes=SIZE|none] [reserve=SIZE|none] [ttl=DURATION|none] [evict=auto|never]"),
+    (
+        "quota",
+        "[tenant=NAME] [bytes=SIZE|PERCENT%|none] [reserve=SIZE|none] [ttl=DURATION|none] [evict=auto|never]",
+    ),
     ("evict", "to=PERCENT"),
     ("prefetch", "[action=start|show|stop] [path=PATH] [bytes=SIZE] [time=DURATION] [share=PERCENT]"),
     ("check", ""),
@@ -45,6 +50,8 @@ pub(crate) enum Line {
     Command(Command),
     /// Gives every reader of the event feed end of file.
     EndEvents,
+    /// Sets the store's quota to this percentage of its filesystem.
+    QuotaShare(u8),
 }
 
 /// One command.
@@ -232,6 +239,7 @@ pub fn parse(line: &str) -> Result<Command> {
     match parse_line(line)? {
         Line::Command(command) => Ok(command),
         Line::EndEvents => Err(invalid("only the control file of a mount takes the command events")),
+        Line::QuotaShare(_) => Err(invalid("only the control file of a mount takes a quota in percent")),
     }
 }
 
@@ -255,6 +263,11 @@ pub(crate) fn parse_line(line: &str) -> Result<Line> {
         },
         "quota" => {
             let words = words.only(&["tenant", "bytes", "reserve", "ttl", "evict"])?;
+            if let Some(Ok(DiskAmount::Percent(percent))) = words.get("bytes").map(parse_disk_amount) {
+                let is_of_store =
+                    ["tenant", "reserve", "ttl", "evict"].iter().all(|w| words.get(w).is_none());
+                return if is_of_store { Ok(Line::QuotaShare(percent)) } else { Err(share_of_tenant()) };
+            }
             let value = |name| words.get(name).map(quota_value).transpose();
             let (bytes, reserve) = (value("bytes")?, value("reserve")?);
             let ttl = words.get("ttl").map(ttl_value).transpose()?;
@@ -393,8 +406,15 @@ fn percent(text: &str) -> Result<u8> {
 fn quota_value(text: &str) -> Result<QuotaValue> {
     match text {
         none if none.eq_ignore_ascii_case("none") => Ok(QuotaValue::None),
-        size => parse_size(size).map(QuotaValue::Bytes),
+        size => match parse_disk_amount(size)? {
+            DiskAmount::Bytes(bytes) => Ok(QuotaValue::Bytes(bytes)),
+            DiskAmount::Percent(_) => Err(share_of_tenant()),
+        },
     }
+}
+
+fn share_of_tenant() -> Error {
+    invalid("a percentage applies only to the quota of the whole store; give a tenant a size such as 100G")
 }
 
 fn ttl_value(text: &str) -> Result<TtlValue> {

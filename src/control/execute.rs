@@ -8,7 +8,7 @@ use super::permission::{self, Requester};
 use super::prefetch::PrefetchProgress;
 use super::removals::Removals;
 use super::report::{self, MountFacts};
-use crate::config::TenantEviction;
+use crate::config::{DiskAmount, TenantEviction};
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::ledger::{Request, RequestName};
@@ -44,7 +44,7 @@ pub fn execute(
         }
         Command::Check => {
             of_the_store(asker, "check")?;
-            let faults = [store.check(), store.check_against_disk()].concat();
+            let faults = [store.check(), store.check_against_disk()?].concat();
             faults.iter().for_each(|fault| log::error!("check: {fault}"));
             Ok(fields([("keys", json!(store.usage(None).1)), ("faults", json!(faults))]))
         }
@@ -112,6 +112,11 @@ pub(crate) fn execute_line(
 ) -> Result<Map<String, Value>> {
     match line {
         Line::Command(command) => execute(removals, facts, asker, command),
+        Line::QuotaShare(percent) => {
+            of_the_store(asker, "a quota in percent")?;
+            removals.store().set_quota(DiskAmount::Percent(*percent))?;
+            quota(removals.store(), asker, None, None, (None, None, None))
+        }
         Line::EndEvents => {
             of_the_store(asker, "ending the event feed")?;
             removals.store().publish_event(FeedEvent::End);
@@ -248,7 +253,7 @@ fn quota(
     }
     let (used, keys, bound) = store.usage(tenant);
     let limits = tenant.map(|tenant| store.tenant_limits(tenant)).transpose()?;
-    Ok(fields([
+    let mut reply = fields([
         ("tenant", json!(tenant.map(Tenant::as_str))),
         ("quota_bytes", json!(limits.map_or(Some(bound), |limits| limits.quota_bytes))),
         ("reserve_bytes", json!(limits.and_then(|limits| limits.reserve_bytes))),
@@ -256,7 +261,13 @@ fn quota(
         ("evict", json!(limits.map(|limits| limits.evict.as_str()))),
         ("used_bytes", json!(used)),
         ("keys", json!(keys)),
-    ]))
+    ]);
+    if tenant.is_none() {
+        let (setting, disk_bytes) = store.quota_setting();
+        let percent = if let DiskAmount::Percent(percent) = setting { Some(percent) } else { None };
+        reply.extend(fields([("quota_percent", json!(percent)), ("disk_bytes", json!(disk_bytes))]));
+    }
+    Ok(reply)
 }
 
 fn fields<const N: usize>(pairs: [(&str, Value); N]) -> Map<String, Value> {

@@ -3,6 +3,7 @@
 mod agent;
 pub(crate) mod batch;
 pub mod command;
+mod daemon_metrics;
 pub mod execute;
 pub(crate) mod feed;
 mod in_time;

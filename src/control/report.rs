@@ -51,6 +51,11 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
             line.extend(counts);
         }
     }
+    let disk = store.disk_status();
+    object.insert("disk_error".into(), json!(disk.failure.as_ref().map(|failure| &failure.cause)));
+    object.insert("disk_error_ms".into(), json!(disk.failure.as_ref().map(|failure| failure.since_ms)));
+    object.insert("disk_failures".into(), json!(disk.failures));
+    object.insert("lost_values".into(), json!(disk.lost_values));
     object.insert("sizing".into(), json!(store.sizing(tenant)));
     object.insert("coordinator".into(), json!(removals.coordinator()));
     object.insert("passthrough".into(), json!(facts.passthrough));
@@ -319,6 +324,7 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
             family.sample(&[("state", state.as_str())], n);
         }
     }
+    super::daemon_metrics::add(&mut m, removals.store());
     super::tenant_metrics::add(&mut m, removals.store(), &status);
     super::sizing_metrics::add(&mut m, removals.store(), tenant);
     if tenant.is_none() {

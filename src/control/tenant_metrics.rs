@@ -2,12 +2,12 @@
 
 use super::prometheus::Metrics;
 use crate::store::Store;
-use crate::store::status::{StoreStatus, TenantCounts, TenantStatus};
+use crate::store::status::{DISK_FAILED, StoreStatus, TenantCounts, TenantStatus};
 
 /// A metric's name, its help, and the function that reads its value from a `T`.
 type Metric<T> = (&'static str, &'static str, fn(&T) -> u64);
 
-const GAUGES: [Metric<TenantStatus>; 7] = [
+const GAUGES: [Metric<TenantStatus>; 6] = [
     ("fencefs_tenant_used_bytes", "Allocated bytes, by tenant.", |t| t.bytes),
     ("fencefs_tenant_quota_bytes", "The tenant's own quota; 0 is none.", |t| t.quota_bytes.unwrap_or(0)),
     (
@@ -22,9 +22,6 @@ const GAUGES: [Metric<TenantStatus>; 7] = [
     ),
     ("fencefs_tenant_keys", "Keys, by tenant.", |t| t.keys),
     ("fencefs_tenant_epoch", "Epoch of new writes, by tenant.", |t| t.epoch),
-    ("fencefs_tenant_ready", "Whether a tenant accepts writes: 0 while a removal blocks it.", |t| {
-        u64::from(t.state == "ready")
-    }),
 ];
 
 const COUNTERS: [Metric<TenantCounts>; 7] = [
@@ -58,6 +55,11 @@ pub(super) fn add(m: &mut Metrics, store: &Store, status: &StoreStatus) {
         for tenant in &status.tenants {
             family.sample(&[("tenant", &tenant.name)], value(tenant));
         }
+    }
+    let help = "Whether a tenant accepts writes: 0 while a removal blocks it or the disk has failed.";
+    let mut family = m.gauges("fencefs_tenant_ready", help);
+    for tenant in &status.tenants {
+        family.sample(&[("tenant", &tenant.name)], tenant.state == "ready" && status.state != DISK_FAILED);
     }
     let names = status.tenants.iter().map(|tenant| tenant.name.as_str());
     let tenants: Vec<_> = names.zip(store.tenant_counts(status)).collect();

@@ -168,6 +168,7 @@ impl Fs {
     pub(super) fn new(removals: Arc<Removals>, settings: &MountSettings, inodes: Inodes) -> Result<Arc<Fs>> {
         let (store, inodes) = (Arc::clone(removals.store()), Arc::new(inodes));
         let workers = Workers::start(store.settings().keep_awake)?;
+        super::reply::report_errors_to(&store);
         Ok(Arc::new_cyclic(|me| Fs {
             me: me.clone(),
             settings: settings.clone(),

@@ -1,30 +1,29 @@
 //! Answers to the kernel: errnos, attributes, entries.
 
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fuser::{Errno, FileAttr, FileType, Generation, INodeNo};
 use parking_lot::Mutex;
 
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Result};
 use crate::key::RecordKind;
 use crate::os::Attr;
 use crate::os::direct::AlignedBuffer;
+use crate::store::Store;
 
-/// What the disk did wrong last, until the status has it. One process serves one store.
-pub(in crate::fuse) static WRONG: Mutex<Option<String>> = Mutex::new(None);
+/// The store that is told of the disk's errors. One process serves one store.
+static STORE: Mutex<Weak<Store>> = Mutex::new(Weak::new());
 
-/// The errno of an error; what the disk did wrong is also said in the log and in the status.
+/// Makes [`errno`] report the disk's errors to this store.
+pub(in crate::fuse) fn report_errors_to(store: &Arc<Store>) {
+    *STORE.lock() = Arc::downgrade(store);
+}
+
+/// The errno of an error. An error of the disk is also reported to the store.
 pub(in crate::fuse) fn errno(e: &Error) -> Errno {
-    if e.is_of_disk() {
-        log::error!("{e}");
-        // Everybody may read the status: what the disk says, and not of which key.
-        let said =
-            std::error::Error::source(e).map_or_else(|| "a record is damaged".to_owned(), |e| e.to_string());
-        let advice = match e.is_full_disk() || e.kind() == Kind::Corrupt {
-            true => "",
-            false => " (the kernel's log says more; once the disk is well, umount and mount again)",
-        };
-        *WRONG.lock() = Some(format!("{said}{advice}"));
+    if let Some(store) = e.is_of_disk().then(|| STORE.lock().upgrade()).flatten() {
+        store.note_disk_error(e);
     }
     Errno::from_i32(e.errno())
 }

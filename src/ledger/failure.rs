@@ -2,7 +2,6 @@
 
 use std::any::Any;
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::error::{Error, Kind, Result};
 
@@ -47,7 +46,7 @@ from_redb!(StorageError, TableError, TransactionError, CommitError, DatabaseErro
 
 /// Runs `work`; where redb panics on what it reads, that is damage like any other.
 pub(super) fn caught<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
-    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| Err(corrupt(said(&*panic))))
+    crate::sync::catch_panic(work).unwrap_or_else(|panic| Err(corrupt(said(&*panic))))
 }
 
 fn said(panic: &(dyn Any + Send)) -> String {

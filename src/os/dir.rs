@@ -227,6 +227,14 @@ impl Dir {
         .map_err(|e| self.failed("cannot create", name, e))
     }
 
+    /// Makes a file without a name, which goes when it is closed.
+    pub(crate) fn create_unnamed_file(&self) -> Result<File> {
+        call!("create");
+        let flags = OFlags::RDWR | OFlags::TMPFILE | OFlags::CLOEXEC;
+        let made = rustix::fs::openat(&self.0, c".", flags, Mode::from_raw_mode(0o600));
+        made.map(File::from).map_err(|e| failed("cannot create a file in", self, e))
+    }
+
     /// Removes a file; whether there was one.
     pub fn unlink(&self, name: impl AsRef<[u8]>) -> Result<bool> {
         self.remove(name.as_ref(), AtFlags::empty())

@@ -41,11 +41,12 @@ impl Timespec {
 
     /// As the standard library's type.
     pub fn to_system_time(self) -> SystemTime {
-        let nanos = Duration::from_nanos(u64::from(self.nsec));
+        let nanos = Duration::from_nanos(u64::from(self.nsec.min(999_999_999)));
         if self.sec >= 0 {
             SystemTime::UNIX_EPOCH + Duration::from_secs(self.sec as u64) + nanos
         } else {
-            SystemTime::UNIX_EPOCH - Duration::from_secs(self.sec.unsigned_abs()) + nanos
+            // The FUSE library negates the seconds, which the least number does not survive.
+            SystemTime::UNIX_EPOCH - Duration::from_secs(self.sec.max(-i64::MAX).unsigned_abs()) + nanos
         }
     }
 
@@ -55,7 +56,7 @@ impl Timespec {
             Ok(d) => Timespec { sec: d.as_secs() as i64, nsec: d.subsec_nanos() },
             Err(e) => {
                 let d = e.duration();
-                let (sec, nsec) = (-(d.as_secs() as i64), d.subsec_nanos());
+                let (sec, nsec) = (0_i64.saturating_sub_unsigned(d.as_secs()), d.subsec_nanos());
                 if nsec == 0 {
                     Timespec { sec, nsec }
                 } else {
@@ -110,14 +111,17 @@ impl Attr {
     }
 }
 
+/// The most blocks that a file counts as, 512 TiB. A damaged inode may claim any number, and sums must not overflow.
+const MOST_BLOCKS: i64 = 1 << 40;
+
 impl From<rustix::fs::Stat> for Attr {
     fn from(st: rustix::fs::Stat) -> Self {
         Attr {
             mode: st.st_mode,
             uid: st.st_uid,
             gid: st.st_gid,
-            size_bytes: st.st_size as u64,
-            blocks: st.st_blocks as u64,
+            size_bytes: st.st_size.max(0) as u64,
+            blocks: (st.st_blocks as i64).clamp(0, MOST_BLOCKS) as u64,
             atime: Timespec { sec: st.st_atime, nsec: st.st_atime_nsec as u32 },
             mtime: Timespec { sec: st.st_mtime, nsec: st.st_mtime_nsec as u32 },
             ctime: Timespec { sec: st.st_ctime, nsec: st.st_ctime_nsec as u32 },
@@ -365,6 +369,22 @@ pub fn xattr_remove(fd: impl AsFd, name: &str) -> Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn absurd_figures_of_an_inode_overflow_nothing() {
+        let mut st = rustix::fs::fstat(tempfile::tempfile().unwrap()).unwrap();
+        for (blocks, counted_bytes) in [(-32, 0), (i64::MAX, 512 << 40)] {
+            (st.st_blocks, st.st_size) = (blocks, -1);
+            let attr = Attr::from(st);
+            assert_eq!((attr.allocated_bytes(), attr.size_bytes), (counted_bytes, 0));
+        }
+        for (sec, shown) in [(i64::MIN, -i64::MAX), (i64::MAX, i64::MAX)] {
+            let time = Timespec { sec, nsec: u32::MAX }.to_system_time();
+            assert_eq!(Timespec::from_system_time(time).sec, shown);
+        }
+        let earliest = SystemTime::UNIX_EPOCH - Duration::from_secs(1 << 63);
+        assert_eq!(Timespec::from_system_time(earliest).sec, i64::MIN);
+    }
 
     #[test]
     fn times_before_the_epoch_round_trip() {

@@ -30,3 +30,17 @@ pub fn write_out(fd: impl AsFd) -> Result<()> {
         }
     }
 }
+
+/// Returns the writeback error that the kernel holds for a file, if nobody has been told of it yet. Neither writes nor
+/// waits. The kernel forgets the error when it drops the inode from memory.
+#[expect(unsafe_code, reason = "rustix does not have this call")]
+pub(crate) fn take_write_error(fd: impl AsFd) -> Option<crate::error::Error> {
+    // A range beyond the end of any file has no pages to wait for. The call still checks the whole file's error.
+    const BEYOND: i64 = 1 << 62;
+    // SAFETY: the call takes a descriptor, which is open, and numbers.
+    let result = unsafe {
+        libc::sync_file_range(fd.as_fd().as_raw_fd(), BEYOND, 1, libc::SYNC_FILE_RANGE_WAIT_BEFORE)
+    };
+    let error = (result != 0).then(std::io::Error::last_os_error)?;
+    Some(crate::error::Error::os("a value did not reach the disk", error)).filter(|e| e.is_of_disk())
+}

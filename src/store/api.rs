@@ -8,6 +8,8 @@ use super::Store;
 use super::index::NodeId;
 use super::index::home::TenantEpoch;
 use super::removal::remove::{ForgetNames, Removal, ScopeState};
+use super::space::size::MountSizes;
+use crate::config::DiskAmount;
 use crate::error::{Error, Result};
 use crate::key::{Key, Tenant};
 use crate::os::{Timespec, XattrMode};
@@ -121,9 +123,21 @@ impl Store {
         self.capacity().evict_to_percent(percent)
     }
 
+    /// Applies a mount's `--size` and `--min-free`, and the quota that it has kept.
+    pub(crate) fn set_mount_sizes(&self, sizes: MountSizes) {
+        self.capacity().set_mount_sizes(sizes)
+    }
+
+    /// The quota as it was given, and the size of the filesystem that a share refers to.
+    pub(crate) fn quota_setting(&self) -> (DiskAmount, u64) {
+        self.capacity().quota_setting()
+    }
+
     /// Sets how many bytes of the backing filesystem the store leaves free for other programs.
+    #[cfg(test)]
     pub(crate) fn set_min_free_bytes(&self, bytes: u64) {
-        self.capacity().set_min_free_bytes(bytes)
+        let (size, min_free) = (self.quota_setting().0, DiskAmount::Bytes(bytes));
+        self.set_mount_sizes(MountSizes { size, kept_quota: None, min_free })
     }
 
     /// Checks that there is room for a staged value to grow to `bytes`.
@@ -208,8 +222,10 @@ impl Store {
         self.capacity().has_expired(id)
     }
 
-    /// Deletes the entry `name` of `parent` if it is an expired value, so that the name can be used again.
+    /// Deletes the entry `name` of `parent` if it is an expired value, so that the name can be used again. Fails
+    /// while the disk has failed, since the name may then belong to a value that is only hidden.
     pub fn give_way(&self, parent: NodeId, name: &[u8]) -> Result<()> {
+        self.disk.health().require_working()?;
         self.capacity().give_way(parent, name)
     }
 

@@ -21,6 +21,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::legacy;
 use crate::fuse::ConnectionInfo;
 use crate::key::Tenant;
+use crate::store::MountSizes;
 use crate::store::legacy::{TenantMap, TenantRule};
 
 /// Mount a store, creating it if needed, and return once the mount is ready
@@ -214,9 +215,7 @@ impl QuotaArgs {
 fn bytes_of(amount: DiskAmount, store: &Path) -> Result<u64> {
     match amount {
         DiskAmount::Bytes(bytes) => Ok(bytes),
-        DiskAmount::Percent(percent) => {
-            Ok((u128::from(disk_bytes(store)?) * u128::from(percent) / 100) as u64)
-        }
+        DiskAmount::Percent(_) => Ok(amount.bytes_of(disk_bytes(store)?)),
     }
 }
 
@@ -347,8 +346,23 @@ impl MountArgs {
         self.require_drive.as_deref().filter(|dir| !dir.is_empty()).map(Path::new)
     }
 
+    /// The store's settings and sizes for a daemon. One that `continues` a mount keeps a quota set at run time.
+    pub(super) fn daemon_settings(&self, continues: bool) -> Result<(StoreSettings, MountSizes)> {
+        self.min_free_bytes()?;
+        let size = self.quota.size.unwrap_or(DiskAmount::DEFAULT_QUOTA);
+        let sizes =
+            MountSizes { size, kept_quota: None, min_free: self.min_free.unwrap_or(DiskAmount::Bytes(0)) };
+        let (mut settings, sizes) =
+            (self.store_settings()?, if continues { sizes.continued(&self.store) } else { sizes });
+        // Eviction begins when the store opens, so the kept quota must be in force by then.
+        if let Some(quota) = sizes.kept_quota {
+            settings.quota.size_bytes = Some(bytes_of(quota, &self.store)?);
+        }
+        Ok((settings, sizes))
+    }
+
     /// The bytes of `--min-free`, which must leave something of the disk.
-    pub(super) fn min_free_bytes(&self) -> Result<u64> {
+    fn min_free_bytes(&self) -> Result<u64> {
         let Some(amount) = self.min_free else { return Ok(0) };
         let (bytes, disk) = (bytes_of(amount, &self.store)?, disk_bytes(&self.store)?);
         if bytes >= disk {

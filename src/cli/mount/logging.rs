@@ -4,10 +4,13 @@ use std::fs::{File, OpenOptions};
 use std::io::{IsTerminal, Write};
 use std::path::Path;
 use std::sync::OnceLock;
+use std::time::Instant;
 
 use log::{Level, LevelFilter};
+use parking_lot::Mutex;
 
 use super::args::MountArgs;
+use super::log_limit::LogLimit;
 use super::syslog::{self, Syslog};
 use crate::cli::complain;
 use crate::error::{Error, Kind, Result};
@@ -46,6 +49,23 @@ pub(super) fn copy_to_syslog(mountpoint: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Makes a panic of any thread end the daemon, so that its supervisor replaces it. A daemon that went on without the
+/// thread would look healthy while it no longer evicts or answers.
+pub(super) fn abort_on_panic() {
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        report(panic);
+        if !crate::sync::catches_panics() {
+            let thread = std::thread::current();
+            log::error!(
+                "the daemon ends because its thread {} has failed; please report this bug",
+                thread.name().unwrap_or("?")
+            );
+            std::process::abort();
+        }
+    }));
+}
+
 pub(super) fn uses_syslog() -> bool {
     SYSLOG.get().is_some()
 }
@@ -63,8 +83,19 @@ pub(super) fn install(level: LevelFilter, file: Option<&File>) -> Result<()> {
     builder.filter_level(level);
     // One line per record: a key's name must not be able to forge another.
     let is_journal = file.is_none() && stderr_is_journal();
+    let limit = Mutex::new(LogLimit::default());
     builder.format(move |out, record| {
-        let (at, said) = (out.timestamp(), record.args().to_string());
+        let (at, mut said) = (out.timestamp(), record.args().to_string());
+        if let Some(statement) = record.file_static().zip(record.line())
+            && record.level() <= Level::Warn
+            && level < LevelFilter::Debug
+        {
+            match limit.lock().admit(statement, Instant::now()) {
+                None => return Ok(()),
+                Some(0) => {}
+                Some(left_out) => said += &format!(" ({left_out} similar lines were left out)"),
+            }
+        }
         to_syslog(record.level(), &said);
         if is_journal {
             write!(out, "<{}>", syslog::severity(record.level()))?;

@@ -4,6 +4,7 @@ pub(super) mod args;
 mod background;
 mod drive;
 pub(super) mod guard;
+mod log_limit;
 mod logging;
 mod mailbox;
 pub(super) mod options;
@@ -115,6 +116,7 @@ fn enter_mount_namespace(file: &Path) -> Result<()> {
 /// Opens the store, mounts it, serves until the mount is gone, closes the store.
 fn serve(args: &MountArgs, mut ready: Option<&mut Ready>, inherited: Inherited) -> Result<()> {
     let log_file = logging::start(args)?;
+    logging::abort_on_panic();
     // The notification socket of a service manager is its main process's.
     let service = Arc::new(Service::take());
     let takeover = args.handed.clone().map(|handed| take_connection(handed, &args.mountpoint)).transpose()?;
@@ -124,7 +126,7 @@ fn serve(args: &MountArgs, mut ready: Option<&mut Ready>, inherited: Inherited) 
         None => mountpoint::prepare(&args.store, &args.mountpoint)?,
     };
     // By a path from here, before the daemon goes elsewhere.
-    let (settings, min_free_bytes) = (args.store_settings()?, args.min_free_bytes()?);
+    let (settings, sizes) = args.daemon_settings(takeover.as_ref().is_some_and(Takeover::continues_mount))?;
     let settings = StoreSettings { attach: args.attach(&place.mountpoint)?, ..settings };
     let coordinator = args.coordinator()?;
     // Before the store is touched: a port that is taken is found out at once.
@@ -147,7 +149,7 @@ fn serve(args: &MountArgs, mut ready: Option<&mut Ready>, inherited: Inherited) 
             })?
         }
     };
-    removals.store().set_min_free_bytes(min_free_bytes);
+    removals.store().set_mount_sizes(sizes);
     if !namespace::numbers_every_process() {
         log::warn!(
             "the daemon runs in a PID namespace and cannot identify programs outside it. If one of them is killed while writing, its \

@@ -116,6 +116,8 @@ impl Fs {
             let bare = FileAttr { ino: self.inodes.number(node), kind, ..negative() };
             let seen = match reply {
                 Listing::Plain(_) => return reply.add(cookies.mark(cookie), &shown, &bare, NO_CACHE),
+                // Values are misses only for now, and the kernel caches the listing.
+                Listing::Plus(_) if self.store.is_disk_failed() => self.unreadable(node, bare),
                 Listing::Plus(_) => self.resolve(who, dir, name).or_else(|_| self.unreadable(node, bare)),
             };
             // If it vanished, the listing goes on without it.

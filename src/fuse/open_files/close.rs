@@ -41,7 +41,10 @@ impl Fs {
         }
         let Some(writing) = handle.writing.clone() else {
             if handle.edits.is_some() && self.always_syncs() {
-                return self.workers.run(move || reply.answer(os::sync_file(&*handle.file)));
+                let store = Arc::clone(&self.store);
+                return self
+                    .workers
+                    .run(move || reply.answer(store.sync_value(handle.open.node, &handle.file, false)));
             }
             return reply.ok();
         };
@@ -83,7 +86,7 @@ impl Fs {
         writing.integrity.check_whole()?;
         // What was written since the publication went in place, and a close makes it as durable.
         if self.always_syncs() {
-            os::sync_file(&*writing.file)?;
+            self.store.sync_value(writing.node, &writing.file, false)?;
         }
         // The sync that published it may not have waited for the kernel.
         Ok(Some(writing.place()).filter(|at| self.cache.is_stale(at.dir, &at.name)))

@@ -16,7 +16,7 @@ use super::Fs;
 use super::caller::Caller;
 use super::inodes::incarnation::VIRTUAL_BIT;
 use super::open_files::transfer::Position;
-use super::reply::{Answer, WRONG, errno};
+use super::reply::{Answer, errno};
 use crate::control::batch::{Batch, MOST_WAITING_BYTES, Replies};
 use crate::control::permission::Requester;
 use crate::control::report::{self, MountFacts};
@@ -221,10 +221,6 @@ impl Fs {
 
     /// What the mount knows of itself; for a tenant, of what is that tenant's.
     pub(super) fn facts(&self, tenant: Option<&Tenant>) -> MountFacts {
-        if let Some(wrong) = WRONG.lock().take() {
-            // The mount table tells everybody this path too.
-            self.store.note_error(format!("the disk of the store {}: {wrong}", self.store.path().display()));
-        }
         MountFacts {
             passthrough: self.is_passthrough(),
             unlinked_bytes: self.opens.unlinked_bytes(tenant),

@@ -12,22 +12,29 @@
 //! INVARIANT: a value whose file was created before the horizon is completely on the disk before it is published.
 //! So if the horizon advances past the creation time of a file that is still being written, that file is synced
 //! when it is published.
+//!
+//! A writeback error can damage the same values, and also those edited since the horizon. So after one the horizon
+//! stays where it is until they are deleted, and its attribute tells the next start to delete them if this daemon
+//! does not get that far.
 
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::Disk;
-use crate::error::Result;
+use super::health::ErrorCount;
+use crate::config::limits;
+use crate::error::{Error, Result};
 use crate::format::record::Record;
-use crate::os::{self, Dir, Timespec, XattrMode};
+use crate::os::{self, Attr, Dir, Timespec, XattrMode};
 use crate::store::disk::record_attribute::read_record_attribute;
-use crate::store::threads::worker::WakeSignal;
 use crate::sync::Mutex;
 
 /// The attribute of the data directory that holds the horizon (seconds and nanoseconds), followed by an id that
-/// changes when the page cache is lost: at a reboot, or when the disk is detached.
+/// changes when the page cache is lost: at a reboot, or when the disk is detached or its filesystem unmounted.
 const XATTR: &str = "user.fencefs.horizon";
+/// Stands in place of that id after a writeback error. Older versions take it for a power loss.
+const WRITE_ERROR: &str = "write-error";
 /// A horizon in the infinite future, which covers all values. Used by a store that syncs every value before
 /// publishing it.
 const ALL: Timespec = Timespec { sec: i64::MAX, nsec: 0 };
@@ -50,16 +57,25 @@ pub(in crate::store) struct Horizon {
     /// The store was copied from elsewhere. The birth times of its files only tell when they were copied, so their
     /// modification times are compared with the horizon instead.
     is_copy: bool,
-    /// The number of values that the start deleted because they may be torn.
-    lost: AtomicU64,
+    /// The last daemon met a writeback error, and ended before it had deleted the values that may be damaged.
+    follows_write_error: bool,
     /// Values were published since the last sync.
     behind: AtomicBool,
     /// The sequence number of the last sync that succeeded.
     moved: Mutex<u64>,
     /// The number of syncs that have begun.
     begun: AtomicU64,
-    signal: Arc<WakeSignal>,
+    /// The data directory, opened for these syncs alone. The kernel reports a writeback error once to each open file,
+    /// so no other sync of the filesystem can take the error away.
+    synced_dir: Dir,
     disk: Arc<Disk>,
+}
+
+/// The id that changes when the page cache of the data directory's filesystem is lost.
+fn cache_id(data: &Dir) -> Result<String> {
+    let dev = os::stat(data)?.dev;
+    let instance = os::mount_instance(dev).map_or(String::new(), |number| format!(" {number}"));
+    Ok(os::process::life_of_cache(dev) + &instance)
 }
 
 fn parse(text: &[u8]) -> Option<(Timespec, &str)> {
@@ -81,38 +97,37 @@ impl Horizon {
             None => false,
         };
         let is_cut_off = match noted {
-            Some((at, cache_id)) => {
-                let now = os::process::life_of_cache(os::stat(data)?.dev);
+            Some((at, then)) => {
+                let now = cache_id(data)?;
                 // A copy of the store may be on another device, but that does not mean that data was lost: the copying
                 // read through the page cache, so it got the unsynced data too. For a copy, only a reboot counts as a
                 // loss of the cache.
-                let machine = |cache_id: &str| cache_id.split(' ').next().map(str::to_owned);
-                let is_same = if is_copy { machine(cache_id) == machine(&now) } else { cache_id == now };
+                // Older versions stored fewer words, so only the words that both ids have are compared.
+                let mut words =
+                    then.split(' ').zip(now.split(' ')).take(if is_copy { 1 } else { usize::MAX });
+                let is_same = words.all(|(then, now)| then == now);
                 unclean && at != ALL && !is_same
             }
             None => false,
         };
+        let follows_write_error = is_cut_off && noted.is_some_and(|(_, id)| id == WRITE_ERROR);
         let noted = noted.map(|(at, _)| at);
         Ok(Horizon {
             disk: Arc::clone(disk),
             times: Mutex::new(HorizonTimes { noted, next: noted.unwrap_or_default() }),
             torn_from: noted.filter(|_| is_cut_off),
             is_copy,
-            lost: AtomicU64::new(0),
+            follows_write_error,
             behind: AtomicBool::new(unclean),
             moved: Mutex::new(0),
             begun: AtomicU64::new(0),
-            signal: Arc::default(),
+            synced_dir: data.open_dir(".")?,
         })
     }
 
-    pub(in crate::store) fn stop(&self) {
-        self.signal.stop();
-    }
-
-    /// The signal that the horizon's thread waits on between syncs.
-    pub(in crate::store) fn signal(&self) -> &Arc<WakeSignal> {
-        &self.signal
+    /// Notes that a value is edited in place, so that the next periodic sync takes place and finds a writeback error.
+    pub(in crate::store) fn note_edit(&self) {
+        self.behind.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether values were published since the last sync.
@@ -125,14 +140,9 @@ impl Horizon {
         self.torn_from.is_some()
     }
 
-    /// Counts a value that the start deleted because it may be torn.
-    pub(in crate::store) fn count_lost(&self) {
-        self.lost.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// The number of values that the start deleted because they may be torn.
-    pub(in crate::store) fn lost(&self) -> u64 {
-        self.lost.load(Ordering::Relaxed)
+    /// Returns whether the last daemon left values that a writeback error may have damaged.
+    pub(in crate::store) fn follows_write_error(&self) -> bool {
+        self.follows_write_error
     }
 
     /// Returns whether a file was created before the stored horizon, so that a start after a power loss would trust
@@ -176,8 +186,63 @@ impl Horizon {
         Ok(made >= from && !is_marked_synced(file)?)
     }
 
-    /// Returns whether a completely written value must be synced before it is published.
+    /// Returns whether a writeback error before this start may have damaged a value. A checksum cannot clear the value,
+    /// since the page cache may still hold the bytes that the disk lacks.
+    pub(in crate::store) fn was_lost(&self, file: &File, attr: &Attr) -> Result<bool> {
+        let Some(from) = self.times.lock().noted.filter(|from| attr.ctime >= *from) else { return Ok(false) };
+        // The last daemon may have died before it learned of the error.
+        if os::take_write_error(file).is_some() {
+            return Ok(true);
+        }
+        let born = || if self.is_copy { Ok(attr.mtime) } else { os::born(file) };
+        Ok(self.follows_write_error && born()?.max(attr.mtime) >= from && !is_marked_synced(file)?)
+    }
+
+    /// Returns whether a writeback error may have damaged a published value. For a value that has changed since the
+    /// horizon this asks the kernel, which may know of an error that no sync has reported yet.
+    pub(in crate::store) fn is_lost(&self, file: &File, attr: &Attr) -> Result<bool> {
+        let is_recent = self.times.lock().noted.is_some_and(|from| attr.ctime >= from);
+        if is_recent && let Some(error) = os::take_write_error(file) {
+            self.disk.health().note_lost_record(&error, attr.ino);
+            return Ok(true);
+        }
+        self.is_known_lost(file, attr)
+    }
+
+    /// Like [`Horizon::is_lost`], from the errors that were reported so far. Makes no system call on a sound disk.
+    pub(in crate::store) fn is_known_lost(&self, file: &File, attr: &Attr) -> Result<bool> {
+        let health = self.disk.health();
+        if !health.has_loss() {
+            return Ok(false);
+        }
+        if health.is_lost_record(attr.ino) {
+            return Ok(true);
+        }
+        let Some(from) = self.times.lock().noted.filter(|from| attr.ctime >= *from) else { return Ok(false) };
+        let born = os::born(file)?;
+        Ok(born.max(attr.mtime) >= from && health.has_loss_since(born) && !is_marked_synced(file)?)
+    }
+
+    /// Runs `sync` on a published value. If it fails the value is lost, even if a second sync would succeed.
+    pub(in crate::store) fn sync_record(
+        &self,
+        file: &File,
+        sync: impl FnOnce(&File) -> Result<()>,
+    ) -> Result<()> {
+        let health = self.disk.health();
+        if health.has_loss() && self.is_known_lost(file, &os::stat(file)?)? {
+            return Err(write_loss());
+        }
+        sync(file).inspect_err(|e| {
+            if e.is_of_disk() {
+                health.fail_with_loss(e, os::stat(file).ok().map(|attr| attr.ino));
+            }
+        })
+    }
+
+    /// Returns whether a completely written value must be synced before it is published. Fails if the disk has.
     pub(in crate::store) fn syncs(&self, file: &File) -> Result<bool> {
+        self.disk.health().require_working()?;
         if self.disk.is_durable() {
             return Ok(true);
         }
@@ -197,12 +262,16 @@ impl Horizon {
     }
 
     /// Syncs the filesystem and advances the horizon to now. Callers that arrive during a sync share the next
-    /// one.
+    /// one. Fails after a writeback error, until the values that may be damaged are deleted.
     pub(in crate::store) fn sync_names(&self) -> Result<()> {
         let before = self.begun.load(Ordering::SeqCst);
         let mut moved = self.moved.lock();
         if *moved > before {
             return Ok(());
+        }
+        if self.disk.health().has_loss() {
+            self.store_write_error();
+            return Err(write_loss());
         }
         let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
         let next = if self.disk.is_durable() { ALL } else { Timespec::now() };
@@ -210,12 +279,48 @@ impl Horizon {
         // Set `next`, the coming horizon, before syncing. It will also cover files that are still open and get more data after
         // this sync, so a publication syncs any file created before `next` by itself.
         self.times.lock().next = next;
-        let done = self.disk.data().sync_filesystem().and_then(|()| self.note_horizon(next));
+        let done = self.sync_filesystem().and_then(|()| self.note_horizon(next));
         match done {
             Ok(()) => *moved = number,
             Err(_) => self.behind.store(true, Ordering::Relaxed),
         }
         done
+    }
+
+    /// Syncs the filesystem of a disk that has failed. If that succeeds and there was no error after `known`, the disk
+    /// counts as working again. Returns whether that ended a failure.
+    pub(in crate::store) fn recover(&self, known: ErrorCount) -> bool {
+        let _moved = self.moved.lock();
+        let now = Timespec::now();
+        if self.disk.health().has_loss() {
+            self.store_write_error();
+            // Files that are still being written may have lost data too. Their own sync at publication reports that.
+            let mut times = self.times.lock();
+            times.next = times.next.max(now);
+        }
+        if self.sync_filesystem().is_err() {
+            return false;
+        }
+        // Let the filesystem's coarse clock pass `now`, so that no new file seems to predate the recovery.
+        std::thread::sleep(limits::CLOCK_STEP);
+        self.disk.health().recover(known, now)
+    }
+
+    /// The caller holds `moved`.
+    fn sync_filesystem(&self) -> Result<()> {
+        self.synced_dir.sync_filesystem().inspect_err(|e| {
+            self.disk.health().fail_with_loss(e, None);
+            self.store_write_error();
+        })
+    }
+
+    /// Tells the next start of a writeback error. The attribute need not reach the disk: if it does not, the page cache
+    /// is lost before that start, which then deletes recent values as after a power loss. The caller holds `moved`.
+    fn store_write_error(&self) {
+        let Some(at) = self.times.lock().noted.filter(|at| *at != ALL) else { return };
+        if let Err(e) = self.write_attribute(at, WRITE_ERROR) {
+            log::debug!("cannot record the write error in the store: {e}");
+        }
     }
 
     fn note_horizon(&self, at: Timespec) -> Result<()> {
@@ -228,10 +333,17 @@ impl Horizon {
     }
 
     fn write_horizon(&self, at: Timespec) -> Result<()> {
-        let cache_id = os::process::life_of_cache(os::stat(self.disk.data())?.dev);
+        self.write_attribute(at, &cache_id(self.disk.data())?)
+    }
+
+    fn write_attribute(&self, at: Timespec, cache_id: &str) -> Result<()> {
         let text = format!("{}.{} {cache_id}", at.sec, at.nsec);
         self.disk.spare().retry(|| os::xattr_set(self.disk.data(), XATTR, text.as_bytes(), XattrMode::Set))
     }
+}
+
+fn write_loss() -> Error {
+    Error::os("recent writes did not reach the disk", std::io::Error::from_raw_os_error(libc::EIO))
 }
 
 /// Returns whether a record's metadata has the `synced` flag, which says that the value was synced individually.

@@ -5,6 +5,7 @@ pub(super) mod allocation;
 pub(super) mod directory_rename;
 pub(super) mod free_space;
 pub(super) mod headroom;
+pub(super) mod health;
 pub(super) mod horizon;
 mod late_space;
 mod open_shards;
@@ -31,6 +32,7 @@ use crate::key::{MAX_KEY_BYTES, Tenant};
 use crate::os::device::Number;
 use crate::os::{self, Dir, XattrMode};
 use headroom::Headroom;
+use health::Health;
 use late_space::LateSpace;
 use spare::Spare;
 
@@ -73,6 +75,7 @@ pub(super) struct Disk {
     is_durable: bool,
     spare: Spare,
     headroom: Headroom,
+    health: Health,
     late_space: LateSpace,
     /// The bytes that `--min-free` leaves to other programs.
     min_free_bytes: AtomicU64,
@@ -90,6 +93,7 @@ impl Disk {
             spare,
             is_durable: durability == Durability::Fsync,
             headroom: Default::default(),
+            health: Health::default(),
             late_space: Default::default(),
             min_free_bytes: Default::default(),
             read_ahead: Chore::new("fencefs-ahead"),
@@ -152,6 +156,10 @@ impl Disk {
 
     pub(super) fn headroom(&self) -> &Headroom {
         &self.headroom
+    }
+
+    pub(super) fn health(&self) -> &Health {
+        &self.health
     }
 
     /// Waits for the thread that reads shards ahead.

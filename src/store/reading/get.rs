@@ -1,7 +1,7 @@
 //! A get: from a node of the index to its open, validated record.
 //!
-//! [`Store::open_value`] has the steps: refuse a key that a removal hides, verify the checksum once after an unclean stop, lock the key,
-//! open the record, check its time to live, and count the use. A record that is missing or invalid is a miss, and leaves the index.
+//! [`Store::open_value`] has the steps: refuse a key that a removal or a failed disk hides, verify the checksum once after an unclean stop, lock the key,
+//! open the record, check it for a write error and for its time to live, and count the use. A record that is missing or invalid is a miss, and leaves the index.
 
 use crate::at_once::at_once;
 use crate::error::Result;
@@ -25,12 +25,16 @@ impl Store {
     }
 
     fn open_and_count(&self, id: NodeId, opener: Option<Opener>, is_hit: bool) -> Result<Option<OpenValue>> {
-        if self.is_hidden(id) {
+        if self.is_hidden(id) || self.disk.health().is_failed() {
             return Ok(None);
         }
         self.verify_first(id)?;
         let Some(locked) = self.records().lock_key(id)? else { return Ok(None) };
         let Some(value) = self.records().open_linked(&locked)? else { return Ok(None) };
+        if !self.records().is_attached(id) && self.horizon.is_lost(&value.file, &value.attr)? {
+            drop(locked);
+            return self.records().drop_if_lost(id).map(|()| None);
+        }
         if self.is_value_expired(id, &value)? {
             return Ok(None);
         }

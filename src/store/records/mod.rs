@@ -6,6 +6,7 @@ mod directories;
 mod handles;
 pub(super) mod key_locks;
 pub(super) mod lookup;
+pub(super) mod lost;
 pub(super) mod moves;
 pub(super) mod open;
 pub(super) mod place;

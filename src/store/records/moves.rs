@@ -138,6 +138,10 @@ impl Records<'_> {
         record.origin = None;
         debug_assert!(new.key.as_bytes().len() < MAX_XATTR_BYTES);
         let attr = os::stat(file)?;
+        // The copy would count as written after the error.
+        if self.horizon.is_lost(file, &attr)? {
+            return Err(Error::no_key());
+        }
         let (to, blocks) = self.disk.with_staging_name(new.digest, |name| {
             let copy = self.disk.staging().create_file(name, attr.mode)?;
             os::truncate(&copy, attr.size_bytes)?;

@@ -201,7 +201,7 @@ pub fn check(root: &Path, options: FsckOptions, report: &dyn Report) -> Result<F
         cannot_repair: options.repair && held.is_read_only,
         verify_data: options.verify_data,
         sums: Sums::default(),
-        serial: AtomicU64::new(Timespec::now().sec as u64 * 1_000_000_000),
+        serial: AtomicU64::new((Timespec::now().sec as u64).wrapping_mul(1_000_000_000)),
         kept: AtomicUsize::new(0),
         stop: AtomicBool::new(false),
         is_incomplete: AtomicBool::new(false),

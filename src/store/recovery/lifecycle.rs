@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::Recovery;
 use super::root::StoreRoot;
-use crate::config::StoreSettings;
+use crate::config::{DiskAmount, StoreSettings};
 use crate::error::Result;
 use crate::format::layout;
 use crate::ledger::Pending;
@@ -40,13 +40,13 @@ impl Store {
         let stop = root.spare.retry(|| super::checkpoint::take_mark(&data))?;
         let disk = Arc::new(Disk::open(data, root.spare.clone(), settings.durability)?);
         let space = disk.data().space()?;
-        let quota = settings.quota.size_bytes.unwrap_or(space.total_bytes / 10 * 9);
+        let quota = settings.quota.size_bytes.map_or(DiskAmount::DEFAULT_QUOTA, DiskAmount::Bytes);
         let root_attr = top_attr(disk.tenants())?;
         let policy = if settings.evicts { evict::new } else { evict::keeping_all };
         let order = evict::Order::new(policy(settings.policy, settings.evict));
         disk.headroom().note(&space);
-        let capacity = CapacityState::new(quota, Ttls::of(disk.data())?);
-        let recovery = root.spare.retry(|| Recovery::open(disk.data()))?;
+        let capacity = CapacityState::new(quota, space.total_bytes, Ttls::of(disk.data())?);
+        let recovery = root.spare.retry(|| Recovery::open(disk.data(), stop.is_some()))?;
         let store = Arc::new(Store {
             removing: RemovalState::new(pending),
             capacity,
@@ -66,7 +66,7 @@ impl Store {
             root,
         });
         store.load_tenants()?;
-        store.capacity().check_reserves(quota)?;
+        store.capacity().follow_disk_size();
         store.recover(stop, progress)?;
         store.resume_horizon()?;
         store.capacity().ttls().start_round();
@@ -74,6 +74,8 @@ impl Store {
         if let Err(e) = store.removing().count_removed() {
             store.errors.note_error(format!("cannot count the bytes that removals have yet to delete: {e}"));
         }
+        store.recovery.note_ready();
+        store.start_disk_check()?;
         store.start_watch()?;
         store.start_keeper()?;
         store.capacity().wake_keeper();
@@ -95,11 +97,11 @@ impl Store {
         Ok(())
     }
 
-    /// Stops the periodic threads: the keeper, the write watch and the horizon's sync.
+    /// Stops the periodic threads: the keeper, the write watch and the check of the disk.
     pub(crate) fn stop_keeper(&self) {
         self.capacity().keeper_signal().stop();
         self.writes.stop();
-        self.horizon.stop();
+        self.disk.health().signal().stop();
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::error::{Kind, Result};
 use crate::key::Tenant;
 use crate::store::Store;
 use crate::store::index::NodeId;
@@ -38,7 +39,11 @@ impl Faults {
 impl Store {
     /// Compares every record's counted size with its file, corrects it, and returns a message for each kind of mismatch. Other
     /// operations go on meanwhile. Values that are being written, or that are in an attached directory, are left out.
-    pub(crate) fn check_against_disk(&self) -> Vec<String> {
+    ///
+    /// # Errors
+    /// If the disk has failed or cannot read a record. That says nothing about the accounting.
+    pub(crate) fn check_against_disk(&self) -> Result<Vec<String>> {
+        self.disk.health().require_working()?;
         let ids: Vec<NodeId> = {
             let index = self.index.lock();
             index.linked_slots().map(|slot| index.id_of(slot)).collect()
@@ -59,10 +64,14 @@ impl Store {
                     faults.disk_bytes += disk_bytes;
                 }
                 Ok(Comparison::Missing) => faults.missing += 1,
+                Err(e) if e.is_of_disk() && e.kind() != Kind::Corrupt => {
+                    self.note_disk_error(&e);
+                    return Err(e.context("the store's disk fails, and the kernel's log says more"));
+                }
                 Err(e) => faults.unreadable = Some(e.to_string()),
             }
         }
         self.capacity().wake_keeper();
-        by_tenant.into_iter().flat_map(|(tenant, faults)| faults.messages(&tenant)).collect()
+        Ok(by_tenant.into_iter().flat_map(|(tenant, faults)| faults.messages(&tenant)).collect())
     }
 }

@@ -1,7 +1,9 @@
 //! Errors of the disk and of background work, kept for the status's `last_error` until they are resolved.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
+use crate::config::limits;
 use crate::error::Result;
 use crate::key::Tenant;
 use crate::os::Timespec;
@@ -36,6 +38,8 @@ impl About {
 struct LastErrors {
     count: u64,
     by_subject: BTreeMap<About, LastError>,
+    /// By errno: how many requests failed with that error of the disk, and when the last one did.
+    of_requests: BTreeMap<i32, (u64, Instant)>,
 }
 
 #[derive(Debug)]
@@ -89,6 +93,19 @@ impl Errors {
             Ok(_) => _ = errors.by_subject.remove(&About::Work(what)),
             Err(e) => errors.note(About::Work(what), format!("{what}: {e}")),
         }
+    }
+
+    /// Counts a request that failed with an error of the disk. Returns whether this errno is new, or new after a pause.
+    pub(in crate::store) fn count_request_error(&self, errno: i32) -> bool {
+        let mut errors = self.0.lock();
+        let last = errors.of_requests.get(&errno).copied();
+        errors.of_requests.insert(errno, (last.map_or(1, |(count, _)| count + 1), Instant::now()));
+        last.is_none_or(|(_, at)| at.elapsed() >= limits::DISK_ERROR_QUIET)
+    }
+
+    /// The number of requests that failed with an error of the disk, by errno.
+    pub(in crate::store) fn request_errors(&self) -> Vec<(i32, u64)> {
+        self.0.lock().of_requests.iter().map(|(errno, (count, _))| (*errno, *count)).collect()
     }
 
     /// Clears the errors about a scope's keys and removals, after the scope was emptied or removed.

@@ -78,7 +78,7 @@ pub struct SpaceReport {
 pub struct StoreStatus {
     /// Identity of the store.
     pub storage_id: String,
-    /// The state of removals: `ready`, `removing` or `failed`.
+    /// `disk_failed`, or else the state of removals: `ready`, `removing` or `failed`.
     pub state: &'static str,
     /// The store's quota.
     pub quota_bytes: u64,
@@ -121,6 +121,9 @@ pub struct StoreStatus {
     pub tenants: Vec<TenantStatus>,
 }
 
+/// The state of a store whose disk has failed.
+pub(crate) const DISK_FAILED: &str = "disk_failed";
+
 /// `failed` if the removal of any closed scope has failed, `removing` if any scope is closed, else `ready`.
 fn state_name<'a>(closed: impl Iterator<Item = &'a ScopeState>) -> &'static str {
     closed.fold(
@@ -150,7 +153,9 @@ impl Store {
         let tenant_epoch = self.records().tenant_epoch(tenant)?;
         let mut status = self.status();
         status.tenants.retain(|t| t.name == tenant.as_str());
-        status.state = status.tenants.first().map_or("ready", |t| t.state);
+        if status.state != DISK_FAILED {
+            status.state = status.tenants.first().map_or("ready", |t| t.state);
+        }
         (status.used_bytes, status.keys, status.quota_bytes) = self.capacity().usage(Some(tenant));
         status.staged_bytes = self.capacity().written_bytes_of(tenant_epoch.number);
         status.pinned_bytes = self.index.lock().tenants[tenant_epoch.number as usize].pinned_bytes;
@@ -188,7 +193,7 @@ impl Store {
         tenants.sort_by(|a, b| a.name.cmp(&b.name));
         let mut status = StoreStatus {
             storage_id: self.root.storage_id().to_string(),
-            state: state_name(scopes.all()),
+            state: if self.disk.health().is_failed() { DISK_FAILED } else { state_name(scopes.all()) },
             quota_bytes: self.capacity().quota_bytes(),
             used_bytes: index.usage.bytes,
             keys: index.usage.keys,

@@ -120,12 +120,6 @@ impl Capacity<'_> {
         pruned
     }
 
-    /// Sets the bytes of the backing filesystem that the store leaves to other programs.
-    pub(in crate::store) fn set_min_free_bytes(&self, bytes: u64) {
-        self.disk.set_min_free_bytes(bytes);
-        self.wake_keeper();
-    }
-
     /// The error for a write that the backing filesystem has no room for.
     pub(in crate::store) fn no_disk_space(&self, why: &str) -> Error {
         self.explain_min_free();

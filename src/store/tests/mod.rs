@@ -64,6 +64,8 @@ mod sizing;
 mod ttl;
 mod unspelled;
 mod victims;
+#[cfg(feature = "failpoints")]
+mod write_errors;
 
 /// Serialises the tests, because fail points and the collision hook are global to the process.
 static GLOBAL: Mutex<()> = Mutex::new(());

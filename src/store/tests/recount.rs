@@ -30,11 +30,11 @@ fn a_check_finds_what_differs_from_the_disk() {
     let dir = bench.make_dir(default_dir(&bench), b"d", OWNER).unwrap();
     put_in(&bench, dir, b"k", b"value").unwrap();
     put(&bench, b"grown", b"value").unwrap();
-    assert_eq!(bench.check_against_disk(), [""; 0]);
+    assert_eq!(bench.check_against_disk().unwrap(), [""; 0]);
     std::fs::write(bench.record(b"grown"), [7; 8192]).unwrap();
     std::fs::remove_file(bench.record(b"d/k")).unwrap();
     let differs = "1 records of tenant default occupy 8192 bytes on the disk, and 4096 were counted; the count is corrected";
     let missing = "1 records of tenant default are counted, and missing from the disk";
-    assert_eq!(bench.check_against_disk(), [differs, missing]);
-    assert_eq!(bench.check_against_disk(), [missing]);
+    assert_eq!(bench.check_against_disk().unwrap(), [differs, missing]);
+    assert_eq!(bench.check_against_disk().unwrap(), [missing]);
 }

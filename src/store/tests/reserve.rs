@@ -106,7 +106,7 @@ fn reserves_that_cannot_be_kept_are_refused() {
         .unwrap();
     bench.set_quota_bytes(199 * KIB).unwrap();
     bench.set_quota_bytes(256 * KIB).unwrap();
-    // The limits survive a restart, and a start with a smaller quota is refused.
+    // The limits survive a restart, and a start with a smaller quota raises it to the reserves.
     bench.close_and_reopen();
     let limits = bench.tenant_limits(&t).unwrap();
     assert_eq!((limits.quota_bytes, limits.reserve_bytes), (Some(100 * KIB), Some(50 * KIB)));
@@ -114,8 +114,9 @@ fn reserves_that_cannot_be_kept_are_refused() {
     bench.drop_store();
     let mut less = bench.settings.clone();
     less.quota.size_bytes = Some(49 * KIB);
-    let refusal = open_when_free(&bench.root(), &less).expect_err("the reserves do not fit");
-    assert!(refusal.to_string().contains("store's quota"), "{refusal}");
+    let status = open_when_free(&bench.root(), &less).unwrap().status();
+    assert!(status.quota_bytes >= 50 * KIB && status.last_error.unwrap().contains("instead of 49 KiB"));
+    bench.drop_store();
     // Deleting a tenant releases its reserve.
     bench.open();
     bench.remove_tenant(b"t").unwrap();

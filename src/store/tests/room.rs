@@ -425,9 +425,9 @@ fn a_value_on_its_way_into_place_is_not_emptied() {
     let counted = Arc::clone(&looks);
     let look = move || {
         let store = store.upgrade().unwrap();
-        store.capacity().set_quota(KIB);
+        store.set_quota_bytes(KIB).unwrap();
         store.sample_writes();
-        store.capacity().set_quota(256 * KIB);
+        store.set_quota_bytes(256 * KIB).unwrap();
         counted.fetch_add(1, Ordering::Relaxed);
     };
     fail::cfg_callback("publish.rename", look.clone()).unwrap();

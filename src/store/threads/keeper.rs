@@ -26,8 +26,14 @@ impl Store {
                     *rounds += 1;
                     rounds
                 };
+                stall!("keeper.round");
+                if store.disk.health().is_failed() {
+                    pause = limits::IDLE_POLL;
+                    continue;
+                }
                 let next_turn = store.capacity().expire_due().min(store.capacity().recount_due());
                 if Instant::now() >= directories_due {
+                    store.capacity().follow_disk_size();
                     store.capacity().reclaim_directories();
                     directories_due = Instant::now() + limits::DIRECTORY_POLL;
                 }

@@ -1,6 +1,6 @@
 //! Starts the store's background threads, and wakes or stops them between their rounds.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::error::{Error, Result};
 use crate::sync::{self, Condvar, Mutex};
@@ -36,6 +36,16 @@ impl WakeSignal {
     pub(in crate::store) fn stop(&self) {
         self.requests.lock().stop = true;
         self.waiting.notify_one();
+    }
+
+    /// Sleeps for `time`, or until stopped. A wake-up meanwhile is kept for the next [`WakeSignal::wait`].
+    pub(in crate::store) fn rest(&self, time: Duration) {
+        let (until, mut requests) = (Instant::now() + time, self.requests.lock());
+        while !requests.stop
+            && let Some(left) = until.checked_duration_since(Instant::now())
+        {
+            self.waiting.wait_for(&mut requests, left);
+        }
     }
 
     /// Sleeps until woken or stopped, or for `most`. Returns whether the thread should continue.

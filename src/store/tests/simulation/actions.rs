@@ -145,6 +145,10 @@ impl World<'_> {
                 self.writers.fill_with(|| None);
                 store.close()
             }
+            Op::FailSync(then) => {
+                self.go_on_after_failure(*then);
+                Ok(())
+            }
             Op::Restart { .. }
             | Op::FillDisk
             | Op::FreeDisk

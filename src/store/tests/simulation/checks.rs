@@ -426,7 +426,8 @@ impl World<'_> {
         store.capacity().recount_waiting();
         // An injected error may have kept the store from reading a record's size, and so left it miscounted. The check
         // against the disk also corrects the count.
-        let differences = store.check_against_disk();
+        let differences =
+            store.check_against_disk().map_err(|e| format!("the store cannot be checked: {e}"))?;
         require!(outcome.is_faulted || differences.is_empty(), "a record is miscounted: {differences:?}");
         let accounts = self.read_accounts();
         for (name, account) in accounts.iter().filter(|(name, _)| !self.is_closed(name)) {

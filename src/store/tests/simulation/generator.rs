@@ -2,7 +2,7 @@
 
 use super::limits::LONGEST_VALUE;
 use super::model::{Entry, TENANTS, TTL_SECONDS};
-use super::steps::{Data, Fault, Op, Path, Step};
+use super::steps::{AfterFailure, Data, Fault, Op, Path, Step};
 use super::world::{STORE_QUOTA_BYTES, WRITERS, World};
 use crate::config::TenantEviction;
 use crate::os::RenameHow;
@@ -30,7 +30,7 @@ const BREAKABLE: [&str; 8] =
 type Draw = fn(&mut Generator, &World<'_>) -> Op;
 
 /// The operations, with their usual weights.
-const OPS: [(usize, Draw); 27] = [
+const OPS: [(usize, Draw); 28] = [
     (24, |g, w| Op::Put { path: g.any_path(w), data: g.data(), pinned: g.one_in(12) }),
     (3, |g, w| Op::Get(g.value(w))),
     (5, |g, w| Op::Edit { path: g.value(w), offset: g.random.below(9000), data: g.data() }),
@@ -76,6 +76,7 @@ const OPS: [(usize, Draw); 27] = [
     (1, |g, _| Op::Restart { is_clean: true, runs_fsck: g.one_in(3) }),
     (2, |g, _| Op::Restart { is_clean: false, runs_fsck: g.one_in(3) }),
     (2, |_, _| Op::FillDisk),
+    (1, |g, _| Op::FailSync(g.pick(&[AfterFailure::Recovery, AfterFailure::Stop, AfterFailure::Crash]))),
     (1, |g, _| Op::BreakDisk { call: g.pick(&BREAKABLE), errno: g.pick(&ERRNOS) }),
     (1, |g, w| Op::Put { path: g.value(w), data: Data { tag: 0, length: 0 }, pinned: false }),
 ];
@@ -191,7 +192,8 @@ impl Generator {
             let at = self.random.below(self.urn.len());
             self.urn[at](self, world)
         };
-        let fault = self.one_in(self.fault_rarity).then(|| self.fault(&op));
+        let fault =
+            (self.one_in(self.fault_rarity) && !matches!(op, Op::FailSync(_))).then(|| self.fault(&op));
         Some(Step { op, fault })
     }
 

@@ -16,6 +16,7 @@ mod checks;
 mod disk;
 mod generator;
 mod limits;
+mod lost_writes;
 mod model;
 mod regressions;
 mod steps;

@@ -152,6 +152,16 @@ pub(super) enum Op {
         errno: i32,
     },
     RepairDisk,
+    /// The disk loses everything that was not synced, and one sync fails.
+    FailSync(AfterFailure),
+}
+
+/// What comes first after a failed sync.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum AfterFailure {
+    Recovery,
+    Stop,
+    Crash,
 }
 
 /// An error during one step. Calls of the disk are counted from 0.

@@ -9,7 +9,7 @@ use super::checks::{Account, Outcome};
 use super::disk::{Disk, Injector};
 use super::limits::{Binding, MOST_KEYS};
 use super::model::{Answer, Entry, Model, TENANTS, Tree, Value};
-use super::steps::{Data, Fault, Op, Path, Step};
+use super::steps::{AfterFailure, Data, Fault, Op, Path, Step};
 use crate::config::{Checksum, Durability, PolicyName, Quota, StoreSettings, TenantEviction, limits};
 use crate::error::Kind;
 use crate::ledger::Pending;
@@ -182,17 +182,21 @@ impl<'a> World<'a> {
 
     /// Carries out a step, and checks its answer and everything that the store holds afterwards.
     pub(super) fn step(&mut self, Step { op, fault }: &Step) -> Verdict {
-        let Some((answer, after)) = self.expect(op) else { return Ok(()) };
+        let Some((answer, mut after)) = self.expect(op) else { return Ok(()) };
         self.prepare_disk(op);
         self.adjust_room();
         self.note_directories(op);
         let (evictions_before, was_moving) = (self.evictions(), self.is_moving());
         let (tenant, is_tight) = (self.tenant_of(op), self.is_tight(op));
         self.is_write_cut = false;
+        let failures = self.store().disk_status().failures;
+        let damaged = matches!(op, Op::FailSync(_)).then(|| self.lose_writes());
         let injector = Injector::start(*fault, self.broken);
         let result = self.act(op);
         let evictions = self.evictions().since(&evictions_before);
-        let restarts = injector.0.borrow().has_crashed || matches!(op, Op::Restart { .. });
+        let has_disk_failed = self.store().disk_status().failures > failures;
+        let restarts = injector.0.borrow().has_crashed
+            || matches!(op, Op::Restart { .. } | Op::FailSync(AfterFailure::Stop | AfterFailure::Crash));
         if restarts {
             self.writers.fill_with(|| None);
             self.store = None;
@@ -208,6 +212,15 @@ impl<'a> World<'a> {
             // If the fault did not fire during the stop, apply it to the start that follows.
             is_faulted |=
                 self.start(fault.filter(|_| !injected.has_failed).map(|f| f.after(injected.calls)))?;
+        }
+        if has_disk_failed {
+            // An injected error of a sync damages nothing, but the store cannot know that.
+            let values = || {
+                let entries = self.model.tree.iter().chain(&after.tree);
+                entries.filter(|(_, entry)| **entry != Entry::Dir).map(|(path, _)| path.clone()).collect()
+            };
+            let suspects: Vec<Path> = damaged.unwrap_or_else(values);
+            self.recover_disk(&suspects, &mut after)?;
         }
         let outcome = Outcome {
             op,
@@ -242,6 +255,7 @@ impl<'a> World<'a> {
                 writer if writer.tenant == path.tenant => after.apply(op)?,
                 _ => after.apply(op).map(|_| Answer::Refused(Kind::CrossTenant))?,
             },
+            Op::FailSync(_) if self.broken.is_some() => return None,
             Op::Sync { writer } if self.writers[*writer].as_ref()?.staged.is_doomed() => return None,
             Op::Close { writer } => match self.writers[*writer].as_ref()? {
                 Writer { is_cancelled: true, .. } => Answer::Refused(Kind::Stale),

@@ -1,0 +1,48 @@
+//! Keeps a warning that is logged for each failed call from flooding the log.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+/// How many lines one statement may log at once.
+const BURST: u32 = 20;
+/// After those it may log one line in this time.
+const INTERVAL: Duration = Duration::from_secs(60);
+
+/// The recent lines of each log statement, by its file and line.
+#[derive(Default)]
+pub(super) struct LogLimit(HashMap<(&'static str, u32), Budget>);
+
+struct Budget {
+    /// When the statement has its whole burst again. Each line moves this on by one interval.
+    full_at: Instant,
+    left_out: u64,
+}
+
+impl LogLimit {
+    /// Returns `None` if a line is to be left out, and otherwise how many were left out before it.
+    pub(super) fn admit(&mut self, statement: (&'static str, u32), now: Instant) -> Option<u64> {
+        let budget = self.0.entry(statement).or_insert(Budget { full_at: now, left_out: 0 });
+        let full_at = budget.full_at.max(now) + INTERVAL;
+        if full_at > now + BURST * INTERVAL {
+            budget.left_out += 1;
+            return None;
+        }
+        budget.full_at = full_at;
+        Some(std::mem::take(&mut budget.left_out))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_statement_logs_a_burst_and_then_once_an_interval() {
+        let (mut limit, now) = (LogLimit::default(), Instant::now());
+        let logged = (0..1000).filter_map(|_| limit.admit(("a", 1), now)).count();
+        assert_eq!(logged, BURST as usize);
+        assert_eq!(limit.admit(("a", 2), now), Some(0));
+        assert_eq!(limit.admit(("a", 1), now + INTERVAL), Some(980));
+        assert_eq!(limit.admit(("a", 1), now + INTERVAL), None);
+    }
+}

@@ -1,0 +1,44 @@
+//! The metrics about the daemon itself and the health of its disk.
+
+use std::collections::BTreeMap;
+
+use super::prometheus::Metrics;
+use crate::error::errno_name;
+use crate::os::kernel::{self, Feature};
+use crate::store::Store;
+
+pub(super) fn add(m: &mut Metrics, store: &Store) {
+    m.gauges("fencefs_build_info", "Always 1; the label has the daemon's version.")
+        .sample(&[("version", env!("CARGO_PKG_VERSION"))], 1_u64);
+    m.gauge("fencefs_uptime_seconds", "Time since this daemon opened the store.", store.uptime().as_secs());
+    let help =
+        "Whether the previous daemon ended without closing the store; 0 after an upgrade or an unmount.";
+    m.gauge("fencefs_unclean_start", help, store.follows_crash());
+    let mut family =
+        m.gauges("fencefs_kernel_lacks", "Whether the kernel was found to lack a feature of FUSE.");
+    for feature in Feature::ALL {
+        family.sample(&[("feature", feature.name())], kernel::lacks(feature));
+    }
+    let disk = store.disk_status();
+    m.gauge("fencefs_disk_up", "Whether the store's disk works.", disk.failure.is_none());
+    m.counter(
+        "fencefs_disk_failures_total",
+        "Times that the disk went from working to failed.",
+        disk.failures,
+    );
+    let help = "Time since the last check of the disk ended; it keeps growing while the disk hangs.";
+    m.gauge("fencefs_disk_check_age_seconds", help, disk.check_age.as_secs());
+    let help = "Values deleted because a write error or a power loss may have damaged them.";
+    m.counter("fencefs_lost_values_total", help, disk.lost_values);
+    // Each series exists from the start, or `increase` would miss its first errors.
+    let mut errors =
+        BTreeMap::from([libc::EIO, libc::EROFS, libc::ENOSPC, libc::EDQUOT].map(|e| (errno_name(e), 0)));
+    for (errno, count) in store.disk_errors() {
+        *errors.entry(errno_name(errno)).or_default() += count;
+    }
+    let mut family =
+        m.counters("fencefs_disk_errors_total", "Requests that failed with an error of the disk, by errno.");
+    for (errno, count) in errors {
+        family.sample(&[("errno", errno)], count);
+    }
+}

@@ -1,0 +1,276 @@
+//! Whether the disk works, and which writes it may have lost.
+//!
+//! The disk counts as failed from a failed sync or probe until a later check passes. Meanwhile values are misses and
+//! puts are refused. An error of a single request, such as a bad sector, only triggers a check.
+//!
+//! Linux reports a writeback error once and marks the pages clean, so a later sync succeeds although data is missing.
+//! A failed sync therefore also starts a [`WriteLoss`], which lasts until the affected values are deleted.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use super::Disk;
+use crate::error::{Error, Kind, Result};
+use crate::os::{self, Timespec};
+use crate::store::threads::worker::WakeSignal;
+use crate::sync::Mutex;
+
+/// The writes that a writeback error may have affected: those since the horizon, to files created before `until`.
+#[derive(Debug, Default)]
+struct WriteLoss {
+    /// When the disk worked again; `None` until it does.
+    until: Option<Timespec>,
+    /// The inode numbers of the records for which the kernel has reported an error.
+    inodes: BTreeSet<u64>,
+}
+
+/// The error that made the disk count as failed.
+#[derive(Debug, Clone)]
+pub(crate) struct DiskFailure {
+    errno: i32,
+    /// What the kernel said. It names no key, so every tenant may see it.
+    pub(crate) cause: String,
+    /// The time of the error, in milliseconds since 1970.
+    pub(crate) since_ms: u64,
+}
+
+/// The disk's part of the status and the metrics.
+#[derive(Debug, Clone)]
+pub(crate) struct DiskStatus {
+    pub(crate) failure: Option<DiskFailure>,
+    /// How often the disk has gone from working to failed.
+    pub(crate) failures: u64,
+    /// Values deleted because a power loss or a write error may have damaged them.
+    pub(crate) lost_values: u64,
+    /// The time since the last check ended. It keeps growing while the disk hangs.
+    pub(crate) check_age: Duration,
+}
+
+/// Identifies the errors that were known when a check began. A check cannot clear a later error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(in crate::store) struct ErrorCount(u64);
+
+#[derive(Default)]
+struct State {
+    failure: Option<DiskFailure>,
+    loss: Option<WriteLoss>,
+    errors: ErrorCount,
+    failures: u64,
+    lost_values: u64,
+    checked_at: Option<Instant>,
+}
+
+/// The state of the disk. The flags mirror `state`, so that a request on a sound disk takes no lock.
+#[derive(Default)]
+pub(in crate::store) struct Health {
+    state: Mutex<State>,
+    is_failed: AtomicBool,
+    has_loss: AtomicBool,
+    has_ever_failed: AtomicBool,
+    is_check_requested: AtomicBool,
+    signal: Arc<WakeSignal>,
+}
+
+impl Health {
+    pub(in crate::store) fn is_failed(&self) -> bool {
+        self.is_failed.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether values that a write error may have damaged are still in the store.
+    pub(in crate::store) fn has_loss(&self) -> bool {
+        self.has_loss.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether the disk has failed since the store was opened, so that an existing value may have been a miss.
+    pub(in crate::store) fn has_ever_failed(&self) -> bool {
+        self.has_ever_failed.load(Ordering::SeqCst)
+    }
+
+    /// The signal that the checking thread waits on.
+    pub(in crate::store) fn signal(&self) -> &Arc<WakeSignal> {
+        &self.signal
+    }
+
+    /// Asks for a probe and a sync now, unless the disk is already known to have failed.
+    pub(in crate::store) fn request_check(&self) {
+        if !self.is_failed() {
+            self.is_check_requested.store(true, Ordering::SeqCst);
+            self.signal.wake();
+        }
+    }
+
+    /// Returns whether a check was requested since the last call.
+    pub(in crate::store) fn take_check_request(&self) -> bool {
+        self.is_check_requested.swap(false, Ordering::SeqCst)
+    }
+
+    /// Fails with the disk's error while the disk counts as failed.
+    pub(in crate::store) fn require_working(&self) -> Result<()> {
+        let errno = self.is_failed().then(|| self.state.lock().failure.as_ref().map(|f| f.errno)).flatten();
+        errno.map_or(Ok(()), |errno| {
+            Err(Error::os("the store's disk has failed", std::io::Error::from_raw_os_error(errno)))
+        })
+    }
+
+    /// Marks the disk as failed.
+    pub(in crate::store) fn fail(&self, cause: &Error) {
+        self.fail_and(cause, |_| ());
+    }
+
+    /// Marks the disk as failed after a writeback error: of the record with this inode number, or of an unknown file.
+    pub(super) fn fail_with_loss(&self, cause: &Error, inode: Option<u64>) {
+        self.fail_and(cause, |state| {
+            let loss = state.loss.get_or_insert_default();
+            loss.until = None;
+            loss.inodes.extend(inode);
+        });
+    }
+
+    fn fail_and(&self, cause: &Error, change: impl FnOnce(&mut State)) {
+        let is_new = self.update(|state| {
+            state.errors.0 += 1;
+            change(state);
+            let is_new = state.failure.is_none();
+            state.failures += u64::from(is_new);
+            state.failure.get_or_insert_with(|| DiskFailure {
+                // ENOSPC from writeback must not look like a full cache to a client.
+                errno: if cause.is_of_disk() && !cause.is_full_disk() { cause.errno() } else { libc::EIO },
+                cause: cause.os_message().unwrap_or_else(|| cause.to_string()),
+                since_ms: Timespec::now().millis(),
+            });
+            is_new
+        });
+        if is_new {
+            log::error!(
+                "the store's disk has failed, so values are misses and puts fail until it works again: {cause}"
+            );
+            self.signal.wake();
+        }
+    }
+
+    /// Notes a writeback error that the kernel has reported for a record. If a loss is already known, the error is
+    /// part of it, and does not fail the disk again.
+    pub(super) fn note_lost_record(&self, cause: &Error, inode: u64) {
+        let is_known = self.state.lock().loss.as_mut().map(|loss| loss.inodes.insert(inode)).is_some();
+        if !is_known {
+            self.fail_with_loss(cause, Some(inode));
+        }
+    }
+
+    /// Returns whether the kernel has reported a writeback error for the record with this inode number.
+    pub(super) fn is_lost_record(&self, inode: u64) -> bool {
+        self.has_loss() && self.state.lock().loss.as_ref().is_some_and(|loss| loss.inodes.contains(&inode))
+    }
+
+    /// Returns whether a file that was created at `born` existed during a write error that is not dealt with yet.
+    pub(super) fn has_loss_since(&self, born: Timespec) -> bool {
+        self.state.lock().loss.as_ref().is_some_and(|loss| loss.until.is_none_or(|until| born < until))
+    }
+
+    pub(in crate::store) fn errors(&self) -> ErrorCount {
+        self.state.lock().errors
+    }
+
+    /// Marks the disk as working since the time `at`, unless there was an error after `known`. Returns whether that
+    /// ended a failure.
+    pub(super) fn recover(&self, known: ErrorCount, at: Timespec) -> bool {
+        self.update(|state| {
+            if state.errors != known {
+                return false;
+            }
+            if let Some(loss) = &mut state.loss {
+                loss.until.get_or_insert(at);
+            }
+            state.failure.take().is_some()
+        })
+    }
+
+    /// Ends the write loss once its values are deleted, unless there was an error after `known`.
+    pub(in crate::store) fn end_loss(&self, known: ErrorCount) {
+        self.update(|state| {
+            if state.errors == known {
+                state.loss = None;
+            }
+        });
+    }
+
+    /// Counts a value that was deleted because it may be damaged.
+    pub(in crate::store) fn count_lost(&self) {
+        self.state.lock().lost_values += 1;
+    }
+
+    /// Forgets the error of a deleted record, whose inode number a new file may get.
+    pub(in crate::store) fn forget_record(&self, inode: u64) {
+        if let Some(loss) = &mut self.state.lock().loss {
+            loss.inodes.remove(&inode);
+        }
+    }
+
+    pub(in crate::store) fn note_checked(&self) {
+        self.state.lock().checked_at = Some(Instant::now());
+    }
+
+    pub(in crate::store) fn status(&self) -> DiskStatus {
+        let state = self.state.lock();
+        DiskStatus {
+            failure: state.failure.clone(),
+            failures: state.failures,
+            lost_values: state.lost_values,
+            check_age: state.checked_at.map_or(Duration::ZERO, |at| at.elapsed()),
+        }
+    }
+
+    fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock();
+        let result = change(&mut state);
+        self.has_ever_failed.store(state.failures > 0, Ordering::SeqCst);
+        self.has_loss.store(state.loss.is_some(), Ordering::SeqCst);
+        self.is_failed.store(state.failure.is_some(), Ordering::SeqCst);
+        result
+    }
+}
+
+impl Disk {
+    /// Writes one block to the device and waits for it. A lack of room or of descriptors is no failure of the disk, and
+    /// neither is a filesystem without unnamed files.
+    pub(in crate::store) fn probe(&self) -> Result<()> {
+        let written = self.data.create_unnamed_file().and_then(|file| {
+            file.write_all_at(&[1; 4096], 0).map_err(|e| Error::os("cannot write a test block", e))?;
+            Ok(file)
+        });
+        match written {
+            Ok(file) => os::sync_data(file).or_else(|e| if e.is_full_disk() { Ok(()) } else { Err(e) }),
+            Err(e) if matches!(e.kind(), Kind::Io(_)) && e.is_of_disk() && !e.is_full_disk() => Err(e),
+            Err(_) => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_check_clears_no_error_that_came_after_its_start() {
+        let health = Health::default();
+        let error = Error::os("sync", std::io::Error::from_raw_os_error(libc::ENOSPC));
+        let [early, recovered, late] = [1, 2, 3].map(|sec| Timespec { sec, nsec: 0 });
+        health.fail_with_loss(&error, None);
+        assert_eq!(health.require_working().unwrap_err().errno(), libc::EIO);
+        let known = health.errors();
+        health.fail_with_loss(&error, Some(7));
+        assert!(!health.recover(known, recovered));
+        health.end_loss(known);
+        assert!(health.is_failed() && health.is_lost_record(7) && health.has_loss_since(late));
+
+        assert!(health.recover(health.errors(), recovered));
+        assert!(health.require_working().is_ok());
+        assert_eq!([early, late].map(|born| health.has_loss_since(born)), [true, false]);
+        health.end_loss(health.errors());
+        assert!(!health.has_loss() && !health.is_lost_record(7));
+        assert_eq!(health.status().failures, 1);
+    }
+}

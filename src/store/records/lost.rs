@@ -1,0 +1,46 @@
+//! Deletes a record that a write error of the disk may have damaged.
+
+use super::Records;
+use super::record_file::RecordLookup;
+use crate::at_once::may_block;
+use crate::error::Result;
+use crate::store::index::{Index, NodeId};
+
+/// Why a value is quarantined after a write error. Pinned values and those of tenants that never evict may be the only
+/// copy of their data, so they are not deleted.
+pub(in crate::store) const MAY_BE_DAMAGED: &str = "a write error of the disk may have damaged it";
+
+impl Records<'_> {
+    /// Deletes a value if a write error may have damaged it. The caller must not hold the key's lock.
+    pub(in crate::store) fn drop_if_lost(&self, id: NodeId) -> Result<()> {
+        may_block("deleting a damaged value")?;
+        let Ok(tenant_epoch) = self.tenant_epoch_of(id) else { return Ok(()) };
+        let is_gone = |index: &Index| index.linked(id).is_err() || index.is_hidden(id);
+        let _lease = match tenant_epoch.fence.enter(tenant_epoch.epoch) {
+            // A removal deletes the value anyway.
+            Err(_) if is_gone(&self.index.lock()) => return Ok(()),
+            lease => lease?,
+        };
+        let Some(locked) = self.lock_key(id)?.filter(|_| !self.is_attached(id)) else { return Ok(()) };
+        let RecordLookup::Record(file, attr, record) =
+            self.open_record(&tenant_epoch, &locked.place, false)?
+        else {
+            return Ok(());
+        };
+        if !self.horizon.is_lost(&file, &attr)? {
+            return Ok(());
+        }
+        let outcome = if record.pinned || self.index.lock().is_never_evicted(id) {
+            self.retire_first(&tenant_epoch, &locked.place.key)?;
+            self.delete_surplus(&tenant_epoch, &locked.place)?;
+            self.quarantine_key(&tenant_epoch, &locked.place, MAY_BE_DAMAGED)?;
+            Ok(())
+        } else {
+            self.delete_copies(&locked)?.outcome.map(drop)
+        };
+        self.forget_linked(id);
+        self.disk.health().forget_record(attr.ino);
+        self.disk.health().count_lost();
+        outcome
+    }
+}

@@ -1,0 +1,163 @@
+//! The thread that probes the disk, syncs it, and deletes the values that a write error may have damaged.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use crate::config::limits;
+use crate::error::{Error, Kind, Result};
+use crate::store::disk::health::DiskStatus;
+use crate::store::index::NodeId;
+use crate::store::threads::worker::start_thread;
+use crate::store::{Event, Store};
+
+/// Nodes that are visited at once, with the index locked.
+const NODES_AT_ONCE: usize = 1024;
+
+impl Store {
+    /// Starts the thread that checks the disk periodically, and after an error.
+    pub(in crate::store) fn start_disk_check(self: &Arc<Self>) -> Result<()> {
+        self.disk.health().note_checked();
+        let (store, signal) = (Arc::downgrade(self), Arc::clone(self.disk.health().signal()));
+        let run = move || {
+            let (mut pause, mut sync_due) =
+                (limits::DISK_PROBE_INTERVAL, Instant::now() + limits::SYNC_INTERVAL);
+            let mut failed_checks = 0_u64;
+            while signal.wait(pause) {
+                let Some(store) = store.upgrade() else { return };
+                let health = store.disk.health();
+                let is_sync_due = Instant::now() >= sync_due;
+                if is_sync_due {
+                    sync_due = Instant::now() + limits::SYNC_INTERVAL;
+                }
+                store.check_disk(health.take_check_request() || is_sync_due && store.horizon.is_behind());
+                failed_checks = if health.is_failed() { failed_checks + 1 } else { 0 };
+                // An error that has passed by the second check is not worth emptying the kernel's cache.
+                if failed_checks == 2 {
+                    store.invalidate_values();
+                }
+                pause = if health.is_failed() {
+                    limits::FAILED_DISK_INTERVAL
+                } else {
+                    limits::DISK_PROBE_INTERVAL
+                };
+                drop(store);
+                signal.rest(limits::DISK_CHECK_REST);
+            }
+        };
+        start_thread("fencefs-horizon", run)
+    }
+
+    /// Probes the disk, and syncs it if `syncs` or if it has failed. If a failed disk works again, resumes service and
+    /// deletes the values that may be damaged.
+    pub(in crate::store) fn check_disk(&self, syncs: bool) {
+        const SYNCING: &str = "cannot sync the store, so recent writes may not be on the disk";
+        let health = self.disk.health();
+        let (known, needs_recovery) = (health.errors(), health.is_failed() || health.has_loss());
+        let probed = self.disk.probe().inspect_err(|e| health.fail(e));
+        if needs_recovery && probed.is_ok() {
+            if self.horizon.recover(known) {
+                log::warn!("the store's disk works again");
+            }
+            if health.has_loss() && !health.is_failed() {
+                let dropped = self.drop_lost_values().map(|()| health.end_loss(known));
+                self.errors
+                    .note_work("cannot delete the values that a write error may have damaged", &dropped);
+            }
+        }
+        if syncs || needs_recovery || probed.is_err() {
+            let synced = self.horizon.sync_names();
+            if !health.is_failed() {
+                self.errors.note_work(SYNCING, &synced);
+            }
+        }
+        if let Some(failure) = health.status().failure.filter(|_| !needs_recovery) {
+            self.note_disk_cause(&failure.cause, true);
+        }
+        health.note_checked();
+    }
+
+    /// Makes the kernel drop its cached entries of values, so that a test for a key's existence misses too.
+    fn invalidate_values(&self) {
+        for ids in self.linked_values().chunks(NODES_AT_ONCE) {
+            let index = self.index.lock();
+            let entry = |&id: &NodeId| {
+                let node = index.linked(id).ok().filter(|node| node.is_referred_to())?;
+                Some(Event::Ages { parent: index.parent_of(node), name: node.name.clone(), node: id })
+            };
+            let events: Vec<_> = ids.iter().filter_map(entry).collect();
+            drop(index);
+            events.into_iter().for_each(|event| self.events.send(event));
+        }
+    }
+
+    fn linked_values(&self) -> Vec<NodeId> {
+        let index = self.index.lock();
+        index
+            .linked_slots()
+            .filter(|&slot| index.at(slot).dir.is_none())
+            .map(|slot| index.id_of(slot))
+            .collect()
+    }
+
+    /// Deletes every value that a write error may have damaged. Requests are served meanwhile, and miss such values.
+    fn drop_lost_values(&self) -> Result<()> {
+        let lost_values = || self.disk.health().status().lost_values;
+        let (before, mut outcome) = (lost_values(), Ok(()));
+        for id in self.linked_values() {
+            if self.removing().is_stopping() {
+                return Err(Error::new(Kind::Busy, "the store is being closed"));
+            }
+            self.disk.health().require_working()?;
+            self.disk.health().note_checked();
+            // The status is public, so its error names no key.
+            outcome = outcome.and(self.records().drop_if_lost(id).map_err(|e| {
+                log::warn!("cannot check a value after a write error: {e}");
+                Error::new(e.kind(), e.os_message().unwrap_or_else(|| e.errno_name().to_owned()))
+            }));
+        }
+        let message = format!(
+            "the disk failed to write: {} recently written values may have been incomplete and were deleted",
+            lost_values() - before
+        );
+        log::warn!("{message}");
+        self.errors.note_error(message);
+        outcome
+    }
+
+    /// Returns whether the disk counts as failed: values are misses, and puts are refused.
+    pub(crate) fn is_disk_failed(&self) -> bool {
+        self.disk.health().is_failed()
+    }
+
+    pub(crate) fn disk_status(&self) -> DiskStatus {
+        self.disk.health().status()
+    }
+
+    /// Reports a request that failed with an error of the disk, and has the disk checked unless it is merely full.
+    pub(crate) fn note_disk_error(&self, error: &Error) {
+        let is_failure = !error.is_full_disk() && error.kind() != Kind::Corrupt;
+        if self.errors.count_request_error(error.errno()) && !self.is_disk_failed() {
+            log::error!(
+                "{error} (more errors of this kind are not logged until a minute passes without one)"
+            );
+        }
+        self.note_disk_cause(
+            &error.os_message().unwrap_or_else(|| "a record is damaged".to_owned()),
+            is_failure,
+        );
+        if is_failure {
+            self.disk.health().request_check();
+        }
+    }
+
+    /// Sets `last_error`. The status is public, so `cause` names no key. The store's path is in the mount table too.
+    fn note_disk_cause(&self, cause: &str, is_failure: bool) {
+        let advice = if is_failure { " (the kernel's log says more)" } else { "" };
+        self.errors.note_error(format!("the disk of the store {}: {cause}{advice}", self.path().display()));
+    }
+
+    /// The number of requests that failed with an error of the disk, by errno.
+    pub(crate) fn disk_errors(&self) -> Vec<(i32, u64)> {
+        self.errors.request_errors()
+    }
+}

@@ -1,0 +1,139 @@
+//! The store's quota and `--min-free` in bytes, from settings that may be shares of the disk.
+//!
+//! A quota that is set at run time lasts as long as the mount. It is kept in an attribute of the data directory,
+//! together with the `--size` that it overrides, where the next daemon of the same mount finds it.
+
+use std::path::Path;
+use std::sync::atomic::Ordering;
+
+use super::Capacity;
+use crate::config::{DiskAmount, format_size, parse_disk_amount};
+use crate::error::{Error, Kind, Result};
+use crate::format::layout;
+use crate::os::{self, Dir, XattrMode};
+
+/// Holds `QUOTA SIZE`: the quota that was set at run time, and the mount's `--size`.
+const XATTR: &str = "user.fencefs.mount-quota";
+
+/// The settings of a mount that may be shares of the disk.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MountSizes {
+    /// `--size`.
+    pub(crate) size: DiskAmount,
+    /// The quota that was set at run time, under an earlier daemon of this mount.
+    pub(crate) kept_quota: Option<DiskAmount>,
+    pub(crate) min_free: DiskAmount,
+}
+
+impl MountSizes {
+    /// Adds the quota that an earlier daemon of the mount was given at run time, unless `--size` has changed since.
+    pub(crate) fn continued(self, store: &Path) -> MountSizes {
+        let read = || {
+            let data = Dir::open_root(store).ok()?.open_dir(layout::DATA).ok()?;
+            let text = String::from_utf8(os::xattr_get(&data, XATTR, 64).ok()??).ok()?;
+            let (quota, size) = text.split_once(' ')?;
+            let quota = parse_disk_amount(quota).ok().filter(|quota| *quota != DiskAmount::Bytes(0))?;
+            (parse_disk_amount(size).ok()? == self.size).then_some(quota)
+        };
+        MountSizes { kept_quota: read(), ..self }
+    }
+}
+
+pub(super) struct Sizes {
+    quota: DiskAmount,
+    min_free: DiskAmount,
+    /// The mount's `--size`; `None` if the store is not mounted.
+    option: Option<DiskAmount>,
+    /// The size of the filesystem that shares refer to.
+    disk_bytes: u64,
+}
+
+impl Sizes {
+    pub(super) fn new(quota: DiskAmount, disk_bytes: u64) -> Sizes {
+        Sizes { quota, min_free: DiskAmount::Bytes(0), option: None, disk_bytes }
+    }
+}
+
+impl Capacity<'_> {
+    /// Applies a mount's settings, and forgets the quota of an earlier mount.
+    pub(in crate::store) fn set_mount_sizes(&self, mount: MountSizes) {
+        if mount.kept_quota.is_none()
+            && let Err(e) = self.disk.spare().retry(|| os::xattr_remove(self.disk.data(), XATTR))
+        {
+            log::warn!("cannot forget the quota of an earlier mount, which may return after a crash: {e}");
+        }
+        let mut sizes = self.state.sizes.lock();
+        (sizes.quota, sizes.option) = (mount.kept_quota.unwrap_or(mount.size), Some(mount.size));
+        sizes.min_free = mount.min_free;
+        self.apply(&sizes);
+        self.wake_keeper();
+    }
+
+    /// Sets the quota for the rest of the mount. Refuses one below the reserved or the pinned bytes.
+    pub(in crate::store) fn set_quota(&self, quota: DiskAmount) -> Result<()> {
+        self.follow_disk_size();
+        let (bytes, option) = {
+            let sizes = self.state.sizes.lock();
+            (quota.bytes_of(sizes.disk_bytes), sizes.option)
+        };
+        self.check_reserves(bytes)?;
+        let pinned = self.index.lock().pinned_bytes;
+        if pinned > bytes {
+            let sentence =
+                format!("{pinned} bytes are pinned, more than a quota of {bytes} bytes; unpin some first");
+            return Err(Error::new(Kind::Invalid, sentence));
+        }
+        if let Some(size) = option {
+            let text = format!("{quota} {size}");
+            let keep = || os::xattr_set(self.disk.data(), XATTR, text.as_bytes(), XattrMode::Set);
+            self.disk.spare().retry(keep)?;
+        }
+        {
+            let mut sizes = self.state.sizes.lock();
+            sizes.quota = quota;
+            self.apply(&sizes);
+        }
+        self.warn_of_small_disk();
+        self.wake_keeper();
+        Ok(())
+    }
+
+    /// The quota as it was given, and the size of the filesystem that a share refers to.
+    pub(in crate::store) fn quota_setting(&self) -> (DiskAmount, u64) {
+        let sizes = self.state.sizes.lock();
+        (sizes.quota, sizes.disk_bytes)
+    }
+
+    /// Brings the quota and `--min-free` up to date with the size of the filesystem and with the reserves.
+    pub(in crate::store) fn follow_disk_size(&self) {
+        let total = self.disk.data().space().map_or(0, |space| space.total_bytes);
+        let mut sizes = self.state.sizes.lock();
+        // The size of a ZFS dataset varies with its pool's use, and each change of the quota restarts the estimates.
+        if total > 0 && total.abs_diff(sizes.disk_bytes) > sizes.disk_bytes / 100 {
+            sizes.disk_bytes = total;
+        }
+        self.apply(&sizes);
+    }
+
+    /// The quota is never less than the reserves, which were accepted under a larger one.
+    fn apply(&self, sizes: &Sizes) {
+        let (wanted, reserved) =
+            (sizes.quota.bytes_of(sizes.disk_bytes), self.index.lock().reserves_but(None));
+        let quota = wanted.max(reserved);
+        self.disk.set_min_free_bytes(sizes.min_free.bytes_of(sizes.disk_bytes));
+        if self.state.quota.swap(quota, Ordering::Relaxed) == quota {
+            return;
+        }
+        self.sizing.quota_changed(None);
+        if quota > wanted {
+            let message = format!(
+                "the store's quota is {} instead of {}, because its tenants reserve that much; lower their reserves \
+                 with fencefs quota, or raise --size",
+                format_size(quota),
+                format_size(wanted)
+            );
+            log::warn!("{message}");
+            self.errors.note_error(message);
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! A sync that fails: the disk loses what was not synced, and says so once.
+
+use std::os::unix::fs::FileExt;
+
+use super::Verdict;
+use super::actions::node;
+use super::checks::require;
+use super::disk::Injector;
+use super::model::{Entry, Model};
+use super::steps::{AfterFailure, Path};
+use super::world::World;
+use crate::error::Result;
+use crate::os::{self, SetTime};
+use crate::store::disk::horizon::is_marked_synced;
+use crate::store::record_file::RecordLookup;
+
+impl World<'_> {
+    /// Damages every value that is not known to be on the disk, and has the next sync fail. Returns their paths.
+    pub(super) fn lose_writes(&self) -> Vec<Path> {
+        let store = self.store();
+        let damage = |path: &Path| -> Result<bool> {
+            let id = node(store, path)?;
+            let (tenant_epoch, place) = store.records().locate(id)?;
+            let RecordLookup::Record(file, attr, _) =
+                store.records().open_record(&tenant_epoch, &place, true)?
+            else {
+                return Ok(false);
+            };
+            let is_recent = !store.horizon.covers(&file) || !store.horizon.is_behind_horizon(attr.mtime);
+            if store.is_attached(id) || !is_recent || is_marked_synced(&file)? {
+                return Ok(false);
+            }
+            // On a full disk, a value that begins with a hole stays intact.
+            if attr.size_bytes > 0 && file.write_all_at(b"?", 0).is_ok() {
+                os::set_times(&file, SetTime::Keep, SetTime::At(attr.mtime))?;
+            }
+            Ok(true)
+        };
+        let values = self.model.tree.iter().filter(|(_, entry)| **entry != Entry::Dir).map(|(path, _)| path);
+        let damaged = values.filter(|path| damage(path).unwrap()).cloned().collect();
+        let _injector = Injector::start(None, Some(("syncfs", libc::EIO)));
+        assert!(store.sync_names().is_err());
+        damaged
+    }
+
+    /// What follows a failed sync. A clean stop must fail, since it would vouch for every value.
+    pub(super) fn go_on_after_failure(&mut self, then: AfterFailure) {
+        assert_eq!(self.store().status().state, "disk_failed");
+        if then == AfterFailure::Stop {
+            self.writers.fill_with(|| None);
+            assert!(self.store().close().is_err(), "a stop is clean although values are damaged");
+        }
+    }
+
+    /// Lets the store find that its disk works again. Then removes from the expected states those of the `suspects`
+    /// that the store has deleted.
+    pub(super) fn recover_disk(&mut self, suspects: &[Path], after: &mut Model) -> Verdict {
+        let store = self.store().clone();
+        let health = store.disk.health();
+        if health.is_failed() {
+            store.check_disk(false);
+        }
+        require!(
+            !health.is_failed() && !health.has_loss(),
+            "a sound disk stays failed: {:?}",
+            store.status().last_error
+        );
+        for path in suspects.iter().filter(|path| node(&store, path).is_err()) {
+            self.model.tree.remove(path);
+            after.tree.remove(path);
+        }
+        Ok(())
+    }
+}

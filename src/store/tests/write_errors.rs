@@ -1,0 +1,134 @@
+//! Tests which values survive a failed sync. `mount-tests/daemon/disk_faults.rs` has a disk that really fails.
+
+use std::os::unix::fs::FileExt;
+
+use super::*;
+use crate::config::{Checksum, limits};
+use crate::step::at_calls;
+
+/// A store without background threads, so that only the test checks the disk.
+struct Quiet(Bench);
+
+impl Quiet {
+    fn new(settings: StoreSettings) -> Quiet {
+        crate::step::set_single_threaded(true);
+        Quiet(Bench::new(settings))
+    }
+}
+
+impl Drop for Quiet {
+    fn drop(&mut self) {
+        crate::step::set_single_threaded(false);
+    }
+}
+
+fn failing<T>(call: &'static str, run: impl FnOnce() -> T) -> T {
+    at_calls(Some(Box::new(move |name| (name == call).then_some(libc::EIO))));
+    let result = run();
+    at_calls(None);
+    result
+}
+
+fn sorted(store: &Store) -> Vec<String> {
+    let mut names = names(store);
+    names.sort();
+    names
+}
+
+/// Stores values of every kind, and fails a sync. `old`, `renamed` and `synced` are known to be on the disk.
+fn fail_sync(bench: &Bench) {
+    let dir = default_dir(bench);
+    let [_, _, edited] = [&b"old"[..], b"moved", b"edited"].map(|name| put(bench, name, b"value").unwrap());
+    bench.sync_names().unwrap();
+    std::thread::sleep(limits::CLOCK_STEP);
+    put(bench, b"new", b"value").unwrap();
+    bench.set_pinned(put(bench, b"pinned", b"value").unwrap(), true).unwrap();
+    let synced = put(bench, b"synced", b"value").unwrap();
+    bench.sync_value(synced, &std::fs::File::open(bench.record(b"synced")).unwrap(), false).unwrap();
+    bench.rename((dir, b"moved"), (dir, b"renamed"), crate::os::RenameHow::Replace).unwrap();
+    let (file, _) = bench.begin_edit(edited).unwrap().unwrap();
+    file.write_all_at(b"more", 5).unwrap();
+    bench.end_edit(edited, &file).unwrap();
+    failing("syncfs", || bench.sync_names()).unwrap_err();
+}
+
+fn assert_only_synced_values_are_left(bench: &Bench) {
+    assert_eq!(sorted(bench), ["old", "renamed", "synced"]);
+    assert_eq!(bench.disk_status().lost_values, 3);
+    assert_eq!(names_in(&bench.root().join("data/.quarantine")).len(), 1, "the pinned value");
+    assert!(bench.status().last_error.unwrap().contains("failed to write: 3 recently written"));
+    assert_eq!((bench.status().state, get(bench, b"old").unwrap()), ("ready", b"value".into()));
+}
+
+#[test]
+fn a_failed_disk_serves_nothing_and_drops_unsynced_values_when_it_works_again() {
+    let bench = &mut Quiet::new(StoreSettings::default());
+    let bench = &mut bench.0;
+    fail_sync(bench);
+    assert_eq!((bench.status().state, get(bench, b"old")), ("disk_failed", None));
+    assert_eq!(put(bench, b"refused", b"value").unwrap_err().errno(), libc::EIO);
+    bench.sync_names().expect_err("a second sync must not vouch for the values");
+    for call in ["fdatasync", "syncfs"] {
+        failing(call, || bench.check_disk(false));
+        assert_eq!(bench.status().state, "disk_failed");
+    }
+    bench.check_disk(false);
+    assert_only_synced_values_are_left(bench);
+    assert_eq!(bench.disk_status().failures, 1);
+    put(bench, b"later", b"value").unwrap();
+    bench.reopen();
+    assert_eq!(sorted(bench), ["later", "old", "renamed", "synced"]);
+}
+
+#[test]
+fn a_stop_or_a_crash_after_a_failed_sync_keeps_no_unsynced_value() {
+    for (stops, checksum) in [(true, Checksum::On), (false, Checksum::Off)] {
+        let bench = &mut Quiet::new(StoreSettings { checksum, ..StoreSettings::default() });
+        let bench = &mut bench.0;
+        fail_sync(bench);
+        if stops {
+            bench.close().unwrap_err();
+        }
+        bench.reopen();
+        assert_only_synced_values_are_left(bench);
+    }
+}
+
+#[test]
+fn a_value_that_could_not_be_deleted_yet_is_a_miss_and_new_values_are_served() {
+    let bench = &Quiet::new(StoreSettings::default());
+    let bench = &bench.0;
+    fail_sync(bench);
+    failing("unlink", || bench.check_disk(false));
+    assert!(bench.status().state == "ready" && sorted(bench).contains(&"new".to_owned()));
+    put(bench, b"later", b"value").unwrap();
+    assert_eq!((get(bench, b"new"), get(bench, b"later")), (None, Some(b"value".into())));
+    bench.sync_names().unwrap_err();
+    bench.check_disk(false);
+    assert_eq!(sorted(bench), ["later", "old", "renamed", "synced"]);
+    bench.sync_names().unwrap();
+}
+
+#[test]
+fn a_second_fsync_does_not_save_a_value_whose_first_failed() {
+    let bench = &Quiet::new(StoreSettings::default());
+    let bench = &bench.0;
+    let id = put(bench, b"k", b"value").unwrap();
+    bench.sync_names().unwrap();
+    let file = std::fs::File::open(bench.record(b"k")).unwrap();
+    failing("fsync", || bench.sync_value(id, &file, false)).unwrap_err();
+    bench.sync_value(id, &file, false).unwrap_err();
+    bench.check_disk(false);
+    assert_eq!((bench.status().state, get(bench, b"k")), ("ready", None));
+}
+
+#[test]
+fn a_failed_probe_loses_no_value() {
+    let bench = &Quiet::new(StoreSettings::default());
+    let bench = &bench.0;
+    put(bench, b"k", b"value").unwrap();
+    failing("create", || bench.check_disk(false));
+    assert_eq!((bench.status().state, get(bench, b"k")), ("disk_failed", None));
+    bench.check_disk(false);
+    assert_eq!((bench.status().state, get(bench, b"k")), ("ready", Some(b"value".into())));
+}
