@@ -48,6 +48,8 @@ fn every_metric_of_the_dashboard_and_the_alerts_is_exported() {
     }
     if is_there("promtool") {
         run(Command::new("promtool").args(["check", "rules"]).arg(packaging("prometheus/alerts.yaml"))).ok();
+        run(Command::new("promtool").args(["test", "rules"]).arg(packaging("prometheus/alerts.test.yaml")))
+            .ok();
     }
 }
 

@@ -9,11 +9,29 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} serves no metrics"
           action: "systemctl status fencefs@NAME; journalctl -u fencefs@NAME; in Kubernetes: kubectl logs -n fencefs POD"
-      - alert: FencefsRestarted
-        expr: resets(fencefs_publications_total[10m]) > 0
+      - alert: FencefsDiskFailed
+        expr: fencefs_disk_up == 0
+        labels: {severity: critical}
+        annotations:
+          summary: "the store's disk on {{ $labels.instance }} has failed: values are misses and puts fail"
+          action: "fencefs status MOUNTPOINT and the kernel's log say why; if it does not recover, unmount, repair or replace the disk, and mount again"
+      - alert: FencefsDiskErrors
+        expr: increase(fencefs_disk_failures_total[15m]) + ignoring (errno) increase(fencefs_disk_errors_total{errno="EIO"}[15m]) > 0 and fencefs_disk_up == 1
         labels: {severity: warning}
         annotations:
-          summary: "the daemon on {{ $labels.instance }} has restarted"
+          summary: "the store's disk on {{ $labels.instance }} had errors and works again"
+          action: "the kernel's log says why; check the drive's health, or the free space of a thin volume"
+      - alert: FencefsDiskHangs
+        expr: fencefs_disk_check_age_seconds > 120
+        labels: {severity: critical}
+        annotations:
+          summary: "the store's disk on {{ $labels.instance }} has not completed a check for two minutes"
+          action: "see the kernel's log and iostat; calls that need the disk wait until it answers"
+      - alert: FencefsRestarted
+        expr: fencefs_unclean_start == 1 and fencefs_uptime_seconds < 600
+        labels: {severity: warning}
+        annotations:
+          summary: "the daemon on {{ $labels.instance }} has restarted after a crash"
           action: "its log says why the last one died; programs that had files open for writing were told ESTALE"
       - alert: FencefsOverQuota
         expr: fencefs_used_bytes > fencefs_quota_bytes
@@ -84,9 +102,9 @@ groups:
           summary: "tenant {{ $labels.tenant }} on {{ $labels.instance }} is at its quota"
           action: "background eviction cannot keep room in it: look at its pins, its reserve and --evict never; fencefs status --sizing estimates what a larger quota would give"
       - alert: FencefsNoPassthrough
-        expr: fencefs_passthrough == 0
+        expr: fencefs_passthrough == 0 unless ignoring (feature) fencefs_kernel_lacks{feature="passthrough"} == 1
         for: 10m
         labels: {severity: info}
         annotations:
-          summary: "{{ $labels.instance }} has no kernel passthrough, so reads and writes are slower"
-          action: "it needs Linux 6.9 and root; mount with --passthrough on to be told why not"
+          summary: "{{ $labels.instance }} does not use the passthrough that its kernel offers, so reads and writes are slower"
+          action: "it needs root; mount with --passthrough on to be told why not"
