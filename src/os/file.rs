@@ -121,7 +121,7 @@ impl From<rustix::fs::Stat> for Attr {
             uid: st.st_uid,
             gid: st.st_gid,
             size_bytes: st.st_size.max(0) as u64,
-            blocks: (st.st_blocks as i64).clamp(0, MOST_BLOCKS) as u64,
+            blocks: st.st_blocks.clamp(0, MOST_BLOCKS) as u64,
             atime: Timespec { sec: st.st_atime, nsec: st.st_atime_nsec as u32 },
             mtime: Timespec { sec: st.st_mtime, nsec: st.st_mtime_nsec as u32 },
             ctime: Timespec { sec: st.st_ctime, nsec: st.st_ctime_nsec as u32 },
