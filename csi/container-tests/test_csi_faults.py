@@ -110,6 +110,24 @@ def test_a_claim_is_unpublished_while_the_daemon_hangs_or_is_dead(node, kubelet)
     assert mounts_below(node.pods) == []
 
 
+def test_a_failed_disk_makes_a_volume_abnormal(node):
+    image = node.root / "drive"
+    run("mkfs.ext4", "-q", "-b4096", image, "64M")
+    run("mount", "-o", "loop", image, node.store)
+    (node.store / "lost+found").rmdir()
+    node.start_daemon()
+    node.start_driver()
+    kubelet = Kubelet(node.socket)
+    volume = kubelet.create("a")
+    target = kubelet.publish(volume, node.target("pod"))
+    assert not kubelet.stats(volume, target).volume_condition.abnormal
+    run("xfs_io", "-xc", "shutdown", node.store)
+    with pytest.raises(OSError):
+        (target / "key").write_text("value")
+    wait_until(lambda: "disk" in kubelet.stats(volume, target).volume_condition.message)
+    assert kubelet.stats(volume, target).volume_condition.abnormal
+
+
 def test_nothing_is_done_without_a_mount_of_the_whole_store(node, kubelet):
     def refuses():
         assert not kubelet.call("Probe").ready.value
