@@ -71,7 +71,8 @@ impl Invalidator {
             }
             Invalidation::Entries { parent, names } => self.ask("entries", move |notifier| {
                 let forget = |name: Box<[u8]>| notifier.inval_entry(parent, OsStr::from_bytes(&name));
-                names.into_iter().filter_map(|name| forget(name).err()).fold(Ok(()), |_, e| Err(e))
+                let results: Vec<_> = names.into_iter().map(forget).collect();
+                results.into_iter().collect()
             }),
             Invalidation::Inode { ino } => self.inode(ino),
             Invalidation::Then(job) => job(),
