@@ -229,13 +229,14 @@ impl Horizon {
         file: &File,
         sync: impl FnOnce(&File) -> Result<()>,
     ) -> Result<()> {
-        let health = self.disk.health();
-        if health.has_loss() && self.is_known_lost(file, &os::stat(file)?)? {
+        // A disk that fails the sync may fail a later stat too.
+        let attr = os::stat_unsettled(file)?;
+        if self.is_known_lost(file, &attr)? {
             return Err(write_loss());
         }
         sync(file).inspect_err(|e| {
             if e.is_of_disk() {
-                health.fail_with_loss(e, os::stat(file).ok().map(|attr| attr.ino));
+                self.disk.health().fail_with_loss(e, Some(attr.ino));
             }
         })
     }
