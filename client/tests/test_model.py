@@ -93,9 +93,11 @@ class Model:
                 os.truncate(drive.tenant / key, self.files[drive][key])
 
     def remove_all(self):
-        drive = self.random.choice(self.live())
-        drive.remove_all()
-        self.files[drive] = {}
+        # A child process would hang when it closes an inherited descriptor of a hung drive.
+        if not self.is_hung():
+            drive = self.random.choice(self.live())
+            drive.remove_all()
+            self.files[drive] = {}
 
     def fail_drive(self):
         if len(self.live()) > 1:
@@ -104,7 +106,7 @@ class Model:
             drive.kill() if self.down[drive] == "dead" else suspend(drive.pid())
 
     def restore_drives(self):
-        for drive, fault in self.down.items():
+        for drive, fault in sorted(self.down.items(), key=lambda down: down[1] != "hung"):
             drive.start() if fault == "dead" else os.kill(drive.pid(), signal.SIGCONT)
         self.down = {}
         wait_for(lambda: all(set(states(cache)) == {"ready"} for cache in self.caches))
