@@ -111,6 +111,12 @@ impl Horizon {
             None => false,
         };
         let follows_write_error = is_cut_off && noted.is_some_and(|(_, id)| id == WRITE_ERROR);
+        let synced_dir = data.open_dir(".")?;
+        // A new descriptor gets a writeback error that nobody has seen yet. This start deletes what that may have damaged,
+        // so take it now, before it can be blamed on new values.
+        if follows_write_error && let Err(e) = synced_dir.sync_filesystem() {
+            log::debug!("a writeback error from before this start: {e}");
+        }
         let noted = noted.map(|(at, _)| at);
         Ok(Horizon {
             disk: Arc::clone(disk),
@@ -121,7 +127,7 @@ impl Horizon {
             behind: AtomicBool::new(unclean),
             moved: Mutex::new(0),
             begun: AtomicU64::new(0),
-            synced_dir: data.open_dir(".")?,
+            synced_dir,
         })
     }
 
