@@ -46,6 +46,19 @@ fn a_reload_applies_new_options_or_fails_and_keeps_the_old_ones() {
 }
 
 #[test]
+fn a_reload_seals_the_mountpoint() {
+    if !can_mount() {
+        return;
+    }
+    let mut m = Builder::new().arg("--supervise").mount();
+    reload(&m, &["--seal-mountpoint"]).ok();
+    m.umount();
+    let made = fs::create_dir(m.mnt.join("default"));
+    m.shell("chattr -i $R").ok();
+    assert_eq!(made.unwrap_err().raw_os_error(), Some(libc::EPERM));
+}
+
+#[test]
 fn nothing_is_made_without_the_drive() {
     if !can_mount() {
         return;

@@ -113,7 +113,7 @@ pub(in crate::cli) struct MountArgs {
     #[arg(long, value_name = "RULES", value_parser = named(&DirectIo::NAMES), default_value = "lenient", help_heading = BEHAVIOUR)]
     pub(super) direct_io: DirectIo,
     /// Make puts faster: a closed file with `.tmp` in its name waits up to 0.1 s for its rename. Other processes can stat it
-    /// while it is written, and a crash of the daemon in that time loses it
+    /// while it is written, and a crash of the daemon in that time can lose it
     #[arg(long, help_heading = BEHAVIOUR)]
     pub(super) defer_temp_files: bool,
     /// Let processors sleep between requests: saves power, but adds latency

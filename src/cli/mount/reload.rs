@@ -12,7 +12,7 @@ use super::args::MountArgs;
 use super::mailbox::{self, Mailbox};
 use super::orphan::{self, Orphan};
 use super::trial;
-use crate::cli::mountpoint;
+use crate::cli::{mountpoint, underlay};
 use crate::config::Passthrough;
 use crate::error::{Error, Kind, Result};
 
@@ -41,6 +41,9 @@ fn reload(args: &MountArgs, argv: &[OsString]) -> Result<()> {
             "{option} cannot change while it is mounted (restart the service, or unmount and mount again)"
         );
         return Err(Error::new(Kind::Unsupported, why));
+    }
+    if args.seal_mountpoint && !running.seal_mountpoint {
+        underlay::prepare(&daemon.place, true);
     }
     let Some(file) = orphan::memory_of(pid, &mailbox::name(pid)) else {
         if options_of(&running_argv) != options_of(argv) {
@@ -108,8 +111,8 @@ fn upgrade_only(args: &MountArgs, argv: &[OsString], supervisor: &OwnedFd, daemo
     };
     let file = |path: &str| std::fs::metadata(path).map(|meta| (meta.dev(), meta.ino())).ok();
     if file(&format!("/proc/{}/exe", next.pid)) != file(trial::OWN_PROGRAM) {
-        let why =
-            "the new daemon did not start, and the old version serves again (the supervisor's log says why)";
+        let why = "another program than this one serves it: the supervisor starts the one at its own path, and goes back \
+                   to the old version if that fails (its log then says why)";
         return Err(Error::new(Kind::Invalid, why));
     }
     Ok(())
