@@ -51,6 +51,9 @@ fn a_reload_seals_the_mountpoint() {
         return;
     }
     let mut m = Builder::new().arg("--supervise").mount();
+    if !m.shell("mkdir $W/probe; chattr +i $W/probe; chattr -i $W/probe").status.success() {
+        return eprintln!("skipped: no immutable directories here");
+    }
     reload(&m, &["--seal-mountpoint"]).ok();
     m.umount();
     let made = fs::create_dir(m.mnt.join("default"));

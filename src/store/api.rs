@@ -134,7 +134,7 @@ impl Store {
     }
 
     /// Sets how many bytes of the backing filesystem the store leaves free for other programs.
-    #[cfg(test)]
+    #[cfg(all(test, feature = "failpoints"))]
     pub(crate) fn set_min_free_bytes(&self, bytes: u64) {
         let (size, min_free) = (self.quota_setting().0, DiskAmount::Bytes(bytes));
         self.set_mount_sizes(MountSizes { size, kept_quota: None, min_free })
