@@ -228,6 +228,8 @@ impl Generator {
 
     /// Draws a path whose parent directory exists, in `tenant` if given, and otherwise in any tenant.
     fn path_in(&mut self, world: &World<'_>, tenant: Option<&str>) -> Path {
+        // A writer may have outlived its tenant.
+        let tenant = tenant.filter(|name| world.model.tree.keys().any(|path| path.tenant == *name));
         let is_fit =
             |path: &Path| tenant.is_none_or(|t| t == path.tenant) && path.key.matches('/').count() < 2;
         let dirs = world.model.tree.iter().filter(|(path, entry)| **entry == Entry::Dir && is_fit(path));

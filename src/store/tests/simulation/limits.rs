@@ -10,6 +10,7 @@ use super::model::{Entry, Model};
 use super::steps::{Op, Path};
 use super::world::{HIGH_WATERMARK_PERCENT, STORE_QUOTA_BYTES, World};
 use crate::config::TenantEviction;
+use crate::config::limits::FULL_DISK_BYTES;
 use crate::error::Kind;
 use crate::store::disk::free_space::{free_floor, free_inodes_floor};
 use crate::store::index::directory_tally::Cost;
@@ -132,7 +133,13 @@ impl World<'_> {
             return Ok(());
         };
         let needs = length + seen.value(path).map_or(0, |old| old.bytes.len() as u64) + 4 * BLOCK_BYTES;
-        let fits = needs + index.held_from(own.home.number) + index.granted().bytes <= STORE_QUOTA_BYTES
+        // On a squeezed disk, the only room is what eviction frees.
+        let room = match self.is_squeezed {
+            true => (self.accounts.values().map(|a| a.bytes).sum::<u64>() + SQUEEZED_BYTES)
+                .saturating_sub(FULL_DISK_BYTES),
+            false => STORE_QUOTA_BYTES,
+        };
+        let fits = needs + index.held_from(own.home.number) + index.granted().bytes <= room
             && own.quota_bytes.is_none_or(|quota| needs + own.pinned_bytes <= quota);
         drop(index);
         match &outcome.result {
