@@ -117,16 +117,24 @@ impl Capacity<'_> {
         let _batch = self.records.batch_evictions();
         let mut payers = self.over_their_share(&self.index.lock(), level);
         let (mut stuck, mut keys) = (Vec::new(), 0);
+        // A value that is published meanwhile adds to the use, but its blocks were already missing from the free space.
+        // So for the disk, free no more than is lacking now.
+        let mut most_bytes = (level.limit == Limit::DiskBytes).then(|| level.lacking(&self.index.lock()));
         while stuck.len() < limits::STUCK_VICTIMS {
             let mut index = self.index.lock();
-            if level.lacking(&index) == 0 {
+            if level.lacking(&index) == 0 || most_bytes == Some(0) {
                 return Evicted { keys, is_enough: true };
             }
             let search = self.next_victim(&mut index, level, by, &mut payers, &stuck);
+            let bytes = if let Search::Found(victim) = search { index.counted_bytes(victim) } else { 0 };
             drop(index);
             match search {
                 Search::Found(victim) => match self.evict_for(victim, reason, by.tenant().is_some()) {
-                    Ok(is_evicted) => keys += u64::from(is_evicted),
+                    Ok(true) => {
+                        keys += 1;
+                        most_bytes = most_bytes.map(|most| most.saturating_sub(bytes));
+                    }
+                    Ok(false) => {}
                     Err(_) => stuck.push(victim),
                 },
                 Search::Again => {}
