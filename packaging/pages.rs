@@ -45,7 +45,7 @@ settings of the service fencefs@NAME
 \\fIMOUNTPOINT/.fencefs/control\\fR
 commands and their replies; \\fIstatus\\fR, \\fImetrics\\fR and \\fIrequests\\fR beside it
 .SH EXIT STATUS
-0 done, 1 failed or refused, 2 invalid command line, 3 the daemon did not answer; fsck also 4, all repaired.
+0 done, 1 failed or refused, 2 invalid command line, 3 the daemon did not answer; 4 for status: the disk has failed; for fsck: all repaired.
 .SH SEE ALSO
 mount(8), fstab(5), fuse(4), systemd.mount(5)
 ";
@@ -95,13 +95,19 @@ fn examples(invoked: &str) -> io::Result<String> {
 /// A command without its hidden options and subcommands.
 fn seen(command: &clap::Command) -> clap::Command {
     let arguments = command.get_arguments().filter(|arg| !arg.is_hide_set());
+    let without_hidden_conflicts = |arg: &clap::Arg| {
+        let others = command.get_arg_conflicts_with(arg).into_iter().filter(|other| !other.is_hide_set());
+        arg.clone()
+            .conflicts_with(clap::builder::Resettable::Reset)
+            .conflicts_with_all(others.map(|other| other.get_id().clone()))
+    };
     let commands = command.get_subcommands().filter(|command| !command.is_hide_set());
     let name: &'static str = Box::leak(command.get_name().to_owned().into_boxed_str());
     clap::Command::new(name)
         .about(command.get_about().cloned().unwrap_or_default())
         .version(env!("CARGO_PKG_VERSION"))
         .disable_version_flag(true)
-        .args(arguments.cloned())
+        .args(arguments.map(without_hidden_conflicts))
         .subcommands(commands.map(seen))
 }
 
