@@ -1,6 +1,6 @@
 """A client of fencefs: batched, parallel puts and gets between a program's memory and a mount.
 
-The modules `fencefs.vllm`, `fencefs.sglang` and `fencefs.lmcache` adapt it to the engines.
+The engines' adapters are `fencefs.vllm.FencefsTier`, `fencefs.sglang.FencefsStorage` and `fencefs.lmcache.FencefsAdapter`.
 """
 
 from fencefs._cache import Cache, Event

@@ -3,6 +3,7 @@
 They cannot be in the namespace: one server takes the chunks of engines that start after it.
 """
 
+import contextlib
 import os
 import threading
 from collections.abc import Mapping, Sequence
@@ -10,7 +11,7 @@ from typing import Any
 
 from fencefs import _namespace
 from fencefs._cache import Directories, logger
-from fencefs.lmcache import Connector
+from fencefs._lmcache_connector import Connector
 
 _HASH_FIELD = 3
 # LMCache gives a deletion 30 s.
@@ -24,14 +25,15 @@ class LayoutConnector(Connector):
         super().__init__(path, tenants, **options)
         self._has_plain_names = "namespace" in options
         lists = [[given] if isinstance(given, str | os.PathLike) else given for given in (path, *(tenants or {}).values())]
-        self._directories = [os.path.join(each, self.caches[0].namespace or "") for paths in lists for each in paths]
+        self._unlisted = [each for paths in lists for each in paths]
         self._current: dict[str, str] = {}
         self._suffixes: dict[tuple[Any, ...], str] = {}
         self._on_disk = {""}
         self._lister: threading.Thread | None = None
 
     def set_layout(self, key: str, shapes: Sequence[Sequence[int]], dtypes: Sequence[Any]) -> None:
-        if self._has_plain_names:
+        """A layout without shapes is a placeholder, and changes nothing."""
+        if self._has_plain_names or not shapes:
             return
         layout = (tuple(map(tuple, shapes)), tuple(dtypes))
         if layout not in self._suffixes:
@@ -49,7 +51,7 @@ class LayoutConnector(Connector):
         return [_join(key.split("@"), suffix) for suffix in list(self._on_disk)]
 
     def find_layouts(self) -> None:
-        """A deletion comes without a layout, and must also reach those of earlier servers. Lists the directories, once."""
+        """A deletion comes without a layout, and must also reach those of earlier servers. Lists each directory once."""
         if self._has_plain_names:
             return
         with self._lock:
@@ -62,16 +64,18 @@ class LayoutConnector(Connector):
             logger.warning("the deletion may miss the chunks of an earlier server, because their listing has not ended: repeat it")
 
     def _list(self) -> None:
-        for directory in self._directories:
+        for directory in list(self._unlisted):
             try:
-                with os.scandir(directory) as entries:
+                # Fails for a drive that is not mounted. A missing namespace only means that nothing was put yet.
+                os.stat(directory)
+                with contextlib.suppress(FileNotFoundError), os.scandir(os.path.join(directory, self.caches[0].namespace or "")) as entries:
                     hashes = (fields[_HASH_FIELD] for entry in entries if len(fields := entry.name.split("@")) > _HASH_FIELD)
                     self._on_disk.update({"".join(field.partition(".")[1:]) for field in hashes})
-            except FileNotFoundError:
-                pass
+                self._unlisted.remove(directory)
             except OSError as error:
                 logger.warning("the deletion may miss the chunks of an earlier server: %s", error)
-                self._lister = None
+        if self._unlisted:
+            self._lister = None
 
 
 def _join(fields: list[str], suffix: str) -> str:

@@ -1,6 +1,6 @@
 """The LMCache plug-in as a whole L2 adapter. Only that is told data types and uses, and can report evictions and its health.
 
-Select it with `type` "plugin", `module_path` "fencefs.lmcache_events" and `class_name` "FencefsAdapter".
+Select it with `type` "plugin", `module_path` "fencefs.lmcache" (or this module) and `class_name` "FencefsAdapter".
 """
 
 import threading
@@ -11,10 +11,22 @@ from fencefs import _releases
 from fencefs._lmcache_layouts import LayoutConnector
 from fencefs._residency import Residency
 
+# LMCache has no public way to tell an adapter of a key that its backend lost, so the adapter uses these private members.
+_PRIVATE_METHODS = ("_notify_keys_stored", "_notify_keys_deleted")
+_PRIVATE_ATTRIBUTES = ("_key_sizes", "_lock", "_shared")
+
+
+def _require_members(owner: object, names: Iterable[str]) -> None:
+    if missing := [name for name in names if not hasattr(owner, name)]:
+        raise ImportError(f"LMCache's NativeConnectorL2Adapter has no {', '.join(missing)}")
+
+
 with _releases.needs("lmcache", "0.5.7"):
     from lmcache.v1.distributed.api import MemoryResidency, MemorySegment, MemoryTags, ObjectKey
     from lmcache.v1.distributed.key_codec import encode_storage_key
     from lmcache.v1.distributed.l2_adapters.native_connector_l2_adapter import NativeConnectorL2Adapter
+
+    _require_members(NativeConnectorL2Adapter, _PRIVATE_METHODS)
 
 _POLL_SECONDS = 0.05
 _MAX_MOVED_KEYS = 1 << 16
@@ -28,12 +40,18 @@ class FencefsAdapter(NativeConnectorL2Adapter):
         self._residencies = {cache: Residency[ObjectKey](cache) for cache in self._connector.caches}
         # Held from setting a layout until the names are made.
         self._naming = threading.Lock()
-        # The keys that running requests have stored or loaded.
+        # The keys that running requests have put or loaded.
         self._moved: set[ObjectKey] = set()
-        # Keeps the notifications of stores and losses in order.
+        # Keeps the notifications of puts and losses in order.
         self._notifying = threading.Lock()
         self._last_losses: dict[ObjectKey, int] = {}
         super().__init__(self._connector, MemoryTags(MemorySegment.STORAGE, MemoryResidency.LOCAL), type_name="FencefsConnector")
+        try:
+            with _releases.needs("lmcache", "0.5.7"):
+                _require_members(self, _PRIVATE_ATTRIBUTES)
+        except ImportError:
+            self._close_connector()
+            raise
         self._closing = threading.Event()
         self._reporter = threading.Thread(target=self._report_losses, name="fencefs-losses", daemon=True)
         self._reporter.start()
@@ -56,7 +74,7 @@ class FencefsAdapter(NativeConnectorL2Adapter):
             return super().submit_load_task(keys, objects)
 
     def submit_touch(self, keys: list[ObjectKey]) -> None:
-        """LMCache also names, at the end of a request, the keys that it has just moved. That is no further use."""
+        """Touches the keys, except those that their request has just put or loaded: LMCache names these too."""
         with self._naming:
             self._connector.report_use([encode_storage_key(key) for key in keys if key not in self._moved])
             self._moved.difference_update(keys)
@@ -76,18 +94,21 @@ class FencefsAdapter(NativeConnectorL2Adapter):
     def close(self) -> None:
         self._closing.set()
         self._reporter.join()
+        self._close_connector()
+
+    def _close_connector(self) -> None:
         for residency in self._residencies.values():
             residency.close()
         super().close()
 
     def _prepare_move(self, keys: list[ObjectKey], objects: list[Any]) -> None:
         for place in _one_of_each_group(keys):
-            shapes = objects[place].get_shapes() if hasattr(objects[place], "get_shapes") else []
+            shapes, dtypes = _layout_of(objects[place])
             # A serializer hands over flat bytes. The layout of the lookup then stays.
             if any(len(shape) > 1 for shape in shapes):
-                self._connector.set_layout(encode_storage_key(keys[place]), shapes, objects[place].get_dtypes())
+                self._connector.set_layout(encode_storage_key(keys[place]), shapes, dtypes)
         if len(self._moved) > _MAX_MOVED_KEYS:
-            # Most of these belong to requests that ended before their store began.
+            # Most of these belong to requests that ended before their put began.
             self._moved.clear()
         self._moved.update(keys)
 
@@ -113,6 +134,17 @@ class FencefsAdapter(NativeConnectorL2Adapter):
                 if sizes:
                     self._last_losses = sizes
                     self._notify_keys_deleted(list(sizes), list(sizes.values()))
+
+
+def _layout_of(memory: Any) -> tuple[list[Any], list[Any]]:
+    """The shapes and data types of an LMCache memory object."""
+    if not hasattr(memory, "get_shapes"):
+        return [], []
+    try:
+        return memory.get_shapes(), memory.get_dtypes()
+    except AssertionError:
+        # An object that was made with a single shape, as those of `lmcache bench l2` are, has no list of them.
+        return [memory.get_shape()], [memory.get_dtype()]
 
 
 def _one_of_each_group(keys: list[ObjectKey]) -> Iterable[int]:
