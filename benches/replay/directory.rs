@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, utimensat};
 
-use crate::engine::{Batch, Disk};
+use crate::disk::{Batch, Disk};
 use crate::layout::{BLOCK_SIZE, File, Layout};
 
 /// The bytes of a block's KV data. A quarter of it is one block of the filesystem.

@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 use std::io::Result;
 use std::time::Duration;
 
-use crate::layout::{Call, File, Layout};
+use crate::disk::{Batch, Disk};
+use crate::layout::{Call, Layout};
 use crate::own_lru::Lru;
 
 pub const BLOCK_TOKENS: u64 = 512;
@@ -17,23 +18,6 @@ pub struct Request {
     pub blocks: Vec<u64>,
     /// Tokens in the last block.
     pub last_tokens: u64,
-}
-
-/// The calls that one thread of each rank makes in a row.
-pub struct Batch {
-    pub calls: Vec<Call>,
-    pub thread: u32,
-    /// Simulated time since the start.
-    pub at: Duration,
-}
-
-/// The disk tier.
-pub trait Disk {
-    fn has(&self, file: File) -> bool;
-    fn load(&mut self, batch: &Batch) -> Result<()>;
-    fn store(&mut self, batch: &Batch) -> Result<()>;
-    /// Marks files as used without reading them.
-    fn touch(&mut self, batch: &Batch) -> Result<()>;
 }
 
 #[derive(Debug, Clone, Copy, serde::Deserialize)]

@@ -17,6 +17,7 @@ use crate::own_lru::OwnLru;
 use crate::policy::Simulated;
 
 mod directory;
+mod disk;
 mod engine;
 mod layout;
 mod own_lru;

@@ -5,7 +5,7 @@ use std::io::Result;
 use hashbrown::DefaultHashBuilder;
 use lru::LruCache;
 
-use crate::engine::{Batch, Disk};
+use crate::disk::{Batch, Disk};
 use crate::layout::{File, Layout};
 
 /// Files up to a total size, the least recently used first out.

@@ -9,7 +9,7 @@ use fencefs::store::evict::{Opener, Order, Policy, Slot, Use, VictimVerdict};
 use hashbrown::HashMap;
 use xxhash_rust::xxh3::Xxh3DefaultBuilder;
 
-use crate::engine::{Batch, Disk};
+use crate::disk::{Batch, Disk};
 use crate::layout::{Call, File, Layout};
 
 /// The hash of a temporary name.
