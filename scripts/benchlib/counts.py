@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from benchlib.clients import seconds_together
-from benchlib.devices import Devices, daemon_of, passthrough_of
+from benchlib.devices import Devices, passthrough_of
 from benchlib.figures import record
 from benchlib.operations import create_one, get_one, put_one
 from benchlib.page import about, markdown_table
@@ -52,7 +52,7 @@ def waits(events: list[Event], operations: int) -> list[str]:
 
 
 def worse(before: dict[str, Any], now: dict[str, Any]) -> tuple[list[str], int]:
-    """As `targets.worse`, for counts."""
+    """As `figures.worse`, for counts."""
     old = before.get("ext4", {}).get("counts", {})
     totals = [(row, what, sum(old[row][what].values()), sum(by_name.values()))
               for row, counted in now["ext4"]["counts"].items() if row in old for what, by_name in counted.items()]
@@ -67,7 +67,7 @@ def count_table(counts: dict[str, dict[str, dict[str, float]]]) -> str:
 
 def run_counts(args: argparse.Namespace) -> str:
     with Devices(["ext4"], args) as [device]:
-        top, daemon = device.targets()["fencefs"], daemon_of(os.path.join(device.mnt, "store"))
+        top, daemon = os.path.join(device.fence, "default"), device.daemon()
 
         def put(prefix: str, n: int, directory: str = top, synced: bool = False) -> None:
             put_one(directory, f".{prefix}{n}", f"{prefix}{n}", VALUE, synced)

@@ -1,4 +1,4 @@
-"""Filesystems on loop images on tmpfs, each with a native directory, a fencefs mount and the peers beside it."""
+"""Filesystems on loop images on tmpfs, each with a native directory and a fencefs mount."""
 
 import functools
 import json
@@ -69,7 +69,6 @@ class Device:
         self.second = os.path.join(base, f"{kind}-second")
         with open(self.image, "wb") as image:
             image.truncate(image_bytes)
-        self.peers = {}
         self.stores = []
         for directory in (self.mnt, self.fence, self.second):
             os.mkdir(directory)
@@ -85,11 +84,6 @@ class Device:
     def mount_image(self):
         run("mount", "-o", "loop", self.image, self.mnt)
 
-    def targets(self):
-        """Where each one's files go; all as deep below the root of the machine, since a path is looked up name by name."""
-        own = {"native": self.native, "fencefs": os.path.join(self.fence, "default")}
-        return own | {name: os.path.join(mountpoint, "default") for name, mountpoint in self.peers.items()}
-
     def daemon(self) -> int:
         return daemon_of(os.path.join(self.mnt, "store"))
 
@@ -101,18 +95,9 @@ class Device:
         run(self.binary, "mount", store, mountpoint, *options)
         return os.path.join(mountpoint, "default"), daemon_of(store)
 
-    def add_peer(self, peer, fill):
-        """Mounts a peer over a directory of this device's; `fill` works on that directory before it is."""
-        source, mountpoint = (os.path.join(top, f"{self.kind}-{peer.name}") for top in (self.mnt, os.path.dirname(self.mnt)))
-        os.makedirs(os.path.join(source, "default"))
-        os.mkdir(mountpoint)
-        fill(os.path.join(source, "default"))
-        run(*peer.command, source, mountpoint)
-        self.peers[peer.name] = mountpoint
-
     def stop(self):
         """Undoes as much as was done; an error of one step does not keep the next from being tried."""
-        lazily = [*self.peers.values(), *self.stores, self.second, self.fence]
+        lazily = [*self.stores, self.second, self.fence]
         for command in (*(["umount", "-l", mounted] for mounted in lazily), ["umount", self.mnt]):
             if not os.path.ismount(command[-1]):
                 continue
@@ -161,7 +146,7 @@ class Devices:
     def __exit__(self, *_):
         for device in self.devices:
             device.stop()
-        if any(os.path.ismount(path) for d in self.devices for path in (*d.peers.values(), *d.stores, d.second, d.fence, d.mnt)):
+        if any(os.path.ismount(path) for d in self.devices for path in (*d.stores, d.second, d.fence, d.mnt)):
             print(f"bench: left behind, still mounted: {self.base}", file=sys.stderr)
         else:
             shutil.rmtree(self.base)

@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from typing import Any, NamedTuple
 
 from benchlib.devices import ROOT, run, target_directory
-from benchlib.engine_rows import Row
+from benchlib.engine_rows import LISTINGS, ON_MISSING_KEYS, Row
 from benchlib.shapes import aligned
 
 # The share of a full cache that its evictor deletes at once, as between fencefs's default watermarks.
@@ -58,7 +58,8 @@ class Engine:
 
     def load(self, operation: str, paths: list[str], *words: str) -> Took:
         backend = self.row.backend
-        flags = {"direct": backend.flags & os.O_DIRECT, "makedirs": backend.makes_directories, "fstat": backend.checks_length}
+        flags = {"direct": backend.flags & os.O_DIRECT, "makedirs": backend.makes_directories, "fstat": backend.checks_length,
+                 "fsync": self.row.syncs}
         command = [compiled("load"), operation, str(self.row.kib << 10), str(self.row.threads), *filter(flags.get, flags), *words]
         done = subprocess.run(command, input="\n".join(paths), stdout=subprocess.PIPE, text=True, check=True, timeout=LONGEST_TURN)
         return Took(*map(float, done.stdout.split()))
@@ -75,8 +76,12 @@ class Engine:
         self.stored += keys
         return self.load("put", keys + oldest, f"evict={batch}")
 
-    def get_all(self) -> Took:
-        return self.load("get", list(self.stored))
+    def use_all(self) -> Took:
+        """The row's operation on every stored key, or on as many missing ones."""
+        if self.row.operation in LISTINGS:
+            return self.load("readdir", [self.directory], f"names={len(self.stored)}")
+        suffix = ".missing" if self.row.operation in ON_MISSING_KEYS else ""
+        return self.load(self.row.operation, [path + suffix for path in self.stored], f"repeat={self.row.repeats}")
 
     def delete_all(self) -> None:
         self.load("unlink", list(self.stored))

@@ -11,16 +11,20 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import NamedTuple
 
-from benchlib import peers
 from benchlib.devices import Devices, ResidentDevice, daemon_of, run
 from benchlib.engine_clients import compiled
-from benchlib.engine_rows import COPYING, DEFAULTS, FLOOR, LIBRARY_PLAIN, MERGERFS, OPTIONS, OTHER, PLAIN, REAL, SLOW
+from benchlib.engine_rows import COPYING, DEFAULTS, FLOOR, LIBRARY_PLAIN, OPTIONS, OTHER, PEERS, PLAIN, REAL, SLOW, XFS
 from benchlib.processes import serving
 from benchlib.slow_disk import SlowDevice
 
 IMAGE_BYTES = 4 << 30
 # With the small journal that an image gets by default, puts would wait for checkpoints.
 JOURNAL = ("-J", "size=256")
+# The default of mkfs.ext4.
+BYTES_AN_INODE = 16 << 10
+# A listed name is a small value in each column: a block of data, and at most one of attributes.
+LISTING_COLUMNS = 5
+LISTED_BYTES = 8 << 10
 
 
 class Place(NamedTuple):
@@ -43,7 +47,10 @@ def disk(kind: str, args: argparse.Namespace) -> Iterator[str]:
     if kind == REAL:
         yield args.disk
     else:
-        with Devices(["ext4"], args, IMAGE_BYTES, JOURNAL, SlowDevice if kind == SLOW else ResidentDevice) as [device]:
+        files = (LISTING_COLUMNS + 1) * args.listed
+        image_bytes, inodes = max(IMAGE_BYTES, files * LISTED_BYTES), max(IMAGE_BYTES // BYTES_AN_INODE, files)
+        filesystem, device_type = "xfs" if kind == XFS else "ext4", SlowDevice if kind == SLOW else ResidentDevice
+        with Devices([filesystem], args, image_bytes, (*JOURNAL, "-N", str(inodes)), device_type) as [device]:
             yield device.mnt
 
 
@@ -67,7 +74,7 @@ def mount(column: str, on: str, quota_mib: int | None, args: argparse.Namespace,
     base = tempfile.mkdtemp(prefix="fencefs-bench-", dir=on)
     source, mountpoint = os.path.join(base, "source"), os.path.join(base, "mount")
     directory = os.path.join(mountpoint, "default")
-    binary = None if column in (PLAIN, LIBRARY_PLAIN, FLOOR, MERGERFS) else args.against if column == OTHER else args.binary
+    binary = None if column in (PLAIN, LIBRARY_PLAIN, FLOOR, *PEERS) else args.against if column == OTHER else args.binary
     undo.callback(unmount_and_delete, base, mountpoint, binary)
     os.mkdir(source)
     os.mkdir(mountpoint)
@@ -75,8 +82,8 @@ def mount(column: str, on: str, quota_mib: int | None, args: argparse.Namespace,
         options = [] if column == DEFAULTS else options_of(binary) + (["--passthrough", "off"] if column == COPYING else [])
         run(binary, "mount", source, mountpoint, *options, *(["--size", f"{quota_mib}MiB"] if quota_mib else []))
         place = Place(directory, daemon_of(source), is_fencefs=True)
-    elif column in (FLOOR, MERGERFS):
-        run(*([compiled("floor")] if column == FLOOR else ["mergerfs", "-o", peers.MERGERFS_OPTIONS]), source, mountpoint)
+    elif column in (FLOOR, *PEERS):
+        run(*([compiled("floor")] if column == FLOOR else args.peers[column].command), source, mountpoint)
         place = Place(directory, serving(mountpoint))
     else:
         place = Place(directory)

@@ -3,9 +3,9 @@
 from typing import Any
 
 from benchlib import peers
-from benchlib.engine_rows import COLUMNS, COPYING, DEFAULTS, FENCEFS, OTHER, PLAIN, ROWS, TARGETS, Row, Target
+from benchlib.engine_rows import COLUMNS, COPYING, DEFAULTS, FENCEFS, MERGERFS, OTHER, PASSTHROUGH_HP, PLAIN, ROWS, TARGETS, Row, Target
 from benchlib.page import markdown_table
-from benchlib.slow_disk import READ_US
+from benchlib.slow_disk import READ_US, SYNC_US
 
 MOST_KEYS = 480
 # Many times what 8 writers have in flight, or their temporary files would be evicted.
@@ -29,9 +29,13 @@ def cell(figure: float | None) -> str:
     return "" if figure is None else f"{figure:.2f}"
 
 
+def microseconds(figure: float) -> str:
+    return f"{figure:,.0f}" if figure >= 10 else f"{figure:.1f}"
+
+
 def progress(measured: Measured, row: Row) -> str:
     ratios = [f"{name} {figure:.2f}" for name in COLUMNS if (figure := ratio(measured, row, name))]
-    return f"{row}: ext4 {measured['rows'][str(row)][PLAIN][0]:,.0f} us, {', '.join(ratios)}"
+    return f"{row}: plain {microseconds(measured['rows'][str(row)][PLAIN][0])} us, {', '.join(ratios)}"
 
 
 def verdict(measured: Measured, target: Target) -> list[str]:
@@ -55,14 +59,14 @@ def targets(measured: Measured) -> str:
 def times(measured: Measured, table: str) -> str:
     rows = [row for row in ROWS if str(row) in measured[table]]
     columns = [name for name in COLUMNS if any(name in measured[table][str(row)] for row in rows)]
-    lines = [[str(row), f"{measured[table][str(row)][PLAIN][0]:,.0f}",
+    lines = [[str(row), microseconds(measured[table][str(row)][PLAIN][0]),
               *(cell(ratio(measured, row, name, table=table)) for name in columns)] for row in rows]
     return markdown_table(["work", "ext4, us a value", *columns], lines)
 
 
 def event_loop(measured: Measured) -> str:
     columns = (FENCEFS, COPYING, DEFAULTS)
-    lines = [[str(row), *(f"{figures[name][0]:,.0f}" if name in figures else "" for name in columns)]
+    lines = [[str(row), *(microseconds(figures[name][0]) if name in figures else "" for name in columns)]
              for row in ROWS if (figures := measured["event loop"].get(str(row)))]
     return markdown_table(["work", *columns], lines)
 
@@ -87,14 +91,22 @@ def method(measured: Measured) -> str:
 
 
 def section(measured: Measured) -> str:
+    missing = "; ".join(str(row) for row in ROWS if str(row) not in measured["rows"])
+    pending = f"\nNo figure yet: {missing}.\n" if missing else ""
+    listed = f" of {measured['listed']:,} keys" if "listed" in measured else ""
     return f"""Time as a multiple of plain ext4's on the same device; less is better. A store is full unless its row says "with room".
 
 {times(measured, "rows")}
-
+{pending}
 {method(measured)}
 - **LMCache** (`fs_native` with O_DIRECT): one directory.
 - **library**: the Python package with `direct=False`, in jobs of 128 values, against `fs_native`'s buffered calls on ext4.
-- **bare FUSE** is `floor.c`, which checks nothing. **mergerfs**: {measured["mergerfs"]} with `-o {peers.MERGERFS_OPTIONS}`.
+- **bare FUSE** is `floor.c`, which checks nothing. **passthrough_hp** is libfuse's example: {measured.get(PASSTHROUGH_HP, "not run")}.
+- **mergerfs**: {measured.get(MERGERFS, "not run")}, with `-o {peers.MERGERFS_OPTIONS}`.
+- **overwrite** puts a key that exists. **mmap** gets a value through a map, and **pread** in reads of 4 KiB.
+- **stat** and **lookup-missing** repeat their names, so the kernel's cache can answer. **create-unlink** makes and deletes an empty file.
+- **readdir** lists a directory{listed} that has just changed, and **readdir-again** one that has not. Their time is for each name.
+- Cold puts use the simulated disk too, where a sync takes {SYNC_US / 1000:g} ms. Rows that say XFS run on XFS and are compared with it.
 - The real disk is the machine's own, with {measured["real disk"]}. Its rows include a sync at the end of each round.
 - Puts begin beside {STANDING_KEYS:,} small values. Before a buffered round, a scratch file of its size is written and deleted.
 - load of the machine before: {measured["load"]:.1f}

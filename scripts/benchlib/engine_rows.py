@@ -8,7 +8,12 @@ SIZES_KIB = (128, 2048, 8192)
 OPTIONS = ("--direct-io", "native", "--defer-temp-files")
 
 # Disks.
-MEMORY, SLOW, REAL = "memory", "slow", "real"
+MEMORY, XFS, SLOW, REAL = "memory", "xfs", "slow", "real"
+
+# The operations of load.c that move no value.
+LISTINGS = ("readdir", "readdir-again")
+ON_MISSING_KEYS = ("lookup-missing", "create-unlink")
+ON_NAMES = ("stat", *ON_MISSING_KEYS, *LISTINGS)
 
 # Columns.
 PLAIN = "native"
@@ -17,9 +22,11 @@ COPYING = "without passthrough"
 DEFAULTS = "default options"
 FLOOR = "bare FUSE"
 MERGERFS = "mergerfs"
+PASSTHROUGH_HP = "passthrough_hp"
+PEERS = (MERGERFS, PASSTHROUGH_HP)
 LIBRARY_PLAIN = "library on ext4"
 OTHER = "other binary"
-COLUMNS = (FENCEFS, COPYING, DEFAULTS, OTHER, FLOOR, MERGERFS, LIBRARY_PLAIN)
+COLUMNS = (FENCEFS, COPYING, DEFAULTS, OTHER, FLOOR, *PEERS, LIBRARY_PLAIN)
 
 
 def size_name(kib: int) -> str:
@@ -36,13 +43,16 @@ class Row(NamedTuple):
     disk: str = MEMORY
     is_full: bool = True
     busy_processes: int = 0
+    syncs: bool = False
 
     def __str__(self) -> str:
+        size = "" if self.operation in ON_NAMES else f" {size_name(self.kib)}"
         parts = [
-            f"{self.backend.name} {'cold ' if self.disk == SLOW else ''}{self.operation} {size_name(self.kib)}",
+            f"{self.backend.name} {'cold ' if self.disk == SLOW else ''}{self.operation}{size}",
+            "fsync" if self.syncs else "",
             f"{self.threads} thread{'s' if self.threads > 1 else ''}",
             "" if self.is_full else "with room",
-            "real disk" if self.disk == REAL else "",
+            {REAL: "real disk", XFS: "XFS"}.get(self.disk, ""),
             f"{self.busy_processes} busy processes" if self.busy_processes else "",
         ]
         return ", ".join(filter(None, parts))
@@ -53,6 +63,11 @@ class Row(NamedTuple):
         return self.kib == SIZES_KIB[0] and self.disk == MEMORY and not self.busy_processes
 
     @property
+    def repeats(self) -> int:
+        """How often a round visits each key. One pass of calls that the kernel's cache answers is too short to time."""
+        return 100 if self.operation in ("stat", "lookup-missing") else 1
+
+    @property
     def columns(self) -> list[str]:
         if self.backend == FS_NATIVE:
             return [PLAIN, FENCEFS, LIBRARY_PLAIN]
@@ -60,7 +75,9 @@ class Row(NamedTuple):
             return [PLAIN, FENCEFS] if self.disk == REAL else [PLAIN, FENCEFS, COPYING]
         if self.busy_processes:
             return [PLAIN, FENCEFS, FLOOR]
-        return [PLAIN, FENCEFS, FLOOR, *([MERGERFS] if self.backend == SGLANG else []), *([DEFAULTS] if self.kib < 8192 else [])]
+        if self.operation != "put" or self.syncs:
+            return [PLAIN, FENCEFS, *PEERS]
+        return [PLAIN, FENCEFS, FLOOR, *(PEERS if self.backend == SGLANG else []), *([DEFAULTS] if self.kib < 8192 else [])]
 
 
 def with_room(backend: Backend, kib: int) -> Row:
@@ -107,4 +124,16 @@ TARGETS = [
     *(Target(row, 1.15) for row in (*COLD_GETS, Row(SGLANG, "get", 2048, 1, SLOW))),
     *(Target(Row(VLLM, "get", kib), 1.1) for kib in SIZES_KIB[1:]),
 ]
-ROWS = list(dict.fromkeys([*(target.row for target in TARGETS), *MANUAL]))
+# Small values, other calls, more threads and another filesystem, with SGLang's names.
+FURTHER = [
+    *(Row(SGLANG, operation, 4, 1, is_full=False) for operation in ("put", "get", *ON_NAMES)),
+    Row(SGLANG, "get", 4, 8, is_full=False),
+    Row(SGLANG, "overwrite", 128, 1, is_full=False),
+    *(Row(SGLANG, operation, 2048, 1, is_full=False) for operation in ("mmap", "pread")),
+    Row(SGLANG, "get", 128, 32, SLOW, is_full=False),
+    Row(SGLANG, "put", 128, 8, SLOW),
+    *(Row(SGLANG, "put", 128, threads, SLOW, is_full=False, syncs=True) for threads in (1, 32)),
+    Row(SGLANG, "put", 128, 8, XFS),
+    Row(SGLANG, "get", 128, 1, XFS),
+]
+ROWS = list(dict.fromkeys([*(target.row for target in TARGETS), *MANUAL, *FURTHER]))

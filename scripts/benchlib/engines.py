@@ -4,7 +4,6 @@ import argparse
 import os
 import random
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -13,12 +12,12 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from benchlib import counts, engine_mounts, engine_page
+from benchlib import counts, engine_mounts, engine_page, peers
 from benchlib.devices import drop_caches, run
 from benchlib.engine_clients import Engine, Library, Took, build_library
 from benchlib.engine_mounts import Place
 from benchlib.engine_page import FULL_MIB, MOST_KEYS, STANDING_KEYS
-from benchlib.engine_rows import FENCEFS, FLOOR, MEMORY, MERGERFS, OTHER, PLAIN, REAL, ROWS, SLOW, Row
+from benchlib.engine_rows import FENCEFS, FLOOR, LISTINGS, MEMORY, OTHER, PEERS, PLAIN, REAL, ROWS, SLOW, XFS, Row
 from benchlib.figures import read_json, record, summed_up
 from benchlib.page import about, first_line
 from benchlib.processes import event_loop_seconds, processor_seconds
@@ -32,9 +31,11 @@ FULL_SHARE = 0.96
 TABLES = ("rows", "processor", "event loop")
 
 
-def keys_a_round(row: Row, round_mib: int) -> int:
-    mib = round_mib // 2 if row.disk == SLOW else round_mib
-    most = MOST_KEYS // 4 if row.disk == SLOW and row.threads == 1 else MOST_KEYS
+def keys_a_round(row: Row, args: argparse.Namespace) -> int:
+    if row.operation in LISTINGS:
+        return max(1, int(args.listed))
+    mib = args.round_mib // 2 if row.disk == SLOW else args.round_mib
+    most = MOST_KEYS // 4 if row.disk == SLOW and (row.threads == 1 or row.syncs) else MOST_KEYS
     return max(row.threads, min(most, (mib << 10) // row.kib))
 
 
@@ -58,20 +59,20 @@ class Column:
     """One row's work in one place."""
 
     def __init__(self, row: Row, name: str, on: str, args: argparse.Namespace, undo: ExitStack) -> None:
-        self.row, self.on, self.keys = row, on, keys_a_round(row, args.round_mib)
+        self.row, self.on, self.keys = row, on, keys_a_round(row, args)
         self.evicts = row.is_full and row.operation == "put"
         self.place: Place = engine_mounts.mount(name, on, FULL_MIB if self.evicts else None, args, undo)
         directory, rng = self.place.directory, random.Random(args.seed)
         is_library = row.backend == FS_NATIVE and name != PLAIN
         self.client = Library(row, directory, rng, args, undo) if is_library else Engine(row, directory, rng)
         if row.operation == "put":
-            Engine(row._replace(kib=4), directory, rng).put(STANDING_KEYS)
+            Engine(row._replace(kib=4, syncs=False), directory, rng).put(STANDING_KEYS)
             if self.evicts:
                 self.client.put((FULL_MIB << 10) // row.kib)
         else:
             self.client.put(self.keys)
             run("sync", "-f", on)
-            if self.place.is_fencefs:
+            if self.place.is_fencefs and row.is_full:
                 self.shrink_quota(args.binary)
 
     def shrink_quota(self, binary: str) -> None:
@@ -81,19 +82,23 @@ class Column:
         run(binary, "quota", self.place.mountpoint, f"{int(used_kib / FULL_SHARE)}KiB", stdout=subprocess.DEVNULL)
 
     def prepare(self) -> None:
+        writes = self.row.operation in ("put", "overwrite")
+        if self.row.operation == "put" and not self.evicts and self.client.stored:
+            self.client.delete_all()
+        if self.row.operation == "readdir":
+            # Invalidates the listing that the kernel has cached.
+            self.client.load("create-unlink", self.client.new_keys(1))
+        if writes:
+            run("sync", "-f", self.on)
         if self.row.disk == SLOW:
             drop_caches()
-        elif self.row.operation == "put":
-            if not self.evicts and self.client.stored:
-                self.client.delete_all()
-            run("sync", "-f", self.on)
         time.sleep(PAUSE_SECONDS)
-        if self.row.operation == "put" and not self.row.backend.flags & os.O_DIRECT:
+        if writes and self.row.disk != SLOW and not self.row.backend.flags & os.O_DIRECT:
             touch_page_cache(self.on, self.keys * self.row.kib >> 10)
 
     def work(self) -> Took:
-        if self.row.operation == "get":
-            return self.client.get_all()
+        if self.row.operation != "put":
+            return self.client.use_all()
         took = self.client.put_and_evict(self.keys) if self.evicts and not self.place.is_fencefs else self.client.put(self.keys)
         if self.row.disk == REAL:
             begun = time.perf_counter()
@@ -114,7 +119,7 @@ class Column:
             took = self.work()
             server, loops = (now - earlier for now, earlier in zip(self.server_seconds(), before, strict=True))
         figures = (took.seconds, took.processor_seconds + server, loops)
-        return {table: seconds / self.keys * 1e6 for table, seconds in zip(TABLES, figures, strict=True)}
+        return {table: seconds / (self.keys * self.row.repeats) * 1e6 for table, seconds in zip(TABLES, figures, strict=True)}
 
     def count(self) -> dict[str, dict[str, float]]:
         assert self.place.server
@@ -135,9 +140,9 @@ def measure(row: Row, on: str, args: argparse.Namespace, measured: dict[str, Any
     with ExitStack() as undo:
         columns: dict[str, Column] = {}
         for name in [*row.columns, *([OTHER] if args.against else [])]:
-            if (name == MERGERFS and not shutil.which("mergerfs")) or (name == FLOOR and not columns[FENCEFS].place.has_passthrough()):
-                print(f"bench: no column for {name}: mergerfs needs its package, and bare FUSE needs passthrough", file=sys.stderr)
-            else:
+            if name == FLOOR and not columns[FENCEFS].place.has_passthrough():
+                print(f"bench: no column for {name}, which needs passthrough", file=sys.stderr)
+            elif name not in PEERS or name in args.peers:
                 columns[name] = Column(row, name, on, args, undo)
         # The first turn does not count. It changes the values' access times, which later reads leave alone.
         for column in columns.values():
@@ -152,6 +157,9 @@ def measure(row: Row, on: str, args: argparse.Namespace, measured: dict[str, Any
         for table, figures in summed_up(rounds).items():
             measured[table][str(row)] = figures
         measured["about"] = about(args, columns[FENCEFS].place.has_passthrough(), names="")
+        measured |= {name: args.peers[name].version for name in PEERS if name in columns}
+        if row.operation in LISTINGS:
+            measured["listed"] = columns[PLAIN].keys
         if row.is_counted and not args.no_counts:
             counted = {name: column.count() for name, column in columns.items() if name in engine_page.COUNTED}
             measured["counts"][str(row)] = counted
@@ -162,25 +170,26 @@ def begin(args: argparse.Namespace) -> tuple[dict[str, Any], list[Row]]:
     method = {"rounds": args.rounds, "seed": args.seed, "round_mib": args.round_mib, "options": engine_mounts.options_of(args.binary)}
     measured: dict[str, Any] = {**method} | {table: {} for table in (*TABLES, "counts")} | {
         "load": os.getloadavg()[0],
-        "mergerfs": first_line("mergerfs", "--version").replace(" version:", ""),
         "real disk": first_line("findmnt", "-no", "FSTYPE", "-T", args.disk),
     }
     if args.resume:
         measured = read_json(args.baseline).get("engines", {}).get("ext4", {})
         if any(measured.get(name) != value for name, value in method.items()):
             sys.exit(f"bench: --resume: {args.baseline} has no run with these rounds, sizes and options")
-    rows = [row for row in ROWS if (re.search(args.rows, str(row)) if args.rows else str(row) not in measured["rows"])]
+    offered = [row for row in ROWS if row.disk != XFS or XFS in args.on]
+    rows = [row for row in offered if (re.search(args.rows, str(row)) if args.rows else str(row) not in measured["rows"])]
     if args.rows and not rows:
-        sys.exit("bench: --rows matches none of these:\n" + "\n".join(map(str, ROWS)))
+        sys.exit("bench: --rows matches none of these:\n" + "\n".join(map(str, offered)))
     return measured, rows
 
 
 def run_engines(args: argparse.Namespace, save: Callable[[str], None]) -> str:
     """Calls `save` with the section after each row. A row that fails is added to `args.failed`, and the others go on."""
     measured, rows = begin(args)
+    args.peers = peers.found(args)
     if args.library is None and any(row.backend == FS_NATIVE for row in rows):
         args.library = build_library()
-    for kind in (MEMORY, REAL, SLOW):
+    for kind in (MEMORY, XFS, REAL, SLOW):
         if not any(row.disk == kind for row in rows):
             continue
         with engine_mounts.disk(kind, args) as on:

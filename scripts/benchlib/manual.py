@@ -64,20 +64,22 @@ def large_block(results: str) -> dict[str, str]:
     def found(part: str, pattern: str) -> str:
         return str(re.findall(pattern, results.partition(HEADINGS[part])[2].split("\n## ")[0])[0])
 
-    def median(label: str) -> str:
-        return found("recovery", label + r"\W+[\d.]+ / ([\d.]+)")
+    def median(part: str, label: str) -> str:
+        seconds = found(part, label + r"\W+[\d.]+ / ([\d.]+)")
+        return f"{float(seconds):.2f} s"
 
     def line(part: str, what: str, result: str) -> list[str]:
         return [what, result, found(part, r"versions: fencefs ([\w.]+)")]
 
-    keys, plain, fenced = found("clear", r"\| ([\d,]+ keys \| [\d.]+ \| [\d.]+)").split(" | ")
+    removed, filesystem = found("removal", r"method: ([\d,]+ keys of [\d,]+ bytes)"), found("removal", r"\| \| (\w+)")
+    fenced, plain = (median("removal", f"{what}, store otherwise idle, s") for what in ("acknowledged", "the same tree"))
     at_rest = int(found("memory", r"empty store \| ([\d,]+)").replace(",", "")) / 1024
     a_key, records = found("memory", r"known to the kernel: (\d+)"), found("recovery", r"([\d,]+) records")
     growth = max(map(float, re.findall(r"([\d.]+) \|$", found("growth", r"(?s)\| tenants.*"), re.MULTILINE)))
     lines = [
-        line("recovery", f"Start with {records} keys, after a clean stop", f"{median('start after a clean stop, s')} s"),
-        line("recovery", "The same after a crash", f"{median('start after an unclean stop, s')} s"),
-        line("clear", f"`remove-all` of {keys}", f"{fenced} s; `rm -rf` and a sync on ext4 take {plain} s"),
+        line("recovery", f"Start with {records} keys, after a clean stop", median("recovery", "start after a clean stop, s")),
+        line("recovery", "The same after a crash", median("recovery", "start after an unclean stop, s")),
+        line("removal", f"`remove-all` of {removed}", f"{fenced}; `rm -rf` and a sync on {filesystem} take {plain}"),
         line("memory", "The daemon's memory", f"{at_rest:.0f} MiB, plus {a_key} bytes and the name for each key"),
         line("growth", "Ten times as many keys, tenants or open files", f"at most {growth:.2f} times the processor time per operation"),
     ]

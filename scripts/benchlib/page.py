@@ -3,6 +3,7 @@
 import os
 import platform
 import subprocess
+from collections.abc import Iterable
 
 from benchlib.shapes import KEY_BYTES
 
@@ -14,16 +15,19 @@ Written by `scripts/bench`; run it again rather than editing this page. Each sec
 HEADINGS = {
     "engines": "## The engines' puts and gets\n",
     "neighbours": "## Neighbours\n",
-    "cold": "## Many clients, cold caches\n",
-    "puts": "## New keys, warm caches\n",
     "counts": "## Requests, system calls and waits\n",
     "growth": "## Ten times as many\n",
-    "values": "## Values\n",
-    "clear": "## Removal of an idle tenant\n",
     "removal": "## Removal of a tenant\n",
     "recovery": "## Recovery\n",
     "memory": "## Memory\n",
 }
+# Other names that --parts accepts.
+SUCCESSORS = {"values": "engines", "cold": "engines", "puts": "engines", "clear": "removal"}
+
+
+def parts_of(names: Iterable[str]) -> list[str]:
+    """The parts that these names select, each once."""
+    return list(dict.fromkeys(SUCCESSORS.get(name, name) for name in names))
 
 
 def first_line(*command):

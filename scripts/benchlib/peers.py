@@ -12,9 +12,9 @@ import sys
 import tempfile
 
 from benchlib.devices import run, target_directory
+from benchlib.engine_rows import PEERS
 from benchlib.page import first_line
 
-NAMES = ("passthrough_hp", "mergerfs")
 PACKAGES = ("mergerfs", "libfuse3-dev", "pkg-config", "g++", "xz-utils", "e2fsprogs", "xfsprogs")
 # Its own floor of free space would refuse an image as small as ours; its caches are off unless asked for.
 MERGERFS_OPTIONS = ("minfreespace=0,cache.files=auto-full,cache.readdir=true,cache.attr=3600,cache.entry=3600,"
@@ -37,11 +37,11 @@ def found(args):
         if os.path.exists(f"{program}.version"):
             with open(f"{program}.version", encoding="utf-8") as noted:
                 version = noted.read().strip()
-        peers["passthrough_hp"] = Peer("passthrough_hp", f"passthrough_hp of {version}", [program])
+        peers["passthrough_hp"] = Peer("passthrough_hp", version, [program])
     if shutil.which("mergerfs"):
         version = first_line("mergerfs", "--version").replace(" version:", "")
-        peers["mergerfs"] = Peer("mergerfs", f"{version} (-o {MERGERFS_OPTIONS})", ["mergerfs", "-o", MERGERFS_OPTIONS])
-    for name in NAMES:
+        peers["mergerfs"] = Peer("mergerfs", version, ["mergerfs", "-o", MERGERFS_OPTIONS])
+    for name in PEERS:
         if name not in peers:
             print(f"bench: {name} is not there, nothing is compared with it (--install-peers gets it on Debian)", file=sys.stderr)
     return peers

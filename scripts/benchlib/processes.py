@@ -4,7 +4,7 @@ import ctypes
 import os
 import time
 
-from benchlib.operations import LIBC
+LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 def processor_seconds(pid: int) -> float:

@@ -1,21 +1,16 @@
-"""What of the bench needs neither root nor a mount, on figures that are made up."""
+"""What of the bench needs neither root nor a mount, on figures that are made up and in temporary directories."""
 
-import copy
 import os
+import random
+import re
 import tempfile
 from typing import Any
 
-from benchlib import counts, engine_page, engine_rows, figures, manual, neighbours, operations, peers, plot, targets, throughput, trace, values
+from benchlib import counts, engine_page, engine_rows, figures, manual, neighbours, plot, trace
 from benchlib.clients import seconds_together
 from benchlib.devices import ROOT
-from benchlib.page import page
-
-
-def made_up(fence):
-    figures = {"native": [100, 90], "fencefs": [fence, fence], "passthrough_hp": [400, 390]}
-    return {"about": "- machine: made up", "rounds": 7, "seed": 1, "listed": 10,
-            "peers": {"passthrough_hp": "passthrough_hp of libfuse 0", "mergerfs": None},
-            "rows": {row: copy.deepcopy(figures) for row in operations.rows()}}
+from benchlib.engine_clients import Engine
+from benchlib.page import page, parts_of
 
 
 def expect(is_so, what):
@@ -23,42 +18,26 @@ def expect(is_so, what):
         raise SystemExit(f"bench: self-test: {what}")
 
 
-def test_targets():
-    at = lambda fence, row: targets.verdict(made_up(fence)["rows"], row)[1]  # noqa: E731
-    expect(at(125, "get 4 KiB") == "met; met; not compared", "native + 25 us is met at native + 25 us")
-    expect(at(126, "get 4 KiB") == "NOT MET; met; not compared", "and is not above it, though ahead of the peer")
-    expect(at(241, "get 64 KiB") == "NOT MET; NOT MET; not compared", "0.6 of the peer is not met above it")
-    expect(at(150, "mmap read 1 MiB") == "met" and at(151, "mmap read 1 MiB") == "NOT MET", "1.5 x native")
-    expect(at(100, "put 4 KiB") == "", "a row without a target has no verdict")
-    expect(set(targets.targets()) <= set(operations.rows()), "every target is a row's")
-    rows = made_up(100)["rows"]
-    one, eight = (operations.clients_row("get", count) for count in (1, 8))
-    expect(targets.verdict(rows, eight)[1] == "met", "as fast as one client")
-    rows[one]["fencefs"] = [99, 99]
-    expect(targets.verdict(rows, eight)[1] == "NOT MET", "slower than one client")
-    del rows["get 4 KiB"]["passthrough_hp"]
-    expect(targets.verdict(rows, "get 4 KiB")[1] == "met; not compared; not compared", "a peer that is not there is not beaten")
-
-
 def test_check():
-    before = {"ext4": made_up(200)}
-    lines, compared = targets.worse(before, {"ext4": made_up(249)})
-    expect(not lines and compared == len(operations.rows()), "24 % is let pass")
-    expect(len(targets.worse(before, {"ext4": made_up(251)})[0]) == compared, "25 % is not")
-    expect(targets.worse(before, {"xfs": made_up(251)}) == ([], 0), "nothing is compared with another filesystem")
+    before = {"ext4": made_up_engines(200)}
+    lines, compared = figures.worse(before, {"ext4": made_up_engines(249)})
+    expect(not lines and compared > len(engine_rows.ROWS), "24 % is let pass")
+    expect(len(figures.worse(before, {"ext4": made_up_engines(251)})[0]) == len(engine_rows.ROWS), "25 % is not, in any row")
+    expect(figures.worse(before, {"xfs": made_up_engines(251)}) == ([], 0), "nothing is compared with another filesystem")
+    del before["ext4"]["rows"]["SGLang stat, 1 thread, with room"]
+    expect(figures.worse(before, {"ext4": made_up_engines(249)}) == ([], compared - 1), "a row without a baseline is left out")
 
 
 def test_page():
-    section = values.section({"ext4": made_up(50)})
-    whole = page({"values": section, "removal": "old\n"}, "")
-    kept = page({"removal": "new\n"}, whole)
-    expect(kept == whole.replace("old", "new"), "a part that is not measured keeps its section")
-    expect("not there: mergerfs" in section and section.isascii(), "the page names a peer that is not there")
+    whole = page({"engines": engine_page.section(made_up_engines(50)), "removal": "former\n"}, "")
+    expect(page({"removal": "new\n"}, whole) == whole.replace("former", "new"), "a part that is not measured keeps its section")
+    expect("example: not run" in whole and whole.isascii(), "the page names a peer that is not there")
+    expect(parts_of(["cold", "counts", "values", "puts", "clear"]) == ["engines", "counts", "removal"], "old names select their successors")
     with tempfile.TemporaryDirectory() as scratch:
         path = os.path.join(scratch, "figures.json")
-        figures.write_json(path, "cold", {})
-        figures.write_json(path, "values", {"ext4": made_up(50)})
-        expect(figures.read_json(path) == {"cold": {}, "values": {"ext4": made_up(50)}}, "each part's figures are kept")
+        figures.write_json(path, "counts", {})
+        figures.write_json(path, "engines", {"ext4": made_up_engines(50)})
+        expect(figures.read_json(path) == {"counts": {}, "engines": {"ext4": made_up_engines(50)}}, "each part's figures are kept")
 
 
 def made_up_engines(fence: float) -> dict[str, Any]:
@@ -78,17 +57,27 @@ def test_engines() -> None:
     expect(verdicts(made_up_engines(201), "SGLang put 2 MiB, 8 threads, with") == ["NOT MET"] * 2, "neither")
     expect(verdicts(made_up_engines(100), "library put 128") == ["met", "NOT MET"], "8 requests are too many for the library")
     expect([verdicts(made_up_engines(n), "vLLM cold get")[1] for n in (149, 151)] == ["NOT MET", "met"], "twice passthrough's processor time")
-    before, now = ({"ext4": made_up_engines(n)} for n in (100, 126))
-    expect(len(targets.worse(before, now)[0]) == len(engine_rows.ROWS), "--check sees each row")
+    expect(len(set(map(str, engine_rows.ROWS))) == len(engine_rows.ROWS), "each row has a name of its own")
     partial = made_up_engines(140)
     del partial["rows"]["vLLM put 2 MiB, 8 threads"], partial["rows"]["vLLM put 128 KiB, 8 threads, with room"]
     section = engine_page.section(partial)
     expect(section.count("not measured") == 1 and not manual.is_complete(partial), "an interrupted run has a page, and leaves the manual")
+    expect("No figure yet: vLLM put 128 KiB, 8 threads, with room; vLLM put 2 MiB, 8 threads.\n" in section, "it names the missing rows")
     expect("| vLLM put 8 MiB, 8 threads | 100 | 1.40 | 3.00 |" in section, "a cell is a multiple of ext4's time")
     with tempfile.TemporaryDirectory() as scratch:
         plot.draw({str(row): made_up_engines(140)["rows"][str(row)] for row in engine_rows.MANUAL}, os.path.join(scratch, "plot.svg"))
         with open(os.path.join(scratch, "plot.svg"), encoding="ascii") as drawn:
             expect(drawn.read().count("<rect") == 1 + 2 + 2 * len(engine_rows.MANUAL), "a bar for each figure")
+
+
+def test_load() -> None:
+    for row in engine_rows.FURTHER:
+        with tempfile.TemporaryDirectory() as scratch:
+            engine = Engine(row, scratch, random.Random(1))
+            engine.put(3)
+            took = engine.put(3) if row.operation == "put" else engine.use_all()
+            left = sorted(entry.path for entry in os.scandir(scratch))
+            expect(took.seconds > 0 and left == sorted(engine.stored), f"{row} runs, and leaves its keys and nothing else")
 
 
 def test_manual() -> None:
@@ -101,6 +90,7 @@ def test_manual() -> None:
     blocks = manual.engine_blocks(measured) | manual.large_block(read("scripts/benchlib/results.md"))
     expect("| Put into memory | 2.0 | 1.4 to 2.0 | 2.0 |" in blocks["headline"], "the headline is the range over the engines")
     expect("ms) | **1.40** / 3.00 (0.10 ms) | **2.00**" in blocks["summary"], "the summary has each figure under its size")
+    expect(re.search(r"`remove-all` of [\d,]+ keys .* \| [\d.]+ s; .* take [\d.]+ s", blocks["large"]), "the removal's figures are found")
     pages = "".join(manual.filled(read(name), blocks) for name in manual.PAGES)
     expect(all(block in pages for block in blocks.values()), "the manual has a place for each block")
     expect(manual.filled(pages, blocks) == pages, "a second run replaces the first one's blocks")
@@ -112,32 +102,6 @@ def test_neighbours() -> None:
     expect(fast == (0.5, 0.5, 2, 200, 200) and not neighbours.missed_targets(fast, None), "one slow call of 200 is only the longest")
     expect(len(neighbours.missed_targets(slow, fast)) == 2, "the 99th percentile and the longest call have targets")
     expect(not neighbours.missed_targets(slow, slow), "which follow the plain directories where those are slow")
-
-
-def test_cold():
-    rows = {str(row): {"native": [70, 70], "fencefs": [100, 100], "passthrough_hp": [101, 101]} for row in targets.COLD + targets.PUTS}
-    expect(set(targets.throughput_targets()) <= set(rows), "every target of cold and puts is a row's")
-    one, eight = "cold get, 1 client", "cold get, 8 clients"
-    expect([targets.verdict(rows, row)[1] for row in (one, eight)] == ["NOT MET", "met"], "0.7 of native is 0.7, not 0.9")
-    rows[eight]["fencefs"] = [101, 101]
-    expect(targets.verdict(rows, eight)[1] == "NOT MET", "nor is less, or being as fast as the peer")
-    measured = {"about": "- machine: made up", "rounds": 7, "seed": 1, "rows": rows, "peers": dict.fromkeys(peers.NAMES),
-                "processor": {"cold get, 1 client": {"fencefs": [12.3, 12]}}}
-    section = throughput.section(measured, "", "")
-    expect("| cold get, 1 client | 14,286 | 10,000 |" in section, "a figure is operations a second")
-    expect("| cold get, 1 client | 12 |" in section, "and the daemon's time stands by itself")
-
-
-def test_puts():
-    row = "new key of 64 KiB, 1 client"
-
-    def at(fence, full):
-        return {row: {"native": [10, 10], "fencefs": [fence] * 2, targets.FULL: [full] * 2, "passthrough_hp": [200] * 2, "mergerfs": [100] * 2}}
-
-    expect(targets.verdict(at(80, 96), row)[1] == "met", "0.8 of the faster peer, and 1.2 times that when full")
-    expect(targets.verdict(at(81, 96), row)[1] == "NOT MET; met", "the faster peer counts")
-    expect(targets.verdict(at(80, 97), row)[1] == "met; NOT MET", "the full store counts")
-    expect(len(targets.worse({"ext4": {"rows": at(80, 80)}}, {"ext4": {"rows": at(80, 101)}})[0]) == 1, "and --check sees it")
 
 
 def test_counts():
@@ -169,14 +133,12 @@ def test_clients():
 
 
 def run_all():
-    test_targets()
     test_check()
     test_page()
     test_engines()
+    test_load()
     test_manual()
     test_neighbours()
-    test_cold()
-    test_puts()
     test_counts()
     test_clients()
     print("bench: self-test passed")
