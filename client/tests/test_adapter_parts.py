@@ -1,12 +1,13 @@
 """The parts that the adapters share: names, touches and the check of the engine's release."""
 
+import abc
+import importlib.metadata
 import logging
-import random
-import shutil
+import sys
 import types
 
 import pytest
-from fencefs import _namespace, _releases, _uses
+from fencefs import _namespace, _releases, _startup, _uses
 from mounts import names
 
 
@@ -29,29 +30,66 @@ def test_a_namespace_is_readable_and_logged(caplog):
         _namespace.choose("vllm", "m", {}, "tag", "mine", "old")
 
 
-def test_other_weights_at_one_path_differ_and_a_copy_does_not(tmp_path):
-    model, seeded = tmp_path / "model", random.Random(1)
-    model.mkdir()
-    (model / "config.json").write_text("{}")
-    for shard in "ab":
-        (model / f"{shard}.safetensors").write_bytes(seeded.randbytes(1 << 20))
-    seen = [_namespace.weights(str(model), None)]
-    assert _namespace.weights(str(shutil.copytree(model, tmp_path / "copy", copy_function=shutil.copyfile)), None) == seen[0]
-    with (model / "b.safetensors").open("r+b") as file:
-        file.seek(700_000)
-        file.write(seeded.randbytes(40_000))
-    seen.append(_namespace.weights(str(model), None))
-    (model / "config.json").write_text('{"rope_theta": 1}')
-    assert len({*seen, _namespace.weights(str(model), None)}) == 3
-
-
-@pytest.mark.parametrize(("version", "is_accepted"), [("0.33.9", False), ("0.9.2", False), ("0.34.0rc1", True), ("0.1.dev7", True)])
-def test_an_old_engine_is_refused_with_the_release_needed(monkeypatch, version, is_accepted):
+@pytest.mark.parametrize(("version", "message"), [
+    ("0.33.9", "needs vllm 0.34.0 or later, and 0.33.9 is installed. The"),
+    ("0.9.2", "needs vllm 0.34.0 or later, and 0.9.2 is installed. The"),
+    ("0.1.dev7", "needs vllm 0.34.0 or later, and 0.1.dev7 is installed: a name is missing. The"),
+    ("0.34.0rc1", "does not fit vllm 0.34.0rc1: a name is missing. The"),
+    ("1.2.0", "does not fit vllm 1.2.0: a name is missing. The"),
+])
+def test_an_engine_that_does_not_fit_is_refused_with_the_way_out(monkeypatch, version, message):
     monkeypatch.setattr(_releases, "installed", lambda _: version)
-    with pytest.raises(ImportError, match=f"needs vllm 0.34.0 or later, and {version} is installed") as raised:
+    with pytest.raises(ImportError, match=f"{message} tested releases are 0.34, 0.35, 0.36.* vLLM's own tier"):
         with _releases.needs("vllm", "0.34.0"):
             raise ImportError("a name is missing")
-    assert ("a name is missing" in str(raised.value)) == is_accepted
+
+
+@pytest.mark.parametrize(("package", "version", "is_untested"), [
+    ("vllm", "0.36.2+cu130", False), ("vllm", "0.99.0", True), ("vllm", "0.1.dev7", True), ("sglang", "1.0.9", False),
+    ("sglang", "0.5.23.post1", False), ("sglang", "9.1.0", True), ("lmcache", "0.5.7.post1", False), ("lmcache", "0.5.70", True),
+])
+def test_an_untested_release_is_checked_and_tried_with_one_warning(monkeypatch, caplog, package, version, is_untested):
+    checks = []
+    monkeypatch.setattr(_releases, "installed", lambda _: version)
+    monkeypatch.setenv("FENCEFS_UNTESTED_RELEASES", "")
+    for _ in range(2):
+        _releases.try_untested(package, lambda: checks.append(package))
+    assert (len(checks), [f"not with {version}" in message for message in caplog.messages]) == ((2, [True]) if is_untested else (0, []))
+
+
+def test_a_changed_interface_does_not_fit():
+    class Engine(abc.ABC):
+        @abc.abstractmethod
+        def load(self, job, urgent): ...
+
+    class Short(Engine):
+        def load(self, job): ...
+
+    class Fitting(Engine):
+        def load(self, job, urgent=False): ...
+
+    _releases.require_overrides(Fitting, Engine)
+    _releases.require(Engine, "fetch|load")
+    with pytest.raises(ImportError, match="parameters of .*load have changed"):
+        _releases.require_overrides(Short, Engine)
+    with pytest.raises(ImportError, match="new abstract method load"):
+        _releases.require_overrides(type("Empty", (Engine,), {}), Engine)
+    with pytest.raises(ImportError, match="Engine has no fetch"):
+        _releases.require(Engine, "load", "fetch")
+
+
+@pytest.mark.parametrize("engine", ["vllm", "sglang"])
+def test_the_plug_in_ends_only_an_engine_that_names_an_adapter_which_does_not_fit(monkeypatch, engine):
+    (plug_in,) = importlib.metadata.entry_points(name="fencefs", value=f"fencefs._startup:{engine}")
+    assert plug_in.load() is getattr(_startup, engine)
+    monkeypatch.setattr(_releases, "installed", lambda _: "0.3.0")
+    for name in (f"fencefs.{engine}", f"fencefs._{engine}_release"):
+        monkeypatch.delitem(sys.modules, name, raising=False)
+    monkeypatch.setattr(sys, "argv", ["serve", "model"])
+    plug_in.load()()
+    sys.argv.append(f'{{"module_path": "fencefs.{engine}"}}')
+    with pytest.raises(SystemExit, match="The tested releases are"):
+        plug_in.load()()
 
 
 def test_touches_are_bounded(monkeypatch):

@@ -6,7 +6,9 @@ test_engines.py has the engines' own classes.
 import ctypes
 import dataclasses
 import mmap
+import os
 import runpy
+import shutil
 import sys
 import types
 from types import SimpleNamespace as Record
@@ -14,9 +16,13 @@ from unittest import mock
 
 import fencefs
 import pytest
+from fencefs import _updates
 from fencefs._sglang_names import Names, Shard
-from mounts import SIZE, collect, names, wait_for
+from mounts import SIZE, collect, etcd, names, wait_for
+from weights import write_model
 
+DIGESTS_0_3_0 = {"vllm": ("29604207e4c0277c", "37ee0d3467df3653", "3aba1980259fd38b"),
+                 "sglang": ("634a1ffb9d394a53", "f11b1c9adc703110", "231a8b822e38e001")}
 Event = dataclasses.make_dataclass("Event", ["keys", "medium", "removed", "locality", "removal_expected", "req_context"])
 
 
@@ -34,29 +40,64 @@ def load(adapter, modules, **members):
     engine = types.ModuleType(adapter)
     engine.__getattr__ = lambda name: members.get(name, Record)
     with mock.patch.dict(sys.modules, dict.fromkeys(modules, engine)):
+        for name in (f"fencefs._{adapter}_release", "fencefs._sglang_weights"):
+            sys.modules.pop(name, None)
         return runpy.run_path(f"{fencefs.__path__[0]}/{adapter}.py")
 
 
 class Vllm:
     def __init__(self, mount, layout="LBHNC", vllm_config=None, **options):
-        mapper = Record(base_path="/old", rank=0, get_run_config=lambda: {"kv_cache_groups": []})
+        model = vllm_config.model_config.model if vllm_config else "org/model"
+        mapper = Record(base_path="/old", rank=0, get_run_config=lambda: {"kv_cache_groups": [], "model_name": model})
         modules = [f"vllm.v1.kv_offload.{name}" for name in ("base", "file_mapper", "async_lookup", "tiering.base")]
         adapter = load("vllm", [*modules, "vllm.distributed.kv_transfer.kv_connector.v1.offloading.metrics"], SecondaryTierManager=Base,
                        AsyncLookupManager=Base, Medium=Record(STORAGE="disk"), OffloadingEvent=Event,
                        FileMapper=Record(from_offloading_spec=lambda *_, **__: mapper))
-        config = Record(model=Record(name="org/model"), canonical_layout=False, kv_cache_layout=layout)
+        config = Record(model=Record(name=model), canonical_layout=False, kv_cache_layout=layout)
         spec = Record(config=config, blocks_per_chunk=1, kv_events_config=Record(enable_kv_cache_events=True))
         self.tier = adapter["FencefsTier"](spec, memoryview(mmap.mmap(-1, SIZE)), "fencefs", mount.tenant, **options)
         self.cache, self.close = self.tier.cache, self.tier.shutdown
 
-    def serve(self, prefix, new):
+    def serve(self, prefix, new, request_id="0"):
         """A request whose `prefix` is in the engine's memory. Returns the bytes reported as written."""
         positions = {key.encode(): number for number, key in enumerate([*prefix, *new], 1)}
-        request = Record(req_id="0", num_prompt_tokens=None, _offload_key_positions=positions, get_offload_key_position=positions.get)
+        request = Record(req_id=request_id, num_prompt_tokens=None, _offload_key_positions=positions,
+                         get_offload_key_position=positions.get)
+        self.tier.on_new_request(request)
         self.tier.submit_store(Record(job_id=0, keys=[key.encode() for key in new], chunk_ids=[0] * len(new), req_context=request))
-        self.cache.drain()
+        self.tier.cache.drain()
         self.tier.on_request_finished(request)
         return self.tier.get_finished_jobs()[0].transfer_bytes
+
+
+class VllmCore(Vllm):
+    """With the engine core around the tier. Its methods stand for vLLM's own, which the adapter wraps."""
+
+    def __init__(self, mount, model, load_format="auto", **options):
+        whole = Record(model_config=Record(model=str(model), revision=None), speculative_config=None, cache_config=None,
+                       load_config=Record(load_format=load_format), attention_config=None, parallel_config=Record(worker_extension_cls=""))
+        super().__init__(mount, vllm_config=whole, **options)
+
+    def preprocess_add_request(self): ...
+
+    def add_lora(self, lora_request): ...
+
+    def collective_rpc(self, method, timeout=None, args=(), kwargs=None): ...
+
+    def add_request(self, request):
+        return self.serve([], request.keys, request.request_id)
+
+    def put(self, key, lora=None):
+        """Whether the key was new to the disk."""
+        return self.add_request(Record(request_id=key, keys=[key], lora_request=lora and Record(lora_name="a", lora_path=str(lora)))) > 0
+
+    def update(self, model, is_emptied=True):
+        if is_emptied:
+            self.tier.drain_jobs()
+        self.collective_rpc(*(("reload_weights", None, (), {"weights_path": str(model)}) if model else ("update_weights",)))
+
+    def namespace(self):
+        return self.tier.cache.namespace
 
 
 def sglang_config(**changes):
@@ -65,10 +106,10 @@ def sglang_config(**changes):
 
 
 class Sglang:
-    def __init__(self, mount):
+    def __init__(self, mount, engine=None, **options):
         modules = [f"sglang.srt.{name}" for name in ("layers.dp_attention", "mem_cache.hicache_storage", "runtime_context")]
-        adapter = load("sglang", modules, HiCacheStorage=Base, PoolName=Record(KV="kv"))
-        self.backend = adapter["FencefsStorage"](sglang_config(extra_config={"path": mount.tenant}))
+        adapter = load("sglang", modules, HiCacheStorage=Base, PoolName=Record(KV="kv"), **engine or {})
+        self.backend = adapter["FencefsStorage"](sglang_config(extra_config={"path": mount.tenant, **options}))
         page = ctypes.create_string_buffer(SIZE)
         pool = Record(get_page_buffer_meta=lambda slots: ([ctypes.addressof(page)] * len(slots), [SIZE] * len(slots)))
         self.backend.register_mem_pool_host(pool)
@@ -77,6 +118,158 @@ class Sglang:
     def serve(self, prefix, new):
         assert all(self.backend.batch_set_v1(new, [0] * len(new), Record(prefix_keys=prefix)))
         self.cache.drain()
+
+
+class SglangScheduler(Sglang):
+    """With the weight updater around the backend. Each instance stands for a process."""
+
+    def __init__(self, mount, model, load_format="auto", lora=None, **options):
+        class Updater:
+            def flush_cache_after_weight_update(self, recv_req, success, message):
+                return success, message
+
+            def end_weight_update(self, recv_req): ...
+
+        self.updater, loras = Updater(), [Record(lora_name="a", lora_path=str(lora))] if lora else None
+        server = Record(model_path=str(model), revision=None, load_format=load_format, hicache_storage_backend="dynamic", lora_paths=loras)
+        module = {"sglang.srt.managers.scheduler_components.weight_updater": Record(SchedulerWeightUpdaterManager=Updater)}
+        with mock.patch.dict(sys.modules, module):
+            super().__init__(mount, {"get_server_args": lambda: server, "get_lora": lambda: server}, **options)
+
+    def put(self, key):
+        is_new = not self.backend.exists(key)
+        return self.backend.batch_set_v1([key], [0], Record(prefix_keys=[])) == [True] and is_new
+
+    def update(self, model, is_emptied=True):
+        source = {"model_path": str(model), "load_format": "auto"} if model else {}
+        self.updater.flush_cache_after_weight_update(Record(flush_cache=is_emptied, **source), True, "")
+
+    def namespace(self):
+        return self.backend.cache.namespace
+
+
+@pytest.fixture(params=[VllmCore, SglangScheduler])
+def start(request, mounts):
+    """Starts engines on `start.mount`."""
+    started = []
+
+    def start(model, **options):
+        started.append(request.param(start.mount, model, **options))
+        return started[-1]
+
+    start.mount = mounts()
+    yield start
+    for engine in started:
+        engine.close()
+
+
+def test_after_an_update_nothing_is_put_under_the_old_name(start, tmp_path):
+    old, new = write_model(tmp_path / "old", 1), write_model(tmp_path / "new", 2)
+    engine, replica = start(old), start(old)
+    assert engine.put("a") and not replica.put("a")
+    directory = start.mount.tenant / engine.namespace()
+    before = os.listdir(directory)
+    engine.update(new)
+    assert engine.put("a") and engine.put("b") and os.listdir(directory) == before
+    replica.update(f"{new}/")
+    assert not replica.put("b") and start(old).put("b")
+    # As after a sleep.
+    engine.update(new, is_emptied=False)
+    assert not engine.put("a")
+    write_model(new, 3)
+    engine.update(new)
+    assert engine.put("a")
+    engine.update(old)
+    assert not engine.put("a") and engine.namespace() == directory.name
+
+
+@pytest.mark.parametrize("is_from_trainer", [False, True])
+def test_unknown_weights_and_tainted_blocks_are_shared_with_nobody(start, tmp_path, is_from_trainer):
+    old, new = write_model(tmp_path / "old", 1), write_model(tmp_path / "new", 2)
+    engines = [start(old), start(old)]
+    assert [engine.put("a") for engine in engines] == [True, False]
+    for model in (new, old):
+        for engine in engines:
+            engine.update(None if is_from_trainer else model, is_emptied=is_from_trainer)
+            assert engine.put("a") and not engine.put("a")
+
+
+def test_an_engine_that_cannot_open_its_new_namespace_keeps_out_of_the_old_one(start, tmp_path, monkeypatch):
+    clock, tenant = Record(now=0), start.mount.tenant
+    monkeypatch.setattr(_updates, "time", Record(monotonic=lambda: clock.now))
+    engine = start(write_model(tmp_path / "old", 1))
+    assert engine.put("a")
+    before = sorted(tenant.rglob("*"))
+    engine.update(write_model(tmp_path / "new", 2))
+    with mock.patch("fencefs._cache._native.Cache", side_effect=OSError("the daemon is not running")):
+        assert not engine.put("b") and sorted(tenant.rglob("*")) == before
+    clock.now = 11
+    assert engine.put("a")
+
+
+def test_a_slash_or_a_load_format_keeps_the_name_and_dummy_weights_do_not(start, tmp_path, caplog):
+    model = write_model(tmp_path / "model", 1)
+    assert start(model).put("a") and not start(f"{model}/").put("a") and not start(model, load_format="fastsafetensors").put("a")
+    assert "cannot tell" not in caplog.text
+    assert start(model, load_format="dummy").put("a") and "cannot tell when the weights change: the load format dummy" in caplog.text
+
+
+def test_the_values_of_0_3_0_are_found(start, tmp_path, monkeypatch):
+    """By themselves for a hub's commit. The digests are those that version 0.3.0 gave these stand-ins."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("fencefs._releases.installed", lambda _: None)
+    monkeypatch.setitem(sys.modules, "huggingface_hub", Record(try_to_load_from_cache=lambda *_, **__: "snapshots/1234/config.json"))
+    write_model(tmp_path / "local", 1)
+    default = start("org/model").namespace()
+    hub, streamed, local = DIGESTS_0_3_0[default.partition("_")[0]]
+    assert default.endswith(hub) and start("org/model", load_format="runai_streamer").namespace() == default
+    (start.mount.tenant / default.replace(hub, streamed)).mkdir()
+    assert start("org/model", load_format="runai_streamer").namespace().endswith(streamed)
+    assert start("local", namespace="0.3.0", tag="a").namespace().endswith(local)
+    assert not start("local", tag="a").namespace().endswith(local)
+
+
+def test_a_lora_that_was_trained_again_is_a_miss(mounts, tmp_path):
+    mount, model, lora = mounts(), write_model(tmp_path / "model", 1), tmp_path / "lora"
+    for seed, is_new in [(2, True), (2, False), (3, True)]:
+        write_model(lora, seed)
+        vllm, sglang = VllmCore(mount, model), SglangScheduler(mount, model, lora=lora)
+        assert [vllm.put("a", lora), sglang.put("a")] == [is_new, is_new]
+        vllm.close(), sglang.close()
+
+
+def test_vllm_keeps_a_lora_off_the_disk_whose_files_change_after_its_load(mounts, tmp_path):
+    mount, lora = mounts(), write_model(tmp_path / "lora", 2)
+    engine = VllmCore(mount, write_model(tmp_path / "model", 1))
+    engine.add_lora(Record(lora_name="a", lora_path=str(lora)))
+    write_model(lora, 3)
+    assert not engine.put("a", lora) and list(mount.tenant.glob("*/*")) == [] and engine.put("base")
+    engine.close()
+
+
+def test_vllms_router_hears_that_an_update_has_lost_the_keys(mounts, tmp_path):
+    engine = VllmCore(mounts(), write_model(tmp_path / "old", 1), enable_kv_events=True)
+    engine.put("a", write_model(tmp_path / "lora", 3))
+    engine.update(write_model(tmp_path / "new", 2))
+    engine.put("b")
+    assert [(event.keys, event.removed) for event in engine.tier.take_events()] == [([b"a"], False), ([b"a"], True), ([b"b"], False)]
+    engine.close()
+
+
+@pytest.mark.skipif(not shutil.which("etcd"), reason="needs etcd")
+def test_sglang_reports_a_removal_that_is_under_way_as_no_failure(mounts, tmp_path, caplog):
+    """A host that is absent from the fleet keeps the removal from completing."""
+    with etcd(tmp_path / "etcd") as address:
+        mount, absent = (mounts("--coordinator", f"etcd://{address}/fleet") for _ in range(2))
+        absent.run("umount", absent.root)
+        engine = Sglang(mount)
+        engine.serve([], ["a"])
+        engine.cache.clear = lambda _, wait, clear=engine.cache.clear: clear(1)
+        assert wait_for(engine.backend.clear) and "still being deleted" in caplog.text and not engine.backend.exists("a")
+        with mount.suspended():
+            assert not engine.backend.clear() and "NOT cleared" in caplog.text
+        engine.close()
+        mount.run("umount", mount.root)
 
 
 @pytest.mark.parametrize("engine", [Vllm, Sglang])

@@ -84,7 +84,7 @@ def test_a_short_value_is_replaced_by_the_request_that_misses_it(mounts, engine)
 
 
 def test_vllm_reports_the_prefix_before_a_requests_first_transfer_and_true_bytes(mounts):
-    from tier_vllm import TransferJob, make_offload_key, numpy
+    from tier_vllm import make_offload_key, transfer_job
 
     driver = open_driver("vllm", mounts())
     tier, touched = driver.tier, record_touches(driver.cache)
@@ -93,11 +93,11 @@ def test_vllm_reports_the_prefix_before_a_requests_first_transfer_and_true_bytes
         request = driver.begin_request()
         for group in range(2):
             for number, block in enumerate(blocks, 1):
-                request.set_offload_key_position(make_offload_key(block, group), 16 * number)
+                request._offload_key_positions[make_offload_key(block, group)] = 16 * number
         return request
 
     def written(request, block):
-        tier.submit_store(TransferJob(1, [make_offload_key(block, 0)], numpy.arange(1), False, request))
+        tier.submit_store(transfer_job(1, [make_offload_key(block, 0)], False, request))
         tier.drain_jobs()
         (result,) = tier.get_finished_jobs()
         return result.transfer_bytes
@@ -112,7 +112,7 @@ def test_vllm_reports_the_prefix_before_a_requests_first_transfer_and_true_bytes
 
 
 def test_vllm_does_not_wait_for_a_stalled_drive_and_reports_it(mounts, monkeypatch):
-    from tier_vllm import TransferJob, make_offload_key, numpy
+    from tier_vllm import make_offload_key, transfer_job
 
     def is_ready():
         tier._next_stats, gauges = 0, []
@@ -128,7 +128,7 @@ def test_vllm_does_not_wait_for_a_stalled_drive_and_reports_it(mounts, monkeypat
     with mount.suspended(), monkeypatch.context() as patch:
         # As if a read had begun: the library would not end the job.
         patch.setattr(driver.cache, "completions", list)
-        tier.submit_load(TransferJob(7, [make_offload_key(KEYS[0], 0)], numpy.arange(1), True, driver.begin_request()))
+        tier.submit_load(transfer_job(7, [make_offload_key(KEYS[0], 0)], True, driver.begin_request()))
         (result,) = wait_for(tier.get_finished_jobs)
         assert (result.job_id, result.success, result.deferred_release.is_set(), is_ready()) == (7, False, False, 0)
     tier.drain_jobs()
@@ -139,18 +139,18 @@ def test_vllm_does_not_wait_for_a_stalled_drive_and_reports_it(mounts, monkeypat
 
 def test_vllm_hears_of_stores_and_evictions(mounts):
     import tiers
-    from tier_vllm import LookupResult, SecondaryTierFactory, make_offload_key
+    from tier_vllm import LookupResult, make_offload_key
 
     mount, names = mounts(), [make_offload_key(key, 0) for key in KEYS]
     config = {"type": "FencefsTier", "module_path": "fencefs.vllm", "path": str(mount.tenant)}
     driver = tiers.vllm(setup_of(mount), **config)
     driver.tier.shutdown()
-    spec = driver.tier._offloading_spec
-    spec.kv_events_config.enable_kv_cache_events = True
-    tier = driver.tier = SecondaryTierFactory.create_secondary_tier(config | {"enable_kv_events": True}, driver.pool.data, spec)
+    driver.spec.kv_events_config.enable_kv_cache_events = True
+    tier = driver.tier = driver.create(config | {"enable_kv_events": True})
     assert driver.store(KEYS, VALUES) and driver.load_prefix(KEYS) == VALUES
     (stored,) = tier.take_events()
-    assert (stored.keys, stored.removed, stored.removal_expected) == (names, False, True) and stored.req_context is not None
+    assert (stored.keys, stored.removed, stored.removal_expected) == (names, False, True)
+    assert (stored.req_id if hasattr(stored, "req_id") else stored.req_context.req_id) == "0"
     request = driver.begin_request()
     assert driver.lookup(names, request) == 4
     mount.evict_all()

@@ -84,3 +84,13 @@ def test_keys_that_are_found_and_not_loaded_are_touched_chunk_by_chunk(mounts):
     assert finish(connector, connector.submit_batch_set(["m@0@0@3"], [b"x"]))[0]
     assert touched == [["m@0@0@0", "m@0@1@0", "m@0@0@1", "m@0@1@1"]]
     connector.close()
+
+
+def test_the_names_of_0_3_0_are_todays_and_the_log_says_that_they_know_no_weights(mounts, caplog):
+    mount, names = mounts(), []
+    for options in ({}, {"namespace": "0.3.0"}, {"tag": "a"}, {"tag": "a", "namespace": "0.3.0"}):
+        connector = LayoutConnector(mount.tenant, **options)
+        connector.set_layout("model@0@0@01", [(2, 3)], ["float16"])
+        names.append((connector.caches[0].namespace, connector.name_of("model@0@0@01")))
+        connector.close()
+    assert names[0] == names[1] != names[2] == names[3] and caplog.text.count("cannot tell when the weights change") == 4

@@ -13,12 +13,13 @@ from typing import Any
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 # Engines, without what they depend on: most of that is for a GPU, and the storage classes need none of it.
-ALONE = {"torch": "2.14.1", "vllm": "0.35.0", "sglang": "1.0.1", "lmcache": "0.5.7.post1"}
+ALONE = {"torch": "2.14.1", "vllm": "0.36.0", "sglang": "1.0.1", "lmcache": "0.5.7.post1"}
 SMALL = {"numpy": "2.4.6", "safetensors": "0.8.0", "aiofiles": "25.1.0", "sortedcontainers": "2.4.0", "pyyaml": "6.0.5",
          "msgspec": "0.23.0", "psutil": "7.2.2", "sympy": "1.14.0", "jinja2": "3.1.6", "fsspec": "2026.9.0", "filelock": "4.6.1",
          "typing-extensions": "4.16.0", "packaging": "26.4"}
 NIXL = {"nixl": "1.5.1", "nixl-cu13": "1.5.1"}
 HUB = {"huggingface-hub": "2.8.0"}
+PYTEST = {"pytest": "9.2.0"}
 UV = {"uv": "0.13.15"}
 MOONCAKE = {"mooncake-transfer-engine-non-cuda": "0.3.13.post1"}
 ENVIRONMENT = os.environ.get("FENCEFS_TEST_ENVIRONMENT") or os.path.expanduser("~/.cache/fencefs-clients")

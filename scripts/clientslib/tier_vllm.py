@@ -2,8 +2,10 @@
 
 # ruff: noqa: E402 (`only` must run before the engine is imported)
 
+import dataclasses
 import itertools
 import mmap
+import threading
 import time
 import types
 from collections.abc import Callable, Mapping, Sequence
@@ -16,24 +18,43 @@ only("vllm", "vllm.v1.kv_offload", "vllm.fs_io_C", absent=("cbor2",))
 
 from vllm.v1.kv_offload import config as offloading
 from vllm.v1.kv_offload.base import LookupResult, ReqContext, make_offload_key
-from vllm.v1.kv_offload.tiering.base import TransferJob
+from vllm.v1.kv_offload.tiering import base as tiering
 from vllm.v1.kv_offload.tiering.factory import SecondaryTierFactory
 
 # The pause between two steps of the scheduler, in seconds.
 STEP = 0.0002
 
 
+def transfer_job(job_id: int, keys: Sequence[Any], is_load: bool, request: Any) -> Any:
+    """A job on the first slots of the pool."""
+    chunks = numpy.arange(len(keys))
+    if not hasattr(tiering.TransferJob, "materialize"):
+        # Up to vLLM 0.35
+        return tiering.TransferJob(job_id, list(keys), chunks, is_load, request)
+    from vllm.v1.kv_offload.tiering.manager import TieringTransferJob
+
+    slots = {"alloc_fn": lambda *_: (list(keys), chunks)} if is_load else {"chunk_ids": chunks}
+    return TieringTransferJob(job_id, request, list(keys), is_load, **slots)
+
+
 class VllmTier:
     def __init__(self, tier_config: Mapping[str, object], model: str, value_bytes: int, slots: int) -> None:
+        ranks = {"rank": 0, "data_parallel_index": 0, "data_parallel_rank_local": None, "is_parallelism_agnostic": True}
+        sizes = {field.name: 1 for field in dataclasses.fields(offloading.OffloadingParallelConfig) if field.name.endswith("_size")}
         config = offloading.OffloadingConfig(
             groups=(), worker_kv_bytes_per_block=value_bytes, enable_kv_cache_events=False, extra_config={}, engine_id="0",
             model=offloading.OffloadingModelConfig(model, "float16"), cache=offloading.OffloadingCacheConfig(16, 1),
-            parallel=offloading.OffloadingParallelConfig(0, 1, 1, 1, 1, 1, 1, 0, 1, None, True))
+            parallel=offloading.OffloadingParallelConfig(**ranks, **sizes))
         events = types.SimpleNamespace(enable_kv_cache_events=False)
-        spec = types.SimpleNamespace(config=config, blocks_per_chunk=1, kv_events_config=events)
+        self.spec = types.SimpleNamespace(config=config, blocks_per_chunk=1, kv_events_config=events)
         self.pool = numpy.frombuffer(mmap.mmap(-1, slots * value_bytes), dtype=numpy.uint8).reshape(slots, -1)
-        self.tier = SecondaryTierFactory.create_secondary_tier(dict(tier_config), self.pool.data, spec)
+        self.tier = self.create(tier_config)
         self.ids = itertools.count()
+
+    def create(self, tier_config: Mapping[str, object]) -> Any:
+        # Up to vLLM 0.35, a tier is given the memory itself.
+        primary = tiering.ParentContext(threading.Lock(), self.pool.data) if hasattr(tiering, "ParentContext") else self.pool.data
+        return SecondaryTierFactory.create_secondary_tier(dict(tier_config), primary, self.spec)
 
     def begin_request(self) -> Any:
         request = ReqContext(str(next(self.ids)))
@@ -51,10 +72,12 @@ class VllmTier:
 
     def transfer(self, submit: Callable[[Any], None], keys: Sequence[Any], request: Any, is_load: bool) -> int:
         """Runs one job on the first slots of the pool, and returns how many leading keys it moved."""
-        submit(TransferJob(next(self.ids), list(keys), numpy.arange(len(keys)), is_load, request))
+        submit(transfer_job(next(self.ids), keys, is_load, request))
         self.tier.on_schedule_end(None)
-        self.tier.drain_jobs()
-        (result,) = self.tier.get_finished_jobs()
+        # Not `drain_jobs`, which cancels the loads that have not begun.
+        while not (finished := list(self.tier.get_finished_jobs())):
+            time.sleep(STEP)
+        (result,) = finished
         moved = set(keys if result.success else result.successful_keys or ())
         return len(list(itertools.takewhile(moved.__contains__, keys)))
 

@@ -37,12 +37,17 @@ class Connector:
     """
 
     def __init__(self, path: Directories, tenants: Mapping[str, Directories] | None = None, tag: str | None = None, **options: Any) -> None:
+        if options.get("namespace") == _namespace.PREVIOUS:
+            # LMCache's names have not changed since then.
+            del options["namespace"]
         if tag is not None or options.get("namespace") is not None:
             name, description = _namespace.choose("lmcache", tag, {}, tag, options.get("namespace"), _NAMESPACE)
             options |= {"namespace": name, "description": description}
         elif "namespace" not in options:
             options["namespace"] = _NAMESPACE
             _namespace.log("lmcache", f"fencefs namespace {_NAMESPACE}: all models without a tag; a key names its model, rank and group")
+        _namespace.warn_of_unknown("lmcache", "LMCache's keys have only the model's name, and no LoRA adapter, so each adapter also "
+                                              "needs a cache_salt of its own")
         self._default = Cache(path, **options)
         self._by_salt = {salt: Cache(directories, **options) for salt, directories in (tenants or {}).items()}
         self.caches = [self._default, *self._by_salt.values()]

@@ -1,23 +1,21 @@
 """Names the directory of an engine's values after everything that is known to decide their bytes."""
 
-import contextlib
 import dataclasses
 import hashlib
 import json
 import logging
 import os
 import re
-from collections.abc import Iterable, Mapping
-from pathlib import Path
+import threading
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
-from fencefs._cache import logger
+from fencefs._cache import Directories, logger
 
-LEGACY = "0.2.0"
-"""As the option `namespace`: the names that this version of the adapters used."""
+LEGACY, PREVIOUS = "0.2.0", "0.3.0"
+"""As the option `namespace`: the names that these versions of the adapters used."""
 
-_WEIGHT_SUFFIXES = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
-_SAMPLES, _SAMPLE_BYTES = 64, 4096
+_LOOKUP_SECONDS = 10.0
 
 
 class Namespace(NamedTuple):
@@ -26,27 +24,79 @@ class Namespace(NamedTuple):
     """The text that the name is a digest of. None for a name that the operator gave."""
 
 
+class Facts(NamedTuple):
+    model: str | None
+    """For the readable part of the name."""
+    members: Mapping[str, Any]
+
+
 def choose(engine: str, model: str | None, facts: Mapping[str, Any], tag: object, given: str | None, legacy: str) -> Namespace:
     """The namespace for `facts` and the options `tag` and `namespace` (`given`). Logs what it stands for."""
     if tag is not None and not isinstance(tag, str):
         raise TypeError(f"tag must be a str, not {type(tag).__name__}")
-    if given is not None:
+    if given not in (None, PREVIOUS):
         if tag is not None:
             raise ValueError("give either tag or namespace: a tag is part of the name that namespace replaces")
         name = legacy if given == LEGACY else given
         log(engine, f"fencefs namespace {name}: set by the option namespace, so other models and layouts are not kept out of it")
         return Namespace(name, None)
+    namespace = _derive(engine, model, facts, tag)
+    log(engine, f"fencefs namespace {namespace.name}: {namespace.description}")
+    return namespace
+
+
+def _derive(engine: str, model: str | None, facts: Mapping[str, Any], tag: object) -> Namespace:
     description = describe({"engine": engine, **facts, "tag": tag})
     label = re.sub(r"[^\w.-]+", "_", model or "", flags=re.ASCII)[-48:].strip("_.")
-    name = "_".join(filter(None, (engine, label, digest(description))))
-    log(engine, f"fencefs namespace {name}: {description}")
-    return Namespace(name, description)
+    return Namespace("_".join(filter(None, (engine, label, digest(description)))), description)
+
+
+class Naming:
+    """The namespaces of one engine: at its start, and after updates of its weights. `options` are the adapter's."""
+
+    def __init__(self, engine: str, options: Mapping[str, Any], legacy: str, facts: Facts, previous: Callable[[], Facts],
+                 was_right: bool) -> None:
+        """`previous` gives the facts as version 0.3.0 saw them. If they were right, values that are stored under them stay in use."""
+        self._engine, self._tag, self._given, self._legacy = engine, options.get("tag"), options.get("namespace"), legacy
+        self.is_derived = self._given in (None, PREVIOUS)
+        self._facts = facts
+        if self._given == PREVIOUS:
+            self._facts = previous()
+            warn_of_unknown(engine, f'the names of "{PREVIOUS}" can miss a fine-tune, and know no LoRA adapter')
+        elif self._given is None and was_right:
+            old = previous()
+            name = _derive(engine, *old, self._tag).name or ""
+            if name != _derive(engine, *facts, self._tag).name and _is_on_a_drive(options.get("path", ()), name):
+                self._facts = old
+
+    def after(self, updates: str | None) -> Namespace:
+        facts = {**self._facts.members, "updates": updates}
+        return choose(self._engine, self._facts.model, facts, self._tag, self._given, self._legacy)
+
+
+def _is_on_a_drive(path: Directories, name: str) -> bool:
+    found: list[bool] = []
+    directories = [os.path.join(each, name) for each in ([path] if isinstance(path, str | os.PathLike) else path)]
+    # On a thread, since a daemon may not answer.
+    lookup = threading.Thread(target=lambda: found.append(any(map(os.path.isdir, directories))), name="fencefs-names", daemon=True)
+    lookup.start()
+    lookup.join(_LOOKUP_SECONDS)
+    return any(found)
+
+
+def warn_of_unknown(engine: str, cause: str) -> None:
+    _logger(engine).warning("fencefs cannot tell when the weights change: %s. Give the adapter a new tag whenever they do, or clear "
+                            "the tenant while no engine serves", cause)
 
 
 def log(engine: str, message: str) -> None:
+    _logger(engine).info("%s", message)
+
+
+def _logger(engine: str) -> logging.Logger:
     """vLLM and LMCache configure only their own loggers, and a message to ours would then be lost."""
     is_shown = logger.isEnabledFor(logging.INFO) and logger.hasHandlers()
-    (logger if is_shown else logging.getLogger(f"{engine}.fencefs")).info("%s", message)
+    return logger if is_shown else logging.getLogger(f"{engine}.fencefs")
 
 
 def describe(facts: Mapping[str, Any]) -> str:
@@ -62,41 +112,6 @@ def settings(source: object, names: Iterable[str]) -> dict[str, Any]:
     """Those of the named attributes, and of all data types, that `source` has set. The engines add data types with most releases."""
     values = {name: getattr(source, name, None) for name in (*names, *(name for name in dir(source) if name.endswith("dtype")))}
     return {name: value for name, value in values.items() if value and not (name.endswith("dtype") and callable(value))}
-
-
-def weights(model: object, revision: str | None) -> str | None:
-    """What tells apart the weights that a model's name has had: the hub's commit, or a digest of samples of the local files."""
-    if not isinstance(model, str):
-        return None
-    if os.path.exists(model):
-        return f"sampled {_sample(Path(model))}"
-    with contextlib.suppress(ImportError, ValueError):
-        from huggingface_hub import try_to_load_from_cache
-
-        # The engine has just fetched this file, to snapshots/COMMIT/config.json.
-        if isinstance(config := try_to_load_from_cache(model, "config.json", revision=revision), str):
-            return f"commit {Path(config).parent.name}"
-    return None
-
-
-def _sample(model: Path) -> str:
-    """Hashes the configuration, and evenly spaced pieces of the weights. Times are left out, since copies must agree."""
-    hashed = hashlib.sha256()
-    files = sorted(path for path in model.iterdir() if path.is_file()) if model.is_dir() else [model]
-    sizes = {path: path.stat().st_size for path in files if path.suffix in _WEIGHT_SUFFIXES}
-    for path in files:
-        if path.name in ("config.json", "hf_quant_config.json", "params.json"):
-            hashed.update(path.read_bytes())
-    step = max(_SAMPLE_BYTES, sum(sizes.values()) // _SAMPLES)
-    offset = 0
-    for path, size in sizes.items():
-        hashed.update(f"{size} ".encode())
-        # A trainer's files beside the weights may be closed to the engine, which then does not load them either.
-        with contextlib.suppress(PermissionError), path.open("rb", buffering=0) as file:
-            for start in range(offset, size, step):
-                hashed.update(os.pread(file.fileno(), _SAMPLE_BYTES, start))
-        offset = (offset - size) % step
-    return hashed.hexdigest()[:16]
 
 
 def _plain(value: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Turns stores and the mount's event feed into the "stored" and "removed" events that the engines send to routers."""
+"""Turns puts and the mount's event feed into the "stored" and "removed" events that the engines send to routers."""
 
 import threading
 import time
@@ -38,9 +38,17 @@ class Residency(Generic[Tag]):
         self._thread = threading.Thread(target=self._follow, name="fencefs-residency", daemon=True)
         self._thread.start()
 
-    def add(self, stored: Iterable[tuple[str, Tag]]) -> None:
+    def move_to(self, cache: Cache) -> None:
+        """Follows the same drives' cache of another namespace from now on. All announced keys count as lost."""
         with self._lock:
-            for key, tag in stored:
+            self._cache = cache
+            self._checking = set()
+            for key in list(self._announced):
+                self._drop(key)
+
+    def add(self, put: Iterable[tuple[str, Tag]]) -> None:
+        with self._lock:
+            for key, tag in put:
                 if key not in self._announced:
                     self._announced[key] = self._shorten(tag)
                     # Its eviction may have been read already.

@@ -1,16 +1,18 @@
 """What decides the bytes of SGLang's pages, and which rank has which."""
 
 import hashlib
-from collections.abc import Iterator
+import os
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple, Self
 
-from fencefs import _namespace, _releases
-from fencefs._namespace import settings, weights
+from fencefs import _namespace, _releases, _weights
+from fencefs._namespace import Facts, Naming, settings
 
 _POOL = ("layout", "page_size", "size_per_token", "layer_num", "head_num", "head_dim", "storage_format_tag")
-_SERVER = ("model_path", "revision", "weight_version", "load_format", "json_model_override_args", "quantization",
-           "quantization_param_path", "modelopt_quant", "speculative_algorithm", "speculative_draft_model_path",
-           "speculative_draft_model_revision", "speculative_draft_model_quantization")
+_DRAFT = ("speculative_algorithm", "speculative_draft_model_path", "speculative_draft_model_revision",
+          "speculative_draft_model_quantization")
+SERVER_OPTIONS = ("model_path", "revision", "weight_version", "load_format", "json_model_override_args", "quantization",
+                  "quantization_param_path", "modelopt_quant", *_DRAFT)
 
 
 class Shard(NamedTuple):
@@ -34,13 +36,41 @@ class Shard(NamedTuple):
         return cls(config.attn_cp_rank * tp_shards + tp_rank % tp_shards, config.attn_cp_size * tp_shards, is_replicated, is_replica)
 
 
+def _naming(given: dict[str, Any], loras: Mapping[str, str], weights: str | None, options: Mapping[str, Any], legacy: str) -> Naming:
+    server, name = _weights.plain_options(given["server"]), given["model_name"]
+    model, revision = given["server"].get("model_path"), server.get("revision")
+    if cause := _weights.doubt(model, revision, given["server"].get("load_format")):
+        _namespace.warn_of_unknown("sglang", cause)
+    if model and name and name.startswith(model):
+        # By default the served name begins with the path.
+        name = server["model_path"] + name.removeprefix(model)
+    if str(server.get("speculative_algorithm")).upper() == "NGRAM":
+        # It has no draft model, and leaves the pages as they are.
+        server = {option: value for option, value in server.items() if option not in _DRAFT}
+    draft = server.get("speculative_draft_model_path")
+    draft_weights = _weights.identify(draft, None) if draft != server.get("model_path") and os.path.exists(draft or "") else None
+    # A key has only a hash of its adapter's name and path, so all adapters must be in the namespace.
+    lora_weights = {lora: _weights.identify(path, None, "adapter_config.json") for lora, path in loras.items()}
+    for lora in (lora for lora, found in lora_weights.items() if found is None):
+        _namespace.warn_of_unknown("sglang", f"the files of the LoRA adapter {lora} were not found at {loras[lora]}")
+    plain = given | {"model_name": name, "server": server, "weights": weights or _weights.identify(model, revision),
+                     "draft_weights": draft_weights,
+                     # Too long for a log line with many adapters.
+                     "loras": _namespace.digest(_namespace.describe(lora_weights)) if loras else None}
+    return Naming("sglang", options, legacy, Facts(name, plain),
+                  lambda: Facts(given["model_name"], given | {"weights": _weights.identify_as_0_3_0(model, revision)}),
+                  was_right=not loras and draft_weights is None and _weights.is_commit(model, revision))
+
+
 class Names:
     """The namespace of a rank, and the names of the keys in each of its pools."""
 
-    def __init__(self, config: Any, shard: Shard, kv_pool: Any, server_args: object) -> None:
+    def __init__(self, config: Any, shard: Shard, kv_pool: Any, server_args: object, loras: Mapping[str, str] | None = None,
+                 weights: str | None = None) -> None:
+        """`loras` has the path of each LoRA adapter of the start. `weights` identifies the model's, if that is known already."""
         self._config, self._is_replica = config, shard.is_replica
         self._given = config.extra_config.get("namespace")
-        if self._given not in (None, _namespace.LEGACY) and shard.total * config.pp_size * config.dcp_size > 1:
+        if self._given not in (None, _namespace.LEGACY, _namespace.PREVIOUS) and shard.total * config.pp_size * config.dcp_size > 1:
             raise ValueError(f'these ranks have different pages, and cannot share a namespace: use a tag, or "{_namespace.LEGACY}"')
         ranks = {
             "tp": None if shard.is_replicated else (config.tp_rank, config.tp_size),
@@ -52,15 +82,17 @@ class Names:
                  "extra_backend_tag": config.extra_config.get("extra_backend_tag")}
         layout = [str(getattr(kv_pool, name, None)) for name in ("layout", "page_size", "dtype")]
         legacy = hashlib.sha256(repr((config.model_name, *ranks.values(), layout, *calls.values())).encode()).hexdigest()[:16]
-        server = settings(server_args, _SERVER)
-        facts = {"version": _releases.installed("sglang"), "model_name": config.model_name, "ranks": ranks, "shards": shard.total,
-                 "pool": settings(kv_pool, _POOL), "server": server, **calls,
-                 "weights": weights(server.get("model_path"), server.get("revision"))}
-        self.namespace = _namespace.choose("sglang", config.model_name, facts, config.extra_config.get("tag"), self._given,
-                                           f"sglang_{legacy}")
+        given = {"version": _releases.installed("sglang"), "model_name": config.model_name, "ranks": ranks, "shards": shard.total,
+                 "pool": settings(kv_pool, _POOL), "server": settings(server_args, SERVER_OPTIONS), **calls}
+        self.naming = _naming(given, loras or {}, weights, config.extra_config, f"sglang_{legacy}")
         self._suffixes: dict[str, str] = {"kv": ""}
         # Those of the pools that this rank stores.
         self._own_suffixes: dict[str, str] = {} if shard.is_replica else dict(self._suffixes)
+
+    @property
+    def namespace(self) -> _namespace.Namespace:
+        """That of the weights which the engine starts with."""
+        return self.naming.after(None)
 
     def add_pool(self, name: str, pool: Any) -> None:
         """Side pools come after the namespace is chosen, so their layout is in their keys."""
@@ -70,7 +102,7 @@ class Names:
         is_mha = any(base.__name__ == "MHATokenToKVPoolHost" for base in type(pool).__mro__)
         is_sharded = name == "mamba" or is_mha and name in ("draft", "draft_swa")
         suffix = f".{name}" + (f".{self._config.tp_rank}_{self._config.tp_size}" if is_sharded else "")
-        if self._given is None:
+        if self.naming.is_derived:
             description = _namespace.describe(settings(pool, _POOL))
             suffix += f".{_namespace.digest(description, 8)}"
             _namespace.log("sglang", f"fencefs keys that end in {suffix}: {description}")

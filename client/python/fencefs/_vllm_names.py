@@ -1,21 +1,30 @@
 """What decides the bytes of vLLM's chunks."""
 
-import inspect
 import os
+from collections.abc import Mapping
 from typing import Any
 
-from fencefs import _namespace, _releases
-from fencefs._cache import logger
-from fencefs._namespace import Namespace, settings, weights
+from fencefs import _namespace, _releases, _weights
+from fencefs._namespace import Facts, Naming, settings
 
-_MODEL = ("revision", "code_revision", "model_weights", "hf_config_path", "hf_overrides", "quantization", "quantization_config",
-          "disable_sliding_window")
+OPTIONS = {
+    "ModelConfig": ("revision", "code_revision", "model_weights", "hf_config_path", "hf_overrides", "quantization", "quantization_config",
+                    "disable_sliding_window"),
+    "LoadConfig": ("load_format",),
+    "CacheConfig": ("kv_cache_dtype_skip_layers", "sliding_window"),
+    "AttentionConfig": ("backend", "backend_per_kind"),
+    "SpeculativeConfig": ("method", "model", "revision", "quantization"),
+}
+"""By vLLM's class: the options that are in the name."""
 
 
-def namespace(mapper: Any, config: Any, chunk_bytes: int, tag: object, given: str | None) -> Namespace:
-    """`mapper` is vLLM's FileMapper, which knows the model's name, the cache's data type, the groups and the parallelism."""
+def naming(mapper: Any, config: Any, whole: Any, weights: str | None, chunk_bytes: int, options: Mapping[str, Any]) -> Naming:
+    """`mapper` is vLLM's FileMapper, which knows the model's name, the cache's data type, the groups and the parallelism.
+
+    `whole` is the VllmConfig, if it was found, and `weights` identifies those of its model.
+    """
     legacy = f"{os.path.basename(mapper.base_path)}_r{mapper.rank}"
-    facts = mapper.get_run_config() | {
+    given = mapper.get_run_config() | {
         "version": _releases.installed("vllm"),
         "rank": mapper.rank,
         "chunk_bytes": chunk_bytes,
@@ -23,30 +32,29 @@ def namespace(mapper: Any, config: Any, chunk_bytes: int, tag: object, given: st
         "layout": None if config.canonical_layout else config.kv_cache_layout,
     }
     # Too long for a log line: it names every layer.
-    facts["kv_cache_groups"] = _namespace.digest(_namespace.describe({"groups": facts["kv_cache_groups"]}))
-    if (whole := _engine_config()) is not None:
-        facts |= _model_facts(whole)
-    elif given is None and tag is None:
-        logger.warning("vLLM's configuration was not found, so only a tag keeps other revisions and quantisations of the model apart")
-    return _namespace.choose("vllm", config.model.name, facts, tag, given, legacy)
-
-
-def _model_facts(whole: Any) -> dict[str, Any]:
+    given["kv_cache_groups"] = _namespace.digest(_namespace.describe({"groups": given["kv_cache_groups"]}))
+    if whole is None:
+        _namespace.warn_of_unknown("vllm", "vLLM's configuration was not found")
+        facts = Facts(config.model.name, given)
+        return Naming("vllm", options, legacy, facts, lambda: facts, was_right=False)
     model, draft = whole.model_config, whole.speculative_config
-    return {
-        "weights": weights(model.model, model.revision),
-        "model": settings(model, _MODEL) | settings(whole.load_config, ["load_format"]),
-        "cache": settings(whole.cache_config, ["kv_cache_dtype_skip_layers", "sliding_window"]),
-        "attention": settings(whole.attention_config, ["backend", "backend_per_kind"]),
-        "draft": draft and settings(draft, ["method", "model", "revision", "quantization"]),
+    given |= {
+        "model": settings(model, OPTIONS["ModelConfig"]) | settings(whole.load_config, OPTIONS["LoadConfig"]),
+        "cache": settings(whole.cache_config, OPTIONS["CacheConfig"]),
+        "attention": settings(whole.attention_config, OPTIONS["AttentionConfig"]),
+        "draft": draft and settings(draft, OPTIONS["SpeculativeConfig"]),
     }
-
-
-def _engine_config() -> Any:
-    """The VllmConfig of the scheduler that is creating the tier. vLLM hands a tier only an excerpt, so it is taken from the callers."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        if "vllm_config" in frame.f_code.co_varnames and hasattr(config := frame.f_locals.get("vllm_config"), "model_config"):
-            return config
-        frame = frame.f_back
-    return None
+    if cause := _weights.doubt(model.model, model.revision, given["model"].get("load_format")):
+        _namespace.warn_of_unknown("vllm", cause)
+    draft_model = (given["draft"] or {}).get("model")
+    draft_weights = _weights.identify(draft_model, None) if draft_model != model.model and os.path.exists(draft_model or "") else None
+    plain = given | {
+        "weights": weights,
+        "draft_weights": draft_weights,
+        "model_name": _weights.plain_path(given.get("model_name")),
+        "model": _weights.plain_options(given["model"]),
+        "draft": draft and _weights.plain_options(given["draft"]),
+    }
+    return Naming("vllm", options, legacy, Facts(_weights.plain_path(config.model.name), plain),
+                  lambda: Facts(config.model.name, given | {"weights": _weights.identify_as_0_3_0(model.model, model.revision)}),
+                  was_right=draft_weights is None and _weights.is_commit(model.model, model.revision))

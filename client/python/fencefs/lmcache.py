@@ -8,6 +8,7 @@ import itertools
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from fencefs import _namespace, _releases
 from fencefs._cache import Directories, logger
 from fencefs._lmcache_connector import Batch, Connector, Operation
 
@@ -29,7 +30,8 @@ class FencefsConnector(Connector):
 
     def __init__(self, path: Directories, tenants: Mapping[str, Directories] | None = None, tag: str | None = None, **options: Any) -> None:
         super().__init__(path, tenants, tag, **options)
-        if tag is None and "namespace" not in options:
+        _releases.warn_if_untested("lmcache")
+        if tag is None and options.get("namespace", _namespace.PREVIOUS) == _namespace.PREVIOUS:
             logger.warning(
                 "LMCache does not tell a native plug-in the data type, so a model that is restarted in another one would load the old "
                 "values: give a tag, or use the class FencefsAdapter"

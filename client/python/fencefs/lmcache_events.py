@@ -150,3 +150,15 @@ def _layout_of(memory: Any) -> tuple[list[Any], list[Any]]:
 def _one_of_each_group(keys: list[ObjectKey]) -> Iterable[int]:
     """The place of one key of each model, rank and group."""
     return {(key.model_name, key.kv_rank, key.object_group_id): place for place, key in enumerate(keys)}.values()
+
+
+def _check_fit() -> None:
+    _releases.require_overrides(FencefsAdapter, NativeConnectorL2Adapter)
+    _releases.require(NativeConnectorL2Adapter, *(name for name in vars(FencefsAdapter) if not name.startswith("_")))
+    _releases.require_call(NativeConnectorL2Adapter, "native_client", "memory_tags", type_name=None)
+    _releases.require_call(NativeConnectorL2Adapter._notify_keys_stored, "self", "keys", "sizes")
+    _releases.require_call(NativeConnectorL2Adapter._notify_keys_deleted, "self", "keys", "sizes")
+    _releases.require(ObjectKey, "model_name", "kv_rank", "object_group_id")
+
+
+_releases.try_untested("lmcache", _check_fit)

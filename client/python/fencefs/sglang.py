@@ -6,22 +6,26 @@ from typing import Any
 
 from fencefs import _releases
 from fencefs._cache import Cache, logger
+from fencefs._namespace import Namespace
 from fencefs._residency import Residency
 from fencefs._sglang_names import Names, Shard
 from fencefs._sglang_pools import leading, page_span, pages, restorable
+from fencefs._sglang_release import (
+    HiCacheStorage,
+    HiCacheStorageConfig,
+    PoolHitPolicy,
+    PoolName,
+    PoolTransfer,
+    PoolTransferResult,
+    check_fit,
+    is_dp_attention_enabled,
+    refuse_unsupported,
+    server_args,
+    start_loras,
+)
+from fencefs._sglang_weights import watch
+from fencefs._updates import Follower
 from fencefs._uses import Uses
-
-with _releases.needs("sglang", "0.5.23"):
-    from sglang.srt.layers.dp_attention import is_dp_attention_enabled
-    from sglang.srt.mem_cache.hicache_storage import (
-        HiCacheStorage,
-        HiCacheStorageConfig,
-        PoolHitPolicy,
-        PoolName,
-        PoolTransfer,
-        PoolTransferResult,
-    )
-    from sglang.srt.runtime_context import get_server_args
 
 # The extra config also has SGLang's own settings.
 _CACHE_OPTIONS = ("depth", "bytes_in_flight", "direct", "timeout")
@@ -30,12 +34,9 @@ _REQUEST_SECONDS = 30.0
 _MAX_REQUESTS = 4096
 
 
-def _server_args() -> object:
-    try:
-        return get_server_args()
-    except ValueError:
-        # The backend is used without a server.
-        return None
+def _is_under_way(error: OSError) -> bool:
+    """Whether a clear only ran out of time, after every drive had accepted the removal. The message has one part for each drive."""
+    return isinstance(error, TimeoutError) and str(error).count("cannot clear") == str(error).count("the removal is not complete yet") > 0
 
 
 class FencefsStorage(HiCacheStorage):
@@ -51,12 +52,7 @@ class FencefsStorage(HiCacheStorage):
         self.publishes_kv_events = bool(config.extra_config.get("enable_kv_events"))
         # SGLang elects one writer of replicated pages, but every CP rank has pages of its own.
         self.requires_rank_local_backup = not shard.is_replica and not config.is_storage_writer
-        if self.publishes_kv_events and getattr(config, "kv_sharded_store", False):
-            raise ValueError("the fencefs backend cannot publish KV events for a page-sharded store")
-        if self.publishes_kv_events and not hasattr(HiCacheStorage, "take_kv_events"):
-            raise ValueError("enable_kv_events of the fencefs backend needs SGLang 1.0.1 or later")
-        if shard.is_replicated and config.attn_cp_size > 1 and not hasattr(HiCacheStorage, "requires_rank_local_backup"):
-            raise ValueError("with MLA and context parallelism, the fencefs backend needs SGLang 1.0.1 or later")
+        refuse_unsupported(config, self.publishes_kv_events, shard.is_replicated)
         self.kv_event_shard_count = shard.total
         # SGLang ignores a shard that is out of range, as that of a replica must be.
         self.kv_event_shard = shard.total if shard.is_replica else shard.number
@@ -64,10 +60,11 @@ class FencefsStorage(HiCacheStorage):
         # A tag is the BlockStored of a page, and for its loss the block's hash.
         self._residency: Residency[Any] | None = None
         self._cache: Cache | None = None
-        # By the last key of a recent store: when the prefix of its request was reported.
-        self._stored_ends: dict[str, float] = {}
+        self._follower: Follower | None = None
+        # By the last key of a recent put: when the prefix of its request was reported.
+        self._put_ends: dict[str, float] = {}
         self._has_warned_of_prefix_keys = False
-        # Loads and stores since SGLang last asked: (is_load, pages, GB/s).
+        # Loads and puts since SGLang last asked: (is_load, pages, GB/s).
         self._transfers: collections.deque[tuple[bool, int, float]] = collections.deque(maxlen=4096)
 
     @property
@@ -80,16 +77,13 @@ class FencefsStorage(HiCacheStorage):
         """Opens the cache, whose namespace depends on the pool's layout."""
         self.close()
         self.mem_pool_host = self.registered_pools[PoolName.KV] = mem_pool_host
-        self._names = Names(self._config, self._shard, mem_pool_host, _server_args())
+        server = server_args()
+        weights, updates = watch(server)
+        self._names = Names(self._config, self._shard, mem_pool_host, server, start_loras(server), weights)
         for name, pool in self.registered_pools.items():
             self._names.add_pool(name, pool)
-        extra = self._config.extra_config
-        options = {name: extra[name] for name in _CACHE_OPTIONS if name in extra}
-        announces = self.publishes_kv_events and not self._shard.is_replica
-        namespace, description = self._names.namespace
-        self._cache = Cache(extra["path"], namespace=namespace, description=description, events=announces, **options)
-        self._uses = Uses(self._cache)
-        self._residency = Residency(self._cache, lambda event: event.block_hashes[0]) if announces else None
+        self._residency = None
+        self._follower = Follower(self._names.naming, updates, self._open)
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: str) -> None:
         self.registered_pools[host_pool_name] = host_pool
@@ -98,10 +92,10 @@ class FencefsStorage(HiCacheStorage):
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
         self._report_prefix(getattr(extra_info, "prefix_keys", None) or [])
-        found = leading(self.cache.contains(keys))
+        found = leading(self._contains(keys))
         if self._residency is not None:
             self._residency.doubt(keys[found : found + 1])
-        # The request's stores will follow the last page that it has.
+        # The request's puts will follow the last page that it has.
         for key in (keys[:found] or getattr(extra_info, "prefix_keys", None) or [])[-1:]:
             self._continue_at(key, time.monotonic())
         return found
@@ -119,7 +113,7 @@ class FencefsStorage(HiCacheStorage):
         hits = {PoolName.KV: kv_pages} if kv_pages else {}
         usable = set(range(1, kv_pages + 1))
         for transfer in pool_transfers or ():
-            lengths = restorable(transfer, self.cache.contains(self._names.of(transfer.name, keys[:kv_pages])))
+            lengths = restorable(transfer, self._contains(self._names.of(transfer.name, keys[:kv_pages])))
             if lengths:
                 hits[transfer.name] = lengths[-1]
             # A pool of block groups reports its own verdict and does not limit the KV hit.
@@ -134,7 +128,7 @@ class FencefsStorage(HiCacheStorage):
         return self._move_all(transfers, extra_info, is_load=False)
 
     def exists(self, key: str) -> bool:
-        return self.cache.contains([key])[0]
+        return self._contains([key])[0]
 
     def get(self, key: str, target_location: Any = None, target_sizes: Any = None) -> Any:
         return self.batch_get([key], [target_location])[0]
@@ -155,6 +149,9 @@ class FencefsStorage(HiCacheStorage):
             # This runs on the scheduler's thread, which must not wait for the other hosts of a fleet.
             self.cache.clear(self._config.extra_config.get("timeout", 10.0), wait="host")
         except OSError as error:
+            if _is_under_way(error):
+                logger.warning("the storage backend's old pages can no longer be found, and are still being deleted: %s", error)
+                return True
             logger.error("the storage backend was NOT cleared: %s", error)
             return False
         return True
@@ -182,25 +179,45 @@ class FencefsStorage(HiCacheStorage):
 
         labels = {"medium": "DISK", "ownership": self._config.extra_config.get("backend_name", "fencefs")}
         return [
-            msgspec.structs.replace(tag, **labels) if is_stored else BlockRemoved([tag], **labels)
-            for is_stored, tag in self._residency.take()
+            msgspec.structs.replace(tag, **labels) if is_present else BlockRemoved([tag], **labels)
+            for is_present, tag in self._residency.take()
         ]
 
     def close(self) -> None:
         if self._residency is not None:
             self._residency.close()
-        if self._cache is not None:
-            self._cache.close()
+        if self._follower is not None:
+            self._follower.close()
+
+    def _open(self, namespace: Namespace) -> Cache:
+        extra = self._config.extra_config
+        options = {name: extra[name] for name in _CACHE_OPTIONS if name in extra}
+        announces = self.publishes_kv_events and not self._shard.is_replica
+        cache = Cache(extra["path"], namespace=namespace.name, description=namespace.description, events=announces, **options)
+        self._cache, self._uses = cache, Uses(cache)
+        if self._residency is not None:
+            self._residency.move_to(cache)
+        elif announces:
+            self._residency = Residency(cache, lambda event: event.block_hashes[0])
+        return cache
+
+    def _is_usable(self) -> bool:
+        """Moves to the namespace of new weights. False while that cannot be opened."""
+        return self._follower is None or self._follower.catch_up()
+
+    def _contains(self, names: list[str]) -> list[bool]:
+        return self.cache.contains(names) if self._is_usable() else [False] * len(names)
 
     def _report_prefix(self, prefix: list[str]) -> None:
-        self._uses.report(self._names.of_pages(prefix))
+        if self._is_usable():
+            self._uses.report(self._names.of_pages(prefix))
         # Only the touches are submitted jobs.
         self.cache.completions()
 
-    def _report_prefix_of_store(self, prefix: list[str] | None, last_key: str) -> None:
-        """SGLang looks up no short continuation, so a store may be the only sign that its prefix was used.
+    def _report_prefix_of_put(self, prefix: list[str] | None, last_key: str) -> None:
+        """SGLang looks up no short continuation, so a put may be the only sign that its prefix was used.
 
-        It may also continue the lookup or store before it, for the same request. SGLang does not say, so time decides.
+        It may also continue the lookup or put before it, for the same request. SGLang does not say, so time decides.
         """
         if prefix is None:
             if not self._has_warned_of_prefix_keys:
@@ -208,17 +225,17 @@ class FencefsStorage(HiCacheStorage):
                 logger.warning('without "hicache_storage_pass_prefix_keys": true, prefixes that SGLang has in memory are evicted as unused')
             return
         now = time.monotonic()
-        reported = self._stored_ends.pop(prefix[-1], None) if prefix else now
+        reported = self._put_ends.pop(prefix[-1], None) if prefix else now
         if reported is None or now - reported > _REQUEST_SECONDS:
             self._report_prefix(prefix)
             reported = now
         self._continue_at(last_key, reported)
 
     def _continue_at(self, key: str, reported: float) -> None:
-        if len(self._stored_ends) >= _MAX_REQUESTS:
+        if len(self._put_ends) >= _MAX_REQUESTS:
             # The running requests then report their prefixes once more.
-            self._stored_ends.clear()
-        self._stored_ends[key] = reported
+            self._put_ends.clear()
+        self._put_ends[key] = reported
 
     def _move_all(self, transfers: list[PoolTransfer], extra_info: Any, is_load: bool) -> dict[str, list[bool]]:
         results: dict[str, list[bool]] = {}
@@ -235,7 +252,7 @@ class FencefsStorage(HiCacheStorage):
             logger.error("the host indices of pool %s do not match its %d keys", pool_name, len(keys))
             return [False] * len(keys)
         if not is_load and pool_name == PoolName.KV:
-            self._report_prefix_of_store(getattr(extra_info, "prefix_keys", None), keys[-1])
+            self._report_prefix_of_put(getattr(extra_info, "prefix_keys", None), keys[-1])
         values = pages(pool, indices, len(keys))
         if values is None:
             moved = self._copy(pool, names, [int(index) for index in indices[:: page_span(pool)]], is_load)
@@ -258,6 +275,8 @@ class FencefsStorage(HiCacheStorage):
         return [tensor is not None for tensor in tensors]
 
     def _transfer(self, names: list[str], values: list[Any], is_load: bool) -> list[bool]:
+        if not self._is_usable():
+            return [False] * len(names)
         start = time.monotonic()
         moved = (self.cache.get if is_load else self.cache.put)(names, values)
         # A page that was there already moves no bytes, and does not count.
@@ -265,3 +284,6 @@ class FencefsStorage(HiCacheStorage):
             page_bytes = sum(piece.nbytes for piece in values[0]) if isinstance(values[0], list) else values[0].nbytes
             self._transfers.append((is_load, moved.bytes // page_bytes, moved.bytes / 1e9 / (time.monotonic() - start)))
         return moved
+
+
+_releases.try_untested("sglang", lambda: check_fit(FencefsStorage))

@@ -2,48 +2,59 @@
 
 import dataclasses
 import itertools
-import math
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from fencefs import _releases, _vllm_names
 from fencefs._cache import Cache, Directories, logger
 from fencefs._job import Completion, Job
+from fencefs._namespace import Namespace
 from fencefs._residency import Residency
+from fencefs._updates import Follower
 from fencefs._uses import Uses
-
-with _releases.needs("vllm", "0.34.0"):
-    from vllm.distributed.kv_transfer.kv_connector.v1.offloading.metrics import OffloadingConnectorStats
-    from vllm.v1.kv_offload.base import Locality, LookupResult, Medium, OffloadingEvent, OffloadingGaugeMetadata, ReqContext
-    from vllm.v1.kv_offload.file_mapper import FileMapper
-    from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, TransferJob
-
-    try:
-        from vllm.v1.kv_offload.async_lookup import AsyncLookupManager
-        from vllm.v1.kv_offload.tiering.base import SecondaryTierRequestContext as RequestPreferences
-    except ImportError:
-        # vLLM 0.34
-        from vllm.v1.kv_offload.base import RequestOffloadingContext as RequestPreferences
-        from vllm.v1.kv_offload.tiering.async_lookup import AsyncLookupManager
+from fencefs._vllm_release import (
+    AsyncLookupManager,
+    FileMapper,
+    JobResult,
+    Locality,
+    LookupResult,
+    Medium,
+    OffloadingConnectorStats,
+    OffloadingEvent,
+    OffloadingGaugeMetadata,
+    ReqContext,
+    RequestPreferences,
+    SecondaryTierManager,
+    TransferJob,
+    access_mode_argument,
+    check_fit,
+    event_origin,
+    keys_before,
+    materialize,
+    primary_memory,
+)
+from fencefs._vllm_weights import EngineWeights
 
 _DRIVE_READY = "vllm:kv_offload_fencefs_drive_ready"
 _SECONDS_BETWEEN_STATS = 1.0
 
 
-def _names(keys: Iterable[bytes]) -> list[str]:
-    """vLLM's key is a block's hash followed by the number of its group."""
-    return [key.hex() for key in keys]
+def _names(keys: Iterable[bytes], suffix: str) -> list[str]:
+    """vLLM's key is a block's hash followed by the number of its group. The suffix, if any, begins with a dot."""
+    return [key.hex() + suffix for key in keys]
 
 
 class _Lookups(AsyncLookupManager):
-    def __init__(self, cache: Cache, tier_type: str) -> None:
-        self._cache = cache
+    """Its keys are names."""
+
+    def __init__(self, contains: Callable[[list[str]], list[bool]], tier_type: str) -> None:
+        self._contains = contains
         super().__init__(tier_type=tier_type)
 
-    def batch_lookup(self, keys: list[bytes], req_context: ReqContext) -> list[bool]:
-        return self._cache.contains(_names(keys))
+    def batch_lookup(self, keys: list[str], req_context: ReqContext) -> list[bool]:
+        return self._contains(keys)
 
 
 @dataclasses.dataclass
@@ -51,6 +62,7 @@ class _Transfer:
     job: TransferJob
     io: Job
     keys: list[bytes]
+    names: list[str]
     is_load: bool
     started: float = dataclasses.field(default_factory=time.monotonic)
     release: threading.Event | None = None
@@ -65,9 +77,9 @@ class FencefsTier(SecondaryTierManager):
     def __init__(
         self,
         offloading_spec: Any,
-        primary_kv_view: memoryview,
-        tier_type: str,
-        path: Directories,
+        primary_kv_view: memoryview | None = None,
+        tier_type: str = "FencefsTier",
+        path: Directories | None = None,
         backpressure_detector: Any = None,
         access_mode: Any = "readwrite",
         enable_kv_events: bool = False,
@@ -75,44 +87,55 @@ class FencefsTier(SecondaryTierManager):
         tag: str | None = None,
         namespace: str | None = None,
         timeout: float = 10.0,
+        parent_ctx: Any = None,
         **options: Any,
     ) -> None:
-        # vLLM 0.34 has no access modes, and refuses the argument.
-        mode = {} if access_mode == "readwrite" else {"access_mode": access_mode}
-        super().__init__(offloading_spec, primary_kv_view, tier_type, backpressure_detector, **mode)
+        if path is None:
+            raise TypeError('the fencefs tier needs "path": a tenant\'s directory, or a list of them')
+        primary, mode = primary_kv_view if parent_ctx is None else parent_ctx, access_mode_argument(access_mode)
+        super().__init__(offloading_spec, primary, tier_type, backpressure_detector, **mode)
         self.locality = None if locality is None else Locality(locality)
         if enable_kv_events and not offloading_spec.kv_events_config.enable_kv_cache_events:
             logger.warning("the tier's enable_kv_events has no effect, because vLLM's KV cache events are off")
             enable_kv_events = False
         mapper = FileMapper.from_offloading_spec("", offloading_spec, offloading_spec.blocks_per_chunk, parallel_agnostic=True)
-        name, description = _vllm_names.namespace(mapper, offloading_spec.config, self.block_size_bytes, tag, namespace)
-        self.cache = Cache(path, namespace=name, description=description, events=enable_kv_events, timeout=timeout, **options)
-        self._timeout = float(timeout)
-        self._memory = primary_kv_view.cast("B")
-        self._lookups = _Lookups(self.cache, tier_type)
-        self._uses = Uses(self.cache) if not mode or self.access_mode.can_write else None
+        self._weights = weights = EngineWeights(has_lora_suffixes=namespace is None)
+        naming = _vllm_names.naming(mapper, offloading_spec.config, weights.config, weights.identity, self.block_size_bytes,
+                                    {"path": path, "tag": tag, "namespace": namespace})
+        self._path, self._cache_options = path, {"events": enable_kv_events, "timeout": timeout, **options}
+        self._can_write = not mode or self.access_mode.can_write
         # The running requests whose prefix has been reported.
         self._reported: set[str] = set()
         # A tag is a key's name.
-        self._residency: Residency[str] | None = Residency(self.cache) if enable_kv_events else None
+        self._residency: Residency[str] | None = None
         # The request of each stored event that has not been taken, in order.
-        self._store_contexts: list[ReqContext] = []
+        self._put_requests: list[ReqContext] = []
         # By the cache's id, oldest first.
         self._transfers: dict[int, _Transfer] = {}
         self._finished: list[JobResult] = []
         self._next_stats = 0.0
+        self._follower = Follower(naming, weights.updates, self._open)
+        self._timeout = float(timeout)
+        self._memory = primary_memory(primary).cast("B")
+        self._lookups = _Lookups(lambda names: self.cache.contains(names), tier_type)
 
     def lookup(self, key: bytes, req_context: ReqContext) -> LookupResult:
-        found = self._lookups.lookup(key, req_context)
+        if (suffix := self._suffix(req_context)) is None:
+            return LookupResult.MISS
+        found = self._lookups.lookup(key.hex() + suffix, req_context)
         if found is None:
             return LookupResult.RETRY
         return LookupResult.HIT if found else LookupResult.MISS
 
     def submit_store(self, job_metadata: TransferJob) -> None:
+        self._weights.set_has_blocks(True)
         self._submit(job_metadata, is_load=False)
 
     def submit_load(self, job_metadata: TransferJob) -> None:
-        self._submit(job_metadata, is_load=True)
+        if materialize(job_metadata):
+            self._submit(job_metadata, is_load=True)
+        else:
+            self._skip(job_metadata, success=True)
 
     def get_finished_jobs(self) -> list[JobResult]:
         self._collect(self.cache.completions())
@@ -123,34 +146,40 @@ class FencefsTier(SecondaryTierManager):
     def take_events(self) -> list[OffloadingEvent]:
         if self._residency is None:
             return []
-        contexts, self._store_contexts = iter(self._store_contexts), []
-        events: list[OffloadingEvent] = []
-        for is_stored, name in self._residency.take():
-            context = next(contexts) if is_stored else None
-            if not events or events[-1].removed == is_stored or events[-1].req_context is not context:
-                # Without removal_expected, vLLM forgets which blocks a chunk has when it leaves the primary tier.
-                events.append(
-                    OffloadingEvent([], self.medium, not is_stored, self.locality, removal_expected=is_stored, req_context=context)
-                )
-            events[-1].keys.append(bytes.fromhex(name))
-        return events
+        contexts, self._put_requests = iter(self._put_requests), []
+        runs: list[tuple[ReqContext | None, list[bytes]]] = []
+        for is_present, name in self._residency.take():
+            request = next(contexts) if is_present else None
+            if not runs or runs[-1][0] is not request:
+                runs.append((request, []))
+            runs[-1][1].append(bytes.fromhex(name.partition(".")[0]))
+        # Without removal_expected, vLLM forgets which blocks a chunk has when it leaves the primary tier.
+        return [
+            OffloadingEvent(keys, self.medium, request is None, self.locality, removal_expected=request is not None,
+                            **event_origin(request, keys))
+            for request, keys in runs
+        ]
 
     def has_pending_work(self) -> bool:
         """Keeps a running engine stepping until the events are out. An idle one does not ask before its next request."""
         return self._residency is not None and self._residency.pending() > 0
 
     def drain_jobs(self) -> None:
-        # Not `cache.drain()`, which would also wait for touches and for the lookups of the residency thread.
-        self._collect([transfer.io.wait() for transfer in self._transfers.values()])
+        """vLLM calls this when it empties its memory tiers."""
+        self._wait_for_transfers()
+        self._weights.set_has_blocks(False)
 
     def on_schedule_end(self, context: Any) -> None:
         self._lookups.flush()
 
     def on_new_request(self, req_context: ReqContext) -> Any:
+        self._weights.begin(req_context.req_id)
         return RequestPreferences()
 
     def on_request_finished(self, req_context: ReqContext) -> None:
-        self._report_prefix(req_context, (req_context.num_prompt_tokens or math.inf) + 1)
+        if (suffix := self._suffix(req_context)) is not None:
+            self._report_prefix(req_context, suffix, req_context.num_prompt_tokens + 1 if req_context.num_prompt_tokens else None)
+        self._weights.end(req_context.req_id)
         self._reported.discard(req_context.req_id)
         self._lookups.cleanup(req_context.req_id)
 
@@ -171,24 +200,47 @@ class FencefsTier(SecondaryTierManager):
         self._lookups.shutdown()
         if self._residency is not None:
             self._residency.close()
-        self.cache.close()
+        self._follower.close()
         # vLLM cannot unmap its pool while a view of it exists.
         self._memory.release()
 
-    def _submit(self, job: TransferJob, is_load: bool) -> None:
-        keys, size = list(job.keys), self.block_size_bytes
-        self._report_prefix(job.req_context, min((job.req_context.get_offload_key_position(key) or 0 for key in keys), default=0))
-        chunks = [self._memory[chunk * size : (chunk + 1) * size] for chunk in map(int, job.chunk_ids)]
-        io = (self.cache.submit_get if is_load else self.cache.submit_put)(_names(keys), chunks)
-        self._transfers[io] = _Transfer(job, io, keys, is_load)
+    def _open(self, namespace: Namespace) -> Cache:
+        cache = Cache(self._path, namespace=namespace.name, description=namespace.description, **self._cache_options)
+        self._wait_for_transfers()
+        self.cache, self._uses = cache, Uses(cache)
+        if self._residency is not None:
+            self._residency.move_to(cache)
+        elif self._cache_options["events"]:
+            self._residency = Residency(cache)
+        return cache
 
-    def _report_prefix(self, request: ReqContext, end: float) -> None:
+    def _suffix(self, request: ReqContext) -> str | None:
+        """What follows the request's keys in their names. None if it must not use the disk."""
+        return self._weights.suffix(request.req_id) if self._follower.catch_up() else None
+
+    def _submit(self, job: TransferJob, is_load: bool) -> None:
+        keys, size, request = list(job.keys), self.block_size_bytes, job.req_context
+        # A load has no keys if the primary tier has got them all in the meantime.
+        if (suffix := self._suffix(request)) is None or not keys:
+            self._skip(job, success=not (is_load and keys))
+            return
+        self._report_prefix(request, suffix, min(request.get_offload_key_position(key) or 0 for key in keys))
+        names, chunks = _names(keys, suffix), [self._memory[chunk * size : (chunk + 1) * size] for chunk in map(int, job.chunk_ids)]
+        io = (self.cache.submit_get if is_load else self.cache.submit_put)(names, chunks)
+        self._transfers[io] = _Transfer(job, io, keys, names, is_load)
+
+    def _skip(self, job: TransferJob, success: bool) -> None:
+        self._finished.append(JobResult(job_id=job.job_id, success=success, transfer_bytes=0))
+
+    def _report_prefix(self, request: ReqContext, suffix: str, end: int | None) -> None:
         """Once a request: the chunks that end before token `end`, where its first transfer begins, came from vLLM's memory."""
-        if self._uses is not None and request.req_id not in self._reported:
+        if self._can_write and request.req_id not in self._reported:
             self._reported.add(request.req_id)
-            # No call lists a request's keys. vLLM's own KVCR tier reads this member too.
-            positions = getattr(request, "_offload_key_positions", {})
-            self._uses.report(_names(sorted((key for key, position in positions.items() if position < end), key=positions.__getitem__)))
+            self._uses.report(_names(keys_before(request, end), suffix))
+
+    def _wait_for_transfers(self) -> None:
+        # Not `cache.drain()`, which would also wait for touches and for the lookups of the residency thread.
+        self._collect([transfer.io.wait() for transfer in self._transfers.values()])
 
     def _collect(self, completions: list[Completion]) -> None:
         for done in completions:
@@ -208,22 +260,23 @@ class FencefsTier(SecondaryTierManager):
         if loads and any(drive["state"] == "stalled" for drive in self.cache.stats()["drives"]):
             for load in loads:
                 load.release = threading.Event()
-                self._lookups.mark_miss(load.keys)
+                self._lookups.mark_miss(load.names)
                 self._finished.append(JobResult(load.job.job_id, success=False, transfer_bytes=0, deferred_release=load.release))
 
     def _finish(self, transfer: _Transfer, done: Completion) -> JobResult:
         moved = list(itertools.compress(transfer.keys, done.results))
         if transfer.is_load:
-            missed = [key for key, is_loaded in zip(transfer.keys, done.results, strict=True) if not is_loaded]
+            missed = [name for name, is_loaded in zip(transfer.names, done.results, strict=True) if not is_loaded]
             # Otherwise the scheduler would try the same load for ever.
             self._lookups.mark_miss(missed)
             if self._residency is not None:
-                self._residency.doubt(_names(missed))
+                self._residency.doubt(missed)
         else:
-            self._lookups.mark_present(moved)
+            names = list(itertools.compress(transfer.names, done.results))
+            self._lookups.mark_present(names)
             if self._residency is not None:
-                self._residency.add((name, name) for name in _names(moved))
-                self._store_contexts += [transfer.job.req_context] * len(moved)
+                self._residency.add((name, name) for name in names)
+                self._put_requests += [transfer.job.req_context] * len(moved)
         success = all(done.results)
         return JobResult(
             job_id=transfer.job.job_id,
@@ -232,3 +285,6 @@ class FencefsTier(SecondaryTierManager):
             transfer_time=done.seconds,
             transfer_bytes=done.results.bytes,
         )
+
+
+_releases.try_untested("vllm", lambda: check_fit(FencefsTier, _Lookups))

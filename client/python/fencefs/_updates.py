@@ -1,0 +1,80 @@
+"""Follows the updates of an engine's weights in place, so that each set of weights has a namespace of its own."""
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable
+
+from fencefs import _namespace, _weights
+from fencefs._cache import Cache, logger
+
+_RETRY_SECONDS = 10.0
+
+
+class Updates:
+    """What has happened to the weights since the engine's start. `launch` is unique to that start, and equal in all its ranks."""
+
+    def __init__(self, launch: str, model: object, weights: str | None) -> None:
+        self.mark: str | None = None
+        """Joins the namespace's description. Equal in engines that have loaded the same files in the same order."""
+        self._launch, self._count = launch, 0
+        self._first = self._last = (_weights.plain_path(model), weights)
+
+    def record(self, model: str | None, revision: str | None, load_format: object, is_memory_empty: bool) -> None:
+        """The engine has loaded the files of `model`, or with None anything else. Blocks that it has kept will taint new ones."""
+        weights = None
+        with contextlib.suppress(OSError):
+            if model is not None and _weights.doubt(model, revision, load_format) is None:
+                weights = _weights.identify(model, revision)
+        loaded = (_weights.plain_path(model), weights)
+        if weights is not None and loaded == self._last:
+            return
+        self._last = loaded
+        self._count += 1
+        if weights is None or not is_memory_empty:
+            self.mark = f"update {self._count} of launch {self._launch}"
+        elif loaded == self._first:
+            self.mark = None
+        else:
+            # The files may have only some tensors, and the engine keeps its configuration. So what came before counts too.
+            self.mark = f"{loaded[0]} {weights}" + (f" after {_namespace.digest(self.mark)}" if self.mark else "")
+
+
+class Follower:
+    """Moves an adapter to the namespace of the engine's current weights. `open_cache` makes the adapter use a new cache."""
+
+    def __init__(self, naming: _namespace.Naming, updates: Updates | None, open_cache: Callable[[_namespace.Namespace], Cache]) -> None:
+        self._naming, self._open_cache = naming, open_cache
+        self._updates = updates if naming.is_derived else None
+        self._mark = None if self._updates is None else self._updates.mark
+        # The current cache, and the one before it, which other threads may still be using.
+        self._caches = [open_cache(naming.after(self._mark))]
+        self._lock = threading.Lock()
+        self._next_try = 0.0
+
+    def catch_up(self) -> bool:
+        """Call it before each use of the cache. False means that the cache is still that of other weights, and must not be used."""
+        if self._updates is None or self._updates.mark == self._mark:
+            return True
+        with self._lock:
+            mark = self._updates.mark
+            if mark != self._mark and time.monotonic() >= self._next_try:
+                self._move(mark)
+            return mark == self._mark
+
+    def close(self) -> None:
+        self._updates = None
+        for cache in self._caches:
+            cache.close()
+
+    def _move(self, mark: str | None) -> None:
+        try:
+            self._caches.append(self._open_cache(self._naming.after(mark)))
+        except OSError as error:
+            self._next_try = time.monotonic() + _RETRY_SECONDS
+            logger.warning("the disk tier is off until it can be opened for the new weights: %s", error)
+            return
+        self._mark = mark
+        if len(self._caches) > 2:
+            # On a thread, since a close waits for a stalled drive.
+            threading.Thread(target=self._caches.pop(0).close, name="fencefs-close", daemon=True).start()

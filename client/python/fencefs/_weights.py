@@ -1,0 +1,165 @@
+"""Tells weights apart: by their commit on the hub, or by samples of their files."""
+
+import collections
+import contextlib
+import hashlib
+import json
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+_CONFIGS_0_3_0 = ("config.json", "hf_quant_config.json", "params.json")
+_CONFIGS = (*_CONFIGS_0_3_0, "adapter_config.json", "quantize_config.json", "model.safetensors.index.json")
+_SUFFIXES = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
+_PIECE_BYTES = 512
+# Tensors whose names differ only in numbers are of one kind. A rare kind gets many pieces, since it may be several matrices in one.
+_PIECES_PER_KIND, _MOST_PIECES_PER_TENSOR = 1024, 128
+_PIECES_WITHOUT_HEADER = 1024
+# The limit of the safetensors format.
+_MOST_HEADER_BYTES = 100_000_000
+_NO_DIGITS = str.maketrans("", "", "0123456789")
+_FORMATS_OF_FILES = ("auto", "hf", "safetensors", "pt", "npcache", "layered", "fastsafetensors", "instanttensor", "runai_streamer",
+                     "runai_streamer_sharded", "sharded_state", "presharded")
+# These copy the weights from another process that has loaded the model.
+_FORMATS_OF_PEERS = ("remote_instance", "modelexpress", "model_share", "ipc_cache")
+
+
+def plain_path(model: Any) -> Any:
+    """A model's path or address without trailing slashes. What is no str stays as it is."""
+    return model.rstrip("/") or model if isinstance(model, str) else model
+
+
+def plain_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """An engine's options with plain paths, and with "auto" for each load format that leaves the weights as they are."""
+    plain = {name: plain_path(value) for name, value in options.items()}
+    if plain.get("load_format") in (*_FORMATS_OF_FILES, *_FORMATS_OF_PEERS):
+        plain["load_format"] = "auto"
+    return plain
+
+
+def identify(model: object, revision: str | None, config: str = "config.json") -> str | None:
+    """What tells apart the weights that a name or path has had. `config` is a file that the engine has fetched, if from the hub."""
+    if not isinstance(model, str):
+        return None
+    return f"sampled {_sample(Path(model))}" if os.path.exists(model) else _commit(model, revision, config)
+
+
+def identify_as_0_3_0(model: object, revision: str | None) -> str | None:
+    if isinstance(model, str) and os.path.exists(model):
+        return f"sampled {_sample_as_0_3_0(Path(model))}"
+    return identify(model, revision)
+
+
+def is_commit(model: object, revision: str | None) -> bool:
+    """Whether the model is one commit of the hub. Offline, vLLM replaces its name by the directory of that commit."""
+    if not isinstance(model, str):
+        return False
+    return bool(re.search(r"/snapshots/[0-9a-f]{40}/*$", model) if os.path.exists(model) else identify(model, revision))
+
+
+def doubt(model: object, revision: str | None, load_format: object = None) -> str | None:
+    """Why `identify` may not tell these weights from others, or None if it does."""
+    if load_format not in (None, *_FORMATS_OF_FILES):
+        return f"the load format {load_format} does not read them from the model's files"
+    if not isinstance(model, str) or not os.path.exists(model):
+        return None if identify(model, revision) else f"{model} is neither a path on this host nor in the hub's cache"
+    if not is_commit(model, revision) and not any(path.suffix == ".safetensors" for path in _files(Path(model))):
+        return f"{model} has no safetensors files"
+    return None
+
+
+def file_times(model: str) -> list[tuple[str, int, int, int]]:
+    """Changes whenever a file that `identify` reads does. Empty for a model that is not local."""
+    with contextlib.suppress(OSError):
+        found = ((path.name, path.stat()) for path in _files(Path(model)) if path.suffix in _SUFFIXES or path.name in _CONFIGS)
+        return [(name, status.st_ino, status.st_size, status.st_ctime_ns) for name, status in found]
+    return []
+
+
+def _commit(model: str, revision: str | None, config: str) -> str | None:
+    with contextlib.suppress(ImportError, ValueError):
+        from huggingface_hub import try_to_load_from_cache
+
+        # The file is snapshots/COMMIT/config.json.
+        if isinstance(path := try_to_load_from_cache(model, config, revision=revision), str):
+            return f"commit {Path(path).parent.name}"
+    return None
+
+
+def _files(model: Path) -> list[Path]:
+    return sorted(path for path in model.iterdir() if path.is_file()) if model.is_dir() else [model]
+
+
+def _sample(model: Path) -> str:
+    """Hashes the configuration, and pieces of every tensor. Times are left out, since copies must agree."""
+    hashed, files = hashlib.sha256(), _files(model)
+    for path in files:
+        if path.name in _CONFIGS:
+            hashed.update(path.read_bytes())
+    tensors: dict[Path, list[tuple[str, int, int]]] = {}
+    for path in (path for path in files if path.suffix in _SUFFIXES):
+        size = path.stat().st_size
+        hashed.update(f"{size} ".encode())
+        # A trainer's files beside the weights may be closed to the engine, which then does not load them either.
+        with contextlib.suppress(PermissionError):
+            header, tensors[path] = _read_header(path, size)
+            hashed.update(header)
+    kinds = collections.Counter(kind for each in tensors.values() for kind, _, _ in each)
+    counts = {kind: max(1, min(_PIECES_PER_KIND // count, _MOST_PIECES_PER_TENSOR)) for kind, count in kinds.items()}
+    for path, each in tensors.items():
+        pieces = [piece for kind, start, end in each for piece in _spread(start, end, counts[kind])]
+        hashed.update(_read(path, pieces or _spread(0, path.stat().st_size, _PIECES_WITHOUT_HEADER)))
+    return hashed.hexdigest()[:16]
+
+
+def _read_header(path: Path, size: int) -> tuple[bytes, list[tuple[str, int, int]]]:
+    """The header of a safetensors file, and the kind, start and end of each tensor. Nothing for any other file."""
+    with path.open("rb") as file:
+        length = int.from_bytes(file.read(8), "little")
+        if path.suffix != ".safetensors" or length > min(size - 8, _MOST_HEADER_BYTES):
+            return b"", []
+        header = file.read(length)
+    try:
+        spans = [(name, *entry["data_offsets"]) for name, entry in json.loads(header).items() if name != "__metadata__"]
+        tensors = [(name.translate(_NO_DIGITS), 8 + length + int(start), 8 + length + int(end)) for name, start, end in spans]
+    except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
+        return b"", []
+    return (header, tensors) if all(0 <= start <= end <= size for _, start, end in tensors) else (b"", [])
+
+
+def _spread(start: int, end: int, count: int) -> list[tuple[int, int]]:
+    """The offset and length of a piece in the middle of each of `count` equal parts."""
+    length = end - start
+    if length <= count * _PIECE_BYTES:
+        return [(start, length)] if length else []
+    return [(start + length * (2 * part + 1) // (2 * count) - _PIECE_BYTES // 2, _PIECE_BYTES) for part in range(count)]
+
+
+def _read(path: Path, pieces: list[tuple[int, int]]) -> bytes:
+    with path.open("rb", buffering=0) as file:
+        descriptor = file.fileno()
+        # The kernel then fetches all pieces at once, and not one after another.
+        with contextlib.suppress(OSError):
+            for offset, length in pieces:
+                os.posix_fadvise(descriptor, offset, length, os.POSIX_FADV_WILLNEED)
+        return b"".join([os.pread(descriptor, length, offset) for offset, length in pieces])
+
+
+def _sample_as_0_3_0(model: Path) -> str:
+    """64 evenly spaced pieces of 4 KiB. They often miss the attention of a mixture of experts."""
+    hashed, files = hashlib.sha256(), _files(model)
+    sizes = {path: path.stat().st_size for path in files if path.suffix in _SUFFIXES}
+    for path in files:
+        if path.name in _CONFIGS_0_3_0:
+            hashed.update(path.read_bytes())
+    step = max(4096, sum(sizes.values()) // 64)
+    offset = 0
+    for path, size in sizes.items():
+        hashed.update(f"{size} ".encode())
+        with contextlib.suppress(PermissionError), path.open("rb", buffering=0) as file:
+            for start in range(offset, size, step):
+                hashed.update(os.pread(file.fileno(), 4096, start))
+        offset = (offset - size) % step
+    return hashed.hexdigest()[:16]
