@@ -7,13 +7,18 @@ import signal
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
-from engineslib import manual, models, tenant
+from engineslib import changes, manual, models, tenant
 from engineslib.process import until
 from engineslib.router import Router
-from engineslib.servers import Lmcache, Paused
-from engineslib.session import BLOCK_TOKENS, REPEATED_PROMPTS, TAIL_TOKENS, Session, assert_whole
+from engineslib.servers import Answer, Lmcache, Paused, Vllm
+from engineslib.session import BLOCK_TOKENS, TAIL_TOKENS, Session, assert_whole
 from engineslib.setups import CLIENTS_PAGE
+
+# Eviction takes runs of a sixteenth of the keys. In a smaller store they are shorter than a prompt, and leave holes in all of them.
+EVICT_PROMPTS = 64
+OTHER_WEIGHTS = "A start with other weights"
 
 
 def damage(session: Session) -> str:
@@ -21,24 +26,24 @@ def damage(session: Session) -> str:
     prompt = session.new_prompt()
     values = session.store(prompt)
     assert_whole(session.ask_from_disk(prompt))
-    # Of a sliding window, only the last blocks are loaded. So try one value after another.
+    # Of a sliding window or a recurrent layer, only the last blocks are loaded. So try one value after another.
     for number, (path, size) in enumerate(sorted(values.items()), 1):
         with open(path, "wb") as value:
             value.write(bytes(size))
         session.server.empty_memory_tiers()
         if not session.server.ask(prompt).agrees_with(session.expected[prompt]):
             return f"noticed with {number} of {len(values)} values damaged"
-        assert session.setup.model == "hybrid", "a damaged value did not change the answer"
+        assert session.setup.model in ("hybrid", "recurrent"), "a damaged value did not change the answer"
     raise AssertionError("damaged values did not change the answer")
 
 
 def evict(session: Session) -> str:
     """The quota holds half of the prompts in use. Answers are right, and what stays on the disk is of use."""
     prompt_bytes = sum(session.store(session.new_prompt()).values())
-    session.tenant.set_quota(prompt_bytes * REPEATED_PROMPTS // 2)
+    session.tenant.set_quota(prompt_bytes * EVICT_PROMPTS // 2)
     before = session.mount.status()["evicted_keys"]
     known = set(session.expected)
-    load = session.serve_during([lambda: None])
+    load = session.serve_during([lambda: None], EVICT_PROMPTS)
     held = sum(session.tenant.settled_values().values()) * BLOCK_TOKENS // prompt_bytes
     evicted = session.mount.status()["evicted_keys"] - before
     assert evicted, "nothing was evicted"
@@ -180,7 +185,7 @@ def restart(session: Session) -> str:
 
 
 def weights(session: Session) -> str:
-    """The manual's steps for new weights, with a request after each step. No later answer comes from old blocks."""
+    """The manual's steps for new weights, with a request after each step, and a restart with the first weights. No answer is wrong."""
     start, server = session.new_prompt(BLOCK_TOKENS), session.server
     prompt = start + session.new_prompt(BLOCK_TOKENS + TAIL_TOKENS)
     old = server.ask(prompt, salt="old")
@@ -211,10 +216,56 @@ def weights(session: Session) -> str:
     session.tenant.settled_values()
     assert_whole(session.ask_from_disk(prompt), 2 * BLOCK_TOKENS)
     session.stop()
-    return f"{len(steps)} steps; right answers from memory and from the disk"
+    # The manual says that the adapters for vLLM and SGLang need no further step.
+    if not session.setup.is_adapter or isinstance(server, Lmcache):
+        for step in manual.commands(CLIENTS_PAGE, OTHER_WEIGHTS):
+            session.shell(step, variables)
+    session.expected[prompt] = old
+    session.ask(prompt)
+    return f"{len(steps)} steps; right answers from memory, from the disk, and after a restart"
 
 
-def _ask_after_change(session: Session, first: dict[str, object], second: dict[str, object], must_miss: bool = True) -> str:
+def names(session: Session) -> str:
+    """Each change in the manual's table "Names" has the effect that its cell promises."""
+    promised, cells = changes.promised(session.setup.server.COLUMN), changes.observe(session)
+    wrong = [f"{name}: {cell}, but the manual says {promised[name]}" for name, cell in cells.items() if cell != promised[name]]
+    assert not wrong, "; ".join(wrong)
+    return f"{len(cells)} changes, each as the manual says"
+
+
+def lora(session: Session) -> str:
+    """Two LoRA adapters and the base model share no blocks, and each finds its own after a restart. LMCache is given a salt for each."""
+    prompt, users = session.new_prompt(), [*session.server.loras, None]
+
+    def ask(user: str | None, salt: str | None = None) -> Answer:
+        session.server.lora = user
+        return session.server.ask(prompt, salt or (user if isinstance(session.server, Lmcache) else None))
+
+    computed = {}
+    for user in users:
+        before = session.tenant.values()
+        computed[user] = ask(user)
+        assert not computed[user].cached_tokens, f"{user or 'the base model'} got the blocks of another"
+        session.tenant.new_values(before)
+    session.restart()
+    for user in users:
+        answer = ask(user)
+        assert_whole(answer)
+        # Sums in float16 differ too much for `agrees_with`.
+        nearest = min(users, key=lambda other: abs(sum(answer.logprobs) - sum(computed[other].logprobs)))
+        assert answer.tokens == computed[user].tokens and nearest == user, f"wrong answer: {answer}, but without a cache {computed[user]}"
+    if type(session.server) is Vllm:
+        # The engine still has the first weights, and must not store their blocks under the name of the files.
+        prompt = session.new_prompt()
+        models.write_lora(session.loras[0], seed=7)
+        ask(users[0])
+        session.tenant.settled_values()
+        session.restart()
+        assert not ask(users[0]).cached_tokens, "an adapter that was trained again under the running engine got the old one's blocks"
+    return f"{len(users)} sets of blocks apart, and whole after a restart"
+
+
+def _ask_after_change(session: Session, first: dict[str, Any], second: dict[str, Any], must_miss: bool = True) -> str:
     """Stores a prompt with one server, and asks a server with other options, whose values have the same length."""
     prompt = session.new_prompt()
     session.stop()
@@ -271,5 +322,5 @@ def drive(session: Session) -> str:
 # In this order: those that share one running server come first.
 CHECKS: dict[str, Callable[[Session], str]] = {
     check.__name__.replace("_", "-"): check
-    for check in (damage, evict, remove, kill, freeze, events, share, system_prompt, restart, weights, dtype, layout, drive)
+    for check in (damage, evict, remove, kill, freeze, events, share, system_prompt, restart, weights, names, lora, dtype, layout, drive)
 }

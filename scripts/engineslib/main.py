@@ -19,8 +19,8 @@ import tempfile
 from clientslib.install import CLIENT, ENVIRONMENT, Environment, Unavailable
 from clientslib.mount import build, target_directory
 
-from engineslib import install, manual
-from engineslib.checks import CHECKS
+from engineslib import changes, install, manual
+from engineslib.checks import CHECKS, OTHER_WEIGHTS
 from engineslib.plan import Plan
 from engineslib.setups import CLIENTS_PAGE, README, SETUPS
 
@@ -35,6 +35,7 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser("scripts/engines", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("setups", nargs="*", metavar="SETUP", help="names or shell patterns (all)")
     parser.add_argument("--checks", metavar="NAME,...", default=",".join(CHECKS), help="only these of each setup's checks")
+    parser.add_argument("--repeat", metavar="N", type=int, default=1, help="run each check N times, with other prompts")
     parser.add_argument("--list", action="store_true", help="name the setups and the checks")
     parser.add_argument("--demo", action="store_true", help=f"serve {install.REAL_MODEL} with the README's vLLM command")
     parser.add_argument("--binary", metavar="PATH", default=os.environ.get("FENCEFS_TEST_PROGRAM"),
@@ -50,6 +51,8 @@ def arguments() -> argparse.Namespace:
     unknown = [name for name in args.setups if not fnmatch.filter(SETUPS, name)] + [name for name in args.checks if name not in CHECKS]
     if unknown:
         parser.error(f"no setup or check {unknown[0]}: see --list")
+    if args.repeat < 1:
+        parser.error("--repeat must be at least 1")
     if args.demo and args.setups:
         parser.error("--demo takes no setups")
     args.chosen = {name: checks for name, setup in SETUPS.items()
@@ -61,10 +64,12 @@ def arguments() -> argparse.Namespace:
 
 
 def read_manual() -> None:
-    """Fails at once, before anything is installed, if the manual has lost a command that a setup needs."""
+    """Fails at once, before anything is installed, if the manual has lost a command or a table that a setup needs."""
     for setup in (README, *SETUPS.values()):
         manual.Command.parse(manual.command(setup.page, setup.marker))
         manual.commands(CLIENTS_PAGE, setup.server.NEW_WEIGHTS)
+        changes.promised(setup.server.COLUMN)
+    manual.commands(CLIENTS_PAGE, OTHER_WEIGHTS)
 
 
 def print_list(chosen: dict[str, list[str]]) -> None:
@@ -101,7 +106,7 @@ def run(args: argparse.Namespace, scratch: str) -> bool:
     variables = environment.client(args.client, os.path.join(scratch, "client")) if has_adapter else {}
     by_engine: dict[str, dict[str, list[str]]] = {}
     for name, checks in args.chosen.items():
-        by_engine.setdefault(SETUPS[name].server.ENGINE, {})[name] = checks
+        by_engine.setdefault(SETUPS[name].server.ENGINE, {})[name] = [check for check in checks for _ in range(args.repeat)]
     passed = all([run_isolated(environment, plan(engine, checks), variables) for engine, checks in by_engine.items()])
     print("all checks passed" if passed else f"some checks failed; the servers' logs are in {args.logs}")
     return passed

@@ -33,6 +33,14 @@ def command(page: str, marker: str) -> str:
     return found[0]
 
 
+def table(page: str, heading: str) -> list[dict[str, str]]:
+    """The rows of the first table after a heading, each by the names of the columns."""
+    found = re.search(r"(^\|.*\n)+", (ROOT / page).read_text(encoding="utf-8").partition(f"# {heading}\n")[2], re.MULTILINE)
+    assert found, f'{page} has no table under "{heading}"'
+    columns, _, *rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in found[0].splitlines()]
+    return [dict(zip(columns, row, strict=True)) for row in rows]
+
+
 def tenants(command: str) -> list[str]:
     return re.findall(rf"{MOUNTPOINT}/([\w-]+)", command)
 

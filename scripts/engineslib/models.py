@@ -7,6 +7,8 @@ from typing import Any
 WORDS, WIDTH, LAYERS, HEADS, HEAD = 1024, 64, 2, 4, 64
 # The only sizes that vLLM's CPU backend accepts for multi-head latent attention (MLA).
 LATENT, ROTARY = 512, 64
+STATE_HEADS, STATE_HEAD, CONVOLUTION = 2, 32, 4
+LORA_RANK = 8
 COMMON = {
     "vocab_size": WORDS, "hidden_size": WIDTH, "intermediate_size": WIDTH, "num_hidden_layers": LAYERS, "num_attention_heads": HEADS,
     "num_key_value_heads": HEADS, "max_position_embeddings": 4096, "rms_norm_eps": 1e-5, "hidden_act": "silu", "rope_theta": 10000.0,
@@ -19,6 +21,11 @@ CONFIGS: dict[str, dict[str, Any]] = {
                "layer_types": ["sliding_attention", "full_attention"], "query_pre_attn_scalar": HEAD, "tie_word_embeddings": True,
                "hidden_act": "gelu_pytorch_tanh", "hidden_activation": "gelu_pytorch_tanh", "attn_logit_softcapping": None,
                "final_logit_softcapping": None},
+    # One layer is recurrent: it has a state in place of blocks. No layer has experts.
+    "recurrent": {"architectures": ["Qwen3NextForCausalLM"], "model_type": "qwen3_next", "head_dim": HEAD,
+                  "layer_types": ["linear_attention", "full_attention"], "mlp_only_layers": list(range(LAYERS)),
+                  "linear_num_key_heads": STATE_HEADS, "linear_num_value_heads": STATE_HEADS, "linear_key_head_dim": STATE_HEAD,
+                  "linear_value_head_dim": STATE_HEAD, "linear_conv_kernel_dim": CONVOLUTION},
     # No layer has experts.
     "mla": {"architectures": ["DeepseekV2ForCausalLM"], "model_type": "deepseek_v2", "kv_lora_rank": LATENT, "q_lora_rank": None,
             "qk_rope_head_dim": ROTARY, "qk_nope_head_dim": HEAD, "v_head_dim": HEAD, "first_k_dense_replace": LAYERS,
@@ -35,8 +42,8 @@ def _weights(kind: str, seed: int) -> dict[str, Any]:
     def matrix(rows: int, columns: int, gain: float = 1.0) -> Any:
         return (random.standard_normal((rows, columns)) * gain / columns**0.5).astype(numpy.float32)
 
-    # Gemma adds 1 to the weights of its norms, and uses its embeddings as its head.
-    norm = numpy.full(WIDTH, kind != "hybrid", numpy.float32)
+    # Gemma and Qwen3-Next add 1 to the weights of their norms. Gemma uses its embeddings as its head.
+    norm = numpy.full(WIDTH, kind not in ("hybrid", "recurrent"), numpy.float32)
     weights = {"model.norm": norm, "model.embed_tokens": matrix(WORDS, WIDTH, 1 if kind == "hybrid" else 8)}
     if kind != "hybrid":
         weights["lm_head"] = matrix(WORDS, WIDTH, 3)
@@ -52,8 +59,21 @@ def _weights(kind: str, seed: int) -> dict[str, Any]:
             own |= {f"self_attn.{name}_proj": matrix(HEADS * HEAD, WIDTH, 1.3) for name in "qkv"}
         if kind == "hybrid":
             own |= {"pre_feedforward_layernorm": norm, "post_feedforward_layernorm": norm}
+        if kind == "recurrent" and layer == 0:
+            state = STATE_HEADS * STATE_HEAD
+            own = {name: value for name, value in own.items() if not name.startswith("self_attn")}
+            own |= {"linear_attn.in_proj_qkvz": matrix(4 * state, WIDTH), "linear_attn.in_proj_ba": matrix(2 * STATE_HEADS, WIDTH),
+                    "linear_attn.conv1d": matrix(3 * state, CONVOLUTION)[:, None], "linear_attn.out_proj": matrix(WIDTH, state, 4),
+                    "linear_attn.norm": numpy.ones(STATE_HEAD, numpy.float32),
+                    # The state decays slowly.
+                    "linear_attn.A_log": numpy.full(STATE_HEADS, -6, numpy.float32),
+                    "linear_attn.dt_bias": numpy.zeros(STATE_HEADS, numpy.float32)}
+        elif kind == "recurrent":
+            # Each head of the query has a gate.
+            own |= {"self_attn.q_proj": matrix(2 * HEADS * HEAD, WIDTH, 1.3)}
+            own |= {f"self_attn.{name}_norm": numpy.full(HEAD, 0.3, numpy.float32) for name in "qk"}
         weights |= {f"model.layers.{layer}.{name}": value for name, value in own.items()}
-    return {f"{name}.weight": value for name, value in weights.items()}
+    return {name if name.endswith(("A_log", "dt_bias")) else f"{name}.weight": value for name, value in weights.items()}
 
 
 def generate(parent: str, kind: str, seed: int = 0) -> str:
@@ -73,6 +93,30 @@ def generate(parent: str, kind: str, seed: int = 0) -> str:
     for name, content in {"config.json": COMMON | CONFIGS[kind], "tokenizer_config.json": tokenizer_config}.items():
         with open(f"{directory}/{name}", "w", encoding="ascii") as out:
             json.dump(content, out)
+    return directory
+
+
+def negate(directory: str, tensor: str, rows: slice) -> None:
+    from safetensors.numpy import load_file, save_file
+
+    weights = load_file(f"{directory}/model.safetensors")
+    weights[tensor][rows] *= -1
+    save_file(weights, f"{directory}/model.safetensors", {"format": "pt"})
+
+
+def write_lora(directory: str, seed: int) -> str:
+    """Writes a LoRA adapter for the attention of the dense model, and returns its directory."""
+    import numpy
+    from safetensors.numpy import save_file
+
+    os.makedirs(directory, exist_ok=True)
+    random, weights, targets = numpy.random.default_rng(seed), {}, ["q_proj", "k_proj", "v_proj"]
+    for name in (f"base_model.model.model.layers.{layer}.self_attn.{target}" for layer in range(LAYERS) for target in targets):
+        weights[f"{name}.lora_A.weight"] = (random.standard_normal((LORA_RANK, WIDTH)) / WIDTH**0.5).astype(numpy.float32)
+        weights[f"{name}.lora_B.weight"] = (random.standard_normal((HEADS * HEAD, LORA_RANK)) / LORA_RANK**0.5).astype(numpy.float32)
+    save_file(weights, f"{directory}/adapter_model.safetensors", {"format": "pt"})
+    with open(f"{directory}/adapter_config.json", "w", encoding="ascii") as out:
+        json.dump({"peft_type": "LORA", "r": LORA_RANK, "lora_alpha": LORA_RANK, "target_modules": targets}, out)
     return directory
 
 

@@ -20,6 +20,14 @@ from engineslib.manual import Command
 # SGLang has its calls for weights only if it is started with a key.
 ADMIN_KEY = "test"
 HEADERS = {"Content-Type": "application/json", "Authorization": f"Bearer {ADMIN_KEY}"}
+VARIABLES = {
+    # No usage reports, and no search for an address.
+    "VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1", "LMCACHE_TRACK_USAGE": "false", "HF_HUB_OFFLINE": "1",
+    "VLLM_HOST_IP": "127.0.0.1", "SGLANG_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo",
+    # vLLM's calls that pause it and empty its memory tiers. No requests of SGLang's own.
+    "VLLM_SERVER_DEV_MODE": "1", "SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION": "0",
+    "OMP_NUM_THREADS": "1", "TORCHDYNAMO_DISABLE": "1", "PYTHONUNBUFFERED": "1",
+}
 
 
 class StartError(Exception):

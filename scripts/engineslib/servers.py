@@ -3,8 +3,9 @@ reach the disk."""
 
 import abc
 import dataclasses
+import os
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import ClassVar
 
 from engineslib import manual, models
@@ -39,6 +40,10 @@ class Options:
     dtype: str = "float32"
     has_other_layout: bool = False
     ranks: int = 1
+    load_format: str = "auto"
+    overrides: Mapping[str, object] = dataclasses.field(default_factory=dict)
+    # The directories of LoRA adapters. Each is served under the name of its directory.
+    loras: tuple[str, ...] = ()
 
 
 class Server(abc.ABC):
@@ -50,9 +55,14 @@ class Server(abc.ABC):
     NEW_WEIGHTS: ClassVar[str]
     # The name of the disk tier in KV events.
     MEDIUM: ClassVar[str]
+    # The engine's column in the manual's table of names.
+    COLUMN: ClassVar[str]
 
     def __init__(self, command: Command, model: str, options: Options, log: str) -> None:
         self.model, self.options = model, options
+        self.loras = {os.path.basename(directory): directory for directory in options.loras}
+        # The LoRA adapter that requests ask for.
+        self.lora = next(iter(self.loras), None)
         self.port, self.events_port = free_port(), free_port()
         self.events_config = {"publisher": "zmq", "endpoint": f"tcp://*:{self.events_port}"}
         command.words = [word for word in command.words if word not in ("--model-path", "MODEL")]
@@ -86,17 +96,24 @@ class Vllm(Server):
         "vllm.v1.worker.cpu.standalone_model_runner", "vllm.model_executor.models.transformers", "vllm.v1.kv_offload.tiering.spec")
     NEW_WEIGHTS = "New weights in vLLM"
     MEDIUM = "STORAGE"
+    COLUMN = "vLLM"
     RESET = "/reset_prefix_cache?reset_external=true"
 
     def launch(self, command: Command, log: str) -> list[HttpProcess]:
         tier_bytes = DEVICE_TOKENS * models.bytes_per_token(self.model)
         command.update_json("cpu_bytes_to_use", {"cpu_bytes_to_use": tier_bytes})
         command.words.insert(2, self.model)
+        # vLLM has no LoRA in float32.
+        dtype = "float16" if self.loras else self.options.dtype
         command.words += [
-            "--host", "127.0.0.1", "--port", self.port, "--dtype", self.options.dtype, "--tensor-parallel-size", self.options.ranks,
+            "--host", "127.0.0.1", "--port", self.port, "--dtype", dtype, "--tensor-parallel-size", self.options.ranks,
             "--enforce-eager", "--block-size", 64, "--kv-cache-memory-bytes", tier_bytes // self.options.ranks, "--max-num-seqs", 4,
             "--max-model-len", DEVICE_TOKENS - 256, "--max-num-batched-tokens", DEVICE_TOKENS, "--enable-prompt-tokens-details",
-            "--kv-events-config", self.events_config | {"enable_kv_cache_events": True}]
+            "--kv-events-config", self.events_config | {"enable_kv_cache_events": True}, "--load-format", self.options.load_format]
+        if self.options.overrides:
+            command.words += ["--hf-overrides", dict(self.options.overrides)]
+        if self.loras:
+            command.words += ["--enable-lora", "--max-lora-rank", models.LORA_RANK, "--lora-modules", *map("=".join, self.loras.items())]
         if self.options.has_other_layout:
             command.variables["VLLM_KV_CACHE_LAYOUT"] = "LBNHC"
         return [HttpProcess(command, self.port, "/health", log)]
@@ -104,7 +121,7 @@ class Vllm(Server):
     def ask(self, prompt: Sequence[int], salt: str | None = None, new_tokens: int = NEW_TOKENS) -> Answer:
         pieces, seconds = self.http.stream("/v1/completions", {
             "prompt": prompt, "max_tokens": new_tokens, "temperature": 0, "ignore_eos": True, "logprobs": 0, "return_token_ids": True,
-            "stream_options": {"include_usage": True}, "cache_salt": salt})
+            "stream_options": {"include_usage": True}, "cache_salt": salt, "model": self.lora})
         if pieces and pieces[-1].get("error", {}).get("code") == 503:
             raise Paused(pieces[-1]["error"]["message"])
         assert pieces and pieces[-1].get("usage"), f"a request failed: {pieces[-1:]}"
@@ -126,6 +143,7 @@ class Lmcache(Vllm):
 
     MODULES = (*Vllm.MODULES, "lmcache.cli.main", "lmcache.v1.multiprocess.http_server")
     NEW_WEIGHTS = "New weights with LMCache"
+    COLUMN = "LMCache"
     RESET = "/reset_prefix_cache"
 
     def launch(self, command: Command, log: str) -> list[HttpProcess]:
@@ -157,6 +175,7 @@ class Sglang(Server):
     MODULES = ("sglang.srt.entrypoints.http_server", "sglang.srt.managers.scheduler", "sglang.srt.models.registry")
     NEW_WEIGHTS = "New weights in SGLang"
     MEDIUM = "DISK"
+    COLUMN = "SGLang"
 
     def launch(self, command: Command, log: str) -> list[HttpProcess]:
         command.words += [
@@ -164,7 +183,11 @@ class Sglang(Server):
             "--device", "cpu", "--attention-backend", "torch_native", "--context-length", DEVICE_TOKENS - 256,
             "--max-total-tokens", DEVICE_TOKENS, "--hicache-ratio", 1.5, "--max-running-requests", 4, "--mem-fraction-static", 0.9,
             "--grammar-backend", "none", "--skip-server-warmup", "--sleep-on-idle", "--admin-api-key", ADMIN_KEY,
-            "--kv-events-config", self.events_config]
+            "--kv-events-config", self.events_config, "--load-format", self.options.load_format]
+        if self.options.overrides:
+            command.words += ["--json-model-override-args", dict(self.options.overrides)]
+        if self.loras:
+            command.words += ["--enable-lora", "--lora-backend", "torch_native", "--lora-paths", *map("=".join, self.loras.items())]
         if self.options.has_other_layout:
             command.words += ["--hicache-mem-layout", "layer_first"]
         cores = "|".join(map(str, range(self.options.ranks))) if self.options.ranks > 1 else "all"
@@ -173,7 +196,7 @@ class Sglang(Server):
 
     def ask(self, prompt: Sequence[int], salt: str | None = None, new_tokens: int = NEW_TOKENS) -> Answer:
         pieces, seconds = self.http.stream("/generate", {
-            "input_ids": prompt, "return_logprob": True, "cache_salt": salt,
+            "input_ids": prompt, "return_logprob": True, "cache_salt": salt, "lora_path": self.lora,
             "sampling_params": {"temperature": 0, "max_new_tokens": new_tokens, "ignore_eos": True}})
         facts = pieces[-1].get("meta_info", {}) if pieces else {}
         generated = facts.get("output_token_logprobs") or []

@@ -33,6 +33,7 @@ class Session:
     def __init__(self, plan: Plan, name: str, setup: Setup, mount: Mount) -> None:
         self.plan, self.setup, self.mount = plan, setup, mount
         self.model = plan.demo_model or models.generate(plan.scratch, setup.model)
+        self.loras = tuple(models.write_lora(f"{plan.scratch}/{name}-{seed}", seed) for seed in range(setup.loras))
         self.log = os.path.join(plan.logs, f"{name}.log")
         with open(self.log, "w", encoding="utf-8"):
             pass
@@ -52,14 +53,17 @@ class Session:
                               capture_output=True, text=True, timeout=300, check=False)
         assert done.returncode == 0, f"{command}: {done.stdout} {done.stderr}"
 
-    def start(self, drives: Sequence[Tenant] = (), **options: Any) -> Server:
+    def start(self, drives: Sequence[Tenant] = (), model: str | None = None, tag: str | None = None, **options: Any) -> Server:
         """Starts one more server. `options` are those of `Options`."""
         command = manual.Command.parse(self.command.replace(manual.MOUNTPOINT, self.mount.mountpoint))
         for member, values in self.setup.json.items():
             command.update_json(member, values)
         if drives:
             command.update_json("path", {"path": [drive.directory for drive in drives]})
-        server = self.setup.server(command, self.model, Options(ranks=self.setup.ranks, **options), self.log)
+        if tag:
+            command.update_json("path", {"tag": tag})
+        options.setdefault("loras", self.loras)
+        server = self.setup.server(command, model or self.model, Options(ranks=self.setup.ranks, **options), self.log)
         self.servers.append(server)
         for process in server.processes:
             process.wait_until_ready()
@@ -119,9 +123,9 @@ class Session:
         self.store(prompt)
         assert_whole(self.ask_from_disk(prompt))
 
-    def serve_during(self, faults: Sequence[Callable[[], object]]) -> "Load":
+    def serve_during(self, faults: Sequence[Callable[[], object]], repeated: int = REPEATED_PROMPTS) -> "Load":
         """Runs the faults one by one while clients repeat prompts, and send a new one in every fifth request."""
-        prompts = [self.new_prompt() for _ in range(REPEATED_PROMPTS)]
+        prompts = [self.new_prompt() for _ in range(repeated)]
         for prompt in prompts:
             self.compute(prompt)
         load, done = Load(prompts), threading.Event()

@@ -9,7 +9,7 @@ CLIENTS_PAGE, ADAPTERS_PAGE = "docs/clients.md", "docs/adapters.md"
 # For another model or several ranks, where only the files differ.
 LAYOUT_CHECKS = ("damage", "evict", "restart")
 BACKEND_CHECKS = (*LAYOUT_CHECKS, "remove", "kill", "freeze", "share", "weights")
-ADAPTER_CHECKS = (*BACKEND_CHECKS, "events", "system-prompt", "dtype", "layout", "drive")
+ADAPTER_CHECKS = (*BACKEND_CHECKS, "events", "system-prompt", "names", "dtype", "layout", "drive")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -25,6 +25,8 @@ class Setup:
     json: Mapping[str, Mapping[str, object]] = dataclasses.field(default_factory=dict)
     model: str = "dense"
     ranks: int = 1
+    # How many LoRA adapters are served. Requests use the first.
+    loras: int = 0
 
     @property
     def is_adapter(self) -> bool:
@@ -50,3 +52,7 @@ for _name in ("vllm-fs", "vllm-fencefs", "sglang-fast-file", "sglang-fencefs"):
     SETUPS[f"{_name}-tp2"] = dataclasses.replace(SETUPS[_name], checks=LAYOUT_CHECKS, ranks=2)
     SETUPS[f"{_name}-hybrid"] = dataclasses.replace(SETUPS[_name], checks=LAYOUT_CHECKS, model="hybrid")
     SETUPS[f"{_name}-mla"] = dataclasses.replace(SETUPS[_name], checks=LAYOUT_CHECKS, model="mla")
+for _name in ("vllm-fs", "vllm-fencefs"):
+    SETUPS[f"{_name}-qwen3-next"] = dataclasses.replace(SETUPS[_name], checks=LAYOUT_CHECKS, model="recurrent")
+for _name in ("vllm-fencefs", "sglang-fencefs", "lmcache-fencefs"):
+    SETUPS[f"{_name}-lora"] = dataclasses.replace(SETUPS[_name], checks=("lora",), loras=2)

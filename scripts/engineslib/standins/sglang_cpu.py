@@ -85,6 +85,16 @@ def _attention(module: Any) -> None:
     module.TorchNativeAttnBackend._run_sdpa_forward_decode = decode
 
 
+def _lora_without_pinning(module: Any) -> None:
+    """LoRA's modules pin memory without asking for a GPU. They get a torch whose factories ignore that."""
+
+    def unpinned(factory: Callable[..., Tensor]) -> Callable[..., Tensor]:
+        return lambda *arguments, pin_memory=False, **options: factory(*arguments, **options)
+
+    module.torch = types.SimpleNamespace(**vars(torch) | {"tensor": unpinned(torch.tensor), "zeros": unpinned(torch.zeros)})
+    torch.Tensor.pin_memory = lambda tensor: tensor
+
+
 def _fork(module: Any) -> None:
     """A forked scheduler has these patches, and need not import SGLang again."""
     choose = module.mp.set_start_method
@@ -93,6 +103,8 @@ def _fork(module: Any) -> None:
 
 PATCHES: Patches = {
     "sglang.srt.entrypoints.engine": _fork,
+    "sglang.srt.lora.layers": _lora_without_pinning,
+    "sglang.srt.lora.backend.torch_backend": _lora_without_pinning,
     "sglang.srt.layers.attention.torch_native_backend": _attention,
     # With MLA, a prefill too must attend to the latents in the pool.
     "sglang.srt.models.deepseek_common.attention_backend_handler": lambda module: module.AttentionBackendRegistry.register(

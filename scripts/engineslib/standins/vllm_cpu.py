@@ -100,6 +100,35 @@ def mla_decode_kvcache_cpu(output: Tensor, query: Tensor, cache: Tensor, scale: 
         output[row] = (query[row] @ latents.T * scale).softmax(-1) @ latents[:, : output.shape[-1]]
 
 
+def cpu_gdn_attention_core(mixed_qkv: Tensor, b: Tensor, a: Tensor, core_attn_out: Tensor, layer_name: Any) -> None:
+    """The recurrent layer of Qwen3-Next: a short convolution and the gated delta rule, token by token."""
+    from vllm.forward_context import get_forward_context
+    from vllm.model_executor.layers.mamba.mamba_utils import is_conv_state_dim_first
+    from vllm.utils.torch_utils import _resolve_layer_name
+
+    context, functional = get_forward_context(), torch.nn.functional
+    if context.attn_metadata is None:
+        return
+    layer = context.no_compile_layers[_resolve_layer_name(layer_name)]
+    batch, (windows, states) = context.attn_metadata[layer.prefix], layer.kv_cache
+    windows = windows if is_conv_state_dim_first() else windows.transpose(1, 2)
+    decays, gains = (-layer.A_log.exp() * functional.softplus(a + layer.dt_bias)).exp(), b.sigmoid()
+    for row, slot, start, end in _rows(batch.non_spec_state_indices_tensor, batch.non_spec_query_start_loc):
+        window, state = windows[slot], states[slot]
+        if row >= batch.num_decodes and not batch.has_initial_state[row]:
+            window.zero_()
+            state.zero_()
+        inputs = torch.cat([window, mixed_qkv[start:end].T], 1)
+        window.copy_(inputs[:, -window.shape[1] :])
+        mixed = functional.silu(functional.conv1d(inputs, layer.conv1d.weight.view(len(inputs), 1, -1), groups=len(inputs))).T
+        queries, keys, values = mixed.reshape(end - start, 3, len(state), -1).unbind(1)
+        queries, keys = functional.normalize(queries, dim=-1) * queries.shape[-1] ** -0.5, functional.normalize(keys, dim=-1)
+        for token, query, key, value in zip(range(start, end), queries[..., None], keys[..., None], values[..., None], strict=True):
+            state *= decays[token, :, None, None]
+            state += gains[token, :, None, None] * (value - state @ key) @ key.mT
+            core_attn_out[token] = (state @ query)[..., 0]
+
+
 def swap_blocks_batch(sources: Tensor, targets: Tensor, sizes: Tensor, **_: Any) -> None:
     for source, target, size in zip(sources.tolist(), targets.tolist(), sizes.tolist(), strict=True):
         ctypes.memmove(target, source, size)
@@ -107,7 +136,7 @@ def swap_blocks_batch(sources: Tensor, targets: Tensor, sizes: Tensor, **_: Any)
 
 def _kernels(module: Any) -> None:
     for name, function in globals().items():
-        if name.startswith("cpu_att") or name.endswith("_cpu"):
+        if name.startswith("cpu_attn") or name.endswith("_cpu"):
             setattr(module, name, function)
 
 
@@ -115,6 +144,11 @@ def _attention(module: Any) -> None:
     module.CPUAttentionBackendImpl.do_kv_cache_update = _write_cache
     module.CPUAttentionBackendImpl.forward = _attend
     module.CPUAttentionBackend.supported_kv_cache_layouts = classmethod(lambda _: (module.KVCacheLayout.LBHNC, module.KVCacheLayout.LBNHC))
+
+
+def _recurrent_layer(module: Any) -> None:
+    module.register_cpu_gdn_attention_ops = lambda: None
+    torch.ops.vllm.cpu_gdn_attention_core = cpu_gdn_attention_core
 
 
 def _platform(module: Any) -> None:
@@ -151,10 +185,46 @@ def _offloading(module: Any) -> None:
     module.CPUOffloadingSpec.get_worker = get_worker
 
 
+class _Copies:
+    """A copy engine, and its stream, whose copies are done when `submit` returns."""
+
+    def __init__(self, device_to_cpu: bool, **_: Any) -> None:
+        self.device_to_cpu = device_to_cpu
+
+    def new_stream(self) -> "_Copies":
+        return self
+
+    def new_batch(self, count: int) -> Any:
+        from vllm.v1.kv_offload.cpu.engines.base import CopyBatch
+
+        return CopyBatch(*(torch.zeros(count, dtype=dtype).numpy() for dtype in (torch.uint64, torch.uint64, torch.int64)))
+
+    def submit(self, batch: Any, count: int) -> None:
+        swap_blocks_batch(batch.src_ptrs[:count], batch.dst_ptrs[:count], batch.sizes[:count])
+
+    def done(self) -> bool:
+        return True
+
+    def elapsed_seconds(self) -> float:
+        return 1e-3
+
+    def synchronize(self, *_: Any) -> None:
+        pass
+
+    wait_for = wait_for_compute = make_compute_wait = abort = close = synchronize
+
+
+def _device_runtime(module: Any) -> None:
+    from vllm.v1.kv_offload.cpu.platforms.base import RuntimeCapabilities
+
+    module.UnsupportedRuntime.capabilities = RuntimeCapabilities(cpu_offload=True, shared_region=True)
+    module.UnsupportedRuntime.create_copy_engine = staticmethod(_Copies)
+
+
 def _names_for_lmcache(module: Any) -> None:
-    """LMCache 0.5.7's connector uses these and `resumed_req_ids`, which vLLM 0.35 no longer has. That is so on a GPU too."""
+    """LMCache 0.5.7's connector uses these and `resumed_req_ids`, which vLLM no longer has. That is so on a GPU too."""
     module.get_kv_cache_spec_kind = lambda _: module.KVCacheSpecKind.FULL_ATTENTION
-    module.KVCacheGroup.kv_cache_spec = property(lambda group: group.distinct_specs[0])
+    module.KVCacheGroup.kv_cache_spec = property(lambda group: next(iter(group.kv_cache_specs.values())))
 
 
 PATCHES: Patches = {
@@ -165,8 +235,12 @@ PATCHES: Patches = {
     "vllm.v1.attention.backends.cpu_attn": _attention,
     "vllm._custom_ops": lambda module: setattr(module, "swap_blocks_batch", swap_blocks_batch),
     "vllm.model_executor.custom_op": lambda module: setattr(module.CustomOp, "enabled", classmethod(lambda _: False)),
+    "vllm.model_executor.layers.mamba.ops.cpu.gdn_attention": _recurrent_layer,
+    # It insists on a layer with experts.
+    "vllm.model_executor.models.qwen3_next": lambda module: setattr(module.QwenNextMixtureOfExperts, "set_moe_parameters", lambda _: None),
     "vllm.v1.worker.cpu.shm": _events,
     "vllm.v1.kv_offload.cpu.spec": _offloading,
+    "vllm.v1.kv_offload.cpu.platforms.factory": _device_runtime,
     "vllm.v1.kv_cache_interface": _names_for_lmcache,
     "vllm.v1.core.sched.output": lambda module: setattr(module.CachedRequestData, "resumed_req_ids", frozenset()),
 }
