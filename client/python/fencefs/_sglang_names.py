@@ -26,9 +26,10 @@ class Shard(NamedTuple):
     """Whether another rank stores this rank's pages."""
 
     @classmethod
-    def of(cls, config: Any, has_dp_attention: bool) -> Self:
-        """`config` is SGLang's HiCacheStorageConfig."""
-        is_replicated = getattr(config, "is_rank_replicated", config.is_mla_model)
+    def of(cls, config: Any, has_dp_attention: bool, is_replicated: bool | None = None) -> Self:
+        """`config` is SGLang's HiCacheStorageConfig. Unless `is_replicated` says otherwise, the pages of MLA are replicated."""
+        if is_replicated is None:
+            is_replicated = config.is_mla_model
         # Without DP attention, SGLang numbers the TP ranks across the CP ranks.
         tp_size = config.tp_size if has_dp_attention else max(1, config.tp_size // config.attn_cp_size)
         tp_rank, tp_shards = config.tp_rank % tp_size, 1 if is_replicated else tp_size
@@ -59,7 +60,7 @@ def _naming(given: dict[str, Any], loras: Mapping[str, str], weights: str | None
                      "loras": _namespace.digest(_namespace.describe(lora_weights)) if loras else None}
     return Naming("sglang", options, legacy, Facts(name, plain),
                   lambda: Facts(given["model_name"], given | {"weights": _weights.identify_as_0_3_0(model, revision)}),
-                  was_right=not loras and draft_weights is None and _weights.is_commit(model, revision))
+                  was_right=not loras and draft_weights is None and _weights.was_known_to_0_3_0(model))
 
 
 class Names:

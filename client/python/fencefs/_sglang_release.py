@@ -22,6 +22,11 @@ __all__ = ["HiCacheStorage", "HiCacheStorageConfig", "PoolHitPolicy", "PoolName"
            "is_dp_attention_enabled"]
 
 
+def stated_replication(config: HiCacheStorageConfig) -> bool | None:
+    """Whether the TP ranks have equal pages. 0.5.23 does not say."""
+    return getattr(config, "is_rank_replicated", None)
+
+
 def refuse_unsupported(config: HiCacheStorageConfig, has_events: bool, is_replicated: bool) -> None:
     # 0.5.23 has no page-sharded stores.
     if has_events and getattr(config, "kv_sharded_store", False):
@@ -70,7 +75,8 @@ def check_fit(storage: type) -> None:
     require(HiCacheStorageConfig, "tp_rank", "tp_size", "pp_rank", "pp_size", "attn_cp_rank", "attn_cp_size", "dcp_rank", "dcp_size",
             "logical_page_size", "is_mla_model", "is_storage_writer", "model_name", "extra_config")
     require(HiCacheStorageExtraInfo, "prefix_keys", "extra_info")
-    require(PoolTransfer, "name", "keys", "host_indices", "hit_policy")
+    require(PoolTransfer, "name", "keys", "host_indices", "hit_policy", "block_pages")
+    require(PoolHitPolicy, "BLOCK_GROUPS", "TRAILING_PAGES")
     require_call(PoolTransferResult, "kv_hit_pages", "extra_pool_hit_pages", "restorable_prefix_pages")
     require(PoolName, "KV")
     require(MHATokenToKVPoolHost, "get_page_buffer_meta", "get_data_page", "get_dummy_flat_data_page", "set_from_flat_data_page")

@@ -52,11 +52,11 @@ def identify_as_0_3_0(model: object, revision: str | None) -> str | None:
     return identify(model, revision)
 
 
-def is_commit(model: object, revision: str | None) -> bool:
-    """Whether the model is one commit of the hub. Offline, vLLM replaces its name by the directory of that commit."""
-    if not isinstance(model, str):
-        return False
-    return bool(re.search(r"/snapshots/[0-9a-f]{40}/*$", model) if os.path.exists(model) else identify(model, revision))
+def was_known_to_0_3_0(model: object) -> bool:
+    """Whether version 0.3.0 knew as much of these weights: they are a hub's commit, or this host has no files of them."""
+    if not isinstance(model, str) or not os.path.exists(model):
+        return True
+    return _is_snapshot(model) or not any(path.suffix in _SUFFIXES for path in _files(Path(model)))
 
 
 def doubt(model: object, revision: str | None, load_format: object = None) -> str | None:
@@ -65,7 +65,7 @@ def doubt(model: object, revision: str | None, load_format: object = None) -> st
         return f"the load format {load_format} does not read them from the model's files"
     if not isinstance(model, str) or not os.path.exists(model):
         return None if identify(model, revision) else f"{model} is neither a path on this host nor in the hub's cache"
-    if not is_commit(model, revision) and not any(path.suffix == ".safetensors" for path in _files(Path(model))):
+    if not _is_snapshot(model) and not any(path.suffix == ".safetensors" for path in _files(Path(model))):
         return f"{model} has no safetensors files"
     return None
 
@@ -76,6 +76,11 @@ def file_times(model: str) -> list[tuple[str, int, int, int]]:
         found = ((path.name, path.stat()) for path in _files(Path(model)) if path.suffix in _SUFFIXES or path.name in _CONFIGS)
         return [(name, status.st_ino, status.st_size, status.st_ctime_ns) for name, status in found]
     return []
+
+
+def _is_snapshot(model: str) -> bool:
+    """Offline, vLLM replaces the name of a hub's model by the directory of its commit."""
+    return re.search(r"/snapshots/[0-9a-f]{40}/*$", model) is not None
 
 
 def _commit(model: str, revision: str | None, config: str) -> str | None:

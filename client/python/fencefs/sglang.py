@@ -22,6 +22,7 @@ from fencefs._sglang_release import (
     refuse_unsupported,
     server_args,
     start_loras,
+    stated_replication,
 )
 from fencefs._sglang_weights import watch
 from fencefs._updates import Follower
@@ -48,7 +49,7 @@ class FencefsStorage(HiCacheStorage):
         config = self._config = storage_config
         if "path" not in (config.extra_config or {}):
             raise ValueError('the extra config of the fencefs backend needs "path": a tenant\'s directory, or a list of them')
-        shard = self._shard = Shard.of(config, config.attn_cp_size > 1 and is_dp_attention_enabled())
+        shard = self._shard = Shard.of(config, config.attn_cp_size > 1 and is_dp_attention_enabled(), stated_replication(config))
         self.publishes_kv_events = bool(config.extra_config.get("enable_kv_events"))
         # SGLang elects one writer of replicated pages, but every CP rank has pages of its own.
         self.requires_rank_local_backup = not shard.is_replica and not config.is_storage_writer
