@@ -10,12 +10,14 @@ import types
 from pathlib import Path
 
 import pytest
+from fencefs import _releases
 from mounts import SIZE, collect, value, wait_for
 
 ENVIRONMENT = Path(os.environ.get("FENCEFS_TEST_ENVIRONMENT", "~/.cache/fencefs-clients")).expanduser()
 sys.path.append(str(ENVIRONMENT / f"lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"))
 pytestmark = pytest.mark.skipif(not all(map(importlib.util.find_spec, ["vllm", "sglang", "lmcache"])), reason="needs the engines")
 sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts/clientslib"))
+needs_sglang_events = pytest.mark.skipif((_releases.installed("sglang") or "").startswith("0."), reason="needs SGLang 1.0")
 
 KEYS = [bytes([number]) * 32 for number in range(4)]
 VALUES = [value(str(number)) for number in range(4)]
@@ -161,6 +163,7 @@ def test_vllm_hears_of_stores_and_evictions(mounts):
     tier.shutdown()
 
 
+@needs_sglang_events
 def test_sglang_hears_of_stores_and_of_a_clear(mounts):
     import tier_sglang
     import tiers
@@ -218,6 +221,7 @@ def test_sglang_side_pools_follow_their_hit_policies(mounts, has_addresses):
     backend.close()
 
 
+@needs_sglang_events
 @pytest.mark.parametrize("has_dp_attention", [False, True])
 @pytest.mark.parametrize(("tp_size", "cp_size", "is_mla"), [(4, 1, True), (4, 2, False), (4, 2, True)])
 def test_sglang_has_one_writer_and_reporter_of_each_shard(monkeypatch, tp_size, cp_size, is_mla, has_dp_attention):

@@ -40,6 +40,10 @@ class _KernelFinder:
 
 sys.meta_path.append(_KernelFinder())  # type: ignore[arg-type]
 torch.ops.sgl_kernel = _Kernels("sgl_kernel")
+# SGLang 0.5 registers fake versions of the kernels that seem to exist.
+_register_fake = torch.library.register_fake
+torch.library.register_fake = lambda op, *rest, **options: (
+    None if str(op).startswith("sgl_kernel::") and rest else _register_fake(op, *rest, **options))
 torch.cpu.Stream.wait_event = torch.cpu.Stream.synchronize = lambda *_: None
 
 
