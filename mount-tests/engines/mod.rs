@@ -5,7 +5,9 @@ mod cold_gets;
 mod counts;
 mod direct_io;
 mod directories;
+mod find;
 mod hits;
+mod served;
 mod traffic;
 
 use crate::harness::Mount;

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::control_client::{self, ControlClient, Reply};
 use super::patience::ANSWER_WAIT;
 use super::relay::Task;
-use super::table::{contact, counted, now_ms, since, text_of};
+use super::table::{contact, counted, hit_percent, now_ms, served_percent, since, text_of};
 use super::{print, sizing, watch};
 use crate::config::format_size;
 use crate::error::{Error, Kind, Result};
@@ -151,7 +151,13 @@ fn human(status: &Value, now_ms: u64) -> String {
     let directories = |n| format!("{n} ({})", format_size(number("directory_bytes").unwrap_or(0)));
     row("directories", number("directories").filter(|n| *n > 0).map(directories));
     row("staged", number("staged_bytes").map(format_size));
-    row("hits", number("hits").map(|hits| hits_of(hits, number("misses").unwrap_or(0))));
+    if let Some(served) = served_of(&status["served"]) {
+        row("hits", Some(served));
+        row("misses", number("misses").map(|n| counted(n, "look-up") + " of missing names"));
+    } else {
+        // An older daemon does not report its puts.
+        row("hits", number("hits").map(|hits| hits_of(hits, number("misses").unwrap_or(0))));
+    }
     let evicted = |n| keys(n, text_of(&status["evict"])) + &reasons_of(&status["evictions"]);
     row("evicted", number("evicted_keys").map(evicted));
     row("failed evictions", number("eviction_errors").filter(|n| *n > 0).map(|n| n.to_string()));
@@ -188,7 +194,7 @@ fn human(status: &Value, now_ms: u64) -> String {
     // An older daemon does not count a tenant's traffic.
     if tenants.iter().any(|tenant| tenant["read_bytes"].is_u64()) {
         out.push('\n');
-        out.push_str(&traffic_table(tenants));
+        out.push_str(&traffic_table(tenants, &status["served"]["tenants"]));
     }
     if let Some(storages) = status["fleet"].as_array() {
         out.push('\n');
@@ -200,11 +206,16 @@ fn human(status: &Value, now_ms: u64) -> String {
     out
 }
 
-/// `30 of 40 (75 %)`: what was there of what was asked for.
-fn hits_of(hits: u64, misses: u64) -> String {
-    let asked = hits.saturating_add(misses);
-    let percent = u128::from(hits) * 100 / u128::from(asked.max(1));
-    format!("{hits} of {asked} ({percent} %)")
+/// `30 of 40 (75 %) served, 10 puts`, from the member `served`.
+fn served_of(served: &Value) -> Option<String> {
+    let (hits, puts) = (served["hits"].as_u64()?, served["puts"].as_u64()?);
+    Some(format!("{} served, {}", hits_of(hits, puts), counted(puts, "put")))
+}
+
+/// `30 of 40 (75 %)`: the hits among all uses.
+fn hits_of(hits: u64, other_uses: u64) -> String {
+    let percent = hit_percent(hits, other_uses).unwrap_or(0);
+    format!("{hits} of {} ({percent} %)", hits.saturating_add(other_uses))
 }
 
 /// Why keys were evicted: `: free space 1, quota 2`.
@@ -291,9 +302,10 @@ fn tenant_table(tenants: &[Value]) -> String {
     out
 }
 
-/// Each tenant's hits, bytes read and written, and evictions, a line each.
-fn traffic_table(tenants: &[Value]) -> String {
-    let head = ["TENANT", "HITS", "READ", "WRITTEN", "EVICTIONS", "EVICTED", "NEVER READ", "MEAN AGE"];
+/// Each tenant's hits, bytes read and written, evictions and share served, a line each. `served` has the shares by name.
+fn traffic_table(tenants: &[Value], served: &Value) -> String {
+    let head =
+        ["TENANT", "HITS", "READ", "WRITTEN", "EVICTIONS", "EVICTED", "NEVER READ", "MEAN AGE", "SERVED"];
     let mut rows = vec![head.map(str::to_owned)];
     rows.extend(tenants.iter().map(|t| {
         let plain = |name: &str| t[name].as_u64().map(|n| n.to_string());
@@ -308,10 +320,11 @@ fn traffic_table(tenants: &[Value]) -> String {
             size("evicted_bytes"),
             size("evicted_unread_bytes"),
             age,
+            t["name"].as_str().and_then(|name| served_percent(&served[name])),
         ]
         .map(|cell| cell.unwrap_or("-".to_owned()))
     }));
-    let widths: [usize; 8] =
+    let widths: [usize; 9] =
         std::array::from_fn(|n| rows.iter().map(|row| row[n].chars().count()).max().unwrap_or(0));
     let [name_width, widths @ ..] = widths;
     let mut out = String::new();
@@ -374,6 +387,18 @@ default      ready         0    12  1 GiB      -
 a-long-name  removing      7     0    0 B  1 KiB  never evicts
 ";
         assert_eq!(human(&parsed(text).unwrap(), 0), expected);
+    }
+
+    #[test]
+    fn the_share_served_leaves_out_the_misses() {
+        let text = r#"{"hits":30,"misses":72,"tenants":[{"name":"a","hits":30,"read_bytes":0},{"name":"idle"}],
+            "served":{"hits":30,"puts":10,"tenants":{"a":{"hits":30,"puts":2},"idle":{"hits":0,"puts":0}}}}"#;
+        let shown = human(&parsed(text).unwrap(), 0);
+        let head = "hits    30 of 40 (75 %) served, 10 puts\nmisses  72 look-ups of missing names\n";
+        assert!(shown.starts_with(head), "{shown}");
+        let last_cells: Vec<_> =
+            shown.lines().rev().take(3).filter_map(|line| line.rsplit("  ").next()).collect();
+        assert_eq!(last_cells.iter().map(|cell| cell.trim()).collect::<Vec<_>>(), ["-", "93 %", "SERVED"]);
     }
 
     #[test]

@@ -37,3 +37,13 @@ pub(in crate::cli) fn since(moment_ms: u64, now_ms: u64) -> String {
 pub(in crate::cli) fn now_ms() -> u64 {
     Timespec::now().millis()
 }
+
+/// The hits as a percentage of all uses, rounded down. `None` without a use.
+pub(super) fn hit_percent(hits: u64, other_uses: u64) -> Option<u128> {
+    (u128::from(hits) * 100).checked_div(u128::from(hits) + u128::from(other_uses))
+}
+
+/// `75 %`, from a tenant's entry in the status's member `served`. `None` without a use.
+pub(super) fn served_percent(served: &Value) -> Option<String> {
+    hit_percent(served["hits"].as_u64()?, served["puts"].as_u64()?).map(|percent| format!("{percent} %"))
+}

@@ -14,7 +14,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGWINCH};
 use signal_hook::iterator::Signals;
 
 use super::relay::Task;
-use super::table::{counted, text_of};
+use super::table::{counted, served_percent, text_of};
 use super::{control_client, one_line};
 use crate::config::format_size;
 use crate::error::{Error, Kind, Result};
@@ -173,18 +173,25 @@ fn on_screen(lines: &[String]) -> String {
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 struct Rates {
     hits: f64,
+    puts: f64,
     misses: f64,
     evictions: f64,
 }
 
 impl Rates {
     fn between(before: &Value, now: &Value, seconds: f64) -> Self {
-        let rate = |name: &str| {
-            let [a, b] = [before, now].map(|status| status[name].as_u64().unwrap_or(0));
+        let rate = |pointer: &str| {
+            let [a, b] =
+                [before, now].map(|status| status.pointer(pointer).and_then(Value::as_u64).unwrap_or(0));
             // A daemon that was started again counts from zero.
             b.saturating_sub(a) as f64 / seconds.max(0.001)
         };
-        Rates { hits: rate("hits"), misses: rate("misses"), evictions: rate("evicted_keys") }
+        Rates {
+            hits: rate("/hits"),
+            puts: rate("/served/puts"),
+            misses: rate("/misses"),
+            evictions: rate("/evicted_keys"),
+        }
     }
 }
 
@@ -266,14 +273,7 @@ fn frame(
     let (used, quota) = (number("used_bytes"), number("quota_bytes"));
     let holds = format!("{}, {}", of(used, quota), counted(number("keys"), "key"));
     lines.extend(layout.row("used", Some((share(used, quota), false)), &holds));
-    let (hits, misses) = (rates.hits, rates.misses);
-    let (asked, since) = if hits + misses > 0.0 {
-        ((hits, misses), "")
-    } else {
-        ((number("hits") as f64, number("misses") as f64), " since the mount")
-    };
-    let ratio = asked.0 / (asked.0 + asked.1).max(1e-9);
-    let served = format!("{:.0} %{since}, {hits:.0} hits/s, {misses:.0} misses/s", ratio * 100.0);
+    let (ratio, served) = hit_ratio(status, rates);
     lines.extend(layout.row("hit ratio", Some((ratio, true)), &served));
     let evictions = format!(
         "{:.0}/s, {} in all, staged {}, pinned {}",
@@ -296,6 +296,22 @@ fn frame(
     lines.iter().map(|line| cut(line, columns)).collect()
 }
 
+/// The share served since the last look, or since the mount if nothing was used; and the text beside its bar.
+fn hit_ratio(status: &Value, rates: Rates) -> (f64, String) {
+    let (others, other_rate, other_total) = match status["served"]["puts"].as_f64() {
+        Some(puts) => ("puts", rates.puts, puts),
+        // An older daemon does not report its puts.
+        None => ("misses", rates.misses, status["misses"].as_f64().unwrap_or(0.0)),
+    };
+    let (hits, other_uses, since) = if rates.hits + other_rate > 0.0 {
+        (rates.hits, other_rate, "")
+    } else {
+        (status["hits"].as_f64().unwrap_or(0.0), other_total, " since the mount")
+    };
+    let ratio = hits / (hits + other_uses).max(1e-9);
+    (ratio, format!("{:.0} %{since}, {:.0} hits/s, {other_rate:.0} {others}/s", ratio * 100.0, rates.hits))
+}
+
 /// The tenants that use most, as many as fit, a bar each.
 fn tenants(status: &Value, rows: usize, layout: Layout) -> Vec<String> {
     let mut tenants: Vec<&Value> = status["tenants"].as_array().into_iter().flatten().collect();
@@ -311,7 +327,9 @@ fn tenants(status: &Value, rows: usize, layout: Layout) -> Vec<String> {
             if state == "ready" { String::new() } else { format!("  {}", layout.style.paint(31, &state)) };
         let of = own.map_or_else(|| format_size(used), |own| of(used, own));
         let keys = counted(t["keys"].as_u64().unwrap_or(0), "key");
-        layout.row(&name(t), Some((share(used, quota), false)), &format!("{of}, {keys}{state}"))
+        let served = served_percent(&status["served"]["tenants"][name(t)]);
+        let served = served.map_or(String::new(), |percent| format!(", {percent} served"));
+        layout.row(&name(t), Some((share(used, quota), false)), &format!("{of}, {keys}{served}{state}"))
     };
     let mut lines = Vec::new();
     for (shown, tenant) in tenants.iter().enumerate() {
@@ -391,9 +409,21 @@ mod tests {
         now["hits"] = 70.into();
         now["evicted_keys"] = 0.into();
         let rates = Rates::between(&status(), &now, 2.0);
-        assert_eq!(rates, Rates { hits: 20.0, misses: 0.0, evictions: 0.0 });
+        assert_eq!(rates, Rates { hits: 20.0, puts: 0.0, misses: 0.0, evictions: 0.0 });
         let line = &frame("/m", &now, rates, (91, 24), PLAIN)[3];
         assert_eq!(line, "hit ratio  ########################  100 %, 20 hits/s, 0 misses/s");
+    }
+
+    #[test]
+    fn the_hit_ratio_is_of_hits_and_puts() {
+        let mut before = status();
+        before["served"] = serde_json::json!({"puts": 30, "tenants": {"a": {"hits": 1, "puts": 3}}});
+        let lines = frame("/m", &before, Rates::default(), (91, 24), PLAIN);
+        assert!(lines[3].ends_with("  50 % since the mount, 0 hits/s, 0 puts/s"), "{lines:?}");
+        assert!(lines[8].ends_with("256 B, 1 key, 25 % served"), "{lines:?}");
+        let mut now = before.clone();
+        (now["hits"], now["misses"], now["served"]["puts"]) = (39.into(), 1000.into(), 31.into());
+        assert_eq!(hit_ratio(&now, Rates::between(&before, &now, 1.0)).1, "90 %, 9 hits/s, 1 puts/s");
     }
 
     #[test]

@@ -36,6 +36,16 @@ fn invalid(why: &'static str) -> Error {
     Error::new(Kind::Invalid, why)
 }
 
+/// The first `count` of the names in `bytes`, each of which is ended by a NUL.
+pub(super) fn parse_names(bytes: &[u8], count: usize) -> Result<Vec<Box<[u8]>>> {
+    let mut names = bytes.split_inclusive(|byte| *byte == 0);
+    let next = |_| {
+        let name = names.next().and_then(|name| name.strip_suffix(&[0]));
+        name.map(Box::from).ok_or_else(|| invalid("a name has no terminating NUL"))
+    };
+    (0..count).map(next).collect()
+}
+
 impl LinkBatch {
     pub(crate) fn parse(bytes: &[u8]) -> Result<LinkBatch> {
         let bytes: &[u8; BYTES] =
@@ -48,13 +58,9 @@ impl LinkBatch {
                 "the ioctl's argument must be of version 1, with at most 64 files and `reserved` zero",
             ));
         }
-        let mut names = bytes[NAMES_AT..].split_inclusive(|byte| *byte == 0);
-        let link = |n: usize| {
-            let name = names.next().and_then(|name| name.strip_suffix(&[0]));
-            let name = name.ok_or_else(|| invalid("a name has no terminating NUL"))?;
-            Ok(Link { inode: long_word(INODES_AT + 8 * n), name: name.into() })
-        };
-        Ok(LinkBatch { epoch: Epoch(long_word(8)), links: (0..count).map(link).collect::<Result<_>>()? })
+        let names = parse_names(&bytes[NAMES_AT..], count)?.into_iter().enumerate();
+        let links = names.map(|(n, name)| Link { inode: long_word(INODES_AT + 8 * n), name }).collect();
+        Ok(LinkBatch { epoch: Epoch(long_word(8)), links })
     }
 
     /// The start of the argument as the program gets it back, with an errno or 0 for each file. The kernel leaves the rest as it is.

@@ -6,6 +6,7 @@ pub mod command;
 mod daemon_metrics;
 pub mod execute;
 pub(crate) mod feed;
+pub(crate) mod find_ioctl;
 mod in_time;
 pub(crate) mod ioctl;
 pub(crate) mod link_ioctl;

@@ -45,6 +45,7 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
     let (directories, directory_bytes) = directories(&counts);
     object.insert("directories".into(), json!(directories));
     object.insert("directory_bytes".into(), json!(directory_bytes));
+    object.insert("served".into(), json!(store.served(&of_store, &counts, tenant.is_some())));
     let lines = object.get_mut("tenants").and_then(Value::as_array_mut).into_iter().flatten();
     for (line, counts) in lines.zip(counts) {
         if let (Value::Object(line), Value::Object(counts)) = (line, json!(counts)) {

@@ -24,9 +24,10 @@ const GAUGES: [Metric<TenantStatus>; 6] = [
     ("fencefs_tenant_epoch", "Epoch of new writes, by tenant.", |t| t.epoch),
 ];
 
-const COUNTERS: [Metric<TenantCounts>; 7] = [
+const COUNTERS: [Metric<TenantCounts>; 8] = [
     ("fencefs_tenant_hits_total", "Values opened for reading, by tenant.", |c| c.hits),
     ("fencefs_tenant_misses_total", "Look-ups of missing keys, by tenant.", |c| c.misses),
+    ("fencefs_tenant_publications_total", "Values published, by tenant.", |c| c.puts),
     (
         "fencefs_tenant_read_bytes_total",
         "Lengths of the values opened for reading, by tenant; also with passthrough.",

@@ -31,7 +31,7 @@ use super::writes::ticket::{Arrival, Call};
 use super::{Fs, Inode, passthrough};
 use crate::config::Passthrough;
 use crate::control::request_times::Operation;
-use crate::control::{ioctl, link_ioctl};
+use crate::control::{find_ioctl, ioctl, link_ioctl};
 use crate::error::Result;
 use crate::fuse::inodes::incarnation::REST;
 use crate::os::kernel;
@@ -625,6 +625,10 @@ impl Filesystem for Dispatcher {
                 self.0.on_pool(reply, move |fs| {
                     ioctl::execute(&fs.removals, &fs.asker(who, v)?, cmd, &argument)
                 });
+            }
+            Inode::Virtual(v) if v.is_by_key() && cmd == find_ioctl::FIND => {
+                let (who, argument) = (self.caller(req), in_data.to_vec());
+                self.0.on_pool(reply, move |fs| fs.find_batch(who, v, &argument));
             }
             Inode::Node(_) if cmd == link_ioctl::LINK => {
                 let _request = self.begin(Operation::Other);

@@ -76,7 +76,7 @@ impl Fs {
 
     /// Whether a caller may use a directory that the kernel did not walk through, and those above it. The tenant's own it has
     /// judged by `by-key`'s mode.
-    fn may_enter(&self, who: Caller, dir: NodeId, wants: u32) -> Result<()> {
+    pub(super) fn may_enter(&self, who: Caller, dir: NodeId, wants: u32) -> Result<()> {
         let (mut at, mut wants) = (self.store.governing(dir), wants);
         if self.store.is_tenant_dir(at) {
             return Ok(());

@@ -5,6 +5,7 @@ mod attr;
 mod by_key;
 pub(super) mod dirs;
 pub(super) mod entry;
+mod find;
 mod lookup;
 pub(super) mod readdir;
 mod rename;

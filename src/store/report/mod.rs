@@ -1,9 +1,10 @@
-//! What the store reports: counters, errors, events, the status, traffic by tenant and the sizing estimates.
+//! What the store reports: counters, errors, events, the status, traffic by tenant, the share served and the sizing estimates.
 
 mod check;
 pub mod counters;
 pub(super) mod errors;
 pub(super) mod events;
+mod served;
 pub(crate) mod sizing;
 pub mod status;
 pub(super) mod traffic;

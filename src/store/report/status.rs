@@ -49,6 +49,9 @@ pub(crate) struct TenantCounts {
     pub(crate) hits: u64,
     /// Look-ups of missing keys since the store was opened.
     pub(crate) misses: u64,
+    /// Values published since the store was opened. The status has them in its member `served`.
+    #[serde(skip)]
+    pub(crate) puts: u64,
     pub(crate) directories: u64,
     /// The part of the tenant's bytes that the records of its directories take.
     pub(crate) directory_bytes: u64,
@@ -227,6 +230,7 @@ impl Store {
             Some(TenantCounts {
                 hits: tenant_epoch.counters.hits.load(Ordering::Relaxed),
                 misses: tenant_epoch.counters.misses.load(Ordering::Relaxed),
+                puts: tenant_epoch.counters.publications.load(Ordering::Relaxed),
                 directories: tally.map_or(0, |tally| tally.count),
                 directory_bytes: tally.map_or(0, |tally| tally.bytes),
                 evicted_keys: tenant_epoch.counters.evicted_keys(),

@@ -1,0 +1,87 @@
+//! The argument of the ioctl that finds a batch of keys without counting hits or misses.
+//!
+//! `struct fencefs_find` in the byte order of the machine: u32 version, count, flags, reserved; u64 has_ttl; i32 error[64];
+//! char keys[7168]. The keys follow each other, each ended by a NUL.
+
+use rustix::ioctl::{Opcode, opcode};
+
+use super::link_ioctl::parse_names;
+use crate::error::{Error, Kind, Result};
+
+const VERSION: u32 = 1;
+const FLAG_USE: u32 = 1;
+const MAX_KEYS: usize = 64;
+const ERRORS_AT: usize = 24;
+const KEYS_AT: usize = ERRORS_AT + 4 * MAX_KEYS;
+const BYTES: usize = KEYS_AT + 7168;
+
+pub(crate) const FIND: Opcode = opcode::read_write::<[u8; BYTES]>(super::ioctl::GROUP, 4);
+
+/// The keys that a program asks for.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct FindBatch {
+    /// Whether each key that is found counts as used in the eviction order.
+    pub(crate) is_use: bool,
+    pub(crate) keys: Vec<Box<[u8]>>,
+}
+
+impl FindBatch {
+    pub(crate) fn parse(bytes: &[u8]) -> Result<FindBatch> {
+        let invalid = |why: &'static str| Error::new(Kind::Invalid, why);
+        let bytes: &[u8; BYTES] =
+            bytes.try_into().map_err(|_| invalid("the ioctl's argument has the wrong size"))?;
+        let [version, count, flags, reserved] =
+            [0, 4, 8, 12].map(|at| u32::from_ne_bytes(std::array::from_fn(|n| bytes[at + n])));
+        if version != VERSION || count as usize > MAX_KEYS || flags & !FLAG_USE != 0 || reserved != 0 {
+            return Err(invalid(
+                "the ioctl's argument must be of version 1, with at most 64 keys, `flags` 0 or 1, and `reserved` zero",
+            ));
+        }
+        Ok(FindBatch { is_use: flags == FLAG_USE, keys: parse_names(&bytes[KEYS_AT..], count as usize)? })
+    }
+
+    /// The start of the argument as the program gets it back. The kernel leaves the rest as it is. `results` has an errno for
+    /// each key, or whether it has a time to live.
+    pub(crate) fn answer(&self, results: &[std::result::Result<bool, i32>]) -> Vec<u8> {
+        let head = [VERSION, self.keys.len() as u32, if self.is_use { FLAG_USE } else { 0 }, 0];
+        let has_ttl = results.iter().rfold(0, |bits, result| bits << 1 | u64::from(*result == Ok(true)));
+        let errors = results.iter().flat_map(|result| result.err().unwrap_or(0).to_ne_bytes());
+        head.into_iter().flat_map(u32::to_ne_bytes).chain(has_ttl.to_ne_bytes()).chain(errors).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn argument(head: [u32; 4], keys: &[u8]) -> Vec<u8> {
+        let mut bytes: Vec<_> = head.into_iter().flat_map(u32::to_ne_bytes).collect();
+        bytes.resize(KEYS_AT, 0);
+        bytes.extend_from_slice(keys);
+        bytes.resize(BYTES, 0);
+        bytes
+    }
+
+    #[test]
+    fn an_answer_changes_only_the_results() {
+        let bytes = argument([1, 2, 1, 0], b"a\0b/c\0d\0");
+        let batch = FindBatch::parse(&bytes).unwrap();
+        assert_eq!(batch, FindBatch { is_use: true, keys: vec![(*b"a").into(), (*b"b/c").into()] });
+        let expected = [&bytes[..16], &2u64.to_ne_bytes(), &5i32.to_ne_bytes(), &[0; 4]].concat();
+        assert_eq!(batch.answer(&[Err(5), Ok(true)]), expected);
+    }
+
+    #[test]
+    fn a_malformed_argument_is_refused() {
+        for (why, bytes) in [
+            ("version", argument([2, 1, 0, 0], b"a")),
+            ("count", argument([1, 65, 0, 0], b"a")),
+            ("flags", argument([1, 1, 2, 0], b"a")),
+            ("reserved", argument([1, 1, 0, 1], b"a")),
+            ("no end", argument([1, 1, 0, 0], &[b'a'; BYTES])),
+            ("short", argument([1, 1, 0, 0], b"a")[1..].to_vec()),
+        ] {
+            assert_eq!(FindBatch::parse(&bytes).unwrap_err().kind(), Kind::Invalid, "{why}");
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! The ioctl on `by-key` that finds keys without counting hits or misses. A look-up cannot serve a client that only wants to touch
+//! keys: the daemon does not learn its purpose, and counts a missing name as a miss.
+
+use super::access::guard;
+use crate::control::find_ioctl::FindBatch;
+use crate::error::{Error, Kind, Result};
+use crate::fuse::Fs;
+use crate::fuse::caller::Caller;
+use crate::fuse::schedule::repeat;
+use crate::fuse::virtual_files::VirtualIno;
+use crate::key::{Key, Tenant};
+use crate::os::access::{READ, SEARCH};
+
+impl Fs {
+    /// `FENCEFS_IOC_FIND` on the directory `by_key`. Returns the argument with the results.
+    pub(in crate::fuse) fn find_batch(
+        &self,
+        who: Caller,
+        by_key: VirtualIno,
+        argument: &[u8],
+    ) -> Result<Vec<u8>> {
+        let batch = FindBatch::parse(argument)?;
+        let tenant = self.tenant_of_scope(by_key)?.ok_or_else(Error::no_key)?;
+        // ESTALE means that the key was deleted meanwhile.
+        let errno = |e: Error| if e.kind() == Kind::Stale { libc::ENOENT } else { e.errno() };
+        let find = |key: &[u8]| repeat(|| self.find_key(who, &tenant, key, batch.is_use)).map_err(errno);
+        Ok(batch.answer(&batch.keys.iter().map(|key| find(key)).collect::<Vec<_>>()))
+    }
+
+    /// Returns whether the key's value has a time to live, and fails if there is no value. Needs the permissions of a stat, and for
+    /// a use those of an open for reading.
+    fn find_key(&self, who: Caller, tenant: &Tenant, key: &[u8], is_use: bool) -> Result<bool> {
+        let (dir, name) = self.store.place_of_key(tenant, &Key::new(key)?)?;
+        self.may_enter(who, dir, SEARCH)?;
+        let id = self.store.child(dir, &name).filter(|id| !self.store.has_expired(*id));
+        let id = id.ok_or_else(Error::no_key)?;
+        let attr = self.attr_of(id, who)?.attr;
+        if is_use {
+            if !who.credentials().may(READ, guard(&attr, self.access_list(who, id)?.as_ref())) {
+                return Err(Error::new(Kind::AccessDenied, "the file's permissions do not allow reading it"));
+            }
+            self.store.mark_used(id, self.opens.processes.opener(who));
+        }
+        self.store.has_ttl(id)
+    }
+}

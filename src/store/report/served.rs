@@ -1,0 +1,59 @@
+//! The share of its clients' uses that the store served: hits / (hits + puts).
+//!
+//! Look-ups of missing keys are left out, because their number depends on the engine and the model: vLLM looks up the recurrent
+//! state of every block, and puts only that of a prompt's last.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+
+use serde::Serialize;
+
+use super::status::{StoreStatus, TenantCounts};
+use crate::store::Store;
+
+/// The member `served` of the status.
+#[derive(Debug, Serialize)]
+pub(crate) struct ServedReport {
+    #[serde(flatten)]
+    whole: Served,
+    tenants: BTreeMap<String, Served>,
+}
+
+/// The counts of the store or of one tenant since the store was opened, with the names that they have in the status.
+#[derive(Debug, Serialize)]
+struct Served {
+    /// `None` before the first hit or put.
+    ratio: Option<f64>,
+    hits: u64,
+    puts: u64,
+}
+
+impl Served {
+    fn new(hits: u64, puts: u64) -> Served {
+        let uses = hits.saturating_add(puts);
+        Served { ratio: (uses > 0).then(|| (hits as f64 / uses as f64 * 1e4).round() / 1e4), hits, puts }
+    }
+}
+
+impl Store {
+    /// The shares for a status and the `counts` of its tenants. With `is_of_tenant` the whole is that of its only tenant.
+    pub(crate) fn served(
+        &self,
+        status: &StoreStatus,
+        counts: &[TenantCounts],
+        is_of_tenant: bool,
+    ) -> ServedReport {
+        let puts = if is_of_tenant {
+            counts.iter().map(|counts| counts.puts).sum()
+        } else {
+            self.counters.publications.load(Ordering::Relaxed)
+        };
+        let tenants = status.tenants.iter().zip(counts);
+        ServedReport {
+            whole: Served::new(status.hits, puts),
+            tenants: tenants
+                .map(|(t, counts)| (t.name.clone(), Served::new(counts.hits, counts.puts)))
+                .collect(),
+        }
+    }
+}
