@@ -45,7 +45,7 @@ class Column:
         self.keys = [hashlib.sha256(str(number).encode()).digest() for number in range(setup.slots)]
 
     def fill(self) -> None:
-        """Stores the values, and checks once that they come back."""
+        """Puts the values, and checks once that they come back."""
         content = os.urandom(self.setup.value_bytes)
         values = [content] * len(self.keys)
         if not self.tier.store(self.keys, values) or self.tier.load_prefix(self.keys[:2]) != values[:2]:
@@ -58,10 +58,10 @@ class Column:
 
     def measure(self, is_load: bool) -> Sample:
         if not is_load:
-            # Engines never store a key twice, and vLLM makes new directories for new keys.
+            # Engines never put a key twice, and vLLM makes new directories for new keys.
             self.keys = [hashlib.sha256(key).digest() for key in self.keys]
         cpu, start = sum(map(cpu_seconds, self.processes)), time.perf_counter()
-        moved = self.load() if is_load else self.store()
+        moved = self.load() if is_load else self.put()
         sample = Sample(time.perf_counter() - start, sum(map(cpu_seconds, self.processes)) - cpu)
         if moved != len(self.keys):
             raise RuntimeError(f"{self.setup.directory}: {moved} of {len(self.keys)} values were moved")
@@ -71,7 +71,7 @@ class Column:
         """Looks the keys up and loads them, as for a new request."""
         raise NotImplementedError
 
-    def store(self) -> int:
+    def put(self) -> int:
         raise NotImplementedError
 
     def close(self) -> None:
@@ -86,7 +86,7 @@ class Vllm(Column):
         self.tier.tier.on_request_finished(request)
         return int(moved)
 
-    def store(self) -> int:
+    def put(self) -> int:
         names = [make_offload_key(key, 0) for key in self.keys]
         return int(self.tier.transfer(self.tier.tier.submit_store, names, self.tier.begin_request(), is_load=False))
 
@@ -99,7 +99,7 @@ class SGLang(Column):
         found = self.tier.in_batches(self.tier.lookups, self.tier.exists, self.keys)
         return int(self.tier.in_batches(self.tier.reads, self.tier.get, self.keys[:found]))
 
-    def store(self) -> int:
+    def put(self) -> int:
         return int(self.tier.in_batches(self.tier.writes, self.tier.set, self.keys))
 
     def close(self) -> None:
@@ -116,7 +116,7 @@ class LMCache(Column):
         adapter.submit_unlock(names)
         return int(leading(loaded, len(names)))
 
-    def store(self) -> int:
+    def put(self) -> int:
         adapter = self.tier.adapter
         task = adapter.submit_store_task(self.tier.names(self.keys), self.tier.objects)
         return len(self.keys) if wait_for(adapter.get_store_event_fd(), adapter.pop_completed_store_tasks)[task].is_successful() else 0
@@ -153,6 +153,6 @@ COLUMNS: dict[str, tuple[bool, Callable[[tiers.Setup, int], Column]]] = {
     "library, fencefs": (True, library),
     "the same, `direct=False`": (True, lambda setup, daemon: library(setup, daemon, direct=False)),
 }
-# Readers do not change a store, and a cold load gains nothing from the page cache.
+# Readers do not change a put, and a cold load gains nothing from the page cache.
 ONLY_LOADS = {"`fast_file`, 32 readers"}
-ONLY_STORES = {"the same, `direct=False`"}
+ONLY_PUTS = {"the same, `direct=False`"}

@@ -26,7 +26,7 @@ sys.path += [str(ROOT / "scripts"), str(ROOT / "scripts/clientslib")]
 import tiers
 from benchlib.devices import Devices, daemon_of, drop_caches
 from benchlib.slow_disk import SlowDevice
-from columns import COLUMNS, ONLY_LOADS, ONLY_STORES, Column, Place, Sample, fio
+from columns import COLUMNS, ONLY_LOADS, ONLY_PUTS, Column, Place, Sample, fio
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 VALUES = 128
@@ -60,7 +60,7 @@ def measure(place: Place, value_bytes: int, count: int, is_load: bool, rounds: i
     columns: dict[str, Column] = {}
     with contextlib.ExitStack() as cleanup:
         for number, (heading, (is_mounted, make)) in enumerate(COLUMNS.items()):
-            if heading not in (ONLY_STORES if is_load else ONLY_LOADS):
+            if heading not in (ONLY_PUTS if is_load else ONLY_LOADS):
                 directory = os.path.join(place.tenant if is_mounted else place.plain, str(number))
                 os.makedirs(directory)
                 cleanup.callback(shutil.rmtree, directory)
@@ -124,7 +124,7 @@ def main() -> None:
 
     rows: list[Row] = []
     start = time.monotonic()
-    parts = [(slow_disk, "load, 1 ms disk", True), (own_disk, "load, own disk", True), (own_disk, "store, own disk", False)]
+    parts = [(slow_disk, "load, 1 ms disk", True), (own_disk, "load, own disk", True), (own_disk, "put, own disk", False)]
     for disk, name, is_load in parts:
         with disk(args) as place:
             for kib in (kib for kib in args.kib if is_load or kib >= 2048):

@@ -3,7 +3,7 @@
     pip install torch 'transformers>=5.27.1' ./client
     python client/examples/prompt_cache.py /mnt/cache/demo
 
-One process computes the prompt and stores its cache. A second loads it. A third clears the tenant, and so must compute again.
+One process computes the prompt and puts its cache. A second loads it. A third clears the tenant, and so must compute again.
 All three must generate the same tokens. Everything in the tenant is removed.
 """
 
@@ -31,7 +31,7 @@ def block_keys(tokens: list[int]) -> list[str]:
 
 
 def serve(args: argparse.Namespace) -> dict[str, Any]:
-    """Answers the prompt as an engine would: loads the blocks that are cached, computes the rest, and stores what is new."""
+    """Answers the prompt as an engine would: loads the blocks that are cached, computes the rest, and puts what is new."""
     import torch
     from transformers import AutoModelForCausalLM, AutoTokenizer, DynamicCache
 

@@ -1,6 +1,6 @@
-//! Limits the values and bytes in flight on a drive, and lets loads go before stores.
+//! Limits the values and bytes in flight on a drive, and lets loads go before puts.
 //!
-//! One load and one store may always run, so that neither starves and a value larger than the budget is still moved.
+//! One load and one put may always run, so that neither starves and a value larger than the budget is still moved.
 
 use parking_lot::{Condvar, Mutex};
 
@@ -15,13 +15,13 @@ pub(crate) struct Budget {
 struct Used {
     bytes: usize,
     loads: usize,
-    stores: usize,
-    /// The stores that are written and wait for their link. Only their bytes count.
+    puts: usize,
+    /// Puts that are written but not linked. They count against `max_bytes`, not `max_values`.
     written: usize,
     /// Loads that are submitted and have not begun.
     queued_loads: usize,
-    /// A lower limit of bytes for stores, in a small store.
-    max_store_bytes: Option<usize>,
+    /// A lower limit of bytes for puts, in a small store.
+    max_put_bytes: Option<usize>,
 }
 
 impl Budget {
@@ -30,7 +30,7 @@ impl Budget {
     }
 
     fn fits(&self, used: &Used, bytes: usize) -> bool {
-        used.loads + used.stores - used.written < self.max_values && used.bytes + bytes <= self.max_bytes
+        used.loads + used.puts - used.written < self.max_values && used.bytes + bytes <= self.max_bytes
     }
 
     /// Announces loads, each of which will call `begin_load`.
@@ -54,31 +54,30 @@ impl Budget {
         self.released.notify_one();
     }
 
-    pub(crate) fn limit_stores(&self, max_bytes: usize) {
-        self.used.lock().max_store_bytes = Some(max_bytes);
+    pub(crate) fn limit_puts(&self, max_bytes: usize) {
+        self.used.lock().max_put_bytes = Some(max_bytes);
     }
 
-    /// Begins the store if it may begin now.
-    pub(crate) fn try_begin_store(&self, bytes: usize) -> bool {
+    /// Begins the put if it may begin now.
+    pub(crate) fn try_begin_put(&self, bytes: usize) -> bool {
         let mut used = self.used.lock();
-        let fits =
-            self.fits(&used, bytes) && used.max_store_bytes.is_none_or(|max| used.bytes + bytes <= max);
-        let may_begin = used.stores == 0 || used.queued_loads + used.loads == 0 && fits;
+        let fits = self.fits(&used, bytes) && used.max_put_bytes.is_none_or(|max| used.bytes + bytes <= max);
+        let may_begin = used.puts == 0 || used.queued_loads + used.loads == 0 && fits;
         if may_begin {
-            used.stores += 1;
+            used.puts += 1;
             used.bytes += bytes;
         }
         may_begin
     }
 
-    /// Notes how many of the stores are written.
+    /// Notes how many of the puts are written.
     pub(crate) fn set_written(&self, count: usize) {
         self.used.lock().written = count;
     }
 
-    pub(crate) fn end_store(&self, bytes: usize) {
+    pub(crate) fn end_put(&self, bytes: usize) {
         let mut used = self.used.lock();
-        used.stores -= 1;
+        used.puts -= 1;
         used.bytes -= bytes;
         self.released.notify_one();
     }
@@ -89,34 +88,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stores_keep_within_both_limits() {
+    fn puts_keep_within_both_limits() {
         let budget = Budget::new(3, 100);
-        assert!(budget.try_begin_store(60));
-        assert!(!budget.try_begin_store(41));
-        assert!(budget.try_begin_store(39) && budget.try_begin_store(1));
-        assert!(!budget.try_begin_store(0));
-        budget.end_store(60);
-        assert!(budget.try_begin_store(60));
+        assert!(budget.try_begin_put(60));
+        assert!(!budget.try_begin_put(41));
+        assert!(budget.try_begin_put(39) && budget.try_begin_put(1));
+        assert!(!budget.try_begin_put(0));
+        budget.end_put(60);
+        assert!(budget.try_begin_put(60));
     }
 
     #[test]
-    fn a_written_store_gives_up_its_place_and_keeps_its_bytes() {
+    fn a_written_put_gives_up_its_place_and_keeps_its_bytes() {
         let budget = Budget::new(1, 100);
-        assert!(budget.try_begin_store(60) && !budget.try_begin_store(1));
+        assert!(budget.try_begin_put(60) && !budget.try_begin_put(1));
         budget.set_written(1);
-        assert!(!budget.try_begin_store(41) && budget.try_begin_store(40));
+        assert!(!budget.try_begin_put(41) && budget.try_begin_put(40));
     }
 
     #[test]
-    fn one_store_runs_while_there_are_loads() {
+    fn one_put_runs_while_there_are_loads() {
         let budget = Budget::new(8, 100);
         budget.queue_loads(1);
-        assert!(budget.try_begin_store(1));
-        assert!(!budget.try_begin_store(1));
+        assert!(budget.try_begin_put(1));
+        assert!(!budget.try_begin_put(1));
         budget.begin_load(1);
-        assert!(!budget.try_begin_store(1));
+        assert!(!budget.try_begin_put(1));
         budget.end_load(1);
-        assert!(budget.try_begin_store(1));
+        assert!(budget.try_begin_put(1));
     }
 
     #[test]

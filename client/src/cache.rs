@@ -13,7 +13,7 @@ use crate::buffer::{Buffer, Shape};
 use crate::directory::Directory;
 use crate::drive::Drive;
 use crate::drives::Drives;
-use crate::error::invalid;
+use crate::error::{invalid, is_missing_drive};
 use crate::feed::{Event, Feed};
 use crate::job::{Completion, Entry, Job, Report};
 use crate::mailbox::Mailbox;
@@ -22,7 +22,7 @@ use crate::options::Options;
 use crate::plan::Kind;
 use crate::pool::spawn;
 use crate::removal::{self, Goal};
-use crate::request::{Operation, Request};
+use crate::request::Operation;
 use crate::stats::CallCounters;
 use crate::watchdog::Watchdog;
 
@@ -48,7 +48,7 @@ pub struct Cache<B: Buffer = Vec<u8>> {
 impl<B: Buffer> Cache<B> {
     /// Opens a cache in tenants' directories, directories below them, or plain directories, in any order. A missing
     /// directory is created only on a fencefs mount. A drive that does not answer within [`Options::timeout`] is accepted,
-    /// and works once it answers.
+    /// and works once it answers. So is one that is not mounted or has failed, if another drive works.
     pub fn open(directories: &[impl AsRef<Path>], options: &Options) -> Result<Self> {
         check(directories.len(), options)?;
         let namespace = options.namespace.as_deref().map(name::encode).transpose()?.unwrap_or_default();
@@ -73,7 +73,7 @@ impl<B: Buffer> Cache<B> {
         Ok(cache)
     }
 
-    /// A drive that is late goes on connecting in the background.
+    /// A drive that is late goes on connecting in the background. The watchdog probes one that is missing until it comes.
     fn connect(&self, timeout: Duration) -> Result<()> {
         let start = Instant::now();
         let mut outcomes = Vec::new();
@@ -82,9 +82,16 @@ impl<B: Buffer> Cache<B> {
             outcomes.push(outcome);
             spawn("fencefs-connect", move || drop(sender.send(drive.connect())))?;
         }
-        outcomes.iter().try_for_each(|outcome| {
-            outcome.recv_timeout(timeout.saturating_sub(start.elapsed())).unwrap_or(Ok(()))
-        })
+        let mut first_missing = None;
+        for outcome in outcomes {
+            match outcome.recv_timeout(timeout.saturating_sub(start.elapsed())) {
+                Ok(Err(e)) if is_missing_drive(&e) => first_missing = first_missing.or(Some(e)),
+                Ok(Err(e)) => return Err(e),
+                Ok(Ok(())) | Err(_) => {}
+            }
+        }
+        let has_working_drive = self.drives.iter().any(|drive| drive.status.last_known().is_some());
+        first_missing.filter(|_| !has_working_drive).map_or(Ok(()), Err)
     }
 
     /// Has puts keep the JSON `text` in the file `.description.json` beside the keys, wherever that is missing. Only the first call counts.
@@ -92,12 +99,14 @@ impl<B: Buffer> Cache<B> {
         self.drives.iter().for_each(|drive| drop(drive.directory.description.set(text.to_owned())));
     }
 
-    /// Runs a job and waits for it. Only a wrong argument is an error.
-    pub fn run(&self, keys: &[impl AsRef<str>], request: Request<B>) -> Result<Completion<B>> {
+    /// Like [`execute`](Self::execute), without the details of the report.
+    #[deprecated(note = "use `execute`")]
+    #[expect(deprecated, reason = "its argument is deprecated with it")]
+    pub fn run(&self, keys: &[impl AsRef<str>], request: crate::Request<B>) -> Result<Completion<B>> {
         Ok(self.execute(keys, request.into())?.completion)
     }
 
-    /// Like [`run`](Self::run), for any operation and with a detailed report.
+    /// Runs a job and waits for it. Only a wrong argument is an error.
     pub fn execute(&self, keys: &[impl AsRef<str>], operation: Operation<B>) -> Result<Report<B>> {
         if matches!(operation, Operation::Put(_)) {
             // With the current epoch known, no clock decides whether a removal came first.
@@ -110,7 +119,9 @@ impl<B: Buffer> Cache<B> {
     }
 
     /// Starts a job for [`completions`](Self::completions) and returns its id, without waiting for a drive.
-    pub fn submit(&self, keys: &[impl AsRef<str>], request: Request<B>) -> Result<u64> {
+    #[deprecated(note = "use `start`, and have it push the report into a `Mailbox`")]
+    #[expect(deprecated, reason = "its argument is deprecated with it")]
+    pub fn submit(&self, keys: &[impl AsRef<str>], request: crate::Request<B>) -> Result<u64> {
         let completed = Arc::clone(&self.completed);
         self.start(keys, request.into(), move |report| _ = completed.push(report.completion))
     }
@@ -128,7 +139,8 @@ impl<B: Buffer> Cache<B> {
         self.begin(keys, operation, deliver)
     }
 
-    /// Takes the submitted jobs that have ended. The cache's descriptor is readable while there are some.
+    /// Takes the jobs of [`submit`](Self::submit) that have ended. The cache's descriptor is readable while there are some.
+    #[deprecated(note = "use `start` and `Mailbox::take`")]
     pub fn completions(&self) -> Vec<Completion<B>> {
         self.completed.take()
     }
@@ -248,6 +260,6 @@ impl<B: Buffer> Drop for Cache<B> {
         self.feed.close(self.patience);
         self.wait_for_status();
         // The buffers are freed here rather than by whichever thread ends last.
-        drop(self.completions());
+        drop(self.completed.take());
     }
 }

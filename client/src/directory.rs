@@ -72,15 +72,18 @@ impl Directory {
             Ok(Some(tenant)) => drop(self.tenant.set(tenant)),
             Ok(None) => self.may_be_plain.store(true, Ordering::Relaxed),
             Err(e) if is_disconnect(&e) => {}
-            Err(e) if e.kind() == ErrorKind::NotFound => {
-                let cause = format!(
-                    "{e}; a directory is created only on a fencefs mount, so check that it is mounted"
-                );
-                return Err(cannot("use", &self.path, Error::new(e.kind(), cause)));
-            }
-            Err(e) => return Err(cannot("use", &self.path, e)),
+            Err(e) => return Err(self.unusable(e)),
         }
         Ok(())
+    }
+
+    fn unusable(&self, error: Error) -> Error {
+        if error.kind() != ErrorKind::NotFound {
+            return cannot("use", &self.path, error);
+        }
+        let cause =
+            format!("{error}; a directory is created only on a fencefs mount, so check that it is mounted");
+        cannot("use", &self.path, Error::new(error.kind(), cause))
     }
 
     pub(crate) fn is_plain(&self) -> bool {
@@ -104,7 +107,7 @@ impl Directory {
         if let Some(tenant) = self.tenant.get() {
             return Ok(Some(tenant));
         }
-        match self.find_tenant().map_err(|e| cannot("use", &self.path, e))? {
+        match self.find_tenant().map_err(|e| self.unusable(e))? {
             Some(tenant) => Ok(Some(self.tenant.get_or_init(|| tenant))),
             None if self.may_be_plain.load(Ordering::Relaxed) => Ok(None),
             None => Err(Error::new(ErrorKind::NotConnected, format!("{:?} is not mounted", self.path))),

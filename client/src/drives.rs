@@ -9,17 +9,17 @@ use crate::health::Condition;
 use crate::job::{Dispatch, Key};
 use crate::placement::{Hints, Site};
 use crate::plan::Step;
-use crate::store::StoreQueue;
-use crate::{load, lookup};
+use crate::put::PutQueue;
+use crate::{load, lookup, touch};
 
 pub(crate) struct Drives<B> {
-    all: Vec<(Arc<Drive>, StoreQueue<B>)>,
+    all: Vec<(Arc<Drive>, PutQueue<B>)>,
     hints: Hints,
 }
 
 impl<B: Buffer> Drives<B> {
     pub(crate) fn new(drives: &[Arc<Drive>]) -> Result<Self> {
-        let all = drives.iter().map(|drive| Ok((Arc::clone(drive), StoreQueue::new(drive)?)));
+        let all = drives.iter().map(|drive| Ok((Arc::clone(drive), PutQueue::new(drive)?)));
         Ok(Drives { all: all.collect::<Result<_>>()?, hints: Hints::new(drives.len()) })
     }
 }
@@ -34,21 +34,21 @@ impl<B: Buffer> Dispatch<B> for Drives<B> {
     }
 
     fn dispatch(&self, index: usize, step: Step, keys: Vec<Key<B>>) {
-        let (drive, stores) = &self.all[index];
+        let (drive, puts) = &self.all[index];
         if drive.health.condition() == Condition::Stalled {
             return drive.refuse(&keys[0], drive.directory.no_answer());
         }
         match step {
             Step::Find => lookup::find(drive, keys),
             Step::Delete => lookup::delete(drive, keys),
-            Step::Touch => lookup::touch(drive, keys),
+            Step::Touch => touch::submit(drive, keys),
             Step::Load => load::submit(drive, keys),
-            Step::Store => {
+            Step::Put => {
                 // With several drives an earlier round has looked the keys up.
                 if self.all.len() == 1 {
                     lookup::look_ahead(drive, &keys);
                 }
-                stores.submit(keys);
+                puts.submit(keys);
             }
         }
     }

@@ -48,6 +48,13 @@ pub(crate) fn is_disconnect(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::NotConnected | ErrorKind::ConnectionAborted)
 }
 
+/// Whether a directory is unusable because its drive is not mounted or has failed, rather than because it is the wrong one.
+pub(crate) fn is_missing_drive(error: &Error) -> bool {
+    error.kind() == ErrorKind::NotFound
+        || is_disk_error(error)
+        || matches!(errno(error), Some(Errno::NODEV | Errno::NXIO | Errno::ROFS))
+}
+
 /// The errnos of the block layer for a failed request, and of filesystems for corruption.
 pub(crate) fn is_disk_error(error: &Error) -> bool {
     matches!(errno(error), Some(Errno::IO | Errno::NODATA | Errno::ILSEQ | Errno::BADMSG | Errno::UCLEAN))

@@ -9,30 +9,33 @@ use std::path::Path;
 use rustix::fs::{AtFlags, FileType, StatxFlags};
 use rustix::io::Errno;
 
-/// These also tell a file from one that has replaced it.
+/// These also tell a file from one that has replaced it. The modification time would not: a touch changes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Facts {
     pub(crate) length: u64,
     pub(crate) is_directory: bool,
-    modified: (i64, u64),
+    inode: u64,
 }
 
 impl Facts {
     /// Of the file at `path` below `at`, or of `at` itself if the path is empty.
     pub(crate) fn of(at: impl AsFd, path: &Path) -> Result<Facts> {
         let is_directory = |mode| FileType::from_raw_mode(mode).is_dir();
-        let wanted = StatxFlags::TYPE | StatxFlags::SIZE | StatxFlags::MTIME;
+        let wanted = StatxFlags::TYPE | StatxFlags::SIZE | StatxFlags::INO;
         Ok(match rustix::fs::statx(&at, path, AtFlags::EMPTY_PATH, wanted) {
             Ok(file) => Facts {
                 length: file.stx_size,
                 is_directory: is_directory(file.stx_mode.into()),
-                modified: (file.stx_mtime.tv_sec, file.stx_mtime.tv_nsec.into()),
+                inode: file.stx_ino,
             },
             // Some sandboxes have no statx.
             Err(Errno::NOSYS) => {
                 let file = rustix::fs::statat(&at, path, AtFlags::EMPTY_PATH)?;
-                let modified = (file.st_mtime as _, file.st_mtime_nsec as _);
-                Facts { length: file.st_size as u64, is_directory: is_directory(file.st_mode), modified }
+                Facts {
+                    length: file.st_size as u64,
+                    is_directory: is_directory(file.st_mode),
+                    inode: file.st_ino,
+                }
             }
             Err(e) => return Err(e.into()),
         })

@@ -15,9 +15,9 @@ use crate::status::Submission;
 /// The outcome of a job. The library no longer touches its buffers.
 #[derive(Debug)]
 pub struct Completion<B> {
-    /// The number that [`Cache::submit`](crate::Cache::submit) returned.
+    /// The number that [`Cache::start`](crate::Cache::start) returned.
     pub id: u64,
-    /// For each key, whether it was stored, loaded, found, deleted or touched.
+    /// For each key, whether it was put, loaded, found, deleted or touched.
     pub results: Vec<bool>,
     /// The request's buffers. That of a miss may have been partly overwritten.
     pub buffers: Vec<B>,

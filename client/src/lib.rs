@@ -4,18 +4,20 @@
 //! refused put, never an error of the call.
 //!
 //! ```no_run
-//! use fencefs_client::{Cache, Options, Request};
+//! use fencefs_client::{Cache, Operation, Options};
 //!
 //! let cache = Cache::open(&["/mnt/cache/team-a"], &Options::default())?;
-//! cache.run(&["block"], Request::Put(vec![vec![7u8; 4096]]))?;
-//! let loaded = cache.run(&["block"], Request::Get(vec![vec![0u8; 4096]]))?;
+//! cache.execute(&["block"], Operation::Put(vec![vec![7u8; 4096]]))?;
+//! let loaded = cache.execute(&["block"], Operation::Get(vec![vec![0u8; 4096]]))?.completion;
 //! assert!(loaded.results[0] && loaded.buffers[0][0] == 7);
 //! cache.clear(std::time::Duration::from_secs(60))?;
 //! # Ok::<(), std::io::Error>(())
 //! ```
 //!
+//! [`Cache::start`] begins a job without waiting for it. A [`Mailbox`] brings its report to an event loop.
+//!
 //! A call becomes a job, which asks the drives about its keys in rounds. On each drive one thread opens the keys of loads
-//! and one publishes those of stores, both in the caller's order, from which the daemon learns where a prompt
+//! and one publishes those of puts, both in the caller's order, from which the daemon learns where a prompt
 //! ends. Pools of threads look names up ahead and move the data.
 
 mod budget;
@@ -28,6 +30,7 @@ mod drives;
 mod error;
 mod facts;
 mod feed;
+mod find;
 mod health;
 mod job;
 mod load;
@@ -38,12 +41,13 @@ mod options;
 mod placement;
 mod plan;
 mod pool;
+mod put;
 mod removal;
 mod request;
 mod staging;
 mod stats;
 mod status;
-mod store;
+mod touch;
 mod unnamed;
 mod warnings;
 mod watchdog;
@@ -54,4 +58,6 @@ pub use feed::Event;
 pub use job::{Completion, Report};
 pub use mailbox::Mailbox;
 pub use options::Options;
-pub use request::{Operation, Request};
+pub use request::Operation;
+#[expect(deprecated, reason = "programs of earlier versions use it")]
+pub use request::Request;

@@ -1,12 +1,11 @@
-//! The steps that move no data: finding, deleting and touching keys.
+//! Finding and deleting keys.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{ErrorKind, Result};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
-use rustix::io::Errno;
+use rustix::fs::CWD;
 
 use crate::damage::Flaw;
 use crate::drive::Drive;
@@ -48,19 +47,6 @@ pub(crate) fn examine<B>(drive: &Drive, key: &Key<B>) -> Result<Answer> {
     Ok(if is_usable { Answer::Present } else { Answer::Damaged })
 }
 
-/// Counts a use of a key by setting its access time. False if it is gone.
-pub(crate) fn count_use(drive: &Drive, name: &str) -> Result<bool> {
-    let path = drive.directory.file(name);
-    let time = |tv_nsec| Timespec { tv_sec: 0, tv_nsec };
-    let times = Timestamps { last_access: time(UTIME_NOW), last_modification: time(UTIME_OMIT) };
-    let touched = on_file(drive, || match rustix::fs::utimensat(CWD, &path, &times, AtFlags::empty()) {
-        // Only its owner may set a file's times, but an open is a use too.
-        Err(Errno::PERM) => File::open(&path).map(drop),
-        result => Ok(result?),
-    });
-    Ok(touched?.is_some())
-}
-
 pub(crate) fn find<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
     let pool = if keys[0].kind() == Kind::BackgroundContains { background } else { lookups };
     Sweep::new(drive, pool, keys, |drive, key| drive.answer(key, "look up", examine(drive, key)))
@@ -76,22 +62,6 @@ pub(crate) fn delete<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
         drive.answer(key, "delete", deleted.map(|file| file.map_or(Answer::Absent, |()| Answer::Done)));
     };
     Sweep::new(drive, lookups, keys, visit).probe_and_start();
-}
-
-/// One thread touches a job's keys in order and without a break, as the daemon sees the keys of a load.
-pub(crate) fn touch<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
-    let touch = |drive: &Drive, key: &Key<B>| {
-        let is_damaged = drive.damage.has(key.name()) && examine(drive, key)? == Answer::Damaged;
-        Ok(if !is_damaged && count_use(drive, key.name())? { Answer::Done } else { Answer::Absent })
-    };
-    let own = Arc::clone(drive);
-    drive.background.run(move || match own.probe() {
-        Ok(()) => keys
-            .iter()
-            .filter(|key| !key.is_answered())
-            .for_each(|key| own.answer(key, "touch", touch(&own, key))),
-        Err(e) => own.refuse(&keys[0], e),
-    });
 }
 
 /// Brings the keys' inodes into memory, so that the thread that takes them in order does not wait for the disk at each.

@@ -9,7 +9,7 @@ pub struct Options {
     pub namespace: Option<String>,
     /// The most values in flight on each drive, 1 to 1,024.
     pub depth: usize,
-    /// The most bytes in flight on each drive. One load and one store may always run.
+    /// The most bytes in flight on each drive. One load and one put may always run.
     pub bytes_in_flight: usize,
     /// Whether aligned buffers use O_DIRECT.
     pub direct: bool,

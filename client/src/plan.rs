@@ -1,6 +1,6 @@
 //! Decides which drives a job asks about a key, and what their answers mean.
 //!
-//! A key may be on any drive: it stays where it was stored when the list, a quota or a drive's health changes. A job
+//! A key may be on any drive: it stays where it was put when the list, a quota or a drive's health changes. A job
 //! therefore runs in rounds. It asks the key's preferred drive first, and all others before it reports a miss.
 
 /// The call that a job serves.
@@ -19,7 +19,7 @@ pub(crate) enum Kind {
 pub(crate) enum Step {
     Find,
     Load,
-    Store,
+    Put,
     Delete,
     Touch,
 }
@@ -56,7 +56,7 @@ impl Kind {
         use Answer::{Absent, Damaged, Present, Unasked};
         let (step, asks_all, candidates): (_, _, &[_]) = match (self, number) {
             (Kind::Put, 0) if drives > 1 => (Step::Find, true, &[Unasked]),
-            (Kind::Put, _) => (Step::Store, false, &[Unasked, Absent, Present, Damaged]),
+            (Kind::Put, _) => (Step::Put, false, &[Unasked, Absent, Present, Damaged]),
             (Kind::Get, 0) => (Step::Load, false, &[Unasked]),
             (Kind::Get, 1) => (Step::Find, true, &[Unasked]),
             (Kind::Get, _) => (Step::Load, false, &[Present]),

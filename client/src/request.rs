@@ -1,33 +1,36 @@
 //! What a caller can ask for.
 
+#![expect(deprecated, reason = "this file defines `Request` and converts it")]
+
 use crate::plan::Kind;
 
-/// What to do with a batch of keys. There is one buffer for each key.
+/// The first three kinds of [`Operation`].
 #[derive(Debug)]
+#[deprecated(note = "use `Operation`")]
 pub enum Request<B> {
-    /// Stores values. A key that has a usable value of the same length keeps it and counts as stored.
+    /// As [`Operation::Put`].
+    Put(Vec<B>),
+    /// As [`Operation::Get`].
+    Get(Vec<B>),
+    /// As [`Operation::Contains`].
+    Contains,
+}
+
+/// What to do with a batch of keys. There is one buffer for each key. The list may grow.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Operation<B> {
+    /// Puts values. A key that has a usable value of the same length keeps it, and its result is true.
     Put(Vec<B>),
     /// Fills the buffers. A value of another length is a miss.
     Get(Vec<B>),
     /// Tells which keys have a value, without counting as a use.
     Contains,
-}
-
-/// Every [`Request`], and more. The list may grow.
-#[derive(Debug)]
-#[non_exhaustive]
-pub enum Operation<B> {
-    /// As [`Request::Put`].
-    Put(Vec<B>),
-    /// As [`Request::Get`].
-    Get(Vec<B>),
-    /// As [`Request::Contains`].
-    Contains,
     /// `Contains` on one separate thread for each drive, so that it delays no other lookup.
     BackgroundContains,
     /// Deletes keys. A result is true if the key was there and is now gone from every drive.
     Delete,
-    /// Counts a use of each key that is there, without reading it.
+    /// Counts a use of each key that is there, without reading it, and postpones its expiry.
     Touch,
 }
 

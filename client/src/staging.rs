@@ -50,6 +50,20 @@ impl Temporary {
         Ok(&self.file)
     }
 
+    /// Takes over the pin and the time to live of the value at `target`, which a rename over it would drop.
+    pub(crate) fn inherit_from(&self, target: &Path) -> Result<()> {
+        for name in ["user.fencefs.pin", "user.fencefs.ttl"] {
+            let mut value = [0; 32];
+            // The read fails if the attribute is not set, or the old value is gone or unreadable.
+            if let Ok(length) = rustix::fs::getxattr(target, name, &mut value)
+                && value[..length] != *b"0"
+            {
+                rustix::fs::fsetxattr(&self.file, name, &value[..length], XattrFlags::empty())?;
+            }
+        }
+        Ok(())
+    }
+
     /// The rename of an open file publishes it, after the daemon has checked the epoch and the quota.
     /// Returns false if another writer was first.
     pub(crate) fn publish(mut self, target: &Path, replaces: bool) -> Result<bool> {
@@ -73,13 +87,7 @@ impl Drop for Temporary {
 
 /// Writes the namespace's description.
 pub(crate) fn describe(directory: &Directory, text: &str, epoch: Option<u64>) -> Result<()> {
-    let write = || {
-        let temporary = Temporary::create(directory, false)?;
-        temporary.for_epoch(epoch)?.write_all(text.as_bytes())?;
-        temporary.publish(&directory.file(DESCRIPTION), false).map(drop)
-    };
-    // The daemon would take a short value from the thread of the puts for a prompt's partial block, and evict it first.
-    std::thread::scope(|scope| {
-        std::thread::Builder::new().spawn_scoped(scope, write)?.join().unwrap_or(Ok(()))
-    })
+    let temporary = Temporary::create(directory, false)?;
+    temporary.for_epoch(epoch)?.write_all(text.as_bytes())?;
+    temporary.publish(&directory.file(DESCRIPTION), false).map(drop)
 }

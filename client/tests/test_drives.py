@@ -117,3 +117,35 @@ def test_a_drive_that_does_not_answer_at_the_start_costs_only_its_own_keys(mount
     with cache:
         wait_for(lambda: all(load(cache, keys) + store(cache, names("new", 40))))
         wait_for(lambda: drives[0].remove_all() or any(event.kind == "removed" for event in cache.events()))
+
+
+def test_a_cache_starts_without_a_drive_and_takes_it_when_it_comes(mounts, caplog):
+    drives, old, new = [mounts(), mounts()], names("old", 40), names("new", 40)
+    paths = [drive.tenant for drive in drives]
+    with fencefs.Cache(paths) as cache:
+        assert all(store(cache, old))
+    alive = [(paths[1] / key).exists() for key in old]
+    drives[0].run("umount", drives[0].root)
+    with fencefs.Cache(paths, timeout=4, events=True) as cache:
+        assert states(cache) == ["unreachable", "ready"] and f'"{paths[0]}" is unreachable' in caplog.text and "is mounted" in caplog.text
+        assert load(cache, old) == alive and all(store(cache, new))
+        # The directory that the mount will cover is not the drive.
+        paths[0].mkdir()
+        assert all(store(cache, names("meanwhile", 40))) and os.listdir(paths[0]) == []
+        paths[0].rmdir()
+        drives[0].start()
+        wait_for(lambda: states(cache) == ["ready", "ready"])
+        assert all(load(cache, old + new) + store(cache, names("later", 40))) and list(paths[0].glob("later-*"))
+        wait_for(lambda: drives[0].remove_all() or any(event.kind == "removed" for event in cache.events()))
+
+
+def test_a_list_without_a_working_drive_or_with_a_wrong_path_raises(mounts, tmp_path):
+    mount, absent = mounts(), [tmp_path / "absent" / str(number) for number in range(2)]
+    (tmp_path / "file").touch()
+    for paths, error in [(absent, FileNotFoundError), ([mount.tenant, tmp_path / "file"], NotADirectoryError),
+                         ([absent[0], mount.tenant, mount.root], ValueError)]:
+        with pytest.raises(error):
+            fencefs.Cache(paths)
+    mount.kill()
+    with pytest.raises(FileNotFoundError):
+        fencefs.Cache([mount.tenant, absent[0]])

@@ -25,6 +25,36 @@ def test_a_value_of_another_length_is_missing_until_a_put_replaces_it(mount, cap
         assert cache.stats()["drives"][0]["damaged"] == 1
 
 
+def test_a_replaced_value_keeps_its_pin_and_its_time_to_live(mount):
+    path = mount.tenant / "pinned"
+    with fencefs.Cache(mount.tenant) as cache:
+        assert all(store(cache, ["pinned", "plain"], 10))
+        mount.run("pin", path)
+        os.setxattr(path, "user.fencefs.ttl", b"3600")
+        assert store(cache, ["pinned", "plain"]).bytes == 2 * SIZE
+        assert [os.getxattr(path, f"user.fencefs.{name}") for name in ("pin", "ttl")] == [b"1", b"3600"]
+        assert os.getxattr(mount.tenant / "plain", "user.fencefs.pin") == b"0"
+        assert mount.status()["pinned_bytes"] == path.stat().st_blocks * 512
+
+
+def test_a_pinned_value_is_replaced_when_two_of_it_could_not_be_pinned(mounts):
+    mount, size = mounts("--size", "16MiB"), 6 << 20
+    # With a second tenant, a user may pin half of the quota.
+    (mount.root / "other").mkdir()
+    os.chown(mount.tenant, 1234, 1234)
+    code = f"""
+os.chroot(sys.argv[1])
+os.setgid(1234), os.setuid(1234)
+with fencefs.Cache("/default") as cache:
+    assert store(cache, ["k"], {size} - 1) == [True]
+    os.setxattr("/default/k", "user.fencefs.pin", b"1")
+    assert store(cache, ["k"], {size}) == load(cache, ["k"], {size}) == [True]
+"""
+    with python(code, mount.root) as process:
+        assert process.wait(PATIENCE) == 0
+    assert os.getxattr(mount.tenant / "k", "user.fencefs.pin") == b"1"
+
+
 def test_a_repair_by_another_cache_is_noticed(mount, caplog):
     with fencefs.Cache(mount.tenant) as reader, fencefs.Cache(mount.tenant) as writer:
         assert store(writer, ["k"], 10) == [True] and load(reader, ["k"]) == [False]

@@ -71,7 +71,7 @@ class Cache:
         events: bool = False,
     ) -> None:
         """
-        path: a directory, or a list of them in any order.
+        path: a directory, or a list of them in any order. Drives that are not mounted are used when they come, if one works now.
         namespace: a subdirectory for the keys.
         description: JSON text that says what the namespace stands for; puts keep it in the file `.description.json` there.
         depth, bytes_in_flight: the most values and bytes in flight on each drive.
@@ -95,9 +95,10 @@ class Cache:
         _log(self._native.warnings())
 
     def put(self, keys: Keys, buffers: Iterable[Value]) -> Results:
-        """Stores values, given in the order of their prompt.
+        """Puts values, given in the order of their prompt.
 
-        A key that is there keeps its value and counts as stored, unless that has another length or was found unreadable.
+        A key that is there keeps its value and gives True. A value that has another length or was found unreadable is
+        replaced, and the key keeps its pin.
         """
         return self._run("put", keys, buffers)
 
@@ -114,7 +115,10 @@ class Cache:
         return self._run("delete", keys)
 
     def touch(self, keys: Keys) -> Results:
-        """Counts a use of the keys, given in the order of their prompt, without reading them. Tells which are there."""
+        """Counts a use of the keys, given in the order of their prompt, without reading them. Tells which are there.
+
+        It postpones their time to live as touch(1) does, and the mount counts neither hits nor misses.
+        """
         return self._run("touch", keys)
 
     def clear(self, timeout: float = 300.0, *, wait: Literal["fleet", "host"] = "fleet") -> None:

@@ -16,10 +16,11 @@ use crate::drive::Drive;
 use crate::error::cannot;
 use crate::health::Call;
 use crate::job::{Key, abandoned};
-use crate::lookup::{count_use, examine, metadata};
+use crate::lookup::{examine, metadata};
 use crate::plan::Answer;
 use crate::pool::spawn;
 use crate::staging::{DESCRIPTION, Temporary, describe};
+use crate::touch::{Expiry, count_use};
 use crate::unnamed::{self, Unnamed};
 
 /// The daemon discards staged values beyond its quota, so one writer stages at most the quota divided by this.
@@ -30,7 +31,7 @@ const LINKS_AT_ONCE: usize = 16;
 const LINK_WAIT: Duration = Duration::from_millis(50);
 
 /// The queue of a drive's puts. Its thread ends when it is dropped.
-pub(crate) struct StoreQueue<B>(Sender<Vec<Key<B>>>);
+pub(crate) struct PutQueue<B>(Sender<Vec<Key<B>>>);
 
 struct Put<B> {
     key: Key<B>,
@@ -63,7 +64,7 @@ enum Support {
 /// Whether a put's file has O_DIRECT, and the file once it is written.
 type Written = (bool, Result<Staged>);
 
-impl<B: Buffer> StoreQueue<B> {
+impl<B: Buffer> PutQueue<B> {
     pub(crate) fn new(drive: &Arc<Drive>) -> Result<Self> {
         let (batches, receiver) = channel();
         let writer = Writer {
@@ -74,8 +75,8 @@ impl<B: Buffer> StoreQueue<B> {
             link_by: Instant::now(),
             retries: Vec::new(),
         };
-        spawn("fencefs-store", move || writer.run(&receiver))?;
-        Ok(StoreQueue(batches))
+        spawn("fencefs-put", move || writer.run(&receiver))?;
+        Ok(PutQueue(batches))
     }
 
     pub(crate) fn submit(&self, keys: Vec<Key<B>>) {
@@ -124,9 +125,7 @@ impl<B: Buffer> Writer<B> {
             Ok(None) => return self.fence(&keys[0]),
             Err(e) => return self.drive.refuse(&keys[0], e),
         };
-        self.drive
-            .budget
-            .limit_stores(usize::try_from(status.size / WRITERS_PER_QUOTA).unwrap_or(usize::MAX));
+        self.drive.budget.limit_puts(usize::try_from(status.size / WRITERS_PER_QUOTA).unwrap_or(usize::MAX));
         if let Some(text) = self.drive.directory.description.get()
             && let Ok(None) = metadata(&self.drive, DESCRIPTION)
         {
@@ -166,9 +165,9 @@ impl<B: Buffer> Writer<B> {
 
     fn begin(&mut self, put: Put<B>) {
         self.collect_oldest(false);
-        // The budget always admits a store when none is in flight.
+        // The budget always admits a put when none is in flight.
         let mut has_waited = false;
-        while !self.drive.budget.try_begin_store(put.key.shape().length) {
+        while !self.drive.budget.try_begin_put(put.key.shape().length) {
             // Only a link frees bytes. With half of the puts left, the disk stays busy meanwhile.
             if self.begun.is_empty() || has_waited && self.written.len() >= self.begun.len() {
                 self.link();
@@ -228,8 +227,8 @@ impl<B: Buffer> Writer<B> {
             }
             Ok(Staged::Nothing) => {
                 self.link();
-                // The use keeps the start of a prompt from being older than the end that is stored now.
-                count_use(&self.drive, put.key.name())
+                // The use keeps the start of a prompt from being older than the end that is put now.
+                count_use(&self.drive, put.key.name(), Expiry::Kept)
                     .and_then(|is_there| is_there.then_some(Answer::Done).ok_or(ErrorKind::NotFound.into()))
             }
             Err(e) => Err(e),
@@ -269,7 +268,7 @@ impl<B: Buffer> Writer<B> {
         let results = match linked.map_err(|e| Errno::from_io_error(&e).unwrap_or(Errno::IO)) {
             Err(e) if unnamed::is_unavailable(e) => {
                 self.support = Support::Never;
-                puts.iter().for_each(|put| self.drive.budget.end_store(put.key.shape().length));
+                puts.iter().for_each(|put| self.drive.budget.end_put(put.key.shape().length));
                 return self.retries.extend(puts);
             }
             Err(e) => vec![Err(e); puts.len()],
@@ -294,7 +293,11 @@ impl<B: Buffer> Writer<B> {
             return Err(abandoned());
         }
         let (is_direct, length) = (temporary.is_direct, key.shape().length);
-        if !temporary.publish(&self.drive.directory.file(key.name()), replaces)? {
+        let target = self.drive.directory.file(key.name());
+        if replaces && !self.drive.directory.is_plain() {
+            temporary.inherit_from(&target)?;
+        }
+        if !temporary.publish(&target, replaces)? {
             return Ok(Answer::Done);
         }
         // A get has reported the damage that it found.
@@ -308,7 +311,7 @@ impl<B: Buffer> Writer<B> {
     }
 
     fn end(&mut self, put: Put<B>, was_direct: bool, result: Result<Answer>) {
-        self.drive.budget.end_store(put.key.shape().length);
+        self.drive.budget.end_put(put.key.shape().length);
         match &result {
             Ok(_) => self.drive.damage.remove(put.key.name()),
             Err(_) if put.key.is_answered() => {}

@@ -1,0 +1,86 @@
+//! The ioctl that finds keys on a mount, and can count a use of them, without a hit or a miss in the mount's figures.
+
+use std::fs::File;
+use std::io::{ErrorKind, Result};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use rustix::io::Errno;
+use rustix::ioctl::{Opcode, Updater, opcode};
+
+use crate::directory::Directory;
+
+const MAX_KEYS: usize = 64;
+const KEYS_BYTES: usize = 7168;
+const FLAG_USE: u32 = 1;
+const FIND: Opcode = opcode::read_write::<Argument>(0xfc, 4);
+
+/// `struct fencefs_find`, which docs/control-file.md describes.
+#[repr(C)]
+struct Argument {
+    version: u32,
+    count: u32,
+    flags: u32,
+    reserved: u32,
+    has_ttl: u64,
+    errors: [i32; MAX_KEYS],
+    keys: [u8; KEYS_BYTES],
+}
+
+/// Whether a key has a time to live, or why it was not found.
+pub(crate) type Found = rustix::io::Result<bool>;
+
+/// Its calls fail as a whole if the daemon is too old or a sandbox forbids the ioctl.
+pub(crate) struct Finder<'a> {
+    by_key: File,
+    /// The path from the tenant's directory to the keys.
+    prefix: &'a Path,
+}
+
+impl<'a> Finder<'a> {
+    /// Fails in a plain directory.
+    pub(crate) fn open(directory: &'a Directory) -> Result<Finder<'a>> {
+        let tenant = if directory.is_plain() { None } else { directory.tenant()? };
+        let tenant = tenant.ok_or(ErrorKind::Unsupported)?;
+        Ok(Finder { by_key: File::open(tenant.virtual_file("by-key"))?, prefix: &tenant.prefix })
+    }
+
+    /// Finds as many of the first `names` as one call takes: at least one, unless there are none.
+    pub(crate) fn find<'n>(&self, names: impl Iterator<Item = &'n str>) -> Result<Vec<Found>> {
+        self.call(names, 0)
+    }
+
+    /// Counts a use of a key, which needs only read permission.
+    pub(crate) fn count_use(&self, name: &str) -> Result<Found> {
+        Ok(self.call([name].into_iter(), FLAG_USE)?.pop().unwrap_or(Err(Errno::NOENT)))
+    }
+
+    fn call<'n>(&self, names: impl Iterator<Item = &'n str>, flags: u32) -> Result<Vec<Found>> {
+        let (errors, keys) = ([0; MAX_KEYS], [0; KEYS_BYTES]);
+        let mut argument = Argument { version: 1, count: 0, flags, reserved: 0, has_ttl: 0, errors, keys };
+        let (mut count, mut at) = (0, 0);
+        for key in names.take(MAX_KEYS).map(|name| self.prefix.join(name)) {
+            let key = key.as_os_str().as_bytes();
+            match argument.keys.get_mut(at..=at + key.len()) {
+                Some(room) => room[..key.len()].copy_from_slice(key),
+                None if count == 0 => return Err(Errno::NAMETOOLONG.into()),
+                None => break,
+            }
+            (count, at) = (count + 1, at + key.len() + 1);
+        }
+        argument.count = count as u32;
+        ioctl(&self.by_key, &mut argument)?;
+        let result = |place: usize| match argument.errors[place] {
+            0 => Ok(argument.has_ttl >> place & 1 == 1),
+            error => Err(Errno::from_raw_os_error(error)),
+        };
+        Ok((0..count).map(result).collect())
+    }
+}
+
+#[expect(unsafe_code, reason = "rustix has no safe form of an ioctl")]
+fn ioctl(file: &File, argument: &mut Argument) -> rustix::io::Result<()> {
+    // SAFETY: the kernel reads and writes at most the size that the opcode states, which is that of `Argument`. That has no padding,
+    // and any bytes are a valid value of it.
+    unsafe { rustix::ioctl::ioctl(file, Updater::<FIND, Argument>::new(argument)) }
+}

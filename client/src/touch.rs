@@ -1,0 +1,83 @@
+//! Counts uses of keys without reading them, and without a hit or a miss in the mount's figures.
+//!
+//! The mount counts a look-up of a missing name as a miss, so only the keys that its ioctl finds are touched by their paths.
+
+use std::fs::File;
+use std::io::Result;
+use std::sync::Arc;
+
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
+use rustix::io::Errno;
+
+use crate::drive::Drive;
+use crate::find::{Finder, Found};
+use crate::health::Call;
+use crate::job::Key;
+use crate::lookup::{examine, on_file};
+use crate::plan::Answer;
+
+/// What a use does to a key's time to live, which runs from its modification time.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Expiry {
+    Kept,
+    /// As by touch(1), which needs the file's ownership or write permission. Without these the expiry is kept.
+    Postponed,
+}
+
+/// One thread touches a job's keys in order, as the daemon sees the keys of a load.
+pub(crate) fn submit<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
+    let own = Arc::clone(drive);
+    drive.background.run(move || {
+        if let Err(e) = own.probe() {
+            return own.refuse(&keys[0], e);
+        }
+        let finder = own.health.watch(Call::Metadata, || Finder::open(&own.directory));
+        let found = finder.map(|finder| find_all(&own, finder, &keys)).unwrap_or_default();
+        for (place, key) in keys.iter().enumerate().filter(|(_, key)| !key.is_answered()) {
+            let result = match found.get(place) {
+                Some(Err(Errno::NOENT)) => Ok(Answer::Absent),
+                // A new modification time would falsify the value's age, and cost it if the disk then fails a write.
+                Some(Ok(false)) => touch(&own, key, Expiry::Kept),
+                None if own.directory.is_plain() => touch(&own, key, Expiry::Kept),
+                // An older daemon does not tell, so any key may have a time to live.
+                _ => touch(&own, key, Expiry::Postponed),
+            };
+            own.answer(key, "touch", result);
+        }
+    });
+}
+
+/// The list ends early if a call fails.
+fn find_all<B>(drive: &Drive, finder: Finder<'_>, keys: &[Key<B>]) -> Vec<Found> {
+    let mut found = Vec::new();
+    while found.len() < keys.len() {
+        let names = keys[found.len()..].iter().map(Key::name);
+        let Ok(more) = drive.health.watch(Call::Metadata, || finder.find(names)) else { break };
+        found.extend(more);
+    }
+    found
+}
+
+fn touch<B>(drive: &Drive, key: &Key<B>, expiry: Expiry) -> Result<Answer> {
+    let is_damaged = drive.damage.has(key.name()) && examine(drive, key)? == Answer::Damaged;
+    Ok(if !is_damaged && count_use(drive, key.name(), expiry)? { Answer::Done } else { Answer::Absent })
+}
+
+/// Counts a use of a key by setting its times. False if it is gone.
+pub(crate) fn count_use(drive: &Drive, name: &str, expiry: Expiry) -> Result<bool> {
+    let path = drive.directory.file(name);
+    let time = |tv_nsec| Timespec { tv_sec: 0, tv_nsec };
+    let modified = if expiry == Expiry::Postponed { UTIME_NOW } else { UTIME_OMIT };
+    let times = Timestamps { last_access: time(UTIME_NOW), last_modification: time(modified) };
+    let touched = on_file(drive, || match rustix::fs::utimensat(CWD, &path, &times, AtFlags::empty()) {
+        Err(Errno::PERM | Errno::ACCESS | Errno::ROFS) => {
+            match Finder::open(&drive.directory).and_then(|finder| finder.count_use(name)) {
+                Ok(used) => Ok(used.map(drop)?),
+                // An open is a use too, but also a hit.
+                Err(_) => File::open(&path).map(drop),
+            }
+        }
+        result => Ok(result?),
+    });
+    Ok(touched?.is_some())
+}
