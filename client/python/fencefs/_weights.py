@@ -3,7 +3,6 @@
 import collections
 import contextlib
 import hashlib
-import json
 import os
 import re
 from collections.abc import Mapping
@@ -19,7 +18,9 @@ _PIECES_PER_KIND, _MOST_PIECES_PER_TENSOR = 1024, 128
 _PIECES_WITHOUT_HEADER = 1024
 # The limit of the safetensors format.
 _MOST_HEADER_BYTES = 100_000_000
-_NO_DIGITS = str.maketrans("", "", "0123456789")
+# A tensor's name, start and end in the header. The JSON parser takes several times as long, which counts with 140,000 tensors.
+_TENSOR = re.compile(rb'"([^"]*+)"\s*+:\s*+\{(?:[^"{}]*+"(?!data_offsets)[^"]*+")*+[^"{}]*+'
+                     rb'"data_offsets"\s*+:\s*+\[\s*+(\d{1,19})\s*+,\s*+(\d{1,19})\s*+\]')
 _FORMATS_OF_FILES = ("auto", "hf", "safetensors", "pt", "npcache", "layered", "fastsafetensors", "instanttensor", "runai_streamer",
                      "runai_streamer_sharded", "sharded_state", "presharded")
 # These copy the weights from another process that has loaded the model.
@@ -103,7 +104,7 @@ def _sample(model: Path) -> str:
     for path in files:
         if path.name in _CONFIGS:
             hashed.update(path.read_bytes())
-    tensors: dict[Path, list[tuple[str, int, int]]] = {}
+    tensors: dict[Path, list[tuple[bytes, int, int]]] = {}
     for path in (path for path in files if path.suffix in _SUFFIXES):
         size = path.stat().st_size
         hashed.update(f"{size} ".encode())
@@ -119,18 +120,15 @@ def _sample(model: Path) -> str:
     return hashed.hexdigest()[:16]
 
 
-def _read_header(path: Path, size: int) -> tuple[bytes, list[tuple[str, int, int]]]:
+def _read_header(path: Path, size: int) -> tuple[bytes, list[tuple[bytes, int, int]]]:
     """The header of a safetensors file, and the kind, start and end of each tensor. Nothing for any other file."""
     with path.open("rb") as file:
         length = int.from_bytes(file.read(8), "little")
         if path.suffix != ".safetensors" or length > min(size - 8, _MOST_HEADER_BYTES):
             return b"", []
         header = file.read(length)
-    try:
-        spans = [(name, *entry["data_offsets"]) for name, entry in json.loads(header).items() if name != "__metadata__"]
-        tensors = [(name.translate(_NO_DIGITS), 8 + length + int(start), 8 + length + int(end)) for name, start, end in spans]
-    except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
-        return b"", []
+    data = 8 + length
+    tensors = [(name.translate(None, b"0123456789"), data + int(start), data + int(end)) for name, start, end in _TENSOR.findall(header)]
     return (header, tensors) if all(0 <= start <= end <= size for _, start, end in tensors) else (b"", [])
 
 
