@@ -1,6 +1,7 @@
 """An HTTP server that runs in a fork of this process. The runner has imported the engine, which saves 20 s at each start."""
 
 import contextlib
+import itertools
 import json
 import multiprocessing
 import os
@@ -20,6 +21,7 @@ from engineslib.manual import Command
 # SGLang has its calls for weights only if it is started with a key.
 ADMIN_KEY = "test"
 HEADERS = {"Content-Type": "application/json", "Authorization": f"Bearer {ADMIN_KEY}"}
+_PORTS = itertools.count(2000)
 VARIABLES = {
     # No usage reports, and no search for an address.
     "VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1", "LMCACHE_TRACK_USAGE": "false", "HF_HUB_OFFLINE": "1",
@@ -45,8 +47,10 @@ def until(condition: Callable[[], object], seconds: float, pause: float = 0.1) -
 
 
 def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
+    """Not one of the kernel's choice, which a connection could take before the server binds it."""
+    while True:
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", next(_PORTS))) as listener:
+            return listener.getsockname()[1]
 
 
 def _execute(command: Command, log: str) -> None:
