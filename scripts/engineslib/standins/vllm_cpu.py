@@ -178,7 +178,7 @@ def _events(module: Any) -> None:
 
 def _offloading(module: Any) -> None:
     def get_worker(spec: Any, caches: Any) -> Any:
-        """The original refuses every platform but a GPU's."""
+        """In vLLM 0.35, the original refuses every platform but a GPU's."""
         spec._worker = spec._worker or spec.create_worker(caches)
         return spec._worker
 
