@@ -22,7 +22,7 @@ fn number(status: &Value, name: &str) -> u64 {
     status[name].as_u64().unwrap_or_else(|| panic!("no {name}: {status}"))
 }
 
-/// Issue 22: what others do is neither counted nor told there.
+/// What others do is neither counted nor told there.
 #[test]
 fn a_tenants_status_is_of_that_tenant_alone() {
     each_with(

@@ -12,7 +12,6 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
@@ -22,6 +21,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::peer::{Peer, python3};
+use crate::shipped;
 
 /// The program under test. `FENCEFS_TEST_PROGRAM` names another one when the tests are built: an older one, to see which tests fail on it.
 pub(crate) const BINARY: &str = match option_env!("FENCEFS_TEST_PROGRAM") {
@@ -30,6 +30,9 @@ pub(crate) const BINARY: &str = match option_env!("FENCEFS_TEST_PROGRAM") {
 };
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 const MOUNT_PATIENCE: Duration = Duration::from_secs(240);
+/// Quotas and policies for the tests of removals: two that evict, and a quota that no disk reaches.
+pub(crate) const EVICTING: [(&str, &str); 3] =
+    [("64MiB", "mq-chain"), ("8TiB", "mq-chain"), ("64MiB", "fifo")];
 
 /// What a command left.
 #[derive(Debug)]
@@ -43,7 +46,7 @@ impl Output {
     /// Standard output of a command that must have worked.
     #[track_caller]
     pub(crate) fn ok(self) -> String {
-        // The summary of `scripts/test` repeats the start of the first line, and a cause stands at the end of stderr.
+        // The summary of `scripts/test` repeats the start of this message, and a cause stands at the end of stderr.
         let last_said: Vec<_> = self.stderr.lines().rev().take(3).collect();
         assert!(self.status.success(), "{}; stderr from its end: {last_said:?}; {self:?}", self.status);
         self.stdout
@@ -149,7 +152,7 @@ pub(crate) fn is_linux_at_least(major: u32, minor: u32) -> bool {
     (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= (major, minor)
 }
 
-/// Runs a test on a default mount, once with passthrough and once without.
+/// Runs a test in two legs: with passthrough and the README's options, and without either.
 pub(crate) fn each(body: impl Fn(&mut Mount)) {
     each_with(|builder| builder, body);
 }
@@ -165,7 +168,7 @@ pub(crate) fn each_with(settings: impl Fn(Builder) -> Builder, body: impl Fn(&mu
             continue;
         }
         eprintln!("--passthrough {passthrough}");
-        body(&mut settings(Builder::new()).arg("--passthrough").arg(passthrough).mount());
+        body(&mut settings(Builder::for_leg(passthrough)).arg("--passthrough").arg(passthrough).mount());
     }
 }
 
@@ -179,7 +182,7 @@ pub(crate) fn in_turn(turn: usize, settings: impl Fn(Builder) -> Builder, body: 
         return;
     }
     let passthrough = matrix[turn % matrix.len()];
-    let builder = settings(Builder::new()).evicting(turn / 2);
+    let builder = settings(Builder::for_leg(passthrough)).evicting(turn / 2);
     eprintln!("--passthrough {passthrough}");
     body(&mut builder.arg("--passthrough").arg(passthrough).mount());
 }
@@ -187,6 +190,10 @@ pub(crate) fn in_turn(turn: usize, settings: impl Fn(Builder) -> Builder, body: 
 /// Settings of a mount to be made.
 #[derive(Default)]
 pub(crate) struct Builder {
+    /// Whether the mount has the README's options. `args` come after them, and override them.
+    is_shipped: bool,
+    /// Those of the README's options that are left out.
+    left_out: Vec<&'static str>,
     args: Vec<OsString>,
     env: Vec<(String, String)>,
     tenant: Option<String>,
@@ -195,9 +202,31 @@ pub(crate) struct Builder {
 }
 
 impl Builder {
-    /// The defaults.
+    /// The README's options.
     pub(crate) fn new() -> Builder {
-        Builder::default()
+        Builder::default().shipped(true)
+    }
+
+    fn for_leg(passthrough: &str) -> Builder {
+        Builder::new().shipped(passthrough == "on")
+    }
+
+    /// The README's options, or the program's defaults.
+    pub(crate) fn shipped(mut self, is_shipped: bool) -> Builder {
+        self.is_shipped = is_shipped;
+        self
+    }
+
+    /// Leaves out one of the README's options.
+    pub(crate) fn without(mut self, option: &'static str) -> Builder {
+        assert!(shipped::OPTIONS.contains(&option), "{option}");
+        self.left_out.push(option);
+        self
+    }
+
+    /// No supervisor: a daemon that dies leaves a dead mount.
+    pub(crate) fn unsupervised(self) -> Builder {
+        self.without("--supervise")
     }
 
     /// How much longer than others this test may take.
@@ -225,7 +254,7 @@ impl Builder {
     /// A quota that evicts, or one that no disk reaches, by turns.
     #[cfg(feature = "failpoints")]
     pub(crate) fn evicting(self, turn: usize) -> Builder {
-        let (size, policy) = [("64MiB", "lru"), ("8TiB", "lru"), ("64MiB", "fifo")][turn % 3];
+        let (size, policy) = EVICTING[turn % EVICTING.len()];
         self.size(size).evict(policy)
     }
 
@@ -265,16 +294,25 @@ impl Builder {
         let (store, mnt, scratch) = (path("store"), path("mnt"), path("scratch"));
         fs::create_dir(&mnt).unwrap();
         fs::create_dir(&scratch).unwrap();
-        let daemon = Arc::new(Mutex::new(None));
-        let watchdog = watch(daemon.clone(), store.clone(), MOUNT_PATIENCE + self.longer);
+        let watchdog = watch(mnt.clone(), MOUNT_PATIENCE + self.longer);
+        let mut args = Vec::new();
+        if self.is_shipped {
+            let mut drive = OsString::from("--require-drive=");
+            drive.push(shipped::drive_of(root.path()));
+            args.push(drive);
+            args.extend(
+                shipped::OPTIONS.iter().filter(|option| !self.left_out.contains(option)).map(Into::into),
+            );
+        }
+        args.extend(self.args);
         Mount {
             store,
             mnt,
             scratch,
-            args: self.args,
+            args,
             env: self.env,
             tenant: self.tenant,
-            daemon,
+            main: None,
             within: self.within,
             watchdog,
             root: Some(root),
@@ -282,20 +320,26 @@ impl Builder {
     }
 }
 
-/// Kills the daemon when the test takes too long: its file calls then fail instead of hanging for ever.
-fn watch(daemon: Arc<Mutex<Option<Pid>>>, store: PathBuf, patience: Duration) -> Sender<()> {
+/// Kills a mount's processes when the test takes too long: its file calls then fail instead of hanging for ever.
+fn watch(mnt: PathBuf, patience: Duration) -> Sender<()> {
     let (stop, stopped) = channel();
     std::thread::spawn(move || {
-        if stopped.recv_timeout(patience) == Err(RecvTimeoutError::Timeout)
-            && let Some(pid) = *daemon.lock().unwrap()
-        {
-            eprintln!("{}: not done after {patience:?}, killing daemon {pid:?}", store.display());
-            if let Err(e) = kill_process(pid, Signal::KILL) {
-                eprintln!("kill: {e}");
+        if stopped.recv_timeout(patience) == Err(RecvTimeoutError::Timeout) {
+            for pid in processes_of(&mnt).into_iter().filter(|pid| has_argument(*pid, |arg| arg == b"mount"))
+            {
+                let killed = kill_process(pid, Signal::KILL);
+                eprintln!("{}: not done after {patience:?}, killing {pid:?}: {killed:?}", mnt.display());
             }
         }
     });
     stop
+}
+
+/// The process that `fencefs mount` left running.
+#[derive(Clone, Copy)]
+struct MainProcess {
+    pid: Pid,
+    is_supervisor: bool,
 }
 
 /// A mounted store.
@@ -307,7 +351,7 @@ pub(crate) struct Mount {
     env: Vec<(String, String)>,
     tenant: Option<String>,
     within: Vec<OsString>,
-    daemon: Arc<Mutex<Option<Pid>>>,
+    main: Option<MainProcess>,
     #[expect(dead_code, reason = "dropping it ends the watchdog")]
     watchdog: Sender<()>,
     root: Option<TempDir>,
@@ -335,8 +379,10 @@ impl Mount {
     #[track_caller]
     pub(crate) fn find_again(&mut self) {
         assert!(self.is_mounted(), "mount returned 0 and nothing is mounted");
-        let pid = self.find_daemon();
-        *self.daemon.lock().unwrap() = Some(pid);
+        let pid = self.find_process(|pid| !is_handed(pid));
+        // Also in `-o`.
+        let names_it = |arg: &[u8]| arg.split(|b| b"-=,".contains(b)).any(|word| word == b"supervise");
+        self.main = Some(MainProcess { pid, is_supervisor: has_argument(pid, names_it) });
     }
 
     /// Runs `fencefs mount`, whatever comes of it.
@@ -393,35 +439,28 @@ impl Mount {
         self.env.retain(|(known, _)| known != name);
     }
 
-    /// The daemon's pid.
+    /// The daemon that serves now.
+    #[track_caller]
     pub(crate) fn pid(&self) -> Pid {
-        self.daemon.lock().unwrap().expect("mounted")
+        let main = self.main.expect("mounted");
+        if main.is_supervisor { self.find_process(is_handed) } else { main.pid }
     }
 
-    /// The one live process with the store in its arguments.
-    #[track_caller]
-    fn find_daemon(&self) -> Pid {
-        let mut found = Vec::new();
-        wait_until(Duration::from_secs(10), || {
-            found = processes_of(&self.store);
-            // Who supervises it is started first, and ends last.
-            found.retain(|pid| !is_handed(*pid));
-            found.len() == 1
-        });
-        assert_eq!(found.len(), 1, "daemons of {}: {found:?}", self.store.display());
-        found[0]
+    /// The supervisor, or the daemon of a mount that has none.
+    pub(crate) fn main_pid(&self) -> Pid {
+        self.main.expect("mounted").pid
     }
 
-    /// The daemon of a supervised mount; [`Mount::pid`] is who supervises it.
+    /// The one live process of a kind that has the store in its arguments.
     #[track_caller]
-    pub(crate) fn supervised(&self) -> Pid {
+    fn find_process(&self, is_of_kind: fn(Pid) -> bool) -> Pid {
         let mut found = Vec::new();
         wait_until(Duration::from_secs(30), || {
             found = processes_of(&self.store);
-            found.retain(|pid| is_handed(*pid));
+            found.retain(|pid| is_of_kind(*pid));
             found.len() == 1
         });
-        assert_eq!(found.len(), 1, "supervised daemons of {}: {found:?}", self.store.display());
+        assert_eq!(found.len(), 1, "processes of {}: {found:?}", self.store.display());
         found[0]
     }
 
@@ -441,22 +480,11 @@ impl Mount {
         self.wait_for_exit();
     }
 
-    /// Waits until the daemon is gone.
+    /// Waits until the daemon and its supervisor are gone.
     #[track_caller]
     pub(crate) fn wait_for_exit(&mut self) {
-        let pid = self.pid();
-        // The main thread is a zombie while others still end, and they keep the store locked.
-        let has_threads = || {
-            let threads = fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero())).into_iter().flatten();
-            let names =
-                threads.flatten().filter_map(|thread| fs::read_to_string(thread.path().join("comm")).ok());
-            names.filter(|name| name.trim_end() != "fencefs-forget").count() > 1
-        };
-        assert!(
-            wait_until(Duration::from_secs(30), || !is_alive(pid) && !has_threads()),
-            "daemon {pid:?} did not end"
-        );
-        *self.daemon.lock().unwrap() = None;
+        wait_for_end(self.main_pid());
+        self.main = None;
     }
 
     /// A clean unmount and a new mount.
@@ -466,10 +494,17 @@ impl Mount {
         self.mount();
     }
 
-    /// SIGKILL, nothing more: the dead mount stays for the next mount to clear.
+    /// SIGKILL for the daemon and its supervisor, nothing more: the dead mount stays for the next mount to clear.
     #[track_caller]
     pub(crate) fn kill(&mut self) {
-        kill_process(self.pid(), Signal::KILL).unwrap();
+        let (main, daemon) = (self.main_pid(), self.pid());
+        if main != daemon {
+            // Stopped first, so that neither of the two sees the other die.
+            kill_process(main, Signal::STOP).unwrap();
+            kill_process(daemon, Signal::KILL).unwrap();
+        }
+        kill_process(main, Signal::KILL).unwrap();
+        wait_for_end(daemon);
         self.wait_for_exit();
         // What the next start counts is then what there is.
         self.write_out();
@@ -606,9 +641,9 @@ impl Drop for Mount {
                 eprintln!("daemon {pid:?} outlived its mount: {:?}", kill_process(pid, Signal::KILL));
             }
         }
-        if self.is_mounted()
-            && let Some(root) = self.root.take()
-        {
+        if !self.is_mounted() {
+            shipped::unseal(&self.mnt);
+        } else if let Some(root) = self.root.take() {
             eprintln!("left behind, still mounted: {}", root.keep().display());
         }
     }
@@ -623,10 +658,27 @@ pub(crate) fn is_alive(pid: Pid) -> bool {
         .is_some_and(|state| state != 'Z')
 }
 
-/// Whether a daemon was handed its connection by who supervises it.
-fn is_handed(pid: Pid) -> bool {
+/// Waits until a process is gone, with the threads that keep its store locked.
+#[track_caller]
+pub(crate) fn wait_for_end(pid: Pid) {
+    // The main thread is a zombie while others still end.
+    let has_threads = || {
+        let threads = fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero())).into_iter().flatten();
+        let names =
+            threads.flatten().filter_map(|thread| fs::read_to_string(thread.path().join("comm")).ok());
+        names.filter(|name| name.trim_end() != "fencefs-forget").count() > 1
+    };
+    assert!(wait_until(Duration::from_secs(30), || !is_alive(pid) && !has_threads()), "{pid:?} did not end");
+}
+
+fn has_argument(pid: Pid, matches: impl Fn(&[u8]) -> bool) -> bool {
     let line = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).unwrap_or_default();
-    line.split(|b| *b == 0).any(|arg| arg.starts_with(b"--handed="))
+    line.split(|b| *b == 0).any(matches)
+}
+
+/// Whether a daemon was handed its connection by a supervisor.
+fn is_handed(pid: Pid) -> bool {
+    has_argument(pid, |arg| arg.starts_with(b"--handed="))
 }
 
 /// Whether a thread of a daemon stands in the kernel to have an entry forgotten, for a directory that some program holds.

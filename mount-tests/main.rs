@@ -1,7 +1,8 @@
 //! Tests against the real binary and a real mount: what a user sees, nothing of the inside.
 //!
 //! Each test makes its own store and mount below the temporary directory and removes both. Where mounting is not
-//! possible (no /dev/fuse, not root) a test says so and returns. `FENCEFS_TEST_PASSTHROUGH` (`on`, `off`, `both`)
+//! possible (no /dev/fuse, not root) a test says so and returns. Mounts have the README's options, and the leg without passthrough
+//! has the program's defaults. `FENCEFS_TEST_PASSTHROUGH` (`on`, `off`, `both`)
 //! picks how values travel; `FENCEFS_TEST_CHECKSUM` (`on`) mounts all stores with checksums; `FENCEFS_TEST_ROUNDS` sets how often the crash test kills the daemon,
 //! `FENCEFS_TEST_STORM_KILLS` how often the storm does, `FENCEFS_TEST_LEADER_KILLS` how often the leader of etcd is; `FENCEFS_TEST_SEED` repeats one storm.
 //! With the feature `failpoints` the removal is stopped, stalled and made to fail at each of its steps.
@@ -28,6 +29,7 @@ mod many;
 mod operators;
 mod peer;
 mod removal;
+mod shipped;
 mod space;
 mod storm;
 mod threats;

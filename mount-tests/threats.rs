@@ -279,6 +279,8 @@ fn a_store_that_others_could_change_is_refused_or_corrected() {
 
 /// capabilities(7): chown, dac_override, dac_read_search, fowner, fsetid, sys_ptrace, sys_admin, sys_nice, sys_resource.
 const USED: u64 = 1 << 0 | 1 << 1 | 1 << 2 | 1 << 3 | 1 << 4 | 1 << 19 | 1 << 21 | 1 << 23 | 1 << 24;
+/// net_admin, with which a supervised daemon hands its mount over.
+const USED_IF_SUPERVISED: u64 = 1 << 12;
 
 #[test]
 fn a_daemon_keeps_only_the_privileges_that_it_uses() {
@@ -289,10 +291,11 @@ fn a_daemon_keeps_only_the_privileges_that_it_uses() {
         };
         m.shell("echo v > $M/k; chown 7:8 $M/k; cat $M/k").ok();
         let pid = m.pid().as_raw_nonzero();
+        let used = if m.pid() == m.main_pid() { USED } else { USED | USED_IF_SUPERVISED };
         for task in fs::read_dir(format!("/proc/{pid}/task")).unwrap() {
             let status = fs::read_to_string(task.unwrap().path().join("status")).unwrap();
             for set in ["CapEff:", "CapPrm:"] {
-                assert_eq!(number(&status, set, 16) & !USED, 0, "{status}");
+                assert_eq!(number(&status, set, 16) & !used, 0, "{status}");
             }
             assert_eq!(number(&status, "NoNewPrivs:", 10), 1, "{status}");
         }

@@ -180,6 +180,8 @@ assert (status['generation'], status['pending_requests'], status['state']) == (1
 #[test]
 fn a_store_on_a_read_only_disk_is_refused_and_checked_as_it_is() {
     modes_of("64MiB", |m, mount| {
+        // A supervisor would recover the store at once.
+        let mount = &mount.replace("--supervise", "");
         let script = format!(
             r#"echo kept > $D/k; sync $D
                python3 -c "

@@ -39,7 +39,7 @@ fn heard(socket: &UnixDatagram, words: &str) -> String {
 
 #[test]
 fn warnings_and_a_death_reach_syslog_and_a_clean_stop_is_no_death() {
-    with_syslog(Builder::new(), |m, socket| {
+    with_syslog(Builder::new().unsupervised(), |m, socket| {
         m.remount();
         let pid = m.pid().as_raw_nonzero();
         m.kill();
@@ -66,7 +66,7 @@ fn the_level_info_tells_of_start_passthrough_and_stop() {
 #[test]
 fn a_supervisor_and_its_next_daemon_log_to_syslog() {
     with_syslog(Builder::new().arg("--supervise"), |m, socket| {
-        kill_process(m.supervised(), Signal::KILL).unwrap();
+        kill_process(m.pid(), Signal::KILL).unwrap();
         heard(socket, "signal 9");
         let warn = || std::fs::write(m.mnt.join(".fencefs/control"), format!("{WARNED_OF}\n")).is_ok();
         assert!(wait_until(PATIENCE, warn));
@@ -77,7 +77,7 @@ fn a_supervisor_and_its_next_daemon_log_to_syslog() {
 #[test]
 fn a_log_file_takes_the_place_of_syslog() {
     let log = tempfile::NamedTempFile::new().unwrap();
-    with_syslog(Builder::new().arg("--log-file").arg(log.path()), |m, socket| {
+    with_syslog(Builder::new().unsupervised().arg("--log-file").arg(log.path()), |m, socket| {
         m.control(WARNED_OF).0.unwrap();
         m.crash();
         let has = |words| std::fs::read_to_string(log.path()).unwrap().contains(words);
@@ -91,11 +91,14 @@ fn a_log_file_takes_the_place_of_syslog() {
 #[test]
 fn an_error_or_a_panic_that_ends_the_daemon_is_logged() {
     for (action, words) in [("return", "ends with an error"), ("panic", "panicked")] {
-        with_syslog(Builder::new().env("FAILPOINTS", &format!("order.write={action}")), |m, socket| {
-            kill_process(m.pid(), Signal::TERM).unwrap();
-            assert!(heard(socket, words).contains("order.write"));
-            m.wait_for_exit();
-        });
+        with_syslog(
+            Builder::new().unsupervised().env("FAILPOINTS", &format!("order.write={action}")),
+            |m, socket| {
+                kill_process(m.pid(), Signal::TERM).unwrap();
+                assert!(heard(socket, words).contains("order.write"));
+                m.wait_for_exit();
+            },
+        );
     }
 }
 

@@ -94,7 +94,7 @@ fn no_call_fails_in_a_hand_over() {
     if !can_mount() {
         return;
     }
-    let m = old("").arg("--supervise").arg("--defer-temp-files").mount();
+    let m = old("").arg("--supervise").mount();
     let mut peers = [m.peer(), m.peer(), m.peer()];
     let steps = [
         "write(p, v); assert read(p) == v",

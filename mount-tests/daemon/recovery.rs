@@ -80,7 +80,7 @@ fn signals_unmount_cleanly_with_files_open() {
             a.run(
                 "w = os.open(M + '/half', os.O_CREAT | os.O_WRONLY); os.write(w, b'h' * 100000); os.chdir(M)",
             );
-            kill_process(m.pid(), signal).unwrap();
+            kill_process(m.main_pid(), signal).unwrap();
             m.wait_for_exit();
             assert!(!m.is_mounted(), "{signal:?}");
             drop(a);
@@ -281,7 +281,9 @@ fn a_daemon_killed_in_the_kernels_arms_holds_nobody() {
     // The fence closes, and stays closed: first hiding fails, until a program waits at it, later the deletion.
     let steps = "removal.hide=7*return->off;removal.delete=return";
     each_with(
-        |b: Builder| b.env("FAILPOINTS", steps).arg("--fence-wait=10min").arg("--no-allow-other"),
+        |b: Builder| {
+            b.unsupervised().env("FAILPOINTS", steps).arg("--fence-wait=10min").arg("--no-allow-other")
+        },
         |m| {
             m.shell("echo value > $M/k; cat $M/k").ok();
             let mut creator = m.peer();
@@ -312,7 +314,7 @@ fn a_daemon_killed_in_the_kernels_arms_holds_nobody() {
 /// Programs that write while the next daemon opens the store are refused: what they wrote below the mountpoint would be lost.
 #[test]
 fn a_dead_mount_stays_until_the_next_one_answers() {
-    each(|m| {
+    each_with(Builder::unsupervised, |m| {
         for supervise in ["supervise", "rw"] {
             m.shell("echo x > $M/k").ok();
             m.kill();

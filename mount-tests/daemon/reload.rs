@@ -41,7 +41,7 @@ fn a_reload_applies_new_options_or_fails_and_keeps_the_old_ones() {
     worker.run("write('k', b'x'); os.chdir('/')");
     assert_eq!(fs::metadata(&m.mnt).unwrap().dev(), device, "the same mount");
 
-    let (_, said) = reload(&Builder::new().mount(), &[]).failed();
+    let (_, said) = reload(&Builder::new().unsupervised().mount(), &[]).failed();
     assert!(said.contains("no supervised daemon"), "{said}");
 }
 

@@ -32,20 +32,20 @@ fn is_gone(pid: Pid) -> bool {
 /// Kills the daemon while who supervises it is stopped, so that nobody takes over yet.
 #[track_caller]
 fn kill_and_hold(m: &Mount) {
-    let daemon = m.supervised();
-    kill_process(m.pid(), Signal::STOP).unwrap();
+    let daemon = m.pid();
+    kill_process(m.main_pid(), Signal::STOP).unwrap();
     kill_process(daemon, Signal::KILL).unwrap();
     assert!(wait_until(PATIENCE, || is_gone(daemon)), "a killed daemon ends");
 }
 
 /// Lets another daemon take over.
 fn go_on(m: &Mount) {
-    kill_process(m.pid(), Signal::CONT).unwrap();
+    kill_process(m.main_pid(), Signal::CONT).unwrap();
 }
 
 #[track_caller]
 pub(crate) fn kill(m: &Mount) {
-    let daemon = m.supervised();
+    let daemon = m.pid();
     kill_process(daemon, Signal::KILL).unwrap();
     // What it had taken, or takes while it dies, fails.
     assert!(wait_until(PATIENCE, || is_gone(daemon)), "a killed daemon ends");
@@ -54,10 +54,10 @@ pub(crate) fn kill(m: &Mount) {
 /// Has the daemon hand its mount on, and waits until another one has it.
 #[track_caller]
 pub(crate) fn hand_on(m: &Mount) {
-    let before = m.supervised();
-    kill_process(m.pid(), Signal::USR1).unwrap();
+    let before = m.pid();
+    kill_process(m.main_pid(), Signal::USR1).unwrap();
     assert!(wait_until(PATIENCE, || !is_alive(before)), "the daemon did not let go");
-    assert_ne!(m.supervised(), before);
+    assert_ne!(m.pid(), before);
 }
 
 #[test]
@@ -203,10 +203,10 @@ fn a_mount_is_handed_on_while_programs_go_on() {
 #[test]
 fn a_hand_over_waits_for_who_writes() {
     supervised(|m| {
-        let before = m.supervised();
+        let before = m.pid();
         let [mut a, mut b] = [m.peer(), m.peer()];
         a.run("w = os.open(M + '/k', os.O_CREAT | os.O_WRONLY); os.write(w, b'half')");
-        kill_process(m.pid(), Signal::USR1).unwrap();
+        kill_process(m.main_pid(), Signal::USR1).unwrap();
         // Whoever opens meanwhile is served, sooner or later, by whichever daemon.
         b.run("write(M + '/other', b'x'); read(M + '/other')");
         a.run("os.write(w, b'whole'); os.close(w)");
@@ -267,7 +267,7 @@ fn an_aborted_mount_is_made_anew_in_its_place() {
 fn a_daemon_that_keeps_dying_is_followed_all_the_same() {
     supervised(|m| {
         m.shell("echo x > $M/k").ok();
-        let (supervisor, device) = (m.pid(), fs::metadata(&m.mnt).unwrap().dev());
+        let (supervisor, device) = (m.main_pid(), fs::metadata(&m.mnt).unwrap().dev());
         for _ in 0..5 {
             kill(m);
             // By one that serves; who dies before that is another case.
@@ -305,17 +305,17 @@ fn a_program_that_cannot_serve_ends_no_mount() {
     let mut m = Builder::new().prepare();
     let (program, log) = mount_by_a_copy(&mut m, &[]);
     m.shell("echo x > $M/k").ok();
-    let (device, daemon) = (fs::metadata(&m.mnt).unwrap().dev(), m.supervised());
+    let (device, daemon) = (fs::metadata(&m.mnt).unwrap().dev(), m.pid());
     let mut reader = m.peer();
     reader.run("f = os.open(M + '/k', os.O_RDONLY)");
     let refused = |words: &str| {
-        kill_process(m.pid(), Signal::USR1).unwrap();
+        kill_process(m.main_pid(), Signal::USR1).unwrap();
         let is_refused = || {
             let log = fs::read_to_string(&log).unwrap();
             log.contains("the mount is not handed on") && log.contains(words)
         };
         assert!(wait_until(PATIENCE, is_refused), "{words}: {}", fs::read_to_string(&log).unwrap());
-        assert_eq!(m.supervised(), daemon, "the daemon that serves goes on");
+        assert_eq!(m.pid(), daemon, "the daemon that serves goes on");
     };
     replace(&program, "#!/bin/sh\nexit 3\n");
     refused("exit status 3");
@@ -344,15 +344,15 @@ fn a_mount_is_not_handed_on_while_its_coordinator_is_away() {
     let (_, log) = mount_by_a_copy(&mut m, &["--coordinator", &cluster.coordinator()]);
     m.shell("echo x > $M/k").ok();
     hand_on(&m);
-    let daemon = m.supervised();
+    let daemon = m.pid();
     // It has the ledger's word once it answers.
     m.status();
     cluster.kill_all();
-    kill_process(m.pid(), Signal::USR1).unwrap();
+    kill_process(m.main_pid(), Signal::USR1).unwrap();
     let is_refused = || fs::read_to_string(&log).unwrap().contains("the mount is not handed on");
     assert!(wait_until(PATIENCE, is_refused));
     m.shell("[ $(cat $M/k) = x ]; echo y > $M/l; [ $(cat $M/l) = y ]").ok();
-    assert_eq!(m.supervised(), daemon);
+    assert_eq!(m.pid(), daemon);
 }
 
 /// Whoever supervises a mount may be killed as well. Its daemon serves on and says so, and another one takes the mount over while
@@ -367,19 +367,19 @@ fn a_mount_that_lost_its_supervisor_gets_another_one() {
             let mut a = m.peer();
             a.run("os.chdir(M + '/d')");
             for round in 0..2 {
-                let (supervisor, daemon) = (m.pid(), m.supervised());
+                let (supervisor, daemon) = (m.main_pid(), m.pid());
                 let (code, why) = m.try_mount().failed();
                 assert!(code == 1 && why.contains("mounted there already"), "it has one: {why}");
                 kill_process(supervisor, Signal::KILL).unwrap();
                 let told = || m.status()["last_error"].as_str().is_some_and(|e| e.contains("--supervise"));
                 assert!(wait_until(PATIENCE, told), "{}", m.status());
-                assert_eq!(m.supervised(), daemon, "it serves on");
+                assert_eq!(m.pid(), daemon, "it serves on");
                 // Of several who want to, one does.
                 let mut rivals = ["1", "2", "3"].map(|n| m.start_mounting(&m.scratch.join(n)));
                 let ends = rivals.each_mut().map(|rival| rival.wait().unwrap().success());
                 assert_eq!(ends.iter().filter(|is_well| **is_well).count(), 1, "{ends:?}");
                 m.find_again();
-                assert!(m.pid() != supervisor && m.supervised() != daemon);
+                assert!(m.main_pid() != supervisor && m.pid() != daemon);
                 a.run(&format!("write('n{round}', b'x'); assert os.path.exists('k')"));
                 kill(m);
                 a.run(&format!("write('m{round}', b'x'); assert read('k') == b'one\\n'"));
@@ -412,7 +412,7 @@ fn a_writer_that_a_hand_over_gives_up_is_in_the_log() {
 fn it_ends_when_it_is_unmounted_or_told_to() {
     supervised(|m| {
         for end in ["umount", "TERM", "umount", "INT"] {
-            let (supervisor, daemon) = (m.pid(), m.supervised());
+            let (supervisor, daemon) = (m.main_pid(), m.pid());
             match end {
                 "umount" => fencefs(["umount".as_ref(), m.mnt.as_os_str()]).ok(),
                 "TERM" => kill_process(supervisor, Signal::TERM).map(|()| String::new()).unwrap(),
@@ -475,7 +475,7 @@ fn a_daemon_killed_in_the_kernels_arms_is_followed() {
             m.control("remove-all scope=global").0.unwrap();
             assert!(wait_until(PATIENCE, || m.status()["state"] == "failed"), "hiding fails");
             creator.begin("os.open('new', os.O_CREAT | os.O_WRONLY)");
-            let daemon = m.supervised();
+            let daemon = m.pid();
             assert!(wait_until(PATIENCE, || is_held_in_the_kernel(daemon)), "nothing waits in the kernel");
             kill_process(daemon, Signal::KILL).unwrap();
             assert_eq!(creator.finish()["errno"], "ECONNABORTED", "the dead daemon had its request");
@@ -563,6 +563,6 @@ fn it_is_an_option_of_fstab_too_and_root_s() {
     let line = line.lines().find(|l| l.contains(m.mnt.to_str().unwrap())).unwrap();
     assert!(line.contains("ro,nosuid,nodev,noexec") && line.contains("fuse.fencefs"), "{line}");
     assert_eq!(fs::write(m.key("k"), "x").unwrap_err().raw_os_error(), Some(libc::EROFS));
-    m.supervised();
+    m.pid();
     m.umount();
 }

@@ -146,7 +146,7 @@ fn a_second_death_is_followed_too() {
             let (mut a, device) = (m.peer(), fs::metadata(&m.mnt).unwrap().dev());
             a.run("os.mkdir(M + '/d'); os.chdir(M + '/d')");
             for _ in 0..2 {
-                let daemon = m.supervised();
+                let daemon = m.pid();
                 kill_process(daemon, Signal::KILL).unwrap();
                 assert!(wait_until(PATIENCE, || !is_alive(daemon)));
             }
@@ -189,7 +189,7 @@ fn a_thread_in_the_kernel_does_not_keep_the_next_daemon() {
     each_with(
         |b: Builder| b.env("FAILPOINTS", HOLDING).arg("--supervise"),
         |m| {
-            let (device, daemon) = (fs::metadata(&m.mnt).unwrap().dev(), m.supervised());
+            let (device, daemon) = (fs::metadata(&m.mnt).unwrap().dev(), m.pid());
             let mut peers = hold_a_thread(m, daemon);
             kill_process(daemon, Signal::KILL).unwrap();
             let answers = peers.each_mut().map(Peer::finish);
@@ -206,9 +206,10 @@ fn a_thread_in_the_kernel_does_not_keep_the_next_daemon() {
 #[cfg(feature = "failpoints")]
 fn a_mount_that_lost_every_process_is_cleared_away() {
     for (turn, supervise) in [&["--supervise"][..], &[]].into_iter().enumerate() {
-        let settings = |b: Builder| supervise.iter().fold(b.env("FAILPOINTS", HOLDING), Builder::arg);
+        let settings =
+            |b: Builder| supervise.iter().fold(b.unsupervised().env("FAILPOINTS", HOLDING), Builder::arg);
         in_turn(turn, settings, |m| {
-            let daemon = if supervise.is_empty() { m.pid() } else { m.supervised() };
+            let daemon = m.pid();
             let mut peers = hold_a_thread(m, daemon);
             let all = processes_of(&m.mnt);
             assert_eq!(all.len(), 2 + supervise.len(), "with the guard");
@@ -246,9 +247,9 @@ fn what_a_child_has_written_outlasts_its_parent() {
     os.close(fd); write(done, b'x'); os._exit(0)
 read(wrote)",
             );
-            let daemon = m.supervised();
+            let daemon = m.pid();
             if is_handed_on {
-                kill_process(m.pid(), Signal::USR1).unwrap();
+                kill_process(m.main_pid(), Signal::USR1).unwrap();
             }
             a.kill();
             let mut b = m.peer();
@@ -271,9 +272,9 @@ fn other_mounts_are_left_alone() {
         // Inside: the kernel would detach it with the entry below it.
         log.as_file().set_len(0).unwrap();
         m.shell("mkdir $M/inside").ok();
-        let (inside, daemon) = (m.key("inside"), m.supervised());
+        let (inside, daemon) = (m.key("inside"), m.pid());
         tmpfs(&inside);
-        kill_process(m.pid(), Signal::USR1).unwrap();
+        kill_process(m.main_pid(), Signal::USR1).unwrap();
         let is_refused = || fs::read_to_string(log.path()).unwrap().contains("the mount is not handed on");
         assert!(wait_until(PATIENCE, is_refused));
         let is_kept = fs::metadata(&inside).unwrap().dev() != fs::metadata(&m.mnt).unwrap().dev();
@@ -289,7 +290,7 @@ fn other_mounts_are_left_alone() {
         }
         tmpfs(&m.mnt);
         fs::write(m.mnt.join("theirs"), "x").unwrap();
-        let supervisor = m.pid();
+        let supervisor = m.main_pid();
         fs::write(&abort, "1").unwrap();
         assert!(wait_until(PATIENCE, || !is_alive(supervisor)), "it cannot make its mount anew");
         assert_eq!(fs::read(m.mnt.join("theirs")).unwrap(), b"x");
@@ -305,9 +306,9 @@ fn a_mount_that_covers_another_stays_when_that_ends() {
         return;
     }
     for supervise in [true, false] {
-        let builder = if supervise { Builder::new().arg("--supervise") } else { Builder::new() };
+        let builder = if supervise { Builder::new() } else { Builder::new().unsupervised() };
         let mut m = builder.mount();
-        let pid = m.pid();
+        let pid = m.main_pid();
         mount("none", &m.mnt, "tmpfs", MountFlags::empty(), None).unwrap();
         fs::write(m.mnt.join("theirs"), "x").unwrap();
         kill_process(pid, Signal::TERM).unwrap();
@@ -330,7 +331,7 @@ fn one_unmount_ends_one_mount() {
         return;
     }
     for supervise in [false, true] {
-        let builder = if supervise { Builder::new().arg("--supervise") } else { Builder::new() };
+        let builder = if supervise { Builder::new() } else { Builder::new().unsupervised() };
         let mut m = builder.prepare();
         tmpfs(&m.mnt, "below");
         for end in ["umount", "fencefs umount", "signal", "umount and mount"] {
@@ -338,7 +339,7 @@ fn one_unmount_ends_one_mount() {
             assert!(!m.mnt.join("below").exists());
             match end {
                 "fencefs umount" => drop(fencefs(["umount".as_ref(), m.mnt.as_os_str()]).ok()),
-                "signal" => kill_process(m.pid(), Signal::TERM).unwrap(),
+                "signal" => kill_process(m.main_pid(), Signal::TERM).unwrap(),
                 _ => take_away(&m.mnt),
             }
             if end == "umount and mount" {
@@ -366,7 +367,7 @@ fn another_namespace_keeps_the_mount() {
         keeps.args(["-m", "bash", "-c", keeper]).env("M", m.keys()).env("W", &m.scratch);
         let mut keeps = keeps.spawn().unwrap();
         assert!(wait_until(PATIENCE, || m.scratch.join("there").exists()));
-        let supervisor = m.pid();
+        let supervisor = m.main_pid();
         unmount(&m.mnt, UnmountFlags::empty()).unwrap();
         kill(m);
         fs::write(m.scratch.join("go"), "").unwrap();
@@ -386,7 +387,7 @@ fn what_was_unmounted_stays_so() {
         |b: Builder| b.env("FAILPOINTS", "checkpoint.begin=sleep(2000)").arg("--supervise"),
         |m| {
             m.shell("echo x > $M/k").ok();
-            let (supervisor, daemon) = (m.pid(), m.supervised());
+            let (supervisor, daemon) = (m.main_pid(), m.pid());
             unmount(&m.mnt, UnmountFlags::empty()).unwrap();
             kill_process(daemon, Signal::KILL).unwrap();
             assert!(wait_until(PATIENCE, || !is_alive(supervisor)));

@@ -22,7 +22,7 @@ fn missing_parents_and_hidden_files_are_warned_of() {
     if !can_mount() {
         return;
     }
-    let mut m = Builder::new().arg("--log-file=/dev/null").prepare();
+    let mut m = Builder::new().shipped(false).arg("--log-file=/dev/null").prepare();
     m.store = m.scratch.join("nvme7/kv/store");
     let warning = m.try_mount().stderr;
     assert!(warning.contains("nvme7 does not exist") && !warning.contains("not empty"), "{warning}");
@@ -48,7 +48,7 @@ fn a_sealed_mountpoint_takes_no_values_while_the_mount_is_away() {
         if !can_mount() {
             return;
         }
-        let mut m = Builder::new().arg("--log-file=/dev/null").prepare();
+        let mut m = Builder::new().shipped(false).arg("--log-file=/dev/null").prepare();
         let _unseal = Unseal(m.mnt.clone());
         if !run(Command::new("sh").args(["-c", r#"chattr +i "$0" && chattr -i "$0""#]).arg(&m.mnt))
             .status

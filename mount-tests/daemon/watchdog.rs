@@ -20,7 +20,7 @@ fn a_frozen_daemon_is_replaced() {
     // What a hand-over leaves behind must not pass for a daemon that is closing its store.
     hand_on(&m);
     m.status();
-    let daemon = m.supervised();
+    let daemon = m.pid();
     kill_process(daemon, Signal::STOP).unwrap();
     let is_replaced = wait_until(PATIENCE, || !is_alive(daemon));
     if !is_replaced {

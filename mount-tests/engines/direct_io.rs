@@ -40,7 +40,7 @@ fn direct_puts_and_gets_leave_no_page_in_the_cache() {
 #[test]
 fn lenient_writes_bypass_the_cache_but_for_their_partial_blocks() {
     each_with(
-        |builder| builder,
+        |builder| builder.arg("--direct-io=lenient"),
         |m| {
             let mut a = engine(m);
             a.run(CACHED_PAGES);

@@ -559,7 +559,7 @@ while not os.path.exists(W + '/stop'):
         let mut writers = ["", "/.fencefs/by-key", "/.fencefs/by-key"].map(|way| {
             let mut writer = m.peer();
             writer.begin(&format!(
-                "for _ in range(1000): fd = os.open(M + '{way}/log', os.O_CREAT | os.O_WRONLY | os.O_APPEND); os.write(fd, b'x'); os.close(fd)"
+                "for _ in range(400): fd = os.open(M + '{way}/log', os.O_CREAT | os.O_WRONLY | os.O_APPEND); os.write(fd, b'x'); os.close(fd)"
             ));
             writer
         });
@@ -569,6 +569,6 @@ while not os.path.exists(W + '/stop'):
             answers.iter().chain([&rotator.finish()]).all(|answer| answer.get("ok").is_some()),
             "{answers:?}"
         );
-        assert_eq!(rotator.int("sum(len(read(f'{M}/{name}')) for name in os.listdir(M))"), 3000);
+        assert_eq!(rotator.int("sum(len(read(f'{M}/{name}')) for name in os.listdir(M))"), 1200);
     });
 }

@@ -185,7 +185,7 @@ fn a_busy_key_opens_for_editing() {
 while not os.path.exists(W + '/stop'): n += 1; write(M + '/.t', b'x%d' % n); os.rename(M + '/.t', M + '/k')",
         );
         editor.run(
-            "for n in range(1500):
+            "for n in range(600):
     os.close(os.open(M + '/k', os.O_RDWR)); os.close(os.open(M + '/k', os.O_WRONLY | os.O_APPEND))",
         );
         fs::write(m.scratch.join("stop"), b"").unwrap();

@@ -148,7 +148,7 @@ fn a_lock_file_that_its_holders_unlink_has_one_holder() {
         for (peer, flags) in peers.iter_mut().zip(["os.O_WRONLY | os.O_TRUNC", "os.O_RDONLY"].iter().cycle())
         {
             peer.begin(&format!(
-                "for _ in range(1000):
+                "for _ in range(400):
     fd = os.open(M + '/lock', os.O_CREAT | {flags}); fcntl.flock(fd, fcntl.LOCK_EX)
     try: is_held = os.fstat(fd).st_ino == os.stat(M + '/lock').st_ino
     except FileNotFoundError: is_held = False

@@ -1,7 +1,7 @@
 //! A value that may have lost data is never published. A refusal that lost nothing costs nothing.
 
 use crate::harness::{Builder, can_mount, each_with, is_linux_at_least};
-use crate::space::full_disk::on_disk;
+use crate::space::full_disk::{on_disk, shipped_on_disk};
 
 /// Linux reports a writeback error once, so the close would find nothing wrong.
 #[cfg(feature = "failpoints")]
@@ -79,5 +79,11 @@ for fd in cut, plain:
     except OSError as e: assert e.errno == errno.ENOSPC
 PY
          [ $(stat -c %s $D/pool) = 1048576 ]; [ ! -e $D/cut ]; [ ! -e $D/plain ]";
-    on_disk(&Builder::new().mount(), "1G", "-m 0", "--passthrough on", script);
+    on_disk(
+        &Builder::new().mount(),
+        "1G",
+        "-m 0",
+        &format!("{} --passthrough on", shipped_on_disk()),
+        script,
+    );
 }

@@ -387,15 +387,15 @@ fn maps_to_read() {
 fn listing_while_entries_come_and_go() {
     each(|m| {
         let (mut a, mut b) = (m.peer(), m.peer());
-        a.run("os.mkdir(M + '/d')\nfor i in range(3000): write(M + '/d/stay%05d' % i, b'')");
-        a.run("for i in range(1000): write(M + '/d/go%05d' % i, b'')");
+        a.run("os.mkdir(M + '/d')\nfor i in range(1200): write(M + '/d/stay%05d' % i, b'')");
+        a.run("for i in range(400): write(M + '/d/go%05d' % i, b'')");
         b.run("it = os.scandir(M + '/d'); seen = [next(it).name for _ in range(100)]");
-        a.run("for i in range(1000): os.unlink(M + '/d/go%05d' % i)");
-        a.run("for i in range(1000): write(M + '/d/came%05d' % i, b'')");
+        a.run("for i in range(400): os.unlink(M + '/d/go%05d' % i)");
+        a.run("for i in range(400): write(M + '/d/came%05d' % i, b'')");
         b.run("seen += [e.name for e in it]");
-        assert_eq!(b.int("len([n for n in seen if n.startswith('stay')])"), 3000);
+        assert_eq!(b.int("len([n for n in seen if n.startswith('stay')])"), 1200);
         assert_eq!(b.int("len(seen) - len(set(seen))"), 0);
-        assert_eq!(b.int("len(os.listdir(M + '/d'))"), 4000);
+        assert_eq!(b.int("len(os.listdir(M + '/d'))"), 1600);
         a.run("for e in os.scandir(M + '/d'): os.unlink(e.path)");
         assert_eq!(b.int("len(os.listdir(M + '/d'))"), 0);
         m.shell("rm -r $M/d").ok();

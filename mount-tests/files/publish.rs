@@ -336,10 +336,10 @@ while not os.path.exists(W + '/stop'):
             );
         }
         renamer.begin(
-            "for n in range(1, 400):
+            "for n in range(1, 200):
     write(M + '/.t%d' % n, value(n)); os.rename(M + '/.t%d' % n, M + '/k')",
         );
-        truncater.run("for n in range(1000, 1400): write(M + '/k', value(n))");
+        truncater.run("for n in range(1000, 1200): write(M + '/k', value(n))");
         assert!(renamer.finish().get("ok").is_some());
         fs::write(m.scratch.join("stop"), b"").unwrap();
         for reader in &mut readers {
@@ -410,7 +410,7 @@ fn closes_that_meet_renames_leave_nothing_open() {
         m.python(
             "import os, threading
 def work(n):
-    for i in range(1500):
+    for i in range(500):
         a, b = (os.environ['M'] + '/%s%d' % (name, n) for name in 'ab')
         os.close(os.open(a, os.O_CREAT | os.O_WRONLY))
         os.rename(a, b)

@@ -240,9 +240,9 @@ fn a_hand_over_waits_for_an_unnamed_file_and_a_crash_loses_it() {
         return;
     }
     supervised(|m| {
-        let (mut a, before) = (peer(m), m.supervised());
+        let (mut a, before) = (peer(m), m.pid());
         a.run("f = unnamed()");
-        rustix::process::kill_process(m.pid(), rustix::process::Signal::USR1).unwrap();
+        rustix::process::kill_process(m.main_pid(), rustix::process::Signal::USR1).unwrap();
         assert_eq!(a.run("batch([f], ['kept'])"), json!(["ok"]));
         a.run("os.close(f)");
         assert!(wait_until(Duration::from_secs(30), || !crate::harness::is_alive(before)));

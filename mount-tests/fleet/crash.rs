@@ -20,7 +20,10 @@ fn pair(step: &str) -> Option<(Cluster, [Mount; 2])> {
     let cluster = Cluster::start(3)?;
     let url = cluster.coordinator();
     let builder = || Builder::new().arg("--coordinator").arg(&url);
-    let mounts = [builder().mount(), builder().env("FAILPOINTS", &format!("{step}=return(kill)")).mount()];
+    let mounts = [
+        builder().mount(),
+        builder().unsupervised().env("FAILPOINTS", &format!("{step}=return(kill)")).mount(),
+    ];
     mounts.iter().for_each(fill);
     Some((cluster, mounts))
 }

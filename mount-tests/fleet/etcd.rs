@@ -1,7 +1,7 @@
 //! A real cluster of etcd for a test: on loopback, each member with its own directory and ports, gone with the test.
 
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -51,7 +51,9 @@ fn free_ports(count: usize) -> Vec<u16> {
         let n = std::process::id().wrapping_mul(97).wrapping_add(TRIED.fetch_add(1, Ordering::SeqCst));
         (10_000 + n % 20_000) as u16
     };
-    let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
+    // A UDP socket of the same number, which is never closed, keeps the tests in other processes off the port.
+    let claim = |port: u16| UdpSocket::bind(("127.0.0.1", port)).map(std::mem::forget).is_ok();
+    let is_free = |port: &u16| claim(*port) && TcpListener::bind(("127.0.0.1", *port)).is_ok();
     std::iter::repeat_with(next).filter(is_free).take(count).collect()
 }
 

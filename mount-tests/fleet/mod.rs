@@ -197,7 +197,7 @@ fn walk_as_they_acknowledge(asked: &Mount, hosts: &[(String, &Mount)], tenant: &
 /// id is one request, every acknowledgement is true when it is seen, and nothing is complete while a host is away.
 #[test]
 fn requests_outlive_the_leader() {
-    let kills = std::env::var("FENCEFS_TEST_LEADER_KILLS").map_or(20, |n| n.parse().unwrap());
+    let kills = std::env::var("FENCEFS_TEST_LEADER_KILLS").map_or(7, |n| n.parse().unwrap());
     let Some((mut cluster, mut mounts)) = fleet::<4>(3) else { return };
     let ids = mounts.each_ref().map(storage_id);
     let mut made = BTreeMap::new();

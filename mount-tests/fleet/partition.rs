@@ -25,7 +25,8 @@ impl Island {
     fn new() -> Option<Island> {
         static NEXT: AtomicU8 = AtomicU8::new(0);
         let own = u16::try_from(std::process::id() % 0x4000).unwrap();
-        let n = NEXT.fetch_add(4, Ordering::Relaxed);
+        // The process number's upper bits too, since each test may have a process of its own.
+        let n = NEXT.fetch_add(4, Ordering::Relaxed).wrapping_add((own >> 9 << 3) as u8);
         // From the range for tests between two networks: 198.18.0.0/15.
         let subnet = format!("198.{}.{}", 18 + (own >> 8 & 1), own & 0xff);
         let island = Island {

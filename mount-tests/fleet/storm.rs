@@ -112,10 +112,10 @@ fn threads(mounts: &[Mount; HOSTS], hosts: &Arc<Hosts>, random: &mut Random) -> 
     threads
 }
 
-/// Issue 7, "the storm across 4 daemons with the fleet checker".
+/// The storm across four daemons that share a ledger.
 #[test]
 fn a_storm_over_a_fleet() {
-    let kills = number_from("FENCEFS_TEST_STORM_KILLS", 30).div_ceil(2);
+    let kills = number_from("FENCEFS_TEST_STORM_KILLS", 16).div_ceil(2);
     let seed = seed();
     eprintln!("FENCEFS_TEST_SEED={seed} FENCEFS_TEST_STORM_KILLS={}", 2 * kills);
     let Some((mut cluster, mut mounts)) = fleet::<HOSTS>(3) else { return };

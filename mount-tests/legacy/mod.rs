@@ -617,7 +617,7 @@ mod steps {
         eprintln!("{step}");
         let points = format!("{step}=return(kill)");
         each_attached(
-            |b| b.env("FAILPOINTS", &points),
+            |b| b.unsupervised().env("FAILPOINTS", &points),
             small,
             |m, at| {
                 provoke(m);

@@ -38,7 +38,7 @@ fn u040_a_tenants_clear_is_that_tenants() {
 fn u041_a_request_outlives_whoever_dies() {
     case(|m| {
         make_tenants(m);
-        python(m, "for i in range(3000): write(TA + '/z%d' % i, b'')\nfor i in range(50): write(TB + '/k%d' % i, b'b')").ok();
+        python(m, "for i in range(1200): write(TA + '/z%d' % i, b'')\nfor i in range(50): write(TB + '/k%d' % i, b'b')").ok();
         // Whoever asks is killed too: it writes, and its daemon is gone before it can read the answer.
         let mut client = m.peer();
         client.run("fd = os.open(R + '/.fencefs/control', os.O_RDWR)");

@@ -75,7 +75,7 @@ fn the_list_of_metrics_is_complete() {
     });
 }
 
-/// Issue 8: the shell one-liner, and a fresh open for its replies.
+/// The shell one-liner, and a fresh open for its replies.
 #[test]
 fn a_shell_needs_one_line() {
     each(|m| {
@@ -92,7 +92,7 @@ fn a_shell_needs_one_line() {
     });
 }
 
-/// Issue 8: "a user who cannot write a tenant's directory cannot clear it"; invariant "never deletes ... another
+/// A user who cannot write a tenant's directory cannot clear it; invariant "never deletes ... another
 /// tenant".
 #[test]
 fn only_who_may_write_a_tenants_directory_may_clear_it() {
@@ -176,7 +176,7 @@ fn users_do_not_see_each_others_replies() {
     });
 }
 
-/// Issue 8: a tenant's control file speaks of that tenant alone.
+/// A tenant's control file speaks of that tenant alone.
 #[test]
 fn a_tenants_control_file_clears_that_tenant_alone() {
     each(|m| {
@@ -201,7 +201,7 @@ fn a_tenants_control_file_clears_that_tenant_alone() {
     });
 }
 
-/// Issue 5; invariants "Polling is non-destructive and idempotent", "ACK is monotonic and idempotent". Timeline "A
+/// Invariants "Polling is non-destructive and idempotent", "ACK is monotonic and idempotent". Timeline "A
 /// clear request is lost".
 #[test]
 fn poll_changes_nothing_and_an_ack_only_goes_forward() {

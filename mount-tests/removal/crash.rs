@@ -14,7 +14,7 @@ use crate::removal::{
 };
 
 fn dies_at(points: String) -> impl Fn(Builder) -> Builder {
-    move |b| b.arg("--fence-wait").arg("100ms").env("FAILPOINTS", &points)
+    move |b| b.unsupervised().arg("--fence-wait").arg("100ms").env("FAILPOINTS", &points)
 }
 
 /// Asks for a removal that the daemon does not live to the end of: whether write(2) had returned.

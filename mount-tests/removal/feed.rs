@@ -110,7 +110,7 @@ fn a_blocked_reader_takes_signals_and_holds_up_no_hand_over() {
         "fd = feed(R); poll = select.poll(); poll.register(fd, select.POLLIN); assert poll.poll(0) == []",
     );
     polling.begin("poll.poll(); os.read(fd, 4096)");
-    kill_process(m.pid(), Signal::USR1).unwrap();
+    kill_process(m.main_pid(), Signal::USR1).unwrap();
     assert_eq!([&blocked.finish()["errno"], &polling.finish()["errno"]], ["ESTALE"; 2]);
     blocked.run("fd = feed(R)");
     remove(&m, "tenant=default");

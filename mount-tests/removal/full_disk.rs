@@ -87,6 +87,8 @@ fn a_ledger_without_room_says_so_and_takes_no_harm() {
 fn a_removal_on_a_full_disk_outlives_its_daemon() {
     for blocks in ["-b 1024", "-b 4096"] {
         modes_of("1GiB", |m, mount| {
+            // A supervisor would start the next daemon with the fail point.
+            let mount = &mount.replace("--supervise", "");
             let script = format!(
                 "{FILL}
                  put a; put b; mkdir $W/mnt/empty; $F umount $W/mnt

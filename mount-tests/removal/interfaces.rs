@@ -233,7 +233,7 @@ fn a_repeated_id_says_that_nothing_was_removed_now() {
     });
 }
 
-/// Issue 8: in a view of one tenant there is nothing else to clear.
+/// In a view of one tenant there is nothing else to clear.
 #[test]
 fn a_view_clears_its_tenant_alone() {
     each_with(

@@ -36,7 +36,7 @@ use std::time::Duration;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::Value;
 
-use crate::harness::{Builder, Mount, each_with, run, wait_until};
+use crate::harness::{Builder, EVICTING, Mount, each_with, run, wait_until};
 use crate::space::eviction::Immutable;
 
 /// How long a removal of these tests' few keys may take, retries included.
@@ -52,7 +52,7 @@ pub(crate) fn each_evicting(body: impl Fn(&mut Mount)) {
 
 /// The same with settings of the test's own.
 pub(crate) fn each_evicting_with(settings: impl Fn(Builder) -> Builder, body: impl Fn(&mut Mount)) {
-    for (size, policy) in [("64MiB", "lru"), ("64MiB", "fifo"), ("8TiB", "lru")] {
+    for (size, policy) in EVICTING {
         eprintln!("--size {size} --evict {policy}");
         each_with(|b: Builder| settings(b).size(size).evict(policy), &body);
     }
@@ -95,8 +95,11 @@ impl Control {
         }
     }
 
-    /// Whether poll(2) says that a reply waits.
+    /// Whether a reply waits: one read may have returned it with the previous one, and else poll(2) tells.
     pub(crate) fn is_readable(&self, patience: Duration) -> bool {
+        if self.read.contains(&b'\n') {
+            return true;
+        }
         let mut fds = [PollFd::new(&self.file, PollFlags::IN)];
         let patience = Timespec::try_from(patience).unwrap();
         poll(&mut fds, Some(&patience)).unwrap() > 0 && fds[0].revents().contains(PollFlags::IN)

@@ -125,7 +125,7 @@ fn a_request_that_was_written_is_carried_out_whoever_dies() {
     });
 }
 
-/// Issue 1: a damaged ledger is refused with a sentence, and never made anew.
+/// A damaged ledger is refused with a sentence, and never made anew.
 #[test]
 fn a_damaged_ledger_is_refused_and_kept() {
     each(|m| {
@@ -184,7 +184,7 @@ fn a_ledger_that_is_taken_away_under_the_daemon_takes_no_request() {
     });
 }
 
-/// Issue 9: however many requests there were, none is lost and the file stays small.
+/// However many requests there were, none is lost and the file stays small.
 #[test]
 fn many_requests_lose_nothing() {
     each(|m| {

@@ -77,7 +77,7 @@ fn a_global_removal_empties_every_tenant_and_keeps_what_is_beside() {
     });
 }
 
-/// Issue, "apply": kernel caches are invalidated; a removed key is ENOENT at once for whoever knew it.
+/// Kernel caches are invalidated; a removed key is ENOENT at once for whoever knew it.
 #[test]
 fn removed_keys_are_gone_through_caches_working_directories_and_listings() {
     each(|m| {
@@ -114,7 +114,7 @@ fn removed_keys_are_gone_through_caches_working_directories_and_listings() {
     });
 }
 
-/// Issue, "apply": open readers of removed keys finish.
+/// Open readers of removed keys finish.
 #[test]
 fn readers_of_removed_keys_go_on_and_cannot_open_again() {
     each(|m| {
@@ -213,7 +213,7 @@ fn the_same_id_again_removes_nothing_new() {
     });
 }
 
-/// Issue 7: `mode=logical` is an operation of its own, never reported as physical.
+/// `mode=logical` is an operation of its own, never reported as physical.
 #[test]
 fn a_logical_removal_hides_at_once_and_says_what_it_is() {
     each_evicting(|m| {

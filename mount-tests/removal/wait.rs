@@ -204,7 +204,7 @@ fn requests_made_during_a_removal_are_carried_out_too() {
     );
 }
 
-/// Issue 8: poll(2), blocking and non-blocking reads, while nothing waits yet. A read can be interrupted, and the
+/// poll(2), blocking and non-blocking reads, while nothing waits yet. A read can be interrupted, and the
 /// request goes on.
 #[test]
 fn reads_of_a_reply_that_is_not_there_block_or_say_so() {

@@ -131,7 +131,7 @@ fn renames_truncations_and_edits_with_old_handles_are_stale() {
     });
 }
 
-/// Issue 3: conditional puts. INTERFACE: `user.fencefs.epoch` set on a handle open for writing.
+/// Conditional puts. INTERFACE: `user.fencefs.epoch` set on a handle open for writing.
 #[test]
 fn a_conditional_put_is_published_under_its_epoch_alone() {
     each(|m| {

@@ -1,6 +1,7 @@
 //! The backing filesystem itself is full: of bytes, or of inodes. The store evicts; half a value is never published.
 
 use crate::harness::{BINARY, Builder, Mount, can_mount, has_program, is_linux_at_least, passthrough_matrix};
+use crate::shipped;
 
 /// Runs a script over a store on a small ext4 image of its own: `$S` is the store, `$D` the default tenant of the
 /// mount, `$F` the program. Mount and image are gone afterwards, whatever happens.
@@ -18,7 +19,7 @@ fn on_filesystem(m: &Mount, size: &str, mkfs: &str, mount: &str, script: &str) {
     m.shell(&format!(
         "set -e; F={BINARY}; mkdir -p $W/disk $W/mnt; truncate -s {size} $W/img; {mkfs} $W/img > /dev/null
          mount -o loop $W/img $W/disk; S=$W/disk/store; D=$W/mnt/default
-         end() {{ $F umount --lazy $W/mnt || true; for i in $(seq 300); do umount $W/disk 2>/dev/null && break; sleep 0.1; done; }}
+         end() {{ $F umount --lazy $W/mnt || true; chattr -i $W/mnt || true; for i in $(seq 300); do umount $W/disk 2>/dev/null && break; sleep 0.1; done; }}
          trap end EXIT; trap 'echo \"failed: $BASH_COMMAND\" >&2' ERR
          $F mount $S $W/mnt {mount}
          used() {{ python3 -c \"import json; print(json.load(open('$W/mnt/.fencefs/status'))['$1'])\"; }}
@@ -31,11 +32,17 @@ fn modes(body: impl Fn(&Mount, &str)) {
     modes_of("1GiB", body);
 }
 
-/// Runs a test for stores of this quota, with passthrough and without.
+/// The README's options for the store of [`on_disk`].
+pub(crate) fn shipped_on_disk() -> String {
+    format!("--require-drive=$W/disk {}", shipped::OPTIONS.join(" "))
+}
+
+/// Runs a test for stores of this quota in two legs: with passthrough and the README's options, and without either.
 pub(crate) fn modes_of(size: &str, body: impl Fn(&Mount, &str)) {
     if can_mount() {
         for mode in passthrough_matrix() {
-            body(&Builder::new().mount(), &format!("--size {size} --passthrough {mode}"));
+            let options = if mode == "on" { shipped_on_disk() } else { String::new() };
+            body(&Builder::new().mount(), &format!("{options} --size {size} --passthrough {mode}"));
         }
     }
 }
@@ -113,7 +120,13 @@ assert refused(lambda: os.close(fd))
 PY
          cmp $W/old $D/v"
     );
-    on_disk(&Builder::new().mount(), "1G", "-m 0", "--passthrough on", &script);
+    on_disk(
+        &Builder::new().mount(),
+        "1G",
+        "-m 0",
+        &format!("{} --passthrough on", shipped_on_disk()),
+        &script,
+    );
 }
 
 #[test]

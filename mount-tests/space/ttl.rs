@@ -6,12 +6,13 @@ use std::io::Read;
 use std::io::Write;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 #[cfg(feature = "failpoints")]
 use rustix::fs::fsetxattr;
 use rustix::fs::{XattrFlags, getxattr, listxattr, removexattr, setxattr};
 use rustix::io::Errno;
+use rustix::time::{ClockId, clock_gettime};
 use serde_json::Value;
 
 #[cfg(feature = "failpoints")]
@@ -19,6 +20,8 @@ use crate::harness::{Builder, each_with};
 use crate::harness::{Mount, each, fencefs, run, wait_until};
 
 const TTL: &str = "user.fencefs.ttl";
+/// The time to live of the keys whose end the tests wait for.
+const SHORT_LIFE: Duration = Duration::from_secs(2);
 /// How long a deletion may take that nobody waits for.
 const SOON: Duration = Duration::from_secs(2);
 
@@ -47,16 +50,32 @@ fn changed(path: &Path) -> SystemTime {
     fs::metadata(path).unwrap().modified().unwrap()
 }
 
-/// Asks for a path all the time, so that the kernel remembers it until the last moment: it is there before the deadline,
-/// and not after.
+/// The wall clock as of the last tick, by which the kernel's caches expire.
+fn at_last_tick() -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::try_from(clock_gettime(ClockId::RealtimeCoarse)).unwrap()
+}
+
+/// Gives a key a short life by `make_mortal`, and asks for it all the time, so that the kernel remembers it until the last
+/// moment: it is there before its deadline, and not after.
+///
+/// The kernel counts an answer's lifetime from when the caller runs again. So a key may be late by as much as a call took.
 #[track_caller]
-fn gone_at(path: &Path, deadline: SystemTime) {
+fn gone_in_time(path: &Path, make_mortal: impl FnOnce()) {
+    let begun = Instant::now();
+    make_mortal();
+    let deadline = changed(path) + SHORT_LIFE;
+    let mut longest_call = begun.elapsed();
     let gone = wait_until(Duration::from_secs(20), || {
-        let before = SystemTime::now();
+        let (begun, before) = (Instant::now(), at_last_tick());
         let is_there = path.exists();
         let after = SystemTime::now();
         assert!(is_there || after >= deadline, "gone {:?} too early", deadline.duration_since(after));
-        assert!(!is_there || before < deadline, "there {:?} too late", before.duration_since(deadline));
+        assert!(
+            !is_there || before < deadline + longest_call,
+            "there {:?} too late",
+            before.duration_since(deadline)
+        );
+        longest_call = longest_call.max(begun.elapsed());
         !is_there
     });
     assert!(gone);
@@ -86,8 +105,7 @@ fn a_keys_own_time() {
         // The kernel was told to remember it for a day.
         let mut reader = File::open(&k).unwrap();
         assert!(names(&m.keys()).contains(&"k".to_owned()));
-        set(&k, "2").unwrap();
-        gone_at(&k, changed(&k) + Duration::from_secs(2));
+        gone_in_time(&k, || set(&k, "2").unwrap());
         let by_key = m.mnt.join("default/.fencefs/by-key/k");
         assert!(!by_key.exists());
         assert!(wait_until(SOON, || expired(m) == 1 && m.status_number("keys") == 0), "{}", m.status());
@@ -114,10 +132,9 @@ fn a_tenants_time() {
         assert!(shown.starts_with("tenant default: no quota, keys live 2 s, "), "{shown}");
         let tenants = m.status()["tenants"].clone();
         assert_eq!((&tenants[0]["ttl_seconds"], &tenants[1]["ttl_seconds"]), (&2.into(), &Value::Null));
-        m.shell("echo 2 > $M/after; ln -s nowhere $M/link; mkdir $M/dir; echo 3 > $M/dir/k").ok();
-        let deadline = changed(&m.key("after")) + Duration::from_secs(2);
+        m.shell("ln -s nowhere $M/link; mkdir $M/dir; echo 3 > $M/dir/k").ok();
         assert_eq!(m.control("quota tenant=default").1["ttl_seconds"], 2);
-        gone_at(&m.key("after"), deadline);
+        gone_in_time(&m.key("after"), || fs::write(m.key("after"), b"2").unwrap());
         assert!(!m.key("before").exists());
         assert!(wait_until(SOON, || expired(m) == 4), "{}", m.status());
         assert_eq!((names(&m.keys()), names(&m.key("dir")).len()), (vec!["dir".to_owned()], 0));
@@ -193,12 +210,14 @@ fn a_key_that_cannot_be_deleted_is_gone_all_the_same() {
         let (k, chattr) =
             (m.key("k"), |flag: &str, file: &Path| run(Command::new("chattr").arg(flag).arg(file)));
         m.shell("echo v > $M/k; echo v > $M/l").ok();
-        set(&k, "2").unwrap();
         let record = m.record_of("k");
-        if !chattr("+i", &record).status.success() {
+        if !(chattr("+i", &record).status.success() && chattr("-i", &record).status.success()) {
             return eprintln!("skipped: chattr +i needs a filesystem that knows it");
         }
-        gone_at(&k, changed(&k) + Duration::from_secs(2));
+        gone_in_time(&k, || {
+            set(&k, "2").unwrap();
+            chattr("+i", &record).ok();
+        });
         m.shell("[ ! -e $M/k ]; [ ! -e $R/default/.fencefs/by-key/k ]; ! cat $M/k").ok();
         assert!(wait_until(SOON, || names(&m.keys()) == ["l"]), "{:?}", names(&m.keys()));
         assert!(wait_until(SOON, || m.status_number("eviction_errors") > 0));

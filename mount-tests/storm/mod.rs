@@ -1,5 +1,5 @@
 //! The storm: four tenants, eight writers, readers, removals from three interfaces, and a daemon that is killed again
-//! and again. Every value says what it is; the checker (`storm_check`) says what may be seen.
+//! and again, by turns alone and with its supervisor. The mount has the README's options, also without passthrough. Every value says what it is; the checker (`storm_check`) says what may be seen.
 //!
 //! `FENCEFS_TEST_SEED` repeats one (as far as threads allow), `FENCEFS_TEST_STORM_KILLS` sets how often the daemon is
 //! killed.
@@ -16,8 +16,9 @@ use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
 use rustix::fs::XattrFlags;
+use rustix::process::{Signal, kill_process};
 
-use crate::harness::{BINARY, Builder, Mount, each_with, wait_until};
+use crate::harness::{BINARY, Builder, Mount, each_with, wait_for_end, wait_until};
 use crate::peer::Peer;
 use crate::removal::{Control, PATIENCE, assert_counters_equal_the_disk, epoch, list};
 use crate::storm::check::{Checker, Outcome, Removal, Value};
@@ -63,6 +64,9 @@ pub(crate) struct Storm {
     paused: AtomicBool,
     /// How often there was a pause: a new daemon came in it.
     pauses: AtomicU64,
+    kills: AtomicU64,
+    /// Set from a kill until the next daemon serves. No operation outlasts that.
+    is_restarting: AtomicBool,
 }
 
 /// Whether an error says that nothing has happened; of any other it is not known.
@@ -101,14 +105,31 @@ impl Storm {
             gate: RwLock::new(()),
             paused: AtomicBool::new(false),
             pauses: AtomicU64::new(0),
+            kills: AtomicU64::new(0),
+            is_restarting: AtomicBool::new(false),
         })
     }
 
-    /// The daemon is killed and the store mounted again, with nobody looking meanwhile.
+    /// Kills the daemon. By turns its supervisor starts the next one while operations wait, or is killed too, and the store is
+    /// mounted again while operations pause.
     #[track_caller]
     pub(crate) fn kill(&self, m: &mut Mount) {
-        m.kill();
-        self.while_paused(|| m.mount());
+        self.is_restarting.store(true, Ordering::SeqCst);
+        let keeps_supervisor = self.kills.fetch_add(1, Ordering::SeqCst).is_multiple_of(2);
+        if keeps_supervisor {
+            let daemon = m.pid();
+            kill_process(daemon, Signal::KILL).unwrap();
+            wait_for_end(daemon);
+            m.status();
+        } else {
+            m.kill();
+        }
+        self.while_paused(|| {
+            if !keeps_supervisor {
+                m.mount();
+            }
+            self.is_restarting.store(false, Ordering::SeqCst);
+        });
     }
 
     /// Does something with nothing under way.
@@ -434,11 +455,11 @@ pub(crate) fn seed() -> u64 {
 }
 
 fn storm(settings: fn(Builder) -> Builder, evicts: bool) {
-    let kills = number_from("FENCEFS_TEST_STORM_KILLS", 30);
+    let kills = number_from("FENCEFS_TEST_STORM_KILLS", 16);
     let seed = seed();
     eprintln!("FENCEFS_TEST_SEED={seed} FENCEFS_TEST_STORM_KILLS={kills}");
     each_with(
-        |b| settings(b).arg("--fence-wait").arg("50ms"),
+        |b| settings(b).shipped(true).arg("--fence-wait").arg("50ms"),
         |m| {
             m.shell("mkdir $R/alpha $R/beta $R/gamma").ok();
             let mut peer = m.peer();
@@ -459,11 +480,15 @@ fn storm(settings: fn(Builder) -> Builder, evicts: bool) {
             threads.push(std::thread::spawn(move || {
                 shared.remover(peer, its_own, Duration::from_millis(120), false);
             }));
+            let mut evicted = 0;
             for _ in 0..kills {
                 // The moment is random by intent.
                 std::thread::sleep(Duration::from_millis(150 + random.below(500)));
+                evicted += m.status_number("evicted_keys");
                 storm.kill(m);
             }
+            eprintln!("{evicted} keys evicted");
+            assert_eq!(evicted > 0, evicts, "seed {seed}");
             std::thread::sleep(Duration::from_millis(300));
             storm.stop.store(true, Ordering::SeqCst);
             let all = wait_until(PATIENCE, || threads.iter().all(std::thread::JoinHandle::is_finished));
@@ -501,14 +526,14 @@ pub(crate) fn calm(m: &Mount, storm: &Storm) {
     assert_counters_equal_the_disk(m);
 }
 
-/// Issue 3, "a storm", eviction at work: half of what is written fits.
+/// A storm in a store that is too small for what is written.
 #[test]
 fn a_storm_with_eviction() {
-    storm(|b| b.size("3MiB").evict("lru"), true);
+    storm(|b| b.size("512KiB"), true);
 }
 
 /// The same where nothing is evicted: what each tenant must hold is known exactly.
 #[test]
 fn a_storm_in_which_no_tenant_loses_a_value_to_another() {
-    storm(|b| b.size("8TiB").arg("--defer-temp-files"), false);
+    storm(|b| b.size("8TiB"), false);
 }

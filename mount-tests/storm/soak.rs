@@ -26,6 +26,8 @@ const RESERVE: &str = "12MiB";
 /// The tenant that is always at the quota.
 const CHURN: &str = "churn";
 const LONGEST: u64 = 512 << 10;
+/// The errors of a put whose daemon is killed. Under a supervisor its close gets ESTALE, and the rename of a deferred file ENOENT.
+const AT_A_KILL: [i32; 4] = [libc::ENOTCONN, libc::ECONNABORTED, libc::ESTALE, libc::ENOENT];
 /// Requests of one write.
 const ROUND_TRIPS: u32 = 8;
 /// How often the daemon is looked at.
@@ -49,7 +51,7 @@ fn value(serial: u64) -> Vec<u8> {
 }
 
 impl Churn {
-    /// Writes new keys for ever, and reads one that was written before after each.
+    /// Writes new keys for ever, every second one by a temporary file, and after each reads one that was written before.
     fn run(&self, storm: &Storm, beside: &Path, mut random: Random) {
         let ((ask, asked), (tell, told)) = (channel(), channel());
         std::thread::spawn(move || asked.into_iter().try_for_each(|()| tell.send(())));
@@ -58,17 +60,24 @@ impl Churn {
             let _mounted = storm.begin();
             let serial = self.serial.fetch_add(1, Ordering::SeqCst);
             let (bytes, target) = (value(serial), path(serial));
+            let temporary = (serial % 2 == 1).then(|| target.with_extension("tmp"));
             let begun = Instant::now();
             let written = fs::create_dir_all(target.parent().expect("it has a directory"))
                 // It is there, and the daemon was killed before the stat that follows.
                 .or_else(|e| if e.raw_os_error() == Some(libc::EEXIST) { Ok(()) } else { Err(e) })
-                .and_then(|()| File::create_new(&target))
-                .and_then(|mut file| file.write_all(&bytes).and_then(|()| crate::storm::close(file)));
+                .and_then(|()| {
+                    File::options().write(true).create_new(true).open(temporary.as_ref().unwrap_or(&target))
+                })
+                .and_then(|mut file| file.write_all(&bytes).and_then(|()| crate::storm::close(file)))
+                .and_then(|()| temporary.map_or(Ok(()), |temporary| fs::rename(temporary, &target)));
             let wrote = begun.elapsed();
             match written {
                 Ok(()) => self.published.fetch_add(1, Ordering::SeqCst),
                 // The daemon was killed. Nothing else keeps a value of the churn from being written.
-                Err(e) if [libc::ENOTCONN, libc::ECONNABORTED].contains(&e.raw_os_error().unwrap()) => {
+                Err(e)
+                    if storm.is_restarting.load(Ordering::SeqCst)
+                        && AT_A_KILL.contains(&e.raw_os_error().unwrap()) =>
+                {
                     continue;
                 }
                 Err(e) => panic!("{}: {e}", target.display()),
@@ -201,7 +210,7 @@ fn a_long_run_stays_as_it_began() {
         return;
     }
     let (half, life) = (Duration::from_secs(minutes * 30), Duration::from_secs(minutes.clamp(5, 30)));
-    let builder = Builder::new().size(SIZE).evict("lru").longer_by(half * 3);
+    let builder = Builder::new().size(SIZE).longer_by(half * 3);
     let mut m = builder.arg("--fence-wait").arg("50ms").mount();
     m.shell(&format!("mkdir $R/alpha $R/beta $R/gamma $R/{CHURN}")).ok();
     for tenant in TENANTS {

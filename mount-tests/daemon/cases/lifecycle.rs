@@ -8,7 +8,7 @@ use rustix::process::{Signal, kill_process};
 
 use crate::cases::{case, case_with, has, let_others_in, shell};
 use crate::daemon::unanswered::Stopped;
-use crate::harness::{Mount, can_mount, fencefs, is_alive};
+use crate::harness::{Builder, Mount, can_mount, fencefs, is_alive};
 
 /// Far more than any of these answers takes; a hang is longer.
 const AT_ONCE: Duration = Duration::from_secs(20);
@@ -85,7 +85,7 @@ fn u094_whoever_waits_for_a_stopped_daemon_can_be_killed() {
 /// The way out of a mount that hangs: docs/semantics.md, "When the daemon hangs".
 #[test]
 fn u095_a_wedged_mount_is_broken_by_an_abort() {
-    case(|m| {
+    case_with(Builder::unsupervised, |m| {
         shell(m, "echo keep > $M/k").ok();
         let mut a = m.peer();
         a.run("os.listdir(M)");
@@ -181,19 +181,21 @@ fn u098_by_fstab() {
 /// What is written before the mount is there, or in a namespace that does not see it, goes nowhere.
 #[test]
 fn u100_an_immutable_mountpoint() {
-    case(|m| {
-        let mut a = m.peer();
-        m.umount();
-        fs::set_permissions(&m.mnt, fs::Permissions::from_mode(0o000)).unwrap();
-        let Some(held) = crate::space::eviction::Immutable::new(m.mnt.clone()) else { return };
-        assert_eq!(a.error("write(R + '/leak', b'x')"), "EPERM");
-        assert_eq!(a.error("os.mkdir(R + '/default')"), "EPERM");
-        // The mount covers it as any directory, and returns when it answers: what follows needs no wait of its own.
-        m.mount();
-        a.run("write(M + '/k', b'v')");
-        shell(m, "unshare -m --propagation slave bash -euc 'umount $R; ! ls -A $R/default; [ -z \"$(ls -A $R)\" ]'; mountpoint -q $R; [ $(cat $M/k) = v ]").ok();
-        // A container that was started before the mount sees it come and go, where mounts are propagated to it.
-        shell(
+    case_with(
+        |b| b.without("--seal-mountpoint"),
+        |m| {
+            let mut a = m.peer();
+            m.umount();
+            fs::set_permissions(&m.mnt, fs::Permissions::from_mode(0o000)).unwrap();
+            let Some(held) = crate::space::eviction::Immutable::new(m.mnt.clone()) else { return };
+            assert_eq!(a.error("write(R + '/leak', b'x')"), "EPERM");
+            assert_eq!(a.error("os.mkdir(R + '/default')"), "EPERM");
+            // The mount covers it as any directory, and returns when it answers: what follows needs no wait of its own.
+            m.mount();
+            a.run("write(M + '/k', b'v')");
+            shell(m, "unshare -m --propagation slave bash -euc 'umount $R; ! ls -A $R/default; [ -z \"$(ls -A $R)\" ]'; mountpoint -q $R; [ $(cat $M/k) = v ]").ok();
+            // A container that was started before the mount sees it come and go, where mounts are propagated to it.
+            shell(
             m,
             "$BIN umount $R
              mkdir $W/host; mount --bind $W/host $W/host; mount --make-rshared $W/host; mkdir $W/host/mnt
@@ -205,10 +207,11 @@ fn u100_an_immutable_mountpoint() {
              mountpoint -q $W/host/mnt; [ $(cat $W/host/mnt/default/k) = v ]; $BIN umount $W/host/mnt",
         )
         .ok();
-        drop(held);
-        fs::set_permissions(&m.mnt, fs::Permissions::from_mode(0o755)).unwrap();
-        m.mount();
-    });
+            drop(held);
+            fs::set_permissions(&m.mnt, fs::Permissions::from_mode(0o755)).unwrap();
+            m.mount();
+        },
+    );
 }
 
 fn as_nobody(m: &Mount, command: &str) -> crate::harness::Output {

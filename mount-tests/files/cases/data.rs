@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::cases::{QUOTA, case, python, settle, shell};
+use crate::cases::{QUOTA, case, case_with, python, settle, shell};
 use crate::harness::{Mount, wait_until};
 
 fn has_passthrough(m: &Mount) -> bool {
@@ -13,35 +13,38 @@ fn has_passthrough(m: &Mount) -> bool {
 /// is read and edited with O_DIRECT as the store's filesystem has it where there is passthrough: docs/semantics.md, "O_DIRECT".
 #[test]
 fn u062_direct_io() {
-    case(|m| {
-        let mut a = m.peer();
-        a.run("b = mmap.mmap(-1, 1 << 20); b.write(b'z' * (1 << 20)); fd = os.open(M + '/od', os.O_CREAT | os.O_WRONLY | os.O_DIRECT)");
-        assert_eq!(a.int("os.write(fd, b)"), 1 << 20);
-        assert_eq!(a.int("os.write(fd, b'q' * 1001)"), 1001);
-        a.run("os.close(fd); fd = os.open(M + '/od', os.O_RDONLY | os.O_DIRECT)");
-        let odd = a.outcome("assert os.read(fd, 777) == b'z' * 777");
-        assert!(odd == "ok" || has_passthrough(m) && odd == "EINVAL", "{odd}");
-        a.run("os.lseek(fd, 0, 0); assert os.readv(fd, [b]) == 1 << 20 and b[:] == b'z' * (1 << 20)");
-        assert_eq!(a.int("os.readv(fd, [b])"), 1001, "the end, into memory that is aligned");
-        a.run("os.close(fd); assert b[:1001] == b'q' * 1001 and read(M + '/od') == b'z' * (1 << 20) + b'q' * 1001");
-        // Over it, beside it under a temporary name, and switched off for the end, as dd does.
-        a.run("b[:] = b'y' * (1 << 20)");
-        for (name, flags) in [("od", "os.O_TRUNC"), ("od.tmp", "os.O_EXCL")] {
-            a.run(&format!("fd = os.open(M + '/{name}', os.O_CREAT | os.O_WRONLY | os.O_DIRECT | {flags}); os.write(fd, b)"));
-            a.run("fcntl.fcntl(fd, fcntl.F_SETFL, fcntl.fcntl(fd, fcntl.F_GETFL) & ~os.O_DIRECT); os.write(fd, b'q' * 7); os.close(fd)");
-            a.run(&format!("assert read(M + '/{name}') == b'y' * (1 << 20) + b'q' * 7"));
-        }
-        shell(
+    case_with(
+        |b| b.arg("--direct-io=lenient"),
+        |m| {
+            let mut a = m.peer();
+            a.run("b = mmap.mmap(-1, 1 << 20); b.write(b'z' * (1 << 20)); fd = os.open(M + '/od', os.O_CREAT | os.O_WRONLY | os.O_DIRECT)");
+            assert_eq!(a.int("os.write(fd, b)"), 1 << 20);
+            assert_eq!(a.int("os.write(fd, b'q' * 1001)"), 1001);
+            a.run("os.close(fd); fd = os.open(M + '/od', os.O_RDONLY | os.O_DIRECT)");
+            let odd = a.outcome("assert os.read(fd, 777) == b'z' * 777");
+            assert!(odd == "ok" || has_passthrough(m) && odd == "EINVAL", "{odd}");
+            a.run("os.lseek(fd, 0, 0); assert os.readv(fd, [b]) == 1 << 20 and b[:] == b'z' * (1 << 20)");
+            assert_eq!(a.int("os.readv(fd, [b])"), 1001, "the end, into memory that is aligned");
+            a.run("os.close(fd); assert b[:1001] == b'q' * 1001 and read(M + '/od') == b'z' * (1 << 20) + b'q' * 1001");
+            // Over it, beside it under a temporary name, and switched off for the end, as dd does.
+            a.run("b[:] = b'y' * (1 << 20)");
+            for (name, flags) in [("od", "os.O_TRUNC"), ("od.tmp", "os.O_EXCL")] {
+                a.run(&format!("fd = os.open(M + '/{name}', os.O_CREAT | os.O_WRONLY | os.O_DIRECT | {flags}); os.write(fd, b)"));
+                a.run("fcntl.fcntl(fd, fcntl.F_SETFL, fcntl.fcntl(fd, fcntl.F_GETFL) & ~os.O_DIRECT); os.write(fd, b'q' * 7); os.close(fd)");
+                a.run(&format!("assert read(M + '/{name}') == b'y' * (1 << 20) + b'q' * 7"));
+            }
+            shell(
             m,
             "head -c 3000001 /dev/urandom > $W/v; dd if=$W/v of=$M/dd bs=1M oflag=direct; cmp $W/v $M/dd
              dd if=$M/dd bs=1M iflag=direct | cmp - $W/v
              dd if=/dev/zero of=$M/dd bs=1M count=2 oflag=direct conv=notrunc; [ $(stat -c %s $M/dd) = 3000001 ]",
         )
         .ok();
-        // What is edited in place, with what an ordinary filesystem asks for.
-        a.run("fd = os.open(M + '/od', os.O_RDWR | os.O_DIRECT); c = mmap.mmap(-1, 4096); c.write(b'c' * 4096); os.pwritev(fd, [c], 8192); os.close(fd)");
-        assert_eq!(a.run("read(M + '/od')[8191:12289] == b'y' + b'c' * 4096 + b'y'"), true);
-    });
+            // What is edited in place, with what an ordinary filesystem asks for.
+            a.run("fd = os.open(M + '/od', os.O_RDWR | os.O_DIRECT); c = mmap.mmap(-1, 4096); c.write(b'c' * 4096); os.pwritev(fd, [c], 8192); os.close(fd)");
+            assert_eq!(a.run("read(M + '/od')[8191:12289] == b'y' + b'c' * 4096 + b'y'"), true);
+        },
+    );
 }
 
 /// Switched on after mkstemp, on a file that loses its name and is never published.

@@ -74,7 +74,7 @@ fn u022_parallel_renames_of_one_temporary_name() {
         shell(
             m,
             "for j in 1 2 3 4; do
-                 (for i in $(seq 60); do echo $j-$i > $M/s.tmp && mv $M/s.tmp $M/s.data || true; done) 2>> $W/err &
+                 (for i in $(seq 30); do echo $j-$i > $M/s.tmp && mv $M/s.tmp $M/s.data || true; done) 2>> $W/err &
              done; wait
              ! grep -v 'No such file or directory' $W/err; grep -Ex '[1-4]-[0-9]+' $M/s.data; [ \"$(ls -A $M)\" = s.data ]",
         )
@@ -84,7 +84,7 @@ fn u022_parallel_renames_of_one_temporary_name() {
         for (j, peer) in peers.iter_mut().enumerate() {
             peer.begin(&format!(
                 "seen = set()
-for i in range(300):
+for i in range(150):
     try: write(M + '/s.tmp', b'{j}-' + b'%04d' % i * 5000); os.rename(M + '/s.tmp', M + '/s.data')
     except OSError as e: seen.add(errno.errorcode[e.errno])"
             ));

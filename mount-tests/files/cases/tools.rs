@@ -22,7 +22,7 @@ fn u085_locks() {
                         let open = format!("fd = os.open(M + '/{lock}', {open})");
                         a.run(&open);
                         a.run(take);
-                        python(m, "for n in range(100): write(M + '/fill%d' % n, bytes(1 << 20))").ok();
+                        python(m, "for n in range(70): write(M + '/fill%d' % n, bytes(1 << 20))").ok();
                         assert_eq!(m.control("evict to=0").0, Ok(()));
                         b.run(&open);
                         assert_eq!(

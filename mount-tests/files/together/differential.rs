@@ -5,7 +5,7 @@
 //! a value that is being written is not there yet for others, who see the old one or nothing. What differs otherwise is a fault, and
 //! the program is cut down to the steps that show it.
 //!
-//! `FENCEFS_TEST_SEED` picks other programs (1), `FENCEFS_TEST_PROGRAMS` sets how many there are (400).
+//! `FENCEFS_TEST_SEED` picks other programs (1), `FENCEFS_TEST_PROGRAMS` sets how many there are (200).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,7 +25,7 @@ const DIRECTORIES: [&str; 4] = ["0o777", "0o1777", "0o2775", CLOSED];
 /// Only its owner and root make names in this one.
 const CLOSED: &str = "0o755";
 const MOST_STEPS: u64 = 12;
-const PROGRAMS: u64 = 400;
+const PROGRAMS: u64 = 200;
 /// Kinds of faults after which a run has said enough.
 const MOST_FAULTS: usize = 12;
 

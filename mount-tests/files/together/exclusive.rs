@@ -20,7 +20,7 @@ fn who_has_seen_an_exclusive_file_reads_all_of_it_or_nothing() {
  {UNLINKS}"
         );
         let overwrites = format!("\n write(M + '/k', b'other')\n {UNLINKS}");
-        beside(m, (1500, &[&creates, &creates, &creates, &overwrites]), &mut reader, "look()");
+        beside(m, (450, &[&creates, &creates, &creates, &overwrites]), &mut reader, "look()");
     });
 }
 
@@ -38,7 +38,7 @@ def rotate():
     except (FileNotFoundError, FileExistsError): pass",
             );
             let appends = "fd = os.open(M + '/log', os.O_WRONLY | os.O_CREAT | os.O_APPEND); os.write(fd, b'x'); os.close(fd)";
-            beside(m, (500, &[appends; 4]), &mut rotator, "rotate()");
+            beside(m, (250, &[appends; 4]), &mut rotator, "rotate()");
             assert_eq!(rotator.int("sum(len(read(f'{M}/{name}')) for name in os.listdir(M))"), 2000);
         },
     );

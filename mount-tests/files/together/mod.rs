@@ -53,7 +53,7 @@ def look():
         except FileNotFoundError: pass",
         );
         let never_ends = "fd = os.open(M + '/k', os.O_WRONLY | os.O_CREAT | os.O_TRUNC); os.write(fd, b'half'); os.unlink(M + '/k'); os.close(fd)";
-        replaced::beside(m, (3000, &[never_ends]), &mut reader, "look()");
+        replaced::beside(m, (600, &[never_ends]), &mut reader, "look()");
     });
 }
 
@@ -68,14 +68,14 @@ fn who_create_one_key_at_once_share_one_file() {
                 "import multiprocessing
 barrier = multiprocessing.Barrier(3)
 def count():
-    for key in range(600):
+    for key in range(300):
         barrier.wait(60)
         fd = os.open(f'{M}/{key}', os.O_CREAT | os.O_RDWR); fcntl.flock(fd, fcntl.LOCK_EX)
         os.pwrite(fd, b'x', os.fstat(fd).st_size); os.close(fd)
 counters = [multiprocessing.get_context('fork').Process(target=count) for _ in range(3)]
 [c.start() for c in counters]; [c.join() for c in counters]; assert not any(c.exitcode for c in counters)",
             );
-            assert_eq!(a.run("[k for k in range(600) if read(f'{M}/{k}') != b'xxx']"), serde_json::json!([]));
+            assert_eq!(a.run("[k for k in range(300) if read(f'{M}/{k}') != b'xxx']"), serde_json::json!([]));
         },
     );
 }

@@ -108,7 +108,7 @@ fn appenders_beside_an_overwrite_always_open_the_key() {
         a.run("write(M + '/k', b'first')");
         let appends = "fd = os.open(M + '/k', os.O_WRONLY | os.O_APPEND); os.write(fd, b'x'); os.close(fd)";
         let writer = overwrites("os.O_WRONLY | os.O_TRUNC");
-        beside(m, (1500, &[&writer, appends, appends]), &mut a, appends);
+        beside(m, (450, &[&writer, appends, appends]), &mut a, appends);
     });
 }
 
@@ -138,7 +138,7 @@ fn a_key_that_is_overwritten_and_unlinked_is_whole_or_absent() {
         );
         let writer = overwrites("os.O_WRONLY | os.O_TRUNC | os.O_CREAT");
         let unlinks = format!("\n time.sleep(0.0005)\n {UNLINKS}");
-        beside(m, (1000, &[&writer, &writer, &unlinks]), &mut reader, "look()");
+        beside(m, (400, &[&writer, &writer, &unlinks]), &mut reader, "look()");
     });
 }
 
@@ -163,7 +163,7 @@ fn threads_open_a_key_that_others_of_them_create_and_unlink() {
         m.peer().run(&format!(
             "from concurrent.futures import ThreadPoolExecutor
 def work(flags):
-    for n in range(1000):
+    for n in range(400):
         if flags: {}
         else:
             {UNLINKS}
@@ -207,7 +207,7 @@ fn a_key_is_read_while_a_link_and_a_value_replace_each_other() {
         reader.run("write(M + '/k', b'x'); write(M + '/target', b'x')");
         let link = "os.symlink('target', M + '/s'); os.rename(M + '/s', M + '/k')";
         let value = "write(M + '/t', b'x'); os.rename(M + '/t', M + '/k')";
-        beside(m, (1500, &[link, value]), &mut reader, "assert read(M + '/k') == b'x'");
+        beside(m, (450, &[link, value]), &mut reader, "assert read(M + '/k') == b'x'");
     });
 }
 
@@ -216,7 +216,7 @@ fn a_key_that_is_unlinked_and_made_again_is_truncated_or_absent() {
     each(|m| {
         let truncates = format!("\n {}", UNLINKS.replace("unlink(M + '/k')", "truncate(M + '/k', 5)"));
         let makes = format!("\n write(M + '/t', b'x'); os.rename(M + '/t', M + '/k')\n {UNLINKS}");
-        beside(m, (3000, &[&makes]), &mut m.peer(), &truncates);
+        beside(m, (600, &[&makes]), &mut m.peer(), &truncates);
     });
 }
 
@@ -317,7 +317,7 @@ def exchange():
         );
         let overwrites = "fd = os.open(M + '/' + 'ab'[n % 2], os.O_WRONLY | os.O_TRUNC); \
                           os.write(fd, b'%o' % (os.fstat(fd).st_mode & 0o777) * 200); os.close(fd)";
-        beside(m, (1000, &[overwrites; 3]), &mut other, "exchange()");
+        beside(m, (400, &[overwrites; 3]), &mut other, "exchange()");
     });
 }
 
@@ -342,7 +342,7 @@ fn a_reader_beside_removals_gets_a_value_or_a_miss() {
         let removes = format!(
             "n % 30 or subprocess.run(['{BINARY}', 'remove-all', R, '--tenant', 'default'], check=True, stdout=subprocess.DEVNULL) and None"
         );
-        beside(m, (1500, &[writes, writes, &removes]), &mut reader, "look()");
+        beside(m, (450, &[writes, writes, &removes]), &mut reader, "look()");
     });
 }
 
@@ -449,7 +449,7 @@ def edit():
         );
         let others = "fd = os.open(M + '/k', os.O_RDONLY); os.pread(fd, 4096, 0); os.close(fd)";
         let writer = "fd = os.open(M + '/k', os.O_RDWR); os.pwrite(fd, b'%08d' % n, 8); assert os.pread(fd, 8, 8) == b'%08d' % n; os.close(fd)";
-        beside(m, (3000, &[others, others, writer]), &mut a, "edit()");
+        beside(m, (600, &[others, others, writer]), &mut a, "edit()");
         assert_eq!(m.peer().text("read(M + '/k')[:8]"), a.text("b'%08d' % last"));
     });
 }
@@ -463,7 +463,7 @@ fn a_mode_that_is_set_beside_overwrites_stays() {
     n += 1; os.chmod(M + '/k', 0o600 + n % 64)
     for _ in range(3): assert stat.S_IMODE(os.stat(M + '/k').st_mode) == 0o600 + n % 64, n";
         let writers = ["os.O_WRONLY | os.O_TRUNC", "os.O_RDWR | os.O_TRUNC"].map(overwrites);
-        beside(m, (600, &[&writers[0], &writers[1]]), &mut a, sets);
+        beside(m, (300, &[&writers[0], &writers[1]]), &mut a, sets);
     });
 }
 

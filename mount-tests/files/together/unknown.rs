@@ -22,7 +22,8 @@ fn each_apart(body: impl Fn(&mut Mount)) {
     assert!(wait_until(std::time::Duration::from_secs(10), || namespace
         .read_link()
         .is_ok_and(|to| { to != PathBuf::from("/proc/self/ns/pid").read_link().unwrap() })));
-    each_with(|builder| builder.within("pid", &namespace), body);
+    // The namespace has no /proc of its own, through which a daemon would open its supervisor's files.
+    each_with(|builder| builder.unsupervised().within("pid", &namespace), body);
     drop(holder.stdin.take());
     holder.wait().unwrap();
 }

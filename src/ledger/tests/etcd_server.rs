@@ -1,6 +1,6 @@
 //! A real etcd for tests: on loopback, with a directory of its own, gone with the test process.
 
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::OnceLock;
@@ -105,8 +105,14 @@ impl Drop for EtcdServer {
     }
 }
 
+/// A UDP socket of the same number, which is never closed, keeps the tests in other processes off the port.
 fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    loop {
+        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        if UdpSocket::bind(address).map(std::mem::forget).is_ok() {
+            return address.port();
+        }
+    }
 }
 
 fn run(dir: &Path, client: u16, peer: u16, more: &[String]) -> (Child, ChildStdin) {

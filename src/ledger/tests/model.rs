@@ -75,8 +75,12 @@ impl Dice {
 
 #[test]
 fn a_ledger_does_what_a_list_would() {
-    for seed in 1..=6 {
+    for seed in 1..=2 {
         each_keeping(KEPT, |bench| run(bench, seed, 150));
+    }
+    // The other seeds spare etcd, where a step takes far longer.
+    for seed in 3..=6 {
+        run(&mut Bench::keeping(KEPT), seed, 150);
     }
 }
 

@@ -129,12 +129,12 @@ fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, rest
     let mut after = after.clone();
     if health.has_ever_failed() && done.is_err() {
         while health.is_failed() || health.has_loss() {
-            std::thread::sleep(std::time::Duration::from_millis(1));
+            bench.check_disk(false);
         }
         after.remove(&("default".to_owned(), b"k".to_vec()));
     }
     let after = &after;
-    // Finish directory renames now, or the keeper would move records while they are counted.
+    // Finish directory renames, as the keeper would.
     bench.advance_relocations(usize::MAX);
     // Sample the usage before reading the tree: reading a key corrects its counted size, which would hide a miscount.
     let (used, on_disk) = (bench.usage(None).0, disk_bytes(bench.path()));
@@ -161,6 +161,8 @@ fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, rest
 }
 
 fn sweep(durability: Durability, faults: &[(i32, bool)]) {
+    // The test checks the disk itself: the thread that does so rests for a second after each error.
+    crate::step::set_single_threaded(true);
     let mut all = Vec::new();
     for operation in OPERATIONS {
         let after = outcome(operation, durability);
@@ -186,6 +188,7 @@ fn sweep(durability: Durability, faults: &[(i32, bool)]) {
             }
         }
     }
+    crate::step::set_single_threaded(false);
     assert!(all.is_empty(), "{durability:?}:\n{}", all.join("\n"));
 }
 
