@@ -8,7 +8,7 @@ from mounts import Mount
 
 @pytest.fixture
 def mounts(tmp_path):
-    """Starts mounts with the given options. `disk` is a directory for the store."""
+    """Starts mounts with the README's options and then the given ones. `disk` is a directory for the store."""
     if os.geteuid() != 0 or not os.path.exists("/dev/fuse"):
         pytest.skip("needs root and /dev/fuse")
     started = []
@@ -28,10 +28,3 @@ def mounts(tmp_path):
 @pytest.fixture(params=[("--passthrough", "auto"), ("--passthrough", "off")], ids=["passthrough", "copying"])
 def mount(request, mounts):
     return mounts(*request.param)
-
-
-def pytest_unconfigure(config):
-    """Prints the counts in cargo's format, which scripts/test adds up."""
-    stats = config.pluginmanager.get_plugin("terminalreporter").stats
-    passed, failed, errors, skipped = (len(stats.get(kind, [])) for kind in ("passed", "failed", "error", "skipped"))
-    print(f"test result: {'FAILED' if failed + errors else 'ok'}. {passed} passed; {failed + errors} failed; {skipped} ignored")

@@ -18,7 +18,10 @@ from pathlib import Path
 PROGRAM = os.environ.get("FENCEFS_TEST_PROGRAM", "fencefs")
 PATIENCE = 120
 SIZE = 64 << 10
-HAS_TMPFILE = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) >= (6, 1)
+# The README's options, beside --require-drive.
+SHIPPED = ("--make-mountpoint", "--seal-mountpoint", "--supervise", "--direct-io=native", "--defer-temp-files")
+KERNEL = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
+HAS_TMPFILE = KERNEL >= (6, 1)
 
 
 def wait_for(condition):
@@ -135,7 +138,8 @@ class Mount:
         self.root.mkdir(parents=True)
 
     def start(self):
-        self.run("mount", self.store, self.root, "--no-keep-awake", *self.options)
+        drive = next(filter(os.path.ismount, self.store.parents))
+        self.run("mount", self.store, self.root, f"--require-drive={drive}", *SHIPPED, "--no-keep-awake", *self.options)
 
     def run(self, *arguments):
         subprocess.run([PROGRAM, *map(str, arguments)], check=True, timeout=PATIENCE, stdout=subprocess.DEVNULL)
@@ -153,9 +157,14 @@ class Mount:
         (self.root / ".fencefs/control").write_text("evict to=0\n")
 
     def kill(self):
+        """Kills the daemon and its supervisor, which leaves a dead mount."""
         pid = self.pid()
+        supervisor = int(Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()[1])
+        assert b"--supervise" in Path(f"/proc/{supervisor}/cmdline").read_bytes()
+        suspend(supervisor)
         os.kill(pid, signal.SIGKILL)
-        wait_for(lambda: self.has_ended(pid))
+        os.kill(supervisor, signal.SIGKILL)
+        wait_for(lambda: self.has_ended(pid) and self.has_ended(supervisor))
 
     @staticmethod
     def has_ended(pid):
@@ -173,7 +182,11 @@ class Mount:
         finally:
             os.kill(pid, signal.SIGCONT)
 
+    def unseal(self):
+        subprocess.run(["chattr", "-i", self.root], check=False)
+
     def stop(self):
         while subprocess.run(["umount", "--lazy", self.root], check=False, capture_output=True).returncode == 0:
             pass
+        self.unseal()
         shutil.rmtree(self.store, ignore_errors=True)

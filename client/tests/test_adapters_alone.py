@@ -269,7 +269,8 @@ def test_sglang_reports_a_removal_that_is_under_way_as_no_failure(mounts, tmp_pa
         with mount.suspended():
             assert not engine.backend.clear() and "NOT cleared" in caplog.text
         engine.close()
-        mount.run("umount", mount.root)
+        # The clear that was given up may still have the control file open.
+        mount.run("umount", "--lazy", mount.root)
 
 
 @pytest.mark.parametrize("engine", [Vllm, Sglang])

@@ -130,6 +130,7 @@ def test_a_cache_starts_without_a_drive_and_takes_it_when_it_comes(mounts, caplo
         assert states(cache) == ["unreachable", "ready"] and f'"{paths[0]}" is unreachable' in caplog.text and "is mounted" in caplog.text
         assert load(cache, old) == alive and all(store(cache, new))
         # The directory that the mount will cover is not the drive.
+        drives[0].unseal()
         paths[0].mkdir()
         assert all(store(cache, names("meanwhile", 40))) and os.listdir(paths[0]) == []
         paths[0].rmdir()

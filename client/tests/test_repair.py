@@ -89,7 +89,7 @@ with fencefs.Cache("/default") as cache:
 def test_a_hung_disk_is_noticed_while_lookups_go_on(mounts, tmp_path):
     keys, below = names("k", 8), mounts("--passthrough", "off")
     with loop_disk(below.tenant / "image", tmp_path / "disk") as disk:
-        mount = mounts("--direct-io", "native", disk=disk)
+        mount = mounts(disk=disk)
         with fencefs.Cache(mount.tenant) as cache:
             assert all(store(cache, keys) + cache.contains(keys))
         run("sync", "--file-system", disk)

@@ -7,7 +7,7 @@ import re
 
 import fencefs
 import pytest
-from mounts import HAS_TMPFILE, load, names, python, store, value, wait_for
+from mounts import HAS_TMPFILE, KERNEL, load, names, python, store, value, wait_for
 
 pytestmark = pytest.mark.skipif(not HAS_TMPFILE, reason="needs O_TMPFILE in FUSE")
 
@@ -43,8 +43,10 @@ def test_a_put_takes_four_requests_and_a_repeated_get_two(mounts):
         pytest.skip("needs passthrough")
     with fencefs.Cache(mount.tenant, depth=8, direct=False) as cache:
         put = cost(mount, lambda: store(cache, keys, 4096), len(keys))
+        # Linux 6.18 forgets a directory's mode when a file is made in it, and asks again. Linux 7.3 does not.
+        asked_again = min(put.get("getattr", 0), len(keys)) if KERNEL < (7, 3) else 0
         # A busy machine links fewer files at once.
-        assert sum(put.values()) - put["other"] <= 4.2 * len(keys) and put["other"] <= len(keys) / 2, put
+        assert sum(put.values()) - put["other"] - asked_again <= 4.2 * len(keys) and put["other"] <= len(keys) / 2, put
         assert all(load(cache, keys, 4096))
         get = cost(mount, lambda: cache.contains(keys) + load(cache, keys, 4096), len(keys))
         assert sum(get.values()) <= 2.1 * len(keys), get

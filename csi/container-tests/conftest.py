@@ -1,4 +1,4 @@
-"""Fixtures, and the closing line that scripts/test counts."""
+"""Fixtures."""
 
 import os
 import subprocess
@@ -64,10 +64,3 @@ def podman_with_images():
 def podman(podman_with_images, node):
     yield podman_with_images
     podman_with_images("rm", "--all", "--force", "--time=0")
-
-
-def pytest_unconfigure(config):
-    stats = config.pluginmanager.get_plugin("terminalreporter").stats
-    passed, failed, errors, skipped = (len(stats.get(kind, [])) for kind in ("passed", "failed", "error", "skipped"))
-    verdict = "FAILED" if failed + errors else "ok"
-    print(f"test result: {verdict}. {passed} passed; {failed + errors} failed; {skipped} ignored")

@@ -6,7 +6,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,8 @@ TOOLS = Path(os.environ["FENCEFS_TEST_TOOLS"])
 MIB = 1 << 20
 STORE_BYTES = 256 * MIB
 NODE_NAME = "node-1"
+# The README's options, beside --require-drive.
+SHIPPED = ("--make-mountpoint", "--seal-mountpoint", "--supervise", "--direct-io=native", "--defer-temp-files")
 # Only a failing test waits this long.
 TIMEOUT = 120
 
@@ -55,8 +57,10 @@ class Node:
         for directory in (self.store, self.pods, self.socket.parent):
             directory.mkdir(parents=True)
 
-    def start_daemon(self, *options: str) -> None:
-        options = ("--foreground", "--make-mountpoint", "--no-keep-awake", f"--size={STORE_BYTES}", *options)
+    def start_daemon(self, *options: str, supervised: bool = True) -> None:
+        """`self.daemon` is then the supervisor, if there is one."""
+        shipped = [f"--require-drive={self.root}", *(option for option in SHIPPED if supervised or option != "--supervise")]
+        options = ("--foreground", *shipped, "--no-keep-awake", f"--size={STORE_BYTES}", *options)
         self.daemon = subprocess.Popen([TOOLS / "fencefs", "mount", *options, self.store, self.mount])
         self.processes.append(self.daemon)
         wait_until(self.status)
@@ -90,14 +94,38 @@ class Node:
 
     @contextmanager
     def daemon_hung(self) -> Iterator[None]:
-        self.daemon.send_signal(signal.SIGSTOP)
-        os.waitid(os.P_PID, self.daemon.pid, os.WSTOPPED)
+        pid = int((self.store / "lock").read_text())
+        suspend(pid)
         try:
             yield
         finally:
-            self.daemon.send_signal(signal.SIGCONT)
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGCONT)
+
+
+def threads(pid: int) -> list[Path]:
+    return list(Path(f"/proc/{pid}/task").iterdir())
+
+
+def has_state(pid: int, states: str) -> bool:
+    """Whether all threads are in one of these states. A process that is gone has none."""
+    try:
+        return all((thread / "stat").read_text().rpartition(") ")[2][0] in states for thread in threads(pid))
+    except (FileNotFoundError, ProcessLookupError):
+        return not Path(f"/proc/{pid}").exists()
+
+
+def suspend(pid: int) -> None:
+    os.kill(pid, signal.SIGSTOP)
+    wait_until(lambda: has_state(pid, "TZ"))
 
 
 def kill(process: subprocess.Popen[Any]) -> None:
+    """Kills a process and its children, such as a supervisor's daemon."""
+    if process.poll() is None:
+        suspend(process.pid)
+        for child in (int(pid) for thread in threads(process.pid) for pid in (thread / "children").read_text().split()):
+            os.kill(child, signal.SIGKILL)
+            wait_until(lambda: has_state(child, "Z"))
     process.kill()
     process.wait(TIMEOUT)

@@ -48,13 +48,12 @@ def test_a_call_that_is_cut_off_is_finished_by_its_repetition(node, kubelet, vic
                     caller.pending.cancel()
                 assert code(getattr(kubelet, call), *arguments) == "ABORTED"
             else:
-                getattr(node, victim).kill()
+                kill(getattr(node, victim))
         assert {result.result() for result in results} == {
             "ABORTED",
             "CANCELLED" if victim == "caller" else "UNAVAILABLE",
         }
         if victim != "caller":
-            getattr(node, victim).wait(TIMEOUT)
             getattr(node, f"start_{victim}")()
         retry(getattr(kubelet, call), *arguments)
         return len(node.tenants()), len(mounts_below(node.pods))
@@ -142,9 +141,9 @@ def test_nothing_is_done_without_a_mount_of_the_whole_store(node, kubelet):
     refuses()
 
 
-@pytest.mark.parametrize(("end", "options"), [("kill", []), ("terminate", []), ("terminate", ["--supervise"])])
-def test_volumes_are_rebound_with_their_options_after_a_new_mount(node, end, options):
-    node.start_daemon(*options)
+@pytest.mark.parametrize(("end", "supervised"), [("kill", False), ("terminate", False), ("terminate", True)])
+def test_volumes_are_rebound_with_their_options_after_a_new_mount(node, end, supervised):
+    node.start_daemon(supervised=supervised)
     node.start_driver()
     kubelet = Kubelet(node.socket)
     volume = kubelet.create("a")
