@@ -1,0 +1,143 @@
+"""Sums up a run of scripts/test from its JUnit reports: the slowest tests, what was skipped and why, and what failed.
+
+Writes every test's time to times.txt beside the reports, and exits with 1 if a test or a step failed.
+"""
+
+import argparse
+import json
+import re
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from xml.etree import ElementTree
+
+DIFFERENCES = Path(__file__).with_name("compat-differences.txt")
+KINDS_OF_DIFFERENCE = ("corrected", "reworded", "added")
+# Why nextest's list has a test that it does not run.
+LEFT_OUT = {"expression": "slow, so not in --quick (.config/slow-tests.txt)", "ignored": "marked #[ignore]: a script of its own runs it"}
+
+
+@dataclass
+class Test:
+    report: str
+    name: str
+    seconds: float
+    failure: str | None
+    skip: str | None
+
+
+def first_words(failure: ElementTree.Element, output: str) -> str:
+    """The place and message of a Rust test's first panic, else the runner's own message."""
+    panic = re.search(r"panicked at (\S+)\n(.*)", output)
+    words = " ".join(panic.groups()) if panic else failure.get("message") or failure.get("type") or "see above"
+    return " ".join(words.split())[:600]
+
+
+def read_report(path: Path) -> Iterator[Test]:
+    for case in ElementTree.parse(path).iter("testcase"):
+        name, group = case.get("name", ""), case.get("classname", "")
+        if not group.startswith("fencefs"):
+            # pytest's group is the module, after the directories from the root that it chose.
+            name = "::".join(filter(None, [group.rpartition(".")[2], name]))
+        output = case.findtext("system-err", "") + case.findtext("system-out", "")
+        failures = [first_words(found, output) for found in case if found.tag in ("failure", "error")]
+        # pytest's message for a skipped module names no reason, but its text does.
+        skips = [re.sub(r"(?s).*Skipped: (.*)['\"]\)$", r"\1", found.text or "") if found.get("message") == "collection skipped"
+                 else found.get("message", "") for found in case.iter("skipped")]
+        skips += re.findall(r"^skipped: (.*)", output, re.MULTILINE)
+        failure, skip = next(iter(failures), None), next(iter(skips), None)
+        yield Test(path.stem, name, float(case.get("time", 0)), failure, None if failure else skip)
+
+
+def left_out(listing: Path, ran: set[str]) -> Iterator[str]:
+    """The reason for each test of nextest's list that did not run."""
+    for suite in json.loads(listing.read_text() or "{}").get("rust-suites", {}).values():
+        for name, case in suite["testcases"].items():
+            if name not in ran and (reason := case["filter-match"].get("reason")):
+                yield LEFT_OUT.get(reason, reason)
+
+
+def expected_differences(commit: str) -> dict[str, str]:
+    """Maps the tests of `commit` that must fail today to their reasons."""
+    expected = {}
+    for number, line in enumerate(DIFFERENCES.read_text().splitlines(), 1):
+        if line.strip() and not line.startswith("#"):
+            fields = re.fullmatch(rf"([0-9a-f]{{7,40}})\s+(.+?)\s+((?:{'|'.join(KINDS_OF_DIFFERENCE)}): \S.*)", line)
+            if not fields:
+                sys.exit(f"{DIFFERENCES}:{number}: write COMMIT TEST KIND: REASON, with a KIND of {', '.join(KINDS_OF_DIFFERENCE)}")
+            if commit.startswith(fields[1]):
+                expected[fields[2]] = fields[3]
+    return expected
+
+
+def without_old_failures(tests: list[Test]) -> list[Test]:
+    """Counts an earlier commit's test as skipped if it also failed with that commit's programs, in a report `own-*`."""
+    old = {test.name for test in tests if test.report.startswith("own-") and test.failure}
+    return [
+        replace(test, failure=None, skip=f"{test.name} fails here with its own commit's programs too") if test.name in old else test
+        for test in tests
+        if not test.report.startswith("own-")
+    ]
+
+
+def failed_steps(path: Path, tests: list[Test]) -> list[str]:
+    """The steps that failed for another reason than a failed test of their report."""
+    explained = {test.report for test in tests if test.failure}
+    lines = (line.partition("\t") for line in (path.read_text().splitlines() if path.exists() else []))
+    return [step for report, _, step in lines if report not in explained]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("results", type=Path, help="the directory of the reports")
+    parser.add_argument("--compat", metavar="COMMIT", help=f"the tests are that commit's, and {DIFFERENCES.name} applies")
+    parser.add_argument("--failed-in", metavar="REPORT", help="only list the tests of this report that failed unexpectedly")
+    args = parser.parse_args()
+    expected = expected_differences(args.compat) if args.compat else {}
+    if args.failed_in:
+        for report in args.results.glob(f"{args.failed_in}.xml"):
+            sys.stdout.writelines(f"{test.name}\n" for test in read_report(report) if test.failure and test.name not in expected)
+        return 0
+
+    tests: list[Test] = []
+    failures = []
+    for report in sorted(args.results.glob("*.xml")):
+        try:
+            tests += read_report(report)
+        except ElementTree.ParseError as error:
+            failures.append(f"{report.name} is no whole report: {error}")
+    failures += failed_steps(args.results / "failed-steps", tests)
+    tests = without_old_failures(tests)
+    tests.sort(key=lambda test: -test.seconds)
+    times = [f"{test.seconds:.1f} {test.name}" for test in tests]
+    (args.results / "times.txt").write_text("".join(f"{line}\n" for line in times))
+    if len(tests) > 10:
+        print("\nThe slowest tests, in seconds:", *times[:10], sep="\n  ")
+
+    skips = Counter(test.skip for test in tests if test.skip is not None)
+    for listing in args.results.glob("*.json"):
+        skips.update(left_out(listing, {test.name for test in tests}))
+    if skips:
+        print("\nSkipped, wholly or in part:", *(f"{count:4} {why}" for why, count in skips.most_common()), sep="\n")
+
+    passed = 0
+    print()
+    for test in tests:
+        if test.failure and test.name in expected:
+            print(f"Differs as listed: {test.name}: {expected[test.name]}")
+        elif test.failure:
+            failures.append(f"{test.name}: {test.failure}")
+        elif test.skip is None and test.name in expected:
+            failures.append(f"{test.name}: it passes, so take it out of {DIFFERENCES.name}")
+        elif test.skip is None:
+            passed += 1
+    for failure in failures:
+        print(f"FAILED {failure}")
+    print(f"{passed} passed, {len(failures)} failed, {skips.total()} skipped")
+    return 1 if failures else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

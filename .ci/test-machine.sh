@@ -1,0 +1,72 @@
+# shellcheck shell=bash
+# Sourced by scripts/test: the packages that its stages need, and the filesystem that the tests' files are on.
+
+# need PROGRAM PACKAGE
+need() {
+    command -v "$1" >/dev/null 2>&1 || echo "$2"
+}
+
+# missing_packages STAGE...: prints the Debian packages that these stages lack.
+missing_packages() {
+    local stage
+    for stage; do
+        need cc gcc
+        [ -e /usr/include/stdio.h ] || echo libc6-dev
+        python3 -c "import json, sqlite3" 2>/dev/null || echo python3
+        [[ $stage == @(lib|mount|soak) ]] || python3 -c 'import ensurepip' 2>/dev/null || echo python3-venv
+        if [ "$stage" = lint ]; then
+            need shellcheck shellcheck
+            continue
+        fi
+        need setfattr attr
+        need fusermount3 fuse3
+        need chattr e2fsprogs
+        need mkfs.btrfs btrfs-progs
+        need mkfs.xfs xfsprogs
+        need tar tar
+        [[ $stage != @(lib|mount|client) ]] || need etcd etcd-server
+        [[ $stage != @(mount|client) ]] || need fincore util-linux-extra
+        case $stage in
+        mount) need openssl openssl && need ip iproute2 && need qemu-storage-daemon qemu-utils && need bindfs bindfs ;;
+        csi) need podman podman && need runc runc && need busybox busybox ;;
+        esac
+    done | sort -u
+}
+
+# install_packages PACKAGE...: as root with apt-get. Tests whose program is still missing are skipped.
+install_packages() {
+    [ $# -gt 0 ] || return 0
+    if [ "$(id -u)" != 0 ] || ! command -v apt-get >/dev/null 2>&1; then
+        echo "missing, install by hand (needs root): $*"
+        return
+    fi
+    echo "about to install with apt-get: $*"
+    [[ $* != *etcd-server* ]] || echo "etcd-server starts a service that the tests do not use: systemctl disable --now etcd"
+    if [ -t 0 ] && [ -t 1 ]; then
+        echo "in 10 seconds (press Ctrl-C to cancel)"
+        sleep 10
+    fi
+    timeout 300 apt-get update -qq || echo "apt-get update failed; trying with the lists that are there"
+    DEBIAN_FRONTEND=noninteractive timeout 600 apt-get install -y -qq --no-install-recommends "$@" >/dev/null ||
+        echo "could not install all of: $*"
+}
+
+load_fuse() {
+    [ "$(id -u)" = 0 ] && [ ! -e /dev/fuse ] || return 0
+    modprobe fuse 2>/dev/null || true
+    [ -e /dev/fuse ] || mknod -m 0666 /dev/fuse c 10 229 2>/dev/null || true
+}
+
+# mount_in_memory DIRECTORY: mounts an ext4 whose image is in memory; fails where that has no room.
+# Stores sync their whole filesystem. On this one that waits neither for a disk nor for what the compiler has written.
+mount_in_memory() {
+    local free_gib shm_gib image status=0
+    free_gib=$(awk '/^MemAvailable:/ { print int($2 / 1048576) }' /proc/meminfo)
+    shm_gib=$(df --output=avail -BG /dev/shm | tr -dc 0-9) || return
+    [ "$(id -u)" = 0 ] && [ "$free_gib" -ge 16 ] && [ "$shm_gib" -ge 12 ] || return
+    image=$(mktemp -p /dev/shm)
+    truncate -s 64G "$image" && mkfs.ext4 -q -J size=64 "$image" && mount -o loop,discard,nobarrier,noinit_itable "$image" "$1" &&
+        chmod 1777 "$1" || status=$?
+    rm "$image"
+    return "$status"
+}
