@@ -53,7 +53,7 @@ def aligned(content):
     return buffer
 
 
-def store(cache, keys, size=SIZE):
+def put(cache, keys, size=SIZE):
     return cache.put(keys, [aligned(value(key, size)) for key in keys])
 
 

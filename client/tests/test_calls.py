@@ -17,14 +17,14 @@ import weakref
 
 import fencefs
 import pytest
-from mounts import PATIENCE, SIZE, aligned, load, names, python, states, store, value, wait_for
+from mounts import PATIENCE, SIZE, aligned, load, names, put, python, states, value, wait_for
 
 
 def test_values_come_back_in_another_cache(mount):
     keys = names("k", 100)
     with fencefs.Cache(mount.tenant) as writer, fencefs.Cache(str(mount.tenant)) as reader:
         assert reader.contains(keys) == load(reader, keys) == [False] * 100
-        assert store(writer, keys[::2]) == [True] * 50
+        assert put(writer, keys[::2]) == [True] * 50
         assert reader.contains(keys) == load(reader, keys) == [True, False] * 50
     assert sorted(os.listdir(mount.tenant)) == sorted(keys[::2])
     assert (mount.tenant / "k-0").read_bytes() == value("k-0")
@@ -72,7 +72,7 @@ def test_keys_stay_text(mount):
     keys = ["", ".", "..", "../escape", "/absolute", "a/b", "a%2Fb", "a", ".fencefs", ".fencefs/control", "nul\0", "line\n", "%", "é漢",
             "k" * 1024]
     with fencefs.Cache(mount.tenant / "below") as cache:
-        assert all(store(cache, keys, 4096)) and all(load(cache, keys, 4096))
+        assert all(put(cache, keys, 4096)) and all(load(cache, keys, 4096))
     assert os.listdir(mount.tenant) == ["below"]
     assert len(os.listdir(mount.tenant / "below")) == mount.status()["keys"] == len(keys)
 
@@ -94,7 +94,7 @@ def test_aligned_buffers_bypass_the_page_cache(tmp_path, direct, offset, expecte
 def test_a_plain_directory_works_but_cannot_be_cleared(tmp_path, caplog):
     with fencefs.Cache(tmp_path, namespace="model/one") as cache:
         assert "is not on a fencefs mount" in caplog.text and not cache.stats()["drives"][0]["mounted"]
-        assert store(cache, ["k"]) == load(cache, ["k"]) == cache.contains(["k"]) == [True]
+        assert put(cache, ["k"]) == load(cache, ["k"]) == cache.contains(["k"]) == [True]
         with pytest.raises(OSError, match="not on a fencefs mount"):
             cache.clear()
     assert os.listdir(tmp_path / "model%2Fone") == ["k"]
@@ -121,7 +121,7 @@ def test_submitting_does_not_wait_for_the_daemon_nor_waiting_hold_the_gil(mount)
     with fencefs.Cache(mount.tenant, timeout=PATIENCE) as cache:
         buffer, results = bytearray(b"value"), []
         with mount.suspended():
-            waiter = threading.Thread(target=lambda: results.extend(store(cache, ["blocking"])))
+            waiter = threading.Thread(target=lambda: results.extend(put(cache, ["blocking"])))
             waiter.start()
             job = cache.submit_put(["k"], [buffer])
             waiter.join(0.1)
@@ -173,7 +173,7 @@ def test_jobs_can_be_awaited_without_blocking_the_loop(mounts):
 
 def test_delete_tells_which_keys_were_there(mount):
     with fencefs.Cache(mount.tenant, namespace="n", events=True) as cache:
-        assert cache.delete(["k"]) == [False] and all(store(cache, ["k", "l"]))
+        assert cache.delete(["k"]) == [False] and all(put(cache, ["k", "l"]))
         deleted = cache.delete(["k", "none"])
         assert (deleted, deleted.failed) == ([True, False], [False, False])
         assert cache.events() == [("evicted", "k", "deleted")]
@@ -183,10 +183,10 @@ def test_delete_tells_which_keys_were_there(mount):
 def test_touch_keeps_a_key_from_eviction_and_leaves_its_value(mounts):
     mount = mounts("--max-keys", "40", "--evict", "lru")
     with fencefs.Cache(mount.tenant) as cache:
-        assert all(store(cache, ["touched", "idle"], 10))
+        assert all(put(cache, ["touched", "idle"], 10))
         written = (mount.tenant / "touched").stat().st_mtime_ns
         for round in range(12):
-            assert all(store(cache, names(round, 5), 10)) and cache.touch(["touched", "none"]) == [True, False]
+            assert all(put(cache, names(round, 5), 10)) and cache.touch(["touched", "none"]) == [True, False]
         assert load(cache, ["touched", "idle"], 10) == [True, False]
     assert (mount.tenant / "touched").stat().st_mtime_ns == written
 
@@ -202,14 +202,14 @@ def test_a_miss_can_be_told_from_a_failure(mounts, end):
         assert [(results, results.failed, results.error) for results in calls()] == [([False], [False], None)] * 5
         mount.kill() if end == "killed" else mount.run("umount", mount.root)
         cause = "daemon is not running" if end == "killed" else "is not mounted"
-        for results in [*calls(), store(cache, ["k"])]:
+        for results in [*calls(), put(cache, ["k"])]:
             assert (results, results.failed) == ([False], [True]) and cause in results.error
 
 
 def test_stats_count_calls_and_follow_an_idle_drive(mounts):
     mount = mounts("--size", "64MiB")
     with fencefs.Cache(mount.tenant) as cache:
-        assert store(cache, ["k"]).bytes == store(cache, ["k", "l"]).bytes == SIZE
+        assert put(cache, ["k"]).bytes == put(cache, ["k", "l"]).bytes == SIZE
         assert cache.get(["k", "none"], [bytearray(SIZE + 1)[1:], bytearray(1)]).bytes == SIZE
         stats = cache.stats()
         assert stats["put"].pop("seconds") > 0
@@ -287,7 +287,7 @@ def test_a_namespace_keeps_its_description(mount):
     with fencefs.Cache(mount.tenant, namespace="n", description=text) as cache:
         for number, lose in enumerate([lambda: None, cache.clear, path.unlink]):
             lose()
-            assert store(cache, [str(number)]) == [True] and path.read_text() == text
+            assert put(cache, [str(number)]) == [True] and path.read_text() == text
         assert cache.contains([path.name]) == [False]
 
 

@@ -245,7 +245,7 @@ def test_sglang_has_one_writer_and_reporter_of_each_shard(monkeypatch, tp_size, 
 def test_sglang_reports_a_prefix_once_a_request_and_true_pages(mounts, monkeypatch):
     import tier_sglang
 
-    def store(prefix, key):
+    def put(prefix, key):
         assert backend.batch_set_v1([key], tier_sglang.torch.arange(64), tier_sglang.HiCacheStorageExtraInfo(list(prefix))) == [True]
 
     driver = open_driver("sglang", mounts())
@@ -253,13 +253,13 @@ def test_sglang_reports_a_prefix_once_a_request_and_true_pages(mounts, monkeypat
     backend.register_mem_host_pool_v2(driver.pool, "indexer")
     backend._uses.report = lambda names: reported.append("".join(name.partition(".")[0] for name in names))
     # The chunks of one prompt; a short question behind its start; a long one, which is looked up first.
-    store("", "a"), store("a", "b"), store("ab", "c")
-    store("ab", "d"), store("abd", "e")
+    put("", "a"), put("a", "b"), put("ab", "c")
+    put("ab", "d"), put("abd", "e")
     assert backend.batch_exists(["f"], tier_sglang.HiCacheStorageExtraInfo(["a"])) == 0
-    store("a", "f")
+    put("a", "f")
     # A conversation of short turns.
     monkeypatch.setattr("fencefs.sglang._REQUEST_SECONDS", 0)
-    store("af", "a")
+    put("af", "a")
     assert reported == ["aabb", "aa", "aaff"]
     metrics = types.SimpleNamespace(prefetch_pgs=[], backup_pgs=[], prefetch_bandwidth=[], backup_bandwidth=[])
     monkeypatch.setitem(sys.modules, "sglang.srt.observability.metrics_collector", types.SimpleNamespace(StorageMetrics=lambda: metrics))

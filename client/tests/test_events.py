@@ -2,18 +2,18 @@
 
 import fencefs
 from fencefs import Event
-from mounts import collect, store
+from mounts import collect, put
 
 
 def test_a_cache_hears_of_its_own_keys_only(mounts):
     mount = mounts()
     with fencefs.Cache(mount.tenant / "below", namespace="n", events=True) as cache, fencefs.Cache(mount.tenant) as other:
-        assert all(store(other, ["other"]) + store(cache, ["../a key%"]))
+        assert all(put(other, ["other"]) + put(cache, ["../a key%"]))
         mount.evict_all()
         cache.clear()
         assert collect(cache.events, 2) == [Event("evicted", "../a key%", "command"), Event("removed", None, None)]
         mount.run("quota", mount.root, "--tenant", "default", "--ttl", "1s")
-        assert store(cache, ["brief"]) == [True]
+        assert put(cache, ["brief"]) == [True]
         assert collect(cache.events, 1) == [Event("expired", "brief", None)]
         assert other.events() == []
 

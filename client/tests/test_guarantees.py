@@ -1,4 +1,4 @@
-"""Whole values, the fence, eviction order, and what happens when a store or a daemon fails."""
+"""Whole values, the fence, eviction order, and what happens when a put or a daemon fails."""
 
 import os
 import shutil
@@ -8,7 +8,7 @@ import threading
 
 import fencefs
 import pytest
-from mounts import HAS_TMPFILE, PATIENCE, SIZE, etcd, load, names, python, store, suspend, value, wait_for, wait_until_suspended
+from mounts import HAS_TMPFILE, PATIENCE, SIZE, etcd, load, names, put, python, suspend, value, wait_for, wait_until_suspended
 
 LARGE = 4 << 20
 
@@ -61,11 +61,11 @@ def test_clear_removes_the_whole_tenant_and_only_it(mount):
     keys = names("k", 20)
     with fencefs.Cache(mount.root / "team" / "a" / "b", namespace="n") as cache, fencefs.Cache(mount.tenant) as other:
         (mount.root / "team" / "file").touch()
-        assert all(store(cache, keys)) and all(store(other, keys))
+        assert all(put(cache, keys)) and all(put(other, keys))
         cache.clear()
         assert os.listdir(mount.root / "team") == [] and mount.status()["pending_requests"] == 0
         assert not any(cache.contains(keys) + load(cache, keys)) and all(load(other, keys))
-        assert all(store(cache, keys)) and all(load(cache, keys))
+        assert all(put(cache, keys)) and all(load(cache, keys))
 
 
 def test_puts_queued_before_an_own_clear_do_not_appear(mount):
@@ -85,7 +85,7 @@ for job in range(10):
     cache.submit_put(names(job, 200), [b"value"] * 200)
 os.kill(os.getpid(), signal.SIGSTOP)
 cache.drain()
-print(sum(not any(done.results) for done in cache.completions()), store(cache, ["later"]))
+print(sum(not any(done.results) for done in cache.completions()), put(cache, ["later"]))
 """
     with python(code, mount.tenant) as writer:
         wait_until_suspended(writer.pid)
@@ -99,7 +99,7 @@ print(sum(not any(done.results) for done in cache.completions()), store(cache, [
 def test_a_clear_that_the_daemon_refuses_raises(mounts):
     mount = mounts("--read-only")
     with fencefs.Cache(mount.tenant) as cache:
-        assert store(cache, ["k"]) == [False]
+        assert put(cache, ["k"]) == [False]
         with pytest.raises(OSError, match="cannot clear"):
             cache.clear()
 
@@ -115,9 +115,9 @@ os.chmod(sys.argv[2], 0o755)
 os.chroot(sys.argv[2])
 os.setgid(1234), os.setuid(1234)
 with fencefs.Cache("/volume") as cache:
-    assert store(cache, ["k"]) == load(cache, ["k"]) == [True]
+    assert put(cache, ["k"]) == load(cache, ["k"]) == [True]
     cache.clear()
-    assert cache.contains(["k"]) == [False] and store(cache, ["k"]) == [True]
+    assert cache.contains(["k"]) == [False] and put(cache, ["k"]) == [True]
 """
     try:
         with python(code, mount.root / "pod", tmp_path) as process:
@@ -144,17 +144,17 @@ def test_a_prompt_is_evicted_from_its_end(mounts, last_use):
     mount, prompt = mounts("--max-keys", "200", "--evict", "lru-chain"), names("prompt", 10)
     with fencefs.Cache(mount.tenant) as cache:
         # A run has at most a sixteenth of all keys.
-        assert all(store(cache, names("old", 170), 4096))
+        assert all(put(cache, names("old", 170), 4096))
     # Each step is a process of its own, and so begins a run.
-    steps = {"put": ["store(cache, keys)"], "get": ["store(cache, keys[::-1])", "load(cache, keys)"],
-             "longer put": ["store(cache, keys[:5])", "store(cache, keys)"]}
-    for step in [*steps[last_use], "store(cache, names('new', 10))"]:
+    steps = {"put": ["put(cache, keys)"], "get": ["put(cache, keys[::-1])", "load(cache, keys)"],
+             "longer put": ["put(cache, keys[:5])", "put(cache, keys)"]}
+    for step in [*steps[last_use], "put(cache, names('new', 10))"]:
         with python(f"cache, keys = fencefs.Cache(sys.argv[1]), sys.argv[2:]; assert all({step})", mount.tenant, *prompt) as process:
             assert process.wait() == 0
     seen = set()
     with fencefs.Cache(mount.tenant) as cache:
         for round in range(300):
-            store(cache, [f"filler-{round}"])
+            put(cache, [f"filler-{round}"])
             found = cache.contains(prompt)
             # An eviction between two lookups can look like a gap, so only a result that holds still counts.
             if found == cache.contains(prompt):
@@ -169,12 +169,12 @@ def test_a_full_store_refuses_puts_and_keeps_serving(mount, caplog):
     mount.run("quota", mount.root, "--tenant", "default", "1MiB", "--evict", "never")
     keys = names("k", 40)
     with fencefs.Cache(mount.tenant) as cache:
-        stored = store(cache, keys)
+        stored = put(cache, keys)
         assert 0 < sum(stored) <= (1 << 20) // SIZE and load(cache, keys) == stored
         assert "cannot store" in caplog.text
         assert len(os.listdir(mount.tenant)) == sum(stored)
         cache.clear()
-        assert store(cache, ["after"]) == [True]
+        assert put(cache, ["after"]) == [True]
 
 
 def test_a_value_larger_than_the_store_costs_only_its_key(mounts):
@@ -188,16 +188,16 @@ def test_a_value_larger_than_the_store_costs_only_its_key(mounts):
 def test_a_dead_daemon_gives_misses_until_it_is_back(mount):
     keys = names("k", 10)
     with fencefs.Cache(mount.tenant) as cache:
-        assert all(store(cache, keys)) and all(cache.contains(keys))
+        assert all(put(cache, keys)) and all(cache.contains(keys))
         mount.kill()
         with fencefs.Cache(mount.tenant) as late:
             for each in (cache, late):
-                assert not any(each.contains(keys) + load(each, keys) + store(each, keys + ["new"]))
+                assert not any(each.contains(keys) + load(each, keys) + put(each, keys + ["new"]))
                 with pytest.raises(OSError, match="cannot clear"):
                     each.clear()
             mount.start()
             for each in (cache, late):
-                assert all(load(each, keys) + store(each, ["new"]))
+                assert all(load(each, keys) + put(each, ["new"]))
             late.clear()
 
 
@@ -205,7 +205,7 @@ def test_a_daemon_killed_under_load_ends_every_call(mount):
     def work(number):
         while not stop.is_set():
             keys = names(f"{number}-{len(rounds)}", 16)
-            stored = store(cache, keys)
+            stored = put(cache, keys)
             load(cache, keys)
             rounds.append(dict(zip(keys, stored, strict=True)))
 
@@ -230,11 +230,11 @@ def test_a_daemon_killed_under_load_ends_every_call(mount):
 def test_the_directory_below_a_mount_is_never_written(mounts):
     mount = mounts("--tenant", "view")
     with fencefs.Cache(mount.root) as cache:
-        assert store(cache, ["k"]) == [True]
+        assert put(cache, ["k"]) == [True]
         mount.run("umount", mount.root)
-        assert store(cache, ["l"]) == [False] and os.listdir(mount.root) == []
+        assert put(cache, ["l"]) == [False] and os.listdir(mount.root) == []
         mount.start()
-        assert store(cache, ["l"]) + load(cache, ["k"]) == [True, True]
+        assert put(cache, ["l"]) + load(cache, ["k"]) == [True, True]
 
 
 def test_a_put_that_is_submitted_after_a_removal_by_another_process_is_stored(mount):
@@ -264,7 +264,7 @@ def test_clear_can_leave_out_an_absent_host(mounts, tmp_path, caplog):
         storage = absent.status()["storage_id"]
         absent.run("umount", absent.root)
         with fencefs.Cache(here.tenant) as cache:
-            assert store(cache, ["k"]) == [True]
+            assert put(cache, ["k"]) == [True]
             cache.clear(wait="host")
             assert storage in caplog.text and cache.contains(["k"]) == [False]
             assert cache.submit_put(["k"], [b"value"]).wait().results == [True]

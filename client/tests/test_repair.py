@@ -7,7 +7,7 @@ import os
 
 import fencefs
 import pytest
-from mounts import PATIENCE, SIZE, aligned, collect, load, loop_disk, names, python, run, states, store, value, wait_for
+from mounts import PATIENCE, SIZE, aligned, collect, load, loop_disk, names, put, python, run, states, value, wait_for
 
 MEMFD_SECRET = 447
 
@@ -16,22 +16,22 @@ MEMFD_SECRET = 447
 def test_a_value_of_another_length_is_missing_until_a_put_replaces_it(mount, caplog, length):
     keys = names("k", 3)
     with fencefs.Cache(mount.tenant, events=True) as cache:
-        assert all(store(cache, keys))
+        assert all(put(cache, keys))
         os.truncate(mount.tenant / "k-1", length)
         loaded = load(cache, keys)
         assert loaded == cache.contains(keys) == cache.touch(keys) == [True, False, True] and not any(loaded.failed)
         assert f'k-1" has {length} bytes' in caplog.text and cache.events() == [("evicted", "k-1", "damaged")]
-        assert store(cache, keys).bytes == SIZE and all(cache.contains(keys) + load(cache, keys))
+        assert put(cache, keys).bytes == SIZE and all(cache.contains(keys) + load(cache, keys))
         assert cache.stats()["drives"][0]["damaged"] == 1
 
 
 def test_a_replaced_value_keeps_its_pin_and_its_time_to_live(mount):
     path = mount.tenant / "pinned"
     with fencefs.Cache(mount.tenant) as cache:
-        assert all(store(cache, ["pinned", "plain"], 10))
+        assert all(put(cache, ["pinned", "plain"], 10))
         mount.run("pin", path)
         os.setxattr(path, "user.fencefs.ttl", b"3600")
-        assert store(cache, ["pinned", "plain"]).bytes == 2 * SIZE
+        assert put(cache, ["pinned", "plain"]).bytes == 2 * SIZE
         assert [os.getxattr(path, f"user.fencefs.{name}") for name in ("pin", "ttl")] == [b"1", b"3600"]
         assert os.getxattr(mount.tenant / "plain", "user.fencefs.pin") == b"0"
         assert mount.status()["pinned_bytes"] == path.stat().st_blocks * 512
@@ -46,9 +46,9 @@ def test_a_pinned_value_is_replaced_when_two_of_it_could_not_be_pinned(mounts):
 os.chroot(sys.argv[1])
 os.setgid(1234), os.setuid(1234)
 with fencefs.Cache("/default") as cache:
-    assert store(cache, ["k"], {size} - 1) == [True]
+    assert put(cache, ["k"], {size} - 1) == [True]
     os.setxattr("/default/k", "user.fencefs.pin", b"1")
-    assert store(cache, ["k"], {size}) == load(cache, ["k"], {size}) == [True]
+    assert put(cache, ["k"], {size}) == load(cache, ["k"], {size}) == [True]
 """
     with python(code, mount.root) as process:
         assert process.wait(PATIENCE) == 0
@@ -57,14 +57,14 @@ with fencefs.Cache("/default") as cache:
 
 def test_a_repair_by_another_cache_is_noticed(mount, caplog):
     with fencefs.Cache(mount.tenant) as reader, fencefs.Cache(mount.tenant) as writer:
-        assert store(writer, ["k"], 10) == [True] and load(reader, ["k"]) == [False]
-        assert store(writer, ["k"]) == reader.contains(["k"]) == load(reader, ["k"]) == [True]
+        assert put(writer, ["k"], 10) == [True] and load(reader, ["k"]) == [False]
+        assert put(writer, ["k"]) == reader.contains(["k"]) == load(reader, ["k"]) == [True]
     assert "was replaced" in caplog.text
 
 
 def test_a_get_with_a_wrong_buffer_loses_nothing(mount):
     with fencefs.Cache(mount.tenant) as cache:
-        assert store(cache, ["k"]) == [True] and load(cache, ["k"], 2 * SIZE) == [False]
+        assert put(cache, ["k"]) == [True] and load(cache, ["k"], 2 * SIZE) == [False]
         assert load(cache, ["k"]) == cache.contains(["k"]) == [True]
 
 
@@ -77,10 +77,10 @@ logging.basicConfig(stream=sys.stdout)
 os.chroot(sys.argv[1])
 os.setgid(1234), os.setuid(1234)
 with fencefs.Cache("/default") as cache:
-    assert store(cache, ["k"]) == [True]
+    assert put(cache, ["k"]) == [True]
     os.chmod("/default/k", 0)
     assert load(cache, ["k"]).failed == [True] and cache.contains(["k"]) == [False]
-    assert store(cache, ["k"]) == cache.contains(["k"]) == load(cache, ["k"]) == [True]
+    assert put(cache, ["k"]) == cache.contains(["k"]) == load(cache, ["k"]) == [True]
 """
     with python(code, mount.root) as process:
         assert "is unreadable" in process.communicate(timeout=PATIENCE)[0] and process.returncode == 0
@@ -91,7 +91,7 @@ def test_a_hung_disk_is_noticed_while_lookups_go_on(mounts, tmp_path):
     with loop_disk(below.tenant / "image", tmp_path / "disk") as disk:
         mount = mounts(disk=disk)
         with fencefs.Cache(mount.tenant) as cache:
-            assert all(store(cache, keys) + cache.contains(keys))
+            assert all(put(cache, keys) + cache.contains(keys))
         run("sync", "--file-system", disk)
         with fencefs.Cache(mount.tenant, timeout=0.5, depth=2) as cache:
             with below.suspended():
@@ -107,10 +107,10 @@ def test_a_cache_that_is_opened_during_a_pause_comes_back(mounts, caplog):
     mount = mounts()
     with mount.suspended():
         cache = fencefs.Cache(mount.tenant, timeout=0.2)
-        assert store(cache, ["k"]).failed == [True] and "is stalled" in caplog.text
+        assert put(cache, ["k"]).failed == [True] and "is stalled" in caplog.text
     with cache:
         wait_for(lambda: states(cache) == ["ready"])
-        wait_for(lambda: store(cache, ["k"]) == load(cache, ["k"]) == [True])
+        wait_for(lambda: put(cache, ["k"]) == load(cache, ["k"]) == [True])
 
 
 @pytest.mark.parametrize("call", ["put", "get"])

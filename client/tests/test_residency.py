@@ -8,7 +8,7 @@ import fencefs
 import pytest
 from fencefs import _residency
 from fencefs._residency import Residency
-from mounts import collect, store, wait_for
+from mounts import collect, put, wait_for
 
 
 class Watched:
@@ -46,7 +46,7 @@ def test_residency_reports_exactly_the_keys_that_are_gone(mounts):
     drives, keys = [mounts(), mounts()], list("abcdefgh")
     with fencefs.Cache([drive.tenant for drive in drives], events=True) as cache:
         residency = Residency(cache)
-        assert all(store(cache, keys))
+        assert all(put(cache, keys))
         residency.add((key, key) for key in [*keys, "gone before it was added"])
         assert collect(residency.take, 10)[8:] == [(True, "gone before it was added"), (False, "gone before it was added")]
         shares = [sorted(path.name for path in drive.tenant.iterdir()) for drive in drives]
@@ -60,13 +60,13 @@ def test_residency_reports_exactly_the_keys_that_are_gone(mounts):
 def test_a_key_that_is_stored_again_before_its_eviction_is_read_is_not_lost(mounts):
     mount = mounts()
     with following(mount.tenant) as (cache, watched, residency):
-        assert all(store(cache, ["again", "gone"]))
+        assert all(put(cache, ["again", "gone"]))
         residency.add([("again", 1), ("gone", 2)])
         watched.settle()
         watched.holds = True
         mount.evict_all()
         wait_for(lambda: len(watched.held) == 2)
-        assert all(store(cache, ["again"]))
+        assert all(put(cache, ["again"]))
         residency.add([("again", 1)])
         watched.holds = False
         changes = collect(residency.take, 4)
@@ -78,7 +78,7 @@ def test_the_eviction_of_an_old_key_costs_the_mount_no_miss(mounts, monkeypatch)
     monkeypatch.setattr(_residency, "_RECENT_SECONDS", 0)
     mount = mounts()
     with following(mount.tenant) as (cache, watched, residency):
-        assert all(store(cache, ["old"]))
+        assert all(put(cache, ["old"]))
         residency.add([("old", 1)])
         watched.settle()
         misses = mount.status()["misses"]
@@ -89,7 +89,7 @@ def test_the_eviction_of_an_old_key_costs_the_mount_no_miss(mounts, monkeypatch)
 def test_a_failed_lookup_is_repeated_and_is_no_loss(mounts):
     mount = mounts()
     with following(mount.tenant, timeout=0.5) as (cache, watched, residency):
-        assert wait_for(lambda: store(cache, ["there"]) == [True])
+        assert wait_for(lambda: put(cache, ["there"]) == [True])
         with mount.suspended():
             residency.add([("there", 1), ("absent", 2)])
             wait_for(lambda: any(any(found.failed) for _, found in watched.lookups))
@@ -103,7 +103,7 @@ def test_a_failed_lookup_is_repeated_and_is_no_loss(mounts):
 def test_the_keys_that_went_in_a_gap_of_the_feed_are_lost(mounts):
     mount = mounts()
     with following(mount.tenant) as (cache, watched, residency):
-        assert all(store(cache, ["kept", "gone"]))
+        assert all(put(cache, ["kept", "gone"]))
         residency.add([("kept", 1), ("gone", 2)])
         watched.settle()
         (mount.tenant / "gone").unlink()
@@ -117,7 +117,7 @@ def test_the_keys_that_went_in_a_gap_of_the_feed_are_lost(mounts):
 def test_a_key_that_another_program_unlinked_is_lost_once_it_is_missed(mounts):
     mount = mounts()
     with following(mount.tenant) as (cache, watched, residency):
-        assert all(store(cache, ["a", "b"]))
+        assert all(put(cache, ["a", "b"]))
         residency.add([("a", 1), ("b", 2)])
         watched.settle()
         (mount.tenant / "a").unlink()

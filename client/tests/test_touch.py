@@ -5,7 +5,7 @@ import time
 
 import fencefs
 import pytest
-from mounts import PATIENCE, SIZE, load, names, python, store
+from mounts import PATIENCE, SIZE, load, names, put, python
 
 
 def counts(mount):
@@ -19,7 +19,7 @@ def test_a_touch_is_neither_a_hit_nor_a_miss(mounts, namespace):
     drives, keys = [mounts(), mounts()], names("k", 100) + names("long/" * 60, 60)
     with fencefs.Cache([drive.tenant for drive in drives], namespace=namespace) as cache:
         assert not any(cache.touch(keys)) and [counts(drive) for drive in drives] == [(0, 0, 0)] * 2
-        assert all(store(cache, keys[::2], 10))
+        assert all(put(cache, keys[::2], 10))
         before = [counts(drive) for drive in drives]
         touched = cache.touch([*keys, *names("never asked", 70)])
         assert touched == [True, False] * 80 + [False] * 70 and not any(touched.failed)
@@ -30,10 +30,10 @@ def test_a_touch_postpones_an_expiry_and_a_put_does_not(mount):
     keys, old = ["touched", "put again"], int(time.time()) - 3000
     mount.run("quota", mount.root, "--tenant", "default", "--ttl", "1h")
     with fencefs.Cache(mount.tenant) as cache:
-        assert all(store(cache, keys))
+        assert all(put(cache, keys))
         for key in keys:
             os.utime(mount.tenant / key, (old, old))
-        assert cache.touch(keys[:1]) == store(cache, keys[1:]) == [True]
+        assert cache.touch(keys[:1]) == put(cache, keys[1:]) == [True]
         for key in keys:
             os.setxattr(mount.tenant / key, "user.fencefs.ttl", b"2000")
         assert cache.touch(keys) == [True, False]
@@ -43,7 +43,7 @@ def test_a_touch_postpones_an_expiry_and_a_put_does_not(mount):
 def test_another_users_touch_and_put_are_uses_and_no_hits(mounts, mode, is_postponed):
     mount, keys = mounts("--evict", "lru", "--size", 100 * (SIZE * 5 // 2)), ["touched", "put again", "unused-0", "unused-1"]
     with fencefs.Cache(mount.tenant) as cache:
-        assert all(store(cache, keys))
+        assert all(put(cache, keys))
     old = int(time.time()) - 60
     for key in keys:
         os.setxattr(mount.tenant / key, "user.fencefs.ttl", b"3600")
@@ -54,7 +54,7 @@ def test_another_users_touch_and_put_are_uses_and_no_hits(mounts, mode, is_postp
 os.chroot(sys.argv[1])
 os.setgid(1234), os.setuid(1234)
 with fencefs.Cache("/default") as cache:
-    assert cache.touch(["touched", "absent"]) == [True, False] and store(cache, ["put again"]) == [True]
+    assert cache.touch(["touched", "absent"]) == [True, False] and put(cache, ["put again"]) == [True]
 """
     with python(code, mount.root) as process:
         assert process.wait(PATIENCE) == 0
@@ -69,7 +69,7 @@ with fencefs.Cache("/default") as cache:
 
 def test_another_caches_touch_does_not_hide_a_damaged_value(mount):
     with fencefs.Cache(mount.tenant) as reader, fencefs.Cache(mount.tenant) as other:
-        assert store(other, ["k"], 10) == [True]
+        assert put(other, ["k"], 10) == [True]
         os.setxattr(mount.tenant / "k", "user.fencefs.ttl", b"3600")
         os.utime(mount.tenant / "k", (time.time() - 60,) * 2)
         assert load(reader, ["k"]) == [False] and other.touch(["k"]) == [True] and reader.contains(["k"]) == [False]

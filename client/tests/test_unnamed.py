@@ -7,7 +7,7 @@ import re
 
 import fencefs
 import pytest
-from mounts import HAS_TMPFILE, KERNEL, load, names, python, store, value, wait_for
+from mounts import HAS_TMPFILE, KERNEL, load, names, put, python, value, wait_for
 
 pytestmark = pytest.mark.skipif(not HAS_TMPFILE, reason="needs O_TMPFILE in FUSE")
 
@@ -42,11 +42,11 @@ def test_a_put_takes_four_requests_and_a_repeated_get_two(mounts):
     if not mount.status()["passthrough"]:
         pytest.skip("needs passthrough")
     with fencefs.Cache(mount.tenant, depth=8, direct=False) as cache:
-        put = cost(mount, lambda: store(cache, keys, 4096), len(keys))
+        puts = cost(mount, lambda: put(cache, keys, 4096), len(keys))
         # Linux 6.18 forgets a directory's mode when a file is made in it, and asks again. Linux 7.3 does not.
-        asked_again = min(put.get("getattr", 0), len(keys)) if KERNEL < (7, 3) else 0
+        asked_again = min(puts.get("getattr", 0), len(keys)) if KERNEL < (7, 3) else 0
         # A busy machine links fewer files at once.
-        assert sum(put.values()) - put["other"] - asked_again <= 4.2 * len(keys) and put["other"] <= len(keys) / 2, put
+        assert sum(puts.values()) - puts["other"] - asked_again <= 4.2 * len(keys) and puts["other"] <= len(keys) / 2, puts
         assert all(load(cache, keys, 4096))
         get = cost(mount, lambda: cache.contains(keys) + load(cache, keys, 4096), len(keys))
         assert sum(get.values()) <= 2.1 * len(keys), get
@@ -55,8 +55,8 @@ def test_a_put_takes_four_requests_and_a_repeated_get_two(mounts):
 def test_the_longest_keys_fill_several_batches_beside_stored_and_damaged_ones(mount):
     keys = [f"{number:k>1024}" for number in range(40)]
     with fencefs.Cache(mount.tenant) as cache:
-        assert all(store(cache, keys[10:12]) + store(cache, keys[20:22], 4096)) and sum(cache.contains(keys)) == 4
-        assert all(store(cache, keys + keys[-2:])) and all(cache.contains(keys) + load(cache, keys))
+        assert all(put(cache, keys[10:12]) + put(cache, keys[20:22], 4096)) and sum(cache.contains(keys)) == 4
+        assert all(put(cache, keys + keys[-2:])) and all(cache.contains(keys) + load(cache, keys))
     assert sorted(os.listdir(mount.tenant)) == sorted(keys)
 
 
@@ -65,7 +65,7 @@ def test_the_longest_keys_fill_several_batches_beside_stored_and_damaged_ones(mo
 def test_puts_work_without(mounts, lacks):
     mount, (opens, flags_at, ioctl) = mounts(), CALLS[platform.machine()]
     refusal = (opens, flags_at, os.O_TMPFILE, errno.EOPNOTSUPP) if lacks == "O_TMPFILE" else (ioctl, 1, 0xDF18FC03, errno.ENOTTY)
-    with python(REFUSE + "assert all(store(fencefs.Cache(sys.argv[1]), names('k', 100)))", mount.tenant, *refusal) as process:
+    with python(REFUSE + "assert all(put(fencefs.Cache(sys.argv[1]), names('k', 100)))", mount.tenant, *refusal) as process:
         assert process.wait() == 0
     assert requests(mount)["rename"] == 100
     assert {path.name: path.read_bytes() for path in mount.tenant.iterdir()} == {key: value(key) for key in names("k", 100)}

@@ -23,7 +23,7 @@ class Shard(NamedTuple):
     is_replicated: bool
     """Whether the TP ranks of one CP rank have equal pages."""
     is_replica: bool
-    """Whether another rank stores this rank's pages."""
+    """Whether another rank puts this rank's pages."""
 
     @classmethod
     def of(cls, config: Any, has_dp_attention: bool, is_replicated: bool | None = None) -> Self:
@@ -87,7 +87,7 @@ class Names:
                  "pool": settings(kv_pool, _POOL), "server": settings(server_args, SERVER_OPTIONS), **calls}
         self.naming = _naming(given, loras or {}, weights, config.extra_config, f"sglang_{legacy}")
         self._suffixes: dict[str, str] = {"kv": ""}
-        # Those of the pools that this rank stores.
+        # Those of the pools that this rank puts.
         self._own_suffixes: dict[str, str] = {} if shard.is_replica else dict(self._suffixes)
 
     @property
@@ -116,6 +116,6 @@ class Names:
         return [key + suffix for key in keys]
 
     def of_pages(self, keys: list[str]) -> Iterator[str]:
-        """Page by page, the names in every pool that this rank stores."""
+        """Page by page, the names in every pool that this rank puts."""
         suffixes = list(self._own_suffixes.values())
         return (key + suffix for key in keys for suffix in suffixes)
