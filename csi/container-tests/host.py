@@ -121,8 +121,8 @@ def suspend(pid: int) -> None:
 
 
 def kill(process: subprocess.Popen[Any]) -> None:
-    """Kills a process and its children, such as a supervisor's daemon."""
-    if process.poll() is None:
+    """Kills a process. A supervisor's daemon dies with it."""
+    if process.poll() is None and "--supervise" in process.args:
         suspend(process.pid)
         for child in (int(pid) for thread in threads(process.pid) for pid in (thread / "children").read_text().split()):
             os.kill(child, signal.SIGKILL)
