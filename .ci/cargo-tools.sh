@@ -29,6 +29,6 @@ report_option() {
     local report=$FENCEFS_TEST_RESULTS/$1
     mkdir -p "$FENCEFS_TEST_RESULTS"
     # A Rust test that cannot run here says "skipped: WHY" and passes, so the output of passed tests is kept too.
-    printf "[profile.default.junit]\npath = '%s.xml'\nstore-success-output = true\n" "$report" >"$report.toml"
+    printf "[profile.default.junit]\npath = '''%s.xml'''\nstore-success-output = true\n" "$report" >"$report.toml"
     echo "--tool-config-file=report:$report.toml"
 }

@@ -82,11 +82,14 @@ def without_old_failures(tests: list[Test]) -> list[Test]:
     ]
 
 
+def lines_of(path: Path) -> list[str]:
+    return path.read_text().splitlines() if path.exists() else []
+
+
 def failed_steps(path: Path, tests: list[Test]) -> list[str]:
     """The steps that failed for another reason than a failed test of their report."""
     explained = {test.report for test in tests if test.failure}
-    lines = (line.partition("\t") for line in (path.read_text().splitlines() if path.exists() else []))
-    return [step for report, _, step in lines if report not in explained]
+    return [step for report, _, step in (line.partition("\t") for line in lines_of(path)) if report not in explained]
 
 
 def main() -> int:
@@ -94,6 +97,7 @@ def main() -> int:
     parser.add_argument("results", type=Path, help="the directory of the reports")
     parser.add_argument("--compat", metavar="COMMIT", help=f"the tests are that commit's, and {DIFFERENCES.name} applies")
     parser.add_argument("--failed-in", metavar="REPORT", help="only list the tests of this report that failed unexpectedly")
+    parser.add_argument("--ended", type=int, default=0, metavar="STATUS", help="the status with which the run ended")
     args = parser.parse_args()
     expected = expected_differences(args.compat) if args.compat else {}
     if args.failed_in:
@@ -109,7 +113,10 @@ def main() -> int:
         except ElementTree.ParseError as error:
             failures.append(f"{report.name} is no whole report: {error}")
     failures += failed_steps(args.results / "failed-steps", tests)
+    excusing = {test.report.removeprefix("own-") for test in tests if test.report.startswith("own-") and test.failure}
     tests = without_old_failures(tests)
+    for report_name in excusing - {test.report for test in tests if not test.failure and test.skip is None}:
+        failures.append(f"no test of {report_name} passes, with either program")
     tests.sort(key=lambda test: -test.seconds)
     times = [f"{test.seconds:.1f} {test.name}" for test in tests]
     (args.results / "times.txt").write_text("".join(f"{line}\n" for line in times))
@@ -119,6 +126,7 @@ def main() -> int:
     skips = Counter(test.skip for test in tests if test.skip is not None)
     for listing in args.results.glob("*.json"):
         skips.update(left_out(listing, {test.name for test in tests}))
+    skips.update(lines_of(args.results / "skipped-steps"))
     if skips:
         print("\nSkipped, wholly or in part:", *(f"{count:4} {why}" for why, count in skips.most_common()), sep="\n")
 
@@ -133,6 +141,8 @@ def main() -> int:
             failures.append(f"{test.name}: it passes, so take it out of {DIFFERENCES.name}")
         elif test.skip is None:
             passed += 1
+    if args.ended:
+        failures.append(f"scripts/test ended early, with status {args.ended}")
     for failure in failures:
         print(f"FAILED {failure}")
     print(f"{passed} passed, {len(failures)} failed, {skips.total()} skipped")
