@@ -18,7 +18,7 @@ use crate::config::limits;
 pub struct SkipRange {
     pub(super) cold: Slot,
     pub(super) hot: Slot,
-    /// An upper bound on the range's length. It is not lowered when a slot leaves from the middle of the range.
+    /// An estimate of the range's length, which misses the slots that enter or leave in its middle.
     slots: usize,
 }
 
@@ -101,7 +101,7 @@ impl SkipRanges {
             } else {
                 continue;
             };
-            range.slots -= 1;
+            range.slots = range.slots.saturating_sub(1).max(1);
             *self.endpoints.entry(end).or_default() += 1;
         }
     }
@@ -137,6 +137,20 @@ mod tests {
         ranges.on_unlink(6, 4, 20);
         assert_eq!(ranges.get(Some(1)), None);
         ranges.clear(None);
+        assert!(ranges.by_scope.is_empty() && ranges.endpoints.is_empty());
+    }
+
+    /// Another tenant's run inserts its slots next to its own, which may be inside this scope's range.
+    #[test]
+    fn a_range_shrinks_past_slots_that_entered_in_its_middle() {
+        let mut ranges = SkipRanges::default();
+        ranges.save(Some(1), range(0..20));
+        let list: Vec<Slot> = (0..10).chain(100..110).chain(10..20).collect();
+        for pair in list.windows(2) {
+            ranges.on_unlink(pair[0], Slot::MAX, pair[1]);
+            assert_eq!(ranges.get(Some(1)).map(|range| (range.cold, range.hot)), Some((pair[1], 19)));
+        }
+        ranges.on_unlink(19, Slot::MAX, 20);
         assert!(ranges.by_scope.is_empty() && ranges.endpoints.is_empty());
     }
 }
