@@ -51,4 +51,5 @@ def test_weights_that_cannot_be_identified_have_a_cause(tmp_path):
     (tmp_path / "model.bin").write_bytes(b"weights")
     assert "has no safetensors files" in doubt(str(tmp_path), None)
     assert "neither a path" in doubt("s3://bucket/model", None)
+    assert "load format pt" in doubt(str(write_model(tmp_path / "both", 1)), None, "pt")
     assert "load format tensorizer" in doubt(str(write_model(tmp_path / "model", 1)), None, "tensorizer")

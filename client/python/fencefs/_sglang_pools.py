@@ -30,7 +30,7 @@ def pages(pool: Any, indices: Any, count: int) -> list[Value] | None:
     except (ValueError, NotImplementedError):
         return None
     if meta is None:
-        # A logical pool has no data. Its pages are stored as empty values.
+        # A logical pool has no data. Its pages are put as empty values.
         return [[] for _ in range(count)]
     pieces = [_memory(int(address), int(length)) for address, length in zip(_flat(meta[0]), _flat(meta[1]), strict=True)]
     each = len(pieces) // count

@@ -14,7 +14,7 @@ from fencefs._cache import logger
 from fencefs._updates import Updates
 
 # The workers' methods that change weights, and the names that trainers give to those of their worker extensions.
-_CHANGES_WEIGHTS = re.compile(r"_*(update|reload|load|reset|sync)_\w*weights\w*|finish_weight_update")
+_CHANGES_WEIGHTS = re.compile(r"_*(update|reload|load|reset|sync)_\w*(weights\w*|weight|params?)|finish_weight_update")
 
 
 @dataclasses.dataclass

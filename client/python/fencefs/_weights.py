@@ -21,8 +21,10 @@ _MOST_HEADER_BYTES = 100_000_000
 # A tensor's name, start and end in the header. The JSON parser takes several times as long, which counts with 140,000 tensors.
 _TENSOR = re.compile(rb'"([^"]*+)"\s*+:\s*+\{(?:[^"{}]*+"(?!data_offsets)[^"]*+")*+[^"{}]*+'
                      rb'"data_offsets"\s*+:\s*+\[\s*+(\d{1,19})\s*+,\s*+(\d{1,19})\s*+\]')
-_FORMATS_OF_FILES = ("auto", "hf", "safetensors", "pt", "npcache", "layered", "fastsafetensors", "instanttensor", "runai_streamer",
+_FORMATS_OF_FILES = ("auto", "hf", "safetensors", "layered", "fastsafetensors", "instanttensor", "runai_streamer",
                      "runai_streamer_sharded", "sharded_state", "presharded")
+# These read other files than a model's safetensors files, which may hold other weights.
+_FORMATS_OF_PICKLES = ("pt", "npcache")
 # These copy the weights from another process that has loaded the model.
 _FORMATS_OF_PEERS = ("remote_instance", "modelexpress", "model_share", "ipc_cache")
 
@@ -62,7 +64,10 @@ def was_known_to_0_3_0(model: object) -> bool:
 
 def doubt(model: object, revision: str | None, load_format: object = None) -> str | None:
     """Why `identify` may not tell these weights from others, or None if it does."""
-    if load_format not in (None, *_FORMATS_OF_FILES):
+    if load_format in _FORMATS_OF_PICKLES:
+        if isinstance(model, str) and os.path.exists(model) and not _is_snapshot(model):
+            return f"the load format {load_format} reads files that have no safetensors header"
+    elif load_format not in (None, *_FORMATS_OF_FILES):
         return f"the load format {load_format} does not read them from the model's files"
     if not isinstance(model, str) or not os.path.exists(model):
         return None if identify(model, revision) else f"{model} is neither a path on this host nor in the hub's cache"

@@ -30,7 +30,7 @@ from fencefs._uses import Uses
 
 # The extra config also has SGLang's own settings.
 _CACHE_OPTIONS = ("depth", "bytes_in_flight", "direct", "timeout")
-# How long one request is taken to go on storing the chunks of its prompt and then its answer.
+# How long one request is taken to go on putting the chunks of its prompt and then its answer.
 _REQUEST_SECONDS = 30.0
 _MAX_REQUESTS = 4096
 
