@@ -39,7 +39,7 @@ def rotate():
             );
             let appends = "fd = os.open(M + '/log', os.O_WRONLY | os.O_CREAT | os.O_APPEND); os.write(fd, b'x'); os.close(fd)";
             beside(m, (250, &[appends; 4]), &mut rotator, "rotate()");
-            assert_eq!(rotator.int("sum(len(read(f'{M}/{name}')) for name in os.listdir(M))"), 2000);
+            assert_eq!(rotator.int("sum(len(read(f'{M}/{name}')) for name in os.listdir(M))"), 1000);
         },
     );
 }
