@@ -71,8 +71,13 @@ impl Fs {
             return miss("the value was still being written");
         }
         let has_no_key = || self.last_name(id).is_some_and(|at| self.store.child(at.dir, &at.name).is_none());
+        let writes_by_path = !only_reads && who.arrival != Arrival::ByDescriptor;
         match self.open_node(op, id) {
             Ok(opened) => self.truncate_for_reader(op, opened),
+            // A writer goes on to the key's next value, which can vanish too. That is no miss: the open may create the key.
+            Err(e) if e.kind() == Kind::NotFound && writes_by_path && self.has_lost_key(id, &e) => {
+                Err(Error::raced())
+            }
             Err(e) if e.kind() != Kind::Stale => Err(e),
             Err(_) if held.is_some_and(|held| held.is_removed()) => miss("the key was deleted by a removal"),
             Err(_) if who.arrival == Arrival::AfterMiss && only_reads && has_no_key() => {

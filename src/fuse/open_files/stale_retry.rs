@@ -34,7 +34,7 @@ impl Fs {
     }
 
     /// Whether a request failed since its inode, no directory, has lost its key.
-    fn has_lost_key(&self, id: NodeId, e: &Error) -> bool {
+    pub(super) fn has_lost_key(&self, id: NodeId, e: &Error) -> bool {
         let is_lost = || !self.store.is_named(id) || self.store.has_expired(id);
         matches!(e.kind(), Kind::Stale | Kind::NotFound) && is_lost() && !self.store.is_directory(id)
     }
