@@ -545,7 +545,7 @@ impl Mount {
     #[cfg(feature = "failpoints")]
     pub(crate) fn control_if_it_lives(&self, line: &str) -> bool {
         let control = OpenOptions::new().write(true).open(self.mnt.join(".fencefs/control"));
-        control.unwrap().write_all(format!("{line}\n").as_bytes()).is_ok()
+        control.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes())).is_ok()
     }
 
     /// Another process that sees this mount.
