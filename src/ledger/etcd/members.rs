@@ -59,9 +59,10 @@ impl EtcdLedger {
                 Compare::unchanged(&mine, found.revision()),
                 Compare::unchanged(&gone, retired.revision()),
             ];
+            // Read before `put_seen` reads the clock, so that the last contact does not predate the registration.
+            let (host, registered_ms) = (self.host.clone(), now_ms());
             let mut change = vec![self.put_session(storage, &session), self.put_seen(storage)];
             let first = row.map_or_else(|| rows::number(&highest), |row| Ok(row.first))?;
-            let (host, registered_ms) = (self.host.clone(), now_ms());
             let row = StorageRow { token: next, first, host, registered_ms, bumped };
             change.push(Op::put(&mine, row::to_text(&row)));
             if is_new {
