@@ -27,6 +27,8 @@ pub(crate) struct Directory {
     namespace: String,
     /// True if `check` found no mount. The directory that a mount covers is never written to.
     may_be_plain: AtomicBool,
+    /// True if `check` failed, as it does for a drive that is not mounted yet.
+    was_unusable: AtomicBool,
     tenant: OnceLock<Tenant>,
     /// What the namespace stands for.
     pub(crate) description: OnceLock<String>,
@@ -61,6 +63,7 @@ impl Directory {
             path,
             namespace: namespace.to_owned(),
             may_be_plain: false.into(),
+            was_unusable: false.into(),
             tenant: OnceLock::new(),
             description: OnceLock::new(),
         })
@@ -72,7 +75,10 @@ impl Directory {
             Ok(Some(tenant)) => drop(self.tenant.set(tenant)),
             Ok(None) => self.may_be_plain.store(true, Ordering::Relaxed),
             Err(e) if is_disconnect(&e) => {}
-            Err(e) => return Err(self.unusable(e)),
+            Err(e) => {
+                self.was_unusable.store(true, Ordering::Relaxed);
+                return Err(self.unusable(e));
+            }
         }
         Ok(())
     }
@@ -88,6 +94,11 @@ impl Directory {
 
     pub(crate) fn is_plain(&self) -> bool {
         self.tenant.get().is_none() && self.may_be_plain.load(Ordering::Relaxed)
+    }
+
+    /// False for a plain directory, and for a drive that has not come yet. A mount whose daemon does not answer counts.
+    pub(crate) fn was_mounted(&self) -> bool {
+        self.tenant.get().is_some() || !(self.is_plain() || self.was_unusable.load(Ordering::Relaxed))
     }
 
     pub(crate) fn no_answer(&self) -> Error {

@@ -185,7 +185,7 @@ impl Drive {
         let store = self.status.last_known().and_then(|status| Some((status.storage_id?, status.size)));
         let (storage_id, quota_bytes) = store.unzip();
         json!({
-            "path": self.directory.path().to_string_lossy(), "state": state, "mounted": !self.directory.is_plain(),
+            "path": self.directory.path().to_string_lossy(), "state": state, "mounted": self.directory.was_mounted(),
             "storage_id": storage_id.as_deref(), "quota_bytes": quota_bytes, "read_bytes": read_bytes,
             "written_bytes": written_bytes, "direct_bytes": direct_bytes, "errors": errors, "damaged": damaged,
             "last_error": self.health.last_error(),

@@ -19,7 +19,7 @@ use crate::job::{Key, abandoned};
 use crate::lookup::{examine, metadata};
 use crate::plan::Answer;
 use crate::pool::spawn;
-use crate::staging::{DESCRIPTION, Temporary, describe};
+use crate::staging::{DESCRIPTION, Temporary, describe, is_pinned};
 use crate::touch::{Expiry, count_use};
 use crate::unnamed::{self, Unnamed};
 
@@ -37,7 +37,15 @@ struct Put<B> {
     key: Key<B>,
     /// `None` in a plain directory.
     epoch: Option<u64>,
-    is_retry: bool,
+    attempt: Attempt,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    First,
+    Second,
+    /// The replacement of a pinned value has twice found no room, which may be for the tenant's limit on pins.
+    WithoutPin,
 }
 
 /// The file of a put.
@@ -93,7 +101,7 @@ struct Writer<B> {
     /// Older puts of one epoch, whose unnamed files wait for their link, and until when.
     written: Vec<(Put<B>, Unnamed)>,
     link_by: Instant,
-    /// Puts that failed, and get a second attempt with nothing else in flight.
+    /// Puts that failed, and get another attempt with nothing else in flight.
     retries: Vec<Put<B>>,
 }
 
@@ -142,7 +150,7 @@ impl<B: Buffer> Writer<B> {
                     format!("its {} bytes exceed the quota of {} bytes", key.shape().length, status.size);
                 self.drive.answer(&key, "store", Err(Error::new(ErrorKind::StorageFull, cause)));
             } else {
-                self.begin(Put { key, epoch: status.epoch, is_retry: false });
+                self.begin(Put { key, epoch: status.epoch, attempt: Attempt::First });
             }
         }
     }
@@ -151,7 +159,7 @@ impl<B: Buffer> Writer<B> {
         while !self.retries.is_empty() {
             self.finish_all();
             for put in std::mem::take(&mut self.retries) {
-                self.begin(Put { is_retry: true, ..put });
+                self.begin(put);
                 self.finish_all();
             }
         }
@@ -223,7 +231,7 @@ impl<B: Buffer> Writer<B> {
                 if !replaces && self.support == Support::Seen {
                     self.support = Support::Unknown;
                 }
-                self.drive.health.watch(Call::Metadata, || self.publish(&put.key, temporary, replaces))
+                self.drive.health.watch(Call::Metadata, || self.publish(&put, temporary, replaces))
             }
             Ok(Staged::Nothing) => {
                 self.link();
@@ -269,7 +277,9 @@ impl<B: Buffer> Writer<B> {
             Err(e) if unnamed::is_unavailable(e) => {
                 self.support = Support::Never;
                 puts.iter().for_each(|put| self.drive.budget.end_put(put.key.shape().length));
-                return self.retries.extend(puts);
+                return self
+                    .retries
+                    .extend(puts.into_iter().map(|put| Put { attempt: Attempt::Second, ..put }));
             }
             Err(e) => vec![Err(e); puts.len()],
             Ok(results) => results,
@@ -288,17 +298,23 @@ impl<B: Buffer> Writer<B> {
         }
     }
 
-    fn publish(&self, key: &Key<B>, temporary: Temporary, replaces: bool) -> Result<Answer> {
+    fn publish(&self, put: &Put<B>, temporary: Temporary, replaces: bool) -> Result<Answer> {
+        let (key, keeps_pin) = (&put.key, put.attempt != Attempt::WithoutPin);
         if key.is_answered() {
             return Err(abandoned());
         }
         let (is_direct, length) = (temporary.is_direct, key.shape().length);
         let target = self.drive.directory.file(key.name());
         if replaces && !self.drive.directory.is_plain() {
-            temporary.inherit_from(&target)?;
+            temporary.inherit_from(&target, keeps_pin)?;
         }
         if !temporary.publish(&target, replaces)? {
             return Ok(Answer::Done);
+        }
+        if replaces && !keeps_pin {
+            self.drive.warnings.warn("pin", || {
+                format!("{target:?} was replaced and is no longer pinned, because the new value exceeds the tenant's limit for pins")
+            });
         }
         // A get has reported the damage that it found.
         if replaces && !self.drive.damage.has(key.name()) {
@@ -316,12 +332,26 @@ impl<B: Buffer> Writer<B> {
             Ok(_) => self.drive.damage.remove(put.key.name()),
             Err(_) if put.key.is_answered() => {}
             Err(e) if may_be_removal(e) && self.was_cleared(&put) => return self.fence(&put.key),
-            Err(e) if !put.is_retry && (was_direct && self.drive.gives_up_direct(e) || may_pass(e)) => {
-                return self.retries.push(put);
+            Err(e) => {
+                if let Some(attempt) = self.next_attempt(&put, was_direct, e) {
+                    return self.retries.push(Put { attempt, ..put });
+                }
             }
-            Err(_) => {}
         }
         self.drive.answer(&put.key, "store", result);
+    }
+
+    fn next_attempt(&self, put: &Put<B>, was_direct: bool, error: &Error) -> Option<Attempt> {
+        match put.attempt {
+            Attempt::First => (was_direct && self.drive.gives_up_direct(error) || may_pass(error))
+                .then_some(Attempt::Second),
+            Attempt::Second if error.kind() == ErrorKind::QuotaExceeded => {
+                let target = self.drive.directory.file(put.key.name());
+                let has_pin = self.drive.health.watch(Call::Metadata, || Ok(is_pinned(&target)));
+                has_pin.ok()?.then_some(Attempt::WithoutPin)
+            }
+            Attempt::Second | Attempt::WithoutPin => None,
+        }
     }
 
     fn was_cleared(&self, put: &Put<B>) -> bool {

@@ -16,6 +16,8 @@ use crate::directory::Directory;
 
 /// No key has this name, because it starts with a dot.
 pub(crate) const DESCRIPTION: &str = ".description.json";
+const PIN: &str = "user.fencefs.pin";
+const TTL: &str = "user.fencefs.ttl";
 
 /// A file that is deleted when it is dropped, unless it was published.
 pub(crate) struct Temporary {
@@ -50,15 +52,11 @@ impl Temporary {
         Ok(&self.file)
     }
 
-    /// Takes over the pin and the time to live of the value at `target`, which a rename over it would drop.
-    pub(crate) fn inherit_from(&self, target: &Path) -> Result<()> {
-        for name in ["user.fencefs.pin", "user.fencefs.ttl"] {
-            let mut value = [0; 32];
-            // The read fails if the attribute is not set, or the old value is gone or unreadable.
-            if let Ok(length) = rustix::fs::getxattr(target, name, &mut value)
-                && value[..length] != *b"0"
-            {
-                rustix::fs::fsetxattr(&self.file, name, &value[..length], XattrFlags::empty())?;
+    /// Takes over the time to live of the value at `target`, and its pin if `keeps_pin`. A rename over it would drop both.
+    pub(crate) fn inherit_from(&self, target: &Path, keeps_pin: bool) -> Result<()> {
+        for name in keeps_pin.then_some(PIN).into_iter().chain([TTL]) {
+            if let Some(value) = setting(target, name) {
+                rustix::fs::fsetxattr(&self.file, name, &value, XattrFlags::empty())?;
             }
         }
         Ok(())
@@ -83,6 +81,17 @@ impl Drop for Temporary {
             let _ = fs::remove_file(path);
         }
     }
+}
+
+pub(crate) fn is_pinned(path: &Path) -> bool {
+    setting(path, PIN).is_some()
+}
+
+/// An attribute of the value at `path`. `None` if it is 0 or not set, or the value is gone or unreadable.
+fn setting(path: &Path, name: &str) -> Option<Vec<u8>> {
+    let mut value = [0; 32];
+    let length = rustix::fs::getxattr(path, name, &mut value).ok()?;
+    (value[..length] != *b"0").then(|| value[..length].to_vec())
 }
 
 /// Writes the namespace's description.

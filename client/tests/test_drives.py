@@ -129,6 +129,7 @@ def test_a_cache_starts_without_a_drive_and_takes_it_when_it_comes(mounts, caplo
     with fencefs.Cache(paths, timeout=4, events=True) as cache:
         assert states(cache) == ["unreachable", "ready"] and f'"{paths[0]}" is unreachable' in caplog.text and "is mounted" in caplog.text
         assert load(cache, old) == alive and all(put(cache, new))
+        assert [drive["mounted"] for drive in cache.stats()["drives"]] == [False, True]
         # The directory that the mount will cover is not the drive.
         drives[0].unseal()
         paths[0].mkdir()
@@ -136,6 +137,7 @@ def test_a_cache_starts_without_a_drive_and_takes_it_when_it_comes(mounts, caplo
         paths[0].rmdir()
         drives[0].start()
         wait_for(lambda: states(cache) == ["ready", "ready"])
+        assert all(drive["mounted"] for drive in cache.stats()["drives"])
         assert all(load(cache, old + new) + put(cache, names("later", 40))) and list(paths[0].glob("later-*"))
         wait_for(lambda: drives[0].remove_all() or any(event.kind == "removed" for event in cache.events()))
 
