@@ -3,6 +3,7 @@
 test_engines.py has the engines' own classes.
 """
 
+import contextlib
 import ctypes
 import dataclasses
 import mmap
@@ -10,6 +11,7 @@ import os
 import runpy
 import shutil
 import sys
+import time
 import types
 from types import SimpleNamespace as Record
 from unittest import mock
@@ -19,7 +21,7 @@ import pytest
 from fencefs import _updates
 from fencefs._sglang_names import Names, Shard
 from mounts import SIZE, collect, etcd, names, wait_for
-from weights import write_model
+from weights import moment, write_model
 
 DIGESTS_0_3_0 = {"vllm": ("29604207e4c0277c", "37ee0d3467df3653", "3aba1980259fd38b"),
                  "sglang": ("634a1ffb9d394a53", "f11b1c9adc703110", "231a8b822e38e001")}
@@ -73,6 +75,8 @@ class Vllm:
 class VllmCore(Vllm):
     """With the engine core around the tier. Its methods stand for vLLM's own, which the adapter wraps."""
 
+    after_load = staticmethod(lambda: None)
+
     def __init__(self, mount, model, load_format="auto", **options):
         whole = Record(model_config=Record(model=str(model), revision=None), speculative_config=None, cache_config=None,
                        load_config=Record(load_format=load_format), attention_config=None, parallel_config=Record(worker_extension_cls=""))
@@ -80,11 +84,14 @@ class VllmCore(Vllm):
 
     def preprocess_add_request(self): ...
 
-    def add_lora(self, lora_request): ...
+    def add_lora(self, lora_request):
+        self.after_load()
 
-    def collective_rpc(self, method, timeout=None, args=(), kwargs=None): ...
+    def collective_rpc(self, method, timeout=None, args=(), kwargs=None):
+        self.after_load()
 
     def add_request(self, request):
+        self.after_load()
         return self.serve([], request.keys, request.request_id)
 
     def put(self, key, lora=None):
@@ -123,15 +130,24 @@ class Sglang:
 class SglangScheduler(Sglang):
     """With the weight updater around the backend. Each instance stands for a process."""
 
-    def __init__(self, mount, model, load_format="auto", lora=None, **options):
+    after_load = staticmethod(lambda: None)
+
+    def __init__(self, mount, model, load_format="auto", lora=None, scales=None, **options):
+        engine = self
+
         class Updater:
+            def update_weights_from_disk(self, recv_req):
+                engine.after_load()
+                self.flush_cache_after_weight_update(recv_req, True, "")
+
             def flush_cache_after_weight_update(self, recv_req, success, message):
                 return success, message
 
             def end_weight_update(self, recv_req): ...
 
         self.updater, loras = Updater(), [Record(lora_name="a", lora_path=str(lora))] if lora else None
-        server = Record(model_path=str(model), revision=None, load_format=load_format, hicache_storage_backend="dynamic", lora_paths=loras)
+        server = Record(model_path=str(model), revision=None, load_format=load_format, hicache_storage_backend="dynamic", lora_paths=loras,
+                        quantization_param_path=scales and str(scales))
         module = {"sglang.srt.managers.scheduler_components.weight_updater": Record(SchedulerWeightUpdaterManager=Updater)}
         with mock.patch.dict(sys.modules, module):
             super().__init__(mount, {"get_server_args": lambda: server, "get_lora": lambda: server}, **options)
@@ -141,11 +157,21 @@ class SglangScheduler(Sglang):
         return self.backend.batch_set_v1([key], [0], Record(prefix_keys=[])) == [True] and is_new
 
     def update(self, model, is_emptied=True):
-        source = {"model_path": str(model), "load_format": "auto"} if model else {}
-        self.updater.flush_cache_after_weight_update(Record(flush_cache=is_emptied, **source), True, "")
+        if model:
+            self.updater.update_weights_from_disk(Record(flush_cache=is_emptied, model_path=str(model), load_format="auto"))
+        else:
+            self.updater.flush_cache_after_weight_update(Record(flush_cache=is_emptied), True, "")
 
     def namespace(self):
         return self.backend.cache.namespace
+
+
+@pytest.fixture(autouse=True)
+def process(monkeypatch):
+    """An engine's process begins just before its adapter, unless a test sets `process.began`."""
+    process = Record(began=None)
+    monkeypatch.setattr(_updates, "_process_start_ns", lambda: process.began or time.time_ns())
+    return process
 
 
 @pytest.fixture(params=[VllmCore, SglangScheduler])
@@ -192,6 +218,51 @@ def test_unknown_weights_and_tainted_blocks_are_shared_with_nobody(start, tmp_pa
         for engine in engines:
             engine.update(None if is_from_trainer else model, is_emptied=is_from_trainer)
             assert engine.put("a") and not engine.put("a")
+
+
+def test_files_that_are_replaced_during_a_start_do_not_name_its_values(start, tmp_path, process, caplog):
+    model = write_model(tmp_path / "model", 1)
+    process.began = moment()
+    write_model(model, 2)
+    engine = start(model)
+    assert engine.put("a") and not engine.put("a") and start(model).put("a") and "has changed since the engine's process" in caplog.text
+    # The engine keeps the configuration that it has read.
+    engine.update(model)
+    assert engine.put("a")
+    process.began = moment()
+    assert start(model).put("a") and not start(model).put("a")
+
+
+def test_files_that_are_replaced_during_an_update_do_not_name_its_values(start, tmp_path, caplog):
+    old, new = write_model(tmp_path / "old", 1), write_model(tmp_path / "new", 2)
+    engine, replica = start(old), start(old)
+    engine.after_load = lambda: write_model(new, 3)
+    engine.update(new)
+    del engine.after_load
+    replica.update(new)
+    assert engine.put("a") and replica.put("a") and caplog.text.count("have changed during the update") == 1
+
+
+def test_a_commit_that_is_fetched_during_the_start_keeps_its_name(start, tmp_path, process, caplog):
+    process.began = moment()
+    (tmp_path / "snapshots").mkdir()
+    model = write_model(tmp_path / "snapshots" / ("5" * 40), 1)
+    assert start(model).put("a") and not start(model).put("a") and "cannot tell" not in caplog.text
+
+
+@pytest.mark.parametrize("tag", [None, "patched"])
+@pytest.mark.parametrize("method", ["apply_model", lambda worker: None])
+def test_after_a_function_in_vllms_workers_values_are_shared_only_under_a_tag(mounts, tmp_path, caplog, method, tag):
+    mount, model = mounts(), write_model(tmp_path / "model", 1)
+    engine = VllmCore(mount, model, tag=tag)
+    assert engine.put("a")
+    engine.collective_rpc("get_model_inspection")
+    assert not engine.put("a") and "cannot tell" not in caplog.text
+    for _ in range(2):
+        engine.collective_rpc(method)
+        assert engine.put("a") == (tag is None)
+    assert caplog.text.count("passed to apply_model or collective_rpc") == 1
+    engine.close()
 
 
 def test_an_engine_that_cannot_open_its_new_namespace_keeps_out_of_the_old_one(start, tmp_path, monkeypatch):
@@ -245,6 +316,42 @@ def test_vllm_keeps_a_lora_off_the_disk_whose_files_change_after_its_load(mounts
     write_model(lora, 3)
     assert not engine.put("a", lora) and list(mount.tenant.glob("*/*")) == [] and engine.put("base")
     engine.close()
+
+
+@pytest.mark.parametrize("is_added_first", [True, False])
+def test_vllm_keeps_a_lora_off_the_disk_whose_files_change_around_its_load(mounts, tmp_path, is_added_first):
+    mount, lora = mounts(), write_model(tmp_path / "lora", 2)
+    engine = VllmCore(mount, write_model(tmp_path / "model", 1))
+    engine.after_load = lambda: write_model(lora, 3)
+    if is_added_first:
+        engine.add_lora(Record(lora_name="a", lora_path=str(lora)))
+    assert not engine.put("a", lora) and list(mount.tenant.glob("*/*")) == []
+    engine.close()
+
+
+def test_a_lora_without_safetensors_gives_a_warning(mounts, tmp_path, caplog):
+    mount, model, lora = mounts(), write_model(tmp_path / "model", 1), write_model(tmp_path / "lora", 2)
+    for count in (0, 2):
+        vllm, sglang = VllmCore(mount, model), SglangScheduler(mount, model, lora=lora)
+        assert vllm.put("a", lora) and caplog.text.count(f"of the LoRA adapter a, {lora} has no safetensors files") == count
+        vllm.close(), sglang.close()
+        next(lora.glob("model.*")).rename(lora / "model.bin")
+
+
+@pytest.mark.parametrize("option", ["lora", "scales"])
+def test_sglangs_names_follow_the_other_files_of_its_start(mounts, tmp_path, process, option):
+    mount, model, other = mounts(), write_model(tmp_path / "model", 1), write_model(tmp_path / "other", 2)
+
+    def is_new():
+        with contextlib.closing(SglangScheduler(mount, model, **{option: other if option == "lora" else other / "config.json"})) as engine:
+            return engine.put("a")
+
+    assert is_new() and not is_new()
+    process.began = moment()
+    (other / "config.json").write_text("[]")
+    assert is_new() and is_new()
+    process.began = moment()
+    assert is_new() and not is_new()
 
 
 def test_vllms_router_hears_that_an_update_has_lost_the_keys(mounts, tmp_path):

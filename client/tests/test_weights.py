@@ -3,10 +3,13 @@
 import random
 import shutil
 import struct
+import subprocess
+import sys
+import time
 
 import pytest
-from fencefs._weights import doubt, identify
-from weights import write_model, write_tensors
+from fencefs._weights import changed_since, doubt, identify
+from weights import moment, write_model, write_tensors
 
 
 def test_a_change_of_any_one_tensor_shows(tmp_path):
@@ -34,6 +37,59 @@ def test_a_copy_is_the_same_model_and_another_configuration_is_not(tmp_path):
     assert identify(str(copy), None) == identify(str(model), None) and doubt(str(model), None) is None
     (copy / "config.json").write_text('{"rope_theta": 1}')
     assert identify(str(copy), None) != identify(str(model), None)
+
+
+@pytest.mark.parametrize(("name", "counts"), [
+    ("modeling_own.py", True), ("preprocessor_config.json", True), ("quant_config.json", True), ("README.md", False),
+    ("trainer_state.json", False),
+])
+def test_the_files_that_decide_a_models_values_count(tmp_path, name, counts):
+    seen = set()
+    for text in ("1", "2"):
+        (write_model(tmp_path, 1) / name).write_text(text)
+        seen.add(identify(str(tmp_path), None))
+    assert len(seen) == 1 + counts
+
+
+def switch(link, target):
+    link.with_name("next").symlink_to(target)
+    link.with_name("next").replace(link)
+
+
+CHANGES = {
+    "a written file": lambda top: (top / "a/model/config.json").write_text("[]"),
+    "an older file, renamed": lambda top: (top / "b/model/model.safetensors").replace(top / "a/model/model.safetensors"),
+    "an older directory, renamed": lambda top: ((top / "a/model").rename(top / "old"), (top / "b/model").rename(top / "a/model")),
+    "a link above the model": lambda top: switch(top / "current", "b"),
+    "a link behind a link": lambda top: switch(top / "stable", "b"),
+    "a link behind a file": lambda top: switch(top / "data", "b/model"),
+    "a file behind a link": lambda top: (top / "code/own.py").write_text("2"),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_change_after_a_time_is_found(tmp_path, change):
+    for name in ("a", "b", "code"):
+        (tmp_path / name).mkdir()
+    for directory in (write_model(tmp_path / "a/model", 1), write_model(tmp_path / "b/model", 2), tmp_path / "code"):
+        (directory / "own.py").write_text("1")
+    for link, target in {"stable": "a", "current": "stable", "data": "code", "a/model/linked.py": "../../data/own.py"}.items():
+        (tmp_path / link).symlink_to(target)
+    model, before = f"{tmp_path}/current/model/", moment()
+    for unrelated in ("log", "a/log", "a/model/lock"):
+        (tmp_path / unrelated).touch()
+    assert changed_since(model, before) is None
+    moment()
+    CHANGES[change](tmp_path)
+    assert changed_since(model, before) is not None and changed_since(model, moment()) is None
+
+
+def test_the_start_of_a_process_is_known():
+    before = time.time_ns()
+    code = "import time; running = time.time_ns(); from fencefs import _updates; print(_updates._process_start_ns(), running)"
+    start, running = map(int, subprocess.check_output([sys.executable, "-c", code]).split())
+    # The kernel counts in ticks of 10 ms.
+    assert before - 1e6 < start < running + 11e6
 
 
 @pytest.mark.parametrize("header", [b"", b"[]", b'{"a": 1}', b'{"a": {"data_offsets": [0, 1e99]}}', b'{"a": {"data_offsets": [9, 2]}}'])

@@ -3,6 +3,17 @@
 import json
 import random
 import struct
+import time
+
+CLOCK_REALTIME_COARSE = 5
+
+
+def moment():
+    """A time that is later than the ctime of every earlier change, and earlier than that of every later one."""
+    now = time.time_ns()
+    while time.clock_gettime_ns(CLOCK_REALTIME_COARSE) <= now:
+        time.sleep(0.001)
+    return now
 
 
 def write_tensors(path, tensors):

@@ -55,8 +55,12 @@ class Naming:
     """The namespaces of one engine: at its start, and after updates of its weights. `options` are the adapter's."""
 
     def __init__(self, engine: str, options: Mapping[str, Any], legacy: str, facts: Facts, previous: Callable[[], Facts],
-                 was_right: bool) -> None:
-        """`previous` gives the facts as version 0.3.0 saw them. If they were right, values that are stored under them stay in use."""
+                 was_right: bool, sampled: Iterable[object] = ()) -> None:
+        """`previous` gives the facts as version 0.3.0 saw them. If they were right, values that are stored under them stay in use.
+
+        `sampled` are the models, and the like, whose files the facts stand for.
+        """
+        self.sampled = list(sampled)
         self._engine, self._tag, self._given, self._legacy = engine, options.get("tag"), options.get("namespace"), legacy
         self.is_derived = self._given in (None, PREVIOUS)
         self._facts = facts
@@ -87,6 +91,11 @@ def _is_on_a_drive(path: Directories, name: str) -> bool:
 def warn_of_unknown(engine: str, cause: str) -> None:
     _logger(engine).warning("fencefs cannot tell when the weights change: %s. Give the adapter a new tag whenever they do, or clear "
                             "the tenant while no engine serves", cause)
+
+
+def warn_of_private(engine: str, cause: str) -> None:
+    _logger(engine).warning("fencefs cannot tell which weights the engine has: %s. So its derived namespace is one that no other "
+                            "engine or later start shares", cause)
 
 
 def log(engine: str, message: str) -> None:

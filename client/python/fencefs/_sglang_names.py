@@ -52,15 +52,19 @@ def _naming(given: dict[str, Any], loras: Mapping[str, str], weights: str | None
     draft_weights = _weights.identify(draft, None) if draft != server.get("model_path") and os.path.exists(draft or "") else None
     # A key has only a hash of its adapter's name and path, so all adapters must be in the namespace.
     lora_weights = {lora: _weights.identify(path, None, "adapter_config.json") for lora, path in loras.items()}
-    for lora in (lora for lora, found in lora_weights.items() if found is None):
-        _namespace.warn_of_unknown("sglang", f"the files of the LoRA adapter {lora} were not found at {loras[lora]}")
+    for lora, path in loras.items():
+        if cause := _weights.doubt(path, None, config="adapter_config.json"):
+            _namespace.warn_of_unknown("sglang", f"of the LoRA adapter {lora}, {cause}")
+    scales = server.get("quantization_param_path")
+    kv_scales = _weights.identify(scales, None) if os.path.exists(scales or "") else None
     plain = given | {"model_name": name, "server": server, "weights": weights or _weights.identify(model, revision),
-                     "draft_weights": draft_weights,
+                     "draft_weights": draft_weights, "kv_scales": kv_scales,
                      # Too long for a log line with many adapters.
                      "loras": _namespace.digest(_namespace.describe(lora_weights)) if loras else None}
     return Naming("sglang", options, legacy, Facts(name, plain),
                   lambda: Facts(given["model_name"], given | {"weights": _weights.identify_as_0_3_0(model, revision)}),
-                  was_right=not loras and draft_weights is None and _weights.was_known_to_0_3_0(model))
+                  was_right=not (loras or draft_weights or kv_scales) and _weights.was_known_to_0_3_0(model),
+                  sampled=(model, draft, scales, *loras.values()))
 
 
 class Names:

@@ -56,7 +56,8 @@ def weight_updater() -> Any:
     """The class that carries out updates in place. Imported late, because it needs much of SGLang."""
     from sglang.srt.managers.scheduler_components.weight_updater import SchedulerWeightUpdaterManager
 
-    require(SchedulerWeightUpdaterManager, "flush_cache_after_weight_update", "end_weight_update")
+    require(SchedulerWeightUpdaterManager, "flush_cache_after_weight_update", "end_weight_update", "update_weights_from_disk")
+    require_call(SchedulerWeightUpdaterManager.update_weights_from_disk, "self", "recv_req")
     require_call(SchedulerWeightUpdaterManager.flush_cache_after_weight_update, "self", "recv_req", "success", "message")
     return SchedulerWeightUpdaterManager
 

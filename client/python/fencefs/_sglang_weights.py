@@ -26,7 +26,7 @@ def watch(server: Any) -> tuple[str | None, Updates | None]:
             _namespace.warn_of_unknown("sglang", "the backend was attached after the start, and has not seen earlier updates")
         ports = _callers.find("port_args", "instance_id")
         weights = _weights.identify(server.model_path, server.revision)
-        updates = Updates(ports and ports.instance_id or uuid.uuid4().hex, server.model_path, weights)
+        updates = Updates("sglang", ports and ports.instance_id or uuid.uuid4().hex, server.model_path, weights)
         _wrap(updater, updates, server.revision)
         setattr(updater, _WATCHED, (weights, updates))
     watched: tuple[str | None, Updates] = getattr(updater, _WATCHED)
@@ -35,6 +35,13 @@ def watch(server: Any) -> tuple[str | None, Updates | None]:
 
 def _wrap(updater: Any, updates: Updates, revision: str | None) -> None:
     flush, end = updater.flush_cache_after_weight_update, updater.end_weight_update
+    from_disk = updater.update_weights_from_disk
+
+    @functools.wraps(from_disk)
+    def before_load(manager: Any, recv_req: Any) -> Any:
+        """The scheduler binds this method at its start, and so does not call it for a backend that is attached later."""
+        updates.begin(recv_req.model_path)
+        return from_disk(manager, recv_req)
 
     @functools.wraps(flush)
     def after_update(manager: Any, recv_req: Any, success: bool, message: str) -> Any:
@@ -53,3 +60,4 @@ def _wrap(updater: Any, updates: Updates, revision: str | None) -> None:
             updates.record(None, None, None, is_memory_empty=False)
 
     updater.flush_cache_after_weight_update, updater.end_weight_update = after_update, after_session
+    updater.update_weights_from_disk = before_load

@@ -1,9 +1,11 @@
 """Follows the updates of an engine's weights in place, so that each set of weights has a namespace of its own."""
 
 import contextlib
+import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from pathlib import Path
 
 from fencefs import _namespace, _weights
 from fencefs._cache import Cache, logger
@@ -11,14 +13,41 @@ from fencefs._cache import Cache, logger
 _RETRY_SECONDS = 10.0
 
 
+def _process_start_ns() -> int:
+    """By the wall clock, rounded up."""
+    # The field `starttime` of proc_pid_stat(5). The command's name before it may have spaces.
+    ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19]) + 1
+    return time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME) + ticks * 10**9 // os.sysconf("SC_CLK_TCK")
+
+
 class Updates:
     """What has happened to the weights since the engine's start. `launch` is unique to that start, and equal in all its ranks."""
 
-    def __init__(self, launch: str, model: object, weights: str | None) -> None:
+    def __init__(self, engine: str, launch: str, model: object, weights: str | None) -> None:
         self.mark: str | None = None
         """Joins the namespace's description. Equal in engines that have loaded the same files in the same order."""
-        self._launch, self._count = launch, 0
+        self._engine, self._launch, self._count = engine, launch, 0
         self._first = self._last = (_weights.plain_path(model), weights)
+        # The model that the engine is loading, and the times of its files before that.
+        self._loading: tuple[str, object] | None = None
+
+    def check_start(self, paths: Iterable[object]) -> None:
+        """Call it once the files of the start are sampled. The engine has loaded them earlier, and they may have changed since."""
+        try:
+            start = _process_start_ns()
+            changes = (_weights.changed_since(path, start) for path in paths if isinstance(path, str))
+            cause = next((f"{path} has changed since the engine's process began" for path in changes if path), None)
+        except OSError as error:
+            cause = f"the times of their files cannot be read ({error})"
+        if cause:
+            _namespace.warn_of_private(self._engine, cause)
+            # An update that loads the same files again would not replace the configuration, a draft model or a LoRA adapter.
+            self._first = (None, None)
+            self.record(None, None, None, is_memory_empty=False)
+
+    def begin(self, model: str) -> None:
+        """The engine is about to load the files of `model`."""
+        self._loading = (model, _weights.file_times(model))
 
     def record(self, model: str | None, revision: str | None, load_format: object, is_memory_empty: bool) -> None:
         """The engine has loaded the files of `model`, or with None anything else. Blocks that it has kept will taint new ones."""
@@ -26,6 +55,11 @@ class Updates:
         with contextlib.suppress(OSError):
             if model is not None and _weights.doubt(model, revision, load_format) is None:
                 weights = _weights.identify(model, revision)
+        before, self._loading = self._loading, None
+        if model is not None and weights is not None and before != (model, _weights.file_times(model)):
+            weights = None
+            if before is not None:
+                _namespace.warn_of_private(self._engine, f"the files of {model} have changed during the update")
         loaded = (_weights.plain_path(model), weights)
         if weights is not None and loaded == self._last:
             return
@@ -46,6 +80,8 @@ class Follower:
     def __init__(self, naming: _namespace.Naming, updates: Updates | None, open_cache: Callable[[_namespace.Namespace], Cache]) -> None:
         self._naming, self._open_cache = naming, open_cache
         self._updates = updates if naming.is_derived else None
+        if self._updates is not None:
+            self._updates.check_start(naming.sampled)
         self._mark = None if self._updates is None else self._updates.mark
         # The current cache, and the one before it, which other threads may still be using.
         self._caches = [open_cache(naming.after(self._mark))]

@@ -57,4 +57,4 @@ def naming(mapper: Any, config: Any, whole: Any, weights: str | None, chunk_byte
     }
     return Naming("vllm", options, legacy, Facts(_weights.plain_path(config.model.name), plain),
                   lambda: Facts(config.model.name, given | {"weights": _weights.identify_as_0_3_0(model.model, model.revision)}),
-                  was_right=draft_weights is None and _weights.was_known_to_0_3_0(model.model))
+                  was_right=draft_weights is None and _weights.was_known_to_0_3_0(model.model), sampled=(model.model, draft_model))

@@ -5,13 +5,15 @@ import contextlib
 import hashlib
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 _CONFIGS_0_3_0 = ("config.json", "hf_quant_config.json", "params.json")
-_CONFIGS = (*_CONFIGS_0_3_0, "adapter_config.json", "quantize_config.json", "model.safetensors.index.json")
+_CONFIGS = (*_CONFIGS_0_3_0, "adapter_config.json", "model.safetensors.index.json", "quantize_config.json", "quant_config.json",
+            "quantization_config.json", "preprocessor_config.json", "video_preprocessor_config.json", "processor_config.json")
 _SUFFIXES = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
+_TEXTS = (".json", ".py")
 _PIECE_BYTES = 512
 # Tensors whose names differ only in numbers are of one kind. A rare kind gets many pieces, since it may be several matrices in one.
 _PIECES_PER_KIND, _MOST_PIECES_PER_TENSOR = 1024, 128
@@ -62,7 +64,7 @@ def was_known_to_0_3_0(model: object) -> bool:
     return _is_snapshot(model) or not any(path.suffix in _SUFFIXES for path in _files(Path(model)))
 
 
-def doubt(model: object, revision: str | None, load_format: object = None) -> str | None:
+def doubt(model: object, revision: str | None, load_format: object = None, config: str = "config.json") -> str | None:
     """Why `identify` may not tell these weights from others, or None if it does."""
     if load_format in _FORMATS_OF_PICKLES:
         if isinstance(model, str) and os.path.exists(model) and not _is_snapshot(model):
@@ -70,7 +72,7 @@ def doubt(model: object, revision: str | None, load_format: object = None) -> st
     elif load_format not in (None, *_FORMATS_OF_FILES):
         return f"the load format {load_format} does not read them from the model's files"
     if not isinstance(model, str) or not os.path.exists(model):
-        return None if identify(model, revision) else f"{model} is neither a path on this host nor in the hub's cache"
+        return None if identify(model, revision, config) else f"{model} is neither a path on this host nor in the hub's cache"
     if not _is_snapshot(model) and not any(path.suffix == ".safetensors" for path in _files(Path(model))):
         return f"{model} has no safetensors files"
     return None
@@ -79,9 +81,39 @@ def doubt(model: object, revision: str | None, load_format: object = None) -> st
 def file_times(model: str) -> list[tuple[str, int, int, int]]:
     """Changes whenever a file that `identify` reads does. Empty for a model that is not local."""
     with contextlib.suppress(OSError):
-        found = ((path.name, path.stat()) for path in _files(Path(model)) if path.suffix in _SUFFIXES or path.name in _CONFIGS)
+        found = ((path.name, path.stat()) for path in _identifying_files(Path(model)))
         return [(name, status.st_ino, status.st_size, status.st_ctime_ns) for name, status in found]
     return []
+
+
+def changed_since(model: str, time_ns: int) -> Path | None:
+    """A file, link or directory of a local model that was written or put in its place after that time."""
+    # A hub's commit has the same bytes whenever it is fetched.
+    if not os.path.exists(model) or _is_snapshot(model):
+        return None
+    root = Path(model).absolute()
+    files = _identifying_files(root)
+    # For weights in an object store, each start of an engine fetches the configuration into a directory.
+    if root.is_dir() and not any(path.suffix in _SUFFIXES for path in files):
+        return None
+    for path in (*files, *_links([root, *files])):
+        if path.lstat().st_ctime_ns > time_ns or path.is_file() and path.stat().st_ctime_ns > time_ns:
+            return path
+    # A rename of a directory sets only its ctime. A new entry, such as a lock file, sets its mtime too.
+    status = root.stat()
+    return root if status.st_ctime_ns > time_ns and status.st_ctime_ns != status.st_mtime_ns else None
+
+
+def _links(paths: list[Path]) -> Iterator[Path]:
+    """The symbolic links that the kernel follows to reach these absolute paths."""
+    seen: set[Path] = set()
+    while paths:
+        path = paths.pop()
+        for each in {path, *path.parents} - seen:
+            seen.add(each)
+            if each.is_symlink():
+                yield each
+                paths.append(Path(os.path.realpath(each.parent), each.readlink()))
 
 
 def _is_snapshot(model: str) -> bool:
@@ -103,14 +135,20 @@ def _files(model: Path) -> list[Path]:
     return sorted(path for path in model.iterdir() if path.is_file()) if model.is_dir() else [model]
 
 
+def _identifying_files(model: Path) -> list[Path]:
+    """The weights, the configuration and the model's own code. A path that names one file stands for that file."""
+    return [path for path in _files(model) if path.suffix in (*_SUFFIXES, ".py") or path.name in _CONFIGS or path == model]
+
+
 def _sample(model: Path) -> str:
-    """Hashes the configuration, and pieces of every tensor. Times are left out, since copies must agree."""
-    hashed, files = hashlib.sha256(), _files(model)
-    for path in files:
-        if path.name in _CONFIGS:
+    """Hashes pieces of every tensor, and the other files whole. Times are left out, since copies must agree."""
+    hashed, files = hashlib.sha256(), _identifying_files(model)
+    for path in (path for path in files if path.suffix in _TEXTS):
+        # The engine does not use a file that is closed to it.
+        with contextlib.suppress(PermissionError):
             hashed.update(path.read_bytes())
     tensors: dict[Path, list[tuple[bytes, int, int]]] = {}
-    for path in (path for path in files if path.suffix in _SUFFIXES):
+    for path in (path for path in files if path.suffix not in _TEXTS):
         size = path.stat().st_size
         hashed.update(f"{size} ".encode())
         # A trainer's files beside the weights may be closed to the engine, which then does not load them either.

@@ -99,7 +99,7 @@ class FencefsTier(SecondaryTierManager):
             logger.warning("the tier's enable_kv_events has no effect, because vLLM's KV cache events are off")
             enable_kv_events = False
         mapper = FileMapper.from_offloading_spec("", offloading_spec, offloading_spec.blocks_per_chunk, parallel_agnostic=True)
-        self._weights = weights = EngineWeights(has_lora_suffixes=namespace is None)
+        self._weights = weights = EngineWeights(has_lora_suffixes=namespace is None, has_tag=tag is not None or namespace is not None)
         naming = _vllm_names.naming(mapper, offloading_spec.config, weights.config, weights.identity, self.block_size_bytes,
                                     {"path": path, "tag": tag, "namespace": namespace})
         self._path, self._cache_options = path, {"events": enable_kv_events, "timeout": timeout, **options}
@@ -129,6 +129,7 @@ class FencefsTier(SecondaryTierManager):
 
     def submit_store(self, job_metadata: TransferJob) -> None:
         self._weights.set_has_blocks(True)
+        self._weights.check_lora(job_metadata.req_context.req_id)
         self._submit(job_metadata, is_load=False)
 
     def submit_load(self, job_metadata: TransferJob) -> None:
