@@ -50,7 +50,10 @@ def evict(session: Session) -> str:
     # With room for all, what one prompt stores again evicts nothing of the next.
     session.tenant.set_quota(tenant.SIZE)
     session.server.empty_memory_tiers()
-    usable = sum(session.ask(prompt).cached_tokens for prompt in session.expected.keys() - known)
+    usable = 0
+    for prompt in session.expected.keys() - known:
+        session.server.make_room()
+        usable += session.ask(prompt).cached_tokens
     assert usable >= held / 2, f"the engine can use only {usable} of the {held} tokens on the disk"
     return f"{load}; {evicted} evictions; {usable} of the {held} tokens on the disk are usable"
 

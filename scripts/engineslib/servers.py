@@ -80,6 +80,10 @@ class Server(abc.ABC):
     @abc.abstractmethod
     def empty_memory_tiers(self) -> None: ...
 
+    def make_room(self) -> None:
+        """Does what the engine needs to store the next prompt on the disk, or to load it from there."""
+        return None
+
     def publish_events(self) -> None:
         """Does what the engine needs to publish the events that its disk tier has queued."""
         return None
@@ -159,6 +163,10 @@ class Lmcache(Vllm):
 
     def empty_memory_tiers(self) -> None:
         super().empty_memory_tiers()
+        self.make_room()
+
+    def make_room(self) -> None:
+        """LMCache drops a store or a load that finds its memory tier full, and evicts only once a second."""
         assert self.cache.reply("/cache/clear", "POST") is not None, "LMCache does not clear its memory tier"
 
     def variables(self) -> dict[str, str]:

@@ -127,6 +127,7 @@ class Session:
         """Runs the faults one by one while clients repeat prompts, and send a new one in every fifth request."""
         prompts = [self.new_prompt() for _ in range(repeated)]
         for prompt in prompts:
+            self.server.make_room()
             self.compute(prompt)
         load, done = Load(prompts), threading.Event()
 
