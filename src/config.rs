@@ -330,6 +330,8 @@ pub mod limits {
     pub(crate) const DISK_ERROR_QUIET: Duration = Duration::from_secs(60);
     /// Keys whose place in the eviction order is looked up at once: the index waits that long.
     pub const ORDERED_AT_ONCE: usize = 1024;
+    /// Nodes that any other walk over the index visits before it releases the lock.
+    pub(crate) const VISITED_AT_ONCE: usize = 1024;
     /// Threads that an import copies with, at most.
     pub const IMPORT_THREADS: usize = 8;
     /// Values that one of them takes on at once.

@@ -25,7 +25,7 @@ const UNSAFE_ALLOWED: [&str; 7] = [
 /// Names that say nothing of what is inside.
 const EMPTY_NAMES: [&str; 6] = ["util", "utils", "common", "helpers", "manager", "handler"];
 /// What modules of the lowest layer may take from each other: there is nothing below them.
-const WITHIN_LOWEST: [(&str, &str); 8] = [
+const WITHIN_LOWEST: [(&str, &str); 9] = [
     ("at_once", "error"),
     ("at_once", "sync"),
     ("key", "error"),
@@ -34,6 +34,7 @@ const WITHIN_LOWEST: [(&str, &str); 8] = [
     ("scope", "key"),
     ("step", "error"),
     ("step", "sync"),
+    ("tables", "random"),
 ];
 
 /// Every source file below a directory of the project: its path there, and its text.

@@ -5,9 +5,13 @@
 //! that one is gone. Open files are added at the end, by a daemon that lets go in order.
 //!
 //! If the kernel lacks the epoch, the number of every inode that it gets is written too: the next daemon invalidates them one by one.
+//!
+//! When most lines are outdated, those that count are repeated at the end, a few with each release of a node. The text then begins with the
+//! first of them.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::fs::File;
+use std::ops::Bound;
 use std::os::unix::fs::FileExt;
 
 use parking_lot::Mutex;
@@ -18,12 +22,14 @@ use super::inherited;
 use super::inherited::{JournalPlace, Line};
 use crate::error::Result;
 use crate::fuse::writes::EntryName;
-use crate::store::NodeId;
+use crate::store::{NOWHERE, NodeId};
 
 /// The file begins with the place of the text in it. So a text is replaced whole or not at all.
 const HEAD_BYTES: u64 = 8;
 /// Lines beyond those that count, from which on the text is written anew.
 const MOST_IDLE_LINES: usize = 4096;
+/// The lines that one release of a node repeats. Look-ups wait meanwhile.
+const REPEATED_AT_ONCE: usize = 256;
 
 /// The file; none where no other daemon is to take over.
 #[derive(Debug)]
@@ -34,9 +40,28 @@ struct Pages {
     file: File,
     length: u64,
     lines: usize,
-    directories: HashSet<NodeId>,
+    directories: BTreeSet<NodeId>,
     /// The nodes that the kernel has. `None` if it has the epoch.
-    cached: Option<HashSet<NodeId>>,
+    cached: Option<BTreeSet<NodeId>>,
+    /// Directories that are changing their place. No line is repeated meanwhile, since it might name the old place.
+    moving: usize,
+    rewrite: Option<Rewrite>,
+}
+
+/// How far the text has been written anew.
+#[derive(Debug, Clone, Copy)]
+struct Rewrite {
+    /// Where the new text begins. The old one counts until the new one is whole.
+    begin: u64,
+    /// The last directory, and the last node of `Pages::cached`, whose line was repeated.
+    directory: NodeId,
+    cached: NodeId,
+}
+
+/// The next nodes after `last`, which is advanced.
+fn next_after(nodes: &BTreeSet<NodeId>, last: &mut NodeId) -> Vec<NodeId> {
+    let after = nodes.range((Bound::Excluded(*last), Bound::Unbounded));
+    after.take(REPEATED_AT_ONCE).copied().inspect(|id| *last = *id).collect()
 }
 
 /// The text that an earlier daemon has left.
@@ -57,7 +82,15 @@ impl Journal {
     pub(super) fn new(file: Option<File>) -> Self {
         let pages = |file: File| {
             let length = file.metadata().map_or(0, |meta| meta.len()).max(HEAD_BYTES);
-            Pages { file, length, lines: 0, directories: HashSet::new(), cached: None }
+            Pages {
+                file,
+                length,
+                lines: 0,
+                directories: BTreeSet::new(),
+                cached: None,
+                moving: 0,
+                rewrite: None,
+            }
         };
         Journal(file.map(|file| Mutex::new(pages(file))))
     }
@@ -80,11 +113,8 @@ impl Pages {
         self.length += text.len() as u64;
     }
 
-    /// Behind the old text, which counts until the new one is whole.
-    fn write_anew(&mut self, lines: &[Line]) {
-        let begin = self.length;
-        self.lines = 0;
-        self.write(lines);
+    /// Drops the text before `begin`.
+    fn begin_at(&mut self, begin: u64) {
         let replaced = self.file.write_all_at(&begin.to_le_bytes(), 0).and_then(|()| {
             let unused = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
             let length = begin - HEAD_BYTES;
@@ -106,15 +136,38 @@ impl Inodes {
         self.place_of(id, true).map(|place| Line::At(self.number(id).0, place))
     }
 
-    fn write_anew(&self, pages: &mut Pages) {
-        let mut lines: Vec<Line> =
-            pages.directories.iter().filter_map(|id| self.line_of_directory(*id)).collect();
+    /// Begins or continues to write the text anew.
+    fn rewrite_some(&self, pages: &mut Pages) {
+        let mut rewrite = pages.rewrite.take().unwrap_or_else(|| {
+            pages.lines = 0;
+            Rewrite { begin: pages.length, directory: NOWHERE, cached: NOWHERE }
+        });
+        let directories = next_after(&pages.directories, &mut rewrite.directory);
+        let mut lines: Vec<Line> = directories.iter().filter_map(|id| self.line_of_directory(*id)).collect();
+        let mut is_whole = directories.len() < REPEATED_AT_ONCE;
         if let Some(cached) = &mut pages.cached {
-            // A failed request gives its reference back to the store directly.
-            cached.retain(|id| self.store.is_referred_to(*id));
-            lines.extend(cached.iter().map(|id| Line::Cached(self.number(*id).0)));
+            let nodes = next_after(cached, &mut rewrite.cached);
+            is_whole &= nodes.len() < REPEATED_AT_ONCE;
+            for id in nodes {
+                match self.store.is_referred_to(id) {
+                    true => lines.push(Line::Cached(self.number(id).0)),
+                    // A failed request gives its reference back to the store directly.
+                    false => _ = cached.remove(&id),
+                }
+            }
         }
-        pages.write_anew(&lines);
+        pages.write(&lines);
+        match is_whole {
+            true => pages.begin_at(rewrite.begin),
+            false => pages.rewrite = Some(rewrite),
+        }
+    }
+
+    fn write_anew(&self, pages: &mut Pages) {
+        self.rewrite_some(pages);
+        while pages.rewrite.is_some() {
+            self.rewrite_some(pages);
+        }
     }
 
     /// Begins with what an earlier daemon knew.
@@ -188,8 +241,9 @@ impl Inodes {
                 cached.remove(&id);
                 cached.len()
             });
-            if pages.lines > 2 * (pages.directories.len() + cached) + MOST_IDLE_LINES {
-                self.write_anew(pages);
+            let is_due = pages.lines > 2 * (pages.directories.len() + cached) + MOST_IDLE_LINES;
+            if (is_due || pages.rewrite.is_some()) && pages.moving == 0 {
+                self.rewrite_some(pages);
             }
         }
     }
@@ -229,12 +283,14 @@ impl Inodes {
             let is_noted = pages.directories.contains(&id);
             if is_noted {
                 pages.write(&[meanwhile(self.number(id).0)]);
+                pages.moving += 1;
             }
             is_noted
         };
         let changed = change();
         if is_noted {
             let mut pages = pages.lock();
+            pages.moving -= 1;
             let line = self.line_of_directory(id);
             pages.write(line.as_slice());
         }
@@ -274,7 +330,9 @@ mod tests {
             let journal = Journal::new(Some(file.try_clone().unwrap()));
             let mut pages = journal.0.unwrap().into_inner();
             for n in 0..3000 {
-                pages.write_anew(&[Line::Gone(n), Line::Gone(7)]);
+                let begin = pages.length;
+                pages.write(&[Line::Gone(n), Line::Gone(7)]);
+                pages.begin_at(begin);
                 pages.write(&[Line::Gone(8)]);
                 assert_eq!(read(&file).unwrap(), format!("x {n}\nx 7\nx 8\n"));
             }

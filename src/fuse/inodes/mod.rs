@@ -155,4 +155,33 @@ mod tests {
         assert_eq!(daemon(2).number(kept), first.number(kept), "and so does the one after it");
         assert_eq!(first.node(INodeNo(VIRTUAL_BIT | 1)).unwrap_err().kind(), Kind::NotPermitted);
     }
+
+    #[test]
+    fn the_journal_is_written_anew_in_steps_and_is_whole_after_each() {
+        let (_dir, fs) = quiet();
+        let (store, top, file) = (&fs.store, fs.inodes.top(), tempfile::tempfile().unwrap());
+        let inodes = Inodes::handed(store, top, Incarnation::default(), file.try_clone().unwrap()).unwrap();
+        let owner = Owner { mode: 0o755, uid: 0, gid: 0 };
+        let make = |n: usize| store.make_dir(top, format!("d{n}").as_bytes(), owner).unwrap();
+        let (kept, passing): (Vec<_>, _) = ((1..600).map(make).collect(), make(0));
+        kept.iter().for_each(|id| inodes.note_directory(*id));
+        let look_up_and_forget = || {
+            store.retain(passing).unwrap();
+            inodes.note_directory(passing);
+            inodes.release(passing, 1);
+        };
+        // Stop a few steps before the text is due to be written anew.
+        (0..2340).for_each(|_| look_up_and_forget());
+        let mut lengths = Vec::new();
+        for _ in 0..20 {
+            look_up_and_forget();
+            let text = journal::read(&file).unwrap();
+            let inherited = InheritedInodes::adopt(store, top, &text);
+            assert!(kept.iter().all(|id| inherited.directory(inodes.number(*id).0) == Some(*id)));
+            lengths.push(text.lines().count());
+        }
+        let growth: Vec<_> = lengths.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).collect();
+        assert_eq!(growth.iter().filter(|lines| **lines > 2).collect::<Vec<_>>(), [&258; 2], "{lengths:?}");
+        assert!(lengths[19] < 700, "{lengths:?}");
+    }
 }

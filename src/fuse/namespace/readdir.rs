@@ -59,7 +59,10 @@ impl Fs {
         let dir = self.inodes.node(ino).ok();
         self.once_closed(dir.map(|dir| self.closing_at(dir, None)).unwrap_or_default(), move |fs| {
             // A lookup may wait for the disk, and the listing of a new file for the kernel.
+            // Any number of entries may be left out before the reply is full: expired ones, and those that `by-key` cannot name.
             let is_slow = matches!(reply, Listing::Plus(_))
+                || fs.store.has_expiry()
+                || matches!(fs.inode(ino), Inode::Virtual(v) if v.is_by_key())
                 || dir.is_some_and(|dir| !fs.writes.creating(dir, None).is_empty());
             let lister = Arc::clone(fs);
             let list = move || match (lister.list(who, ino, offset, &mut reply), reply) {

@@ -2,13 +2,13 @@
 //! its rank. The oldest ghost is dropped first.
 //!
 //! There are more ghosts than keys, so a ghost is compact: a four-byte fingerprint of the key in a ring, and five bytes
-//! in an open-addressed table, about eleven bytes in all. Keys with the same fingerprint share a ghost. With a million
+//! in a hash table, 11 to 18 bytes in all. Keys with the same fingerprint share a ghost. With a million
 //! ghosts, such collisions give one key in two thousand a wrong frequency.
 
-use std::collections::VecDeque;
+use crate::tables::{ChunkedQueue, SplitMap};
 
-/// The table's highest load factor, in quarters.
-const MAX_LOAD_QUARTERS: usize = 3;
+/// The most ghosts that one eviction drops. A removal can lower their limit by millions at once.
+const DROPPED_AT_ONCE: usize = 1024;
 /// The most times that one fingerprint can be in the ring, since its count is stored in three bits.
 const MAX_OCCURRENCES: u8 = 7;
 const FREQUENCY_BITS: u32 = 5;
@@ -35,122 +35,53 @@ impl Ghost {
 /// A ring of fingerprints in the order of their eviction, and a hash table to look them up.
 #[derive(Default)]
 pub(super) struct Ghosts {
-    ring: VecDeque<u32>,
-    /// The fingerprint in each bucket of the table, or 0 if the bucket is empty. INVARIANT: linear probing reaches every
-    /// fingerprint that is in the ring before it reaches an empty bucket.
-    fingerprints: Vec<u32>,
-    /// The packed [`Ghost`] in each bucket.
-    entries: Vec<u8>,
-    used: usize,
+    ring: ChunkedQueue<Fingerprint>,
+    /// The packed [`Ghost`] of each fingerprint in the ring.
+    table: SplitMap<Fingerprint, u8>,
 }
 
-/// Folds a key's hash into four bytes. The result is never 0, which marks an empty bucket.
-fn fingerprint_of(key: u64) -> u32 {
-    ((key ^ (key >> 32)) as u32).max(1)
+/// A key's hash, folded into four bytes. An array needs no alignment, so a table entry has no padding.
+type Fingerprint = [u8; 4];
+
+fn fingerprint_of(key: u64) -> Fingerprint {
+    ((key ^ (key >> 32)) as u32).to_ne_bytes()
 }
 
 impl Ghosts {
-    /// The bucket at which the probe for a fingerprint starts.
-    fn first_bucket(&self, fingerprint: u32) -> usize {
-        // Multiply and shift: this needs no division, and works for any table length.
-        ((u64::from(fingerprint) * self.fingerprints.len() as u64) >> 32) as usize
-    }
-
-    fn next(&self, at: usize) -> usize {
-        if at + 1 == self.fingerprints.len() { 0 } else { at + 1 }
-    }
-
-    /// Returns `Ok` with the bucket that holds a fingerprint, or `Err` with the empty bucket where it would go.
-    fn find(&self, fingerprint: u32) -> Result<usize, usize> {
-        let mut at = self.first_bucket(fingerprint);
-        while self.fingerprints[at] != 0 {
-            if self.fingerprints[at] == fingerprint {
-                return Ok(at);
-            }
-            at = self.next(at);
-        }
-        Err(at)
-    }
-
-    fn grow(&mut self) {
-        let larger = (self.fingerprints.len() * 3 / 2).max(16);
-        let fingerprints = std::mem::replace(&mut self.fingerprints, vec![0; larger]);
-        let entries = std::mem::replace(&mut self.entries, vec![0; larger]);
-        for (fingerprint, entries) in
-            fingerprints.into_iter().zip(entries).filter(|(fingerprint, _)| *fingerprint != 0)
-        {
-            if let Err(free) = self.find(fingerprint) {
-                (self.fingerprints[free], self.entries[free]) = (fingerprint, entries);
-            }
-        }
-    }
-
-    /// Empties a bucket, and shifts later entries back so that their probes still find them.
-    fn free(&mut self, mut gap: usize) {
-        self.used -= 1;
-        let length = self.fingerprints.len();
-        let mut at = self.next(gap);
-        while self.fingerprints[at] != 0 {
-            let probed = (at + length - self.first_bucket(self.fingerprints[at])) % length;
-            if probed >= (at + length - gap) % length {
-                (self.fingerprints[gap], self.entries[gap]) = (self.fingerprints[at], self.entries[at]);
-                gap = at;
-            }
-            at = self.next(at);
-        }
-        self.fingerprints[gap] = 0;
-    }
-
     /// Updates the table for a fingerprint that was taken off the ring.
-    fn release(&mut self, fingerprint: u32) {
-        let Ok(at) = self.find(fingerprint) else { return };
-        let ghost = Ghost::unpacked(self.entries[at]);
+    fn release(&mut self, fingerprint: Fingerprint) {
+        let Some(entry) = self.table.get_mut(&fingerprint) else { return };
+        let ghost = Ghost::unpacked(*entry);
         if ghost.occurrences <= 1 {
-            self.free(at);
+            self.table.remove(&fingerprint);
         } else {
-            self.entries[at] = Ghost { occurrences: ghost.occurrences - 1, ..ghost }.packed();
+            *entry = Ghost { occurrences: ghost.occurrences - 1, ..ghost }.packed();
         }
     }
 
-    /// Records an evicted key's frequency, and drops the oldest ghosts so that at most `most` remain. The new ghost is
-    /// kept even if `most` is 0, so that a value that is overwritten can pass its frequency to the new value.
+    /// Records an evicted key's frequency, and drops the oldest ghosts beyond `most`. The new ghost is kept even if
+    /// `most` is 0, so that a value that is overwritten can pass its frequency to the new value.
     pub(super) fn remember(&mut self, key: u64, frequency: u8, most: usize) {
-        while self.ring.len() >= most.max(1)
-            && let Some(oldest) = self.ring.pop_front()
-        {
-            self.release(oldest);
-        }
-        if (self.used + 1) * 4 > self.fingerprints.len() * MAX_LOAD_QUARTERS {
-            self.grow();
+        for _ in 0..(self.ring.len() + 1).saturating_sub(most.max(1)).min(DROPPED_AT_ONCE) {
+            if let Some(oldest) = self.ring.pop_front() {
+                self.release(oldest);
+            }
         }
         let fingerprint = fingerprint_of(key);
-        match self.find(fingerprint) {
-            Ok(at) => {
-                let occurrences = Ghost::unpacked(self.entries[at]).occurrences;
-                if occurrences < MAX_OCCURRENCES {
-                    self.ring.push_back(fingerprint);
-                }
-                self.entries[at] =
-                    Ghost { occurrences: (occurrences + 1).min(MAX_OCCURRENCES), frequency }.packed();
-            }
-            Err(free) => {
-                self.ring.push_back(fingerprint);
-                (self.fingerprints[free], self.entries[free]) =
-                    (fingerprint, Ghost { occurrences: 1, frequency }.packed());
-                self.used += 1;
-            }
+        let occurrences = self.table.get(&fingerprint).map_or(0, |entry| Ghost::unpacked(*entry).occurrences);
+        if occurrences < MAX_OCCURRENCES {
+            self.ring.push_back(fingerprint);
         }
+        let occurrences = (occurrences + 1).min(MAX_OCCURRENCES);
+        self.table.insert(fingerprint, Ghost { occurrences, frequency }.packed());
     }
 
     /// Returns an evicted key's frequency and forgets it.
     pub(super) fn take(&mut self, key: u64) -> Option<u8> {
-        if self.used == 0 {
-            return None;
-        }
         let fingerprint = fingerprint_of(key);
-        let at = self.find(fingerprint).ok()?;
-        let ghost = Ghost::unpacked(self.entries[at]);
-        self.entries[at] = Ghost { frequency: 0, ..ghost }.packed();
+        let entry = self.table.get_mut(&fingerprint)?;
+        let ghost = Ghost::unpacked(*entry);
+        *entry = Ghost { frequency: 0, ..ghost }.packed();
         if self.ring.back() == Some(&fingerprint) {
             // When a value is replaced, its ghost is taken right after it was added. Free its place in the ring, so that
             // replacements do not push older ghosts out.
@@ -163,6 +94,8 @@ impl Ghosts {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::VecDeque;
+
     use super::*;
 
     #[test]

@@ -1,11 +1,15 @@
-//! Doubly linked lists of slots. The links are in one vector indexed by slot, so every operation takes constant time.
+//! Doubly linked lists of slots. The links are in one array indexed by slot, so every operation takes constant time.
 //!
-//! A policy keeps one or more lists over the same vector, and a slot is in at most one list. Eviction starts at a list's
+//! A policy keeps one or more lists over the same array, and a slot is in at most one list. Eviction starts at a list's
 //! *cold* end, and used keys move to its *hot* end. The policy's data for a slot is stored beside its links, so that a
 //! use of a key costs one cache miss for both.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
 use super::skip_ranges::{SkipRange, SkipRanges};
 use super::{SearchScope, Slot, VictimVerdict};
+use crate::tables::Sparse;
 
 /// The link beyond either end of a list.
 const NIL: Slot = Slot::MAX;
@@ -53,25 +57,44 @@ pub(super) enum Position {
     ColderThan(Slot),
 }
 
+/// Packed, because every key has one.
 #[derive(Clone, Copy)]
-struct Entry<T> {
+#[repr(C, packed(2))]
+struct Entry<T: Copy> {
     colder: Slot,
     hotter: Slot,
     value: T,
 }
 
-/// The links of all slots, and a value for each slot that is in a list.
-#[derive(Clone)]
-pub(super) struct Links<T> {
-    // INVARIANT: following `hotter` from a list's cold end visits each of its slots once and ends at its hot end.
-    // `colder` gives the same order in reverse. The lists have `len` slots together, and every other entry is `ABSENT`.
-    entries: Vec<Entry<T>>,
-    len: usize,
+impl<T: Copy + Default> Default for Entry<T> {
+    fn default() -> Self {
+        Entry { colder: NIL, hotter: ABSENT, value: T::default() }
+    }
 }
 
-impl<T> Default for Links<T> {
+/// How far a walk over an eviction order has come. The order may change between the walk's steps.
+#[derive(Debug, Default)]
+pub struct Walk {
+    /// The lowest number of a list that the walk has not begun.
+    next_list: u32,
+    /// The next slot in the current list. The lists advance it if that slot leaves its place.
+    cursor: Option<Arc<AtomicU32>>,
+}
+
+/// The links of all slots, and a value for each slot that is in a list.
+#[derive(Clone)]
+pub(super) struct Links<T: Copy> {
+    // INVARIANT: following `hotter` from a list's cold end visits each of its slots once and ends at its hot end.
+    // `colder` gives the same order in reverse. The lists have `len` slots together, and every other entry is `ABSENT`.
+    entries: Sparse<Entry<T>>,
+    len: usize,
+    /// The cursors of the walks in progress.
+    cursors: Vec<Arc<AtomicU32>>,
+}
+
+impl<T: Copy> Default for Links<T> {
     fn default() -> Self {
-        Links { entries: Vec::new(), len: 0 }
+        Links { entries: Sparse::default(), len: 0, cursors: Vec::new() }
     }
 }
 
@@ -79,11 +102,6 @@ impl<T: Copy + Default> Links<T> {
     /// How many slots are in lists.
     pub(super) fn len(&self) -> usize {
         self.len
-    }
-
-    /// Allocates memory for the slot numbers below `slots`.
-    pub(super) fn reserve(&mut self, slots: usize) {
-        self.entries.reserve(slots.saturating_sub(self.entries.len()));
     }
 
     fn entry(&self, slot: Slot) -> Option<&Entry<T>> {
@@ -97,30 +115,25 @@ impl<T: Copy + Default> Links<T> {
 
     /// Replaces the value of a slot that is in a list, without moving it.
     pub(super) fn set(&mut self, slot: Slot, value: T) {
-        self.entries[slot as usize].value = value;
+        self.entries.at_mut(slot as usize).value = value;
     }
 
     /// Inserts a slot that is in no list.
     pub(super) fn link(&mut self, list: &mut List, slot: Slot, value: T, at: Position) {
         assert!(slot < ABSENT, "the index hands out slots below {ABSENT}");
         debug_assert!(self.entry(slot).is_none(), "a slot is in one list at most");
-        let index = slot as usize;
-        if index >= self.entries.len() {
-            let absent = Entry { colder: NIL, hotter: ABSENT, value: T::default() };
-            self.entries.resize(index + 1, absent);
-        }
         let (colder, hotter) = match at {
             Position::HotEnd => (list.hot, NIL),
-            Position::ColderThan(hotter) => (self.entries[hotter as usize].colder, hotter),
+            Position::ColderThan(hotter) => (self.entries.at_mut(hotter as usize).colder, hotter),
         };
-        self.entries[index] = Entry { colder, hotter, value };
+        *self.entries.at_mut(slot as usize) = Entry { colder, hotter, value };
         match colder {
             NIL => list.cold = slot,
-            colder => self.entries[colder as usize].hotter = slot,
+            colder => self.entries.at_mut(colder as usize).hotter = slot,
         }
         match hotter {
             NIL => list.hot = slot,
-            hotter => self.entries[hotter as usize].colder = slot,
+            hotter => self.entries.at_mut(hotter as usize).colder = slot,
         }
         self.len += 1;
     }
@@ -130,14 +143,20 @@ impl<T: Copy + Default> Links<T> {
         let Some(&Entry { colder, hotter, .. }) = self.entry(slot) else { return };
         match colder {
             NIL => list.cold = hotter,
-            colder => self.entries[colder as usize].hotter = hotter,
+            colder => self.entries.at_mut(colder as usize).hotter = hotter,
         }
         match hotter {
             NIL => list.hot = colder,
-            hotter => self.entries[hotter as usize].colder = colder,
+            hotter => self.entries.at_mut(hotter as usize).colder = colder,
         }
         list.skip_ranges.on_unlink(slot, colder, hotter);
-        self.entries[slot as usize].hotter = ABSENT;
+        self.cursors.retain(|cursor| {
+            if cursor.load(Ordering::Relaxed) == slot {
+                cursor.store(hotter, Ordering::Relaxed);
+            }
+            Arc::strong_count(cursor) > 1
+        });
+        self.entries.at_mut(slot as usize).hotter = ABSENT;
         self.len -= 1;
     }
 
@@ -170,6 +189,37 @@ impl<T: Copy + Default> Links<T> {
         (None, SkipRange::longer(longest, passed))
     }
 
+    /// Passes the next slots of a walk to `visit`, at most `most`: list after list, each from its cold end. `list_from`
+    /// returns the first list with a given number or a higher one, and its number. Returns whether the walk has ended.
+    pub(super) fn walk<'a>(
+        &mut self,
+        walk: &mut Walk,
+        list_from: impl Fn(u32) -> Option<(u32, &'a List)>,
+        mut most: usize,
+        mut visit: impl FnMut(Slot, T),
+    ) -> bool {
+        loop {
+            let Some(cursor) = &walk.cursor else {
+                let Some((number, list)) = list_from(walk.next_list) else { return true };
+                let cursor = Arc::new(AtomicU32::new(list.cold));
+                self.cursors.retain(|cursor| Arc::strong_count(cursor) > 1);
+                self.cursors.push(Arc::clone(&cursor));
+                *walk = Walk { next_list: number + 1, cursor: Some(cursor) };
+                continue;
+            };
+            let mut at = cursor.load(Ordering::Relaxed);
+            while let Some(&Entry { hotter, value, .. }) = self.entry(at) {
+                if most == 0 {
+                    cursor.store(at, Ordering::Relaxed);
+                    return false;
+                }
+                visit(at, value);
+                (at, most) = (hotter, most - 1);
+            }
+            walk.cursor = None;
+        }
+    }
+
     /// The slots of a list, coldest first.
     pub(super) fn iter(&self, list: &List) -> impl Iterator<Item = Slot> + '_ {
         let mut at = list.cold;
@@ -196,7 +246,7 @@ mod tests {
         backward.reverse();
         assert_eq!(backward, entries.iter(list).collect::<Vec<_>>());
         assert_eq!(backward.len(), entries.len());
-        assert_eq!(entries.entries.iter().filter(|e| e.hotter != ABSENT).count(), entries.len());
+        assert_eq!((0..9).filter_map(|slot| entries.get(slot)).count(), entries.len());
         backward
     }
 
@@ -230,6 +280,25 @@ mod tests {
             }
             assert_eq!((list.cold, list.hot), (NIL, NIL));
         }
+    }
+
+    #[test]
+    fn a_walk_goes_on_where_it_was_whatever_leaves_the_list() {
+        let (mut entries, mut list, mut walk) = (Links::default(), List::default(), Walk::default());
+        (0..6).for_each(|slot| entries.link(&mut list, slot, (), Position::HotEnd));
+        let mut step = |entries: &mut Links<()>, list: &List, most| {
+            let mut seen = Vec::new();
+            let only = |number| (number == 0).then_some((0, list));
+            let has_ended = entries.walk(&mut walk, only, most, |slot, ()| seen.push(slot));
+            (seen, has_ended)
+        };
+        assert_eq!(step(&mut entries, &list, 2), (vec![0, 1], false));
+        // The slot that was visited last and the two next ones leave. One of them returns at the hot end.
+        [1, 2, 3].into_iter().for_each(|slot| entries.unlink(&mut list, slot));
+        entries.link(&mut list, 2, (), Position::HotEnd);
+        assert_eq!(step(&mut entries, &list, 9), (vec![4, 5, 2], true));
+        entries.unlink(&mut list, 0);
+        assert!(entries.cursors.is_empty());
     }
 
     #[test]

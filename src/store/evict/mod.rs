@@ -19,7 +19,9 @@ mod skip_ranges;
 mod tests;
 mod young;
 
+use list::Walk;
 pub use order::Order;
+pub(in crate::store) use order::OrderWalk;
 pub(in crate::store) use runs::Tenant;
 pub use runs::{Opener, Use};
 
@@ -168,8 +170,16 @@ pub trait Policy: Send {
     /// Takes a snapshot of the order. Restoring its slots one by one into an empty policy reproduces the order.
     fn order_later(&self) -> Later;
 
-    /// Allocates memory for the slot numbers below `slots`.
-    fn reserve(&mut self, slots: usize);
+    /// Appends the next slots of a walk over the order to `found`, coldest first and at most `most`. Returns whether the
+    /// walk has ended. A slot that moves between the calls may be missed or repeated. The default lists all at once.
+    #[doc(hidden)]
+    fn walk(&mut self, _walk: &mut Walk, _most: usize, found: &mut Vec<(Slot, Heat)>) -> bool {
+        found.extend(self.order_later()());
+        true
+    }
+
+    /// Announces slot numbers below `slots`. The built-in policies grow in small steps, and ignore it.
+    fn reserve(&mut self, _slots: usize) {}
 
     /// The number of slots in the order.
     fn len(&self) -> usize;

@@ -11,7 +11,7 @@
 
 use super::ghosts::Ghosts;
 use super::list::{Links, List, Position};
-use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict};
+use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict, Walk};
 use crate::config::EvictOptions;
 
 /// The policy's clock counts ticks, and this many ticks make one nominal access to a key. Periods such as
@@ -29,8 +29,9 @@ const LEAST_TICKS: u32 = 1;
 /// "correlated reference period" of O'Neil, O'Neil and Weikum (SIGMOD 1993).
 const CORRELATED_PERCENT: u32 = 3;
 
-/// A slot's state in the queues. With its links it takes 16 bytes.
+/// A slot's state in the queues. With its links it takes 14 bytes.
 #[derive(Clone, Copy, Default)]
+#[repr(C, packed(2))]
 struct QueueEntry {
     /// The clock at the key's last counted use or demotion.
     placed_at: u32,
@@ -202,8 +203,9 @@ impl Policy for Mq {
         })
     }
 
-    fn reserve(&mut self, slots: usize) {
-        self.links.reserve(slots);
+    fn walk(&mut self, walk: &mut Walk, most: usize, found: &mut Vec<(Slot, Heat)>) -> bool {
+        let queue = |number| Some((number, self.queues.get(number as usize)?));
+        self.links.walk(walk, queue, most, |slot, entry| found.push((slot, entry.heat())))
     }
 
     fn len(&self) -> usize {

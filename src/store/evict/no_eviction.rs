@@ -1,6 +1,6 @@
 //! A policy that never proposes a victim, for commands that must not evict.
 
-use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict};
+use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict, Walk};
 
 /// Wraps a policy: keeps its order up to date, but never proposes a victim.
 pub(super) struct NoEviction(pub(super) Box<dyn Policy>);
@@ -54,8 +54,8 @@ impl Policy for NoEviction {
         self.0.order_later()
     }
 
-    fn reserve(&mut self, slots: usize) {
-        self.0.reserve(slots);
+    fn walk(&mut self, walk: &mut Walk, most: usize, found: &mut Vec<(Slot, Heat)>) -> bool {
+        self.0.walk(walk, most, found)
     }
 
     fn len(&self) -> usize {

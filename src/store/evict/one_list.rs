@@ -1,7 +1,7 @@
 //! The policies with one list: `fifo`, `lru`, and `lru-chain`, which evicts the keys of a run from its end.
 
 use super::list::{Links, List, Position};
-use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict};
+use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict, Walk};
 
 /// Slots in the order of their publication or last use.
 #[derive(Default, Clone)]
@@ -78,8 +78,9 @@ impl Policy for OneList {
         Box::new(move || copy.links.iter(&copy.list).map(|s| (s, Heat::default())).collect())
     }
 
-    fn reserve(&mut self, slots: usize) {
-        self.links.reserve(slots);
+    fn walk(&mut self, walk: &mut Walk, most: usize, found: &mut Vec<(Slot, Heat)>) -> bool {
+        let only = |number| (number == 0).then_some((0, &self.list));
+        self.links.walk(walk, only, most, |slot, ()| found.push((slot, Heat::default())))
     }
 
     fn len(&self) -> usize {

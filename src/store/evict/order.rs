@@ -10,7 +10,7 @@ use std::time::Instant;
 use super::protected_keys::ProtectedKeys;
 use super::runs::{Access, Runs, Tenant, Use};
 use super::young::YoungKeys;
-use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict};
+use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict, Walk};
 use crate::store::index::node::NodeId;
 
 /// The eviction order of every linked value and symlink.
@@ -22,6 +22,14 @@ pub struct Order {
     young: YoungKeys,
     runs: Runs,
     uses: u64,
+}
+
+/// How far a walk over the whole order has come ([`Order::walk`]).
+#[derive(Debug, Default)]
+pub(in crate::store) struct OrderWalk {
+    protected: Walk,
+    policy: Walk,
+    is_in_policy: bool,
 }
 
 impl Order {
@@ -157,14 +165,27 @@ impl Order {
     /// of the scope's keys are young. Call it before searching `scope` for a victim. `keys` is the number of keys in the
     /// scope.
     pub fn grow_up(&mut self, scope: SearchScope, keys: u64, is_linked: impl Fn(u32, NodeId) -> bool) {
+        self.grow_up_some(scope, keys, usize::MAX, is_linked);
+    }
+
+    /// Like [`Order::grow_up`], for at most `most` keys. Returns whether those were all.
+    pub(in crate::store) fn grow_up_some(
+        &mut self,
+        scope: SearchScope,
+        keys: u64,
+        most: usize,
+        is_linked: impl Fn(u32, NodeId) -> bool,
+    ) -> bool {
         let now = Instant::now();
-        while let Some((slot, tenant)) = self.young.next_expired(scope, keys, now) {
+        for _ in 0..most {
+            let Some((slot, tenant)) = self.young.next_expired(scope, keys, now) else { return true };
             let Some((heat, after)) = self.young.remove(slot) else { continue };
             self.policy.restore(slot, heat);
             if let Some(after) = after.filter(|id| is_linked(tenant, *id)) {
                 self.policy.insert(slot, Admission { key: 0, after: Some(after.slot()) });
             }
         }
+        false
     }
 
     /// Whether a key is young, and so is evicted only if no other key can be.
@@ -255,7 +276,7 @@ impl Order {
         self.policy.note_passed(scope, passed);
     }
 
-    /// Records that a key of a tenant was unpinned, so that searches for a victim stop skipping it.
+    /// Records that a key of a tenant was unpinned, or that its fence has opened, so that searches for a victim stop skipping it.
     pub fn unpinned(&mut self, tenant: u32) {
         self.policy.forget_passed(Some(tenant));
         self.policy.forget_passed(None);
@@ -265,12 +286,39 @@ impl Order {
     /// evictions try other keys first.
     pub fn postpone(&mut self, slot: Slot, tenant: u32) {
         self.return_to_policy(slot);
-        if let Some(heat) = self.policy.heat(slot) {
-            // Remove the slot first: under FIFO, `restore` does not move a slot that is already in the policy.
-            self.policy.remove(slot);
-            self.policy.restore(slot, heat);
+        if self.move_to_back(slot) {
             self.young.insert(slot, tenant, None, Instant::now());
         }
+    }
+
+    /// Moves a key to the back of its eviction queue without counting a use. Returns whether the policy has the key.
+    pub(in crate::store) fn move_to_back(&mut self, slot: Slot) -> bool {
+        let Some(heat) = self.policy.heat(slot) else { return false };
+        // Remove the slot first: under FIFO, `restore` does not move a slot that is already in the policy.
+        self.policy.remove(slot);
+        self.policy.restore(slot, heat);
+        true
+    }
+
+    /// Whether a slot is in the order.
+    pub(in crate::store) fn contains(&self, slot: Slot) -> bool {
+        self.policy.heat(slot).is_some() || self.protected.contains(slot) || self.young.is_held(slot)
+    }
+
+    /// Appends about `most` further slots of a walk to `found`, and returns whether the walk has ended. Restoring the
+    /// slots one by one reproduces the order. A key that moves between the calls may be missed or repeated.
+    pub(in crate::store) fn walk(
+        &mut self,
+        walk: &mut OrderWalk,
+        most: usize,
+        found: &mut Vec<(Slot, Heat)>,
+    ) -> bool {
+        walk.is_in_policy = walk.is_in_policy || self.protected.walk(&mut walk.protected, most, found);
+        let has_ended = walk.is_in_policy && self.policy.walk(&mut walk.policy, most, found);
+        if has_ended {
+            found.extend(self.young.all_held());
+        }
+        has_ended
     }
 
     /// All slots, coldest first.
@@ -278,7 +326,7 @@ impl Order {
         self.all_later()()
     }
 
-    /// Takes a snapshot of all slots, which can be listed without the index lock.
+    /// Takes a snapshot of all slots, which can be listed without the index lock. It copies the whole order.
     pub fn all_later(&self) -> Later {
         let (mut all, rest, young) = (self.protected.all(), self.policy.order_later(), self.young.all_held());
         Box::new(move || {
@@ -294,7 +342,7 @@ impl Order {
         })
     }
 
-    /// Allocates memory for the slot numbers below `slots`.
+    /// Announces slot numbers below `slots` to the policy.
     pub fn reserve(&mut self, slots: usize) {
         self.policy.reserve(slots);
     }

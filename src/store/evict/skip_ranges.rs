@@ -4,9 +4,10 @@
 //! pinned keys. Each eviction could thus visit every key of the store. So a search saves the range that it stepped over,
 //! and the next search of the same scope (one tenant, or all) jumps over that range and extends it.
 //!
-//! INVARIANT: a scope's range holds only slots that the scope cannot evict: pinned ones, and other tenants'. Insertion
-//! keeps this true: a slot enters a list at the hot end, or next to an unpinned slot of its own tenant
-//! ([`super::Order`]), so never inside a range of a scope that could evict it. Unpinning a key clears the ranges.
+//! INVARIANT: a scope's range holds only slots that the scope cannot evict: pinned ones, other tenants', and those of a
+//! tenant that a removal has closed. Insertion keeps this true: a slot enters a list at the hot end, or next to an
+//! unpinned slot of its own tenant ([`super::Order`]), so never inside a range of a scope that could evict it. Unpinning a
+//! key or opening a tenant clears the ranges.
 
 use hashbrown::HashMap;
 

@@ -13,6 +13,7 @@ use hashbrown::HashMap;
 use super::{Heat, SearchScope, Slot};
 use crate::config::limits;
 use crate::store::index::node::NodeId;
+use crate::tables::SplitMap;
 
 /// The eviction state of a key written too recently to be a normal victim.
 #[derive(Debug, Clone, Copy)]
@@ -31,7 +32,7 @@ struct Entry {
 /// The young keys. INVARIANT: each is once in `oldest_first` and once in its tenant's queue, under its sequence number.
 #[derive(Debug, Default)]
 pub(super) struct YoungKeys {
-    entries: HashMap<Slot, Entry>,
+    entries: SplitMap<Slot, Entry>,
     oldest_first: BTreeMap<u64, Slot>,
     by_tenant: HashMap<u32, BTreeMap<u64, Slot>>,
     last_sequence: u64,
@@ -65,11 +66,16 @@ impl YoungKeys {
     }
 
     pub(super) fn contains(&self, slot: Slot) -> bool {
-        self.entries.contains_key(&slot)
+        self.entries.get(&slot).is_some()
+    }
+
+    /// Whether a young key is out of the policy.
+    pub(super) fn is_held(&self, slot: Slot) -> bool {
+        self.entries.get(&slot).is_some_and(|entry| entry.held.is_some())
     }
 
     /// Whether a key became young within the last [`limits::YOUNG`]. `contains` can stay true for longer, because old
-    /// entries are dropped only before a search for a victim.
+    /// entries are dropped only at a close, and before a search for a victim.
     pub(super) fn is_fresh(&self, slot: Slot) -> bool {
         self.entries.get(&slot).is_some_and(|entry| entry.since.elapsed() <= limits::YOUNG)
     }

@@ -5,7 +5,9 @@
 
 use std::time::Instant;
 
+use super::audit::Nodes;
 use super::{Index, Node, NodeId, NodeState};
+use crate::config::limits;
 use crate::error::Result;
 use crate::key::Digest;
 use crate::os::Timespec;
@@ -13,7 +15,7 @@ use crate::store::evict::{Opener, Order, Slot, Tenant, Use};
 
 /// Returns whether a key of `tenant` may be placed next to node `id` in the eviction order, as the next key of the same
 /// run. Node `id` must be linked, unpinned and in that tenant.
-fn may_lead(nodes: &[Node], tenant: u32, id: NodeId) -> bool {
+fn may_lead(nodes: &Nodes, tenant: u32, id: NodeId) -> bool {
     let is_linked = |node: &Node| node.state == NodeState::Linked && node.generation == id.generation();
     nodes.get(id.slot() as usize).is_some_and(|node| is_linked(node) && node.tenant == tenant && !node.pinned)
 }
@@ -94,16 +96,20 @@ impl Index {
             order.finished_in(tenant, id, key, by, is_linked);
             self.newest = Some(id);
             self.watch_allocation(id, size_bytes.unwrap_or(u64::MAX));
+            // Age more young keys than a close adds, so that they do not pile up in a store that evicts nothing yet.
+            let nodes = &self.nodes;
+            self.order.grow_up_some(None, u64::MAX, 2, |tenant, id| may_lead(nodes, tenant, id));
         }
     }
 
     /// Turns young values that are old enough into normal candidates for eviction. Call it before searching `tenant` for
-    /// a victim; `None` means all tenants.
-    pub(super) fn grow_up(&mut self, tenant: Option<u32>) {
+    /// a victim; `None` means all tenants. Returns `false` if it must be called again.
+    pub(super) fn grow_up(&mut self, tenant: Option<u32>) -> bool {
         let keys = tenant
             .and_then(|t| self.tenants.get(t as usize))
             .map_or_else(|| self.charged().keys, |t| t.usage.keys - t.hidden.keys);
         let nodes = &self.nodes;
-        self.order.grow_up(tenant, keys, |tenant, id| may_lead(nodes, tenant, id));
+        self.order
+            .grow_up_some(tenant, keys, limits::VISITED_AT_ONCE, |tenant, id| may_lead(nodes, tenant, id))
     }
 }

@@ -1,15 +1,17 @@
 //! Checks the index's invariants by recomputing them from its nodes.
 //!
 //! In debug builds, the check runs when the index is unlocked after a change. In release builds it runs only on request
-//! ([`Store::check`], `fencefs status --check`).
+//! ([`Store::check`], `fencefs status --check`), in batches between which clients go on.
 
-use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use super::audit::{Sum, Sums};
 use super::tenant_entry::{TenantEntry, Usage};
-use super::{Index, NodeState, ROOT, Source};
+use super::{Index, NodeState};
+use crate::config::limits;
 use crate::store::Store;
+use crate::store::evict::Slot;
 use crate::sync::{Mutex, MutexGuard};
 
 /// An index with at most this many nodes is checked after every change.
@@ -24,23 +26,42 @@ pub(in crate::store) struct Checked {
     /// Spaces out the checks of a large index. Each change adds `NODES_A_CHANGE`, and the next check is due when the sum
     /// reaches the number of nodes.
     paid: AtomicUsize,
+    /// Held through [`Store::check`], since the nodes keep the sums of one audit at a time.
+    auditing: Mutex<()>,
+    /// The most accesses to tables that were made under one hold of the lock.
+    #[cfg(test)]
+    pub(in crate::store) longest_hold: std::sync::atomic::AtomicU64,
 }
 
 /// Exclusive access to the index, until the guard is dropped.
 pub(in crate::store) struct Guard<'a> {
     /// `None` only while the guard is being released.
     index: Option<MutexGuard<'a, Index>>,
-    paid: &'a AtomicUsize,
+    of: &'a Checked,
     changed: bool,
+    #[cfg(test)]
+    accesses_before: u64,
 }
 
 impl Checked {
     pub(in crate::store) fn new(index: Index) -> Checked {
-        Checked { index: Mutex::new(index), paid: AtomicUsize::new(0) }
+        Checked {
+            index: Mutex::new(index),
+            paid: AtomicUsize::new(0),
+            auditing: Mutex::new(()),
+            #[cfg(test)]
+            longest_hold: Default::default(),
+        }
     }
 
     pub(in crate::store) fn lock(&self) -> Guard<'_> {
-        Guard { index: Some(self.index.lock()), paid: &self.paid, changed: false }
+        Guard {
+            index: Some(self.index.lock()),
+            of: self,
+            changed: false,
+            #[cfg(test)]
+            accesses_before: crate::tables::work::accesses(),
+        }
     }
 }
 
@@ -56,13 +77,18 @@ impl Guard<'_> {
     /// Checks the index if it changed and a check is due. Takes no `self`, so that it cannot shadow a method
     /// of `Index`.
     fn verify(guard: &mut Self) {
+        #[cfg(test)]
+        if guard.index.is_some() {
+            let accesses = crate::tables::work::accesses() - guard.accesses_before;
+            guard.of.longest_hold.fetch_max(accesses, Ordering::Relaxed);
+        }
         let is_due = cfg!(debug_assertions) && guard.changed && !std::thread::panicking();
         let Some(index) = guard.index.as_deref().filter(|_| is_due) else {
             return;
         };
-        let (nodes, paid) = (index.nodes.len(), guard.paid.fetch_add(NODES_A_CHANGE, Ordering::Relaxed));
+        let (nodes, paid) = (index.nodes.len(), guard.of.paid.fetch_add(NODES_A_CHANGE, Ordering::Relaxed));
         if nodes <= SMALL || paid >= nodes {
-            guard.paid.store(0, Ordering::Relaxed);
+            guard.of.paid.store(0, Ordering::Relaxed);
             assert_eq!(index.check(), [""; 0], "the index does not hold together after a change");
         }
     }
@@ -90,10 +116,22 @@ impl DerefMut for Guard<'_> {
 }
 
 impl Store {
-    /// Checks the index's totals and links, and returns a sentence for each inconsistency. Blocks all other
-    /// operations meanwhile: a fraction of a second for a million keys.
+    /// Checks the index's totals and links, and returns a sentence for each inconsistency. Other operations go
+    /// on meanwhile.
     pub fn check(&self) -> Vec<String> {
-        self.index.lock().check()
+        let (_alone, mut found) = (self.index.auditing.lock(), Vec::new());
+        loop {
+            let mut index = self.index.lock();
+            // The audit changes nothing that a check could find.
+            let (slots, sums) =
+                index.index.as_deref_mut().expect("it is held").nodes.audit(limits::VISITED_AT_ONCE);
+            slots.for_each(|slot| index.check_node(slot, &mut found));
+            if let Some(sums) = sums {
+                index.check_totals(&sums, &mut found);
+                return found;
+            }
+            Guard::unlock_fair(index);
+        }
     }
 
     /// Corrupts a tenant's key count, for tests of [`Store::check`].
@@ -106,13 +144,6 @@ impl Store {
     }
 }
 
-/// A tenant's totals, recomputed from its nodes.
-#[derive(Default, Clone, Copy)]
-struct Sum {
-    usage: Usage,
-    pinned_bytes: u64,
-}
-
 /// Formats usage like `3 keys with 4096 bytes`.
 fn amount(usage: Usage) -> String {
     format!("{} keys with {} bytes", usage.keys, usage.bytes)
@@ -121,32 +152,49 @@ fn amount(usage: Usage) -> String {
 impl Index {
     /// Recomputes every total and follows every link. Returns a sentence for each inconsistency.
     pub fn check(&self) -> Vec<String> {
-        let mut found = Vec::new();
-        self.check_sums(&mut found);
-        self.check_names(&mut found);
-        self.check_order(&mut found);
-        found.extend(self.check_directories());
-        found.extend(self.deadlines.check(|id| self.linked(id).is_ok_and(|n| n.dir.is_none() && !n.pinned)));
+        let (mut found, mut sums) = (Vec::new(), Sums::default());
+        for slot in 2..self.nodes.len() as Slot {
+            sums.add(self.at(slot));
+            self.check_node(slot, &mut found);
+        }
+        self.check_totals(&sums, &mut found);
+        self.check_lists(&mut found);
         found
     }
 
-    fn check_sums(&self, found: &mut Vec<String>) {
-        let hidden = |t: &TenantEntry| (t.home.number, Sum { usage: t.hidden, pinned_bytes: 0 });
-        let mut sums: BTreeMap<u32, Sum> = self.tenants.iter().map(hidden).collect();
-        for (&number, sum) in &mut sums {
-            sum.usage.bytes += self.attached.shadow_bytes(number);
+    /// Compares the index's counters with the sums over all its nodes.
+    fn check_totals(&self, sums: &Sums, found: &mut Vec<String>) {
+        self.check_sums(sums, found);
+        found.extend(self.check_directories([
+            sums.directories,
+            sums.empty_directories,
+            sums.directory_bytes,
+        ]));
+        found.extend(self.deadlines.check_length());
+        let Sums { listed, in_directories, named, .. } = *sums;
+        if (listed, sums.subdirectories) != (in_directories, sums.directories) {
+            found.push(format!("directories list {listed} nodes, and {in_directories} are in one"));
         }
-        let mut served = Usage::default();
-        for node in self.linked_slots().map(|slot| self.at(slot)) {
-            let Some(sum) = sums.get_mut(&node.tenant) else { continue };
-            let bytes = node.blocks * 512;
-            sum.usage.bytes += bytes;
-            sum.usage.keys += u64::from(node.dir.is_none());
-            sum.pinned_bytes += if node.pinned { bytes } else { 0 };
-            if node.content.source == Source::Attached {
-                served = Usage { bytes: served.bytes + bytes, keys: served.keys + 1 };
-            }
+        if self.names.len() as u64 != named {
+            found.push(format!(
+                "the table of names has {} entries, and {named} nodes have names",
+                self.names.len()
+            ));
         }
+        let keys = self.usage.keys.saturating_sub(self.hidden.keys);
+        if self.order.len() as u64 != keys {
+            found.push(format!("{} keys are in eviction order, and {keys} have names", self.order.len()));
+        }
+    }
+
+    fn check_sums(&self, of_nodes: &Sums, found: &mut Vec<String>) {
+        let with_hidden = |tenant: &TenantEntry| {
+            let mut sum = of_nodes.tenants.get(&tenant.home.number).copied().unwrap_or_default();
+            sum.usage.bytes += tenant.hidden.bytes + self.attached.shadow_bytes(tenant.home.number);
+            sum.usage.keys += tenant.hidden.keys;
+            sum
+        };
+        let (sums, served): (Vec<Sum>, _) = (self.tenants.iter().map(with_hidden).collect(), of_nodes.served);
         let mut differ = |what: &str, is: String, counted: String| {
             if is != counted {
                 found.push(format!("{what} {is}, but the accounting says {counted}"));
@@ -154,7 +202,7 @@ impl Index {
         };
         let mut total = Usage { bytes: self.trash_bytes, keys: 0 };
         let (mut pinned_bytes, mut reserved_bytes) = (0, 0);
-        for (sum, tenant) in sums.values().zip(self.tenants.iter()) {
+        for (sum, tenant) in sums.iter().zip(self.tenants.iter()) {
             let name = &tenant.home.tenant;
             differ(&format!("tenant {name} has"), amount(sum.usage), amount(tenant.usage));
             let bytes = |n: u64| format!("{n} pinned bytes");
@@ -177,53 +225,49 @@ impl Index {
         differ("deleted files that are still open hold", bytes(nameless), bytes(self.nameless_bytes));
     }
 
-    /// Checks that each linked node is found by its name, and is listed by its parent and no other directory.
-    fn check_names(&self, found: &mut Vec<String>) {
-        let (mut linked, mut listed) = (0, 0);
-        for slot in self.linked_slots() {
-            let node = self.at(slot);
-            if let Some(dir) = &node.dir {
-                let (mut children, mut subdirs) = (0, 0);
-                for child in dir.children.slots().map(|child| self.at(child)) {
-                    children += usize::from(child.state == NodeState::Linked && child.parent == slot);
-                    subdirs += u32::from(child.dir.is_some());
-                }
-                if (children, subdirs) != (dir.children.slots().count(), dir.subdirs) {
-                    found.push(format!("the directory of node {slot} lists an entry that is not in it"));
-                }
-                listed += children;
-            }
-            if self.is_pathless_dir(slot) {
-                continue;
-            }
-            linked += usize::from(node.parent != ROOT.slot());
-            if self.entry(node.parent, &node.name) != Some(self.id_of(slot)) {
-                found.push(format!("node {slot} is not found by its name"));
-            }
-            if node.dir.is_none() && self.elsewhere(self.parent_of(node), &node.name).is_some() {
-                found.push(format!("the key of node {slot} has two nodes"));
-            }
+    /// Checks that a linked node is found by its name and listed by its parent, and that the eviction order and the expiry
+    /// queue have the node only if they should.
+    fn check_node(&self, slot: Slot, found: &mut Vec<String>) {
+        let (node, id) = (self.at(slot), self.id_of(slot));
+        let is_key = node.state == NodeState::Linked && node.dir.is_none();
+        match (self.order.contains(slot), is_key) {
+            (true, false) => found.push(format!("node {slot} is in the eviction order but is not a key")),
+            (false, true) => found.push(format!("node {slot} is a key but is not in the eviction order")),
+            _ => {}
         }
-        if listed != linked {
-            found.push(format!("directories list {listed} nodes, and {linked} are in one"));
+        found.extend(self.deadlines.check(id, is_key && !node.pinned));
+        if node.state != NodeState::Linked || self.is_pathless_dir(slot) {
+            return;
+        }
+        if self.entry(node.parent, &node.name) != Some(id) {
+            found.push(format!("node {slot} is not found by its name"));
+        }
+        let listed = self.at(node.parent).dir.as_ref().and_then(|dir| dir.children.get(node.cookie));
+        if listed != Some(slot) {
+            found.push(format!("node {slot} is not listed by its directory"));
+        }
+        if is_key && self.elsewhere(self.parent_of(node), &node.name).is_some() {
+            found.push(format!("the key of node {slot} has two nodes"));
         }
     }
 
-    /// Checks that the eviction order holds exactly the linked keys.
-    fn check_order(&self, found: &mut Vec<String>) {
-        let order = self.order.all();
-        for (slot, _) in &order {
-            if !self
-                .nodes
-                .get(*slot as usize)
-                .is_some_and(|n| n.state == NodeState::Linked && n.dir.is_none())
-            {
-                found.push(format!("node {slot} is in the eviction order but is not a key"));
+    /// Follows every directory's listing, the eviction order and the expiry queue from end to end.
+    fn check_lists(&self, found: &mut Vec<String>) {
+        for (slot, dir) in self.linked_slots().filter_map(|slot| Some((slot, self.at(slot).dir.as_ref()?))) {
+            let (mut children, mut subdirs) = (0, 0);
+            for child in dir.children.slots().map(|child| self.at(child)) {
+                children += usize::from(child.state == NodeState::Linked && child.parent == slot);
+                subdirs += u32::from(child.dir.is_some());
+            }
+            if (children, subdirs) != (dir.children.len(), dir.subdirs) {
+                found.push(format!("the directory of node {slot} lists an entry that is not in it"));
             }
         }
-        let named = self.usage.keys.saturating_sub(self.hidden.keys);
-        if order.len() as u64 != named || self.order.len() != order.len() {
-            found.push(format!("{} keys are in eviction order, and {named} have names", order.len()));
+        let listed = self.order.all().len();
+        if listed != self.order.len() {
+            found.push(format!("the eviction order lists {listed} of its {} keys", self.order.len()));
         }
+        let gone = self.deadlines.keys().filter(|id| self.get(*id).is_err());
+        found.extend(gone.filter_map(|id| self.deadlines.check(id, false)));
     }
 }

@@ -2,94 +2,152 @@
 //!
 //! A new entry gets a cookie above all others, and only a replacement reuses a cookie. So cookies are dense, and entries
 //! are kept in short sorted lists, here called runs (unrelated to the runs of eviction). A run stores each cookie as an
-//! offset from its base cookie. An entry costs about nine bytes, where a plain map would take 25.
+//! offset from its base cookie. An entry costs about six bytes, where a plain map would take 25.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use crate::store::evict::Slot;
 
 /// The most entries that are appended to one sorted list before a new list is started.
 const RUN: usize = 256;
 
-/// The entries of one directory.
+/// An entry's cookie, as an offset from its list's base, and its slot. Packed, because every key has one.
+#[derive(Debug, Clone, Copy)]
+#[repr(C, packed(2))]
+struct Entry {
+    offset: u16,
+    slot: Slot,
+}
+
+/// The entries of one directory. INVARIANT: no list is empty, except for `last` in an empty directory.
 #[derive(Debug, Default)]
 pub struct Children {
-    /// Short sorted lists of (offset, slot), by base cookie. An entry's cookie is its list's base plus its offset.
-    runs: BTreeMap<u64, Vec<(u32, Slot)>>,
+    /// Short sorted lists by base cookie, all but the last.
+    runs: BTreeMap<u64, Vec<Entry>>,
+    /// The list with the highest base cookie. Most directories have no other, and so need no memory for the map.
+    last: (u64, Vec<Entry>),
+    len: usize,
 }
 
 impl Children {
     /// Whether there is no entry.
     pub fn is_empty(&self) -> bool {
-        self.runs.is_empty()
+        self.len == 0
+    }
+
+    /// The number of entries.
+    pub(in crate::store) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// The lists with a base cookie in `bases`, in order.
+    fn runs_in(&self, bases: RangeInclusive<u64>) -> impl DoubleEndedIterator<Item = (u64, &[Entry])> {
+        let last =
+            (!self.last.1.is_empty() && bases.contains(&self.last.0)).then(|| (self.last.0, &*self.last.1));
+        self.runs.range(bases).map(|(base, run)| (*base, &**run)).chain(last)
+    }
+
+    /// The list in which a cookie is or would be.
+    fn run_mut(&mut self, cookie: u64) -> Option<(u64, &mut Vec<Entry>)> {
+        if !self.last.1.is_empty() && cookie >= self.last.0 {
+            return Some((self.last.0, &mut self.last.1));
+        }
+        self.runs.range_mut(..=cookie).next_back().map(|(base, run)| (*base, run))
+    }
+
+    fn add_run(&mut self, mut run: (u64, Vec<Entry>)) {
+        if self.last.1.is_empty() || run.0 > self.last.0 {
+            std::mem::swap(&mut self.last, &mut run);
+        }
+        if !run.1.is_empty() {
+            self.runs.insert(run.0, run.1);
+        }
+    }
+
+    fn take_run(&mut self, base: u64) -> Vec<Entry> {
+        match base == self.last.0 {
+            true => std::mem::replace(&mut self.last, self.runs.pop_last().unwrap_or_default()).1,
+            false => self.runs.remove(&base).unwrap_or_default(),
+        }
     }
 
     /// Appends an entry, whose cookie must be higher than all others.
     pub(super) fn push(&mut self, cookie: u64, slot: Slot) {
-        if let Some(mut last) = self.runs.last_entry()
-            && let Ok(distance) = u32::try_from(cookie - last.key())
-            && last.get().len() < RUN
+        if (1..RUN).contains(&self.last.1.len())
+            && let Ok(offset) = u16::try_from(cookie - self.last.0)
         {
-            last.get_mut().push((distance, slot));
+            self.last.1.push(Entry { offset, slot });
         } else {
-            self.runs.insert(cookie, vec![(0, slot)]);
+            // A directory that has filled one list will probably fill the next.
+            let mut run = Vec::with_capacity(if self.last.1.len() >= RUN { RUN } else { 1 });
+            run.push(Entry { offset: 0, slot });
+            self.add_run((cookie, run));
         }
+        self.len += 1;
     }
 
     /// Inserts an entry at a free cookie anywhere in the order.
     pub(super) fn insert(&mut self, cookie: u64, slot: Slot) {
-        if let Some((&first, run)) = self.runs.range_mut(..=cookie).next_back()
-            && let Ok(distance) = u32::try_from(cookie - first)
+        if let Some((base, run)) = self.run_mut(cookie)
+            && let Ok(offset) = u16::try_from(cookie - base)
         {
-            run.insert(run.partition_point(|e| e.0 < distance), (distance, slot));
+            run.insert(run.partition_point(|e| e.offset < offset), Entry { offset, slot });
         } else {
-            self.runs.insert(cookie, vec![(0, slot)]);
+            self.add_run((cookie, vec![Entry { offset: 0, slot }]));
         }
+        self.len += 1;
     }
 
     /// Removes the entry of a cookie, if it is there.
     pub(super) fn remove(&mut self, cookie: u64) {
-        let Some((&first, run)) = self.runs.range_mut(..=cookie).next_back() else { return };
-        let Ok(at) = run.binary_search_by_key(&(cookie - first), |e| u64::from(e.0)) else { return };
+        let Some((base, run)) = self.run_mut(cookie) else { return };
+        let Ok(at) = run.binary_search_by_key(&(cookie - base), |e| u64::from(e.offset)) else { return };
         run.remove(at);
         if run.is_empty() {
-            self.runs.remove(&first);
+            self.take_run(base);
         } else if run.len() <= RUN / 4 {
-            self.absorb_next(first);
-            if let Some((&before, _)) = self.runs.range(..first).next_back() {
-                self.absorb_next(before);
+            if run.capacity() > 4 * run.len() {
+                run.shrink_to(2 * run.len());
+            }
+            self.absorb_next(base);
+            let before = base.checked_sub(1).and_then(|end| self.runs_in(0..=end).next_back());
+            before.map(|(before, _)| before).into_iter().for_each(|before| self.absorb_next(before));
+        }
+        self.len -= 1;
+    }
+
+    /// Merges the list with this base cookie and the next list, if both are short.
+    fn absorb_next(&mut self, base: u64) {
+        let mut runs = self.runs_in(base..=u64::MAX);
+        let (Some((_, run)), Some((next, others))) = (runs.next(), runs.next()) else { return };
+        drop(runs);
+        let fits = |last: &Entry| u16::try_from(next - base + u64::from(last.offset)).is_ok();
+        if run.len() + others.len() <= RUN / 2 && others.last().is_some_and(fits) {
+            let moved = self.take_run(next).into_iter();
+            if let Some((_, run)) = self.run_mut(base) {
+                run.extend(moved.map(|e| Entry { offset: (next - base) as u16 + e.offset, ..e }));
             }
         }
     }
 
-    /// Merges the list with base cookie `first` and the next list if both are short, and frees spare capacity.
-    fn absorb_next(&mut self, first: u64) {
-        let Some(mut run) = self.runs.remove(&first) else { return };
-        if let Some((&next, others)) = self.runs.range(first..).next()
-            && run.len() + others.len() <= RUN / 2
-            && let Some(last) = others.last()
-            && u32::try_from(next - first + u64::from(last.0)).is_ok()
-        {
-            run.extend(others.iter().map(|&(distance, slot)| ((next - first) as u32 + distance, slot)));
-            self.runs.remove(&next);
-        }
-        if run.capacity() > 4 * run.len() {
-            run.shrink_to(2 * run.len());
-        }
-        self.runs.insert(first, run);
+    /// The slot of the entry with this cookie.
+    pub(super) fn get(&self, cookie: u64) -> Option<Slot> {
+        let (base, run) = self.runs_in(0..=cookie).next_back()?;
+        run.binary_search_by_key(&(cookie - base), |e| u64::from(e.offset)).ok().map(|at| run[at].slot)
     }
 
     /// Returns the slots of all entries, in cookie order.
     pub fn slots(&self) -> impl Iterator<Item = Slot> {
-        self.runs.values().flatten().map(|e| e.1)
+        self.runs_in(0..=u64::MAX).flat_map(|(_, run)| run).map(|e| e.slot)
     }
 
     /// Returns the cookies and slots of the entries after `cookie`, in order.
     pub fn behind(&self, cookie: u64) -> impl Iterator<Item = (u64, Slot)> {
-        let start = self.runs.range(..=cookie).next_back().map_or(0, |(&first, _)| first);
-        self.runs.range(start..).flat_map(move |(&first, run)| {
-            let from = run.partition_point(|e| first + u64::from(e.0) <= cookie);
-            run[from..].iter().map(move |e| (first + u64::from(e.0), e.1))
+        let start = self.runs_in(0..=cookie).next_back().map_or(0, |(base, _)| base);
+        self.runs_in(start..=u64::MAX).flat_map(move |(base, run)| {
+            let from = run.partition_point(|e| base + u64::from(e.offset) <= cookie);
+            run[from..].iter().map(move |e| (base + u64::from(e.offset), e.slot))
         })
     }
 }
@@ -104,7 +162,7 @@ mod tests {
         let mut random = Random(7);
         let (mut children, mut map, mut next) = (Children::default(), BTreeMap::new(), 3_u64);
         for step in 0..60_000_u32 {
-            // Grow, shrink, and grow again, with occasional cookie jumps of more than 32 bits.
+            // Grow, shrink, and grow again, with occasional cookie jumps that no offset can hold.
             let removes = random.below(100) < if step / 10_000 % 2 == 0 { 30 } else { 80 };
             if removes && !map.is_empty() {
                 let from = next.saturating_sub(random.below(40_000) as u64);
@@ -116,7 +174,11 @@ mod tests {
                     map.insert(cookie, step);
                 }
             } else {
-                next += if random.below(5_000) == 0 { 1 << 33 } else { 1 + random.below(2) as u64 };
+                next += match random.below(5_000) {
+                    0 => 1 << 33,
+                    1..20 => 30_000,
+                    _ => 1 + random.below(2) as u64,
+                };
                 children.push(next, step);
                 map.insert(next, step);
             }
@@ -125,7 +187,7 @@ mod tests {
                 let at = next.saturating_sub(random.below(60_000) as u64);
                 let behind = map.range(at + 1..).map(|(&c, &s)| (c, s));
                 assert!(children.behind(at).eq(behind), "{step}");
-                assert_eq!(children.is_empty(), map.is_empty());
+                assert_eq!(children.len(), map.len());
             }
         }
         let cookies: Vec<u64> = map.keys().copied().collect();
@@ -141,7 +203,7 @@ mod tests {
         (0..256_000_u32).filter(|n| n % 256 != 5).for_each(|n| children.remove(u64::from(n) + 3));
         assert_eq!(children.slots().count(), 1000);
         assert!(children.runs.len() < 32, "{}", children.runs.len());
-        let room: usize = children.runs.values().map(Vec::capacity).sum();
+        let room: usize = children.runs.values().chain([&children.last.1]).map(Vec::capacity).sum();
         assert!(room <= 4 * 1000, "{room}");
     }
 }

@@ -3,12 +3,11 @@
 use std::cmp::Reverse;
 use std::time::{Duration, Instant};
 
-use hashbrown::HashSet;
-
 use super::node::ROOT_SLOT;
 use super::{Index, NodeId};
 use crate::config::limits;
 use crate::store::evict::Slot;
+use crate::tables::SplitMap;
 
 /// What it costs to keep a directory: only memory, an inode as well, or a disk block too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +27,7 @@ pub(in crate::store) struct DirectoryTally {
     /// Bytes allocated to the directories' records.
     pub(in crate::store) bytes: u64,
     /// The empty directories, indexed by [`Cost`].
-    empty: [HashSet<Slot>; 3],
+    empty: [SplitMap<Slot, ()>; 3],
 }
 
 impl DirectoryTally {
@@ -91,7 +90,7 @@ impl Index {
                 (true, 0) => Cost::Inode,
                 (true, _) => Cost::Block,
             };
-            tally.empty[cost as usize].insert(slot);
+            tally.empty[cost as usize].insert(slot, ());
         }
     }
 
@@ -125,8 +124,9 @@ impl Index {
     /// Returns up to `most` of a tenant's empty directories with this `cost`, unsorted. The selection is arbitrary, but
     /// repeated calls return nearly the same directories unless many have changed in between.
     pub(in crate::store) fn empty_directories(&self, tenant: u32, cost: Cost, most: usize) -> Vec<Candidate> {
-        let slots = self.directories.get(&tenant).into_iter().flat_map(|tally| &tally.empty[cost as usize]);
-        let candidate = |&slot: &Slot| {
+        let slots =
+            self.directories.get(&tenant).into_iter().flat_map(|tally| tally.empty[cost as usize].iter());
+        let candidate = |&(slot, ()): &(Slot, ())| {
             let changed_at = self.at(slot).dir.as_ref()?.attr.mtime;
             // A directory without a record was always made on demand, so there is no need to rank it by fan-out.
             let fan_out = Reverse(if cost == Cost::Memory { 0 } else { self.fan_out(slot) });
@@ -145,15 +145,11 @@ impl Index {
             .fold(1, |n, dir| n.saturating_mul(dir.subdirs.into()))
     }
 
-    /// Recounts the directories. Returns a sentence if the result differs from the tally.
-    pub(super) fn check_directories(&self) -> Option<String> {
-        let mut found = [0; 3];
-        for node in self.linked_slots().filter(|slot| self.is_tallied(*slot)).map(|slot| self.at(slot)) {
-            let is_empty = node.dir.as_ref().is_some_and(|dir| dir.children.is_empty());
-            found = [found[0] + 1, found[1] + u64::from(is_empty), found[2] + node.blocks * 512];
-        }
+    /// Compares the tally with a recount of the directories, the empty ones and their bytes. Returns a sentence if they
+    /// differ.
+    pub(super) fn check_directories(&self, found: [u64; 3]) -> Option<String> {
         let counted = self.directories.values().fold([0; 3], |sum, tally| {
-            let empty: usize = tally.empty.iter().map(HashSet::len).sum();
+            let empty: usize = tally.empty.iter().map(SplitMap::len).sum();
             [sum[0] + tally.count, sum[1] + empty as u64, sum[2] + tally.bytes]
         });
         (found != counted).then(|| {

@@ -8,11 +8,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use hashbrown::HashMap;
-
 use super::{Index, NodeId, NodeState};
 use crate::os::Timespec;
 use crate::store::evict::Slot;
+use crate::tables::SplitMap;
 
 /// The facts from a key's record that determine when the key expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,7 +26,7 @@ pub struct Life {
 /// ([`Deadlines::check`]).
 #[derive(Debug, Default)]
 pub struct Deadlines {
-    lives: HashMap<NodeId, (Life, Timespec)>,
+    lives: SplitMap<NodeId, (Life, Timespec)>,
     /// The keys, ordered by when the keeper must next check them.
     queue: BTreeSet<(Timespec, NodeId)>,
 }
@@ -71,25 +70,26 @@ impl Deadlines {
         }
     }
 
-    /// Checks the queue's invariants, and returns a sentence for each violation.
-    pub(super) fn check(&self, is_value: impl Fn(NodeId) -> bool) -> Vec<String> {
-        let mut found = Vec::new();
-        for (id, (_, due_at)) in &self.lives {
-            if !is_value(*id) {
-                found.push(format!("node {} has a time to live but is not a key", id.slot()));
-            }
-            if !self.queue.contains(&(*due_at, *id)) {
-                found.push(format!("node {} has a time to live but is not in the expiry queue", id.slot()));
-            }
+    /// Checks the invariants for one node, and returns a sentence if one is violated.
+    pub(super) fn check(&self, id: NodeId, may_expire: bool) -> Option<String> {
+        let (_, due_at) = self.lives.get(&id)?;
+        if !may_expire {
+            return Some(format!("node {} has a time to live but is not a key", id.slot()));
         }
-        if self.lives.len() != self.queue.len() {
-            found.push(format!(
-                "{} keys have a time to live, but the expiry queue has {} entries",
-                self.lives.len(),
-                self.queue.len()
-            ));
-        }
-        found
+        let is_queued = self.queue.contains(&(*due_at, id));
+        (!is_queued).then(|| format!("node {} has a time to live but is not in the expiry queue", id.slot()))
+    }
+
+    /// Checks that the queue has no further entries.
+    pub(super) fn check_length(&self) -> Option<String> {
+        let (lives, queued) = (self.lives.len(), self.queue.len());
+        (lives != queued)
+            .then(|| format!("{lives} keys have a time to live, but the expiry queue has {queued} entries"))
+    }
+
+    /// All keys that have a time to live.
+    pub(super) fn keys(&self) -> impl Iterator<Item = NodeId> {
+        self.lives.iter().map(|(id, _)| *id)
     }
 }
 
@@ -123,7 +123,7 @@ impl Index {
             self.deadlines.forget(id);
             return false;
         };
-        if self.deadlines.of(id) != Some(life) || self.deadlines.lives[&id].1 != deadline {
+        if self.deadlines.lives.get(&id) != Some(&(life, deadline)) {
             self.deadlines.set(id, life, deadline);
         }
         self.deadlines.queue.first() == Some(&(deadline, id))
@@ -194,7 +194,10 @@ mod tests {
         for (id, due_at) in [(a, at(30, 0)), (b, at(10, 5)), (c, at(10, 4)), (a, at(20, 0))] {
             deadlines.set(id, life, due_at);
         }
-        assert_eq!(deadlines.check(|_| true), [""; 0]);
+        assert_eq!(
+            ([a, b, c].map(|id| deadlines.check(id, true)), deadlines.check_length()),
+            Default::default()
+        );
         assert_eq!(deadlines.next(), Some(at(10, 4)));
         assert_eq!(deadlines.due(at(10, 3), 9), []);
         assert_eq!(deadlines.due(at(20, 0), 9), [c, b, a]);
@@ -205,8 +208,11 @@ mod tests {
         deadlines.forget(b);
         deadlines.forget(b);
         assert_eq!((deadlines.of(b), deadlines.of(a)), (None, Some(life)));
-        assert_eq!(deadlines.check(|_| true), [""; 0]);
-        assert_eq!(deadlines.check(|id| id != a), ["node 1 has a time to live but is not a key"]);
+        assert_eq!(
+            ([a, b, c].map(|id| deadlines.check(id, true)), deadlines.check_length()),
+            Default::default()
+        );
+        assert_eq!(deadlines.check(a, false).unwrap(), "node 1 has a time to live but is not a key");
     }
 
     #[test]

@@ -5,6 +5,8 @@
 //! when it is unlinked but still referenced. The mount takes a reference for each node ID that it hands out.
 
 mod accesses;
+mod audit;
+mod batches;
 pub(super) mod check;
 pub mod children;
 pub(super) mod directory_tally;
@@ -29,7 +31,7 @@ pub mod victims;
 use std::collections::HashMap;
 use std::hash::BuildHasher;
 
-use hashbrown::{DefaultHashBuilder, HashTable};
+use hashbrown::DefaultHashBuilder;
 
 use super::evict::{Order, Slot};
 use crate::error::Result;
@@ -37,6 +39,8 @@ use crate::key::{MAX_KEY_BYTES, RecordKind};
 use crate::os::{FileHandle, Timespec};
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::report::traffic::Traffic;
+use crate::tables::{Chunked, SplitTable};
+use audit::Nodes;
 use children::Children;
 use directory_tally::DirectoryTally;
 use expiry::Deadlines;
@@ -49,9 +53,9 @@ use shadows::AttachedUsage;
 /// The in-memory tree of tenants, directories and keys. INVARIANT: `usage` is the sum of the tenants' usage and the
 /// trash, and a tenant's usage is the sum of its linked nodes and its hidden usage. [`Index::check`] verifies both.
 pub struct Index {
-    pub(super) nodes: Vec<Node>,
-    free: Vec<Slot>,
-    names: HashTable<Slot>,
+    pub(super) nodes: Nodes,
+    free: Chunked<Slot>,
+    names: SplitTable<Slot>,
     hasher: DefaultHashBuilder,
     /// Tenants by number. A removed tenant's entry has `live` set to false, and is reused once nothing refers to it.
     pub tenants: Vec<TenantEntry>,
@@ -127,14 +131,14 @@ impl Index {
             name: Box::default(),
             dir,
         };
+        let mut nodes = Nodes::default();
+        // Slot 0 stays unused, so that no node has number 0.
+        nodes.push(node(NodeState::Free, None));
+        nodes.push(node(NodeState::Linked, Some(Box::new(Directory::new(root, true)))));
         Index {
-            // Slot 0 stays unused, so that no node has number 0.
-            nodes: vec![
-                node(NodeState::Free, None),
-                node(NodeState::Linked, Some(Box::new(Directory::new(root, true)))),
-            ],
-            free: Vec::new(),
-            names: HashTable::new(),
+            nodes,
+            free: Chunked::default(),
+            names: SplitTable::default(),
             hasher: DefaultHashBuilder::default(),
             tenants: Vec::new(),
             tenant_numbers: Default::default(),
@@ -160,10 +164,9 @@ impl Index {
         }
     }
 
-    /// Allocates memory for `nodes` more nodes at once.
+    /// Prepares the table of names for `nodes` more nodes, which makes adding them faster.
     pub fn reserve(&mut self, nodes: usize) {
-        self.nodes.reserve(nodes);
-        self.order.reserve(self.nodes.capacity());
+        self.order.reserve(self.nodes.len() + nodes);
         let (slots, hasher) = (&self.nodes, &self.hasher);
         self.names.reserve(nodes, |&s| {
             let n = &slots[s as usize];
@@ -324,9 +327,7 @@ impl Index {
         let (parent, cookie) = (self.nodes[slot as usize].parent, self.nodes[slot as usize].cookie);
         let is_dir = self.nodes[slot as usize].dir.is_some();
         let hash = self.hash(parent, &self.nodes[slot as usize].name);
-        if let Ok(entry) = self.names.find_entry(hash, |&s| s == slot) {
-            entry.remove();
-        }
+        self.names.remove(hash, |&s| s == slot);
         let dir = self.dir_mut(self.id_of(parent))?;
         dir.children.remove(cookie);
         dir.subdirs -= u32::from(is_dir);
@@ -505,12 +506,6 @@ impl Index {
         }
     }
 
-    /// Clears `handle` from every node that has it. Scans all nodes.
-    pub(in crate::store) fn forget_handle(&mut self, handle: FileHandle) {
-        let there = self.nodes.iter_mut().filter(|node| node.handle == handle);
-        there.for_each(|node| node.handle = FileHandle::default());
-    }
-
     /// Adds `n`, which may be negative, to a node's count of handles that can edit it in place. Returns the
     /// new count.
     pub fn add_writers(&mut self, id: NodeId, n: i32) -> Result<u32> {
@@ -565,6 +560,6 @@ impl Index {
     /// Counts the nodes that are not free.
     #[cfg(test)]
     pub(in crate::store) fn node_count(&self) -> usize {
-        self.nodes.iter().filter(|n| n.state != NodeState::Free).count()
+        (0..self.nodes.len()).filter(|&slot| self.nodes[slot].state != NodeState::Free).count()
     }
 }

@@ -18,8 +18,8 @@ use crate::store::index::{Index, NodeId};
 pub(in crate::store) struct AttachedUsage {
     /// The usage of the values served from the directory.
     pub(in crate::store) served: Usage,
-    /// Bytes allocated to outdated legacy files, by tenant number and key.
-    shadows: BTreeMap<(u32, Key), u64>,
+    /// The outdated legacy files, by tenant number.
+    shadows: BTreeMap<u32, Shadows>,
     /// Nodes whose legacy copy is being replaced by a record. They are not evicted meanwhile.
     transactions: Vec<NodeId>,
     /// Whether the attached directory is on another filesystem, so that deleting from it frees no space on the store's
@@ -27,15 +27,23 @@ pub(in crate::store) struct AttachedUsage {
     pub(in crate::store) elsewhere: bool,
 }
 
+/// The bytes allocated to one tenant's outdated legacy files: by key, and in all.
+#[derive(Debug, Default)]
+pub(in crate::store) struct Shadows {
+    by_key: BTreeMap<Key, u64>,
+    bytes: u64,
+}
+
 impl AttachedUsage {
     /// Allocated bytes of all shadows, and how many keys have any.
     pub(in crate::store) fn shadows(&self) -> Usage {
-        Usage { bytes: self.shadows.values().sum(), keys: self.shadows.len() as u64 }
+        let all = || self.shadows.values();
+        Usage { bytes: all().map(|of| of.bytes).sum(), keys: all().map(|of| of.by_key.len() as u64).sum() }
     }
 
     /// Returns the bytes allocated to one tenant's outdated legacy files.
     pub(in crate::store) fn shadow_bytes(&self, number: u32) -> u64 {
-        self.shadows.iter().filter(|((of, _), _)| *of == number).map(|(_, bytes)| bytes).sum()
+        self.shadows.get(&number).map_or(0, |of| of.bytes)
     }
 }
 
@@ -88,28 +96,34 @@ impl Index {
 
     /// Counts `bytes` of outdated legacy files for `key`.
     pub(in crate::store) fn add_shadow(&mut self, number: u32, key: Key, bytes: u64) {
-        *self.attached.shadows.entry((number, key)).or_default() += bytes;
+        let shadows = self.attached.shadows.entry(number).or_default();
+        *shadows.by_key.entry(key).or_default() += bytes;
+        shadows.bytes += bytes;
         self.count_attached(number, bytes, 0);
     }
 
     /// Stops counting a key's outdated legacy files, once they are deleted.
     pub(in crate::store) fn forget_shadow(&mut self, number: u32, key: &Key) {
-        if let Some(bytes) = self.attached.shadows.remove(&(number, key.clone())) {
+        if let Some(shadows) = self.attached.shadows.get_mut(&number)
+            && let Some(bytes) = shadows.by_key.remove(key)
+        {
+            shadows.bytes -= bytes;
             self.count_attached(number, 0, bytes);
         }
     }
 
     /// Returns whether `key` has outdated legacy files.
     pub(in crate::store) fn has_shadow(&self, number: u32, key: &Key) -> bool {
-        !self.attached.shadows.is_empty() && self.attached.shadows.contains_key(&(number, key.clone()))
+        self.attached.shadows.get(&number).is_some_and(|of| of.by_key.contains_key(key))
     }
 
     /// Counts a tenant's outdated legacy files as hidden usage, because a removal is about to delete them.
-    pub(in crate::store) fn hide_shadows(&mut self, number: u32) {
-        let bytes = self.attached.shadow_bytes(number);
-        self.attached.shadows.retain(|(of, _), _| *of != number);
-        self.count_attached(number, 0, bytes);
-        self.count_hidden(number, Usage { bytes, keys: 0 });
+    /// Returns their list, which the caller drops after it has released the lock.
+    pub(in crate::store) fn hide_shadows(&mut self, number: u32) -> Shadows {
+        let shadows = self.attached.shadows.remove(&number).unwrap_or_default();
+        self.count_attached(number, 0, shadows.bytes);
+        self.count_hidden(number, Usage { bytes: shadows.bytes, keys: 0 });
+        shadows
     }
 
     /// Protects a node from eviction while its legacy copy is replaced by a record.

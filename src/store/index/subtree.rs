@@ -1,5 +1,6 @@
 //! Queries and updates of the index that renaming or removing a directory needs.
 
+use super::check::Checked;
 use super::home::TenantEpoch;
 use super::relocation::Surplus;
 use super::{DirAttr, Directory, Index, Node, NodeId};
@@ -18,18 +19,40 @@ pub(in crate::store) struct Empty {
     pub(in crate::store) recorded: bool,
 }
 
+impl Checked {
+    /// Fails if a directory rename would affect a pathless key, which the index keeps outside the tree.
+    pub(in crate::store) fn refuse_pathless(&self, number: u32, rename: &DirectoryRename) -> Result<()> {
+        let (unspelled, moves) = (self.lock().tenants[number as usize].unspelled, rename.moves()?);
+        let is_affected = |node: &Node| {
+            let is_met = |key: &Key, is_directory| match node.name.strip_prefix(key.as_bytes()) {
+                Some(rest) if is_directory => rest.starts_with(b"/"),
+                rest => rest.is_some_and(<[u8]>::is_empty),
+            };
+            moves.iter().any(|one| is_met(&one.from, one.is_directory) || is_met(&one.to, one.is_directory))
+        };
+        if self.entries_where(unspelled, is_affected).next().is_some() {
+            return Err(Error::new(
+                Kind::CrossTenant,
+                "cannot rename a directory that holds keys which are reachable only through by-key",
+            ));
+        }
+        Ok(())
+    }
+}
+
 impl Index {
     /// Returns a linked node and all nodes below it. Fails if there are more than `most`.
     pub(in crate::store) fn subtree(&self, id: NodeId, most: usize) -> Result<Vec<NodeId>> {
         self.linked(id)?;
         let (mut nodes, mut next) = (Vec::new(), vec![id.slot()]);
         while let Some(slot) = next.pop() {
-            if nodes.len() > most {
+            let children = self.at(slot).dir.as_ref().map(|dir| &dir.children);
+            if nodes.len() + next.len() + children.map_or(0, |children| children.len()) > most {
                 let why = format!("cannot rename a directory with more than {most} entries below it");
                 return Err(Error::new(Kind::Unsupported, why));
             }
             nodes.push(self.id_of(slot));
-            next.extend(self.at(slot).dir.iter().flat_map(|dir| dir.children.slots()));
+            next.extend(children.into_iter().flat_map(|children| children.slots()));
         }
         Ok(nodes)
     }
@@ -40,26 +63,6 @@ impl Index {
         let has_record = |node: &Node| node.dir.as_ref().is_none_or(|dir| dir.recorded);
         let recorded = nodes.iter().filter(|id| self.linked(**id).is_ok_and(has_record));
         recorded.map(|id| Ok((self.key_of(id.slot())?, self.at(id.slot()).kind))).collect()
-    }
-
-    /// Fails if a directory rename would affect a pathless key, which the index keeps outside the tree.
-    pub(in crate::store) fn refuse_pathless(&self, number: u32, rename: &DirectoryRename) -> Result<()> {
-        let unspelled = self.tenants[number as usize].unspelled.slot();
-        let is_met = |key: &Key, is_directory| match is_directory {
-            true => self.has_pathless_in(number, key),
-            false => self.entry(unspelled, key.as_bytes()).is_some(),
-        };
-        if rename
-            .moves()?
-            .iter()
-            .any(|one| is_met(&one.from, one.is_directory) || is_met(&one.to, one.is_directory))
-        {
-            return Err(Error::new(
-                Kind::CrossTenant,
-                "cannot rename a directory that holds keys which are reachable only through by-key",
-            ));
-        }
-        Ok(())
     }
 
     /// Returns a snapshot of a linked directory, or `None` if it has entries or a value is being published

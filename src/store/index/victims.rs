@@ -6,6 +6,10 @@
 //! once their tenant exceeds its reserve. Using a key puts it back into the policy. All keys of a tenant that never
 //! evicts count as reserved.
 //!
+//! A search also steps over only a bounded number of pinned keys and of other tenants' keys. It then saves the range that
+//! it has passed and returns [`Search::Again`]. Keys that it found in use move to the back of their queue, since each would
+//! split that range, and only one range is saved.
+//!
 //! A young value may be about to be renamed, so it is evicted only if no other key can be, oldest first
 //! ([`crate::store::evict`]).
 
@@ -123,6 +127,7 @@ impl Index {
     /// Like [`Index::victim_of`], but takes the full set of exclusions.
     pub(in crate::store) fn victim(&mut self, tenant: Option<u32>, except: Exclusions<'_>) -> Search {
         if tenant.and_then(|number| self.tenants.get(number as usize)).is_some_and(TenantEntry::never_evicts)
+            || tenant.is_some_and(|number| self.is_closed(number))
         {
             return Search::Nothing;
         }
@@ -134,20 +139,19 @@ impl Index {
         };
         let judge = |index: &Index, slot| {
             let (id, node) = (index.id_of(slot), index.at(slot));
-            if node.pinned || tenant.is_some_and(|t| node.tenant != t) {
+            if node.pinned || tenant.is_some_and(|t| node.tenant != t) || index.is_closed(node.tenant) {
                 return VictimVerdict::Passed;
             }
-            let goes = !index.is_in_use(id)
-                && !is_excluded(index, node, id)
-                && !index.is_closed(node.tenant)
-                && !index.in_transaction(id);
+            let goes = !index.is_in_use(id) && !is_excluded(index, node, id) && !index.in_transaction(id);
             if goes { VictimVerdict::Goes } else { VictimVerdict::Stays }
         };
         let may_go = |index: &Index, slot| judge(index, slot) == VictimVerdict::Goes;
         let is_protected = |index: &Index, slot| {
             (tenant.is_none() || except.keeps_reserve && index.at(slot).blocks > 0) && index.is_reserved(slot)
         };
-        self.grow_up(tenant);
+        if !self.grow_up(tenant) {
+            return Search::Again;
+        }
         let most = if tenant.is_none() || except.keeps_reserve { limits::ASKED_OF_ASIDE } else { usize::MAX };
         if let Some(slot) =
             self.set_aside_before(tenant, most, |slot| may_go(self, slot) && !is_protected(self, slot))
@@ -155,12 +159,20 @@ impl Index {
             return Search::Found(self.id_of(slot));
         }
         let (mut reserved, mut young, mut stepped) = (Vec::new(), Vec::new(), 0);
+        let (mut in_use, mut passed) = (Vec::new(), 0);
         let found = self.order.victim(tenant, &mut |slot| {
+            if passed == limits::VISITED_AT_ONCE {
+                return VictimVerdict::Goes;
+            }
             let is_young = self.order.is_young(slot);
             let over = match judge(self, slot) {
                 VictimVerdict::Goes if is_young => &mut young,
                 VictimVerdict::Goes if is_protected(self, slot) => &mut reserved,
-                verdict => return verdict,
+                verdict => {
+                    passed += usize::from(verdict == VictimVerdict::Passed);
+                    in_use.extend((verdict == VictimVerdict::Stays).then_some(slot));
+                    return verdict;
+                }
             };
             over.push(slot);
             stepped += 1;
@@ -172,6 +184,10 @@ impl Index {
             self.order.set_aside(slot, tenant);
         }
         young.into_iter().for_each(|slot| self.order.hold_young(slot));
+        if passed == limits::VISITED_AT_ONCE && found.slot.is_some() {
+            in_use.into_iter().for_each(|slot| _ = self.order.move_to_back(slot));
+            return Search::Again;
+        }
         let oldest_young = || {
             let goes = |slot: &Slot| may_go(self, *slot) && !is_protected(self, *slot);
             self.order.young_of(tenant).find(goes)

@@ -3,9 +3,11 @@
 
 use std::fs::File;
 
+use crate::at_once::may_block;
+use crate::config::limits;
 use crate::error::Result;
 use crate::store::Store;
-use crate::store::index::NodeId;
+use crate::store::index::{Directory, NodeId};
 use crate::store::record_file::{RecordLookup, absent};
 
 impl Store {
@@ -37,12 +39,10 @@ impl Store {
     /// Creates a record for each subdirectory of `id` that has none. Call it before changing the owner or mode of
     /// `id`: after a crash, a directory without a record gets its parent's owner and mode.
     pub(in crate::store) fn record_subdirectories(&self, id: NodeId) -> Result<()> {
-        let subdirectories: Vec<NodeId> = {
-            let index = self.index.lock();
-            let dir = index.dir(id)?;
-            let all = dir.children.slots().filter(|slot| index.at(*slot).dir.is_some());
-            all.take(dir.subdirs as usize).map(|slot| index.id_of(slot)).collect()
-        };
-        subdirectories.into_iter().try_for_each(|id| self.record_if_implied(id))
+        let is_long = |dir: &Directory| dir.subdirs > 0 && dir.children.len() > limits::VISITED_AT_ONCE;
+        if is_long(self.index.lock().dir(id)?) {
+            may_block("a search of a large directory")?;
+        }
+        self.index.subdirectories(id).into_iter().try_for_each(|id| self.record_if_implied(id))
     }
 }

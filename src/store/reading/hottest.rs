@@ -1,6 +1,5 @@
 //! Lists and opens values, starting with those that would be evicted last, without changing the eviction order.
 
-use crate::config::limits;
 use crate::error::Result;
 use crate::key::RecordKind;
 use crate::store::Store;
@@ -28,13 +27,9 @@ impl Store {
         if !self.records().is_directory(at) {
             return vec![at];
         }
-        let order = self.index.lock().order.all_later();
-        let mut values = Vec::new();
-        for part in order().rchunks(limits::ORDERED_AT_ONCE) {
-            let index = self.index.lock();
-            let ids = part.iter().rev().map(|(slot, _)| index.id_of(*slot));
-            values.extend(ids.filter(|id| index.is_value_below(*id, at)));
-        }
+        let below = |index: &Index, id, _| index.is_value_below(id, at).then_some(id);
+        let mut values: Vec<NodeId> = self.index.coldest_first(below).collect();
+        values.reverse();
         values
     }
 

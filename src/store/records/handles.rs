@@ -89,7 +89,11 @@ impl Records<'_> {
     /// Clears this file's handle from every node that has it, so that no key opens the file any more.
     pub(super) fn forget_handle(&self, file: &File) {
         let handle = self.handle_of(file);
-        self.index.lock().forget_handle(handle);
+        for id in self.index.nodes_where(|node| node.handle.is_known() && node.handle == handle) {
+            if let Ok(node) = self.index.lock().get_mut(id) {
+                node.handle = FileHandle::default();
+            }
+        }
     }
 
     /// Stores the file handle of a linked value's record in its node.

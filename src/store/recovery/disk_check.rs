@@ -6,12 +6,13 @@ use std::time::Instant;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::store::disk::health::DiskStatus;
-use crate::store::index::NodeId;
+use crate::store::index::{Node, NodeState};
 use crate::store::threads::worker::start_thread;
 use crate::store::{Event, Store};
 
-/// Nodes that are visited at once, with the index locked.
-const NODES_AT_ONCE: usize = 1024;
+fn is_value(node: &Node) -> bool {
+    node.state == NodeState::Linked && node.dir.is_none()
+}
 
 impl Store {
     /// Starts the thread that checks the disk periodically, and after an error.
@@ -78,32 +79,20 @@ impl Store {
 
     /// Makes the kernel drop its cached entries of values, so that a test for a key's existence misses too.
     fn invalidate_values(&self) {
-        for ids in self.linked_values().chunks(NODES_AT_ONCE) {
+        for id in self.index.nodes_where(|node| is_value(node) && node.is_referred_to()) {
             let index = self.index.lock();
-            let entry = |&id: &NodeId| {
-                let node = index.linked(id).ok().filter(|node| node.is_referred_to())?;
-                Some(Event::Ages { parent: index.parent_of(node), name: node.name.clone(), node: id })
-            };
-            let events: Vec<_> = ids.iter().filter_map(entry).collect();
+            let Ok(node) = index.linked(id) else { continue };
+            let event = Event::Ages { parent: index.parent_of(node), name: node.name.clone(), node: id };
             drop(index);
-            events.into_iter().for_each(|event| self.events.send(event));
+            self.events.send(event);
         }
-    }
-
-    fn linked_values(&self) -> Vec<NodeId> {
-        let index = self.index.lock();
-        index
-            .linked_slots()
-            .filter(|&slot| index.at(slot).dir.is_none())
-            .map(|slot| index.id_of(slot))
-            .collect()
     }
 
     /// Deletes every value that a write error may have damaged. Requests are served meanwhile, and miss such values.
     fn drop_lost_values(&self) -> Result<()> {
         let lost_values = || self.disk.health().status().lost_values;
         let (before, mut outcome) = (lost_values(), Ok(()));
-        for id in self.linked_values() {
+        for id in self.index.nodes_where(is_value) {
             if self.removing().is_stopping() {
                 return Err(Error::new(Kind::Busy, "the store is being closed"));
             }

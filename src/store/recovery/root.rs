@@ -14,6 +14,7 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::ledger_file::{open_ledger, without_ledger};
+use super::root_file::NewRootFile;
 use super::{copied, permissions};
 use crate::error::{Error, Kind, Result};
 use crate::format::layout::{self, Shards};
@@ -290,19 +291,9 @@ impl LockedRoot {
 }
 
 pub(in crate::store) fn write_root_file(root: &Dir, name: &str, bytes: &[u8]) -> Result<()> {
-    let temporary = format!("{name}.new");
-    root.unlink(&temporary)?;
-    let file = root.create_file(&temporary, 0o600)?;
-    let written = std::io::Write::write_all(&mut &file, bytes)
-        .map_err(|e| Error::os(format!("cannot write {name}"), e))
-        .and_then(|()| os::sync_file(&file));
-    if let Err(e) = written {
-        // Do not leave a partial file on a full disk.
-        root.unlink(&temporary)?;
-        return Err(e);
-    }
-    root.rename(&temporary, root, name, RenameHow::Replace)?;
-    root.sync()
+    let mut file = NewRootFile::create(root, name)?;
+    file.write(bytes)?;
+    file.replace_durably()
 }
 
 fn take_lock(root: &Dir, path: &Path) -> Result<std::fs::File> {

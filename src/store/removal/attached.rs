@@ -45,7 +45,7 @@ impl Removing<'_> {
     pub(super) fn clear_attached(&self, scope: &Scope, deleted: &AtomicU64) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
         for tenant_epoch in self.records.tenant_epochs_in(scope) {
-            self.index.lock().hide_shadows(tenant_epoch.number);
+            let _shadows = self.index.lock().hide_shadows(tenant_epoch.number);
         }
         let visit = |entry| {
             let found = attached.record_of(entry)?.filter(|f| scope.includes_tenant(&f.tenant));

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::error::{Kind, Result};
 use crate::key::Tenant;
 use crate::store::Store;
-use crate::store::index::NodeId;
+use crate::store::index::NodeState;
 use crate::store::space::recount::Comparison;
 
 /// The mismatches between the index and one tenant's records.
@@ -44,12 +44,9 @@ impl Store {
     /// If the disk has failed or cannot read a record. That says nothing about the accounting.
     pub(crate) fn check_against_disk(&self) -> Result<Vec<String>> {
         self.disk.health().require_working()?;
-        let ids: Vec<NodeId> = {
-            let index = self.index.lock();
-            index.linked_slots().map(|slot| index.id_of(slot)).collect()
-        };
+        let ids = self.index.nodes_where(|node| node.state == NodeState::Linked);
         let mut by_tenant: BTreeMap<Tenant, Faults> = BTreeMap::new();
-        for id in ids.into_iter().take_while(|_| !self.removing().is_stopping()) {
+        for id in ids.take_while(|_| !self.removing().is_stopping()) {
             let compared = self.capacity().recount_record(id);
             if matches!(compared, Ok(Comparison::Agrees)) {
                 continue;

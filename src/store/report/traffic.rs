@@ -10,6 +10,7 @@ use serde::{Serialize, Serializer};
 
 use crate::os::Timespec;
 use crate::store::evict::Slot;
+use crate::tables::Sparse;
 
 /// The upper bounds of the buckets of [`AgeHistogram`], in seconds: from ten seconds to a week.
 const AGE_BOUNDS: [u64; 9] = [10, 60, 300, 900, 3600, 3 * 3600, 8 * 3600, 86_400, 7 * 86_400];
@@ -75,7 +76,7 @@ pub(in crate::store) struct Traffic {
     by_tenant_number: HashMap<u32, TenantTraffic>,
     /// A bit for each slot of the index, set from a value's publication until its first hit. The bit is clear for
     /// values that existed before the daemon started.
-    unread: Vec<u64>,
+    unread: Sparse<u64>,
 }
 
 impl Traffic {
@@ -93,10 +94,7 @@ impl Traffic {
     pub(in crate::store) fn count_put(&mut self, tenant: u32, slot: Slot, size_bytes: u64) {
         self.count_written(tenant, size_bytes);
         let (word, bit) = bit_of(slot);
-        if self.unread.len() <= word {
-            self.unread.resize(word + 1, 0);
-        }
-        self.unread[word] |= bit;
+        *self.unread.at_mut(word) |= bit;
     }
 
     /// Adds to the bytes that a tenant has written.
@@ -136,9 +134,10 @@ impl Traffic {
     /// Clears a slot's unread bit, and returns whether it was set.
     pub(in crate::store) fn clear_unread(&mut self, slot: Slot) -> bool {
         let (word, bit) = bit_of(slot);
-        let Some(word) = self.unread.get_mut(word) else { return false };
-        let was_set = *word & bit != 0;
-        *word &= !bit;
+        let was_set = self.unread.get(word).is_some_and(|bits| bits & bit != 0);
+        if was_set {
+            *self.unread.at_mut(word) &= !bit;
+        }
         was_set
     }
 }

@@ -40,6 +40,7 @@ mod growth;
 mod hard_quota;
 mod horizon;
 mod import;
+mod large;
 mod legacy_tree;
 mod nearby;
 mod order;

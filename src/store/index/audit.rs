@@ -1,0 +1,146 @@
+//! The table of nodes, and the audit that sums them up while they change.
+//!
+//! An audit visits the slots in batches. If a node that it has counted is about to change, the table takes the node out of
+//! the sums, and the next batch counts it again. So the final sums are those of the moment of the last batch, and owe
+//! nothing to the accounting that they are compared with.
+
+use std::ops::{Index, IndexMut, Range};
+
+use hashbrown::{HashMap, HashSet};
+
+use super::node::{Node, NodeState, ROOT_SLOT, Source};
+use super::tenant_entry::Usage;
+use crate::store::evict::Slot;
+use crate::tables::Chunked;
+
+/// A tenant's totals, recomputed from its nodes.
+#[derive(Default, Clone, Copy)]
+pub(super) struct Sum {
+    pub(super) usage: Usage,
+    pub(super) pinned_bytes: u64,
+}
+
+/// Totals over the linked nodes below the root.
+#[derive(Default)]
+pub(super) struct Sums {
+    pub(super) tenants: HashMap<u32, Sum>,
+    /// The values in the attached directory.
+    pub(super) served: Usage,
+    /// The nodes that belong in the table of names.
+    pub(super) named: u64,
+    /// The nodes below tenants, and the entries that directories have for them.
+    pub(super) in_directories: u64,
+    pub(super) listed: u64,
+    /// The directories below tenants, and how many their parents have counted.
+    pub(super) directories: u64,
+    pub(super) subdirectories: u64,
+    pub(super) empty_directories: u64,
+    pub(super) directory_bytes: u64,
+}
+
+impl Sums {
+    pub(super) fn add(&mut self, node: &Node) {
+        self.count(node, |sum, n| *sum += n);
+    }
+
+    fn subtract(&mut self, node: &Node) {
+        self.count(node, |sum, n| *sum -= n);
+    }
+
+    fn count(&mut self, node: &Node, count: impl Fn(&mut u64, u64)) {
+        if node.state != NodeState::Linked {
+            return;
+        }
+        let (bytes, is_below_tenant) = (node.blocks * 512, node.parent != ROOT_SLOT);
+        let tenant = self.tenants.entry(node.tenant).or_default();
+        count(&mut tenant.usage.bytes, bytes);
+        count(&mut tenant.usage.keys, node.dir.is_none().into());
+        count(&mut tenant.pinned_bytes, if node.pinned { bytes } else { 0 });
+        if node.content.source == Source::Attached {
+            count(&mut self.served.bytes, bytes);
+            count(&mut self.served.keys, 1);
+        }
+        // A tenant's directory of pathless keys has no name.
+        count(&mut self.named, (is_below_tenant || !node.name.is_empty()).into());
+        count(&mut self.in_directories, is_below_tenant.into());
+        let Some(dir) = &node.dir else { return };
+        count(&mut self.listed, dir.children.len() as u64);
+        count(&mut self.subdirectories, dir.subdirs.into());
+        if is_below_tenant {
+            count(&mut self.directories, 1);
+            count(&mut self.empty_directories, dir.children.is_empty().into());
+            count(&mut self.directory_bytes, bytes);
+        }
+    }
+}
+
+/// An audit in progress.
+struct Audit {
+    sums: Sums,
+    /// The slots that were visited.
+    visited: Range<usize>,
+    /// Those of them that are not in `sums`, because they have changed since the last batch.
+    changed: HashSet<usize>,
+}
+
+/// The nodes, by slot.
+#[derive(Default)]
+pub(in crate::store) struct Nodes {
+    slots: Chunked<Node>,
+    audit: Option<Box<Audit>>,
+}
+
+impl Nodes {
+    pub(in crate::store) fn len(&self) -> usize {
+        self.slots.len()
+    }
+
+    #[inline]
+    pub(in crate::store) fn get(&self, slot: usize) -> Option<&Node> {
+        self.slots.get(slot)
+    }
+
+    pub(super) fn push(&mut self, node: Node) {
+        self.slots.push(node);
+    }
+
+    /// Begins or continues the audit with up to `most` slots. Returns those slots, and the sums if they were the last.
+    pub(super) fn audit(&mut self, most: usize) -> (Range<Slot>, Option<Sums>) {
+        let first = ROOT_SLOT as usize + 1;
+        let begin =
+            || Box::new(Audit { sums: Sums::default(), visited: first..first, changed: HashSet::new() });
+        let mut audit = self.audit.take().unwrap_or_else(begin);
+        let batch = audit.visited.end..self.len().min(audit.visited.end + most);
+        audit.changed.drain().chain(batch.clone()).for_each(|slot| audit.sums.add(&self.slots[slot]));
+        audit.visited.end = batch.end;
+        let slots = batch.start as Slot..batch.end as Slot;
+        if batch.end == self.len() {
+            return (slots, Some(audit.sums));
+        }
+        self.audit = Some(audit);
+        (slots, None)
+    }
+}
+
+impl Index<usize> for Nodes {
+    type Output = Node;
+
+    #[inline]
+    fn index(&self, slot: usize) -> &Node {
+        &self.slots[slot]
+    }
+}
+
+impl IndexMut<usize> for Nodes {
+    #[inline]
+    fn index_mut(&mut self, slot: usize) -> &mut Node {
+        let node = &mut self.slots[slot];
+        if let Some(audit) = &mut self.audit
+            && audit.visited.contains(&slot)
+            && audit.changed.insert(slot)
+        {
+            audit.sums.subtract(node);
+        }
+        node
+    }
+}

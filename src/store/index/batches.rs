@@ -1,0 +1,87 @@
+//! Walks over the index that hold its lock for one batch at a time, so that no request waits for a whole walk.
+//!
+//! The lock is free while the caller handles an item. A node that exists throughout a walk and does not move is found once.
+
+use super::check::{Checked, Guard};
+use super::{Index, Node, NodeId};
+use crate::config::limits;
+use crate::store::evict::{Heat, OrderWalk, Slot};
+use crate::tables::Sparse;
+
+impl Checked {
+    /// Calls `batch` under the lock whenever more items are needed, until it returns that it has added the last ones.
+    fn in_batches<T>(
+        &self,
+        mut batch: impl FnMut(&mut Guard<'_>, &mut Vec<T>) -> bool,
+    ) -> impl Iterator<Item = T> {
+        let mut has_ended = false;
+        let next_batch = move || {
+            if has_ended {
+                return None;
+            }
+            let (mut index, mut items) = (self.lock(), Vec::new());
+            has_ended = batch(&mut index, &mut items);
+            Guard::unlock_fair(index);
+            Some(items)
+        };
+        std::iter::from_fn(next_batch).flatten()
+    }
+
+    /// The nodes below the root, in any state, for which `select` holds.
+    pub(in crate::store) fn nodes_where(
+        &self,
+        select: impl Fn(&Node) -> bool,
+    ) -> impl Iterator<Item = NodeId> {
+        let mut next = 2;
+        self.in_batches(move |index, found| {
+            let slots = next as Slot..index.nodes.len().min(next + limits::VISITED_AT_ONCE) as Slot;
+            next = slots.end as usize;
+            found.extend(slots.filter(|slot| select(index.at(*slot))).map(|slot| index.id_of(slot)));
+            next == index.nodes.len()
+        })
+    }
+
+    /// The entries of the directory `dir` for which `select` holds, in the order of its listing.
+    pub(super) fn entries_where(
+        &self,
+        dir: NodeId,
+        select: impl Fn(&Node) -> bool,
+    ) -> impl Iterator<Item = NodeId> {
+        let mut last_cookie = 0;
+        self.in_batches(move |index, found| {
+            let Ok(dir) = index.dir(dir) else { return true };
+            let mut entries = dir.children.behind(last_cookie);
+            for (cookie, slot) in entries.by_ref().take(limits::VISITED_AT_ONCE) {
+                last_cookie = cookie;
+                found.extend(select(index.at(slot)).then(|| index.id_of(slot)));
+            }
+            entries.next().is_none()
+        })
+    }
+
+    /// The directories in `dir`. One that is made meanwhile may be missing.
+    pub(in crate::store) fn subdirectories(&self, dir: NodeId) -> Vec<NodeId> {
+        let count = self.lock().dir(dir).map_or(0, |dir| dir.subdirs as usize);
+        self.entries_where(dir, |node| node.dir.is_some()).take(count).collect()
+    }
+
+    /// What `describe` says of each key, in the order of eviction. A key that is used meanwhile may be left out, but none
+    /// is repeated.
+    pub(in crate::store) fn coldest_first<T>(
+        &self,
+        describe: impl Fn(&Index, NodeId, Heat) -> Option<T>,
+    ) -> impl Iterator<Item = T> {
+        let (mut walk, mut seen) = (OrderWalk::default(), Sparse::<u64>::default());
+        self.in_batches(move |index, found| {
+            let mut slots = Vec::new();
+            let has_ended = index.order.walk(&mut walk, limits::ORDERED_AT_ONCE, &mut slots);
+            for (slot, heat) in slots {
+                let (bits, bit) = (seen.at_mut(slot as usize / 64), 1 << (slot % 64));
+                if std::mem::replace(bits, *bits | bit) & bit == 0 {
+                    found.extend(describe(index, index.id_of(slot), heat));
+                }
+            }
+            has_ended
+        })
+    }
+}

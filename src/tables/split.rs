@@ -1,0 +1,211 @@
+//! A hash table made of small ones. A part that is full is split in two by one more bit of its entries' hashes
+//! (extendible hashing: Fagin, Nievergelt, Pippenger and Strong, 1979).
+
+use std::hash::{BuildHasher, Hash};
+
+use hashbrown::{DefaultHashBuilder, HashTable};
+
+use super::count_access;
+
+/// The capacity of a part: seven eighths of 2,048 buckets.
+const PART: usize = 1792;
+/// A part with fewer entries than this is full only because deleted entries still occupy buckets. It is rebuilt instead
+/// of split.
+const SPLIT_FROM: usize = PART / 8 * 7;
+/// The lowest bit of a hash that chooses the part. A part uses the lowest bits and the top seven.
+const FIRST_BIT: u32 = 25;
+
+#[derive(Debug)]
+struct Part<T> {
+    /// How many of the choosing bits all its entries have in common.
+    bits: u32,
+    entries: HashTable<T>,
+}
+
+/// A hash table whose user hashes and compares the entries, as with [`HashTable`]. The hash must be randomly seeded:
+/// entries whose hashes agree cannot be split.
+#[derive(Debug)]
+pub(crate) struct SplitTable<T> {
+    parts: Vec<Part<T>>,
+    /// The number of the part for each value of the choosing bits. Its length is a power of two.
+    directory: Vec<u32>,
+    len: usize,
+}
+
+impl<T> Default for SplitTable<T> {
+    fn default() -> Self {
+        SplitTable { parts: vec![Part { bits: 0, entries: HashTable::new() }], directory: vec![0], len: 0 }
+    }
+}
+
+fn choosing_bits(hash: u64) -> usize {
+    (hash >> FIRST_BIT) as usize
+}
+
+fn part_of(directory: &[u32], hash: u64) -> usize {
+    directory[choosing_bits(hash) & (directory.len() - 1)] as usize
+}
+
+impl<T> SplitTable<T> {
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    #[inline]
+    pub(crate) fn find(&self, hash: u64, is_it: impl FnMut(&T) -> bool) -> Option<&T> {
+        count_access();
+        self.parts[part_of(&self.directory, hash)].entries.find(hash, is_it)
+    }
+
+    pub(crate) fn find_mut(&mut self, hash: u64, is_it: impl FnMut(&T) -> bool) -> Option<&mut T> {
+        count_access();
+        self.parts[part_of(&self.directory, hash)].entries.find_mut(hash, is_it)
+    }
+
+    pub(crate) fn remove(&mut self, hash: u64, is_it: impl FnMut(&T) -> bool) -> Option<T> {
+        count_access();
+        let found = self.parts[part_of(&self.directory, hash)].entries.find_entry(hash, is_it).ok()?;
+        self.len -= 1;
+        Some(found.remove().0)
+    }
+
+    /// Inserts an entry that the table does not have. `hash_of` gives the hash of any entry.
+    pub(crate) fn insert_unique(&mut self, hash: u64, value: T, hash_of: impl Fn(&T) -> u64) {
+        let hash_of = |entry: &T| {
+            count_access();
+            hash_of(entry)
+        };
+        let number = part_of(&self.directory, hash);
+        let entries = &mut self.parts[number].entries;
+        if entries.len() == entries.capacity() && entries.len() >= SPLIT_FROM {
+            self.split(choosing_bits(hash), hash_of);
+        } else if entries.len() == entries.capacity() && entries.len() > PART / 2 {
+            // Left to itself, the part would double.
+            for entry in std::mem::replace(entries, HashTable::with_capacity(PART)) {
+                entries.insert_unique(hash_of(&entry), entry, hash_of);
+            }
+        }
+        self.parts[part_of(&self.directory, hash)].entries.insert_unique(hash, value, hash_of);
+        self.len += 1;
+    }
+
+    /// Splits the part that these choosing bits lead to.
+    fn split(&mut self, chosen: usize, hash_of: impl Fn(&T) -> u64) {
+        let number = self.directory[chosen & (self.directory.len() - 1)] as usize;
+        let bits = self.parts[number].bits;
+        let bit = 1_usize << bits;
+        if bit == self.directory.len() {
+            self.directory.extend_from_within(..);
+        }
+        let half = || Part { bits: bits + 1, entries: HashTable::with_capacity(PART) };
+        let (old, mut upper) = (std::mem::replace(&mut self.parts[number], half()), half());
+        for entry in old.entries {
+            let hash = hash_of(&entry);
+            let half = if choosing_bits(hash) & bit == 0 { &mut self.parts[number] } else { &mut upper };
+            half.entries.insert_unique(hash, entry, &hash_of);
+        }
+        let first = chosen & (bit - 1) | bit;
+        self.directory[first..].iter_mut().step_by(2 * bit).for_each(|part| *part = self.parts.len() as u32);
+        self.parts.push(upper);
+    }
+
+    /// Splits the parts ahead of time, so that about `more` further entries split none.
+    pub(crate) fn reserve(&mut self, more: usize, hash_of: impl Fn(&T) -> u64) {
+        let parts = (self.len + more).div_ceil(SPLIT_FROM).next_power_of_two();
+        for chosen in 0..parts {
+            while 1 << self.parts[part_of(&self.directory, (chosen as u64) << FIRST_BIT)].bits < parts {
+                self.split(chosen, &hash_of);
+            }
+        }
+    }
+
+    /// All entries, in no particular order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
+        self.parts.iter().flat_map(|part| &part.entries).inspect(|_| count_access())
+    }
+}
+
+/// A map on a [`SplitTable`].
+#[derive(Debug)]
+pub(crate) struct SplitMap<K, V> {
+    table: SplitTable<(K, V)>,
+    hasher: DefaultHashBuilder,
+}
+
+impl<K, V> Default for SplitMap<K, V> {
+    fn default() -> Self {
+        SplitMap { table: SplitTable::default(), hasher: DefaultHashBuilder::default() }
+    }
+}
+
+impl<K: Hash + Eq, V> SplitMap<K, V> {
+    pub(crate) fn len(&self) -> usize {
+        self.table.len()
+    }
+
+    pub(crate) fn get(&self, key: &K) -> Option<&V> {
+        self.table.find(self.hasher.hash_one(key), |entry| entry.0 == *key).map(|entry| &entry.1)
+    }
+
+    pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
+        self.table.find_mut(self.hasher.hash_one(key), |entry| entry.0 == *key).map(|entry| &mut entry.1)
+    }
+
+    pub(crate) fn insert(&mut self, key: K, value: V) {
+        if let Some(old) = self.get_mut(&key) {
+            *old = value;
+            return;
+        }
+        let hasher = &self.hasher;
+        self.table.insert_unique(hasher.hash_one(&key), (key, value), |entry| hasher.hash_one(&entry.0));
+    }
+
+    pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
+        self.table.remove(self.hasher.hash_one(key), |entry| entry.0 == *key).map(|entry| entry.1)
+    }
+
+    /// All keys and values, in no particular order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &(K, V)> {
+        self.table.iter()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashMap;
+
+    use super::*;
+    use crate::random::Random;
+    use crate::tables::work::accesses;
+
+    #[test]
+    fn a_map_agrees_with_a_plain_one_and_no_insertion_moves_more_than_a_part() {
+        let (mut map, mut plain, mut random) = (SplitMap::default(), HashMap::new(), Random(5));
+        for step in 0..200_000 {
+            // Most keys are new, so deleted entries pile up in the parts while the size levels off.
+            let (key, before) = (step - random.below(step.min(50) + 1), accesses());
+            map.insert(key, step);
+            assert!(accesses() - before <= PART as u64 + 2, "step {step}");
+            plain.insert(key, step);
+            let old = step.wrapping_sub(38_000);
+            assert_eq!(map.remove(&old), plain.remove(&old));
+            assert_eq!(map.len(), plain.len());
+        }
+        assert!(plain.iter().all(|(key, value)| map.get(key) == Some(value)));
+        assert_eq!(map.iter().count(), plain.len());
+        assert!(map.table.parts.iter().all(|part| part.entries.capacity() <= PART));
+        assert!(map.table.parts.len() <= 2 * plain.len() / (PART / 2), "{}", map.table.parts.len());
+    }
+
+    #[test]
+    fn reserved_room_keeps_the_entries_and_spares_later_splits() {
+        let (mut table, hasher) = (SplitTable::default(), DefaultHashBuilder::default());
+        let hash_of = |n: &u32| hasher.hash_one(n);
+        (0..3000).for_each(|n| table.insert_unique(hash_of(&n), n, hash_of));
+        table.reserve(17_000, hash_of);
+        let parts = table.parts.len();
+        (3000..20_000).for_each(|n| table.insert_unique(hash_of(&n), n, hash_of));
+        assert_eq!((parts, table.parts.len(), table.len()), (16, 16, 20_000));
+        assert!((0..20_000).all(|n| table.find(hash_of(&n), |entry| *entry == n).is_some()));
+    }
+}
