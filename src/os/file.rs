@@ -190,7 +190,8 @@ pub fn stat(fd: impl AsFd) -> Result<Attr> {
 /// well have fewer blocks than its length needs.
 fn lacks_blocks(fd: impl AsFd, attr: &Attr) -> bool {
     attr.is_file()
-        && attr.size_bytes > 4096
+        // A short file may be inline in its inode, which ext4 reports as some sectors.
+        && (attr.size_bytes > 4096 || attr.blocks == 0)
         && attr.allocated_bytes() < attr.size_bytes
         && rustix::fs::fstatfs(&fd).is_ok_and(|fs| fs.f_type as u64 == EXT4)
         && has_no_hole(&fd, attr.size_bytes).unwrap_or(false)

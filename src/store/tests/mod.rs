@@ -362,7 +362,14 @@ fn disk_bytes(root: &Path) -> u64 {
 /// Sums the allocated bytes of the records below `top`, which is `data/t` or `data/.trash`.
 fn bytes_below(top: &Path) -> u64 {
     // Skip files that the keeper has deleted since they were listed.
-    records_below(top).iter().filter_map(|p| p.symlink_metadata().ok()).map(|m| m.blocks() * 512).sum()
+    let allocated = |path: &PathBuf| {
+        let found = path.symlink_metadata().ok()?;
+        // During write-back ext4 reports too few blocks, which `os::stat` waits out.
+        let again = (found.blocks() * 512 < found.len()).then(|| std::fs::File::open(path).ok()).flatten();
+        let settled = again.and_then(|file| crate::os::stat(file).ok());
+        Some(settled.map_or(found.blocks() * 512, |attr| attr.allocated_bytes()))
+    };
+    records_below(top).iter().filter_map(allocated).sum()
 }
 
 fn records(root: &Path) -> Vec<PathBuf> {
