@@ -362,9 +362,9 @@ pub mod limits {
     pub const RELIEF_HALVINGS: u32 = 5;
     /// For how long the disk has had room when all that is forgotten.
     pub const RELIEF_QUIET: Duration = Duration::from_secs(2);
-    /// Keys evicted at once when the backing filesystem refuses a file or a directory.
+    /// Empty directories that are reclaimed at once for a write that lacks room.
     pub const EVICTED_FOR_ROOM: usize = 32;
-    /// How often that is tried for one operation.
+    /// How often one operation evicts and retries when the backing filesystem refuses a file or a directory.
     pub const ROOM_TRIES: usize = 8;
     /// Victims in a row that could not be removed, after which one round of eviction gives up.
     pub const STUCK_VICTIMS: usize = 64;

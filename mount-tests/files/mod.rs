@@ -11,6 +11,7 @@ mod lost_data;
 mod names;
 mod overwrite;
 mod own_value;
+mod pools;
 mod posix;
 mod publish;
 mod renamed_directories;

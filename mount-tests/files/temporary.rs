@@ -157,6 +157,16 @@ fn a_removal_takes_a_closed_file_and_its_rename_fails() {
 }
 
 #[test]
+fn no_temporary_name_is_found_after_a_tenants_removal_is_accepted() {
+    each_with(without_timer, |m| {
+        fs::write(m.key("closed.tmp"), "old").unwrap();
+        let _open = fs::File::create(m.key("open.tmp")).unwrap();
+        m.control("remove-all tenant=default").0.unwrap();
+        assert_eq!(["closed.tmp", "open.tmp"].map(|name| m.key(name).exists()), [false; 2]);
+    });
+}
+
+#[test]
 fn the_close_reports_a_lack_of_room_and_waiting_files_leave_room_for_others() {
     each_with(
         |b| without_timer(b).size("4MiB"),

@@ -4,6 +4,7 @@ mod cases;
 pub(crate) mod eviction;
 mod finished;
 pub(crate) mod full_disk;
+mod neighbours;
 mod never_evict;
 mod quota;
 mod runaway;

@@ -5,6 +5,7 @@
 //! killed.
 
 pub(crate) mod check;
+mod neighbours;
 mod soak;
 
 use std::fs::{self, File, OpenOptions};

@@ -1,4 +1,4 @@
-# For `promtool test rules`. Of the instances, `upgraded` and `old-kernel` must raise no alert.
+# For `promtool test rules`. Of the instances, `upgraded`, `old-kernel`, `alone` and `reserved` must raise no alert.
 rule_files: [alerts.yaml]
 tests:
   - interval: 1m
@@ -18,6 +18,30 @@ tests:
       - {series: 'fencefs_kernel_lacks{instance="old-kernel",feature="passthrough"}', values: 1x20}
       - {series: 'fencefs_passthrough{instance="not-root"}', values: 0x20}
       - {series: 'fencefs_kernel_lacks{instance="not-root",feature="passthrough"}', values: 0x20}
+      - {series: 'fencefs_tenant_open_bytes{instance="leaky",tenant="a"}', values: 50x20}
+      - {series: 'fencefs_tenant_quota_bytes{instance="leaky",tenant="a"}', values: 8x20}
+      - {series: 'fencefs_tenant_reserve_bytes{instance="leaky",tenant="a"}', values: 0x20}
+      - {series: 'fencefs_tenant_keys{instance="leaky",tenant="a"}', values: 3x20}
+      - {series: 'fencefs_tenant_keys{instance="leaky",tenant="b"}', values: 5x20}
+      - {series: 'fencefs_quota_bytes{instance="leaky"}', values: 100x20}
+      - {series: 'fencefs_tenant_open_bytes{instance="unlimited",tenant="a"}', values: 50x20}
+      - {series: 'fencefs_tenant_quota_bytes{instance="unlimited",tenant="a"}', values: 0x20}
+      - {series: 'fencefs_tenant_reserve_bytes{instance="unlimited",tenant="a"}', values: 0x20}
+      - {series: 'fencefs_tenant_keys{instance="unlimited",tenant="a"}', values: 3x20}
+      - {series: 'fencefs_tenant_keys{instance="unlimited",tenant="b"}', values: 5x20}
+      - {series: 'fencefs_quota_bytes{instance="unlimited"}', values: 100x20}
+      - {series: 'fencefs_tenant_open_bytes{instance="alone",tenant="a"}', values: 50x20}
+      - {series: 'fencefs_tenant_quota_bytes{instance="alone",tenant="a"}', values: 8x20}
+      - {series: 'fencefs_tenant_reserve_bytes{instance="alone",tenant="a"}', values: 0x20}
+      - {series: 'fencefs_tenant_keys{instance="alone",tenant="a"}', values: 3x20}
+      - {series: 'fencefs_tenant_keys{instance="alone",tenant="b"}', values: 0x20}
+      - {series: 'fencefs_quota_bytes{instance="alone"}', values: 100x20}
+      - {series: 'fencefs_tenant_open_bytes{instance="reserved",tenant="a"}', values: 50x20}
+      - {series: 'fencefs_tenant_quota_bytes{instance="reserved",tenant="a"}', values: 0x20}
+      - {series: 'fencefs_tenant_reserve_bytes{instance="reserved",tenant="a"}', values: 60x20}
+      - {series: 'fencefs_tenant_keys{instance="reserved",tenant="a"}', values: 3x20}
+      - {series: 'fencefs_tenant_keys{instance="reserved",tenant="b"}', values: 5x20}
+      - {series: 'fencefs_quota_bytes{instance="reserved"}', values: 100x20}
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 15m
@@ -27,3 +51,5 @@ tests:
           - {labels: '{alertname="FencefsDiskHangs",instance="hung"}', value: 1}
           - {labels: '{alertname="FencefsRestarted",instance="crashed"}', value: 1}
           - {labels: '{alertname="FencefsNoPassthrough",instance="not-root"}', value: 1}
+          - {labels: '{alertname="FencefsOpenFilesCrowdOut",instance="leaky"}', value: 1}
+          - {labels: '{alertname="FencefsOpenFilesCrowdOut",instance="unlimited"}', value: 1}

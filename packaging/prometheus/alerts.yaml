@@ -101,6 +101,17 @@ groups:
         annotations:
           summary: "tenant {{ $labels.tenant }} on {{ $labels.instance }} is at its quota"
           action: "background eviction cannot keep room in it: look at its pins, its reserve and --evict never; fencefs status --sizing estimates what a larger quota would give"
+      - alert: FencefsOpenFilesCrowdOut
+        # A tenant without a quota has the quota 0. The last part needs another tenant that holds keys.
+        expr: >-
+          fencefs_tenant_open_bytes > (fencefs_tenant_quota_bytes > 0 or fencefs_tenant_reserve_bytes)
+          and fencefs_tenant_open_bytes > ignoring (tenant) group_left 0.1 * fencefs_quota_bytes
+          and fencefs_tenant_keys < ignoring (tenant) group_left sum without (tenant) (fencefs_tenant_keys)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "tenant {{ $labels.tenant }} on {{ $labels.instance }} takes other tenants' room with files that it keeps open"
+          action: "restart the program that leaks descriptors (lsof MOUNTPOINT); for a tier that is one large file, give the tenant a quota and a reserve of its size"
       - alert: FencefsNoPassthrough
         expr: fencefs_passthrough == 0 unless ignoring (feature) fencefs_kernel_lacks{feature="passthrough"} == 1
         for: 10m

@@ -289,8 +289,13 @@ fn tenant_table(tenants: &[Value]) -> String {
     let mut out = String::new();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: [usize; 6] = std::array::from_fn(width);
-    let notes = tenants.iter().map(|t| if t["evict"] == "never" { "  never evicts" } else { "" });
-    for ([name, state, epoch, keys, used, quota], note) in rows.iter().zip([""].into_iter().chain(notes)) {
+    let notes = tenants.iter().map(|t| {
+        let open = t["open_bytes"].as_u64().filter(|bytes| *bytes > 0);
+        let open = open.map_or(String::new(), |bytes| format!("  {} in open files", format_size(bytes)));
+        format!("{}{open}", if t["evict"] == "never" { "  never evicts" } else { "" })
+    });
+    let notes = [String::new()].into_iter().chain(notes);
+    for ([name, state, epoch, keys, used, quota], note) in rows.iter().zip(notes) {
         let [w0, w1, w2, w3, w4, w5] = widths;
         line(
             &mut out,

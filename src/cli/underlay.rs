@@ -6,7 +6,7 @@
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-use rustix::fs::{CWD, Dir, IFlags, Mode, OFlags};
+use rustix::fs::{CWD, Dir, Mode, OFlags};
 use rustix::mount::OpenTreeFlags;
 
 use super::complain;
@@ -25,7 +25,7 @@ pub(super) fn prepare(place: &MountPaths, seal: bool) {
              (unmount,{unseal} and delete what was written while the mount was away)"
         ));
     }
-    if seal && let Err(e) = covered.and_then(|dir| make_immutable(&dir)) {
+    if seal && let Err(e) = covered.and_then(|dir| crate::os::make_immutable(&dir)) {
         complain(&format!(
             "warning: cannot seal the mountpoint {at}: {e}; programs can write there while the mount is away \
              (sealing needs root, and a filesystem that supports chattr +i)"
@@ -63,12 +63,4 @@ fn open_covered(mountpoint: &Path) -> std::io::Result<OwnedFd> {
 fn has_entries(dir: &OwnedFd) -> bool {
     let mut entries = Dir::read_from(dir).into_iter().flatten().map_while(Result::ok);
     entries.any(|entry| !matches!(entry.file_name().to_bytes(), b"." | b".."))
-}
-
-fn make_immutable(dir: &OwnedFd) -> std::io::Result<()> {
-    let flags = rustix::fs::ioctl_getflags(dir)?;
-    if !flags.contains(IFlags::IMMUTABLE) {
-        rustix::fs::ioctl_setflags(dir, flags | IFlags::IMMUTABLE)?;
-    }
-    Ok(())
 }

@@ -68,6 +68,11 @@ pub(super) fn add(m: &mut Metrics, store: &Store, status: &StoreStatus) {
     for (tenant, counts) in &tenants {
         family.sample(&[("tenant", *tenant)], counts.directories);
     }
+    let help = "Allocated bytes of files being written and of deleted files that are still open, by tenant.";
+    let mut family = m.gauges("fencefs_tenant_open_bytes", help);
+    for (tenant, counts) in &tenants {
+        family.sample(&[("tenant", *tenant)], counts.open_bytes);
+    }
     for (name, help, value) in COUNTERS {
         let mut family = m.counters(name, help);
         for (tenant, counts) in &tenants {

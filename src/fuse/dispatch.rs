@@ -22,6 +22,7 @@ use super::namespace::entry::{NamedEntry, RequestName};
 use super::namespace::readdir::Listing;
 use super::namespace::set_id;
 use super::namespace::setattr::set_time;
+use super::open_files::cut_off::CAPABILITY;
 use super::open_files::mapped_pages::Source;
 use super::open_files::transfer::{Position, WriteRequest};
 use super::reply::{Answer, errno};
@@ -589,9 +590,12 @@ impl Filesystem for Dispatcher {
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let _request = self.begin(Operation::Getxattr);
         known!(self, ino, reply);
+        if name == CAPABILITY && size == 0 && self.0.write_refusal(ino).is_some() {
+            return reply.size(1);
+        }
         self.0.getxattr(self.caller_at(req, Call::Inspect, ino), ino, Some(name.as_bytes()), size, reply);
         // The kernel asks for this before a first write, so the client is now busy with its value.
-        if name == "security.capability" && self.0.workers.is_quick() {
+        if name == CAPABILITY && self.0.workers.is_quick() {
             self.0.store.prepare_next_temporary();
         }
     }
@@ -604,6 +608,9 @@ impl Filesystem for Dispatcher {
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let _request = self.begin(Operation::Other);
+        if let Some(refusal) = self.0.write_refusal(ino).filter(|_| name == CAPABILITY) {
+            return reply.error(errno(&refusal));
+        }
         let (who, name) = (self.caller_at(req, Call::Change, ino), name.as_bytes().to_vec());
         self.0.change_xattr(who, ino, reply, move |fs, id| fs.removexattr(who, id, &name));
     }

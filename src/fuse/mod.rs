@@ -69,6 +69,7 @@ struct Fs {
     opens: open_files::table::OpenFileTable,
     writes: Arc<open_files::pending_write::Writes>,
     deferred: open_files::deferred::Deferred,
+    aliases: open_files::cut_off::Aliases,
     /// Threads whose request was answered with ESTALE, which the kernel retries.
     retries: open_files::retried_lookups::Retries,
     locked: locked_dirs::LockedDirs,

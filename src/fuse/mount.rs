@@ -176,6 +176,7 @@ impl Fs {
             opens: table::OpenFileTable::new(inodes.incarnation()),
             writes: Arc::default(),
             deferred: Default::default(),
+            aliases: Default::default(),
             retries: Default::default(),
             added_loops: Default::default(),
             locked: super::locked_dirs::LockedDirs::new(),
@@ -298,6 +299,7 @@ impl Mount {
             mount.fs.inherit_retries();
         }
         store_events::start(&mount.fs, for_events)?;
+        super::open_files::cut_off::start(&mount.fs, mountpoint, &device);
         event_loops::start(&mount.fs, device, loops, acl);
         streams::report_outcomes(&mount.fs);
         boundary::start(&mount.fs);

@@ -16,6 +16,7 @@ mod file;
 pub mod fusermount;
 mod handle;
 pub(crate) mod idmap;
+mod immutable;
 mod in_place;
 pub mod kernel;
 mod lease;
@@ -41,6 +42,7 @@ pub use file::{
     unlinked_bytes, xattr_get, xattr_list, xattr_remove, xattr_set,
 };
 pub use handle::{FileHandle, Handles};
+pub(crate) use immutable::make_immutable;
 pub use in_place::{frees_late, is_moved_by_changes, keep_in_place};
 pub use lease::{RangeLock, is_open_elsewhere, is_written, lock_range};
 pub(crate) use ranges::{copy_between, read_range};

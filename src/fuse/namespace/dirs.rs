@@ -93,7 +93,12 @@ impl Fs {
     /// Refuses a name that a key has, or is about to have. A publication links the key before it ends the write, so the write is
     /// asked for first.
     pub(crate) fn refuse_taken(&self, at: &EntryName) -> Result<()> {
-        if !self.writes.at(at.dir, &*at.name).is_empty() || self.store.child(at.dir, &at.name).is_some() {
+        self.refuse_beside(&self.writes.at(at.dir, &*at.name), at)
+    }
+
+    /// Fails with EEXIST if a key has the name, or anything is `written` under it.
+    pub(crate) fn refuse_beside(&self, written: &[Arc<PendingWrite>], at: &EntryName) -> Result<()> {
+        if !written.is_empty() || self.store.child(at.dir, &at.name).is_some() {
             return Err(Error::new(Kind::Exists, "the key exists, or somebody is writing it"));
         }
         Ok(())

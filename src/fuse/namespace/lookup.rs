@@ -34,7 +34,11 @@ impl Fs {
                 Ok(at) => self.lookup_in(who, at, NO_CACHE, reply),
                 Err(e) => reply.answer(Err(e)),
             },
-            Inode::Virtual(v) => reply.answer(self.lookup_virtual(v, &name).map(TimedAttr::uncached)),
+            Inode::Virtual(v) => {
+                if let Some(reply) = self.lookup_alias(&name, reply) {
+                    reply.answer(self.lookup_virtual(v, &name).map(TimedAttr::uncached));
+                }
+            }
         }
     }
 

@@ -59,11 +59,15 @@ impl Fs {
         let (Opening { who, flags, .. }, at, names) = (op, &named.at, [&named.at]);
         let _name = self.writes.lock(&names, None);
         self.store.give_way(at.dir, &at.name)?;
-        if flags.has(libc::O_EXCL) {
-            self.refuse_taken(at)?;
-        }
         // Also what replaces a key that was evicted.
-        let written = self.writes.at(at.dir, &*at.name);
+        let mut written = self.writes.at(at.dir, &*at.name);
+        if flags.has(libc::O_EXCL) {
+            written.retain(|writing| {
+                let seen = writing.visibility(who);
+                writing.state(|write| rules::refuses_exclusive(write, seen))
+            });
+            self.refuse_beside(&written, at)?;
+        }
         // The kernel knows of no such file, and has checked no permission.
         written.first().map_or(Ok(()), |first| self.may_use(who, first.node, &first.file, flags))?;
         let created =

@@ -194,6 +194,8 @@ impl Fs {
         };
         let (client, opened_by) = (self.opens.client(op.who), op.who.tid);
         let handle = Arc::new(Handle { open: open.keep(), file, writing, edits, client, opened_by });
+        // Before `cache_flags`, so that a reader is either known to a cut-off or goes through the daemon.
+        handle.open.uses.cut.is_readable.fetch_or(op.flags.reads(), Ordering::SeqCst);
         // In this order, a reader that is given the page cache is among those whom an overwrite waits for.
         let fh = FileHandle(self.opens.add_handle(&handle, op.flags.writes()));
         let attr = if op.is_create() { self.keeping_length(handle.open.node, attr, false) } else { attr };
@@ -219,6 +221,7 @@ impl Fs {
         match open.backing {
             // The backing file and the page cache of a shared inode hold the old value.
             _ if handle.replaces() => FopenFlags::FOPEN_DIRECT_IO,
+            Some(_) if open.uses.cut.cause.get().is_some() => FopenFlags::FOPEN_DIRECT_IO,
             Some(_) if flags.writes() && self.must_see_writes(open, flags) => FopenFlags::FOPEN_DIRECT_IO,
             None if self.is_uncached(open, flags) => FopenFlags::FOPEN_DIRECT_IO,
             // An overwrite of an empty value shares its inode, and with that its length and page cache.

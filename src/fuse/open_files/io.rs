@@ -221,7 +221,10 @@ impl Fs {
         handle.writing.iter().for_each(|writing| writing.invalidate_checksum());
         let (id, is_edited) = (handle.written_node(), handle.edited().is_some());
         match handle.writing.as_ref().filter(|_| !is_edited) {
-            Some(writing) => self.store.allocate_staged(id, &handle.file, &writing.integrity, range),
+            Some(writing) => self
+                .store
+                .allocate_staged(id, &handle.file, &writing.integrity, range)
+                .inspect(|()| _ = writing.step(Event::Sized)),
             None => self.store.allocate(id, &handle.file, is_edited, range),
         }
     }

@@ -2,6 +2,7 @@
 
 mod close;
 pub(super) mod create;
+pub(super) mod cut_off;
 pub(super) mod deferred;
 mod ending;
 mod guards;

@@ -65,7 +65,7 @@ impl Writes {
         of: &Arc<Processes>,
     ) -> Arc<PendingWrite> {
         if state.is_read_write {
-            staged.state().note_readable();
+            staged.state().note_readable(staged.file());
         }
         let writing = Arc::new(PendingWrite {
             table: Arc::clone(self),
@@ -295,6 +295,9 @@ impl PendingWrite {
         self.checksum.iter().for_each(|checksum| checksum.cut(size_bytes));
         self.integrity.note_deallocation(size_bytes);
         self.step(Event::Truncated(Truncation::OfAnyValue));
+        if size_bytes > rules::PID_FILE_BYTES {
+            self.step(Event::Sized);
+        }
         os::truncate(&*self.file, size_bytes)
     }
 }

@@ -23,6 +23,7 @@ use crate::os::{self, process};
 use crate::store::NodeId;
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::open_nodes::OpenGuard;
+use crate::store::writing::StagedState;
 use crate::sync::Mutex;
 
 /// An inode that is open.
@@ -55,6 +56,21 @@ pub(super) struct Uses {
     /// Its value was empty when it was opened, and is kept from eviction.
     pub(super) is_held: AtomicBool,
     pub(super) cached_pages: Mutex<Tracked>,
+    pub(super) cut: Cut,
+}
+
+/// How far an inode's descriptors are cut off from a discarded value (`cut_off.rs`).
+#[derive(Default)]
+pub(super) struct Cut {
+    /// The inode has had a handle that can read.
+    pub(super) is_readable: AtomicBool,
+    /// The value's state, once the write watch has discarded it.
+    pub(super) cause: OnceLock<Arc<StagedState>>,
+    pub(super) are_writes_refused: AtomicBool,
+    /// No read succeeds any more, so the file may be truncated.
+    pub(super) is_revoked: AtomicBool,
+    pub(super) is_under_way: AtomicBool,
+    pub(super) has_failed: AtomicBool,
 }
 
 impl OpenInode {
@@ -128,8 +144,14 @@ impl Handle {
         self.writing.as_ref().or(self.open.writing.as_ref())
     }
 
-    /// Fails if its file is a staged value that may have lost data.
+    /// Fails if its file is a staged value that may have lost data, or a discarded value that is being emptied.
     pub(crate) fn check_whole(&self) -> Result<()> {
+        let cut = &self.open.uses.cut;
+        if let Some(state) =
+            cut.cause.get().filter(|_| cut.is_revoked.load(Ordering::SeqCst) && !self.replaces())
+        {
+            return Err(state.error());
+        }
         self.write().map_or(Ok(()), |write| write.integrity.check_whole())
     }
 

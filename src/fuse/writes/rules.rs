@@ -52,6 +52,12 @@ pub(crate) fn visibility(write: &Write, who: Relation, is_empty: bool) -> Visibi
     }
 }
 
+/// Whether a staged file refuses a create with O_EXCL. A hidden file does too, since it may be a lock with content, as
+/// git's are. A pool is none: it is open for reading and has a length ahead of its data. Its successor cannot unlink it.
+pub(crate) fn refuses_exclusive(write: &Write, seen: Visibility) -> bool {
+    seen != Visibility::Hidden || !(write.is_read_write && write.is_sized)
+}
+
 /// Whether a new file outside `by-key` is taken for a temporary file. O_EXCL is no sign: LMCache opens `KEY.tmp` without it.
 pub(crate) fn is_temporary(name: &[u8], flags: Flags) -> bool {
     flags.writes() && !flags.reads() && name.windows(4).any(|part| part == b".tmp")

@@ -20,6 +20,7 @@ pub(crate) struct Write {
     pub(crate) last_close: LastClose,
     /// Its writer is expected to rename it. The kernel caches its entry, and its publication may be deferred.
     pub(crate) is_temporary: bool,
+    pub(super) is_sized: bool,
     /// A sync left it staged, so its publication must sync.
     pub(crate) is_synced: bool,
     /// FLUSH requests that published nothing.
@@ -200,6 +201,8 @@ pub(crate) enum Event {
     /// Another writer has closed an empty value of its own on this file's inode, and leaves the key to this one.
     Touched,
     Truncated(Truncation),
+    /// Its writer has given it a length, with ftruncate or fallocate.
+    Sized,
     /// Its inode has more than one staged value.
     Crowded,
     /// The kernel has read pages of its inode for a map that may be its own.
@@ -263,6 +266,7 @@ impl Write {
             phase: if matches!(inode, InodeUse::Own { .. }) { Phase::Reserved } else { Phase::Staged },
             last_close: LastClose::NotInSight,
             is_temporary: false,
+            is_sized: false,
             is_synced: false,
             flushes: 0,
             openers: vec![opener],
@@ -362,6 +366,7 @@ impl Write {
             }
             Event::Touched => self.sharing = self.sharing.max(Sharing::Touched),
             Event::Truncated(truncation) => self.truncation = truncation,
+            Event::Sized => self.is_sized = true,
             Event::Temporary => self.is_temporary = true,
             Event::Crowded => self.is_crowded = true,
             Event::Mapped => self.is_mapped = true,

@@ -63,11 +63,14 @@ impl Disk {
         sample()
     }
 
+    /// [`Disk::space`] without a sync on a thread that must not wait. `None` if the disk cannot be measured.
+    pub(in crate::store) fn recent_space(&self) -> Option<FsSpace> {
+        self.space().or_else(|e| if e.kind() == Kind::WouldWait { self.usable_space() } else { Err(e) }).ok()
+    }
+
     /// Returns whether the disk is so full that a passthrough write may have failed without the daemon noticing.
     pub(in crate::store) fn is_full(&self) -> bool {
-        let space =
-            self.space().or_else(|e| if e.kind() == Kind::WouldWait { self.usable_space() } else { Err(e) });
-        space.is_ok_and(|s| s.available_bytes < limits::FULL_DISK_BYTES)
+        self.recent_space().is_some_and(|space| space.available_bytes < limits::FULL_DISK_BYTES)
     }
 
     /// Returns whether the last free-space check found so much room that metadata can be changed without evicting.

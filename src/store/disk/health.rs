@@ -1,7 +1,8 @@
 //! Whether the disk works, and which writes it may have lost.
 //!
-//! The disk counts as failed from a failed sync or probe until a later check passes. Meanwhile values are misses and
-//! puts are refused. An error of a single request, such as a bad sector, only triggers a check.
+//! The disk counts as failed from a failed probe or sync of the filesystem until a later check passes. Meanwhile values
+//! are misses and puts are refused. An error of one file costs that value and triggers a check, no more: any program can
+//! cause one on a sound disk, by writing its file with O_DIRECT and through a map at once.
 //!
 //! Linux reports a writeback error once and marks the pages clean, so a later sync succeeds although data is missing.
 //! A failed sync therefore also starts a [`WriteLoss`], which lasts until the affected values are deleted.
@@ -18,13 +19,14 @@ use crate::os::{self, Timespec};
 use crate::store::threads::worker::WakeSignal;
 use crate::sync::Mutex;
 
+/// The number of a value's node. Unlike an inode number, it does not pass to the next file.
+pub(in crate::store) type ValueId = u64;
+
 /// The writes that a writeback error may have affected: those since the horizon, to files created before `until`.
 #[derive(Debug, Default)]
 struct WriteLoss {
     /// When the disk worked again; `None` until it does.
     until: Option<Timespec>,
-    /// The inode numbers of the records for which the kernel has reported an error.
-    inodes: BTreeSet<u64>,
 }
 
 /// The error that made the disk count as failed.
@@ -57,6 +59,8 @@ pub(in crate::store) struct ErrorCount(u64);
 struct State {
     failure: Option<DiskFailure>,
     loss: Option<WriteLoss>,
+    /// The values whose own file has had a write error, until they are deleted.
+    damaged: BTreeSet<ValueId>,
     errors: ErrorCount,
     failures: u64,
     lost_values: u64,
@@ -69,6 +73,7 @@ pub(in crate::store) struct Health {
     state: Mutex<State>,
     is_failed: AtomicBool,
     has_loss: AtomicBool,
+    has_damaged: AtomicBool,
     has_ever_failed: AtomicBool,
     is_check_requested: AtomicBool,
     signal: Arc<WakeSignal>,
@@ -120,13 +125,9 @@ impl Health {
         self.fail_and(cause, |_| ());
     }
 
-    /// Marks the disk as failed after a writeback error: of the record with this inode number, or of an unknown file.
-    pub(super) fn fail_with_loss(&self, cause: &Error, inode: Option<u64>) {
-        self.fail_and(cause, |state| {
-            let loss = state.loss.get_or_insert_default();
-            loss.until = None;
-            loss.inodes.extend(inode);
-        });
+    /// Marks the disk as failed after a sync of the filesystem has reported a writeback error.
+    pub(super) fn fail_with_loss(&self, cause: &Error) {
+        self.fail_and(cause, |state| state.loss = Some(WriteLoss::default()));
     }
 
     fn fail_and(&self, cause: &Error, change: impl FnOnce(&mut State)) {
@@ -151,18 +152,22 @@ impl Health {
         }
     }
 
-    /// Notes a writeback error that the kernel has reported for a record. If a loss is already known, the error is
-    /// part of it, and does not fail the disk again.
-    pub(super) fn note_lost_record(&self, cause: &Error, inode: u64) {
-        let is_known = self.state.lock().loss.as_mut().map(|loss| loss.inodes.insert(inode)).is_some();
-        if !is_known {
-            self.fail_with_loss(cause, Some(inode));
+    /// Notes a write error that the kernel has reported for one value, and asks for a check of the disk.
+    pub(super) fn note_damaged(&self, value: ValueId, cause: &Error) {
+        if self.update(|state| state.damaged.insert(value) && state.failure.is_none()) {
+            log::warn!("a value is lost, because a write to its file has failed: {cause}");
         }
+        self.request_check();
     }
 
-    /// Returns whether the kernel has reported a writeback error for the record with this inode number.
-    pub(super) fn is_lost_record(&self, inode: u64) -> bool {
-        self.has_loss() && self.state.lock().loss.as_ref().is_some_and(|loss| loss.inodes.contains(&inode))
+    /// Returns whether the kernel has reported a write error for this value.
+    pub(super) fn is_damaged(&self, value: ValueId) -> bool {
+        self.has_damaged.load(Ordering::SeqCst) && self.state.lock().damaged.contains(&value)
+    }
+
+    /// The values with a write error of their own that are not deleted yet.
+    pub(in crate::store) fn damaged(&self) -> BTreeSet<ValueId> {
+        self.state.lock().damaged.clone()
     }
 
     /// Returns whether a file that was created at `born` existed during a write error that is not dealt with yet.
@@ -202,11 +207,9 @@ impl Health {
         self.state.lock().lost_values += 1;
     }
 
-    /// Forgets the error of a deleted record, whose inode number a new file may get.
-    pub(in crate::store) fn forget_record(&self, inode: u64) {
-        if let Some(loss) = &mut self.state.lock().loss {
-            loss.inodes.remove(&inode);
-        }
+    /// Forgets the write error of a value that is gone.
+    pub(in crate::store) fn forget_damaged(&self, value: ValueId) {
+        self.update(|state| state.damaged.remove(&value));
     }
 
     pub(in crate::store) fn note_checked(&self) {
@@ -228,6 +231,7 @@ impl Health {
         let result = change(&mut state);
         self.has_ever_failed.store(state.failures > 0, Ordering::SeqCst);
         self.has_loss.store(state.loss.is_some(), Ordering::SeqCst);
+        self.has_damaged.store(!state.damaged.is_empty(), Ordering::SeqCst);
         self.is_failed.store(state.failure.is_some(), Ordering::SeqCst);
         result
     }
@@ -258,19 +262,19 @@ mod tests {
         let health = Health::default();
         let error = Error::os("sync", std::io::Error::from_raw_os_error(libc::ENOSPC));
         let [early, recovered, late] = [1, 2, 3].map(|sec| Timespec { sec, nsec: 0 });
-        health.fail_with_loss(&error, None);
+        health.fail_with_loss(&error);
         assert_eq!(health.require_working().unwrap_err().errno(), libc::EIO);
         let known = health.errors();
-        health.fail_with_loss(&error, Some(7));
+        health.fail_with_loss(&error);
         assert!(!health.recover(known, recovered));
         health.end_loss(known);
-        assert!(health.is_failed() && health.is_lost_record(7) && health.has_loss_since(late));
+        assert!(health.is_failed() && health.has_loss_since(late));
 
         assert!(health.recover(health.errors(), recovered));
         assert!(health.require_working().is_ok());
         assert_eq!([early, late].map(|born| health.has_loss_since(born)), [true, false]);
         health.end_loss(health.errors());
-        assert!(!health.has_loss() && !health.is_lost_record(7));
+        assert!(!health.has_loss());
         assert_eq!(health.status().failures, 1);
     }
 }

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::Disk;
-use super::health::ErrorCount;
+use super::health::{ErrorCount, ValueId};
 use crate::config::limits;
 use crate::error::{Error, Result};
 use crate::format::record::Record;
@@ -206,23 +206,23 @@ impl Horizon {
 
     /// Returns whether a writeback error may have damaged a published value. For a value that has changed since the
     /// horizon this asks the kernel, which may know of an error that no sync has reported yet.
-    pub(in crate::store) fn is_lost(&self, file: &File, attr: &Attr) -> Result<bool> {
+    pub(in crate::store) fn is_lost(&self, value: ValueId, file: &File, attr: &Attr) -> Result<bool> {
         let is_recent = self.times.lock().noted.is_some_and(|from| attr.ctime >= from);
         if is_recent && let Some(error) = os::take_write_error(file) {
-            self.disk.health().note_lost_record(&error, attr.ino);
+            self.disk.health().note_damaged(value, &error);
             return Ok(true);
         }
-        self.is_known_lost(file, attr)
+        self.is_known_lost(value, file, attr)
     }
 
     /// Like [`Horizon::is_lost`], from the errors that were reported so far. Makes no system call on a sound disk.
-    pub(in crate::store) fn is_known_lost(&self, file: &File, attr: &Attr) -> Result<bool> {
+    pub(in crate::store) fn is_known_lost(&self, value: ValueId, file: &File, attr: &Attr) -> Result<bool> {
         let health = self.disk.health();
+        if health.is_damaged(value) {
+            return Ok(true);
+        }
         if !health.has_loss() {
             return Ok(false);
-        }
-        if health.is_lost_record(attr.ino) {
-            return Ok(true);
         }
         let Some(from) = self.times.lock().noted.filter(|from| attr.ctime >= *from) else { return Ok(false) };
         let born = os::born(file)?;
@@ -232,17 +232,18 @@ impl Horizon {
     /// Runs `sync` on a published value. If it fails the value is lost, even if a second sync would succeed.
     pub(in crate::store) fn sync_record(
         &self,
+        value: ValueId,
         file: &File,
         sync: impl FnOnce(&File) -> Result<()>,
     ) -> Result<()> {
         // A disk that fails the sync may fail a later stat too.
         let attr = os::stat_unsettled(file)?;
-        if self.is_known_lost(file, &attr)? {
+        if self.is_known_lost(value, file, &attr)? {
             return Err(write_loss());
         }
         sync(file).inspect_err(|e| {
             if e.is_of_disk() {
-                self.disk.health().fail_with_loss(e, Some(attr.ino));
+                self.disk.health().note_damaged(value, e);
             }
         })
     }
@@ -316,7 +317,7 @@ impl Horizon {
     /// The caller holds `moved`.
     fn sync_filesystem(&self) -> Result<()> {
         self.synced_dir.sync_filesystem().inspect_err(|e| {
-            self.disk.health().fail_with_loss(e, None);
+            self.disk.health().fail_with_loss(e);
             self.store_write_error();
         })
     }

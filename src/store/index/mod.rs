@@ -93,6 +93,10 @@ pub struct Index {
     pub(in crate::store) overwritten: Overwritten,
     /// Bytes allocated to files that are unlinked but still open.
     pub(super) nameless_bytes: u64,
+    /// Those bytes and the ones being written, by tenant.
+    pub(super) open_bytes: open_nodes::OpenBytes,
+    /// By tenant number, how many linked keys take space.
+    keys_with_bytes: Vec<u64>,
     /// The empty values that are open, and so must not be evicted or expire. The number is how many of the mount's inodes
     /// have the value open.
     pub(super) held: HashMap<NodeId, u32>,
@@ -158,6 +162,8 @@ impl Index {
             open: HashMap::new(),
             overwritten: Overwritten::default(),
             nameless_bytes: 0,
+            open_bytes: Default::default(),
+            keys_with_bytes: Vec::new(),
             held: HashMap::new(),
             newest: None,
             traffic: Traffic::default(),
@@ -520,6 +526,11 @@ impl Index {
     pub fn set_blocks(&mut self, id: NodeId, blocks: u64) -> Result<()> {
         let node = self.linked(id)?;
         let (old, new, tenant, pinned) = (node.blocks * 512, blocks * 512, node.tenant as usize, node.pinned);
+        if node.dir.is_none() && (old == 0) != (new == 0) {
+            self.keys_with_bytes.resize(self.keys_with_bytes.len().max(tenant + 1), 0);
+            self.keys_with_bytes[tenant] =
+                self.keys_with_bytes[tenant] + u64::from(new > 0) - u64::from(old > 0);
+        }
         if self.is_attached(id) {
             self.attached.served.bytes = self.attached.served.bytes - old + new;
         }
@@ -547,6 +558,12 @@ impl Index {
         {
             self.recounts.begin(id, std::time::Instant::now());
         }
+    }
+
+    /// Counts a tenant's linked keys that take no space, which no quota limits.
+    pub(in crate::store) fn empty_keys(&self, tenant: &TenantEntry) -> u64 {
+        let with_bytes = self.keys_with_bytes.get(tenant.home.number as usize).copied().unwrap_or(0);
+        (tenant.usage.keys - tenant.hidden.keys).saturating_sub(with_bytes)
     }
 
     fn count_keys(&mut self, slot: Slot, n: i64) {

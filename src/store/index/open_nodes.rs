@@ -1,17 +1,37 @@
 //! Tracks open files. An open file keeps its disk space after it is evicted, unlinked or replaced, so evicting it frees
 //! nothing. That space is counted together with the space of files being written.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::{Index, NodeId};
 use crate::store::Store;
 
+/// Bytes by tenant number.
+pub(in crate::store) type BytesByTenant = HashMap<u32, u64>;
+
 /// The index's bookkeeping for one open node.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(in crate::store) struct OpenCount {
     files: u32,
+    tenant: u32,
     /// Bytes that the node's file still takes after it was unlinked.
     nameless_bytes: u64,
+}
+
+/// What each tenant holds in open files, beyond its usage.
+#[derive(Debug, Default)]
+pub(in crate::store) struct OpenBytes {
+    /// In files that are deleted and still open. A tenant without any has no entry.
+    pub(in crate::store) nameless: BytesByTenant,
+    /// In files that are being written, at the write watch's last sample.
+    pub(in crate::store) written: BytesByTenant,
+}
+
+impl OpenBytes {
+    pub(in crate::store) fn of(&self, tenant: u32) -> u64 {
+        [&self.nameless, &self.written].into_iter().filter_map(|bytes| bytes.get(&tenant)).sum()
+    }
 }
 
 impl Index {
@@ -28,9 +48,14 @@ impl Index {
 
     /// Sets the bytes counted for an unlinked node. Does nothing unless it is open.
     pub(in crate::store) fn set_nameless(&mut self, id: NodeId, bytes: u64) {
-        if let Some(opened) = self.open.get_mut(&id) {
-            self.nameless_bytes = self.nameless_bytes - opened.nameless_bytes + bytes;
-            opened.nameless_bytes = bytes;
+        let Some(opened) = self.open.get_mut(&id).filter(|opened| opened.nameless_bytes != bytes) else {
+            return;
+        };
+        let old = std::mem::replace(&mut opened.nameless_bytes, bytes);
+        self.nameless_bytes = self.nameless_bytes - old + bytes;
+        let of_tenant = self.open_bytes.nameless.remove(&opened.tenant).unwrap_or(0) - old + bytes;
+        if of_tenant > 0 {
+            self.open_bytes.nameless.insert(opened.tenant, of_tenant);
         }
     }
 
@@ -60,7 +85,10 @@ impl Drop for OpenGuard {
 impl Store {
     /// Counts a node's file as open until the returned guard is dropped.
     pub fn keep_open(self: &Arc<Self>, id: NodeId) -> OpenGuard {
-        self.index.lock().open.entry(id).or_default().files += 1;
+        let mut index = self.index.lock();
+        let tenant = index.get(id).map_or(u32::MAX, |node| node.tenant);
+        index.open.entry(id).or_insert(OpenCount { files: 0, tenant, nameless_bytes: 0 }).files += 1;
+        drop(index);
         OpenGuard { store: Arc::clone(self), id }
     }
 }

@@ -41,6 +41,11 @@ impl TenantEntry {
         self.usage.bytes - self.hidden.bytes
     }
 
+    /// How much of the store's quota the tenant can count on: its reserve, or its whole quota if it never evicts.
+    pub(in crate::store) fn guaranteed_bytes(&self) -> u64 {
+        if self.never_evicts() { self.quota_bytes.unwrap_or(0) } else { self.reserve_bytes }
+    }
+
     pub(in crate::store) fn never_evicts(&self) -> bool {
         self.evict == TenantEviction::Never
     }

@@ -44,7 +44,7 @@ pub(in crate::store) struct Exclusions<'a> {
 
 impl TenantEntry {
     /// The tenant's bytes that no other tenant's writes can evict.
-    pub(super) fn held_bytes(&self) -> u64 {
+    pub(in crate::store) fn held_bytes(&self) -> u64 {
         if self.never_evicts() {
             return self.charged_bytes().max(self.pinned_bytes);
         }
@@ -107,6 +107,12 @@ impl Index {
     pub(in crate::store) fn held_from(&self, number: u32) -> u64 {
         let own = self.tenants.get(number as usize);
         self.held_bytes - own.map_or(0, |t| t.held_bytes() - t.pinned_bytes)
+    }
+
+    /// Returns whether a tenant stays within its reserve if it gets another `bytes`.
+    pub(in crate::store) fn fits_reserve(&self, number: u32, bytes: u64) -> bool {
+        let reserve = self.tenants.get(number as usize).map_or(0, TenantEntry::guaranteed_bytes);
+        reserve > 0 && self.promised_to(number).saturating_add(bytes) <= reserve
     }
 
     /// Changes a tenant's entry, and updates the store's `held_bytes`.

@@ -31,7 +31,7 @@ impl Store {
         self.verify_first(id)?;
         let Some(locked) = self.records().lock_key(id)? else { return Ok(None) };
         let Some(value) = self.records().open_linked(&locked)? else { return Ok(None) };
-        if !self.records().is_attached(id) && self.horizon.is_lost(&value.file, &value.attr)? {
+        if !self.records().is_attached(id) && self.horizon.is_lost(id.0, &value.file, &value.attr)? {
             drop(locked);
             return self.records().drop_if_lost(id).map(|()| None);
         }

@@ -27,7 +27,7 @@ impl Records<'_> {
         else {
             return Ok(());
         };
-        if !self.horizon.is_lost(&file, &attr)? {
+        if !self.horizon.is_lost(id.0, &file, &attr)? {
             return Ok(());
         }
         let outcome = if record.pinned || self.index.lock().is_never_evicted(id) {
@@ -39,7 +39,7 @@ impl Records<'_> {
             self.delete_copies(&locked)?.outcome.map(drop)
         };
         self.forget_linked(id);
-        self.disk.health().forget_record(attr.ino);
+        self.disk.health().forget_damaged(id.0);
         self.disk.health().count_lost();
         outcome
     }

@@ -134,12 +134,12 @@ impl Records<'_> {
         file: &File,
         mut record: Record,
     ) -> Result<Moved> {
-        let KeyChange { old, new, target, .. } = change;
+        let KeyChange { id, old, new, target, .. } = change;
         record.origin = None;
         debug_assert!(new.key.as_bytes().len() < MAX_XATTR_BYTES);
         let attr = os::stat(file)?;
         // The copy would count as written after the error.
-        if self.horizon.is_lost(file, &attr)? {
+        if self.horizon.is_lost(id.0, file, &attr)? {
             return Err(Error::no_key());
         }
         let (to, blocks) = self.disk.with_staging_name(new.digest, |name| {

@@ -119,6 +119,6 @@ impl Index {
     /// The sum of the bytes that are guaranteed to tenants, except tenant `number`.
     pub(in crate::store) fn reserves_but(&self, number: Option<u32>) -> u64 {
         let others = self.tenants.iter().filter(|t| t.live && Some(t.home.number) != number);
-        others.map(|t| TenantLimits::of(t).guaranteed_bytes()).fold(0, u64::saturating_add)
+        others.map(TenantEntry::guaranteed_bytes).fold(0, u64::saturating_add)
     }
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::store::disk::health::DiskStatus;
-use crate::store::index::{Node, NodeState};
+use crate::store::index::{Node, NodeId, NodeState};
 use crate::store::threads::worker::start_thread;
 use crate::store::{Event, Store};
 
@@ -71,6 +71,10 @@ impl Store {
                 self.errors.note_work(SYNCING, &synced);
             }
         }
+        if !health.is_failed() {
+            self.errors
+                .note_work("cannot delete a value whose write has failed", &self.drop_damaged_values());
+        }
         if let Some(failure) = health.status().failure.filter(|_| !needs_recovery) {
             self.note_disk_cause(&failure.cause, true);
         }
@@ -98,11 +102,7 @@ impl Store {
             }
             self.disk.health().require_working()?;
             self.disk.health().note_checked();
-            // The status is public, so its error names no key.
-            outcome = outcome.and(self.records().drop_if_lost(id).map_err(|e| {
-                log::warn!("cannot check a value after a write error: {e}");
-                Error::new(e.kind(), e.os_message().unwrap_or_else(|| e.errno_name().to_owned()))
-            }));
+            outcome = outcome.and(self.drop_if_lost(id));
         }
         let message = format!(
             "the disk failed to write: {} recently written values may have been incomplete and were deleted",
@@ -111,6 +111,21 @@ impl Store {
         log::warn!("{message}");
         self.errors.note_error(message);
         outcome
+    }
+
+    /// Deletes the values whose own file has had a write error.
+    pub(super) fn drop_damaged_values(&self) -> Result<()> {
+        let health = self.disk.health();
+        let drop_one = |value| self.drop_if_lost(NodeId(value)).map(|()| health.forget_damaged(value));
+        health.damaged().into_iter().map(drop_one).fold(Ok(()), Result::and)
+    }
+
+    /// The status is public, so the error names no key.
+    fn drop_if_lost(&self, id: NodeId) -> Result<()> {
+        self.records().drop_if_lost(id).map_err(|e| {
+            log::warn!("cannot check a value after a write error: {e}");
+            Error::new(e.kind(), e.os_message().unwrap_or_else(|| e.errno_name().to_owned()))
+        })
     }
 
     /// Returns whether the disk counts as failed: values are misses, and puts are refused.

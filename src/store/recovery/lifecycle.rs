@@ -87,6 +87,7 @@ impl Store {
         self.stop_keeper();
         self.disk.drop_ready_files(true);
         self.release_orphaned_writers();
+        self.drop_damaged_values()?;
         self.advance_relocations(crate::config::limits::FOLLOWERS_AT_ONCE);
         self.capacity().recount_waiting();
         self.join_order_writer();

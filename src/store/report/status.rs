@@ -55,6 +55,8 @@ pub(crate) struct TenantCounts {
     pub(crate) directories: u64,
     /// The part of the tenant's bytes that the records of its directories take.
     pub(crate) directory_bytes: u64,
+    /// Allocated bytes of its files being written, and of its deleted files that are still open.
+    pub(crate) open_bytes: u64,
     /// Keys evicted since the store was opened.
     pub(crate) evicted_keys: u64,
     /// Allocated bytes of the values evicted since the store was opened.
@@ -233,6 +235,7 @@ impl Store {
                 puts: tenant_epoch.counters.publications.load(Ordering::Relaxed),
                 directories: tally.map_or(0, |tally| tally.count),
                 directory_bytes: tally.map_or(0, |tally| tally.bytes),
+                open_bytes: index.open_bytes.of(tenant_epoch.number),
                 evicted_keys: tenant_epoch.counters.evicted_keys(),
                 evicted_bytes: tenant_epoch.counters.evicted_bytes.load(Ordering::Relaxed),
                 traffic: index.traffic.of(tenant_epoch.number),
@@ -255,11 +258,8 @@ impl Store {
             return SpaceReport { quota_bytes, used_bytes: bytes, available_bytes, keys };
         };
         let used_bytes = index.promised_to(tenant.home.number);
-        let in_store = store_quota.saturating_sub(index.held_bytes).saturating_sub(index.granted().bytes);
-        let free_bytes = quota_bytes
-            .saturating_sub(used_bytes)
-            .min(in_store)
-            .min(on_disk.saturating_sub(limits::FULL_DISK_BYTES));
+        let free_bytes =
+            quota_bytes.saturating_sub(used_bytes).min(on_disk.saturating_sub(limits::FULL_DISK_BYTES));
         // Subtract a block for the record's metadata, so that a file of exactly `available_bytes` still fits.
         SpaceReport { quota_bytes, used_bytes, available_bytes: free_bytes.saturating_sub(BLOCK_BYTES), keys }
     }

@@ -5,35 +5,36 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Capacity;
-use super::limit::{Level, Limit};
+use super::limit::Limit;
 use super::relief::RoomFor;
 use super::room::Evictor;
 use crate::at_once::may_block;
 use crate::config::{format_size, limits};
 use crate::error::{Error, Kind, Result};
-use crate::store::disk::free_space::nearly_full_bytes;
+use crate::os::FsSpace;
+use crate::store::disk::free_space::{free_floor, nearly_full_bytes};
 
 /// The least time between two log messages about writes that `--min-free` refused.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Capacity<'_> {
     /// Evicts before a file is created, if the disk is nearly full. Room for a value is normally made when its file is
-    /// closed, but on a nearly full disk the writes could fail before then. Evicts nothing if eviction could not free
-    /// enough.
+    /// closed, but on a nearly full disk the writes could fail before then. The value's length is unknown, so this makes
+    /// room for two of the average size, and leaves the rest of the shortage to the keeper.
     pub(in crate::store) fn make_room_to_stage(&self, by: Evictor) -> Result<()> {
         if !self.disk.headroom().is_nearly_full() {
             return Ok(());
         }
         may_block("eviction")?;
+        self.wake_keeper();
         let Ok(space) = self.sample_disk(0) else { return Ok(()) };
-        let lacking = self.disk.min_free_deficit(&space);
-        let index = self.index.lock();
-        let level = self.level(&index, Limit::DiskBytes).with_room(&index, 0, limits::STAGED_RUSH_BYTES);
-        let held = by.tenant().map_or(index.held_bytes, |tenant| index.held_from(tenant));
-        let can_help = lacking < index.charged().bytes.saturating_sub(held);
-        drop(index);
-        if can_help && self.disk.headroom().is_nearly_full() {
-            self.evict_to(self.unless_futile(level, RoomFor::Writing), by);
+        let usage = self.index.lock().charged();
+        let expected =
+            (2 * usage.bytes / usage.keys.max(1)).clamp(limits::FULL_DISK_BYTES, free_floor(&space));
+        let least = self.lacking_bytes(&space, limits::FULL_DISK_BYTES);
+        if least < self.evictable_bytes().min(limits::STAGED_RUSH_BYTES) {
+            let lacking = self.lacking_bytes(&space, limits::FULL_DISK_BYTES + expected);
+            self.evict_from_disk(0, lacking, RoomFor::Writing, by);
         }
         Ok(())
     }
@@ -47,16 +48,12 @@ impl Capacity<'_> {
         let spare =
             self.disk.headroom().ample_now().map_or(limits::FULL_DISK_BYTES, |_| nearly_full_bytes(&space));
         let least = bytes.saturating_add(spare);
-        let index = self.index.lock();
-        let evictable = index.charged().bytes.saturating_sub(index.held_from(tenant));
-        let level = self.level(&index, Limit::DiskBytes);
-        let level = Level { target: level.size.saturating_sub(bytes), ..level };
-        let is_lacking = level.lacking(&index) > 0;
-        drop(index);
-        if space.available_bytes.saturating_add(evictable) >= least {
-            if is_lacking {
+        let lacking = self.lacking_bytes(&space, least);
+        if lacking <= self.evictable_bytes() {
+            if self.lacking_bytes(&space, bytes.saturating_add(free_floor(&space))) > 0 {
                 may_block("eviction")?;
-                self.evict_to(self.unless_futile(level, RoomFor::Allocation), Evictor::writer(tenant));
+                let most = lacking.saturating_add(bytes);
+                self.evict_from_disk(bytes, most, RoomFor::Allocation, Evictor::writer(tenant, None));
             }
             if self.disk.space()?.available_bytes >= least {
                 return Ok(());
@@ -65,20 +62,40 @@ impl Capacity<'_> {
         Err(self.no_disk_space("the store's filesystem has no room for the allocation"))
     }
 
-    /// Runs a step of a tenant's operation. If the filesystem refuses it for lack of blocks or inodes, evicts and retries.
+    /// How much must be freed until `bytes` are free beside `--min-free`.
+    fn lacking_bytes(&self, space: &FsSpace, bytes: u64) -> u64 {
+        bytes.saturating_add(self.disk.min_free_deficit(space)).saturating_sub(space.available_bytes)
+    }
+
+    /// The bytes outside all pins and reserves.
+    fn evictable_bytes(&self) -> u64 {
+        let index = self.index.lock();
+        index.charged().bytes.saturating_sub(index.held_bytes)
+    }
+
+    /// Evicts until `room` bytes are free above the floor, but at most `most` bytes.
+    fn evict_from_disk(&self, room: u64, most: u64, purpose: RoomFor, by: Evictor) {
+        let index = self.index.lock();
+        let level = self.level(&index, Limit::DiskBytes).with_room(&index, room, most);
+        drop(index);
+        self.evict_to(self.unless_futile(level, purpose), by);
+    }
+
+    /// Runs a step of a tenant's operation. If the filesystem refuses it for lack of blocks or inodes, evicts and retries:
+    /// one key at first, and twice as many each time.
     pub(in crate::store) fn with_room<T>(
         &self,
         tenant: u32,
         mut run: impl FnMut() -> Result<T>,
     ) -> Result<T> {
-        for _ in 0..limits::ROOM_TRIES {
+        for attempt in 0..limits::ROOM_TRIES {
             match run() {
                 Err(e) if e.kind() == Kind::NoSpace => {
                     may_block("eviction")?;
                     if let Err(e) = self.sample_disk(0) {
                         log::debug!("evicting by an earlier sample of the disk: {e}");
                     }
-                    let evicted = self.evict_keys(limits::EVICTED_FOR_ROOM, Evictor::writer(tenant));
+                    let evicted = self.evict_keys(1 << attempt, Evictor::writer(tenant, None));
                     if self.prune_shards() == 0 && evicted == 0 {
                         return Err(e);
                     }

@@ -1,22 +1,23 @@
 //! Decides what is evicted, for every limit: in the background between the watermarks, or for a writer that lacks room.
 //!
 //! Victims come first from tenants that have more than their share of the exceeded limit. Next, the eviction policy
-//! chooses among all keys that no reserve protects. If a writer still lacks room, keys in its own tenant's reserve are
-//! evicted, and last of all empty directories are removed.
+//! chooses among all keys that no reserve protects. If a publication still lacks room, it takes the place of keys in its
+//! own tenant's reserve, and last of all empty directories are removed.
 
 use super::Capacity;
 use super::limit::{Level, Limit, percent};
 use super::relief::RoomFor;
+use super::swap::Swap;
 use crate::at_once::blocks;
 use crate::config::limits;
 use crate::store::counters::Reason;
 use crate::store::disk::free_space::room_to_grow;
-use crate::store::index::tenant_entry::TenantEntry;
+use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::index::victims::{Exclusions, Search};
 use crate::store::index::{Index, NodeId};
 
-/// When a limit on the number of keys is divided among tenants, each share is at least this many keys (or a quarter of
-/// the limit, if less), so that a tiny tenant has room for its temporary files.
+/// Under a limit on the number of keys, a tenant's share of empty keys is at least this many (or a quarter of the limit,
+/// if less), so that a tiny tenant has room for its lock files.
 const LEAST_SHARE_OF_KEYS: u64 = 64;
 
 /// On whose behalf an eviction runs.
@@ -29,13 +30,16 @@ pub(in crate::store) enum Evictor {
     Writer {
         tenant: u32,
         replaces: Option<NodeId>,
+        /// What the operation publishes once it has the room. Only that can replace keys of the tenant's reserve: a put
+        /// that is still being written may yet fail.
+        adds: Usage,
     },
 }
 
 impl Evictor {
-    /// An operation of this tenant that replaces no value.
-    pub(in crate::store) fn writer(tenant: u32) -> Evictor {
-        Evictor::Writer { tenant, replaces: None }
+    /// An operation of this tenant that publishes nothing yet.
+    pub(in crate::store) fn writer(tenant: u32, replaces: Option<NodeId>) -> Evictor {
+        Evictor::Writer { tenant, replaces, adds: Usage::default() }
     }
 
     pub(super) fn tenant(self) -> Option<u32> {
@@ -46,8 +50,17 @@ impl Evictor {
 /// The result of [`Capacity::evict_to`].
 pub(super) struct Evicted {
     pub(super) keys: u64,
-    /// Whether eviction brought usage down to the target.
-    pub(super) is_enough: bool,
+    pub(super) end: End,
+}
+
+/// How an eviction has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum End {
+    /// Usage is down to the target.
+    Enough,
+    /// Others hold the store's quota with keys that cannot be evicted. The writer is within its reserve, and may pass it.
+    WithinReserve,
+    Lacking,
 }
 
 impl Capacity<'_> {
@@ -120,18 +133,33 @@ impl Capacity<'_> {
         // A value that is published meanwhile adds to the use, but its blocks were already missing from the free space.
         // So for the disk, free no more than is lacking now.
         let mut most_bytes = (level.limit == Limit::DiskBytes).then(|| level.lacking(&self.index.lock()));
+        let mut swap = None;
         while stuck.len() < limits::STUCK_VICTIMS {
             let mut index = self.index.lock();
             if level.lacking(&index) == 0 || most_bytes == Some(0) {
-                return Evicted { keys, is_enough: true };
+                return Evicted { keys, end: End::Enough };
             }
-            let search = self.next_victim(&mut index, level, by, &mut payers, &stuck);
+            let mut search = self.next_victim(&mut index, level, by, &mut payers, &stuck);
+            let mut from_reserve = None;
+            if let (Search::Nothing, Evictor::Writer { tenant, replaces, adds }) = (search, by) {
+                if level.limit == Limit::Quota && index.fits_reserve(tenant, adds.bytes) {
+                    return Evicted { keys, end: End::WithinReserve };
+                }
+                let short = level.limit.used(&index).saturating_sub(level.size);
+                let swap =
+                    swap.get_or_insert_with(|| Swap::new(self.state, tenant, level.limit, adds, short));
+                if swap.is_due() {
+                    search = index.victim(Some(tenant), exclusions(level, replaces, &stuck));
+                    from_reserve = Some(swap);
+                }
+            }
             let bytes = if let Search::Found(victim) = search { index.counted_bytes(victim) } else { 0 };
             drop(index);
             match search {
                 Search::Found(victim) => match self.evict_for(victim, reason, by.tenant().is_some()) {
                     Ok(true) => {
                         keys += 1;
+                        from_reserve.into_iter().for_each(|swap| swap.note_evicted(bytes));
                         most_bytes = most_bytes.map(|most| most.saturating_sub(bytes));
                     }
                     Ok(false) => {}
@@ -143,12 +171,12 @@ impl Capacity<'_> {
                 Search::Nothing => break,
             }
         }
-        Evicted { keys, is_enough: false }
+        Evicted { keys, end: End::Lacking }
     }
 
     /// Chooses the next victim. If the limit is a tenant's quota, the victim comes from that tenant. For any other limit,
-    /// tries in order: the tenants that exceed their share of the limit (`payers`), all keys that no reserve protects,
-    /// and the writer's own reserve.
+    /// tries in order: the tenants that exceed their share of the limit (`payers`), and all keys that no reserve
+    /// protects.
     fn next_victim(
         &self,
         index: &mut Index,
@@ -164,8 +192,7 @@ impl Capacity<'_> {
             Evictor::Writer { replaces, .. } => replaces,
             _ => index.newest.filter(|_| is_ahead),
         };
-        let except =
-            Exclusions { protect, skip: stuck, frees_disk: level.limit.is_of_disk(), keeps_reserve: false };
+        let except = exclusions(level, protect, stuck);
         if let Some(tenant) = level.limit.tenant() {
             let is_last = index.tenants.get(tenant as usize).is_some_and(|t| t.usage.keys <= 1);
             return match index.victim(Some(tenant), except) {
@@ -174,9 +201,8 @@ impl Capacity<'_> {
             };
         }
         while let Some(&payer) = payers.last() {
-            if index.tenants.get(payer as usize).is_some_and(|tenant| self.excess(tenant, level) > 0) {
-                let except = Exclusions { keeps_reserve: by.tenant() != Some(payer), ..except };
-                match index.victim(Some(payer), except) {
+            if index.tenants.get(payer as usize).is_some_and(|tenant| self.excess(index, tenant, level) > 0) {
+                match index.victim(Some(payer), Exclusions { keeps_reserve: true, ..except }) {
                     // A just-closed value may be a temporary file, so other tenants' keys go before it.
                     Search::Found(id) if index.order.is_young(id.slot()) => {}
                     Search::Nothing => {}
@@ -185,10 +211,7 @@ impl Capacity<'_> {
             }
             payers.pop();
         }
-        match (index.victim(None, except), by.tenant()) {
-            (Search::Nothing, Some(writer)) => index.victim(Some(writer), except),
-            (search, _) => search,
-        }
+        index.victim(None, except)
     }
 
     /// The tenants that use more than their share of a limit, sorted so that the largest excess comes last.
@@ -196,21 +219,29 @@ impl Capacity<'_> {
         if level.limit.tenant().is_some() {
             return Vec::new();
         }
-        let mut over: Vec<_> = index.tenants.iter().filter(|tenant| self.excess(tenant, level) > 0).collect();
-        over.sort_by_key(|tenant| self.excess(tenant, level));
+        let mut over: Vec<_> =
+            index.tenants.iter().filter(|tenant| self.excess(index, tenant, level) > 0).collect();
+        over.sort_by_key(|tenant| self.excess(index, tenant, level));
         over.into_iter().map(|tenant| tenant.home.number).collect()
     }
 
-    /// How many bytes or keys a tenant uses beyond its share of a limit. For a limit on bytes, the share is the tenant's
-    /// quota. For a limit on keys, the share is the same fraction of the limit as the tenant's quota is of the store's.
-    /// The result is 0 for a tenant without a quota.
-    fn excess(&self, tenant: &TenantEntry, level: Level) -> u64 {
+    /// How many bytes or keys a tenant uses beyond its share of a limit; 0 for a tenant without a quota. Of a limit on
+    /// bytes, the share is the tenant's quota, and on the disk its open files count too. Under a limit on keys only empty
+    /// keys count, since the quota bounds the others: the share is the same fraction of the limit as the tenant's quota
+    /// is of the store's.
+    fn excess(&self, index: &Index, tenant: &TenantEntry, level: Level) -> u64 {
         let Some(quota) = tenant.quota_bytes else { return 0 };
         if !level.limit.counts_keys() {
-            return tenant.charged_bytes().saturating_sub(quota);
+            let open = if level.limit.is_of_disk() { index.open_bytes.of(tenant.home.number) } else { 0 };
+            return (tenant.charged_bytes() + open).saturating_sub(quota);
         }
         let share = u128::from(level.size) * u128::from(quota) / u128::from(self.quota_bytes().max(1));
         let share = u64::try_from(share).unwrap_or(u64::MAX).max(LEAST_SHARE_OF_KEYS.min(level.size / 4));
-        (tenant.usage.keys - tenant.hidden.keys).saturating_sub(share)
+        index.empty_keys(tenant).saturating_sub(share)
     }
+}
+
+/// The keys that no eviction for `level` may take.
+fn exclusions(level: Level, protect: Option<NodeId>, stuck: &[NodeId]) -> Exclusions<'_> {
+    Exclusions { protect, skip: stuck, frees_disk: level.limit.is_of_disk(), keeps_reserve: false }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::Capacity;
 use crate::os;
 use crate::store::index::NodeId;
+use crate::store::index::open_nodes::BytesByTenant;
 use crate::store::writing::StagedState;
 use crate::store::writing::writes::Write;
 
@@ -19,11 +20,21 @@ pub(in crate::store) struct WriteSample {
     pub(in crate::store) most_in_place: Option<u64>,
     pub(in crate::store) file: Arc<File>,
     pub(in crate::store) state: Arc<StagedState>,
-    /// The node, if its value is edited in place.
-    pub(in crate::store) edited: Option<NodeId>,
+    pub(in crate::store) node: NodeId,
+    /// Whether the value is edited in place.
+    pub(in crate::store) is_edited: bool,
     pub(in crate::store) tenant: u32,
     /// Whether a grant covers the file's length. The write watch never truncates such a file.
     pub(in crate::store) is_granted: bool,
+}
+
+/// Sums the bytes of samples by tenant.
+pub(in crate::store) fn by_tenant<'a>(samples: impl IntoIterator<Item = &'a WriteSample>) -> BytesByTenant {
+    let mut sums = BytesByTenant::new();
+    for sample in samples {
+        *sums.entry(sample.tenant).or_default() += sample.bytes;
+    }
+    sums
 }
 
 impl Capacity<'_> {
@@ -60,7 +71,8 @@ impl Capacity<'_> {
             is_granted: index.is_granted(node, attr.size_bytes),
             file,
             state,
-            edited,
+            node,
+            is_edited: edited.is_some(),
         })
     }
 

@@ -124,11 +124,11 @@ fn outcome(operation: Operation, durability: Durability) -> Tree {
 /// Describes everything that is inconsistent after an operation met an error. With `restart`, also restarts the store
 /// and checks it again.
 fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, restart: bool) -> Vec<String> {
-    // A value whose own sync fails may have lost data. It is deleted once the disk works again.
+    // A value whose own sync fails may have lost data. The next check of the disk deletes it.
     let health = bench.disk.health();
     let mut after = after.clone();
-    if health.has_ever_failed() && done.is_err() {
-        while health.is_failed() || health.has_loss() {
+    if (health.has_ever_failed() || !health.damaged().is_empty()) && done.is_err() {
+        while health.is_failed() || health.has_loss() || !health.damaged().is_empty() {
             bench.check_disk(false);
         }
         after.remove(&("default".to_owned(), b"k".to_vec()));

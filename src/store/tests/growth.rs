@@ -235,9 +235,9 @@ fn an_edit_that_outgrows_the_quota_unwatched_takes_only_its_own_key() {
         file = file.filter(|_| is_written);
         bench.open();
         assert_eq!(names(&bench), ["a", "b"], "written: {is_written}");
-        while file.as_ref().is_some_and(|f| os::stat(&**f).unwrap().size_bytes > 0) {
-            bench.sample_writes();
-        }
+        bench.sample_writes();
+        // The new daemon cannot know whether the writer reads too.
+        assert!(file.as_ref().is_none_or(|f| os::stat(&**f).unwrap().size_bytes == 320 << 10));
         drop(file);
         bench.sound();
     }

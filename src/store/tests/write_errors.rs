@@ -110,16 +110,18 @@ fn a_value_that_could_not_be_deleted_yet_is_a_miss_and_new_values_are_served() {
 }
 
 #[test]
-fn a_second_fsync_does_not_save_a_value_whose_first_failed() {
+fn a_failed_fsync_costs_its_own_value_only_and_a_second_does_not_save_it() {
     let bench = &Quiet::new(StoreSettings::default());
     let bench = &bench.0;
     let id = put(bench, b"k", b"value").unwrap();
     bench.sync_names().unwrap();
+    put(bench, b"unsynced", b"value").unwrap();
     let file = std::fs::File::open(bench.record(b"k")).unwrap();
     failing("fsync", || bench.sync_value(id, &file, false)).unwrap_err();
     bench.sync_value(id, &file, false).unwrap_err();
-    bench.check_disk(false);
-    assert_eq!((bench.status().state, get(bench, b"k")), ("ready", None));
+    bench.check_disk(true);
+    assert_eq!((bench.status().state, sorted(bench)), ("ready", vec!["unsynced".to_owned()]));
+    assert_eq!((bench.disk_status().failures, bench.disk_status().lost_values), (0, 1));
 }
 
 #[test]

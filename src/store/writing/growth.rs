@@ -17,7 +17,7 @@ impl Store {
     /// space.
     ///
     /// One call can take any amount of space, faster than the write watch could react. So the calls run one
-    /// at a time, and each first checks the quota against all values being written.
+    /// at a time, and each first checks the quotas against all open files.
     pub fn allocate(
         self: &Arc<Self>,
         id: NodeId,
@@ -44,11 +44,8 @@ impl Store {
         }
         let more = leaves - has;
         self.sample_writes();
-        let written = self.writes.staged_bytes() + self.index.lock().nameless_bytes;
-        if written.saturating_add(more) > self.capacity().quota_bytes() {
-            return Err(self.capacity().no_space("the values being written would together exceed the quota"));
-        }
         let tenant = self.index.lock().get(id)?.tenant;
+        self.capacity().room_to_allocate(tenant, more)?;
         self.capacity().free_for(tenant, more)?;
         os::fallocate(file, mode, offset, length)
     }

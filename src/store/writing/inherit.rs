@@ -3,7 +3,7 @@
 
 use std::fs::File;
 
-use super::staged_state::StagedState;
+use super::staged_state::{READABLE_XATTR, StagedState};
 use crate::error::Result;
 use crate::format::record;
 use crate::os::{self, Attr, Timespec, XattrMode};
@@ -34,7 +34,7 @@ impl Inheritance {
 /// The `user.` attributes of a record, including its ACLs. Empty if the only one is the record metadata attribute.
 pub(super) fn attributes_of(file: &File) -> Result<Vec<(String, Vec<u8>)>> {
     let mut names = os::xattr_list(file)?;
-    names.retain(|name| name.starts_with("user."));
+    names.retain(|name| name.starts_with("user.") && name != READABLE_XATTR);
     let mut attributes = Vec::new();
     if names.iter().any(|name| name != record::XATTR) {
         for name in names {

@@ -316,7 +316,7 @@ impl Store {
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         step!("stage.create");
         let (capacity, tenant) = (self.capacity(), tenant_epoch.number);
-        capacity.make_room_to_stage(Evictor::Writer { tenant, replaces })?;
+        capacity.make_room_to_stage(Evictor::writer(tenant, replaces))?;
         let (staged_name, file) = match ready() {
             Some(ReadyFile { name, file, .. }) => (name, file),
             None => {

@@ -18,6 +18,11 @@ const FAILED: u8 = 1;
 const CLAIMED: u8 = 2;
 const EMPTYING: u8 = 4;
 const PUBLISHED: u8 = 8;
+/// The write watch has left the content of the failed value in place.
+const KEPT: u8 = 16;
+
+/// The attribute of a staged file that a descriptor can read. It tells the next daemon not to truncate the file.
+pub(super) const READABLE_XATTR: &str = "user.fencefs.readable";
 
 /// Tracks whether a value that is being written has lost data. No lock in it is held for long, so other threads can
 /// use it during a sync or a publication.
@@ -54,6 +59,14 @@ impl StagedState {
         self.mark_failed();
     }
 
+    /// Marks the value as incomplete for lack of room, unless a publication has claimed it.
+    pub(super) fn refuse(&self, cause: &Error) {
+        if self.marks.load(Ordering::Acquire) & CLAIMED == 0 {
+            self.loss.get_or_init(|| cause.kind());
+            self.fail_unclaimed();
+        }
+    }
+
     /// Records that a request to extend the value was refused for lack of space. The value can still be published,
     /// unless its writer leaves it empty.
     pub(crate) fn note_refusal(&self, cause: &Error) {
@@ -77,7 +90,7 @@ impl StagedState {
     }
 
     /// Why the value cannot be published.
-    pub(super) fn error(&self) -> Error {
+    pub(crate) fn error(&self) -> Error {
         let kind = if self.is_doomed() { self.loss.get() } else { self.refusal.get() };
         let kind = kind.copied().unwrap_or(Kind::NoSpace);
         let lost = Error::new(
@@ -118,10 +131,14 @@ impl StagedState {
         size_bytes.max(1) <= self.preallocated_bytes.load(Ordering::Acquire)
     }
 
-    /// Records that the value is open for reading too. The write watch avoids truncating such a value, since the
-    /// reader would see zeros in place of its data.
-    pub(crate) fn note_readable(&self) {
-        self.is_readable.store(true, Ordering::Release);
+    /// Records that the value is open for reading too, also on its staged `file`.
+    pub(crate) fn note_readable(&self, file: &File) {
+        if !self.is_readable.swap(true, Ordering::AcqRel)
+            && !self.is_published()
+            && let Err(e) = os::xattr_set(file, READABLE_XATTR, b"", os::XattrMode::Set)
+        {
+            log::debug!("cannot mark a staged file as readable: {e}");
+        }
     }
 
     /// Records whether this value's writer made the last change to the extended attribute `name`. If so, the
@@ -191,9 +208,14 @@ impl StagedState {
         self.marks.load(Ordering::Acquire) & EMPTYING != 0
     }
 
+    /// Returns whether a call of [`StagedState::empty`] has left the file as it is.
+    pub(super) fn is_kept(&self) -> bool {
+        self.marks.load(Ordering::Acquire) & KEPT != 0
+    }
+
     /// Marks a value as failed and truncates its file, unless a publication has claimed it. The writer gets the
-    /// error when it closes the file. `remove` is called first, to hide the value from readers; if it returns
-    /// false, the file is not truncated.
+    /// error when it closes the file. `may_truncate` is called first, to hide the value from readers; if it
+    /// returns false, the file is kept.
     ///
     /// On a busy disk the truncation takes long, and blocks the value's writer but no other. With
     /// `in_background` it runs on a new thread, and this call returns at once.
@@ -201,7 +223,7 @@ impl StagedState {
         self: &Arc<Self>,
         file: &Arc<File>,
         in_background: bool,
-        remove: impl Fn() -> bool + Clone + Send + 'static,
+        may_truncate: impl Fn() -> bool + Clone + Send + 'static,
     ) {
         if !self.fail_unclaimed() || self.marks.fetch_or(EMPTYING, Ordering::AcqRel) & EMPTYING != 0 {
             return;
@@ -210,9 +232,9 @@ impl StagedState {
             let (state, file) = (Arc::clone(self), Arc::clone(file));
             move || {
                 stall!("staged.empty");
-                if remove()
-                    && let Err(e) = os::truncate(&*file, 0)
-                {
+                if !may_truncate() {
+                    state.marks.fetch_or(KEPT, Ordering::AcqRel);
+                } else if let Err(e) = os::truncate(&*file, 0) {
                     log::warn!("cannot truncate a discarded value: {e}");
                 }
                 state.marks.fetch_and(!EMPTYING, Ordering::AcqRel);

@@ -14,16 +14,16 @@ impl Store {
     pub fn sync_value(&self, id: NodeId, file: &File, data_only: bool) -> Result<()> {
         if self.disk.is_durable() || self.horizon.covers(file) {
             let sync = |file: &File| if data_only { os::sync_data(file) } else { os::sync_file(file) };
-            return self.horizon.sync_record(file, sync);
+            return self.horizon.sync_record(id.0, file, sync);
         }
         if !self.root.notes_syncs || self.records().is_attached(id) {
             return self
                 .horizon
-                .sync_record(file, |file| os::sync_file(file))
+                .sync_record(id.0, file, |file| os::sync_file(file))
                 .and_then(|()| self.horizon.sync_names());
         }
         if !is_marked_synced(file)? {
-            self.horizon.sync_record(file, |file| os::write_out(file))?;
+            self.horizon.sync_record(id.0, file, |file| os::write_out(file))?;
             let note =
                 |file: &File, record| self.disk.update_record(file, &Record { synced: true, ..record });
             match self.change_value(id, "a directory has no value", note) {
@@ -34,6 +34,6 @@ impl Store {
         }
         // This sync also makes the record's `synced` flag durable, and the rename that published the record if that
         // was recent.
-        self.horizon.sync_record(file, |file| os::sync_file(file))
+        self.horizon.sync_record(id.0, file, |file| os::sync_file(file))
     }
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::staged_state::StagedState;
 use crate::config::limits;
+use crate::error::Kind;
 use crate::store::index::NodeId;
 use crate::store::index::home::TenantEpoch;
 use crate::store::threads::worker::WakeSignal;
@@ -15,6 +16,11 @@ use crate::sync::Mutex;
 
 /// How long the watch sleeps while nothing is written: the next writer wakes it.
 const IDLE_SLEEP: Duration = Duration::from_secs(3600);
+
+/// The mount's way to stop the descriptors of a discarded value. It is given the value's node and state, and whether the
+/// room is needed. It returns whether the file may be truncated now: no descriptor can read it, or none works any more.
+/// It must not wait.
+pub(crate) type CutOff = Arc<dyn Fn(NodeId, &Arc<StagedState>, bool) -> bool + Send + Sync>;
 
 /// The table's entry for a staged value.
 struct Staging {
@@ -57,6 +63,8 @@ pub(in crate::store) struct OrphanedWriter {
     pub(super) state: Arc<StagedState>,
     /// The node that the program edits in place; `None` for a staged value.
     pub(super) edits: Option<NodeId>,
+    /// A descriptor may be able to read the file.
+    pub(super) is_readable: bool,
     pub(super) polled_at: Instant,
 }
 
@@ -81,6 +89,7 @@ pub(in crate::store) struct Writes {
     /// The values being written are near the quota, so the next sample comes sooner.
     near: AtomicBool,
     signal: WakeSignal,
+    cut_off: Mutex<Option<CutOff>>,
 }
 
 impl Writes {
@@ -92,7 +101,19 @@ impl Writes {
             sampling: AtomicBool::new(false),
             near: AtomicBool::new(false),
             signal: WakeSignal::default(),
+            cut_off: Mutex::default(),
         }
+    }
+
+    pub(super) fn set_cut_off(&self, cut_off: CutOff) {
+        *self.cut_off.lock() = Some(cut_off);
+    }
+
+    /// Calls the mount's [`CutOff`]. The descriptors of an earlier daemon are beyond its reach, and may read.
+    pub(super) fn cut_off(&self, id: NodeId, state: &Arc<StagedState>, is_room_needed: bool) -> bool {
+        let cut_off = self.cut_off.lock().clone();
+        !self.orphans().iter().any(|orphan| orphan.edits == Some(id))
+            && cut_off.is_none_or(|cut_off| cut_off(id, state, is_room_needed))
     }
 
     pub(super) fn add_staged(
@@ -134,9 +155,10 @@ impl Writes {
         }
     }
 
-    /// Returns whether a value that is edited in place has outgrown the quota, and is lost.
-    pub(in crate::store) fn is_edit_lost(&self, id: NodeId) -> bool {
-        self.written.lock().edited.get(&id).is_some_and(|e| e.state.is_doomed())
+    /// The kind of error that a value that is edited in place has been lost with, if it has outgrown its room.
+    pub(in crate::store) fn edit_loss(&self, id: NodeId) -> Option<Kind> {
+        let written = self.written.lock();
+        written.edited.get(&id).filter(|e| e.state.is_doomed()).map(|e| e.state.error().kind())
     }
 
     /// Marks a value that is edited in place as failed, so that the write watch evicts and truncates it.
@@ -153,13 +175,18 @@ impl Writes {
         }
     }
 
-    /// The file names of the staged values whose writes began in one of these tenant epochs.
-    pub(in crate::store) fn staged_under(&self, tenant_epochs: &[Arc<TenantEpoch>]) -> Vec<String> {
+    /// The file names and nodes of the staged values whose writes began in one of these tenant epochs.
+    pub(in crate::store) fn staged_under(&self, tenant_epochs: &[Arc<TenantEpoch>]) -> Vec<(String, NodeId)> {
         let epochs: HashSet<_> =
             tenant_epochs.iter().map(|tenant_epoch| (tenant_epoch.number, tenant_epoch.epoch)).collect();
         let written = self.written.lock();
         let under = |w: &Staging| epochs.contains(&(w.tenant_epoch.number, w.tenant_epoch.epoch));
-        written.staged.iter().filter(|(_, w)| under(w)).map(|(name, _)| name.clone()).collect()
+        written.staged.iter().filter(|(_, w)| under(w)).map(|(name, w)| (name.clone(), w.node)).collect()
+    }
+
+    /// The values that are being edited in place.
+    pub(in crate::store) fn edited(&self) -> Vec<NodeId> {
+        self.written.lock().edited.keys().copied().collect()
     }
 
     pub(in crate::store) fn has_lost_pin(&self, id: NodeId) -> bool {
@@ -309,7 +336,7 @@ mod tests {
     #[test]
     fn what_became_of_an_edit_is_known_until_its_last_editor_is_gone() {
         let writes = with_editors(2);
-        let state = || (writes.all().len(), writes.is_edit_lost(KEY), writes.has_lost_pin(KEY));
+        let state = || (writes.all().len(), writes.edit_loss(KEY).is_some(), writes.has_lost_pin(KEY));
         assert_eq!(state(), (1, false, false));
         writes.fail_edit(KEY);
         writes.lose_pin(KEY);

@@ -18,7 +18,7 @@ use crate::store::{NodeId, SetAttr, Staged, Store};
 /// The mtime that `Op::Age` gives a value: so far in the past that any time to live has run out.
 pub(super) const LONG_AGO: Timespec = Timespec { sec: 1000, nsec: 0 };
 
-fn gone() -> Error {
+pub(super) fn gone() -> Error {
     Error::new(Kind::NotFound, "no such key")
 }
 
@@ -85,14 +85,26 @@ impl World<'_> {
             }
             Op::Open { writer, path, data } => {
                 let staged = self.stage(path, *data)?;
-                self.writers[*writer] =
-                    Some(Writer { staged, tenant: path.tenant, data: *data, is_cancelled: false });
+                self.open_files.note_opened(&staged, *data);
+                self.writers[*writer] = Some(Writer {
+                    staged,
+                    tenant: path.tenant,
+                    data: *data,
+                    is_cancelled: false,
+                    has_failed_sync: false,
+                });
                 Ok(())
             }
             Op::OpenUnnamed { writer, dir, data } => {
                 let staged = self.fill(store.stage_unnamed(node(&store, dir)?, OWNER)?, *data)?;
-                self.writers[*writer] =
-                    Some(Writer { staged, tenant: dir.tenant, data: *data, is_cancelled: false });
+                self.open_files.note_opened(&staged, *data);
+                self.writers[*writer] = Some(Writer {
+                    staged,
+                    tenant: dir.tenant,
+                    data: *data,
+                    is_cancelled: false,
+                    has_failed_sync: false,
+                });
                 Ok(())
             }
             Op::Name { writer, path } => self.writers[*writer]
@@ -102,12 +114,18 @@ impl World<'_> {
                 // Simulate the data loss of a failed sync: Linux marks the pages clean and may drop them, so the
                 // written data reads as zeros.
                 writer.staged.write_out().inspect_err(|_| {
+                    writer.has_failed_sync = true;
                     let file = writer.staged.file();
                     file.set_len(0).and_then(|()| file.set_len(writer.data.length as u64)).unwrap();
                 })
             }),
             Op::Close { writer } => {
                 self.writers[*writer].take().map_or(Ok(()), |mut w| self.publish(&mut w.staged, true))
+            }
+            Op::Hold { path, edits } => self.hold(path, *edits),
+            Op::LetGo => {
+                self.open_files.let_go();
+                Ok(())
             }
             Op::MakeTenant(name) => store.make_tenant(name.as_bytes(), 0o755, 0, 0).map(drop),
             Op::RemoveTenant(name) => {
@@ -143,6 +161,7 @@ impl World<'_> {
             }
             Op::Restart { is_clean: true, .. } => {
                 self.writers.fill_with(|| None);
+                self.open_files.let_go_of_all();
                 store.close()
             }
             Op::FailSync(then) => {
@@ -150,6 +169,7 @@ impl World<'_> {
                 Ok(())
             }
             Op::Restart { .. }
+            | Op::FailFile(_)
             | Op::FillDisk
             | Op::FreeDisk
             | Op::Squeeze

@@ -46,6 +46,7 @@ pub(super) struct Account {
 /// The store's counters of evictions.
 pub(super) struct Evictions {
     pub(super) for_room: u64,
+    pub(super) bytes: u64,
     expired: u64,
     failed: u64,
 }
@@ -54,6 +55,7 @@ impl Evictions {
     pub(super) fn since(&self, then: &Evictions) -> Evictions {
         Evictions {
             for_room: self.for_room - then.for_room,
+            bytes: self.bytes - then.bytes,
             expired: self.expired - then.expired,
             failed: self.failed - then.failed,
         }
@@ -76,6 +78,11 @@ pub(super) struct Outcome<'a> {
     pub(super) restarts: bool,
     /// Before the step, a directory rename still had records to move to their new keys.
     pub(super) was_moving: bool,
+    pub(super) has_disk_failed: bool,
+    /// The keys that the policy could choose next before the step, if the step is a put under `--max-keys`.
+    pub(super) next_victim: Vec<Path>,
+    /// The staged values that the step's removal covers.
+    pub(super) staged: Vec<NodeId>,
 }
 
 impl World<'_> {
@@ -102,6 +109,8 @@ impl World<'_> {
         self.check_counters(&outcome, &seen)?;
         self.check_quotas(&outcome, &seen)?;
         self.check_limits(&outcome, &seen)?;
+        self.check_isolation(&outcome, &seen)?;
+        self.check_open_files(&outcome)?;
         if outcome.restarts {
             self.in_doubt.clear();
         }
@@ -114,6 +123,7 @@ impl World<'_> {
         let expired = counters.evictions[Reason::Expired as usize].load(Ordering::Relaxed);
         Evictions {
             for_room: counters.evicted_keys() - expired,
+            bytes: counters.evicted_bytes.load(Ordering::Relaxed),
             expired,
             failed: counters.eviction_errors.load(Ordering::Relaxed),
         }
@@ -154,7 +164,7 @@ impl World<'_> {
             Op::Edit { path, offset, data } => cost_of(path) + (offset + data.length) as u64,
             Op::Truncate { path, length } => cost_of(path) + *length as u64,
             Op::Rename { from, to, .. } => cost_of(from) + cost_of(to),
-            Op::Pin(path, _) | Op::SetTtl(path, _) | Op::Age(path) => cost_of(path),
+            Op::Pin(path, _) | Op::SetTtl(path, _) | Op::Age(path) | Op::Hold { path, .. } => cost_of(path),
             // The keeper starts to delete empty directories when usage is within a tenth of a limit.
             Op::Background => STORE_QUOTA_BYTES / 10,
             _ => 0,
@@ -178,6 +188,7 @@ impl World<'_> {
         self.is_full
             || matches!(op, Op::Evict { .. })
             || self.is_squeezed
+            || self.store().index.lock().nameless_bytes > STORE_QUOTA_BYTES
             || used + needs + if self.is_under_pressure { written } else { 0 } > low(STORE_QUOTA_BYTES)
             || self.binding.counts_keys() && self.binding_use().1 + WRITERS as u64 + 2 > low(MOST_KEYS)
             || self.accounts.iter().any(is_near_quota)
@@ -411,7 +422,7 @@ impl World<'_> {
                 );
             }
         }
-        let Evictions { for_room, expired: counted_expired, failed } = outcome.evictions;
+        let Evictions { for_room, expired: counted_expired, failed, .. } = outcome.evictions;
         require!(
             evicted <= for_room + failed && evicted + expired <= for_room + counted_expired + failed,
             "keys are lost that were not evicted: {:?}",
@@ -459,7 +470,10 @@ impl World<'_> {
             require!(values <= writers, "staging is not emptied: {staged:?}");
             require!(store.index.lock().reserved_bytes == 0, "room stays reserved");
         }
-        if matches!(outcome.op, Op::Background) && self.writers.iter().all(Option::is_none) {
+        if matches!(outcome.op, Op::Background)
+            && self.writers.iter().all(Option::is_none)
+            && self.open_files.holds_nothing()
+        {
             let entries = store.index.lock().tenants_in_use();
             require!(entries == accounts.len(), "removed tenants stay in memory: {entries} entries");
         }
@@ -506,7 +520,10 @@ impl World<'_> {
                     && *entry != Entry::Dir
                     && !seen.value(path).is_some_and(|value| value.pinned)
             };
-            let is_stuck = account.bytes > quota && !is_hard && seen.tree.iter().any(can_evict);
+            let is_stuck = account.bytes > quota
+                && !is_hard
+                && !self.open_files.is_editing(Some(name))
+                && seen.tree.iter().any(can_evict);
             require!(
                 !(matches!(outcome.op, Op::Background) && is_stuck),
                 "a tenant stays over its quota: {name}"
@@ -514,8 +531,13 @@ impl World<'_> {
         }
         let sum =
             |accounts: &BTreeMap<&str, Account>| accounts.values().map(|account| account.bytes).sum::<u64>();
+        let is_within_reserve = outcome.tenant.is_some_and(|name| {
+            accounts.get(name).is_some_and(|own| own.bytes <= seen.limits_of(name).guaranteed_bytes() + slack)
+        });
         require!(
-            !publishes || sum(&accounts) <= self.binding.quota_bytes().max(sum(&self.accounts)) + slack,
+            !publishes
+                || is_within_reserve
+                || sum(&accounts) <= self.binding.quota_bytes().max(sum(&self.accounts)) + slack,
             "the store passes its quota"
         );
         Ok(())

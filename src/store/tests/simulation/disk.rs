@@ -149,6 +149,8 @@ pub(super) struct Injected {
     pub(super) calls: usize,
     /// A call was made to fail.
     pub(super) has_failed: bool,
+    /// One of those calls was a sync of the filesystem.
+    pub(super) has_failed_sync: bool,
     /// The process is dead: no call reaches the disk any more.
     pub(super) has_crashed: bool,
 }
@@ -175,6 +177,7 @@ impl Injector {
             };
             injected.calls += 1;
             injected.has_failed |= errno.is_some();
+            injected.has_failed_sync |= errno.is_some() && call == "syncfs";
             errno
         })));
         Injector(injected)

@@ -1,5 +1,6 @@
 //! Draws the next step. Each seed has its own mix of operations and faults, so that rare combinations are frequent in some seeds.
 
+use super::isolation::GUARDED;
 use super::limits::LONGEST_VALUE;
 use super::model::{Entry, TENANTS, TTL_SECONDS};
 use super::steps::{AfterFailure, Data, Fault, Op, Path, Step};
@@ -30,7 +31,7 @@ const BREAKABLE: [&str; 8] =
 type Draw = fn(&mut Generator, &World<'_>) -> Op;
 
 /// The operations, with their usual weights.
-const OPS: [(usize, Draw); 28] = [
+const OPS: [(usize, Draw); 29] = [
     (24, |g, w| Op::Put { path: g.any_path(w), data: g.data(), pinned: g.one_in(12) }),
     (3, |g, w| Op::Get(g.value(w))),
     (5, |g, w| Op::Edit { path: g.value(w), offset: g.random.below(9000), data: g.data() }),
@@ -77,15 +78,20 @@ const OPS: [(usize, Draw); 28] = [
     (2, |g, _| Op::Restart { is_clean: false, runs_fsck: g.one_in(3) }),
     (2, |_, _| Op::FillDisk),
     (1, |g, _| Op::FailSync(g.pick(&[AfterFailure::Recovery, AfterFailure::Stop, AfterFailure::Crash]))),
+    (1, |g, w| Op::FailFile(g.value(w))),
     (1, |g, _| Op::BreakDisk { call: g.pick(&BREAKABLE), errno: g.pick(&ERRNOS) }),
     (1, |g, w| Op::Put { path: g.value(w), data: Data { tag: 0, length: 0 }, pinned: false }),
 ];
 
 /// The operations, with their weights, for a run that drives the store to one of its limits. Most puts use new keys, so
 /// the store fills up.
-const PRESSING_OPS: [(usize, Draw); 10] = [
+const PRESSING_OPS: [(usize, Draw); 11] = [
     (50, |g, _| Op::Put { path: g.new_key(), data: g.large_data(), pinned: g.one_in(40) }),
     (8, |g, _| Op::Put { path: g.new_key(), data: Data { tag: 0, length: 0 }, pinned: false }),
+    (12, |g, _| {
+        let data = Data { length: g.pick(&[0, 100]), ..g.data() };
+        Op::Put { path: Path::top("b").join(&format!("k{}", g.steps_left)), data, pinned: false }
+    }),
     (4, |g, w| Op::Put { path: g.value(w), data: g.large_data(), pinned: false }),
     (4, |g, w| Op::Get(g.value(w))),
     (2, |g, w| Op::Pin(g.value(w), false)),
@@ -95,6 +101,29 @@ const PRESSING_OPS: [(usize, Draw); 10] = [
     (3, Generator::pressing_limits),
     (2, |_, _| Op::Squeeze),
     (1, |g, _| Op::Restart { is_clean: g.one_in(2), runs_fsck: false }),
+];
+
+/// What a guarded run adds to the usual operations: the guarded tenant's puts, and neighbours that take all they can.
+const HOSTILE_OPS: [(usize, Draw); 8] = [
+    (24, |g, _| Op::Put { path: g.guarded_key(), data: g.small_data(), pinned: false }),
+    (8, |g, _| Op::Open { writer: g.random.below(WRITERS), path: g.guarded_key(), data: g.small_data() }),
+    (6, |g, _| Op::Unlink(g.guarded_key())),
+    (30, |g, _| Op::Put {
+        path: g.new_key(),
+        data: Data { length: LONGEST_VALUE as usize, ..g.data() },
+        pinned: g.one_in(20),
+    }),
+    (40, |g, w| {
+        let path =
+            g.existing(w, |_, entry| matches!(entry, Entry::Value(value) if value.bytes.len() >= 20_000));
+        Op::Hold { path, edits: g.holds_to_edit }
+    }),
+    (8, |g, w| {
+        let data = Data { length: g.pick(&[200_000, 500_000]), ..g.data() };
+        Op::OpenUnnamed { writer: g.random.below(WRITERS), dir: g.any_path(w).parent(), data }
+    }),
+    (2, |_, _| Op::LetGo),
+    (12, |_, _| Op::Background),
 ];
 
 pub(super) struct Generator {
@@ -109,6 +138,9 @@ pub(super) struct Generator {
     focus: Option<&'static str>,
     /// On average, one in this many steps gets an injected fault.
     fault_rarity: usize,
+    /// The steps leave [`GUARDED`] within its reserve, and the disk alone.
+    is_guarded: bool,
+    holds_to_edit: bool,
 }
 
 impl Generator {
@@ -120,6 +152,8 @@ impl Generator {
             names: Vec::new(),
             focus: None,
             fault_rarity: 0,
+            is_guarded: false,
+            holds_to_edit: false,
         };
         for (n, (weight, draw)) in OPS.into_iter().enumerate() {
             // Never give the first operation, the put, a weight of zero: every seed needs puts.
@@ -143,6 +177,42 @@ impl Generator {
             generator.urn.extend(std::iter::repeat_n(draw, weight * factor));
         }
         generator
+    }
+
+    /// A generator in which one tenant stays within its reserve, while the others do anything.
+    pub(super) fn guarded(seed: u64, steps: usize) -> Generator {
+        let mut generator = Generator { is_guarded: true, ..Generator::new(seed, steps) };
+        generator.holds_to_edit = generator.one_in(3);
+        // A crash closes every file, so most runs have few.
+        generator.fault_rarity = generator.fault_rarity.saturating_mul(8);
+        for (weight, draw) in HOSTILE_OPS {
+            generator.urn.extend(std::iter::repeat_n(draw, weight * 2));
+        }
+        generator
+    }
+
+    fn guarded_key(&mut self) -> Path {
+        Path::top(GUARDED).join(self.pick(&["g1", "g2", "g3"]))
+    }
+
+    fn small_data(&mut self) -> Data {
+        Data { length: self.pick(&[1, 4096, 9000]), ..self.data() }
+    }
+
+    /// Whether a step of a guarded run is a neighbour's, or one that keeps the guarded tenant within its reserve.
+    fn is_fit_beside_guarded(op: &Op, world: &World<'_>) -> bool {
+        let is_own_key = |path: &Path| ["g1", "g2", "g3"].contains(&&*path.key);
+        match op {
+            Op::FillDisk | Op::FailSync(_) | Op::BreakDisk { .. } => false,
+            Op::Remove { tenant, .. } => tenant.is_some_and(|name| name != GUARDED),
+            Op::Name { writer, .. } => world.has_unnamed_writer(*writer),
+            _ if world.tenant_of(op) != Some(GUARDED) => true,
+            Op::Put { path, data, pinned: false } | Op::Open { path, data, .. } => {
+                is_own_key(path) && data.length <= 9000
+            }
+            Op::Get(_) | Op::Unlink(_) | Op::Sync { .. } | Op::Close { .. } => true,
+            _ => false,
+        }
     }
 
     /// Returns a key that was not used before, most often in tenant `a`, which may get a large reserve.
@@ -173,10 +243,21 @@ impl Generator {
 
     pub(super) fn next(&mut self, world: &World<'_>) -> Option<Step> {
         self.steps_left = self.steps_left.checked_sub(1)?;
+        let mut op = self.draw(world);
+        while self.is_guarded && !Self::is_fit_beside_guarded(&op, world) {
+            op = self.draw(world);
+        }
+        let is_spared =
+            matches!(op, Op::FailSync(_)) || self.is_guarded && world.tenant_of(&op) == Some(GUARDED);
+        let fault = (self.one_in(self.fault_rarity) && !is_spared).then(|| self.fault(&op));
+        Some(Step { op, fault })
+    }
+
+    fn draw(&mut self, world: &World<'_>) -> Op {
         // Spend extra steps on two states that are otherwise rare: a full tenant, and an unfinished directory rename.
         self.focus = world.full_tenant().filter(|_| self.one_in(2));
         // End a full or broken disk only with a small chance per step, so that the condition lasts for several steps.
-        let op = if world.is_full && self.one_in(14) {
+        if world.is_full && self.one_in(14) {
             Op::FreeDisk
         } else if let Some(tenant) = world.moving_tenant().filter(|_| self.one_in(3)) {
             match self.random.below(4) {
@@ -191,10 +272,7 @@ impl Generator {
         } else {
             let at = self.random.below(self.urn.len());
             self.urn[at](self, world)
-        };
-        let fault =
-            (self.one_in(self.fault_rarity) && !matches!(op, Op::FailSync(_))).then(|| self.fault(&op));
-        Some(Step { op, fault })
+        }
     }
 
     fn fault(&mut self, op: &Op) -> Fault {

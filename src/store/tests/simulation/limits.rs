@@ -5,6 +5,7 @@
 //! however much space its shards and ledger take.
 
 use super::Verdict;
+use super::actions::node;
 use super::checks::{Outcome, require};
 use super::model::{Entry, Model};
 use super::steps::{Op, Path};
@@ -15,6 +16,7 @@ use crate::error::Kind;
 use crate::store::disk::free_space::{free_floor, free_inodes_floor};
 use crate::store::index::directory_tally::Cost;
 use crate::store::index::grants::BLOCK_BYTES;
+use crate::store::index::victims::Search;
 
 /// The keys that the store has room for under a limit on keys.
 pub(super) const MOST_KEYS: u64 = 24;
@@ -104,6 +106,7 @@ impl World<'_> {
             || self.is_full
             || self.has_met_errors
             || outcome.was_moving
+            || !self.open_files.holds_nothing()
             || !self.in_buckets_is_empty()
         {
             return Ok(());
@@ -118,7 +121,7 @@ impl World<'_> {
         self.check_shares(outcome, seen)
     }
 
-    fn in_buckets_is_empty(&self) -> bool {
+    pub(super) fn in_buckets_is_empty(&self) -> bool {
         self.in_buckets.keys().all(|path| path.key.is_empty())
     }
 
@@ -132,20 +135,29 @@ impl World<'_> {
         let Some(own) = index.tenants.iter().find(|t| t.live && t.home.tenant.as_str() == path.tenant) else {
             return Ok(());
         };
-        let needs = length + seen.value(path).map_or(0, |old| old.bytes.len() as u64) + 4 * BLOCK_BYTES;
-        // On a squeezed disk, the only room is what eviction frees.
+        // A put does not evict from a reserve in the hope that directories become empty.
+        let directories: u64 = index.directories.values().map(|tally| tally.bytes).sum();
+        let needs = length
+            + seen.value(path).map_or(0, |old| old.bytes.len() as u64)
+            + 4 * BLOCK_BYTES
+            + if own.reserve_bytes > 0 { directories } else { 0 };
+        // On a squeezed disk, the only room is what eviction frees outside all reserves, which may end within a value.
+        let own_reserve = self.accounts[path.tenant].bytes.min(own.reserve_bytes + LONGEST_VALUE);
         let room = match self.is_squeezed {
             true => (self.accounts.values().map(|a| a.bytes).sum::<u64>() + SQUEEZED_BYTES)
-                .saturating_sub(FULL_DISK_BYTES),
+                .saturating_sub(FULL_DISK_BYTES + if own.reserve_bytes > 0 { own_reserve } else { 0 }),
             false => STORE_QUOTA_BYTES,
         };
         let fits = needs + index.held_from(own.home.number) + index.granted().bytes <= room
             && own.quota_bytes.is_none_or(|quota| needs + own.pinned_bytes <= quota);
+        let is_within_reserve = own.charged_bytes() <= own.guaranteed_bytes();
         drop(index);
         match &outcome.result {
             Err(e) if matches!(e.kind(), Kind::NoSpace | Kind::TenantQuota) => {
                 require!(!fits, "a put that fits is refused while its tenant has keys to evict: {e}");
             }
+            // A put within a reserve succeeds even if the others' pins leave nothing to evict.
+            Ok(()) if is_within_reserve && self.binding == Binding::Quota => {}
             Ok(()) if !self.is_squeezed && (length > 0 || self.binding.counts_keys()) => {
                 let (size, used) = self.binding_use();
                 let before: u64 = self
@@ -154,7 +166,12 @@ impl World<'_> {
                     .map(|a| if self.binding.counts_keys() { a.keys } else { a.bytes })
                     .sum();
                 // Allow one extra block, which the checksum may take when the file is released.
-                let slack = if self.binding.counts_keys() { 0 } else { BLOCK_BYTES };
+                let slack = match self.binding {
+                    Binding::MaxKeys | Binding::Inodes => 0,
+                    // On a disk that is short already, an earlier put may have evicted for this one.
+                    Binding::MinFree | Binding::Disk if before > size => BLOCK_BYTES + length,
+                    _ => BLOCK_BYTES,
+                };
                 require!(
                     used <= size.max(before) + slack,
                     "a put passes the limit: {used} of {size}, {:?}",
@@ -206,20 +223,58 @@ impl World<'_> {
         Ok(())
     }
 
+    /// The keys that the policy may choose for a put under `--max-keys`: its next victim, and the young values, which can
+    /// come of age at any moment.
+    pub(super) fn next_victim(&self, op: &Op) -> Vec<Path> {
+        if self.binding != Binding::MaxKeys || !matches!(op, Op::Put { .. }) {
+            return Vec::new();
+        }
+        let keys = self.model.tree.keys().filter_map(|path| Some((path, node(self.store(), path).ok()?)));
+        let (keys, mut index) = (keys.collect::<Vec<_>>(), self.store().index.lock());
+        let Search::Found(next) = index.victim_of(None, None, &[]) else { return Vec::new() };
+        let may_go = keys.into_iter().filter(|(_, id)| *id == next || index.order.is_young(id.slot()));
+        may_go.map(|(path, _)| path.clone()).collect()
+    }
+
     /// Checks that eviction is fair when the number of keys is the limit. While one tenant has more than its share of
-    /// the keys, a tenant that is within its share must not lose a key.
+    /// empty keys, a tenant without a quota loses no key. While none has, a quota changes nothing.
     fn check_shares(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
         if !self.binding.counts_keys() || outcome.evictions.for_room == 0 {
             return Ok(());
         }
         let accounts = self.read_accounts();
-        let is_above = |name: &&&str| {
-            let limits = seen.limits_of(name);
-            let share = limits.quota_bytes.map_or(u64::MAX, |quota| {
-                (MOST_KEYS * quota / self.binding.quota_bytes()).max(MOST_KEYS / 4) + 1
+        let beyond_share = |model: &Model, name: &str| {
+            let share = model.limits_of(name).quota_bytes.map_or(u64::MAX, |quota| {
+                (MOST_KEYS * quota / self.binding.quota_bytes()).max(MOST_KEYS / 4)
             });
-            accounts[**name].keys > share
-                && limits.reserve_bytes.is_none()
+            let is_empty =
+                |path: &&Path| path.tenant == name && model.value(path).is_some_and(|v| v.bytes.is_empty());
+            (model.tree.keys().filter(is_empty).count() as u64).saturating_sub(share)
+        };
+        if let Op::Put { path, data, .. } = outcome.op
+            && !outcome.next_victim.is_empty()
+            && !self.model.tree.contains_key(path)
+            && outcome.evictions.for_room == 1
+            && self.accounts.iter().all(|(name, account)| {
+                let adds = if *name == path.tenant { data.length as u64 + 2 * BLOCK_BYTES } else { 0 };
+                let quota = seen.limits_of(name).quota_bytes.unwrap_or(u64::MAX);
+                beyond_share(&self.model, name) == 0 && account.bytes + adds <= quota
+            })
+        {
+            let lost = self
+                .model
+                .tree
+                .keys()
+                .find(|path| self.model.value(path).is_some() && !seen.tree.contains_key(path));
+            require!(
+                lost.is_none_or(|lost| outcome.next_victim.contains(lost)),
+                "a quota costs its tenant a key: {lost:?} is evicted, and not one of {:?}",
+                outcome.next_victim
+            );
+        }
+        let is_above = |name: &&&str| {
+            beyond_share(seen, name) > 1
+                && seen.limits_of(name).reserve_bytes.is_none()
                 && evictable(seen, name).count() > 1
         };
         let Some(above) = accounts.keys().filter(|name| !self.is_closed(name)).find(is_above) else {

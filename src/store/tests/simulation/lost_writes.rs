@@ -1,4 +1,5 @@
-//! A sync that fails: the disk loses what was not synced, and says so once.
+//! Syncs that fail. After one of the filesystem, the disk has lost what was not synced. After one of a file, only that
+//! value is lost.
 
 use std::os::unix::fs::FileExt;
 
@@ -43,11 +44,39 @@ impl World<'_> {
         damaged
     }
 
+    /// Has the sync of one value fail.
+    pub(super) fn fail_file(&self, path: &Path) {
+        let id = node(self.store(), path).unwrap();
+        let file = self.store().attribute_file(id).unwrap().unwrap();
+        let _injector = Injector::start(None, Some(("fsync", libc::EIO)));
+        assert!(self.store().sync_value(id, &file, false).is_err());
+    }
+
+    /// Lets the store delete the values whose own sync has failed, and removes them from the expected states.
+    pub(super) fn drop_damaged(&mut self, after: &mut Model) -> Verdict {
+        let store = self.store().clone();
+        let damaged = store.disk.health().damaged();
+        if damaged.is_empty() {
+            return Ok(());
+        }
+        let is_damaged = |path: &&Path| node(&store, path).is_ok_and(|id| damaged.contains(&id.0));
+        let paths: Vec<Path> =
+            self.model.tree.keys().chain(after.tree.keys()).filter(is_damaged).cloned().collect();
+        store.check_disk(false);
+        for path in paths {
+            require!(node(&store, &path).is_err(), "a value whose sync has failed stays: {path:?}");
+            self.model.tree.remove(&path);
+            after.tree.remove(&path);
+        }
+        Ok(())
+    }
+
     /// What follows a failed sync. A clean stop must fail, since it would vouch for every value.
     pub(super) fn go_on_after_failure(&mut self, then: AfterFailure) {
         assert_eq!(self.store().status().state, "disk_failed");
         if then == AfterFailure::Stop {
             self.writers.fill_with(|| None);
+            self.open_files.let_go_of_all();
             assert!(self.store().close().is_err(), "a stop is clean although values are damaged");
         }
     }

@@ -15,9 +15,11 @@ mod actions;
 mod checks;
 mod disk;
 mod generator;
+mod isolation;
 mod limits;
 mod lost_writes;
 mod model;
+mod open_files;
 mod regressions;
 mod steps;
 mod world;
@@ -36,6 +38,8 @@ use world::{Setup, World};
 const SEEDS: RangeInclusive<u64> = 1..=72;
 /// The default seeds for runs that drive the store to a limit. They cycle through the kinds of limit.
 const PRESSING_SEEDS: RangeInclusive<u64> = 1..=20;
+/// The default seeds for runs in which one tenant stays within its reserve.
+const GUARDED_SEEDS: RangeInclusive<u64> = 1..=12;
 const STEPS_PER_SEED: usize = 300;
 /// Time spent on shortening a history that failed.
 const SHORTENING: Duration = Duration::from_secs(40);
@@ -145,4 +149,12 @@ fn every_limit_is_kept_ahead_of_time_and_blocks_no_put_that_fits() {
             (Setup::pressing(seed, binding), Generator::pressing(seed, STEPS_PER_SEED))
         });
     }
+}
+
+#[test]
+fn a_tenant_within_its_reserve_loses_nothing_whatever_the_others_do() {
+    let _global = super::GLOBAL.lock();
+    simulate(&Disk::new(), GUARDED_SEEDS, |seed| {
+        (Setup::guarded(seed), Generator::guarded(seed, STEPS_PER_SEED))
+    });
 }

@@ -97,6 +97,7 @@ impl Model {
             Op::Open { path, .. } => self.is_dir(&path.parent()).then(|| fits(path))?,
             Op::OpenUnnamed { dir, .. } => self.is_dir(dir).then(|| fits(&dir.join("")))?,
             Op::Name { path, .. } => self.is_dir(&path.parent()).then(|| fits(path))?,
+            Op::Hold { path, .. } | Op::FailFile(path) if self.value(path)?.is_aged => return None,
             Op::Get(path) => self.change(path, |_| ())?,
             Op::Edit { path, .. } | Op::Truncate { path, .. } if self.is_expired(path) => return None,
             Op::Edit { data, .. } if data.length == 0 => return None,

@@ -118,6 +118,15 @@ pub(super) enum Op {
     Close {
         writer: usize,
     },
+    /// Opens a value and keeps it open across other steps: to read it, or with `edits` to write it in place.
+    Hold {
+        path: Path,
+        edits: bool,
+    },
+    /// Closes the file that has been held for longest.
+    LetGo,
+    /// The kernel reports a write error for this value's file, and for no other.
+    FailFile(Path),
     MakeTenant(&'static str),
     RemoveTenant(&'static str),
     SetLimits(&'static str, TenantLimits),

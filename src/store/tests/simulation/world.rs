@@ -5,15 +5,18 @@ use std::sync::Arc;
 
 use super::Verdict;
 use super::actions::node;
-use super::checks::{Account, Outcome};
+use super::checks::{Account, Outcome, require};
 use super::disk::{Disk, Injector};
+use super::isolation::{GUARDED, GUARDED_RESERVE_BYTES};
 use super::limits::{Binding, MOST_KEYS};
 use super::model::{Answer, Entry, Model, TENANTS, Tree, Value};
+use super::open_files::OpenFiles;
 use super::steps::{AfterFailure, Data, Fault, Op, Path, Step};
 use crate::config::{Checksum, Durability, PolicyName, Quota, StoreSettings, TenantEviction, limits};
 use crate::error::Kind;
 use crate::ledger::Pending;
 use crate::random::Random;
+use crate::store::namespace::tenant_limits::TenantLimits;
 use crate::store::tests::{attach, open_pending, packs, tenant};
 use crate::store::{Staged, Store};
 
@@ -34,6 +37,8 @@ pub(super) struct Setup {
     /// The limit that this run drives the store to. `None` for a general run, which mixes all operations under the
     /// store's quota.
     pub(super) pressure: Option<Binding>,
+    /// The tenant [`GUARDED`] has a reserve and stays within it.
+    is_guarded: bool,
 }
 
 impl Setup {
@@ -46,7 +51,13 @@ impl Setup {
             has_buckets: random.below(3) == 0,
             has_large_directory: random.below(5) == 0,
             pressure: None,
+            is_guarded: false,
         }
+    }
+
+    /// Returns the settings for a run in which one tenant stays within its reserve.
+    pub(super) fn guarded(seed: u64) -> Setup {
+        Setup { has_buckets: false, has_large_directory: false, is_guarded: true, ..Setup::of(seed) }
     }
 
     /// Returns the settings for a run that drives the store to the limit `binding`.
@@ -62,12 +73,15 @@ pub(super) struct Writer {
     pub(super) data: Data,
     /// The value's tenant was cleared or deleted after the value was opened, so the value must never be published.
     pub(super) is_cancelled: bool,
+    pub(super) has_failed_sync: bool,
 }
 
 pub(super) struct World<'a> {
     pub(super) disk: &'a Disk,
     settings: StoreSettings,
     pub(super) writers: [Option<Writer>; WRITERS],
+    pub(super) open_files: OpenFiles,
+    pub(super) is_guarded: bool,
     store: Option<Arc<Store>>,
     pub(super) model: Model,
     /// What each tenant used after the last step.
@@ -104,7 +118,8 @@ impl<'a> World<'a> {
     pub(super) fn new(disk: &'a Disk, setup: Setup) -> World<'a> {
         crate::step::set_single_threaded(true);
         disk.wipe();
-        let Setup { durability, checksum, policy, has_buckets, has_large_directory, pressure } = setup;
+        let Setup { durability, checksum, policy, has_buckets, has_large_directory, pressure, is_guarded } =
+            setup;
         let binding = pressure.unwrap_or(Binding::Quota);
         let max_keys = (binding == Binding::MaxKeys).then_some(MOST_KEYS);
         let mut model = Model::default();
@@ -126,6 +141,8 @@ impl<'a> World<'a> {
             disk,
             settings,
             writers: Default::default(),
+            open_files: OpenFiles::default(),
+            is_guarded,
             store: Some(store),
             in_buckets: model.tree.clone(),
             left_in_buckets: BTreeSet::new(),
@@ -147,6 +164,13 @@ impl<'a> World<'a> {
         if has_large_directory {
             world.write_large_directory();
         }
+        if is_guarded {
+            let limits =
+                TenantLimits { reserve_bytes: Some(GUARDED_RESERVE_BYTES), ..TenantLimits::default() };
+            world.act(&Op::SetLimits(GUARDED, limits)).unwrap();
+            world.model.limits.insert(GUARDED, limits);
+        }
+        world.open_files.connect(world.store());
         world.accounts = world.read_accounts();
         world
     }
@@ -191,6 +215,10 @@ impl<'a> World<'a> {
         self.is_write_cut = false;
         let failures = self.store().disk_status().failures;
         let damaged = matches!(op, Op::FailSync(_)).then(|| self.lose_writes());
+        if let Op::FailFile(path) = op {
+            self.fail_file(path);
+        }
+        let (next_victim, staged) = (self.next_victim(op), self.staged_under(op));
         let injector = Injector::start(*fault, self.broken);
         let result = self.act(op);
         let evictions = self.evictions().since(&evictions_before);
@@ -198,6 +226,7 @@ impl<'a> World<'a> {
         let restarts = injector.0.borrow().has_crashed
             || matches!(op, Op::Restart { .. } | Op::FailSync(AfterFailure::Stop | AfterFailure::Crash));
         if restarts {
+            self.open_files.outlive(self.writers.iter().flatten(), self.disk);
             self.writers.fill_with(|| None);
             self.store = None;
         }
@@ -213,6 +242,12 @@ impl<'a> World<'a> {
             is_faulted |=
                 self.start(fault.filter(|_| !injected.has_failed).map(|f| f.after(injected.calls)))?;
         }
+        require!(
+            !has_disk_failed || injected.has_failed_sync || damaged.is_some(),
+            "one file's error fails the disk: {:?}",
+            self.store().status().last_error
+        );
+        self.drop_damaged(&mut after)?;
         if has_disk_failed {
             // An injected error of a sync damages nothing, but the store cannot know that.
             let values = || {
@@ -233,6 +268,9 @@ impl<'a> World<'a> {
             is_faulted,
             restarts,
             was_moving,
+            has_disk_failed,
+            next_victim,
+            staged,
         };
         self.check(outcome)?;
         self.is_squeezed =
@@ -255,7 +293,18 @@ impl<'a> World<'a> {
                 writer if writer.tenant == path.tenant => after.apply(op)?,
                 _ => after.apply(op).map(|_| Answer::Refused(Kind::CrossTenant))?,
             },
+            // An edit that is open defers what these do to a record.
+            Op::Edit { path, .. }
+            | Op::Truncate { path, .. }
+            | Op::Age(path)
+            | Op::Rename { from: path, .. }
+                if self.open_files.is_editing(Some(path.tenant)) =>
+            {
+                return None;
+            }
             Op::FailSync(_) if self.broken.is_some() => return None,
+            // Nothing writes to a value in a bucket.
+            Op::FailFile(path) if self.in_buckets.contains_key(path) => return None,
             Op::Sync { writer } if self.writers[*writer].as_ref()?.staged.is_doomed() => return None,
             Op::Close { writer } => match self.writers[*writer].as_ref()? {
                 Writer { is_cancelled: true, .. } => Answer::Refused(Kind::Stale),
@@ -298,6 +347,8 @@ impl<'a> World<'a> {
             | Op::Open { path, .. }
             | Op::OpenUnnamed { dir: path, .. }
             | Op::Rename { from: path, .. }
+            | Op::Hold { path, .. }
+            | Op::FailFile(path)
             | Op::Get(path)
             | Op::Unlink(path)
             | Op::MakeDir(path)
@@ -380,6 +431,7 @@ impl<'a> World<'a> {
         drop(injector);
         self.has_met_errors = is_faulted && first.is_some();
         self.store = Some(first.map_or_else(open, Ok).map_err(|e| format!("the store does not start: {e}"))?);
+        self.open_files.connect(self.store());
         Ok(is_faulted)
     }
 }

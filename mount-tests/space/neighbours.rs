@@ -1,0 +1,149 @@
+//! What a tenant's open files, and a shortage of the disk, cost the other tenants.
+
+use crate::harness::{Mount, each_with, wait_until};
+use crate::removal::PATIENCE;
+use crate::space::full_disk::{modes_of, on_disk};
+
+/// A put as the engines make it.
+const PUT: &str = "def put(path, size=1 << 20):
+    with open(path + '.tmp', 'wb', 0) as f: f.write(b'v' * size)
+    os.rename(path + '.tmp', path)";
+
+/// `holder` has a quota of 2 MiB, and `neighbour` a reserve of 8 MiB.
+fn with_tenants(body: impl Fn(&Mount)) {
+    each_with(
+        |b| b.size("16MiB"),
+        |m| {
+            m.shell(
+                "mkdir $R/holder $R/neighbour; echo 'quota tenant=holder bytes=2MiB' > $R/.fencefs/control
+                 echo 'quota tenant=neighbour reserve=8MiB' > $R/.fencefs/control",
+            )
+            .ok();
+            body(m);
+        },
+    );
+}
+
+fn open_bytes(m: &Mount, tenant: &str) -> u64 {
+    let status = m.status();
+    let line = status["tenants"].as_array().unwrap().iter().find(|line| line["name"] == tenant);
+    line.unwrap()["open_bytes"].as_u64().unwrap()
+}
+
+/// Puts into both other tenants, with a sample of the write watch during each put.
+fn assert_others_can_put(m: &Mount) {
+    let mut peer = m.peer();
+    for path in (0..4).flat_map(|n| [format!("/neighbour/{n}"), format!("/default/{n}")]) {
+        peer.run(&format!("f = open(R + '{path}', 'wb', 0); f.write(bytes(1 << 20))"));
+        m.status();
+        peer.run("f.close()");
+    }
+}
+
+#[test]
+fn descriptors_of_evicted_values_stop_only_their_own_tenant() {
+    with_tenants(|m| {
+        let mut holder = m.peer();
+        holder.run(PUT);
+        let fill = "for n in range(99): put(f'{R}/holder/{n}'); kept.append(os.open(f'{R}/holder/{n}', os.O_RDONLY))";
+        assert_eq!(holder.error(&format!("kept = []\n{fill}")), "ENOSPC");
+        assert!(holder.int("len(kept)") >= 16, "it goes on while there is room");
+        assert!(m.status()["last_error"].as_str().unwrap().starts_with("tenant holder holds"));
+        assert_others_can_put(m);
+        let held = open_bytes(m, "holder");
+        assert!(held > 16 << 20, "{held}");
+        let metric = format!("fencefs_tenant_open_bytes{{tenant=\"holder\"}} {held}");
+        m.shell(&format!("grep -xF '{metric}' $R/.fencefs/metrics")).ok();
+        holder.run("assert all(os.pread(fd, 2 << 20, 0) == b'v' * (1 << 20) for fd in kept)");
+        holder.run("for fd in kept: os.close(fd)");
+        assert!(wait_until(PATIENCE, || open_bytes(m, "holder") == 0));
+        holder.run("put(R + '/holder/again')");
+    });
+}
+
+#[test]
+fn a_pool_above_its_quota_works_until_others_need_the_room() {
+    with_tenants(|m| {
+        let mut holder = m.peer();
+        holder.run(
+            "fd = os.open(R + '/holder', os.O_TMPFILE | os.O_RDWR); os.posix_fallocate(fd, 0, 31 << 19)",
+        );
+        holder.run("os.pwrite(fd, b'slot', 4096)");
+        assert!(open_bytes(m, "holder") >= 31 << 19);
+        holder.run("assert os.pread(fd, 4, 4096) == b'slot'; os.fsync(fd)");
+        assert_others_can_put(m);
+        assert_eq!(holder.error("os.fsync(fd)"), "ENOSPC");
+    });
+}
+
+#[test]
+fn keys_that_stay_open_for_writing_block_no_put_within_a_reserve() {
+    with_tenants(|m| {
+        let mut holder = m.peer();
+        holder.run(PUT);
+        let fill =
+            "for n in range(999): put(f'{M}/{n}', 1 << 18); kept.append(os.open(f'{M}/{n}', os.O_RDWR))";
+        assert_eq!(holder.error(&format!("kept = []\n{fill}")), "ENOSPC");
+        holder.run("for n in range(7): put(f'{R}/neighbour/{n}')");
+        assert_eq!(holder.int("len(os.listdir(R + '/neighbour'))"), 7);
+    });
+}
+
+/// The store's quota is far away: the disk is what runs short.
+#[test]
+fn open_files_above_a_quota_take_no_room_on_the_disk_from_others() {
+    modes_of("90%", |m, mount| {
+        let script = r#"mkdir $W/mnt/holder; $F quota $W/mnt --tenant holder 2MiB
+            for i in $(seq 40); do fallocate -l 4M $D/k$i; done
+            python3 - $W/mnt/holder <<'PY'
+import errno, os, sys, tempfile
+kept = []
+try:
+    while True: kept.append(tempfile.TemporaryFile(dir=sys.argv[1])); os.posix_fallocate(kept[-1].fileno(), 0, 8 << 20)
+except OSError as e: assert e.errno == errno.EDQUOT and len(kept) > 10, (e, len(kept))
+PY
+            [ $(used evicted_keys) = 0 ]"#;
+        on_disk(m, "512M", "-m 0", mount, script);
+    });
+}
+
+/// Another program leaves 3 MiB, which is below the floor, and then takes those too.
+#[test]
+fn on_a_short_disk_puts_take_only_their_own_size_from_a_reserve() {
+    modes_of("1GiB", |m, mount| {
+        let script = r#"$F quota $W/mnt --tenant default --reserve 100MiB
+            for i in $(seq 20); do head -c 1M /dev/zero > $D/old$i; done
+            take() { fallocate -l $(( $(stat -f -c '%a * %S' $W/disk) - $2 )) $W/disk/$1; }
+            left() { ls $D | grep -c old; }
+            take other $((3 << 20))
+            for i in $(seq 20); do dd if=/dev/zero of=$D/new$i bs=64K count=1 status=none; done
+            [ $(left) = 18 ]
+            take more $((64 << 10))
+            for i in 1 2 3; do dd if=/dev/zero of=$D/refused bs=64K count=1 status=none && exit 1; done
+            [ $(left) = 18 ]"#;
+        on_disk(m, "256M", "-m 0", mount, script);
+    });
+}
+
+/// Linux notes EIO on a file whose dirty page it cannot drop after a direct write.
+#[test]
+fn a_write_error_of_one_file_fails_no_disk() {
+    with_tenants(|m| {
+        let mut holder = m.peer();
+        holder.run(PUT);
+        holder.run("put(R + '/neighbour/k'); put(path := R + '/holder/k')");
+        holder.run(
+            "mapped, direct = os.open(path, os.O_RDWR), os.open(path, os.O_RDWR | os.O_DIRECT)
+pages, block = mmap.mmap(mapped, 1 << 20), mmap.mmap(-1, 1 << 20)
+if (other := os.fork()) == 0:
+    while True: pages[::4096] = bytes(256)
+try:
+    for _ in range(100): os.pwrite(direct, block, 0)
+finally: os.kill(other, signal.SIGKILL); os.waitpid(other, 0)",
+        );
+        holder.outcome("os.fsync(direct)");
+        holder.outcome("read(path)");
+        assert_eq!(m.status()["disk_failures"], 0);
+        holder.run("assert read(R + '/neighbour/k') == b'v' * (1 << 20)");
+    });
+}

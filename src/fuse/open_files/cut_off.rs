@@ -1,0 +1,169 @@
+//! Stops the descriptors of a value that the write watch has discarded, if one of them can read it.
+//!
+//! With passthrough the kernel reads and writes without asking. The daemon has two means, and for both it must name the
+//! inode in a call on its own mount. It does so through an *alias*: a random name in `.fencefs` that exists for that call.
+//!
+//! - **Refuse writes.** After an inode's attributes were set, its next write asks for `security.capability`, and removes
+//!   that attribute if there is one. The daemon says that there is, and fails the removal, which fails the write with the
+//!   value's errno. Reads go on. This stops no write through a map, and ends with the daemon.
+//! - **Revoke.** A look-up that gives the inode another generation makes the kernel take it for bad, for good: every read
+//!   and write fails with EIO. Only then is the file truncated.
+
+use std::collections::HashMap;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use fuser::{Generation, INodeNo, ReplyEntry};
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
+
+use crate::error::{Error, Kind, Result};
+use crate::fuse::kernel_cache::invalidate::HELD_THREADS;
+use crate::fuse::reply::errno;
+use crate::fuse::{Fs, NO_CACHE};
+use crate::key::RESERVED;
+use crate::os::{self, device::Number};
+use crate::store::NodeId;
+use crate::store::writing::StagedState;
+use crate::sync::Mutex;
+use crate::workers::pool::Pool;
+
+/// The attribute that the kernel asks for before a write.
+pub(in crate::fuse) const CAPABILITY: &str = "security.capability";
+/// How many inodes are cut off at once. Each waits for the write that is under way.
+const AT_ONCE: usize = 16;
+/// The pause after an attempt that failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Means {
+    RefuseWrites,
+    Revoke,
+}
+
+/// The aliases that exist, and the threads that call them.
+pub(in crate::fuse) struct Aliases {
+    by_name: Mutex<HashMap<Box<[u8]>, (NodeId, Means)>>,
+    pool: Pool,
+}
+
+impl Default for Aliases {
+    fn default() -> Self {
+        Aliases { by_name: Mutex::default(), pool: Pool::on_demand("fencefs-cut-off", AT_ONCE) }
+    }
+}
+
+/// Has the write watch cut off the descriptors of this mount.
+pub(in crate::fuse) fn start(fs: &Arc<Fs>, mountpoint: &Path, device: &Arc<OwnedFd>) {
+    let directory = mountpoint.join(String::from_utf8_lossy(RESERVED).as_ref());
+    let (mount, device) = (Arc::downgrade(fs), Arc::downgrade(device));
+    fs.store.on_discarded(Arc::new(move |id, state, is_room_needed| {
+        let (Some(fs), Some(device)) = (mount.upgrade(), device.upgrade()) else { return false };
+        let means = if is_room_needed { Means::Revoke } else { Means::RefuseWrites };
+        fs.cut_off(id, state, means, Route { directory: directory.clone(), device })
+    }));
+}
+
+/// How the daemon reaches its own mount.
+struct Route {
+    directory: PathBuf,
+    device: Arc<OwnedFd>,
+}
+
+impl Fs {
+    /// Begins to cut off a discarded value's descriptors. Returns whether its file may be truncated now.
+    fn cut_off(self: &Arc<Self>, id: NodeId, state: &Arc<StagedState>, means: Means, route: Route) -> bool {
+        let Some(open) = self.opens.node(id) else { return true };
+        let cut = &open.uses.cut;
+        cut.cause.get_or_init(|| Arc::clone(state));
+        // Without passthrough the daemon fails the reads itself.
+        if !cut.is_readable.load(Ordering::SeqCst) || open.backing.is_none() && means == Means::Revoke {
+            cut.is_revoked.store(true, Ordering::SeqCst);
+        }
+        let is_revoked = cut.is_revoked.load(Ordering::SeqCst);
+        let is_done =
+            is_revoked || means == Means::RefuseWrites && cut.are_writes_refused.load(Ordering::SeqCst);
+        if is_done || open.backing.is_none() || cut.is_under_way.swap(true, Ordering::SeqCst) {
+            return is_revoked;
+        }
+        let fs = Arc::clone(self);
+        self.aliases.pool.run(move || {
+            let cut = &open.uses.cut;
+            match (fs.call_alias(id, means, &route), means) {
+                (Ok(()), Means::RefuseWrites) => cut.are_writes_refused.store(true, Ordering::SeqCst),
+                (Ok(()), Means::Revoke) => {
+                    log::warn!(
+                        "a discarded value of tenant {} is emptied because its room is needed; the programs that have \
+                         it open get EIO",
+                        open.home.tenant
+                    );
+                    cut.is_revoked.store(true, Ordering::SeqCst);
+                }
+                (Err(e), _) => {
+                    if !cut.has_failed.swap(true, Ordering::SeqCst) {
+                        log::warn!("cannot stop a writer of tenant {}, whose file may go on growing: {e}", open.home.tenant);
+                    }
+                    std::thread::sleep(RETRY_PAUSE);
+                }
+            }
+            cut.is_under_way.store(false, Ordering::SeqCst);
+        });
+        false
+    }
+
+    fn call_alias(&self, id: NodeId, means: Means, route: &Route) -> Result<()> {
+        let name = uuid::Uuid::new_v4().simple().to_string();
+        let path = route.directory.join(&name);
+        self.aliases.by_name.lock().insert(name.as_bytes().into(), (id, means));
+        let called = apart(route, || match means {
+            Means::RefuseWrites => {
+                let [last_access, last_modification] =
+                    [UTIME_NOW, UTIME_OMIT].map(|tv_nsec| Timespec { tv_sec: 0, tv_nsec });
+                let times = Timestamps { last_access, last_modification };
+                rustix::fs::utimensat(CWD, &path, &times, AtFlags::SYMLINK_NOFOLLOW)
+            }
+            Means::Revoke => rustix::fs::lstat(&path).map(drop),
+        });
+        self.aliases.by_name.lock().remove(name.as_bytes());
+        // A look-up that fails makes the kernel drop the alias.
+        drop(apart(route, || rustix::fs::lstat(&path).map(drop)));
+        called
+    }
+
+    /// Answers the LOOKUP of a name in `.fencefs` if it is an alias. Returns the reply otherwise.
+    pub(in crate::fuse) fn lookup_alias(&self, name: &[u8], reply: ReplyEntry) -> Option<ReplyEntry> {
+        let Some((id, means)) = self.aliases.by_name.lock().get(name).copied() else { return Some(reply) };
+        let attr = || {
+            let open = self.opens.node(id).ok_or_else(Error::no_key)?;
+            Ok(self.value_attr(id, os::stat(&*open.file)?, self.store.is_named(id)))
+        };
+        match self.with_lookup(id, attr) {
+            Ok(attr) => reply.entry(&NO_CACHE, &attr, Generation((means == Means::Revoke).into())),
+            Err(e) => reply.error(errno(&e)),
+        }
+        None
+    }
+
+    /// The error for the next passthrough write of an inode, if that is to fail.
+    pub(in crate::fuse) fn write_refusal(&self, ino: INodeNo) -> Option<Error> {
+        let open = self.opens.node(self.inodes.node_or_nowhere(ino)).filter(|open| open.backing.is_some())?;
+        open.uses.cut.cause.get().map(|state| state.error())
+    }
+}
+
+/// Makes a call on the daemon's own mount, from a thread that holds none of its descriptors: a dying daemon must not wait
+/// for its own answer.
+fn apart(route: &Route, call: impl FnOnce() -> rustix::io::Result<()> + Send) -> Result<()> {
+    let failed = |e| Error::os(format!("cannot reach the mount at {}", route.directory.display()), e);
+    let device = Number::of(route.device.as_fd());
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().name(HELD_THREADS.to_owned());
+        let running =
+            thread.spawn_scoped(scope, || device.part_from_process().map(|()| call())).map_err(failed)?;
+        let called =
+            running.join().map_err(|_| Error::new(Kind::Io(libc::EIO), "a thread has panicked"))??;
+        called.map_err(|e| failed(e.into()))
+    })
+}

@@ -1,0 +1,216 @@
+//! What tenants hold in open files, outside their usage, and who is refused when room for that runs short.
+//!
+//! Open files are those being written (staged, deferred, unnamed, or growing in place), which can be discarded, and
+//! deleted ones that are still open, which cannot: their tenant's new values are refused instead. While there is room,
+//! nobody is refused, whatever its quota.
+
+use std::collections::HashMap;
+
+use super::Capacity;
+use super::limit::percent;
+use super::samples::by_tenant;
+use crate::config::{format_size, limits};
+use crate::error::{Error, Kind, Result};
+use crate::os::FsSpace;
+use crate::store::disk::free_space::{free_floor, room_to_grow};
+use crate::store::index::open_nodes::BytesByTenant;
+use crate::store::report::errors::About;
+
+/// A lack of room, and the tenants that pay for it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::store) enum Shortage {
+    /// Open files exceed the store's quota, or will cause evictions for the disk. It is paid by the tenants whose open
+    /// files exceed their own quota.
+    AboveQuota,
+    /// The open files of all other tenants exceed the store's quota. It is paid by those who hold more than their reserve.
+    StoreQuota,
+    /// The disk will have no room for a put within a reserve. It is paid by the tenants with large open files beyond
+    /// their own reserve.
+    Reserves,
+}
+
+impl Shortage {
+    /// In the order in which they are paid.
+    pub(in crate::store) const ALL: [Shortage; 3] =
+        [Shortage::AboveQuota, Shortage::StoreQuota, Shortage::Reserves];
+}
+
+/// What one tenant holds.
+#[derive(Debug, Clone, Copy, Default)]
+struct Holding {
+    stored_bytes: u64,
+    written_bytes: u64,
+    nameless_bytes: u64,
+    /// Its own quota, or else the store's.
+    quota_bytes: u64,
+    reserve_bytes: u64,
+}
+
+impl Holding {
+    fn open_bytes(&self) -> u64 {
+        self.written_bytes.saturating_add(self.nameless_bytes)
+    }
+
+    fn is_above_quota(&self) -> bool {
+        self.open_bytes() > self.quota_bytes
+    }
+}
+
+/// A snapshot of the tenants' open files, and of the room that the store has for them.
+#[derive(Debug)]
+pub(in crate::store) struct Holdings {
+    tenants: HashMap<u32, Holding>,
+    /// The sums over all tenants.
+    written_bytes: u64,
+    nameless_bytes: u64,
+    quota_bytes: u64,
+    /// `None` if the disk could not be measured.
+    space: Option<FsSpace>,
+    /// The free space that the high watermark keeps above the floor.
+    watermark_bytes: u64,
+    /// What eviction can free on the disk for growing files.
+    evictable_bytes: u64,
+    reserve_bytes: u64,
+    unused_reserve_bytes: u64,
+}
+
+impl Holdings {
+    /// Counts the `bytes` of a tenant's discarded file as free.
+    pub(in crate::store) fn discard(&mut self, tenant: u32, bytes: u64) {
+        self.tenants.entry(tenant).or_default().written_bytes -= bytes;
+        self.written_bytes -= bytes;
+        self.space.iter_mut().for_each(|space| space.available_bytes += bytes);
+    }
+
+    /// The bytes of all open files.
+    pub(in crate::store) fn open_bytes(&self) -> u64 {
+        self.written_bytes.saturating_add(self.nameless_bytes)
+    }
+
+    /// The bytes of all files being written.
+    pub(in crate::store) fn written_bytes(&self) -> u64 {
+        self.written_bytes
+    }
+
+    /// Returns whether the files being written exceed a quota by themselves: all of them the store's, or the tenant's its own.
+    pub(in crate::store) fn is_writing_too_much(&self, tenant: u32) -> bool {
+        self.written_bytes > self.quota_bytes
+            || self.tenants.get(&tenant).is_some_and(|own| own.written_bytes > own.quota_bytes)
+    }
+
+    /// Returns whether the keeper is about to evict for the disk. One more floor is the margin for fast writers.
+    pub(in crate::store) fn is_disk_short(&self) -> bool {
+        self.space.is_some_and(|space| {
+            let kept_free = 2 * free_floor(&space) + room_to_grow(&space, self.written_bytes);
+            space.available_bytes < kept_free.saturating_add(self.watermark_bytes)
+        })
+    }
+
+    /// Returns whether there is this shortage, and the tenant pays for it.
+    pub(in crate::store) fn must_pay(&self, tenant: u32, shortage: Shortage) -> bool {
+        let own = self.tenants.get(&tenant).copied().unwrap_or_default();
+        let is_store_short = self.open_bytes() > self.quota_bytes;
+        match shortage {
+            Shortage::AboveQuota => own.is_above_quota() && (is_store_short || self.is_disk_short()),
+            Shortage::StoreQuota => {
+                let within_quota = self.tenants.values().filter(|holding| !holding.is_above_quota());
+                let is_reserved = own.reserve_bytes > 0 && own.open_bytes() <= own.reserve_bytes;
+                is_store_short
+                    && !is_reserved
+                    && within_quota.map(Holding::open_bytes).fold(0, u64::saturating_add) > self.quota_bytes
+            }
+            Shortage::Reserves => self.space.is_some_and(|space| {
+                let (floor, of_others) = (free_floor(&space), self.reserve_bytes - own.reserve_bytes);
+                // Files being written can be discarded when a reserve grows. Deleted files cannot, so they must leave
+                // room for all unused reserves.
+                let own_unused = own.reserve_bytes.saturating_sub(own.stored_bytes);
+                let ahead =
+                    if own.nameless_bytes > floor / 2 { self.unused_reserve_bytes - own_unused } else { 0 };
+                of_others > 0
+                    && own.open_bytes() > floor / 2
+                    && own.stored_bytes.saturating_add(own.open_bytes()) > own.reserve_bytes
+                    && space.available_bytes.saturating_add(self.evictable_bytes)
+                        < floor + of_others.min(floor) + ahead
+            }),
+        }
+    }
+}
+
+impl Capacity<'_> {
+    /// The tenants' holdings, given the bytes of their files being written and the disk's free space.
+    pub(in crate::store) fn holdings(&self, written: &BytesByTenant, space: Option<FsSpace>) -> Holdings {
+        let (index, quota_bytes) = (self.index.lock(), self.quota_bytes());
+        let nameless = &index.open_bytes.nameless;
+        let holding = |number: &u32| {
+            let tenant = index.tenants.get(*number as usize).filter(|tenant| tenant.live);
+            let holding = Holding {
+                stored_bytes: tenant.map_or(0, |t| t.charged_bytes()),
+                written_bytes: written.get(number).copied().unwrap_or(0),
+                nameless_bytes: nameless.get(number).copied().unwrap_or(0),
+                quota_bytes: tenant.and_then(|t| t.quota_bytes).unwrap_or(u64::MAX).min(quota_bytes),
+                reserve_bytes: tenant.map_or(0, |t| t.guaranteed_bytes()),
+            };
+            (*number, holding)
+        };
+        let (stored, live) = (index.charged().bytes, index.tenants.iter().filter(|tenant| tenant.live));
+        let spared = space.map_or(0, |space| space.total_bytes / limits::DISK_PART).max(index.held_bytes);
+        Holdings {
+            tenants: written.keys().chain(nameless.keys()).map(holding).collect(),
+            written_bytes: written.values().sum(),
+            nameless_bytes: index.nameless_bytes,
+            quota_bytes,
+            space,
+            watermark_bytes: stored - percent(stored, self.settings.quota.high_percent),
+            evictable_bytes: stored.saturating_sub(spared),
+            reserve_bytes: index.reserves_but(None),
+            unused_reserve_bytes: live.map(|t| t.guaranteed_bytes().saturating_sub(t.charged_bytes())).sum(),
+        }
+    }
+
+    /// Refuses to let a tenant's file allocate another `bytes`, if the tenant would then pay for a shortage.
+    pub(in crate::store) fn room_to_allocate(&self, tenant: u32, bytes: u64) -> Result<()> {
+        let mut written = by_tenant(self.samples().iter().filter(|s| !s.is_granted && !s.state.is_doomed()));
+        *written.entry(tenant).or_default() += bytes;
+        let after = |s: FsSpace| FsSpace { available_bytes: s.available_bytes.saturating_sub(bytes), ..s };
+        self.refuse_payer(&self.holdings(&written, self.disk.recent_space().map(after)), tenant)
+    }
+
+    fn refuse_payer(&self, holdings: &Holdings, tenant: u32) -> Result<()> {
+        let shortage = Shortage::ALL.into_iter().find(|shortage| holdings.must_pay(tenant, *shortage));
+        shortage.map_or(Ok(()), |shortage| Err(self.refusal(holdings, tenant, shortage)))
+    }
+
+    /// The error for a tenant that pays for a shortage. The status shows it too, since no listing shows open files.
+    pub(in crate::store) fn refusal(&self, holdings: &Holdings, number: u32, shortage: Shortage) -> Error {
+        let own = holdings.tenants.get(&number).copied().unwrap_or_default();
+        let Some(tenant) = self.index.lock().tenants.get(number as usize).map(|t| t.home.tenant.clone())
+        else {
+            return Error::no_key();
+        };
+        let why = match shortage {
+            Shortage::AboveQuota => "they exceed its quota, and room is short",
+            Shortage::StoreQuota => "the open files of all tenants exceed the store's quota",
+            Shortage::Reserves => "the disk's room is needed for other tenants' reserves",
+        };
+        let sentence = format!(
+            "tenant {tenant} holds {} in files being written and {} in deleted files that are still open, and a \
+             write was refused because {why}; close some of them",
+            format_size(own.written_bytes),
+            format_size(own.nameless_bytes)
+        );
+        self.errors.note_error_about(About::Keys(tenant), sentence.clone());
+        let is_own_quota = shortage == Shortage::AboveQuota && holdings.open_bytes() <= holdings.quota_bytes;
+        Error::new(if is_own_quota { Kind::TenantQuota } else { Kind::NoSpace }, sentence)
+    }
+
+    /// Refuses a tenant's new value if deleted files alone cause a shortage that it pays for.
+    pub(super) fn refuse_for_deleted_files(&self, number: u32) -> Result<()> {
+        let index = self.index.lock();
+        if index.nameless_bytes <= self.quota_bytes() && !index.open_bytes.nameless.contains_key(&number) {
+            return Ok(());
+        }
+        drop(index);
+        let holdings = self.holdings(&BytesByTenant::from([(number, 0)]), self.disk.usable_space().ok());
+        self.refuse_payer(&holdings, number)
+    }
+}

@@ -1,0 +1,167 @@
+//! Files that stay open across steps, and the mount's part in them. Checks that no reader gets zeros, and that a removal
+//! tells the kernel of every staged name.
+
+use std::collections::{HashSet, VecDeque};
+use std::fs::File;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::sync::Arc;
+
+use super::Verdict;
+use super::actions::{gone, node};
+use super::checks::{Outcome, require};
+use super::disk::Disk;
+use super::steps::{Data, Op, Path};
+use super::world::{World, Writer};
+use crate::error::Result;
+use crate::store::index::open_nodes::OpenGuard;
+use crate::store::{Event, NodeId, Staged, Store};
+use crate::sync::Mutex;
+
+/// The most files that are held at once. The oldest is closed first.
+const MOST_HELD: usize = 24;
+
+/// A published value that a program keeps open.
+struct Held {
+    store: Arc<Store>,
+    id: NodeId,
+    tenant: &'static str,
+    file: Arc<File>,
+    edits: bool,
+    _open: OpenGuard,
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        if self.edits {
+            // A removal or an injected error may refuse it, as at a last close.
+            drop(self.store.end_edit(self.id, &self.file));
+        }
+        self.store.release(self.id, 1);
+    }
+}
+
+/// What the mount would know.
+#[derive(Default)]
+struct Mount {
+    /// The staged values whose descriptors can read, until they are revoked.
+    readable: HashSet<NodeId>,
+    /// The nodes whose names a removal has had the kernel forget.
+    forgotten: HashSet<NodeId>,
+}
+
+#[derive(Default)]
+pub(super) struct OpenFiles {
+    held: VecDeque<Held>,
+    mount: Arc<Mutex<Mount>>,
+    /// A staged file that was open for reading and writing at the last crash, and still is.
+    survivor: Option<(Arc<File>, Data)>,
+}
+
+impl OpenFiles {
+    /// Stands in for the mount of a store that has just been opened.
+    pub(super) fn connect(&self, store: &Store) {
+        *self.mount.lock() = Mount::default();
+        let mount = Arc::clone(&self.mount);
+        store.on_discarded(Arc::new(move |id, _, is_room_needed| {
+            let readable = &mut mount.lock().readable;
+            !readable.contains(&id) || is_room_needed && readable.remove(&id)
+        }));
+        let (mount, events) = (Arc::clone(&self.mount), store.subscribe());
+        std::thread::spawn(move || {
+            for event in events {
+                if let Event::Emptied { known, .. } = &event {
+                    mount.lock().forgotten.extend(known);
+                }
+            }
+        });
+    }
+
+    /// Makes every second writer one that can read.
+    pub(super) fn note_opened(&self, staged: &Staged, data: Data) {
+        if data.tag.is_multiple_of(2) {
+            staged.state().note_readable(staged.file());
+            self.mount.lock().readable.insert(staged.node());
+        }
+    }
+
+    fn can_read(&self, writer: &Writer) -> bool {
+        // A failed sync is simulated by zeros.
+        self.mount.lock().readable.contains(&writer.staged.node()) && !writer.has_failed_sync
+    }
+
+    /// Keeps one readable writer's file in staging, as a daemon that dies does, and closes the held files.
+    pub(super) fn outlive<'a>(&mut self, mut writers: impl Iterator<Item = &'a Writer>, disk: &Disk) {
+        self.let_go_of_all();
+        let Some(writer) = writers.find(|writer| self.can_read(writer)) else { return };
+        let (staging, file) = (disk.store().join("data/.staging"), writer.staged.file());
+        let mut paths = std::fs::read_dir(&staging).unwrap().map(|entry| entry.unwrap().path());
+        let is_marked = crate::os::xattr_list(&**file).is_ok_and(|names| !names.is_empty());
+        let path = paths.find(|path| path.metadata().unwrap().ino() == file.metadata().unwrap().ino());
+        if is_marked && path.is_some_and(|path| std::fs::hard_link(path, staging.join("left")).is_ok()) {
+            self.survivor = Some((Arc::clone(file), writer.data));
+        }
+    }
+
+    pub(super) fn let_go(&mut self) {
+        self.held.pop_front();
+    }
+
+    pub(super) fn let_go_of_all(&mut self) {
+        self.held.clear();
+    }
+
+    pub(super) fn holds_nothing(&self) -> bool {
+        self.held.is_empty()
+    }
+
+    /// Whether a value of this tenant, or of any, is held open for writing.
+    pub(super) fn is_editing(&self, tenant: Option<&str>) -> bool {
+        self.held.iter().any(|held| held.edits && tenant.is_none_or(|tenant| tenant == held.tenant))
+    }
+}
+
+fn is_intact(file: &File, data: Data) -> bool {
+    let mut bytes = vec![0; data.length];
+    file.read_exact_at(&mut bytes, 0).is_ok() && bytes == data.bytes()
+}
+
+impl World<'_> {
+    pub(super) fn hold(&mut self, path: &Path, edits: bool) -> Result<()> {
+        let store = Arc::clone(self.store());
+        let id = node(&store, path)?;
+        let file = match edits {
+            true => store.begin_edit(id)?.ok_or_else(gone)?.0,
+            false => Arc::new(store.open_value(id, None)?.ok_or_else(gone)?.file),
+        };
+        store.retain(id)?;
+        let _open = store.keep_open(id);
+        self.open_files.held.push_back(Held { store, id, tenant: path.tenant, file, edits, _open });
+        if self.open_files.held.len() > MOST_HELD {
+            self.open_files.let_go();
+        }
+        Ok(())
+    }
+
+    /// The staged values that an operation removes at once.
+    pub(super) fn staged_under(&self, op: &Op) -> Vec<NodeId> {
+        let Op::Remove { tenant, at_once: true, .. } = op else { return Vec::new() };
+        let is_covered = |w: &&Writer| !w.is_cancelled && tenant.is_none_or(|name| name == w.tenant);
+        self.writers.iter().flatten().filter(is_covered).map(|writer| writer.staged.node()).collect()
+    }
+
+    pub(super) fn check_open_files(&self, outcome: &Outcome<'_>) -> Verdict {
+        let files = &self.open_files;
+        let readable = self.writers.iter().flatten().filter(|writer| files.can_read(writer));
+        let survivor = files.survivor.iter().map(|(file, data)| (file, *data));
+        for (file, data) in readable.map(|writer| (writer.staged.file(), writer.data)).chain(survivor) {
+            require!(is_intact(file, data), "a file is emptied under its reader: {data:?}");
+        }
+        let is_forgotten = |id| files.mount.lock().forgotten.contains(id);
+        require!(
+            outcome.result.is_err() || outcome.restarts || outcome.staged.iter().all(is_forgotten),
+            "a removal leaves a staged name in the kernel: {:?}",
+            outcome.staged
+        );
+        Ok(())
+    }
+}
