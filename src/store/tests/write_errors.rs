@@ -81,6 +81,20 @@ fn a_failed_disk_serves_nothing_and_drops_unsynced_values_when_it_works_again() 
 }
 
 #[test]
+fn a_failed_disk_defers_no_publication_so_that_the_close_reports_the_error() {
+    let bench = &Quiet::new(StoreSettings::default());
+    let bench = &bench.0;
+    let [mut before, mut after] =
+        [b"a.tmp", b"b.tmp"].map(|name| stage(bench, default_dir(bench), name, b"value").unwrap());
+    bench.capacity().sample_disk(0).unwrap();
+    assert!(bench.hold_room(&mut before).unwrap());
+    failing("syncfs", || bench.sync_names()).unwrap_err();
+    bench.capacity().sample_disk(0).unwrap();
+    assert!(!bench.hold_room(&mut after).unwrap());
+    assert_eq!(bench.publish(&mut after, false).unwrap_err().errno(), libc::EIO);
+}
+
+#[test]
 fn a_stop_or_a_crash_after_a_failed_sync_keeps_no_unsynced_value() {
     for (stops, checksum) in [(true, Checksum::On), (false, Checksum::Off)] {
         let bench = &mut Quiet::new(StoreSettings { checksum, ..StoreSettings::default() });
