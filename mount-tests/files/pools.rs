@@ -84,9 +84,9 @@ fn the_hidden_name_of_a_pool_is_free_for_its_successor() {
         assert_eq!(new.error("os.unlink(M + '/pool')"), "ENOENT");
         new.run(&MAKE.replace("first", "other"));
         assert_eq!([old.text("os.pread(fd, 5, 0)"), new.text("os.pread(fd, 5, 0)")], ["first", "other"]);
-        // A lock with content, as git writes it, stays exclusive.
+        // A lock with content, as git writes it, or with room for a shared map, stays exclusive.
         let lock = "fd = os.open(M + '/index.lock', os.O_RDWR | os.O_CREAT | os.O_EXCL)";
-        old.run(&format!("{lock}; os.write(fd, bytes(9999))"));
+        old.run(&format!("{lock}; os.write(fd, bytes(9999)); os.ftruncate(fd, 16384)"));
         assert_eq!(new.error(lock), "EEXIST");
     });
 }

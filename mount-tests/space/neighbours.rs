@@ -107,6 +107,48 @@ PY
     });
 }
 
+#[test]
+fn pins_of_others_block_no_put_within_a_reserve() {
+    with_tenants(|m| {
+        let mut peer = m.peer();
+        peer.run(PUT);
+        peer.run("for n in range(14): put(f'{M}/{n}'); os.setxattr(f'{M}/{n}', 'user.fencefs.pin', b'1')");
+        peer.run("f = open(R + '/neighbour/large', 'wb', 0); f.write(bytes(6 << 20))");
+        m.status();
+        peer.run("f.close()");
+        assert_eq!(peer.int("os.stat(R + '/neighbour/large').st_size"), 6 << 20);
+        assert_eq!(peer.error("put(R + '/default/large', 6 << 20)"), "ENOSPC");
+    });
+}
+
+#[test]
+fn a_writer_from_before_a_crash_is_stopped_at_the_quota_and_keeps_its_content() {
+    modes_of("8MiB", |m, mount| {
+        let script = r#"python3 - $D/key $S/ledger.redb <<'PY'
+import errno, glob, os, sys, time
+key, ledger = sys.argv[1:]
+def is_ledger(link):
+    try: return os.readlink(link) == ledger
+    except OSError: return False
+[daemon] = {int(link.split('/')[2]) for link in glob.glob('/proc/[0-9]*/fd/*') if is_ledger(link)}
+with open(key, 'wb') as f: f.write(b'first')
+fd = os.open(key, os.O_RDWR)
+os.kill(daemon, 9)
+os.pwrite(fd, bytes(9 << 20), 5)
+deadline = time.monotonic() + 60
+try:
+    while time.monotonic() < deadline: os.pwrite(fd, b'x', 5); time.sleep(0.01)
+    sys.exit('the writer goes on')
+except OSError as e: assert e.errno == errno.EPERM, e
+assert os.pread(fd, 5, 0) == b'first'
+PY"#;
+        // Without passthrough no write succeeds after a crash.
+        if mount.ends_with("--passthrough on") {
+            on_disk(m, "256M", "-m 0", mount, script);
+        }
+    });
+}
+
 /// Another program leaves 3 MiB, which is below the floor, and then takes those too.
 #[test]
 fn on_a_short_disk_puts_take_only_their_own_size_from_a_reserve() {

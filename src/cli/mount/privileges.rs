@@ -11,11 +11,13 @@ use super::is_root;
 /// What of root's powers a daemon uses. Values belong to whoever wrote them, with their modes; the kernel asks for
 /// `SYS_ADMIN` at each file that it is to pass through, and at the end of the mount; how a caller ended is told to those who
 /// might trace it; the store is to have what is left of a full disk, and a thread to go before others.
+/// `LINUX_IMMUTABLE` stops a writer that has outlived the last daemon.
 const USED: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::DAC_OVERRIDE)
     .union(CapabilitySet::DAC_READ_SEARCH)
     .union(CapabilitySet::FOWNER)
     .union(CapabilitySet::FSETID)
+    .union(CapabilitySet::LINUX_IMMUTABLE)
     .union(CapabilitySet::SYS_ADMIN)
     .union(CapabilitySet::SYS_NICE)
     .union(CapabilitySet::SYS_PTRACE)

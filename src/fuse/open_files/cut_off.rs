@@ -43,9 +43,12 @@ enum Means {
     Revoke,
 }
 
+/// The inode that an alias names, and what a call of the alias does to it.
+type Target = (NodeId, Means);
+
 /// The aliases that exist, and the threads that call them.
 pub(in crate::fuse) struct Aliases {
-    by_name: Mutex<HashMap<Box<[u8]>, (NodeId, Means)>>,
+    by_name: Mutex<HashMap<Box<[u8]>, Target>>,
     pool: Pool,
 }
 

@@ -224,7 +224,7 @@ impl Fs {
             Some(writing) => self
                 .store
                 .allocate_staged(id, &handle.file, &writing.integrity, range)
-                .inspect(|()| _ = writing.step(Event::Sized)),
+                .inspect(|()| _ = writing.step(Event::Sized(range.offset.saturating_add(range.length)))),
             None => self.store.allocate(id, &handle.file, is_edited, range),
         }
     }

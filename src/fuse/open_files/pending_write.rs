@@ -295,9 +295,7 @@ impl PendingWrite {
         self.checksum.iter().for_each(|checksum| checksum.cut(size_bytes));
         self.integrity.note_deallocation(size_bytes);
         self.step(Event::Truncated(Truncation::OfAnyValue));
-        if size_bytes > rules::PID_FILE_BYTES {
-            self.step(Event::Sized);
-        }
+        self.step(Event::Sized(size_bytes));
         os::truncate(&*self.file, size_bytes)
     }
 }

@@ -8,6 +8,8 @@ use crate::store::NodeId;
 
 /// Room for a process id, a host name and a time.
 pub(crate) const PID_FILE_BYTES: u64 = 512;
+/// The least length of a pool. A lock file that is sized for a shared map is shorter.
+const POOL_BYTES: u64 = 1 << 20;
 
 /// What a caller is to a written file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -53,9 +55,9 @@ pub(crate) fn visibility(write: &Write, who: Relation, is_empty: bool) -> Visibi
 }
 
 /// Whether a staged file refuses a create with O_EXCL. A hidden file does too, since it may be a lock with content, as
-/// git's are. A pool is none: it is open for reading and has a length ahead of its data. Its successor cannot unlink it.
+/// git's are. A pool is none: it is open for reading and was given a large length ahead of its data. Its successor cannot unlink it.
 pub(crate) fn refuses_exclusive(write: &Write, seen: Visibility) -> bool {
-    seen != Visibility::Hidden || !(write.is_read_write && write.is_sized)
+    seen != Visibility::Hidden || !(write.is_read_write && write.sized_bytes >= POOL_BYTES)
 }
 
 /// Whether a new file outside `by-key` is taken for a temporary file. O_EXCL is no sign: LMCache opens `KEY.tmp` without it.

@@ -20,7 +20,8 @@ pub(crate) struct Write {
     pub(crate) last_close: LastClose,
     /// Its writer is expected to rename it. The kernel caches its entry, and its publication may be deferred.
     pub(crate) is_temporary: bool,
-    pub(super) is_sized: bool,
+    /// The greatest length that its writer has given it with ftruncate or fallocate.
+    pub(super) sized_bytes: u64,
     /// A sync left it staged, so its publication must sync.
     pub(crate) is_synced: bool,
     /// FLUSH requests that published nothing.
@@ -201,8 +202,8 @@ pub(crate) enum Event {
     /// Another writer has closed an empty value of its own on this file's inode, and leaves the key to this one.
     Touched,
     Truncated(Truncation),
-    /// Its writer has given it a length, with ftruncate or fallocate.
-    Sized,
+    /// Its writer has given it this length, with ftruncate or fallocate.
+    Sized(u64),
     /// Its inode has more than one staged value.
     Crowded,
     /// The kernel has read pages of its inode for a map that may be its own.
@@ -266,7 +267,7 @@ impl Write {
             phase: if matches!(inode, InodeUse::Own { .. }) { Phase::Reserved } else { Phase::Staged },
             last_close: LastClose::NotInSight,
             is_temporary: false,
-            is_sized: false,
+            sized_bytes: 0,
             is_synced: false,
             flushes: 0,
             openers: vec![opener],
@@ -366,7 +367,7 @@ impl Write {
             }
             Event::Touched => self.sharing = self.sharing.max(Sharing::Touched),
             Event::Truncated(truncation) => self.truncation = truncation,
-            Event::Sized => self.is_sized = true,
+            Event::Sized(bytes) => self.sized_bytes = self.sized_bytes.max(bytes),
             Event::Temporary => self.is_temporary = true,
             Event::Crowded => self.is_crowded = true,
             Event::Mapped => self.is_mapped = true,

@@ -188,7 +188,7 @@ impl Capacity<'_> {
             return Error::no_key();
         };
         let why = match shortage {
-            Shortage::AboveQuota => "they exceed its quota, and room is short",
+            Shortage::AboveQuota => "they exceed the quota, and room is short",
             Shortage::StoreQuota => "the open files of all tenants exceed the store's quota",
             Shortage::Reserves => "the disk's room is needed for other tenants' reserves",
         };
