@@ -11,12 +11,12 @@ use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use lru::LruCache;
+use rustix::param::page_size;
 
 use crate::sync::Mutex;
 
-const PAGE_BYTES: usize = 4096;
-/// How many pages are tracked, the most recently used ones: at most 64 MiB of copies.
-const MOST_PAGES: NonZeroUsize = NonZeroUsize::new(16_384).unwrap();
+/// How much memory the copies may take. The most recently used pages are tracked.
+const MOST_BYTES: usize = 64 << 20;
 
 /// Where the data of a WRITE comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,28 +48,28 @@ impl Default for MappedPages {
     fn default() -> Self {
         // `LruCache::new` would allocate all of its table now.
         let mut pages = LruCache::unbounded();
-        pages.resize(MOST_PAGES);
+        pages.resize(NonZeroUsize::new(MOST_BYTES / page_size()).unwrap_or(NonZeroUsize::MIN));
         MappedPages { pages: Mutex::new(pages), inodes: AtomicU64::new(0) }
     }
 }
 
 fn pages(inode: u64, offset: u64, length: usize) -> impl Iterator<Item = Page> {
-    let end = offset.saturating_add(length as u64).div_ceil(PAGE_BYTES as u64);
-    (offset / PAGE_BYTES as u64..end).map(move |number| Page { inode, number })
+    let end = offset.saturating_add(length as u64).div_ceil(page_size() as u64);
+    (offset / page_size() as u64..end).map(move |number| Page { inode, number })
 }
 
 /// A page of a file, with zeros past its end.
 fn read_page(file: &File, page: &Page) -> std::io::Result<Vec<u8>> {
-    let mut bytes = vec![0; PAGE_BYTES];
-    file.read_at(&mut bytes, page.number * PAGE_BYTES as u64).map(|_| bytes)
+    let mut bytes = vec![0; page_size()];
+    file.read_at(&mut bytes, page.number * page_size() as u64).map(|_| bytes)
 }
 
 impl MappedPages {
     /// Records a READ that fills the page cache. Its `data` is copied at once if writes to the file can bypass [`MappedPages::merge`].
     pub(super) fn note_fill(&self, tracked: &mut Tracked, offset: u64, length: usize, data: Option<&[u8]>) {
         let inode = *tracked.get_or_insert_with(|| self.inodes.fetch_add(1, Ordering::Relaxed));
-        let (mut known, mut copies) = (self.pages.lock(), data.map(|data| data.chunks(PAGE_BYTES)));
-        let padded = |bytes: &[u8]| [bytes, &[0; PAGE_BYTES][bytes.len()..]].concat();
+        let (mut known, mut copies) = (self.pages.lock(), data.map(|data| data.chunks(page_size())));
+        let padded = |bytes: &[u8]| [bytes, &vec![0; page_size() - bytes.len()]].concat();
         for page in pages(inode, offset, length) {
             known.put(page, copies.as_mut().map(|copies| padded(copies.next().unwrap_or_default())));
         }
@@ -92,7 +92,7 @@ impl MappedPages {
                 (Source::Uncached, copy) => copy,
                 (Source::WriteBack, Some(mut copy)) => {
                     // A write-back begins with a whole page.
-                    let start = (page.number * PAGE_BYTES as u64).saturating_sub(offset) as usize;
+                    let start = (page.number * page_size() as u64).saturating_sub(offset) as usize;
                     let bytes =
                         merged.to_mut()[start..].iter_mut().zip(&mut copy).zip(read_page(file, &page)?);
                     for ((byte, cached), stored) in bytes {
@@ -134,14 +134,17 @@ mod tests {
             ),
         ] {
             let (pages, file, mut tracked) = (MappedPages::default(), tempfile::tempfile().unwrap(), None);
-            file.write_all_at(b"aaaa", 4096).unwrap();
+            file.write_all_at(b"aaaa", page_size() as u64).unwrap();
             for (source, data) in [fill].into_iter().chain(steps) {
                 let Some(source) = source else {
-                    pages.note_fill(&mut tracked, 0, 8192, None);
+                    pages.note_fill(&mut tracked, 0, 2 * page_size(), None);
                     continue;
                 };
-                file.write_all_at(&pages.merge(tracked, &file, source, 4096, data.as_bytes()).unwrap(), 4096)
-                    .unwrap();
+                file.write_all_at(
+                    &pages.merge(tracked, &file, source, page_size() as u64, data.as_bytes()).unwrap(),
+                    page_size() as u64,
+                )
+                .unwrap();
             }
             assert_eq!(
                 &read_page(&file, &Page { inode: 0, number: 1 }).unwrap()[..4],
