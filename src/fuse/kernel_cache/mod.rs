@@ -24,6 +24,7 @@ use crate::os::notify;
 use crate::store::index::home::TenantEpoch;
 use crate::store::{NodeId, Store};
 use crate::sync::Mutex;
+use crate::tables::SplitMap;
 use crate::workers::pool::Job;
 use crate::workers::timing::carry;
 use invalidate::{Invalidation, Invalidator};
@@ -54,7 +55,7 @@ pub(super) struct KernelCache {
     /// Entries that the kernel is about to forget: until then it may take them for what they were.
     stale: Arc<Mutex<Vec<EntryName>>>,
     /// Directories that were listed since their listing last changed.
-    listed: Mutex<HashSet<NodeId>>,
+    listed: Mutex<SplitMap<NodeId, ()>>,
     /// Those that were listed while a key was being created there. It gets its name at its last close, which close(2) does not wait for.
     listed_early: Mutex<HashSet<NodeId>>,
     replaced: Mutex<HashSet<NodeId>>,
@@ -67,6 +68,8 @@ fn is_closed(home: &TenantEpoch) -> bool {
 
 impl KernelCache {
     pub(super) fn new(store: &Arc<Store>, inodes: &Arc<Inodes>) -> Self {
+        let mut listed = SplitMap::default();
+        inodes.inherited().directories().chain([inodes.top()]).for_each(|dir| listed.insert(dir, ()));
         KernelCache {
             store: Arc::clone(store),
             inodes: Arc::clone(inodes),
@@ -75,7 +78,7 @@ impl KernelCache {
             awaited: Mutex::default(),
             unawaited: Mutex::default(),
             stale: Arc::default(),
-            listed: Mutex::new(inodes.inherited().directories().chain([inodes.top()]).collect()),
+            listed: Mutex::new(listed),
             listed_early: Mutex::default(),
             replaced: Mutex::default(),
             maps_uncached: AtomicBool::new(false),
@@ -262,12 +265,12 @@ impl KernelCache {
 
     /// The kernel is about to keep a directory's listing.
     pub(super) fn note_listed(&self, dir: NodeId) {
-        self.listed.lock().insert(dir);
+        self.listed.lock().insert(dir, ());
     }
 
     /// A directory's listing changed without a request on it: the kernel's copy is dropped.
     pub(super) fn listing_changed(&self, dir: NodeId) {
-        if self.listed.lock().remove(&dir) {
+        if self.listed.lock().remove(&dir).is_some() {
             self.forget_attributes(dir);
         }
     }

@@ -122,9 +122,11 @@ impl KernelCache {
 
     /// Drops what the mount noted about nodes that are no more.
     fn drop_notes(&self, gone: &[NodeId]) {
+        for id in gone {
+            self.replaced.lock().remove(id);
+            self.listed.lock().remove(id);
+        }
         let gone: HashSet<NodeId> = gone.iter().copied().collect();
-        self.replaced.lock().retain(|id| !gone.contains(id));
-        self.listed.lock().retain(|id| !gone.contains(id));
         self.stale.lock().retain(|at| !gone.contains(&at.dir));
     }
 }
