@@ -10,7 +10,7 @@
 //! | 3 | `control` | the control file's language, and the agent that carries removals out |
 //! | 2 | `store`, `workers` | the engine: records, index, quota, eviction, fence, removal, recovery; thread pools and the timer |
 //! | 1 | `os`, `format`, `ledger` | confined system calls; the bytes on disk; the removal protocol |
-//! | 0 | `key`, `scope`, `error`, `config`, `step`, `sync`, `at_once`, `printable`, `percent`, `random`, `tables` | values that can only be made valid; named steps; locks; tables that grow in small steps; what may not wait; text for terminals; choices of tests |
+//! | 0 | `key`, `scope`, `error`, `config`, `step`, `sync`, `at_once`, `printable`, `percent`, `random`, `tables`, `long_step` | values that can only be made valid; named steps; locks; tables that grow in small steps; progress of long work; what may not wait; text for terminals; choices of tests |
 //!
 //! ARCHITECTURE.md has the data flow and the invariants.
 
@@ -28,6 +28,7 @@ pub mod fuse;
 pub mod fuzz;
 pub mod key;
 pub mod ledger;
+mod long_step;
 pub mod os;
 pub mod percent;
 pub mod printable;

@@ -1,12 +1,12 @@
 //! The warning before a quota evicts most of what is stored.
 
-use std::io::{IsTerminal, Read};
+use std::io::IsTerminal;
 use std::path::Path;
 use std::time::Duration;
 
 use super::complain;
 use crate::config::format_size;
-use crate::format::checkpoint::Checkpoint;
+use crate::format::checkpoint::{BEING_REMOVED, Reader};
 use crate::format::layout;
 use crate::os::Dir;
 
@@ -35,16 +35,10 @@ pub(super) fn warn_before_mount(store: &Path, quota_bytes: u64) {
 }
 
 fn bytes_at_last_stop(store: &Path) -> Option<u64> {
-    let mut bytes = Vec::new();
-    Dir::open_root(store).ok()?.open_file(layout::CHECKPOINT, false).ok()??.read_to_end(&mut bytes).ok()?;
-    Some(
-        Checkpoint::decode(&bytes)
-            .ok()?
-            .tenants
-            .iter()
-            .map(|tenant| tenant.bytes)
-            .fold(0, u64::saturating_add),
-    )
+    let file = Dir::open_root(store).ok()?.open_file(layout::CHECKPOINT, false).ok()??;
+    let tenants = Reader::new(file).ok()?.preface.tenants;
+    let kept = tenants.iter().filter(|tenant| tenant.shards != BEING_REMOVED);
+    Some(kept.map(|tenant| tenant.bytes).fold(0, u64::saturating_add))
 }
 
 /// What a quota deletes, if it is more than half of what is used.

@@ -4,12 +4,14 @@
 //! mark of the stop, handle of the data directory, number of tenants u32, number of entries u64. Then the tenants, then the entries: directories
 //! after the one that they are in, values coldest first. Last the XXH3-64 of everything before.
 //!
-//! [`Checkpoint::decode`] accepts what [`Writer`] writes and nothing else.
+//! [`Checkpoint::decode`] accepts what [`Writer`] writes and nothing else. The daemon writes and reads the file in pieces,
+//! since a large store's would add half to its memory.
 
+use std::io::Read;
 use std::ops::Range;
 
 use uuid::Uuid;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use crate::error::{Error, Kind, Result};
 use crate::key::{Epoch, RecordKind, Tenant};
@@ -20,6 +22,14 @@ const WITHOUT_HANDLES: &[u8; 16] = b"FENCEFS-CHECK-3\n";
 const PINNED: u8 = 1;
 const RECORDED: u8 = 2;
 const SUM_BYTES: usize = 8;
+/// More than any entry takes, or a tenant, or what precedes the tenants.
+const MOST_ITEM_BYTES: usize = 66 << 10;
+/// How much of the file is read at a time.
+const READ_BYTES: u64 = 256 << 10;
+
+/// Stands for the number of shards of a tenant whose keys a removal has hidden. Such a tenant has no entries, and its keys and
+/// bytes are those that the removal is to delete.
+pub(crate) const BEING_REMOVED: u32 = u32::MAX;
 
 /// What a checkpoint was made of, and under.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -102,54 +112,13 @@ pub struct Writer {
 impl Writer {
     /// A checkpoint without entries. The handles that they will have are good where that of the data directory is `data`.
     pub fn new(head: &Head, data: &[u8], tenants: &[TenantPart]) -> Writer {
-        let mut bytes = MAGIC.to_vec();
-        bytes.extend_from_slice(head.storage_id.as_bytes());
-        bytes.extend_from_slice(&head.superblock.to_le_bytes());
-        bytes.extend_from_slice(&head.applied.to_le_bytes());
-        bytes.extend_from_slice(&head.stop.to_le_bytes());
-        put_handle(&mut bytes, data);
-        bytes.extend_from_slice(&(tenants.len() as u32).to_le_bytes());
-        let entries_at = bytes.len();
-        bytes.extend_from_slice(&0_u64.to_le_bytes());
-        for t in tenants {
-            bytes.push(t.tenant.as_str().len() as u8);
-            bytes.extend_from_slice(t.tenant.as_str().as_bytes());
-            bytes.extend_from_slice(&t.epoch.0.to_le_bytes());
-            bytes.extend_from_slice(&t.shards.to_le_bytes());
-            bytes.extend_from_slice(&t.keys.to_le_bytes());
-            bytes.extend_from_slice(&t.bytes.to_le_bytes());
-        }
-        Writer { bytes, entries: 0, entries_at }
+        let entries_at = encode_head(head, data, &[], 0).len() - size_of::<u64>();
+        Writer { bytes: encode_head(head, data, tenants, 0), entries: 0, entries_at }
     }
 
     /// The next entry.
     pub fn entry(&mut self, entry: &CheckpointEntry<'_>) {
-        let out = &mut self.bytes;
-        let recorded = entry.directory.is_some_and(|d| d.recorded);
-        out.extend_from_slice(&entry.parent.to_le_bytes());
-        out.push(match entry.kind {
-            RecordKind::File => 0,
-            RecordKind::Symlink => 1,
-            RecordKind::Directory => 2,
-        });
-        out.push(if entry.pinned { PINNED } else { 0 } | if recorded { RECORDED } else { 0 });
-        out.extend_from_slice(&(entry.name.len() as u16).to_le_bytes());
-        out.extend_from_slice(&entry.blocks.to_le_bytes());
-        out.extend_from_slice(&entry.cookie.to_le_bytes());
-        if entry.directory.is_none() {
-            out.push(entry.heat);
-            put_handle(out, entry.handle);
-        }
-        if let Some(d) = &entry.directory {
-            for n in [d.mode, d.uid, d.gid] {
-                out.extend_from_slice(&n.to_le_bytes());
-            }
-            for (sec, nsec) in d.times {
-                out.extend_from_slice(&sec.to_le_bytes());
-                out.extend_from_slice(&nsec.to_le_bytes());
-            }
-        }
-        out.extend_from_slice(entry.name);
+        encode_entry(&mut self.bytes, entry);
         self.entries += 1;
     }
 
@@ -159,6 +128,73 @@ impl Writer {
         let sum = xxh3_64(&self.bytes);
         self.bytes.extend_from_slice(&sum.to_le_bytes());
         self.bytes
+    }
+}
+
+/// Encodes what precedes the entries.
+pub(crate) fn encode_head(head: &Head, data: &[u8], tenants: &[TenantPart], entries: u64) -> Vec<u8> {
+    let mut bytes = MAGIC.to_vec();
+    bytes.extend_from_slice(head.storage_id.as_bytes());
+    bytes.extend_from_slice(&head.superblock.to_le_bytes());
+    bytes.extend_from_slice(&head.applied.to_le_bytes());
+    bytes.extend_from_slice(&head.stop.to_le_bytes());
+    put_handle(&mut bytes, data);
+    bytes.extend_from_slice(&(tenants.len() as u32).to_le_bytes());
+    bytes.extend_from_slice(&entries.to_le_bytes());
+    for t in tenants {
+        bytes.push(t.tenant.as_str().len() as u8);
+        bytes.extend_from_slice(t.tenant.as_str().as_bytes());
+        bytes.extend_from_slice(&t.epoch.0.to_le_bytes());
+        bytes.extend_from_slice(&t.shards.to_le_bytes());
+        bytes.extend_from_slice(&t.keys.to_le_bytes());
+        bytes.extend_from_slice(&t.bytes.to_le_bytes());
+    }
+    bytes
+}
+
+/// Appends an entry to `out`.
+pub(crate) fn encode_entry(out: &mut Vec<u8>, entry: &CheckpointEntry<'_>) {
+    let recorded = entry.directory.is_some_and(|d| d.recorded);
+    out.extend_from_slice(&entry.parent.to_le_bytes());
+    out.push(match entry.kind {
+        RecordKind::File => 0,
+        RecordKind::Symlink => 1,
+        RecordKind::Directory => 2,
+    });
+    out.push(if entry.pinned { PINNED } else { 0 } | if recorded { RECORDED } else { 0 });
+    out.extend_from_slice(&(entry.name.len() as u16).to_le_bytes());
+    out.extend_from_slice(&entry.blocks.to_le_bytes());
+    out.extend_from_slice(&entry.cookie.to_le_bytes());
+    if entry.directory.is_none() {
+        out.push(entry.heat);
+        put_handle(out, entry.handle);
+    }
+    if let Some(d) = &entry.directory {
+        for n in [d.mode, d.uid, d.gid] {
+            out.extend_from_slice(&n.to_le_bytes());
+        }
+        for (sec, nsec) in d.times {
+            out.extend_from_slice(&sec.to_le_bytes());
+            out.extend_from_slice(&nsec.to_le_bytes());
+        }
+    }
+    out.extend_from_slice(entry.name);
+}
+
+/// The checksum of a file that is written or read in pieces.
+#[derive(Default)]
+pub(crate) struct Sum(Xxh3);
+
+impl Sum {
+    /// Adds the next piece, and returns it.
+    pub(crate) fn of<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
+        self.0.update(bytes);
+        bytes
+    }
+
+    /// The last bytes of the file.
+    pub(crate) fn end(&self) -> [u8; SUM_BYTES] {
+        self.0.digest().to_le_bytes()
     }
 }
 
@@ -251,6 +287,19 @@ impl Directories {
 }
 
 fn entry_of<'a>(rest: &mut &'a [u8], directories: &mut Directories) -> Result<CheckpointEntry<'a>> {
+    let entry @ CheckpointEntry { parent, name, .. } = fields_of(rest, directories)?;
+    let is_whole_key = directories.unspelled.contains(&parent) && entry.directory.is_none();
+    // A search that does not stop early compiles to vector instructions.
+    let has_separator = name.iter().fold(false, |found, byte| found | matches!(byte, 0 | b'/'));
+    if (has_separator || matches!(name, b"" | b"." | b"..")) && !is_whole_key {
+        return Err(bad("one of its entries has an invalid name"));
+    }
+    Ok(entry)
+}
+
+/// Decodes an entry, but does not check its name.
+#[inline]
+fn fields_of<'a>(rest: &mut &'a [u8], directories: &mut Directories) -> Result<CheckpointEntry<'a>> {
     let parent = u32_of(rest)?;
     if parent >= directories.count {
         return Err(bad("one of its entries has no parent directory"));
@@ -275,11 +324,6 @@ fn entry_of<'a>(rest: &mut &'a [u8], directories: &mut Directories) -> Result<Ch
         (None, heat, if directories.handles { handle_of(rest)? } else { &[] })
     };
     let name = take(rest, length.into())?;
-    let is_whole_key = directories.unspelled.contains(&parent) && !is_dir;
-    let is_no_name = matches!(name, b"" | b"." | b"..") || name.iter().any(|b| matches!(b, 0 | b'/'));
-    if is_no_name && !is_whole_key {
-        return Err(bad("one of its entries has an invalid name"));
-    }
     if blocks > u64::MAX / 512 / (1 << 20) {
         return Err(bad("one of its entries has an impossible size"));
     }
@@ -291,6 +335,135 @@ fn entry_of<'a>(rest: &mut &'a [u8], directories: &mut Directories) -> Result<Ch
     Ok(CheckpointEntry { parent, name, kind, pinned, blocks, cookie, heat, handle, directory })
 }
 
+/// What precedes a checkpoint's entries.
+#[derive(Debug)]
+pub(crate) struct Preface {
+    pub(crate) head: Head,
+    /// The handle of the data directory.
+    pub(crate) data: Vec<u8>,
+    pub(crate) tenants: Vec<TenantPart>,
+    pub(crate) entries: u64,
+    handles: bool,
+}
+
+/// Decodes what precedes the tenants. Also returns the handle of the data directory, and the number of tenants.
+fn preface_of<'a>(rest: &mut &'a [u8]) -> Result<(Preface, &'a [u8], u32)> {
+    let handles = match take(rest, MAGIC.len())? {
+        magic if magic == MAGIC => true,
+        magic if magic == WITHOUT_HANDLES => false,
+        _ => return Err(bad("it is of an unknown version")),
+    };
+    let head = Head {
+        storage_id: Uuid::from_bytes(array(rest)?),
+        superblock: u64_of(rest)?,
+        applied: u64_of(rest)?,
+        stop: u128::from_le_bytes(array(rest)?),
+    };
+    let data = if handles { handle_of(rest)? } else { &[] };
+    let (tenants, entries) = (u32_of(rest)?, u64_of(rest)?);
+    Ok((Preface { head, data: data.to_vec(), tenants: Vec::new(), entries, handles }, data, tenants))
+}
+
+/// The part of a file that is being decoded.
+struct Window<R> {
+    file: R,
+    has_ended: bool,
+    bytes: Vec<u8>,
+    /// How many of `bytes` are decoded.
+    at: usize,
+    /// Of all that precedes `bytes`.
+    sum: Sum,
+}
+
+impl<R: Read> Window<R> {
+    /// Decodes the next item. Returns it and its bytes.
+    #[inline]
+    fn item<T>(&mut self, decode: impl FnOnce(&mut &[u8]) -> Result<T>) -> Result<(T, &[u8])> {
+        if self.bytes.len() - self.at < MOST_ITEM_BYTES && !self.has_ended {
+            self.slide()?;
+        }
+        let unread = &self.bytes[self.at..];
+        let mut rest = unread;
+        let item = decode(&mut rest)?;
+        let length = unread.len() - rest.len();
+        self.at += length;
+        Ok((item, &unread[..length]))
+    }
+
+    /// Drops what is decoded, and reads on.
+    fn slide(&mut self) -> Result<()> {
+        self.sum.of(&self.bytes[..self.at]);
+        self.bytes.drain(..std::mem::take(&mut self.at));
+        let read = self.file.by_ref().take(READ_BYTES).read_to_end(&mut self.bytes);
+        self.has_ended = (read.map_err(|e| Error::os("cannot read it", e))? as u64) < READ_BYTES;
+        Ok(())
+    }
+}
+
+/// Reads a checkpoint in pieces. Nothing of it may be trusted before [`Reader::end`] has succeeded.
+pub(crate) struct Reader<R> {
+    pub(crate) preface: Preface,
+    window: Window<R>,
+    directories: Directories,
+    entries_left: u64,
+}
+
+/// Consecutive entries, which any thread can decode.
+pub(crate) struct Piece {
+    bytes: Vec<u8>,
+    entries: usize,
+    directories: Directories,
+}
+
+impl<R: Read> Reader<R> {
+    /// Reads up to the first entry.
+    pub(crate) fn new(file: R) -> Result<Reader<R>> {
+        let mut window = Window { file, has_ended: false, bytes: Vec::new(), at: 0, sum: Sum::default() };
+        let (mut preface, tenants) =
+            window.item(|rest| preface_of(rest).map(|(preface, _, tenants)| (preface, tenants)))?.0;
+        for _ in 0..tenants {
+            preface.tenants.push(window.item(tenant_of)?.0);
+        }
+        let directories = Directories::of(&preface.tenants, preface.handles);
+        Ok(Reader { entries_left: preface.entries, preface, window, directories })
+    }
+
+    /// Reads up to `most` entries, and calls `see` with each one's parent and whether it is a directory. Returns `None` after
+    /// the last entry.
+    pub(crate) fn piece(
+        &mut self,
+        most: usize,
+        mut see: impl FnMut(u32, bool) -> Result<()>,
+    ) -> Result<Option<Piece>> {
+        let entries = self.entries_left.min(most as u64) as usize;
+        let mut piece = Piece { bytes: Vec::new(), entries, directories: self.directories.clone() };
+        for _ in 0..entries {
+            let skim = |rest: &mut &[u8]| {
+                fields_of(rest, &mut self.directories).map(|entry| (entry.parent, entry.directory.is_some()))
+            };
+            let ((parent, is_dir), bytes) = self.window.item(skim)?;
+            piece.bytes.extend_from_slice(bytes);
+            see(parent, is_dir)?;
+        }
+        self.entries_left -= entries as u64;
+        Ok((entries > 0).then_some(piece))
+    }
+
+    /// Checks that the right checksum follows the last entry, and nothing else.
+    pub(crate) fn end(mut self) -> Result<()> {
+        self.window.slide()?;
+        if self.window.bytes == self.window.sum.end() { Ok(()) } else { Err(bad("its checksum is wrong")) }
+    }
+}
+
+impl Piece {
+    /// The entries, in their order.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = Result<CheckpointEntry<'_>>> {
+        let (mut rest, mut directories) = (&*self.bytes, self.directories.clone());
+        (0..self.entries).map(move |_| entry_of(&mut rest, &mut directories))
+    }
+}
+
 impl<'a> Checkpoint<'a> {
     /// Reads the file, to its last byte. Anything else than what [`Writer::seal`] made is [`Kind::Corrupt`].
     pub fn decode(bytes: &'a [u8]) -> Result<Checkpoint<'a>> {
@@ -300,20 +473,7 @@ impl<'a> Checkpoint<'a> {
             return Err(bad("its checksum is wrong"));
         }
         let mut rest = body;
-        let handles = match take(&mut rest, MAGIC.len())? {
-            magic if magic == MAGIC => true,
-            magic if magic == WITHOUT_HANDLES => false,
-            _ => return Err(bad("it is of an unknown version")),
-        };
-        let head = Head {
-            storage_id: Uuid::from_bytes(array(&mut rest)?),
-            superblock: u64_of(&mut rest)?,
-            applied: u64_of(&mut rest)?,
-            stop: u128::from_le_bytes(array(&mut rest)?),
-        };
-        let data = if handles { handle_of(&mut rest)? } else { &[] };
-        let tenants = u32_of(&mut rest)?;
-        let entries = u64_of(&mut rest)?;
+        let (Preface { head, entries, handles, .. }, data, tenants) = preface_of(&mut rest)?;
         let tenants: Vec<_> = (0..tenants).map(|_| tenant_of(&mut rest)).collect::<Result<_>>()?;
         let found = Checkpoint { head, data, tenants, entries, handles, rest };
         let mut directories = Directories::of(&found.tenants, handles);
@@ -378,6 +538,30 @@ mod tests {
         writer.seal()
     }
 
+    /// The number of entries, if [`Reader`] accepts the file. They must be those that [`Checkpoint::decode`] finds.
+    fn read_in_pieces(bytes: &[u8]) -> Result<usize> {
+        let (mut reader, mut pieces) = (Reader::new(bytes)?, Vec::new());
+        while let Some(piece) = reader.piece(2, |_, _| Ok(()))? {
+            pieces.push(piece);
+        }
+        reader.end()?;
+        let entries = pieces.iter().flat_map(Piece::entries).collect::<Result<Vec<_>>>()?;
+        assert!(Checkpoint::decode(bytes).unwrap().entries().flatten().eq(entries.iter().copied()));
+        Ok(entries.len())
+    }
+
+    #[test]
+    fn entries_of_any_length_are_read_across_the_reads_of_the_file() {
+        let (head, tenants, entries) = sample();
+        let name = [b'n'; u16::MAX as usize];
+        let long =
+            (1..name.len()).rev().step_by(1999).map(|n| CheckpointEntry { name: &name[..=n], ..entries[1] });
+        let bytes = sealed(&head, &tenants, &long.collect::<Vec<_>>());
+        assert!(bytes.len() as u64 > 3 * READ_BYTES);
+        assert_eq!(read_in_pieces(&bytes).unwrap(), 33);
+        assert!(read_in_pieces(&[&bytes[..], &[0]].concat()).is_err());
+    }
+
     #[test]
     fn round_trip() {
         let (head, tenants, entries) = sample();
@@ -403,7 +587,7 @@ mod tests {
                 (&b"key"[..], RecordKind::File),
                 (&b"link"[..], RecordKind::Symlink),
             ];
-            assert_eq!(names, made);
+            assert_eq!((names, read_in_pieces(bytes).unwrap()), (made.to_vec(), 3));
             let values = || found.iter().filter(|entry| entry.kind == RecordKind::File);
             assert!(values().all(|entry| entry.handle.is_empty() != has_handles));
         }
@@ -460,9 +644,8 @@ mod tests {
             for value in [0, 1, 0x2f, 0x7f, 0xff] {
                 let mut other = body.to_vec();
                 other[at] = value;
-                if let Ok(read) = Checkpoint::decode(&resealed(other)) {
-                    assert!(read.entries().all(|e| e.is_ok()));
-                }
+                let other = resealed(other);
+                assert_eq!(read_in_pieces(&other).is_ok(), Checkpoint::decode(&other).is_ok());
             }
         }
         let bad_parent = CheckpointEntry { parent: 2 * tenants.len() as u32, ..entries[0] };

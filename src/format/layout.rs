@@ -8,6 +8,8 @@ pub const SUPERBLOCK: &str = "FENCEFS";
 pub const LOCK: &str = "lock";
 /// On [`LOCK`]: `0` while a daemon has the store, `1` once it has closed it in order.
 pub const CLOSED_XATTR: &str = "user.fencefs.closed";
+/// The attribute of the lock file that says how far a long start or stop is.
+pub(crate) const PROGRESS_XATTR: &str = "user.fencefs.progress";
 /// Eviction order at the last clean stop: a hint, never evidence that a key exists.
 pub const ORDER: &str = "order";
 /// What was known to be its tenant's at the last clean stop: a hint that spares looking into it.

@@ -36,8 +36,14 @@ impl FileHandle {
 
     /// As it is kept in a file: its kind and its bytes, or nothing.
     pub fn to_bytes(self) -> Vec<u8> {
-        let bytes = &self.bytes[..self.length.into()];
-        if bytes.is_empty() { Vec::new() } else { [&[self.kind], bytes].concat() }
+        self.encode(&mut [0; _]).to_vec()
+    }
+
+    /// Like [`FileHandle::to_bytes`], in `buffer`.
+    pub(crate) fn encode(self, buffer: &mut [u8; MOST_BYTES + 1]) -> &[u8] {
+        buffer[0] = self.kind;
+        buffer[1..].copy_from_slice(&self.bytes);
+        &buffer[..usize::from(self.length) + usize::from(self.is_known())]
     }
 
     /// What was kept; none where it cannot be one.

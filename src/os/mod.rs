@@ -20,6 +20,7 @@ mod immutable;
 mod in_place;
 pub mod kernel;
 mod lease;
+pub(crate) mod memory;
 pub(crate) mod mounts;
 pub mod namespace;
 pub(crate) mod notify;

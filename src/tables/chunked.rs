@@ -44,6 +44,19 @@ impl<T> Chunked<T> {
         self.chunks[last].push(value);
     }
 
+    /// How many more entries fill the last chunk of a vector of this length, or a new chunk.
+    pub(crate) fn room_in_chunk(len: usize) -> usize {
+        CHUNK - len % CHUNK
+    }
+
+    /// Appends `values`. A whole chunk of them is taken without a copy, if the last chunk is full.
+    pub(crate) fn append(&mut self, values: Vec<T>) {
+        match values.len() == CHUNK && self.len().is_multiple_of(CHUNK) {
+            true => self.chunks.push(values),
+            false => values.into_iter().for_each(|value| self.push(value)),
+        }
+    }
+
     pub(crate) fn pop(&mut self) -> Option<T> {
         let value = self.chunks.last_mut()?.pop();
         self.chunks.pop_if(|last| last.is_empty());

@@ -8,7 +8,7 @@ mod split;
 pub(crate) mod work;
 
 pub(crate) use chunked::{Chunked, ChunkedQueue, Sparse};
-pub(crate) use split::{SplitMap, SplitTable};
+pub(crate) use split::{Share, SplitMap, SplitTable};
 
 /// Counts an access to one entry, for the tests that bound the work under a lock.
 #[inline]

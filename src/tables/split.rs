@@ -3,6 +3,7 @@
 
 use std::hash::{BuildHasher, Hash};
 
+use hashbrown::hash_table::Entry;
 use hashbrown::{DefaultHashBuilder, HashTable};
 
 use super::count_access;
@@ -119,9 +120,45 @@ impl<T> SplitTable<T> {
         }
     }
 
+    /// Divides the table into up to `count` shares, which `fill` may give to a thread each. Shares split no part, so call
+    /// [`SplitTable::reserve`] first.
+    pub(crate) fn fill_in_shares<R>(&mut self, count: usize, fill: impl FnOnce(Vec<Share<'_, T>>) -> R) -> R {
+        let (size, directory) = (self.parts.len().div_ceil(count), &*self.directory);
+        let shares = self.parts.chunks_mut(size).zip((0..).step_by(size));
+        let filled = fill(shares.map(|(parts, first)| Share { parts, first, directory }).collect());
+        self.len = self.parts.iter().map(|part| part.entries.len()).sum();
+        filled
+    }
+
     /// All entries, in no particular order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
         self.parts.iter().flat_map(|part| &part.entries).inspect(|_| count_access())
+    }
+}
+
+/// Some parts of a [`SplitTable`], to be filled by one thread.
+pub(crate) struct Share<'a, T> {
+    parts: &'a mut [Part<T>],
+    /// The number of the first of these parts.
+    first: usize,
+    directory: &'a [u32],
+}
+
+impl<T> Share<'_, T> {
+    /// Inserts an entry unless the table has an equal one, and returns whether it did. Returns `None` if the entry belongs to
+    /// another share.
+    #[inline]
+    pub(crate) fn insert(
+        &mut self,
+        hash: u64,
+        value: T,
+        is_it: impl FnMut(&T) -> bool,
+        hash_of: impl Fn(&T) -> u64,
+    ) -> Option<bool> {
+        let part = self.parts.get_mut(part_of(self.directory, hash).wrapping_sub(self.first))?;
+        let Entry::Vacant(place) = part.entries.entry(hash, is_it, hash_of) else { return Some(false) };
+        place.insert(value);
+        Some(true)
     }
 }
 

@@ -206,6 +206,7 @@ impl ReleasePlan {
             return Err(Error::new(Kind::Busy, sentence));
         }
         let root = Arc::new(root);
+        fs.store.prepare_hand_over();
         let deadline = Instant::now() + DRAIN_WAIT;
         loop {
             fs.gate.close();
@@ -217,6 +218,7 @@ impl ReleasePlan {
                     tell_given_up(&fs.opens.needing_the_daemon());
                 }
                 fs.gate.abandon();
+                fs.store.note_hand_over();
                 fs.inodes.end_journal(fs.opens.nodes());
                 return self.ask_again();
             }

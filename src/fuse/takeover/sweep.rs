@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::fuse::kernel_cache::invalidate::HELD_THREADS;
+use crate::long_step::{LongStep, Phase};
 use crate::os::device::Number;
 use crate::os::{mounts, notify};
 use crate::workers::pool::thread;
@@ -38,7 +39,8 @@ pub(super) fn run(device: &OwnedFd, mountpoint: &Path, connection: u32, inodes: 
 }
 
 fn invalidate(device: BorrowedFd<'_>, inodes: &[u64]) -> Result<()> {
-    inodes.iter().try_for_each(|inode| notify::invalidate_attributes(device, *inode).map(drop))
+    let step = LongStep::begin(Phase::Sweeping);
+    inodes.iter().try_for_each(|inode| notify::invalidate_attributes(device, *inode).map(|_| step.advance(1)))
 }
 
 /// No signal ends the sync, so it runs on a thread that holds none of the daemon's descriptors.

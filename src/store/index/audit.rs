@@ -4,6 +4,8 @@
 //! the sums, and the next batch counts it again. So the final sums are those of the moment of the last batch, and owe
 //! nothing to the accounting that they are compared with.
 
+use std::hint::black_box;
+use std::iter::successors;
 use std::ops::{Index, IndexMut, Range};
 
 use hashbrown::{HashMap, HashSet};
@@ -17,6 +19,7 @@ use crate::tables::Chunked;
 #[derive(Default, Clone, Copy)]
 pub(super) struct Sum {
     pub(super) usage: Usage,
+    pub(super) keys_with_bytes: u64,
     pub(super) pinned_bytes: u64,
 }
 
@@ -55,6 +58,7 @@ impl Sums {
         let tenant = self.tenants.entry(node.tenant).or_default();
         count(&mut tenant.usage.bytes, bytes);
         count(&mut tenant.usage.keys, node.dir.is_none().into());
+        count(&mut tenant.keys_with_bytes, (node.dir.is_none() && bytes > 0).into());
         count(&mut tenant.pinned_bytes, if node.pinned { bytes } else { 0 });
         if node.content.source == Source::Attached {
             count(&mut self.served.bytes, bytes);
@@ -102,6 +106,40 @@ impl Nodes {
 
     pub(super) fn push(&mut self, node: Node) {
         self.slots.push(node);
+    }
+
+    /// Not during an audit.
+    pub(super) fn append(&mut self, nodes: Vec<Node>) {
+        self.slots.append(nodes);
+    }
+
+    /// Not during an audit.
+    pub(super) fn pop(&mut self) {
+        self.slots.pop();
+    }
+
+    /// Brings nodes and their names into the processor's cache. These reads overlap, whereas those of work on one node after
+    /// another would each wait for the memory.
+    pub(in crate::store) fn fetch(&self, slots: impl Iterator<Item = Slot> + Clone) {
+        let nodes = slots.filter_map(|slot| self.get(slot as usize));
+        let fields = |node: &Node| node.blocks ^ node.name.len() as u64 ^ u64::from(node.pinned);
+        black_box(nodes.clone().fold(0, |sum, node| sum ^ fields(node)));
+        let ends = |node: &Node| node.name.first().unwrap_or(&0) ^ node.name.last().unwrap_or(&0);
+        black_box(nodes.fold(0, |sum, node| sum ^ ends(node)));
+    }
+
+    /// Replaces the content of `key` by a node's path below its tenant's directory.
+    pub(in crate::store) fn key_into(&self, slot: Slot, key: &mut Vec<u8>) {
+        let parent = |node: &&Node| Some(&self[node.parent as usize]);
+        let path = successors(Some(&self[slot as usize]), parent).take_while(|node| node.parent != ROOT_SLOT);
+        let mut end = path.clone().map(|node| node.name.len() + 1).sum::<usize>().saturating_sub(1);
+        key.clear();
+        key.resize(end, b'/');
+        for node in path {
+            let start = end - node.name.len();
+            key[start..end].copy_from_slice(&node.name);
+            end = start.saturating_sub(1);
+        }
     }
 
     /// Begins or continues the audit with up to `most` slots. Returns those slots, and the sums if they were the last.

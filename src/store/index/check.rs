@@ -10,6 +10,7 @@ use super::audit::{Sum, Sums};
 use super::tenant_entry::{TenantEntry, Usage};
 use super::{Index, NodeState};
 use crate::config::limits;
+use crate::long_step::{LongStep, Phase};
 use crate::store::Store;
 use crate::store::evict::Slot;
 use crate::sync::{Mutex, MutexGuard};
@@ -120,6 +121,7 @@ impl Store {
     /// on meanwhile.
     pub fn check(&self) -> Vec<String> {
         let (_alone, mut found) = (self.index.auditing.lock(), Vec::new());
+        let step = LongStep::begin(Phase::Checking);
         loop {
             let mut index = self.index.lock();
             // The audit changes nothing that a check could find.
@@ -131,6 +133,7 @@ impl Store {
                 return found;
             }
             Guard::unlock_fair(index);
+            step.advance(limits::VISITED_AT_ONCE);
         }
     }
 
@@ -205,6 +208,12 @@ impl Index {
         for (sum, tenant) in sums.iter().zip(self.tenants.iter()) {
             let name = &tenant.home.tenant;
             differ(&format!("tenant {name} has"), amount(sum.usage), amount(tenant.usage));
+            let keys = |n: u64| format!("{n} keys that take space");
+            differ(
+                &format!("tenant {name} has"),
+                keys(sum.keys_with_bytes),
+                keys(self.keys_with_bytes(tenant)),
+            );
             let bytes = |n: u64| format!("{n} pinned bytes");
             differ(&format!("tenant {name} has"), bytes(sum.pinned_bytes), bytes(tenant.pinned_bytes));
             total = Usage { bytes: total.bytes + sum.usage.bytes, keys: total.keys + sum.usage.keys };

@@ -10,7 +10,7 @@ use crate::store::Store;
 impl TenantEntry {
     /// Returns whether an accepted removal hides this tenant's keys. One answer holds for all of them: the removal's
     /// closed fence admits no new keys, so every key of the old epoch is older than the removal.
-    fn is_hidden(&self) -> bool {
+    pub(in crate::store) fn is_hidden(&self) -> bool {
         self.home.fence.closed_towards().is_some_and(|next| self.home.epoch < next)
     }
 }

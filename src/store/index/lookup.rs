@@ -78,21 +78,8 @@ impl Index {
 
     /// Returns a node's key: its path below the tenant's directory.
     pub fn key_of(&self, slot: Slot) -> Result<Key> {
-        let mut parts = Vec::with_capacity(8);
-        let (mut at, mut bytes) = (slot, 0);
-        while self.nodes[at as usize].parent != ROOT_SLOT {
-            let name = &self.nodes[at as usize].name;
-            bytes += name.len() + 1;
-            parts.push(at);
-            at = self.nodes[at as usize].parent;
-        }
-        let mut key = Vec::with_capacity(bytes);
-        for &part in parts.iter().rev() {
-            if !key.is_empty() {
-                key.push(b'/');
-            }
-            key.extend_from_slice(&self.nodes[part as usize].name);
-        }
+        let mut key = Vec::new();
+        self.nodes.key_into(slot, &mut key);
         Key::new(key)
     }
 

@@ -7,6 +7,7 @@
 mod accesses;
 mod audit;
 mod batches;
+pub(super) mod bulk;
 pub(super) mod check;
 pub mod children;
 pub(super) mod directory_tally;
@@ -40,8 +41,7 @@ use crate::os::{FileHandle, Timespec};
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::report::traffic::Traffic;
 use crate::tables::{Chunked, SplitTable};
-use audit::Nodes;
-use children::Children;
+pub(super) use audit::Nodes;
 use directory_tally::DirectoryTally;
 use expiry::Deadlines;
 pub use node::{Content, DirAttr, Directory, FIRST_COOKIE, NOWHERE, Node, NodeId, NodeState, ROOT, Source};
@@ -104,14 +104,6 @@ pub struct Index {
     pub(super) newest: Option<NodeId>,
     /// Each tenant's bytes read and written, and which values have not been read yet.
     pub(super) traffic: Traffic,
-}
-
-/// The readdir cookie that an entry is to have in its directory.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ListingPosition {
-    pub(super) dir: Slot,
-    pub(super) cookie: u64,
-    pub(super) entry: Slot,
 }
 
 impl Index {
@@ -401,41 +393,6 @@ impl Index {
         Ok(())
     }
 
-    /// Makes `cookie` the next readdir cookie of `dir`. Returns `false`, and changes nothing, unless `cookie` is higher
-    /// than every cookie that the directory has given out.
-    pub(super) fn set_next_cookie(&mut self, dir: NodeId, cookie: u64) -> Result<bool> {
-        let dir = self.dir_mut(dir)?;
-        let is_behind = cookie >= dir.next_cookie && cookie < u64::MAX;
-        if is_behind {
-            dir.next_cookie = cookie;
-        }
-        Ok(is_behind)
-    }
-
-    /// Gives entries new readdir cookies, and re-sorts their directories. Returns `false` if a cookie is
-    /// invalid or used twice.
-    pub(super) fn reposition(&mut self, mut positions: Vec<ListingPosition>) -> bool {
-        positions.sort_unstable();
-        positions.chunk_by(|a, b| a.dir == b.dir).all(|positions| {
-            for &ListingPosition { cookie, entry, .. } in positions {
-                self.nodes[entry as usize].cookie = cookie;
-            }
-            let dir = self.id_of(positions[0].dir);
-            let Ok(old) = self.dir(dir) else { return false };
-            let mut places: Vec<(u64, Slot)> =
-                old.children.slots().map(|slot| (self.at(slot).cookie, slot)).collect();
-            places.sort_unstable();
-            let Ok(dir) = self.dir_mut(dir) else { return false };
-            dir.children = Children::default();
-            for &(cookie, slot) in &places {
-                dir.children.push(cookie, slot);
-                dir.next_cookie = cookie.saturating_add(1);
-            }
-            places.is_sorted_by(|a, b| a.0 < b.0)
-                && places.iter().all(|place| (FIRST_COOKIE..u64::MAX).contains(&place.0))
-        })
-    }
-
     /// Exchanges the places of two linked nodes.
     pub fn exchange(&mut self, a: NodeId, b: NodeId, now: Timespec) -> Result<()> {
         let place = |node: &Node| (node.parent, node.name.clone(), node.cookie);
@@ -527,9 +484,8 @@ impl Index {
         let node = self.linked(id)?;
         let (old, new, tenant, pinned) = (node.blocks * 512, blocks * 512, node.tenant as usize, node.pinned);
         if node.dir.is_none() && (old == 0) != (new == 0) {
-            self.keys_with_bytes.resize(self.keys_with_bytes.len().max(tenant + 1), 0);
-            self.keys_with_bytes[tenant] =
-                self.keys_with_bytes[tenant] + u64::from(new > 0) - u64::from(old > 0);
+            let count = self.keys_with_bytes_mut(tenant);
+            *count = *count + u64::from(new > 0) - u64::from(old > 0);
         }
         if self.is_attached(id) {
             self.attached.served.bytes = self.attached.served.bytes - old + new;
@@ -562,8 +518,16 @@ impl Index {
 
     /// Counts a tenant's linked keys that take no space, which no quota limits.
     pub(in crate::store) fn empty_keys(&self, tenant: &TenantEntry) -> u64 {
-        let with_bytes = self.keys_with_bytes.get(tenant.home.number as usize).copied().unwrap_or(0);
-        (tenant.usage.keys - tenant.hidden.keys).saturating_sub(with_bytes)
+        (tenant.usage.keys - tenant.hidden.keys).saturating_sub(self.keys_with_bytes(tenant))
+    }
+
+    fn keys_with_bytes(&self, tenant: &TenantEntry) -> u64 {
+        self.keys_with_bytes.get(tenant.home.number as usize).copied().unwrap_or(0)
+    }
+
+    fn keys_with_bytes_mut(&mut self, tenant: usize) -> &mut u64 {
+        self.keys_with_bytes.resize(self.keys_with_bytes.len().max(tenant + 1), 0);
+        &mut self.keys_with_bytes[tenant]
     }
 
     fn count_keys(&mut self, slot: Slot, n: i64) {

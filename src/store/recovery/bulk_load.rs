@@ -1,7 +1,8 @@
 //! Loads the records that a start has scanned into the index, in one step after all scans have succeeded.
 //!
 //! The scans deliver batches in any order. Directories are linked first, parents before children. Values follow in
-//! eviction order, starting with the value to evict first (the coldest).
+//! eviction order, starting with the value to evict first (the coldest). A batch's memory is released as its values are
+//! linked, so that the batches and the whole index are never in memory together.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -11,12 +12,18 @@ use std::time::Instant;
 use super::order_file::{NO_RANK, SavedRank};
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, RecordKind};
-use crate::os::{Attr, Timespec};
+use crate::long_step::{LongStep, Phase};
+use crate::os::{Attr, Timespec, memory};
 use crate::store::Store;
 use crate::store::evict::Heat;
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::recounts::is_allocated_ahead;
 use crate::store::index::{DirAttr, Directory, Index, NodeId};
+
+/// Progress is reported after this many keys.
+const REPORTED_AT_ONCE: usize = 1 << 10;
+/// The batches' memory is released about this many times during a load.
+const RELEASES: usize = 32;
 
 /// Returns a record's ctime in nanoseconds, as its sort key for eviction. The result is at least `NO_RANK`, so that the
 /// record sorts after every record that has a position in the saved eviction order.
@@ -137,10 +144,27 @@ impl Batch {
         Ok(())
     }
 
-    /// Sorts the batch's values into eviction order, as [`coldest_first`] requires, and frees unused capacity. Call it
-    /// after the last `push`.
+    /// Sorts the batch's values and their keys, so that the next victim is the last. Call it after the last `push`.
     pub(in crate::store) fn finish(&mut self) {
-        self.values.sort_unstable_by_key(|row| (row.warmth, row.at));
+        self.values.sort_unstable_by_key(|row| Reverse((row.warmth, row.at)));
+        let mut keys = Vec::with_capacity(self.keys.len());
+        for row in self.dirs.iter_mut().map(|dir| &mut dir.row).chain(&mut self.values) {
+            let from = std::mem::replace(&mut row.at, keys.len() as u32) as usize;
+            keys.extend_from_slice(&self.keys[from..from + usize::from(row.length)]);
+        }
+        self.keys = keys;
+        self.shrink();
+    }
+
+    /// Takes the value that is to be evicted first.
+    fn pop_coldest(&mut self) -> Option<(LoadRow, Result<Key>)> {
+        let row = self.values.pop()?;
+        let key = Key::new(self.key(&row));
+        self.keys.truncate(row.at as usize);
+        Some((row, key))
+    }
+
+    fn shrink(&mut self) {
         self.keys.shrink_to_fit();
         self.values.shrink_to_fit();
         self.dirs.shrink_to_fit();
@@ -154,45 +178,72 @@ impl Batch {
 
 impl Store {
     /// Links the records of all `batches` into the index.
-    pub(super) fn fill(&self, batches: &[Batch]) -> Result<()> {
-        let mut dirs: Vec<(&Batch, &DirRow)> =
-            batches.iter().flat_map(|b| b.dirs.iter().map(move |d| (b, d))).collect();
-        dirs.sort_by_key(|(_, DirRow { row, .. })| (row.length, row.warmth));
+    pub(super) fn fill(&self, batches: Vec<Batch>) -> Result<()> {
         step!("recover.commit");
+        memory::release_free_pages();
         let mut index = self.index.lock();
         index.reserve(batches.iter().map(Batch::len).sum());
-        for (batch, dir) in dirs {
-            let key = Key::new(batch.key(&dir.row))?;
-            if directory_of(&mut index, batch, &key, Some(dir))?.is_none() {
-                log::warn!(
-                    "the directory {key} of tenant {} is not shown: its key is not a valid path",
-                    batch.tenant_epoch.tenant
-                );
-            }
-        }
-        // Create the parent directories of all values before linking any value. That way, if a path is both a value's
-        // key and a directory, the directory gets the path.
-        for (batch, row) in batches.iter().flat_map(|b| b.values.iter().map(move |row| (b, row))) {
-            directory_of(&mut index, batch, &Key::new(batch.key(row))?, None)?;
-        }
-        for (batch, row) in coldest_first(batches) {
-            place(&mut index, batch, row)?;
-        }
-        Ok(())
+        link_directories(&mut index, &batches)?;
+        link_values(&mut index, batches)
     }
 }
 
-/// Merges the values of the sorted `batches` into eviction order, next victim first. Values that the saved eviction
-/// order lists come first, followed by the rest in order of ctime.
-fn coldest_first(batches: &[Batch]) -> impl Iterator<Item = (&Batch, &LoadRow)> {
-    debug_assert!(batches.iter().all(|b| b.values.is_sorted_by_key(|row| (row.warmth, row.at))));
-    let next = |batch: usize, n: usize| Some(Reverse((batches[batch].values.get(n)?.warmth, batch, n)));
-    let mut heads: BinaryHeap<_> = (0..batches.len()).filter_map(|batch| next(batch, 0)).collect();
-    std::iter::from_fn(move || {
-        let Reverse((_, batch, n)) = heads.pop()?;
-        heads.extend(next(batch, n + 1));
-        Some((&batches[batch], &batches[batch].values[n]))
-    })
+/// Links the directories that have records, and then the other parents of all values. As that precedes any value, a path
+/// that is both a value's key and a directory goes to the directory.
+fn link_directories(index: &mut Index, batches: &[Batch]) -> Result<()> {
+    let step = LongStep::begin(Phase::FindingDirectories);
+    let mut dirs: Vec<(&Batch, &DirRow)> =
+        batches.iter().flat_map(|b| b.dirs.iter().map(move |d| (b, d))).collect();
+    dirs.sort_by_key(|(_, DirRow { row, .. })| (row.length, row.warmth));
+    for (batch, dir) in dirs {
+        let key = Key::new(batch.key(&dir.row))?;
+        if directory_of(index, batch, &key, Some(dir))?.is_none() {
+            log::warn!(
+                "the directory {key} of tenant {} is not shown: its key is not a valid path",
+                batch.tenant_epoch.tenant
+            );
+        }
+        step.advance(1);
+    }
+    for batch in batches {
+        // The path of the last value's parent, which exists.
+        let mut linked: &[u8] = &[];
+        for rows in batch.values.chunks(REPORTED_AT_ONCE) {
+            for key in rows.iter().map(|row| batch.key(row)) {
+                let parent = &key[..key.iter().rposition(|byte| *byte == b'/').unwrap_or(0)];
+                if parent != linked && directory_of(index, batch, &Key::new(key)?, None)?.is_some() {
+                    linked = parent;
+                }
+            }
+            step.advance(rows.len());
+        }
+    }
+    Ok(())
+}
+
+/// Links the values of the sorted `batches` in eviction order, next victim first. Values that the saved eviction order
+/// lists come first, followed by the rest in order of ctime.
+fn link_values(index: &mut Index, mut batches: Vec<Batch>) -> Result<()> {
+    let (step, mut count) = (LongStep::begin(Phase::Indexing), 0_usize);
+    let released_at_once = (batches.iter().map(Batch::len).sum::<usize>() / RELEASES).max(REPORTED_AT_ONCE);
+    let head_of = |batch: &Batch, number: usize| Some(Reverse((batch.values.last()?.warmth, number)));
+    let mut heads: BinaryHeap<_> =
+        batches.iter().zip(0..).filter_map(|(batch, n)| head_of(batch, n)).collect();
+    while let Some(Reverse((_, number))) = heads.pop() {
+        let batch = &mut batches[number];
+        let Some((row, key)) = batch.pop_coldest() else { continue };
+        place(index, batch, &row, &key?)?;
+        heads.extend(head_of(batch, number));
+        count += 1;
+        if count.is_multiple_of(REPORTED_AT_ONCE) {
+            step.advance(REPORTED_AT_ONCE);
+        }
+        if count.is_multiple_of(released_at_once) {
+            batches.iter_mut().for_each(Batch::shrink);
+            memory::release_free_pages();
+        }
+    }
+    Ok(())
 }
 
 /// Adds the missing ancestors of `key` to the index, and returns its parent directory. If `key` itself names a
@@ -215,12 +266,11 @@ fn directory_of(index: &mut Index, batch: &Batch, key: &Key, own: Option<&DirRow
     Ok(Some(at))
 }
 
-fn place(index: &mut Index, batch: &Batch, row: &LoadRow) -> Result<()> {
-    let key = Key::new(batch.key(row))?;
+fn place(index: &mut Index, batch: &Batch, row: &LoadRow, key: &Key) -> Result<()> {
     let unspelled = index.tenants[batch.tenant_epoch.number as usize].unspelled;
     let what = row.recovered();
     let name = key.path().and_then(Iterator::last);
-    let id = match (directory_of(index, batch, &key, None)?, name) {
+    let id = match (directory_of(index, batch, key, None)?, name) {
         (Some(parent), Some(name)) if index.entry(parent.slot(), name).is_none() => {
             link(index, parent, name, &what, None)?
         }
@@ -250,17 +300,17 @@ pub(in crate::store) fn implied_dir(index: &mut Index, parent: NodeId, name: &[u
 }
 
 /// The properties of a recovered node, apart from its name.
-pub(super) struct Recovered {
-    pub(super) kind: RecordKind,
-    pub(super) pinned: bool,
-    pub(super) unverified: bool,
-    pub(super) attached: bool,
-    pub(super) blocks: u64,
-    pub(super) heat: Heat,
+struct Recovered {
+    kind: RecordKind,
+    pinned: bool,
+    unverified: bool,
+    attached: bool,
+    blocks: u64,
+    heat: Heat,
 }
 
 /// Links a recovered node into `parent` without updating the parent's times.
-pub(super) fn link(
+fn link(
     index: &mut Index,
     parent: NodeId,
     name: &[u8],

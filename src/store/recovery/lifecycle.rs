@@ -8,6 +8,7 @@ use crate::config::{DiskAmount, StoreSettings};
 use crate::error::Result;
 use crate::format::layout;
 use crate::ledger::Pending;
+use crate::os::memory;
 use crate::store::counters::Counters;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::Horizon;
@@ -67,11 +68,12 @@ impl Store {
         });
         store.load_tenants()?;
         store.capacity().follow_disk_size();
-        store.recover(stop, progress)?;
+        let undeleted = store.recover(stop, progress)?;
+        memory::release_free_pages();
         store.resume_horizon()?;
         store.capacity().ttls().start_round();
         // If this fails, only the usage count is wrong, so note the error and let the start continue.
-        if let Err(e) = store.removing().count_removed() {
+        if let Err(e) = store.removing().count_removed(undeleted) {
             store.errors.note_error(format!("cannot count the bytes that removals have yet to delete: {e}"));
         }
         store.recovery.note_ready();

@@ -293,7 +293,7 @@ impl LockedRoot {
 pub(in crate::store) fn write_root_file(root: &Dir, name: &str, bytes: &[u8]) -> Result<()> {
     let mut file = NewRootFile::create(root, name)?;
     file.write(bytes)?;
-    file.replace_durably()
+    file.replace()
 }
 
 fn take_lock(root: &Dir, path: &Path) -> Result<std::fs::File> {

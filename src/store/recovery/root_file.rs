@@ -8,6 +8,8 @@ use crate::os::{self, Dir, RenameHow};
 
 /// Pieces are collected up to this size before they are written.
 const BUFFER_BYTES: usize = 64 << 10;
+/// A durable file is synced each time it has grown by this much, so that no one sync takes long.
+const SYNCED_BYTES: usize = 256 << 20;
 
 /// The next content of a file at the store's root, under a temporary name. Dropping it deletes it, so that no partial
 /// file stays on a full disk.
@@ -18,6 +20,8 @@ pub(super) struct NewRootFile<'a> {
     temporary: Option<String>,
     file: File,
     buffer: Vec<u8>,
+    is_durable: bool,
+    unsynced_bytes: usize,
 }
 
 impl<'a> NewRootFile<'a> {
@@ -25,7 +29,24 @@ impl<'a> NewRootFile<'a> {
         let temporary = format!("{name}.new");
         root.unlink(&temporary)?;
         let file = root.create_file(&temporary, 0o600)?;
-        Ok(NewRootFile { root, name, temporary: Some(temporary), file, buffer: Vec::new() })
+        Ok(NewRootFile {
+            root,
+            name,
+            temporary: Some(temporary),
+            file,
+            buffer: Vec::new(),
+            is_durable: true,
+            unsynced_bytes: 0,
+        })
+    }
+
+    /// Sets whether the content and the name must survive a power loss, as they do by default.
+    pub(super) fn set_durable(&mut self, is_durable: bool) {
+        self.is_durable = is_durable;
+    }
+
+    pub(super) fn file(&self) -> &File {
+        &self.file
     }
 
     /// Appends `bytes`.
@@ -39,19 +60,27 @@ impl<'a> NewRootFile<'a> {
 
     fn write_buffer_and(&mut self, bytes: &[u8]) -> Result<()> {
         let written = self.file.write_all(&self.buffer).and_then(|()| self.file.write_all(bytes));
+        self.unsynced_bytes += self.buffer.len() + bytes.len();
         self.buffer.clear();
-        written.map_err(|e| Error::os(format!("cannot write {}", self.name), e))
+        written.map_err(|e| Error::os(format!("cannot write {}", self.name), e))?;
+        if self.is_durable && self.unsynced_bytes >= SYNCED_BYTES {
+            self.unsynced_bytes = 0;
+            os::sync_data(&self.file)?;
+        }
+        Ok(())
     }
 
-    /// Gives the file its name, and makes its content and its name durable.
-    pub(super) fn replace_durably(mut self) -> Result<()> {
+    /// Gives the file its name.
+    pub(super) fn replace(mut self) -> Result<()> {
         self.write_buffer_and(&[])?;
-        os::sync_file(&self.file)?;
+        if self.is_durable {
+            os::sync_file(&self.file)?;
+        }
         if let Some(temporary) = &self.temporary {
             self.root.rename(temporary, self.root, self.name, RenameHow::Replace)?;
         }
         self.temporary = None;
-        self.root.sync()
+        if self.is_durable { self.root.sync() } else { Ok(()) }
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::error::{Kind, Result};
 use crate::key::Tenant;
+use crate::long_step::{LongStep, Phase};
 use crate::store::Store;
 use crate::store::index::NodeState;
 use crate::store::space::recount::Comparison;
@@ -46,8 +47,10 @@ impl Store {
         self.disk.health().require_working()?;
         let ids = self.index.nodes_where(|node| node.state == NodeState::Linked);
         let mut by_tenant: BTreeMap<Tenant, Faults> = BTreeMap::new();
+        let step = LongStep::begin(Phase::Checking);
         for id in ids.take_while(|_| !self.removing().is_stopping()) {
             let compared = self.capacity().recount_record(id);
+            step.advance(1);
             if matches!(compared, Ok(Comparison::Agrees)) {
                 continue;
             }

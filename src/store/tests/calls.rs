@@ -202,12 +202,34 @@ fn an_error_at_any_call_leaves_the_old_state_or_the_new_one_where_all_is_synced(
     sweep(Durability::Fsync, &FAULTS);
 }
 
+/// Like [`rig`], with all values on the disk. A failed sync of the filesystem costs those that are not.
+fn synced_rig() -> Bench {
+    let bench = rig(Durability::Rename);
+    bench.sync_names().unwrap();
+    bench
+}
+
+#[test]
+fn an_error_at_any_call_of_a_stop_leaves_no_wrong_checkpoint() {
+    for nth in 0.. {
+        let mut bench = synced_rig();
+        let before = tree(&bench);
+        let (closed, calls) = failing(nth, FAULTS[0], || bench.close());
+        bench.reopen();
+        assert!(tree(&bench) == before, "call {nth} of {calls}: {closed:?}");
+        bench.sound();
+        if nth >= calls {
+            break;
+        }
+    }
+}
+
 /// A failed start loses nothing, and a successful one serves every key.
 #[test]
 fn an_error_at_any_call_of_a_start_or_a_stop_loses_nothing() {
     for fault in FAULTS {
         for nth in 0.. {
-            let mut bench = rig(Durability::Rename);
+            let mut bench = synced_rig();
             let before = tree(&bench);
             // Every second round starts from a checkpoint, and every third has a failing stop.
             let (_, stop_calls) = if nth % 3 == 2 {

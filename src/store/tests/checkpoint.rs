@@ -7,8 +7,9 @@ use super::removal::{fill, of, of_tenant, status_of};
 use super::*;
 use crate::config::PolicyName;
 use crate::format::checkpoint::{Checkpoint, CheckpointEntry, Writer};
+use crate::ledger::Pending;
 use crate::os::{self, SetTime, Timespec, XattrMode};
-use crate::scope::{Generation, Scope};
+use crate::scope::{Generation, Mode, Scope};
 use crate::store::SetAttr;
 
 const MARK: &str = "user.fencefs.stopped";
@@ -208,11 +209,17 @@ fn a_checkpoint_that_contradicts_itself_leaves_nothing_behind() {
     let before = (state(&bench).0.len() == before.0.len()).then(|| state(&bench)).unwrap();
     let left = Left::by(&mut bench);
     let found = Checkpoint::decode(&left.0).unwrap();
-    let entries: Vec<CheckpointEntry<'_>> = found.entries().map(|e| e.unwrap()).collect();
-    let last = *entries.last().unwrap();
+    let mut entries: Vec<CheckpointEntry<'_>> = found.entries().map(|e| e.unwrap()).collect();
+    let at = entries.iter().position(|entry| entry.name == b"one").unwrap();
+    let last = entries.remove(at);
+    entries.push(last);
     let larger = CheckpointEntry { blocks: last.blocks + 8, ..last };
     let (one_less, twice) = (&entries[..entries.len() - 1], [entries.clone(), vec![last]].concat());
-    for (n, wrong) in [one_less.to_vec(), twice, [one_less, &[larger]].concat()].into_iter().enumerate() {
+    let sibling = one_less.iter().find(|entry| entry.parent == last.parent).unwrap();
+    let clashes =
+        [CheckpointEntry { name: sibling.name, ..last }, CheckpointEntry { cookie: sibling.cookie, ..last }];
+    let replaced = clashes.into_iter().chain([larger]).map(|entry| [one_less, &[entry]].concat());
+    for (n, wrong) in [one_less.to_vec(), twice].into_iter().chain(replaced).enumerate() {
         let mut writer = Writer::new(&found.head, found.data, &found.tenants);
         wrong.iter().for_each(|e| writer.entry(e));
         left.put_back(&bench, &writer.seal());
@@ -270,20 +277,71 @@ fn a_checkpoint_from_before_a_removal_is_not_believed() {
 }
 
 #[test]
-fn a_pending_removal_neither_leaves_nor_believes_a_checkpoint() {
+fn a_removal_that_came_after_the_stop_needs_a_scan_and_the_next_start_none() {
     let mut bench = rich();
     bench.close().unwrap();
     bench.drop_store();
     let pending = [of_tenant("a", 4)];
-    let open = |bench: &Bench| {
-        let root = StoreRoot::lock(&bench.root()).unwrap();
-        Store::open(root, &bench.settings, &pending, &mut |_, _| {}).unwrap()
-    };
-    let store = open(&bench);
+    let store = open_pending(&bench.root(), &bench.settings, &pending).unwrap();
     assert_eq!((of(&store, "a").len(), scanned(&store)), (0, 5));
     assert_eq!(status_of(&store, "a").1, "removing");
+    let before = state(&store);
     store.close().unwrap();
-    assert!(!checkpoint(&bench).exists() && mark(&bench).is_none());
+    drop(store);
+    let store = open_pending(&bench.root(), &bench.settings, &pending).unwrap();
+    assert_eq!((state(&store), scanned(&store)), (before, 0));
+}
+
+/// The stop comes after the removal was accepted, after its keys left the index, or after a logical one was applied.
+#[test]
+fn a_stop_during_a_removal_leaves_a_checkpoint_without_the_removed_keys() {
+    for stage in ["accepted", "hidden", "in the trash"] {
+        let mut bench = rich();
+        let others: BTreeMap<_, _> = tree(&bench).into_iter().filter(|((of, _), _)| of != "a").collect();
+        let removal = Pending { mode: Mode::Logical, ..of_tenant("a", 4) };
+        bench.accept_removal(&removal);
+        match stage {
+            "accepted" => {}
+            "hidden" => _ = bench.removing().hide(&bench.home(&tenant("a")).unwrap(), &mut Vec::new()),
+            _ => bench.remove(&removal).unwrap(),
+        }
+        let usage = bench.index.lock().usage;
+        Left::by(&mut bench);
+        let store = open_pending(&bench.root(), &bench.settings, std::slice::from_ref(&removal)).unwrap();
+        assert_eq!((scanned(&store), store.index.lock().usage), (0, usage), "{stage}");
+        assert_eq!((tree(&store), store.check()), (others.clone(), vec![]), "{stage}");
+        store.remove(&removal).unwrap();
+        store.open_scope(&removal.scope, removal.generation).unwrap();
+        store.collect_trash().unwrap();
+        assert_eq!((tree(&store), store.index.lock().hidden.bytes), (others, 0), "{stage}");
+        assert_sound(&store);
+    }
+}
+
+/// Such a checkpoint lacks keys that are still on the disk.
+#[test]
+fn a_checkpoint_of_a_removal_is_not_believed_without_that_removal() {
+    let mut bench = rich();
+    let before = tree(&bench);
+    bench.accept_removal(&of_tenant("a", 4));
+    Left::by(&mut bench);
+    bench.open();
+    assert_eq!((scanned(&bench), tree(&bench)), (11, before));
+}
+
+#[test]
+fn a_hand_over_saves_the_order_before_its_stop() {
+    let mut bench = rich();
+    bench.prepare_hand_over();
+    let (order, saved) = (bench.root().join(layout::ORDER), state(&bench));
+    let prepared = fs::read(&order).unwrap();
+    get(&bench, b"two").unwrap();
+    let before = state(&bench);
+    bench.note_hand_over();
+    bench.close_and_reopen();
+    assert_eq!((state(&bench), scanned(&bench), fs::read(&order).unwrap()), (before, 0, prepared));
+    bench.reopen();
+    assert_eq!(state(&bench), saved);
 }
 
 #[test]

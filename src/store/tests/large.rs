@@ -100,6 +100,25 @@ fn walks_over_all_keys_release_the_lock() {
     large.assert_short("the growth of the expiry queue");
 }
 
+/// This many keys are saved and loaded on several threads.
+#[test]
+fn a_checkpoint_restores_the_order_and_the_listing_of_many_keys() {
+    let mut large = Large::new(false);
+    (0..KEYS / 3).for_each(|n| large.bench.index.lock().opened(large.keys[n * 7919 % KEYS], None, None));
+    let state = |store: &Store| {
+        let top = store.tenant_node(&tenant("large")).unwrap();
+        let index = store.index.lock();
+        let name = |slot| index.at(slot).name.clone();
+        let order: Vec<_> = index.order.all().into_iter().map(|(slot, heat)| (name(slot), heat)).collect();
+        let listing = index.dir(top).unwrap().children.behind(0).map(|(cookie, slot)| (cookie, name(slot)));
+        (order, listing.collect::<Vec<_>>(), index.usage)
+    };
+    let before = state(&large.bench);
+    large.bench.close_and_reopen();
+    assert!(state(&large.bench) == before);
+    assert_eq!(large.bench.index.lock().check(), [""; 0]);
+}
+
 #[test]
 fn a_directory_rename_looks_through_pathless_keys_in_batches() {
     let large = Large::new(true);

@@ -3,6 +3,7 @@
 pub(super) mod chore;
 pub(super) mod jobs;
 mod keeper;
+pub(super) mod pipeline;
 pub(super) mod walkers;
 pub(super) mod worker;
 pub(super) mod yielder;

@@ -159,7 +159,12 @@ impl World<'_> {
                 store.capacity().keep();
                 Ok(())
             }
-            Op::Restart { is_clean: true, .. } => {
+            Op::Restart { is_clean: true, runs_fsck } => {
+                // If nothing comes between the stop and the start, it is a hand-over.
+                if !runs_fsck {
+                    store.prepare_hand_over();
+                    store.note_hand_over();
+                }
                 self.writers.fill_with(|| None);
                 self.open_files.let_go_of_all();
                 store.close()

@@ -1,0 +1,133 @@
+//! Progress of work that takes time in proportion to the store.
+//!
+//! A [`LongStep`] counts its items. The counts go to the log, to a listener that tells the service manager and waiting
+//! commands, and to the control file. They belong to the process, which serves one store.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// How often a step is logged.
+const LOG_EVERY: Duration = Duration::from_secs(10);
+/// How often the listener hears of the steps. Work that is done sooner is not reported.
+const TELL_EVERY: Duration = Duration::from_millis(500);
+/// How long a step counts as advancing after its last item.
+const ADVANCING_FOR: Duration = Duration::from_secs(3);
+
+/// What a long step does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Phase {
+    Sweeping,
+    ReadingOrder,
+    Reading,
+    ReadingLegacy,
+    FindingDirectories,
+    Indexing,
+    CountingRemoved,
+    SavingDirectories,
+    SavingOrder,
+    SavingCheckpoint,
+    Checking,
+    Proving,
+    Hiding,
+    Deleting,
+}
+
+/// When each phase last advanced, and to what count.
+static LATEST: Mutex<BTreeMap<Phase, (Instant, u64)>> = Mutex::new(BTreeMap::new());
+static LISTENER: Mutex<Option<Listener>> = Mutex::new(None);
+
+impl Phase {
+    /// What the phase counts, for people.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Phase::Sweeping => "cached inodes invalidated",
+            Phase::ReadingOrder => "keys of the eviction order read",
+            Phase::Reading => "records",
+            Phase::ReadingLegacy => "legacy records",
+            Phase::FindingDirectories => "paths of keys indexed",
+            Phase::Indexing => "keys indexed",
+            Phase::CountingRemoved => "removed records counted",
+            Phase::SavingDirectories => "directories saved",
+            Phase::SavingOrder => "keys of the eviction order saved",
+            Phase::SavingCheckpoint => "keys saved",
+            Phase::Checking => "checked",
+            Phase::Proving => "proven",
+            Phase::Hiding => "hidden",
+            Phase::Deleting => "deleted",
+        }
+    }
+}
+
+/// One long step in progress. Several threads may advance it.
+#[derive(Debug)]
+pub(crate) struct LongStep {
+    phase: Phase,
+    began: Instant,
+    count: AtomicU64,
+    /// How many times [`LOG_EVERY`] had passed at the last line of the log.
+    logged: AtomicU64,
+}
+
+impl LongStep {
+    pub(crate) fn begin(phase: Phase) -> LongStep {
+        LongStep { phase, began: Instant::now(), count: AtomicU64::new(0), logged: AtomicU64::new(0) }
+    }
+
+    /// Counts `items` more. It may write to the log, so do not call it under a lock that clients wait for.
+    pub(crate) fn advance(&self, items: usize) {
+        let count = self.count.fetch_add(items as u64, Ordering::Relaxed) + items as u64;
+        let now = Instant::now();
+        if let Some(mut latest) = LATEST.try_lock() {
+            latest.insert(self.phase, (now, count));
+        }
+        let seconds = now.duration_since(self.began).as_secs();
+        let due = seconds / LOG_EVERY.as_secs();
+        if due > 0 && self.logged.fetch_max(due, Ordering::Relaxed) < due {
+            log::info!("{}: {count} after {seconds} s", self.phase.name());
+        }
+        if let Some(Some(listener)) = LISTENER.try_lock().as_deref_mut()
+            && now >= listener.due
+        {
+            listener.due = now + TELL_EVERY;
+            (listener.hear)(self.phase.name(), count);
+        }
+    }
+
+    /// Advances to `count` items in all. For a step that one thread reports.
+    pub(crate) fn reach(&self, count: u64) {
+        self.advance(count.saturating_sub(self.count.load(Ordering::Relaxed)) as usize);
+    }
+}
+
+/// The phases that have advanced in the last few seconds, with their counts.
+pub(crate) fn advancing() -> Vec<(Phase, u64)> {
+    let latest = LATEST.lock();
+    let recent = latest.iter().filter(|(_, (at, _))| at.elapsed() < ADVANCING_FOR);
+    recent.map(|(phase, (_, count))| (*phase, *count)).collect()
+}
+
+struct Listener {
+    hear: Box<Hear>,
+    due: Instant,
+}
+
+type Hear = dyn FnMut(&str, u64) + Send;
+
+/// Calls `hear` with the phase and count of any step that advances, on that step's thread, until the result is dropped.
+pub(crate) fn listen(hear: impl FnMut(&str, u64) + Send + 'static) -> Listening {
+    *LISTENER.lock() = Some(Listener { hear: Box::new(hear), due: Instant::now() + TELL_EVERY });
+    Listening(())
+}
+
+/// Dropping this drops the listener.
+#[must_use]
+pub(crate) struct Listening(());
+
+impl Drop for Listening {
+    fn drop(&mut self) {
+        *LISTENER.lock() = None;
+    }
+}

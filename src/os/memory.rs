@@ -1,0 +1,93 @@
+//! The memory that this process uses, and how much it may use.
+
+use std::fs::read_to_string;
+use std::path::{Path, PathBuf};
+
+/// A limit of this process's memory.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct MemoryLimit {
+    pub(crate) bytes: u64,
+    /// The file that gives it.
+    pub(crate) source: PathBuf,
+}
+
+/// The value of a line like `MemTotal:  1024 kB`, in bytes.
+fn field_bytes(file: &Path, name: &str) -> Option<u64> {
+    let text = read_to_string(file).ok()?;
+    let kib = text.lines().find_map(|line| line.strip_prefix(name)?.strip_suffix("kB"))?;
+    kib.trim().parse::<u64>().ok()?.checked_mul(1024)
+}
+
+/// The resident bytes of this process that no file backs.
+pub(crate) fn anonymous_bytes() -> Option<u64> {
+    field_bytes(Path::new("/proc/self/status"), "RssAnon:")
+}
+
+/// Returns the heap's free pages to the kernel. By itself glibc returns only those at the end of a heap.
+#[cfg(target_env = "gnu")]
+#[expect(unsafe_code, reason = "only the C library has this call")]
+pub(crate) fn release_free_pages() {
+    // SAFETY: the call takes a number, may be made from any thread, and touches no memory that is in use.
+    unsafe { libc::malloc_trim(0) };
+}
+
+/// Other C libraries have no such call.
+#[cfg(not(target_env = "gnu"))]
+pub(crate) fn release_free_pages() {}
+
+/// The lowest of the machine's memory and the limits of this process's cgroup and its ancestors.
+pub(crate) fn limit() -> Option<MemoryLimit> {
+    limit_below(Path::new("/"))
+}
+
+fn limit_below(root: &Path) -> Option<MemoryLimit> {
+    let source = root.join("proc/meminfo");
+    let mut limits =
+        Vec::from_iter(field_bytes(&source, "MemTotal:").map(|bytes| MemoryLimit { bytes, source }));
+    // A line is `ID:CONTROLLERS:PATH`, and names no controller in version 2 (cgroups(7)).
+    for line in read_to_string(root.join("proc/self/cgroup")).unwrap_or_default().lines() {
+        let Some((controllers, path)) = line.split_once(':').and_then(|(_, rest)| rest.split_once(":/"))
+        else {
+            continue;
+        };
+        let (top, files): (_, &[&str]) = match controllers {
+            "" => ("sys/fs/cgroup", &["memory.max", "memory.high"]),
+            "memory" => ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"]),
+            _ => continue,
+        };
+        let groups = Path::new(path).ancestors().map(|group| root.join(top).join(group));
+        for source in groups.flat_map(|group| files.iter().map(move |file| group.join(file))) {
+            // No limit is the word `max`.
+            let bytes = read_to_string(&source).ok().and_then(|text| text.trim().parse().ok());
+            limits.extend(bytes.map(|bytes| MemoryLimit { bytes, source }));
+        }
+    }
+    limits.into_iter().min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_of_the_machine_and_the_cgroups_counts() {
+        let root = tempfile::tempdir().unwrap();
+        let limit_with = |file: &str, text: &str| {
+            let path = root.path().join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(&path, text).unwrap();
+            limit_below(root.path()).map(|limit| (limit.bytes, limit.source == path))
+        };
+        assert_eq!(limit_with("proc/self/cgroup", "5:memory:/old\n0::/pod/a\n"), None);
+        assert_eq!(
+            limit_with("proc/meminfo", "MemTotal:       1000 kB\nMemFree: 1 kB\n"),
+            Some((1_024_000, true))
+        );
+        assert_eq!(limit_with("sys/fs/cgroup/pod/a/memory.max", "max\n"), Some((1_024_000, false)));
+        assert_eq!(limit_with("sys/fs/cgroup/pod/b/memory.max", "1\n"), Some((1_024_000, false)));
+        assert_eq!(limit_with("sys/fs/cgroup/pod/memory.max", "9000\n"), Some((9000, true)));
+        assert_eq!(limit_with("sys/fs/cgroup/pod/a/memory.high", "8000\n"), Some((8000, true)));
+        assert_eq!(limit_with("sys/fs/cgroup/memory/memory.limit_in_bytes", "7000\n"), Some((7000, true)));
+        assert!(anonymous_bytes().unwrap() < limit().unwrap().bytes);
+    }
+}

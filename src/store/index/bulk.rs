@@ -1,0 +1,332 @@
+//! Adds many nodes to an index that has only its tenants, on several threads.
+//!
+//! Linking nodes one by one would visit the table of names and a directory at a random place for each. Here threads make
+//! groups of nodes, which are appended as they are. The table and the listings are built at the end, side by side.
+
+use std::hash::BuildHasher;
+
+use hashbrown::{DefaultHashBuilder, HashMap};
+
+use super::children::Children;
+use super::node::Stamp;
+use super::tenant_entry::Usage;
+use super::{Content, Directory, FIRST_COOKIE, Index, Node, NodeId, NodeState};
+use crate::error::{Error, Kind, Result};
+use crate::key::{Key, RecordKind};
+use crate::long_step::{LongStep, Phase};
+use crate::os::FileHandle;
+use crate::store::evict::{Heat, Slot};
+use crate::store::threads::pipeline;
+use crate::tables::{Chunked, Share, SplitTable};
+
+/// The names after which a thread reports its progress.
+const REPORTED_AT_ONCE: usize = 1 << 16;
+
+/// A directory of the load, to which further nodes may be added.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::store) struct Parent {
+    pub(in crate::store) node: NodeId,
+    pub(in crate::store) tenant: u32,
+}
+
+/// A node as it was saved.
+pub(in crate::store) struct SavedNode<'a> {
+    pub(in crate::store) name: &'a [u8],
+    pub(in crate::store) kind: RecordKind,
+    pub(in crate::store) pinned: bool,
+    pub(in crate::store) blocks: u64,
+    pub(in crate::store) cookie: u64,
+    pub(in crate::store) heat: Heat,
+    pub(in crate::store) handle: FileHandle,
+    pub(in crate::store) dir: Option<Directory>,
+}
+
+/// An entry's place in its directory's listing.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    dir: Slot,
+    cookie: u64,
+    entry: Slot,
+}
+
+/// What one tenant's new nodes add up to.
+#[derive(Default, Clone, Copy)]
+struct Totals {
+    nodes: u32,
+    usage: Usage,
+    keys_with_bytes: u64,
+    pinned_bytes: u64,
+}
+
+impl Totals {
+    /// Saturates, since the nodes may come from a damaged file. Such totals match no expected ones.
+    fn add(&mut self, more: Totals) {
+        self.nodes += more.nodes;
+        self.usage.keys += more.usage.keys;
+        self.keys_with_bytes += more.keys_with_bytes;
+        self.usage.bytes = self.usage.bytes.saturating_add(more.usage.bytes);
+        self.pinned_bytes = self.pinned_bytes.saturating_add(more.pinned_bytes);
+    }
+}
+
+/// What the end of a load needs to know of the nodes.
+#[derive(Default)]
+struct Notes {
+    /// The hash of each node's name, in the order of their slots.
+    hashes: Vec<u64>,
+    positions: Vec<Position>,
+    directories: Vec<Slot>,
+    totals: HashMap<u32, Totals>,
+}
+
+/// Hands out the slots of a load, group by group.
+pub(in crate::store) struct Slots {
+    next: usize,
+    group_from: usize,
+    hasher: DefaultHashBuilder,
+}
+
+impl Slots {
+    /// The ID of the next node.
+    pub(in crate::store) fn take(&mut self) -> Result<NodeId> {
+        // The eviction order gives the two highest numbers a meaning of its own.
+        let slot = Slot::try_from(self.next).ok().filter(|slot| *slot < Slot::MAX - 1);
+        self.next += 1;
+        let too_many = || Error::new(Kind::TooMany, "the store has more keys than the index can hold");
+        slot.map(|slot| NodeId::new(slot, 0)).ok_or_else(too_many)
+    }
+
+    /// How many slots the next group should have, so that the table of nodes can take it without a copy.
+    pub(in crate::store) fn group_size(&self) -> usize {
+        Chunked::<Node>::room_in_chunk(self.next)
+    }
+
+    /// An empty group for the slots that were taken since the last one.
+    pub(in crate::store) fn end_group(&mut self) -> Group {
+        let first = std::mem::replace(&mut self.group_from, self.next);
+        let (slots, hasher) = (first as Slot..self.next as Slot, self.hasher.clone());
+        Group { slots, hasher, nodes: Vec::new(), keys: Vec::new(), notes: Notes::default() }
+    }
+}
+
+/// Nodes for consecutive slots. Any thread can fill it.
+pub(in crate::store) struct Group {
+    slots: std::ops::Range<Slot>,
+    hasher: DefaultHashBuilder,
+    nodes: Vec<Node>,
+    keys: Vec<(Slot, Heat)>,
+    notes: Notes,
+}
+
+impl Group {
+    /// Adds the node for the group's next slot. Values must come in the order of their eviction.
+    pub(in crate::store) fn add(&mut self, parent: Parent, saved: SavedNode<'_>) {
+        let SavedNode { name, kind, pinned, blocks, cookie, heat, handle, dir } = saved;
+        if self.nodes.is_empty() {
+            self.nodes.reserve_exact(self.slots.len());
+        }
+        let (slot, notes) = (self.slots.start + self.nodes.len() as Slot, &mut self.notes);
+        notes.hashes.push(self.hasher.hash_one((parent.node.slot(), name)));
+        notes.positions.push(Position { dir: parent.node.slot(), cookie, entry: slot });
+        match dir {
+            Some(_) => notes.directories.push(slot),
+            None => self.keys.push((slot, heat)),
+        }
+        let usage = Usage { bytes: blocks * 512, keys: dir.is_none().into() };
+        let pinned_bytes = if pinned { usage.bytes } else { 0 };
+        let keys_with_bytes = u64::from(dir.is_none() && blocks > 0);
+        notes.totals.entry(parent.tenant).or_default().add(Totals {
+            nodes: 1,
+            usage,
+            keys_with_bytes,
+            pinned_bytes,
+        });
+        self.nodes.push(Node {
+            generation: 0,
+            parent: parent.node.slot(),
+            parent_generation: parent.node.generation(),
+            tenant: parent.tenant,
+            refs: 0,
+            writers: 0,
+            state: NodeState::Linked,
+            kind,
+            pinned,
+            content: Content::default(),
+            handle,
+            stamp: Stamp::NONE,
+            blocks,
+            cookie,
+            name: name.into(),
+            dir: dir.map(Box::new),
+        });
+    }
+}
+
+/// A load in progress. Dropping it before [`BulkLoad::finish`] has succeeded leaves the index as it was.
+pub(in crate::store) struct BulkLoad<'a> {
+    index: &'a mut Index,
+    /// The first slot that is not part of the index yet.
+    first: usize,
+    notes: Notes,
+}
+
+/// A directory, its entries and its next cookie.
+type Listing = (Slot, Children, u64);
+
+/// A part of the end of a load.
+enum Task<'a> {
+    Listings(Vec<Position>),
+    Names(Share<'a, Slot>),
+}
+
+fn contradiction(what: &'static str) -> Error {
+    Error::new(Kind::Corrupt, what)
+}
+
+impl<'a> BulkLoad<'a> {
+    pub(in crate::store) fn begin(index: &'a mut Index) -> (BulkLoad<'a>, Slots) {
+        let first = index.nodes.len();
+        let slots = Slots { next: first, group_from: first, hasher: index.hasher.clone() };
+        (BulkLoad { index, first, notes: Notes::default() }, slots)
+    }
+
+    /// Appends the next group, which must be full.
+    pub(in crate::store) fn append(&mut self, group: Group) {
+        let Group { slots, nodes, keys, notes, .. } = group;
+        debug_assert_eq!((slots.start as usize, slots.len()), (self.index.nodes.len(), nodes.len()));
+        self.index.nodes.append(nodes);
+        keys.into_iter().for_each(|(slot, heat)| self.index.order.restored(slot, heat));
+        self.notes.hashes.extend(notes.hashes);
+        self.notes.positions.extend(notes.positions);
+        self.notes.directories.extend(notes.directories);
+        notes
+            .totals
+            .into_iter()
+            .for_each(|(tenant, more)| self.notes.totals.entry(tenant).or_default().add(more));
+    }
+
+    /// Links the nodes. `expected` has the usage of every tenant, and its sum must not overflow.
+    ///
+    /// # Errors
+    /// [`Kind::Corrupt`] if the nodes contradict each other or `expected`.
+    pub(in crate::store) fn finish(mut self, expected: &[(u32, Usage)]) -> Result<()> {
+        let found = |tenant| self.notes.totals.get(tenant).map_or_else(Usage::default, |totals| totals.usage);
+        if expected.iter().any(|(tenant, usage)| found(tenant) != *usage) {
+            return Err(contradiction("its totals are wrong"));
+        }
+        let (names, listings) = self.names_and_listings()?;
+        let old_names = std::mem::replace(&mut self.index.names, names);
+        if self.has_key_twice(&listings) {
+            self.index.names = old_names;
+            return Err(contradiction("it lists a key twice"));
+        }
+        let index = &mut *self.index;
+        for (slot, children, next_cookie) in listings {
+            if let Some(dir) = &mut index.nodes[slot as usize].dir {
+                (dir.children, dir.next_cookie) = (children, next_cookie);
+            }
+        }
+        for &slot in &self.notes.directories {
+            let parent = index.at(slot).parent;
+            index.nodes[parent as usize].dir.iter_mut().for_each(|dir| dir.subdirs += 1);
+            index.tally_linked(slot);
+            index.tally_changed(slot, 0);
+        }
+        for (&number, &Totals { nodes, usage, keys_with_bytes, pinned_bytes }) in &self.notes.totals {
+            index.tenant_numbers.count_nodes(number, nodes);
+            *index.keys_with_bytes_mut(number as usize) += keys_with_bytes;
+            let count = |sum: &mut Usage| {
+                *sum = Usage { bytes: sum.bytes + usage.bytes, keys: sum.keys + usage.keys }
+            };
+            count(&mut index.usage);
+            index.pinned_bytes += pinned_bytes;
+            index.change_tenant(number, |tenant| {
+                count(&mut tenant.usage);
+                tenant.pinned_bytes += pinned_bytes;
+            });
+        }
+        self.first = index.nodes.len();
+        Ok(())
+    }
+
+    /// Builds a table of all names, old and new, and the listings of the directories that get entries.
+    fn names_and_listings(&mut self) -> Result<(SplitTable<Slot>, Vec<Listing>)> {
+        let (positions, hashes) =
+            (std::mem::take(&mut self.notes.positions), std::mem::take(&mut self.notes.hashes));
+        let (nodes, hasher, first) = (&self.index.nodes, &self.index.hasher, self.first as Slot);
+        let name_of = |slot: Slot| (nodes[slot as usize].parent, &*nodes[slot as usize].name);
+        let hash_of = |slot: &Slot| hasher.hash_one(name_of(*slot));
+        let mut names = SplitTable::default();
+        names.reserve(self.index.names.len() + hashes.len(), hash_of);
+        self.index.names.iter().for_each(|slot| names.insert_unique(hash_of(slot), *slot, hash_of));
+        let (step, mut listings) = (LongStep::begin(Phase::Indexing), Vec::new());
+        let work = |task: Task<'_>| match task {
+            Task::Listings(positions) => listings_of(positions),
+            Task::Names(mut share) => {
+                for (hashes, from) in hashes.chunks(REPORTED_AT_ONCE).zip((first..).step_by(REPORTED_AT_ONCE))
+                {
+                    let mut added = 0;
+                    for (&hash, slot) in hashes.iter().zip(from..) {
+                        match share.insert(hash, slot, |other| name_of(*other) == name_of(slot), hash_of) {
+                            Some(true) => added += 1,
+                            Some(false) => return Err(contradiction("it lists a name twice")),
+                            None => {}
+                        }
+                    }
+                    step.advance(added);
+                }
+                Ok(Vec::new())
+            }
+        };
+        let threads = pipeline::threads_for(hashes.len() as u64);
+        names.fill_in_shares(threads.max(1), |shares| {
+            let mut tasks =
+                std::iter::once(Task::Listings(positions)).chain(shares.into_iter().map(Task::Names));
+            let take = |found: Vec<Listing>| {
+                listings.extend(found);
+                Ok(())
+            };
+            pipeline::run(if threads == 0 { 0 } else { threads + 1 }, || Ok(tasks.next()), work, take)
+        })?;
+        Ok((names, listings))
+    }
+
+    /// Whether a value is both among its tenant's pathless keys and at its path.
+    fn has_key_twice(&self, listings: &[Listing]) -> bool {
+        let index = &*self.index;
+        let pathless = listings.iter().filter(|(dir, ..)| index.is_pathless_dir(*dir));
+        pathless.flat_map(|(_, children, _)| children.slots()).any(|slot| {
+            let node = index.at(slot);
+            let top = index.tenants[node.tenant as usize].node;
+            let at_path = Key::new(&*node.name)
+                .ok()
+                .and_then(|key| key.path()?.try_fold(top, |dir, name| index.entry(dir.slot(), name)));
+            at_path.is_some_and(|id| index.at(id.slot()).dir.is_none())
+        })
+    }
+}
+
+impl Drop for BulkLoad<'_> {
+    fn drop(&mut self) {
+        while self.index.nodes.len() > self.first {
+            self.index.nodes.pop();
+            self.index.order.removed(self.index.nodes.len() as Slot);
+        }
+    }
+}
+
+fn listings_of(mut positions: Vec<Position>) -> Result<Vec<Listing>> {
+    positions.sort_unstable();
+    let listing = |entries: &[Position]| {
+        let (mut children, mut next_cookie) = (Children::default(), FIRST_COOKIE);
+        for &Position { cookie, entry, .. } in entries {
+            if !(next_cookie..u64::MAX).contains(&cookie) {
+                return Err(contradiction("two of its entries have the same place in a listing"));
+            }
+            children.push(cookie, entry);
+            next_cookie = cookie + 1;
+        }
+        Ok((entries[0].dir, children, next_cookie))
+    };
+    positions.chunk_by(|a, b| a.dir == b.dir).map(listing).collect()
+}

@@ -1,0 +1,348 @@
+//! Saves the index at a clean stop or a hand-over: directory times, the eviction order and the checkpoint.
+//!
+//! Clients wait through a hand-over's stop, so whatever can be done earlier is done while the daemon still serves
+//! ([`Store::prepare_hand_over`]).
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use hashbrown::HashMap;
+use uuid::Uuid;
+
+use super::checkpoint::{Mark, save_trash_bytes};
+use super::order_file;
+use super::root_file::NewRootFile;
+use crate::error::{Error, Kind, Result};
+use crate::format::checkpoint::{
+    BEING_REMOVED, CheckpointEntry, DirectoryPart, Moment, Sum, TenantPart, encode_entry, encode_head,
+};
+use crate::format::layout;
+use crate::key::{Digest, RecordKind, Tenant};
+use crate::long_step::{LongStep, Phase};
+use crate::os::{self, Timespec};
+use crate::store::Store;
+use crate::store::evict::{Heat, OrderWalk, Slot};
+use crate::store::index::home::TenantEpoch;
+use crate::store::index::tenant_entry::{TenantEntry, Usage};
+use crate::store::index::{Index, Node, NodeId, NodeState, Nodes, ROOT};
+use crate::store::threads::pipeline;
+
+/// The keys that one thread encodes at a time.
+const ENCODED_AT_ONCE: usize = 4096;
+/// The keys whose nodes are fetched into the processor's cache together.
+const FETCHED_AT_ONCE: usize = 32;
+
+/// What a checkpoint will hold, apart from the values.
+struct Plan {
+    parts: Vec<TenantPart>,
+    /// By tenant number: its name, or `None` if its keys are left out.
+    tenants: Vec<Option<Tenant>>,
+    /// The directories below the tenants, each after its parent.
+    directories: Vec<Slot>,
+    /// The number by which entries name each directory.
+    numbers: HashMap<Slot, u32>,
+    keys: u64,
+    /// The bytes in the trash, if those and `parts` account for all that removals have yet to delete.
+    trash_bytes: Option<u64>,
+}
+
+/// The entries of some keys, for the checkpoint and for the file `order`.
+#[derive(Default)]
+struct Encoded {
+    checkpoint: Vec<u8>,
+    order: Vec<u8>,
+    keys: usize,
+}
+
+impl Store {
+    /// Does the part of a stop that can be done while clients are served. A failure is left for the stop to meet again.
+    pub(crate) fn prepare_hand_over(&self) {
+        let prepared = self.write_times().and_then(|()| self.write_order());
+        self.recovery.is_prepared.store(prepared.is_ok(), Ordering::Relaxed);
+        if let Err(e) = prepared.and_then(|()| self.horizon.sync_names()) {
+            log::info!("cannot prepare the hand-over: {e}");
+        }
+    }
+
+    /// Notes that the next daemon will open the store as soon as this one has closed it.
+    pub(crate) fn note_hand_over(&self) {
+        self.recovery.hands_over.store(true, Ordering::Relaxed);
+    }
+
+    /// Writes the state of a clean stop: unsaved directory times, the eviction order and the checkpoint.
+    pub(in crate::store) fn write_stop(&self) -> Result<()> {
+        self.write_times()?;
+        step!("checkpoint.begin");
+        let live = self.live_tenants();
+        // Block new mutations, and wait for those in progress. A fence that a removal has closed blocks them already.
+        let held = live.iter().map(|tenant| &tenant.fence).try_for_each(|fence| match fence.hold() {
+            Err(_) if fence.closed_towards().is_some() => {
+                fence.drain();
+                Ok(())
+            }
+            held => held,
+        });
+        // Sync even if no checkpoint follows: after a clean stop, values are trusted without verification.
+        self.horizon.sync_names()?;
+        let hands_over = self.recovery.hands_over.load(Ordering::Relaxed);
+        let with_order = !(hands_over && self.recovery.is_prepared.load(Ordering::Relaxed));
+        let stop = Uuid::new_v4().as_u128();
+        let written = match held {
+            Ok(()) => self.write_index(stop, &live, with_order, hands_over),
+            Err(_) => Err(no_checkpoint("a tenant is being changed")),
+        };
+        match written {
+            Err(e) if e.kind() == Kind::Busy => {
+                log::info!("no checkpoint is written, because {e}: the next start scans every record");
+                return if with_order { self.write_order() } else { Ok(()) };
+            }
+            Err(e) => {
+                // The order is much smaller, and may still fit on the disk.
+                if with_order && let Err(e) = self.write_order() {
+                    log::warn!("cannot write the eviction order: {e}");
+                }
+                return Err(e);
+            }
+            Ok(()) => {}
+        }
+        step!("checkpoint.mark");
+        let has_pending_renames = live.iter().any(|tenant| tenant.relocation.is_under_way());
+        Mark { stop, has_pending_renames }.set(self.disk.data())?;
+        step!("checkpoint.marked");
+        self.disk.data().sync()
+    }
+
+    /// Writes directory times that changed only in memory to disk, where a scan finds them.
+    fn write_times(&self) -> Result<()> {
+        let step = LongStep::begin(Phase::SavingDirectories);
+        let is_dirty = |node: &Node| node.dir.as_ref().is_some_and(|dir| dir.dirty && dir.recorded);
+        for id in self.index.nodes_where(is_dirty) {
+            let times = self.index.lock().dir(id).map(|d| (d.attr.atime, d.attr.mtime));
+            let Ok((atime, mtime)) = times else { continue };
+            match self.set_times_on_disk(id, os::SetTime::At(atime), os::SetTime::At(mtime)) {
+                // The directory is gone, or a removal has closed the tenant's fence and will delete it.
+                Err(e)
+                    if matches!(e.kind(), Kind::Busy | Kind::Stale) || self.index.lock().dir(id).is_err() =>
+                {
+                    continue;
+                }
+                set => set?,
+            }
+            if let Ok(dir) = self.index.lock().dir_mut(id) {
+                dir.dirty = (dir.attr.atime, dir.attr.mtime) != (atime, mtime);
+            }
+            step.advance(1);
+        }
+        Ok(())
+    }
+
+    fn set_times_on_disk(&self, dir: NodeId, atime: os::SetTime, mtime: os::SetTime) -> Result<()> {
+        if !self.index.lock().is_tenant_dir(dir.slot()) {
+            return os::set_times(&self.directory_record(dir)?, atime, mtime);
+        }
+        let tenant_epoch = Arc::clone(&self.index.lock().tenant_of(dir)?.home);
+        tenant_epoch.top.with(|top| os::set_times(top, atime, mtime))
+    }
+
+    /// Writes the checkpoint and, in the same pass over the keys, the file `order`. The index stays locked, since no client
+    /// is left.
+    ///
+    /// # Errors
+    /// [`Kind::Busy`], with the reason, if the index may differ from the disk.
+    fn write_index(
+        &self,
+        stop: u128,
+        live: &[Arc<TenantEpoch>],
+        with_order: bool,
+        hands_over: bool,
+    ) -> Result<()> {
+        let (head, data) = (self.head(stop), self.records().handle_of(self.disk.data()).to_bytes());
+        let mut index = self.index.lock();
+        let plan = self.plan(&index, live)?;
+        let mut order = with_order.then(|| order_file::create(&self.root.dir)).transpose()?;
+        let mut file = NewRootFile::create(&self.root.dir, layout::CHECKPOINT)?;
+        // A torn checkpoint fails its checksum, and the next daemon deletes this one within seconds.
+        file.set_durable(!hands_over);
+        let (step, mut sum) = (LongStep::begin(Phase::SavingCheckpoint), Sum::default());
+        let mut write = |bytes: &[u8]| file.write(sum.of(bytes));
+        write(&encode_head(&head, &data, &plan.parts, plan.directories.len() as u64 + plan.keys))?;
+        for slots in plan.directories.chunks(ENCODED_AT_ONCE) {
+            let mut bytes = Vec::new();
+            for node in slots.iter().map(|slot| index.at(*slot)) {
+                encode_entry(&mut bytes, &entry_of(node, plan.number_of(node.parent)?));
+            }
+            write(&bytes)?;
+        }
+        let Index { nodes, order: keys, .. } = &mut *index;
+        let (mut walk, mut has_ended, mut count) = (OrderWalk::default(), false, 0);
+        let next_keys = || {
+            let mut slots = Vec::new();
+            let had_ended = has_ended;
+            has_ended = had_ended || keys.walk(&mut walk, ENCODED_AT_ONCE, &mut slots);
+            Ok((!had_ended).then_some(slots))
+        };
+        let (nodes, threads) = (&*nodes, pipeline::threads_for(plan.keys));
+        let encode = |slots: Vec<_>| plan.encode(nodes, &slots, with_order);
+        pipeline::run(threads, next_keys, encode, |encoded| {
+            count += encoded.keys as u64;
+            step.advance(encoded.keys);
+            order.iter_mut().try_for_each(|order| order.write(&encoded.order))?;
+            if count > plan.keys { Err(disorder()) } else { write(&encoded.checkpoint) }
+        })?;
+        drop(index);
+        if count < plan.keys {
+            return Err(disorder());
+        }
+        order.map_or(Ok(()), NewRootFile::replace)?;
+        if let Err(e) = self.write_evidence() {
+            log::warn!(
+                "cannot save which records are verified, so each tenant's next removal checks them again: \
+                 {e}"
+            );
+        }
+        step!("checkpoint.write");
+        file.write(&sum.end())?;
+        let is_removing = plan.parts.iter().any(|part| part.shards == BEING_REMOVED);
+        if let Some(bytes) = plan.trash_bytes.filter(|bytes| *bytes > 0 || is_removing) {
+            save_trash_bytes(file.file(), bytes);
+        }
+        file.replace()
+    }
+
+    /// Describes the tenants and numbers the directories.
+    fn plan(&self, index: &Index, live: &[Arc<TenantEpoch>]) -> Result<Plan> {
+        if self.records().attached().is_some() {
+            return Err(no_checkpoint("a legacy directory is attached, which other programs may change"));
+        }
+        if self.recovery.checkpoint_invalid.load(Ordering::Relaxed) {
+            return Err(no_checkpoint("an operation failed halfway"));
+        }
+        let mut plan = Plan {
+            parts: Vec::new(),
+            tenants: vec![None; index.tenants.len()],
+            directories: Vec::new(),
+            numbers: HashMap::new(),
+            keys: 0,
+            trash_bytes: Some(index.trash_bytes),
+        };
+        let tenants = || live.iter().map(|tenant| &index.tenants[tenant.number as usize]);
+        tenants().try_for_each(|tenant| plan.add_tenant(index, tenant))?;
+        let tops = tenants().map(|tenant| tenant.node).chain(tenants().map(|tenant| tenant.unspelled));
+        plan.numbers.extend(tops.map(NodeId::slot).zip(0..));
+        for (slot, node) in index.linked_slots().map(|slot| (slot, index.at(slot))) {
+            if plan.tenant_of(node).is_none() {
+                continue;
+            }
+            if node.writers > 0 {
+                return Err(no_checkpoint("values are being written"));
+            }
+            if node.content.unverified {
+                return Err(no_checkpoint("some values were not verified since the last unclean stop"));
+            }
+            if node.dir.is_some() {
+                plan.add_directory(index, slot)?;
+            }
+        }
+        Ok(plan)
+    }
+}
+
+impl Plan {
+    fn add_tenant(&mut self, index: &Index, entry: &TenantEntry) -> Result<()> {
+        let TenantEntry { home, usage, hidden, .. } = entry;
+        let (tenant, epoch, has_hidden) = (home.tenant.clone(), home.epoch, *hidden != Usage::default());
+        if entry.is_hidden() || has_hidden && index.is_empty(home.number) {
+            self.parts.push(TenantPart {
+                tenant,
+                epoch,
+                shards: BEING_REMOVED,
+                keys: usage.keys,
+                bytes: usage.bytes,
+            });
+            return Ok(());
+        }
+        if home.relocation.has_surplus() {
+            return Err(no_checkpoint("a renamed directory has yet to replace the record of its target"));
+        }
+        // The number of shards shows the next start if the epoch directory was emptied or swapped.
+        let shards = home.dir.entries()?.len() as u32;
+        let (keys, bytes) = (usage.keys - hidden.keys, usage.bytes - hidden.bytes);
+        self.tenants[home.number as usize] = Some(tenant.clone());
+        self.parts.push(TenantPart { tenant, epoch, shards, keys, bytes });
+        self.keys += keys;
+        self.trash_bytes = self.trash_bytes.filter(|_| !has_hidden);
+        Ok(())
+    }
+
+    /// Numbers a directory, after those of its ancestors that have no number yet.
+    fn add_directory(&mut self, index: &Index, slot: Slot) -> Result<()> {
+        let (first, mut at) = (self.directories.len(), slot);
+        while !self.numbers.contains_key(&at) {
+            if at == ROOT.slot() {
+                return Err(no_checkpoint("a directory is in no tenant"));
+            }
+            self.directories.push(at);
+            at = index.at(at).parent;
+        }
+        self.directories[first..].reverse();
+        let numbers = self.numbers.len() as u32..;
+        self.numbers.extend(self.directories[first..].iter().copied().zip(numbers));
+        Ok(())
+    }
+
+    fn tenant_of(&self, node: &Node) -> Option<&Tenant> {
+        self.tenants.get(node.tenant as usize)?.as_ref()
+    }
+
+    fn number_of(&self, dir: Slot) -> Result<u32> {
+        self.numbers.get(&dir).copied().ok_or_else(|| no_checkpoint("a value has no directory"))
+    }
+
+    fn encode(&self, nodes: &Nodes, slots: &[(Slot, Heat)], with_order: bool) -> Result<Encoded> {
+        let (mut encoded, mut key) = (Encoded::default(), Vec::new());
+        for slots in slots.chunks(FETCHED_AT_ONCE) {
+            nodes.fetch(slots.iter().map(|(slot, _)| *slot));
+            for &(slot, heat) in slots {
+                let node =
+                    nodes.get(slot as usize).filter(|n| n.state == NodeState::Linked && n.dir.is_none());
+                let node = node.ok_or_else(disorder)?;
+                let Some(tenant) = self.tenant_of(node) else { continue };
+                let mut handle = [0; _];
+                let (entry, handle) =
+                    (entry_of(node, self.number_of(node.parent)?), node.handle.encode(&mut handle));
+                encode_entry(
+                    &mut encoded.checkpoint,
+                    &CheckpointEntry { heat: heat.byte(), handle, ..entry },
+                );
+                encoded.keys += 1;
+                if with_order {
+                    nodes.key_into(slot, &mut key);
+                    encoded.order.extend(order_file::line(Digest::of(tenant, &key, node.kind), heat));
+                }
+            }
+        }
+        Ok(encoded)
+    }
+}
+
+fn no_checkpoint(reason: &'static str) -> Error {
+    Error::new(Kind::Busy, reason)
+}
+
+fn disorder() -> Error {
+    no_checkpoint("the eviction order does not hold exactly the keys")
+}
+
+fn entry_of(node: &Node, parent: u32) -> CheckpointEntry<'_> {
+    let moment = |t: Timespec| -> Moment { (t.sec, t.nsec) };
+    let directory = node.dir.as_ref().map(|d| DirectoryPart {
+        recorded: d.recorded,
+        mode: d.attr.mode,
+        uid: d.attr.uid,
+        gid: d.attr.gid,
+        times: [moment(d.attr.atime), moment(d.attr.mtime), moment(d.attr.ctime)],
+    });
+    let kind = if directory.is_some() { RecordKind::Directory } else { node.kind };
+    let (name, pinned, blocks, cookie) = (&*node.name, node.pinned, node.blocks, node.cookie);
+    CheckpointEntry { parent, name, kind, pinned, blocks, cookie, heat: 0, handle: &[], directory }
+}

@@ -1,0 +1,73 @@
+//! Spreads computation over the processors, and keeps its order. The calling thread makes the jobs and takes their results,
+//! so it does all the I/O.
+
+use std::sync::mpsc;
+
+use crate::config::limits;
+use crate::error::{Error, Kind, Result};
+
+/// Fewer keys than this are not worth a thread.
+const FEWEST_KEYS: u64 = 1 << 14;
+/// The jobs that each thread has in hand or waiting.
+const JOBS_AHEAD: usize = 2;
+
+/// How many threads should share the work on this many keys. 0 means only the calling one.
+pub(in crate::store) fn threads_for(keys: u64) -> usize {
+    let processors = || std::thread::available_parallelism().map_or(1, |n| n.get());
+    if keys < FEWEST_KEYS { 0 } else { processors().min(limits::START_THREADS) }
+}
+
+/// Runs `work` on each job that `next_job` returns, on up to `threads` threads, and passes the results to `take` in the order
+/// of their jobs. The first error ends it.
+pub(in crate::store) fn run<J: Send, T: Send>(
+    threads: usize,
+    mut next_job: impl FnMut() -> Result<Option<J>>,
+    work: impl Fn(J) -> Result<T> + Sync,
+    mut take: impl FnMut(T) -> Result<()>,
+) -> Result<()> {
+    std::thread::scope(|scope| {
+        let work = &work;
+        let spawn = |_| {
+            let ((give, jobs), (finished, results)) = (mpsc::channel(), mpsc::channel());
+            let run = move || _ = jobs.into_iter().try_for_each(|job| finished.send(work(job)));
+            std::thread::Builder::new().name("fencefs-walk".into()).spawn_scoped(scope, run).ok()?;
+            Some((give, results))
+        };
+        let lanes: Vec<_> = (0..threads).filter_map(spawn).collect();
+        let lost = || Error::new(Kind::Invalid, "a thread of fencefs panicked; please report this bug");
+        let result_of = |job: usize| lanes[job % lanes.len()].1.recv().map_err(|_| lost())?;
+        let (mut given, mut taken) = (0, 0);
+        while let Some(job) = next_job()? {
+            if lanes.is_empty() {
+                take(work(job)?)?;
+                continue;
+            }
+            if given - taken == JOBS_AHEAD * lanes.len() {
+                take(result_of(taken)?)?;
+                taken += 1;
+            }
+            lanes[given % lanes.len()].0.send(job).map_err(|_| lost())?;
+            given += 1;
+        }
+        (taken..given).try_for_each(|job| take(result_of(job)?))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn results_come_in_order_up_to_the_first_error() {
+        for (threads, failing, expected) in [(0, 100, 100), (3, 100, 100), (0, 41, 41), (3, 41, 41)] {
+            let (mut jobs, mut results) = (0..100, Vec::new());
+            let work = |job| if job == failing { Err(Error::new(Kind::Corrupt, "bad")) } else { Ok(job) };
+            let take = |result| {
+                results.push(result);
+                Ok(())
+            };
+            let done = run(threads, || Ok(jobs.next()), work, take);
+            assert_eq!((done.is_ok(), results), (failing == 100, (0..expected).collect()));
+        }
+    }
+}
