@@ -68,3 +68,51 @@ fn systemd_hears_from_a_supervisor_whose_daemons_do_not_start() {
     let log = fs::read_to_string(log).unwrap();
     assert!(log.lines().any(|line| line.starts_with("<3>") && line.contains("the daemon died")), "{log}");
 }
+
+/// The fail point makes each stop long enough to be reported.
+#[test]
+#[cfg(feature = "failpoints")]
+fn a_long_hand_over_and_a_long_stop_ask_systemd_for_more_time() {
+    if !can_mount() {
+        return;
+    }
+    let mut m = Builder::new().prepare();
+    let socket = m.scratch.join("notify");
+    let manager = Manager(UnixDatagram::bind(&socket).unwrap());
+    manager.0.set_read_timeout(Some(PATIENCE)).unwrap();
+    let mut service = Command::new(BINARY)
+        .args(["mount", "-f", "--supervise"])
+        .args([&m.store, &m.mnt])
+        .envs([("NOTIFY_SOCKET", socket.to_str().unwrap()), ("FAILPOINTS", "checkpoint.begin=sleep(600)")])
+        .spawn()
+        .unwrap();
+    manager.wait_for("READY=1");
+    m.find_again();
+    m.shell("echo x > $M/k").ok();
+    let asks_for_time = || manager.wait_for("STATUS=keys saved: 1").contains("EXTEND_TIMEOUT_USEC=");
+    kill_process(Pid::from_child(&service), Signal::USR1).unwrap();
+    assert!(asks_for_time());
+    manager.wait_for("READY=1");
+    kill_process(Pid::from_child(&service), Signal::TERM).unwrap();
+    assert!(asks_for_time());
+    drop(manager);
+    assert!(service.wait().unwrap().success());
+}
+
+#[test]
+fn a_daemon_says_which_long_steps_advance_and_a_tenant_gets_no_counts() {
+    if !can_mount() {
+        return;
+    }
+    let m = Builder::new().mount();
+    assert_eq!(m.control("progress").1["steps"].get("checked"), None);
+    // A step is shown for some seconds, which a busy machine may let pass.
+    let shows = |directory: &str, step: &str| {
+        let ask = format!(
+            "{BINARY} status --check $R >/dev/null; exec 3<>{directory}/.fencefs/control; echo progress >&3; head -n 1 <&3"
+        );
+        wait_until(PATIENCE, || m.shell(&ask).ok().contains(step))
+    };
+    assert!(shows("$R", r#""checked":2"#) && shows("$M", r#""checked":null"#));
+    crate::harness::fencefs(["status".as_ref(), "--alive".as_ref(), m.mnt.as_os_str()]).ok();
+}

@@ -1,16 +1,18 @@
 //! Between the end of a mount and that of its daemon, which closes the store: who wants the store next waits, and hears how it was closed.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::io::Errno;
 
 use super::mountinfo::{self, MountEntry};
 use super::mountpoint;
+use super::progress::Progress;
+use super::progress_note::StallLimit;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 
-/// How long a store may stay locked that is mounted nowhere: its last daemon is closing it.
+/// How long a store may stay locked that is mounted nowhere, if its last daemon reports no progress in closing it.
 const CLOSING_WAIT: Duration = Duration::from_secs(10);
 
 /// Does something with a store, and again while that is locked, yet mounted nowhere. `is_in_the_way`: of its mounts, whether this one
@@ -21,9 +23,20 @@ const CLOSING_WAIT: Duration = Duration::from_secs(10);
 pub(super) fn wait<T>(
     store: &Path,
     is_in_the_way: impl Fn(&MountEntry) -> bool,
+    work: impl FnMut() -> Result<T>,
+) -> Result<T> {
+    let mut shown = Progress::new();
+    wait_telling(store, is_in_the_way, &mut |phase, count| shown.update(phase, count), work)
+}
+
+/// Like [`wait`], but passes the other daemon's progress to `tell`.
+pub(super) fn wait_telling<T>(
+    store: &Path,
+    is_in_the_way: impl Fn(&MountEntry) -> bool,
+    tell: &mut dyn FnMut(&str, u64),
     mut work: impl FnMut() -> Result<T>,
 ) -> Result<T> {
-    let deadline = Instant::now() + CLOSING_WAIT;
+    let mut limit = StallLimit::new(store, CLOSING_WAIT);
     loop {
         let locked = match work() {
             Err(e) if e.kind() == Kind::Locked => e,
@@ -38,7 +51,7 @@ pub(super) fn wait<T>(
                 format!("{locked}: it is mounted at {there} (fencefs umount {there})"),
             ));
         }
-        if Instant::now() >= deadline {
+        if limit.is_over(tell) {
             return Err(locked);
         }
         std::thread::sleep(Duration::from_millis(50));

@@ -48,8 +48,18 @@ impl ControlClient {
 
     /// Sends a command and reads its reply. A command that is refused has a reply too; an error is no reply at all.
     pub(super) fn ask(&mut self, line: &str, limit: Duration) -> Result<Reply> {
+        self.ask_while(line, limit, &mut || false)
+    }
+
+    /// Like [`ControlClient::ask`], but the limit begins again whenever `advances` returns true.
+    pub(super) fn ask_while(
+        &mut self,
+        line: &str,
+        limit: Duration,
+        advances: &mut dyn FnMut() -> bool,
+    ) -> Result<Reply> {
         self.relay.say(line)?;
-        match self.relay.hear(limit, &self.mountpoint)? {
+        match self.relay.hear_while(limit, &self.mountpoint, advances)? {
             Ok(reply) => Reply::parse(&reply),
             Err(e) if e.raw_os_error() == Some(0) => {
                 let sentence =

@@ -19,6 +19,9 @@ use crate::error::{Error, Kind, Result};
 /// For commands that do not say how long.
 pub(super) const ANSWER_WAIT: Duration = Duration::from_secs(10);
 
+/// How often a command that waits for long work looks whether that advances.
+const PROGRESS_POLL: Duration = Duration::from_millis(250);
+
 /// How long the relay may take to let go of the mount once nobody asks any more.
 const END_WAIT: Duration = Duration::from_secs(1);
 
@@ -80,13 +83,29 @@ impl Relay {
     /// # Errors
     /// [`Kind::NoAnswer`] after `limit`.
     pub(super) fn hear(&mut self, limit: Duration, place: &Path) -> Result<io::Result<String>> {
-        let word = match self.words.recv_timeout(limit) {
-            Ok(word) => word,
-            Err(RecvTimeoutError::Timeout) => {
-                self.is_behind = true;
-                return Err(no_answer(limit, place));
+        self.hear_while(limit, place, &mut || false)
+    }
+
+    /// Like [`Relay::hear`], but the limit begins again whenever `advances` returns true.
+    pub(super) fn hear_while(
+        &mut self,
+        limit: Duration,
+        place: &Path,
+        advances: &mut dyn FnMut() -> bool,
+    ) -> Result<io::Result<String>> {
+        let mut since = Instant::now();
+        let word = loop {
+            let left = limit.saturating_sub(since.elapsed());
+            match self.words.recv_timeout(left.min(PROGRESS_POLL)) {
+                Ok(word) => break word,
+                Err(RecvTimeoutError::Disconnected) => break "failed 0".to_owned(),
+                Err(RecvTimeoutError::Timeout) if left.is_zero() => {
+                    self.is_behind = true;
+                    return Err(no_answer(limit, place));
+                }
+                Err(RecvTimeoutError::Timeout) if advances() => since = Instant::now(),
+                Err(RecvTimeoutError::Timeout) => {}
             }
-            Err(RecvTimeoutError::Disconnected) => "failed 0".to_owned(),
         };
         let (kind, rest) = word.split_once(' ').unwrap_or((&word, ""));
         Ok(match kind {

@@ -8,12 +8,13 @@ use clap::{ArgGroup, Args};
 use serde_json::Value;
 
 use super::control_client::{ControlClient, Reply};
+use super::daemon_progress::DaemonProgress;
 use super::mount::args;
-use super::progress::Progress;
 use super::{complain, print, quota, requests, table};
 use crate::config;
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
+use crate::long_step::Phase;
 
 /// Remove every key of a tenant, or of all tenants, and wait until every host has confirmed it
 #[derive(Debug, Args)]
@@ -41,9 +42,9 @@ pub(super) struct RemoveAllArgs {
     /// Return as soon as the request is saved
     #[arg(long)]
     no_wait: bool,
-    /// How long to wait; the removal continues afterwards
-    #[arg(long, value_name = "TIME", value_parser = config::parse_duration, default_value = "30s")]
-    timeout: Duration,
+    /// How long to wait; the removal continues afterwards [default: until it makes no progress for 30s]
+    #[arg(long, value_name = "TIME", value_parser = config::parse_duration)]
+    timeout: Option<Duration>,
     /// Print one JSON object
     #[arg(long)]
     pub(super) json: bool,
@@ -55,15 +56,25 @@ const ASK_EVERY: Duration = Duration::from_millis(50);
 /// An answer may take this long whatever the timeout.
 const LEAST_WAIT: Duration = Duration::from_secs(1);
 
+/// How long a removal may make no progress, unless `--timeout` is given.
+const STALL_WAIT: Duration = Duration::from_secs(30);
+
+/// The long steps of a removal, in their order.
+const PHASES: [Phase; 3] = [Phase::Proving, Phase::Hiding, Phase::Deleting];
+
 /// Asks and waits.
 pub(super) fn run(args: &RemoveAllArgs) -> Result<ExitCode> {
-    let limit = args.timeout.max(LEAST_WAIT);
+    let limit = args.timeout.unwrap_or(STALL_WAIT).max(LEAST_WAIT);
     let Some(scope) = scope(args, limit) else {
         complain("say what to remove: give --tenant NAME, a tenant's directory, or --global");
         return Ok(ExitCode::from(2));
     };
     let mut control = ControlClient::open(&args.mountpoint, limit)?;
-    let asked = control.ask(&command(&scope, args)?, limit).map_err(|e| match e.kind() {
+    let mut progress = DaemonProgress::new(&args.mountpoint, &PHASES);
+    let mut advances = || args.timeout.is_none() && progress.advances();
+    let asked = control.ask_while(&command(&scope, args)?, limit, &mut advances);
+    drop(progress);
+    let asked = asked.map_err(|e| match e.kind() {
         Kind::NoAnswer => {
             e.context("the request may or may not have been accepted (check with fencefs requests)")
         }
@@ -89,7 +100,11 @@ pub(super) fn run(args: &RemoveAllArgs) -> Result<ExitCode> {
 
 /// What stays true of a request that this command no longer waits for.
 fn unfinished(last: &Reply, args: &RemoveAllArgs) -> String {
-    let waited = if args.timeout.is_zero() { String::new() } else { format!(" after {:?}", args.timeout) };
+    let waited = match args.timeout {
+        Some(Duration::ZERO) => String::new(),
+        Some(timeout) => format!(" after {timeout:?}"),
+        None => format!(" after {STALL_WAIT:?} without progress"),
+    };
     let generation = last.get("generation").map_or(Value::Null, Clone::clone);
     let id = last.get("id").and_then(Value::as_str).map_or(String::new(), |id| format!(" (id {id})"));
     let at = args.mountpoint.display();
@@ -148,17 +163,18 @@ fn command(scope: &str, args: &RemoveAllArgs) -> Result<String> {
 /// Asks until the request is complete or the time is over; the last answer. On a stream of its own: the one that asked
 /// for the removal is told of each end of an attempt, between the answers to other questions.
 fn wait(asked: &Reply, args: &RemoveAllArgs) -> Result<Reply> {
-    let deadline = Instant::now() + args.timeout;
-    let left = || deadline.saturating_duration_since(Instant::now()).max(LEAST_WAIT);
-    let mut control = ControlClient::open(&args.mountpoint, left())?;
+    let (limit, mut since) = (args.timeout.unwrap_or(STALL_WAIT), Instant::now());
+    let left = |since: Instant| limit.saturating_sub(since.elapsed()).max(LEAST_WAIT);
+    let mut control = ControlClient::open(&args.mountpoint, left(since))?;
     let generation = asked
         .get("generation")
         .and_then(Value::as_u64)
         .ok_or_else(|| Error::new(Kind::Corrupt, "the daemon's reply has no generation number"))?;
-    let (mut progress, mut told, mut last, mut was_silent) = (Progress::new(), None, asked.clone(), false);
+    let mut progress = DaemonProgress::new(&args.mountpoint, &PHASES);
+    let (mut told, mut last, mut was_silent) = (None, asked.clone(), false);
     loop {
         let began = Instant::now();
-        let now = control.ask(&format!("query generation={generation}"), left())?;
+        let now = control.ask(&format!("query generation={generation}"), left(since))?;
         // Of a large fleet it is a long answer.
         let pause = ASK_EVERY.max(4 * began.elapsed());
         let word = |name: &str| now.get(name).and_then(Value::as_str).map(str::to_owned);
@@ -170,7 +186,12 @@ fn wait(asked: &Reply, args: &RemoveAllArgs) -> Result<Reply> {
             }
         } else {
             now.check("cannot follow the removal")?;
-            progress.update("deleted", now.get("deleted_records").and_then(Value::as_u64).unwrap_or(0));
+            if let Some(deleted @ 1..) = now.get("deleted_records").and_then(Value::as_u64) {
+                progress.shown.update(Phase::Deleting.name(), deleted);
+            }
+            if args.timeout.is_none() && (progress.advances() || has_advanced(&last, &now)) {
+                since = Instant::now();
+            }
             let error = word("last_error");
             // Of another host too, when this one has done its part.
             if let Some(why) = error.filter(|why| told.as_ref() != Some(why)) {
@@ -180,11 +201,20 @@ fn wait(asked: &Reply, args: &RemoveAllArgs) -> Result<Reply> {
             last = now;
         }
         was_silent = is_silent;
-        if state(&last) == "complete" || Instant::now() >= deadline {
+        if state(&last) == "complete" || since.elapsed() >= limit {
             return Ok(last);
         }
-        std::thread::sleep(pause.min(left()));
+        std::thread::sleep(pause.min(left(since)));
     }
+}
+
+/// Whether more records are deleted, or more hosts have confirmed the removal.
+fn has_advanced(last: &Reply, now: &Reply) -> bool {
+    let counts = |reply: &Reply| {
+        let acknowledged = reply.get("acked").and_then(Value::as_array).map(Vec::len);
+        (reply.get("deleted_records").and_then(Value::as_u64), acknowledged)
+    };
+    counts(last) != counts(now)
 }
 
 fn state(reply: &Reply) -> &str {
@@ -222,7 +252,7 @@ mod tests {
             logical,
             id: id.map(str::to_owned),
             no_wait: false,
-            timeout: Duration::ZERO,
+            timeout: None,
             json: false,
         }
     }
@@ -231,7 +261,7 @@ mod tests {
     fn who_gives_up_waiting_is_told_what_becomes_of_the_request() {
         let args = RemoveAllArgs {
             mountpoint: "/mnt/cache".into(),
-            timeout: Duration::from_secs(2),
+            timeout: Some(Duration::from_secs(2)),
             ..args(Some("x"), Some("a"), false)
         };
         let last = |text: &str| Reply::parse(text).unwrap();

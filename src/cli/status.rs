@@ -9,16 +9,18 @@ use clap::Args;
 use serde_json::Value;
 
 use super::control_client::{self, ControlClient, Reply};
+use super::daemon_progress::DaemonProgress;
 use super::patience::ANSWER_WAIT;
 use super::relay::Task;
 use super::table::{contact, counted, hit_percent, now_ms, served_percent, since, text_of};
-use super::{print, sizing, watch};
+use super::{alive, print, sizing, watch};
 use crate::config::format_size;
 use crate::error::{Error, Kind, Result};
+use crate::long_step::Phase;
 use crate::os::kernel::Feature;
 use crate::store::status::DISK_FAILED;
 
-/// How long a check may take: everything else waits for it.
+/// How long a check may make no progress.
 const CHECK_WAIT: Duration = Duration::from_secs(60);
 
 /// The exit status if the store's disk has failed.
@@ -43,12 +45,18 @@ pub(super) struct StatusArgs {
     /// Estimate the hit ratio at half, twice, four and eight times the quota, from the traffic so far
     #[arg(long, conflicts_with_all = ["watch", "check"])]
     sizing: bool,
+    /// Print nothing; succeed if the daemon answers, or is making progress in opening or closing its store
+    #[arg(long, conflicts_with_all = ["watch", "check", "sizing", "json"])]
+    alive: bool,
 }
 
 /// Shows the status.
 pub(super) fn run(args: &StatusArgs) -> Result<ExitCode> {
     if args.check {
         return check(args);
+    }
+    if args.alive {
+        return alive::probe(&args.mountpoint).map(|()| ExitCode::SUCCESS);
     }
     if args.sizing {
         let status = parsed(&control_client::read(&args.mountpoint, Task::Status)?)?;
@@ -76,7 +84,10 @@ pub(super) fn run(args: &StatusArgs) -> Result<ExitCode> {
 
 /// Asks for a check of the whole store.
 fn check(args: &StatusArgs) -> Result<ExitCode> {
-    let reply = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?.ask("check", CHECK_WAIT)?;
+    let mut control = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?;
+    let mut progress = DaemonProgress::new(&args.mountpoint, &[Phase::Checking]);
+    let reply = control.ask_while("check", CHECK_WAIT, &mut || progress.advances())?;
+    drop(progress);
     if let Some(refused) = reply.refusal("cannot check the store", args.json)? {
         return Ok(refused);
     }

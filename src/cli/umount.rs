@@ -8,12 +8,16 @@ use clap::Args;
 
 use super::holders::{self, Holder};
 use super::mountinfo::{self, MountEntry};
+use super::progress::Progress;
+use super::progress_note::StallLimit;
 use super::{closing, events, mountpoint};
 use crate::config;
 use crate::error::{Error, Kind, Result};
 
 /// How long readers of the event feed get to close it.
 const FEED_WAIT: Duration = Duration::from_secs(2);
+/// How long a daemon may make no progress in closing the store, unless `--timeout` is given.
+const STALL_WAIT: Duration = Duration::from_secs(30);
 
 /// Unmount, and wait until the store is closed and can be mounted again
 #[derive(Debug, Args)]
@@ -24,9 +28,9 @@ pub(super) struct UmountArgs {
     /// Detach now even if files are open; the daemon exits when the last one is closed
     #[arg(short, long)]
     lazy: bool,
-    /// How long to wait for the daemon to close the store
-    #[arg(long, value_name = "TIME", value_parser = config::parse_duration, default_value = "30s", conflicts_with = "lazy")]
-    timeout: Duration,
+    /// How long to wait for the daemon to close the store [default: until it makes no progress for 30s]
+    #[arg(long, value_name = "TIME", value_parser = config::parse_duration, conflicts_with = "lazy")]
+    timeout: Option<Duration>,
 }
 
 /// Unmounts.
@@ -52,16 +56,17 @@ pub(super) fn run(args: &UmountArgs) -> Result<ExitCode> {
             format!("cannot unmount {}: another filesystem was mounted there meanwhile", place.display());
         return Err(Error::new(Kind::Busy, sentence));
     }
-    unmount(&place, mount, args.timeout)?;
+    let wait = args.timeout.unwrap_or(STALL_WAIT);
+    unmount(&place, mount, wait)?;
     // Another mount of the same filesystem, a bind mount for instance, keeps the daemon.
     let elsewhere = mountinfo::read()?.iter().any(|m| m.device == mount.device && m.source == mount.source);
     if !elsewhere && !closed(&mount.source, args.timeout)? {
         let sentence = format!(
-            "{} is unmounted, but the daemon has not closed {} after {:?}: its disk may be slow, or a \
+            "{} is unmounted, but the daemon has not closed {} after {wait:?}{}: its disk may be slow, or a \
              container that was started while it was mounted still holds the mount",
             place.display(),
             mount.source.display(),
-            args.timeout
+            if args.timeout.is_none() { " without progress" } else { "" }
         );
         return Err(Error::new(Kind::Busy, sentence));
     }
@@ -150,11 +155,13 @@ fn busy(place: &Path, holders: &[Holder], is_asked: bool) -> Error {
     Error::new(Kind::Busy, sentence)
 }
 
-/// Waits, bounded, until nobody holds the store's lock; true where that cannot be seen.
-fn closed(store: &Path, wait: Duration) -> Result<bool> {
-    let deadline = Instant::now() + wait;
+/// Waits until nobody holds the store's lock; true where that cannot be seen. Gives up after `timeout`, or without one when
+/// the daemon stops making progress.
+fn closed(store: &Path, timeout: Option<Duration>) -> Result<bool> {
+    let (began, mut limit, mut shown) = (Instant::now(), StallLimit::new(store, STALL_WAIT), Progress::new());
     while mountpoint::is_free(store)? == Some(false) {
-        if Instant::now() >= deadline {
+        let has_stalled = limit.is_over(&mut |phase, count| shown.update(phase, count));
+        if timeout.map_or(has_stalled, |timeout| began.elapsed() >= timeout) {
             return Ok(false);
         }
         std::thread::sleep(Duration::from_millis(20));
@@ -196,7 +203,7 @@ mod tests {
     #[test]
     fn a_store_is_closed_when_its_lock_is_free() {
         let dir = tempfile::tempdir().unwrap();
-        let closed = |path: &Path| closed(path, Duration::from_secs(10)).unwrap();
+        let closed = |path: &Path| closed(path, None).unwrap();
         assert!(closed(dir.path()));
         let lock = File::create(dir.path().join("lock")).unwrap();
         assert!(closed(dir.path()));

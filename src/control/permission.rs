@@ -87,18 +87,19 @@ pub fn may_remove(store: &Store, asker: &Requester, scope: &Scope) -> Result<()>
 pub(crate) fn must_be_owners(line: &Line) -> Result<()> {
     let is_owners = matches!(
         line,
-        Line::Command(
-            Command::Help
-                | Command::Status
-                | Command::Tenants
-                | Command::Requests
-                | Command::Quota { bytes: None, reserve: None, ttl: None, evict: None, .. }
-                | Command::Epoch { .. }
-                | Command::RemoveAll { .. }
-                | Command::Query { .. }
-                | Command::Retry { generation: Some(_) }
-                | Command::Poll { .. }
-        )
+        Line::Progress
+            | Line::Command(
+                Command::Help
+                    | Command::Status
+                    | Command::Tenants
+                    | Command::Requests
+                    | Command::Quota { bytes: None, reserve: None, ttl: None, evict: None, .. }
+                    | Command::Epoch { .. }
+                    | Command::RemoveAll { .. }
+                    | Command::Query { .. }
+                    | Command::Retry { generation: Some(_) }
+                    | Command::Poll { .. }
+            )
     );
     if is_owners {
         return Ok(());

@@ -2,6 +2,7 @@
 //!
 //! The daemon writes to its stdout, a pipe: `progress PHASE COUNT` any number of times, `answer BYTES` where it is supervised,
 //! then `ready` or `error: SENTENCE`. Before `ready` it has left the terminal, the session and every standard stream of its parent.
+//! More lines of progress follow while it hands the mount over or closes the store.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -55,7 +56,12 @@ impl Ready {
 
     /// Tells how far the opening of the store is. A parent that is gone is found out by [`Ready::live`].
     pub(super) fn progress(&mut self, phase: &str, count: u64) {
-        drop(writeln!(self.pipe, "progress {} {count}", one_line(phase)));
+        send_progress(&self.pipe, phase, count);
+    }
+
+    /// Another descriptor of the pipe, for [`send_progress`].
+    pub(super) fn pipe(&self) -> Result<File> {
+        self.pipe.try_clone().map_err(|e| Error::os("cannot duplicate the pipe to the mount command", e))
     }
 
     /// Says what the next daemon of the connection must answer the kernel as well; nothing where there cannot be one.
@@ -96,6 +102,11 @@ impl Ready {
             log::error!("{error} (cannot report this to the mount command: {e})");
         }
     }
+}
+
+/// Writes the line in one piece, since other threads may write to the pipe too.
+pub(super) fn send_progress(mut pipe: &File, phase: &str, count: u64) {
+    drop(pipe.write_all(format!("progress {} {count}\n", one_line(phase)).as_bytes()));
 }
 
 fn end_with_parent(signal: Option<Signal>) -> Result<()> {

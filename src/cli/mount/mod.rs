@@ -12,6 +12,7 @@ mod orphan;
 mod privileges;
 mod reload;
 mod remount;
+mod reporter;
 mod sd_notify;
 mod succession;
 mod supervise;
@@ -33,7 +34,7 @@ use signal_hook::iterator::Signals;
 
 use super::mountinfo::{self, MountEntry};
 use super::mountpoint::{self, MountPaths};
-use super::{closing, progress, shrink_warning};
+use super::{closing, shrink_warning};
 use crate::config::{Coordinator, StoreSettings};
 use crate::control::metrics_server::Listener;
 use crate::control::removals::Removals;
@@ -45,6 +46,7 @@ use crate::os::fusermount;
 use crate::os::{kernel, namespace};
 use args::MountArgs;
 use background::Ready;
+use reporter::Reporter;
 use sd_notify::Service;
 
 /// Mounts, in this process or in a daemon of its own.
@@ -114,12 +116,14 @@ fn enter_mount_namespace(file: &Path) -> Result<()> {
 }
 
 /// Opens the store, mounts it, serves until the mount is gone, closes the store.
-fn serve(args: &MountArgs, mut ready: Option<&mut Ready>, inherited: Inherited) -> Result<()> {
+fn serve(args: &MountArgs, ready: Option<&mut Ready>, inherited: Inherited) -> Result<()> {
     let log_file = logging::start(args)?;
     logging::abort_on_panic();
     // The notification socket of a service manager is its main process's.
     let service = Arc::new(Service::take());
-    let takeover = args.handed.clone().map(|handed| take_connection(handed, &args.mountpoint)).transpose()?;
+    let reporter = Reporter::new(&args.store, ready.as_deref().map(Ready::pipe).transpose()?, &service);
+    let take = |handed| reporter.during(|| take_connection(handed, &args.mountpoint));
+    let takeover = args.handed.clone().map(take).transpose()?;
     let place = match &takeover {
         // Its own mount is there already, or about to be, and answers nothing yet.
         Some(_) => MountPaths::given(&args.store, &args.mountpoint),
@@ -137,18 +141,7 @@ fn serve(args: &MountArgs, mut ready: Option<&mut Ready>, inherited: Inherited) 
     rustix::process::umask(rustix::fs::Mode::empty());
     std::env::set_current_dir("/").map_err(|e| Error::os("cannot change to the root directory", e))?;
 
-    let removals = match &mut ready {
-        Some(ready) => {
-            open(&place, args, (&settings, &coordinator), &mut |phase, count| ready.progress(phase, count))?
-        }
-        None => {
-            let mut shown = progress::Progress::new();
-            open(&place, args, (&settings, &coordinator), &mut |phase, count| {
-                shown.update(phase, count);
-                service.opening(phase, count);
-            })?
-        }
-    };
+    let removals = reporter.during(|| open(&place, args, (&settings, &coordinator), &reporter))?;
     removals.store().set_mount_sizes(sizes);
     if !namespace::numbers_every_process() {
         log::warn!(
@@ -159,9 +152,10 @@ fn serve(args: &MountArgs, mut ready: Option<&mut Ready>, inherited: Inherited) 
     }
     // Not before: a file that was to be read may be one of them.
     inherited.close();
-    let live = Live { ready, service: Arc::clone(&service), log_file };
+    let live = Live { ready, service, reporter: reporter.clone(), log_file };
     let served = mount_and_run(&place, args, &removals, metrics, live, takeover);
-    let closed = removals.close().inspect(|()| log::info!("the store {} is closed", place.store.display()));
+    let closed = reporter.during(|| removals.close());
+    let closed = closed.inspect(|()| log::info!("the store {} is closed", place.store.display()));
     served.and(closed)
 }
 
@@ -169,12 +163,13 @@ fn serve(args: &MountArgs, mut ready: Option<&mut Ready>, inherited: Inherited) 
 struct Live<'a> {
     ready: Option<&'a mut Ready>,
     service: Arc<Service>,
+    reporter: Reporter,
     log_file: Option<File>,
 }
 
 impl Live<'_> {
     fn tell(self, place: &MountPaths, args: &MountArgs, mount_answer: Option<&[u8]>) -> Result<()> {
-        let Live { ready, service, log_file } = self;
+        let Live { ready, service, log_file, .. } = self;
         let Some(ready) = ready else {
             service.ready(&place.mountpoint);
             return Ok(());
@@ -203,7 +198,7 @@ fn mount_and_run(
     takeover: Option<Takeover>,
 ) -> Result<()> {
     let in_background = live.ready.is_some();
-    let service = Arc::clone(&live.service);
+    let (service, reporter) = (Arc::clone(&live.service), live.reporter.clone());
     let connection = takeover.as_ref().map(Takeover::connection);
     // Before the mount: a signal that comes in between must find the handler, or the mount outlives the daemon.
     let hands_on = connection.map(|_| SIGUSR1);
@@ -238,7 +233,7 @@ fn mount_and_run(
     let running = scrapes.and_then(|scrapes| {
         let stopper = std::thread::Builder::new()
             .name("signals".into())
-            .spawn(move || stop_on_signal(signals, &ending, &service, in_background))
+            .spawn(move || stop_on_signal(signals, &ending, &service, &reporter, in_background))
             .map_err(|e| Error::os("cannot start the signal thread", e))?;
         live.tell(place, args, mount.answer())?;
         Ok((stopper, scrapes))
@@ -273,13 +268,19 @@ fn replaced(place: &MountPaths) -> Result<Option<u32>> {
 }
 
 /// Detaches the mount at each request to stop. A hangup stops only what a terminal holds.
-fn stop_on_signal(mut signals: Signals, mount: &Stopper, service: &Service, in_background: bool) {
+fn stop_on_signal(
+    mut signals: Signals,
+    mount: &Stopper,
+    service: &Service,
+    reporter: &Reporter,
+    in_background: bool,
+) {
     for signal in signals.forever() {
         if signal == SIGHUP && in_background {
             continue;
         }
         if signal == SIGUSR1 {
-            mount.leave();
+            reporter.during(|| mount.leave());
             continue;
         }
         log::info!("signal {signal}: unmounting");
@@ -293,11 +294,12 @@ fn open(
     place: &MountPaths,
     args: &MountArgs,
     (settings, coordinator): (&StoreSettings, &Coordinator),
-    progress: &mut dyn FnMut(&str, u64),
+    reporter: &Reporter,
 ) -> Result<Arc<Removals>> {
     let is_in_the_way = |m: &MountEntry| args.handed.is_none() && place.replaced != Some(m.device.1);
-    closing::wait(&place.store, is_in_the_way, || {
-        Removals::open(&place.store, settings, coordinator, progress)
+    let mut tell = |phase: &str, count| reporter.tell(phase, count);
+    closing::wait_telling(&place.store, is_in_the_way, &mut { tell }, || {
+        Removals::open(&place.store, settings, coordinator, &mut tell)
     })
 }
 

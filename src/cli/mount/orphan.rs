@@ -11,7 +11,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags};
 use rustix::process::{
@@ -23,6 +23,7 @@ use super::args::MountArgs;
 use super::succession::{Predecessor, offer_name};
 use crate::cli::mountinfo;
 use crate::cli::mountpoint::{self, MountPaths};
+use crate::cli::progress_note::StallLimit;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::{Connection, ConnectionInfo, HELD_THREADS};
 use crate::os::{device, lock_exclusive, memory_file, process};
@@ -98,11 +99,20 @@ impl Orphan {
         }
     }
 
-    /// Waits for its end; whether it came in time. Threads that the kernel holds end only once the next daemon answers.
-    pub(super) fn is_gone_within(&self, time: Duration) -> Result<bool> {
-        let deadline = Instant::now() + time;
-        while !has_ended(&self.process, HELD_POLL)? && !process::is_held(self.pid, HELD_THREADS) {
-            if Instant::now() >= deadline {
+    /// Waits a moment for its end, and returns whether it came. Threads that the kernel holds end only once the next daemon answers.
+    pub(super) fn is_gone(&self) -> Result<bool> {
+        Ok(has_ended(&self.process, HELD_POLL)? || process::is_held(self.pid, HELD_THREADS))
+    }
+
+    /// Waits for its end, and passes its progress to `tell`. Returns `false` once it has made none for `limit`.
+    pub(super) fn is_gone_unless_stalled(
+        &self,
+        limit: Duration,
+        tell: &mut dyn FnMut(&str, u64),
+    ) -> Result<bool> {
+        let mut limit = StallLimit::new(&self.place.store, limit);
+        while !self.is_gone()? {
+            if limit.is_over(tell) {
                 return Ok(false);
             }
         }

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::{Signal, pidfd_send_signal};
 
@@ -12,11 +12,13 @@ use super::args::MountArgs;
 use super::mailbox::{self, Mailbox};
 use super::orphan::{self, Orphan};
 use super::trial;
+use crate::cli::progress::Progress;
+use crate::cli::progress_note::StallLimit;
 use crate::cli::{mountpoint, underlay};
 use crate::config::Passthrough;
 use crate::error::{Error, Kind, Result};
 
-/// How long the old daemon may take to exit, the new program's trial included.
+/// How long the old daemon may make no progress towards its exit, the new program's trial included.
 const RELEASE_WAIT: Duration = Duration::from_secs(90);
 const POLL: Duration = Duration::from_millis(20);
 
@@ -54,13 +56,13 @@ fn reload(args: &MountArgs, argv: &[OsString]) -> Result<()> {
     };
     let mailbox = Mailbox::request(file, argv)?;
     signal(&supervisor)?;
-    let deadline = Instant::now() + RELEASE_WAIT;
+    let (mut limit, mut shown) = (StallLimit::new(&daemon.place.store, RELEASE_WAIT), Progress::new());
     loop {
         if let Some(outcome) = mailbox.outcome()? {
             return outcome;
         }
         require_alive(&supervisor)?;
-        if Instant::now() >= deadline && !daemon.is_gone_within(Duration::ZERO)? {
+        if limit.is_over(&mut |phase, count| shown.update(phase, count)) && !daemon.is_gone()? {
             return Err(not_released());
         }
     }
@@ -97,7 +99,8 @@ fn upgrade_only(args: &MountArgs, argv: &[OsString], supervisor: &OwnedFd, daemo
     command.args(argv);
     trial::ask(command)?;
     if daemon.can_hand_over() { signal(supervisor) } else { daemon.dismiss() }?;
-    if !daemon.is_gone_within(RELEASE_WAIT)? {
+    let mut shown = Progress::new();
+    if !daemon.is_gone_unless_stalled(RELEASE_WAIT, &mut |phase, count| shown.update(phase, count))? {
         return Err(not_released());
     }
     let next = loop {
@@ -133,6 +136,8 @@ fn require_alive(supervisor: &OwnedFd) -> Result<()> {
 fn not_released() -> Error {
     Error::new(
         Kind::Busy,
-        format!("its daemon did not release it within {RELEASE_WAIT:?} (its log says why)"),
+        format!(
+            "its daemon did not release it within {RELEASE_WAIT:?} of its last progress (its log says why)"
+        ),
     )
 }

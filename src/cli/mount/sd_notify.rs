@@ -17,7 +17,7 @@ pub(super) const SOCKET: &str = "NOTIFY_SOCKET";
 pub(super) const WATCHDOG: &str = "WATCHDOG_USEC";
 /// The process that is to say so.
 pub(super) const WATCHDOG_PROCESS: &str = "WATCHDOG_PID";
-/// How much longer a start that makes progress may take.
+/// How much longer a start, reload or stop that makes progress may take.
 const MORE_TIME: Duration = Duration::from_secs(30);
 
 /// The service manager, if one started this process.
@@ -58,8 +58,8 @@ impl Service {
         (meant && self.socket.is_some()).then(|| Duration::from_micros(usec / 2))
     }
 
-    /// The store is being opened, and comes on.
-    pub(super) fn opening(&self, phase: &str, count: u64) {
+    /// The store is being opened or closed, and that advances.
+    pub(super) fn progress(&self, phase: &str, count: u64) {
         let more = MORE_TIME.as_micros();
         let phase = one_line(phase);
         self.send(&format!("STATUS={phase}: {count}\nEXTEND_TIMEOUT_USEC={more}\nWATCHDOG=1"));
@@ -109,7 +109,7 @@ mod tests {
             String::from_utf8(bytes[..length].to_vec()).unwrap()
         };
         let service = Service::at(Some(path.clone().into()));
-        service.opening("re\ncover", 7);
+        service.progress("re\ncover", 7);
         assert_eq!(heard(), "STATUS=re; cover: 7\nEXTEND_TIMEOUT_USEC=30000000\nWATCHDOG=1");
         service.ready(Path::new("/m"));
         assert_eq!(heard(), "READY=1\nSTATUS=Serving /m");

@@ -46,7 +46,7 @@ const SERVED_WELL: Duration = Duration::from_secs(60);
 const PATIENT_STARTS: u32 = 2;
 /// How often is looked, during a pause, whether the dead mount is still there.
 const PAUSE_LOOK: Duration = Duration::from_millis(100);
-/// How long the daemon of a mount that is taken up may take to let go of it and to close the store.
+/// How long the daemon of a mount that is taken up may make no progress in letting go of it and closing the store.
 const LETTING_GO_WAIT: Duration = Duration::from_secs(60);
 /// How long the kernel must hold the last threads of a daemon, which usually go at once.
 const HELD_WAIT: Duration = Duration::from_millis(50);
@@ -96,7 +96,8 @@ struct Supervisor<'a> {
     proposed: Option<Vec<OsString>>,
     ready: Option<&'a mut Ready>,
     service: Arc<Service>,
-    shown: progress::Progress,
+    /// Present while a daemon reports progress.
+    shown: Option<progress::Progress>,
     tell: Sender<Event>,
     events: Receiver<Event>,
     /// The mount was live at least once.
@@ -148,7 +149,7 @@ pub(super) fn run(
         proposed: None,
         ready,
         service,
-        shown: progress::Progress::new(),
+        shown: None,
         tell: sender,
         events,
         announced: false,
@@ -320,9 +321,11 @@ impl Supervisor<'_> {
             .and_then(|()| self.refuse_mounts_inside(orphan.connection()))
             .map_err(stays)?;
         orphan.dismiss().map_err(stays)?;
-        if !orphan.is_gone_within(LETTING_GO_WAIT)? {
-            let why =
-                format!("its daemon (process {}) did not release it within {LETTING_GO_WAIT:?}", orphan.pid);
+        if !orphan.is_gone_unless_stalled(LETTING_GO_WAIT, &mut |phase, count| self.progress(phase, count))? {
+            let why = format!(
+                "its daemon (process {}) did not release it within {LETTING_GO_WAIT:?} of its last progress",
+                orphan.pid
+            );
             return Err(stays(Error::new(Kind::Busy, why)));
         }
         // From here on nobody else serves it.
@@ -456,7 +459,7 @@ impl Supervisor<'_> {
         }
         loop {
             match self.events.recv().expect("one sender is our own") {
-                Event::Said(Line::Progress { phase, count }) => self.opening(&phase, count),
+                Event::Said(Line::Progress { phase, count }) => self.progress(&phase, count),
                 Event::Said(Line::Answer(answer)) => connection.note_answer(answer),
                 Event::Said(Line::Failed(sentence)) => refusal = Some(sentence),
                 Event::Said(Line::Ready) => {
@@ -631,16 +634,17 @@ impl Supervisor<'_> {
         Ok(process)
     }
 
-    fn opening(&mut self, phase: &str, count: u64) {
-        self.service.opening(phase, count);
+    fn progress(&mut self, phase: &str, count: u64) {
+        self.service.progress(phase, count);
         match &mut self.ready {
             Some(ready) => ready.progress(phase, count),
-            None => self.shown.update(phase, count),
+            None => self.shown.get_or_insert_with(progress::Progress::new).update(phase, count),
         }
     }
 
     /// The mount answers: whoever waits for that is told, once.
     fn live(&mut self) -> Result<()> {
+        self.shown = None;
         self.service.ready(&self.place.mountpoint);
         self.inherited.take().into_iter().for_each(Inherited::close);
         if std::mem::replace(&mut self.announced, true) {
