@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::memory_watch::MemoryWatch;
 use super::worker::start_thread;
 use crate::config::limits;
 use crate::error::Result;
@@ -18,6 +19,7 @@ impl Store {
         let (store, signal) = (Arc::downgrade(self), Arc::clone(self.capacity().keeper_signal()));
         let run = move || {
             let (mut pause, mut directories_due) = (Duration::ZERO, Instant::now());
+            let mut memory = MemoryWatch::default();
             while signal.wait(pause) {
                 let Some(store) = store.upgrade() else { return };
                 #[cfg(test)]
@@ -35,6 +37,7 @@ impl Store {
                 if Instant::now() >= directories_due {
                     store.capacity().follow_disk_size();
                     store.capacity().reclaim_directories();
+                    memory.look(&store);
                     directories_due = Instant::now() + limits::DIRECTORY_POLL;
                 }
                 store.capacity().keep();

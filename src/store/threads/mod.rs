@@ -3,6 +3,7 @@
 pub(super) mod chore;
 pub(super) mod jobs;
 mod keeper;
+mod memory_watch;
 pub(super) mod pipeline;
 pub(super) mod walkers;
 pub(super) mod worker;
