@@ -2,11 +2,15 @@
 //!
 //! `records STORE COUNT BYTES` into a store, which is left without a clean stop; `records --legacy DIR COUNT BYTES` in
 //! Mooncake's file-per-key layout. Keys are as long as an engine's, in the tenant `default`, a thousand a directory.
+//!
+//! `records --aged STORE COUNT` writes empty values with names of 64 digits into one directory, uses each in a shuffled
+//! order, and stops cleanly. It prints the seconds that the stop took.
 
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Instant;
 
 use fencefs::config::StoreSettings;
 use fencefs::format::legacy::{self, FSDIR, StorageKey};
@@ -33,6 +37,7 @@ fn main() -> Result<()> {
             })?;
             in_threads(count, &|n| fill_legacy(&dir, n, count, &value))
         }
+        ["--aged", root, count] => fill_and_age(Path::new(root), number(count)?),
         [root, count, bytes] => {
             let (count, value) = (number(count)?, vec![b'v'; number(bytes)?]);
             let root = StoreRoot::lock(Path::new(root))?;
@@ -40,7 +45,10 @@ fn main() -> Result<()> {
             in_threads(count, &|n| fill(&store, n, count, &value))?;
             store.sync_names()
         }
-        _ => Err(Error::new(Kind::Invalid, "usage: records [--legacy] DIR COUNT BYTES")),
+        _ => Err(Error::new(
+            Kind::Invalid,
+            "usage: records [--legacy] DIR COUNT BYTES, or records --aged STORE COUNT",
+        )),
     }
 }
 
@@ -60,6 +68,28 @@ fn in_threads(count: usize, fill: &(dyn Fn(usize) -> Result<()> + Sync)) -> Resu
         let failed = || Error::new(Kind::Invalid, "a thread panicked");
         parts.into_iter().try_for_each(|part| part.join().map_err(|_| failed())?)
     })
+}
+
+fn fill_and_age(root: &Path, count: usize) -> Result<()> {
+    let store = Store::open(StoreRoot::lock(root)?, &StoreSettings::default(), &[], &mut |_, _| {})?;
+    let (top, owner) = (store.tenant_node(&Tenant::default_tenant())?, Owner { mode: 0o644, uid: 0, gid: 0 });
+    let name = |n: usize| format!("{n:064x}");
+    in_threads(count, &|part| {
+        (part * KEYS_A_DIRECTORY..((part + 1) * KEYS_A_DIRECTORY).min(count)).try_for_each(|n| {
+            let mut staged = store.stage(top, name(n).as_bytes(), RecordKind::File, owner)?;
+            store.publish(&mut staged, false).map(drop)
+        })
+    })?;
+    // A prime above any count, so that each key is visited once.
+    const STRIDE: usize = 2_654_435_761;
+    (0..count)
+        .filter_map(|n| store.child(top, name(n * STRIDE % count).as_bytes()))
+        .for_each(|id| store.touch(id, None));
+    store.sync_names()?;
+    let began = Instant::now();
+    store.close()?;
+    println!("{}", began.elapsed().as_secs_f64());
+    Ok(())
 }
 
 fn fill_legacy(dir: &Path, directory: usize, count: usize, value: &[u8]) -> Result<()> {

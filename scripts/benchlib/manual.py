@@ -4,12 +4,14 @@ import os
 import re
 from collections.abc import Mapping
 
-from benchlib import engine_page
+from benchlib import engine_page, large
 from benchlib.engine_page import Measured, cell, ratio
 from benchlib.engine_rows import COPYING, ESTIMATED, FENCEFS, HEADLINE, MANUAL, PLAIN, SIZES_KIB, Row, size_name
 from benchlib.page import HEADINGS, markdown_table
 
 PAGES = ("README.md", "docs/performance.md", "docs/dev/speed.md")
+# The columns of the manual's table of large stores.
+MILLIONS = (1, 10, 100)
 SIZES = [size_name(kib) for kib in SIZES_KIB]
 
 
@@ -59,31 +61,38 @@ def engine_blocks(measured: Measured) -> dict[str, str]:
 
 
 def large_block(results: str) -> dict[str, str]:
-    """Starts, removals and memory, as the page of results has them from the last run of each part."""
+    """The manual's table of sizes, from the last run of the part `large`. Other sizes follow in proportion from the nearest one."""
+    section = results.partition(HEADINGS["large"])[2].split("\n## ")[0]
+    cells = [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| ")]
+    table = {label: [float(text.replace(",", "")) for text in texts] for label, *texts in cells}
+    if not table:
+        return {}
 
-    def found(part: str, pattern: str) -> str:
-        return str(re.findall(pattern, results.partition(HEADINGS[part])[2].split("\n## ")[0])[0])
+    def figure(row: large.Row, keys: int) -> str:
+        by_size = dict(zip(table["Keys"], table[f"{row.label}, {row.unit}"], strict=True))
+        nearest = min(by_size, key=lambda size: max(size / keys, keys / size))
+        text = amount(by_size[nearest] * keys / nearest, row.unit)
+        return f"**{text}**" if nearest == keys else text
 
-    def median(part: str, label: str) -> str:
-        seconds = found(part, label + r"\W+[\d.]+ / ([\d.]+)")
-        return f"{float(seconds):.2f} s"
+    lines = [[row.label, *(figure(row, millions * 10**6) for millions in MILLIONS)] for row in large.MANUAL]
+    waits = max(wait for row in large.WAITS.values() for wait in table[f"{row.label}, {row.unit}"])
+    head = ["Keys: **measured**, or in proportion", *(f"{millions} million" for millions in MILLIONS)]
+    return {"large": f"""Empty values with names of 64 digits, on ext4 with warm caches, from `scripts/bench --parts large`.
+`scripts/benchlib/results.md` has its machine, its method and more rows. A scan after a reboot also reads each record's inode
+from the disk, and large values take longer to delete.
 
-    def line(part: str, what: str, result: str) -> list[str]:
-        return [what, result, found(part, r"versions: fencefs ([\w.]+)")]
+{markdown_table(head, lines)}
 
-    removed, filesystem = found("removal", r"method: ([\d,]+ keys of [\d,]+ bytes)"), found("removal", r"\| \| (\w+)")
-    fenced, plain = (median("removal", f"{what}, store otherwise idle, s") for what in ("acknowledged", "the same tree"))
-    at_rest = int(found("memory", r"empty store \| ([\d,]+)").replace(",", "")) / 1024
-    a_key, records = found("memory", r"known to the kernel: (\d+)"), found("recovery", r"([\d,]+) records")
-    growth = max(map(float, re.findall(r"([\d.]+) \|$", found("growth", r"(?s)\| tenants.*"), re.MULTILINE)))
-    lines = [
-        line("recovery", f"Start with {records} keys, after a clean stop", median("recovery", "start after a clean stop, s")),
-        line("recovery", "The same after a crash", median("recovery", "start after an unclean stop, s")),
-        line("removal", f"`remove-all` of {removed}", f"{fenced}; `rm -rf` and a sync on {filesystem} take {plain}"),
-        line("memory", "The daemon's memory", f"{at_rest:.0f} MiB, plus {a_key} bytes and the name for each key"),
-        line("growth", "Ten times as many keys, tenants or open files", f"at most {growth:.2f} times the processor time per operation"),
-    ]
-    return {"large": markdown_table(["What", "Result", "Version"], lines, text_columns=2)}
+With up to {max(table["Keys"]):,.0f} keys, the longest get during puts, a listing, `status --check`
+or another tenant's removal took {waits:,.0f} ms."""}
+
+
+def amount(figure: float, unit: str) -> str:
+    """Seconds or MiB, in a larger unit if there are many."""
+    larger, factor, least = {"s": ("min", 60, 120), "MiB": ("GiB", 1024, 1024)}[unit]
+    if figure >= least:
+        figure, unit = figure / factor, larger
+    return f"{figure:,.{1 if figure < 10 else 0}f} {unit}"
 
 
 def without_machine(section: str) -> str:

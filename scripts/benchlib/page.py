@@ -20,6 +20,7 @@ HEADINGS = {
     "removal": "## Removal of a tenant\n",
     "recovery": "## Recovery\n",
     "memory": "## Memory\n",
+    "large": "## Millions of keys\n",
 }
 # Other names that --parts accepts.
 SUCCESSORS = {"values": "engines", "cold": "engines", "puts": "engines", "clear": "removal"}

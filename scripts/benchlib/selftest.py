@@ -2,11 +2,10 @@
 
 import os
 import random
-import re
 import tempfile
 from typing import Any
 
-from benchlib import counts, engine_page, engine_rows, figures, manual, neighbours, plot, trace
+from benchlib import counts, engine_page, engine_rows, figures, large, manual, neighbours, plot, trace
 from benchlib.clients import seconds_together
 from benchlib.devices import ROOT
 from benchlib.engine_clients import Engine
@@ -87,10 +86,11 @@ def test_manual() -> None:
 
     measured = made_up_engines(200)
     measured["rows"]["vLLM put 2 MiB, 8 threads"]["fencefs"] = [140, 140]
-    blocks = manual.engine_blocks(measured) | manual.large_block(read("scripts/benchlib/results.md"))
+    sizes = "".join(f"| {row.label}, {row.unit} | 2.00 | 30.00 |\n" for row in large.ROWS)
+    blocks = manual.engine_blocks(measured) | manual.large_block(f"## Millions of keys\n| Keys | 1,000,000 | 10,000,000 |\n{sizes}")
     expect("| Put into memory | 2.0 | 1.4 to 2.0 | 2.0 |" in blocks["headline"], "the headline is the range over the engines")
     expect("ms) | **1.40** / 3.00 (0.10 ms) | **2.00**" in blocks["summary"], "the summary has each figure under its size")
-    expect(re.search(r"`remove-all` of [\d,]+ keys .* \| [\d.]+ s; .* take [\d.]+ s", blocks["large"]), "the removal's figures are found")
+    expect("| Start after a crash | **2.0 s** | **30 s** | 5.0 min |" in blocks["large"], "a size that was not measured follows from the nearest")
     pages = "".join(manual.filled(read(name), blocks) for name in manual.PAGES)
     expect(all(block in pages for block in blocks.values()), "the manual has a place for each block")
     expect(manual.filled(pages, blocks) == pages, "a second run replaces the first one's blocks")
