@@ -52,7 +52,8 @@ spec:
       tolerations:
         - operator: Exists
       priorityClassName: system-node-critical
-      terminationGracePeriodSeconds: 90
+      # A stop saves the index, in a time that grows with the keys. If it is cut off, the next start scans the store.
+      terminationGracePeriodSeconds: 600
       # The daemon identifies writers by their process IDs, and a new pod finds the old one's daemon.
       hostPID: true
       containers:
@@ -82,8 +83,9 @@ spec:
             # For mount(2), and for the kernel to take backing files.
             privileged: true
           # No limits: every pod's open() waits for this daemon, and its memory grows with the number of keys.
+          # Request 300 bytes a key. This is for about 14 million: 30 TB in values of 2 MiB.
           resources:
-            requests: {cpu: 250m, memory: 256Mi}
+            requests: {cpu: 250m, memory: 4Gi}
           ports:
             - name: metrics
               containerPort: 9469
@@ -95,10 +97,10 @@ spec:
             timeoutSeconds: 2
             failureThreshold: 43200
           # The last resort, after five minutes: the supervisor replaces a frozen daemon without ending the mount.
-          # Not `status`, which fails with the disk: a restart repairs no disk.
+          # It passes while a new daemon is scanning the store, and with a failed disk, which no restart repairs.
           livenessProbe:
             exec:
-              command: ["fencefs", "quota", "/srv/fencefs/mnt"]
+              command: ["fencefs", "status", "--alive", "/srv/fencefs/mnt"]
             periodSeconds: 30
             timeoutSeconds: 15
             failureThreshold: 10
