@@ -51,8 +51,8 @@ fn a_write_within_its_allocation_needs_no_room() {
     );
 }
 
-/// The close of `probe` samples the free space, and fails if the shortage was unknown at its create. The fallocate of `probe2` makes the
-/// watch look at every staged file.
+/// The close of `probe` samples the free space, and fails if the shortage was unknown at its create. The status and the fallocate of
+/// `probe2` make the watch look at every staged file, during the shortage and after it.
 #[test]
 fn a_nearly_full_disk_spares_preallocated_values_and_zeroes_no_readable_one() {
     if !can_mount() || !is_linux_at_least(6, 9) {
@@ -70,6 +70,7 @@ os.posix_fallocate(fd, 0, s.f_bavail * s.f_frsize - (10 << 20)); os.close(fd)
 try:
     with open(D + '/probe', 'w') as f: f.write('whole')
 except OSError as e: assert e.errno == errno.ENOSPC
+with open(D + '/../.fencefs/status') as f: f.read()
 os.unlink(other)
 with open(D + '/probe2', 'w') as f: os.posix_fallocate(f.fileno(), 0, 1)
 for fd in pool, cut, plain: os.pwrite(fd, b'more', 8192); assert os.pread(fd, 4, 0) == b'data'

@@ -106,6 +106,11 @@ impl Holdings {
         })
     }
 
+    /// Returns whether any tenant pays for a shortage.
+    pub(in crate::store) fn has_payer(&self) -> bool {
+        self.tenants.keys().any(|&tenant| Shortage::ALL.into_iter().any(|kind| self.must_pay(tenant, kind)))
+    }
+
     /// Returns whether there is this shortage, and the tenant pays for it.
     pub(in crate::store) fn must_pay(&self, tenant: u32, shortage: Shortage) -> bool {
         let own = self.tenants.get(&tenant).copied().unwrap_or_default();
