@@ -164,6 +164,11 @@ impl Digest {
         self.0 as u64
     }
 
+    /// The high 64 bits, with which the file's name begins.
+    pub(crate) fn high(self) -> u64 {
+        (self.0 >> 64) as u64
+    }
+
     /// The digest as a number.
     pub fn to_u128(self) -> u128 {
         self.0
@@ -176,10 +181,20 @@ impl Digest {
 
     /// Parses 32 lowercase hex digits.
     pub fn parse(name: &[u8]) -> Option<Self> {
-        if name.len() != 32 || !name.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')) {
-            return None;
-        }
-        u128::from_str_radix(std::str::from_utf8(name).ok()?, 16).ok().map(Digest)
+        // A table, because the processor cannot predict whether a random digit is a letter.
+        const VALUES: [Option<u8>; 256] = {
+            let (mut values, mut value) = ([None; 256], 0);
+            while value < 16 {
+                values[b"0123456789abcdef"[value as usize] as usize] = Some(value);
+                value += 1;
+            }
+            values
+        };
+        let digits = <&[u8; 32]>::try_from(name).ok()?;
+        digits
+            .iter()
+            .try_fold(0, |n, &digit| Some(n << 4 | u128::from(VALUES[usize::from(digit)]?)))
+            .map(Digest)
     }
 }
 

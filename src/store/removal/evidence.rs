@@ -104,8 +104,7 @@ fn group_of(digest: Digest) -> u16 {
 /// Hashes a record's name and inode into its term of the group's sum.
 fn part(digest: Digest, inode: u64) -> u64 {
     let mixed = |n: u64| (n ^ (n >> 32)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-    let high = (digest.to_u128() >> 64) as u64;
-    mixed(mixed(mixed(digest.low()) ^ high) ^ inode)
+    mixed(mixed(mixed(digest.low()) ^ digest.high()) ^ inode)
 }
 
 impl Evidence {
