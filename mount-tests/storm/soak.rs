@@ -175,10 +175,15 @@ fn assert_flat(m: &Mount, churn: &Churn, time: Duration) {
 
 /// Holds what is there of the churn against what was written since `before` were there, while nobody writes.
 fn count(m: &Mount, churn: &Churn, before: u64) {
-    let status = m.status();
-    let (published, evicted) =
-        (churn.published.swap(0, Ordering::SeqCst), status["evicted_keys"].as_u64().unwrap());
-    let now = keys_of(&status, CHURN);
+    let (published, mut status) = (churn.published.swap(0, Ordering::SeqCst), Value::Null);
+    let counts = |status: &Value| (keys_of(status, CHURN), status["evicted_keys"].as_u64().unwrap());
+    // The keeper may still be evicting, and counts a key just after it has removed it.
+    wait_until(PATIENCE, || {
+        status = m.status();
+        let (now, evicted) = counts(&status);
+        before + published == now + evicted
+    });
+    let (now, evicted) = counts(&status);
     eprintln!("{CHURN}: {before} keys, {published} more, {evicted} evicted, {now} left; {}", used(&status));
     assert_eq!(before + published, now + evicted, "a key is lost that was not evicted: {status}");
     fencefs(["status".as_ref(), m.mnt.as_os_str(), "--check".as_ref()]).ok();
