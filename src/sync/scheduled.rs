@@ -16,6 +16,9 @@ use shuttle::{Config, MaxSteps, Runner};
 
 /// Most points of one schedule: who comes to more waits for what never happens.
 const MOST_POINTS: usize = 20_000;
+/// How long a thread really waits for a lock that it has tried many times. The holder may be a thread of the system that has
+/// lost its processor, and the schedule would use up its points meanwhile.
+const OUTSIDE_HOLDER: Duration = Duration::from_millis(300);
 
 /// Whether this is a thread of a schedule.
 fn is_scheduled() -> bool {
@@ -61,8 +64,9 @@ impl<T> Mutex<T> {
 impl<T: ?Sized> Mutex<T> {
     pub fn lock(&self) -> MutexGuard<'_, T> {
         point();
-        while is_scheduled() {
-            match self.0.try_lock() {
+        for tries in (1..).take_while(|_| is_scheduled()) {
+            let waits = tries % (MOST_POINTS / 10) == 0;
+            match if waits { self.0.try_lock_for(OUTSIDE_HOLDER) } else { self.0.try_lock() } {
                 Some(guard) => return guard,
                 None => shuttle::thread::yield_now(),
             }
