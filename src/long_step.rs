@@ -1,7 +1,7 @@
 //! Progress of work that takes time in proportion to the store.
 //!
 //! A [`LongStep`] counts its items. The counts go to the log, to a listener that tells the service manager and waiting
-//! commands, and to the control file. They belong to the process, which serves one store.
+//! commands, and to the status. They belong to the process, which serves one store.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

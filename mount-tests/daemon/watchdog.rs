@@ -1,14 +1,16 @@
 //! The supervisor's watchdog, and what it tells a service manager.
 
 use std::fs::{self, File};
+use std::io::{BufRead, BufReader};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixDatagram;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::supervise::{Manager, PATIENCE, hand_on, kill};
 use crate::harness::{BINARY, Builder, can_mount, is_alive, wait_until};
+use crate::removal::Stuck;
 
 #[test]
 fn a_frozen_daemon_is_replaced() {
@@ -105,14 +107,51 @@ fn a_daemon_says_which_long_steps_advance_and_a_tenant_gets_no_counts() {
         return;
     }
     let m = Builder::new().mount();
-    assert_eq!(m.control("progress").1["steps"].get("checked"), None);
+    assert_eq!(m.status()["steps"].get("checked"), None);
     // A step is shown for some seconds, which a busy machine may let pass.
     let shows = |directory: &str, step: &str| {
-        let ask = format!(
-            "{BINARY} status --check $R >/dev/null; exec 3<>{directory}/.fencefs/control; echo progress >&3; head -n 1 <&3"
-        );
+        let ask = format!("{BINARY} status --check $R >/dev/null; cat {directory}/.fencefs/status");
         wait_until(PATIENCE, || m.shell(&ask).ok().contains(step))
     };
     assert!(shows("$R", r#""checked":2"#) && shows("$M", r#""checked":null"#));
-    crate::harness::fencefs(["status".as_ref(), "--alive".as_ref(), m.mnt.as_os_str()]).ok();
+}
+
+/// The kernel lets no other write to the control file pass the removal's.
+#[test]
+#[cfg(feature = "failpoints")]
+fn a_daemon_is_alive_during_a_long_command() {
+    if !can_mount() {
+        return;
+    }
+    let mut m = Builder::new().unsupervised().env("FAILPOINTS", "removal.closed=pause").mount();
+    let mut removal = Command::new(BINARY)
+        .args(["remove-all", "--no-wait", "--tenant=default"])
+        .arg(&m.mnt)
+        .spawn()
+        .unwrap();
+    assert!(wait_until(PATIENCE, || m.status()["tenants"][0]["state"] != "ready"));
+    m.shell(&format!("{BINARY} status --alive $R")).ok();
+    assert_eq!(removal.try_wait().unwrap(), None);
+    m.unset_env("FAILPOINTS");
+    m.crash();
+    removal.wait().unwrap();
+}
+
+#[test]
+fn remove_all_follows_its_removal_to_the_next_daemon() {
+    if !can_mount() {
+        return;
+    }
+    let m = Builder::new().mount();
+    m.shell("echo x > $M/k").ok();
+    let Some(mut stuck) = Stuck::new(&m, "default/k") else { return };
+    let mut command = Command::new(BINARY);
+    command.args(["remove-all", "--tenant=default"]).arg(&m.mnt).stderr(Stdio::piped());
+    let mut removal = command.spawn().unwrap();
+    let mut told = BufReader::new(removal.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(told.any(|line| line.contains("an attempt failed")));
+    kill(&m);
+    stuck.release();
+    let rest: Vec<_> = told.collect();
+    assert!(removal.wait().unwrap().success(), "{rest:?}");
 }

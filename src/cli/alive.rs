@@ -3,10 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::control_client::ControlClient;
-use super::patience::ANSWER_WAIT;
 use super::progress_note::StallLimit;
-use super::{mountinfo, mountpoint};
+use super::relay::Task;
+use super::{control_client, mountinfo, mountpoint};
 use crate::error::{Kind, Result};
 
 /// Succeeds if the daemon answers, or if its start or stop advances while the answer is awaited.
@@ -16,8 +15,7 @@ pub(super) fn probe(place: &Path) -> Result<()> {
         mounts.iter().rev().find(|mount| mount.is_fencefs() && resolved.starts_with(&mount.mountpoint));
     let mut limit = mount.map(|mount| StallLimit::new(&mount.source, Duration::ZERO));
     let mut has_advanced = || limit.as_mut().is_some_and(|limit| !limit.is_over(&mut |_, _| {}));
-    match ControlClient::open(place, ANSWER_WAIT).and_then(|mut control| control.ask("progress", ANSWER_WAIT))
-    {
+    match control_client::read(place, Task::Status) {
         Err(e) if e.kind() == Kind::NoAnswer && has_advanced() => Ok(()),
         answer => answer.map(drop),
     }

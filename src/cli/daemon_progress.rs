@@ -3,28 +3,28 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::control_client::{ControlClient, Reply};
-use super::patience::ANSWER_WAIT;
+use serde_json::Value;
+
+use super::control_client;
 use super::progress::Progress;
-use crate::error::Result;
+use super::relay::Task;
 use crate::long_step::Phase;
 
 /// How often the daemon is asked. Work that is done sooner causes no question.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 
-/// Follows some phases through the control file's `progress`, and shows the one that advances.
+/// Follows some phases through the status, and shows the one that advances. The control file cannot tell, because the kernel
+/// holds back every write to it until a long command has returned.
 pub(super) struct DaemonProgress<'a> {
     mountpoint: &'a Path,
     phases: &'a [Phase],
-    /// A descriptor of its own, since the command's may be waiting for a reply.
-    control: Option<Result<ControlClient>>,
     asked_at: Instant,
     pub(super) shown: Progress,
 }
 
 impl<'a> DaemonProgress<'a> {
     pub(super) fn new(mountpoint: &'a Path, phases: &'a [Phase]) -> Self {
-        DaemonProgress { mountpoint, phases, control: None, asked_at: Instant::now(), shown: Progress::new() }
+        DaemonProgress { mountpoint, phases, asked_at: Instant::now(), shown: Progress::new() }
     }
 
     /// Whether one of the phases advances. A daemon that is silent, or too old to tell, shows no progress.
@@ -32,12 +32,11 @@ impl<'a> DaemonProgress<'a> {
         if self.asked_at.elapsed() < ASK_EVERY {
             return false;
         }
-        let control = self.control.get_or_insert_with(|| ControlClient::open(self.mountpoint, ANSWER_WAIT));
-        let reply = control.as_mut().ok().and_then(|control| control.ask("progress", ANSWER_WAIT).ok());
+        let text = control_client::read(self.mountpoint, Task::Status).unwrap_or_default();
+        let status: Value = serde_json::from_str(&text).unwrap_or_default();
         self.asked_at = Instant::now();
-        let count_of =
-            |reply: &Reply, phase: Phase| Some((phase, reply.get("steps")?.get(phase.name())?.as_u64()));
-        let advancing = reply.and_then(|reply| self.phases.iter().find_map(|phase| count_of(&reply, *phase)));
+        let count_of = |phase: &Phase| Some((*phase, status["steps"].get(phase.name())?.as_u64()));
+        let advancing = self.phases.iter().find_map(count_of);
         // A removal shows its own count of deleted records.
         if let Some((phase, Some(count))) = advancing.filter(|(phase, _)| *phase != Phase::Deleting) {
             self.shown.update(phase.name(), count);

@@ -174,7 +174,17 @@ fn wait(asked: &Reply, args: &RemoveAllArgs) -> Result<Reply> {
     let (mut told, mut last, mut was_silent) = (None, asked.clone(), false);
     loop {
         let began = Instant::now();
-        let now = control.ask(&format!("query generation={generation}"), left(since))?;
+        let (query, wait) = (format!("query generation={generation}"), left(since));
+        let mut advances = || args.timeout.is_none() && progress.advances();
+        let now = match control.ask_while(&query, wait, &mut advances) {
+            // The descriptor is of a daemon that was replaced. The next one goes on with the removal.
+            Err(e) if matches!(e.errno(), libc::ESTALE | libc::ECONNABORTED) => {
+                let Ok(reopened) = ControlClient::open(&args.mountpoint, wait) else { return Err(e) };
+                control = reopened;
+                continue;
+            }
+            answer => answer?,
+        };
         // Of a large fleet it is a long answer.
         let pause = ASK_EVERY.max(4 * began.elapsed());
         let word = |name: &str| now.get(name).and_then(Value::as_str).map(str::to_owned);

@@ -41,7 +41,7 @@ pub const COMMANDS: [(&str, &str); 15] = [
 
 /// Every command of the control file, with the words that it takes.
 pub(crate) fn all_commands() -> impl Iterator<Item = (&'static str, &'static str)> {
-    COMMANDS.into_iter().chain([("events", "action=end"), ("progress", "")])
+    COMMANDS.into_iter().chain([("events", "action=end")])
 }
 
 /// What a line of the control file asks for. A new command goes here: programs may match [`Command`] exhaustively.
@@ -52,8 +52,6 @@ pub(crate) enum Line {
     EndEvents,
     /// Sets the store's quota to this percentage of its filesystem.
     QuotaShare(u8),
-    /// The long steps that are advancing.
-    Progress,
 }
 
 /// One command.
@@ -241,7 +239,6 @@ pub fn parse(line: &str) -> Result<Command> {
     match parse_line(line)? {
         Line::Command(command) => Ok(command),
         Line::EndEvents => Err(invalid("only the control file of a mount takes the command events")),
-        Line::Progress => Err(invalid("only the control file of a mount takes the command progress")),
         Line::QuotaShare(_) => Err(invalid("only the control file of a mount takes a quota in percent")),
     }
 }
@@ -258,7 +255,6 @@ pub(crate) fn parse_line(line: &str) -> Result<Line> {
         "tenants" => words.only(&[]).map(|_| Command::Tenants),
         "requests" => words.only(&[]).map(|_| Command::Requests),
         "check" => words.only(&[]).map(|_| Command::Check),
-        "progress" => return words.only(&[]).map(|_| Line::Progress),
         "events" => match words.only(&["action"])?.need("action")? {
             "end" => return Ok(Line::EndEvents),
             other => {

@@ -12,7 +12,6 @@ use crate::config::{DiskAmount, TenantEviction};
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::ledger::{Request, RequestName};
-use crate::long_step::{self, Phase};
 use crate::scope::Generation;
 use crate::store::{FeedEvent, ROOT, Store};
 
@@ -117,13 +116,6 @@ pub(crate) fn execute_line(
             of_the_store(asker, "a quota in percent")?;
             removals.store().set_quota(DiskAmount::Percent(*percent))?;
             quota(removals.store(), asker, None, None, (None, None, None))
-        }
-        Line::Progress => {
-            // The counts may be of other tenants' keys.
-            let shown = |(phase, count): (Phase, u64)| {
-                (phase.name().to_owned(), json!(asker.tenant.is_none().then_some(count)))
-            };
-            Ok(fields([("steps", Value::Object(long_step::advancing().into_iter().map(shown).collect()))]))
         }
         Line::EndEvents => {
             of_the_store(asker, "ending the event feed")?;

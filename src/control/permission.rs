@@ -87,19 +87,18 @@ pub fn may_remove(store: &Store, asker: &Requester, scope: &Scope) -> Result<()>
 pub(crate) fn must_be_owners(line: &Line) -> Result<()> {
     let is_owners = matches!(
         line,
-        Line::Progress
-            | Line::Command(
-                Command::Help
-                    | Command::Status
-                    | Command::Tenants
-                    | Command::Requests
-                    | Command::Quota { bytes: None, reserve: None, ttl: None, evict: None, .. }
-                    | Command::Epoch { .. }
-                    | Command::RemoveAll { .. }
-                    | Command::Query { .. }
-                    | Command::Retry { generation: Some(_) }
-                    | Command::Poll { .. }
-            )
+        Line::Command(
+            Command::Help
+                | Command::Status
+                | Command::Tenants
+                | Command::Requests
+                | Command::Quota { bytes: None, reserve: None, ttl: None, evict: None, .. }
+                | Command::Epoch { .. }
+                | Command::RemoveAll { .. }
+                | Command::Query { .. }
+                | Command::Retry { generation: Some(_) }
+                | Command::Poll { .. }
+        )
     );
     if is_owners {
         return Ok(());

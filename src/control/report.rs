@@ -10,6 +10,7 @@ use super::removals::Removals;
 use crate::error::Result;
 use crate::key::Tenant;
 use crate::ledger::{Pending, Request, RequestState, StorageStatus, Submitted, Trouble};
+use crate::long_step;
 use crate::os::kernel;
 use crate::scope::Scope;
 use crate::store::status::TenantCounts;
@@ -69,10 +70,17 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
         object.insert("generation".into(), json!(generation));
     }
     object.insert("pending_requests".into(), json!(removals.pending_count(tenant)));
+    object.insert("steps".into(), long_steps(tenant.is_none()));
     if removals.is_shared() {
         object.extend(coordinator(removals));
     }
     Ok(object)
+}
+
+/// The long steps that advance. A tenant gets no counts, which may be of other tenants' keys.
+fn long_steps(with_counts: bool) -> Value {
+    let steps = long_step::advancing().into_iter();
+    steps.map(|(phase, count)| (phase.name(), with_counts.then_some(count))).collect()
 }
 
 /// The directories of these tenants, and the bytes of their records.
