@@ -206,6 +206,7 @@ def run_large(args: argparse.Namespace) -> str:
             passthrough = store.status()["passthrough"]
             by_size[keys] |= measure_waits(store, keys)
         print(f"large: {keys:,} keys done: { ({row.label: round(figure, 2) for row, figure in by_size[keys].items()}) }", file=sys.stderr)
+    by_size = dict(sorted(by_size.items()))
     lines = [[f"{row.label}, {row.unit}", *(f"{figures[row]:,.2f}" for figures in by_size.values())] for row in ROWS]
     return f"""{about(args, passthrough, "")}
 - method: empty values with names of 64 digits in one directory, each used once in shuffled order. ext4 with inodes of 512 bytes, on a loop
