@@ -1,5 +1,7 @@
 //! Hidden keys: those that an unfinished removal covers. They cannot be found, but still count as usage.
 
+use std::hint::black_box;
+
 use super::children::Children;
 use super::tenant_entry::{TenantEntry, Usage};
 use super::{Index, NodeId};
@@ -32,6 +34,16 @@ impl Index {
         }
         let tenant = self.tenants.get(self.at(dir.slot()).tenant as usize);
         Ok(Some(children).filter(|_| !tenant.is_some_and(TenantEntry::is_hidden)))
+    }
+
+    /// Brings what [`Index::hide`] changes for these nodes into the processor's cache, in loops whose reads overlap.
+    pub(in crate::store) fn fetch_for_hiding(&self, ids: &[NodeId]) {
+        let slots = ids.iter().map(|id| id.slot());
+        self.nodes.fetch(slots.clone());
+        black_box(slots.clone().filter(|&slot| self.order.contains(slot)).count());
+        let hash = |slot| (slot, self.hash(self.at(slot).parent, &self.at(slot).name));
+        let hashes: Vec<_> = slots.map(hash).collect();
+        black_box(hashes.iter().filter_map(|(slot, hash)| self.names.find(*hash, |s| s == slot)).count());
     }
 
     /// Unlinks a node for a removal. Its usage stays counted as hidden until [`Index::forget_hidden`].
