@@ -26,4 +26,6 @@ def run(guest: Guest) -> str:
     expect_all(guest, "get", "/mnt/volume")
     status = json.loads(guest.run("cat /mnt/cache/.fencefs/status"))
     guest.run("fencefs status --check /mnt/cache; umount /mnt/volume; fencefs umount /mnt/cache")
-    return f"passthrough is {'on' if status['passthrough'] else 'off'}; the kernel lacks {', '.join(status['kernel_lacks'])}"
+    page_kib = int(guest.run("python3 -c 'import mmap; print(mmap.PAGESIZE)'")) >> 10
+    passthrough = "on" if status["passthrough"] else "off"
+    return f"pages of {page_kib} KiB; passthrough is {passthrough}; the kernel lacks {', '.join(status['kernel_lacks'])}"

@@ -10,7 +10,7 @@ import signal
 import socket
 import subprocess
 from pathlib import Path
-from typing import TextIO
+from typing import NamedTuple, TextIO
 
 from . import debian
 from .debian import output
@@ -22,7 +22,9 @@ SILENCE = 900
 # Reads scripts that end in NUL. Answers each with its output, NUL, its exit status and NUL. The first answer says that it is ready.
 AGENT = r"""#!/bin/bash
 export HOME=/root PATH=/usr/sbin:/usr/bin
-exec <>/dev/ttyS1 >&0
+# On arm64 the console is a port of another kind.
+[ "$HOSTTYPE" = aarch64 ] && port=ttyS0 || port=ttyS1
+exec <>/dev/$port >&0
 stty raw -echo clocal
 printf '\0%s\0' 0
 while IFS= read -r -d '' script; do
@@ -62,6 +64,20 @@ sys-kernel-tracing.mount systemd-firstboot.service systemd-logind.service system
 systemd-update-utmp-runlevel.service systemd-update-utmp.service systemd-user-sessions.service timers.target""".split()
 
 
+class Board(NamedTuple):
+    """What QEMU needs for a guest's architecture."""
+
+    program: str
+    options: str
+    console: str
+    agent_port: str
+
+
+PC = Board("qemu-system-x86_64", "-cpu Nehalem,+rdrand", "ttyS0", "-serial chardev:agent")
+# This processor has pages of 16 KiB. The board has one serial port, so the agent gets a card.
+ARM64_BOARD = Board("qemu-system-aarch64", "-machine virt -cpu neoverse-n1", "ttyAMA0", "-device pci-serial,chardev=agent")
+
+
 class Failure(Exception):
     """A check did not pass."""
 
@@ -79,7 +95,7 @@ class Guest:
     """Boots on entry. On exit the machine and its disks are gone, and `console.log` and `scripts.log` remain."""
 
     def __init__(self, version: str, files: dict[Path, Path], systemd: bool) -> None:
-        self.kernel, self.files, self.systemd = debian.kernel(version), files, systemd
+        self.version, self.kernel, self.files, self.systemd = version, debian.kernel(version), files, systemd
         self.directory = debian.HOME / f"{'node' if systemd else 'tests'}-{version}"
         self.disks = self.directory / "disks"
         self.drives = list(range(DRIVES))
@@ -108,14 +124,14 @@ class Guest:
     def make_disks(self) -> None:
         tree = self.disks / "tree"
         shutil.rmtree(tree, ignore_errors=True)
-        output("cp", "-al", debian.ROOT, tree)
+        output("cp", "-al", debian.root(self.version), tree)
         output("cp", "-al", self.kernel / "modules", tree / "usr/lib")
         for inside, source in self.files.items():
             place = tree / inside.relative_to("/")
             place.parent.mkdir(parents=True, exist_ok=True)
             output("cp", "-RLT", "--remove-destination", source, place)
         for name, text in FILES.items():
-            (tree / name).parent.mkdir(exist_ok=True)
+            (tree / name).parent.mkdir(parents=True, exist_ok=True)
             # The tree's files are hard links to the originals.
             (tree / name).unlink(missing_ok=True)
             (tree / name).write_text(text)
@@ -136,23 +152,24 @@ class Guest:
         self.serial, their_serial = socket.socketpair()
         self.monitor, their_monitor = socket.socketpair()
         init = "program=/sbin/init systemd.wants=agent.service" if self.systemd else "program=/usr/local/bin/plain-init"
-        linux = f"console=ttyS0 quiet panic=-1 {FASTER} {init}"
-        qemu = debian.QEMU / "usr"
-        command: list[str | Path] = [qemu / "bin/qemu-system-x86_64", "-L", qemu / "share/qemu", "-L", qemu / "share/seabios"]
-        command += "-nodefaults -nic none -display none -no-reboot -accel tcg -cpu Nehalem,+rdrand -m 1024".split()
+        board = ARM64_BOARD if self.version == debian.ARM64 else PC
+        linux = f"console={board.console} quiet panic=-1 {FASTER} {init}"
+        qemu = debian.qemu(self.version) / "usr"
+        command: list[str | Path] = [qemu / "bin" / board.program, "-L", qemu / "share/qemu", "-L", qemu / "share/seabios"]
+        command += f"-nodefaults -nic none -display none -no-reboot -accel tcg {board.options} -m 1024".split()
         # The guest's clock counts 4 ns an instruction, so load on the host does not make it miss deadlines. With such a clock,
         # Linux hangs when it starts a second processor.
         command += ["-icount", "shift=2", "-smp", "1"]
         command += ["-kernel", self.kernel / "vmlinuz", "-initrd", self.kernel / "initramfs", "-append", linux]
         command += ["-chardev", "file,id=console,path=../console.log,append=on", "-serial", "chardev:console"]
-        command += ["-chardev", f"socket,id=agent,fd={their_serial.fileno()}", "-serial", "chardev:agent"]
+        command += ["-chardev", f"socket,id=agent,fd={their_serial.fileno()}", *board.agent_port.split()]
         command += ["-chardev", f"socket,id=monitor,fd={their_monitor.fileno()}", "-mon", "monitor,mode=control"]
         command += ["-drive", "file=root,format=raw,if=virtio,cache=unsafe"]
         for number in range(DRIVES):
             command += ["-drive", f"file=drive{number},format=raw,if=none,cache=unsafe,id=disk{number}"]
         for number in self.drives:
             command += ["-device", json.dumps(nvme(number))]
-        libraries = [debian.QEMU / prefix / "x86_64-linux-gnu" for prefix in ("usr/lib", "lib")]
+        libraries = [qemu.parent / prefix / "x86_64-linux-gnu" for prefix in ("usr/lib", "lib")]
         environment = os.environ | {"LD_LIBRARY_PATH": ":".join(map(str, libraries)), "QEMU_MODULE_DIR": str(libraries[0] / "qemu")}
         with their_serial, their_monitor:
             passed = [their_serial.fileno(), their_monitor.fileno()]

@@ -13,12 +13,13 @@ TESTS = Path("/usr/local/bin/mount-tests")
 WRITER = Path("/usr/local/bin/writer.py")
 
 
-def build(*command: str) -> dict[str, Path]:
+def build(*command: str, for_arm64: bool = False) -> dict[str, Path]:
     """Builds as the gate does. Returns the executables by their targets' names."""
     if not shutil.which("cargo"):
         sys.exit("kernels: cargo is missing: install Rust, or give --program and --tests")
     flags = ["--locked", "--profile", "gate", "--features", "failpoints", "--message-format", "json-render-diagnostics"]
-    messages = map(json.loads, output("cargo", *command, *flags, cwd=REPOSITORY).splitlines())
+    cargo = ["bash", "-euc", '. .ci/build-tools.sh; arm64_cargo "$@"', "kernels"] if for_arm64 else ["cargo"]
+    messages = map(json.loads, output(*cargo, *command, *flags, cwd=REPOSITORY).splitlines())
     return {message["target"]["name"]: Path(message["executable"]) for message in messages if message.get("executable")}
 
 
@@ -28,7 +29,7 @@ def compiled_paths(tests: Path) -> tuple[Path, Path]:
     return Path(noted.get("FENCEFS_TEST_PROGRAM", noted["CARGO_BIN_EXE_fencefs"])), Path(noted["CARGO_MANIFEST_DIR"])
 
 
-def files(program: Path | None, tests: Path | None, with_tests: bool) -> dict[Path, Path]:
+def files(program: Path | None, tests: Path | None, with_tests: bool, for_arm64: bool) -> dict[Path, Path]:
     """Maps paths in the guest to the files and directories that go there. Builds what was not given."""
     found = {
         Path("/usr/lib/systemd/system/fencefs@.service"): REPOSITORY / "packaging/systemd/fencefs@.service",
@@ -41,4 +42,4 @@ def files(program: Path | None, tests: Path | None, with_tests: bool) -> dict[Pa
         program = program or tested
         found |= {TESTS: tests, tested: program}
         found |= {repository / name: REPOSITORY / name for name in ("mount-tests/fixtures", "packaging")}
-    return found | {Path("/usr/bin/fencefs"): program or build("build", "--bin", "fencefs")["fencefs"]}
+    return found | {Path("/usr/bin/fencefs"): program or build("build", "--bin", "fencefs", for_arm64=for_arm64)["fencefs"]}
