@@ -4,7 +4,7 @@ use std::fs::File;
 use std::os::fd::AsFd;
 use std::time::{Duration, SystemTime};
 
-use rustix::fs::{AtFlags, Gid, Mode, SeekFrom, StatxFlags, Timestamps, Uid, XattrFlags};
+use rustix::fs::{AtFlags, Gid, Mode, SeekFrom, StatxFlags, StatxTimestamp, Timestamps, Uid, XattrFlags};
 use rustix::io::Errno;
 
 use super::failed::failed;
@@ -164,12 +164,36 @@ pub fn stat_unsettled(fd: impl AsFd) -> Result<Attr> {
 
 /// When a file was made, which nobody can set; where the filesystem does not know, when anything of it last changed.
 pub fn born(fd: impl AsFd) -> Result<Timespec> {
+    statx(fd).map(|(_, born)| born)
+}
+
+/// [`stat`] and [`born`] in one system call.
+pub(crate) fn stat_and_born(fd: impl AsFd) -> Result<(Attr, Timespec)> {
+    let (attr, born) = statx(&fd)?;
+    Ok((if lacks_blocks(&fd, &attr) { stat(&fd)? } else { attr }, born))
+}
+
+fn statx(fd: impl AsFd) -> Result<(Attr, Timespec)> {
     call!("stat");
-    let (flags, wanted) = (AtFlags::EMPTY_PATH, StatxFlags::BTIME | StatxFlags::CTIME);
-    let found = rustix::fs::statx(&fd, c"", flags, wanted).map_err(|e| failed("cannot stat", &fd, e))?;
-    let is_known = found.stx_mask & StatxFlags::BTIME.bits() != 0;
-    let time = if is_known { found.stx_btime } else { found.stx_ctime };
-    Ok(Timespec { sec: time.tv_sec, nsec: time.tv_nsec })
+    let wanted = StatxFlags::BASIC_STATS | StatxFlags::BTIME;
+    let found = with_true_modes(|| rustix::fs::statx(&fd, c"", AtFlags::EMPTY_PATH, wanted))
+        .map_err(|e| failed("cannot stat", &fd, e))?;
+    let time = |at: StatxTimestamp| Timespec { sec: at.tv_sec, nsec: at.tv_nsec };
+    let attr = Attr {
+        mode: found.stx_mode.into(),
+        uid: found.stx_uid,
+        gid: found.stx_gid,
+        size_bytes: found.stx_size,
+        blocks: found.stx_blocks.min(MOST_BLOCKS as u64),
+        atime: time(found.stx_atime),
+        mtime: time(found.stx_mtime),
+        ctime: time(found.stx_ctime),
+        dev: rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor),
+        ino: found.stx_ino,
+        named: found.stx_nlink > 0,
+    };
+    let has_birth = found.stx_mask & StatxFlags::BTIME.bits() != 0;
+    Ok((attr, if has_birth { time(found.stx_btime) } else { attr.ctime }))
 }
 
 /// Attributes of an open file.

@@ -36,12 +36,12 @@ mod write_out;
 
 pub use below::Below;
 pub use dir::{Dir, DirEntry, EntryType, RenameHow};
-pub(crate) use file::has_hole;
 pub use file::{
     Attr, FsSpace, Hole, SetTime, Timespec, XattrMode, born, chmod, chown, copy_range, fallocate,
     lock_exclusive, memory_file, seek_hole, set_times, stat, stat_unsettled, sync_data, sync_file, truncate,
     unlinked_bytes, xattr_get, xattr_list, xattr_remove, xattr_set,
 };
+pub(crate) use file::{has_hole, stat_and_born};
 pub use handle::{FileHandle, Handles};
 pub(crate) use immutable::make_immutable;
 pub use in_place::{frees_late, is_moved_by_changes, keep_in_place};

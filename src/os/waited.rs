@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 /// So many that did not wait make it likely that the next one will not.
 const IN_A_ROW: u32 = 16;
 /// After so many brief ones the clock alone is read, which takes no system call.
-const WATCHED: u32 = 256;
+const WATCHED: u32 = 16;
+/// Work that takes so many times longer than brief work has waited, even if the kernel was not asked.
+const SURELY_WAITED: u32 = 8;
 
 /// How work of a kind went lately.
 #[derive(Debug)]
@@ -46,13 +48,18 @@ impl Pace {
         let before = (self.watched.load(Ordering::Relaxed) > 0).then(times_waited);
         let begun = Instant::now();
         let done = work();
-        let is_long = begun.elapsed() > self.brief;
+        let took = begun.elapsed();
+        let is_long = took > self.brief;
         if is_long {
             self.watched.store(WATCHED, Ordering::Relaxed);
         } else {
             count_down(&self.watched);
         }
-        if is_long && before.is_none_or(|before| times_waited() != before) {
+        let has_waited = || match before {
+            Some(before) => times_waited() != before,
+            None => took / SURELY_WAITED > self.brief,
+        };
+        if is_long && has_waited() {
             self.note_wait();
         } else {
             count_down(&self.slow);

@@ -26,8 +26,8 @@ pub const HELD_THREADS: &str = "fencefs-forget";
 pub(in crate::fuse) enum Invalidation {
     /// The entry of a directory, and then whatever waited for that.
     Entry { parent: INodeNo, name: Box<[u8]>, then: Option<Job> },
-    /// Several entries of a directory, in one turn of the notifying thread.
-    Entries { parent: INodeNo, names: Vec<Box<[u8]>> },
+    /// Several entries, each with its directory, in one turn of the notifying thread.
+    Entries(Vec<(INodeNo, Box<[u8]>)>),
     /// Cached content and attributes of an inode.
     Inode { ino: INodeNo },
     /// Nothing: when it is dropped, all that came before is done.
@@ -69,11 +69,7 @@ impl Invalidator {
                     then();
                 }
             }
-            Invalidation::Entries { parent, names } => self.ask("entries", move |notifier| {
-                let forget = |name: Box<[u8]>| notifier.inval_entry(parent, OsStr::from_bytes(&name));
-                let results: Vec<_> = names.into_iter().map(forget).collect();
-                results.into_iter().collect()
-            }),
+            Invalidation::Entries(entries) => self.entries(entries),
             Invalidation::Inode { ino } => self.inode(ino),
             Invalidation::Then(job) => job(),
             // Dropped with the invalidation.
@@ -117,8 +113,18 @@ impl Invalidator {
     }
 
     pub(super) fn entry(&self, parent: INodeNo, name: Box<[u8]>) {
-        stall!("invalidate.entry");
-        self.ask("an entry", move |notifier| notifier.inval_entry(parent, OsStr::from_bytes(&name)));
+        self.entries(vec![(parent, name)]);
+    }
+
+    fn entries(&self, entries: Vec<(INodeNo, Box<[u8]>)>) {
+        for _ in &entries {
+            stall!("invalidate.entry");
+        }
+        self.ask("an entry", move |notifier| {
+            let results =
+                entries.iter().map(|(parent, name)| notifier.inval_entry(*parent, OsStr::from_bytes(name)));
+            results.reduce(std::io::Result::and).unwrap_or(Ok(()))
+        });
     }
 
     pub(in crate::fuse) fn inode(&self, ino: INodeNo) {

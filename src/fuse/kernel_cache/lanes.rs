@@ -18,6 +18,9 @@ use crate::workers::pool::Pool;
 /// Most lanes that run at once.
 const MOST_THREADS: usize = 32;
 
+/// Most entries that are invalidated in one turn, since each turn wakes two threads.
+const MOST_MERGED: usize = 16;
+
 /// The number of a tenant; `None` for inodes of no tenant.
 pub(super) type Lane = Option<u32>;
 
@@ -89,10 +92,18 @@ impl Lanes {
         }
     }
 
-    /// The next invalidation of a lane. A lane that has none is closed.
+    /// The next invalidation of a lane, or its next entries that nobody waits for. A lane that has none is closed.
     fn next(&self, lane: Lane) -> Option<Invalidation> {
         let mut waiting = self.waiting.lock();
-        let next = waiting.get_mut(&lane)?.pop_front();
+        let queued = waiting.get_mut(&lane)?;
+        let mut entries = Vec::new();
+        while entries.len() < MOST_MERGED
+            && let Some(Invalidation::Entry { parent, name, then: None }) = queued.front_mut()
+        {
+            entries.push((*parent, std::mem::take(name)));
+            queued.pop_front();
+        }
+        let next = if entries.is_empty() { queued.pop_front() } else { Some(Invalidation::Entries(entries)) };
         if next.is_none() {
             waiting.remove(&lane);
         }
@@ -108,6 +119,22 @@ mod tests {
     use fuser::INodeNo;
 
     use super::*;
+
+    #[test]
+    fn entries_are_merged_in_order_up_to_one_that_is_waited_for() {
+        let queue = Lanes::start("lanes", drop).unwrap();
+        let entry = |n: u64| {
+            let then = (n == 20).then(|| Box::new(|| ()) as _);
+            Invalidation::Entry { parent: INodeNo(n), name: Box::default(), then }
+        };
+        queue.waiting.lock().insert(None, (0..22).map(entry).collect());
+        let parents = |turn| match turn {
+            Invalidation::Entries(entries) => entries.iter().map(|(parent, _)| parent.0).collect(),
+            _ => Vec::new(),
+        };
+        let turns: Vec<Vec<u64>> = std::iter::from_fn(|| queue.next(None)).map(parents).collect();
+        assert_eq!(turns, [(0..16).collect(), (16..20).collect(), vec![], vec![21]]);
+    }
 
     #[test]
     fn a_lane_that_is_stuck_keeps_its_order_and_holds_up_no_other() {

@@ -3,7 +3,6 @@
 pub(super) mod boundary;
 pub(super) mod invalidate;
 mod lanes;
-mod linked;
 mod removed;
 pub(super) mod store_events;
 
@@ -147,24 +146,29 @@ impl KernelCache {
         }
     }
 
-    /// Runs `then`, the answer to a writer's close, at once unless the tenant's invalidations have fallen behind.
+    /// Runs `then`, the answer to a writer's close or to its batch of links, once the kernel has forgotten the entries `linked`. It waits for
+    /// other entries too if the tenant's invalidations have fallen behind.
     ///
     /// Each one needs a turn at its directory's lock in the kernel, and gets no more turns than one writer. So the writers must wait
     /// where they hold no lock, or the queue would grow for as long as they write.
-    pub(super) fn after_catching_up(&self, home: &TenantEpoch, then: Job) {
+    pub(super) fn after_catching_up(&self, home: &TenantEpoch, linked: Vec<EntryName>, then: Job) {
         let (lane, awaited, unawaited) =
             (Some(home.number), self.awaited.lock().clone(), self.unawaited.lock().clone());
-        let Some((awaited, unawaited)) = awaited.zip(unawaited).filter(|_| !is_closed(home)) else {
-            return then();
-        };
-        let excess = unawaited.take_excess(lane, MOST_QUEUED, AWAITED_PER_CLOSE);
-        if excess.is_empty() {
+        let Some((awaited, unawaited)) = awaited.zip(unawaited) else { return then() };
+        let values = linked.len().max(1);
+        let own: Vec<_> = linked.into_iter().map(|at| (self.inodes.number(at.dir), at.name)).collect();
+        let own = (!own.is_empty()).then_some(Invalidation::Entries(own));
+        if is_closed(home) {
+            // The directory may be locked for as long as the removal takes.
+            own.into_iter().for_each(|entries| unawaited.push(lane, entries));
             return then();
         }
-        excess
-            .into_iter()
-            .chain([Invalidation::Then(Box::new(carry(then)))])
-            .for_each(|next| awaited.push(lane, next));
+        let excess = unawaited.take_excess(lane, MOST_QUEUED, AWAITED_PER_CLOSE * values);
+        if own.is_none() && excess.is_empty() {
+            return then();
+        }
+        let jobs = own.into_iter().chain(excess).chain([Invalidation::Then(Box::new(carry(then)))]);
+        jobs.for_each(|next| awaited.push(lane, next));
     }
 
     fn lane_of(&self, invalidation: &Invalidation) -> Lane {
@@ -396,7 +400,7 @@ mod tests {
         let (reply, answers) = mpsc::channel();
         for n in 0..4 {
             let reply = reply.clone();
-            fs.cache.after_catching_up(&home, Box::new(move || reply.send(n).unwrap()));
+            fs.cache.after_catching_up(&home, Vec::new(), Box::new(move || reply.send(n).unwrap()));
         }
         assert_eq!(answers.try_iter().collect::<Vec<_>>(), [3], "the first three have shortened the queue");
         let is_answer = |next| matches!(next, Invalidation::Then(_));
@@ -416,9 +420,12 @@ mod tests {
         let (unlock, ran) = fall_behind(&fs.cache, 100);
         assert!(!fs.cache.forget_entries(&[dir, link]), "the lane is stuck");
         drop(unlock);
-        let name =
-            |next| if let Invalidation::Entry { name, .. } = next { name.to_vec() } else { Vec::new() };
-        assert_eq!(ran.iter().take(2).map(name).collect::<Vec<_>>(), [b"d", b"l"]);
+        let names = |next| match next {
+            Invalidation::Entry { name, .. } => vec![name.to_vec()],
+            Invalidation::Entries(entries) => entries.iter().map(|(_, name)| name.to_vec()).collect(),
+            _ => vec![Vec::new()],
+        };
+        assert_eq!(ran.iter().flat_map(names).take(2).collect::<Vec<_>>(), [b"d", b"l"]);
     }
 
     #[test]

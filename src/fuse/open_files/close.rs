@@ -54,7 +54,9 @@ impl Fs {
         let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<Stale>| match done {
             Ok(stale) => {
                 let later = Arc::clone(fs);
-                let answer = move || later.cache.after_catching_up(&value.home, Box::new(move || reply.ok()));
+                let answer = move || {
+                    later.cache.after_catching_up(&value.home, Vec::new(), Box::new(move || reply.ok()))
+                };
                 fs.cache.after_forgetting(stale, Box::new(answer));
             }
             Err(e) => {
@@ -78,7 +80,8 @@ impl Fs {
             && writing.step(Event::Flushed(self.flush_facts(who, opened_by, writing, attr)))
                 == Action::Publish
         {
-            return if self.defer(writing)? { Ok(None) } else { self.publish(writing, true) };
+            writing.staged.lock().closed_bytes = Some(attr.size_bytes);
+            return if self.defer(writing, attr)? { Ok(None) } else { self.publish(writing, true) };
         }
         if writing.is_staged() {
             return Ok(None);

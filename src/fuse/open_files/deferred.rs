@@ -3,10 +3,11 @@
 //! To every other request such a value counts as published: a request that names it publishes it first (`pending_close.rs`). So do
 //! the timer and the end of the mount.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+
+use hashbrown::HashMap;
 
 use super::pending_write::PendingWrite;
 use super::table::Handle;
@@ -15,6 +16,7 @@ use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::schedule::Plan;
 use crate::fuse::writes::state::{Action, Event, Write};
+use crate::os::Attr;
 use crate::store::NodeId;
 use crate::sync::Mutex;
 
@@ -56,13 +58,13 @@ impl Deferred {
 impl Fs {
     /// Defers the publication that a FLUSH has decided on, if the rename can do it on the event loop; whether it did. The value's room is
     /// reserved now, so that the close reports a lack of it.
-    pub(super) fn defer(self: &Arc<Self>, writing: &Arc<PendingWrite>) -> Result<bool> {
+    pub(super) fn defer(self: &Arc<Self>, writing: &Arc<PendingWrite>, attr: &Attr) -> Result<bool> {
         let may_defer = writing.state(Write::may_be_deferred)
             && self.is_alone_under_name(writing)
             && self.deferred.list.lock().entries.len() < MOST_DEFERRED
             && !self.gate.is_closed();
         if !may_defer
-            || !self.store.hold_room(&mut writing.staged.lock())?
+            || !self.store.hold_room(&mut writing.staged.lock(), attr)?
             || writing.step(Event::Deferred) == Action::Refuse
         {
             return Ok(false);

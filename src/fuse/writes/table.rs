@@ -3,9 +3,11 @@
 //! A create, an unlink or a rename changes the key and then the writes under its name, and no publication may come in between. The
 //! kernel's lock on the directory keeps out neither a close nor a request through `by-key`, so the table locks names itself.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
+
+use hashbrown::HashMap;
 
 use super::EntryName;
 use super::state::{Action, Event, Write};
@@ -153,7 +155,7 @@ impl<F> WriteTable<F> {
     /// Locks names, all at once. Meanwhile no publication under them begins but that of `own`.
     pub(crate) fn lock<'a>(&'a self, names: &'a [&'a EntryName], own: Option<NodeId>) -> NameGuard<'a, F> {
         let mut inner = self.inner.lock();
-        while names.iter().any(|name| inner.locked.contains_key(name)) {
+        while names.iter().any(|name| inner.locked.contains_key(*name)) {
             self.changed.wait(&mut inner);
         }
         inner.locked.extend(names.iter().map(|&name| (name.clone(), own)));

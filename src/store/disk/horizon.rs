@@ -250,11 +250,16 @@ impl Horizon {
 
     /// Returns whether a completely written value must be synced before it is published. Fails if the disk has.
     pub(in crate::store) fn syncs(&self, file: &File) -> Result<bool> {
+        self.syncs_born(os::born(file)?)
+    }
+
+    /// [`Horizon::syncs`] for a file that was created at `born`, by its filesystem's clock.
+    pub(in crate::store) fn syncs_born(&self, born: Timespec) -> Result<bool> {
         self.disk.health().require_working()?;
         if self.disk.is_durable() {
             return Ok(true);
         }
-        let (next, born) = (self.times.lock().next, os::born(file)?);
+        let next = self.times.lock().next;
         // Request a new horizon if the current one does not cover this file, or if it is in the future because the
         // clock was set back. With a horizon in the future, every put would sync until the clock caught up.
         if born >= next || next > Timespec::now() {

@@ -8,7 +8,7 @@ pub(super) mod headroom;
 pub(super) mod health;
 pub(super) mod horizon;
 mod late_space;
-mod open_shards;
+pub(super) mod open_shards;
 mod read_ahead;
 pub(super) mod ready_files;
 pub(super) mod record_attribute;

@@ -26,6 +26,16 @@ pub(in crate::store) struct ShardId {
     shard: u16,
 }
 
+impl ShardId {
+    pub(in crate::store) fn of(tenant_epoch: &TenantEpoch, digest: Digest) -> ShardId {
+        ShardId {
+            tenant: tenant_epoch.number,
+            epoch: tenant_epoch.epoch,
+            shard: tenant_epoch.shards.of(digest),
+        }
+    }
+}
+
 #[derive(Default)]
 pub(in crate::store) struct OpenShards(Mutex<Option<Kept>>);
 
@@ -48,11 +58,17 @@ impl Kept {
 impl OpenShards {
     /// Returns the cached shard directory, unless it has been deleted since it was opened.
     pub(in crate::store) fn get(&self, id: ShardId) -> Result<Option<Arc<Dir>>> {
-        let dir = self.0.lock().as_ref().and_then(|kept| kept.dirs.get(&id).cloned());
-        Ok(match dir {
-            Some(dir) if dir.attr()?.named => Some(dir),
-            _ => None,
-        })
+        let Some(dir) = self.get_unchecked(id) else { return Ok(None) };
+        if dir.attr()?.named {
+            return Ok(Some(dir));
+        }
+        let _deleted = self.0.lock().as_mut().and_then(|kept| kept.dirs.remove(&id));
+        Ok(None)
+    }
+
+    /// Returns the cached shard directory, without a system call. If it has been deleted, it is empty and takes no new name.
+    pub(in crate::store) fn get_unchecked(&self, id: ShardId) -> Option<Arc<Dir>> {
+        self.0.lock().as_ref().and_then(|kept| kept.dirs.get(&id).cloned())
     }
 
     /// Adds an open shard directory to the cache, if the cache has room.
@@ -84,11 +100,7 @@ impl Disk {
         tenant_epoch: &TenantEpoch,
         digest: Digest,
     ) -> Result<Option<Arc<Dir>>> {
-        let id = ShardId {
-            tenant: tenant_epoch.number,
-            epoch: tenant_epoch.epoch,
-            shard: tenant_epoch.shards.of(digest),
-        };
+        let id = ShardId::of(tenant_epoch, digest);
         if let Some(open) = self.shards().get(id)? {
             return Ok(Some(open));
         }

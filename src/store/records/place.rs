@@ -3,13 +3,16 @@
 use std::sync::Arc;
 
 use super::Records;
+use super::lookup::LockedKey;
 use super::record_file::{RecordLookup, RecordPath, judge};
 use crate::error::{Kind, Result};
 use crate::key::Digest;
-use crate::os::{Dir, RenameHow, Timespec};
+use crate::os::{Attr, Dir, RenameHow, Timespec};
 use crate::store::disk::Applied;
+use crate::store::disk::open_shards::ShardId;
 use crate::store::index::NodeId;
 use crate::store::index::home::TenantEpoch;
+use crate::store::index::node::Stamp;
 
 /// A file that is about to be renamed into a shard.
 pub(in crate::store) struct SourceFile<'a> {
@@ -46,6 +49,17 @@ impl Records<'_> {
             tenant_epoch.durable_shards.lock().insert(number);
         }
         Ok(Arc::new(dir))
+    }
+
+    /// [`Records::ensure_shard`] for a key without a record. The directory may have been deleted, which
+    /// [`Records::put_in_place`] finds out.
+    pub(in crate::store) fn shard_for_new(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        digest: Digest,
+    ) -> Result<Arc<Dir>> {
+        let cached = self.disk.shards().get_unchecked(ShardId::of(tenant_epoch, digest));
+        cached.map_or_else(|| self.ensure_shard(tenant_epoch, digest), Ok)
     }
 
     /// Renames a file to the record path of a key. `known` means that the key is known to have a record at that
@@ -130,28 +144,51 @@ impl Records<'_> {
     }
 
     /// Deletes a record like [`Records::delete_record`], and returns its modification time if it was there.
-    pub(super) fn delete_record_with_mtime(
+    fn delete_record_with_mtime(
         &self,
         tenant_epoch: &TenantEpoch,
         place: &RecordPath,
     ) -> Result<Applied<Option<Timespec>>> {
         match self.open_record(tenant_epoch, place, false)? {
             RecordLookup::Record(_, attr, _) => {
-                let place = place.on_disk(tenant_epoch);
-                let Some(shard) = self.disk.shard(tenant_epoch, place.digest)? else {
-                    return Ok(Applied { outcome: Ok(None) });
-                };
-                if shard.unlink(place.digest.to_string())? {
-                    tenant_epoch.known.take(place.digest, attr.ino);
+                let digest = place.on_disk(tenant_epoch).digest;
+                match self.disk.shard(tenant_epoch, digest)? {
+                    Some(shard) => self.unlink_record(tenant_epoch, &shard, digest, &attr),
+                    None => Ok(Applied { outcome: Ok(None) }),
                 }
-                let synced = if self.disk.is_durable() { shard.sync() } else { Ok(()) };
-                Ok(Applied { outcome: synced.map(|()| Some(attr.mtime)) })
             }
             RecordLookup::Invalid(why) => {
                 self.quarantine_key(tenant_epoch, place, why).map(|()| Applied { outcome: Ok(None) })
             }
             RecordLookup::Absent | RecordLookup::OtherKey => Ok(Applied { outcome: Ok(None) }),
         }
+    }
+
+    /// [`Records::delete_record_with_mtime`] for a locked key. A record that is unchanged since it was validated is not opened.
+    pub(super) fn delete_locked(&self, locked: &LockedKey<'_>) -> Result<Applied<Option<Timespec>>> {
+        let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
+        let digest = place.on_disk(tenant_epoch).digest;
+        if let Some(shard) = self.disk.shards().get_unchecked(ShardId::of(tenant_epoch, digest))
+            && let Some(attr) = shard.stat(digest.to_string())?
+            && self.index.lock().linked(id).is_ok_and(|node| node.stamp == Stamp::of(&attr))
+        {
+            return self.unlink_record(tenant_epoch, &shard, digest, &attr);
+        }
+        self.delete_record_with_mtime(tenant_epoch, place)
+    }
+
+    fn unlink_record(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        shard: &Dir,
+        digest: Digest,
+        attr: &Attr,
+    ) -> Result<Applied<Option<Timespec>>> {
+        if shard.unlink(digest.to_string())? {
+            tenant_epoch.known.take(digest, attr.ino);
+        }
+        let synced = if self.disk.is_durable() { shard.sync() } else { Ok(()) };
+        Ok(Applied { outcome: synced.map(|()| Some(attr.mtime)) })
     }
 
     /// If the replaced value was in a directory other than `parent`, tells the mount to invalidate the kernel's cached

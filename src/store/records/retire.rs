@@ -166,7 +166,7 @@ impl<'a> Records<'a> {
                 Ok(Applied { outcome: Ok(None) })
             }
             Some(_) => Ok(self.delete_attached(&tenant_epoch.tenant, &place.key)?.map(|()| None)),
-            None => self.delete_record_with_mtime(tenant_epoch, place),
+            None => self.delete_locked(locked),
         }
     }
 

@@ -73,6 +73,8 @@ pub struct Staged {
     pub(super) edits: u64,
     /// The room that [`Store::hold_room`] has reserved for the publication.
     pub(super) room: Option<HeldRoom>,
+    /// The value's length at its latest close. It may have changed since.
+    pub(crate) closed_bytes: Option<u64>,
     pub(super) named_by: NamedBy,
     /// The value was published while its writer had it open, so [`Store::end_writing`] has an edit to end.
     pub(super) is_edited: bool,
@@ -370,6 +372,7 @@ impl Store {
             passing: checksum::passing(self).filter(|_| kind == RecordKind::File),
             edits: self.writes.edits_of(node),
             room: None,
+            closed_bytes: None,
             named_by: NamedBy::Create,
             is_edited: false,
         };
