@@ -54,9 +54,13 @@ impl NewOwner {
     }
 
     /// Stages a new value without a name.
-    pub(crate) fn stage_unnamed(&self, store: &Arc<Store>, dir: NodeId) -> Result<Staged> {
-        let staged = store.stage_unnamed(dir, self.owner)?;
-        write_acl(staged.file(), KEPT_ACCESS, self.access.as_ref()).map(|()| staged)
+    pub(crate) fn stage_unnamed(
+        &self,
+        store: &Arc<Store>,
+        dir: NodeId,
+        is_temporary: bool,
+    ) -> Result<Staged> {
+        self.with_acl(store.stage_unnamed(dir, self.owner, is_temporary)?)
     }
 
     /// Makes a directory for thread `tid`.

@@ -13,7 +13,7 @@ use crate::fuse::caller::Caller;
 use crate::fuse::kernel_cache::Stale;
 use crate::fuse::reply::{Answer, errno};
 use crate::fuse::schedule::Plan;
-use crate::fuse::writes::state::{Action, Content, Event, Flush};
+use crate::fuse::writes::state::{Action, Content, Event, Flush, Write};
 use crate::os::{self, Attr};
 
 impl Fs {
@@ -76,7 +76,7 @@ impl Fs {
         writing: &Arc<PendingWrite>,
         attr: &Attr,
     ) -> Result<Stale> {
-        if writing.state(|write| write.is_staged() && !write.is_unnamed())
+        if writing.state(Write::is_staged_under_name)
             && writing.step(Event::Flushed(self.flush_facts(who, opened_by, writing, attr)))
                 == Action::Publish
         {

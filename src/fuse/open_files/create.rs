@@ -11,7 +11,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::locked_dirs::Locked;
 use crate::fuse::namespace::access::NewMode;
 use crate::fuse::namespace::entry::{NamedEntry, RequestName};
-use crate::fuse::schedule::send;
+use crate::fuse::reply::Answer;
 use crate::fuse::writes::Flags;
 use crate::fuse::writes::rules::{self, Verdict};
 use crate::fuse::writes::state::{Event, InodeUse};
@@ -32,7 +32,15 @@ impl Fs {
         let run = move |fs: &Arc<Fs>, reply: &_| {
             fs.create_in(Opening { who, flags, reply }, &fs.named(who, &name)?, mode)
         };
-        self.schedule_locked(locked, None, plan, OpenReply::Create(reply), run, send);
+        self.schedule_locked(locked, None, plan, OpenReply::Create(reply), run, Fs::answer_create);
+    }
+
+    /// Answers a CREATE or a TMPFILE, and makes the file for the next one while the client wakes.
+    pub(super) fn answer_create(self: &Arc<Self>, reply: OpenReply, created: Result<OpenedFile>) {
+        reply.answer(created);
+        if self.defers_temp_files() && self.workers.is_quick() {
+            self.store.prepare_next_temporary();
+        }
     }
 
     /// A create holds its directory's lock in the kernel, which an invalidation may need. So it never waits for a fresh lookup: if the
@@ -58,7 +66,7 @@ impl Fs {
     fn try_create(&self, op: Opening, named: &NamedEntry, mode: NewMode) -> Result<OpenedFile> {
         let (Opening { who, flags, .. }, at, names) = (op, &named.at, [&named.at]);
         let _name = self.writes.lock(&names, None);
-        self.store.give_way(at.dir, &at.name)?;
+        self.store.prepare_name(at.dir, &at.name)?;
         // Also what replaces a key that was evicted.
         let mut written = self.writes.at(at.dir, &*at.name);
         if flags.has(libc::O_EXCL) {

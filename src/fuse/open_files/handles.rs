@@ -196,14 +196,14 @@ impl Fs {
         let handle = Arc::new(Handle { open: open.keep(), file, writing, edits, client, opened_by });
         // Before `cache_flags`, so that a reader is either known to a cut-off or goes through the daemon.
         handle.open.uses.cut.is_readable.fetch_or(op.flags.reads(), Ordering::SeqCst);
-        // In this order, a reader that is given the page cache is among those whom an overwrite waits for.
-        let fh = FileHandle(self.opens.add_handle(&handle, op.flags.writes()));
-        let attr = if op.is_create() { self.keeping_length(handle.open.node, attr, false) } else { attr };
         // No close publishes an unnamed file.
         let is_unnamed =
             !self.always_syncs() && handle.writing.as_ref().is_some_and(|w| w.state(Write::is_unnamed));
-        let flush =
-            if op.flags.writes() && !is_unnamed { FopenFlags::empty() } else { FopenFlags::FOPEN_NOFLUSH };
+        let needs_flush = op.flags.writes() && !is_unnamed;
+        // In this order, a reader that is given the page cache is among those whom an overwrite waits for.
+        let fh = FileHandle(self.opens.add_handle(&handle, needs_flush));
+        let attr = if op.is_create() { self.keeping_length(handle.open.node, attr, false) } else { attr };
+        let flush = if needs_flush { FopenFlags::empty() } else { FopenFlags::FOPEN_NOFLUSH };
         OpenedFile {
             attr,
             fh,

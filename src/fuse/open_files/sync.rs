@@ -41,9 +41,8 @@ impl Fs {
         // Nor does an empty value on another writer's inode, which must keep its locks.
         let may_publish = handle.writing.is_some() && !(handle.replaces() && writing.is_empty())
             || writing.state(Write::is_deferred);
-        let publishes = may_publish
-            && writing.state(|write| write.is_staged() && !write.is_unnamed())
-            && writing.staged.lock().is_new();
+        let publishes =
+            may_publish && writing.state(Write::is_staged_under_name) && writing.staged.lock().is_new();
         if !publishes {
             writing.step(Event::Synced);
         }

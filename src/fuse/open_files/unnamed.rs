@@ -37,12 +37,13 @@ impl Fs {
             return reply.answer(Err(Error::new(Kind::Unsupported, "this directory holds no unnamed files")));
         }
         let run = move |fs: &Arc<Fs>, reply: &_| fs.create_unnamed(Opening { who, flags, reply }, dir, mode);
-        self.schedule(self.plan_locked(locked), reply, run, send);
+        self.schedule(self.plan_locked(locked), reply, run, Fs::answer_create);
     }
 
     fn create_unnamed(&self, op: Opening, dir: INodeNo, mode: NewMode) -> Result<OpenedFile> {
         let dir = self.inodes.node(dir)?;
-        let staged = self.new_owner(op.who, dir, mode)?.stage_unnamed(&self.store, dir)?;
+        let staged =
+            self.new_owner(op.who, dir, mode)?.stage_unnamed(&self.store, dir, self.defers_temp_files())?;
         self.opens.spare_descriptors(op.who, staged.file())?;
         let writing = self.begin_write(op, staged, EntryName::none(), InodeUse::Created { by_key: false });
         writing.step(Event::Unnamed(Origin { dir, uid: op.who.uid }));
@@ -93,7 +94,7 @@ impl Fs {
         let _open = self.open_ref(writing.node, None).map_err(|_| gone())?;
         let names = [to];
         let _name = self.writes.lock(&names, Some(writing.node));
-        self.store.give_way(to.dir, &to.name)?;
+        self.store.prepare_name(to.dir, &to.name)?;
         self.refuse_taken(to)?;
         if writing.step(Event::LinkBegun(to.clone())) == Action::Refuse {
             return Err(gone());

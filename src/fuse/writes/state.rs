@@ -289,7 +289,7 @@ impl Write {
 
     /// Whether it is neither published nor discarded.
     pub(crate) fn is_staged(&self) -> bool {
-        self.is_unnamed() || matches!(self.phase, Phase::Reserved | Phase::Staged | Phase::Deferred)
+        self.is_unnamed() || self.is_staged_under_name()
     }
 
     /// Whether it is closed and waits for its rename.
@@ -301,6 +301,11 @@ impl Write {
     pub(crate) fn may_be_deferred(&self) -> bool {
         let is_alone = self.handles == 1 && self.sharing == Sharing::Alone && !self.is_crowded;
         self.is_temporary && self.phase == Phase::Staged && is_alone && !self.is_synced
+    }
+
+    /// Whether it is staged for a name, so that a close or a sync can publish it.
+    pub(crate) fn is_staged_under_name(&self) -> bool {
+        matches!(self.phase, Phase::Reserved | Phase::Staged | Phase::Deferred)
     }
 
     /// Whether it is from O_TMPFILE, and no link has published it yet.
