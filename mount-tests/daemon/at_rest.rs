@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use crate::harness::{Builder, can_mount, scheduled, wait_until};
 
-/// With up to four event loops.
-const MOST_THREADS: usize = 19;
+/// With four event loops.
+const MOST_THREADS: usize = 20;
 const MOST_WAKES_A_SECOND: u64 = 3;
 
 #[test]
@@ -13,7 +13,7 @@ fn an_idle_daemon_has_few_threads_wakes_seldom_and_reads_nothing() {
     if !can_mount() {
         return;
     }
-    let m = Builder::new().mount();
+    let m = Builder::new().arg("--event-loops=4").mount();
     m.shell("for i in $(seq 16); do (: > $M/e$i; ls $M; echo v | dd of=$M/k$i conv=fsync status=none) & done; wait").ok();
     let sleeps = || scheduled(m.pid()).values().map(|thread| thread.sleeps).sum::<u64>();
     let reads = || {

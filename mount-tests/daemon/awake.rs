@@ -22,11 +22,38 @@ fn ask(m: &Mount, times: usize) {
     }
 }
 
+fn is_small_machine() -> bool {
+    !Path::new("/sys/devices/system/cpu/cpu8").exists()
+}
+
+fn is_ever_held(m: &Mount) -> bool {
+    (0..200).any(|_| {
+        ask(m, 64);
+        is_held(m)
+    })
+}
+
+#[test]
+#[cfg(feature = "failpoints")]
+fn on_a_large_machine_only_the_event_loop_stays_awake() {
+    if !can_mount() {
+        return;
+    }
+    let m = Builder::new().env("FAILPOINTS", "machine.large=return").mount();
+    assert!(!is_ever_held(&m));
+    let status = m.status();
+    let polls = status["passthrough"] == true && std::thread::available_parallelism().unwrap().get() > 1;
+    assert_eq!(status["keeps_awake"], if polls { "event_loop" } else { "none" });
+}
+
 #[test]
 fn while_requests_come_and_only_then() {
     if !can_mount() || fs::OpenOptions::new().write(true).open(WAKE_LATENCY).is_err() {
         println!("skipped: {WAKE_LATENCY} cannot be written here");
         return;
+    }
+    if !is_small_machine() {
+        return println!("skipped: this machine has more than 8 processors");
     }
     let m = Builder::new().mount();
     assert!(wait_until(PATIENCE, || !is_held(&m)), "nobody asks anything");
@@ -37,9 +64,6 @@ fn while_requests_come_and_only_then() {
     assert!(held, "requests come in quick succession");
     assert!(wait_until(PATIENCE, || !is_held(&m)), "they have ended");
     let m = Builder::new().arg("--no-keep-awake").mount();
-    let held = (0..200).any(|_| {
-        ask(&m, 64);
-        is_held(&m)
-    });
-    assert!(!held, "it was not wanted");
+    assert!(!is_ever_held(&m), "it was not wanted");
+    assert_eq!(m.status()["keeps_awake"], "none");
 }

@@ -4,6 +4,7 @@ mod at_rest;
 mod awake;
 mod cases;
 mod disk_faults;
+mod event_loops;
 mod fsck;
 mod idmap;
 mod kept_quota;

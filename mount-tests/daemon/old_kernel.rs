@@ -43,7 +43,7 @@ fn the_mount_says_what_the_kernel_lacks_and_copies_as_with_passthrough_off() {
     if is_linux_at_least(6, 18) && std::env::var_os("FAILPOINTS").is_none() {
         let m = Builder::new().mount();
         assert_eq!(m.status()["kernel_lacks"], json!([]));
-        assert!(m.status()["passthrough"] == false || loops(&m) == 1);
+        assert!(wait_until(PATIENCE, || m.status()["event_loops"] == loops(&m)));
     }
 }
 

@@ -527,10 +527,10 @@ pub(crate) fn calm(m: &Mount, storm: &Storm) {
     assert_counters_equal_the_disk(m);
 }
 
-/// A storm in a store that is too small for what is written.
+/// A storm in a store that is too small for what is written, with eight event loops.
 #[test]
 fn a_storm_with_eviction() {
-    storm(|b| b.size("512KiB"), true);
+    storm(|b| b.size("512KiB").arg("--event-loops=8"), true);
 }
 
 /// The same where nothing is evicted: what each tenant must hold is known exactly.

@@ -39,6 +39,15 @@ pub struct Removals {
     pub(super) prefetcher: Prefetcher,
     /// The mount records into it, and the metrics show it.
     pub(crate) request_times: Arc<super::request_times::RequestTimes>,
+    /// The mount sets it, and the status shows it.
+    pub(crate) serving: crate::sync::Mutex<Option<Serving>>,
+}
+
+/// How the mount reads its requests.
+#[derive(Debug, Clone, Copy, serde::Serialize)]
+pub(crate) struct Serving {
+    pub(crate) event_loops: usize,
+    pub(crate) keeps_awake: crate::workers::KeepAwake,
 }
 
 impl Removals {
@@ -69,6 +78,7 @@ impl Removals {
             questions: Questions::default(),
             prefetcher: Prefetcher::default(),
             request_times: Arc::default(),
+            serving: Default::default(),
         }))
     }
 

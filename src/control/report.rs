@@ -61,6 +61,9 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
     object.insert("sizing".into(), json!(store.sizing(tenant)));
     object.insert("coordinator".into(), json!(removals.coordinator()));
     object.insert("passthrough".into(), json!(facts.passthrough));
+    if let Value::Object(serving) = json!(*removals.serving.lock()) {
+        object.extend(serving);
+    }
     object.insert("kernel".into(), json!(kernel::release_name()));
     object.insert("kernel_lacks".into(), kernel::missing().into_iter().map(kernel::Feature::name).collect());
     object.insert("unlinked_bytes".into(), json!(facts.unlinked_bytes));

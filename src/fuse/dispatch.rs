@@ -53,20 +53,19 @@ struct InHand<'a> {
 
 impl Drop for InHand<'_> {
     fn drop(&mut self) {
-        use Operation::{Create, Flush, Getattr, Getxattr, Lookup, Open, Release, Rename, Unlink};
+        use Operation::{Create, Flush, Getattr, Getxattr, Lookup, Mkdir, Open, Release, Rename, Unlink};
         self.timing = None;
         // These make up a put or a get.
-        if matches!(
+        self.workers.end_request(matches!(
             self.operation,
-            Lookup | Getattr | Getxattr | Open | Create | Flush | Release | Rename | Unlink
-        ) {
-            self.workers.expect_request();
-        }
+            Lookup | Getattr | Getxattr | Mkdir | Open | Create | Flush | Release | Rename | Unlink
+        ));
     }
 }
 
 impl Dispatcher {
     fn begin(&self, operation: Operation) -> InHand<'_> {
+        self.0.workers.begin_request();
         let timing = Some(Timing::begin(self.0.removals.request_times.start(operation)).enter());
         InHand { timing, operation, workers: &self.0.workers }
     }

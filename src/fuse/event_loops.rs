@@ -1,4 +1,4 @@
-//! One more thread whenever all of them wait for the disk.
+//! How many event loops a mount has, and one more whenever all of them wait for the disk.
 //!
 //! An event loop serves one request after another, and most of them touch the disk. One that hangs would keep the mount
 //! from answering anybody, even from memory. So the timer checks each second whether a loop is free. If none is, and no request has
@@ -15,22 +15,34 @@ use crate::error::{Error, Result};
 use crate::fuse::Fs;
 use crate::fuse::dispatch::Dispatcher;
 use crate::os::device::Number;
-use crate::os::process;
 use crate::workers::busy_poll::has_unread_request;
 use crate::workers::pool::{MOST, thread};
-use crate::workers::proc_task::{self, EVENT_LOOPS, Thread};
+use crate::workers::proc_task::{self, EVENT_LOOPS};
 
 /// How often is looked, and so how long nothing may come through. A busy disk takes a part of that for one request.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Starts the checks. They end with the mount.
-pub(in crate::fuse) fn start(fs: &Arc<Fs>, device: Arc<OwnedFd>, loops: usize, acl: SessionACL) {
-    // Of several loops, the kernel would wake one that sleeps.
-    let is_alone = loops == 1;
-    let has_processors = std::thread::available_parallelism().is_ok_and(|n| n.get() > 1);
-    if fs.store.settings().keep_awake && is_alone && has_processors && !process::has_idle_driver() {
-        fs.workers.poll_for_requests(&device);
+/// The event loops that a mount starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::fuse) struct Loops {
+    pub(in crate::fuse) all: usize,
+    /// So many never stand by (`workers/standby.rs`).
+    pub(in crate::fuse) least: usize,
+}
+
+impl Loops {
+    /// `wanted` is `--event-loops`. Where the daemon `copies` every byte, several loops pay for a single client too.
+    pub(in crate::fuse) fn new(wanted: Option<usize>, processors: usize, copies: bool) -> Loops {
+        let least = if copies { processors.clamp(2, 4) } else { 1 };
+        // The clients need processors too, and beyond 16 loops the locks are the limit.
+        let all = wanted.unwrap_or((processors / 4).clamp(2, 16).max(least));
+        Loops { all, least: least.min(all) }
     }
+}
+
+/// Starts the checks. They end with the mount.
+pub(in crate::fuse) fn start(fs: &Arc<Fs>, device: Arc<OwnedFd>, acl: SessionACL) {
+    fs.workers.connect(&device);
     let (weak, mut served, mut was_busy) = (Arc::downgrade(fs), 0, false);
     fs.workers.timer().repeat(move || {
         let fs = weak.upgrade()?;
@@ -40,7 +52,7 @@ pub(in crate::fuse) fn start(fs: &Arc<Fs>, device: Arc<OwnedFd>, loops: usize, a
         }
         // A mount at rest reads no /proc. While it is handed on, its loops rest on purpose.
         let is_at_rest = served == before && !was_busy && !has_unread_request(&device);
-        let is_busy = !is_at_rest && !fs.gate.is_closed() && !is_any_free();
+        let is_busy = !is_at_rest && !fs.gate.is_closed() && !is_any_free(&fs);
         if is_busy && was_busy && served == before && fs.added_loops.lock().len() < MOST {
             log::warn!("every event loop waits for the disk: one more is started");
             // Or the next change would hold the new loop, and each waiting client would cost another second.
@@ -55,9 +67,9 @@ pub(in crate::fuse) fn start(fs: &Arc<Fs>, device: Arc<OwnedFd>, loops: usize, a
 }
 
 /// Whether an event loop is free or will be once it has a processor, or there is none any more.
-fn is_any_free() -> bool {
+fn is_any_free(fs: &Fs) -> bool {
     let loops = proc_task::named(EVENT_LOOPS);
-    loops.is_empty() || !loops.iter().all(Thread::is_held_up)
+    loops.is_empty() || loops.iter().any(|one| fs.workers.standby().has(one) || !one.is_held_up())
 }
 
 /// The library wants to be greeted as by the kernel, which has done that once.
@@ -85,4 +97,20 @@ fn greeting() -> [u8; 104] {
         message[at..at + 4].copy_from_slice(&number.to_ne_bytes());
     }
     message
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_number_of_loops_follows_the_processors_unless_it_is_given() {
+        let loops = |wanted, processors, copies| {
+            let Loops { all, least } = Loops::new(wanted, processors, copies);
+            (all, least)
+        };
+        assert_eq!([1, 8, 32, 200].map(|n| loops(None, n, false)), [(2, 1), (2, 1), (8, 1), (16, 1)]);
+        assert_eq!([1, 8, 32].map(|n| loops(None, n, true)), [(2, 2), (4, 4), (8, 4)]);
+        assert_eq!([loops(Some(1), 200, true), loops(Some(8), 2, false)], [(1, 1), (8, 1)]);
+    }
 }

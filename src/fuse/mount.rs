@@ -11,6 +11,7 @@ use fuser::{Config, MountOption, Session, SessionACL};
 
 use super::Fs;
 use super::dispatch::Dispatcher;
+use super::event_loops::Loops;
 use super::identify::Idmap;
 use super::inodes::Inodes;
 use super::kernel_cache::KernelCache;
@@ -23,7 +24,7 @@ use super::virtual_files::streams;
 use super::virtual_files::streams::Streams;
 use super::{event_loops, passthrough};
 use crate::config::{DirectIo, MountSettings, Passthrough};
-use crate::control::removals::Removals;
+use crate::control::removals::{Removals, Serving};
 use crate::control::report::MountFacts;
 use crate::error::{Error, Kind, Result};
 use crate::os::kernel::{self, Feature};
@@ -101,7 +102,7 @@ impl Stopper {
     }
 }
 
-fn options(store: &Store, settings: &MountSettings, is_handed: bool) -> Config {
+fn options(store: &Store, settings: &MountSettings, loops: Loops, is_handed: bool) -> Config {
     let mut config = Config::default();
     config.mount_options = vec![
         MountOption::FSName(store.path().to_string_lossy().into_owned()),
@@ -134,17 +135,18 @@ fn options(store: &Store, settings: &MountSettings, is_handed: bool) -> Config {
         config.mount_options.push(MountOption::NoSuid);
     }
     config.acl = if settings.allow_other { SessionACL::All } else { SessionACL::Owner };
+    config.n_threads = Some(loops.all);
+    // A connection that may be handed on is read through one descriptor, or it could not be let go of.
+    config.clone_fd = !is_handed;
+    config
+}
+
+fn choose_loops(store: &Store, settings: &MountSettings, wanted: Option<usize>) -> Loops {
     let copies = match settings.passthrough {
         Passthrough::Auto => !passthrough::will_work(store),
         mode => mode == Passthrough::Off,
     };
-    if copies {
-        // The daemon copies every byte: more than one loop pays.
-        config.n_threads = Some(std::thread::available_parallelism().map_or(2, |n| n.get().clamp(2, 4)));
-        // A connection that may be handed on is read through one descriptor, or it could not be let go of.
-        config.clone_fd = !is_handed;
-    }
-    config
+    Loops::new(wanted, std::thread::available_parallelism().map_or(1, usize::from), copies)
 }
 
 /// Whether to allow idmapped mounts. A connection keeps what its first daemon chose.
@@ -165,9 +167,16 @@ fn choose_idmap(is_wanted: bool, takeover: Option<&Takeover>) -> Result<bool> {
 
 impl Fs {
     /// The filesystem, before any kernel asks it.
-    pub(super) fn new(removals: Arc<Removals>, settings: &MountSettings, inodes: Inodes) -> Result<Arc<Fs>> {
+    pub(super) fn new(
+        removals: Arc<Removals>,
+        settings: &MountSettings,
+        inodes: Inodes,
+        loops: Loops,
+    ) -> Result<Arc<Fs>> {
         let (store, inodes) = (Arc::clone(removals.store()), Arc::new(inodes));
-        let workers = Workers::start(store.settings().keep_awake)?;
+        let workers = Workers::start(store.settings().keep_awake, loops.least)?;
+        *removals.serving.lock() =
+            Some(Serving { event_loops: loops.all, keeps_awake: workers.keep_awake() });
         super::reply::report_errors_to(&store);
         Ok(Arc::new_cyclic(|me| Fs {
             me: me.clone(),
@@ -220,16 +229,17 @@ impl Mount {
         settings: &MountSettings,
         takeover: Option<Takeover>,
     ) -> Result<Mount> {
-        Mount::with_idmap(removals, place, settings, takeover, false)
+        Mount::with_idmap(removals, place, settings, takeover, false, None)
     }
 
-    /// The same, with `--allow-idmap` or without.
+    /// The same, with `--allow-idmap` and `--event-loops`.
     pub(crate) fn with_idmap(
         removals: Arc<Removals>,
         (mountpoint, replaced): (&Path, Option<u32>),
         settings: &MountSettings,
         takeover: Option<Takeover>,
         wants_idmap: bool,
+        wanted_loops: Option<usize>,
     ) -> Result<Mount> {
         let allows_idmap = choose_idmap(wants_idmap, takeover.as_ref())?;
         let store = Arc::clone(removals.store());
@@ -245,14 +255,15 @@ impl Mount {
             },
             None => ROOT,
         };
-        let config = options(&store, settings, takeover.is_some());
-        let (loops, acl) = (config.n_threads.unwrap_or(1), config.acl);
+        let loops = choose_loops(&store, settings, wanted_loops);
+        let config = options(&store, settings, loops, takeover.is_some());
+        let acl = config.acl;
         let connection = takeover.as_ref().map(Takeover::connection);
         let inodes = match &takeover {
             Some(takeover) => Inodes::handed(&store, top, takeover.incarnation(), takeover.known_file()?)?,
             None => Inodes::new(&store, top),
         };
-        let fs = Fs::new(removals, settings, inodes)?;
+        let fs = Fs::new(removals, settings, inodes, loops)?;
         if allows_idmap {
             fs.idmap.allow();
         }
@@ -283,7 +294,7 @@ impl Mount {
             end: Arc::default(),
             mountpoint: mountpoint.to_owned(),
             answer,
-            loops,
+            loops: loops.all,
             connection,
         };
         mount.probe_passthrough()?;
@@ -300,7 +311,7 @@ impl Mount {
         }
         store_events::start(&mount.fs, for_events)?;
         super::open_files::cut_off::start(&mount.fs, mountpoint, &device);
-        event_loops::start(&mount.fs, device, loops, acl);
+        event_loops::start(&mount.fs, device, acl);
         streams::report_outcomes(&mount.fs);
         boundary::start(&mount.fs);
         unseen.map_or(Ok(()), |unseen| put_in_place(unseen, mountpoint, replaced))?;
@@ -414,6 +425,7 @@ impl Mount {
         fs.workers.fences().end();
         fs.streams.end();
         fs.opens.discard_all();
+        crate::sync::log_shares();
         std::mem::replace(&mut *done.lock(), Ok(()))
     }
 }
@@ -449,9 +461,10 @@ mod tests {
                 continue;
             }
             let inodes = Inodes::new(removals.store(), ROOT);
-            let fs = Fs::new(Arc::clone(&removals), &settings, inodes).unwrap();
+            let loops = choose_loops(removals.store(), &settings, None);
+            let fs = Fs::new(Arc::clone(&removals), &settings, inodes, loops).unwrap();
             let handed: ConnectionInfo = handed.parse().unwrap();
-            let config = options(removals.store(), &settings, true);
+            let config = options(removals.store(), &settings, loops, true);
             let (_session, answer) = handed.greet(Dispatcher(fs), config).unwrap();
             assert!(handed.permits(&answer), "{name}: {answer:?} is another answer than {handed}");
             met += 1;

@@ -13,6 +13,7 @@ use super::failed::{failed, path_of};
 use super::file::{Attr, FsSpace};
 use super::owner::{as_owner, widened, with_true_modes};
 use crate::error::{Error, Result};
+use crate::sync::in_kernel_lock;
 
 /// An open directory. All access to the store goes through one of these.
 #[derive(Debug)]
@@ -216,15 +217,10 @@ impl Dir {
         call!("create");
         let name = name.as_ref();
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        rustix::fs::openat2(
-            &self.0,
-            OsStr::from_bytes(name),
-            flags,
-            Mode::from_raw_mode(mode & 0o7777),
-            BENEATH,
-        )
-        .map(File::from)
-        .map_err(|e| self.failed("cannot create", name, e))
+        let mode = Mode::from_raw_mode(mode & 0o7777);
+        in_kernel_lock(|| rustix::fs::openat2(&self.0, OsStr::from_bytes(name), flags, mode, BENEATH))
+            .map(File::from)
+            .map_err(|e| self.failed("cannot create", name, e))
     }
 
     /// Makes a file without a name, which goes when it is closed.
@@ -269,10 +265,10 @@ impl Dir {
             RenameHow::Exchange => RenameFlags::EXCHANGE,
         };
         let (name, to_name) = (name.as_ref(), to_name.as_ref());
-        rustix::fs::renameat_with(&self.0, OsStr::from_bytes(name), &to.0, OsStr::from_bytes(to_name), flags)
-            .map_err(|e| {
-                Error::os(format!("cannot rename {} to {}", self.path_of(name), to.path_of(to_name)), e)
-            })
+        let [old, new] = [name, to_name].map(OsStr::from_bytes);
+        in_kernel_lock(|| rustix::fs::renameat_with(&self.0, old, &to.0, new, flags)).map_err(|e| {
+            Error::os(format!("cannot rename {} to {}", self.path_of(name), to.path_of(to_name)), e)
+        })
     }
 
     /// The attributes of a name, without following a link; `None` when there is none.

@@ -356,6 +356,15 @@ pub fn keep_processors_awake() -> Result<File> {
     hold.map_err(|e| Error::os(format!("cannot keep processors awake through {WAKE_LATENCY}"), e))
 }
 
+/// Whether the machine has so few processors that all may be kept awake, however few of them the daemon may use.
+pub(crate) fn is_small_machine() -> bool {
+    const MOST_PROCESSORS: u32 = 8;
+    fail::fail_point!("machine.large", |_| false);
+    let online = std::fs::read_to_string("/sys/devices/system/cpu/online").unwrap_or_default();
+    let highest = online.trim_end().rsplit([',', '-']).next().and_then(|number| number.parse::<u32>().ok());
+    highest.is_some_and(|highest| highest < MOST_PROCESSORS)
+}
+
 /// Whether a cpuidle driver decides how processors sleep. Without one, [`keep_processors_awake`] succeeds and changes nothing.
 pub fn has_idle_driver() -> bool {
     std::fs::read("/sys/devices/system/cpu/cpuidle/current_driver").is_ok_and(|name| name != b"none\n")

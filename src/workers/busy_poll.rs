@@ -1,11 +1,10 @@
-//! Lets the event loop spin for a client's next request, where Linux cannot keep processors awake.
+//! Lets the event loop spin for a client's next request, where the machine's processors are not kept awake (`cpu_latency.rs`).
 //!
-//! Without a cpuidle driver, as in many virtual machines, an idle processor halts whatever latency is asked for, and each request pays
-//! for waking it. The requests of one put follow each other within microseconds, so the loop polls that long before it sleeps.
+//! Each request would pay for waking the loop's processor. The requests of one put follow each other within microseconds, so the loop
+//! polls that long before it sleeps.
 
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -21,23 +20,13 @@ const MOST_DEBT: u32 = 128;
 
 #[derive(Default)]
 pub(super) struct BusyPoll {
-    /// Weak: whoever holds the device open keeps the connection alive.
-    device: OnceLock<Weak<OwnedFd>>,
     debt: AtomicU32,
 }
 
 impl BusyPoll {
-    pub(super) fn enable(&self, device: Weak<OwnedFd>) {
-        self.device.get_or_init(|| device);
-    }
-
     /// Returns when a request has come, the window is over, or spinning does not pay.
-    pub(super) fn spin(&self, has_spare_processor: impl FnOnce() -> bool) {
-        if let Some(device) = self.device.get().and_then(Weak::upgrade)
-            && has_spare_processor()
-        {
-            self.spin_until(|| has_unread_request(&device));
-        }
+    pub(super) fn spin(&self, device: &OwnedFd) {
+        self.spin_until(|| has_unread_request(device));
     }
 
     fn spin_until(&self, mut has_come: impl FnMut() -> bool) {

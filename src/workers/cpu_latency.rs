@@ -1,9 +1,10 @@
-//! Keeps the machine's processors from sleeping while requests come.
+//! Keeps a small machine's processors from sleeping while requests come.
 //!
 //! A client and the loop that answers it take turns, so on two processors each wakes the other with every request, and a
 //! processor that sleeps takes longer to wake than most requests take to answer: in a virtual machine ten times as long.
 //! Linux lets a program say how long a wake may take, for as long as it holds a file open. Here it is held while requests
-//! come in quick succession: idle processors spin meanwhile, which costs power and nobody's time.
+//! come in quick succession, and all idle processors spin meanwhile. On a large machine that would cost the others their highest
+//! frequencies, so there only the event loop spins (`busy_poll.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,6 +16,30 @@ use crate::os;
 /// So many requests in [`QUICK`] are quick succession.
 const BURST: u64 = 16;
 const QUICK: Duration = Duration::from_millis(20);
+
+/// Which processors stay awake between requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum KeepAwake {
+    All,
+    EventLoop,
+    None,
+}
+
+impl KeepAwake {
+    pub(super) fn choose(is_wanted: bool, least_loops: usize) -> KeepAwake {
+        use os::process::{has_idle_driver, is_small_machine, keep_processors_awake};
+        let has_processors = std::thread::available_parallelism().is_ok_and(|n| n.get() > 1);
+        // Without a cpuidle driver, as in many virtual machines, an idle processor halts whatever latency is asked for.
+        if is_wanted && is_small_machine() && has_idle_driver() && keep_processors_awake().is_ok() {
+            KeepAwake::All
+        } else if is_wanted && has_processors && least_loops == 1 {
+            KeepAwake::EventLoop
+        } else {
+            KeepAwake::None
+        }
+    }
+}
 
 /// Counts requests, and keeps processors awake while they come quickly.
 pub(super) struct Awake {

@@ -6,19 +6,23 @@ pub(crate) mod parked;
 pub(crate) mod pool;
 mod priority;
 pub(crate) mod proc_task;
+pub(crate) mod standby;
 pub(crate) mod timer;
 pub(crate) mod timing;
 
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use crate::error::Result;
-use crate::os::Pace;
-use busy_poll::BusyPoll;
+use crate::os::{Pace, process};
+use crate::sync::dilated;
+use busy_poll::{BusyPoll, has_unread_request};
 use cpu_latency::Awake;
+pub(crate) use cpu_latency::KeepAwake;
 use parked::Parked;
 use pool::Pool;
+use standby::{Checks, Standby};
 use timer::Timer;
 
 /// Most threads for requests whose fence has opened: they come in thousands.
@@ -32,24 +36,32 @@ pub(crate) struct Workers {
     pool: Pool,
     waiters: Pool,
     fences: Parked,
-    pace: Pace,
+    pace: Arc<Pace>,
     /// Has one more reference for each slow change under way.
     slow_changes: Arc<()>,
     awake: Awake,
+    keep_awake: KeepAwake,
     busy_poll: BusyPoll,
+    standby: Arc<Standby>,
+    /// Weak: whoever holds the device open keeps the connection alive.
+    device: OnceLock<Weak<OwnedFd>>,
 }
 
 impl Workers {
-    pub(crate) fn start(keep_awake: bool) -> Result<Workers> {
+    /// `least_loops` never stand by.
+    pub(crate) fn start(keep_awake: bool, least_loops: usize) -> Result<Workers> {
         let timer = Timer::start()?;
         Ok(Workers {
             pool: Pool::start("fencefs-work", pool::MOST)?,
             waiters: Pool::on_demand("fencefs-close", pool::MOST),
             fences: Parked::new("fencefs-fence", FENCE_THREADS, &timer),
-            pace: Pace::new(BRIEF_CHANGE),
+            pace: Arc::new(Pace::new(dilated(BRIEF_CHANGE))),
             slow_changes: Arc::default(),
-            awake: Awake::new(keep_awake),
+            awake: Awake::new(keep_awake && process::is_small_machine()),
+            keep_awake: KeepAwake::choose(keep_awake, least_loops),
             busy_poll: BusyPoll::default(),
+            standby: Arc::new(Standby::new(least_loops)),
+            device: OnceLock::new(),
             timer,
         })
     }
@@ -96,14 +108,53 @@ impl Workers {
         }
     }
 
-    /// Called by the event loop after a request of a put or a get: the next one may be about to come.
-    pub(crate) fn expect_request(&self) {
-        self.busy_poll.spin(|| self.pool.is_idle());
+    /// Called by an event loop that has read a request.
+    pub(crate) fn begin_request(&self) {
+        if self.standby.begin_request() {
+            self.start_checks();
+        }
     }
 
-    /// Has [`Workers::expect_request`] poll this device from now on.
-    pub(crate) fn poll_for_requests(&self, device: &Arc<OwnedFd>) {
-        self.busy_poll.enable(Arc::downgrade(device));
+    /// Called by an event loop after its request. Returns when the loop should read the next one, which `may_follow` at once.
+    pub(crate) fn end_request(&self, may_follow: bool) {
+        if self.standby.end_request() {
+            return self.standby.stand_by(|| self.start_checks());
+        }
+        // Of several loops, the kernel would wake one that sleeps.
+        if may_follow
+            && self.keep_awake == KeepAwake::EventLoop
+            && self.standby.is_alone()
+            && let Some(device) = self.device.get().and_then(Weak::upgrade)
+            && self.pool.is_idle()
+        {
+            self.busy_poll.spin(&device);
+        }
+    }
+
+    fn start_checks(&self) {
+        let (mut checks, pace) = (Checks::new(&self.standby), Arc::clone(&self.pace));
+        let device = self.device.get().cloned().unwrap_or_default();
+        self.timer.repeat(move || {
+            // After a stall the pool takes the changes, or the next one would hold the loop that is called.
+            checks.run(
+                || device.upgrade().is_some_and(|device| has_unread_request(&device)),
+                || pace.note_wait(),
+            )
+        });
+    }
+
+    /// Names the connection that the event loops read.
+    pub(crate) fn connect(&self, device: &Arc<OwnedFd>) {
+        self.device.get_or_init(|| Arc::downgrade(device));
+    }
+
+    pub(crate) fn standby(&self) -> &Arc<Standby> {
+        &self.standby
+    }
+
+    /// What keeps processors from sleeping between requests.
+    pub(crate) fn keep_awake(&self) -> KeepAwake {
+        self.keep_awake
     }
 
     /// How many requests were counted.
@@ -130,7 +181,7 @@ mod tests {
 
     #[test]
     fn waiting_jobs_leave_a_thread_for_the_job_that_they_wait_for() {
-        let workers = Workers::start(false).unwrap();
+        let workers = Workers::start(false, 1).unwrap();
         let (meeting, (sender, receiver)) = (Arc::new(Barrier::new(pool::MOST + 1)), mpsc::channel());
         let meet = move || sender.send(meeting.wait()).unwrap();
         (0..pool::MOST).for_each(|_| workers.run_waiting(meet.clone()));

@@ -31,6 +31,11 @@ impl Thread {
         })
     }
 
+    /// Its thread id.
+    pub(super) fn id(&self) -> Option<u32> {
+        self.0.file_name()?.to_str()?.parse().ok()
+    }
+
     /// Of an event loop: whether it waits for the next request.
     pub(crate) fn awaits_request(&self) -> bool {
         self.activity().is_none_or(|activity| activity == Activity::AwaitingRequest)
@@ -40,6 +45,12 @@ impl Thread {
     pub(crate) fn is_held_up(&self) -> bool {
         self.activity() == Some(Activity::Waiting)
     }
+}
+
+/// The calling thread's id, as /proc has it. That may be the /proc of another PID namespace.
+pub(super) fn own_id() -> u32 {
+    let shown = std::fs::read_link("/proc/thread-self").ok().and_then(|path| Thread(path).id());
+    shown.unwrap_or_else(|| rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned())
 }
 
 /// The threads whose names begin so.

@@ -213,6 +213,7 @@ fn mount_and_run(
         &settings,
         takeover,
         args.allow_idmap,
+        args.event_loops.map(usize::from),
     )?;
     mount.set_direct_io(args.direct_io);
     mount.set_defers_temp_files(args.defer_temp_files);

@@ -68,7 +68,7 @@ impl Fs {
         while !self.writes.wait_for(&nodes, wait) && Instant::now() < deadline {
             wait *= 2;
             let busy = busy.get_or_insert_with(|| proc_task::named(EVENT_LOOPS));
-            busy.retain(|event_loop| !event_loop.awaits_request());
+            busy.retain(|event_loop| !self.workers.standby().has(event_loop) && !event_loop.awaits_request());
             if busy.is_empty() && !closing.iter().any(|writing| writing.is_closing()) {
                 return closing.iter().zip(flushes).for_each(|(writing, seen)| writing.note_still_open(seen));
             }

@@ -263,7 +263,16 @@ pub(crate) mod tests {
         removals.store().stop_keeper();
         let top = removals.store().tenant_node(&Tenant::default_tenant()).unwrap();
         let inodes = Inodes::new(removals.store(), top);
-        (dir, Fs::new(removals, &MountSettings::default(), inodes).unwrap())
+        (
+            dir,
+            Fs::new(
+                removals,
+                &MountSettings::default(),
+                inodes,
+                crate::fuse::event_loops::Loops::new(None, 1, false),
+            )
+            .unwrap(),
+        )
     }
 
     /// Replaces the key, as an overwrite does or as a temporary file and its rename do.

@@ -256,6 +256,7 @@ impl ReleasePlan {
         let all = self.loops + reads.len();
         reads.push(self.read);
         reads.iter().try_for_each(|read| read.becomes(loops.as_fd()))?;
+        let _all_read = Arc::clone(fs.workers.standby()).recall_all();
         let rest = (0..all).try_for_each(|_| {
             told_to_rest.send(&message_to_rest()).map(drop).map_err(failed)?;
             let root = Arc::clone(root);
