@@ -139,7 +139,7 @@ def put(path):
 #[test]
 fn a_put_and_a_get_take_no_more_requests_and_system_calls_than_they_did() {
     let Some((m, mut peer)) = used_mount(Builder::new().shipped(false)) else { return };
-    expect(&m, &mut peer, "put(flat(key))", 2, 10, 58);
+    expect(&m, &mut peer, "put(flat(key))", 2, 10, 56);
     peer.run(&format!("for key in range({OPERATIONS}): get(flat(key))"));
     expect(&m, &mut peer, "assert get(flat(key))", 0, 2, 12);
 }
@@ -147,5 +147,5 @@ fn a_put_and_a_get_take_no_more_requests_and_system_calls_than_they_did() {
 #[test]
 fn a_put_with_deferred_temporary_files_takes_eight_requests() {
     let Some((m, mut peer)) = used_mount(Builder::new()) else { return };
-    expect(&m, &mut peer, "put(flat(key))", 2, 8, 38);
+    expect(&m, &mut peer, "put(flat(key))", 2, 8, 33);
 }

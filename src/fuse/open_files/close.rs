@@ -137,8 +137,13 @@ impl Fs {
     /// Ends a handle, and then tells `done` which entry the kernel must forget.
     pub(super) fn release_handle(self: &Arc<Self>, number: u64, done: impl FnOnce(Stale) + Send + 'static) {
         let Some(handle) = self.opens.take_handle(number) else { return done(None) };
-        let attr =
-            handle.writing.as_ref().filter(|writing| writing.is_staged()).map(|writing| writing.attr());
+        // Only the last close of a value that no FLUSH has decided depends on its content.
+        let is_undecided = |write: &Write| write.is_staged() && !write.is_deferred();
+        let attr = handle
+            .writing
+            .as_ref()
+            .filter(|writing| writing.state(is_undecided))
+            .map(|writing| writing.attr());
         let release = |writing: &Arc<PendingWrite>| {
             writing.release(handle.opened_by, attr.as_ref(), handle.open.has_other_opens())
         };

@@ -56,7 +56,7 @@ impl Records<'_> {
             _ => return Err(absent(&old.key)),
         };
         let from = self.disk.shard(tenant_epoch, old.digest)?.ok_or_else(|| absent(&old.key))?;
-        let to = self.ensure_shard(tenant_epoch, new.digest)?;
+        let to = self.target_shard(tenant_epoch, new.digest, target)?;
         (record.key, record.origin, record.epoch) =
             (new.key.clone(), Some(old.key.clone()), tenant_epoch.epoch);
         step!("rename.metadata");

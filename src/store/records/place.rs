@@ -51,15 +51,17 @@ impl Records<'_> {
         Ok(Arc::new(dir))
     }
 
-    /// [`Records::ensure_shard`] for a key without a record. The directory may have been deleted, which
-    /// [`Records::put_in_place`] finds out.
-    pub(in crate::store) fn shard_for_new(
+    /// [`Records::ensure_shard`] for a record that takes the place of `old`. Without one, and unless the directory will be synced, it may
+    /// have been deleted: [`Records::put_in_place`] finds that out.
+    pub(in crate::store) fn target_shard(
         &self,
         tenant_epoch: &TenantEpoch,
         digest: Digest,
+        old: Option<NodeId>,
     ) -> Result<Arc<Dir>> {
-        let cached = self.disk.shards().get_unchecked(ShardId::of(tenant_epoch, digest));
-        cached.map_or_else(|| self.ensure_shard(tenant_epoch, digest), Ok)
+        let cached = (old.is_none() && !self.disk.is_durable())
+            .then(|| self.disk.shards().get_unchecked(ShardId::of(tenant_epoch, digest)));
+        cached.flatten().map_or_else(|| self.ensure_shard(tenant_epoch, digest), Ok)
     }
 
     /// Renames a file to the record path of a key. `known` means that the key is known to have a record at that
