@@ -174,12 +174,15 @@ fn wait(asked: &Reply, args: &RemoveAllArgs) -> Result<Reply> {
     let (mut told, mut last, mut was_silent) = (None, asked.clone(), false);
     loop {
         let began = Instant::now();
-        let (query, wait) = (format!("query generation={generation}"), left(since));
+        let (query, time_left) = (format!("query generation={generation}"), left(since));
         let mut advances = || args.timeout.is_none() && progress.advances();
-        let now = match control.ask_while(&query, wait, &mut advances) {
+        let now = match control.ask_while(&query, time_left, &mut advances) {
             // The descriptor is of a daemon that was replaced. The next one goes on with the removal.
             Err(e) if matches!(e.errno(), libc::ESTALE | libc::ECONNABORTED) => {
-                let Ok(reopened) = ControlClient::open(&args.mountpoint, wait) else { return Err(e) };
+                if args.timeout.is_some() && since.elapsed() >= limit {
+                    return Ok(last);
+                }
+                let Ok(reopened) = ControlClient::open(&args.mountpoint, time_left) else { return Err(e) };
                 control = reopened;
                 continue;
             }
