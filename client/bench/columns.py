@@ -14,6 +14,7 @@ from tier_lmcache import leading, wait_for
 from tier_vllm import make_offload_key
 
 DEPTH = 32
+VLLM_THREADS = {"n_read_threads": DEPTH, "n_write_threads": DEPTH}
 
 
 @dataclass(frozen=True)
@@ -139,6 +140,10 @@ def fio(directory: str, value_bytes: int, count: int) -> Sample:
     return Sample(seconds, seconds * (job["usr_cpu"] + job["sys_cpu"]) / 100)
 
 
+def fs_native(setup: tiers.Setup, use_odirect: bool) -> Column:
+    return LMCache(setup, tiers.lmcache(setup, type="fs_native", base_path=setup.directory, num_workers=DEPTH, use_odirect=use_odirect))
+
+
 def library(setup: tiers.Setup, daemon: int | None = None, **options: object) -> Column:
     return Vllm(setup, tiers.vllm(setup, type="FencefsTier", module_path="fencefs.vllm", path=setup.directory, **options), daemon)
 
@@ -146,9 +151,12 @@ def library(setup: tiers.Setup, daemon: int | None = None, **options: object) ->
 # By heading: whether it is on the mount, and how to make it from a setup and the daemon's pid.
 COLUMNS: dict[str, tuple[bool, Callable[[tiers.Setup, int], Column]]] = {
     "vLLM `fs`": (False, lambda setup, _: Vllm(setup, tiers.vllm(setup, type="fs", root_dir=setup.directory))),
+    "`fs`, 32 threads": (False, lambda setup, _: Vllm(setup, tiers.vllm(setup, type="fs", root_dir=setup.directory, **VLLM_THREADS))),
     "SGLang `fast_file`": (False, lambda setup, _: SGLang(setup, tiers.sglang(setup, "fast_file"))),
     "`fast_file`, 32 readers": (False, lambda setup, _: SGLang(setup, tiers.sglang(setup, "fast_file", read_workers=DEPTH))),
     "LMCache `fs_native`": (False, lambda setup, _: LMCache(setup, tiers.lmcache(setup, type="fs_native", base_path=setup.directory))),
+    "`fs_native`, 32 workers": (False, lambda setup, _: fs_native(setup, use_odirect=False)),
+    "the same, O_DIRECT": (False, lambda setup, _: fs_native(setup, use_odirect=True)),
     "library, plain": (False, lambda setup, _: library(setup)),
     "library, fencefs": (True, library),
     "the same, `direct=False`": (True, lambda setup, daemon: library(setup, daemon, direct=False)),

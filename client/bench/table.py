@@ -1,6 +1,6 @@
 """Compares the library with the engines' own backends and fio on one cold request. Needs root, fio and a quiet machine.
 
-Run it with the Python of the environment that scripts/clients makes, and the package `fencefs` installed or in PYTHONPATH.
+`scripts/bench --parts library` runs it, with the Python of the environment that scripts/clients makes.
 """
 
 # ruff: noqa: E402 (the path must be set before the imports)
@@ -10,7 +10,6 @@ import contextlib
 import functools
 import os
 import platform
-import re
 import shutil
 import statistics
 import subprocess
@@ -25,12 +24,12 @@ sys.path += [str(ROOT / "scripts"), str(ROOT / "scripts/clientslib")]
 
 import tiers
 from benchlib.devices import Devices, daemon_of, drop_caches
+from benchlib.engine_rows import OPTIONS as MOUNT_OPTIONS
 from benchlib.slow_disk import SlowDevice
 from columns import COLUMNS, ONLY_LOADS, ONLY_PUTS, Column, Place, Sample, fio
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 VALUES = 128
-MOUNT_OPTIONS = ("--direct-io", "native")
 HEADINGS = [*COLUMNS, "fio"]
 Row = tuple[str, int, dict[str, list[Sample]]]
 
@@ -117,7 +116,6 @@ def main() -> None:
     parser.add_argument("--kib", type=int, nargs="+", default=[128, 512, 2048, 8192], help="the sizes of a value, multiples of 8")
     parser.add_argument("--request-mib", type=int, default=1024, help="use fewer than 128 values where they would exceed this")
     parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--write", action="store_true", help="put the tables into client/bench/results.md")
     args = parser.parse_args()
     if os.geteuid() != 0 or not shutil.which("fio") or not os.path.exists(args.binary):
         parser.error(f"this needs root, fio (package fio) and {args.binary} (cargo build --release)")
@@ -132,11 +130,8 @@ def main() -> None:
                 label = f"{name}, {count} x {f'{kib // KIB} MiB' if kib % KIB == 0 else f'{kib} KiB'}"
                 rows.append((label, count * kib * KIB, measure(place, kib * KIB, count, is_load, args.rounds)))
                 print(f"{time.monotonic() - start:.0f} s: {label}", file=sys.stderr)
-    text = page(rows, args)
-    print(text)
-    if args.write:
-        manual = ROOT / "client/bench/results.md"
-        manual.write_text(re.sub(r"(?s)(?<=<!-- table -->\n).*(?=<!-- /table -->)", lambda _: text, manual.read_text()))
+    print(page(rows, args))
+
 
 if __name__ == "__main__":
     main()

@@ -41,7 +41,7 @@ def progress(measured: Measured, row: Row) -> str:
 def verdict(measured: Measured, target: Target) -> list[str]:
     """A line of the table of targets."""
     row, most, column, against, what = target
-    if what == "requests":
+    if what in ("requests", "system calls"):
         counted = measured["counts"].get(str(row), {}).get(column)
         figure, limit = counted and sum(counted[what].values()), most + COUNT_SLACK
     else:

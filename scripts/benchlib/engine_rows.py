@@ -97,7 +97,7 @@ ESTIMATED = [Row(VLLM, "get", 128), Row(VLLM, "get", 2048), Row(VLLM, "put", 128
 
 
 class Target(NamedTuple):
-    """A figure of one column must be at most `most`: by itself for requests, or else as a multiple of another column's."""
+    """A figure of one column must be at most `most`: by itself for a count, or else as a multiple of another column's."""
 
     row: Row
     most: float
@@ -113,12 +113,18 @@ TARGETS = [
     Target(with_room(VLLM, 128), 3.3),
     Target(with_room(VLLM, 2048), 1.3),
     Target(with_room(SGLANG, 128)._replace(busy_processes=2), 3.6),
-    Target(with_room(FS_NATIVE, 128), 3.0),
+    *(Target(row, 1.15, against=FLOOR)
+      for row in (with_room(SGLANG, 128), with_room(VLLM, 128), with_room(SGLANG, 128)._replace(busy_processes=2))),
+    Target(Row(SGLANG, "put", 2048), 1.9),
+    Target(with_room(FS_NATIVE, 128), 2.5),
+    Target(Row(FS_NATIVE, "get", 128), 5),
     Target(with_room(FS_NATIVE, 2048), 1.5),
     *(Target(Row(backend, "put", 2048, disk=REAL), 1.1) for backend in (SGLANG, VLLM)),
     Target(with_room(SGLANG, 128), 8, figure="requests"),
     Target(with_room(FS_NATIVE, 128), 4.2, figure="requests"),
     Target(Row(FS_NATIVE, "get", 128), 2, figure="requests"),
+    *(Target(row, most, figure="system calls")
+      for row, most in ((Row(SGLANG, "put", 128), 36), (Row(VLLM, "put", 128), 48), (with_room(FS_NATIVE, 128), 24))),
     *(Target(row, 1.25, COPYING) for row in COLD_GETS),
     *(Target(row, 2, COPYING, FENCEFS, "processor time") for row in COLD_GETS),
     *(Target(row, 1.15) for row in (*COLD_GETS, Row(SGLANG, "get", 2048, 1, SLOW))),

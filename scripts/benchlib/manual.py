@@ -9,9 +9,13 @@ from benchlib.engine_page import Measured, cell, ratio
 from benchlib.engine_rows import COPYING, ESTIMATED, FENCEFS, HEADLINE, MANUAL, PLAIN, SIZES_KIB, Row, size_name
 from benchlib.page import HEADINGS, markdown_table
 
-PAGES = ("README.md", "docs/performance.md", "docs/dev/speed.md")
+PAGES = ("README.md", "docs/performance.md", "docs/library.md", "docs/dev/speed.md")
 # The columns of the manual's table of large stores.
 MILLIONS = (1, 10, 100)
+# The columns of client/bench/table.py for each engine, with its defaults first; and the rows that the manual shows.
+BACKENDS = (("vLLM `fs`", "`fs`, 32 threads"), ("SGLang `fast_file`", "`fast_file`, 32 readers"),
+            ("LMCache `fs_native`", "`fs_native`, 32 workers", "the same, O_DIRECT"))
+LIBRARY_ROWS = r"1 ms disk, \d+ x 128 KiB| x 2 MiB"
 SIZES = [size_name(kib) for kib in SIZES_KIB]
 
 
@@ -60,9 +64,42 @@ def engine_blocks(measured: Measured) -> dict[str, str]:
     return {name: block(measured) for name, block in blocks.items()}
 
 
+def section_of(results: str, part: str) -> str:
+    return results.partition(HEADINGS[part])[2].split("\n## ")[0]
+
+
+def first_table(section: str) -> list[list[str]]:
+    """The cells of a section's first table, with its head."""
+    table = re.search(r"(?m)(^\|.*\n)+", section)
+    lines = table[0].splitlines() if table else []
+    return [[text.strip() for text in line[1:-1].split("|")] for line in lines[:1] + lines[2:]]
+
+
+def library_block(results: str) -> dict[str, str]:
+    """Each engine's backend at its defaults and at its best setting, beside the library."""
+    table = first_table(section_of(results, "library"))
+    if not table:
+        return {}
+
+    def line(by_heading: dict[str, str]) -> list[str]:
+        def default_and_best(settings: tuple[str, ...]) -> str:
+            times = [by_heading[setting] for setting in settings if by_heading[setting]]
+            return f"{times[0]} / {min(times, key=lambda time: float(time.replace(',', '')))}"
+
+        return [by_heading["Request"], *map(default_and_best, BACKENDS), by_heading["library, fencefs"]]
+
+    lines = [line(dict(zip(table[0], cells, strict=True))) for cells in table[1:] if re.search(LIBRARY_ROWS, cells[0])]
+    return {"library": markdown_table(["Milliseconds: defaults / best setting", *(settings[0] for settings in BACKENDS), "library"], lines)}
+
+
+def loops_block(results: str) -> dict[str, str]:
+    table = [cells[:-1] for cells in first_table(section_of(results, "loops"))]
+    return {"loops": markdown_table(table[0], table[1:])} if table else {}
+
+
 def large_block(results: str) -> dict[str, str]:
     """The manual's table of sizes, from the last run of the part `large`. Other sizes follow in proportion from the nearest one."""
-    section = results.partition(HEADINGS["large"])[2].split("\n## ")[0]
+    section = section_of(results, "large")
     cells = [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| ")]
     table = {label: [float(text.replace(",", "")) for text in texts] for label, *texts in cells}
     if not table:

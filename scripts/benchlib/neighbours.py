@@ -3,6 +3,7 @@
 import argparse
 import os
 import shutil
+import statistics
 import sys
 import time
 from collections.abc import Callable
@@ -259,10 +260,25 @@ def cells(fenced: Latencies, plain: Latencies | None) -> list[str]:
     return [*figures, f"{fenced.calls:,}"]
 
 
+def compare_programs(device: Device, args: argparse.Namespace) -> None:
+    """Prints the latencies beside direct writers, of this program and of `--against` in turns."""
+    for name, load in ((name, load) for name, load in LOADS.items() if "O_DIRECT" in name):
+        rounds = {binary: list[Latencies]() for binary in (args.binary, args.against)}
+        for turn in range(args.rounds):
+            for binary in list(rounds)[:: -1 if turn % 2 else 1]:
+                rounds[binary].append(on_fencefs(load, device, argparse.Namespace(**vars(args) | {"binary": binary})))
+        for binary, measured in rounds.items():
+            medians = (f"{field} {statistics.median(getattr(one, field) for one in measured):.2f}" for field in Latencies._fields)
+            print(f"neighbours: beside {name}, {binary}: {', '.join(medians)}")
+
+
 def run_neighbours(args: argparse.Namespace) -> str:
     scene, rows = Scene("", None, "", args.binary, args.neighbour_scale), []
     inodes = scene.scaled(LISTED) + 50_000
     with Devices(["ext4"], args, 6 << 30, ["-N", str(inodes), "-J", "size=256"], SlowDevice) as [device]:
+        if args.against:
+            compare_programs(device, args)
+            return ""
         for name, load in LOADS.items():
             fenced, plain = on_fencefs(load, device, args), on_plain(load, device, args) if load.has_plain else None
             rows.append([name, *cells(fenced, plain)])

@@ -14,6 +14,8 @@ Written by `scripts/bench`; run it again rather than editing this page. Each sec
 """
 HEADINGS = {
     "engines": "## The engines' puts and gets\n",
+    "library": "## The library and the engines' backends\n",
+    "loops": "## Several event loops\n",
     "neighbours": "## Neighbours\n",
     "counts": "## Requests, system calls and waits\n",
     "growth": "## Ten times as many\n",
@@ -80,7 +82,7 @@ def page(sections, old):
     text = INTRODUCTION
     for part, heading in HEADINGS.items():
         kept = old.partition(f"\n{heading}\n")[2].split("\n## ")[0].rstrip("\n") + "\n"
-        section = sections.get(part, kept)
+        section = sections.get(part) or kept
         if section.strip():
             text += f"\n{heading}\n{section}"
     return text

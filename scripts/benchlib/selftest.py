@@ -5,11 +5,11 @@ import random
 import tempfile
 from typing import Any
 
-from benchlib import counts, engine_page, engine_rows, figures, large, manual, neighbours, plot, trace
+from benchlib import counts, engine_page, engine_rows, figures, large, loops, manual, neighbours, plot, trace
 from benchlib.clients import seconds_together
 from benchlib.devices import ROOT
 from benchlib.engine_clients import Engine
-from benchlib.page import page, parts_of
+from benchlib.page import markdown_table, page, parts_of
 
 
 def expect(is_so, what):
@@ -47,6 +47,16 @@ def made_up_engines(fence: float) -> dict[str, Any]:
             "rows": rows, "processor": rows, "event loop": rows, "counts": {str(row): counted for row in engine_rows.ROWS if row.is_counted}}
 
 
+def test_loops_and_library() -> None:
+    locks = {"none": 50, "fencefs::store::index::Index": 20, "fencefs::store::writing::staged::Staged": 20, "alloc::vec::Vec<x::Index>": 10}
+    shares = loops.shares_in("".join(f" {time} ns under {lock} |" for lock, time in locks.items()) + " end")
+    expect([shares[name] for name in ("index", "open files", loops.OTHERS)] == [0.2, 0, 0.1], "a value's own lock is not shared")
+    head = ["Request", *(setting for settings in manual.BACKENDS for setting in settings), "library, fencefs"]
+    table = markdown_table(head, [["put, own disk, 8 x 2 MiB", "1,100", "900", "5", "", "7", "9", "6", "4"]])
+    block = manual.library_block(page({"library": f"{table}\n"}, ""))["library"]
+    expect(block.endswith("| 1,100 / 900 | 5 / 5 | 7 / 6 | 4 |"), "the manual has the defaults and the best setting")
+
+
 def test_engines() -> None:
     def verdicts(measured: dict[str, Any], beginning: str) -> list[str]:
         lines = (engine_page.verdict(measured, target) for target in engine_rows.TARGETS)
@@ -54,13 +64,13 @@ def test_engines() -> None:
 
     expect(verdicts(made_up_engines(199), "SGLang put 2 MiB, 8 threads, with") == ["met"] * 2, "within 2 x ext4, and ahead of mergerfs")
     expect(verdicts(made_up_engines(201), "SGLang put 2 MiB, 8 threads, with") == ["NOT MET"] * 2, "neither")
-    expect(verdicts(made_up_engines(100), "library put 128") == ["met", "NOT MET"], "8 requests are too many for the library")
+    expect(verdicts(made_up_engines(100), "library put 128") == ["met", "NOT MET", "met"], "8 requests are too many for the library")
     expect([verdicts(made_up_engines(n), "vLLM cold get")[1] for n in (149, 151)] == ["NOT MET", "met"], "twice passthrough's processor time")
     expect(len(set(map(str, engine_rows.ROWS))) == len(engine_rows.ROWS), "each row has a name of its own")
     partial = made_up_engines(140)
     del partial["rows"]["vLLM put 2 MiB, 8 threads"], partial["rows"]["vLLM put 128 KiB, 8 threads, with room"]
     section = engine_page.section(partial)
-    expect(section.count("not measured") == 1 and not manual.is_complete(partial), "an interrupted run has a page, and leaves the manual")
+    expect(section.count("not measured") == 2 and not manual.is_complete(partial), "an interrupted run has a page, and leaves the manual")
     expect("No figure yet: vLLM put 128 KiB, 8 threads, with room; vLLM put 2 MiB, 8 threads.\n" in section, "it names the missing rows")
     expect("| vLLM put 8 MiB, 8 threads | 100 | 1.40 | 3.00 |" in section, "a cell is a multiple of ext4's time")
     with tempfile.TemporaryDirectory() as scratch:
@@ -136,6 +146,7 @@ def run_all():
     test_check()
     test_page()
     test_engines()
+    test_loops_and_library()
     test_load()
     test_manual()
     test_neighbours()
