@@ -222,15 +222,11 @@ impl Store {
         self.capacity().has_expired(id)
     }
 
-    /// Deletes the entry `name` of `parent` if it is an expired value, so that the name can be used again.
+    /// Deletes the entry `name` of `parent` if it is an expired value, so that the name can be used again. Fails
+    /// while the disk has failed, since the name may then belong to a value that is only hidden.
     pub fn give_way(&self, parent: NodeId, name: &[u8]) -> Result<()> {
-        self.capacity().give_way(parent, name)
-    }
-
-    /// Prepares a name for a new entry. Fails while the disk has failed, since the name may then belong to a value that is only hidden.
-    pub(crate) fn prepare_name(&self, parent: NodeId, name: &[u8]) -> Result<()> {
         self.disk.health().require_working()?;
-        self.give_way(parent, name)
+        self.capacity().give_way(parent, name)
     }
 
     /// Sets or clears the time to live on a file that is staged or already unlinked. Returns whether the file had its own

@@ -76,7 +76,7 @@ impl Fs {
         let (owner, names) = (self.new_owner(who, at.dir, mode)?, [&at]);
         // A batch of links does not hold the kernel's lock of the directory.
         let _name = self.writes.lock(&names, None);
-        self.store.prepare_name(at.dir, &at.name)?;
+        self.store.give_way(at.dir, &at.name)?;
         self.refuse_taken(&at)?;
         let id = match what {
             NewEntry::Directory => owner.make_dir(&self.store, who.tid, &at)?,

@@ -56,7 +56,7 @@ impl Fs {
 
     fn rename_entry(&self, who: Caller, change: Move) -> Result<()> {
         let (Move { from, to, how }, names) = (change, [change.from, change.to]);
-        self.store.prepare_name(to.dir, &to.name)?;
+        self.store.give_way(to.dir, &to.name)?;
         // Also one that a removal has cancelled, whose writer is to get ESTALE.
         let mut staged = self.writes.staged(from.dir, Some(&from.name)).into_iter();
         let mut own = staged.rfind(|writing| self.is_published_by_rename(who, writing, how));

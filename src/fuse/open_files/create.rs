@@ -66,7 +66,7 @@ impl Fs {
     fn try_create(&self, op: Opening, named: &NamedEntry, mode: NewMode) -> Result<OpenedFile> {
         let (Opening { who, flags, .. }, at, names) = (op, &named.at, [&named.at]);
         let _name = self.writes.lock(&names, None);
-        self.store.prepare_name(at.dir, &at.name)?;
+        self.store.give_way(at.dir, &at.name)?;
         // Also what replaces a key that was evicted.
         let mut written = self.writes.at(at.dir, &*at.name);
         if flags.has(libc::O_EXCL) {

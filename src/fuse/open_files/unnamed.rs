@@ -94,7 +94,7 @@ impl Fs {
         let _open = self.open_ref(writing.node, None).map_err(|_| gone())?;
         let names = [to];
         let _name = self.writes.lock(&names, Some(writing.node));
-        self.store.prepare_name(to.dir, &to.name)?;
+        self.store.give_way(to.dir, &to.name)?;
         self.refuse_taken(to)?;
         if writing.step(Event::LinkBegun(to.clone())) == Action::Refuse {
             return Err(gone());
