@@ -54,13 +54,8 @@ impl NewOwner {
     }
 
     /// Stages a new value without a name.
-    pub(crate) fn stage_unnamed(
-        &self,
-        store: &Arc<Store>,
-        dir: NodeId,
-        is_temporary: bool,
-    ) -> Result<Staged> {
-        self.with_acl(store.stage_unnamed(dir, self.owner, is_temporary)?)
+    pub(crate) fn stage_unnamed(&self, store: &Arc<Store>, dir: NodeId) -> Result<Staged> {
+        self.with_acl(store.stage_unnamed(dir, self.owner)?)
     }
 
     /// Makes a directory for thread `tid`.

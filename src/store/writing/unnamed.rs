@@ -5,26 +5,14 @@ use std::sync::Arc;
 
 use super::staged::{NamedBy, Owner, Staged};
 use crate::error::Result;
-use crate::key::RecordKind;
 use crate::store::Store;
 use crate::store::evict::Opener;
 use crate::store::index::{NOWHERE, NodeId};
 
 impl Store {
-    /// Stages a value without a name in the tenant of `dir`. It does not keep `dir` from being removed. If it `is_temporary`, it may
-    /// get a file that was made ahead.
-    pub(crate) fn stage_unnamed(
-        self: &Arc<Self>,
-        dir: NodeId,
-        owner: Owner,
-        is_temporary: bool,
-    ) -> Result<Staged> {
-        let staged = if is_temporary {
-            self.stage_temporary(dir, b"", owner)
-        } else {
-            self.stage(dir, b"", RecordKind::File, owner)
-        };
-        staged.inspect(|staged| self.unname(staged))
+    /// Stages a value without a name in the tenant of `dir`. It does not keep `dir` from being removed.
+    pub(crate) fn stage_unnamed(self: &Arc<Self>, dir: NodeId, owner: Owner) -> Result<Staged> {
+        self.stage_temporary(dir, b"", owner).inspect(|staged| self.unname(staged))
     }
 
     /// Gives an unnamed value the place of its publication. The eviction order counts that as a use by `client`.

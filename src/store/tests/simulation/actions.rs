@@ -99,8 +99,7 @@ impl World<'_> {
                 Ok(())
             }
             Op::OpenUnnamed { writer, dir, data } => {
-                let staged =
-                    self.fill(store.stage_unnamed(node(&store, dir)?, OWNER, data.is_temporary())?, *data)?;
+                let staged = self.fill(store.stage_unnamed(node(&store, dir)?, OWNER)?, *data)?;
                 self.open_files.note_opened(&staged, *data);
                 self.writers[*writer] = Some(Writer {
                     staged,
