@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 
 from benchlib import engine_mounts
-from benchlib.devices import ROOT, run, target_directory
+from benchlib.devices import build, run, target_directory
 from benchlib.engine_clients import Engine, Library, build_library
 from benchlib.engine_page import STANDING_KEYS
 from benchlib.engine_rows import MEMORY, OPTIONS, Row
@@ -49,8 +49,7 @@ OTHERS = "all others"
 
 def build_with_fail_points() -> str:
     target = os.path.join(target_directory(), "bench-failpoints")
-    run("cargo", "build", "--release", "--locked", "--features", "failpoints", "--bin", "fencefs", "--target-dir", target,
-        "--manifest-path", os.path.join(ROOT, "Cargo.toml"), timeout=1800)
+    build("--features", "failpoints", "--bin", "fencefs", "--target-dir", target)
     return os.path.join(target, "release", "fencefs")
 
 

@@ -72,7 +72,7 @@ def first_table(section: str) -> list[list[str]]:
     """The cells of a section's first table, with its head."""
     table = re.search(r"(?m)(^\|.*\n)+", section)
     lines = table[0].splitlines() if table else []
-    return [[text.strip() for text in line[1:-1].split("|")] for line in lines[:1] + lines[2:]]
+    return [[text.strip() for text in line[1:-1].split("|")] for line in lines if line.strip("|-: ")]
 
 
 def library_block(results: str) -> dict[str, str]:
@@ -99,8 +99,7 @@ def loops_block(results: str) -> dict[str, str]:
 
 def large_block(results: str) -> dict[str, str]:
     """The manual's table of sizes, from the last run of the part `large`. Other sizes follow in proportion from the nearest one."""
-    section = section_of(results, "large")
-    cells = [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| ")]
+    cells = first_table(section_of(results, "large"))
     table = {label: [float(text.replace(",", "")) for text in texts] for label, *texts in cells}
     if not table:
         return {}
