@@ -397,3 +397,32 @@ fn the_mount_helper_mounts_in_another_namespace() {
     ))
     .ok();
 }
+
+#[test]
+fn the_short_help_of_mount_fits_one_screen() {
+    let help = fencefs(["mount", "-h"]).ok();
+    assert!(help.contains("--preset") && help.lines().count() < 24, "{help}");
+    assert!(help.lines().all(|line| line.len() <= 80), "{help}");
+}
+
+#[test]
+fn an_option_beside_the_preset_wins() {
+    if !can_mount() {
+        return;
+    }
+    let all = "--supervise --make-mountpoint --seal-mountpoint --watchdog=20s --direct-io=native --defer-temp-files";
+    for (given, in_force) in [
+        ("--preset engines", all),
+        (
+            "--watchdog never -o direct_io=lenient,no_seal_mountpoint --no-defer-temp-files --preset engines",
+            "--supervise --make-mountpoint --direct-io=lenient",
+        ),
+        (
+            "-o no_supervise,preset=engines --no-make-mountpoint",
+            "--seal-mountpoint --direct-io=native --defer-temp-files",
+        ),
+    ] {
+        let m = given.split(' ').fold(Builder::new().shipped(false), Builder::arg).mount();
+        assert_eq!(m.status()["options"], in_force.split(' ').collect::<serde_json::Value>(), "{given}");
+    }
+}

@@ -192,8 +192,6 @@ pub(crate) fn in_turn(turn: usize, settings: impl Fn(Builder) -> Builder, body: 
 pub(crate) struct Builder {
     /// Whether the mount has the README's options. `args` come after them, and override them.
     is_shipped: bool,
-    /// Those of the README's options that are left out.
-    left_out: Vec<&'static str>,
     args: Vec<OsString>,
     env: Vec<(String, String)>,
     tenant: Option<String>,
@@ -217,16 +215,9 @@ impl Builder {
         self
     }
 
-    /// Leaves out one of the README's options.
-    pub(crate) fn without(mut self, option: &'static str) -> Builder {
-        assert!(shipped::OPTIONS.contains(&option), "{option}");
-        self.left_out.push(option);
-        self
-    }
-
     /// No supervisor: a daemon that dies leaves a dead mount.
     pub(crate) fn unsupervised(self) -> Builder {
-        self.without("--supervise")
+        self.arg("--no-supervise")
     }
 
     /// How much longer than others this test may take.
@@ -299,10 +290,7 @@ impl Builder {
         if self.is_shipped {
             let mut drive = OsString::from("--require-drive=");
             drive.push(shipped::drive_of(root.path()));
-            args.push(drive);
-            args.extend(
-                shipped::OPTIONS.iter().filter(|option| !self.left_out.contains(option)).map(Into::into),
-            );
+            args.extend([drive, shipped::PRESET.into()]);
         }
         args.extend(self.args);
         Mount {
@@ -381,8 +369,11 @@ impl Mount {
         assert!(self.is_mounted(), "mount returned 0 and nothing is mounted");
         let pid = self.find_process(|pid| !is_handed(pid));
         // Also in `-o`.
-        let names_it = |arg: &[u8]| arg.split(|b| b"-=,".contains(b)).any(|word| word == b"supervise");
-        self.main = Some(MainProcess { pid, is_supervisor: has_argument(pid, names_it) });
+        let names =
+            |name: &[u8]| has_argument(pid, |arg| arg.split(|b| b"-=,".contains(b)).any(|word| word == name));
+        let is_supervisor =
+            (names(b"supervise") || names(b"preset")) && !has_argument(pid, |arg| arg == b"--no-supervise");
+        self.main = Some(MainProcess { pid, is_supervisor });
     }
 
     /// Runs `fencefs mount`, whatever comes of it.

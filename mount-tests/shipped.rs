@@ -6,17 +6,16 @@ use std::path::Path;
 
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 
-/// The README's options, except `--require-drive`, whose value depends on the store.
-pub(crate) const OPTIONS: [&str; 5] =
-    ["--make-mountpoint", "--seal-mountpoint", "--supervise", "--direct-io=native", "--defer-temp-files"];
+/// The README's option beside `--require-drive`, whose value depends on the store.
+pub(crate) const PRESET: &str = "--preset=engines";
 
 /// The value of `--require-drive`: the mountpoint of the filesystem that holds `dir`.
 pub(crate) fn drive_of(dir: &Path) -> &Path {
     let device = |path: &Path| fs::metadata(path).unwrap().dev();
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
     let is_mountpoint = |path: &Path| table.lines().any(|line| line.split(' ').nth(4) == path.to_str());
-    let mut on_same_device = dir.ancestors().filter(|path| device(path) == device(dir));
-    on_same_device.find(|path| is_mountpoint(path)).unwrap_or(Path::new("/"))
+    let on_same_device = dir.ancestors().filter(|path| device(path) == device(dir));
+    on_same_device.filter(|path| is_mountpoint(path)).last().unwrap_or(Path::new("/"))
 }
 
 /// Undoes `--seal-mountpoint`, so that the directory can be deleted.
@@ -38,10 +37,10 @@ fn every_suite_mounts_with_the_options_of_the_readme() {
     let options = command.split(" --").skip(1).map(|option| format!("--{}", option.replace(' ', "=")));
     let (drive, others): (Vec<_>, Vec<_>) =
         options.partition(|option| option.starts_with("--require-drive="));
-    assert_eq!((drive.len(), others), (1, OPTIONS.map(str::to_owned).to_vec()));
+    assert_eq!((drive.len(), others), (1, vec![PRESET.to_owned()]));
     for suite in ["client/tests/mounts.py", "csi/container-tests/host.py"] {
         let source = read(suite);
-        for option in OPTIONS.into_iter().chain(["--require-drive="]) {
+        for option in [PRESET, "--require-drive="] {
             assert!(source.contains(&format!("\"{option}")), "{suite} lacks {option}");
         }
     }

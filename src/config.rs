@@ -12,6 +12,7 @@ use crate::error::{Error, Kind, Result};
 
 mod coordinator;
 mod evict;
+mod tenants;
 mod text;
 
 pub use coordinator::{Again, Coordinator, CoordinatorWords, EtcdSettings, EtcdTls, EtcdUser, Secret};
@@ -19,7 +20,8 @@ pub use evict::{
     DEFAULT_ORDER_INTERVAL, EvictOptions, MAX_EVICT_PERCENT, MAX_ORDER_INTERVAL, MAX_QUEUES, PolicyName,
     TenantEviction, parse_order_interval,
 };
-pub(crate) use text::{DiskAmount, parse_disk_amount};
+pub(crate) use tenants::{Declaration, DeclaredSettings, TenantsFile};
+pub(crate) use text::{DiskAmount, parse_disk_amount, parse_id};
 pub use text::{
     format_size, named, parse_address, parse_duration, parse_fence_wait, parse_mode, parse_percent,
     parse_size, parse_ttl, parse_whole, saved_text, typed,

@@ -18,8 +18,8 @@ from pathlib import Path
 PROGRAM = os.environ.get("FENCEFS_TEST_PROGRAM", "fencefs")
 PATIENCE = 120
 SIZE = 64 << 10
-# The README's options, beside --require-drive.
-SHIPPED = ("--make-mountpoint", "--seal-mountpoint", "--supervise", "--direct-io=native", "--defer-temp-files")
+# The README's option beside --require-drive.
+PRESET = "--preset=engines"
 KERNEL = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 HAS_TMPFILE = KERNEL >= (6, 1)
 
@@ -139,7 +139,7 @@ class Mount:
 
     def start(self):
         drive = next(filter(os.path.ismount, self.store.parents))
-        self.run("mount", self.store, self.root, f"--require-drive={drive}", *SHIPPED, "--no-keep-awake", *self.options)
+        self.run("mount", self.store, self.root, f"--require-drive={drive}", PRESET, "--no-keep-awake", *self.options)
 
     def run(self, *arguments):
         subprocess.run([PROGRAM, *map(str, arguments)], check=True, timeout=PATIENCE, stdout=subprocess.DEVNULL)

@@ -15,8 +15,8 @@ TOOLS = Path(os.environ["FENCEFS_TEST_TOOLS"])
 MIB = 1 << 20
 STORE_BYTES = 256 * MIB
 NODE_NAME = "node-1"
-# The README's options, beside --require-drive.
-SHIPPED = ("--make-mountpoint", "--seal-mountpoint", "--supervise", "--direct-io=native", "--defer-temp-files")
+# The README's option beside --require-drive.
+PRESET = "--preset=engines"
 # Only a failing test waits this long.
 TIMEOUT = 120
 
@@ -59,7 +59,8 @@ class Node:
 
     def start_daemon(self, *options: str, supervised: bool = True) -> None:
         """`self.daemon` is then the supervisor, if there is one."""
-        shipped = [f"--require-drive={self.root}", *(option for option in SHIPPED if supervised or option != "--supervise")]
+        drive = next(filter(os.path.ismount, self.store.parents))
+        shipped = [f"--require-drive={drive}", PRESET, *([] if supervised else ["--no-supervise"])]
         options = ("--foreground", *shipped, "--no-keep-awake", f"--size={STORE_BYTES}", *options)
         self.daemon = subprocess.Popen([TOOLS / "fencefs", "mount", *options, self.store, self.mount])
         self.processes.append(self.daemon)
@@ -122,7 +123,7 @@ def suspend(pid: int) -> None:
 
 def kill(process: subprocess.Popen[Any]) -> None:
     """Kills a process. A supervisor's daemon dies with it."""
-    if process.poll() is None and "--supervise" in process.args:
+    if process.poll() is None and PRESET in process.args and "--no-supervise" not in process.args:
         suspend(process.pid)
         for child in (int(pid) for thread in threads(process.pid) for pid in (thread / "children").read_text().split()):
             os.kill(child, signal.SIGKILL)

@@ -21,6 +21,9 @@ fn fails(how: &str, sentence: &str) {
                for i in $(seq 300); do [ $(used state) = disk_failed ] && [ ! -e $D/k ] && break; sleep 0.1; done
                (! cat $D/k) 2>&1 | grep 'No such file'; [ "$(ls $D | xargs)" = 'd k' ]
                status=0; $F status $W/mnt > $W/said || status=$?; [ $status = 4 ]; grep '^disk  *failed' $W/said
+               if used options | grep -q supervise; then for how in --reload --take-over; do
+                   $F mount $how $S $W/mnt {mount} 2> $W/said && exit 1; grep 'has failed (repair it first)' $W/said
+               done; fi
                grep -x 'fencefs_disk_up 0' $W/mnt/.fencefs/metrics; $F quota $W/mnt
                $F status --check $W/mnt > $W/said 2>&1 && exit 1; grep 'disk has failed' $W/said
                $F umount $W/mnt 2> $W/said && exit 1; grep -q 'could not close' $W/said
@@ -181,7 +184,7 @@ assert (status['generation'], status['pending_requests'], status['state']) == (1
 fn a_store_on_a_read_only_disk_is_refused_and_checked_as_it_is() {
     modes_of("64MiB", |m, mount| {
         // A supervisor would recover the store at once.
-        let mount = &mount.replace("--supervise", "");
+        let mount = &format!("{mount} --no-supervise");
         let script = format!(
             r#"echo kept > $D/k; sync $D
                python3 -c "
@@ -241,4 +244,18 @@ fn a_loss_of_power_takes_nothing_that_was_promised() {
     let said = String::from_utf8_lossy(&done.stdout);
     assert!(done.status.success(), "{said}{}", String::from_utf8_lossy(&done.stderr));
     assert!(said.ends_with("10 passed, 0 failed\n"), "{said}");
+}
+
+/// The OOM killer may strike during a long sync. The pause outlasts the two seconds after which the guard ends a deadlock.
+#[test]
+fn a_daemon_that_is_killed_while_it_waits_for_its_disk_keeps_the_mount() {
+    if !can_mount() {
+        return;
+    }
+    let script = r"echo kept > $D/k; daemon=$(cat $S/lock); cd $D
+        fsfreeze -f $W/disk; (echo x > new) 2> /dev/null &
+        for i in $(seq 300); do grep -qs ') D ' /proc/$daemon/task/*/stat && break; sleep 0.1; done
+        kill -9 $daemon; sleep 2.5; fsfreeze -u $W/disk; wait
+        cat k > copy; cd /; grep kept $D/copy";
+    on_disk(&Builder::new().prepare(), "256M", "", crate::shipped::PRESET, script);
 }

@@ -4,12 +4,12 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
-use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, unmount};
 
 use super::supervise::kill;
 use crate::harness::{BINARY, Builder, Mount, Output, can_mount, run};
 
-fn reload(m: &Mount, options: &[&str]) -> Output {
+pub(super) fn reload(m: &Mount, options: &[&str]) -> Output {
     run(Command::new(BINARY).args(["mount", "--reload"]).args([&m.store, &m.mnt]).args(options))
 }
 
@@ -21,7 +21,17 @@ fn a_reload_applies_new_options_or_fails_and_keeps_the_old_ones() {
     let m = Builder::new().size("100M").arg("--supervise").mount();
     let (device, mut worker) = (fs::metadata(&m.mnt).unwrap().dev(), m.peer());
     worker.run("os.mkdir(M + '/d'); os.chdir(M + '/d')");
-    reload(&m, &["--size=200M", "--watchdog=60s"]).ok();
+    let said = reload(&m, &["--size=200M", "--watchdog=60s", "--evict=lru"]).ok();
+    for change in [
+        "changed --size=100M to --size=200M",
+        "changed --watchdog=20s to --watchdog=60s",
+        "removed --defer-temp-files",
+        "added --evict=lru",
+    ] {
+        assert!(said.contains(change), "{said}");
+    }
+    let options = ["--supervise", "--seal-mountpoint", "--watchdog=60s", "--size=200M", "--evict=lru"];
+    assert_eq!(m.status()["options"], serde_json::json!(options));
     assert_eq!(m.status_number("quota_bytes"), 200 << 20);
 
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -50,7 +60,7 @@ fn a_reload_seals_the_mountpoint() {
     if !can_mount() {
         return;
     }
-    let mut m = Builder::new().arg("--supervise").mount();
+    let mut m = Builder::new().arg("--no-seal-mountpoint").mount();
     if !m.shell("mkdir $W/probe; chattr +i $W/probe; chattr -i $W/probe").status.success() {
         return eprintln!("skipped: no immutable directories here");
     }
@@ -76,6 +86,10 @@ fn nothing_is_made_without_the_drive() {
     assert!(start("drive/store").contains("no drive is mounted"));
     fs::create_dir(&drive).unwrap();
     assert!(start("drive/store").contains("no drive is mounted"));
+    mount_bind(&drive, &drive).unwrap();
+    let bound = start("drive/store");
+    unmount(&drive, UnmountFlags::empty()).unwrap();
+    assert!(bound.contains("only a bind mount"), "{bound}");
     mount("none", &drive, "tmpfs", MountFlags::empty(), None).unwrap();
     let beside = start("drive  # first");
     unmount(&drive, UnmountFlags::empty()).unwrap();
@@ -84,4 +98,23 @@ fn nothing_is_made_without_the_drive() {
     for drive in ["", "/"] {
         Builder::new().arg(format!("--require-drive={drive}")).mount().status();
     }
+}
+
+#[test]
+#[cfg(feature = "failpoints")]
+fn a_reload_that_fails_late_keeps_the_quota_and_seals_nothing() {
+    if !can_mount() {
+        return;
+    }
+    let mut m = Builder::new()
+        .size("40M")
+        .arg("--no-seal-mountpoint")
+        .env("FAILPOINTS", "kernel.passthrough=return")
+        .mount();
+    m.control("quota bytes=200M").0.unwrap();
+    let (_, said) = reload(&m, &["--preset=engines", "--size=1M", "--passthrough=on"]).failed();
+    assert!(said.contains("passthrough cannot work"), "{said}");
+    assert_eq!(m.status_number("quota_bytes"), 200 << 20);
+    m.umount();
+    fs::create_dir(m.mnt.join("unsealed")).unwrap();
 }

@@ -290,7 +290,7 @@ fn mount_by_a_copy(m: &mut Mount, more: &[&str]) -> (PathBuf, PathBuf) {
 }
 
 /// Puts another file in the place of a program that runs.
-fn replace(program: &Path, script: &str) {
+pub(super) fn replace(program: &Path, script: &str) {
     let new = program.with_extension("new");
     fs::write(&new, script).unwrap();
     fs::set_permissions(&new, fs::Permissions::from_mode(0o755)).unwrap();

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::harness::{BINARY, each, fencefs, wait_until};
+use crate::harness::{BINARY, each, each_with, fencefs, wait_until};
 use crate::removal::{PATIENCE, Stuck, requests, two_tenants, wait_complete};
 
 /// Twice what the longest of them is to wait.
@@ -24,50 +24,62 @@ impl Drop for Stopped {
 /// A stopped daemon refuses nothing: each command gives up by itself, says so, and has a status of its own.
 #[test]
 fn commands_give_up_on_a_daemon_that_is_stopped() {
-    each(|m| {
-        two_tenants(m);
-        let mnt = m.mnt.to_str().unwrap().to_owned();
-        let key = m.mnt.join("a/k1").to_str().unwrap().to_owned();
-        kill_process(m.pid(), Signal::STOP).unwrap();
-        let stopped = Stopped(m.pid());
-        // Each of its threads stops by itself; one that took a request before that would hold its caller in the kernel.
-        std::thread::sleep(Duration::from_millis(500));
-        let commands = [
-            vec!["remove-all", &mnt, "--tenant", "a", "--timeout", "2s"],
-            vec!["remove-all", &mnt, "--tenant", "a", "--no-wait", "--timeout", "1s", "--json"],
-            vec!["status", &mnt, "--json"],
-            vec!["requests", &mnt],
-            vec!["quota", &mnt],
-            vec!["pin", &key],
-            vec!["umount", &mnt],
-        ];
-        let begun = Instant::now();
-        std::thread::scope(|scope| {
-            for command in &commands {
-                scope.spawn(move || {
-                    let (code, text) = fencefs(command).failed();
-                    let took = begun.elapsed();
-                    assert_eq!(code, 3, "{command:?}: {text}");
-                    assert!(text.contains("did not answer"), "{command:?}: {text}");
-                    assert_eq!(text.trim_end().lines().count(), 1, "{command:?}: {text}");
-                    let most = if command[0] == "remove-all" { Duration::from_secs(8) } else { LONGEST };
-                    assert!(took < most, "{command:?} took {took:?}");
-                });
-            }
-        });
-        // Ctrl-C ends one that waits. A test may have been started with the signal ignored, which children inherit.
-        let mut waiting = Command::new("env")
-            .args(["--default-signal=INT", BINARY, "remove-all", &mnt, "--tenant", "a", "--timeout", "10m"])
-            .stdin(Stdio::null())
-            .spawn()
-            .unwrap();
-        std::thread::sleep(Duration::from_millis(300));
-        assert!(waiting.try_wait().unwrap().is_none(), "it waits");
-        kill_process(Pid::from_child(&waiting), Signal::INT).unwrap();
-        assert!(wait_until(PATIENCE, || waiting.try_wait().unwrap().is_some()), "Ctrl-C does not end it");
-        drop(stopped);
-        fencefs(["status", &mnt]).ok();
-    });
+    each_with(
+        |b| b.arg("--watchdog=never"),
+        |m| {
+            two_tenants(m);
+            let mnt = m.mnt.to_str().unwrap().to_owned();
+            let key = m.mnt.join("a/k1").to_str().unwrap().to_owned();
+            kill_process(m.pid(), Signal::STOP).unwrap();
+            let stopped = Stopped(m.pid());
+            // Each of its threads stops by itself; one that took a request before that would hold its caller in the kernel.
+            std::thread::sleep(Duration::from_millis(500));
+            let commands = [
+                vec!["remove-all", &mnt, "--tenant", "a", "--timeout", "2s"],
+                vec!["remove-all", &mnt, "--tenant", "a", "--no-wait", "--timeout", "1s", "--json"],
+                vec!["status", &mnt, "--json"],
+                vec!["requests", &mnt],
+                vec!["quota", &mnt],
+                vec!["pin", &key],
+                vec!["umount", &mnt],
+            ];
+            let begun = Instant::now();
+            std::thread::scope(|scope| {
+                for command in &commands {
+                    scope.spawn(move || {
+                        let (code, text) = fencefs(command).failed();
+                        let took = begun.elapsed();
+                        assert_eq!(code, 3, "{command:?}: {text}");
+                        assert!(text.contains("did not answer"), "{command:?}: {text}");
+                        assert_eq!(text.trim_end().lines().count(), 1, "{command:?}: {text}");
+                        let most = if command[0] == "remove-all" { Duration::from_secs(8) } else { LONGEST };
+                        assert!(took < most, "{command:?} took {took:?}");
+                    });
+                }
+            });
+            // Ctrl-C ends one that waits. A test may have been started with the signal ignored, which children inherit.
+            let mut waiting = Command::new("env")
+                .args([
+                    "--default-signal=INT",
+                    BINARY,
+                    "remove-all",
+                    &mnt,
+                    "--tenant",
+                    "a",
+                    "--timeout",
+                    "10m",
+                ])
+                .stdin(Stdio::null())
+                .spawn()
+                .unwrap();
+            std::thread::sleep(Duration::from_millis(300));
+            assert!(waiting.try_wait().unwrap().is_none(), "it waits");
+            kill_process(Pid::from_child(&waiting), Signal::INT).unwrap();
+            assert!(wait_until(PATIENCE, || waiting.try_wait().unwrap().is_some()), "Ctrl-C does not end it");
+            drop(stopped);
+            fencefs(["status", &mnt]).ok();
+        },
+    );
 }
 
 /// What was accepted is carried out, whatever becomes of the daemon: a caller that waits is told so.

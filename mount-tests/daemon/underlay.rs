@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::harness::{Builder, can_mount, run};
+use crate::harness::{BINARY, Builder, can_mount, run};
 
 /// Unseals a mountpoint, so that the test's directory can be deleted.
 struct Unseal(PathBuf);
@@ -68,6 +68,23 @@ fn a_sealed_mountpoint_takes_no_values_while_the_mount_is_away() {
             fs::write(m.key("key"), "value").unwrap();
             m.umount();
             assert_eq!(fs::create_dir_all(m.key("model")).unwrap_err().kind(), ErrorKind::PermissionDenied);
+        }
+    }
+}
+
+#[test]
+fn a_failed_mount_leaves_no_seal_and_no_directory() {
+    if !can_mount() {
+        return;
+    }
+    let m = Builder::new().prepare();
+    // A directory with other files is refused as a store.
+    m.shell("mkdir $S; touch $S/other").ok();
+    for how in ["", "-f", "-f --no-supervise"] {
+        for mountpoint in ["$R", "new/mnt"] {
+            let (code, _) =
+                m.shell(&format!("cd $W; {BINARY} mount $S {mountpoint} --preset engines {how}")).failed();
+            assert_eq!((code, m.shell("mkdir $R/d; rmdir $R/d; ls $W").ok()), (1, String::new()), "{how}");
         }
     }
 }

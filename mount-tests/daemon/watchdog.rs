@@ -32,6 +32,27 @@ fn a_frozen_daemon_is_replaced() {
     m.shell("[ $(cat $M/k) = x ]").ok();
 }
 
+/// The first daemon hangs while it closes the store, and the second in its start.
+#[test]
+#[cfg(feature = "failpoints")]
+fn a_daemon_that_hangs_in_a_hand_over_or_a_start_is_replaced() {
+    if !can_mount() {
+        return;
+    }
+    let mut m = Builder::new().prepare();
+    let mount = "$W/fencefs mount $S $R --preset engines --watchdog 1s --log-file $W/log";
+    m.shell(&format!("cp {BINARY} $W/fencefs; FAILPOINTS=checkpoint.begin=pause {mount}")).ok();
+    m.find_again();
+    let mut engine = m.peer();
+    engine.run("os.chdir(M); write('k', b'x')");
+    let hangs = "#!/bin/sh\ncase $* in *--trial) echo ready;; *) kill -STOP $$;; esac\n";
+    super::supervise::replace(&m.scratch.join("fencefs"), hangs);
+    let (_, said) = super::reload::reload(&m, &[]).failed();
+    assert!(said.contains("old options stay: the daemon has made no progress"), "{said}");
+    engine.run("write('new', read('k')); os.chdir('/')");
+    m.kill();
+}
+
 #[test]
 fn systemd_hears_from_a_supervisor_whose_daemons_do_not_start() {
     if !can_mount() {

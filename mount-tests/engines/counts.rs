@@ -146,6 +146,6 @@ fn a_put_and_a_get_take_no_more_requests_and_system_calls_than_they_did() {
 
 #[test]
 fn a_put_with_deferred_temporary_files_takes_eight_requests() {
-    let Some((m, mut peer)) = used_mount(Builder::new()) else { return };
+    let Some((m, mut peer)) = used_mount(Builder::new().arg("--watchdog=never")) else { return };
     expect(&m, &mut peer, "put(flat(key))", 2, 8, 33);
 }

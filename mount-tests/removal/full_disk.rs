@@ -88,7 +88,7 @@ fn a_removal_on_a_full_disk_outlives_its_daemon() {
     for blocks in ["-b 1024", "-b 4096"] {
         modes_of("1GiB", |m, mount| {
             // A supervisor would start the next daemon with the fail point.
-            let mount = &mount.replace("--supervise", "");
+            let mount = &format!("{mount} --no-supervise");
             let script = format!(
                 "{FILL}
                  put a; put b; mkdir $W/mnt/empty; $F umount $W/mnt

@@ -34,7 +34,7 @@ fn modes(body: impl Fn(&Mount, &str)) {
 
 /// The README's options for the store of [`on_disk`].
 pub(crate) fn shipped_on_disk() -> String {
-    format!("--require-drive=$W/disk {}", shipped::OPTIONS.join(" "))
+    format!("--require-drive=$W/disk {}", shipped::PRESET)
 }
 
 /// Runs a test for stores of this quota in two legs: with passthrough and the README's options, and without either.

@@ -62,17 +62,12 @@ spec:
           args:
             - mount
             - --foreground
-            - --supervise
+            - --preset=engines
             - --take-over
-            - --watchdog=20s
-            - --make-mountpoint
-            - --seal-mountpoint
             # For a disk that kubelet uses too: it evicts pods below 10 % (nodefs) and 15 % (imagefs) of free space.
             # On a drive of its own, delete both lines.
             - --size=80%
             - --min-free=20%
-            - --direct-io=native
-            - --defer-temp-files
             - --allow-other
             # For pods with hostUsers: false.
             - --allow-idmap

@@ -11,8 +11,8 @@ from types import TracebackType
 from typing import Any, Self
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-# The mount options of the engines' recipes.
-ENGINE_OPTIONS = ("--direct-io", "native", "--defer-temp-files")
+# The mount options of the engines' recipes. A sealed mountpoint could not be deleted, and some checks freeze the daemon.
+ENGINE_OPTIONS = ("--preset", "engines", "--no-seal-mountpoint", "--watchdog", "never")
 
 
 def target_directory() -> str:

@@ -137,8 +137,8 @@ struct Parsed {
     daemon_argv: Vec<OsString>,
 }
 
-/// Parses twice where `-o` is given: first to find it, then with its options spelled out before the others.
-fn parse(argv: Vec<OsString>) -> Result<Parsed, clap::Error> {
+/// Parses a `mount` again with the options of `-o` before the others, and then with the preset's before those. The last one wins.
+fn parse(mut argv: Vec<OsString>) -> Result<Parsed, clap::Error> {
     let mut root = Cli::command();
     let mut matches = match root.try_get_matches_from_mut(&argv) {
         Err(e) if argv.get(1).is_some_and(|command| command == "mount") => {
@@ -151,15 +151,15 @@ fn parse(argv: Vec<OsString>) -> Result<Parsed, clap::Error> {
     if let Some(("mount", mount)) = matches.subcommand() {
         let expanded = mount::options::expand(&mut root, mount::options::given(mount))?;
         (kernel_options, remount) = (expanded.kernel_options, expanded.remount);
-        if !expanded.long_options.is_empty() {
-            let mut spelled = argv[..2].to_vec();
-            spelled.extend(expanded.long_options);
-            spelled.extend_from_slice(&argv[2..]);
-            matches = root.try_get_matches_from_mut(&spelled)?;
-        }
+        argv.splice(2..2, expanded.long_options);
+        matches = root.try_get_matches_from_mut(&argv)?;
+    }
+    if let Some(("mount", mount)) = matches.subcommand() {
+        argv.splice(2..2, mount::preset::options(mount));
+        matches = root.try_get_matches_from_mut(&argv)?;
     }
     let daemon_argv = match matches.subcommand() {
-        Some(("mount", mount)) => mount::args::daemon_argv(&root, mount),
+        Some(("mount", mount)) => mount::spelled::daemon_argv(&root, mount, &kernel_options),
         _ => Vec::new(),
     };
     let mut cli = Cli::from_arg_matches(&matches)?;

@@ -190,6 +190,9 @@ fn human(status: &Value, now_ms: u64) -> String {
     row("fleet", fleet_of(number("storages_present"), number("storages_absent")));
     row("generation", number("generation").map(|n| n.to_string()));
     row("removals pending", number("pending_requests").map(|n| n.to_string()));
+    for (at, words) in option_lines(&status["options"]).into_iter().enumerate() {
+        row(if at == 0 { "options" } else { "" }, Some(words));
+    }
     row("storage", text_of(&status["storage_id"]));
     row("version", text_of(&status["version"]));
     let mut out = String::new();
@@ -215,6 +218,19 @@ fn human(status: &Value, now_ms: u64) -> String {
         line(&mut out, format_args!("\nthe fleet cannot be shown: {why}"));
     }
     out
+}
+
+/// The options in force, in lines that fit 80 columns beside the labels.
+fn option_lines(options: &Value) -> Vec<String> {
+    const WIDTH: usize = 62;
+    let mut lines: Vec<String> = Vec::new();
+    for option in options.as_array().into_iter().flatten().filter_map(text_of) {
+        match lines.last_mut().filter(|last| last.len() + option.len() < WIDTH) {
+            Some(last) => last.extend([" ", &option]),
+            None => lines.push(option),
+        }
+    }
+    lines
 }
 
 /// `30 of 40 (75 %) served, 10 puts`, from the member `served`.

@@ -203,6 +203,12 @@ pub fn parse_whole<T: TryFrom<u64>>(text: &str) -> Result<T> {
     whole.ok_or_else(|| invalid("it is too large, or not a whole number in plain digits such as 1000"))
 }
 
+/// Parses a user or group ID. The kernel takes the largest number for no ID.
+pub(crate) fn parse_id(text: &str) -> Result<u32> {
+    let number = parse_whole(text).ok().filter(|n| *n < u32::MAX);
+    number.ok_or_else(|| invalid("it is not a numeric user or group ID (`id NAME` shows them)"))
+}
+
 /// Parses where to listen: `127.0.0.1:9469`, `[::1]:9469`, `localhost:9469`, and `:9469` for all addresses of the machine.
 pub fn parse_address(text: &str) -> Result<SocketAddr> {
     let sentence = "it is not an ADDRESS:PORT such as 127.0.0.1:9469 (this machine only) or \

@@ -41,6 +41,8 @@ pub struct Removals {
     pub(crate) request_times: Arc<super::request_times::RequestTimes>,
     /// The mount sets it, and the status shows it.
     pub(crate) serving: crate::sync::Mutex<Option<Serving>>,
+    /// The daemon's options, for the status.
+    pub(crate) options: crate::sync::Mutex<Vec<String>>,
 }
 
 /// How the mount reads its requests.
@@ -59,6 +61,18 @@ impl Removals {
         coordinator: &Coordinator,
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Removals>> {
+        let removals = Removals::open_without_keeper(root, settings, coordinator, progress)?;
+        removals.store.start_keeper()?;
+        Ok(removals)
+    }
+
+    /// Like [`Removals::open`], but the caller starts the store's keeper.
+    pub(crate) fn open_without_keeper(
+        root: &Path,
+        settings: &StoreSettings,
+        coordinator: &Coordinator,
+        progress: &mut dyn FnMut(&str, u64),
+    ) -> Result<Arc<Removals>> {
         let root = StoreRoot::lock(root)?;
         let ledger: Arc<dyn Ledger> = match coordinator {
             Coordinator::Local => Arc::new(LocalLedger::new(Arc::clone(root.ledger()))),
@@ -69,7 +83,7 @@ impl Removals {
         let standing = reached(&*ledger, progress, || ledger.standing(root.storage_id()))?;
         root.storage().require_no_loss(&*ledger, &standing)?;
         root.storage().note_asked(&standing)?;
-        let store = Store::open(root, settings, &standing.pending, progress)?;
+        let store = Store::open_without_keeper(root, settings, &standing.pending, progress)?;
         let agent = Agent::start(Arc::clone(&store), Arc::clone(&ledger), standing.acked)?;
         Ok(Arc::new(Removals {
             store,
@@ -79,6 +93,7 @@ impl Removals {
             prefetcher: Prefetcher::default(),
             request_times: Arc::default(),
             serving: Default::default(),
+            options: Default::default(),
         }))
     }
 

@@ -64,6 +64,7 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
     if let Value::Object(serving) = json!(*removals.serving.lock()) {
         object.extend(serving);
     }
+    object.insert("options".into(), options(removals, tenant.is_some()));
     object.insert("kernel".into(), json!(kernel::release_name()));
     object.insert("kernel_lacks".into(), kernel::missing().into_iter().map(kernel::Feature::name).collect());
     object.insert("unlinked_bytes".into(), json!(facts.unlinked_bytes));
@@ -78,6 +79,23 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
         object.extend(coordinator(removals));
     }
     Ok(object)
+}
+
+/// The options in force. A tenant does not get those with the host's paths and addresses, or with other tenants' names.
+fn options(removals: &Removals, is_for_tenant: bool) -> Value {
+    const OF_THE_HOST: [&str; 8] = [
+        "--require-drive",
+        "--tenants",
+        "--coordinator",
+        "--attach-legacy",
+        "--legacy-fsdir",
+        "--map-tenant",
+        "--log-file",
+        "--metrics-listen",
+    ];
+    let is_shown =
+        |option: &&String| !is_for_tenant || !OF_THE_HOST.iter().any(|name| option.starts_with(name));
+    removals.options.lock().iter().filter(is_shown).cloned().collect()
 }
 
 /// The long steps that advance. A tenant gets no counts, which may be of other tenants' keys.

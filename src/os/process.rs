@@ -325,12 +325,23 @@ impl Stat {
     }
 }
 
+fn thread_stats(pid: u32) -> impl Iterator<Item = Stat> {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    threads.filter_map(|thread| Stat::of(thread.file_name().to_str()?.parse().ok()?))
+}
+
+/// The names of a process's threads that are in an uninterruptible wait.
+pub(crate) fn blocked_threads(pid: u32) -> Vec<String> {
+    thread_stats(pid)
+        .filter(|thread| thread.state() == 'D')
+        .map(|thread| thread.program().to_owned())
+        .collect()
+}
+
 /// Whether a process has died, and all that is left of it are threads with this name, which the kernel does not let go yet.
 pub fn is_held(pid: u32, thread_name: &str) -> bool {
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    let threads = threads.filter_map(|thread| Stat::of(thread.file_name().to_str()?.parse().ok()?));
     let (dead, left): (Vec<Stat>, Vec<Stat>) =
-        threads.partition(|thread| matches!(thread.state(), 'Z' | 'X'));
+        thread_stats(pid).partition(|thread| matches!(thread.state(), 'Z' | 'X'));
     !dead.is_empty()
         && !left.is_empty()
         && left.iter().all(|t| t.state() == 'D' && t.program() == thread_name)

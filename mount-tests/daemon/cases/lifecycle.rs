@@ -182,7 +182,7 @@ fn u098_by_fstab() {
 #[test]
 fn u100_an_immutable_mountpoint() {
     case_with(
-        |b| b.without("--seal-mountpoint"),
+        |b| b.arg("--no-seal-mountpoint"),
         |m| {
             let mut a = m.peer();
             m.umount();

@@ -2,15 +2,14 @@
 
 use std::ffi::{OsStr, OsString};
 use std::net::SocketAddr;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
-use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Args};
+use clap::{Arg, Args};
 use log::LevelFilter;
 
+use super::preset::{self, Preset};
 use crate::cli::coordinator::WordsParser;
 use crate::cli::{coordinator, mountpoint};
 use crate::config::{
@@ -26,7 +25,7 @@ use crate::store::legacy::{TenantMap, TenantRule};
 
 /// Mount a store, creating it if needed, and return once the mount is ready
 #[derive(Debug, Args)]
-#[command(args_override_self = true, after_help = AFTER_HELP)]
+#[command(args_override_self = true, mut_args = shorten_help, after_help = AFTER_SHORT_HELP, after_long_help = AFTER_HELP)]
 pub(in crate::cli) struct MountArgs {
     /// Directory on one disk that holds the cached data; created if missing
     #[arg(value_name = "STORE")]
@@ -35,6 +34,16 @@ pub(in crate::cli) struct MountArgs {
     #[arg(value_name = "MOUNTPOINT")]
     pub(super) mountpoint: PathBuf,
 
+    /// `engines` stands for the options recommended for production: --make-mountpoint --seal-mountpoint --supervise
+    /// --watchdog 20s --direct-io native --defer-temp-files. An option beside it wins. For users other than root it leaves out
+    /// the seal, the supervisor and the watchdog
+    #[arg(long, value_name = "NAME", value_parser = named(&preset::NAMES), hide_possible_values = true)]
+    pub(super) preset: Option<Preset>,
+    /// Create and set up tenants at each mount and reload. FILE is TOML, with a table for each tenant and any of these settings:
+    /// owner = "1000:1000", mode = "0750", quota = "2TiB", reserve = "100GiB", ttl = "24h", evict = "never",
+    /// keep_directories = true. "none" removes a limit. Tenants and settings that FILE leaves out stay as they are
+    #[arg(long, value_name = "FILE")]
+    pub(super) tenants: Option<PathBuf>,
     /// Create MOUNTPOINT if it is missing
     #[arg(long)]
     pub(super) make_mountpoint: bool,
@@ -53,15 +62,15 @@ pub(in crate::cli) struct MountArgs {
     /// With --supervise: if another supervisor has STORE mounted at MOUNTPOINT, take that mount over without unmounting
     #[arg(long)]
     pub(super) take_over: bool,
-    /// Mount nothing: have the supervisor of this mount start a new daemon with these options, and wait for it. Give paths in options as absolute paths
+    /// Mount nothing: have the supervisor of this mount start a new daemon with these options in place of all earlier ones, wait for it, and print what changed. Give paths in options as absolute paths
     #[arg(long, conflicts_with = "ready_pipe")]
     pub(super) reload: bool,
-    /// Refuse to start unless a filesystem is mounted at DIR and STORE is below it; an empty DIR checks nothing
+    /// Refuse to start unless a filesystem of its own is mounted at DIR and STORE is below it; an empty DIR checks nothing
     #[arg(long, value_name = "DIR")]
     require_drive: Option<OsString>,
-    /// With --supervise: kill and restart a daemon that has not answered for this long, such as 20s [default: never]
+    /// With --supervise: kill and restart a daemon that has neither answered nor made progress for this long, such as 20s [default: never]
     #[arg(long, value_name = "TIME", value_parser = watchdog)]
-    pub(super) watchdog: Option<Duration>,
+    watchdog: Option<WatchdogLimit>,
     /// Mount in this mount namespace, as mount(8) asks with -N
     #[arg(short = 'N', hide = true)]
     pub(super) namespace: Option<PathBuf>,
@@ -160,10 +169,10 @@ pub(in crate::cli) struct MountArgs {
     #[arg(long, help_heading = ACCESS)]
     pub(super) allow_idmap: bool,
     /// Show this user as the owner of everything
-    #[arg(long, value_name = "N", value_parser = owner, help_heading = ACCESS)]
+    #[arg(long, value_name = "N", value_parser = config::parse_id, help_heading = ACCESS)]
     uid: Option<u32>,
     /// Show this group as the group of everything
-    #[arg(long, value_name = "N", value_parser = owner, help_heading = ACCESS)]
+    #[arg(long, value_name = "N", value_parser = config::parse_id, help_heading = ACCESS)]
     gid: Option<u32>,
     /// Show these permission bits on every file, such as 0640
     #[arg(long, value_name = "MODE", value_parser = config::parse_mode, help_heading = ACCESS)]
@@ -182,6 +191,19 @@ pub(in crate::cli) struct MountArgs {
     /// Serve Prometheus metrics at http://ADDRESS:PORT/metrics, without authentication
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = config::parse_address, help_heading = LOGGING)]
     pub(super) metrics_listen: Option<SocketAddr>,
+
+    /// Fail if MOUNTPOINT is missing
+    #[arg(long, overrides_with = "make_mountpoint", help_heading = PRESET)]
+    no_make_mountpoint: bool,
+    /// Do not make the directory below the mount immutable; an earlier seal stays
+    #[arg(long, overrides_with = "seal_mountpoint", help_heading = PRESET)]
+    no_seal_mountpoint: bool,
+    /// Run the daemon without a supervisor or watchdog
+    #[arg(long, overrides_with = "supervise", help_heading = PRESET)]
+    pub(super) no_supervise: bool,
+    /// Publish a temporary file at its close, like any other
+    #[arg(long, overrides_with = "defer_temp_files", help_heading = PRESET)]
+    no_defer_temp_files: bool,
 
     #[arg(skip)]
     pub(super) kernel_options: Vec<String>,
@@ -233,26 +255,57 @@ fn disk_bytes(store: &Path) -> Result<u64> {
     Ok(disk.f_blocks.saturating_mul(disk.f_frsize))
 }
 
-pub(super) fn watchdog(text: &str) -> Result<Duration> {
+/// The value of `--watchdog`; `None` is `never`.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct WatchdogLimit(pub(super) Option<Duration>);
+
+pub(super) fn watchdog(text: &str) -> Result<WatchdogLimit> {
+    if ["never", "none", "off"].iter().any(|word| config::typed(text).eq_ignore_ascii_case(word)) {
+        return Ok(WatchdogLimit(None));
+    }
     match config::parse_duration(text)? {
-        time if time < Duration::from_secs(1) => Err(Error::new(Kind::Invalid, "it must be at least 1s")),
-        time => Ok(time),
+        time if time < Duration::from_secs(1) => {
+            Err(Error::new(Kind::Invalid, "it must be at least 1s, or `never`"))
+        }
+        time => Ok(WatchdogLimit(Some(time))),
+    }
+}
+
+/// The arguments that `-h` lists, each with a summary that fits 80 columns.
+const SHORT_HELP: [(&str, &str); 8] = [
+    ("store", "Directory that holds the cached data; created if missing"),
+    ("mountpoint", "Directory where the filesystem appears"),
+    ("preset", "`engines`: the recommended options for production"),
+    ("tenants", "Set up the tenants that this TOML file declares"),
+    ("size", "Quota of the store, such as 100G [default: 90%]"),
+    ("require_drive", "Refuse to start unless a drive is mounted at DIR"),
+    ("foreground", "Stay in the foreground until unmounted"),
+    ("reload", "Replace the options of a running mount by these"),
+];
+
+/// Leaves an argument's full text to `--help`.
+fn shorten_help(arg: Arg) -> Arg {
+    match (SHORT_HELP.iter().find(|(id, _)| arg.get_id() == id), arg.get_help().cloned()) {
+        (Some((_, summary)), Some(full)) => arg.help(summary).long_help(full),
+        _ => arg.hide_short_help(true),
     }
 }
 
 const QUOTA: &str = "Quota and eviction";
 const BEHAVIOUR: &str = "Behaviour";
+const PRESET: &str = "Turning off parts of a preset";
 const FLEET: &str = "Fleet";
 const ACCESS: &str = "Access";
 const LEGACY: &str = "Legacy directory";
 const LOGGING: &str = "Logging and metrics";
 
+const AFTER_SHORT_HELP: &str = "\
+Example: fencefs mount /srv/kv/store /mnt/cache --preset engines
+`fencefs mount --help` lists all options.";
+
 const AFTER_HELP: &str = "\
 Sizes need a unit: 100G and 100GiB are powers of 1024, 100GB is a power of 1000.
-In fstab: /srv/store /mnt/cache fuse.fencefs size=100G,allow_other,nofail 0 0";
-
-/// The largest user or group id; the one above means no id to the kernel.
-const MAX_ID: u32 = u32::MAX - 1;
+In fstab: /srv/store /mnt/cache fuse.fencefs preset=engines,size=100G,nofail 0 0";
 
 const LEVELS: [(&str, LevelFilter); 4] = [
     ("error", LevelFilter::Error),
@@ -296,14 +349,6 @@ impl<T: Copy + Send + Sync + 'static> TypedValueParser for OneOf<T> {
     }
 }
 
-/// A user's or group's number.
-fn owner(text: &str) -> Result<u32> {
-    let number = config::parse_whole(text).ok().filter(|n| *n <= MAX_ID);
-    number.ok_or_else(|| {
-        Error::new(Kind::Invalid, "it is not a numeric user or group ID (`id NAME` shows them)")
-    })
-}
-
 /// A tenant name from the command line.
 pub(in crate::cli) fn tenant(text: &str) -> Result<Tenant> {
     Tenant::new(text.as_bytes())
@@ -329,7 +374,10 @@ impl MountArgs {
             return Err(Error::new(Kind::Invalid, "--legacy-fsdir and --map-tenant need --attach-legacy"));
         }
         // A daemon's arguments lack --supervise, and may have the other two in `-o`.
-        if (self.take_over || self.watchdog.is_some()) && !self.supervise && !self.ready_pipe && !self.reload
+        if (self.take_over || self.watchdog().is_some())
+            && !self.supervise
+            && !self.ready_pipe
+            && !self.reload
         {
             return Err(Error::new(Kind::Invalid, "--take-over and --watchdog need --supervise"));
         }
@@ -342,6 +390,16 @@ impl MountArgs {
         self.evict_options()?;
         self.min_free_bytes()?;
         self.quota.quota(&self.store).map(drop)
+    }
+
+    /// How long the daemon may be silent before its supervisor replaces it.
+    pub(super) fn watchdog(&self) -> Option<Duration> {
+        self.watchdog?.0
+    }
+
+    /// The bytes of `--size`, or of its default.
+    pub(super) fn quota_bytes(&self) -> Result<u64> {
+        bytes_of(self.quota.size.unwrap_or(DiskAmount::DEFAULT_QUOTA), &self.store)
     }
 
     /// The mountpoint of the drive that must hold the store.
@@ -357,7 +415,7 @@ impl MountArgs {
             MountSizes { size, kept_quota: None, min_free: self.min_free.unwrap_or(DiskAmount::Bytes(0)) };
         let (mut settings, sizes) =
             (self.store_settings()?, if continues { sizes.continued(&self.store) } else { sizes });
-        // Eviction begins when the store opens, so the kept quota must be in force by then.
+        // Recovery and the declared tenants are checked against the kept quota.
         if let Some(quota) = sizes.kept_quota {
             settings.quota.size_bytes = Some(bytes_of(quota, &self.store)?);
         }
@@ -402,7 +460,7 @@ impl MountArgs {
             let why = "the mountpoint and it are inside one another (use another mountpoint)";
             return Err(Error::new(Kind::Invalid, format!("{cannot}: {why}")));
         }
-        // What stands in `-o` reaches a daemon in both ways.
+        // Supervisors up to version 0.3 pass the options in `-o` twice.
         let mut tenants = self.map_tenant.clone();
         tenants.sort_unstable();
         tenants.dedup();
@@ -438,40 +496,4 @@ impl MountArgs {
             kernel_options: self.kernel_options.clone(),
         }
     }
-}
-
-/// The arguments of the daemon: `mount STORE MOUNTPOINT` first, so that `pgrep -f` finds it, then the same options.
-pub(in crate::cli) fn daemon_argv(root: &clap::Command, matches: &ArgMatches) -> Vec<OsString> {
-    let mut argv = vec![OsString::from("mount")];
-    for id in ["store", "mountpoint"] {
-        argv.extend(matches.get_raw(id).into_iter().flatten().map(|path| match path.as_bytes() {
-            [b'-', ..] => [OsString::from("./"), path.to_owned()].into_iter().collect(),
-            _ => path.to_owned(),
-        }));
-    }
-    argv.extend(["--foreground".into(), "--ready-pipe".into()]);
-    let mount = root.find_subcommand("mount").expect("mount is a command of the tree");
-    for arg in mount.get_arguments() {
-        argv.extend(spelled(arg, matches));
-    }
-    argv
-}
-
-/// The option as it would be typed, once a value, where somebody gave it.
-fn spelled(arg: &Arg, matches: &ArgMatches) -> Vec<OsString> {
-    let Some(long) = arg.get_long().filter(|long| {
-        !matches!(*long, "foreground" | "reload" | "ready-pipe" | "handed" | "trial" | "keep-stderr" | "help")
-    }) else {
-        return Vec::new();
-    };
-    if matches.value_source(arg.get_id().as_str()) != Some(ValueSource::CommandLine) {
-        return Vec::new();
-    }
-    if !arg.get_action().takes_values() {
-        return vec![format!("--{long}").into()];
-    }
-    let values = matches.get_raw(arg.get_id().as_str()).into_iter().flatten();
-    values
-        .map(|value| [OsString::from(format!("--{long}=")), value.to_owned()].into_iter().collect())
-        .collect()
 }

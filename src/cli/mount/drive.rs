@@ -1,5 +1,6 @@
 //! `--require-drive`: keeps a store off the disk below its drive's mountpoint.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use crate::cli::{mountinfo, mountpoint};
@@ -24,4 +25,19 @@ pub(super) fn require(drive: &Path, store: &Path) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// Refuses a `drive` that is only a bind mount of the filesystem above it.
+pub(super) fn refuse_bind_mount(drive: &Path, store: &Path) -> Result<()> {
+    let drive = mountpoint::resolve(drive)?;
+    let device = |dir: &Path| dir.metadata().ok().map(|meta| meta.dev());
+    let Some(parent) = drive.parent().filter(|parent| device(parent) == device(&drive)) else {
+        return Ok(());
+    };
+    let (store, drive, parent) = (store.display(), drive.display(), parent.display());
+    let why = format!(
+        "cannot mount {store}: no drive is mounted at {drive}, which --require-drive names, only a bind mount of the \
+         filesystem of {parent} (mount the drive first, or name its own mountpoint)"
+    );
+    Err(Error::new(Kind::NotFound, why))
 }

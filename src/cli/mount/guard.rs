@@ -28,7 +28,7 @@ use rustix::time::Timespec;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
 
-use super::{logging, privileges, sd_notify};
+use super::{blocked, logging, privileges, sd_notify};
 use crate::cli::mountinfo;
 use crate::error::{Error, Result};
 use crate::fuse::HELD_THREADS;
@@ -36,6 +36,8 @@ use crate::os::{self, device, process};
 
 /// How long a daemon whose mount can be taken over may take to be gone, with all of its threads.
 const GRACE: Duration = Duration::from_secs(2);
+/// The same for a daemon that only has to finish a call to the disk, or to release its memory.
+const LONG_GRACE: Duration = Duration::from_secs(60);
 /// How often is looked whether it is.
 const LOOK: Duration = Duration::from_millis(100);
 
@@ -138,12 +140,13 @@ fn is_gone_within(process: &OwnedFd, time: Duration) -> bool {
 /// Whether a daemon that has died is gone, so that another one can take its mount over. Threads of it that the kernel holds for programs
 /// which wait for an answer are no hindrance while there is somebody to start that one.
 fn is_followed(pid: i32, daemon: Option<&OwnedFd>, supervisor: Option<&OwnedFd>) -> bool {
-    let until = Instant::now() + GRACE;
+    let (died, pid) = (Instant::now(), pid.cast_unsigned());
     let is_gone =
         |process: Option<&OwnedFd>, wait| process.is_none_or(|process| is_gone_within(process, wait));
     while !is_gone(daemon, LOOK) {
-        let hinders = !process::is_held(pid.cast_unsigned(), HELD_THREADS);
-        if Instant::now() >= until && (hinders || is_gone(supervisor, Duration::ZERO)) {
+        let hinders = blocked::on_own_mount(pid)
+            || (died.elapsed() >= LONG_GRACE && !process::is_held(pid, HELD_THREADS));
+        if died.elapsed() >= GRACE && (hinders || is_gone(supervisor, Duration::ZERO)) {
             return false;
         }
     }

@@ -2,6 +2,8 @@
 
 pub(super) mod args;
 mod background;
+mod blocked;
+mod changes;
 mod drive;
 pub(super) mod guard;
 mod log_limit;
@@ -9,14 +11,17 @@ mod logging;
 mod mailbox;
 pub(super) mod options;
 mod orphan;
+pub(super) mod preset;
 mod privileges;
 mod reload;
 mod remount;
 mod reporter;
 mod sd_notify;
+pub(super) mod spelled;
 mod succession;
 mod supervise;
 mod syslog;
+mod tenants;
 mod trial;
 mod watchdog;
 
@@ -34,7 +39,8 @@ use signal_hook::iterator::Signals;
 
 use super::mountinfo::{self, MountEntry};
 use super::mountpoint::{self, MountPaths};
-use super::{closing, shrink_warning};
+use super::underlay::Underlay;
+use super::{closing, complain, shrink_warning};
 use crate::config::{Coordinator, StoreSettings};
 use crate::control::metrics_server::Listener;
 use crate::control::removals::Removals;
@@ -44,10 +50,12 @@ use crate::fuse::{ConnectionInfo, Mount, Stopper, Takeover};
 use crate::os::device::Inherited;
 use crate::os::fusermount;
 use crate::os::{kernel, namespace};
+use crate::store::{MountSizes, Store};
 use args::MountArgs;
 use background::Ready;
 use reporter::Reporter;
 use sd_notify::Service;
+use tenants::PendingTenants;
 
 /// Mounts, in this process or in a daemon of its own.
 pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<ExitCode> {
@@ -58,21 +66,15 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<ExitCode
         return remount::run(&args.mountpoint, &args.kernel_options);
     }
     args.drive().map_or(Ok(()), |drive| drive::require(drive, &args.store))?;
-    if args.reload {
-        return reload::run(args, daemon_argv).map(|()| ExitCode::SUCCESS);
-    }
-    // A supervised daemon must not look at the mountpoint: it would wait for its own answer.
-    if args.make_mountpoint && args.handed.is_none() {
-        mountpoint::make(&args.mountpoint)?;
-    }
+    let mut underlay = Underlay::default();
     if args.ready_pipe {
         let mut ready = Ready::take()?;
         let served = if args.trial {
             trial::run(args).and_then(|()| ready.live_here())
         } else if args.supervise && args.handed.is_none() {
-            supervise::run(args, daemon_argv, Some(&mut ready), inherited)
+            supervise::run(args, daemon_argv, Some(&mut ready), inherited, underlay)
         } else {
-            serve(args, Some(&mut ready), inherited)
+            serve(args, daemon_argv, Some(&mut ready), inherited, underlay)
         };
         return match served {
             Ok(()) => Ok(ExitCode::SUCCESS),
@@ -86,22 +88,40 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<ExitCode
             }
         };
     }
+    // Only the command refuses these: a daemon that restarts must keep its mount.
+    args.drive().map_or(Ok(()), |drive| drive::refuse_bind_mount(drive, &args.store))?;
+    let Ok(tenants) = tenants::read_for_command(args).inspect_err(|e| complain(&e.to_string())) else {
+        return Ok(ExitCode::from(2));
+    };
+    if args.reload {
+        return reload::run(args, daemon_argv, tenants.as_ref()).map(|()| ExitCode::SUCCESS);
+    }
+    if args.preset.is_some() && !is_root() && !args.no_supervise {
+        complain(
+            "warning: without root, the preset has no supervisor, watchdog or seal, so the mount ends if its daemon dies \
+             (run as root, or add --no-supervise)",
+        );
+    }
+    if args.make_mountpoint {
+        underlay.make(&args.mountpoint)?;
+    }
     let orphan = if args.supervise { orphan::find(args)? } else { None };
     let place = match orphan {
         Some(orphan) => orphan.place,
         None => mountpoint::prepare(&args.store, &args.mountpoint)?,
     };
     check_fuse(args)?;
-    super::underlay::prepare(&place, args.seal_mountpoint);
+    underlay.prepare(&place, args.seal_mountpoint);
     if let Some(quota_bytes) = args.store_settings()?.quota.size_bytes {
         shrink_warning::warn_before_mount(&place.store, quota_bytes);
     }
     if args.foreground && args.supervise {
-        supervise::run(args, daemon_argv, None, inherited)?;
+        supervise::run(args, daemon_argv, None, inherited, underlay)?;
     } else if args.foreground {
-        serve(args, None, inherited)?;
+        serve(args, daemon_argv, None, inherited, underlay)?;
     } else {
         background::start(&place, daemon_argv)?;
+        underlay.commit();
         logging::warn_if_nowhere(args);
     }
     Ok(ExitCode::SUCCESS)
@@ -116,7 +136,13 @@ fn enter_mount_namespace(file: &Path) -> Result<()> {
 }
 
 /// Opens the store, mounts it, serves until the mount is gone, closes the store.
-fn serve(args: &MountArgs, ready: Option<&mut Ready>, inherited: Inherited) -> Result<()> {
+fn serve(
+    args: &MountArgs,
+    argv: &[OsString],
+    ready: Option<&mut Ready>,
+    inherited: Inherited,
+    underlay: Underlay,
+) -> Result<()> {
     let log_file = logging::start(args)?;
     logging::abort_on_panic();
     // The notification socket of a service manager is its main process's.
@@ -133,6 +159,7 @@ fn serve(args: &MountArgs, ready: Option<&mut Ready>, inherited: Inherited) -> R
     let (settings, sizes) = args.daemon_settings(takeover.as_ref().is_some_and(Takeover::continues_mount))?;
     let settings = StoreSettings { attach: args.attach(&place.mountpoint)?, ..settings };
     let coordinator = args.coordinator()?;
+    let limits = NewLimits { sizes, tenants: PendingTenants::of_daemon(args) };
     // Before the store is touched: a port that is taken is found out at once.
     let metrics = args.metrics_listen.map(Listener::bind).transpose()?;
     raise_file_limit();
@@ -142,7 +169,7 @@ fn serve(args: &MountArgs, ready: Option<&mut Ready>, inherited: Inherited) -> R
     std::env::set_current_dir("/").map_err(|e| Error::os("cannot change to the root directory", e))?;
 
     let removals = reporter.during(|| open(&place, args, (&settings, &coordinator), &reporter))?;
-    removals.store().set_mount_sizes(sizes);
+    *removals.options.lock() = spelled::in_force(argv, args.handed.is_some());
     if !namespace::numbers_every_process() {
         log::warn!(
             "the daemon runs in a PID namespace and cannot identify programs outside it. If one of them is killed while writing, its \
@@ -152,11 +179,25 @@ fn serve(args: &MountArgs, ready: Option<&mut Ready>, inherited: Inherited) -> R
     }
     // Not before: a file that was to be read may be one of them.
     inherited.close();
-    let live = Live { ready, service, reporter: reporter.clone(), log_file };
-    let served = mount_and_run(&place, args, &removals, metrics, live, takeover);
+    let live = Live { ready, service, reporter: reporter.clone(), log_file, underlay };
+    let served = mount_and_run(&place, args, &removals, metrics, limits, live, takeover);
     let closed = reporter.during(|| removals.close());
     let closed = closed.inspect(|()| log::info!("the store {} is closed", place.store.display()));
     served.and(closed)
+}
+
+/// The settings that change the store. They are applied last, so that a start that fails has evicted and forgotten nothing.
+struct NewLimits {
+    sizes: MountSizes,
+    tenants: PendingTenants,
+}
+
+impl NewLimits {
+    fn apply(self, store: &Arc<Store>) -> Result<()> {
+        self.tenants.apply(store)?;
+        store.set_mount_sizes(self.sizes);
+        store.start_keeper()
+    }
 }
 
 /// Who is told that the mount is live.
@@ -165,11 +206,13 @@ struct Live<'a> {
     service: Arc<Service>,
     reporter: Reporter,
     log_file: Option<File>,
+    underlay: Underlay,
 }
 
 impl Live<'_> {
     fn tell(self, place: &MountPaths, args: &MountArgs, mount_answer: Option<&[u8]>) -> Result<()> {
-        let Live { ready, service, log_file, .. } = self;
+        let Live { ready, service, log_file, mut underlay, .. } = self;
+        underlay.commit();
         let Some(ready) = ready else {
             service.ready(&place.mountpoint);
             return Ok(());
@@ -194,12 +237,14 @@ fn mount_and_run(
     args: &MountArgs,
     removals: &Arc<Removals>,
     metrics: Option<Listener>,
+    limits: NewLimits,
     live: Live<'_>,
     takeover: Option<Takeover>,
 ) -> Result<()> {
     let in_background = live.ready.is_some();
     let (service, reporter) = (Arc::clone(&live.service), live.reporter.clone());
     let connection = takeover.as_ref().map(Takeover::connection);
+    let store = Arc::clone(removals.store());
     // Before the mount: a signal that comes in between must find the handler, or the mount outlives the daemon.
     let hands_on = connection.map(|_| SIGUSR1);
     let signals = Signals::new([SIGTERM, SIGINT, SIGHUP].into_iter().chain(hands_on))
@@ -232,6 +277,7 @@ fn mount_and_run(
     let end = mount.stopper()?;
     let ending = end.clone();
     let running = scrapes.and_then(|scrapes| {
+        reporter.during(|| limits.apply(&store))?;
         let stopper = std::thread::Builder::new()
             .name("signals".into())
             .spawn(move || stop_on_signal(signals, &ending, &service, &reporter, in_background))
@@ -241,6 +287,8 @@ fn mount_and_run(
     });
     let (stopper, scrapes) = match running {
         Ok(running) => running,
+        // The supervisor keeps the mount for the next daemon.
+        Err(e) if connection.is_some() => return Err(e),
         Err(e) => {
             end.stop();
             mount.run()?;
@@ -300,7 +348,7 @@ fn open(
     let is_in_the_way = |m: &MountEntry| args.handed.is_none() && place.replaced != Some(m.device.1);
     let mut tell = |phase: &str, count| reporter.tell(phase, count);
     closing::wait_telling(&place.store, is_in_the_way, &mut { tell }, || {
-        Removals::open(&place.store, settings, coordinator, &mut tell)
+        Removals::open_without_keeper(&place.store, settings, coordinator, &mut tell)
     })
 }
 

@@ -170,15 +170,15 @@ const EXPECTED: [(&str, &str); 7] = [
     ("--free-space-ratio", "use --min-free, such as --min-free 20%"),
     (
         "--ttl",
-        "a time to live is set for a tenant, after mounting: fencefs quota MOUNTPOINT --tenant NAME --ttl 1h",
+        "a time to live is set for a tenant, in --tenants FILE or after mounting: fencefs quota MOUNTPOINT --tenant NAME --ttl 1h",
     ),
     (
         "--reserve",
-        "a reserve is set for a tenant, after mounting: fencefs quota MOUNTPOINT --tenant NAME --reserve 1G",
+        "a reserve is set for a tenant, in --tenants FILE or after mounting: fencefs quota MOUNTPOINT --tenant NAME --reserve 1G",
     ),
     (
         "--config",
-        "fencefs reads no configuration file; put the options in fstab, or in /etc/fencefs/NAME.conf for the systemd unit",
+        "put the options in fstab, or in /etc/fencefs/NAME.conf for the systemd unit; --tenants FILE declares tenants",
     ),
 ];
 

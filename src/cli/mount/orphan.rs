@@ -64,6 +64,11 @@ impl Orphan {
         self.handed.connection()
     }
 
+    /// How many more daemons can serve its connection.
+    pub(super) fn successors_left(&self) -> usize {
+        std::iter::successors(self.handed.incarnation.next(), |daemon| daemon.next()).count()
+    }
+
     /// Whether its daemon can release the connection to another one.
     pub(super) fn can_hand_over(&self) -> bool {
         self.answer.is_some()

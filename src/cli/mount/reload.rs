@@ -1,8 +1,11 @@
 //! `fencefs mount --reload`: has a running supervisor start a new daemon with this command's options, and waits for the result.
 
+use std::collections::HashMap;
 use std::ffi::OsString;
+use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -11,23 +14,32 @@ use rustix::process::{Signal, pidfd_send_signal};
 use super::args::MountArgs;
 use super::mailbox::{self, Mailbox};
 use super::orphan::{self, Orphan};
-use super::trial;
+use super::{changes, spelled, trial};
 use crate::cli::progress::Progress;
 use crate::cli::progress_note::StallLimit;
-use crate::cli::{mountpoint, underlay};
-use crate::config::Passthrough;
+use crate::cli::relay::Task;
+use crate::cli::underlay::Underlay;
+use crate::cli::{control_client, mountpoint, print, shrink_warning};
+use crate::config::{Passthrough, TenantsFile};
 use crate::error::{Error, Kind, Result};
 
 /// How long the old daemon may make no progress towards its exit, the new program's trial included.
 const RELEASE_WAIT: Duration = Duration::from_secs(90);
+/// The daemons that a reload may need: the new one, and two attempts with the old options.
+const DAEMONS_NEEDED: usize = 3;
 const POLL: Duration = Duration::from_millis(20);
 
-/// Returns once a new daemon serves with `args`, whose spelled form is `argv`. After an error the old options hold.
-pub(super) fn run(args: &MountArgs, argv: &[OsString]) -> Result<()> {
-    reload(args, argv).map_err(|e| e.context(format!("cannot reload {}", args.mountpoint.display())))
+/// Returns once a new daemon serves with `args`, whose spelled form is `argv`, and prints the changes. After an error the old options hold.
+pub(super) fn run(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) -> Result<()> {
+    let at = args.mountpoint.display();
+    let changes = reload(args, argv, tenants).map_err(|e| e.context(format!("cannot reload {at}")))?;
+    let summary = if changes.is_empty() { " with the same settings" } else { ":" };
+    let lines: String =
+        changes.iter().map(|change| format!("  {}\n", crate::printable::line(change))).collect();
+    print(format!("reloaded {}{summary}\n{lines}", crate::printable::line(&at.to_string())))
 }
 
-fn reload(args: &MountArgs, argv: &[OsString]) -> Result<()> {
+fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) -> Result<Vec<String>> {
     let found = orphan::find(args)?.and_then(|daemon| Some((daemon.supervisor?, daemon)));
     let found = found.and_then(|(pid, daemon)| Some((pid, orphan::open_process(pid)?, daemon)));
     let Some((pid, supervisor, daemon)) = found else {
@@ -44,24 +56,74 @@ fn reload(args: &MountArgs, argv: &[OsString]) -> Result<()> {
         );
         return Err(Error::new(Kind::Unsupported, why));
     }
-    if args.seal_mountpoint && !running.seal_mountpoint {
-        underlay::prepare(&daemon.place, true);
+    if daemon.successors_left() < DAEMONS_NEEDED {
+        let why = "a mount can have 128 daemons, and a further reload could replace the mount under its users (restart the \
+                   service, or unmount and mount again)";
+        return Err(Error::new(Kind::Unsupported, why));
     }
-    let Some(file) = orphan::memory_of(pid, &mailbox::name(pid)) else {
-        if options_of(&running_argv) != options_of(argv) {
+    // The supervisor's command line has the options of the first daemon. The present daemon may be too new to be understood.
+    let serving = crate::cli::parse_mount(orphan::command_line(daemon.pid)).ok();
+    let was_sealed =
+        running.seal_mountpoint || serving.as_ref().is_some_and(|(args, _)| args.seal_mountpoint);
+    let (mut argv, mut underlay) = (argv.to_vec(), Underlay::default());
+    let mut options = [serving.as_ref().map_or(&running_argv, |(_, argv)| argv), &argv]
+        .map(|argv| spelled::in_force(argv, true));
+    if was_sealed {
+        // No reload takes a seal away.
+        argv.push(spelled::SEALED.into());
+        options.iter_mut().for_each(|options| options.retain(|option| option != "--seal-mountpoint"));
+    } else if args.seal_mountpoint {
+        underlay.prepare(&daemon.place, true);
+    }
+    let tenant_changes =
+        || tenants.map(|file| changes::of_tenants(file, &daemon.place.store)).unwrap_or_default();
+    let changes = [changes::of_options(&options[0], &options[1]), tenant_changes()].concat();
+    tenants.into_iter().for_each(|file| warn_of_evictions(file, &daemon.place.mountpoint));
+    match orphan::memory_of(pid, &mailbox::name(pid)) {
+        Some(file) => request(file, &argv, &supervisor, &daemon)?,
+        None if options_of(&running_argv) == options_of(&argv) => {
+            upgrade_only(args, &argv, &supervisor, &daemon)?
+        }
+        None => {
             let why = "its supervisor is older than version 0.3 and keeps its options (restart the service to change them)";
             return Err(Error::new(Kind::Unsupported, why));
         }
-        return upgrade_only(args, argv, &supervisor, &daemon);
-    };
+    }
+    underlay.commit();
+    // Under a supervisor of version 0.3, the daemon starts even if the store refuses the file.
+    if !tenant_changes().is_empty() {
+        let why = "the new options are in force, but the tenants differ from their file (see `last error` in fencefs status)";
+        return Err(Error::new(Kind::Invalid, why));
+    }
+    Ok(changes)
+}
+
+/// Warns, as `fencefs quota` does, if the declared quotas would evict most of what their tenants hold.
+fn warn_of_evictions(file: &TenantsFile, mountpoint: &Path) {
+    let text = control_client::read(mountpoint, Task::Status).unwrap_or_default();
+    let status: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+    let tenants = status["tenants"].as_array().into_iter().flatten();
+    let used: HashMap<_, _> =
+        tenants.map(|tenant| (tenant["name"].as_str(), tenant["bytes"].as_u64())).collect();
+    for declared in &file.tenants {
+        if let (Some(Some(used)), Some(Some(quota))) =
+            (used.get(&Some(declared.tenant.as_str())), declared.settings.quota_bytes)
+        {
+            shrink_warning::warn(*used, quota);
+        }
+    }
+}
+
+/// Leaves `argv` in the supervisor's mailbox `file`, and waits for the answer.
+fn request(file: File, argv: &[OsString], supervisor: &OwnedFd, daemon: &Orphan) -> Result<()> {
     let mailbox = Mailbox::request(file, argv)?;
-    signal(&supervisor)?;
+    signal(supervisor)?;
     let (mut limit, mut shown) = (StallLimit::new(&daemon.place.store, RELEASE_WAIT), Progress::new());
     loop {
         if let Some(outcome) = mailbox.outcome()? {
             return outcome;
         }
-        require_alive(&supervisor)?;
+        require_alive(supervisor)?;
         if limit.is_over(&mut |phase, count| shown.update(phase, count)) && !daemon.is_gone()? {
             return Err(not_released());
         }
@@ -77,6 +139,7 @@ fn changed_for_good(running: &MountArgs, wanted: &MountArgs) -> Option<&'static 
             sorted(&old.kernel_options) != sorted(&new.kernel_options),
             "--read-only or an option such as -o noexec",
         ),
+        (wanted.no_supervise, "--supervise"),
         (old.allow_other != new.allow_other, "--allow-other"),
         (running.allow_idmap != wanted.allow_idmap, "--allow-idmap"),
         ((old.passthrough == Passthrough::Off) != (new.passthrough == Passthrough::Off), "--passthrough off"),
@@ -84,13 +147,20 @@ fn changed_for_good(running: &MountArgs, wanted: &MountArgs) -> Option<&'static 
     changes.into_iter().find_map(|(is_changed, option)| is_changed.then_some(option))
 }
 
-/// The options that affect a running mount.
+/// The options that affect a running mount. The watchdog that the unit always passes must not prevent an upgrade.
 fn options_of(argv: &[OsString]) -> Vec<&OsString> {
-    const OF_THE_START: [&str; 5] =
-        ["--supervise", "--take-over", "--make-mountpoint", "--seal-mountpoint", "--require-drive"];
+    const OF_THE_START: [&str; 6] = [
+        "--supervise",
+        "--take-over",
+        "--make-mountpoint",
+        "--seal-mountpoint",
+        "--require-drive",
+        spelled::SEALED,
+    ];
     let is_of_start =
         |word: &OsString| OF_THE_START.iter().any(|o| word.as_encoded_bytes().starts_with(o.as_bytes()));
-    argv.iter().skip(3).filter(|word| !is_of_start(word)).collect()
+    let is_units = |word: &OsString| word == "--watchdog=20s" || word == "--options=watchdog=20s";
+    argv.iter().skip(3).filter(|word| !is_of_start(word) && !is_units(word)).collect()
 }
 
 /// Has a supervisor without a mailbox start the installed program. It gives no answer, so the result is read from its next daemon.

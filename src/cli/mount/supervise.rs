@@ -10,7 +10,7 @@
 use std::ffi::OsString;
 use std::io::{BufRead, BufReader};
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
@@ -28,9 +28,10 @@ use super::orphan::{self, Orphan};
 use super::sd_notify::Service;
 use super::succession::{Offer, Predecessor};
 use super::trial::{self, OWN_PROGRAM};
-use super::watchdog::Watchdog;
-use super::{logging, sd_notify};
+use super::watchdog::{Expect, Watchdog};
+use super::{blocked, logging, sd_notify, tenants};
 use crate::cli::mountpoint::MountPaths;
+use crate::cli::underlay::Underlay;
 use crate::cli::{closing, mount, mountinfo, mountpoint, progress};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::{Connection, ConnectionInfo, HELD_THREADS};
@@ -44,6 +45,8 @@ const LAST_PAUSE: Duration = Duration::from_secs(10);
 const SERVED_WELL: Duration = Duration::from_secs(60);
 /// So many starts in a row may fail before programs are not left waiting for the next one: the second is of the program that served last.
 const PATIENT_STARTS: u32 = 2;
+/// So many more may fail if they were killed, as for memory, or had the options of a reload: the next one may well succeed.
+const EXCUSED_STARTS: u32 = 2;
 /// How often is looked, during a pause, whether the dead mount is still there.
 const PAUSE_LOOK: Duration = Duration::from_millis(100);
 /// How long the daemon of a mount that is taken up may make no progress in letting go of it and closing the store.
@@ -64,7 +67,7 @@ enum Event {
     Replace,
     /// Whether the program that is installed now could serve; if not, why.
     Tried(Result<()>),
-    /// The daemon has not answered for the time of `--watchdog`.
+    /// The daemon has been silent for the time of `--watchdog`.
     Frozen,
 }
 
@@ -115,6 +118,11 @@ struct Supervisor<'a> {
     deaths: u32,
     /// Starts in a row that came to nothing.
     failed_starts: u32,
+    /// How many of them count towards [`EXCUSED_STARTS`].
+    excused_starts: u32,
+    /// Whether the next daemon was asked for, and does not just replace one that died or failed.
+    is_next_requested: bool,
+    underlay: Underlay,
     /// How the last daemon has ended, unless it has closed the store.
     left_open: Option<String>,
 }
@@ -125,6 +133,7 @@ pub(super) fn run(
     daemon_argv: &[OsString],
     ready: Option<&mut Ready>,
     inherited: Inherited,
+    underlay: Underlay,
 ) -> Result<()> {
     let service = Arc::new(Service::take());
     logging::start(args)?;
@@ -139,7 +148,7 @@ pub(super) fn run(
     listen_to_signals(signals, ready.is_some(), sender.clone())?;
     let daemon_argv = argv_of_daemon(daemon_argv, &place, ready.is_some());
     let placed = place.replaced;
-    let watchdog = start_watchdog(&place, args.watchdog, &service, sender.clone())?;
+    let watchdog = start_watchdog(&place, args.watchdog(), &service, sender.clone())?;
     let mut supervisor = Supervisor {
         args,
         place,
@@ -161,6 +170,9 @@ pub(super) fn run(
         placed,
         deaths: 0,
         failed_starts: 0,
+        excused_starts: 0,
+        is_next_requested: true,
+        underlay,
         left_open: None,
     };
     supervisor.supervise(orphan)
@@ -250,7 +262,7 @@ impl Supervisor<'_> {
                 return self.say_how_closed();
             }
             self.judge(&connection, &end)?;
-            if self.failed_starts >= PATIENT_STARTS && !connection.is_unseen() {
+            if self.failed_starts >= PATIENT_STARTS + self.excused_starts && !connection.is_unseen() {
                 // Nobody is to wait for a daemon that does not start: what waits fails, and the place stays taken.
                 connection = Connection::new(&self.place.store, &settings)?;
             }
@@ -413,10 +425,17 @@ impl Supervisor<'_> {
     /// Starts a daemon and stays with it until it is gone. A reload fails if its daemon does not come up.
     fn serve(&mut self, connection: &mut Connection, handed: &ConnectionInfo) -> Result<End> {
         let mut reload = self.proposed.take();
-        if reload.is_some() && !self.mailbox.is_awaited()? {
-            reload = None;
+        if reload.is_some() {
+            self.is_next_requested = self.mailbox.is_awaited()?;
+            reload = reload.filter(|_| self.is_next_requested);
         }
         let end = self.follow(connection, handed, reload.as_deref())?;
+        let was_killed = end.status.is_some_and(|status| status.signal() == Some(libc::SIGKILL));
+        if end.live_since.is_some() {
+            self.excused_starts = 0;
+        } else if was_killed || reload.is_some() {
+            self.excused_starts = EXCUSED_STARTS.min(self.excused_starts + 1);
+        }
         if reload.is_some() && end.live_since.is_none() {
             let why = format!("the new daemon did not start, so the old options stay: {}", end.cause());
             self.mailbox.answer(Some(&why))?;
@@ -434,7 +453,7 @@ impl Supervisor<'_> {
     fn adopt(&mut self, argv: &[OsString]) -> Result<()> {
         self.daemon_argv = argv_of_daemon(argv, &self.place, self.ready.is_some());
         let limit =
-            argv.iter().find_map(|arg| args::watchdog(arg.to_str()?.strip_prefix("--watchdog=")?).ok());
+            argv.iter().find_map(|arg| args::watchdog(arg.to_str()?.strip_prefix("--watchdog=")?).ok()?.0);
         self.watchdog = start_watchdog(&self.place, limit, &self.service, self.tell.clone())?;
         self.mailbox.answer(None)
     }
@@ -446,7 +465,7 @@ impl Supervisor<'_> {
         handed: &ConnectionInfo,
         reload: Option<&[OsString]>,
     ) -> Result<End> {
-        let process = match self.start(connection, handed, reload) {
+        let (pid, process) = match self.start(connection, handed, reload) {
             // Its file may be missing for a moment, while it is replaced.
             Err(e) if self.announced => {
                 return Ok(End { status: None, live_since: None, refusal: Some(e.to_string()) });
@@ -454,6 +473,9 @@ impl Supervisor<'_> {
             started => started?,
         };
         let (mut live_since, mut refusal, mut replace, mut is_trying) = (None, None, false, false);
+        if self.announced {
+            self.watchdog.expect(Expect::Progress { failed_starts: self.failed_starts });
+        }
         if self.stopping {
             send(&process, Signal::TERM);
         }
@@ -475,7 +497,7 @@ impl Supervisor<'_> {
                         self.placed = Some(connection.number());
                     }
                     reload.map_or(Ok(()), |argv| self.adopt(argv))?;
-                    self.watchdog.set_serving(true);
+                    self.watchdog.expect(Expect::Answers);
                     self.predecessor.as_mut().map_or(Ok(()), Predecessor::confirm)?;
                     self.live()?;
                     if std::mem::take(&mut replace) {
@@ -501,24 +523,32 @@ impl Supervisor<'_> {
                 Event::Tried(found) => {
                     is_trying = false;
                     match found.and_then(|()| self.refuse_mounts_inside(connection.number())) {
-                        Ok(()) => send(&process, Signal::USR1),
+                        Ok(()) => {
+                            self.is_next_requested = true;
+                            send(&process, Signal::USR1);
+                        }
                         Err(e) => self.keeps_serving(&e)?,
                     }
                 }
                 // One that is starting does not listen yet, and may be of a program that was replaced since.
                 Event::Replace => replace = true,
-                // A daemon that has let go answers nothing while it closes the store.
-                Event::Frozen if self.watchdog.is_frozen() && !connection.was_let_go() => {
-                    log::error!(
-                        "the daemon has not answered for {:.0?} and is killed",
-                        self.watchdog.silence()
-                    );
-                    self.watchdog.set_serving(false);
+                Event::Frozen if self.watchdog.is_frozen() => {
+                    let opens_or_closes = live_since.is_none() || connection.was_let_go();
+                    if opens_or_closes && blocked::on_disk(pid) {
+                        self.watchdog.note_progress();
+                        continue;
+                    }
+                    let what = if opens_or_closes { "made no progress" } else { "not answered" };
+                    let why =
+                        format!("the daemon has {what} for {:.0?} and is killed", self.watchdog.silence());
+                    log::error!("{why}");
+                    refusal = refusal.or(live_since.is_none().then_some(why));
+                    self.watchdog.expect(Expect::Nothing);
                     send(&process, Signal::KILL);
                 }
                 Event::Frozen => {}
                 Event::Ended(status) => {
-                    self.watchdog.set_serving(false);
+                    self.watchdog.expect(Expect::Nothing);
                     return Ok(End { status, live_since, refusal });
                 }
             }
@@ -589,12 +619,14 @@ impl Supervisor<'_> {
         command
     }
 
+    /// Starts a daemon, and returns its ID and a pidfd.
     fn start(
-        &self,
+        &mut self,
         connection: &Connection,
         handed: &ConnectionInfo,
         reload: Option<&[OsString]>,
-    ) -> Result<OwnedFd> {
+    ) -> Result<(u32, OwnedFd)> {
+        let is_requested = std::mem::take(&mut self.is_next_requested);
         // Where the installed one does not start, the one that this is has served before.
         let program = if reload.is_some() || self.failed_starts.is_multiple_of(2) {
             &self.program
@@ -606,12 +638,13 @@ impl Supervisor<'_> {
         let mut child = self
             .command(program, reload)
             .arg(format!("--handed={handed}"))
+            .env(tenants::APPLIES, is_requested.to_string())
             .stdin(Stdio::from(device))
             .spawn()
             .map_err(failed)?;
         // It cannot be reaped before the thread below begins.
         let process = pidfd_open(Pid::from_child(&child), PidfdFlags::empty());
-        let process = process.map_err(|e| failed(e.into()))?;
+        let process = (child.id(), process.map_err(|e| failed(e.into()))?);
         let (sender, stdout) = (self.tell.clone(), child.stdout.take().expect("stdout is piped"));
         let listen = move || {
             for line in BufReader::new(stdout).lines().map_while(|line| line.ok()) {
@@ -635,6 +668,7 @@ impl Supervisor<'_> {
     }
 
     fn progress(&mut self, phase: &str, count: u64) {
+        self.watchdog.note_progress();
         self.service.progress(phase, count);
         match &mut self.ready {
             Some(ready) => ready.progress(phase, count),
@@ -645,6 +679,7 @@ impl Supervisor<'_> {
     /// The mount answers: whoever waits for that is told, once.
     fn live(&mut self) -> Result<()> {
         self.shown = None;
+        self.underlay.commit();
         self.service.ready(&self.place.mountpoint);
         self.inherited.take().into_iter().for_each(Inherited::close);
         if std::mem::replace(&mut self.announced, true) {

@@ -1,5 +1,5 @@
 //! Whether this program could serve a mount that another daemon serves: asked before that one lets go of it. The store is
-//! in use, so of it only what nobody changes is looked at; the coordinator is asked for what a start needs of it.
+//! in use, so only its format is read and its disk probed; the coordinator is asked for what a start needs of it.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::args::MountArgs;
 use super::background::{Line, ending};
-use super::logging;
+use super::{logging, tenants};
 use crate::config::Coordinator;
 use crate::error::{Error, Kind, Result};
 use crate::ledger::EtcdLedger;
@@ -21,7 +21,9 @@ pub(super) const OWN_PROGRAM: &str = "/proc/self/exe";
 
 /// An error where a daemon of these arguments would not start.
 pub(super) fn run(args: &MountArgs) -> Result<()> {
+    StoreRoot::probe_disk(&args.store)?;
     let storage = StoreRoot::look(&args.store)?;
+    tenants::read(args)?;
     args.attach(&args.mountpoint)?;
     logging::open_file(args)?;
     match args.coordinator()? {

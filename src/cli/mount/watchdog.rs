@@ -12,18 +12,31 @@ use rustix::fs::{AtFlags, CWD, StatxFlags};
 use super::sd_notify::Service;
 use crate::error::{Error, Result};
 
-/// The longest pause between two checks under `--watchdog`.
+/// The longest pause between two looks at the clock, and between two requests to the mount, which wake an idle daemon.
 const LONGEST_TICK: Duration = Duration::from_secs(1);
+const LONGEST_ASK_PAUSE: Duration = Duration::from_secs(5);
 
-/// Tracks how long the serving daemon has left a request unanswered.
+/// Tracks how long the daemon has neither answered a request nor reported progress.
 pub(super) struct Watchdog {
     limit: Option<Duration>,
     times: Mutex<Times>,
 }
 
-#[derive(Default)]
+/// What the watchdog expects of the daemon.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Expect {
+    Nothing,
+    /// Progress in its start. The limit doubles with each failed start in a row, so that a slow start ends at last.
+    Progress {
+        failed_starts: u32,
+    },
+    Answers,
+}
+
 struct Times {
-    serving_since: Option<Instant>,
+    expected: Expect,
+    /// When the expectation began, or the daemon last made progress.
+    since: Instant,
     asked_at: Option<Instant>,
 }
 
@@ -36,12 +49,13 @@ impl Watchdog {
         service: Arc<Service>,
         on_frozen: impl Fn() + Send + 'static,
     ) -> Result<Arc<Watchdog>> {
-        let watchdog = Arc::new(Watchdog { limit, times: Mutex::default() });
+        let times = Times { expected: Expect::Nothing, since: Instant::now(), asked_at: None };
+        let watchdog = Arc::new(Watchdog { limit, times: Mutex::new(times) });
         let ping_interval = service.watchdog();
-        let ticks = [ping_interval, limit.map(|limit| (limit / 4).min(LONGEST_TICK))];
-        let Some(tick) = ticks.into_iter().flatten().min() else { return Ok(watchdog) };
-        repeat("watchdog-ask", tick, &watchdog, move |asker| {
-            if asker.times.lock().serving_since.is_some() {
+        let pauses = [ping_interval, limit.map(|limit| limit / 4)];
+        let Some(pause) = pauses.into_iter().flatten().min() else { return Ok(watchdog) };
+        repeat("watchdog-ask", pause.min(LONGEST_ASK_PAUSE), &watchdog, move |asker| {
+            if asker.expects_answers() {
                 asker.times.lock().asked_at = Some(Instant::now());
                 // An error is an answer too.
                 let answer =
@@ -50,9 +64,11 @@ impl Watchdog {
                 log::debug!("the mount answers the watchdog: {:?}", answer.err());
             }
         })?;
+        let tick = pause.min(LONGEST_TICK);
         repeat("watchdog", tick, &watchdog, move |timer| {
-            // Between two daemons there is no silence: the supervisor is at work, and the manager must not restart it.
-            if ping_interval.is_some_and(|interval| timer.silence() < interval) {
+            // A restart by the manager ends the mount. So it gets only a frozen daemon that the supervisor will not replace.
+            let needs_manager = limit.is_none() && timer.expects_answers() && timer.silence() >= tick;
+            if ping_interval.is_some() && !needs_manager {
                 service.well();
             }
             if timer.is_frozen() {
@@ -62,21 +78,37 @@ impl Watchdog {
         Ok(watchdog)
     }
 
-    /// Notes whether a daemon is expected to answer.
-    pub(super) fn set_serving(&self, is_serving: bool) {
-        self.times.lock().serving_since = is_serving.then(Instant::now);
+    pub(super) fn expect(&self, expected: Expect) {
+        let mut times = self.times.lock();
+        (times.expected, times.since) = (expected, Instant::now());
     }
 
-    /// Whether the serving daemon has been silent for the limit.
+    fn expects_answers(&self) -> bool {
+        self.times.lock().expected == Expect::Answers
+    }
+
+    /// Ends the daemon's silence.
+    pub(super) fn note_progress(&self) {
+        self.times.lock().since = Instant::now();
+    }
+
+    /// Whether the daemon has been silent for the limit.
     pub(super) fn is_frozen(&self) -> bool {
-        self.limit.is_some_and(|limit| self.silence() >= limit)
+        let factor = match self.times.lock().expected {
+            Expect::Progress { failed_starts } => 2_u32.saturating_pow(failed_starts),
+            Expect::Nothing | Expect::Answers => 1,
+        };
+        self.limit.is_some_and(|limit| self.silence() >= limit.saturating_mul(factor))
     }
 
     /// A request that waited for this daemon's start counts from that start.
     pub(super) fn silence(&self) -> Duration {
         let times = self.times.lock();
-        let since = times.serving_since.zip(times.asked_at);
-        since.map_or(Duration::ZERO, |(serving, asked)| serving.max(asked).elapsed())
+        match (times.expected, times.asked_at) {
+            (Expect::Progress { .. }, _) => times.since.elapsed(),
+            (Expect::Answers, Some(asked)) => times.since.max(asked).elapsed(),
+            _ => Duration::ZERO,
+        }
     }
 }
 

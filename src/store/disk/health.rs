@@ -241,15 +241,20 @@ impl Disk {
     /// Writes one block to the device and waits for it. A lack of room or of descriptors is no failure of the disk, and
     /// neither is a filesystem without unnamed files.
     pub(in crate::store) fn probe(&self) -> Result<()> {
-        let written = self.data.create_unnamed_file().and_then(|file| {
-            file.write_all_at(&[1; 4096], 0).map_err(|e| Error::os("cannot write a test block", e))?;
-            Ok(file)
-        });
-        match written {
-            Ok(file) => os::sync_data(file).or_else(|e| if e.is_full_disk() { Ok(()) } else { Err(e) }),
-            Err(e) if matches!(e.kind(), Kind::Io(_)) && e.is_of_disk() && !e.is_full_disk() => Err(e),
-            Err(_) => Ok(()),
-        }
+        probe(&self.data)
+    }
+}
+
+/// Writes and syncs one block in `dir`. Fails only if the disk does; a full disk passes.
+pub(in crate::store) fn probe(dir: &os::Dir) -> Result<()> {
+    let written = dir.create_unnamed_file().and_then(|file| {
+        file.write_all_at(&[1; 4096], 0).map_err(|e| Error::os("cannot write a test block", e))?;
+        Ok(file)
+    });
+    match written {
+        Ok(file) => os::sync_data(file).or_else(|e| if e.is_full_disk() { Ok(()) } else { Err(e) }),
+        Err(e) if matches!(e.kind(), Kind::Io(_)) && e.is_of_disk() && !e.is_full_disk() => Err(e),
+        Err(_) => Ok(()),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Names, directories and tenants, on the disk and in the index.
 
 pub(super) mod backlog;
+pub(crate) mod declared;
 mod directories;
 mod directory_records;
 mod longest_key;

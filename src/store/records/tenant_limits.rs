@@ -45,9 +45,50 @@ impl TenantLimits {
         }
     }
 
+    /// Checks these limits as the successors of `old`, for a tenant that has `pinned` and `used` bytes.
+    pub(in crate::store) fn check_change(
+        &self,
+        tenant: &Tenant,
+        old: &Self,
+        pinned: u64,
+        used: u64,
+    ) -> Result<()> {
+        if self.quota_bytes == Some(0) && old.quota_bytes != Some(0) {
+            let sentence = format!(
+                "a quota of 0 would evict every key of tenant {tenant}; use remove-all to remove them, or \
+                 `none` for no quota"
+            );
+            return Err(Error::new(Kind::Invalid, sentence));
+        }
+        if let Some(quota) = self.quota_bytes.filter(|quota| *quota < pinned)
+            && self.quota_bytes != old.quota_bytes
+        {
+            let sentence = format!(
+                "{pinned} bytes are pinned in tenant {tenant}, more than a quota of {quota} bytes; unpin some first"
+            );
+            return Err(Error::new(Kind::Invalid, sentence));
+        }
+        if let (Some(quota), Some(reserve)) = (self.quota_bytes, self.reserve_bytes)
+            && reserve > quota
+        {
+            return Err(Error::new(
+                Kind::Invalid,
+                format!(
+                    "a reserve of {} is more than the quota of tenant {tenant}, {}; reserve less, or raise the quota",
+                    crate::config::format_size(reserve),
+                    crate::config::format_size(quota)
+                ),
+            ));
+        }
+        if (self.evict, self.quota_bytes) != (old.evict, old.quota_bytes) {
+            self.check_hard_quota(tenant, used)?;
+        }
+        Ok(())
+    }
+
     /// Checks the limits of a tenant that never evicts: it must have a quota, and the quota must be at least the
     /// `used` bytes.
-    pub(in crate::store) fn check_hard_quota(&self, tenant: &Tenant, used: u64) -> Result<()> {
+    fn check_hard_quota(&self, tenant: &Tenant, used: u64) -> Result<()> {
         let sentence = match (self.evict, self.quota_bytes) {
             (TenantEviction::Never, None) => {
                 format!(

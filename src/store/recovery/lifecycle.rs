@@ -34,6 +34,18 @@ impl Store {
         pending: &[Pending],
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Store>> {
+        let store = Store::open_without_keeper(root, settings, pending, progress)?;
+        store.start_keeper()?;
+        Ok(store)
+    }
+
+    /// Like [`Store::open`], but nothing expires or is evicted in the background until [`Store::start_keeper`].
+    pub(crate) fn open_without_keeper(
+        root: StoreRoot,
+        settings: &StoreSettings,
+        pending: &[Pending],
+        progress: &mut dyn FnMut(&str, u64),
+    ) -> Result<Arc<Store>> {
         let attached = legacy::attach(&root, settings.attach.as_ref(), pending)?;
         let data = root.data()?;
         root.note_closed(false);
@@ -79,7 +91,6 @@ impl Store {
         store.recovery.note_ready();
         store.start_disk_check()?;
         store.start_watch()?;
-        store.start_keeper()?;
         store.capacity().wake_keeper();
         Ok(store)
     }

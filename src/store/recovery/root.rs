@@ -116,6 +116,12 @@ impl StoreRoot {
         Ok(decode(&text, root)?.storage_id)
     }
 
+    /// Fails if the disk of a store, which may be in use, takes no writes.
+    pub(crate) fn probe_disk(root: &Path) -> Result<()> {
+        let probed = crate::store::disk::health::probe(&Dir::open_root(root)?);
+        probed.map_err(|e| e.context(format!("the disk of {} has failed (repair it first)", root.display())))
+    }
+
     /// Records in an attribute of the lock file whether the store was closed cleanly. The process that asked for the
     /// unmount has no other way to learn that.
     pub(in crate::store) fn note_closed(&self, closed: bool) {

@@ -13,7 +13,7 @@ use crate::store::Store;
 
 impl Store {
     /// Starts the keeper's thread, which ends when the store is closed.
-    pub(in crate::store) fn start_keeper(self: &Arc<Self>) -> Result<()> {
+    pub(crate) fn start_keeper(self: &Arc<Self>) -> Result<()> {
         self.capacity().warn_of_small_disk();
         self.capacity().warn_of_small_quota();
         let (store, signal) = (Arc::downgrade(self), Arc::clone(self.capacity().keeper_signal()));

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use super::model::TTL_SECONDS;
 use super::steps::{Data, Op, Path};
 use super::world::{World, Writer};
-use crate::config::limits;
+use crate::config::{Declaration, DeclaredSettings, TenantsFile, limits};
 use crate::error::{Error, Kind, Result};
 use crate::key::RecordKind;
 use crate::ledger::Pending;
@@ -133,6 +133,18 @@ impl World<'_> {
             Op::MakeTenant(name) => store.make_tenant(name.as_bytes(), 0o755, 0, 0).map(drop),
             Op::RemoveTenant(name) => {
                 store.remove_tenant(name.as_bytes()).map(|()| self.cancel_writers(Some(name)))
+            }
+            // Tenant `b` gets its limits as `--tenants` sets them.
+            Op::SetLimits("b", new) if store.tenant_node(&tenant("b")).is_ok() => {
+                let settings = DeclaredSettings {
+                    quota_bytes: Some(new.quota_bytes),
+                    reserve_bytes: Some(new.reserve_bytes),
+                    ttl_seconds: Some(new.ttl_seconds),
+                    evict: Some(new.evict),
+                    ..DeclaredSettings::default()
+                };
+                let declared = Declaration { tenant: tenant("b"), settings, line: 1, limits_line: 1 };
+                store.declare_tenants(&TenantsFile { path: "tenants.toml".into(), tenants: vec![declared] })
             }
             Op::SetLimits(name, new) => store.change_tenant_limits(&tenant(name), |limits| *limits = *new),
             Op::KeepDirectories(name, keeps) => {

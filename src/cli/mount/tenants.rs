@@ -1,0 +1,65 @@
+//! `--tenants`: which daemons apply the file, and what a mistake in it does.
+//!
+//! A mount, reload or take-over applies the file or fails. A daemon that only replaces a dead or failed one does not read it:
+//! the store has the settings, and the file may be half edited.
+
+use super::args::MountArgs;
+use crate::cli::mountpoint;
+use crate::config::TenantsFile;
+use crate::error::{Error, Kind, Result};
+use crate::store::Store;
+use crate::store::namespace::declared::check_for_empty_store;
+
+/// The variable in which a supervisor tells its daemon whether to apply the file: `true` or `false`.
+pub(super) const APPLIES: &str = "FENCEFS_APPLY_TENANTS";
+
+/// Reads the file, and checks what can be checked without opening the store.
+pub(super) fn read(args: &MountArgs) -> Result<Option<TenantsFile>> {
+    let Some(path) = &args.tenants else { return Ok(None) };
+    let file = TenantsFile::read(path)?;
+    // An existing store has a quota and reserves of its own, which the daemon checks.
+    let quota_bytes = if mountpoint::is_store(&args.store) { u64::MAX } else { args.quota_bytes()? };
+    check_for_empty_store(&file, quota_bytes)?;
+    Ok(Some(file))
+}
+
+/// Like [`read`], for the mount command. Refuses a file in the mount, for which a starting daemon would wait for itself.
+pub(super) fn read_for_command(args: &MountArgs) -> Result<Option<TenantsFile>> {
+    if let Some(path) = args.tenants.as_ref().and_then(|path| path.canonicalize().ok())
+        && mountpoint::resolve(&args.mountpoint).is_ok_and(|mountpoint| path.starts_with(mountpoint))
+    {
+        let why = format!("the tenants file {} is inside the mountpoint (keep it outside)", path.display());
+        return Err(Error::new(Kind::Invalid, why));
+    }
+    read(args)
+}
+
+/// The file that a starting daemon has yet to apply.
+pub(super) struct PendingTenants {
+    file: Result<Option<TenantsFile>>,
+    /// False under a supervisor of version 0.3, which does not tell a reload from a restart. The mount must survive the latter.
+    may_fail: bool,
+}
+
+impl PendingTenants {
+    pub(super) fn of_daemon(args: &MountArgs) -> PendingTenants {
+        let applies = match args.handed {
+            Some(_) => std::env::var(APPLIES).ok().and_then(|word| word.parse().ok()),
+            None => Some(true),
+        };
+        let file = if applies == Some(false) { Ok(None) } else { read(args) };
+        PendingTenants { file, may_fail: applies.is_some() }
+    }
+
+    pub(super) fn apply(self, store: &Store) -> Result<()> {
+        match self.file.and_then(|file| file.map_or(Ok(()), |file| store.declare_tenants(&file))) {
+            Err(e) if !self.may_fail => {
+                let message = format!("the tenants stay as they were: {e}");
+                log::error!("{message}");
+                store.note_error(message);
+                Ok(())
+            }
+            applied => applied,
+        }
+    }
+}
