@@ -24,7 +24,7 @@ sys.path += [str(ROOT / "scripts"), str(ROOT / "scripts/clientslib")]
 
 import tiers
 from benchlib.devices import Devices, daemon_of, drop_caches
-from benchlib.engine_rows import OPTIONS as MOUNT_OPTIONS
+from benchlib.engine_mounts import options_of
 from benchlib.slow_disk import SlowDevice
 from columns import COLUMNS, ONLY_LOADS, ONLY_PUTS, Column, Place, Sample, fio
 
@@ -37,13 +37,13 @@ Row = tuple[str, int, dict[str, list[Sample]]]
 def slow_disk(args: argparse.Namespace) -> Iterator[Place]:
     request_bytes = min(args.request_mib * MIB, VALUES * max(args.kib) * KIB)
     with Devices(["ext4"], args, 2 * GIB + 8 * request_bytes, device=SlowDevice) as (device,):
-        yield Place(device.native, *device.add_store("library", *MOUNT_OPTIONS))
+        yield Place(device.native, *device.add_store("library", *options_of(args.binary)))
 
 @contextlib.contextmanager
 def own_disk(args: argparse.Namespace) -> Iterator[Place]:
     base = tempfile.mkdtemp(prefix="fencefs-library-", dir=args.directory)
     try:
-        subprocess.run([args.binary, "mount", f"{base}/store", f"{base}/mount", "--make-mountpoint", *MOUNT_OPTIONS], check=True)
+        subprocess.run([args.binary, "mount", f"{base}/store", f"{base}/mount", "--make-mountpoint", *options_of(args.binary)], check=True)
         try:
             yield Place(f"{base}/plain", f"{base}/mount/default", daemon_of(f"{base}/store"))
         finally:

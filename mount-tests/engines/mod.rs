@@ -1,5 +1,6 @@
 //! The calls that vLLM, SGLang and LMCache make at their defaults.
 
+mod bench;
 mod chains;
 mod cold_gets;
 mod counts;

@@ -1,4 +1,4 @@
-"""The clients of the part `engines`: load.c with an engine's calls, and the library."""
+"""The clients of the part `engines`: the load of `fencefs bench` with an engine's calls, and the library."""
 
 import argparse
 import functools
@@ -12,7 +12,7 @@ from collections import deque
 from contextlib import ExitStack
 from typing import Any, NamedTuple
 
-from benchlib.devices import ROOT, run, target_directory
+from benchlib.devices import ROOT, build, run, target_directory
 from benchlib.engine_rows import LISTINGS, ON_MISSING_KEYS, Row
 from benchlib.shapes import aligned
 
@@ -21,6 +21,7 @@ EVICTED_PART = 50
 # The values of one request.
 LIBRARY_JOB = 128
 LONGEST_TURN = 120
+PAGE_KIB = 4
 
 
 class Took(NamedTuple):
@@ -37,6 +38,15 @@ def compiled(name: str) -> str:
     return program
 
 
+@functools.cache
+def load_program(binary: str) -> str:
+    """The fencefs that makes the load for all columns: the measured one, or a release build if that is too old."""
+    if subprocess.run([binary, "bench-load", "--help"], capture_output=True, check=False, timeout=60).returncode == 0:
+        return binary
+    build("--bin", "fencefs")
+    return os.path.join(target_directory(), "release", "fencefs")
+
+
 def build_library() -> str:
     """Installs an optimised build of client/ below the target directory, and says where."""
     installed = os.path.join(target_directory(), "bench-library")
@@ -48,8 +58,8 @@ def build_library() -> str:
 class Engine:
     """Makes a row's calls in one directory."""
 
-    def __init__(self, row: Row, directory: str, rng: random.Random) -> None:
-        self.row, self.directory, self.rng = row, directory, rng
+    def __init__(self, row: Row, directory: str, rng: random.Random, binary: str) -> None:
+        self.row, self.directory, self.rng, self.program = row, directory, rng, load_program(binary)
         # Oldest first.
         self.stored: deque[str] = deque()
 
@@ -60,7 +70,8 @@ class Engine:
         backend = self.row.backend
         flags = {"direct": backend.flags & os.O_DIRECT, "makedirs": backend.makes_directories, "fstat": backend.checks_length,
                  "fsync": self.row.syncs}
-        command = [compiled("load"), operation, str(self.row.kib << 10), str(self.row.threads), *filter(flags.get, flags), *words]
+        options = [f"--{word}" for word in (*filter(flags.get, flags), *words)]
+        command = [self.program, "bench-load", operation, str(self.row.kib // PAGE_KIB), str(self.row.threads), *options]
         done = subprocess.run(command, input="\n".join(paths), stdout=subprocess.PIPE, text=True, check=True, timeout=LONGEST_TURN)
         return Took(*map(float, done.stdout.split()))
 
@@ -92,7 +103,7 @@ class Library(Engine):
     """The Python package with `direct=False`, and with as many buffers as the engine has threads."""
 
     def __init__(self, row: Row, directory: str, rng: random.Random, args: argparse.Namespace, undo: ExitStack) -> None:
-        super().__init__(row, directory, rng)
+        super().__init__(row, directory, rng, args.binary)
         if args.library not in sys.path:
             sys.path.insert(0, args.library)
         self.cache: Any = undo.enter_context(importlib.import_module("fencefs").Cache(directory, direct=False))

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from benchlib.devices import Devices, ResidentDevice, daemon_of, run
 from benchlib.engine_clients import compiled
-from benchlib.engine_rows import COPYING, DEFAULTS, FLOOR, LIBRARY_PLAIN, OPTIONS, OTHER, PEERS, PLAIN, REAL, SLOW, XFS
+from benchlib.engine_rows import COPYING, DEFAULTS, FLOOR, LIBRARY_PLAIN, OPTIONS, OTHER, PEERS, PLAIN, PRESET, REAL, SLOW, XFS
 from benchlib.processes import serving
 from benchlib.slow_disk import SlowDevice
 
@@ -58,6 +58,8 @@ def disk(kind: str, args: argparse.Namespace) -> Iterator[str]:
 def options_of(binary: str) -> list[str]:
     """The README's options, as far as this version has them."""
     known = run(binary, "mount", "--help", capture_output=True).stdout
+    if PRESET[0] in known:
+        return list(PRESET)
     return [word for word in OPTIONS if not word.startswith("--") or word in known]
 
 

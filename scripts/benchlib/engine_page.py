@@ -82,7 +82,7 @@ def method(measured: Measured) -> str:
     """Of the rows in the manual."""
     return f"""- **vLLM** (`fs` tier): O_DIRECT, in 4,096 x 256 directories. The tree is young, so most puts make one or two.
 - **SGLang** (`file`, `fast_file`): buffered, in one directory. A get that is not cold is served from the page cache.
-- The client is in C. A put is a look-up, a temporary file, one write, close and rename.
+- The client is that of `fencefs bench`. A put is a look-up, a temporary file, one write, close and rename.
   Names have 64 digits and the engine's prefix or suffix.
 - Mounts have `{" ".join(measured["options"])}`. Puts go into a full store of {FULL_MIB} MiB, and on ext4 a thread deletes the oldest.
 - Cold gets read a simulated disk with {READ_US / 1000:g} ms a request, after the caches were dropped. The rest use a loop image in memory.

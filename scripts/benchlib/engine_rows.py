@@ -5,12 +5,15 @@ from typing import NamedTuple
 from benchlib.shapes import FS_NATIVE, LMCACHE, SGLANG, VLLM, Backend
 
 SIZES_KIB = (128, 2048, 8192)
+# A sealed mountpoint could not be deleted afterwards.
+PRESET = ("--preset", "engines", "--no-seal-mountpoint")
+# The options of the preset that change its speed.
 OPTIONS = ("--direct-io", "native", "--defer-temp-files")
 
 # Disks.
 MEMORY, XFS, SLOW, REAL = "memory", "xfs", "slow", "real"
 
-# The operations of load.c that move no value.
+# The operations of the load that move no value.
 LISTINGS = ("readdir", "readdir-again")
 ON_MISSING_KEYS = ("lookup-missing", "create-unlink")
 ON_NAMES = ("stat", *ON_MISSING_KEYS, *LISTINGS)

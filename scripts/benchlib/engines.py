@@ -64,9 +64,9 @@ class Column:
         self.place: Place = engine_mounts.mount(name, on, FULL_MIB if self.evicts else None, args, undo)
         directory, rng = self.place.directory, random.Random(args.seed)
         is_library = row.backend == FS_NATIVE and name != PLAIN
-        self.client = Library(row, directory, rng, args, undo) if is_library else Engine(row, directory, rng)
+        self.client = Library(row, directory, rng, args, undo) if is_library else Engine(row, directory, rng, args.binary)
         if row.operation == "put":
-            Engine(row._replace(kib=4, syncs=False), directory, rng).put(STANDING_KEYS)
+            Engine(row._replace(kib=4, syncs=False), directory, rng, args.binary).put(STANDING_KEYS)
             if self.evicts:
                 self.client.put((FULL_MIB << 10) // row.kib)
         else:

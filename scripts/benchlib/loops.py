@@ -60,11 +60,12 @@ class Store:
         self.row, self.keys, self.args = row, keys, args
         base = undo.enter_context(tempfile.TemporaryDirectory(prefix="fencefs-bench-", dir=on))
         self.store, self.mountpoint, self.log = (os.path.join(base, name) for name in ("store", "mount", "log"))
-        self.client = Engine(row, os.path.join(self.mountpoint, "default"), random.Random(args.seed))
+        self.client = Engine(row, os.path.join(self.mountpoint, "default"), random.Random(args.seed), args.binary)
         self.writers = [self.client]
         with self.mounted(1, None):
             is_vllm_put = (row.backend, row.operation) == (VLLM, "put")
-            Engine(row._replace(kib=4), self.client.directory, self.client.rng).put(VLLM_STANDING_KEYS if is_vllm_put else STANDING_KEYS)
+            standing = Engine(row._replace(kib=4), self.client.directory, self.client.rng, args.binary)
+            standing.put(VLLM_STANDING_KEYS if is_vllm_put else STANDING_KEYS)
             if row.operation == "get":
                 self.client.put(keys)
 

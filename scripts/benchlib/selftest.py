@@ -79,11 +79,13 @@ def test_engines() -> None:
             expect(drawn.read().count("<rect") == 1 + 2 + 2 * len(engine_rows.MANUAL), "a bar for each figure")
 
 
-def test_load() -> None:
+def test_load(binary: str) -> None:
+    """Needs the program, so the mount tests run it."""
     for row in engine_rows.FURTHER:
         with tempfile.TemporaryDirectory() as scratch:
-            engine = Engine(row, scratch, random.Random(1))
+            engine = Engine(row, scratch, random.Random(1), binary)
             engine.put(3)
+            engine.put_and_evict(2)
             took = engine.put(3) if row.operation == "put" else engine.use_all()
             left = sorted(entry.path for entry in os.scandir(scratch))
             expect(took.seconds > 0 and left == sorted(engine.stored), f"{row} runs, and leaves its keys and nothing else")
@@ -147,7 +149,6 @@ def run_all():
     test_page()
     test_engines()
     test_loops_and_library()
-    test_load()
     test_manual()
     test_neighbours()
     test_counts()

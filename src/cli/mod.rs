@@ -17,6 +17,7 @@ use crate::printable;
 
 mod alive;
 mod argv;
+mod bench;
 mod bump;
 mod closing;
 mod control_client;
@@ -84,6 +85,7 @@ enum Command {
     Quota(quota::QuotaArgs),
     Evict(evict::EvictArgs),
     Prefetch(prefetch::PrefetchArgs),
+    Bench(bench::BenchArgs),
     Pin(pin::PinArgs),
     Unpin(pin::UnpinArgs),
     Path(path::PathArgs),
@@ -95,6 +97,8 @@ enum Command {
     Guard(mount::guard::GuardArgs),
     #[command(hide = true)]
     Relay(relay::RelayArgs),
+    #[command(hide = true)]
+    BenchLoad(bench::script::LoadArgs),
 }
 
 /// The commands as a tree, for who makes manual pages and completions of it.
@@ -213,6 +217,7 @@ impl Command {
             Command::Evict(args) => args.json,
             Command::List(args) => args.json,
             Command::Prefetch(args) => args.json,
+            Command::Bench(args) => args.json,
             Command::Path(args) => args.json,
             Command::Fsck(args) => args.json,
             Command::Import(args) => args.json,
@@ -246,6 +251,8 @@ fn carry_out(parsed: Parsed) -> Result<ExitCode> {
         Command::Quota(args) => quota::run(&args),
         Command::Evict(args) => evict::run(&args),
         Command::Prefetch(args) => prefetch::run(&args),
+        Command::Bench(args) => bench::run(&args),
+        Command::BenchLoad(args) => bench::script::run(&args),
         Command::Pin(args) if args.list => pin::list(&args.files),
         Command::Pin(args) => pin::run(&args.files, true),
         Command::Unpin(args) => pin::run(&args.files, false),

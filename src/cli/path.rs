@@ -44,7 +44,7 @@ pub(super) fn run(args: &PathArgs) -> Result<ExitCode> {
 }
 
 /// Where records stand in a store, or will in one that is not there yet. One whose names this build does not know is refused.
-fn shards(store: &Path) -> Result<Shards> {
+pub(super) fn shards(store: &Path) -> Result<Shards> {
     let path = store.join(layout::SUPERBLOCK);
     match fs::read_to_string(&path) {
         Ok(text) => match Superblock::decode(&text) {

@@ -86,7 +86,7 @@ pub(in crate::store) fn room_to_grow(space: &FsSpace, bytes: u64) -> u64 {
 }
 
 /// Bytes of the backing filesystem that eviction keeps free.
-pub(in crate::store) fn free_floor(space: &FsSpace) -> u64 {
+pub(crate) fn free_floor(space: &FsSpace) -> u64 {
     (space.total_bytes / 20).clamp(4 * limits::FULL_DISK_BYTES, limits::FREE_FLOOR_BYTES)
 }
 
@@ -97,6 +97,6 @@ pub(in crate::store) fn nearly_full_bytes(space: &FsSpace) -> u64 {
 }
 
 /// The number of inodes that eviction tries to keep free.
-pub(in crate::store) fn free_inodes_floor(space: &FsSpace) -> u64 {
+pub(crate) fn free_inodes_floor(space: &FsSpace) -> u64 {
     (space.total_inodes / 50).min(limits::FREE_FLOOR_INODES)
 }

@@ -1,0 +1,149 @@
+//! Times one operation on many keys, from several threads. `fencefs bench` and `scripts/bench` both measure with it.
+
+use std::ffi::CString;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+use std::sync::RwLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread::{self, Builder};
+use std::time::{Duration, Instant};
+
+use rustix::time::{ClockId, clock_gettime};
+
+use super::calls::{self, Client, Operation, Style};
+use crate::error::{Error, Kind, Result};
+
+pub(super) struct Load<'a> {
+    pub(super) operation: Operation,
+    pub(super) style: Style,
+    /// A multiple of [`calls::PAGE_BYTES`], above 0.
+    pub(super) value_bytes: usize,
+    pub(super) threads: usize,
+    pub(super) paths: &'a [PathBuf],
+    /// How often each path is visited.
+    pub(super) repeats: usize,
+    pub(super) evictor: Option<Evictor<'a>>,
+    /// Called before each operation. Its error ends the load.
+    pub(super) may_go_on: &'a (dyn Fn() -> Result<()> + Sync),
+}
+
+/// One more thread, which deletes a batch of old values whenever as many operations have ended.
+#[derive(Clone, Copy)]
+pub(super) struct Evictor<'a> {
+    pub(super) old: &'a [PathBuf],
+    pub(super) batch: usize,
+}
+
+pub(super) struct Took {
+    pub(super) elapsed: Duration,
+    /// Of this whole process.
+    pub(super) processor: Duration,
+}
+
+/// The operations of all threads.
+#[derive(Default)]
+struct Counts {
+    begun: AtomicUsize,
+    ended: AtomicUsize,
+}
+
+impl Load<'_> {
+    /// The time leaves out the start and end of the threads, and the filling and checking of their buffers.
+    pub(super) fn run(&self) -> Result<Took> {
+        let (content, counts) = (&content(self.value_bytes), &Counts::default());
+        let key_of =
+            |path: &PathBuf| CString::new(path.as_os_str().as_bytes()).map_err(calls::cannot("use", path));
+        let keys = &self.paths.iter().map(key_of).collect::<Result<Vec<_>>>()?;
+        // Threads wait at a lock, and report by dropping a sender. A barrier would hang if one of them could not start.
+        let (start, finish) = (&RwLock::new(()), &RwLock::new(()));
+        thread::scope(|scope| {
+            let (before_start, before_finish) = (start.write(), finish.write());
+            let [(preparing, prepared), (working, worked), (batch_due, due_batches)] =
+                [(); 3].map(|()| channel());
+            let workers = (0..self.threads).map(|_| {
+                let (preparing, working, batch_due) = (preparing.clone(), working.clone(), batch_due.clone());
+                Builder::new().spawn_scoped(scope, move || {
+                    let mut memory = Vec::new();
+                    let mut client = Client::new(self.style, content, &mut memory);
+                    drop(preparing);
+                    drop(start.read());
+                    let done = self.work(&mut client, keys, counts, &batch_due);
+                    drop((batch_due, working));
+                    drop(finish.read());
+                    done?;
+                    let wrong =
+                        || Error::new(Kind::Corrupt, "a value that was read differs from what was written");
+                    client.is_intact().then_some(()).ok_or_else(wrong)
+                })
+            });
+            let evictor = self.evictor.map(|evictor| {
+                let working = working.clone();
+                Builder::new().spawn_scoped(scope, move || {
+                    let _working = working;
+                    evictor.run(&due_batches)
+                })
+            });
+            let threads: Result<Vec<_>, _> = workers.chain(evictor).collect();
+            let threads = threads.map_err(|e| Error::os("cannot start a thread", e))?;
+            drop((preparing, working, batch_due));
+            prepared.iter().for_each(drop);
+            let (began, used) = (Instant::now(), processor_time());
+            drop(before_start);
+            worked.iter().for_each(drop);
+            let took = Took { elapsed: began.elapsed(), processor: processor_time().saturating_sub(used) };
+            drop(before_finish);
+            for thread in threads {
+                thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+            }
+            Ok(took)
+        })
+    }
+
+    fn work(
+        &self,
+        client: &mut Client,
+        keys: &[CString],
+        counts: &Counts,
+        batch_due: &Sender<()>,
+    ) -> Result<()> {
+        let total = keys.len() * self.repeats;
+        loop {
+            let next = counts.begun.fetch_add(1, Ordering::Relaxed);
+            if next >= total {
+                return Ok(());
+            }
+            (self.may_go_on)()
+                .and_then(|()| client.call(self.operation, &keys[next % keys.len()]))
+                .inspect_err(|_| counts.begun.store(total, Ordering::Relaxed))?;
+            if let Some(evictor) = self.evictor {
+                let ended = counts.ended.fetch_add(1, Ordering::Relaxed) + 1;
+                if (ended.is_multiple_of(evictor.batch) || ended == total) && batch_due.send(()).is_err() {
+                    // The evictor has failed, and returns its own error.
+                    return Ok(());
+                }
+            }
+        }
+    }
+}
+
+impl Evictor<'_> {
+    fn run(self, due_batches: &Receiver<()>) -> Result<()> {
+        let mut due = self.old.chunks(self.batch).zip(due_batches).flat_map(|(batch, ())| batch);
+        due.try_for_each(|path| calls::unlink(path))
+    }
+}
+
+/// The same bytes in every run, and none that a disk could compress.
+fn content(bytes: usize) -> Vec<u8> {
+    let (mut content, mut state) = (vec![0; bytes], 1_u64);
+    for word in content.as_chunks_mut().0 {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        *word = state.to_le_bytes();
+    }
+    content
+}
+
+fn processor_time() -> Duration {
+    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
+}

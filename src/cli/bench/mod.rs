@@ -1,0 +1,138 @@
+//! `fencefs bench`: times the engines' calls on a mount, and on the filesystem that holds its store.
+
+use std::collections::BTreeSet;
+use std::num::NonZeroU64;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+
+use self::report::Report;
+use self::rounds::{Rounds, VALUE_BYTES};
+use self::scratch::Scratch;
+use self::target::Target;
+use super::progress::Progress;
+use super::{complain, print};
+use crate::config::{self, format_size};
+use crate::error::{Error, Kind, Result};
+
+mod calls;
+mod load;
+mod report;
+mod room;
+mod rounds;
+mod scratch;
+pub(super) mod script;
+mod target;
+
+/// Time the engines' puts and gets on a mount, and on the filesystem below it
+///
+/// It writes only into room that the store has without evicting, and deletes all that it wrote. Run it as root or the daemon's user,
+/// best while the engines are idle. Its calls count in the mount's hit ratio.
+#[derive(Debug, Args)]
+pub(super) struct BenchArgs {
+    /// Where the store is mounted, or a tenant's directory
+    #[arg(value_name = "MOUNTPOINT")]
+    mountpoint: PathBuf,
+    /// Also print tokens, for a model with this much KV cache a token
+    ///
+    /// For most models that is 2 x layers x KV heads x head size x bytes of a number. With 32 layers and 8 KV heads of size 128, in 16 bits, it
+    /// is 128KiB.
+    #[arg(long, value_name = "SIZE", value_parser = parse_token_bytes)]
+    bytes_per_token: Option<NonZeroU64>,
+    /// Run for about this long
+    #[arg(long, value_name = "TIME", value_parser = config::parse_duration, default_value = "30s")]
+    time: Duration,
+    /// Print one JSON object
+    #[arg(long)]
+    pub(super) json: bool,
+}
+
+/// Unlike a quota, a token's size may be a small number without a unit.
+fn parse_token_bytes(text: &str) -> Result<NonZeroU64> {
+    let bytes = config::parse_whole(text).or_else(|_| config::parse_size(text))?;
+    NonZeroU64::new(bytes).ok_or_else(|| Error::new(Kind::Invalid, "a token takes at least one byte"))
+}
+
+pub(super) fn run(args: &BenchArgs) -> Result<ExitCode> {
+    let target = Target::open(&args.mountpoint)?;
+    scratch::delete_all(&target)?;
+    let caught = Arc::new(AtomicUsize::new(0));
+    for signal in [SIGINT, SIGTERM, SIGHUP] {
+        signal_hook::flag::register_usize(signal, Arc::clone(&caught), signal as usize)
+            .map_err(|e| Error::os("cannot install signal handlers", e))?;
+    }
+    let report = measure(args, &target, &|| match caught.load(Ordering::Relaxed) {
+        0 => Ok(()),
+        _ => Err(Error::new(Kind::Io(libc::EINTR), "the benchmark was interrupted")),
+    });
+    let deleted = scratch::delete_all(&target)
+        .inspect_err(|e| complain(&format!("{e} (the next fencefs bench deletes what this one has left)")));
+    if let signal @ 1.. = caught.load(Ordering::Relaxed) {
+        // A shell leaves its script only if the command dies of the signal.
+        signal_hook::low_level::emulate_default_handler(signal as i32)
+            .map_err(|e| Error::os("cannot exit", e))?;
+    }
+    print(if args.json { report?.json() } else { report?.text() })?;
+    Ok(if deleted.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn measure(args: &BenchArgs, target: &Target, may_go_on: &(dyn Fn() -> Result<()> + Sync)) -> Result<Report> {
+    let (began, mut progress) = (Instant::now(), Progress::new());
+    // The first turn must not pay for what others have written.
+    progress.update("syncing the store's filesystem", 0);
+    target.disk.sync_filesystem()?;
+    let room = room::measure(target, VALUE_BYTES[0])?;
+    if room.values == 0 {
+        return Err(no_room(target, room.limit));
+    }
+    let (status, scratch) = (target.status()?, Scratch::make(target)?);
+    let (mut rows, mut notes, has_direct_io) = (Vec::new(), BTreeSet::new(), scratch.has_direct_io());
+    if !has_direct_io {
+        notes.insert(
+            "The store's filesystem refuses O_DIRECT, so vLLM's calls were made without it.".to_owned(),
+        );
+    }
+    let engines = rounds::engines(has_direct_io);
+    let steps = (engines.len() * VALUE_BYTES.len()) as u32;
+    let work = engines.iter().flat_map(|engine| VALUE_BYTES.map(|bytes| (engine, bytes)));
+    for ((engine, value_bytes), done) in work.zip(0..) {
+        let size = format_size(value_bytes as u64);
+        let phase = format!("timing {} with values of {size}, step", engine.name);
+        let time = args.time.saturating_sub(began.elapsed()) / (steps - done);
+        let measured = Rounds { scratch: &scratch, engine, value_bytes, may_go_on }
+            .run(time, || progress.update_of(&phase, (done + 1).into(), Some(steps.into())))?;
+        notes.extend(measured.cramped_by.map(|limit| match measured.rows[0].values {
+            0 => format!("Values of {size} were left out: {limit} leaves no room for them without evicting."),
+            _ => {
+                format!("Rounds were short, which makes the figures less exact: {limit} leaves little room.")
+            }
+        }));
+        rows.extend(measured.rows.into_iter().filter(|row| row.values > 0));
+    }
+    if rows.is_empty() {
+        return Err(no_room(target, room.limit));
+    }
+    rows.sort_by_key(|row| row.operation);
+    Ok(Report {
+        store: target.store.clone(),
+        has_passthrough: status["passthrough"] == true,
+        is_in_memory: target.is_in_memory(),
+        quota_bytes: status["quota_bytes"].as_u64().unwrap_or(0),
+        bytes_per_token: args.bytes_per_token,
+        rows,
+        notes: notes.into_iter().collect(),
+    })
+}
+
+fn no_room(target: &Target, limit: &str) -> Error {
+    let sentence = format!(
+        "cannot measure {} without evicting keys: {limit} leaves no room (raise that limit, or free some room with fencefs evict)",
+        target.directory.display()
+    );
+    Error::new(Kind::NoSpace, sentence)
+}

@@ -1,0 +1,135 @@
+//! The benchmark's result, as a table or as JSON.
+
+use std::num::NonZeroU64;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use indicatif::HumanCount;
+use serde::Serialize;
+use serde_json::json;
+
+use super::rounds::Row;
+use crate::config::format_size;
+use crate::printable;
+
+pub(super) struct Report {
+    pub(super) store: PathBuf,
+    pub(super) has_passthrough: bool,
+    pub(super) is_in_memory: bool,
+    pub(super) quota_bytes: u64,
+    pub(super) bytes_per_token: Option<NonZeroU64>,
+    pub(super) rows: Vec<Row>,
+    /// Sentences on what was left out, or may have skewed the figures.
+    pub(super) notes: Vec<String>,
+}
+
+/// One side of a row.
+#[derive(Serialize)]
+struct Rates {
+    values: usize,
+    seconds: f64,
+    gb_per_second: f64,
+    values_per_second: f64,
+    tokens_per_second: Option<f64>,
+}
+
+impl Report {
+    fn rates(&self, row: &Row, time: Duration) -> Rates {
+        let values_per_second = row.values as f64 / time.as_secs_f64();
+        let bytes_per_second = values_per_second * row.value_bytes as f64;
+        Rates {
+            values: row.values,
+            seconds: time.as_secs_f64(),
+            gb_per_second: bytes_per_second / 1e9,
+            values_per_second,
+            tokens_per_second: self.bytes_per_token.map(|bytes| bytes_per_second / bytes.get() as f64),
+        }
+    }
+
+    pub(super) fn json(&self) -> String {
+        let row = |row: &Row| {
+            json!({
+                "engine": row.engine,
+                "operation": row.operation,
+                "value_bytes": row.value_bytes,
+                "threads": row.threads,
+                "mount": self.rates(row, row.mount),
+                "filesystem": self.rates(row, row.filesystem),
+            })
+        };
+        let object = json!({
+            "ok": true,
+            "store": self.store.to_string_lossy(),
+            "passthrough": self.has_passthrough,
+            "in_memory": self.is_in_memory,
+            "quota_bytes": self.quota_bytes,
+            "bytes_per_token": self.bytes_per_token,
+            "quota_tokens": self.bytes_per_token.map(|bytes| self.quota_bytes / bytes),
+            "rows": self.rows.iter().map(row).collect::<Vec<_>>(),
+            "notes": self.notes,
+        });
+        format!("{object}\n")
+    }
+
+    pub(super) fn text(&self) -> String {
+        let passthrough = if self.has_passthrough { "on" } else { "off" };
+        let mut lines = vec![
+            format!("Store {}, passthrough {passthrough}\n", printable::line(&self.store.to_string_lossy())),
+            format!("{:29}{:>19}{:>19}", "", "mount", "plain filesystem"),
+            table_line(
+                ["", "value", "threads", "GB/s", "values/s", "GB/s", "values/s", "mount/plain"]
+                    .map(String::from),
+            ),
+        ];
+        lines.extend(self.rows.iter().map(|row| self.row_line(row)));
+        lines.push(String::new());
+        lines.extend(self.token_lines());
+        lines.push(String::from(if self.is_in_memory {
+            "The store is on tmpfs, so these are speeds of memory and not of a drive."
+        } else {
+            "Puts include a sync, and no get comes from the page cache. A cache in or below the drive counts."
+        }));
+        lines.iter().chain(&self.notes).map(|line| format!("{line}\n")).collect()
+    }
+
+    fn row_line(&self, row: &Row) -> String {
+        let (mount, plain) = (self.rates(row, row.mount), self.rates(row, row.filesystem));
+        table_line([
+            format!("{} {}", row.engine, row.operation),
+            format_size(row.value_bytes as u64),
+            row.threads.to_string(),
+            format!("{:.3}", mount.gb_per_second),
+            whole(mount.values_per_second),
+            format!("{:.3}", plain.gb_per_second),
+            whole(plain.values_per_second),
+            format!("{:.0} %", 100.0 * mount.gb_per_second / plain.gb_per_second),
+        ])
+    }
+
+    fn token_lines(&self) -> Vec<String> {
+        let Some(bytes) = self.bytes_per_token else {
+            return vec!["Add --bytes-per-token to see these figures in a model's tokens.".to_owned()];
+        };
+        let mut lines = vec![format!(
+            "At {} a token, the quota of {} holds up to {} tokens, and the mount loads",
+            format_size(bytes.get()),
+            format_size(self.quota_bytes),
+            HumanCount(self.quota_bytes / bytes)
+        )];
+        lines.extend(self.rows.iter().filter(|row| row.operation == "get").filter_map(|row| {
+            let tokens = whole(self.rates(row, row.mount).tokens_per_second?);
+            let size = format_size(row.value_bytes as u64);
+            Some(format!("{tokens:>10} tokens/s for {} with values of {size}", row.engine))
+        }));
+        lines.push(String::new());
+        lines
+    }
+}
+
+fn table_line([work, size, threads, gb, values, plain_gb, plain_values, share]: [String; 8]) -> String {
+    format!("{work:10}{size:>10}{threads:>9}{gb:>9}{values:>10}{plain_gb:>9}{plain_values:>10}{share:>13}")
+}
+
+fn whole(number: f64) -> String {
+    HumanCount(number.round() as u64).to_string()
+}

@@ -1,0 +1,76 @@
+//! How many values the benchmark may hold at once without causing an eviction.
+//!
+//! A store evicts above the high watermark of any limit (`store/space/limit.rs`), so the benchmark stays well below all of them.
+
+use serde_json::Value;
+
+use super::target::Target;
+use crate::config::{self, Quota};
+use crate::error::{Error, Kind, Result};
+use crate::os::FsSpace;
+use crate::store::{free_floor, free_inodes_floor};
+
+/// The most files for one value: itself, three directories of its key, and two shards.
+const FILES_A_VALUE: u64 = 6;
+/// What those files take beside the value's own bytes.
+const OVERHEAD_BYTES: u64 = FILES_A_VALUE * 4096;
+/// The benchmark takes one in so many parts of the room in a quota. The rest is for other writers, and for the blocks that XFS allocates ahead.
+const QUOTA_PARTS: u64 = 2;
+/// The same for the disk. It also frees blocks late, and the daemon keeps room there for open files to double.
+const DISK_PARTS: u64 = 4;
+
+/// The room under the tightest limit.
+pub(super) struct Room {
+    pub(super) values: usize,
+    pub(super) limit: &'static str,
+}
+
+/// Measures the room for values of this size.
+pub(super) fn measure(target: &Target, value_bytes: usize) -> Result<Room> {
+    let status = target.status()?;
+    let watermark = |name| option(&status, name, config::parse_percent);
+    let max_keys = option(&status, "--max-keys=", config::parse_whole)?;
+    let high =
+        Quota::new(None, None, watermark("--high-watermark=")?, watermark("--low-watermark=")?)?.high_percent;
+    let below_high =
+        |size: u64, used: u64| ((u128::from(size) * u128::from(high) / 100) as u64).saturating_sub(used);
+
+    let [quota, used, staged, keys, directories] =
+        target.metrics(["quota_bytes", "used_bytes", "staged_bytes", "keys", "directories"])?;
+    let [own_quota, own_used] = ["quota_bytes", "used_bytes"].map(|name| status[name].as_u64().unwrap_or(0));
+    let files = keys + directories;
+
+    let space = target.disk.space()?;
+    let min_free = option(&status, "--min-free=", config::parse_disk_amount)?;
+    let min_free = min_free.map_or(0, |amount| amount.bytes_of(space.total_bytes));
+    let floor = free_floor(&FsSpace { total_bytes: space.total_bytes.saturating_sub(min_free), ..space });
+    let disk_bytes = (used + space.available_bytes).saturating_sub(min_free).saturating_sub(floor);
+    let inodes = match space.total_inodes {
+        // btrfs has no fixed number of inodes.
+        0 => u64::MAX,
+        _ => files.saturating_add(space.available_inodes).saturating_sub(free_inodes_floor(&space)),
+    };
+
+    let bytes = value_bytes as u64 + OVERHEAD_BYTES;
+    let limits = [
+        ("the store's quota", below_high(quota, used + staged) / QUOTA_PARTS / bytes),
+        ("the tenant's quota", below_high(own_quota, own_used + staged) / QUOTA_PARTS / bytes),
+        ("--max-keys", below_high(max_keys.unwrap_or(u64::MAX), files) / QUOTA_PARTS / FILES_A_VALUE),
+        (
+            if min_free > 0 { "the disk's space above --min-free" } else { "the disk's free space" },
+            below_high(disk_bytes, used + staged) / DISK_PARTS / bytes,
+        ),
+        ("the disk's number of inodes", below_high(inodes, files) / DISK_PARTS / FILES_A_VALUE),
+    ];
+    let (limit, values) = limits.into_iter().min_by_key(|&(_, values)| values).unwrap_or_default();
+    Ok(Room { values: usize::try_from(values).unwrap_or(usize::MAX), limit })
+}
+
+/// The value of a mount option that is in force. `start` is `--NAME=`.
+fn option<T>(status: &Value, start: &str, parse: fn(&str) -> Result<T>) -> Result<Option<T>> {
+    let Some(options) = status["options"].as_array() else {
+        let sentence = "the daemon does not report its limits, so a benchmark might evict keys (reload the mount with this version of fencefs)";
+        return Err(Error::new(Kind::Unsupported, sentence));
+    };
+    options.iter().rev().find_map(|option| option.as_str()?.strip_prefix(start)).map(parse).transpose()
+}

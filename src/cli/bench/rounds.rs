@@ -1,0 +1,153 @@
+//! Measures one engine at one size. In each round, first one side and then the other puts new values, gets them and deletes them.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use uuid::Uuid;
+
+use super::calls::{Operation, Style};
+use super::load::Load;
+use super::room;
+use super::scratch::{self, Scratch, Side};
+use crate::error::Result;
+
+/// The sizes of the manual's tables, smallest first.
+pub(super) const VALUE_BYTES: [usize; 3] = [128 << 10, 2 << 20, 8 << 20];
+/// The first round has one value for each thread of the busiest engine.
+const FEWEST_VALUES: usize = 16;
+const MOST_ROUND_BYTES: usize = 1 << 30;
+/// Rounds are sized so that about this many fit into the time.
+const ROUNDS: f64 = 5.0;
+
+/// An engine's file backend, with the layout of `scripts/benchlib/shapes.py` and the threads of the manual's tables.
+pub(super) struct Engine {
+    pub(super) name: &'static str,
+    style: Style,
+    put_threads: usize,
+    get_threads: usize,
+    /// The key for the 64 digits of a block's hash.
+    key: fn(&str) -> String,
+}
+
+pub(super) fn engines(has_direct_io: bool) -> [Engine; 2] {
+    [
+        Engine {
+            name: "vLLM",
+            style: Style { direct: has_direct_io, makedirs: true, ..Style::default() },
+            put_threads: 8,
+            get_threads: 16,
+            key: |hash| {
+                format!("Qwen_Qwen3-32B_0123456789ab_r0/{}/{}_g0/{hash}.bin", &hash[..3], &hash[3..5])
+            },
+        },
+        Engine {
+            name: "SGLang",
+            style: Style { fstat: true, ..Style::default() },
+            put_threads: 8,
+            get_threads: 1,
+            key: |hash| format!("{hash}_Qwen-Qwen3-32B_0_4.bin"),
+        },
+    ]
+}
+
+/// The sums of one operation over the rounds. Both sides move the same number of values.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Row {
+    pub(super) engine: &'static str,
+    pub(super) operation: &'static str,
+    pub(super) value_bytes: usize,
+    pub(super) threads: usize,
+    pub(super) values: usize,
+    pub(super) mount: Duration,
+    pub(super) filesystem: Duration,
+}
+
+impl Row {
+    fn add(&mut self, side: Side, time: Duration) {
+        match side {
+            Side::Mount => self.mount += time,
+            Side::Filesystem => self.filesystem += time,
+        }
+    }
+}
+
+pub(super) struct Measured {
+    /// The puts and the gets. Their `values` are 0 if not even one value had room.
+    pub(super) rows: [Row; 2],
+    /// The limit that made a round smaller, if any did.
+    pub(super) cramped_by: Option<&'static str>,
+}
+
+pub(super) struct Rounds<'a> {
+    pub(super) scratch: &'a Scratch<'a>,
+    pub(super) engine: &'a Engine,
+    pub(super) value_bytes: usize,
+    pub(super) may_go_on: &'a (dyn Fn() -> Result<()> + Sync),
+}
+
+impl Rounds<'_> {
+    /// Runs rounds for about `time`, and at least one if there is room. Calls `on_turn` before each side's turn.
+    pub(super) fn run(&self, time: Duration, mut on_turn: impl FnMut()) -> Result<Measured> {
+        let (engine, value_bytes) = (self.engine.name, self.value_bytes);
+        let blank = ["put", "get"].map(|operation| Row { engine, operation, value_bytes, ..Row::default() });
+        let mut measured = Measured { rows: blank.clone(), cramped_by: None };
+        let (began, mut wanted, mut sides) = (Instant::now(), FEWEST_VALUES, [Side::Mount, Side::Filesystem]);
+        for round in 0_u64.. {
+            let room = room::measure(self.scratch.target, value_bytes)?;
+            let values = wanted.min(room.values);
+            if values < wanted {
+                measured.cramped_by = Some(room.limit);
+            }
+            if values == 0 {
+                break;
+            }
+            if round == 1 {
+                // The first round warms up and finds the pace. It counts only if there is no other.
+                measured.rows = blank.clone();
+            }
+            let round_began = Instant::now();
+            for side in sides {
+                on_turn();
+                self.turn(side, values, &mut measured.rows)?;
+            }
+            measured.rows.iter_mut().for_each(|row| row.values += values);
+            sides.reverse();
+            let took = round_began.elapsed();
+            if began.elapsed() + took / 2 >= time {
+                break;
+            }
+            let fitting = values as f64 * time.div_duration_f64(took) / ROUNDS;
+            wanted = (fitting as usize).clamp(FEWEST_VALUES, MOST_ROUND_BYTES / value_bytes);
+        }
+        Ok(measured)
+    }
+
+    fn turn(&self, side: Side, values: usize, [puts, gets]: &mut [Row; 2]) -> Result<()> {
+        let (directory, disk) = (self.scratch.directory(side), &self.scratch.target.disk);
+        let new_path = |_| directory.join((self.engine.key)(&Uuid::new_v4().simple().to_string().repeat(2)));
+        let paths: Vec<PathBuf> = (0..values).map(new_path).collect();
+        let time = |operation, threads: usize, row: &mut Row| {
+            let load = Load {
+                operation,
+                style: self.engine.style,
+                value_bytes: self.value_bytes,
+                threads: threads.min(values),
+                paths: &paths,
+                repeats: 1,
+                evictor: None,
+                may_go_on: self.may_go_on,
+            };
+            row.threads = row.threads.max(load.threads);
+            load.run().map(|took| row.add(side, took.elapsed))
+        };
+        time(Operation::Put, self.engine.put_threads, puts)?;
+        let written = Instant::now();
+        disk.sync_filesystem()?;
+        puts.add(side, written.elapsed());
+        self.scratch.uncache(side, &paths)?;
+        time(Operation::Get, self.engine.get_threads, gets)?;
+        scratch::delete_values(&directory, &paths)?;
+        // The next turn must not pay for these deletions.
+        disk.sync_filesystem()
+    }
+}

@@ -1,0 +1,136 @@
+//! The benchmark's two directories: one on the mount, and one of the same name in the store's own directory.
+//!
+//! The one in the store is made first and deleted last, so it tells a later run what a killed one has left.
+
+use std::collections::BTreeSet;
+use std::fs::{self, DirBuilder, File};
+use std::io::ErrorKind;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::Advice;
+use uuid::Uuid;
+
+use super::calls::cannot;
+use super::target::Target;
+use crate::error::{Error, Kind, Result};
+use crate::key::{Digest, Epoch, RecordKind, Tenant};
+
+const PREFIX: &str = "fencefs-bench-";
+
+/// Where a load runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Side {
+    Mount,
+    Filesystem,
+}
+
+pub(super) struct Scratch<'a> {
+    pub(super) target: &'a Target,
+    name: String,
+}
+
+impl<'a> Scratch<'a> {
+    /// Makes both directories. In the root of a mount, that makes a tenant. [`delete_all`] undoes it, also after a failure.
+    pub(super) fn make(target: &'a Target) -> Result<Self> {
+        let scratch = Scratch { target, name: format!("{PREFIX}{}", Uuid::new_v4().simple()) };
+        for path in [Side::Filesystem, Side::Mount].map(|side| scratch.directory(side)) {
+            DirBuilder::new().mode(0o700).create(&path).map_err(cannot("create", &path))?;
+        }
+        Ok(scratch)
+    }
+
+    pub(super) fn directory(&self, side: Side) -> PathBuf {
+        match side {
+            Side::Mount => self.target.directory.join(&self.name),
+            Side::Filesystem => self.target.store.join(&self.name),
+        }
+    }
+
+    /// Whether the store's filesystem accepts O_DIRECT. tmpfs before Linux 6.6 does not.
+    pub(super) fn has_direct_io(&self) -> bool {
+        let path = self.directory(Side::Filesystem).join("probe");
+        let opened = File::options().write(true).create_new(true).custom_flags(libc::O_DIRECT).open(path);
+        !opened.is_err_and(|e| e.raw_os_error() == Some(libc::EINVAL))
+    }
+
+    /// Drops these synced values from the page cache, and nothing else.
+    pub(super) fn uncache(&self, side: Side, paths: &[PathBuf]) -> Result<()> {
+        if side == Side::Filesystem {
+            return paths.iter().try_for_each(|path| drop_pages(path));
+        }
+        let status = self.target.status()?;
+        let (entry, top) = match status["tenants"].as_array().map_or(&[][..], Vec::as_slice) {
+            // The status of a view or of a tenant's directory. That of the root has `default` and the benchmark's tenant.
+            [only] => (Some(only), self.target.directory.clone()),
+            all => (all.iter().find(|tenant| tenant["name"] == self.name), self.directory(side)),
+        };
+        let entry =
+            entry.ok_or_else(|| Error::new(Kind::NotFound, format!("{} was deleted", top.display())))?;
+        let tenant = Tenant::new(entry["name"].as_str().unwrap_or_default().as_bytes())?;
+        let epoch = Epoch(entry["epoch"].as_u64().unwrap_or(0));
+        let shards = crate::cli::path::shards(&self.target.store)?;
+        for path in paths {
+            if status["passthrough"] != true {
+                drop_pages(path)?;
+            }
+            // Advice on a file of the mount does not reach its record.
+            let key = path.strip_prefix(&top).unwrap_or(path).as_os_str().as_bytes();
+            let record = shards.canonical_path(&tenant, epoch, Digest::of(&tenant, key, RecordKind::File));
+            drop_pages(&self.target.store.join(record))?;
+        }
+        Ok(())
+    }
+}
+
+fn drop_pages(path: &Path) -> Result<()> {
+    let file = File::open(path).map_err(cannot("open", path))?;
+    rustix::fs::fadvise(file, 0, None, Advice::DontNeed).map_err(cannot("drop the cached pages of", path))
+}
+
+/// Deletes the directories of this run and of all earlier ones.
+pub(super) fn delete_all(target: &Target) -> Result<()> {
+    for plain in entries(&target.store)? {
+        let name = plain.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        if name.strip_prefix(PREFIX).is_none_or(|id| Uuid::try_parse(id).is_err()) {
+            continue;
+        }
+        // If the mount has gone, the name must stay for the next run.
+        target.status()?;
+        if !delete(&target.directory.join(name))? {
+            // A killed run may have been given another directory of the mount.
+            for parent in entries(&target.mountpoint)?.iter().chain([&target.mountpoint]) {
+                if parent.join(name).is_dir() {
+                    delete(&parent.join(name))?;
+                }
+            }
+        }
+        delete(&plain)?;
+    }
+    Ok(())
+}
+
+/// Deletes these values with their directories below `directory`.
+///
+/// It does not list `directory`, which a tenant's owner could have replaced by a link.
+pub(super) fn delete_values(directory: &Path, paths: &[PathBuf]) -> Result<()> {
+    let tops: BTreeSet<_> =
+        paths.iter().filter_map(|path| path.strip_prefix(directory).ok()?.iter().next()).collect();
+    tops.iter().try_for_each(|top| delete(&directory.join(top)).map(drop))
+}
+
+/// Deletes a file or a tree. Returns whether it existed.
+fn delete(path: &Path) -> Result<bool> {
+    let deleted = match path.symlink_metadata() {
+        Err(e) if e.kind() == ErrorKind::NotFound => return Ok(false),
+        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
+        _ => fs::remove_file(path),
+    };
+    deleted.map(|()| true).map_err(cannot("delete", path))
+}
+
+fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
+    let listed = fs::read_dir(directory).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+    listed.map_err(cannot("list", directory))
+}

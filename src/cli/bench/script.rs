@@ -1,0 +1,55 @@
+//! `fencefs bench-load`: the internal command by which `scripts/bench` runs one load.
+
+use std::ffi::OsString;
+use std::io::{self, BufRead};
+use std::num::NonZeroUsize;
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::{Args, value_parser};
+
+use super::calls::{Operation, PAGE_BYTES, Style};
+use super::load::{Evictor, Load};
+use crate::cli::print;
+use crate::error::{Error, Result};
+
+/// Time an operation on the paths on stdin, one a line; print the elapsed and the processor seconds (for scripts/bench)
+#[derive(Debug, Args)]
+pub(in crate::cli) struct LoadArgs {
+    /// What to do with each path
+    operation: Operation,
+    /// The size of a value, in pages of 4 KiB
+    #[arg(value_parser = value_parser!(u16).range(1..))]
+    pages: u16,
+    /// The threads that share the paths
+    #[arg(value_parser = value_parser!(u16).range(1..=256))]
+    threads: u16,
+    #[command(flatten)]
+    style: Style,
+    /// The second half of the paths are old values: delete them meanwhile, so many at a time
+    #[arg(long, value_name = "BATCH", conflicts_with = "repeat")]
+    evict: Option<NonZeroUsize>,
+    /// Visit each path so many times
+    #[arg(long, value_name = "TIMES", default_value_t = 1)]
+    repeat: u16,
+}
+
+pub(in crate::cli) fn run(args: &LoadArgs) -> Result<ExitCode> {
+    let lines = io::stdin().lock().split(b'\n').map(|line| Ok(PathBuf::from(OsString::from_vec(line?))));
+    let all = lines.collect::<io::Result<Vec<_>>>().map_err(|e| Error::os("cannot read the paths", e))?;
+    let (paths, old) = all.split_at(if args.evict.is_some() { all.len() / 2 } else { all.len() });
+    let load = Load {
+        operation: args.operation,
+        style: args.style,
+        value_bytes: usize::from(args.pages) * PAGE_BYTES,
+        threads: args.threads.into(),
+        paths,
+        repeats: args.repeat.into(),
+        evictor: args.evict.map(|batch| Evictor { old, batch: batch.get() }),
+        may_go_on: &|| Ok(()),
+    };
+    let took = load.run()?;
+    print(format!("{:.6} {:.6}\n", took.elapsed.as_secs_f64(), took.processor.as_secs_f64()))?;
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,73 @@
+//! The mount that is measured, and the store below it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
+use super::calls::cannot;
+use crate::cli::control_client::{self, Reply};
+use crate::cli::relay::Task;
+use crate::cli::{mountinfo, mountpoint};
+use crate::error::{Error, Kind, Result};
+use crate::os::{self, Dir};
+
+pub(super) struct Target {
+    /// What the user named: the mountpoint, or a tenant's directory.
+    pub(super) directory: PathBuf,
+    pub(super) mountpoint: PathBuf,
+    pub(super) store: PathBuf,
+    /// The store's directory. Its lock keeps other benchmarks out.
+    pub(super) disk: Dir,
+}
+
+impl Target {
+    pub(super) fn open(given: &Path) -> Result<Target> {
+        // This read has a time limit, and explains a path that is no live mount.
+        control_client::read(given, Task::Status)?;
+        let (directory, mounts) = (mountpoint::resolve(given)?, mountinfo::read()?);
+        let mount = directory.ancestors().find_map(|dir| mountinfo::topmost(&mounts, dir));
+        let is_writable = |store| rustix::fs::access(store, rustix::fs::Access::WRITE_OK).is_ok();
+        let Some(mount) = mount.filter(|m| mountpoint::is_store(&m.source) && is_writable(&m.source)) else {
+            let sentence = format!(
+                "cannot write to the store of {} (run this where the daemon runs, as root or the daemon's user)",
+                given.display()
+            );
+            return Err(Error::new(Kind::AccessDenied, sentence));
+        };
+        let disk = Dir::open_root(&mount.source)?;
+        if !os::lock_exclusive(&disk)? {
+            let sentence =
+                format!("another fencefs bench is running on {} (wait for its end)", mount.source.display());
+            return Err(Error::new(Kind::Locked, sentence));
+        }
+        Ok(Target { directory, mountpoint: mount.mountpoint.clone(), store: mount.source.clone(), disk })
+    }
+
+    /// In a view or a tenant's directory, this is the tenant's status.
+    pub(super) fn status(&self) -> Result<Value> {
+        Ok(Reply::parse(&self.read("status")?)?.object())
+    }
+
+    /// Metrics by name, without their prefix. They are the whole store's, also in a view.
+    pub(super) fn metrics<const N: usize>(&self, names: [&str; N]) -> Result<[u64; N]> {
+        let (text, mut values) = (self.read("metrics")?, [0; N]);
+        for (value, name) in values.iter_mut().zip(names) {
+            let start = format!("fencefs_{name} ");
+            let found = text.lines().find_map(|line| line.strip_prefix(&start)?.parse().ok());
+            *value = found
+                .ok_or_else(|| Error::new(Kind::Unsupported, format!("the daemon has no metric {name}")))?;
+        }
+        Ok(values)
+    }
+
+    pub(super) fn is_in_memory(&self) -> bool {
+        rustix::fs::fstatfs(&self.disk)
+            .is_ok_and(|found| found.f_type == libc::TMPFS_MAGIC as rustix::fs::FsWord)
+    }
+
+    fn read(&self, virtual_file: &str) -> Result<String> {
+        let path = self.directory.join(".fencefs").join(virtual_file);
+        fs::read_to_string(&path).map_err(cannot("read", &path))
+    }
+}
