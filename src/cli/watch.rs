@@ -176,6 +176,8 @@ struct Rates {
     puts: f64,
     misses: f64,
     evictions: f64,
+    read_bytes: f64,
+    written_bytes: f64,
 }
 
 impl Rates {
@@ -186,13 +188,28 @@ impl Rates {
             // A daemon that was started again counts from zero.
             b.saturating_sub(a) as f64 / seconds.max(0.001)
         };
+        let byte_rate = |name| {
+            let [a, b] = [before, now].map(|status| sum_of_tenants(status, name).unwrap_or(0));
+            b.saturating_sub(a) as f64 / seconds.max(0.001)
+        };
         Rates {
             hits: rate("/hits"),
             puts: rate("/served/puts"),
             misses: rate("/misses"),
             evictions: rate("/evicted_keys"),
+            read_bytes: byte_rate("read_bytes"),
+            written_bytes: byte_rate("written_bytes"),
         }
     }
+}
+
+/// A counter of all tenants together. `None` if the daemon is too old to report it.
+fn sum_of_tenants(status: &Value, name: &str) -> Option<u64> {
+    status["tenants"]
+        .as_array()?
+        .iter()
+        .filter_map(|tenant| tenant[name].as_u64())
+        .reduce(u64::saturating_add)
 }
 
 /// How the width is divided between labels, bars and text.
@@ -275,6 +292,10 @@ fn frame(
     lines.extend(layout.row("used", Some((share(used, quota), false)), &holds));
     let (ratio, served) = hit_ratio(status, rates);
     lines.extend(layout.row("hit ratio", Some((ratio, true)), &served));
+    if sum_of_tenants(status, "read_bytes").is_some() {
+        let [read, written] = [rates.read_bytes, rates.written_bytes].map(|rate| format_size(rate as u64));
+        lines.extend(layout.row("traffic", None, &format!("{read}/s read, {written}/s written")));
+    }
     let evictions = format!(
         "{:.0}/s, {} in all, staged {}, pinned {}",
         rates.evictions,
@@ -409,9 +430,19 @@ mod tests {
         now["hits"] = 70.into();
         now["evicted_keys"] = 0.into();
         let rates = Rates::between(&status(), &now, 2.0);
-        assert_eq!(rates, Rates { hits: 20.0, puts: 0.0, misses: 0.0, evictions: 0.0 });
+        assert_eq!(rates, Rates { hits: 20.0, ..Rates::default() });
         let line = &frame("/m", &now, rates, (91, 24), PLAIN)[3];
         assert_eq!(line, "hit ratio  ########################  100 %, 20 hits/s, 0 misses/s");
+    }
+
+    #[test]
+    fn traffic_is_that_of_all_tenants() {
+        let [before, now] = [1024, 3072].map(|bytes| {
+            let tenant = serde_json::json!({"read_bytes": 3 * bytes, "written_bytes": bytes});
+            serde_json::json!({"tenants": [tenant, tenant]})
+        });
+        let lines = frame("/m", &now, Rates::between(&before, &now, 4.0), (91, 24), PLAIN);
+        assert_eq!(lines[4], "traffic    3 KiB/s read, 1 KiB/s written");
     }
 
     #[test]
