@@ -102,3 +102,22 @@ fn no_mode_keeps_the_daemon_from_its_own_records() {
         "default/555/changed 555\ndefault/555/copied 555\ndefault/555/directory 555\ndefault/555/moved 444\n";
     assert_eq!(said, format!("w\n0 0\nnew 500\n{hidden}{read_only}"));
 }
+
+#[test]
+fn a_user_has_the_preset_and_declares_tenants_but_not_for_others() {
+    let script = r"
+        start() { user fencefs mount store mnt --preset engines --tenants t.toml 2>&1; }
+        printf '[a]\n[b]\nowner = 7' > t.toml; start || mounted
+        : > t.toml; start; user fencefs umount mnt
+        echo '[c]' > t.toml; start; user ls -m mnt";
+    let Some(said) = on_machine(script) else { return };
+    for words in [
+        "has no supervisor",
+        "line 2: cannot set up tenant b",
+        "\n0\n",
+        "declares no tenant",
+        "\nc, default\n",
+    ] {
+        assert!(said.contains(words), "{said}");
+    }
+}

@@ -307,3 +307,17 @@ fn used_space_follows_what_xfs_allocated_ahead_and_freed() {
         on_filesystem(m, "320M", "mkfs.xfs -qf", mount, script);
     });
 }
+
+/// A start needs an inode to try passthrough, before background eviction has begun.
+#[test]
+fn a_store_starts_after_a_crash_on_a_disk_without_free_inodes() {
+    modes(|m, mount| {
+        let mount = format!("{mount} --no-supervise");
+        let script = format!(
+            "for i in $(seq 20); do echo x > $D/$i; done; kill -9 $(cat $S/lock); flock $S/lock true
+             i=0; while true 2> /dev/null > $W/disk/$((i += 1)); do :; done
+             $F mount $S $W/mnt {mount}; ls $D"
+        );
+        on_small_disk(m, "-N 2048", &mount, &script);
+    });
+}

@@ -5,11 +5,11 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::{Signal, pidfd_send_signal};
+use serde_json::Value;
 
 use super::args::MountArgs;
 use super::mailbox::{self, Mailbox};
@@ -61,13 +61,11 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
                    service, or unmount and mount again)";
         return Err(Error::new(Kind::Unsupported, why));
     }
-    // The supervisor's command line has the options of the first daemon. The present daemon may be too new to be understood.
-    let serving = crate::cli::parse_mount(orphan::command_line(daemon.pid)).ok();
-    let was_sealed =
-        running.seal_mountpoint || serving.as_ref().is_some_and(|(args, _)| args.seal_mountpoint);
+    let status = control_client::read(&daemon.place.mountpoint, Task::Status).unwrap_or_default();
+    let status: Value = serde_json::from_str(&status).unwrap_or_default();
+    let mut options = [running_options(&daemon, &running_argv, &status), spelled::in_force(argv, true)];
+    let was_sealed = running.seal_mountpoint || options[0].iter().any(|option| option == "--seal-mountpoint");
     let (mut argv, mut underlay) = (argv.to_vec(), Underlay::default());
-    let mut options = [serving.as_ref().map_or(&running_argv, |(_, argv)| argv), &argv]
-        .map(|argv| spelled::in_force(argv, true));
     if was_sealed {
         // No reload takes a seal away.
         argv.push(spelled::SEALED.into());
@@ -78,7 +76,7 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     let tenant_changes =
         || tenants.map(|file| changes::of_tenants(file, &daemon.place.store)).unwrap_or_default();
     let changes = [changes::of_options(&options[0], &options[1]), tenant_changes()].concat();
-    tenants.into_iter().for_each(|file| warn_of_evictions(file, &daemon.place.mountpoint));
+    tenants.into_iter().for_each(|file| warn_of_evictions(file, &status));
     match orphan::memory_of(pid, &mailbox::name(pid)) {
         Some(file) => request(file, &argv, &supervisor, &daemon)?,
         None if options_of(&running_argv) == options_of(&argv) => {
@@ -98,10 +96,21 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     Ok(changes)
 }
 
+/// The options in force, from the daemon's command line, since a view's status omits some. `first_argv` has those of the
+/// supervisor's start, and stands in if the daemon is too new to be understood.
+fn running_options(daemon: &Orphan, first_argv: &[OsString], status: &Value) -> Vec<String> {
+    let first = spelled::in_force(first_argv, true);
+    let Ok((args, argv)) = crate::cli::parse_mount(orphan::command_line(daemon.pid)) else { return first };
+    let mut options = spelled::in_force(&argv, true);
+    // A daemon of version 0.3 is not told of the watchdog.
+    if status["options"].is_null() && args.watchdog().is_none() {
+        options.extend(first.into_iter().filter(|option| option.starts_with("--watchdog=")));
+    }
+    options
+}
+
 /// Warns, as `fencefs quota` does, if the declared quotas would evict most of what their tenants hold.
-fn warn_of_evictions(file: &TenantsFile, mountpoint: &Path) {
-    let text = control_client::read(mountpoint, Task::Status).unwrap_or_default();
-    let status: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+fn warn_of_evictions(file: &TenantsFile, status: &Value) {
     let tenants = status["tenants"].as_array().into_iter().flatten();
     let used: HashMap<_, _> =
         tenants.map(|tenant| (tenant["name"].as_str(), tenant["bytes"].as_u64())).collect();

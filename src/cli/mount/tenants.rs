@@ -4,7 +4,7 @@
 //! the store has the settings, and the file may be half edited.
 
 use super::args::MountArgs;
-use crate::cli::mountpoint;
+use crate::cli::{complain, mountpoint};
 use crate::config::TenantsFile;
 use crate::error::{Error, Kind, Result};
 use crate::store::Store;
@@ -31,7 +31,11 @@ pub(super) fn read_for_command(args: &MountArgs) -> Result<Option<TenantsFile>> 
         let why = format!("the tenants file {} is inside the mountpoint (keep it outside)", path.display());
         return Err(Error::new(Kind::Invalid, why));
     }
-    read(args)
+    let file = read(args)?;
+    if let Some(empty) = file.as_ref().filter(|file| file.tenants.is_empty()) {
+        complain(&format!("warning: the tenants file {} declares no tenant", empty.path.display()));
+    }
+    Ok(file)
 }
 
 /// The file that a starting daemon has yet to apply.
