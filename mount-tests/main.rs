@@ -24,6 +24,7 @@ mod engines;
 mod files;
 mod fleet;
 mod harness;
+mod host;
 mod legacy;
 mod many;
 mod operators;

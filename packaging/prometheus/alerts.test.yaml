@@ -53,3 +53,23 @@ tests:
           - {labels: '{alertname="FencefsNoPassthrough",instance="not-root"}', value: 1}
           - {labels: '{alertname="FencefsOpenFilesCrowdOut",instance="leaky"}', value: 1}
           - {labels: '{alertname="FencefsOpenFilesCrowdOut",instance="unlimited"}', value: 1}
+  - interval: 1m
+    input_series:
+      - {series: 'fencefs_tenant_misses_total{tenant="never"}', values: 0+2x60}
+      - {series: 'fencefs_tenant_written_bytes_total{tenant="never"}', values: 0x60}
+      - {series: 'fencefs_tenant_misses_total{tenant="no-longer"}', values: 0+2x60}
+      - {series: 'fencefs_tenant_written_bytes_total{tenant="no-longer"}', values: 0+9x9 81x50}
+      - {series: 'fencefs_tenant_misses_total{tenant="working"}', values: 0+2x60}
+      - {series: 'fencefs_tenant_written_bytes_total{tenant="working"}', values: 0+9x60}
+      - {series: 'fencefs_tenant_misses_total{tenant="idle"}', values: 7x60}
+      - {series: 'fencefs_tenant_written_bytes_total{tenant="idle"}', values: 0x60}
+      - {series: 'fencefs_tenant_misses_total{tenant="one-typo"}', values: 0x54 1x5}
+      - {series: 'fencefs_tenant_written_bytes_total{tenant="one-typo"}', values: 0x60}
+      - {series: 'fencefs_tenant_misses_total{tenant="reloaded"}', values: 0+2x54 0+2x5}
+      - {series: 'fencefs_tenant_written_bytes_total{tenant="reloaded"}', values: 0+9x54 0x5}
+    promql_expr_test:
+      - expr: count by (alertname, tenant) (ALERTS{alertstate="firing"})
+        eval_time: 60m
+        exp_samples:
+          - {labels: '{alertname="FencefsNeverWritten",tenant="never"}', value: 1}
+          - {labels: '{alertname="FencefsNeverWritten",tenant="no-longer"}', value: 1}

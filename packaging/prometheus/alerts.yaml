@@ -94,6 +94,14 @@ groups:
         annotations:
           summary: "the coordinator of {{ $labels.instance }} answers but cannot store anything: no removal is accepted or acknowledged"
           action: "fencefs status MOUNTPOINT says why; a full etcd: compact and defragment it, then etcdctl alarm disarm"
+      - alert: FencefsNeverWritten
+        # An engine puts what it has missed. The kernel caches missing names, so even a busy engine may show few misses.
+        expr: increase(fencefs_tenant_misses_total[10m]) > 0 and increase(fencefs_tenant_written_bytes_total[30m]) == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "tenant {{ $labels.tenant }} on {{ $labels.instance }} is asked for keys, but nothing is written to it"
+          action: "fencefs doctor MOUNTPOINT/{{ $labels.tenant }} --user USER says whether the engine's user can write"
       - alert: FencefsTenantFull
         expr: fencefs_tenant_used_bytes > 0.98 * fencefs_tenant_quota_bytes and fencefs_tenant_quota_bytes > 0
         for: 30m

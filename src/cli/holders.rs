@@ -33,8 +33,7 @@ pub(super) struct Holder {
 /// The processes that hold something on `device`, by pid. Those of other users may be out of sight, and so is one that is just being
 /// started from a filesystem which does not answer: the kernel tells nothing of it until it is.
 pub(super) fn of(device: (u32, u32)) -> Vec<Holder> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().filter_map(|entry| entry.ok());
-    let pids: Arc<[u32]> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+    let pids: Arc<[u32]> = pids().collect();
     let (next, (tell, told)) = (Arc::new(AtomicUsize::new(0)), channel());
     let begin = || {
         let (pids, next, tell) = (Arc::clone(&pids), Arc::clone(&next), tell.clone());
@@ -66,11 +65,20 @@ pub(super) fn of(device: (u32, u32)) -> Vec<Holder> {
 
 /// `812 (bash), 900 (python3) and 3 more`.
 pub(super) fn describe(holders: &[Holder]) -> String {
-    let named: Vec<String> =
-        holders.iter().take(MAX_NAMED).map(|h| format!("{} ({})", h.pid, h.name)).collect();
-    let more = holders.len() - named.len();
+    format!("pid {}", abridged(holders.iter().map(|h| format!("{} ({})", h.pid, h.name))))
+}
+
+/// `a, b and 3 more`.
+pub(super) fn abridged(names: impl ExactSizeIterator<Item = String>) -> String {
+    let more = names.len().saturating_sub(MAX_NAMED);
     let rest = if more > 0 { format!(" and {more} more") } else { String::new() };
-    format!("pid {}{rest}", named.join(", "))
+    names.take(MAX_NAMED).collect::<Vec<_>>().join(", ") + &rest
+}
+
+/// The processes in /proc, in ascending order.
+pub(super) fn pids() -> impl Iterator<Item = u32> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
 /// A process as a holder, if it is one. A command of fencefs stands for what asks the daemon for it.
@@ -103,7 +111,8 @@ fn maps(process: &Path, device: (u32, u32)) -> bool {
     maps.split(|b| *b == b'\n').any(|line| line.split(|b| *b == b' ').nth(3) == Some(wanted.as_bytes()))
 }
 
-fn name(process: &Path) -> String {
+/// The name of the process with this directory in /proc.
+pub(super) fn name(process: &Path) -> String {
     let comm = fs::read(process.join("comm")).unwrap_or_default();
     let name = super::one_line(&String::from_utf8_lossy(&comm));
     if name.is_empty() { "?".to_owned() } else { name }

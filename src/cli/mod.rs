@@ -20,6 +20,7 @@ mod argv;
 mod bench;
 mod bump;
 mod closing;
+mod containers;
 mod control_client;
 mod coordinator;
 mod daemon_progress;
@@ -52,6 +53,7 @@ mod status;
 mod table;
 mod umount;
 mod underlay;
+mod unit_file;
 mod watch;
 
 /// A filesystem for the KV caches of LLM engines: atomic values, eviction within a quota, and confirmed removals.
@@ -108,12 +110,7 @@ pub fn tree() -> clap::Command {
 
 /// Parses the command line and runs it.
 pub fn main() -> ExitCode {
-    let argv = match argv::normalise(std::env::args_os().collect()) {
-        argv::Argv::Run(argv) => argv,
-        argv::Argv::Nothing => return ExitCode::SUCCESS,
-    };
-    let code = parse(argv).map_err(Stop::Usage).and_then(|parsed| run(parsed).map_err(Stop::Failed));
-    match code {
+    match dispatch(std::env::args_os().collect()) {
         Ok(code) => code,
         Err(Stop::Usage(e)) => {
             let status = u8::try_from(e.exit_code()).unwrap_or(2);
@@ -128,6 +125,21 @@ pub fn main() -> ExitCode {
             ExitCode::from(e.exit_status())
         }
     }
+}
+
+fn dispatch(argv: Vec<OsString>) -> Result<ExitCode, Stop> {
+    if argv.first().is_some_and(|program| std::path::Path::new(program).ends_with("umount.fuse.fencefs")) {
+        return umount::run_as_helper(&argv[1..]).map_err(Stop::Failed);
+    }
+    let argv::Argv::Run(argv) = argv::normalise(argv) else { return Ok(ExitCode::SUCCESS) };
+    let mistakes = unit_file::check_command(&argv);
+    for unit_file::Mistake { is_fatal, message, cure } in &mistakes {
+        complain(&format!("{}{message} ({cure})", if *is_fatal { "" } else { "warning: " }));
+    }
+    if mistakes.iter().any(|mistake| mistake.is_fatal) {
+        return Ok(ExitCode::from(2));
+    }
+    run(parse(argv).map_err(Stop::Usage)?).map_err(Stop::Failed)
 }
 
 enum Stop {
@@ -180,8 +192,20 @@ fn parse(mut argv: Vec<OsString>) -> Result<Parsed, clap::Error> {
 /// Improves clap's guess at an unknown command: it answers the known intents, and suggests no internal command.
 fn advise_command(root: &mut clap::Command, mut error: clap::Error) -> clap::Error {
     let typed = error.get(ContextKind::InvalidSubcommand).map(ToString::to_string).unwrap_or_default();
-    if matches!(typed.as_str(), "reload" | "upgrade" | "update" | "restart") {
-        let advice = "to hand the mount to a new daemon, run `systemctl reload fencefs@NAME`, or send SIGUSR1 to the supervisor";
+    let advice = match typed.as_str() {
+        "reload" | "upgrade" | "update" | "restart" => Some(
+            "to hand the mount to a new daemon, run `systemctl reload fencefs@NAME`, or send SIGUSR1 to the supervisor",
+        ),
+        "purge" | "clear" => {
+            Some("to delete a tenant's keys, run `fencefs remove-all MOUNTPOINT --tenant NAME`")
+        }
+        "flush" => Some(
+            "`sync MOUNTPOINT` writes values to the disk, and `fencefs remove-all MOUNTPOINT --tenant NAME` deletes a tenant's keys",
+        ),
+        "top" => Some("for a live view, run `fencefs status MOUNTPOINT --watch`"),
+        _ => None,
+    };
+    if let Some(advice) = advice {
         return root.error(ErrorKind::InvalidSubcommand, format!("there is no command {typed}: {advice}"));
     }
     if let Some(ContextValue::Strings(mut similar)) = error.remove(ContextKind::SuggestedSubcommand) {
@@ -286,7 +310,7 @@ fn complain(message: &str) {
 
 /// The message as one line for a terminal: errors from elsewhere may hold anything.
 fn one_line(message: &str) -> String {
-    let parts = message.split(['\n', '\r']).map(str::trim).filter(|s| !s.is_empty());
+    let parts = message.lines().map(str::trim).filter(|s| !s.is_empty());
     parts.map(printable::line).collect::<Vec<_>>().join("; ")
 }
 
@@ -401,9 +425,16 @@ mod tests {
     #[test]
     fn an_unknown_command_gets_advice_and_no_internal_command() {
         let answer = |command| parsed(&[command, "/m"]).err().unwrap();
-        for command in ["reload", "upgrade"] {
+        for (command, advice) in [
+            ("reload", "systemctl reload"),
+            ("upgrade", "systemctl reload"),
+            ("purge", "remove-all"),
+            ("clear", "remove-all"),
+            ("flush", "sync"),
+            ("top", "--watch"),
+        ] {
             let error = answer(command);
-            assert!(error.exit_code() == 2 && error.to_string().contains("systemctl reload"), "{error}");
+            assert!(error.exit_code() == 2 && error.to_string().contains(advice), "{error}");
         }
         assert!(!answer("replay").to_string().contains("'relay'"));
         assert!(answer("staus").to_string().contains("'status'"));
@@ -480,6 +511,7 @@ mod tests {
 
     #[test]
     fn messages_are_one_line() {
+        assert_eq!(one_line("/mnt\r: missing"), "/mnt\\u000d: missing");
         assert_eq!(one_line("a:\n  b\r\n\nc\x1b\n"), "a:; b; c\\u001b");
     }
 }

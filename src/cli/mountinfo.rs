@@ -18,6 +18,14 @@ pub(super) struct MountEntry {
     pub(super) parent: u64,
     /// Device: major and minor number.
     pub(super) device: (u32, u32),
+    /// The directory of its filesystem that it shows.
+    pub(super) root: PathBuf,
+    /// Whether it or its filesystem is read-only.
+    pub(super) is_read_only: bool,
+    /// The group of mounts that it shares mount events with.
+    pub(super) peer_group: Option<u64>,
+    /// Whether it receives the mount events of another group.
+    pub(super) is_slave: bool,
     /// Where it is mounted.
     pub(super) mountpoint: PathBuf,
     /// Its type, for instance `fuse.fencefs`.
@@ -45,6 +53,11 @@ pub(super) fn topmost<'a>(mounts: &'a [MountEntry], mountpoint: &Path) -> Option
     mounts.iter().rev().find(|m| m.mountpoint == mountpoint)
 }
 
+/// The innermost mount at or above a canonical path.
+pub(super) fn containing<'a>(mounts: &'a [MountEntry], path: &Path) -> Option<&'a MountEntry> {
+    path.ancestors().find_map(|dir| topmost(mounts, dir))
+}
+
 /// Parses mountinfo; a line that is not understood is left out, since it cannot be one of ours.
 pub(super) fn parse(text: &[u8]) -> Vec<MountEntry> {
     text.split(|b| *b == b'\n').filter_map(parse_line).collect()
@@ -57,15 +70,19 @@ fn parse_line(line: &[u8]) -> Option<MountEntry> {
     let (id, parent) = (text()?.parse().ok()?, text()?.parse().ok()?);
     let device = text()?;
     let (major, minor) = device.split_once(':')?;
-    let mountpoint = fields.nth(1)?;
-    let mut rest = fields.skip_while(|field| *field != b"-");
-    rest.next()?;
-    let fstype = unescape(rest.next()?);
-    let source = rest.next()?;
+    let (root, mountpoint, options) = (fields.next()?, fields.next()?, fields.next()?);
+    let tags: Vec<_> =
+        fields.by_ref().take_while(|field| *field != b"-").map(String::from_utf8_lossy).collect();
+    let fstype = unescape(fields.next()?);
+    let source = fields.next()?;
     Some(MountEntry {
         id,
         parent,
         device: (major.parse().ok()?, minor.parse().ok()?),
+        root: OsString::from_vec(unescape(root)).into(),
+        is_read_only: fields.chain([options]).any(|options| options.starts_with(b"ro")),
+        peer_group: tags.iter().find_map(|tag| tag.strip_prefix("shared:")?.parse().ok()),
+        is_slave: tags.iter().any(|tag| tag.starts_with("master:")),
         mountpoint: OsString::from_vec(unescape(mountpoint)).into(),
         fstype: String::from_utf8(fstype).ok()?,
         source: OsString::from_vec(unescape(source)).into(),
@@ -116,6 +133,10 @@ nonsense
                 id: 90,
                 parent: 27,
                 device: (0, 63),
+                root: "/".into(),
+                is_read_only: false,
+                peer_group: Some(1),
+                is_slave: true,
                 mountpoint: "/mnt/with space\\x".into(),
                 fstype: FSTYPE.into(),
                 source: "/srv/my store".into(),

@@ -129,7 +129,7 @@ fn refuse_another_store(what: &str, mountpoint: &Path) -> Result<()> {
 pub(super) fn refuse_a_mount(store: &Path) -> Result<()> {
     let mounts = mountinfo::read()?;
     // The innermost: a disk may be mounted in a mount of ours.
-    let around = store.ancestors().find_map(|dir| mountinfo::topmost(&mounts, dir));
+    let around = mountinfo::containing(&mounts, store);
     let Some(mount) = around.filter(|m| m.is_fencefs()) else { return Ok(()) };
     let (there, source) = (mount.mountpoint.display(), mount.source.display());
     Err(Error::new(

@@ -1,21 +1,25 @@
 //! `fencefs umount`: unmount, say who is in the way, and wait until the daemon has let the store go.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
 use clap::Args;
 
+use super::containers::{self, ForeignMount, Relation};
 use super::holders::{self, Holder};
 use super::mountinfo::{self, MountEntry};
 use super::progress::Progress;
 use super::progress_note::StallLimit;
-use super::{closing, events, mountpoint};
+use super::{closing, complain, events, mountpoint};
 use crate::config;
 use crate::error::{Error, Kind, Result};
 
 /// How long readers of the event feed get to close it.
 const FEED_WAIT: Duration = Duration::from_secs(2);
+/// How long a container that is just starting or stopping gets to release the mount.
+const CONTAINER_WAIT: Duration = Duration::from_secs(2);
 /// How long a daemon may make no progress in closing the store, unless `--timeout` is given.
 const STALL_WAIT: Duration = Duration::from_secs(30);
 
@@ -25,7 +29,7 @@ pub(super) struct UmountArgs {
     /// Where the filesystem is mounted
     #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
-    /// Detach now even if files are open; the daemon exits when the last one is closed
+    /// Detach now even if files are open or containers have the mount; the daemon exits after the last of them
     #[arg(short, long)]
     lazy: bool,
     /// How long to wait for the daemon to close the store [default: until it makes no progress for 30s]
@@ -50,6 +54,7 @@ pub(super) fn run(args: &UmountArgs) -> Result<ExitCode> {
         mountpoint::detach(mount)?;
         return Ok(ExitCode::SUCCESS);
     }
+    refuse_beside_containers(&mounts, mount)?;
     // It may have taken long to answer.
     if ours(&mountinfo::read()?, &place)?.id != mount.id {
         let sentence =
@@ -58,19 +63,99 @@ pub(super) fn run(args: &UmountArgs) -> Result<ExitCode> {
     }
     let wait = args.timeout.unwrap_or(STALL_WAIT);
     unmount(&place, mount, wait)?;
-    // Another mount of the same filesystem, a bind mount for instance, keeps the daemon.
-    let elsewhere = mountinfo::read()?.iter().any(|m| m.device == mount.device && m.source == mount.source);
-    if !elsewhere && !closed(&mount.source, args.timeout)? {
+    if !is_mounted_elsewhere(mount)? {
+        require_closed(&mounts, mount, args.timeout)?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The helper `umount.fuse.fencefs MOUNTPOINT [-flnrv] [-N NAMESPACE]`. It leaves the unmount and the exit status to umount(8), and
+/// then waits for the store to close, so that systemd can unmount the drive next.
+pub(super) fn run_as_helper(args: &[OsString]) -> Result<ExitCode> {
+    let mounts = mountinfo::read()?;
+    let mut umount = Command::new("/bin/umount");
+    // The path is canonical already. umount(8) drops its privileges if another user than root says so.
+    umount.arg("--internal-only").args(rustix::process::getuid().is_root().then_some("--no-canonicalize"));
+    let status = umount.args(args).status().map_err(|e| Error::os("cannot run /bin/umount", e))?;
+    if status.success()
+        && !args.iter().any(|arg| arg == "-l" || arg == "-N")
+        && let Some(mount) = args.first().and_then(|place| ours(&mounts, Path::new(place)).ok())
+        && !is_mounted_elsewhere(mount)?
+    {
+        let volumes = held_as(&mounts, mount, Relation::Volume);
+        if !volumes.is_empty() {
+            complain(&format!(
+                "warning: {} is still mounted for {}",
+                mount.source.display(),
+                containers::describe(&volumes)
+            ));
+        } else if let Err(e) = require_closed(&mounts, mount, None) {
+            complain(&format!("warning: {e}"));
+        }
+    }
+    Ok(status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
+}
+
+/// Whether this namespace has a mount of the same filesystem, such as a bind mount, which keeps the daemon.
+fn is_mounted_elsewhere(mount: &MountEntry) -> Result<bool> {
+    Ok(mountinfo::read()?.iter().any(|m| m.device == mount.device && m.source == mount.source))
+}
+
+/// The mounts of the same filesystem in other namespaces that have this relation to `mount`.
+fn held_as(mounts: &[MountEntry], mount: &MountEntry, relation: Relation) -> Vec<ForeignMount> {
+    let mut held = containers::mounts(mounts, &mount.mountpoint);
+    held.retain(|f| {
+        f.relation == relation && f.mount.device == mount.device && f.mount.source == mount.source
+    });
+    held
+}
+
+/// Refuses to remove the last path to a daemon that a container would keep running.
+fn refuse_beside_containers(mounts: &[MountEntry], mount: &MountEntry) -> Result<()> {
+    let mut others = mounts.iter().filter(|other| other.device == mount.device && other.id != mount.id);
+    if others
+        .any(|other| containers::relation(mounts, &mount.mountpoint, mounts, other) != Relation::Propagated)
+    {
+        return Ok(());
+    }
+    let deadline = Instant::now() + CONTAINER_WAIT;
+    loop {
+        let volumes = held_as(mounts, mount, Relation::Volume);
+        if volumes.is_empty() {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            let (at, by) = (mount.mountpoint.display(), containers::describe(&volumes));
+            let sentence = format!(
+                "cannot unmount {at}: in use by {by} (stop the container first; a reload changes most options without unmounting)"
+            );
+            return Err(Error::new(Kind::Busy, sentence));
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+/// Waits for the daemon of an unmounted filesystem, and fails unless it closes the store cleanly.
+fn require_closed(mounts: &[MountEntry], mount: &MountEntry, timeout: Option<Duration>) -> Result<()> {
+    let place = &mount.mountpoint;
+    if !closed(&mount.source, timeout)? {
+        let why = match &held_as(mounts, mount, Relation::Inherited)[..] {
+            [] => "its disk may be slow, or a container that cannot be seen from here still holds the mount"
+                .to_owned(),
+            copies => {
+                format!("a copy of the mount is held by {} (end that process)", containers::describe(copies))
+            }
+        };
         let sentence = format!(
-            "{} is unmounted, but the daemon has not closed {} after {wait:?}{}: its disk may be slow, or a \
-             container that was started while it was mounted still holds the mount",
+            "{} is unmounted, but the daemon has not closed {} after {:?}{}: {why}",
             place.display(),
             mount.source.display(),
-            if args.timeout.is_none() { " without progress" } else { "" }
+            timeout.unwrap_or(STALL_WAIT),
+            if timeout.is_none() { " without progress" } else { "" }
         );
         return Err(Error::new(Kind::Busy, sentence));
     }
-    if !elsewhere && closing::was_left_open(&mount.source)? {
+    if closing::was_left_open(&mount.source)? {
         let sentence = format!(
             "{} is unmounted, but the daemon could not close {} cleanly: its disk failed, or it died (see its log). The next mount scans \
              every record",
@@ -79,7 +164,7 @@ pub(super) fn run(args: &UmountArgs) -> Result<ExitCode> {
         );
         return Err(Error::new(Kind::Io(libc::EIO), sentence));
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// The mount at `place`, if it is one of ours.

@@ -1,0 +1,35 @@
+//! What surrounds the daemon on a host: the unit, containers, umount(8) and `fencefs doctor`.
+
+mod umount;
+mod unit;
+
+use crate::harness::{BINARY, Builder, can_mount};
+
+/// `$W` is a shared mount, as under systemd, and `$W/disk` a drive. `container SOURCE` starts a process with that volume.
+/// `fails STATUS PATTERN COMMAND...` expects that exit status and output.
+const PRELUDE: &str = r#"
+trap 'echo "failed: $BASH_COMMAND" >&2; cat $W/said >&2' ERR
+# The copies of other tests' mounts would keep their daemons and drives.
+findmnt -rno TARGET | grep -F /fencefs-test- | xargs -r umount -ilc || true
+mount -t tmpfs --make-shared host $W; cd $W; mkdir disk mnt volume; touch said; mkfifo ready
+truncate -s 128M img; mkfs.ext4 -q -m 0 -b 4096 img; mount -o loop img disk
+S=$W/disk/store R=$W/mnt M=$W/mnt/default
+trap 'kill $(jobs -p) 2>/dev/null || true' EXIT
+namespace() { unshare -m --propagation slave sh -c "$1; echo > ready; exec sleep 100" & read -r < ready; }
+container() { namespace "mount --bind $1 volume"; }
+stop() { kill $1; wait $1 || true; }
+fails() { local status=0; "${@:3}" > said 2>&1 || status=$?; [ $status = $1 ]; grep -Eq -- "$2" said; }
+"#;
+
+/// Runs a script in a mount namespace of its own, where no other test copies its mounts.
+#[track_caller]
+fn on_a_host(script: &str) {
+    if !can_mount() {
+        return;
+    }
+    let m = Builder::new().prepare();
+    let packaging = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging");
+    std::fs::write(m.scratch.join("script"), format!("F={BINARY} PACKAGING={packaging}{PRELUDE}{script}"))
+        .unwrap();
+    m.shell(r#"unshare -m bash -Eeuc "$(cat $W/script)""#).ok();
+}

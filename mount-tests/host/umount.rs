@@ -1,0 +1,35 @@
+//! Unmounting beside containers, and through umount(8).
+
+use super::on_a_host;
+
+#[test]
+fn a_container_is_named_and_keeps_the_mount_but_a_propagated_copy_does_not() {
+    on_a_host(
+        r#"$F mount $S $R --supervise; namespace true; container $M
+           fails 1 "in use by pid $! \(sleep\) in [^,]* at $W/volume \(stop" $F umount $R
+           echo v > $M/k
+           mkdir bound; mount --bind $M bound; $F umount bound
+           stop $!; $F umount $R; flock -n $S/lock true"#,
+    );
+}
+
+#[test]
+fn a_signal_ends_the_mount_beside_a_container() {
+    on_a_host(
+        r#"$F mount -f $S $R --supervise & main=$!
+           until [ -e $M ]; do sleep 0.02; done
+           container $M; kill $main; wait $main; flock -n $S/lock true"#,
+    );
+}
+
+#[test]
+fn the_helper_of_umount_waits_for_the_store_and_refuses_no_container() {
+    on_a_host(
+        r#"mkdir sbin; ln -s $F sbin/umount.fuse.fencefs; mount -t overlay -o lowerdir=$W/sbin:/sbin sbin /sbin
+           FAILPOINTS='checkpoint.begin=sleep(300)' $F mount $S $R --supervise; echo v > $M/k
+           fails 32 busy umount $R -c 3< $M/k
+           umount $R -c; umount disk
+           mount -o loop img disk; $F mount $S $R; container $M
+           fails 0 "still mounted for pid $! " umount $R -c"#,
+    );
+}
