@@ -12,6 +12,7 @@ fencefs mount /srv/store /mnt/cache --size 100GiB
 fencefs mount /srv/store /mnt/cache --supervise --metrics-listen localhost:9469
 fencefs list
 fencefs status /mnt/cache --watch
+fencefs doctor /mnt/cache/team-a --user 1000:1000
 fencefs quota /mnt/cache --tenant team-a 20GiB
 fencefs evict /mnt/cache 50%
 fencefs pin /mnt/cache/team-a/llama/9f3c

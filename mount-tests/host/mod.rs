@@ -1,5 +1,6 @@
 //! What surrounds the daemon on a host: the unit, containers, umount(8) and `fencefs doctor`.
 
+mod doctor;
 mod umount;
 mod unit;
 
@@ -11,11 +12,11 @@ const PRELUDE: &str = r#"
 trap 'echo "failed: $BASH_COMMAND" >&2; cat $W/said >&2' ERR
 # The copies of other tests' mounts would keep their daemons and drives.
 findmnt -rno TARGET | grep -F /fencefs-test- | xargs -r umount -ilc || true
-mount -t tmpfs --make-shared host $W; cd $W; mkdir disk mnt volume; touch said; mkfifo ready
+mount -t tmpfs --make-shared host $W; cd $W; mkdir disk mnt volume; touch said; mkfifo ready; exec 5<> ready
 truncate -s 128M img; mkfs.ext4 -q -m 0 -b 4096 img; mount -o loop img disk
 S=$W/disk/store R=$W/mnt M=$W/mnt/default
 trap 'kill $(jobs -p) 2>/dev/null || true' EXIT
-namespace() { unshare -m --propagation slave sh -c "$1; echo > ready; exec sleep 100" & read -r < ready; }
+namespace() { unshare -m --propagation slave sh -ec "$1; echo >&5; exec sleep 100" & read -rt 30 -u 5; }
 container() { namespace "mount --bind $1 volume"; }
 stop() { kill $1; wait $1 || true; }
 fails() { local status=0; "${@:3}" > said 2>&1 || status=$?; [ $status = $1 ]; grep -Eq -- "$2" said; }

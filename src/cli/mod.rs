@@ -24,6 +24,7 @@ mod containers;
 mod control_client;
 mod coordinator;
 mod daemon_progress;
+mod doctor;
 mod events;
 mod evict;
 mod forget;
@@ -80,6 +81,7 @@ enum Command {
     Umount(umount::UmountArgs),
     List(list::ListArgs),
     Status(status::StatusArgs),
+    Doctor(doctor::DoctorArgs),
     RemoveAll(remove_all::RemoveAllArgs),
     Requests(requests::RequestsArgs),
     Events(events::EventsArgs),
@@ -234,6 +236,7 @@ impl Command {
     fn is_json(&self) -> bool {
         match self {
             Command::Status(args) => args.json,
+            Command::Doctor(args) => args.json,
             Command::RemoveAll(args) => args.json,
             Command::Requests(args) => args.json,
             Command::Retry(args) => args.json,
@@ -268,6 +271,7 @@ fn carry_out(parsed: Parsed) -> Result<ExitCode> {
         Command::Umount(args) => umount::run(&args),
         Command::List(args) => list::run(&args),
         Command::Status(args) => status::run(&args),
+        Command::Doctor(args) => doctor::run(&args),
         Command::RemoveAll(args) => remove_all::run(&args),
         Command::Requests(args) => requests::run(&args),
         Command::Events(args) => events::run(&args),

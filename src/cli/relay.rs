@@ -11,6 +11,7 @@ use clap::{Args, ValueEnum};
 use rustix::fs::{AtFlags, CWD, StatxFlags, XattrFlags, major, minor};
 use serde_json::Value;
 
+use super::doctor::probe;
 use super::{draw, mountinfo};
 use crate::error::Result;
 use crate::format::layout;
@@ -40,6 +41,12 @@ pub(super) enum Task {
     Unpin,
     /// Finds pinned files.
     ListPins,
+    /// Makes a path canonical.
+    Resolve,
+    /// Measures a store's filesystem.
+    Disk,
+    /// Tests what a user may do in a directory.
+    Rights,
 }
 
 /// Ask a daemon, and tell what it answers (started by the commands that ask one)
@@ -69,6 +76,9 @@ pub(super) fn run(args: &RelayArgs) -> Result<ExitCode> {
                 .map(|_| Value::Null)
                 .map_err(io::Error::from),
             Task::Store => Ok(path.join(layout::SUPERBLOCK).is_file().into()),
+            Task::Resolve => fs::canonicalize(path).map(|path| serde_json::json!(path.as_os_str())),
+            Task::Disk => probe::disk(path),
+            Task::Rights => probe::rights(path),
             Task::ListPins => list_pins(path).map(Value::from),
             Task::Pin | Task::Unpin => set_pin(path, args.task == Task::Pin).map(Value::from),
         };

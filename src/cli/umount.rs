@@ -1,6 +1,7 @@
 //! `fencefs umount`: unmount, say who is in the way, and wait until the daemon has let the store go.
 
 use std::ffi::OsString;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
@@ -9,17 +10,24 @@ use clap::Args;
 
 use super::containers::{self, ForeignMount, Relation};
 use super::holders::{self, Holder};
+use super::mount::orphan;
 use super::mountinfo::{self, MountEntry};
 use super::progress::Progress;
 use super::progress_note::StallLimit;
 use super::{closing, complain, events, mountpoint};
 use crate::config;
 use crate::error::{Error, Kind, Result};
+use crate::format::layout;
+use crate::os::process;
 
 /// How long readers of the event feed get to close it.
 const FEED_WAIT: Duration = Duration::from_secs(2);
+/// How long a call that shows in no process's files, such as the watchdog's, may keep the mount busy.
+const CALL_WAIT: Duration = Duration::from_millis(500);
 /// How long a container that is just starting or stopping gets to release the mount.
 const CONTAINER_WAIT: Duration = Duration::from_secs(2);
+/// How long a daemon gets to exit once it has closed the store.
+const EXIT_WAIT: Duration = Duration::from_secs(10);
 /// How long a daemon may make no progress in closing the store, unless `--timeout` is given.
 const STALL_WAIT: Duration = Duration::from_secs(30);
 
@@ -62,9 +70,10 @@ pub(super) fn run(args: &UmountArgs) -> Result<ExitCode> {
         return Err(Error::new(Kind::Busy, sentence));
     }
     let wait = args.timeout.unwrap_or(STALL_WAIT);
+    let daemon = daemon_of(mount);
     unmount(&place, mount, wait)?;
     if !is_mounted_elsewhere(mount)? {
-        require_closed(&mounts, mount, args.timeout)?;
+        require_closed(&mounts, mount, daemon, args.timeout)?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -73,13 +82,15 @@ pub(super) fn run(args: &UmountArgs) -> Result<ExitCode> {
 /// then waits for the store to close, so that systemd can unmount the drive next.
 pub(super) fn run_as_helper(args: &[OsString]) -> Result<ExitCode> {
     let mounts = mountinfo::read()?;
+    let waits = !args.iter().any(|arg| arg == "-l" || arg == "-N");
+    let awaited = args.first().filter(|_| waits).and_then(|place| ours(&mounts, Path::new(place)).ok());
+    let daemon = awaited.and_then(daemon_of);
     let mut umount = Command::new("/bin/umount");
     // The path is canonical already. umount(8) drops its privileges if another user than root says so.
     umount.arg("--internal-only").args(rustix::process::getuid().is_root().then_some("--no-canonicalize"));
     let status = umount.args(args).status().map_err(|e| Error::os("cannot run /bin/umount", e))?;
     if status.success()
-        && !args.iter().any(|arg| arg == "-l" || arg == "-N")
-        && let Some(mount) = args.first().and_then(|place| ours(&mounts, Path::new(place)).ok())
+        && let Some(mount) = awaited
         && !is_mounted_elsewhere(mount)?
     {
         let volumes = held_as(&mounts, mount, Relation::Volume);
@@ -89,7 +100,7 @@ pub(super) fn run_as_helper(args: &[OsString]) -> Result<ExitCode> {
                 mount.source.display(),
                 containers::describe(&volumes)
             ));
-        } else if let Err(e) = require_closed(&mounts, mount, None) {
+        } else if let Err(e) = require_closed(&mounts, mount, daemon, None) {
             complain(&format!("warning: {e}"));
         }
     }
@@ -135,8 +146,19 @@ fn refuse_beside_containers(mounts: &[MountEntry], mount: &MountEntry) -> Result
     }
 }
 
+/// A pidfd of the mount's daemon, if it can be seen from here.
+fn daemon_of(mount: &MountEntry) -> Option<OwnedFd> {
+    let pid = std::fs::read_to_string(mount.source.join(layout::LOCK)).ok()?.trim().parse().ok()?;
+    orphan::open_process(pid).filter(|_| process::was_given(pid, b"mount"))
+}
+
 /// Waits for the daemon of an unmounted filesystem, and fails unless it closes the store cleanly.
-fn require_closed(mounts: &[MountEntry], mount: &MountEntry, timeout: Option<Duration>) -> Result<()> {
+fn require_closed(
+    mounts: &[MountEntry],
+    mount: &MountEntry,
+    daemon: Option<OwnedFd>,
+    timeout: Option<Duration>,
+) -> Result<()> {
     let place = &mount.mountpoint;
     if !closed(&mount.source, timeout)? {
         let why = match &held_as(mounts, mount, Relation::Inherited)[..] {
@@ -154,6 +176,10 @@ fn require_closed(mounts: &[MountEntry], mount: &MountEntry, timeout: Option<Dur
             if timeout.is_none() { " without progress" } else { "" }
         );
         return Err(Error::new(Kind::Busy, sentence));
+    }
+    if let Some(daemon) = daemon {
+        // The daemon releases the lock before its last files, which keep the drive busy.
+        orphan::has_ended(&daemon, timeout.map_or(EXIT_WAIT, |timeout| timeout.min(EXIT_WAIT)))?;
     }
     if closing::was_left_open(&mount.source)? {
         let sentence = format!(
@@ -197,7 +223,7 @@ fn ours<'a>(mounts: &'a [MountEntry], place: &Path) -> Result<&'a MountEntry> {
 
 /// Unmounts. What earlier commands of fencefs have left behind there is waited for: nobody else can end it, and the daemon will.
 fn unmount(place: &Path, mount: &MountEntry, wait: Duration) -> Result<()> {
-    let deadline = Instant::now() + wait;
+    let began = Instant::now();
     let (mut refusal, mut feed_deadline) = (None, None);
     loop {
         match mountpoint::unmount(place) {
@@ -214,7 +240,8 @@ fn unmount(place: &Path, mount: &MountEntry, wait: Duration) -> Result<()> {
         feed_deadline =
             feed_deadline.or_else(|| events::end_feed(place, &others).then(|| Instant::now() + FEED_WAIT));
         let is_feed_closing = feed_deadline.is_some_and(|until| Instant::now() < until);
-        if is_feed_closing || others.is_empty() && !left_behind.is_empty() && Instant::now() < deadline {
+        let patience = if left_behind.is_empty() { CALL_WAIT } else { wait };
+        if is_feed_closing || others.is_empty() && began.elapsed() < patience {
             std::thread::sleep(Duration::from_millis(50));
         } else {
             // Once more: they may have gone while they were looked for.

@@ -37,15 +37,20 @@ pub(crate) fn release_free_pages() {}
 
 /// The lowest of the machine's memory and the limits of this process's cgroup and its ancestors.
 pub(crate) fn limit() -> Option<MemoryLimit> {
-    limit_below(Path::new("/"))
+    limit_below(Path::new("/"), "self")
 }
 
-fn limit_below(root: &Path) -> Option<MemoryLimit> {
+/// The [`limit`] of another process.
+pub(crate) fn limit_of(pid: u32) -> Option<MemoryLimit> {
+    limit_below(Path::new("/"), &pid.to_string())
+}
+
+fn limit_below(root: &Path, process: &str) -> Option<MemoryLimit> {
     let source = root.join("proc/meminfo");
     let mut limits =
         Vec::from_iter(field_bytes(&source, "MemTotal:").map(|bytes| MemoryLimit { bytes, source }));
     // A line is `ID:CONTROLLERS:PATH`, and names no controller in version 2 (cgroups(7)).
-    for line in read_to_string(root.join("proc/self/cgroup")).unwrap_or_default().lines() {
+    for line in read_to_string(root.join(format!("proc/{process}/cgroup"))).unwrap_or_default().lines() {
         let Some((controllers, path)) = line.split_once(':').and_then(|(_, rest)| rest.split_once(":/"))
         else {
             continue;
@@ -76,7 +81,7 @@ mod tests {
             let path = root.path().join(file);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(&path, text).unwrap();
-            limit_below(root.path()).map(|limit| (limit.bytes, limit.source == path))
+            limit_below(root.path(), "self").map(|limit| (limit.bytes, limit.source == path))
         };
         assert_eq!(limit_with("proc/self/cgroup", "5:memory:/old\n0::/pod/a\n"), None);
         assert_eq!(

@@ -10,7 +10,7 @@ mod log_limit;
 mod logging;
 mod mailbox;
 pub(super) mod options;
-mod orphan;
+pub(super) mod orphan;
 pub(super) mod preset;
 mod privileges;
 mod reload;

@@ -197,7 +197,7 @@ pub(super) fn find(args: &MountArgs) -> Result<Option<Orphan>> {
 }
 
 /// Waits at most `wait` for a process to end. Returns whether it has.
-pub(super) fn has_ended(process: &OwnedFd, wait: Duration) -> Result<bool> {
+pub(in crate::cli) fn has_ended(process: &OwnedFd, wait: Duration) -> Result<bool> {
     let wait = Timespec::try_from(wait).unwrap_or_default();
     match rustix::event::poll(&mut [PollFd::new(process, PollFlags::IN)], Some(&wait)) {
         Err(rustix::io::Errno::INTR) => Ok(false),
@@ -205,7 +205,7 @@ pub(super) fn has_ended(process: &OwnedFd, wait: Duration) -> Result<bool> {
     }
 }
 
-pub(super) fn open_process(pid: u32) -> Option<OwnedFd> {
+pub(in crate::cli) fn open_process(pid: u32) -> Option<OwnedFd> {
     pidfd_open(Pid::from_raw(pid.cast_signed())?, PidfdFlags::empty()).ok()
 }
 

@@ -1,0 +1,101 @@
+//! `fencefs doctor` on a good mount, and with one planted mistake after another.
+
+use super::on_a_host;
+use crate::harness::is_linux_at_least;
+
+/// `finds CHECK PATTERN [ARGUMENT...]` expects that problem, with a cure. `warns` expects a warning.
+const DOCTOR: &str = r#"
+start() { $F mount $S $R --preset engines --require-drive $W/disk "$@"; }
+healthy() { fails 0 '^0 problems' $F doctor $R "$@"; }
+finds() { fails 1 "^problem +$1 .*$2" $F doctor ${AT:-$R} "${@:3}"; grep -A1 "^problem *$1" said | grep -q 'cure: .'; }
+warns() { fails 0 "^warning +$1 .*$2" $F doctor $R "${@:3}"; }
+"#;
+
+#[track_caller]
+fn doctor(script: &str) {
+    on_a_host(&format!("{DOCTOR}{script}"));
+}
+
+#[test]
+fn a_good_mount_has_no_finding_and_is_not_changed() {
+    doctor(
+        r#"start; install -d -o 2000 $R/team $R/team/model; echo v > $R/team/model/k; container $R/team
+           counts() { grep -E '^fencefs_(keys|directories|(hits|misses|publications|abandoned)_total) ' $R/.fencefs/metrics; }
+           before=$(counts); healthy --user 2000:0; grep -q "^ok *holders .*pid $! " said; [ "$(counts)" = "$before" ]
+           ln -s $R/team link; $F doctor link --json > said
+           python3 -c 'import json; report = json.load(open("said")); checks = report["checks"]
+assert report["ok"] and report["status"]["keys"] == 1
+assert {c["check"] for c in checks} >= {"kernel", "drive", "options", "access", "memory", "holders"}
+assert {c["check"] for c in checks if c["level"] != "ok"} <= (set() if report["status"]["passthrough"] else {"kernel"})'"#,
+    );
+}
+
+#[test]
+fn a_cache_that_the_engine_cannot_write_is_found() {
+    doctor(
+        r#"start; finds access "cannot write to $M .owner 0:0" --user nobody
+           fails 2 'no such user' $F doctor $R --user no-such-user
+           install -d -m 770 -g 3000 $R/team; healthy --user 2000:3000; finds access team --user 2000
+           AT=$M finds access default --user 2000:3000; AT=$R/taem finds access 'No such file'
+           mkdir -m 755 $R/team/model; warns access team/model --user 2000:3000
+           for n in {1..30}; do [ ! -e $M/$n ]; done; finds traffic 'nothing was written'; echo v > $M/1; healthy
+           $F umount $R; start --no-allow-other; finds access team --user 2000:3000; grep -q 'cure: .*--no-allow-other' said
+           $F umount $R; start --read-only; finds access read-only"#,
+    );
+}
+
+#[test]
+fn wrong_options_are_found() {
+    doctor(
+        r#"$F mount $S $R; finds options --supervise; grep -q 'cure: add --require-drive' said; $F umount $R
+           $F mount $S $R --supervise; finds options --watchdog; $F umount $R
+           echo STORE=$S > conf; FENCEFS_UNIT_FILE=$W/conf start --direct-io lenient; warns options slower
+           echo 'export DRIVE=/srv' >> conf; finds unit 'line 2'; $F umount $R
+           start --tenant default; healthy"#,
+    );
+    if is_linux_at_least(6, 9) {
+        doctor("start --passthrough off; finds kernel copies");
+    }
+}
+
+#[test]
+fn a_store_that_cannot_hold_its_quota_is_found() {
+    doctor(
+        r#"start; fallocate -l 80M disk/other; finds space 'has room for'; rm disk/other; healthy
+           $F quota $R --tenant default 1M --evict never; head -c 1000K /dev/zero > $M/k; finds space 'never evicts'
+           $F quota $R --tenant default none --evict auto; $F pin $M/k; $F quota $R 1M; finds space pinned
+           $F quota $R 4000T; for n in {1..100}; do echo > $M/$n; done; finds memory 'full store'; grep -q 'inodes for' said
+           $F umount $R; start --size 4000T --max-keys 1000; finds space 'has room for'; grep -q '^ok *memory' said"#,
+    );
+}
+
+#[test]
+fn a_wrong_or_failed_drive_is_found() {
+    doctor(
+        r#"start; mount -o remount,abort disk; ! echo v > $M/k
+           for n in {1..300}; do grep -q '"disk_failed"' $R/.fencefs/status && break; sleep 0.05; done
+           finds state 'disk has failed'; $F umount --lazy $R
+           if [ $(stat -c %d $W/..) = $(stat -c %d /) ]; then
+               $F mount $W/../store $R --preset engines; finds drive '(root disk|not supported)'; $F umount $R
+           fi"#,
+    );
+}
+
+#[test]
+fn a_missing_or_dead_mount_is_found_with_its_container() {
+    doctor(
+        r#"finds mount 'no fencefs is mounted'; $F mount $S $R; AT=$S finds mount 'is a store'
+           container $M; mkdir bound; mount --bind --make-private $M bound
+           kill -9 $(cat $S/lock); flock $S/lock true; AT=$M finds mount 'is dead'
+           start; finds holders "dead mount is held by pid $! "; stop $!
+           finds holders "is at $W/bound"; umount -i bound; healthy"#,
+    );
+}
+
+#[test]
+fn a_frozen_daemon_does_not_hang_the_doctor() {
+    doctor(
+        r#"$F mount $S $R; daemon=$(cat $S/lock); trap "kill -CONT $daemon" EXIT; kill -STOP $daemon
+           AT=$M finds mount 'did not answer' --user 2000; grep -q '^ok *drive' said"#,
+    );
+}

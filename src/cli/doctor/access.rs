@@ -1,0 +1,102 @@
+//! Checks whether the engine's user can write to the mount.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use super::live::{Live, WAIT};
+use super::probe::{Rights, User};
+use super::report::{Finding, ok, problem, warning};
+use crate::cli::holders::abridged;
+use crate::cli::patience::Relay;
+use crate::cli::relay::Task;
+use crate::error::{Error, Kind, Result};
+
+/// Parses `USER[:GROUP]`. A number needs no account, since a container's user often has none on the host.
+pub(super) fn parse_user(text: &str) -> Result<User> {
+    let (user, group) = text.split_once(':').map_or((text, None), |(user, group)| (user, Some(group)));
+    let number = |text: &str| text.trim().parse().ok().filter(|id| *id != u32::MAX);
+    let output = |program: &str, option: &str, name: &str| {
+        let output = Command::new(program).args([option, "--", name]).output();
+        String::from_utf8_lossy(&output.map(|output| output.stdout).unwrap_or_default()).into_owned()
+    };
+    let unknown = |what| {
+        Error::new(Kind::Invalid, format!("this host has no such {what} (for a container, give UID:GID)"))
+    };
+    let uid = number(user).or_else(|| number(&output("id", "-u", user))).ok_or_else(|| unknown("user"))?;
+    let groups: Vec<u32> = match group {
+        Some(group) => {
+            let named = || number(output("getent", "group", group).split(':').nth(2)?);
+            vec![number(group).or_else(named).ok_or_else(|| unknown("group"))?]
+        }
+        None => output("id", "-G", user).split_whitespace().filter_map(number).collect(),
+    };
+    Ok(User { uid, gid: groups.first().copied().unwrap_or(uid), groups })
+}
+
+/// Without `given`, checks the caller. At the root of a mount, one writable tenant is enough.
+pub(super) fn check(live: &Live, given: Option<&User>) -> Vec<Finding> {
+    let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    let caller = User { uid, gid, groups: Vec::new() };
+    let user = given.unwrap_or(&caller);
+    if live.mount.is_read_only {
+        return vec![problem("the mount is read-only", "mount it without --read-only or ro")];
+    }
+    if uid != 0 && user.uid != uid {
+        return vec![problem("only root can check another user", "run this as root")];
+    }
+    let dirs = match live.place == live.mount.mountpoint {
+        true => live.tenants().into_iter().map(|(dir, _)| dir).collect(),
+        false => vec![live.place.to_owned()],
+    };
+    let (open, closed): (Vec<_>, Vec<_>) = match ask(dirs, user) {
+        Ok(rights) => rights.into_iter().partition(|(_, rights)| rights.can_write),
+        Err(e) => return vec![problem(e.to_string(), "name the mountpoint, or a tenant's directory in it")],
+    };
+    let ids = format!("{}:{}", user.uid, user.gid);
+    let refused = abridged(closed.iter().map(|(dir, Rights { owner, mode, .. })| {
+        format!("{} (owner {}:{}, mode {mode:04o})", dir.display(), owner.0, owner.1)
+    }));
+    if open.is_empty() {
+        let cure = match &closed[..] {
+            _ if live.option("--no-allow-other").is_some() => {
+                "mount again without --no-allow-other".to_owned()
+            }
+            [(dir, rights)] if rights.owner.0 == user.uid => format!("chmod u+rwx {}", dir.display()),
+            [(dir, _)] => {
+                format!("chown -R {ids} {}, and declare owner = \"{ids}\" with --tenants", dir.display())
+            }
+            _ => format!("declare a tenant with owner = \"{ids}\" in the file of --tenants"),
+        };
+        let refused = if closed.is_empty() { "any tenant" } else { &refused };
+        return vec![problem(format!("user {ids} cannot write to {refused}"), cure)];
+    }
+    let names = abridged(open.iter().map(|(dir, _)| dir.display().to_string()));
+    let others = if closed.is_empty() { String::new() } else { format!(", but not to {refused}") };
+    let hint = if given.is_none() { "; --user checks the engine's user" } else { "" };
+    let mut found = vec![ok(format!("user {ids} can write to {names}{others}{hint}"))];
+    for child in open.iter().filter_map(|(dir, rights)| Some(dir.join(rights.closed_child.as_ref()?))) {
+        let child = child.display();
+        found.push(warning(
+            format!("user {ids} cannot write to {child}"),
+            format!("if the engine uses that directory, give it to {ids} with chown -R"),
+        ));
+    }
+    if open.iter().any(|(_, rights)| !rights.can_reach) {
+        found.push(warning(
+            format!("user {ids} gets there only through a container's volume"),
+            "for an engine on the host, chmod o+x the directories above",
+        ));
+    }
+    found
+}
+
+fn ask(dirs: Vec<PathBuf>, user: &User) -> Result<Vec<(PathBuf, Rights)>> {
+    let mut relay = Relay::start(Task::Rights, &dirs)?;
+    let ask_one = |dir: PathBuf| {
+        relay.say(&serde_json::json!(user).to_string())?;
+        let rights = relay.hear(WAIT, &dir)?.and_then(|reply| Ok(serde_json::from_str(&reply)?));
+        let rights = rights.map_err(|e| Error::os(format!("cannot check {}", dir.display()), e))?;
+        Ok((dir, rights))
+    };
+    dirs.into_iter().map(ask_one).collect()
+}

@@ -1,0 +1,123 @@
+//! Checks that the drive and the daemon's memory can hold a full store.
+
+use std::path::Path;
+
+use super::live::Live;
+use super::probe::Disk;
+use super::report::{Finding, ok, problem, warning};
+use crate::cli::mountinfo::{self, MountEntry};
+use crate::config::format_size;
+use crate::os::memory;
+
+/// The daemon's memory for a key of 64 digits, with the ghosts of evicted keys.
+const MEMORY_PER_KEY: u64 = 300;
+/// The size of a value, until the store has [`SAMPLE_KEYS`] keys to tell.
+const USUAL_VALUE_BYTES: u64 = 2 << 20;
+const SAMPLE_KEYS: u64 = 100;
+
+pub(super) fn drive(
+    mounts: &[MountEntry],
+    store: &Path,
+    disk: &Disk,
+    live: Option<&Live>,
+) -> Option<Finding> {
+    let drive = mountinfo::containing(mounts, store)?;
+    let (at, size, free) =
+        (drive.mountpoint.display(), format_size(disk.bytes), format_size(disk.free_bytes));
+    let facts = format!("{} on {} at {at}, {free} of {size} free", drive.fstype, drive.source.display());
+    let is_root_disk =
+        mountinfo::topmost(mounts, Path::new("/")).is_some_and(|root| root.device == drive.device);
+    let is_unguarded = |live: &Live| {
+        live.status["options"].is_array()
+            && !live.is_one_tenant()
+            && live.option("--require-drive").is_none_or(str::is_empty)
+    };
+    let own_drive = "put the store on a drive of its own, with ext4 or XFS";
+    Some(if drive.is_read_only {
+        problem(format!("{facts}: it is read-only"), "see the kernel's log; repair it, and mount it again")
+    } else if drive.fstype == "tmpfs" {
+        warning(format!("{facts}: the values take memory, and are lost at a reboot"), own_drive)
+    } else if !["ext4", "xfs", "btrfs"].contains(&drive.fstype.as_str()) {
+        problem(format!("{facts}: this filesystem is not supported"), own_drive)
+    } else if is_root_disk && live.is_some_and(|live| live.number("quota_bytes") > disk.bytes / 100 * 85) {
+        problem(
+            format!("{facts}: the cache may fill the root disk"),
+            format!("{own_drive}, or limit it with --size"),
+        )
+    } else if is_root_disk {
+        warning(format!("{facts}: this is the root disk"), own_drive)
+    } else if live.is_some_and(is_unguarded) {
+        warning(
+            format!("{facts}: without this drive, a start would use the disk below it"),
+            format!("add --require-drive {at}, or DRIVE={at} for the unit"),
+        )
+    } else {
+        ok(facts)
+    })
+}
+
+pub(super) fn space(live: &Live, disk: &Disk) -> Vec<Finding> {
+    let (quota, used) = (live.number("quota_bytes"), live.number("used_bytes"));
+    let held = ["used_bytes", "staged_bytes", "unlinked_bytes"].map(|member| live.number(member));
+    let room = held.into_iter().fold(disk.free_bytes, u64::saturating_add);
+    let short =
+        format!("the quota is {}, but the drive has room for {}", format_size(quota), format_size(room));
+    let cure = "delete other files on the drive, or lower --size";
+    let mut found = vec![if live.is_one_tenant() || room >= quota / 10 * 9 {
+        ok(format!("{} of the quota of {} in use", format_size(used), format_size(quota)))
+    } else if quota > disk.bytes || room < quota / 2 {
+        problem(short, cure)
+    } else {
+        warning(short, cure)
+    }];
+    let keys = keys_when_full(live);
+    if let Some(inodes) =
+        disk.free_inodes.map(|free| free.saturating_add(live.number("keys"))).filter(|n| *n < keys)
+    {
+        let message = format!("the drive has inodes for {inodes} keys, and the quota holds about {keys}");
+        found.push(warning(message, "use XFS, or make the ext4 with more inodes (mkfs.ext4 -i)"));
+    }
+    if live.number("pinned_bytes") > quota / 10 * 9 {
+        let cure = format!("unpin some: fencefs pin --list {} finds them", live.mount.mountpoint.display());
+        found.push(problem("pinned values fill the quota", cure));
+    }
+    for (dir, tenant) in live.tenants() {
+        let is_full =
+            tenant["bytes"].as_u64() > Some(tenant["quota_bytes"].as_u64().unwrap_or(quota) / 100 * 95);
+        if is_full && tenant["evict"] == "never" {
+            let message = format!("{} is full, and never evicts", dir.display());
+            found.push(problem(message, "raise its quota, or set --evict auto, with fencefs quota"));
+        }
+    }
+    found
+}
+
+pub(super) fn memory(live: &Live, daemon: Option<u32>) -> Finding {
+    let Some(limit) = daemon.and_then(memory::limit_of) else {
+        return warning(
+            "not checked: the daemon's process cannot be seen",
+            "run this as root, where the daemon runs",
+        );
+    };
+    // A start needs the last quarter.
+    let (keys, keys_that_fit) = (keys_when_full(live), limit.bytes / 4 * 3 / MEMORY_PER_KEY);
+    let message = format!(
+        "a full store has about {keys} keys (now {}), which need {} of the {} in {}",
+        live.number("keys"),
+        format_size(keys.saturating_mul(MEMORY_PER_KEY)),
+        format_size(limit.bytes),
+        limit.source.display()
+    );
+    if keys > keys_that_fit {
+        return problem(message, format!("give the daemon more memory, or add --max-keys {keys_that_fit}"));
+    }
+    ok(message)
+}
+
+fn keys_when_full(live: &Live) -> u64 {
+    let keys = live.number("keys");
+    let value_bytes =
+        if keys < SAMPLE_KEYS { USUAL_VALUE_BYTES } else { (live.number("used_bytes") / keys).max(4096) };
+    let max_keys = live.option("--max-keys").and_then(|n| crate::config::parse_whole(n).ok());
+    (live.number("quota_bytes") / value_bytes).min(max_keys.unwrap_or(u64::MAX)).max(keys)
+}

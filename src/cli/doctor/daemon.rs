@@ -1,0 +1,144 @@
+//! Checks of what the daemon reports: its kernel, state, options and traffic, and of its unit's file.
+
+use std::path::Path;
+
+use super::live::Live;
+use super::report::{Finding, ok, problem, warning};
+use crate::cli::table::{counted, now_ms, since};
+use crate::cli::unit_file;
+use crate::os::kernel::Feature;
+
+/// More misses than people cause by hand.
+const ENGINE_MISSES: u64 = 20;
+
+pub(super) fn kernel(live: &Live) -> Finding {
+    let lacks = live.strings("kernel_lacks");
+    let lacking = Feature::ALL.into_iter().filter(|feature| lacks.contains(&feature.name()));
+    let lacking: String = lacking.map(|feature| format!("; no {}", feature.describe())).collect();
+    let slow = "the kernel has passthrough, but the daemon copies all data";
+    if live.status["passthrough"] == true {
+        ok(format!("passthrough is in use{lacking}"))
+    } else if lacks.contains(&Feature::Passthrough.name()) {
+        warning(
+            format!("the kernel is supported{lacking}"),
+            "boot Linux 6.9 or newer, such as Ubuntu's HWE kernel",
+        )
+    } else if live.option("--passthrough") == Some("off") {
+        problem(slow, "mount again without --passthrough off")
+    } else {
+        warning(slow, "mount as root; with --passthrough on, the mount says what is missing")
+    }
+}
+
+pub(super) fn state(live: &Live) -> Vec<Finding> {
+    let (text, at) = (|member: &str| live.status[member].as_str(), live.mount.mountpoint.display());
+    let mut found = vec![match text("state").unwrap_or("unknown") {
+        "disk_failed" => problem(
+            format!("the disk has failed: {}", text("disk_error").unwrap_or("see the log")),
+            "see the kernel's log; unmount, repair or replace the drive, and mount again",
+        ),
+        "failed" => problem(
+            "a removal has failed",
+            format!("fencefs requests {at} says why; mend that, then fencefs retry {at}"),
+        ),
+        state => ok(state),
+    }];
+    if let Some(error) = text("coordinator_error") {
+        found.push(problem(
+            format!("the coordinator takes no removals: {error}"),
+            "check etcd, and the network to it",
+        ));
+    }
+    if let Some(error) = text("last_error") {
+        let ago = since(live.number("last_error_ms"), now_ms());
+        found.push(warning(format!("an error {ago} ago: {error}"), "see the log: journalctl -t fencefs"));
+    }
+    if live.status["tells_clients_apart"] == false {
+        let message =
+            "the daemon cannot see its clients' processes, so a killed writer's partial value is published";
+        found.push(warning(message, "run its container with --pid host, or hostPID: true"));
+    }
+    if let Some(version) = text("version").filter(|version| *version != env!("CARGO_PKG_VERSION")) {
+        found.push(warning(format!("the daemon runs version {version}"), "systemctl reload fencefs@NAME"));
+    }
+    found
+}
+
+pub(super) fn options(live: &Live) -> Vec<Finding> {
+    if !live.status["options"].is_array() {
+        return vec![warning(
+            "this daemon does not report its options",
+            "upgrade it: systemctl reload fencefs@NAME",
+        )];
+    }
+    let given = live.strings("options").join(" ");
+    let mut found = vec![ok(if given.is_empty() { "the defaults" } else { &given })];
+    if live.option("--supervise").is_none() {
+        found.push(problem(
+            "no --supervise: a crash or an upgrade takes the mount from the engines",
+            "mount again as root, with --preset engines",
+        ));
+    } else if live.option("--watchdog").is_none() {
+        found.push(problem(
+            "no --watchdog: a frozen daemon hangs the engines",
+            "reload with --preset engines",
+        ));
+    }
+    if live.option("--direct-io") != Some("native") || live.option("--defer-temp-files").is_none() {
+        found.push(warning(
+            "puts are slower without both --direct-io native and --defer-temp-files",
+            "use --preset engines",
+        ));
+    }
+    if live.option("--seal-mountpoint").is_none() {
+        found.push(warning(
+            "no --seal-mountpoint: while the mount is away, engines fill the disk below it",
+            "use --preset engines",
+        ));
+    }
+    if live.option("--log-level") == Some("debug") {
+        found.push(warning("--log-level debug logs every request, which is slow", "remove it"));
+    }
+    found
+}
+
+/// Checks the unit's file as it is now, which the next start will read. No finding for a daemon without a unit.
+pub(super) fn unit(live: &Live, daemon: u32) -> Vec<Finding> {
+    let environment = std::fs::read(format!("/proc/{daemon}/environ")).unwrap_or_default();
+    let environment = String::from_utf8_lossy(&environment);
+    let file =
+        environment.split('\0').find_map(|entry| entry.strip_prefix(unit_file::VARIABLE)?.strip_prefix('='));
+    // Another user's daemon must not choose the file that root reads.
+    let Some(file) = file.filter(|_| crate::os::process::is_of_root(daemon)) else { return Vec::new() };
+    let words: Vec<String> = live.strings("options").into_iter().map(str::to_owned).collect();
+    let mistakes = unit_file::check(Path::new(file), &words);
+    if mistakes.is_empty() {
+        return vec![ok(format!("systemd reads {file} as it is written"))];
+    }
+    mistakes
+        .into_iter()
+        .map(|m| if m.is_fatal { problem(m.message, m.cure) } else { warning(m.message, m.cure) })
+        .collect()
+}
+
+pub(super) fn traffic(live: &Live) -> Vec<Finding> {
+    let (mut found, mut totals) = (Vec::new(), [0; 3]);
+    for (dir, tenant) in live.tenants() {
+        let counts = ["hits", "misses", "written_bytes"].map(|member| tenant[member].as_u64().unwrap_or(0));
+        totals = std::array::from_fn(|at| counts[at].saturating_add(totals[at]));
+        if let [hits, misses @ (ENGINE_MISSES..), 0] = counts {
+            let message = format!("{} had {misses} misses, but nothing was written to it", dir.display());
+            let cure = format!(
+                "see that the engine's volume is not read-only, and run fencefs doctor {} --user USER",
+                dir.display()
+            );
+            found.push(if hits == 0 { problem(message, cure) } else { warning(message, cure) });
+        }
+    }
+    if found.is_empty() {
+        let (hits, written) = (counted(totals[0], "hit"), crate::config::format_size(totals[2]));
+        found
+            .push(ok(format!("{hits}, {} missed and {written} written since the daemon's start", totals[1])));
+    }
+    found
+}

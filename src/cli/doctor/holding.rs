@@ -1,0 +1,80 @@
+//! Checks who holds a live or dead mount, in containers too.
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::time::Duration;
+
+use super::report::{Finding, ok, problem, warning};
+use crate::cli::containers::{self, ForeignMount, Relation};
+use crate::cli::mountinfo::MountEntry;
+use crate::cli::relay::Task;
+use crate::cli::{holders, patience};
+
+/// The kernel answers for a dead mount at once.
+const DEAD_WAIT: Duration = Duration::from_secs(2);
+
+/// Without a `mount` at `place` its store is unknown, so every mount that only containers still have is reported.
+pub(super) fn check(mounts: &[MountEntry], place: &Path, mount: Option<&MountEntry>) -> Vec<Finding> {
+    let mut foreign = containers::mounts(mounts, mount.map_or(place, |mount| &mount.mountpoint));
+    // The bind mounts of this namespace die as a container's do.
+    let mut dead_here: Vec<&MountEntry> = Vec::new();
+    match mount {
+        Some(mount) => {
+            foreign.retain(|f| f.mount.source == mount.source && f.relation == Relation::Volume);
+            dead_here.extend(
+                mounts
+                    .iter()
+                    .filter(|m| m.is_fencefs() && m.source == mount.source && m.device != mount.device),
+            );
+        }
+        None => foreign.retain(|f| mounts.iter().all(|own| own.device != f.mount.device)),
+    }
+    let mut known = HashMap::new();
+    let mut is_dead =
+        |pid, mount: &MountEntry| *known.entry(mount.device).or_insert_with(|| is_dead(pid, mount));
+    dead_here.retain(|mount| is_dead(std::process::id(), mount));
+    let (dead, live): (Vec<ForeignMount>, Vec<_>) =
+        foreign.into_iter().partition(|f| is_dead(f.pid, &f.mount));
+    let mut found = Vec::new();
+    if !dead.is_empty() {
+        found.push(problem(
+            format!("a dead mount is held by {}", containers::describe(&dead)),
+            "restart that container once the mount answers",
+        ));
+    }
+    if !dead_here.is_empty() {
+        let places = holders::abridged(dead_here.iter().map(|mount| mount.mountpoint.display().to_string()));
+        found.push(problem(
+            format!("a dead mount of this store is at {places}"),
+            "unmount it, and bind it again",
+        ));
+    }
+    if !live.is_empty() {
+        let by = containers::describe(&live);
+        found.push(match mount {
+            Some(_) => ok(format!("also mounted for {by}")),
+            None => warning(
+                format!("a store that is not mounted here is kept open by {by}"),
+                "if it is this mount's store, stop that container first",
+            ),
+        });
+    }
+    let mut users = mount.map_or_else(Vec::new, |mount| holders::of(mount.device));
+    users.retain(|holder| holder.pid != std::process::id() && !holder.is_left_behind);
+    if !users.is_empty() {
+        found.push(ok(format!("in use by {}", holders::describe(&users))));
+    }
+    if !rustix::process::geteuid().is_root() {
+        found.push(warning("other users' processes and containers were not checked", "run this as root"));
+    } else if found.is_empty() {
+        found.push(ok("no process or container holds it"));
+    }
+    found
+}
+
+fn is_dead(pid: u32, mount: &MountEntry) -> bool {
+    let mut path = std::ffi::OsString::from(format!("/proc/{pid}/root"));
+    path.push(&mount.mountpoint);
+    let answer = patience::ask(Task::Look, Path::new(&path), DEAD_WAIT);
+    matches!(answer, Ok(Err(e)) if e.raw_os_error() == Some(libc::ENOTCONN))
+}

@@ -1,0 +1,184 @@
+//! `fencefs doctor`: checks a mount and its host, and names the cure for what is wrong.
+//!
+//! Relays make every call on the mount or its drive, so that neither can hang the command.
+
+mod access;
+mod capacity;
+mod daemon;
+mod holding;
+mod live;
+pub(super) mod probe;
+mod report;
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::Value;
+
+use super::mountinfo::{self, MountEntry};
+use super::patience::ask;
+use super::print;
+use super::relay::Task;
+use crate::error::{Error, Result};
+use crate::os::kernel;
+use live::{Live, WAIT};
+use probe::{Disk, User};
+use report::{Finding, Report, ok, problem, warning};
+
+/// How long symbolic links may take to resolve, before the path counts as it is written.
+const RESOLVE_WAIT: Duration = Duration::from_secs(2);
+
+/// Check a mount and its host, and say how to cure what is wrong; changes nothing
+#[derive(Debug, Args)]
+#[command(
+    after_help = "The exit status is 1 if there is a problem, and 0 with warnings alone. Add the output to a bug report."
+)]
+pub(super) struct DoctorArgs {
+    /// Where the filesystem is mounted, or the directory of a tenant in it
+    #[arg(value_name = "MOUNTPOINT")]
+    mountpoint: PathBuf,
+    /// Check that the engine's user can write: a name, UID or UID:GID [default: the caller]
+    #[arg(long, value_name = "USER", value_parser = access::parse_user)]
+    user: Option<User>,
+    /// Print one JSON object, which includes the status
+    #[arg(long)]
+    pub(super) json: bool,
+}
+
+/// Runs every check that the mount's condition allows.
+pub(super) fn run(args: &DoctorArgs) -> Result<ExitCode> {
+    let (place, mounts) = (resolve(&args.mountpoint)?, mountinfo::read()?);
+    let mount = mountinfo::containing(&mounts, &place).filter(|mount| mount.is_fencefs());
+    let mut report = Report::default();
+    report.add("version", [version()]);
+    let status = match mount {
+        Some(mount) => examine(&mut report, &mounts, mount, &place, args.user.as_ref()),
+        None => {
+            report.add("mount", [not_mounted(&mounts, &place)]);
+            report.add("kernel", [can_mount()]);
+            None
+        }
+    };
+    report.add("holders", holding::check(&mounts, &place, mount));
+    print(if args.json { report.json(status.as_ref()) } else { report.text() })?;
+    Ok(if report.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Adds the checks of a mount that exists. Returns its status, if the daemon answers.
+fn examine(
+    report: &mut Report,
+    mounts: &[MountEntry],
+    mount: &MountEntry,
+    place: &Path,
+    user: Option<&User>,
+) -> Option<Value> {
+    let status = read_status(mount).map_err(|finding| report.add("mount", [finding])).ok();
+    let live = status.as_ref().map(|status| Live { mount, place, status });
+    if let Some(live) = &live {
+        report.add(
+            "mount",
+            [ok(format!(
+                "{} answers, with the store {}",
+                mount.mountpoint.display(),
+                mount.source.display()
+            ))],
+        );
+        report.add("kernel", [daemon::kernel(live)]);
+        report.add("state", daemon::state(live));
+        report.add("options", daemon::options(live));
+    }
+    let disk = read_disk(&mount.source).map_err(|finding| report.add("drive", [finding])).ok();
+    report.add(
+        "drive",
+        disk.as_ref().and_then(|disk| capacity::drive(mounts, &mount.source, disk, live.as_ref())),
+    );
+    let live = live?;
+    if let Some(disk) = &disk {
+        // The pid of a daemon in another PID namespace means nothing here.
+        let daemon = disk.daemon.filter(|pid| crate::os::process::was_given(*pid, b"mount"));
+        report.add("space", capacity::space(&live, disk));
+        report.add("memory", [capacity::memory(&live, daemon)]);
+        report.add("unit", daemon.into_iter().flat_map(|pid| daemon::unit(&live, pid)));
+    }
+    report.add("access", access::check(&live, user));
+    report.add("traffic", daemon::traffic(&live));
+    status
+}
+
+fn resolve(path: &Path) -> Result<PathBuf> {
+    let absolute =
+        std::path::absolute(path).map_err(|e| Error::os(format!("cannot find {}", path.display()), e))?;
+    let answer = ask(Task::Resolve, &absolute, RESOLVE_WAIT).ok().and_then(|answer| answer.ok());
+    Ok(answer.and_then(|path| serde_json::from_value::<OsString>(path).ok()).map_or(absolute, PathBuf::from))
+}
+
+fn version() -> Finding {
+    let release = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
+    let system = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
+    let system = system.map_or(String::new(), |name| format!(", {}", crate::config::typed(name)));
+    ok(format!(
+        "fencefs {}, Linux {} on {}{system}",
+        env!("CARGO_PKG_VERSION"),
+        kernel::release_name(),
+        std::env::consts::ARCH
+    ))
+}
+
+fn not_mounted(mounts: &[MountEntry], place: &Path) -> Finding {
+    let at = place.display();
+    match mounts.iter().find(|m| m.is_fencefs() && (m.source == place || m.mountpoint == place)) {
+        Some(mount) if mount.source == place => problem(
+            format!("{at} is a store"),
+            format!("name its mountpoint, {}", mount.mountpoint.display()),
+        ),
+        Some(_) => problem(format!("another filesystem covers the mount at {at}"), format!("umount {at}")),
+        None => problem(
+            format!("no fencefs is mounted at {at}"),
+            "fencefs list shows the mounts, and journalctl -u fencefs@NAME says why a unit did not start",
+        ),
+    }
+}
+
+fn can_mount() -> Finding {
+    match kernel::require_supported() {
+        Err(e) => problem(e.to_string(), "use a kernel that offers openat2(2)"),
+        Ok(()) if !Path::new("/dev/fuse").exists() => {
+            problem("/dev/fuse does not exist", "modprobe fuse; for a container, add --device /dev/fuse")
+        }
+        Ok(()) => ok("the kernel can mount fencefs"),
+    }
+}
+
+fn read_status(mount: &MountEntry) -> Result<Value, Finding> {
+    let (at, store) = (mount.mountpoint.display(), mount.source.display());
+    let answer = ask(Task::Status, &mount.mountpoint, WAIT).map_err(|_| {
+        problem(
+            format!("the daemon of {at} did not answer within {WAIT:?}"),
+            format!("wait if it is starting or its disk hangs (see its log); else kill -9 the pid in {store}/lock, which a supervisor replaces"),
+        )
+    })?;
+    let status = answer.and_then(|text| Ok(serde_json::from_str(text.as_str().unwrap_or_default())?));
+    status.map_err(|e| match e.raw_os_error() {
+        Some(libc::ENOTCONN | libc::ECONNABORTED) => problem(
+            format!("the mount at {at} is dead: its daemon is gone"),
+            format!("systemctl restart fencefs@NAME, or fencefs mount {store} {at} with its options; then restart its containers"),
+        ),
+        _ => problem(format!("cannot read the status of {at}: {e}"), "run this on the host, as the user who mounted it"),
+    })
+}
+
+fn read_disk(store: &Path) -> Result<Disk, Finding> {
+    let at = store.display();
+    let answer = ask(Task::Disk, store, WAIT).map_err(|_| {
+        problem(format!("the drive of {at} did not answer within {WAIT:?}"), "see the kernel's log")
+    })?;
+    answer.and_then(|disk| Ok(serde_json::from_value(disk)?)).map_err(|e| {
+        warning(
+            format!("drive, space and memory were not checked: {at}: {e}"),
+            "run this as root where the daemon runs, and see that the drive is mounted",
+        )
+    })
+}

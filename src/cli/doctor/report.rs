@@ -1,0 +1,69 @@
+//! The findings of `fencefs doctor`, as text and as JSON.
+
+use serde_json::{Value, json};
+
+use crate::cli::one_line;
+use crate::cli::table::counted;
+
+const PROBLEM: &str = "problem";
+const WARNING: &str = "warning";
+
+/// One result of a check.
+#[derive(Debug)]
+pub(super) struct Finding {
+    level: &'static str,
+    message: String,
+    cure: Option<String>,
+}
+
+pub(super) fn ok(message: impl Into<String>) -> Finding {
+    Finding { level: "ok", message: message.into(), cure: None }
+}
+
+/// Something that costs speed, may be intended, or could not be checked.
+pub(super) fn warning(message: impl Into<String>, cure: impl Into<String>) -> Finding {
+    Finding { level: WARNING, message: message.into(), cure: Some(cure.into()) }
+}
+
+/// Something that fails engines now, or will.
+pub(super) fn problem(message: impl Into<String>, cure: impl Into<String>) -> Finding {
+    Finding { level: PROBLEM, ..warning(message, cure) }
+}
+
+/// The findings in order, each with the name of its check.
+#[derive(Default)]
+pub(super) struct Report(Vec<(&'static str, Finding)>);
+
+impl Report {
+    pub(super) fn add(&mut self, check: &'static str, findings: impl IntoIterator<Item = Finding>) {
+        self.0.extend(findings.into_iter().map(|finding| (check, finding)));
+    }
+
+    pub(super) fn is_ok(&self) -> bool {
+        self.count(PROBLEM) == 0
+    }
+
+    fn count(&self, level: &str) -> u64 {
+        self.0.iter().filter(|(_, finding)| finding.level == level).count() as u64
+    }
+
+    pub(super) fn text(&self) -> String {
+        let mut text = String::new();
+        for (check, Finding { level, message, cure }) in &self.0 {
+            text += &format!("{level:9}{check:9}{}\n", one_line(message));
+            text.extend(cure.iter().map(|cure| format!("{:18}cure: {}\n", "", one_line(cure))));
+        }
+        format!(
+            "{text}\n{}, {}\n",
+            counted(self.count(PROBLEM), PROBLEM),
+            counted(self.count(WARNING), WARNING)
+        )
+    }
+
+    pub(super) fn json(&self, status: Option<&Value>) -> String {
+        let checks = self.0.iter().map(|(check, Finding { level, message, cure })| {
+            json!({"check": check, "level": level, "message": message, "cure": cure})
+        });
+        format!("{}\n", json!({"ok": self.is_ok(), "checks": Value::from_iter(checks), "status": status}))
+    }
+}
