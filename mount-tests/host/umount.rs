@@ -33,3 +33,14 @@ fn the_helper_of_umount_waits_for_the_store_and_refuses_no_container() {
            fails 0 "still mounted for pid $! " umount $R -c"#,
     );
 }
+
+#[test]
+fn an_unmount_waits_for_the_supervisor_which_keeps_the_drive_busy() {
+    on_a_host(
+        r#"$F mount $S $R --supervise; echo v > $M/k; supervisor=$(awk '/^PPid/ { print $2 }' /proc/$(cat $S/lock)/status)
+           trap "kill -CONT $supervisor || true" EXIT; kill -STOP $supervisor
+           $F umount $R & flock $S/lock true
+           status=0; timeout 0.3 tail -s 0.02 --pid $! -f /dev/null || status=$?; [ $status = 124 ]
+           kill -CONT $supervisor; wait $!; umount disk"#,
+    );
+}

@@ -26,7 +26,7 @@ const FEED_WAIT: Duration = Duration::from_secs(2);
 const CALL_WAIT: Duration = Duration::from_millis(500);
 /// How long a container that is just starting or stopping gets to release the mount.
 const CONTAINER_WAIT: Duration = Duration::from_secs(2);
-/// How long a daemon gets to exit once it has closed the store.
+/// How long a daemon or supervisor gets to exit once the store is closed.
 const EXIT_WAIT: Duration = Duration::from_secs(10);
 /// How long a daemon may make no progress in closing the store, unless `--timeout` is given.
 const STALL_WAIT: Duration = Duration::from_secs(30);
@@ -70,10 +70,10 @@ pub(super) fn run(args: &UmountArgs) -> Result<ExitCode> {
         return Err(Error::new(Kind::Busy, sentence));
     }
     let wait = args.timeout.unwrap_or(STALL_WAIT);
-    let daemon = daemon_of(mount);
+    let processes = processes_of(mount);
     unmount(&place, mount, wait)?;
     if !is_mounted_elsewhere(mount)? {
-        require_closed(&mounts, mount, daemon, args.timeout)?;
+        require_closed(&mounts, mount, &processes, args.timeout)?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -84,7 +84,7 @@ pub(super) fn run_as_helper(args: &[OsString]) -> Result<ExitCode> {
     let mounts = mountinfo::read()?;
     let waits = !args.iter().any(|arg| arg == "-l" || arg == "-N");
     let awaited = args.first().filter(|_| waits).and_then(|place| ours(&mounts, Path::new(place)).ok());
-    let daemon = awaited.and_then(daemon_of);
+    let processes = awaited.map(processes_of).unwrap_or_default();
     let mut umount = Command::new("/bin/umount");
     // The path is canonical already. umount(8) drops its privileges if another user than root says so.
     umount.arg("--internal-only").args(rustix::process::getuid().is_root().then_some("--no-canonicalize"));
@@ -100,7 +100,7 @@ pub(super) fn run_as_helper(args: &[OsString]) -> Result<ExitCode> {
                 mount.source.display(),
                 containers::describe(&volumes)
             ));
-        } else if let Err(e) = require_closed(&mounts, mount, daemon, None) {
+        } else if let Err(e) = require_closed(&mounts, mount, &processes, None) {
             complain(&format!("warning: {e}"));
         }
     }
@@ -146,17 +146,21 @@ fn refuse_beside_containers(mounts: &[MountEntry], mount: &MountEntry) -> Result
     }
 }
 
-/// A pidfd of the mount's daemon, if it can be seen from here.
-fn daemon_of(mount: &MountEntry) -> Option<OwnedFd> {
-    let pid = std::fs::read_to_string(mount.source.join(layout::LOCK)).ok()?.trim().parse().ok()?;
-    orphan::open_process(pid).filter(|_| process::was_given(pid, b"mount"))
+/// Pidfds of the mount's daemon and supervisor, if they can be seen from here.
+fn processes_of(mount: &MountEntry) -> Vec<OwnedFd> {
+    let lock = std::fs::read_to_string(mount.source.join(layout::LOCK)).unwrap_or_default();
+    let daemon = lock.trim().parse().ok().filter(|pid| process::was_given(*pid, b"mount"));
+    let supervisor = daemon.and_then(|pid| {
+        orphan::handed_to(pid)?.keeper().filter(|keeper| process::parent(pid) == Some(*keeper))
+    });
+    daemon.into_iter().chain(supervisor).filter_map(orphan::open_process).collect()
 }
 
 /// Waits for the daemon of an unmounted filesystem, and fails unless it closes the store cleanly.
 fn require_closed(
     mounts: &[MountEntry],
     mount: &MountEntry,
-    daemon: Option<OwnedFd>,
+    processes: &[OwnedFd],
     timeout: Option<Duration>,
 ) -> Result<()> {
     let place = &mount.mountpoint;
@@ -177,9 +181,9 @@ fn require_closed(
         );
         return Err(Error::new(Kind::Busy, sentence));
     }
-    if let Some(daemon) = daemon {
-        // The daemon releases the lock before its last files, which keep the drive busy.
-        orphan::has_ended(&daemon, timeout.map_or(EXIT_WAIT, |timeout| timeout.min(EXIT_WAIT)))?;
+    // The drive can stay busy until the last process with the FUSE connection has exited.
+    for process in processes {
+        orphan::has_ended(process, timeout.map_or(EXIT_WAIT, |timeout| timeout.min(EXIT_WAIT)))?;
     }
     if closing::was_left_open(&mount.source)? {
         let sentence = format!(

@@ -210,7 +210,7 @@ pub(in crate::cli) fn open_process(pid: u32) -> Option<OwnedFd> {
 }
 
 /// What a process was handed by who supervises it, if it is a daemon that was.
-fn handed_to(pid: u32) -> Option<ConnectionInfo> {
+pub(in crate::cli) fn handed_to(pid: u32) -> Option<ConnectionInfo> {
     option_of(pid, "--handed=")?.parse().ok()
 }
 
