@@ -91,7 +91,7 @@ pub(super) struct DoneRow {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FailRow {
     pub(super) attempts: u64,
-    /// Where the last one did.
+    /// The host of the last failed attempt.
     #[serde(default)]
     pub(super) host: String,
     /// Whose it was: with its acknowledgement it is over.

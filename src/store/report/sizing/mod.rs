@@ -22,7 +22,7 @@ use estimator::{Access, Estimator};
 use miniature::Limits;
 pub(crate) use tally::Estimates;
 
-/// The store's estimator.
+/// Estimates the hit ratio at other quotas.
 pub(in crate::store) struct Sizing(Mutex<Estimator>);
 
 /// The member `sizing` of the status.
