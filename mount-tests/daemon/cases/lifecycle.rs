@@ -82,7 +82,7 @@ fn u094_whoever_waits_for_a_stopped_daemon_can_be_killed() {
     });
 }
 
-/// The way out of a mount that hangs: docs/semantics.md, "When the daemon hangs".
+/// The way out of a mount that hangs: docs/troubleshooting.md, "When the daemon hangs".
 #[test]
 fn u095_a_wedged_mount_is_broken_by_an_abort() {
     case_with(Builder::unsupervised, |m| {
