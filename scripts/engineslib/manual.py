@@ -46,6 +46,8 @@ def tenants(command: str) -> list[str]:
 
 
 def _is_complete(command: str) -> bool:
+    if here_document := re.match(r".*<<(\w+)\n", command):
+        return command.endswith(f"\n{here_document[1]}\n")
     try:
         shlex.split(command, comments=True)
     except ValueError:

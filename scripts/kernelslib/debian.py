@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import zlib
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -15,7 +16,6 @@ from pathlib import Path
 REPOSITORY = Path(__file__).resolve().parents[2]
 HOME = (REPOSITORY / os.environ.get("CARGO_TARGET_DIR", "target") / "kernels").resolve()
 QEMU = HOME / "qemu"
-ROOT = HOME / "root"
 # The one guest that is not x86-64. Its kernel has pages of 16 KiB.
 ARM64 = "arm64"
 ARM64_QEMU = HOME / "qemu-arm64"
@@ -23,7 +23,10 @@ ARM64_ROOT = HOME / "root-arm64"
 ARM64_PACKAGES = "base-files bash busybox-static coreutils fuse3 kmod libgcc-s1 mount procps python3 sed util-linux".split()
 # The release of Debian that has each kernel.
 SUITES = {"5.10": "bullseye", "6.1": "bookworm", "6.12": "trixie", ARM64: "trixie"}
-PACKAGES = "attr busybox-static e2fsprogs fuse3 kmod mdadm mount procps python3 systemd-sysv udev util-linux-extra xfsprogs".split()
+PACKAGES = """apt attr busybox-static crun curl dbus e2fsprogs fuse3 kmod mdadm mount needrestart podman procps python3 systemd-sysv udev
+util-linux-extra xfsprogs""".split()
+# Named after its packages, so that a longer list is fetched anew.
+ROOT = HOME / f"root-{zlib.crc32(' '.join(PACKAGES).encode()):08x}"
 INIT = """#!/busybox sh
 for module in /*.ko; do /busybox insmod "$module"; done
 /busybox mount -t devtmpfs dev /dev

@@ -61,7 +61,8 @@ FILES = {
 FASTER = "norandmaps mitigations=off init_on_alloc=0 cryptomgr.notests random.trust_cpu=on"
 UNUSED_UNITS = """dev-hugepages.mount dev-mqueue.mount e2scrub_reap.service getty.target modprobe@.service sys-kernel-debug.mount
 sys-kernel-tracing.mount systemd-firstboot.service systemd-logind.service systemd-random-seed.service systemd-sysctl.service
-systemd-update-utmp-runlevel.service systemd-update-utmp.service systemd-user-sessions.service timers.target""".split()
+systemd-update-utmp-runlevel.service systemd-update-utmp.service systemd-user-sessions.service timers.target
+podman.socket podman.service podman-auto-update.service podman-restart.service""".split()
 
 
 class Board(NamedTuple):

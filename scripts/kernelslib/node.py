@@ -6,11 +6,13 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from .debian import REPOSITORY
+from engineslib import manual
+
 from .engines import expect_all, once
 from .guest import DRIVE_BYTES, DRIVES, Failure, Guest, expect
 from .programs import WRITER
 
+GUIDE = "docs/getting-started.md"
 # The names that the recipe uses.
 UNIT, SETTINGS, DRIVE, MOUNT = "fencefs@cache", "/etc/fencefs/cache.conf", "/srv/kv", "/mnt/cache"
 METRICS = r"exec 3<>/dev/tcp/127.0.0.1/9469; printf 'GET /metrics HTTP/1.0\r\n\r\n' >&3; grep disk_up <&3"
@@ -48,15 +50,22 @@ def writer_advances(guest: Guest) -> None:
     wait_until(guest, f"(($(wc -l </run/writer) > {guest.run('wc -l </run/writer')} + 1))")
 
 
+def expect_no_failures(counts: dict[str, int]) -> None:
+    expect("the writer's failures", {name: number for name, number in counts.items() if not name.endswith(" ok")}, {})
+
+
+def wait_for_drives(guest: Guest) -> None:
+    wait_until(guest, f"(($(ls /dev/nvme?n1 | wc -l) == {DRIVES}))")
+
+
 def follow_recipe(guest: Guest) -> None:
     """Runs the manual's commands as they are written and puts some values, unless an earlier check has."""
     if guest.attempt(f"test -e {SETTINGS}")[0] == 0:
         return
-    block = re.search(r"<!-- recipe -->\n```sh\n(.*?)```", (REPOSITORY / "docs/operators.md").read_text(), re.DOTALL)
-    if not block:
-        raise Failure("docs/operators.md has no block of commands after <!-- recipe -->")
-    wait_until(guest, f"(($(ls /dev/nvme?n1 | wc -l) == {DRIVES}))")
-    guest.run(block[1])
+    wait_for_drives(guest)
+    # The package makes this directory.
+    guest.run("mkdir /etc/fencefs")
+    guest.run("\n".join(manual.commands(GUIDE, "Several drives") + manual.commands(GUIDE, "Mount")))
     guest.run(f"mkdir {VALUES}")
     expect_all(guest, "put", VALUES)
 
@@ -92,7 +101,7 @@ def upgrade(guest: Guest) -> str:
             reload_three_ways(guest)
     finally:
         guest.attempt(f"cp /run/settings {SETTINGS}; umount -l /run/volume")
-    expect("the writer's failures", {name: number for name, number in counts.items() if not name.endswith(" ok")}, {})
+    expect_no_failures(counts)
     expect_all(guest, "get", VALUES)
     expect("the unit's restarts", guest.run(f"systemctl show -P NRestarts {UNIT}"), "0")
     return f"{sum(counts.values())} puts and gets, none failed"
@@ -176,4 +185,21 @@ def nothing_runs_or_is_written(guest: Guest) -> None:
     expect("files on the root disk", guest.run(f"find {DRIVE} {MOUNT} -mindepth 1"), "")
 
 
-CHECKS = {"recipe": recipe, "upgrade": upgrade, "pull": pull, "boot": boot_without_a_drive}
+def rebuild(guest: Guest) -> str:
+    follow_recipe(guest)
+    # Unlike a drive that QEMU has pulled, this one can come back without a reboot.
+    guest.run(f"echo 1 >/sys/class/nvme/nvme{PULLED}/device/remove; udevadm settle")
+    guest.run("\n".join(manual.commands("docs/troubleshooting.md", "A lost drive")))
+    guest.run("wipefs -a /dev/nvme?n1")
+    # A new drive is blank, so udev must not find the old array on it.
+    guest.run("udevadm control --stop-exec-queue; echo 1 >/sys/bus/pci/rescan")
+    wait_for_drives(guest)
+    guest.run("wipefs -a /dev/nvme?n1; udevadm control --start-exec-queue; udevadm settle")
+    guest.run("\n".join([*manual.commands(GUIDE, "Several drives"), f"systemctl start {UNIT}"]))
+    expect_store_on_array(guest)
+    expect("the declared tenant", guest.run(f"stat -c '%u:%g %a' {MOUNT}/vllm"), "2000:0 700")
+    expect("the keys of the new store", status(guest)["keys"], 0)
+    return "the new store has the declared tenant"
+
+
+CHECKS = {"recipe": recipe, "upgrade": upgrade, "pull": pull, "boot": boot_without_a_drive, "rebuild": rebuild}

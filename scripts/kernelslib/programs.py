@@ -1,4 +1,4 @@
-"""What a guest gets from this repository: the program, the package's files and the mount tests."""
+"""What a guest gets from this repository: the program, the package or its files, and the mount tests."""
 
 import json
 import re
@@ -10,7 +10,9 @@ from .debian import REPOSITORY, output
 
 EXAMPLE = Path("/usr/share/doc/fencefs/examples/example.conf")
 TESTS = Path("/usr/local/bin/mount-tests")
-WRITER = Path("/usr/local/bin/writer.py")
+WRITER = Path("/usr/local/lib/kernelslib/writer.py")
+STANDIN = WRITER.with_name("standin.py")
+PACKAGE, NEXT_PACKAGE = Path("/opt/first/fencefs_first.deb"), Path("/opt/next/fencefs_next.deb")
 
 
 def build(*command: str, for_arm64: bool = False) -> dict[str, Path]:
@@ -43,3 +45,17 @@ def files(program: Path | None, tests: Path | None, with_tests: bool, for_arm64:
         found |= {TESTS: tests, tested: program}
         found |= {repository / name: REPOSITORY / name for name in ("mount-tests/fixtures", "packaging")}
     return found | {Path("/usr/bin/fencefs"): program or build("build", "--bin", "fencefs", for_arm64=for_arm64)["fencefs"]}
+
+
+def package_files(package: Path | None, program: Path | None, scratch: Path) -> dict[Path, Path]:
+    """The same for a guest that installs the package, and then a copy of it with a higher version. New packages go into `scratch`."""
+    if not package:
+        program = program or build("build", "--bin", "fencefs")["fencefs"]
+        output("env", f"FENCEFS_PROGRAM={program}", REPOSITORY / "scripts/package", scratch)
+        (package,) = scratch.glob("fencefs_*.deb")
+    output("dpkg-deb", "--raw-extract", package, scratch / "next")
+    control = scratch / "next/DEBIAN/control"
+    control.write_text(re.sub(r"(?m)^Version: .*", r"\g<0>+next", control.read_text()))
+    output("dpkg-deb", "-Znone", "--build", scratch / "next")
+    scripts = {path: Path(__file__).with_name(path.name) for path in (WRITER, STANDIN)}
+    return scripts | {PACKAGE: package, NEXT_PACKAGE: scratch / "next.deb"}
