@@ -9,7 +9,7 @@ use clap_complete::{Shell, generate_to};
 /// Command lines. Each is parsed before it is printed, and every command needs one.
 const EXAMPLES: &str = "\
 fencefs mount /srv/store /mnt/cache --size 100GiB
-fencefs mount /srv/store /mnt/cache --supervise --metrics-listen localhost:9469
+fencefs mount /srv/store /mnt/cache --preset engines --metrics-listen localhost:9469
 fencefs list
 fencefs status /mnt/cache --watch
 fencefs doctor /mnt/cache/team-a --user 1000:1000
@@ -18,6 +18,7 @@ fencefs evict /mnt/cache 50%
 fencefs pin /mnt/cache/team-a/llama/9f3c
 fencefs unpin /mnt/cache/team-a/llama/9f3c
 fencefs prefetch /mnt/cache --bytes 20GiB
+fencefs bench /mnt/cache --bytes-per-token 128KiB
 fencefs remove-all /mnt/cache --tenant team-a
 fencefs requests /mnt/cache
 fencefs events /mnt/cache/team-a
@@ -36,7 +37,7 @@ const FILES: &str = "\
 In fstab(5):
 .PP
 .nf
-/srv/store /mnt/cache fuse.fencefs size=100G,nofail 0 0
+/srv/store /mnt/cache fuse.fencefs preset=engines,size=100G,x\\-mount.mkdir,nofail 0 0
 .fi
 .SH FILES
 .TP
