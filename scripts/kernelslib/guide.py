@@ -108,6 +108,8 @@ def upgrade(guest: Guest) -> str:
 
 def reboot(guest: Guest) -> str:
     follow(guest, "Start at boot")
+    # podman 4.3 would keep restarting the container during the shutdown, for 90 s. The boot starts a stopped one too.
+    guest.run("docker stop vllm")
     guest.reboot()
     expect_hit(guest)
     return "the container is back, and hits"
