@@ -154,7 +154,8 @@ class Mount:
         self.run("remove-all", self.root, "--tenant", "default", "--timeout", f"{PATIENCE}s")
 
     def evict_all(self):
-        (self.root / ".fencefs/control").write_text("evict to=0\n")
+        """Repeats the command, since a key is not evicted before the daemon has handled its writer's close."""
+        wait_for(lambda: (self.root / ".fencefs/control").write_text("evict to=0\n") and self.status()["keys"] == 0)
 
     def kill(self):
         """Kills the daemon and its supervisor, which leaves a dead mount."""
