@@ -86,6 +86,11 @@ fn a_mistake_changes_nothing_and_ends_no_mount() {
         assert!(said.contains(cause), "{said}");
         assert_eq!(tenants(&m), before, "{said}");
     }
+    // A failed reload returns only once a daemon serves again, so the next one can follow at once.
+    for _ in 0..2 {
+        let (_, said) = reload(&m, &["--preset=engines", "--size=100M", &listen]).failed();
+        assert!(said.contains("old options stay"), "{said}");
+    }
     fs::remove_file(file).unwrap();
     kill(&m);
     assert_eq!(tenants(&m), before);

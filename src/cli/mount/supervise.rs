@@ -97,6 +97,8 @@ struct Supervisor<'a> {
     mailbox: Mailbox,
     /// The arguments of a reload, for the next daemon. They hold once that serves.
     proposed: Option<Vec<OsString>>,
+    /// Why the daemon of a reload did not start. The command hears it once the next daemon serves, or has failed too.
+    reload_failure: Option<String>,
     ready: Option<&'a mut Ready>,
     service: Arc<Service>,
     /// Present while a daemon reports progress.
@@ -156,6 +158,7 @@ pub(super) fn run(
         daemon_argv,
         mailbox: Mailbox::new()?,
         proposed: None,
+        reload_failure: None,
         ready,
         service,
         shown: None,
@@ -436,15 +439,21 @@ impl Supervisor<'_> {
         } else if was_killed || reload.is_some() {
             self.excused_starts = EXCUSED_STARTS.min(self.excused_starts + 1);
         }
+        self.answer_failed_reload()?;
         if reload.is_some() && end.live_since.is_none() {
             let why = format!("the new daemon did not start, so the old options stay: {}", end.cause());
-            self.mailbox.answer(Some(&why))?;
+            self.reload_failure = Some(why);
         }
         Ok(end)
     }
 
+    fn answer_failed_reload(&mut self) -> Result<()> {
+        self.reload_failure.take().map_or(Ok(()), |why| self.mailbox.answer(Some(&why)))
+    }
+
     /// Takes the request of a reload, if the last SIGUSR1 came with one.
     fn read_mailbox(&mut self) -> Result<()> {
+        self.answer_failed_reload()?;
         self.proposed = self.mailbox.take()?.or(self.proposed.take());
         Ok(())
     }
@@ -500,6 +509,7 @@ impl Supervisor<'_> {
                     self.watchdog.expect(Expect::Answers);
                     self.predecessor.as_mut().map_or(Ok(()), Predecessor::confirm)?;
                     self.live()?;
+                    self.answer_failed_reload()?;
                     if std::mem::take(&mut replace) {
                         is_trying = true;
                         self.read_mailbox()?;
