@@ -118,3 +118,14 @@ fn a_reload_that_fails_late_keeps_the_quota_and_seals_nothing() {
     m.umount();
     fs::create_dir(m.mnt.join("unsealed")).unwrap();
 }
+
+#[test]
+fn a_reload_warns_of_a_size_that_evicts_most_values() {
+    if !can_mount() {
+        return;
+    }
+    let m = Builder::new().size("2M").arg("--supervise").mount();
+    m.shell(&format!("{BINARY} quota $R 100M; for i in 1 2 3; do head -c 2M /dev/zero > $M/$i; done")).ok();
+    let warns = |size| reload(&m, &[size]).stderr.contains(" evicts ");
+    assert_eq!([warns("--size=2M"), warns("--size=50M"), warns("--size=1M")], [false, false, true]);
+}

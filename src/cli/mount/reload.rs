@@ -45,7 +45,7 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     let Some((pid, supervisor, daemon)) = found else {
         let store = args.store.display();
         let why = format!(
-            "no supervised daemon serves {store} there (another STORE or MOUNTPOINT needs a restart)"
+            "no supervised daemon serves {store} there (a mount without --supervise, or another STORE or MOUNTPOINT, needs a restart)"
         );
         return Err(Error::new(Kind::NotFound, why));
     };
@@ -70,20 +70,27 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
         // No reload takes a seal away.
         argv.push(spelled::SEALED.into());
         options.iter_mut().for_each(|options| options.retain(|option| option != "--seal-mountpoint"));
-    } else if args.seal_mountpoint {
-        underlay.prepare(&daemon.place, true);
     }
     let tenant_changes =
         || tenants.map(|file| changes::of_tenants(file, &daemon.place.store)).unwrap_or_default();
     let changes = [changes::of_options(&options[0], &options[1]), tenant_changes()].concat();
+    // With the same `--size`, a quota that was set at run time stays.
+    let [old_size, new_size] = options.each_ref().map(|all| all.iter().find(|o| o.starts_with("--size=")));
+    if old_size != new_size {
+        shrink_warning::warn(status["used_bytes"].as_u64().unwrap_or(0), args.quota_bytes()?);
+    }
     tenants.into_iter().for_each(|file| warn_of_evictions(file, &status));
+    // After the warnings, which invite a Ctrl-C.
+    if args.seal_mountpoint && !was_sealed {
+        underlay.prepare(&daemon.place, true);
+    }
     match orphan::memory_of(pid, &mailbox::name(pid)) {
         Some(file) => request(file, &argv, &supervisor, &daemon)?,
         None if options_of(&running_argv) == options_of(&argv) => {
             upgrade_only(args, &argv, &supervisor, &daemon)?
         }
         None => {
-            let why = "its supervisor is older than version 0.3 and keeps its options (restart the service to change them)";
+            let why = "its supervisor is older than version 0.3 and keeps its options (restart the service to change them, or use --take-over outside systemd)";
             return Err(Error::new(Kind::Unsupported, why));
         }
     }
