@@ -51,6 +51,8 @@ fn wrong_options_are_found() {
            $F mount $S $R --supervise; finds options --watchdog; $F umount $R
            echo STORE=$S > conf; FENCEFS_UNIT_FILE=$W/conf start --direct-io lenient; warns options slower
            echo 'export DRIVE=/srv' >> conf; finds unit 'line 2'; $F umount $R
+           echo '[a]' > declared; start --tenants declared; healthy; echo 'qouta = 1' >> declared; finds tenants 'line 2'
+           rm declared; finds tenants 'cannot read'; $F umount $R
            start --tenant default; healthy"#,
     );
     if is_linux_at_least(6, 9) {
@@ -97,5 +99,13 @@ fn a_frozen_daemon_does_not_hang_the_doctor() {
     doctor(
         r#"$F mount $S $R; daemon=$(cat $S/lock); trap "kill -CONT $daemon" EXIT; kill -STOP $daemon
            AT=$M finds mount 'did not answer' --user 2000; grep -q '^ok *drive' said"#,
+    );
+}
+
+#[test]
+fn a_bind_mount_is_named_by_the_doctor_and_at_the_unmount() {
+    doctor(
+        r#"start; mkdir bound; mount --bind $M bound; healthy; grep -q "^ok *holders .* at $W/bound" said
+           fails 0 "stays open .* at $W/bound" $F umount $R; $F umount bound; flock -n $S/lock true"#,
     );
 }

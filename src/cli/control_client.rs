@@ -147,6 +147,13 @@ impl Reply {
     }
 }
 
+/// The value of a mount option in a status; empty for a flag.
+pub(super) fn option_in_force<'a>(status: &'a Value, name: &str) -> Option<&'a str> {
+    let words = status["options"].as_array()?.iter().filter_map(Value::as_str);
+    let mut options = words.map(|word| word.split_once('=').unwrap_or((word, "")));
+    options.rfind(|(found, _)| *found == name).map(|(_, value)| value)
+}
+
 /// The text of a virtual file of the mount.
 pub(super) fn read(mountpoint: &Path, file: Task) -> Result<String> {
     match ask(file, mountpoint, ANSWER_WAIT)? {

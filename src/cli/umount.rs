@@ -72,8 +72,12 @@ pub(super) fn run(args: &UmountArgs) -> Result<ExitCode> {
     let wait = args.timeout.unwrap_or(STALL_WAIT);
     let processes = processes_of(mount);
     unmount(&place, mount, wait)?;
-    if !is_mounted_elsewhere(mount)? {
+    let others = other_mounts(mount)?;
+    if others.is_empty() {
         require_closed(&mounts, mount, &processes, args.timeout)?;
+    } else if mount.root == Path::new("/") {
+        let places = holders::abridged(others.iter().map(|other| other.mountpoint.display().to_string()));
+        complain(&format!("warning: {} stays open while it is mounted at {places}", mount.source.display()));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -91,7 +95,7 @@ pub(super) fn run_as_helper(args: &[OsString]) -> Result<ExitCode> {
     let status = umount.args(args).status().map_err(|e| Error::os("cannot run /bin/umount", e))?;
     if status.success()
         && let Some(mount) = awaited
-        && !is_mounted_elsewhere(mount)?
+        && other_mounts(mount)?.is_empty()
     {
         let volumes = held_as(&mounts, mount, Relation::Volume);
         if !volumes.is_empty() {
@@ -107,9 +111,12 @@ pub(super) fn run_as_helper(args: &[OsString]) -> Result<ExitCode> {
     Ok(status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
-/// Whether this namespace has a mount of the same filesystem, such as a bind mount, which keeps the daemon.
-fn is_mounted_elsewhere(mount: &MountEntry) -> Result<bool> {
-    Ok(mountinfo::read()?.iter().any(|m| m.device == mount.device && m.source == mount.source))
+/// This namespace's remaining mounts of an unmounted filesystem, such as bind mounts. They keep the daemon.
+fn other_mounts(mount: &MountEntry) -> Result<Vec<MountEntry>> {
+    Ok(mountinfo::read()?
+        .into_iter()
+        .filter(|m| m.device == mount.device && m.source == mount.source)
+        .collect())
 }
 
 /// The mounts of the same filesystem in other namespaces that have this relation to `mount`.

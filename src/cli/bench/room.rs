@@ -5,6 +5,7 @@
 use serde_json::Value;
 
 use super::target::Target;
+use crate::cli::control_client::option_in_force;
 use crate::config::{self, Quota};
 use crate::error::{Error, Kind, Result};
 use crate::os::FsSpace;
@@ -29,9 +30,9 @@ pub(super) struct Room {
 pub(super) fn measure(target: &Target, value_bytes: usize) -> Result<Room> {
     let status = target.status()?;
     let watermark = |name| option(&status, name, config::parse_percent);
-    let max_keys = option(&status, "--max-keys=", config::parse_whole)?;
+    let max_keys = option(&status, "--max-keys", config::parse_whole)?;
     let high =
-        Quota::new(None, None, watermark("--high-watermark=")?, watermark("--low-watermark=")?)?.high_percent;
+        Quota::new(None, None, watermark("--high-watermark")?, watermark("--low-watermark")?)?.high_percent;
     let below_high =
         |size: u64, used: u64| ((u128::from(size) * u128::from(high) / 100) as u64).saturating_sub(used);
 
@@ -41,7 +42,7 @@ pub(super) fn measure(target: &Target, value_bytes: usize) -> Result<Room> {
     let files = keys + directories;
 
     let space = target.disk.space()?;
-    let min_free = option(&status, "--min-free=", config::parse_disk_amount)?;
+    let min_free = option(&status, "--min-free", config::parse_disk_amount)?;
     let min_free = min_free.map_or(0, |amount| amount.bytes_of(space.total_bytes));
     let floor = free_floor(&FsSpace { total_bytes: space.total_bytes.saturating_sub(min_free), ..space });
     let disk_bytes = (used + space.available_bytes).saturating_sub(min_free).saturating_sub(floor);
@@ -66,11 +67,11 @@ pub(super) fn measure(target: &Target, value_bytes: usize) -> Result<Room> {
     Ok(Room { values: usize::try_from(values).unwrap_or(usize::MAX), limit })
 }
 
-/// The value of a mount option that is in force. `start` is `--NAME=`.
-fn option<T>(status: &Value, start: &str, parse: fn(&str) -> Result<T>) -> Result<Option<T>> {
-    let Some(options) = status["options"].as_array() else {
+/// The value of a mount option that is in force.
+fn option<T>(status: &Value, name: &str, parse: fn(&str) -> Result<T>) -> Result<Option<T>> {
+    if !status["options"].is_array() {
         let sentence = "the daemon does not report its limits, so a benchmark might evict keys (reload the mount with this version of fencefs)";
         return Err(Error::new(Kind::Unsupported, sentence));
-    };
-    options.iter().rev().find_map(|option| option.as_str()?.strip_prefix(start)).map(parse).transpose()
+    }
+    option_in_force(status, name).map(parse).transpose()
 }

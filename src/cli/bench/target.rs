@@ -26,7 +26,7 @@ impl Target {
         // This read has a time limit, and explains a path that is no live mount.
         control_client::read(given, Task::Status)?;
         let (directory, mounts) = (mountpoint::resolve(given)?, mountinfo::read()?);
-        let mount = directory.ancestors().find_map(|dir| mountinfo::topmost(&mounts, dir));
+        let mount = mountinfo::containing(&mounts, &directory);
         let is_writable = |store| rustix::fs::access(store, rustix::fs::Access::WRITE_OK).is_ok();
         let Some(mount) = mount.filter(|m| mountpoint::is_store(&m.source) && is_writable(&m.source)) else {
             let sentence = format!(

@@ -1,4 +1,4 @@
-//! Checks of what the daemon reports: its kernel, state, options and traffic, and of its unit's file.
+//! Checks of what the daemon reports: its kernel, state, options and traffic, and of the files that its next start reads.
 
 use std::path::Path;
 
@@ -6,10 +6,13 @@ use super::live::Live;
 use super::report::{Finding, ok, problem, warning};
 use crate::cli::table::{counted, now_ms, since};
 use crate::cli::unit_file;
+use crate::config::TenantsFile;
 use crate::os::kernel::Feature;
 
 /// More misses than people cause by hand.
 const ENGINE_MISSES: u64 = 20;
+const ADD_PRESET: &str =
+    "add --preset engines to the present options, remove those that cancel it, and reload";
 
 pub(super) fn kernel(live: &Live) -> Finding {
     let lacks = live.strings("kernel_lacks");
@@ -79,21 +82,18 @@ pub(super) fn options(live: &Live) -> Vec<Finding> {
             "mount again as root, with --preset engines",
         ));
     } else if live.option("--watchdog").is_none() {
-        found.push(problem(
-            "no --watchdog: a frozen daemon hangs the engines",
-            "reload with --preset engines",
-        ));
+        found.push(problem("no --watchdog: a frozen daemon hangs the engines", ADD_PRESET));
     }
     if live.option("--direct-io") != Some("native") || live.option("--defer-temp-files").is_none() {
         found.push(warning(
             "puts are slower without both --direct-io native and --defer-temp-files",
-            "use --preset engines",
+            ADD_PRESET,
         ));
     }
     if live.option("--seal-mountpoint").is_none() {
         found.push(warning(
             "no --seal-mountpoint: while the mount is away, engines fill the disk below it",
-            "use --preset engines",
+            ADD_PRESET,
         ));
     }
     if live.option("--log-level") == Some("debug") {
@@ -119,6 +119,19 @@ pub(super) fn unit(live: &Live, daemon: u32) -> Vec<Finding> {
         .into_iter()
         .map(|m| if m.is_fatal { problem(m.message, m.cure) } else { warning(m.message, m.cure) })
         .collect()
+}
+
+/// Checks the file of `--tenants` as it is now, and as the daemon sees it, which may run in a container.
+pub(super) fn tenants_file(live: &Live, daemon: u32) -> Option<Finding> {
+    // Another user's daemon must not choose the file that root reads.
+    let file = live.option("--tenants").filter(|_| crate::os::process::is_of_root(daemon))?;
+    let namespace = |pid: &str| std::fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
+    let is_beside = namespace(&daemon.to_string())? == namespace("self")?;
+    let root = if is_beside { String::new() } else { format!("/proc/{daemon}/root") };
+    Some(match TenantsFile::read(Path::new(&(root + file))) {
+        Ok(read) => ok(format!("{file} declares {}", counted(read.tenants.len() as u64, "tenant"))),
+        Err(e) => problem(e.to_string(), "mend the file, or the next start or reload fails"),
+    })
 }
 
 pub(super) fn traffic(live: &Live) -> Vec<Finding> {

@@ -17,14 +17,12 @@ const DEAD_WAIT: Duration = Duration::from_secs(2);
 pub(super) fn check(mounts: &[MountEntry], place: &Path, mount: Option<&MountEntry>) -> Vec<Finding> {
     let mut foreign = containers::mounts(mounts, mount.map_or(place, |mount| &mount.mountpoint));
     // The bind mounts of this namespace die as a container's do.
-    let mut dead_here: Vec<&MountEntry> = Vec::new();
+    let mut here: Vec<&MountEntry> = Vec::new();
     match mount {
         Some(mount) => {
             foreign.retain(|f| f.mount.source == mount.source && f.relation == Relation::Volume);
-            dead_here.extend(
-                mounts
-                    .iter()
-                    .filter(|m| m.is_fencefs() && m.source == mount.source && m.device != mount.device),
+            here.extend(
+                mounts.iter().filter(|m| m.is_fencefs() && m.source == mount.source && m.id != mount.id),
             );
         }
         None => foreign.retain(|f| mounts.iter().all(|own| own.device != f.mount.device)),
@@ -32,7 +30,8 @@ pub(super) fn check(mounts: &[MountEntry], place: &Path, mount: Option<&MountEnt
     let mut known = HashMap::new();
     let mut is_dead =
         |pid, mount: &MountEntry| *known.entry(mount.device).or_insert_with(|| is_dead(pid, mount));
-    dead_here.retain(|mount| is_dead(std::process::id(), mount));
+    let (dead_here, live_here): (Vec<_>, Vec<_>) =
+        here.into_iter().partition(|mount| is_dead(std::process::id(), mount));
     let (dead, live): (Vec<ForeignMount>, Vec<_>) =
         foreign.into_iter().partition(|f| is_dead(f.pid, &f.mount));
     let mut found = Vec::new();
@@ -42,12 +41,16 @@ pub(super) fn check(mounts: &[MountEntry], place: &Path, mount: Option<&MountEnt
             "restart that container once the mount answers",
         ));
     }
+    let places =
+        |of: &[&MountEntry]| holders::abridged(of.iter().map(|m| m.mountpoint.display().to_string()));
     if !dead_here.is_empty() {
-        let places = holders::abridged(dead_here.iter().map(|mount| mount.mountpoint.display().to_string()));
         found.push(problem(
-            format!("a dead mount of this store is at {places}"),
+            format!("a dead mount of this store is at {}", places(&dead_here)),
             "unmount it, and bind it again",
         ));
+    }
+    if !live_here.is_empty() {
+        found.push(ok(format!("also mounted at {}", places(&live_here))));
     }
     if !live.is_empty() {
         let by = containers::describe(&live);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::cli::control_client::option_in_force;
 use crate::cli::mountinfo::MountEntry;
 
 /// How long the doctor waits for one answer of a daemon or a drive.
@@ -26,10 +27,8 @@ impl Live<'_> {
         self.status[member].as_array().into_iter().flatten().filter_map(Value::as_str).collect()
     }
 
-    /// The value of an option in force; empty for a flag.
     pub(super) fn option(&self, name: &str) -> Option<&str> {
-        let mut options = self.strings("options").into_iter().map(|o| o.split_once('=').unwrap_or((o, "")));
-        options.rfind(|(found, _)| *found == name).map(|(_, value)| value)
+        option_in_force(self.status, name)
     }
 
     /// Whether the mount shows a single tenant, whose status has that tenant's sizes.

@@ -102,6 +102,7 @@ fn examine(
         report.add("space", capacity::space(&live, disk));
         report.add("memory", [capacity::memory(&live, daemon)]);
         report.add("unit", daemon.into_iter().flat_map(|pid| daemon::unit(&live, pid)));
+        report.add("tenants", daemon.and_then(|pid| daemon::tenants_file(&live, pid)));
     }
     report.add("access", access::check(&live, user));
     report.add("traffic", daemon::traffic(&live));
