@@ -65,7 +65,7 @@ pub(super) fn prepare(store: &Path, mountpoint: &Path) -> Result<MountPaths> {
         let why = if mount.source == store {
             format!(
                 "{} is mounted there already (`fencefs quota` changes its size; for other options use `systemctl reload` under systemd, else \
-                 --supervise --take-over, or unmount first)",
+                 add --reload, or unmount first)",
                 store.display()
             )
         } else {

@@ -88,7 +88,7 @@ impl TenantsFile {
                 let set = match value.get_ref() {
                     DeValue::String(value) => settings.set(key, value),
                     DeValue::Table(_) => Err(invalid(format!(
-                        "tables cannot be nested: write [{key}], or [\"{name}.{key}\"] for a name with a dot"
+                        "tables cannot be nested: a tenant's name stands alone, and in quotes if it has a dot, as in [\"{name}.{key}\"]"
                     ))),
                     _ => settings.set(key, text.get(value.span()).unwrap_or_default()),
                 };

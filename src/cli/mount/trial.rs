@@ -58,6 +58,11 @@ pub(super) fn ask(mut command: Command) -> Result<()> {
     match word.ok().flatten() {
         Some(Line::Ready) => Ok(()),
         Some(Line::Failed(sentence)) => Err(Error::new(Kind::Invalid, sentence)),
+        // The exit code for an invalid command line.
+        _ if status.code() == Some(2) => Err(Error::new(
+            Kind::Invalid,
+            "its self-check refused the mount's options (reload without those that are newer than that version)",
+        )),
         _ => Err(Error::new(
             Kind::Invalid,
             format!("its self-check ended without a result ({})", ending(status)),
@@ -79,6 +84,7 @@ mod tests {
         assert_eq!(says("echo progress x 1; echo ready"), Ok(()));
         assert_eq!(says("echo error: no such store; exit 1"), Err("no such store".to_owned()));
         assert!(says("exit 3").unwrap_err().contains("exit status 3"));
+        assert!(says("exit 2").unwrap_err().contains("refused the mount's options"));
         assert!(says("echo usage").is_err());
     }
 }

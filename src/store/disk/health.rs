@@ -238,14 +238,13 @@ impl Health {
 }
 
 impl Disk {
-    /// Writes one block to the device and waits for it. A lack of room or of descriptors is no failure of the disk, and
-    /// neither is a filesystem without unnamed files.
     pub(in crate::store) fn probe(&self) -> Result<()> {
         probe(&self.data)
     }
 }
 
-/// Writes and syncs one block in `dir`. Fails only if the disk does; a full disk passes.
+/// Writes and syncs one block in `dir`. A lack of room or of descriptors is no failure of the disk, and neither is a filesystem
+/// without unnamed files.
 pub(in crate::store) fn probe(dir: &os::Dir) -> Result<()> {
     let written = dir.create_unnamed_file().and_then(|file| {
         file.write_all_at(&[1; 4096], 0).map_err(|e| Error::os("cannot write a test block", e))?;
