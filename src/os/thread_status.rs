@@ -1,5 +1,8 @@
 //! `/proc/TID/status`. Reading it takes no lock that a thread in execve(2) could hold, so it is safe during any request.
 
+use std::fs::File;
+use std::io::Read;
+
 /// The fields of a thread's status. A thread that is gone, or in a foreign PID namespace, has none.
 #[derive(Default)]
 pub(super) struct ThreadStatus(String);
@@ -15,8 +18,11 @@ impl ThreadStatus {
     }
 
     fn read(path: &str) -> ThreadStatus {
+        // The file reports no length, so `std::fs::read` would begin with 32 bytes and take eight calls.
+        let mut bytes = Vec::with_capacity(4096);
+        let length = File::open(path).and_then(|file| file.take(u64::MAX).read_to_end(&mut bytes));
         // A program's name can be any bytes.
-        ThreadStatus(String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned())
+        ThreadStatus(String::from_utf8_lossy(&bytes[..length.unwrap_or(0)]).into_owned())
     }
 
     pub(super) fn text(&self, field: &str) -> Option<&str> {
