@@ -176,6 +176,12 @@ fn human(status: &Value, now_ms: u64) -> String {
     row("lost", number("lost_values").filter(|n| *n > 0).map(|n| counted(n, "possibly damaged value")));
     row("attached", attached_of(&status["attached"]));
     row("passthrough", status["passthrough"].as_bool().map(|on| if on { "on" } else { "off" }.to_owned()));
+    let awake = match status["keeps_awake"].as_str() {
+        Some("all") => "; bursts keep all processors awake",
+        Some("event_loop") => "; one polls after a request",
+        _ => "",
+    };
+    row("event loops", number("event_loops").map(|n| format!("{n}{awake}")));
     let is_missing =
         |f: &Feature| status["kernel_lacks"].as_array().is_some_and(|l| l.contains(&f.name().into()));
     Feature::ALL.into_iter().filter(is_missing).for_each(|f| row("kernel lacks", Some(f.describe())));
@@ -394,7 +400,8 @@ mod tests {
     #[test]
     fn a_status_for_people() {
         let text = r#"{"name":"fencefs","version":"0.1.0","storage_id":"u","state":"ready","coordinator":"local",
-            "passthrough":true,"quota_bytes":2147483648,"used_bytes":1073741824,"keys":12,"evict":"lru",
+            "passthrough":true,"event_loops":2,"keeps_awake":"event_loop",
+            "quota_bytes":2147483648,"used_bytes":1073741824,"keys":12,"evict":"lru",
             "evicted_keys":3,"evictions":{"expired":0,"free_space":1,"quota":2},"eviction_errors":0,"hits":30,"misses":10,
             "quarantined":1,"staged_bytes":0,"generation":7,"pending_requests":0,"last_error":null,
             "tenants":[{"name":"default","epoch":0,"state":"ready","keys":12,"bytes":1073741824,"quota_bytes":null},
@@ -408,6 +415,7 @@ hits              30 of 40 (75 %)
 evicted           3 keys (lru): free space 1, quota 2
 quarantined       1 invalid record
 passthrough       on
+event loops       2; one polls after a request
 coordinator       local
 generation        7
 removals pending  0

@@ -125,7 +125,7 @@ pub(in crate::cli) struct MountArgs {
     /// while it is written, and a crash of the daemon in that time can lose it
     #[arg(long, help_heading = BEHAVIOUR)]
     pub(super) defer_temp_files: bool,
-    /// How many threads take requests when there are many [default: one for every 4 processors, from 2 to 16]
+    /// How many threads take requests when there are many, 1 to 64 [default: one for every 4 processors that the daemon may use, from 2 to 16]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=64), help_heading = BEHAVIOUR)]
     pub(super) event_loops: Option<u8>,
     /// Let processors sleep between requests: saves power, but adds latency
