@@ -16,11 +16,13 @@ pub use scheduled::{AtomicU8, Condvar, Mutex, MutexGuard, turn};
 pub use std::sync::atomic::AtomicU8;
 
 #[cfg(any(test, not(feature = "failpoints")))]
-pub(crate) use computing::{dilated, in_kernel_lock, log_shares, note_request};
+pub(crate) use computing::{dilated, in_kernel_lock, log_shares, note_request, simulated_sleeps};
 #[cfg(not(any(feature = "failpoints", test)))]
 pub use parking_lot::{Condvar, Mutex, MutexGuard};
 #[cfg(all(feature = "failpoints", not(test)))]
-pub use sleeping::{Condvar, Mutex, MutexGuard, dilated, in_kernel_lock, log_shares, note_request};
+pub use sleeping::{
+    Condvar, Mutex, MutexGuard, dilated, in_kernel_lock, log_shares, note_request, simulated_sleeps,
+};
 
 /// The hooks of `sleeping.rs` in any other build.
 #[cfg(any(test, not(feature = "failpoints")))]
@@ -31,6 +33,10 @@ mod computing {
 
     pub(crate) fn in_kernel_lock<T>(call: impl FnOnce() -> T) -> T {
         call()
+    }
+
+    pub(crate) fn simulated_sleeps() -> i64 {
+        0
     }
 
     pub(crate) fn note_request(_is_in_hand: bool) {}

@@ -43,7 +43,8 @@ def slow_disk(args: argparse.Namespace) -> Iterator[Place]:
 def own_disk(args: argparse.Namespace) -> Iterator[Place]:
     base = tempfile.mkdtemp(prefix="fencefs-library-", dir=args.directory)
     try:
-        subprocess.run([args.binary, "mount", f"{base}/store", f"{base}/mount", "--make-mountpoint", *options_of(args.binary)], check=True)
+        options = ["--make-mountpoint", "--passthrough=on", *options_of(args.binary)]
+        subprocess.run([args.binary, "mount", f"{base}/store", f"{base}/mount", *options], check=True)
         try:
             yield Place(f"{base}/plain", f"{base}/mount/default", daemon_of(f"{base}/store"))
         finally:

@@ -31,7 +31,7 @@ CLIENTS = 16
 RANKS = 8
 KIB = 128
 # The values of a round. The library links 16 at a time, so it needs more.
-KEYS = {VLLM: 96, SGLANG: 48, FS_NATIVE: 256}
+KEYS = {VLLM: 192, SGLANG: 48, FS_NATIVE: 256}
 # Enough to make nearly all of vLLM's 4,096 upper directories, which share a parent and so its lock in the kernel.
 VLLM_STANDING_KEYS = 16_000
 # The values with which the shares of the locks are measured.
@@ -73,7 +73,7 @@ class Store:
     def mounted(self, loops: int, slower: int | None) -> Iterator[None]:
         environment = os.environ | {"FAILPOINTS": "" if slower is None else f"work.sleeps=return({slower})"}
         run(self.args.test_binary, "mount", self.store, self.mountpoint, "--make-mountpoint", *OPTIONS, "--no-keep-awake",
-            f"--event-loops={loops}", f"--log-file={self.log}", env=environment)
+            "--passthrough=on", f"--event-loops={loops}", f"--log-file={self.log}", env=environment)
         try:
             with ExitStack() as undo:
                 if slower is not None and self.row.backend == FS_NATIVE:

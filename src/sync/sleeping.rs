@@ -27,6 +27,7 @@ struct Work {
     since: Option<Instant>,
     held: Vec<&'static str>,
     accounts: Vec<Account>,
+    sleeps: i64,
 }
 
 struct Account {
@@ -71,6 +72,7 @@ impl Work {
             let begun = Instant::now();
             std::thread::sleep(account.owed - account.slept);
             account.slept += begun.elapsed();
+            self.sleeps += 1;
         }
     }
 }
@@ -92,6 +94,11 @@ pub fn note_request(is_in_hand: bool) {
 /// Stretches a time that is compared with the duration of work.
 pub fn dilated(time: Duration) -> Duration {
     time * (FACTOR.unwrap_or(0) + 1)
+}
+
+/// How often the calling thread has slept in place of computing. These sleeps must not count as waits for a disk.
+pub fn simulated_sleeps() -> i64 {
+    WORK.try_with(|work| work.borrow().sleeps).unwrap_or(0)
 }
 
 /// Makes a create or a rename in the store. The kernel locks the staging directory for either, and a lock of ours stands for that.
