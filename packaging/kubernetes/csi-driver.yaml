@@ -101,7 +101,7 @@ spec:
       serviceAccountName: fencefs-csi
       containers:
         - name: driver
-          image: fencefs-csi:0.3.0
+          image: fencefs-csi:0.4.0
           args:
             - --endpoint=unix:///csi/csi.sock
             - --mount=/srv/fencefs/mnt
