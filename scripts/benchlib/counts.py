@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from benchlib.clients import seconds_together
-from benchlib.devices import Devices, passthrough_of
+from benchlib.devices import Devices, passthrough_of, run
 from benchlib.figures import record
 from benchlib.operations import create_one, get_one, put_one
 from benchlib.page import about, markdown_table
@@ -67,6 +67,9 @@ def count_table(counts: dict[str, dict[str, dict[str, float]]]) -> str:
 
 def run_counts(args: argparse.Namespace) -> str:
     with Devices(["ext4"], args) as [device]:
+        # The second table divides one loop's time.
+        run(args.binary, "umount", device.fence)
+        run(args.binary, "mount", os.path.join(device.mnt, "store"), device.fence, "--event-loops=1")
         top, daemon = os.path.join(device.fence, "default"), device.daemon()
 
         def put(prefix: str, n: int, directory: str = top, synced: bool = False) -> None:
@@ -101,7 +104,8 @@ def run_counts(args: argparse.Namespace) -> str:
     head = [f"{CLIENTS} clients", "us an operation, traced", "clients asleep on a directory's lock",
             "event loop: awaiting a request, %", "in `futex` (locks and hand-overs), %", "in its own code, %"]
     return f"""{machine}
-- method: kernel trace events during {OPERATIONS} warm operations on values of 4 KiB. System calls are those of all the daemon's threads;
+- method: kernel trace events during {OPERATIONS} warm operations on values of 4 KiB, with one event loop.
+  System calls are those of all the daemon's threads;
   one `read` and one `writev` carry each request. Counts below 0.1 are left out, and so is polling for the next request.
 
 {count_table(counts)}
