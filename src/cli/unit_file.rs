@@ -8,7 +8,7 @@ use std::io::Read;
 use std::path::Path;
 
 /// The environment variable in which the unit names its file.
-pub(super) const VARIABLE: &str = "FENCEFS_UNIT_FILE";
+const VARIABLE: &str = "FENCEFS_UNIT_FILE";
 const SETTINGS: [&str; 4] = ["DRIVE", "STORE", "MOUNTPOINT", "OPTIONS"];
 /// Prefixes of variables that the daemon or its libraries read.
 const ENVIRONMENT: [&str; 9] = ["FENCEFS_", "RUST_", "MALLOC_", "GLIBC_", "LD_", "LC_", "LANG", "TZ", "PATH"];
@@ -25,6 +25,14 @@ pub(super) struct Mistake {
 
 fn mistake(is_fatal: bool, message: impl Into<String>, cure: impl Into<String>) -> Mistake {
     Mistake { is_fatal, message: message.into(), cure: cure.into() }
+}
+
+/// The file of the unit that runs a process, from its `environ` and `cgroup` in /proc. Units before 0.4.0 set no [`VARIABLE`].
+pub(super) fn of_process(environment: &str, cgroups: &str) -> Option<String> {
+    let named = environment.split('\0').find_map(|entry| entry.strip_prefix(VARIABLE)?.strip_prefix('='));
+    let instance =
+        cgroups.split(['/', '\n']).find_map(|group| group.strip_prefix("fencefs@")?.strip_suffix(".service"));
+    named.map(str::to_owned).or(instance.map(|name| format!("/etc/fencefs/{name}.conf")))
 }
 
 /// The mistakes in the unit's file, if `argv` is the unit's start or reload. A daemon's restart never depends on the file.
@@ -225,6 +233,14 @@ mod tests {
     use super::*;
 
     const EXAMPLE: &str = include_str!("../../packaging/systemd/example.conf");
+
+    #[test]
+    fn an_older_units_file_follows_from_its_name() {
+        let cgroups = "1:cpu:/\n0::/system.slice/system-fencefs.slice/fencefs@cache.service\n";
+        assert_eq!(of_process("DRIVE=\0", cgroups).as_deref(), Some("/etc/fencefs/cache.conf"));
+        assert_eq!(of_process("FENCEFS_UNIT_FILE=/other\0", cgroups).as_deref(), Some("/other"));
+        assert_eq!(of_process("DRIVE=\0", "0::/system.slice/ssh.service\n"), None);
+    }
 
     #[test]
     fn a_file_that_systemd_reads_as_meant_has_no_mistake() {

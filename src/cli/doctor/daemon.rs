@@ -13,6 +13,8 @@ use crate::os::kernel::Feature;
 const ENGINE_MISSES: u64 = 20;
 const ADD_PRESET: &str =
     "add --preset engines to the present options, remove those that cancel it, and reload";
+const UPGRADE: &str =
+    "systemctl reload fencefs@NAME; without the unit, repeat the whole mount command with --reload";
 
 pub(super) fn kernel(live: &Live) -> Finding {
     let lacks = live.strings("kernel_lacks");
@@ -62,17 +64,14 @@ pub(super) fn state(live: &Live) -> Vec<Finding> {
         found.push(warning(message, "run its container with --pid host, or hostPID: true"));
     }
     if let Some(version) = text("version").filter(|version| *version != env!("CARGO_PKG_VERSION")) {
-        found.push(warning(format!("the daemon runs version {version}"), "systemctl reload fencefs@NAME"));
+        found.push(warning(format!("the daemon runs version {version}"), UPGRADE));
     }
     found
 }
 
 pub(super) fn options(live: &Live) -> Vec<Finding> {
     if !live.status["options"].is_array() {
-        return vec![warning(
-            "this daemon does not report its options",
-            "upgrade it: systemctl reload fencefs@NAME",
-        )];
+        return vec![warning("this daemon does not report its options", UPGRADE)];
     }
     let given = live.strings("options").join(" ");
     let mut found = vec![ok(if given.is_empty() { "the defaults" } else { &given })];
@@ -104,14 +103,15 @@ pub(super) fn options(live: &Live) -> Vec<Finding> {
 
 /// Checks the unit's file as it is now, which the next start will read. No finding for a daemon without a unit.
 pub(super) fn unit(live: &Live, daemon: u32) -> Vec<Finding> {
-    let environment = std::fs::read(format!("/proc/{daemon}/environ")).unwrap_or_default();
-    let environment = String::from_utf8_lossy(&environment);
-    let file =
-        environment.split('\0').find_map(|entry| entry.strip_prefix(unit_file::VARIABLE)?.strip_prefix('='));
+    let [environment, cgroups] = ["environ", "cgroup"].map(|name| {
+        String::from_utf8_lossy(&std::fs::read(format!("/proc/{daemon}/{name}")).unwrap_or_default())
+            .into_owned()
+    });
+    let file = unit_file::of_process(&environment, &cgroups);
     // Another user's daemon must not choose the file that root reads.
     let Some(file) = file.filter(|_| crate::os::process::is_of_root(daemon)) else { return Vec::new() };
     let words: Vec<String> = live.strings("options").into_iter().map(str::to_owned).collect();
-    let mistakes = unit_file::check(Path::new(file), &words);
+    let mistakes = unit_file::check(Path::new(&file), &words);
     if mistakes.is_empty() {
         return vec![ok(format!("systemd reads {file} as it is written"))];
     }
