@@ -35,3 +35,16 @@ fn a_misread_file_stops_a_reload_but_not_the_watchdog() {
            timeout 15 tail -s 0.05 --pid $frozen -f /dev/null; echo v > /proc/$!/root/$W/volume/k"#
     ));
 }
+
+/// Which number the kernel reuses depends on other tests, so an older process takes on such a daemon's command line.
+#[test]
+fn a_reload_ignores_another_stores_daemon_with_the_same_connection_number() {
+    on_a_host(&format!(
+        r#"{UNIT} mkfifo handed; echo 'echo >&5; read -r _ < handed' > mount
+           (read -r word < handed; exec sh mount /other/store /other/mnt "$word") &
+           $F mount $S $R --supervise
+           tr '\0' '\n' < /proc/$(cat $S/lock)/cmdline | grep ^--handed= > handed; read -rt 30 -u 5
+           status=0; OPTIONS=--size=10M unit Reload > said || status=$?
+           $F umount $R; [ $status = 0 ]; grep -q 'added --size=10M' said"#
+    ));
+}

@@ -144,8 +144,10 @@ pub(super) fn find(args: &MountArgs) -> Result<Option<Orphan>> {
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let mut daemons =
         pids.filter_map(|pid| Some((pid, handed_to(pid).filter(|h| h.connection() == number)?)));
-    // Anybody can give himself such a name.
-    let Some((pid, handed)) = daemons.find(|(pid, _)| process::is_of_root(*pid)) else { return Ok(None) };
+    // Any user can fake a command line. And the kernel reuses an unmounted connection's number while that daemon still closes its store.
+    let is_ours =
+        |pid| process::is_of_root(pid) && command_line(pid).get(2).is_some_and(|word| *word == store);
+    let Some((pid, handed)) = daemons.find(|(pid, _)| is_ours(*pid)) else { return Ok(None) };
     let supervisor = process::parent(pid).filter(|parent| Some(*parent) == handed.keeper());
     let is_wanted = args.take_over || args.reload;
     if supervisor.is_some() && !is_wanted {
