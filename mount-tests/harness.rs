@@ -520,6 +520,16 @@ impl Mount {
         self.status()[name].as_u64().unwrap_or_else(|| panic!("status has no number {name}"))
     }
 
+    /// Whether the kernel can invalidate all entries at once. If not, reports the test as skipped.
+    #[cfg(feature = "failpoints")]
+    pub(crate) fn kernel_has_epochs(&self) -> bool {
+        let lacks = self.status()["kernel_lacks"].as_array().unwrap().contains(&"epoch".into());
+        if lacks {
+            eprintln!("skipped: invalidating all entries at once needs Linux 6.16");
+        }
+        !lacks
+    }
+
     /// Writes one command to a control file: the errno of write(2), and the reply.
     #[track_caller]
     pub(crate) fn control(&self, line: &str) -> (Result<(), i32>, Value) {

@@ -285,6 +285,9 @@ fn a_daemon_killed_in_the_kernels_arms_holds_nobody() {
             b.unsupervised().env("FAILPOINTS", steps).arg("--fence-wait=10min").arg("--no-allow-other")
         },
         |m| {
+            if !m.kernel_has_epochs() {
+                return;
+            }
             m.shell("echo value > $M/k; cat $M/k").ok();
             let mut creator = m.peer();
             // Held open, so that it is still known when the tenant's own entry has been forgotten.

@@ -469,6 +469,9 @@ fn a_daemon_killed_in_the_kernels_arms_is_followed() {
             b.env("FAILPOINTS", steps).arg("--fence-wait=10min").arg("--no-allow-other").arg("--supervise")
         },
         |m| {
+            if !m.kernel_has_epochs() {
+                return;
+            }
             m.shell("echo value > $M/k; cat $M/k").ok();
             let (mut creator, device) = (m.peer(), fs::metadata(&m.mnt).unwrap().dev());
             creator.run("os.chdir(M); fd = os.open('k', os.O_RDONLY)");
