@@ -142,8 +142,9 @@ impl Peer {
 
     /// SIGKILL, and waits until the process is gone.
     pub(crate) fn kill(&mut self) {
-        self.stdin = None;
+        // The signal comes first: at the end of its input the peer exits normally, which publishes its open files.
         self.child.kill().expect("the peer is ours");
+        self.stdin = None;
         self.child.wait().expect("the peer is ours");
     }
 }
