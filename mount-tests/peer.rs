@@ -151,7 +151,6 @@ impl Peer {
 
 impl Drop for Peer {
     fn drop(&mut self) {
-        self.stdin = None;
         if let Err(e) = self.child.kill().and_then(|()| self.child.wait()) {
             eprintln!("a peer could not be ended: {e}");
         }
