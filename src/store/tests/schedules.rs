@@ -4,6 +4,7 @@
 //!
 //! `FENCEFS_TEST_SCHEDULES=N` runs N times as many interleavings.
 
+use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use shuttle::thread::{self, JoinHandle};
@@ -335,6 +336,25 @@ fn in_every_order_the_watch_leaves_what_is_published() {
     let bench = quiet(3);
     let store = Arc::clone(&bench);
     explore(1000, move || put_beside_watch(&store, |store, _| store.sample_writes()));
+}
+
+/// A status request and a fallocate run rounds of the write watch too.
+#[test]
+fn in_every_order_of_two_rounds_the_watch_refuses_the_later_value() {
+    let bench = quiet(3);
+    let store = Arc::clone(&bench);
+    explore(200, move || {
+        let dir = default_dir(&store);
+        let first = stage(&store, dir, b"first", b"").unwrap();
+        let watch = beside(&store, Store::sample_writes);
+        point();
+        first.file().write_all_at(&[7; 40 << 10], 0).unwrap();
+        store.sample_writes();
+        watch.join().unwrap();
+        let later = stage(&store, dir, b"later", &[8; 32 << 10]).unwrap();
+        store.sample_writes();
+        assert_eq!([first.is_doomed(), later.is_doomed()], [false, true]);
+    });
 }
 
 #[test]

@@ -80,6 +80,9 @@ pub(in crate::store) struct Write {
 /// The table of the values that are being written, and the timing of the write watch that samples them.
 pub(in crate::store) struct Writes {
     written: Mutex<Written>,
+    /// Held by a round of the watch from its samples to its decision. A round that another had overtaken would accept outdated
+    /// sizes, and the oldest value would then seem to have grown most.
+    pub(super) round: Mutex<()>,
     /// Counts of the edits in place that have begun, indexed by the node's slot modulo 256.
     edits: [AtomicU64; 256],
     staged_bytes: AtomicU64,
@@ -96,6 +99,7 @@ impl Writes {
     pub(in crate::store) fn new() -> Self {
         Writes {
             written: Mutex::default(),
+            round: Mutex::default(),
             edits: std::array::from_fn(|_| AtomicU64::new(0)),
             staged_bytes: AtomicU64::new(0),
             sampling: AtomicBool::new(false),
