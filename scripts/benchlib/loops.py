@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 
 from benchlib import engine_mounts
 from benchlib.devices import build, run, target_directory
@@ -89,22 +90,29 @@ class Store:
         with ThreadPoolExecutor(len(self.writers)) as threads:
             return max(threads.map(lambda writer: writer.put(self.keys // len(self.writers)).seconds, self.writers))
 
+    def worked(self) -> Counter[str]:
+        """Of the mounts that have ended."""
+        return work_in(Path(self.log).read_text(encoding="utf-8"))
 
-def speed_up(row: Row, on: str, args: argparse.Namespace) -> float:
+
+def speed_up(row: Row, on: str, args: argparse.Namespace) -> tuple[float, float]:
+    """What more loops gain in values a second, and in time worked a second. The second does not depend on how long a request's work takes."""
     with ExitStack() as undo:
         stores = {loops: Store(row, KEYS[row.backend], on, args, undo) for loops in (1, LOOPS)}
-        for loops, store in stores.items():
-            undo.enter_context(store.mounted(loops, SLOWER))
-            store.work()
-        rng, seconds = random.Random(args.seed), {loops: list[float]() for loops in stores}
-        for _ in range(args.rounds):
-            for loops in rng.sample(list(stores), len(stores)):
-                seconds[loops].append(stores[loops].work())
-    return statistics.median(seconds[1]) / statistics.median(seconds[LOOPS])
+        with ExitStack() as mounts:
+            for loops, store in stores.items():
+                mounts.enter_context(store.mounted(loops, SLOWER))
+            rng, seconds = random.Random(args.seed), {loops: list[float]() for loops in stores}
+            # The first round warms up.
+            for _ in range(1 + args.rounds):
+                for loops in rng.sample(list(stores), len(stores)):
+                    seconds[loops].append(stores[loops].work())
+        at_work = {loops: store.worked().total() / sum(seconds[loops]) for loops, store in stores.items()}
+    return statistics.median(seconds[1][1:]) / statistics.median(seconds[LOOPS][1:]), at_work[LOOPS] / at_work[1]
 
 
-def shares_in(log: str) -> dict[str, float]:
-    """The part of all work that was done under each shared lock."""
+def work_in(log: str) -> Counter[str]:
+    """The nanoseconds of work under each shared lock, and under "" the rest."""
     times: Counter[str] = Counter()
     if " | end" not in log:
         sys.exit("bench: the daemon's log lacks the times under its locks; --test-binary needs the feature failpoints")
@@ -112,7 +120,7 @@ def shares_in(log: str) -> dict[str, float]:
         guarded = lock.split("<")[0]
         other = "" if guarded.endswith(UNSHARED) else OTHERS
         times[next((name for part, name in SHARED.items() if guarded.endswith(part)), other)] += int(nanoseconds)
-    return {name: times[name] / times.total() for name in (*SHARED.values(), OTHERS)}
+    return times
 
 
 def lock_shares(row: Row, on: str, args: argparse.Namespace) -> dict[str, float]:
@@ -122,8 +130,8 @@ def lock_shares(row: Row, on: str, args: argparse.Namespace) -> dict[str, float]
             # The first gets also look their keys up.
             for _ in range(5 if row.operation == "get" else 1):
                 store.work()
-        with open(store.log, encoding="utf-8") as log:
-            return shares_in(log.read())
+        times = store.worked()
+    return {name: times[name] / times.total() for name in (*SHARED.values(), OTHERS)}
 
 
 def run_loops(args: argparse.Namespace) -> str:
@@ -132,13 +140,13 @@ def run_loops(args: argparse.Namespace) -> str:
     lines = []
     with engine_mounts.disk(MEMORY, args) as on:
         for row, least in WORKS.items():
-            gain, shares = speed_up(row, on, args), lock_shares(row, on, args)
-            verdict = "" if least is None else f"{least}: {'met' if gain >= least else 'NOT MET'}"
+            (gain, at_work), shares = speed_up(row, on, args), lock_shares(row, on, args)
+            verdict = "" if least is None else f"{least}: {'met' if min(gain, at_work) >= least else 'NOT MET'}"
             percents = (f"{100 * share:.1f} %" for share in shares.values())
-            lines.append([f"{row.backend.name} {row.operation}", f"{gain:.1f}", *percents, verdict])
+            lines.append([f"{row.backend.name} {row.operation}", f"{gain:.1f}", f"{at_work:.1f}", *percents, verdict])
             print(f"loops: {', '.join(lines[-1])}", file=sys.stderr)
     first, *locks = [*SHARED.values(), OTHERS]
-    head = ["Work", f"{LOOPS} loops against 1", f"Under the lock of: {first}", *locks, "At least"]
+    head = ["Work", f"{LOOPS} loops against 1", "Loops at work", f"Under the lock of: {first}", *locks, "At least"]
     return f"""{markdown_table(head, lines, text_columns=1)}
 
 {about(args, True, "")}
@@ -147,4 +155,5 @@ def run_loops(args: argparse.Namespace) -> str:
   Median of {args.rounds} interleaved rounds. A test build sleeps {SLOWER} times as long as it has worked on a request, under the lock that
   it held. A lock stands in for the kernel's on the staging directory, through each whole create and rename. The shares are of the
   requests' work in a run without sleeping, on one loop, and include the time to measure them.
+  "Loops at work" compares the time worked a second, without waits for locks. A target must be met by both figures.
 """

@@ -49,8 +49,8 @@ def made_up_engines(fence: float) -> dict[str, Any]:
 
 def test_loops_and_library() -> None:
     locks = {"none": 50, "fencefs::store::index::Index": 20, "fencefs::store::writing::staged::Staged": 20, "alloc::vec::Vec<x::Index>": 10}
-    shares = loops.shares_in("".join(f" {time} ns under {lock} |" for lock, time in locks.items()) + " end")
-    expect([shares[name] for name in ("index", "open files", loops.OTHERS)] == [0.2, 0, 0.1], "a value's own lock is not shared")
+    times = loops.work_in("".join(f" {time} ns under {lock} |" for lock, time in locks.items()) + " end")
+    expect([times[name] / times.total() for name in ("index", "open files", loops.OTHERS)] == [0.2, 0, 0.1], "a value's own lock is not shared")
     head = ["Request", *(setting for settings in manual.BACKENDS for setting in settings), "library, fencefs"]
     table = markdown_table(head, [["put, own disk, 8 x 2 MiB", "1,100", "900", "5", "", "7", "9", "6", "4"]])
     block = manual.library_block(page({"library": f"{table}\n"}, ""))["library"]
