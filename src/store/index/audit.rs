@@ -128,10 +128,15 @@ impl Nodes {
         black_box(nodes.fold(0, |sum, node| sum ^ ends(node)));
     }
 
+    /// A node and its ancestors below its tenant's directory.
+    pub(super) fn path_upwards(&self, slot: Slot) -> impl Iterator<Item = &Node> + Clone {
+        let parent = |node: &&Node| Some(&self[node.parent as usize]);
+        successors(Some(&self[slot as usize]), parent).take_while(|node| node.parent != ROOT_SLOT)
+    }
+
     /// Replaces the content of `key` by a node's path below its tenant's directory.
     pub(in crate::store) fn key_into(&self, slot: Slot, key: &mut Vec<u8>) {
-        let parent = |node: &&Node| Some(&self[node.parent as usize]);
-        let path = successors(Some(&self[slot as usize]), parent).take_while(|node| node.parent != ROOT_SLOT);
+        let path = self.path_upwards(slot);
         let mut end = path.clone().map(|node| node.name.len() + 1).sum::<usize>().saturating_sub(1);
         key.clear();
         key.resize(end, b'/');

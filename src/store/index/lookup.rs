@@ -83,6 +83,15 @@ impl Index {
         Key::new(key)
     }
 
+    /// Returns whether [`Index::key_of`] would give `key`. Does not allocate.
+    pub(in crate::store) fn has_key(&self, slot: Slot, key: &Key) -> bool {
+        let mut names = self.nodes.path_upwards(slot).map(|node| &*node.name);
+        let above = key.as_bytes().strip_suffix(names.next().unwrap_or_default());
+        above
+            .and_then(|above| names.try_fold(above, |rest, name| rest.strip_suffix(b"/")?.strip_suffix(name)))
+            .is_some_and(<[u8]>::is_empty)
+    }
+
     /// The key of the entry `name` of a linked directory.
     pub(in crate::store) fn key_in(&self, parent: NodeId, name: &[u8]) -> Result<Key> {
         self.dir(parent)?;

@@ -29,10 +29,9 @@ pub mod tenant_entry;
 mod tenant_numbers;
 pub mod victims;
 
-use std::collections::HashMap;
 use std::hash::BuildHasher;
 
-use hashbrown::DefaultHashBuilder;
+use hashbrown::{DefaultHashBuilder, HashMap};
 
 use super::evict::{Order, Slot};
 use crate::error::Result;

@@ -52,7 +52,7 @@ impl Store {
         let mut index = self.index.lock();
         index.opened(locked.id, opener, Some(value.attr.size_bytes));
         if is_hit {
-            self.count_hit_locked(&mut index, locked.id, locked.place.name, value.attr.size_bytes);
+            self.count_hit_locked(index, locked.id, locked.place.name, value.attr.size_bytes);
         }
     }
 

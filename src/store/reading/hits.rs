@@ -17,7 +17,8 @@ use crate::os::{self, Timespec};
 use crate::store::Store;
 use crate::store::counters::Counters;
 use crate::store::evict::Opener;
-use crate::store::index::{Index, NodeId};
+use crate::store::index::NodeId;
+use crate::store::index::check::Guard;
 use crate::sync::Mutex;
 
 /// State for counting hits and misses whose outcome is not known yet. An open for reading and writing is a hit only if
@@ -50,13 +51,12 @@ impl Store {
 
     /// Counts a hit, and adds `size_bytes` to the tenant's bytes read.
     fn count_hit(&self, id: NodeId, size_bytes: u64) {
-        let mut index = self.index.lock();
-        let Ok(tenant) = index.tenant_of(id) else { return };
-        let tenant_epoch = Arc::clone(&tenant.home);
-        self.increment(&tenant_epoch.counters, |c| &c.hits);
-        index.traffic.count_read(tenant_epoch.number, id.slot(), size_bytes);
-        if let Ok(key) = index.key_of(id.slot()) {
-            self.sample_hit(&index, id, Digest::of(&tenant_epoch.tenant, key.as_bytes(), RecordKind::File));
+        let index = self.index.lock();
+        if let Ok(tenant) = index.tenant_of(id)
+            && let Ok(key) = index.key_of(id.slot())
+        {
+            let digest = Digest::of(&tenant.home.tenant, key.as_bytes(), RecordKind::File);
+            self.count_hit_locked(index, id, digest, size_bytes);
         }
     }
 
@@ -64,7 +64,7 @@ impl Store {
     /// and know the key's digest.
     pub(in crate::store) fn count_hit_locked(
         &self,
-        index: &mut Index,
+        mut index: Guard<'_>,
         id: NodeId,
         digest: Digest,
         size_bytes: u64,
@@ -122,8 +122,9 @@ impl Store {
         let tenant = {
             let index = self.index.lock();
             let Ok(tenant) = index.tenant_of(dir) else { return true };
-            self.sizing.miss(&index, dir, name);
-            Arc::clone(&tenant.home.counters)
+            let tenant_epoch = Arc::clone(&tenant.home);
+            self.sample_miss(index, &tenant_epoch.tenant, dir, name);
+            Arc::clone(&tenant_epoch.counters)
         };
         let entry = self.pending_hits.hasher.hash_one((dir, name));
         self.with_thread(tid, |thread| {

@@ -32,7 +32,7 @@ impl<'a> Records<'a> {
                 return Ok(None);
             }
             // Retry if a rename changed the key before the lock was granted.
-            if index.key_of(id.slot()).is_ok_and(|k| k == place.key) {
+            if index.has_key(id.slot(), &place.key) {
                 return Ok(Some(LockedKey { id, tenant_epoch, place, _guard: lock }));
             }
         }
@@ -41,10 +41,12 @@ impl<'a> Records<'a> {
     /// Returns the tenant epoch and the record path of a linked node below a tenant's directory.
     pub(in crate::store) fn locate(&self, id: NodeId) -> Result<(Arc<TenantEpoch>, RecordPath)> {
         let index = self.index.lock();
-        let node = index.linked(id)?;
+        let kind = index.linked(id)?.kind;
         let tenant_epoch = Arc::clone(&index.tenant_of(id)?.home);
         let key = index.key_of(id.slot())?;
-        Ok((Arc::clone(&tenant_epoch), RecordPath::new(&tenant_epoch, key, node.kind)))
+        drop(index);
+        let place = RecordPath::new(&tenant_epoch, key, kind);
+        Ok((tenant_epoch, place))
     }
 
     /// Finds the entry `name` of a directory, unless a removal hides it. Does not increase the node's reference

@@ -356,3 +356,14 @@ fn a_directory_that_no_path_spells_stays_out_of_the_tree() {
     assert_eq!((unspelled(&bench).len(), names(&bench).len()), (0, 0));
     assert_eq!(bench.check(), [""; 0]);
 }
+
+#[test]
+fn a_node_has_its_own_key_and_no_other() {
+    let keys = [&UNSPELLABLE[..], &[b"b", b"ab", b"a/b", b"c/a/b", b"a/ab"]].concat();
+    let bench = imported(StoreSettings::default(), &keys);
+    for own in &keys {
+        let id = bench.records().find_key(&tenant("default"), &key(own)).unwrap().unwrap();
+        let matches = keys.iter().filter(|other| bench.index.lock().has_key(id.slot(), &key(other)));
+        assert_eq!(matches.collect::<Vec<_>>(), [own]);
+    }
+}

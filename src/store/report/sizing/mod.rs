@@ -1,7 +1,7 @@
 //! Estimates the hit ratio that other quotas would give. This file passes the store's operations to the estimator.
 //!
 //! Lock order: the estimator's lock may be taken while the index lock is held. No other lock is taken while the
-//! estimator's is held.
+//! estimator's is held. The `sample_` methods take the locked index and unlock it first, since all requests wait for it.
 
 mod estimator;
 mod miniature;
@@ -11,13 +11,14 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use parking_lot::Mutex;
 use serde::Serialize;
 
 use crate::config::StoreSettings;
 use crate::key::{Digest, RecordKind, Tenant};
 use crate::store::Store;
-use crate::store::index::{Index, NodeId};
+use crate::store::index::NodeId;
+use crate::store::index::check::Guard;
+use crate::sync::Mutex;
 use estimator::{Access, Estimator};
 use miniature::Limits;
 pub(crate) use tally::Estimates;
@@ -39,14 +40,6 @@ impl Sizing {
         Sizing(Mutex::new(Estimator::new(settings.policy, settings.evict)))
     }
 
-    /// Records a look-up that found no entry `name` in a directory.
-    pub(in crate::store) fn miss(&self, index: &Index, dir: NodeId, name: &[u8]) {
-        if let (Ok(tenant), Ok(key)) = (index.tenant_of(dir), index.key_in(dir, name)) {
-            let digest = Digest::of(&tenant.home.tenant, key.as_bytes(), RecordKind::File);
-            self.0.lock().miss(digest.low());
-        }
-    }
-
     pub(in crate::store) fn unlinked(&self, digest: Digest) {
         self.0.lock().unlinked(digest.low());
     }
@@ -63,15 +56,23 @@ impl Sizing {
 }
 
 impl Store {
+    /// Records for the estimates that a look-up found no entry `name` in a directory of a tenant.
+    pub(in crate::store) fn sample_miss(&self, index: Guard<'_>, tenant: &Tenant, dir: NodeId, name: &[u8]) {
+        let Ok(key) = index.key_in(dir, name) else { return };
+        drop(index);
+        let digest = Digest::of(tenant, key.as_bytes(), RecordKind::File);
+        self.sizing.0.lock().miss(digest.low());
+    }
+
     /// Records for the estimates that a value was opened for reading.
-    pub(in crate::store) fn sample_hit(&self, index: &Index, id: NodeId, digest: Digest) {
+    pub(in crate::store) fn sample_hit(&self, index: Guard<'_>, id: NodeId, digest: Digest) {
         if let Some(access) = self.access(index, id, digest) {
             self.sizing.0.lock().hit(access);
         }
     }
 
     /// Records for the estimates that a value was published, perhaps in place of another one.
-    pub(in crate::store) fn sample_put(&self, index: &Index, id: NodeId, digest: Digest, replaces: bool) {
+    pub(in crate::store) fn sample_put(&self, index: Guard<'_>, id: NodeId, digest: Digest, replaces: bool) {
         if let Some(access) = self.access(index, id, digest) {
             self.sizing.0.lock().put(access, replaces);
         }
@@ -80,7 +81,7 @@ impl Store {
     /// Records for the estimates that a value was renamed from one key to another, perhaps in place of another one.
     pub(in crate::store) fn sample_rename(
         &self,
-        index: &Index,
+        index: Guard<'_>,
         id: NodeId,
         from: Digest,
         to: Digest,
@@ -91,7 +92,7 @@ impl Store {
         }
     }
 
-    fn access(&self, index: &Index, id: NodeId, digest: Digest) -> Option<Access> {
+    fn access(&self, index: Guard<'_>, id: NodeId, digest: Digest) -> Option<Access> {
         let node = index.linked(id).ok().filter(|node| node.kind == RecordKind::File)?;
         let tenant = index.tenant_of(id).ok()?;
         // Simulate a capacity halfway between the low and high watermarks, since that is a full store's average
