@@ -96,7 +96,7 @@ class Store:
 
 
 def speed_up(row: Row, on: str, args: argparse.Namespace) -> tuple[float, float]:
-    """What more loops gain in values a second, and in time worked a second. The second does not depend on how long a request's work takes."""
+    """What more loops gain in values a second, and in time worked a second."""
     with ExitStack() as undo:
         stores = {loops: Store(row, KEYS[row.backend], on, args, undo) for loops in (1, LOOPS)}
         with ExitStack() as mounts:
