@@ -95,8 +95,8 @@ class Store:
         return work_in(Path(self.log).read_text(encoding="utf-8"))
 
 
-def speed_up(row: Row, on: str, args: argparse.Namespace) -> tuple[float, float]:
-    """What more loops gain in values a second, and in time worked a second."""
+def speed_up(row: Row, on: str, args: argparse.Namespace) -> tuple[float, dict[int, float]]:
+    """What more loops gain in values a second, and for each number of loops the mean number of threads at work."""
     with ExitStack() as undo:
         stores = {loops: Store(row, KEYS[row.backend], on, args, undo) for loops in (1, LOOPS)}
         with ExitStack() as mounts:
@@ -107,8 +107,8 @@ def speed_up(row: Row, on: str, args: argparse.Namespace) -> tuple[float, float]
             for _ in range(1 + args.rounds):
                 for loops in rng.sample(list(stores), len(stores)):
                     seconds[loops].append(stores[loops].work())
-        at_work = {loops: store.worked().total() / sum(seconds[loops]) for loops, store in stores.items()}
-    return statistics.median(seconds[1][1:]) / statistics.median(seconds[LOOPS][1:]), at_work[LOOPS] / at_work[1]
+        at_work = {loops: store.worked().total() / 1e9 * (SLOWER + 1) / sum(seconds[loops]) for loops, store in stores.items()}
+    return statistics.median(seconds[1][1:]) / statistics.median(seconds[LOOPS][1:]), at_work
 
 
 def work_in(log: str) -> Counter[str]:
@@ -141,12 +141,14 @@ def run_loops(args: argparse.Namespace) -> str:
     with engine_mounts.disk(MEMORY, args) as on:
         for row, least in WORKS.items():
             (gain, at_work), shares = speed_up(row, on, args), lock_shares(row, on, args)
-            verdict = "" if least is None else f"{least}: {'met' if min(gain, at_work) >= least else 'NOT MET'}"
+            verdict = "" if least is None else f"{least}: {'met' if min(gain, at_work[LOOPS]) >= least else 'NOT MET'}"
             percents = (f"{100 * share:.1f} %" for share in shares.values())
-            lines.append([f"{row.backend.name} {row.operation}", f"{gain:.1f}", f"{at_work:.1f}", *percents, verdict])
+            figures = (f"{figure:.1f}" for figure in (gain, at_work[1], at_work[LOOPS]))
+            lines.append([f"{row.backend.name} {row.operation}", *figures, *percents, verdict])
             print(f"loops: {', '.join(lines[-1])}", file=sys.stderr)
     first, *locks = [*SHARED.values(), OTHERS]
-    head = ["Work", f"{LOOPS} loops against 1", "Loops at work", f"Under the lock of: {first}", *locks, "At least"]
+    head = ["Work", f"{LOOPS} loops against 1", "Threads at work: 1 loop", f"{LOOPS} loops",
+            f"Under the lock of: {first}", *locks, "At least"]
     return f"""{markdown_table(head, lines, text_columns=1)}
 
 {about(args, True, "")}
@@ -155,5 +157,5 @@ def run_loops(args: argparse.Namespace) -> str:
   Median of {args.rounds} interleaved rounds. A test build sleeps {SLOWER} times as long as it has worked on a request, under the lock that
   it held. A lock stands in for the kernel's on the staging directory, through each whole create and rename. The shares are of the
   requests' work in a run without sleeping, on one loop, and include the time to measure them.
-  "Loops at work" compares the time worked a second, without waits for locks. A target must be met by both figures.
+  Threads at work are loops and the pool, less their waits for locks. They too must reach a target, with {LOOPS} loops.
 """
