@@ -2,7 +2,6 @@
 
 use std::hash::BuildHasher;
 
-use super::node::ROOT_SLOT;
 use super::tenant_entry::TenantEntry;
 use super::{Directory, Index, Node, NodeId, NodeState};
 use crate::error::{Error, Kind, Result};
@@ -103,12 +102,7 @@ impl Index {
 
     /// Length of the key of a new entry `name` of `parent`, in bytes.
     pub fn key_bytes(&self, parent: Slot, name: &[u8]) -> usize {
-        let (mut at, mut bytes) = (parent, name.len());
-        while at != ROOT_SLOT && self.nodes[at as usize].parent != ROOT_SLOT {
-            bytes += self.nodes[at as usize].name.len() + 1;
-            at = self.nodes[at as usize].parent;
-        }
-        bytes
+        name.len() + self.nodes.path_upwards(parent).map(|node| node.name.len() + 1).sum::<usize>()
     }
 
     /// Whether this is the directory of a tenant.
