@@ -60,7 +60,8 @@ def options_of(binary: str) -> list[str]:
     known = run(binary, "mount", "--help", capture_output=True).stdout
     if PRESET[0] in known:
         return list(PRESET)
-    return [word for word in OPTIONS if not word.startswith("--") or word in known]
+    # The supervisor's journal costs a write for each directory, so both sides of a comparison need one.
+    return [word for word in (*OPTIONS, "--supervise") if not word.startswith("--") or word in known]
 
 
 def unmount_and_delete(base: str, mountpoint: str, binary: str | None) -> None:
