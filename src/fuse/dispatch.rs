@@ -593,6 +593,10 @@ impl Filesystem for Dispatcher {
             return reply.size(1);
         }
         self.0.getxattr(self.caller_at(req, Call::Inspect, ino), ino, Some(name.as_bytes()), size, reply);
+        // The kernel asks for this before a first write, so the client is now busy copying its value.
+        if name == CAPABILITY && self.0.defers_temp_files() && self.0.workers.is_quick() {
+            self.0.store.prepare_next_temporary();
+        }
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {

@@ -11,7 +11,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::locked_dirs::Locked;
 use crate::fuse::namespace::access::NewMode;
 use crate::fuse::namespace::entry::{NamedEntry, RequestName};
-use crate::fuse::reply::Answer;
+use crate::fuse::schedule::send;
 use crate::fuse::writes::Flags;
 use crate::fuse::writes::rules::{self, Verdict};
 use crate::fuse::writes::state::{Event, InodeUse};
@@ -32,15 +32,7 @@ impl Fs {
         let run = move |fs: &Arc<Fs>, reply: &_| {
             fs.create_in(Opening { who, flags, reply }, &fs.named(who, &name)?, mode)
         };
-        self.schedule_locked(locked, None, plan, OpenReply::Create(reply), run, Fs::answer_create);
-    }
-
-    /// Answers a CREATE or a TMPFILE, and makes the file for the next one while the client wakes.
-    pub(super) fn answer_create(self: &Arc<Self>, reply: OpenReply, created: Result<OpenedFile>) {
-        reply.answer(created);
-        if self.defers_temp_files() && self.workers.is_quick() {
-            self.store.prepare_next_temporary();
-        }
+        self.schedule_locked(locked, None, plan, OpenReply::Create(reply), run, send);
     }
 
     /// A create holds its directory's lock in the kernel, which an invalidation may need. So it never waits for a fresh lookup: if the

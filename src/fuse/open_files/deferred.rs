@@ -156,7 +156,7 @@ impl Fs {
     }
 
     /// Whether the mount has `--defer-temp-files`.
-    pub(super) fn defers_temp_files(&self) -> bool {
+    pub(in crate::fuse) fn defers_temp_files(&self) -> bool {
         self.deferred.is_enabled.load(Ordering::Relaxed)
     }
 }

@@ -37,7 +37,7 @@ impl Fs {
             return reply.answer(Err(Error::new(Kind::Unsupported, "this directory holds no unnamed files")));
         }
         let run = move |fs: &Arc<Fs>, reply: &_| fs.create_unnamed(Opening { who, flags, reply }, dir, mode);
-        self.schedule(self.plan_locked(locked), reply, run, Fs::answer_create);
+        self.schedule(self.plan_locked(locked), reply, run, send);
     }
 
     fn create_unnamed(&self, op: Opening, dir: INodeNo, mode: NewMode) -> Result<OpenedFile> {

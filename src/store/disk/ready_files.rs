@@ -24,6 +24,8 @@ pub(in crate::store) struct ReadyFile {
 pub(super) struct ReadyFiles {
     /// The mode of the last temporary file, and when it was created.
     wanted: Option<(u32, Instant)>,
+    /// How many more files may be made: one for each create.
+    to_make: usize,
     /// Oldest first.
     files: std::collections::VecDeque<ReadyFile>,
 }
@@ -37,6 +39,7 @@ impl Disk {
     ) -> Option<ReadyFile> {
         let mut ready = self.ready.lock();
         ready.wanted = Some((mode, Instant::now()));
+        ready.to_make = MOST_READY.min(ready.to_make + 1);
         let oldest = ready.files.pop_front()?;
         drop(ready);
         if oldest.mode == mode && !is_outdated(oldest.made_at) {
@@ -46,10 +49,12 @@ impl Disk {
         None
     }
 
-    /// Makes one more ready file, if temporary files are being created. A failure is left for the next create to report.
+    /// Makes a ready file, at most one for each recent create. A failure is left for the next create to report.
     pub(in crate::store) fn make_ready_file(&self) {
-        let ready = self.ready.lock();
-        let Some((mode, _)) = ready.wanted.filter(|_| ready.files.len() < MOST_READY) else { return };
+        let mut ready = self.ready.lock();
+        let is_due = ready.to_make > 0 && ready.files.len() < MOST_READY;
+        let Some((mode, _)) = ready.wanted.filter(|_| is_due) else { return };
+        ready.to_make -= 1;
         drop(ready);
         let (name, made_at) = (format!("ready.{}", self.next_serial()), Timespec::now());
         if let Ok(file) = self.staging.create_file(&name, mode) {
@@ -61,7 +66,7 @@ impl Disk {
     pub(in crate::store) fn drop_ready_files(&self, is_closing: bool) {
         let mut ready = self.ready.lock();
         ready.wanted.take_if(|(_, at)| is_closing || at.elapsed() >= KEPT_FOR);
-        let unwanted = if ready.wanted.is_none() { std::mem::take(&mut ready.files) } else { return };
+        let unwanted = if ready.wanted.is_none() { std::mem::take(&mut *ready).files } else { return };
         drop(ready);
         unwanted.iter().for_each(|file| self.delete_ready_file(file));
     }

@@ -47,6 +47,7 @@ mod order;
 mod packs;
 mod proof;
 mod races;
+mod ready_files;
 mod recount;
 mod recovery;
 mod refusal;

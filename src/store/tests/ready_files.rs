@@ -1,0 +1,20 @@
+//! Tests of the empty files that are made ahead for temporary files.
+
+use super::*;
+
+#[test]
+fn one_ready_file_is_made_for_each_create() {
+    let bench = Bench::new(StoreSettings::default());
+    // The keeper would delete the ready files after a pause.
+    let _keeper = bench.capacity.keeper_rounds.lock();
+    let create = |name: &[u8]| bench.stage_temporary(default_dir(&bench), name, OWNER).unwrap();
+    let files_after_three_requests = || {
+        (0..3).for_each(|_| bench.disk.make_ready_file());
+        names_in(&bench.root().join(layout::DATA).join(layout::STAGING)).len()
+    };
+    assert_eq!(files_after_three_requests(), 0);
+    let _first = create(b"a.tmp");
+    assert_eq!(files_after_three_requests(), 1 + 1);
+    let _more = [create(b"b.tmp"), create(b"c.tmp")];
+    assert_eq!(files_after_three_requests(), 3 + 2);
+}
