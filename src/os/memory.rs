@@ -35,6 +35,18 @@ pub(crate) fn release_free_pages() {
 #[cfg(not(target_env = "gnu"))]
 pub(crate) fn release_free_pages() {}
 
+/// Has glibc merge small blocks as they are freed. By default it collects them in fastbins without limit and merges them all
+/// within one later call, which takes a second after 10 million keys were removed (`M_MXFAST` in mallopt(3)).
+/// Call it before other threads start.
+pub(crate) fn disable_fastbins() {
+    #[cfg(target_env = "gnu")]
+    #[expect(unsafe_code, reason = "only the C library has this call")]
+    // SAFETY: the call takes two numbers, and touches no memory that is in use.
+    unsafe {
+        libc::mallopt(libc::M_MXFAST, 0);
+    }
+}
+
 /// The lowest of the machine's memory and the limits of this process's cgroup and its ancestors.
 pub(crate) fn limit() -> Option<MemoryLimit> {
     limit_below(Path::new("/"), "self")

@@ -49,7 +49,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::{ConnectionInfo, Mount, Stopper, Takeover};
 use crate::os::device::Inherited;
 use crate::os::fusermount;
-use crate::os::{kernel, namespace};
+use crate::os::{kernel, memory, namespace};
 use crate::store::{MountSizes, Store};
 use args::MountArgs;
 use background::Ready;
@@ -61,6 +61,7 @@ use tenants::PendingTenants;
 pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<ExitCode> {
     let inherited = Inherited::note();
     kernel::require_supported()?;
+    memory::disable_fastbins();
     args.namespace.as_deref().map_or(Ok(()), enter_mount_namespace)?;
     if args.remount {
         return remount::run(&args.mountpoint, &args.kernel_options);
