@@ -12,6 +12,14 @@ fn with_loops(builder: Builder) -> Builder {
     builder.arg(format!("--event-loops={LOOPS}"))
 }
 
+/// How many event loops the daemon has. A thread that one has just started counts too, until it sets its own name.
+#[cfg(feature = "failpoints")]
+pub(super) fn loops(m: &Mount) -> usize {
+    let threads = fs::read_dir(format!("/proc/{}/task", m.pid().as_raw_nonzero())).unwrap();
+    let names = threads.flatten().filter_map(|thread| fs::read_to_string(thread.path().join("comm")).ok());
+    names.filter(|name| name.starts_with("fuser-")).count()
+}
+
 /// How many event loops wait for the kernel's next request.
 fn reading(m: &Mount) -> usize {
     let threads = fs::read_dir(format!("/proc/{}/task", m.pid().as_raw_nonzero())).unwrap();
@@ -68,14 +76,7 @@ fn a_loop_that_hangs_holds_up_no_get() {
             ask_alone(m);
             fs::write(m.key("key"), "value").unwrap();
             (0..2 * LOOPS).for_each(|_| assert_eq!(fs::read(m.key("key")).unwrap(), b"value"));
-            let threads = fs::read_dir(format!("/proc/{}/task", m.pid().as_raw_nonzero())).unwrap();
-            let names =
-                threads.flatten().filter_map(|thread| fs::read_to_string(thread.path().join("comm")).ok());
-            assert_eq!(
-                names.filter(|name| name.starts_with("fuser-")).count(),
-                LOOPS,
-                "none had to be added"
-            );
+            assert!(wait_until(PATIENCE, || loops(m) == LOOPS), "a loop had to be added");
             m.kill();
         },
     );

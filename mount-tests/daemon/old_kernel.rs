@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
 use serde_json::json;
 
+use super::event_loops::loops;
 use super::supervise::{PATIENCE, hand_on, kill};
 use crate::harness::{Builder, Mount, can_mount, is_linux_at_least, wait_until};
 
@@ -25,12 +26,6 @@ fn the_mount_says_what_the_kernel_lacks_and_copies_as_with_passthrough_off() {
     if !can_mount() {
         return;
     }
-    let loops = |m: &Mount| {
-        m.status();
-        let tasks = fs::read_dir(format!("/proc/{}/task", m.pid().as_raw_nonzero())).unwrap();
-        let names = tasks.filter_map(|task| fs::read_to_string(task.unwrap().path().join("comm")).ok());
-        names.filter(|name| name.starts_with("fuser-")).count()
-    };
     let mut m = old("").prepare();
     let said = m.try_mount().stderr;
     m.find_again();

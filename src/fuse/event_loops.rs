@@ -17,7 +17,7 @@ use crate::fuse::dispatch::Dispatcher;
 use crate::os::device::Number;
 use crate::workers::busy_poll::has_unread_request;
 use crate::workers::pool::{MOST, thread};
-use crate::workers::proc_task::{self, EVENT_LOOPS};
+use crate::workers::proc_task;
 
 /// How often is looked, and so how long nothing may come through. A busy disk takes a part of that for one request.
 const LOOK: Duration = Duration::from_secs(1);
@@ -68,7 +68,7 @@ pub(in crate::fuse) fn start(fs: &Arc<Fs>, device: Arc<OwnedFd>, acl: SessionACL
 
 /// Whether an event loop is free or will be once it has a processor, or there is none any more.
 fn is_any_free(fs: &Fs) -> bool {
-    let loops = proc_task::named(EVENT_LOOPS);
+    let loops = proc_task::event_loops();
     loops.is_empty() || loops.iter().any(|one| fs.workers.standby().has(one) || !one.is_held_up())
 }
 

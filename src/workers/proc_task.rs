@@ -3,7 +3,7 @@
 use std::fs::{read_dir, read_to_string};
 use std::path::PathBuf;
 
-pub(crate) use crate::at_once::EVENT_LOOPS;
+use crate::at_once::EVENT_LOOPS;
 
 /// A thread.
 pub(crate) struct Thread(PathBuf);
@@ -36,9 +36,14 @@ impl Thread {
         self.0.file_name()?.to_str()?.parse().ok()
     }
 
-    /// Of an event loop: whether it waits for the next request.
-    pub(crate) fn awaits_request(&self) -> bool {
-        self.activity().is_none_or(|activity| activity == Activity::AwaitingRequest)
+    /// Also true of a thread that an event loop has just started: it has the loop's name until it first runs.
+    fn is_event_loop(&self) -> bool {
+        read_to_string(self.0.join("comm")).is_ok_and(|name| name.starts_with(EVENT_LOOPS))
+    }
+
+    /// Whether it is an event loop that does not wait for the next request.
+    pub(crate) fn may_have_request(&self) -> bool {
+        self.activity().is_some_and(|activity| activity != Activity::AwaitingRequest) && self.is_event_loop()
     }
 
     /// Whether it waits for something else than a request, and not only for a processor.
@@ -53,12 +58,11 @@ pub(super) fn own_id() -> u32 {
     shown.unwrap_or_else(|| rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned())
 }
 
-/// The threads whose names begin so.
-pub(crate) fn named(prefix: &str) -> Vec<Thread> {
+/// The threads that are named as event loops.
+pub(crate) fn event_loops() -> Vec<Thread> {
     let threads =
         read_dir("/proc/self/task").into_iter().flatten().flatten().map(|thread| Thread(thread.path()));
-    let is_named = |t: &Thread| read_to_string(t.0.join("comm")).is_ok_and(|name| name.starts_with(prefix));
-    threads.filter(is_named).collect()
+    threads.filter(Thread::is_event_loop).collect()
 }
 
 #[cfg(test)]
@@ -69,6 +73,7 @@ mod tests {
     fn a_loop_is_seen_without_its_syscall_file() {
         let dir = tempfile::tempdir().unwrap();
         let thread = Thread(dir.path().to_owned());
+        std::fs::write(dir.path().join("comm"), "fuser-0\n").unwrap();
         for (file, text, awaits, is_held_up) in [
             ("wchan", "0".to_owned(), false, false),
             ("wchan", "fuse_dev_do_read".to_owned(), true, false),
@@ -78,7 +83,18 @@ mod tests {
             ("syscall", format!("{} 0x3 0x7f00\n", libc::SYS_fsync), false, true),
         ] {
             std::fs::write(dir.path().join(file), &text).unwrap();
-            assert_eq!((thread.awaits_request(), thread.is_held_up()), (awaits, is_held_up), "{text}");
+            assert_eq!((thread.may_have_request(), thread.is_held_up()), (!awaits, is_held_up), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_new_worker_is_not_waited_for_once_it_has_its_own_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let thread = Thread(dir.path().to_owned());
+        std::fs::write(dir.path().join("syscall"), "running\n").unwrap();
+        for (name, may_have_request) in [("fuser-0\n", true), ("fencefs-work-2\n", false)] {
+            std::fs::write(dir.path().join("comm"), name).unwrap();
+            assert_eq!(thread.may_have_request(), may_have_request, "{name}");
         }
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::pending_write::PendingWrite;
 use crate::fuse::Fs;
 use crate::store::NodeId;
-use crate::workers::proc_task::{self, EVENT_LOOPS};
+use crate::workers::proc_task;
 
 /// The first wait for a last close, before the event loops are checked. Each further wait is twice as long.
 const CLOSE_WAIT: Duration = Duration::from_millis(1);
@@ -67,8 +67,10 @@ impl Fs {
         let (deadline, mut busy, mut wait) = (Instant::now() + CLOSE_WAIT_MOST, None, CLOSE_WAIT);
         while !self.writes.wait_for(&nodes, wait) && Instant::now() < deadline {
             wait *= 2;
-            let busy = busy.get_or_insert_with(|| proc_task::named(EVENT_LOOPS));
-            busy.retain(|event_loop| !self.workers.standby().has(event_loop) && !event_loop.awaits_request());
+            let busy = busy.get_or_insert_with(proc_task::event_loops);
+            busy.retain(|event_loop| {
+                !self.workers.standby().has(event_loop) && event_loop.may_have_request()
+            });
             if busy.is_empty() && !closing.iter().any(|writing| writing.is_closing()) {
                 return closing.iter().zip(flushes).for_each(|(writing, seen)| writing.note_still_open(seen));
             }
