@@ -12,6 +12,7 @@ mod logs;
 mod min_free;
 #[cfg(feature = "failpoints")]
 mod old_kernel;
+mod older_supervisors;
 mod ordinary_user;
 mod pid_namespace;
 mod prefetch;

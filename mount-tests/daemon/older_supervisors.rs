@@ -1,0 +1,148 @@
+//! Today's daemon under the supervisor of an earlier release. Every upgrade by a reload makes such a pair.
+//!
+//! `FENCEFS_TEST_SUPERVISORS` lists the earlier programs, separated by colons, and `scripts/test --compat` sets it. Without it,
+//! the supervisor is today's too.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::Command;
+
+use rustix::process::{Signal, kill_process};
+
+use super::reload::reload;
+use super::supervise::{PATIENCE, kill};
+use crate::harness::{BINARY, Builder, Mount, can_mount, is_alive, run, wait_for_end, wait_until};
+use crate::peer::Peer;
+
+/// A mount that has been upgraded to today's program, and an engine that has worked in it since before that.
+struct Upgraded {
+    engine: Peer,
+    m: Mount,
+    device: u64,
+}
+
+impl Upgraded {
+    fn from(supervisor: &Path) -> Upgraded {
+        let mut m = Builder::new().prepare();
+        let installed = m.scratch.join("fencefs");
+        fs::copy(supervisor, &installed).unwrap();
+        m.shell("$W/fencefs mount $S $R --supervise --size=100M").ok();
+        m.find_again();
+        let mut engine = m.peer();
+        engine.run("os.mkdir(M + '/d'); os.chdir(M + '/d'); write('old', b'kept')");
+        fs::copy(BINARY, installed.with_extension("new")).unwrap();
+        fs::rename(installed.with_extension("new"), &installed).unwrap();
+        let device = fs::metadata(&m.mnt).unwrap().dev();
+        reload(&m, &["--size=200M"]).ok();
+        Upgraded { engine, m, device }
+    }
+
+    /// Asserts that the first mount still serves the engine, with this quota.
+    #[track_caller]
+    fn assert_serves(&mut self, quota_mib: u64) {
+        self.engine.run("write('new', read('old')); assert read('new') == b'kept'");
+        assert_eq!(fs::metadata(&self.m.mnt).unwrap().dev(), self.device, "the same mount");
+        assert_eq!(self.m.status_number("quota_bytes"), quota_mib << 20);
+    }
+
+    #[track_caller]
+    fn assert_daemon_is_todays(&self) {
+        let running = format!("/proc/{}/exe", self.m.pid().as_raw_nonzero());
+        let inode = |program: &Path| fs::metadata(program).unwrap().ino();
+        assert_eq!(inode(Path::new(&running)), inode(&self.m.scratch.join("fencefs")));
+    }
+}
+
+fn under_each_supervisor(body: impl Fn(&mut Upgraded)) {
+    if !can_mount() {
+        return;
+    }
+    let programs = std::env::var_os("FENCEFS_TEST_SUPERVISORS").unwrap_or_else(|| BINARY.into());
+    for supervisor in std::env::split_paths(&programs) {
+        eprintln!("under {}", supervisor.display());
+        let mut mount = Upgraded::from(&supervisor);
+        body(&mut mount);
+        mount.engine.run("os.chdir('/')");
+        mount.m.umount();
+    }
+}
+
+#[test]
+fn a_reload_changes_the_options() {
+    under_each_supervisor(|mount| {
+        mount.assert_serves(200);
+        mount.assert_daemon_is_todays();
+        let said = reload(&mount.m, &["--preset=engines", "--size=300M"]).ok();
+        assert!(said.contains("changed --size=200M to --size=300M"), "{said}");
+        mount.assert_serves(300);
+        mount.assert_daemon_is_todays();
+    });
+}
+
+#[test]
+fn a_failed_reload_keeps_the_options() {
+    under_each_supervisor(|mount| {
+        let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = taken.local_addr().unwrap().to_string();
+        // The trial refuses the first, and the new daemon the second.
+        for (option, cause) in
+            [("--log-file=/proc/none/log", "/proc/none/log"), (&format!("--metrics-listen={port}"), &port)]
+        {
+            let (code, said) = reload(&mount.m, &["--size=300M", option]).failed();
+            assert!(code == 1 && said.contains(cause), "{said}");
+            mount.assert_serves(200);
+        }
+        reload(&mount.m, &["--size=300M"]).ok();
+        mount.assert_serves(300);
+        mount.assert_daemon_is_todays();
+    });
+}
+
+#[test]
+fn a_daemon_that_crashes_is_replaced() {
+    under_each_supervisor(|mount| {
+        kill(&mount.m);
+        mount.assert_serves(200);
+        mount.assert_daemon_is_todays();
+    });
+}
+
+#[test]
+fn a_daemon_that_freezes_is_replaced() {
+    under_each_supervisor(|mount| {
+        reload(&mount.m, &["--size=200M", "--watchdog=3s"]).ok();
+        let daemon = mount.m.pid();
+        kill_process(daemon, Signal::STOP).unwrap();
+        let is_replaced = wait_until(PATIENCE, || !is_alive(daemon));
+        if !is_replaced {
+            kill_process(daemon, Signal::CONT).unwrap();
+        }
+        assert!(is_replaced);
+        wait_for_end(daemon);
+        mount.assert_serves(200);
+    });
+}
+
+#[test]
+fn a_take_over_replaces_the_supervisor_and_a_failed_one_does_not() {
+    under_each_supervisor(|mount| {
+        let take_over = |m: &Mount, option: &str| {
+            let mut command = Command::new(m.scratch.join("fencefs"));
+            command.args(["mount", "--supervise", "--take-over", "--size=300M", option]);
+            run(command.args([&m.store, &m.mnt]))
+        };
+        let (old, taken) = (mount.m.main_pid(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+        let listen = format!("--metrics-listen={}", taken.local_addr().unwrap());
+        let (_, said) = take_over(&mount.m, &listen).failed();
+        assert!(said.contains("stays with its supervisor"), "{said}");
+        mount.assert_serves(200);
+
+        take_over(&mount.m, "--evict=lru").ok();
+        wait_for_end(old);
+        mount.m.find_again();
+        kill(&mount.m);
+        mount.assert_serves(300);
+        mount.assert_daemon_is_todays();
+    });
+}
