@@ -4,11 +4,12 @@
 //!
 //! | layer | modules | idea |
 //! |---|---|---|
-//! | 6 | `fuzz` | (tests) everything that takes bytes from outside |
-//! | 5 | `cli` | commands for people; the only layer that prints |
+//! | 7 | `fuzz` | (tests) everything that takes bytes from outside |
+//! | 6 | `cli` | commands for people; the only layer that prints |
+//! | 5 | `supervision` | the supervisor and the guard, reloads and take-overs |
 //! | 4 | `fuse` | the mount: close-to-open over the store, virtual files |
 //! | 3 | `control` | the control file's language, and the agent that carries removals out |
-//! | 2 | `store`, `workers` | the engine: records, index, quota, eviction, fence, removal, recovery; thread pools and the timer |
+//! | 2 | `store`, `workers`, `channels` | the engine: records, index, quota, eviction, fence, removal, recovery; thread pools and the timer; what the processes of a mount tell each other |
 //! | 1 | `os`, `format`, `ledger` | confined system calls; the bytes on disk; the removal protocol |
 //! | 0 | `key`, `scope`, `error`, `config`, `step`, `sync`, `at_once`, `printable`, `percent`, `random`, `tables`, `long_step` | values that can only be made valid; named steps; locks; tables that grow in small steps; progress of long work; what may not wait; text for terminals; choices of tests |
 //!
@@ -18,6 +19,7 @@
 mod step;
 
 mod at_once;
+mod channels;
 pub mod cli;
 pub mod config;
 pub mod control;
@@ -36,6 +38,7 @@ pub mod printable;
 mod random;
 pub mod scope;
 pub mod store;
+mod supervision;
 mod sync;
 mod tables;
 #[cfg(test)]

@@ -23,6 +23,12 @@ pub fn line(text: &str) -> Cow<'_, str> {
     escape(text, is_hidden)
 }
 
+/// The message as one line for a terminal: errors from elsewhere may hold anything.
+pub(crate) fn one_line(message: &str) -> String {
+    let parts = message.lines().map(str::trim).filter(|s| !s.is_empty());
+    parts.map(line).collect::<Vec<_>>().join("; ")
+}
+
 fn escape(text: &str, is_escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
     if !text.contains(&is_escaped) {
         return Cow::Borrowed(text);

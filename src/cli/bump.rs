@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use clap::Args;
 use serde_json::json;
 
-use super::coordinator::{self, WordsParser};
 use super::print;
+use super::shared::coordinator::{self, WordsParser};
 use crate::config::{Coordinator, CoordinatorWords};
 use crate::control::removals::bump_at;
 use crate::error::{Error, Kind, Result};

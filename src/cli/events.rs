@@ -9,10 +9,9 @@ use std::process::ExitCode;
 use clap::Args;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::control_client::{self, ControlClient};
-use super::holders::Holder;
-use super::patience::ANSWER_WAIT;
-use super::relay::Task;
+use super::shared::control_client::{self, ControlClient};
+use super::shared::holders::Holder;
+use super::shared::patience::{ANSWER_WAIT, Task};
 use super::{complain, print};
 use crate::error::{Error, Result};
 

@@ -6,10 +6,10 @@ use std::process::ExitCode;
 use clap::Args;
 use serde_json::Value;
 
-use super::control_client::{ControlClient, Reply};
-use super::patience::ANSWER_WAIT;
 use super::print;
-use super::table::{counted, text_of};
+use super::shared::control_client::{ControlClient, Reply};
+use super::shared::patience::ANSWER_WAIT;
+use super::shared::table::{counted, text_of};
 use crate::config::{self, format_size};
 use crate::error::{Error, Kind, Result};
 

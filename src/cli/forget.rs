@@ -7,10 +7,10 @@ use std::time::Duration;
 use clap::Args;
 use uuid::Uuid;
 
-use super::control_client::ControlClient;
-use super::patience::{ANSWER_WAIT, ask};
-use super::relay::Task;
-use super::{closing, mountpoint, print};
+use super::print;
+use super::shared::control_client::ControlClient;
+use super::shared::patience::{ANSWER_WAIT, Task, ask};
+use super::shared::{closing, mountpoint};
 use crate::control::removals::forget_at;
 use crate::error::Result;
 

@@ -7,8 +7,9 @@ use clap::Args;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::progress::Progress;
-use super::{closing, mountpoint, path, print};
+use super::shared::progress::Progress;
+use super::shared::{closing, mountpoint};
+use super::{path, print};
 use crate::error::Result;
 use crate::format::layout;
 use crate::store::recovery::fsck::{FsckFinding, FsckIssue, FsckOptions, FsckSummary, Report, check};

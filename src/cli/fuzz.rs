@@ -2,13 +2,15 @@
 
 use clap::CommandFactory;
 
-use super::mount::options;
-use super::{Cli, control_client, mountinfo, parse};
+use super::mount::options::fstab;
+use super::shared::control_client;
+use super::{Cli, parse};
+use crate::os::mountinfo;
 
 /// The words of `-o`, alone and as part of a command line.
 pub fn options(bytes: &[u8]) {
     let Ok(list) = std::str::from_utf8(bytes) else { return };
-    let expanded = options::expand(&mut Cli::command(), vec![list.to_owned()]);
+    let expanded = fstab::expand(&mut Cli::command(), vec![list.to_owned()]);
     let argv = ["fencefs", "mount", "/srv/store", "/mnt/cache", "-o", list].map(Into::into).to_vec();
     let parsed = parse(argv);
     assert!(expanded.is_ok() || parsed.is_err(), "{list:?}");

@@ -7,10 +7,12 @@ use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use serde_json::{Value, json};
 
-use super::coordinator::{self, WordsParser};
-use super::mount::args::{QuotaArgs, named};
-use super::progress::Progress;
-use super::{closing, mountpoint, path, print};
+use super::mount::args::QuotaArgs;
+use super::shared::coordinator::{self, WordsParser};
+use super::shared::progress::Progress;
+use super::shared::values::OneOf;
+use super::shared::{closing, mountpoint};
+use super::{path, print};
 use crate::config::{Checksum, CoordinatorWords, StoreSettings};
 use crate::control::removals::Removals;
 use crate::error::{Error, Kind, Result};
@@ -40,7 +42,7 @@ pub(super) struct ImportArgs {
     #[command(flatten)]
     quota: QuotaArgs,
     /// Store a checksum with each value
-    #[arg(long, value_name = "MODE", value_parser = named(&Checksum::NAMES), ignore_case = true, default_value = "off")]
+    #[arg(long, value_name = "MODE", value_parser = OneOf(&Checksum::NAMES), ignore_case = true, default_value = "off")]
     checksum: Checksum,
     /// The coordinator of a store that is in a fleet, as for mount
     #[arg(long, value_parser = WordsParser, value_name = "LEDGER")]

@@ -5,9 +5,9 @@ use std::process::ExitCode;
 use clap::Args;
 use serde_json::json;
 
-use super::mountinfo::{self, MountEntry};
 use super::print;
 use crate::error::Result;
+use crate::os::mountinfo::{self, MountEntry};
 
 /// List this machine's fencefs mounts and their stores
 #[derive(Debug, Args)]

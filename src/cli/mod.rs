@@ -1,4 +1,4 @@
-//! Commands for people: the clap tree, and a file a command.
+//! Commands for people: the clap tree, a file or folder for each command, and [`shared`] for what several of them use.
 //!
 //! The only layer that prints. Results go to stdout, errors to stderr as one line `fencefs: what: why`; exit status 0
 //! is done, 1 failed, 2 a command line that means nothing (clap prints why), 3 the daemon did not answer; `fsck` also 4,
@@ -13,17 +13,12 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::control::reply;
 use crate::error::{Error, Kind, Result};
-use crate::printable;
+use crate::printable::{self, one_line};
+use mount::options::{fstab, preset, spelled};
+use shared::{argv, unit_file};
 
-mod alive;
-mod argv;
 mod bench;
 mod bump;
-mod closing;
-mod containers;
-mod control_client;
-mod coordinator;
-mod daemon_progress;
 mod doctor;
 mod events;
 mod evict;
@@ -31,31 +26,21 @@ mod forget;
 mod fsck;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
-mod holders;
+mod guard;
 mod import;
 mod list;
 mod mount;
-mod mountinfo;
-mod mountpoint;
 mod path;
-mod patience;
 mod pin;
 mod prefetch;
-mod progress;
-mod progress_note;
 mod quota;
 mod relay;
 mod remove_all;
 mod requests;
 mod retry;
-mod shrink_warning;
-mod sizing;
+mod shared;
 mod status;
-mod table;
 mod umount;
-mod underlay;
-mod unit_file;
-mod watch;
 
 /// A filesystem for the KV caches of LLM engines: atomic values, eviction within a quota, and confirmed removals.
 #[derive(Debug, Parser)]
@@ -98,7 +83,7 @@ enum Command {
     Forget(forget::ForgetArgs),
     Bump(bump::BumpArgs),
     #[command(hide = true)]
-    Guard(mount::guard::GuardArgs),
+    Guard(guard::GuardArgs),
     #[command(hide = true)]
     Relay(relay::RelayArgs),
     #[command(hide = true)]
@@ -160,33 +145,33 @@ fn parse(mut argv: Vec<OsString>) -> Result<Parsed, clap::Error> {
     let mut root = Cli::command();
     let mut matches = match root.try_get_matches_from_mut(&argv) {
         Err(e) if argv.get(1).is_some_and(|command| command == "mount") => {
-            return Err(mount::options::advise(&mut root, e));
+            return Err(fstab::advise(&mut root, e));
         }
         Err(e) if e.kind() == ErrorKind::InvalidSubcommand => return Err(advise_command(&mut root, e)),
         matches => matches?,
     };
     let (mut kernel_options, mut remount) = (Vec::new(), false);
     if let Some(("mount", mount)) = matches.subcommand() {
-        let expanded = mount::options::expand(&mut root, mount::options::given(mount))?;
+        let expanded = fstab::expand(&mut root, fstab::given(mount))?;
         (kernel_options, remount) = (expanded.kernel_options, expanded.remount);
         argv.splice(2..2, expanded.long_options);
         matches = root.try_get_matches_from_mut(&argv)?;
     }
     if let Some(("mount", mount)) = matches.subcommand() {
-        argv.splice(2..2, mount::preset::options(mount));
+        argv.splice(2..2, preset::options(mount));
         matches = root.try_get_matches_from_mut(&argv)?;
     }
     let daemon_argv = match matches.subcommand() {
-        Some(("mount", mount)) => mount::spelled::daemon_argv(&root, mount, &kernel_options),
+        Some(("mount", mount)) => spelled::daemon_argv(&root, mount, &kernel_options),
         _ => Vec::new(),
     };
     let mut cli = Cli::from_arg_matches(&matches)?;
     if let Command::Mount(args) = &mut cli.command {
         args.set_kernel_options(kernel_options, remount);
-        args.check().map_err(|e| mount::options::usage(&mut root, &e.to_string()))?;
+        args.check().map_err(|e| fstab::usage(&mut root, &e.to_string()))?;
     }
     if let Command::Import(args) = &cli.command {
-        args.check().map_err(|e| mount::options::usage(&mut root, &e.to_string()))?;
+        args.check().map_err(|e| fstab::usage(&mut root, &e.to_string()))?;
     }
     Ok(Parsed { cli, daemon_argv })
 }
@@ -289,7 +274,7 @@ fn carry_out(parsed: Parsed) -> Result<ExitCode> {
         Command::Import(args) => import::run(&args),
         Command::Forget(args) => forget::run(&args),
         Command::Bump(args) => bump::run(&args),
-        Command::Guard(args) => mount::guard::run(&args),
+        Command::Guard(args) => guard::run(&args),
         Command::Relay(args) => relay::run(&args),
     }
 }
@@ -312,12 +297,6 @@ fn complain(message: &str) {
     drop(writeln!(std::io::stderr(), "fencefs: {}", one_line(message)));
 }
 
-/// The message as one line for a terminal: errors from elsewhere may hold anything.
-fn one_line(message: &str) -> String {
-    let parts = message.lines().map(str::trim).filter(|s| !s.is_empty());
-    parts.map(printable::line).collect::<Vec<_>>().join("; ")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -336,6 +315,20 @@ mod tests {
     #[test]
     fn the_tree_is_sound() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn each_file_or_folder_is_a_command() {
+        let tree = Cli::command();
+        for entry in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/cli")).unwrap() {
+            let name = entry.unwrap().path().file_stem().unwrap().to_str().unwrap().replace('_', "-");
+            let is_known =
+                tree.find_subcommand(&name).is_some() || ["mod", "shared", "fuzz"].contains(&&*name);
+            assert!(
+                is_known,
+                "src/cli: {name} is no command, so move it into its command's folder or into shared/"
+            );
+        }
     }
 
     #[test]

@@ -10,8 +10,8 @@ use std::process::ExitCode;
 use clap::Args;
 use serde_json::json;
 
-use super::mount::args;
 use super::print;
+use super::shared::values;
 use crate::error::{Error, Result};
 use crate::format::superblock::Superblock;
 use crate::format::{layout, layout::Shards, legacy};
@@ -24,7 +24,7 @@ pub(super) struct PathArgs {
     #[arg(value_name = "STORE")]
     store: PathBuf,
     /// The tenant that the key belongs to
-    #[arg(long, value_name = "NAME", value_parser = args::tenant)]
+    #[arg(long, value_name = "NAME", value_parser = values::tenant)]
     tenant: Tenant,
     /// The key: any bytes
     #[arg(value_name = "KEY")]

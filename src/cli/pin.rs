@@ -7,8 +7,7 @@ use std::process::ExitCode;
 use clap::Args;
 use serde_json::Value;
 
-use super::patience::{ANSWER_WAIT, Relay};
-use super::relay::Task;
+use super::shared::patience::{ANSWER_WAIT, Relay, Task};
 use super::{complain, print};
 use crate::error::{Error, Kind, Result};
 use crate::printable;

@@ -8,14 +8,16 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::control_client::{ControlClient, Reply};
-use super::patience::ANSWER_WAIT;
-use super::progress::Progress;
-use super::table::counted;
-use super::{complain, mountinfo, mountpoint, print};
+use super::shared::control_client::{ControlClient, Reply};
+use super::shared::mountpoint;
+use super::shared::patience::ANSWER_WAIT;
+use super::shared::progress::Progress;
+use super::shared::table::counted;
+use super::{complain, print};
 use crate::config::{self, format_size};
 use crate::control::prefetch::{DEFAULT_SHARE_PERCENT, DEFAULT_TIME};
 use crate::error::Result;
+use crate::os::mountinfo;
 use crate::percent;
 
 /// The longest wait between two looks at a running prefetch.

@@ -6,10 +6,11 @@ use std::process::ExitCode;
 use clap::Args;
 use serde_json::Value;
 
-use super::control_client::{ControlClient, Reply};
-use super::mount::args;
-use super::patience::ANSWER_WAIT;
-use super::{complain, print, shrink_warning};
+use super::shared::control_client::{ControlClient, Reply};
+use super::shared::patience::ANSWER_WAIT;
+use super::shared::shrink_warning;
+use super::shared::values;
+use super::{complain, print};
 use crate::config::{self, DiskAmount, TenantEviction, format_size};
 use crate::error::Result;
 use crate::key::Tenant;
@@ -24,7 +25,7 @@ pub(in crate::cli) struct QuotaArgs {
     #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
     /// The tenant [default: the one whose directory is given, else the whole store]
-    #[arg(long, value_name = "NAME", value_parser = args::tenant)]
+    #[arg(long, value_name = "NAME", value_parser = values::tenant)]
     tenant: Option<Tenant>,
     /// The new quota; the store's may be a share of its filesystem such as 80%, and `none` removes a tenant's [default: show the current one]
     #[arg(value_name = "SIZE|PERCENT|none", value_parser = limit)]

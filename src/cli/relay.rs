@@ -7,47 +7,20 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 use rustix::fs::{AtFlags, CWD, StatxFlags, XattrFlags, major, minor};
 use serde_json::Value;
 
 use super::doctor::probe;
-use super::{draw, mountinfo};
+use super::draw;
+use super::shared::patience::Task;
 use crate::error::Result;
 use crate::format::layout;
+use crate::os::mountinfo;
 
 const PIN: &str = "user.fencefs.pin";
 /// How often a long task tells its command that the daemon still answers.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-
-/// What a relay does.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Task {
-    /// Hands lines to the control file, and its replies back.
-    Control,
-    /// Reads that file of the mount.
-    Status,
-    /// The same.
-    Requests,
-    /// The same.
-    Fleet,
-    /// Asks for the attributes, past the kernel's cache.
-    Look,
-    /// Looks whether a store is there, rather than a mount.
-    Store,
-    /// Pins files.
-    Pin,
-    /// Unpins files.
-    Unpin,
-    /// Finds pinned files.
-    ListPins,
-    /// Makes a path canonical.
-    Resolve,
-    /// Measures a store's filesystem.
-    Disk,
-    /// Tests what a user may do in a directory.
-    Rights,
-}
 
 /// Ask a daemon, and tell what it answers (started by the commands that ask one)
 #[derive(Debug, Args)]
@@ -162,22 +135,4 @@ fn list_pins(top: &Path) -> io::Result<bool> {
         })?;
     }
     Ok(true)
-}
-
-/// The command that a process is the relay of, if it is one. Where that has ended, another process is the relay's parent.
-pub(super) fn asker_of(cmdline: &[u8]) -> Option<u32> {
-    let pid = cmdline.strip_prefix(b"fencefs\0relay\0")?.split(|b| *b == 0).next()?;
-    std::str::from_utf8(pid).ok()?.parse().ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_relay_names_its_command() {
-        assert_eq!(asker_of(b"fencefs\0relay\x00812\0status\0--\0/m\0"), Some(812));
-        assert_eq!(asker_of(b"fencefs\0status\0/m\0"), None);
-        assert_eq!(asker_of(b""), None);
-    }
 }

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 use clap::{ArgGroup, Args};
 use serde_json::Value;
 
-use super::control_client::{ControlClient, Reply};
-use super::daemon_progress::DaemonProgress;
-use super::mount::args;
-use super::{complain, print, quota, requests, table};
+use super::shared::control_client::{ControlClient, Reply};
+use super::shared::daemon_progress::DaemonProgress;
+use super::shared::table;
+use super::shared::values;
+use super::{complain, print, quota, requests};
 use crate::config;
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
@@ -28,7 +29,7 @@ pub(super) struct RemoveAllArgs {
     #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
     /// Remove the keys of this tenant
-    #[arg(long, value_name = "NAME", value_parser = args::tenant, group = "scope")]
+    #[arg(long, value_name = "NAME", value_parser = values::tenant, group = "scope")]
     tenant: Option<Tenant>,
     /// Remove the keys of every tenant
     #[arg(long, group = "scope")]

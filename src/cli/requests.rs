@@ -6,9 +6,10 @@ use std::process::ExitCode;
 use clap::Args;
 use serde_json::Value;
 
-use super::relay::Task;
-use super::table::{contact, now_ms, text_of};
-use super::{control_client, print};
+use super::print;
+use super::shared::control_client;
+use super::shared::patience::Task;
+use super::shared::table::{contact, now_ms, text_of};
 use crate::error::{Error, Kind, Result};
 
 /// List removal requests with their state, last error and the hosts that they wait for

@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use clap::Args;
 use serde_json::Value;
 
-use super::control_client::{ControlClient, Reply};
-use super::patience::ANSWER_WAIT;
+use super::shared::control_client::{ControlClient, Reply};
+use super::shared::patience::ANSWER_WAIT;
 use super::{print, remove_all};
 use crate::error::Result;
 

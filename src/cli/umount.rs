@@ -1,24 +1,25 @@
 //! `fencefs umount`: unmount, say who is in the way, and wait until the daemon has let the store go.
 
 use std::ffi::OsString;
-use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
 use clap::Args;
 
-use super::containers::{self, ForeignMount, Relation};
-use super::holders::{self, Holder};
-use super::mount::orphan;
-use super::mountinfo::{self, MountEntry};
-use super::progress::Progress;
-use super::progress_note::StallLimit;
-use super::{closing, complain, events, mountpoint};
+use super::shared::containers::{self, ForeignMount, Relation};
+use super::shared::holders::{self, Holder};
+use super::shared::mountpoint;
+use super::shared::progress::Progress;
+use super::{complain, events};
+use crate::channels::lock_file::{self, StallLimit};
 use crate::config;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
+use crate::os::mountinfo::{self, MountEntry};
+use crate::os::other_process::OtherProcess;
 use crate::os::process;
+use crate::supervision::running_daemon;
 
 /// How long readers of the event feed get to close it.
 const FEED_WAIT: Duration = Duration::from_secs(2);
@@ -54,12 +55,12 @@ pub(super) fn run(args: &UmountArgs) -> Result<ExitCode> {
     let mount = ours(&mounts, &place)?;
     if args.lazy {
         // Nobody is asked: this is the way out where the daemon does not answer.
-        mountpoint::detach(mount)?;
+        mount.detach()?;
         return Ok(ExitCode::SUCCESS);
     }
     if mountpoint::is_dead(&place)? {
         // Its daemon closed nothing, which whoever clears it away knows.
-        mountpoint::detach(mount)?;
+        mount.detach()?;
         return Ok(ExitCode::SUCCESS);
     }
     refuse_beside_containers(&mounts, mount)?;
@@ -154,20 +155,17 @@ fn refuse_beside_containers(mounts: &[MountEntry], mount: &MountEntry) -> Result
 }
 
 /// Pidfds of the mount's daemon and supervisor, if they can be seen from here.
-fn processes_of(mount: &MountEntry) -> Vec<OwnedFd> {
+fn processes_of(mount: &MountEntry) -> Vec<OtherProcess> {
     let lock = std::fs::read_to_string(mount.source.join(layout::LOCK)).unwrap_or_default();
     let daemon = lock.trim().parse().ok().filter(|pid| process::was_given(*pid, b"mount"));
-    let supervisor = daemon.and_then(|pid| {
-        orphan::handed_to(pid)?.keeper().filter(|keeper| process::parent(pid) == Some(*keeper))
-    });
-    daemon.into_iter().chain(supervisor).filter_map(orphan::open_process).collect()
+    daemon.map(running_daemon::with_supervisor).unwrap_or_default()
 }
 
 /// Waits for the daemon of an unmounted filesystem, and fails unless it closes the store cleanly.
 fn require_closed(
     mounts: &[MountEntry],
     mount: &MountEntry,
-    processes: &[OwnedFd],
+    processes: &[OtherProcess],
     timeout: Option<Duration>,
 ) -> Result<()> {
     let place = &mount.mountpoint;
@@ -190,9 +188,9 @@ fn require_closed(
     }
     // The drive can stay busy until the last process with the FUSE connection has exited.
     for process in processes {
-        orphan::has_ended(process, timeout.map_or(EXIT_WAIT, |timeout| timeout.min(EXIT_WAIT)))?;
+        process.has_ended(timeout.map_or(EXIT_WAIT, |timeout| timeout.min(EXIT_WAIT)));
     }
-    if closing::was_left_open(&mount.source)? {
+    if lock_file::was_left_open(&mount.source)? {
         let sentence = format!(
             "{} is unmounted, but the daemon could not close {} cleanly: its disk failed, or it died (see its log). The next mount scans \
              every record",
@@ -282,7 +280,7 @@ fn busy(place: &Path, holders: &[Holder], is_asked: bool) -> Error {
 /// the daemon stops making progress.
 fn closed(store: &Path, timeout: Option<Duration>) -> Result<bool> {
     let (began, mut limit, mut shown) = (Instant::now(), StallLimit::new(store, STALL_WAIT), Progress::new());
-    while mountpoint::is_free(store)? == Some(false) {
+    while lock_file::is_free(store)? == Some(false) {
         let has_stalled = limit.is_over(&mut |phase, count| shown.update(phase, count));
         if timeout.map_or(has_stalled, |timeout| began.elapsed() >= timeout) {
             return Ok(false);

@@ -41,8 +41,8 @@ pub struct Removals {
     pub(crate) request_times: Arc<super::request_times::RequestTimes>,
     /// The mount sets it, and the status shows it.
     pub(crate) serving: crate::sync::Mutex<Option<Serving>>,
-    /// The daemon's options, for the status.
-    pub(crate) options: crate::sync::Mutex<Vec<String>>,
+    /// The daemon's options for the status, each with whether tenants may see it.
+    pub(crate) options: crate::sync::Mutex<Vec<(bool, String)>>,
 }
 
 /// How the mount reads its requests.

@@ -83,19 +83,12 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
 
 /// The options in force. A tenant does not get those with the host's paths and addresses, or with other tenants' names.
 fn options(removals: &Removals, is_for_tenant: bool) -> Value {
-    const OF_THE_HOST: [&str; 8] = [
-        "--require-drive",
-        "--tenants",
-        "--coordinator",
-        "--attach-legacy",
-        "--legacy-fsdir",
-        "--map-tenant",
-        "--log-file",
-        "--metrics-listen",
-    ];
-    let is_shown =
-        |option: &&String| !is_for_tenant || !OF_THE_HOST.iter().any(|name| option.starts_with(name));
-    removals.options.lock().iter().filter(is_shown).cloned().collect()
+    let options = removals.options.lock();
+    options
+        .iter()
+        .filter(|(is_public, _)| *is_public || !is_for_tenant)
+        .map(|(_, word)| word.as_str())
+        .collect()
 }
 
 /// The long steps that advance. A tenant gets no counts, which may be of other tenants' keys.

@@ -35,9 +35,10 @@ use crate::error::{Error, Kind, Result};
 use crate::key::RESERVED;
 use crate::store::{NodeId, Store};
 
+pub use crate::channels::threads::HELD_THREADS;
 pub use crate::os::{fusermount, mounts::detach};
 pub use inodes::incarnation::Incarnation;
-pub use kernel_cache::invalidate::HELD_THREADS;
+
 pub use mount::{Mount, Stopper};
 pub use takeover::connection::Connection;
 pub use takeover::take::{ConnectionInfo, Takeover};

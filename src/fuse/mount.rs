@@ -28,8 +28,8 @@ use crate::control::removals::{Removals, Serving};
 use crate::control::report::MountFacts;
 use crate::error::{Error, Kind, Result};
 use crate::os::kernel::{self, Feature};
-use crate::os::mounts::{detach, detached, number_at, number_of, put_in_place};
-use crate::os::{device, fusermount, idmap, notify};
+use crate::os::mounts::{detach_as_any_user, detached, number_at, number_of, put_in_place};
+use crate::os::{device, idmap, notify};
 use crate::store::{ROOT, Store};
 use crate::workers::Workers;
 
@@ -69,18 +69,12 @@ impl Stopper {
     /// Detaches the mount, also with files open; `run` returns soon after. Readers keep what they have open.
     pub fn stop(&self) {
         if !self.end.told.swap(true, Ordering::SeqCst) {
-            match detach(&self.mountpoint, self.number) {
+            let at = self.mountpoint.display();
+            match detach_as_any_user(&self.mountpoint, self.number) {
                 Ok(true) => {}
-                Ok(false) => log::info!(
-                    "not unmounting {}: another filesystem is mounted there now",
-                    self.mountpoint.display()
-                ),
-                Err(rustix::io::Errno::PERM) => {
-                    if let Err(e) = fusermount::unmount(&self.mountpoint, true) {
-                        log::warn!("{e}");
-                    }
-                }
-                Err(e) => log::info!("cannot unmount {}: {e}", self.mountpoint.display()),
+                Ok(false) => log::info!("not unmounting {at}: another filesystem is mounted there now"),
+                Err(e) if matches!(e.kind(), Kind::Busy | Kind::NotPermitted) => log::warn!("{e}"),
+                Err(e) => log::info!("{e}"),
             }
         }
         self.end.changed.notify_all();
@@ -399,8 +393,7 @@ impl Mount {
             *tell.over.lock() = true;
             tell.changed.notify_all();
         };
-        let serving = std::thread::Builder::new().name("fencefs-session".into()).spawn(serve);
-        drop(serving.map_err(|e| Error::os("cannot start the session thread", e))?);
+        crate::workers::pool::thread("fencefs-session", serve)?;
         let mut over = end.over.lock();
         let mut deadline = None;
         while !*over {

@@ -35,6 +35,11 @@ pub fn clone_connection(of: BorrowedFd<'_>) -> Result<OwnedFd> {
     Number::of(of).clone_connection()
 }
 
+/// Duplicates a descriptor of a connection. Unlike a clone, it can answer what was read through the original.
+pub(crate) fn duplicate(of: impl AsFd) -> Result<OwnedFd> {
+    of.as_fd().try_clone_to_owned().map_err(|e| Error::os("cannot duplicate the FUSE connection", e))
+}
+
 /// What ends a connection from outside, whoever has it open: by a write. It does nothing once the connection is gone.
 pub fn abort_file(connection: u32) -> Result<File> {
     let name = format!("{connection}/abort");

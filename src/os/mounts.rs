@@ -118,3 +118,11 @@ pub fn detach(mountpoint: &Path, connection: u32) -> rustix::io::Result<bool> {
         done => done.map(|()| true),
     }
 }
+
+/// Like [`detach`]. Users other than root go through fusermount.
+pub(crate) fn detach_as_any_user(mountpoint: &Path, connection: u32) -> Result<bool> {
+    match detach(mountpoint, connection) {
+        Err(Errno::PERM) => super::fusermount::unmount(mountpoint, true).map(|()| true),
+        done => done.map_err(|e| Error::os(format!("cannot unmount {}", mountpoint.display()), e)),
+    }
+}

@@ -15,7 +15,7 @@ use self::report::Report;
 use self::rounds::{Rounds, VALUE_BYTES};
 use self::scratch::Scratch;
 use self::target::Target;
-use super::progress::Progress;
+use super::shared::progress::Progress;
 use super::{complain, print};
 use crate::config::{self, format_size};
 use crate::error::{Error, Kind, Result};

@@ -5,7 +5,7 @@
 use serde_json::Value;
 
 use super::target::Target;
-use crate::cli::control_client::option_in_force;
+use crate::cli::shared::control_client::option_in_force;
 use crate::config::{self, Quota};
 use crate::error::{Error, Kind, Result};
 use crate::os::FsSpace;

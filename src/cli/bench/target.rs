@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 use super::calls::cannot;
-use crate::cli::control_client::{self, Reply};
-use crate::cli::relay::Task;
-use crate::cli::{mountinfo, mountpoint};
+use crate::cli::shared::control_client::{self, Reply};
+use crate::cli::shared::mountpoint;
+use crate::cli::shared::patience::Task;
 use crate::error::{Error, Kind, Result};
-use crate::os::{self, Dir};
+use crate::os::{self, Dir, mountinfo};
 
 pub(super) struct Target {
     /// What the user named: the mountpoint, or a tenant's directory.

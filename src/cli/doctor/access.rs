@@ -6,9 +6,8 @@ use std::process::Command;
 use super::live::{Live, WAIT};
 use super::probe::{Rights, User};
 use super::report::{Finding, ok, problem, warning};
-use crate::cli::holders::abridged;
-use crate::cli::patience::Relay;
-use crate::cli::relay::Task;
+use crate::cli::shared::holders::abridged;
+use crate::cli::shared::patience::{Relay, Task};
 use crate::error::{Error, Kind, Result};
 
 /// Parses `USER[:GROUP]`. A number needs no account, since a container's user often has none on the host.

@@ -5,9 +5,9 @@ use std::path::Path;
 use super::live::Live;
 use super::probe::Disk;
 use super::report::{Finding, ok, problem, warning};
-use crate::cli::mountinfo::{self, MountEntry};
 use crate::config::format_size;
 use crate::os::memory;
+use crate::os::mountinfo::{self, MountEntry};
 
 /// The daemon's memory for a key of 64 digits, with the ghosts of evicted keys.
 const MEMORY_PER_KEY: u64 = 300;

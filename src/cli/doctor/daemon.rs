@@ -4,8 +4,8 @@ use std::path::Path;
 
 use super::live::Live;
 use super::report::{Finding, ok, problem, warning};
-use crate::cli::table::{counted, now_ms, since};
-use crate::cli::unit_file;
+use crate::cli::shared::table::{counted, now_ms, since};
+use crate::cli::shared::unit_file;
 use crate::config::TenantsFile;
 use crate::os::kernel::Feature;
 

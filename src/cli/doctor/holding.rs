@@ -5,10 +5,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::report::{Finding, ok, problem, warning};
-use crate::cli::containers::{self, ForeignMount, Relation};
-use crate::cli::mountinfo::MountEntry;
-use crate::cli::relay::Task;
-use crate::cli::{holders, patience};
+use crate::cli::shared::containers::{self, ForeignMount, Relation};
+use crate::cli::shared::patience::Task;
+use crate::cli::shared::{holders, patience};
+use crate::os::mountinfo::MountEntry;
 
 /// The kernel answers for a dead mount at once.
 const DEAD_WAIT: Duration = Duration::from_secs(2);

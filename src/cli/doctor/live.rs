@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::cli::control_client::option_in_force;
-use crate::cli::mountinfo::MountEntry;
+use crate::cli::shared::control_client::option_in_force;
+use crate::os::mountinfo::MountEntry;
 
 /// How long the doctor waits for one answer of a daemon or a drive.
 pub(super) const WAIT: Duration = Duration::from_secs(5);

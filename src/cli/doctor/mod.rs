@@ -18,12 +18,11 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::Value;
 
-use super::mountinfo::{self, MountEntry};
-use super::patience::ask;
 use super::print;
-use super::relay::Task;
+use super::shared::patience::{Task, ask};
 use crate::error::{Error, Result};
 use crate::os::kernel;
+use crate::os::mountinfo::{self, MountEntry};
 use live::{Live, WAIT};
 use probe::{Disk, User};
 use report::{Finding, Report, ok, problem, warning};

@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::cli::one_line;
-use crate::cli::table::counted;
+use crate::cli::shared::table::counted;
+use crate::printable::one_line;
 
 const PROBLEM: &str = "problem";
 const WARNING: &str = "warning";

@@ -1,17 +1,17 @@
 //! The arguments of `fencefs mount`, and the settings that they make.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Arg, Args};
 use log::LevelFilter;
 
-use super::preset::{self, Preset};
-use crate::cli::coordinator::WordsParser;
-use crate::cli::{coordinator, mountpoint};
+use super::options::preset::{self, Preset};
+use crate::cli::shared::coordinator::WordsParser;
+use crate::cli::shared::values::{OneOf, tenant};
+use crate::cli::shared::{coordinator, mountpoint};
 use crate::config::{
     self, AttachLegacy, Checksum, Coordinator, CoordinatorWords, DirectIo, DiskAmount, Durability,
     EvictOptions, MountSettings, Passthrough, PolicyName, Quota, StoreSettings,
@@ -22,6 +22,7 @@ use crate::fuse::ConnectionInfo;
 use crate::key::Tenant;
 use crate::store::MountSizes;
 use crate::store::legacy::{TenantMap, TenantRule};
+use crate::supervision::running_daemon::{self, RunningDaemon};
 
 /// Mount a store, creating it if needed, and return once the mount is ready
 #[derive(Debug, Args)]
@@ -37,7 +38,7 @@ pub(in crate::cli) struct MountArgs {
     /// `engines` stands for the options recommended for production: --make-mountpoint --seal-mountpoint --supervise
     /// --watchdog 20s --direct-io native --defer-temp-files. An option beside it wins. For users other than root it leaves out
     /// the seal, the supervisor and the watchdog
-    #[arg(long, value_name = "NAME", value_parser = named(&preset::NAMES), hide_possible_values = true)]
+    #[arg(long, value_name = "NAME", value_parser = OneOf(&preset::NAMES), hide_possible_values = true)]
     pub(super) preset: Option<Preset>,
     /// Create and set up tenants at each mount and reload. FILE is TOML, with a table for each tenant and any of these settings:
     /// owner = "1000:1000", mode = "0750", quota = "2TiB", reserve = "100GiB", ttl = "24h", evict = "never",
@@ -93,7 +94,7 @@ pub(in crate::cli) struct MountArgs {
     #[arg(long, value_name = "SIZE|PERCENT", value_parser = config::parse_disk_amount, help_heading = QUOTA)]
     min_free: Option<DiskAmount>,
     /// Eviction policy; the -chain policies evict the later blocks of a prompt before its earlier ones
-    #[arg(long, value_name = "POLICY", value_parser = named(&PolicyName::NAMES), default_value = "mq-chain", help_heading = QUOTA)]
+    #[arg(long, value_name = "POLICY", value_parser = OneOf(&PolicyName::NAMES), default_value = "mq-chain", help_heading = QUOTA)]
     evict: PolicyName,
     /// For mq and mq-chain: number of queues; a key moves up one each time its use count doubles [default: 4]
     #[arg(long, value_name = "N", value_parser = config::parse_whole::<u8>, help_heading = QUOTA)]
@@ -109,17 +110,17 @@ pub(in crate::cli) struct MountArgs {
     order_interval: Option<Duration>,
 
     /// `rename`: closed files survive a crash of the daemon; `fsync`: also a power loss, which is slower
-    #[arg(long, value_name = "HOW", value_parser = named(&Durability::NAMES), default_value = "rename", help_heading = BEHAVIOUR)]
+    #[arg(long, value_name = "HOW", value_parser = OneOf(&Durability::NAMES), default_value = "rename", help_heading = BEHAVIOUR)]
     durability: Durability,
     /// Store a checksum with each value; writes then go through the daemon, which is slower
-    #[arg(long, value_name = "MODE", value_parser = named(&Checksum::NAMES), default_value = "off", help_heading = BEHAVIOUR)]
+    #[arg(long, value_name = "MODE", value_parser = OneOf(&Checksum::NAMES), default_value = "off", help_heading = BEHAVIOUR)]
     checksum: Checksum,
     /// Let the kernel read and write values directly, bypassing the daemon; `on` fails if the kernel cannot
-    #[arg(long, value_name = "WHEN", value_parser = named(&Passthrough::NAMES), default_value = "auto", help_heading = BEHAVIOUR)]
-    passthrough: Passthrough,
+    #[arg(long, value_name = "WHEN", value_parser = OneOf(&Passthrough::NAMES), default_value = "auto", help_heading = BEHAVIOUR)]
+    pub(super) passthrough: Passthrough,
     /// Writes with O_DIRECT: `lenient` accepts any length and alignment; `native` is faster, but an unaligned write can
     /// fail with EINVAL
-    #[arg(long, value_name = "RULES", value_parser = named(&DirectIo::NAMES), default_value = "lenient", help_heading = BEHAVIOUR)]
+    #[arg(long, value_name = "RULES", value_parser = OneOf(&DirectIo::NAMES), default_value = "lenient", help_heading = BEHAVIOUR)]
     pub(super) direct_io: DirectIo,
     /// Make puts faster: a closed file with `.tmp` in its name waits up to 0.1 s for its rename. Other processes can stat it
     /// while it is written, and a crash of the daemon in that time can lose it
@@ -158,13 +159,13 @@ pub(in crate::cli) struct MountArgs {
 
     /// Mount only this tenant, with its keys at the top of the mount
     #[arg(long, value_name = "NAME", value_parser = tenant, help_heading = ACCESS)]
-    tenant: Option<Tenant>,
+    pub(super) tenant: Option<Tenant>,
     /// Let other users access the mount, subject to file permissions [default: on when root mounts]
     #[arg(long, overrides_with = "no_allow_other", help_heading = ACCESS)]
     allow_other: bool,
     /// Let only the mounting user access the mount
     #[arg(long, help_heading = ACCESS)]
-    no_allow_other: bool,
+    pub(super) no_allow_other: bool,
     /// Allow idmapped mounts of this filesystem, which pods with hostUsers: false need; the daemon must see its clients' process IDs
     #[arg(long, help_heading = ACCESS)]
     pub(super) allow_idmap: bool,
@@ -182,7 +183,7 @@ pub(in crate::cli) struct MountArgs {
     dir_mode: Option<u32>,
 
     /// Least severe level that is logged
-    #[arg(long, value_name = "LEVEL", value_parser = named(&LEVELS), default_value = "warn", help_heading = LOGGING)]
+    #[arg(long, value_name = "LEVEL", value_parser = OneOf(&LEVELS), default_value = "warn", help_heading = LOGGING)]
     pub(super) log_level: LevelFilter,
     /// Append the log to this file [default: stderr in the foreground, else syslog or the journal]
     #[arg(long, value_name = "FILE", help_heading = LOGGING)]
@@ -314,46 +315,6 @@ const LEVELS: [(&str, LevelFilter); 4] = [
     ("debug", LevelFilter::Debug),
 ];
 
-/// Takes one of these names, as people type them.
-#[derive(Clone, Copy)]
-pub(in crate::cli) struct OneOf<T: 'static>(&'static [(&'static str, T)]);
-
-/// A parser for one of these names.
-pub(in crate::cli) fn named<T>(names: &'static [(&'static str, T)]) -> OneOf<T> {
-    OneOf(names)
-}
-
-impl<T> OneOf<T> {
-    fn known(self) -> PossibleValuesParser {
-        PossibleValuesParser::new(self.0.iter().map(|(name, _)| *name))
-    }
-}
-
-impl<T: Copy + Send + Sync + 'static> TypedValueParser for OneOf<T> {
-    type Value = T;
-
-    fn parse_ref(
-        &self,
-        command: &clap::Command,
-        arg: Option<&Arg>,
-        typed: &OsStr,
-    ) -> std::result::Result<T, clap::Error> {
-        match typed.to_str().and_then(|text| config::named(text, self.0)) {
-            Some((_, value)) => Ok(value),
-            None => Err(self.known().parse_ref(command, arg, typed).expect_err("it is none of the names")),
-        }
-    }
-
-    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
-        Some(Box::new(self.0.iter().map(|(name, _)| PossibleValue::new(*name))))
-    }
-}
-
-/// A tenant name from the command line.
-pub(in crate::cli) fn tenant(text: &str) -> Result<Tenant> {
-    Tenant::new(text.as_bytes())
-}
-
 impl MountArgs {
     /// Gives the options that the kernel interprets, found in `-o`.
     pub(in crate::cli) fn set_kernel_options(&mut self, kernel_options: Vec<String>, remount: bool) {
@@ -397,6 +358,12 @@ impl MountArgs {
         self.watchdog?.0
     }
 
+    /// The daemon that serves this store here, if its supervisor is gone or `--take-over` or `--reload` is given.
+    pub(super) fn running_daemon(&self) -> Result<Option<RunningDaemon>> {
+        let (store, at) = (mountpoint::resolve_new(&self.store)?, mountpoint::resolve(&self.mountpoint)?);
+        running_daemon::find(store, at, self.tenant.as_ref(), self.take_over || self.reload)
+    }
+
     /// The bytes of `--size`, or of its default.
     pub(super) fn quota_bytes(&self) -> Result<u64> {
         bytes_of(self.quota.size.unwrap_or(DiskAmount::DEFAULT_QUOTA), &self.store)
@@ -428,10 +395,8 @@ impl MountArgs {
         let (bytes, disk) = (bytes_of(amount, &self.store)?, disk_bytes(&self.store)?);
         if bytes >= disk {
             let (bytes, disk) = (config::format_size(bytes), config::format_size(disk));
-            return Err(Error::new(
-                Kind::Invalid,
-                format!("--min-free of {bytes} leaves no room on the store's filesystem of {disk}"),
-            ));
+            let why = format!("--min-free of {bytes} leaves no room on the store's filesystem of {disk}");
+            return Err(Error::new(Kind::Invalid, why));
         }
         Ok(bytes)
     }

@@ -2,13 +2,17 @@
 
 use std::path::Path;
 
+use super::options::table::{self, Reload};
 use crate::config::{TenantsFile, format_size};
 use crate::store::namespace::declared::TenantSettings;
 
-/// One line for each option that differs. `--make-mountpoint` has no effect on a running mount.
+/// One line for each option that differs and has an effect on a running mount.
 pub(super) fn of_options(old: &[String], new: &[String]) -> Vec<String> {
     let only_in = |one: &[String], other: &[String]| -> Vec<String> {
-        one.iter().filter(|word| !other.contains(word) && *word != "--make-mountpoint").cloned().collect()
+        one.iter()
+            .filter(|word| !other.contains(word) && !matches!(table::of_word(word).reload, Reload::Ignored))
+            .cloned()
+            .collect()
     };
     let (mut added, mut lines) = (only_in(new, old), Vec::new());
     for removed in only_in(old, new) {

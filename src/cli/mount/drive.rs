@@ -3,8 +3,9 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use crate::cli::{mountinfo, mountpoint};
+use crate::cli::shared::mountpoint;
 use crate::error::{Error, Kind, Result};
+use crate::os::mountinfo;
 
 /// Refuses unless a filesystem is mounted at `drive`, and `store` is below it.
 pub(super) fn require(drive: &Path, store: &Path) -> Result<()> {

@@ -2,32 +2,24 @@
 
 use std::collections::HashMap;
 use std::ffi::OsString;
-use std::fs::File;
-use std::os::fd::OwnedFd;
-use std::os::unix::fs::MetadataExt;
-use std::process::Command;
-use std::time::Duration;
 
-use rustix::process::{Signal, pidfd_send_signal};
 use serde_json::Value;
 
 use super::args::MountArgs;
-use super::mailbox::{self, Mailbox};
-use super::orphan::{self, Orphan};
-use super::{changes, spelled, trial};
-use crate::cli::progress::Progress;
-use crate::cli::progress_note::StallLimit;
-use crate::cli::relay::Task;
-use crate::cli::underlay::Underlay;
-use crate::cli::{control_client, mountpoint, print, shrink_warning};
-use crate::config::{Passthrough, TenantsFile};
+use super::changes;
+use super::options::spelled;
+use super::options::table::{self, Reload};
+use super::underlay::Underlay;
+use crate::channels::mailbox::Mailbox;
+use crate::cli::print;
+use crate::cli::shared::patience::Task;
+use crate::cli::shared::progress::Progress;
+use crate::cli::shared::{control_client, mountpoint, shrink_warning};
+use crate::config::TenantsFile;
 use crate::error::{Error, Kind, Result};
-
-/// How long the old daemon may make no progress towards its exit, the new program's trial included.
-const RELEASE_WAIT: Duration = Duration::from_secs(90);
-/// The daemons that a reload may need: the new one, and two attempts with the old options.
-const DAEMONS_NEEDED: usize = 3;
-const POLL: Duration = Duration::from_millis(20);
+use crate::os::other_process::command_line;
+use crate::supervision::reload;
+use crate::supervision::running_daemon::RunningDaemon;
 
 /// Returns once a new daemon serves with `args`, whose spelled form is `argv`, and prints the changes. After an error the old options hold.
 pub(super) fn run(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) -> Result<()> {
@@ -40,30 +32,25 @@ pub(super) fn run(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsF
 }
 
 fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) -> Result<Vec<String>> {
-    let found = orphan::find(args)?.and_then(|daemon| Some((daemon.supervisor?, daemon)));
-    let found = found.and_then(|(pid, daemon)| Some((pid, orphan::open_process(pid)?, daemon)));
-    let Some((pid, supervisor, daemon)) = found else {
+    let found = args.running_daemon()?;
+    let Some((daemon, Some(supervisor))) = found.as_ref().map(|daemon| (daemon, &daemon.supervisor)) else {
         let store = args.store.display();
         let why = format!(
             "no supervised daemon serves {store} there (a mount without --supervise, or another STORE or MOUNTPOINT, needs a restart)"
         );
         return Err(Error::new(Kind::NotFound, why));
     };
-    let (running, running_argv) = crate::cli::parse_mount(orphan::command_line(pid))?;
-    if let Some(option) = changed_for_good(&running, args) {
+    let (running, running_argv) = crate::cli::parse_mount(command_line(supervisor.pid))?;
+    if let Some(option) = table::changed_for_good(&running, args) {
         let why = format!(
             "{option} cannot change while it is mounted (restart the service, or unmount and mount again)"
         );
         return Err(Error::new(Kind::Unsupported, why));
     }
-    if daemon.successors_left() < DAEMONS_NEEDED {
-        let why = "a mount can have 128 daemons, and a further reload could replace the mount under its users (restart the \
-                   service, or unmount and mount again)";
-        return Err(Error::new(Kind::Unsupported, why));
-    }
+    reload::require_daemons_left(daemon)?;
     let status = control_client::read(&daemon.place.mountpoint, Task::Status).unwrap_or_default();
     let status: Value = serde_json::from_str(&status).unwrap_or_default();
-    let mut options = [running_options(&daemon, &running_argv, &status), spelled::in_force(argv, true)];
+    let mut options = [running_options(daemon, &running_argv, &status), spelled::in_force(argv, true)];
     let was_sealed = running.seal_mountpoint || options[0].iter().any(|option| option == "--seal-mountpoint");
     let (mut argv, mut underlay) = (argv.to_vec(), Underlay::default());
     if was_sealed {
@@ -84,10 +71,15 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     if args.seal_mountpoint && !was_sealed {
         underlay.prepare(&daemon.place, true);
     }
-    match orphan::memory_of(pid, &mailbox::name(pid)) {
-        Some(file) => request(file, &argv, &supervisor, &daemon)?,
+    let mut shown = Progress::new();
+    let tell = &mut |phase: &str, count| shown.update(phase, count);
+    // An error in the search means that the next daemon is still starting.
+    let is_live = || mountpoint::is_dead(&daemon.place.mountpoint).is_ok_and(|is_dead| !is_dead);
+    let next = || is_live().then(|| args.running_daemon().ok()).flatten().flatten();
+    match Mailbox::of(supervisor.pid) {
+        Some(mailbox) => reload::request(daemon, &mailbox, &argv, tell)?,
         None if options_of(&running_argv) == options_of(&argv) => {
-            upgrade_only(args, &argv, &supervisor, &daemon)?
+            reload::upgrade_only(daemon, &argv, tell, &next)?
         }
         None => {
             let why = "its supervisor is older than version 0.3 and keeps its options (restart the service to change them, or use --take-over outside systemd)";
@@ -105,9 +97,9 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
 
 /// The options in force, from the daemon's command line, since a view's status omits some. `first_argv` has those of the
 /// supervisor's start, and stands in if the daemon is too new to be understood.
-fn running_options(daemon: &Orphan, first_argv: &[OsString], status: &Value) -> Vec<String> {
+fn running_options(daemon: &RunningDaemon, first_argv: &[OsString], status: &Value) -> Vec<String> {
     let first = spelled::in_force(first_argv, true);
-    let Ok((args, argv)) = crate::cli::parse_mount(orphan::command_line(daemon.pid)) else { return first };
+    let Ok((args, argv)) = crate::cli::parse_mount(command_line(daemon.process.pid)) else { return first };
     let mut options = spelled::in_force(&argv, true);
     // A daemon of version 0.3 is not told of the watchdog.
     if status["options"].is_null() && args.watchdog().is_none() {
@@ -130,100 +122,9 @@ fn warn_of_evictions(file: &TenantsFile, status: &Value) {
     }
 }
 
-/// Leaves `argv` in the supervisor's mailbox `file`, and waits for the answer.
-fn request(file: File, argv: &[OsString], supervisor: &OwnedFd, daemon: &Orphan) -> Result<()> {
-    let mailbox = Mailbox::request(file, argv)?;
-    signal(supervisor)?;
-    let (mut limit, mut shown) = (StallLimit::new(&daemon.place.store, RELEASE_WAIT), Progress::new());
-    loop {
-        if let Some(outcome) = mailbox.outcome()? {
-            return outcome;
-        }
-        require_alive(supervisor)?;
-        if limit.is_over(&mut |phase, count| shown.update(phase, count)) && !daemon.is_gone()? {
-            return Err(not_released());
-        }
-    }
-}
-
-/// The first option that differs and is fixed when the kernel mounts. `--tenant` is checked with the daemon's search.
-fn changed_for_good(running: &MountArgs, wanted: &MountArgs) -> Option<&'static str> {
-    let [old, new] = [running, wanted].map(|args| args.mount_settings(true));
-    let sorted = |options: &[String]| options.iter().cloned().collect::<std::collections::BTreeSet<_>>();
-    let changes = [
-        (
-            sorted(&old.kernel_options) != sorted(&new.kernel_options),
-            "--read-only or an option such as -o noexec",
-        ),
-        (wanted.no_supervise, "--supervise"),
-        (old.allow_other != new.allow_other, "--allow-other"),
-        (running.allow_idmap != wanted.allow_idmap, "--allow-idmap"),
-        ((old.passthrough == Passthrough::Off) != (new.passthrough == Passthrough::Off), "--passthrough off"),
-    ];
-    changes.into_iter().find_map(|(is_changed, option)| is_changed.then_some(option))
-}
-
-/// The options that affect a running mount. The watchdog that the unit always passes must not prevent an upgrade.
+/// The options that need a new daemon. The watchdog that the unit always passes must not prevent an upgrade.
 fn options_of(argv: &[OsString]) -> Vec<&OsString> {
-    const OF_THE_START: [&str; 6] = [
-        "--supervise",
-        "--take-over",
-        "--make-mountpoint",
-        "--seal-mountpoint",
-        "--require-drive",
-        spelled::SEALED,
-    ];
-    let is_of_start =
-        |word: &OsString| OF_THE_START.iter().any(|o| word.as_encoded_bytes().starts_with(o.as_bytes()));
     let is_units = |word: &OsString| word == "--watchdog=20s" || word == "--options=watchdog=20s";
-    argv.iter().skip(3).filter(|word| !is_of_start(word) && !is_units(word)).collect()
-}
-
-/// Has a supervisor without a mailbox start the installed program. It gives no answer, so the result is read from its next daemon.
-fn upgrade_only(args: &MountArgs, argv: &[OsString], supervisor: &OwnedFd, daemon: &Orphan) -> Result<()> {
-    let mut command = Command::new(trial::OWN_PROGRAM);
-    command.args(argv);
-    trial::ask(command)?;
-    if daemon.can_hand_over() { signal(supervisor) } else { daemon.dismiss() }?;
-    let mut shown = Progress::new();
-    if !daemon.is_gone_unless_stalled(RELEASE_WAIT, &mut |phase, count| shown.update(phase, count))? {
-        return Err(not_released());
-    }
-    let next = loop {
-        require_alive(supervisor)?;
-        // An error means that the next daemon is still starting.
-        if let (Ok(false), Ok(Some(next))) =
-            (mountpoint::is_dead(&daemon.place.mountpoint), orphan::find(args))
-        {
-            break next;
-        }
-    };
-    let file = |path: &str| std::fs::metadata(path).map(|meta| (meta.dev(), meta.ino())).ok();
-    if file(&format!("/proc/{}/exe", next.pid)) != file(trial::OWN_PROGRAM) {
-        let why = "another program than this one serves it: the supervisor starts the one at its own path, and goes back \
-                   to the old version if that fails (its log then says why)";
-        return Err(Error::new(Kind::Invalid, why));
-    }
-    Ok(())
-}
-
-fn signal(supervisor: &OwnedFd) -> Result<()> {
-    pidfd_send_signal(supervisor, Signal::USR1).map_err(|e| Error::os("cannot signal its supervisor", e))
-}
-
-/// Waits for [`POLL`], and fails if the supervisor has exited.
-fn require_alive(supervisor: &OwnedFd) -> Result<()> {
-    match orphan::has_ended(supervisor, POLL)? {
-        true => Err(Error::new(Kind::NotFound, "its supervisor has exited")),
-        false => Ok(()),
-    }
-}
-
-fn not_released() -> Error {
-    Error::new(
-        Kind::Busy,
-        format!(
-            "its daemon did not release it within {RELEASE_WAIT:?} of its last progress (its log says why)"
-        ),
-    )
+    let is_of_start = |word| matches!(table::of_word(word).reload, Reload::Ignored | Reload::ByCommand);
+    argv.iter().skip(3).filter(|word| !is_of_start(*word) && !is_units(word)).collect()
 }

@@ -6,16 +6,16 @@ use std::process::ExitCode;
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, mount_remount};
 
-use crate::cli::{mountinfo, mountpoint};
+use crate::cli::shared::mountpoint;
 use crate::error::{Error, Kind, Result};
+use crate::os::mountinfo;
 
 /// Gives the mount at `mountpoint` these options, and the usual ones where they say nothing.
 pub(super) fn run(mountpoint: &Path, kernel_options: &[String]) -> Result<ExitCode> {
     let place = mountpoint::resolve(mountpoint)?;
     let what = format!("cannot remount {}", place.display());
-    match mountinfo::topmost(&mountinfo::read()?, &place) {
-        Some(mount) if mount.is_fencefs() => {}
-        _ => return Err(Error::new(Kind::NotFound, format!("{what}: no fencefs is mounted there"))),
+    if mountinfo::fencefs_at(&place)?.is_none() {
+        return Err(Error::new(Kind::NotFound, format!("{what}: no fencefs is mounted there")));
     }
     match mount_remount(&place, flags(kernel_options), "") {
         Ok(()) => Ok(ExitCode::SUCCESS),

@@ -1,5 +1,5 @@
-//! Tells how far a daemon's start, stop or hand-over is: to its supervisor or the mount command, or else to the service
-//! manager and the terminal; and through the store's lock file to any command that waits for the store.
+//! Tells how far a start, stop or hand-over is, and when the mount is live: to the supervisor or the mount command, or else to the
+//! service manager and the terminal. Commands that wait for the store read the progress from its lock file.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -7,51 +7,83 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::background;
-use super::sd_notify::Service;
-use crate::cli::progress::Progress;
-use crate::cli::progress_note::ProgressNote;
+use super::args::MountArgs;
+use super::logging;
+use super::underlay::Underlay;
+use crate::channels::lock_file::ProgressNote;
+use crate::channels::pipe::Ready;
+use crate::cli::shared::progress::Progress;
+use crate::error::Result;
 use crate::long_step;
+use crate::supervision::service::Service;
+use crate::supervision::supervisor::Audience;
 
-/// Reports one daemon's progress. Its clones can report from other threads.
-#[derive(Clone)]
-pub(super) struct Reporter(Arc<Audience>);
-
-struct Audience {
+/// Reports for one daemon or supervisor, from any of its threads.
+pub(super) struct Reporter {
     store: PathBuf,
-    /// The pipe to the process that started the daemon, which passes the reports on.
-    parent: Option<File>,
-    service: Arc<Service>,
+    /// The pipe to the process that started this one, which passes the reports on.
+    pub(super) parent: Option<Arc<Ready>>,
+    keeps_stderr: bool,
+    pub(super) log_file: Option<File>,
+    pub(super) service: Arc<Service>,
+    /// The service manager hears only from a supervisor, or from a daemon in the foreground.
+    is_main_process: bool,
     shown: Mutex<Option<Progress>>,
+    underlay: Mutex<Underlay>,
 }
 
 impl Reporter {
-    pub(super) fn new(store: &Path, parent: Option<File>, service: &Arc<Service>) -> Reporter {
-        // The daemon changes its directory.
-        let store = std::path::absolute(store).unwrap_or_else(|_| store.to_owned());
-        Reporter(Arc::new(Audience { store, parent, service: Arc::clone(service), shown: Mutex::default() }))
-    }
-
-    /// Reports to those who watch this process.
-    pub(super) fn tell(&self, phase: &str, count: u64) {
-        let Audience { parent, service, shown, .. } = &*self.0;
-        if let Some(parent) = parent {
-            return background::send_progress(parent, phase, count);
-        }
-        shown.lock().get_or_insert_with(Progress::new).update(phase, count);
-        service.progress(phase, count);
+    /// Also starts the log.
+    pub(super) fn new(
+        args: &MountArgs,
+        parent: Option<Arc<Ready>>,
+        underlay: Underlay,
+    ) -> Result<Arc<Reporter>> {
+        Ok(Arc::new(Reporter {
+            // The daemon changes its directory.
+            store: std::path::absolute(&args.store).unwrap_or_else(|_| args.store.clone()),
+            is_main_process: parent.is_none() || args.supervise,
+            parent,
+            keeps_stderr: args.keep_stderr,
+            log_file: logging::start(args)?,
+            service: Arc::new(Service::take()),
+            shown: Mutex::default(),
+            underlay: underlay.into(),
+        }))
     }
 
     /// Runs `work`, and reports its long steps to everybody.
-    pub(super) fn during<T>(&self, work: impl FnOnce() -> T) -> T {
-        let (reporter, mut note) = (self.clone(), ProgressNote::new(&self.0.store));
+    pub(super) fn during<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
+        let (reporter, mut note) = (Arc::clone(self), ProgressNote::new(&self.store));
         let listening = long_step::listen(move |phase, count| {
-            reporter.tell(phase, count);
+            reporter.progress(phase, count);
             note.set(phase, count);
         });
         let done = work();
         drop(listening);
-        *self.0.shown.lock() = None;
+        *self.shown.lock() = None;
         done
+    }
+}
+
+impl Audience for Reporter {
+    fn progress(&self, phase: &str, count: u64) {
+        match &self.parent {
+            Some(parent) => parent.progress(phase, count),
+            None => self.shown.lock().get_or_insert_with(Progress::new).update(phase, count),
+        }
+        if self.is_main_process {
+            self.service.progress(phase, count);
+        }
+    }
+
+    fn live(&self, mountpoint: &Path) -> Result<()> {
+        *self.shown.lock() = None;
+        self.underlay.lock().commit();
+        if self.is_main_process {
+            self.service.ready(mountpoint);
+        }
+        let Some(parent) = self.parent.as_ref().filter(|parent| parent.is_waiting()) else { return Ok(()) };
+        if self.keeps_stderr { parent.live_here() } else { parent.live(self.log_file.as_ref()) }
     }
 }

@@ -4,14 +4,13 @@
 //! the store has the settings, and the file may be half edited.
 
 use super::args::MountArgs;
-use crate::cli::{complain, mountpoint};
+use crate::channels::launch::APPLIES_TENANTS;
+use crate::cli::complain;
+use crate::cli::shared::mountpoint;
 use crate::config::TenantsFile;
 use crate::error::{Error, Kind, Result};
 use crate::store::Store;
 use crate::store::namespace::declared::check_for_empty_store;
-
-/// The variable in which a supervisor tells its daemon whether to apply the file: `true` or `false`.
-pub(super) const APPLIES: &str = "FENCEFS_APPLY_TENANTS";
 
 /// Reads the file, and checks what can be checked without opening the store.
 pub(super) fn read(args: &MountArgs) -> Result<Option<TenantsFile>> {
@@ -48,7 +47,7 @@ pub(super) struct PendingTenants {
 impl PendingTenants {
     pub(super) fn of_daemon(args: &MountArgs) -> PendingTenants {
         let applies = match args.handed {
-            Some(_) => std::env::var(APPLIES).ok().and_then(|word| word.parse().ok()),
+            Some(_) => std::env::var(APPLIES_TENANTS).ok().and_then(|word| word.parse().ok()),
             None => Some(true),
         };
         let file = if applies == Some(false) { Ok(None) } else { read(args) };

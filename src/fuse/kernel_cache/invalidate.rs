@@ -15,12 +15,10 @@ use std::sync::mpsc;
 
 use fuser::{Filesystem, INodeNo, Notifier, Session};
 
+use crate::channels::threads::HELD_THREADS;
 use crate::error::Result;
 use crate::os::device::Number;
 use crate::workers::pool::{Job, thread};
-
-/// The threads that may outlive their daemon.
-pub const HELD_THREADS: &str = "fencefs-forget";
 
 /// Something that the kernel should forget.
 pub(in crate::fuse) enum Invalidation {

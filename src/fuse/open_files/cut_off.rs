@@ -19,8 +19,8 @@ use std::time::Duration;
 use fuser::{Generation, INodeNo, ReplyEntry};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
 
+use crate::channels::threads::{CUT_OFF, HELD_THREADS};
 use crate::error::{Error, Kind, Result};
-use crate::fuse::kernel_cache::invalidate::HELD_THREADS;
 use crate::fuse::reply::errno;
 use crate::fuse::{Fs, NO_CACHE};
 use crate::key::RESERVED;
@@ -54,7 +54,7 @@ pub(in crate::fuse) struct Aliases {
 
 impl Default for Aliases {
     fn default() -> Self {
-        Aliases { by_name: Mutex::default(), pool: Pool::on_demand("fencefs-cut-off", AT_ONCE) }
+        Aliases { by_name: Mutex::default(), pool: Pool::on_demand(CUT_OFF, AT_ONCE) }
     }
 }
 

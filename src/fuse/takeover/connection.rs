@@ -13,6 +13,7 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::io::Errno;
 
 use super::take::ConnectionInfo;
+use crate::channels::memory::JOURNAL;
 use crate::config::MountSettings;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::inodes::incarnation::Incarnation;
@@ -59,7 +60,7 @@ impl Connection {
             .map_err(|e| Error::os("cannot read the FUSE handshake from the kernel", e))?;
         first_message.truncate(length);
         let next = Some(Incarnation::default());
-        let known = memory_file("fencefs-known")?;
+        let known = memory_file(JOURNAL)?;
         // As long as its keeper lives: nobody else keeps it as well.
         lock_exclusive(&known)?;
         let abort = abort_file(number);

@@ -18,12 +18,13 @@ use parking_lot::{Condvar, Mutex};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
 
+use crate::channels::threads::LEAVE;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::REST;
 use crate::fuse::writes::ticket::Call;
-use crate::os::device::Number;
+use crate::os::device::{Number, duplicate};
 use crate::os::kernel::{self, Feature};
 use crate::os::mounts::number_of;
 use crate::os::notify;
@@ -177,13 +178,10 @@ impl ReleasePlan {
         mountpoint: &Path,
         loops: usize,
     ) -> Result<Self> {
-        let kernel = session.as_fd().try_clone_to_owned();
-        let kernel =
-            kernel.map_err(|e| Error::os("cannot duplicate the descriptor of the FUSE connection", e))?;
         Ok(ReleasePlan {
             fs: Arc::downgrade(fs),
             read: Number::of(session.as_fd()),
-            kernel: Arc::new(kernel),
+            kernel: Arc::new(duplicate(session)?),
             connection,
             mountpoint: mountpoint.to_owned(),
             loops,
@@ -261,7 +259,7 @@ impl ReleasePlan {
             told_to_rest.send(&message_to_rest()).map(drop).map_err(failed)?;
             let root = Arc::clone(root);
             // One that nobody takes any more is the next daemon's, and ends with this process.
-            thread("fencefs-leave", move || {
+            thread(LEAVE, move || {
                 if let Err(e) = rustix::fs::statx(&*root, "", ASKING, StatxFlags::TYPE) {
                     log::debug!("the request that wakes an event loop for the hand-over failed: {e}");
                 }

@@ -9,10 +9,10 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use crate::error::{Error, Result};
-use crate::fuse::kernel_cache::invalidate::HELD_THREADS;
+use crate::channels::threads::{HELD_THREADS, SWEEP};
+use crate::error::Result;
 use crate::long_step::{LongStep, Phase};
-use crate::os::device::Number;
+use crate::os::device::{Number, duplicate};
 use crate::os::{mounts, notify};
 use crate::workers::pool::thread;
 
@@ -27,10 +27,8 @@ pub(super) fn run(device: &OwnedFd, mountpoint: &Path, connection: u32, inodes: 
         log::warn!("{e}; a key that was missing before the daemon restarted may stay invisible for a day");
     }
     invalidate(device.as_fd(), &inodes)?;
-    let device = device.try_clone();
-    let device =
-        device.map_err(|e| Error::os("cannot duplicate the descriptor of the FUSE connection", e))?;
-    thread("fencefs-sweep", move || {
+    let device = duplicate(device)?;
+    thread(SWEEP, move || {
         std::thread::sleep(SECOND_PASS);
         if let Err(e) = invalidate(device.as_fd(), &inodes) {
             log::debug!("{e}");

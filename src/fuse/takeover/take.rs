@@ -228,9 +228,7 @@ fn agree(first: &[u8], answer: &[u8]) -> bool {
 /// Takes back, beside the event loop, what earlier daemons gave the kernel as backing: it would keep the blocks of what is
 /// evicted. Their ids are below `first`, this daemon's own first one; files that are open keep theirs.
 pub(in crate::fuse) fn close_backings<F: Filesystem>(session: &Session<F>, first: u32) -> Result<()> {
-    let device = session.as_fd().try_clone_to_owned();
-    let device =
-        device.map_err(|e| Error::os("cannot duplicate the descriptor of the FUSE connection", e))?;
+    let device = device::duplicate(session)?;
     pool::thread("fencefs-backing", move || {
         let closed = (1..first).filter(|id| device::close_backing(device.as_fd(), *id).is_ok()).count();
         log::info!("released {closed} files that earlier daemons had registered for passthrough");

@@ -1,0 +1,121 @@
+//! What a daemon tells through the store's lock file: how far it is in opening or closing the store, and whether it has closed it
+//! in order. Commands that wait for the store give up only when the progress stops.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use rustix::fs::{FlockOperation, XattrFlags};
+use rustix::io::Errno;
+
+use crate::error::{Error, Result};
+use crate::format::layout;
+
+/// The daemon's side. Dropping it removes the note.
+pub(crate) struct ProgressNote {
+    lock: PathBuf,
+    is_set: bool,
+}
+
+impl ProgressNote {
+    pub(crate) fn new(store: &Path) -> ProgressNote {
+        ProgressNote { lock: store.join(layout::LOCK), is_set: false }
+    }
+
+    /// If the note cannot be written, commands wait only for their usual time.
+    pub(crate) fn set(&mut self, phase: &str, count: u64) {
+        let note = format!("{count} {phase}");
+        let set =
+            rustix::fs::lsetxattr(&self.lock, layout::PROGRESS_XATTR, note.as_bytes(), XattrFlags::empty());
+        self.is_set |= set.inspect_err(|e| log::debug!("cannot note the progress in the store: {e}")).is_ok();
+    }
+}
+
+impl Drop for ProgressNote {
+    fn drop(&mut self) {
+        if self.is_set
+            && let Err(e) = rustix::fs::lremovexattr(&self.lock, layout::PROGRESS_XATTR)
+        {
+            log::debug!("cannot remove the note of progress from the store: {e}");
+        }
+    }
+}
+
+/// The phase and the count in a lock file's note.
+fn read(lock: &Path) -> Option<(String, u64)> {
+    let mut bytes = [0; 128];
+    let length = rustix::fs::lgetxattr(lock, layout::PROGRESS_XATTR, &mut bytes[..]).ok()?;
+    let (count, phase) = std::str::from_utf8(&bytes[..length]).ok()?.split_once(' ')?;
+    Some((phase.replace(char::is_control, " "), count.parse().ok()?))
+}
+
+/// Is told the phase and the count of a daemon's progress.
+pub(crate) type Tell<'a> = &'a mut dyn FnMut(&str, u64);
+
+/// The waiting side: a time limit that begins again whenever the store's note changes.
+pub(crate) struct StallLimit {
+    lock: PathBuf,
+    limit: Duration,
+    since: Instant,
+    note: Option<(String, u64)>,
+}
+
+impl StallLimit {
+    pub(crate) fn new(store: &Path, limit: Duration) -> StallLimit {
+        let lock = store.join(layout::LOCK);
+        StallLimit { note: read(&lock), lock, limit, since: Instant::now() }
+    }
+
+    /// Whether the limit has passed without progress. Passes any new progress to `tell`.
+    pub(crate) fn is_over(&mut self, tell: Tell) -> bool {
+        let note = read(&self.lock);
+        if note != self.note {
+            note.iter().for_each(|(phase, count)| tell(phase, *count));
+            (self.note, self.since) = (note, Instant::now());
+            return false;
+        }
+        self.since.elapsed() >= self.limit
+    }
+}
+
+/// Whether nobody has a store; `None` where that cannot be seen.
+pub(crate) fn is_free(store: &Path) -> Result<Option<bool>> {
+    let Ok(lock) = std::fs::File::open(store.join(layout::LOCK)) else { return Ok(None) };
+    match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockShared) {
+        Ok(()) => Ok(Some(true)),
+        Err(Errno::WOULDBLOCK) => Ok(Some(false)),
+        Err(e) => Err(Error::os(format!("cannot check whether the store {} is closed", store.display()), e)),
+    }
+}
+
+/// Whether the last daemon of a store, which is gone, has not closed it in order. An older version leaves no word, and who may not look
+/// there is told nothing.
+pub(crate) fn was_left_open(store: &Path) -> Result<bool> {
+    let mut word = [0; 1];
+    let is_open = match rustix::fs::getxattr(store.join(layout::LOCK), layout::CLOSED_XATTR, &mut word[..]) {
+        Ok(_) => word == *b"0",
+        Err(e) => e == Errno::IO,
+    };
+    // Another daemon may have opened it since.
+    Ok(is_open && is_free(store)? != Some(false))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_note_that_changes_extends_the_limit() {
+        let store = tempfile::tempdir().unwrap();
+        std::fs::write(store.path().join(layout::LOCK), "").unwrap();
+        let mut note = ProgressNote::new(store.path());
+        note.set("left by a crash", 1);
+        let (mut limit, mut told) = (StallLimit::new(store.path(), Duration::ZERO), Vec::new());
+        let mut is_over = || limit.is_over(&mut |phase, count| told.push(format!("{phase}: {count}")));
+        assert!(is_over());
+        note.set("keys saved", 7);
+        assert_eq!([is_over(), is_over()], [false, true]);
+        drop(note);
+        assert_eq!([is_over(), is_over()], [false, true]);
+        assert_eq!(told, ["keys saved: 7"]);
+    }
+}

@@ -1,0 +1,56 @@
+//! Files in memory. One process keeps each open under a known name, and the others open it through /proc.
+
+use std::fs::{File, OpenOptions};
+use std::io::Write;
+
+use rustix::fs::FlockOperation;
+
+use crate::error::{Error, Result};
+use crate::os::{self, other_process};
+
+/// The journal in which each daemon tells the next one what the kernel knows. The supervisor makes it.
+pub(crate) const JOURNAL: &str = "fencefs-known";
+/// What a daemon answered to the kernel's first message, for a supervisor that takes its mount over.
+pub(crate) const ANSWER: &str = "fencefs-answer";
+
+/// Makes a file with this content. Others can find it for as long as the result is held.
+pub(crate) fn keep(name: &str, content: &[u8]) -> Result<File> {
+    let mut file = os::memory_file(name)?;
+    file.write_all(content).map_err(|e| Error::os(format!("cannot write the file {name} in memory"), e))?;
+    Ok(file)
+}
+
+/// Opens a file that another process keeps.
+pub(crate) fn find(pid: u32, name: &str) -> Option<File> {
+    let number = other_process::descriptor_number(pid, format!("/memfd:{name} (deleted)").as_ref())?;
+    OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/fd/{number}")).ok()
+}
+
+/// Whether another process has locked the file.
+pub(super) fn is_locked(file: &File) -> Result<bool> {
+    let is_free = os::lock_exclusive(file)?;
+    rustix::fs::flock(file, FlockOperation::Unlock).map_err(|e| Error::os("cannot release a lock", e))?;
+    Ok(!is_free)
+}
+
+/// Held by a daemon without a supervisor while it serves. The file is its guard's stdout, and is emptied on drop.
+pub(crate) struct RunningMark(pub(crate) File);
+
+impl RunningMark {
+    pub(crate) fn new() -> Result<RunningMark> {
+        keep("running", &[0]).map(RunningMark)
+    }
+
+    /// Tells a guard whether its daemon ended without dropping the mark, by a kill or a crash.
+    pub(crate) fn is_left() -> bool {
+        rustix::fs::fstat(std::io::stdout()).is_ok_and(|mark| mark.st_size > 0)
+    }
+}
+
+impl Drop for RunningMark {
+    fn drop(&mut self) {
+        if let Err(e) = os::truncate(&self.0, 0) {
+            log::warn!("the guard will report this stop as a crash: {e}");
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! `--take-over`: how one supervisor passes a live mount to another, such as the next pod of a DaemonSet.
+//!
+//! Every supervisor keeps an empty file in memory, its [`Offer`]. A successor opens that through /proc, locks it, and asks the daemon
+//! to let go. The old supervisor finds the lock and starts no further daemon. If the successor's daemon comes up, the successor writes
+//! a byte to the file. If the lock is released without that byte, the old supervisor resumes.
+//!
+//! A supervisor of version 0.1 has no offer. It is stopped while its daemon lets go, and then killed.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
+use rustix::process::Signal;
+
+use super::memory;
+use crate::error::{Error, Kind, Result};
+use crate::os::other_process::OtherProcess;
+use crate::os::{self, lock_exclusive, memory_file};
+
+/// The name of a supervisor's own offer among its descriptors, which may include its predecessor's.
+fn offer_name(supervisor: u32) -> String {
+    format!("fencefs-offer-{supervisor}")
+}
+
+/// The old supervisor's side.
+pub(crate) struct Offer(File);
+
+impl Offer {
+    pub(crate) fn new() -> Result<Offer> {
+        memory_file(&offer_name(std::process::id())).map(Offer)
+    }
+
+    /// Whether a successor is taking the mount over, or has taken it and still runs.
+    pub(crate) fn is_claimed(&self) -> Result<bool> {
+        memory::is_locked(&self.0)
+    }
+
+    /// Whether a successor's daemon has served the mount.
+    pub(crate) fn is_taken(&self) -> Result<bool> {
+        Ok(os::stat(&self.0)?.size_bytes > 0)
+    }
+}
+
+/// The successor's side: the supervisor that has the mount now.
+#[derive(Debug)]
+pub(crate) struct Predecessor {
+    lock: File,
+    /// The process of a version 0.1 supervisor.
+    without_offer: Option<OtherProcess>,
+}
+
+impl Predecessor {
+    /// Keeps the supervisor of a daemon from starting another one, until the result is dropped.
+    pub(crate) fn claim(supervisor: u32, daemon: u32) -> Result<Predecessor> {
+        let offer = memory::find(supervisor, &offer_name(supervisor));
+        let ended = || Error::new(Kind::Busy, "its supervisor or its daemon has just ended (try again)");
+        let process = OtherProcess::open(supervisor).ok_or_else(ended)?;
+        let without_offer = offer.is_none().then_some(process);
+        // Without an offer, any file will do that rival successors would lock too.
+        let lock = offer.or_else(|| memory::find(daemon, memory::ANSWER));
+        let lock = lock.or_else(|| File::open(format!("/proc/{daemon}")).ok()).ok_or_else(ended)?;
+        if !lock_exclusive(&lock)? {
+            return Err(Error::new(Kind::Busy, "another process is taking it over"));
+        }
+        let predecessor = Predecessor { lock, without_offer };
+        predecessor.signal(Signal::STOP).map(|()| predecessor)
+    }
+
+    /// To be called once its daemon has let go. Returns the claim if the predecessor would resume when that is dropped.
+    pub(crate) fn displace(self) -> Result<Option<Predecessor>> {
+        // Any other signal would have it unmount.
+        self.signal(Signal::KILL)?;
+        Ok(self.without_offer.is_none().then_some(self))
+    }
+
+    /// Tells it that the successor's daemon serves the mount.
+    pub(crate) fn confirm(&self) -> Result<()> {
+        self.lock.write_all_at(b"1", 0).map_err(|e| Error::os("cannot confirm the take-over", e))
+    }
+
+    fn signal(&self, signal: Signal) -> Result<()> {
+        self.without_offer.as_ref().map_or(Ok(()), |process| process.signal(signal))
+    }
+}
+
+impl Drop for Predecessor {
+    fn drop(&mut self) {
+        if let Err(e) = self.signal(Signal::CONT) {
+            log::error!("{e}");
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! The pipe on a daemon's stdout, through which it tells its parent how its start goes.
+//!
+//! The daemon writes to its stdout, a pipe: `progress PHASE COUNT` any number of times, `answer BYTES` where it is supervised,
+//! then `ready` or `error: SENTENCE`. Before `ready` it has left the terminal, the session and every standard stream of its parent.
+//! More lines of progress follow while it hands the mount over or closes the store.
+
+use std::fs::File;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::os::fd::AsFd;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+use rustix::process::{Signal, set_parent_process_death_signal};
+
+use super::signals;
+use crate::error::{Error, Kind, Result};
+use crate::printable::one_line;
+
+/// The daemon's end: how it tells its parent.
+pub(crate) struct Ready {
+    /// Our end of the pipe. A supervisor takes its closing for our exit, so it stays open.
+    pipe: File,
+    /// Until the parent knows whether the mount is live.
+    is_waiting: AtomicBool,
+}
+
+impl Ready {
+    /// Takes the pipe off stdout, so that nothing else ever writes to it and no child inherits it. To be called by the main
+    /// thread. Until the mount is live the daemon ends with who started it: it may wait for long, with the store taken, and
+    /// nobody would know of it.
+    pub(crate) fn take() -> Result<Self> {
+        end_with_parent(Some(signals::STOP))?;
+        let failed = |e| Error::os("cannot open the pipe to the mount command", e);
+        let pipe = std::io::stdout().as_fd().try_clone_to_owned().map_err(failed)?;
+        rustix::stdio::dup2_stdout(dev_null()?).map_err(|e| failed(e.into()))?;
+        Ok(Ready { pipe: pipe.into(), is_waiting: true.into() })
+    }
+
+    /// Whether the parent still waits for an answer.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.is_waiting.load(Ordering::Relaxed)
+    }
+
+    /// Writes a line in one piece, since several threads use the pipe.
+    fn say(&self, line: &str) -> std::io::Result<()> {
+        (&self.pipe).write_all(format!("{}\n", one_line(line)).as_bytes())
+    }
+
+    /// Tells how far a long step is. A parent that is gone is found out by [`Ready::live`].
+    pub(crate) fn progress(&self, phase: &str, count: u64) {
+        drop(self.say(&format!("progress {phase} {count}")));
+    }
+
+    /// Says what the next daemon of the connection must answer the kernel as well.
+    pub(crate) fn answered(&self, answer: &[u8]) {
+        drop(self.say(&format!("answer {}", STANDARD_NO_PAD.encode(answer))));
+    }
+
+    /// Leaves the terminal and says that the mount is live; an error if nobody is there to hear it.
+    pub(crate) fn live(&self, log_file: Option<&File>) -> Result<()> {
+        let failed = |e: rustix::io::Errno| Error::os("cannot detach from the terminal", e);
+        rustix::stdio::dup2_stderr(log_file.unwrap_or(&dev_null()?)).map_err(failed)?;
+        rustix::process::setsid().map_err(failed)?;
+        self.live_here()
+    }
+
+    /// Says that the mount is live, and stays where it is.
+    pub(crate) fn live_here(&self) -> Result<()> {
+        self.is_waiting.store(false, Ordering::Relaxed);
+        end_with_parent(None)?;
+        let what = "cannot report that the mount is ready, because the mount command has exited";
+        self.say("ready").map_err(|e| Error::new(Kind::NotFound, format!("{what}: {e}")))
+    }
+
+    /// Says why there will be no mount.
+    pub(crate) fn failed(&self, error: &Error) {
+        if let Err(e) = self.say(&format!("error: {error}")) {
+            log::error!("{error} (cannot report this to the mount command: {e})");
+        }
+    }
+}
+
+fn end_with_parent(signal: Option<Signal>) -> Result<()> {
+    set_parent_process_death_signal(signal)
+        .map_err(|e| Error::os("cannot set the daemon's parent-death signal", e))
+}
+
+/// One line of a daemon.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Line {
+    Progress { phase: String, count: u64 },
+    Answer(Vec<u8>),
+    Ready,
+    Failed(String),
+}
+
+impl Line {
+    /// What is not understood says nothing.
+    fn parse(line: &str) -> Option<Line> {
+        let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
+        match word {
+            "ready" => Some(Line::Ready),
+            "error:" => Some(Line::Failed(rest.to_owned())),
+            "answer" => STANDARD_NO_PAD.decode(rest).ok().map(Line::Answer),
+            "progress" => {
+                let (phase, count) = rest.rsplit_once(' ')?;
+                Some(Line::Progress { phase: phase.to_owned(), count: count.parse().ok()? })
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Reads a daemon's lines until it closes the pipe.
+pub(crate) fn lines(pipe: impl Read) -> impl Iterator<Item = Line> {
+    BufReader::new(pipe).lines().map_while(|line| line.ok()).filter_map(|line| Line::parse(&line))
+}
+
+/// Reads until the daemon has said whether it serves, and passes its progress to `tell`. Returns `None` if it ends first.
+pub(crate) fn outcome(pipe: impl Read, mut tell: impl FnMut(&str, u64)) -> Option<Result<()>> {
+    for line in lines(pipe) {
+        match line {
+            Line::Ready => return Some(Ok(())),
+            Line::Failed(sentence) => return Some(Err(Error::new(Kind::Invalid, sentence))),
+            Line::Progress { phase, count } => tell(&phase, count),
+            Line::Answer(_) => {}
+        }
+    }
+    None
+}
+
+pub(crate) fn dev_null() -> Result<File> {
+    File::options()
+        .read(true)
+        .write(true)
+        .open("/dev/null")
+        .map_err(|e| Error::os("cannot open /dev/null", e))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_daemon_is_heard() {
+        let heard = |said: &str| outcome(said.as_bytes(), |_, _| {}).map(|r| r.map_err(|e| e.to_string()));
+        assert_eq!(heard("progress scan 1\nready\n"), Some(Ok(())));
+        assert_eq!(heard("progress scan 1\nprogress x\nnoise\n"), None);
+        assert_eq!(heard("error: cannot open store /s: no\n"), Some(Err("cannot open store /s: no".into())));
+        assert_eq!(Line::parse("answer AAH/"), Some(Line::Answer(vec![0, 1, 255])));
+        let progress = Line::Progress { phase: "a b".into(), count: 3 };
+        assert_eq!(Line::parse("progress a b 3"), Some(progress));
+    }
+}

@@ -1,0 +1,26 @@
+//! The signals that a supervisor and a daemon obey.
+
+use rustix::process::Signal;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+
+use crate::error::{Error, Result};
+
+/// Asks for an unmount. SIGINT does too, and in the foreground SIGHUP.
+pub(crate) const STOP: Signal = Signal::TERM;
+/// Asks a supervisor for a new daemon, and a daemon to release the mount. The kernel sends it to a guard whose daemon has died.
+pub(crate) const HAND_OVER: Signal = Signal::USR1;
+
+/// Catches the signals that ask for a stop, and these others.
+pub(crate) fn catch(others: &[Signal]) -> Result<Signals> {
+    Signals::new([SIGTERM, SIGINT, SIGHUP].into_iter().chain(others.iter().map(|signal| signal.as_raw())))
+        .map_err(|e| Error::os("cannot install signal handlers", e))
+}
+
+/// Waits for each caught signal. A hangup counts only in the foreground.
+pub(crate) fn received(caught: &mut Signals, in_background: bool) -> impl Iterator<Item = Signal> {
+    caught
+        .forever()
+        .filter(move |signal| *signal != SIGHUP || !in_background)
+        .filter_map(Signal::from_named_raw)
+}

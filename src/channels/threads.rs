@@ -1,0 +1,32 @@
+//! The names of a daemon's threads, by which other processes tell what it waits for.
+//!
+//! A wait for the disk ends by itself, and no signal shortens it. A wait for the daemon's own mount may never end. The kernel
+//! keeps only 15 bytes of a name.
+
+use crate::os::process::{self, blocked_threads};
+
+/// The threads that may outlive their daemon.
+pub const HELD_THREADS: &str = "fencefs-forget";
+/// Wakes an event loop for a hand-over.
+pub(crate) const LEAVE: &str = "fencefs-leave";
+/// Invalidates inodes after a hand-over.
+pub(crate) const SWEEP: &str = "fencefs-sweep";
+/// Stops the descriptors of a discarded value.
+pub(crate) const CUT_OFF: &str = "fencefs-cut-off";
+/// The threads that can wait for the daemon's own mount.
+const CALLERS: [&str; 3] = [LEAVE, SWEEP, CUT_OFF];
+
+/// Whether a thread waits for the disk, as in a long sync.
+pub(crate) fn wait_for_disk(pid: u32) -> bool {
+    blocked_threads(pid).iter().any(|name| name != HELD_THREADS && !CALLERS.contains(&name.as_str()))
+}
+
+/// Whether a thread waits for the daemon's own answer.
+pub(crate) fn wait_for_own_mount(pid: u32) -> bool {
+    blocked_threads(pid).iter().any(|name| CALLERS.contains(&name.as_str()))
+}
+
+/// Whether the daemon has died, and only threads are left that end once the next daemon answers.
+pub(crate) fn are_held(pid: u32) -> bool {
+    process::is_held(pid, HELD_THREADS)
+}

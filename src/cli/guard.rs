@@ -1,0 +1,39 @@
+//! `fencefs guard`: the process that `mount` starts beside a daemon.
+
+use std::process::ExitCode;
+
+use clap::Args;
+
+use super::mount::logging;
+use crate::error::Result;
+
+/// Abort a mount when its daemon dies (started by `mount`)
+#[derive(Debug, Args)]
+pub(super) struct GuardArgs {
+    /// The daemon
+    #[arg(long)]
+    daemon: u32,
+    /// Who starts another daemon, which takes the mount over: abort only if neither can
+    #[arg(long, value_name = "PID")]
+    supervisor: Option<u32>,
+    /// Log to syslog
+    #[arg(long)]
+    syslog: bool,
+    /// Its mount
+    #[arg(value_name = "MOUNTPOINT")]
+    mountpoint: std::path::PathBuf,
+}
+
+pub(super) fn run(args: &GuardArgs) -> Result<ExitCode> {
+    if crate::supervision::guard::run(args.daemon, args.supervisor)? {
+        if args.syslog {
+            logging::copy_to_syslog(&args.mountpoint)?;
+        }
+        logging::install(log::LevelFilter::Error, None)?;
+        log::error!(
+            "the daemon (process {}) was killed or has crashed, and the mount no longer answers; mount it again (--supervise does that by itself)",
+            args.daemon
+        );
+    }
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,137 @@
+//! Where a daemon logs: to `--log-file`, else to stderr in the foreground and to syslog in the background.
+
+mod limit;
+mod syslog;
+
+use std::fs::{File, OpenOptions};
+use std::io::{IsTerminal, Write};
+use std::path::Path;
+use std::sync::OnceLock;
+use std::time::Instant;
+
+use log::{Level, LevelFilter};
+use parking_lot::Mutex;
+
+use super::args::MountArgs;
+use crate::cli::complain;
+use crate::error::{Error, Kind, Result};
+use crate::printable;
+use limit::LogLimit;
+use syslog::Syslog;
+
+static SYSLOG: OnceLock<Syslog> = OnceLock::new();
+
+/// Opens the file of `--log-file`, if there is one.
+pub(super) fn open_file(args: &MountArgs) -> Result<Option<File>> {
+    let Some(path) = &args.log_file else { return Ok(None) };
+    let opened = OpenOptions::new().create(true).append(true).open(path);
+    opened.map(Some).map_err(|e| Error::os(format!("cannot open log file {}", path.display()), e))
+}
+
+/// Starts the log of a daemon or supervisor; its log file, if it has one.
+pub(super) fn start(args: &MountArgs) -> Result<Option<File>> {
+    let file = open_file(args)?;
+    if file.is_none() && args.ready_pipe && !args.keep_stderr {
+        copy_to_syslog(&args.mountpoint)?;
+    }
+    install(args.log_level, file.as_ref())?;
+    Ok(file)
+}
+
+/// Sends records and panics to syslog too. Until the mount is live, stderr still reaches the command that started it.
+pub(in crate::cli) fn copy_to_syslog(mountpoint: &Path) -> Result<()> {
+    let Some(path) = syslog::socket_path() else { return Ok(()) };
+    let syslog =
+        Syslog::new(path, std::path::absolute(mountpoint).unwrap_or_else(|_| mountpoint.to_owned()))?;
+    SYSLOG.get_or_init(|| syslog);
+    let to_stderr = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        to_syslog(Level::Error, &panic.to_string());
+        to_stderr(panic);
+    }));
+    Ok(())
+}
+
+/// Makes a panic of any thread end the daemon, so that its supervisor replaces it. A daemon that went on without the
+/// thread would look healthy while it no longer evicts or answers.
+pub(super) fn abort_on_panic() {
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        report(panic);
+        if !crate::sync::catches_panics() {
+            let thread = std::thread::current();
+            log::error!(
+                "the daemon ends because its thread {} has failed; please report this bug",
+                thread.name().unwrap_or("?")
+            );
+            std::process::abort();
+        }
+    }));
+}
+
+pub(super) fn uses_syslog() -> bool {
+    SYSLOG.get().is_some()
+}
+
+/// Sends a message to syslog, if this process logs there.
+pub(super) fn to_syslog(level: Level, message: &str) {
+    if let Some(syslog) = SYSLOG.get() {
+        syslog.send(level, message);
+    }
+}
+
+/// Installs the logger, which writes to `file` or else to stderr.
+pub(in crate::cli) fn install(level: LevelFilter, file: Option<&File>) -> Result<()> {
+    let mut builder = env_logger::Builder::new();
+    builder.filter_level(level);
+    // One line per record: a key's name must not be able to forge another.
+    let is_journal = file.is_none() && stderr_is_journal();
+    let limit = Mutex::new(LogLimit::default());
+    builder.format(move |out, record| {
+        let (at, mut said) = (out.timestamp(), record.args().to_string());
+        if let Some(statement) = record.file_static().zip(record.line())
+            && record.level() <= Level::Warn
+            && level < LevelFilter::Debug
+        {
+            match limit.lock().admit(statement, Instant::now()) {
+                None => return Ok(()),
+                Some(0) => {}
+                Some(left_out) => said += &format!(" ({left_out} similar lines were left out)"),
+            }
+        }
+        to_syslog(record.level(), &said);
+        if is_journal {
+            write!(out, "<{}>", syslog::severity(record.level()))?;
+        }
+        writeln!(out, "[{at} {:<5} {}] {}", record.level(), record.target(), printable::line(&said))
+    });
+    if level < LevelFilter::Debug {
+        // The crate warns of ordinary events: a mount that is gone, a client that was killed.
+        builder.filter_module("fuser", LevelFilter::Off);
+    }
+    if let Some(file) = file {
+        let file =
+            file.try_clone().map_err(|e| Error::os("cannot duplicate the log file's descriptor", e))?;
+        builder.target(env_logger::Target::Pipe(Box::new(file)));
+    }
+    builder.try_init().map_err(|e| Error::new(Kind::Invalid, format!("cannot start logging: {e}")))
+}
+
+/// Whether stderr leads to systemd's journal, which reads a line's level from a `<N>` prefix (sd-daemon(3)).
+fn stderr_is_journal() -> bool {
+    let stream = std::env::var("JOURNAL_STREAM").ok().zip(rustix::fs::fstat(std::io::stderr()).ok());
+    stream.is_some_and(|(stream, stderr)| stream == format!("{}:{}", stderr.st_dev, stderr.st_ino))
+}
+
+/// Tells a person at a terminal that the daemon just started in the background has nowhere to log.
+pub(super) fn warn_if_nowhere(args: &MountArgs) {
+    if args.log_file.is_none()
+        && std::io::stderr().is_terminal()
+        && let Some(path) = syslog::socket_path().filter(|path| !path.exists())
+    {
+        complain(&format!(
+            "mounted; there is no syslog at {}, so no log is kept (--log-file FILE keeps one)",
+            path.display()
+        ));
+    }
+}

@@ -1,0 +1,249 @@
+//! `-o OPT,OPT...`: options in the manner of fstab.
+//!
+//! A name of a long option of `mount` becomes that option and goes through the same parser; what the kernel interprets
+//! is passed on; what mount(8) and systemd keep for themselves is ignored; anything else is a usage error.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+
+use clap::ArgMatches;
+use clap::error::{ContextKind, ErrorKind};
+
+use super::table::{self, Reach};
+use crate::config;
+
+/// What `-o` asks for.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(in crate::cli) struct Expanded {
+    /// Long options, as they would be typed.
+    pub(in crate::cli) long_options: Vec<OsString>,
+    /// Options that the kernel interprets.
+    pub(in crate::cli) kernel_options: Vec<String>,
+    /// They are for a mount that is there.
+    pub(in crate::cli) remount: bool,
+}
+
+/// Options that the kernel interprets, each with the one that it takes back.
+const KERNEL: [(&str, &str); 13] = [
+    ("ro", "rw"),
+    ("noexec", "exec"),
+    ("exec", "noexec"),
+    ("suid", "nosuid"),
+    ("nosuid", "suid"),
+    ("dev", "nodev"),
+    ("nodev", "dev"),
+    ("noatime", "atime"),
+    ("atime", "noatime"),
+    ("sync", "async"),
+    ("async", "sync"),
+    ("dirsync", ""),
+    ("rw", "ro"),
+];
+
+/// Options that need nothing from fencefs, as lists of words.
+const IGNORED: [&str; 4] = [
+    // mount(8) and systemd read these.
+    "defaults auto noauto user nouser users nousers owner noowner group nogroup nofail _netdev _rnetdev comment",
+    // These change nothing on a FUSE mount.
+    "relatime norelatime diratime nodiratime strictatime nostrictatime lazytime nolazytime",
+    "iversion noiversion silent loud",
+    // People ask other FUSE filesystems for these, and have them here anyway.
+    "default_permissions big_writes large_read async_read auto_cache nonempty use_ino readdir_ino",
+];
+
+/// Options of other FUSE filesystems that mean nothing here, as lists of words, each with what to do instead.
+const OF_OTHERS: [(&str, &str); 13] = [
+    ("debug", "log-level=debug logs every request"),
+    ("allow_root", "use allow_other; file permissions still apply"),
+    ("umask", "use file-mode and dir-mode"),
+    ("kernel_cache writeback_cache direct_io noforget remember", CACHES),
+    ("entry_timeout attr_timeout negative_timeout ac_attr_timeout", CACHES),
+    ("auto_unmount", "fencefs mount and fencefs umount remove a dead daemon's mount"),
+    ("fsname", "the mount's source is always the store's path"),
+    ("subtype", "the type is always fuse.fencefs"),
+    ("max_read max_write max_readahead sync_read", SIZES),
+    ("max_background congestion_threshold max_threads max_idle_threads clone_fd", SIZES),
+    ("hard_remove", "a deleted file always stays readable while it is open"),
+    ("intr", "a request that the daemon has taken cannot be interrupted"),
+    ("modules", "fencefs has no modules"),
+];
+
+const CACHES: &str = "fencefs manages the kernel's caches itself";
+const SIZES: &str = "the daemon chooses it";
+
+/// The values of every `-o` on a command line, in order.
+pub(in crate::cli) fn given(mount: &ArgMatches) -> Vec<String> {
+    mount.get_many::<String>("options").into_iter().flatten().cloned().collect()
+}
+
+/// Sorts the options of every `-o`; `root` is the whole clap tree.
+pub(in crate::cli) fn expand(root: &mut clap::Command, given: Vec<String>) -> Result<Expanded, clap::Error> {
+    let known = long_names(root);
+    let options: Vec<_> = given.iter().flat_map(|list| split(config::typed(list))).collect();
+    let remount = options.iter().any(|option| option == "remount");
+    // `mount -s` asks to skip unknown options. For a remount, mount(8) repeats the options that the kernel lists.
+    let skips_unknown = remount || options.iter().any(|option| option == "sloppy");
+    let mut expanded = Expanded { remount, ..Expanded::default() };
+    for option in options {
+        let (name, value) = match option.split_once('=') {
+            Some((name, value)) => (name, Some(value.trim())),
+            None => (option.as_str(), None),
+        };
+        let name = name.trim().to_ascii_lowercase();
+        let long = name.replace('_', "-");
+        let long = if long == "x-mount.mkdir" { "make-mountpoint".to_owned() } else { long };
+        let is_in = |words: &str| words.split(' ').any(|word| word == name);
+        let kernel = KERNEL.iter().find(|(kernel, _)| *kernel == name && value.is_none());
+        if let Some((kernel, opposite)) = kernel {
+            expanded.kernel_options.retain(|o| o != opposite && o != kernel);
+            // Writable and asynchronous is what a mount is anyway.
+            if !matches!(*kernel, "rw" | "async") {
+                expanded.kernel_options.push((*kernel).to_owned());
+            }
+        } else if let Some(takes_value) = known.get(&long) {
+            if *takes_value && value.is_none() {
+                return Err(usage(root, &format!("the option {name} in -o has no value ({name}=...)")));
+            }
+            // mount(8) lets a mode follow it.
+            let value = value.filter(|_| *takes_value || name != "x-mount.mkdir");
+            let typed = value.map_or(format!("--{long}"), |value| format!("--{long}={value}"));
+            expanded.long_options.push(typed.into());
+        } else if !skips_unknown && !IGNORED.into_iter().any(is_in) && !name.starts_with("x-") {
+            let sentence = match OF_OTHERS.iter().find(|(others, _)| is_in(others)) {
+                Some((_, instead)) => format!("leave {name} out of -o: {instead}"),
+                None => format!(
+                    "unknown option {name:?} in -o (fencefs mount --help lists them; a comma within a value is written \\, there)"
+                ),
+            };
+            return Err(usage(root, &sentence));
+        }
+    }
+    Ok(expanded)
+}
+
+/// Options that people expect of `mount`, each with what to use instead.
+const EXPECTED: [(&str, &str); 7] = [
+    ("--daemon", "fencefs mount goes to the background by default"),
+    ("--quota", STORE_QUOTA),
+    ("--cache-size", STORE_QUOTA),
+    ("--free-space-ratio", "use --min-free, such as --min-free 20%"),
+    (
+        "--ttl",
+        "a time to live is set for a tenant, in --tenants FILE or after mounting: fencefs quota MOUNTPOINT --tenant NAME --ttl 1h",
+    ),
+    (
+        "--reserve",
+        "a reserve is set for a tenant, in --tenants FILE or after mounting: fencefs quota MOUNTPOINT --tenant NAME --reserve 1G",
+    ),
+    (
+        "--config",
+        "put the options in fstab, or in /etc/fencefs/NAME.conf for the systemd unit; --tenants FILE declares tenants",
+    ),
+];
+
+const STORE_QUOTA: &str = "use --size for the store's quota, and `fencefs quota` for a tenant's";
+
+/// Replaces clap's guess at an unknown option of `mount` where the user's intent is known.
+pub(in crate::cli) fn advise(root: &mut clap::Command, error: clap::Error) -> clap::Error {
+    let unknown = error.get(ContextKind::InvalidArg).filter(|_| error.kind() == ErrorKind::UnknownArgument);
+    match EXPECTED.iter().find(|(name, _)| unknown.is_some_and(|unknown| unknown.to_string() == *name)) {
+        Some((name, instead)) => usage(root, &format!("there is no option {name}: {instead}")),
+        None => error,
+    }
+}
+
+/// A usage error of `fencefs mount`.
+pub(in crate::cli) fn usage(root: &mut clap::Command, message: &str) -> clap::Error {
+    let mount = root.find_subcommand_mut("mount").expect("mount is a command of the tree");
+    mount.error(ErrorKind::ValueValidation, message)
+}
+
+/// The long options that fstab may name, and whether each takes a value.
+fn long_names(root: &clap::Command) -> BTreeMap<String, bool> {
+    let mount = root.find_subcommand("mount").expect("mount is a command of the tree");
+    let named = mount
+        .get_arguments()
+        .filter_map(|arg| Some((arg.get_long()?.to_owned(), arg.get_action().takes_values())));
+    named.filter(|(long, _)| table::of(long).reach != Reach::Typed).collect()
+}
+
+/// Splits at commas; `\,` is a comma within a value, and so is one in a value that is all in quotes. Empty options are
+/// nothing.
+fn split(list: &str) -> Vec<String> {
+    let mut options = vec![String::new()];
+    let mut rest = list;
+    while let Some(c) = rest.chars().next() {
+        rest = &rest[c.len_utf8()..];
+        let option = options.last_mut().expect("never empty");
+        let is_value = c == '=' && !option.contains('=');
+        if let Some((value, after)) = quoted(rest).filter(|_| is_value) {
+            option.push_str(&format!("={value}"));
+            rest = after;
+        } else if c == '\\' && rest.starts_with([',', '\\']) {
+            option.push_str(&rest[..1]);
+            rest = &rest[1..];
+        } else if c == ',' {
+            options.push(String::new());
+        } else {
+            option.push(c);
+        }
+    }
+    options.retain(|o| !o.is_empty());
+    options
+}
+
+/// What is in the quotes that a text begins with, and what follows them, where an option ends there.
+fn quoted(text: &str) -> Option<(&str, &str)> {
+    let (value, after) = text.strip_prefix('"')?.split_once('"')?;
+    (after.is_empty() || after.starts_with(',')).then_some((value, after))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::CommandFactory;
+
+    fn expanded(list: &str) -> Result<Expanded, clap::Error> {
+        expand(&mut crate::cli::Cli::command(), vec![list.to_owned()])
+    }
+
+    #[test]
+    fn commas_split_unless_escaped() {
+        assert_eq!(split("a,b=c\\,d,,e\\\\,"), ["a", "b=c,d", "e\\"]);
+        assert!(split("").is_empty());
+        assert_eq!(split("\\"), ["\\"]);
+        assert_eq!(split("a=\"b,c\",d=\"e,f"), ["a=b,c", "d=\"e", "f"]);
+    }
+
+    #[test]
+    fn the_last_of_two_opposites_wins() {
+        assert_eq!(expanded("ro,noexec,exec,nosuid,ro").unwrap().kernel_options, ["exec", "nosuid", "ro"]);
+        assert_eq!(expanded("ro,rw").unwrap(), Expanded::default());
+        assert_eq!(expanded("sync,async,rw,nofail,x-a=b").unwrap(), Expanded::default());
+    }
+
+    #[test]
+    fn options_are_sorted() {
+        let e = expanded("max_keys=5,no_allow_other,log-file=/a b,comment=z,dirsync").unwrap();
+        assert_eq!(e.long_options, ["--max-keys=5", "--no-allow-other", "--log-file=/a b"]);
+        assert_eq!(e.kernel_options, ["dirsync"]);
+        assert_eq!(expanded("Size=\"10G\"").unwrap().long_options, ["--size=10G"]);
+        let spaced = expanded("\u{feff}\"Size = 10G , RO\"\r").unwrap();
+        assert_eq!(
+            (spaced.long_options, spaced.kernel_options),
+            (vec!["--size=10G".into()], vec!["ro".into()])
+        );
+        assert_eq!(expanded("big_writes,use_ino,nonempty").unwrap(), Expanded::default());
+        let refused = expanded("kernel_cache").unwrap_err().to_string();
+        assert!(refused.contains("leave kernel_cache out"), "{refused}");
+        assert_eq!(expanded("X-mount.mkdir").unwrap().long_options, ["--make-mountpoint"]);
+        assert_eq!(expanded("x-mount.mkdir=0755").unwrap().long_options, ["--make-mountpoint"]);
+        let again = expanded("rw,nosuid,user_id=0,allow_other,remount,ro").unwrap();
+        assert!(again.remount && again.kernel_options == ["nosuid", "ro"]);
+        for bad in
+            ["bogus", "quota=1G", "f", "foreground", "ready_pipe", "x", "ro=1", "coordinated=x", "=5", "size"]
+        {
+            assert!(expanded(bad).is_err(), "{bad}");
+        }
+    }
+}

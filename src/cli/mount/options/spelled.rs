@@ -1,0 +1,120 @@
+//! A mount's options with `-o` and the preset spelled out, one word each: the daemon's command line, and the status's `options`.
+//!
+//! A supervisor may be older than the command that reloads it, and may fall back to its own program. So the daemon's command
+//! line has no word that only selects or cancels other options.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches};
+
+use super::table::{self, Reach, Shown};
+use crate::cli::mount::args::{self, WatchdogLimit};
+use crate::supervision::state::Options;
+
+/// Tells a daemon that its mountpoint is sealed.
+pub(in crate::cli::mount) const SEALED: &str = "--options=seal-mountpoint";
+
+/// The arguments of the daemon: `mount STORE MOUNTPOINT` first, so that `pgrep -f` finds it, then the same options.
+pub(in crate::cli) fn daemon_argv(
+    root: &clap::Command,
+    matches: &ArgMatches,
+    kernel_options: &[String],
+) -> Vec<OsString> {
+    let mut argv = vec![OsString::from("mount")];
+    for id in ["store", "mountpoint"] {
+        argv.extend(matches.get_raw(id).into_iter().flatten().map(|path| match path.as_bytes() {
+            [b'-', ..] => joined("./", path),
+            _ => path.to_owned(),
+        }));
+    }
+    argv.extend(["--foreground".into(), "--ready-pipe".into()]);
+    let mount = root.find_subcommand("mount").expect("mount is a command of the tree");
+    argv.extend(mount.get_arguments().flat_map(|arg| words_of(arg, matches)));
+    argv.extend(kernel_options.iter().map(|option| format!("--options={option}").into()));
+    argv
+}
+
+/// The words that pass an option on, if it was given.
+fn words_of(arg: &Arg, matches: &ArgMatches) -> Vec<OsString> {
+    let id = arg.get_id().as_str();
+    let long = arg.get_long().filter(|long| table::of(long).reach > Reach::Command);
+    let Some(long) = long.filter(|_| matches.value_source(id) == Some(ValueSource::CommandLine)) else {
+        return Vec::new();
+    };
+    let values = matches.get_raw(id).into_iter().flatten();
+    let words: Vec<OsString> = match long {
+        "watchdog" if matches!(matches.get_one(id), Some(WatchdogLimit(None))) => Vec::new(),
+        // The supervisor may run in another directory than the command that reloads it.
+        "tenants" => values
+            .map(|file| joined("tenants=", std::path::absolute(file).unwrap_or_else(|_| file.into())))
+            .collect(),
+        _ if arg.get_action().takes_values() => {
+            values.map(|value| joined(&format!("{long}="), value)).collect()
+        }
+        _ => vec![long.into()],
+    };
+    let prefixes: &[_] = if table::of(long).reach == Reach::Both { &["--", "--options="] } else { &["--"] };
+    words.iter().flat_map(|word| prefixes.iter().map(move |prefix| joined(prefix, word))).collect()
+}
+
+fn joined(prefix: &str, rest: impl AsRef<OsStr>) -> OsString {
+    [OsStr::new(prefix), rest.as_ref()].into_iter().collect()
+}
+
+/// Sorts `argv`, a result of [`daemon_argv`], for a supervisor.
+pub(in crate::cli::mount) fn supervised(argv: &[OsString]) -> Options {
+    let (place, words) = argv.split_at(argv.len().min(3));
+    let is_daemons =
+        |word: &&OsString| !matches!(table::of_word(word).reach, Reach::Supervisor | Reach::Both);
+    Options {
+        argv: place.iter().chain(words.iter().filter(is_daemons)).cloned().collect(),
+        watchdog: words
+            .iter()
+            .find_map(|word| args::watchdog(word.to_str()?.strip_prefix("--watchdog=")?).ok()?.0),
+    }
+}
+
+/// The options in force under `argv`, a result of [`daemon_argv`]. A coordinator's user and key files are left out.
+pub(in crate::cli::mount) fn in_force(argv: &[OsString], is_supervised: bool) -> Vec<String> {
+    let is_shown = |row: table::Row| row.shown != Shown::Nobody && row.reach != Reach::Supervisor;
+    let shown =
+        argv.iter().skip(3).filter(|word| is_shown(table::of_word(word))).map(|word| word.to_string_lossy());
+    let shown = shown.map(|word| match word.split_once('?') {
+        Some((address, _)) if word.starts_with("--coordinator=") => address.to_owned(),
+        _ => word.into_owned(),
+    });
+    is_supervised.then(|| "--supervise".to_owned()).into_iter().chain(shown).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_options_in_force_have_no_credentials_and_survive_a_second_parse() {
+        let line = "fencefs mount /s /m -o noexec,size=1G,nofail --supervise --watchdog 5s --coordinator etcd://h:1/p?ca=c";
+        let (_, argv) = crate::cli::parse_mount(line.split(' ').map(Into::into).collect()).unwrap();
+        let shown = "--supervise --watchdog=5s --size=1G --coordinator=etcd://h:1/p --options=noexec";
+        assert_eq!(in_force(&argv, true).join(" "), shown);
+        assert_eq!(crate::cli::parse_mount([&["fencefs".into()], &argv[..]].concat()).unwrap().1, argv);
+    }
+
+    /// Supervisors and daemons of other releases exchange these very words.
+    #[test]
+    fn each_process_gets_its_words() {
+        let line = "fencefs mount /s /m --supervise --take-over --watchdog 5s --seal-mountpoint --require-drive= -o ro,size=1G";
+        let (_, mut argv) = crate::cli::parse_mount(line.split(' ').map(Into::into).collect()).unwrap();
+        let start = "mount /s /m --foreground --ready-pipe";
+        let all = "--seal-mountpoint --options=seal-mountpoint --supervise --take-over --require-drive= --watchdog=5s \
+                   --options=watchdog=5s --size=1G --options=ro";
+        assert_eq!(argv.join(" ".as_ref()), *format!("{start} {all}"));
+        argv.push("--of-a-later-release=1".into());
+        let options = supervised(&argv);
+        let daemons =
+            "--options=seal-mountpoint --options=watchdog=5s --size=1G --options=ro --of-a-later-release=1";
+        assert_eq!(options.argv.join(" ".as_ref()), *format!("{start} {daemons}"));
+        assert_eq!(options.watchdog, Some(std::time::Duration::from_secs(5)));
+    }
+}

@@ -1,0 +1,155 @@
+//! The table of the options of `mount`: which process gets each, what a reload does with it, and who sees it in the status.
+
+use std::ffi::OsStr;
+
+use self::Reach::{Both, Command, Daemon, Supervisor, Typed};
+use self::Reload::{ByCommand, Changes, Fixed, Ignored};
+use self::Shown::{Everybody, Host, Nobody};
+use crate::cli::mount::args::MountArgs;
+use crate::config::Passthrough;
+
+/// How far an option is forwarded.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::cli::mount) enum Reach {
+    /// It is not forwarded, and `-o` cannot name it.
+    Typed,
+    /// It is not forwarded, since it only selects or cancels other options.
+    Command,
+    /// The supervisor removes it from its daemon's arguments.
+    Supervisor,
+    /// The supervisor removes it too, but a copy in `-o` reaches the daemon, for its status.
+    Both,
+    Daemon,
+}
+
+/// What a reload does with an option.
+#[derive(Clone, Copy)]
+pub(in crate::cli::mount) enum Reload {
+    /// The option has no effect on a running mount.
+    Ignored,
+    /// The reloading command acts on it, under any supervisor.
+    ByCommand,
+    /// The new daemon applies it.
+    Changes,
+    /// It is fixed when the kernel mounts. This has its name for people, and tells whether the old and the new value differ.
+    Fixed(&'static str, fn(&MountArgs, &MountArgs) -> bool),
+}
+
+/// Who sees an option in the status.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::cli::mount) enum Shown {
+    Nobody,
+    /// Tenants do not, since it has the host's paths or addresses, or other tenants' names.
+    Host,
+    Everybody,
+}
+
+const KERNEL: Reload = Fixed("--read-only or an option such as -o noexec", |old, new| {
+    let lacks = |a: &MountArgs, b: &MountArgs| a.kernel_options.iter().any(|o| !b.kernel_options.contains(o));
+    lacks(old, new) || lacks(new, old)
+});
+/// Only root reloads, and root's mounts allow others by default.
+const OTHERS: Reload = Fixed("--allow-other", |old, new| old.no_allow_other != new.no_allow_other);
+
+fn copies(args: &MountArgs) -> bool {
+    args.passthrough == Passthrough::Off
+}
+
+/// Each row begins with the long names of the options that it describes.
+const OPTIONS: &[(&str, Reach, Reload, Shown)] = &[
+    ("help foreground reload ready-pipe handed trial keep-stderr", Typed, Ignored, Nobody),
+    ("options", Typed, KERNEL, Everybody),
+    ("preset no-make-mountpoint no-seal-mountpoint no-defer-temp-files", Command, Ignored, Nobody),
+    ("no-supervise", Command, Fixed("--supervise", |_, new| new.no_supervise), Nobody),
+    ("supervise", Supervisor, Ignored, Everybody),
+    ("take-over", Supervisor, Ignored, Nobody),
+    ("watchdog", Both, Changes, Everybody),
+    ("seal-mountpoint", Both, ByCommand, Everybody),
+    ("make-mountpoint", Daemon, Ignored, Everybody),
+    ("require-drive", Daemon, ByCommand, Host),
+    ("read-only", Daemon, KERNEL, Everybody),
+    ("allow-other no-allow-other", Daemon, OTHERS, Everybody),
+    ("allow-idmap", Daemon, Fixed("--allow-idmap", |old, new| old.allow_idmap != new.allow_idmap), Everybody),
+    ("passthrough", Daemon, Fixed("--passthrough off", |old, new| copies(old) != copies(new)), Everybody),
+    ("tenant", Daemon, Fixed("--tenant", |old, new| old.tenant != new.tenant), Everybody),
+    ("tenants coordinator coordinator-file log-file metrics-listen", Daemon, Changes, Host),
+    ("attach-legacy legacy-fsdir map-tenant", Daemon, Changes, Host),
+    ("size max-keys high-watermark low-watermark min-free", Daemon, Changes, Everybody),
+    ("evict evict-queues evict-lifetime evict-ghosts order-interval", Daemon, Changes, Everybody),
+    ("durability checksum direct-io defer-temp-files event-loops no-keep-awake", Daemon, Changes, Everybody),
+    ("fence-wait uid gid file-mode dir-mode log-level", Daemon, Changes, Everybody),
+];
+
+/// The properties of one option.
+pub(in crate::cli::mount) struct Row {
+    pub(in crate::cli::mount) reach: Reach,
+    pub(in crate::cli::mount) reload: Reload,
+    pub(in crate::cli::mount) shown: Shown,
+}
+
+/// The row of a long option. An option of a later release goes to the daemon.
+pub(super) fn of(long: &str) -> Row {
+    let found = OPTIONS.iter().find(|(names, ..)| names.split(' ').any(|name| name == long));
+    let &(_, reach, reload, shown) = found.unwrap_or(&("", Daemon, Changes, Nobody));
+    Row { reach, reload, shown }
+}
+
+/// The row of a word of a daemon's arguments, such as `--size=1G`.
+pub(in crate::cli::mount) fn of_word(word: impl AsRef<OsStr>) -> Row {
+    let word = word.as_ref().to_string_lossy();
+    let mut parts = word.trim_start_matches('-').split('=');
+    match (parts.next().unwrap_or_default(), parts.next()) {
+        ("options", Some(it)) if of(it).reach == Both => Row { reach: Daemon, shown: Nobody, ..of(it) },
+        // An empty value means that the option is not given. The unit passes `--require-drive=` for a store without a drive.
+        (long, Some("")) if parts.next().is_none() => Row { reach: Supervisor, ..of(long) },
+        (long, _) => of(long),
+    }
+}
+
+/// The first option that differs and cannot change. The table's order decides which one is named.
+pub(in crate::cli::mount) fn changed_for_good(old: &MountArgs, new: &MountArgs) -> Option<&'static str> {
+    OPTIONS.iter().find_map(|(_, _, reload, _)| match reload {
+        Fixed(name, differs) if differs(old, new) => Some(*name),
+        _ => None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn every_option_has_one_row() {
+        let mut tree = crate::cli::tree();
+        tree.build();
+        let mount = tree.find_subcommand("mount").unwrap();
+        let options: BTreeSet<_> = mount.get_arguments().filter_map(clap::Arg::get_long).collect();
+        let names = || OPTIONS.iter().flat_map(|(names, ..)| names.split(' '));
+        let rows: BTreeSet<_> = names().collect();
+        assert_eq!(options.symmetric_difference(&rows).next(), None, "give each option a row in OPTIONS");
+        assert_eq!(rows.len(), names().count(), "an option has two rows");
+    }
+
+    #[test]
+    fn a_reload_refuses_only_a_changed_effect() {
+        let args = |options: &str| {
+            let line = format!("fencefs mount /s /m {options}");
+            crate::cli::parse_mount(line.split_whitespace().map(Into::into).collect()).unwrap().0
+        };
+        for (old, new, refused) in [
+            ("--read-only -o noexec", "-o noexec,ro --size=1G", None),
+            ("--passthrough=on --allow-other", "", None),
+            ("-o noexec", "", Some("--read-only or an option such as -o noexec")),
+            ("", "--read-only", Some("--read-only or an option such as -o noexec")),
+            ("", "--no-supervise", Some("--supervise")),
+            ("--no-allow-other", "--no-allow-other --allow-other", Some("--allow-other")),
+            ("", "--allow-idmap", Some("--allow-idmap")),
+            ("--passthrough=OFF", "--passthrough=auto", Some("--passthrough off")),
+            ("--tenant=a", "--tenant=b", Some("--tenant")),
+        ] {
+            assert_eq!(changed_for_good(&args(old), &args(new)), refused, "{old}, then {new}");
+        }
+    }
+}

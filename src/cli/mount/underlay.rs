@@ -1,0 +1,103 @@
+//! The directories that a mount relies on: the one that it covers, and the store's parent.
+//!
+//! Both show when a drive or a mount was absent. Engines make their directories before each put, so while the mount is away they
+//! write into the covered directory, where no quota or removal reaches their values.
+
+use std::io::ErrorKind;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{CWD, Dir, Mode, OFlags};
+use rustix::mount::OpenTreeFlags;
+
+use crate::cli::complain;
+use crate::error::{Error, Result};
+use crate::os::mountinfo;
+use crate::supervision::place::MountPaths;
+
+/// A command's changes to the mountpoint. Dropping it without [`Underlay::commit`] leaves the mountpoint as it was.
+#[derive(Default)]
+pub(super) struct Underlay {
+    /// The directories that were made, innermost first.
+    made: Vec<PathBuf>,
+    to_seal: Option<(PathBuf, std::io::Result<OwnedFd>)>,
+}
+
+impl Underlay {
+    /// Makes the mountpoint and its parents where they are missing.
+    pub(super) fn make(&mut self, mountpoint: &Path) -> Result<()> {
+        let is_missing = |dir: &&Path| dir.symlink_metadata().is_err_and(|e| e.kind() == ErrorKind::NotFound);
+        // The daemon changes its directory.
+        self.made.extend(mountpoint.ancestors().take_while(is_missing).flat_map(std::path::absolute));
+        let failed = |e| Error::os(format!("cannot make the mountpoint {}", mountpoint.display()), e);
+        // A dead mount is not missing.
+        if is_missing(&mountpoint) { std::fs::create_dir_all(mountpoint).map_err(failed) } else { Ok(()) }
+    }
+
+    /// Warns of missing parents of the store and of files that the mount hides. With `seal`, the commit seals the mountpoint.
+    pub(super) fn prepare(&mut self, place: &MountPaths, seal: bool) {
+        warn_of_missing_parents(&place.store);
+        let at = place.mountpoint.display();
+        let covered = open_covered(&place.mountpoint);
+        if covered.as_ref().is_ok_and(has_entries) {
+            let unseal = if seal { " run chattr -i on it," } else { "" };
+            complain(&format!(
+                "warning: the mountpoint {at} is not empty: the mount hides what is there, and no quota or removal reaches it \
+                 (unmount,{unseal} and delete what was written while the mount was away)"
+            ));
+        }
+        self.to_seal = seal.then(|| (place.mountpoint.clone(), covered));
+    }
+
+    /// Keeps the directories, and makes the covered one immutable if that was asked for. Call it once the mount is live.
+    pub(super) fn commit(&mut self) {
+        self.made.clear();
+        if let Some((mountpoint, covered)) = self.to_seal.take()
+            && let Err(e) = covered.and_then(|dir| crate::os::make_immutable(&dir))
+        {
+            complain(&format!(
+                "warning: cannot seal the mountpoint {}: {e}; programs can write there while the mount is away \
+                 (sealing needs root, and a filesystem that supports chattr +i)",
+                mountpoint.display()
+            ));
+        }
+    }
+}
+
+impl Drop for Underlay {
+    fn drop(&mut self) {
+        // A directory that another program has filled or mounted on stays.
+        self.made.iter().for_each(|dir| drop(std::fs::remove_dir(dir)));
+    }
+}
+
+fn warn_of_missing_parents(store: &Path) {
+    let is_missing = |dir: &&Path| matches!(dir.try_exists(), Ok(false));
+    if let Some(first) = store.ancestors().skip(1).take_while(is_missing).last() {
+        complain(&format!(
+            "warning: {} does not exist, and is created for the store {} (is its drive mounted, and the path right?)",
+            first.display(),
+            store.display()
+        ));
+    }
+}
+
+/// Opens the directory that the mount will cover, also if an earlier fencefs mount covers it now.
+fn open_covered(mountpoint: &Path) -> std::io::Result<OwnedFd> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let is_covered = mountinfo::fencefs_at(mountpoint).map_err(std::io::Error::other)?.is_some();
+    match mountpoint.parent().zip(mountpoint.file_name()).filter(|_| is_covered) {
+        Some((parent, name)) => {
+            // A clone without AT_RECURSIVE has none of the mounts below the parent.
+            let clone = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+            let parent = rustix::mount::open_tree(CWD, parent, clone)?;
+            Ok(rustix::fs::openat(&parent, name, flags, Mode::empty())?)
+        }
+        None => Ok(rustix::fs::open(mountpoint, flags, Mode::empty())?),
+    }
+}
+
+fn has_entries(dir: &OwnedFd) -> bool {
+    let mut entries = Dir::read_from(dir).into_iter().flatten().map_while(Result::ok);
+    entries.any(|entry| !matches!(entry.file_name().to_bytes(), b"." | b".."))
+}

@@ -1,0 +1,110 @@
+//! The ways in which mount(8) calls a filesystem's program, turned into `fencefs mount`.
+//!
+//! An fstab line of type `fuse.fencefs` makes mount.fuse3 run `fencefs STORE MOUNTPOINT -o OPT,OPT`; one of type
+//! `fencefs` makes mount(8) run `mount.fencefs STORE MOUNTPOINT [-sfnv] [-N NAMESPACE] -o OPT,OPT` where such a link exists, as it runs
+//! `mount.fuse.fencefs` for the first type where there is that link.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::Path;
+
+/// What to do with a command line.
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::cli) enum Argv {
+    /// Parse this one.
+    Run(Vec<OsString>),
+    /// mount(8) asked to do everything but the mount.
+    Nothing,
+}
+
+/// The command line with its subcommand first.
+pub(in crate::cli) fn normalise(mut argv: Vec<OsString>) -> Argv {
+    let helper = argv
+        .first()
+        .and_then(|a| Path::new(a).file_name())
+        .is_some_and(|name| name.as_bytes().starts_with(b"mount."));
+    if helper {
+        let has = |flag| argv.iter().skip(1).any(|a| is_flag_of_mount(a) && a.as_bytes().contains(&flag));
+        if has(b'f') {
+            return Argv::Nothing;
+        }
+        if has(b's') {
+            argv.extend(["-o".into(), "sloppy".into()]);
+        }
+        argv.retain(|a| !is_flag_of_mount(a));
+        argv.insert(1, "mount".into());
+    } else if argv.len() == 2 && argv[1] == "-v" {
+        // Only alone: before a command it is meant as "verbose", and printing the version instead would pass for success.
+        argv[1] = "--version".into();
+    } else if argv.len() >= 3 && argv[1].as_bytes().contains(&b'/') {
+        // mount.fuse3 adds `dev,suid` where nobody has said anything of them.
+        for at in (2..argv.len()).filter(|at| argv[at - 1] == "-o").collect::<Vec<_>>() {
+            argv[at] = without_suid(&argv[at]);
+        }
+        argv.insert(1, "mount".into());
+    }
+    Argv::Run(argv)
+}
+
+/// A list of options without that one. In a value a comma is escaped.
+fn without_suid(list: &OsString) -> OsString {
+    let mut kept: Vec<&[u8]> = Vec::new();
+    for option in list.as_bytes().split(|b| *b == b',') {
+        if option != b"suid" || kept.last().is_some_and(|before| before.ends_with(b"\\")) {
+            kept.push(option);
+        }
+    }
+    OsString::from_vec(kept.join(&b','))
+}
+
+/// One of the flags that mount(8) hands to every helper: sloppy, fake, no mtab, verbose.
+fn is_flag_of_mount(arg: &OsString) -> bool {
+    let bytes = arg.as_bytes();
+    bytes.len() > 1 && bytes[0] == b'-' && bytes[1..].iter().all(|b| matches!(b, b's' | b'f' | b'n' | b'v'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn normalised(line: &[&str]) -> Argv {
+        normalise(line.iter().map(OsString::from).collect())
+    }
+
+    fn run(line: &[&str]) -> Argv {
+        Argv::Run(line.iter().map(OsString::from).collect())
+    }
+
+    #[test]
+    fn mount_8_finds_its_way() {
+        assert_eq!(
+            normalised(&["fencefs", "/s", "/m", "-o", "rw"]),
+            run(&["fencefs", "mount", "/s", "/m", "-o", "rw"])
+        );
+        let helper = normalised(&["/sbin/mount.fencefs", "/s", "/m", "-sv", "-o", "rw"]);
+        assert_eq!(helper, run(&["/sbin/mount.fencefs", "mount", "/s", "/m", "-o", "rw", "-o", "sloppy"]));
+        assert_eq!(normalised(&["mount.fencefs", "/s", "/m", "-f"]), Argv::Nothing);
+    }
+
+    #[test]
+    fn what_mount_fuse_adds_is_nobodys_wish() {
+        let by_fuse = normalised(&["fencefs", "/s", "/m", "-o", "ro,log-file=/a\\,suid,dev,suid"]);
+        assert_eq!(by_fuse, run(&["fencefs", "mount", "/s", "/m", "-o", "ro,log-file=/a\\,suid,dev"]));
+        // Here it was written by a person.
+        let asked = normalised(&["/sbin/mount.fuse.fencefs", "/s", "/m", "-o", "rw,suid"]);
+        assert_eq!(asked, run(&["/sbin/mount.fuse.fencefs", "mount", "/s", "/m", "-o", "rw,suid"]));
+    }
+
+    #[test]
+    fn a_small_v_asks_for_the_version_only_alone() {
+        assert_eq!(normalised(&["fencefs", "-v"]), run(&["fencefs", "--version"]));
+        assert_eq!(normalised(&["fencefs", "-v", "umount", "/m"]), run(&["fencefs", "-v", "umount", "/m"]));
+    }
+
+    #[test]
+    fn other_command_lines_stay() {
+        for line in [&["fencefs"][..], &["fencefs", "mount", "/s", "/m", "-f"], &["fencefs", "/s"], &[]] {
+            assert_eq!(normalised(line), run(line));
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! Between the end of a mount and that of its daemon, which closes the store: who wants the store next waits, and hears how it was closed.
+
+use std::path::Path;
+use std::time::Duration;
+
+use super::progress::Progress;
+use crate::channels::lock_file::StallLimit;
+use crate::error::{Error, Kind, Result};
+use crate::os::mountinfo::{self, MountEntry};
+
+/// How long a store may stay locked that is mounted nowhere, if its last daemon reports no progress in closing it.
+const CLOSING_WAIT: Duration = Duration::from_secs(10);
+
+/// Does something with a store, and again while that is locked, yet mounted nowhere. `is_in_the_way`: of its mounts, whether this one
+/// counts. The store is told by its canonical path.
+///
+/// # Errors
+/// [`Kind::Locked`] where it is mounted, or is not closed in time; what `work` says.
+pub(in crate::cli) fn wait<T>(
+    store: &Path,
+    is_in_the_way: impl Fn(&MountEntry) -> bool,
+    work: impl FnMut() -> Result<T>,
+) -> Result<T> {
+    let mut shown = Progress::new();
+    wait_telling(store, is_in_the_way, |phase, count| shown.update(phase, count), work)
+}
+
+/// Like [`wait`], but passes the other daemon's progress to `tell`.
+pub(in crate::cli) fn wait_telling<T>(
+    store: &Path,
+    is_in_the_way: impl Fn(&MountEntry) -> bool,
+    mut tell: impl FnMut(&str, u64),
+    mut work: impl FnMut() -> Result<T>,
+) -> Result<T> {
+    let mut limit = StallLimit::new(store, CLOSING_WAIT);
+    loop {
+        let locked = match work() {
+            Err(e) if e.kind() == Kind::Locked => e,
+            other => return other,
+        };
+        let mounts = mountinfo::read()?;
+        let of_it = |m: &&MountEntry| m.is_of(store) && is_in_the_way(m);
+        if let Some(mount) = mounts.iter().find(of_it) {
+            let there = mount.mountpoint.display();
+            let why = format!("{locked}: it is mounted at {there} (fencefs umount {there})");
+            return Err(Error::new(Kind::Locked, why));
+        }
+        if limit.is_over(&mut tell) {
+            return Err(locked);
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}

@@ -1,0 +1,149 @@
+//! The fencefs mounts of other mount namespaces, and which of them outlive an unmount here. Only /proc is read.
+
+use std::collections::HashSet;
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Read};
+use std::path::{Path, PathBuf};
+
+use super::holders;
+use crate::os::mountinfo::{self, MountEntry};
+use crate::os::other_process;
+
+/// How a mount relates to the one at a mountpoint of this namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::cli) enum Relation {
+    /// The kernel unmounts it along with ours, as in a service with `PrivateTmp=`.
+    Propagated,
+    /// It came with a private copy of the whole tree, as `unshare --mount` makes one.
+    Inherited,
+    /// A bind mount or a container's volume.
+    Volume,
+}
+
+/// A fencefs mount in another namespace.
+#[derive(Debug)]
+pub(in crate::cli) struct ForeignMount {
+    /// The lowest pid in that namespace.
+    pub(in crate::cli) pid: u32,
+    pub(in crate::cli) mount: MountEntry,
+    pub(in crate::cli) relation: Relation,
+}
+
+/// The fencefs mounts that are not among `own`, each with its relation to the mountpoint `place`.
+pub(in crate::cli) fn mounts(own: &[MountEntry], place: &Path) -> Vec<ForeignMount> {
+    let mut seen: HashSet<u64> = own.iter().map(|mount| mount.id).collect();
+    let (mut first_lines, mut found) = (HashSet::new(), Vec::new());
+    for pid in other_process::pids() {
+        let Some(table) = read_new_table(pid, &mut first_lines) else { continue };
+        for mount in table.iter().filter(|mount| mount.is_fencefs() && seen.insert(mount.id)) {
+            found.push(ForeignMount {
+                pid,
+                mount: mount.clone(),
+                relation: relation(own, place, &table, mount),
+            });
+        }
+    }
+    found
+}
+
+/// A process's mounts, unless an earlier process had them. The first line tells: unlike `ns/mnt`, any user may read it.
+fn read_new_table(pid: u32, first_lines: &mut HashSet<Vec<u8>>) -> Option<Vec<MountEntry>> {
+    let mut file = BufReader::with_capacity(256, File::open(format!("/proc/{pid}/mountinfo")).ok()?);
+    let mut text = Vec::new();
+    file.read_until(b'\n', &mut text).ok()?;
+    (first_lines.insert(text.clone()) && file.read_to_end(&mut text).is_ok()).then(|| mountinfo::parse(&text))
+}
+
+/// An unmount propagates to mounts on the same directory whose parent is a peer or slave of ours (mount_namespaces(7)).
+pub(in crate::cli) fn relation(
+    own: &[MountEntry],
+    place: &Path,
+    table: &[MountEntry],
+    mount: &MountEntry,
+) -> Relation {
+    let our_parent = match mountinfo::topmost(own, place) {
+        Some(ours) => own.iter().find(|parent| parent.id == ours.parent),
+        None => mountinfo::containing(own, place),
+    };
+    let their_parent = table.iter().find(|parent| parent.id == mount.parent);
+    let Some((ours, theirs)) = our_parent.zip(their_parent) else {
+        // A chroot hides the parent.
+        return if mount.mountpoint.ends_with(place.strip_prefix("/").unwrap_or(place)) {
+            Relation::Inherited
+        } else {
+            Relation::Volume
+        };
+    };
+    let root_of = |table| mountinfo::topmost(table, Path::new("/")).map(|root| (root.device, &root.root));
+    if directory(ours, place) != directory(theirs, &mount.mountpoint) {
+        Relation::Volume
+    } else if ours.peer_group.is_some() && (theirs.is_slave || theirs.peer_group == ours.peer_group) {
+        Relation::Propagated
+    } else if mount.mountpoint == place && root_of(own) == root_of(table) {
+        Relation::Inherited
+    } else {
+        Relation::Volume
+    }
+}
+
+/// A directory of the mount `parent`, as its device and its path in that filesystem.
+fn directory(parent: &MountEntry, path: &Path) -> ((u32, u32), PathBuf) {
+    (parent.device, parent.root.join(path.strip_prefix(&parent.mountpoint).unwrap_or(path)))
+}
+
+/// `pid 812 (vllm) in container 3f2a9c1b7d4e at /cache, ...`.
+pub(in crate::cli) fn describe(mounts: &[ForeignMount]) -> String {
+    holders::abridged(mounts.iter().map(|foreign| {
+        let process = PathBuf::from(format!("/proc/{}", foreign.pid));
+        let read =
+            |name| String::from_utf8_lossy(&fs::read(process.join(name)).unwrap_or_default()).into_owned();
+        let within = owner(&read("cgroup")).unwrap_or_else(|| "another mount namespace".to_owned());
+        let (name, at) = (holders::name(&process), foreign.mount.mountpoint.display());
+        format!("pid {} ({name}) in {within} at {at}", foreign.pid)
+    }))
+}
+
+/// The container or service that a cgroup is named after. Runtimes use an ID of 64 digits, and show its first 12.
+fn owner(cgroups: &str) -> Option<String> {
+    let id = cgroups.rsplit(|c: char| !c.is_ascii_hexdigit()).find(|word| word.len() == 64);
+    let service =
+        cgroups.lines().filter_map(|line| line.rsplit('/').next()).find(|n| n.ends_with(".service"));
+    id.map(|id| format!("container {}", &id[..12])).or(service.map(str::to_owned))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_copy_below_a_peer_or_slave_goes_with_an_unmount() {
+        let table = |parents: &str, at: &str| {
+            let lines = parents.split(';').map(|line| format!("{line} - ext4 disk rw\n")).collect::<String>();
+            mountinfo::parse(format!("{lines}9 2 0:64 / {at} rw - fuse.fencefs /s rw").as_bytes())
+        };
+        let own = table("2 1 8:1 / / rw shared:1", "/mnt/c");
+        for (parents, at, expected) in [
+            ("2 1 8:1 / / rw shared:7 master:1", "/mnt/c", Relation::Propagated),
+            ("1 0 0:9 / / rw;2 1 8:1 /mnt /host rw shared:1", "/host/c", Relation::Propagated),
+            ("2 1 8:1 / / rw", "/mnt/c", Relation::Inherited),
+            ("2 1 8:1 / / rw master:1", "/cache", Relation::Volume),
+            ("2 1 0:9 / / rw master:5", "/mnt/c", Relation::Volume),
+            ("1 0 0:9 / / rw;2 1 8:1 /mnt /mnt rw", "/mnt/c", Relation::Volume),
+        ] {
+            let theirs = table(parents, at);
+            assert_eq!(
+                relation(&own, Path::new("/mnt/c"), &theirs, theirs.last().unwrap()),
+                expected,
+                "{parents}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_cgroup_names_its_container_or_service() {
+        let docker = format!("0::/system.slice/docker-{}.scope\n", "0123abcd".repeat(8));
+        assert_eq!(owner(&docker).unwrap(), "container 0123abcd0123");
+        assert_eq!(owner("0::/system.slice/vllm.service\n").unwrap(), "vllm.service");
+        assert_eq!(owner("0::/user.slice/user@0.service/app.scope\n"), None);
+    }
+}

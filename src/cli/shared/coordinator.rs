@@ -1,0 +1,131 @@
+//! Who keeps the removal requests, from the command line and the file that says more of it.
+
+use std::ffi::OsStr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use clap::builder::TypedValueParser;
+use clap::error::ErrorKind;
+
+use crate::config::{Again, Coordinator, CoordinatorWords};
+use crate::error::{Error, Kind, Result};
+
+/// Parses what stands on a command line. What is wrong with it is said without repeating it: clap would, and it may hold
+/// a password, which would then be in a log as well.
+#[derive(Debug, Clone)]
+pub(in crate::cli) struct WordsParser;
+
+impl TypedValueParser for WordsParser {
+    type Value = CoordinatorWords;
+
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        _arg: Option<&clap::Arg>,
+        value: &OsStr,
+    ) -> std::result::Result<CoordinatorWords, clap::Error> {
+        let words = value.to_str().map_or_else(
+            || Err(Error::new(Kind::Invalid, "it is not valid UTF-8")),
+            str::parse::<CoordinatorWords>,
+        );
+        let said = |e: Error| {
+            clap::Error::raw(ErrorKind::ValueValidation, format!("--coordinator: {e}\n")).with_cmd(command)
+        };
+        words.map_err(said)
+    }
+}
+
+/// The coordinator that these words and the file make, by paths that mean the same from everywhere.
+///
+/// # Errors
+/// [`Kind::Invalid`] where they make none; [`Kind::AccessDenied`] for a file with a password that others may read.
+pub(in crate::cli) fn read(words: CoordinatorWords, file: Option<&Path>) -> Result<Coordinator> {
+    let absolute = |path: &PathBuf| {
+        std::path::absolute(path).map_err(|e| Error::os(format!("cannot find {}", path.display()), e))
+    };
+    let file = file.map(Path::to_owned).or_else(|| words.file()).as_ref().map(absolute).transpose()?;
+    let mut coordinator = read_once(words.clone(), file.as_deref())?;
+    if let Coordinator::Etcd(settings) = &mut coordinator {
+        if let Some(tls) = &mut settings.tls {
+            tls.ca = absolute(&tls.ca)?;
+            if let Some((certificate, key)) = &tls.identity {
+                tls.identity = Some((absolute(certificate)?, absolute(key)?));
+            }
+        }
+        // The daemon goes elsewhere, and finds the certificates where they were.
+        let tls = settings.tls.clone();
+        settings.again = file.as_deref().is_none_or(is_lasting).then(|| {
+            Again::new(move || {
+                let mut again = read_once(words.clone(), file.as_deref())?;
+                if let Coordinator::Etcd(settings) = &mut again {
+                    settings.tls.clone_from(&tls);
+                }
+                Ok(again)
+            })
+        });
+    }
+    Ok(coordinator)
+}
+
+/// Whether the path leads to the same file later, from another process: not what a shell passes as `<(...)`.
+fn is_lasting(path: &Path) -> bool {
+    path.is_file()
+        && !["/dev/fd", "/dev/stdin", "/proc"].iter().any(|of_process| path.starts_with(of_process))
+}
+
+fn read_once(mut words: CoordinatorWords, file: Option<&Path>) -> Result<Coordinator> {
+    let of_file = |e: Error| match file {
+        Some(path) => e.context(path.display()),
+        None => e,
+    };
+    if let Some(path) = file {
+        let cannot = |e| Error::os(format!("cannot read {}", path.display()), e);
+        let text = std::fs::read(path).map_err(cannot)?;
+        words.add_file(&text).map_err(of_file)?;
+        let mode = std::fs::metadata(path).map_err(cannot)?.permissions().mode();
+        if words.has_secret() && mode & 0o077 != 0 {
+            let sentence =
+                format!("{} holds a password and others may read it: chmod 600 {0}", path.display());
+            return Err(Error::new(Kind::AccessDenied, sentence));
+        }
+    }
+    words.coordinator().map_err(of_file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_password_is_in_a_file_that_nobody_else_reads() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("c");
+        std::fs::write(&file, "user=u\npassword=p\nca=some.pem\n").unwrap();
+        let words: CoordinatorWords = "etcd://h:1/p".parse().unwrap();
+        let mode = |mode| std::fs::set_permissions(&file, std::fs::Permissions::from_mode(mode)).unwrap();
+        mode(0o640);
+        let e = read(words.clone(), Some(&file)).unwrap_err();
+        assert_eq!(e.kind(), Kind::AccessDenied);
+        assert!(e.to_string().contains("chmod 600"), "{e}");
+        mode(0o600);
+        std::fs::write(&file, "password=p\n").unwrap();
+        let unnamed = read(words.clone(), Some(&file)).unwrap_err().to_string();
+        assert!(unnamed.starts_with(&format!("{}: password= needs user=", file.display())), "{unnamed}");
+        std::fs::write(&file, "user=u\npassword=p\nca=some.pem\n").unwrap();
+        let Coordinator::Etcd(settings) = read(words.clone(), Some(&file)).unwrap() else { panic!("local") };
+        assert_eq!(settings.user.unwrap().password.expose(), "p");
+        assert!(settings.tls.unwrap().ca.is_absolute());
+        std::fs::write(&file, "user=u\npassword=q\nca=some.pem\n").unwrap();
+        let Coordinator::Etcd(again) = settings.again.unwrap().read().unwrap() else { panic!("local") };
+        assert_eq!(again.user.unwrap().password.expose(), "q", "it is read again");
+        assert!(again.tls.unwrap().ca.is_absolute());
+        // A number that is another file's by then, or a pipe that nobody fills again.
+        let open = std::fs::File::open(&file).unwrap();
+        let passed = format!("/dev/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&open));
+        let Coordinator::Etcd(settings) = read(words.clone(), Some(Path::new(&passed))).unwrap() else {
+            panic!("local")
+        };
+        assert_eq!(settings.again, None);
+        assert_eq!(read(words, Some(&dir.path().join("none"))).unwrap_err().kind(), Kind::NotFound);
+    }
+}

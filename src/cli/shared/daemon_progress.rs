@@ -1,0 +1,46 @@
+//! Asks a daemon whether its long work advances, so that a command can wait for as long as it does.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use super::control_client;
+use super::patience::Task;
+use super::progress::Progress;
+use crate::long_step::Phase;
+
+/// How often the daemon is asked. Work that is done sooner causes no question.
+const ASK_EVERY: Duration = Duration::from_secs(1);
+
+/// Follows some phases through the status, and shows the one that advances. The control file cannot tell, because the kernel
+/// holds back every write to it until a long command has returned.
+pub(in crate::cli) struct DaemonProgress<'a> {
+    mountpoint: &'a Path,
+    phases: &'a [Phase],
+    asked_at: Instant,
+    pub(in crate::cli) shown: Progress,
+}
+
+impl<'a> DaemonProgress<'a> {
+    pub(in crate::cli) fn new(mountpoint: &'a Path, phases: &'a [Phase]) -> Self {
+        DaemonProgress { mountpoint, phases, asked_at: Instant::now(), shown: Progress::new() }
+    }
+
+    /// Whether one of the phases advances. A daemon that is silent, or too old to tell, shows no progress.
+    pub(in crate::cli) fn advances(&mut self) -> bool {
+        if self.asked_at.elapsed() < ASK_EVERY {
+            return false;
+        }
+        let text = control_client::read(self.mountpoint, Task::Status).unwrap_or_default();
+        let status: Value = serde_json::from_str(&text).unwrap_or_default();
+        self.asked_at = Instant::now();
+        let count_of = |phase: &Phase| Some((*phase, status["steps"].get(phase.name())?.as_u64()));
+        let advancing = self.phases.iter().find_map(count_of);
+        // A removal shows its own count of deleted records.
+        if let Some((phase, Some(count))) = advancing.filter(|(phase, _)| *phase != Phase::Deleting) {
+            self.shown.update(phase.name(), count);
+        }
+        advancing.is_some()
+    }
+}

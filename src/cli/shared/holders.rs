@@ -1,0 +1,137 @@
+//! Who holds a mount: a scan of /proc for descriptors, directories, programs and mappings on its device.
+//!
+//! Nothing here asks the mounted filesystem: one that hangs must not hang the answer.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::channel;
+use std::time::{Duration, Instant};
+
+use rustix::fs::{AtFlags, CWD, StatxFlags};
+
+use super::patience::asker_of;
+use crate::os::other_process::pids;
+
+/// Most holders that a message names.
+const MAX_NAMED: usize = 8;
+/// How long one process may take to be looked at before others are.
+const STUCK: Duration = Duration::from_millis(100);
+/// How long all of them may take once one does not come to its end.
+const MOST_WAIT: Duration = Duration::from_secs(2);
+
+/// A process with something of the mount in use.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::cli) struct Holder {
+    /// Its id.
+    pub(in crate::cli) pid: u32,
+    name: String,
+    /// A command of fencefs has left it behind, maybe in another mount: it ends as soon as the daemon answers it.
+    pub(in crate::cli) is_left_behind: bool,
+}
+
+/// The processes that hold something on `device`, by pid. Those of other users may be out of sight, and so is one that is just being
+/// started from a filesystem which does not answer: the kernel tells nothing of it until it is.
+pub(in crate::cli) fn of(device: (u32, u32)) -> Vec<Holder> {
+    let pids: Arc<[u32]> = pids().collect();
+    let (next, (tell, told)) = (Arc::new(AtomicUsize::new(0)), channel());
+    let begin = || {
+        let (pids, next, tell) = (Arc::clone(&pids), Arc::clone(&next), tell.clone());
+        std::thread::spawn(move || {
+            while let Some(pid) = pids.get(next.fetch_add(1, Ordering::Relaxed)) {
+                if tell.send(look_at(*pid, device)).is_err() {
+                    return;
+                }
+            }
+        })
+    };
+    begin();
+    let (mut holders, mut seen, until) = (Vec::new(), 0, Instant::now() + MOST_WAIT);
+    while seen < pids.len() {
+        match told.recv_timeout(STUCK) {
+            Ok(found) => {
+                holders.extend(found);
+                seen += 1;
+            }
+            Err(_) if Instant::now() >= until => break,
+            // Whoever waits for one is left with it, and another goes on.
+            Err(_) => drop(begin()),
+        }
+    }
+    holders.sort_by_key(|holder: &Holder| holder.pid);
+    holders.dedup();
+    holders
+}
+
+/// `812 (bash), 900 (python3) and 3 more`.
+pub(in crate::cli) fn describe(holders: &[Holder]) -> String {
+    format!("pid {}", abridged(holders.iter().map(|h| format!("{} ({})", h.pid, h.name))))
+}
+
+/// `a, b and 3 more`.
+pub(in crate::cli) fn abridged(names: impl ExactSizeIterator<Item = String>) -> String {
+    let more = names.len().saturating_sub(MAX_NAMED);
+    let rest = if more > 0 { format!(" and {more} more") } else { String::new() };
+    names.take(MAX_NAMED).collect::<Vec<_>>().join(", ") + &rest
+}
+
+/// A process as a holder, if it is one. A command of fencefs stands for what asks the daemon for it.
+fn look_at(pid: u32, device: (u32, u32)) -> Option<Holder> {
+    let process = PathBuf::from(format!("/proc/{pid}"));
+    let asker = asker_of(&fs::read(process.join("cmdline")).unwrap_or_default());
+    let is_left_behind = asker.is_some() && asker != crate::os::process::parent(pid);
+    // One that is just opening something holds it already, and does not show it.
+    (is_left_behind || holds(&process, device)).then(|| {
+        let pid = asker.filter(|_| !is_left_behind).unwrap_or(pid);
+        Holder { pid, name: name(&PathBuf::from(format!("/proc/{pid}"))), is_left_behind }
+    })
+}
+
+fn holds(process: &Path, device: (u32, u32)) -> bool {
+    let mut places: Vec<PathBuf> = ["cwd", "root", "exe"].iter().map(|place| process.join(place)).collect();
+    let descriptors = fs::read_dir(process.join("fd")).into_iter().flatten();
+    places.extend(descriptors.filter_map(|fd| fd.ok()).map(|fd| fd.path()));
+    places.iter().any(|place| on_device(place, device)) || maps(process, device)
+}
+
+fn on_device(place: &Path, device: (u32, u32)) -> bool {
+    let found = rustix::fs::statx(CWD, place, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE);
+    found.is_ok_and(|stat| (stat.stx_dev_major, stat.stx_dev_minor) == device)
+}
+
+fn maps(process: &Path, device: (u32, u32)) -> bool {
+    let wanted = format!("{:02x}:{:02x}", device.0, device.1);
+    let maps = fs::read(process.join("maps")).unwrap_or_default();
+    maps.split(|b| *b == b'\n').any(|line| line.split(|b| *b == b' ').nth(3) == Some(wanted.as_bytes()))
+}
+
+/// The name of the process with this directory in /proc.
+pub(in crate::cli) fn name(process: &Path) -> String {
+    let comm = fs::read(process.join("comm")).unwrap_or_default();
+    let name = crate::printable::one_line(&String::from_utf8_lossy(&comm));
+    if name.is_empty() { "?".to_owned() } else { name }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn this_process_holds_its_own_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = fs::File::create(dir.path().join("f")).unwrap();
+        let stat = rustix::fs::statx(&file, "", AtFlags::EMPTY_PATH, StatxFlags::TYPE).unwrap();
+        let held = of((stat.stx_dev_major, stat.stx_dev_minor));
+        assert!(held.iter().any(|h| h.pid == std::process::id()), "{held:?}");
+        assert!(of((0xfff, 0xfffff)).iter().all(|h| h.is_left_behind));
+    }
+
+    #[test]
+    fn a_message_names_some() {
+        let holder = |pid| Holder { pid, name: "sh".into(), is_left_behind: false };
+        assert_eq!(describe(&[holder(1), holder(2)]), "pid 1 (sh), 2 (sh)");
+        let many: Vec<Holder> = (0..10).map(holder).collect();
+        assert!(describe(&many).ends_with("7 (sh) and 2 more"));
+    }
+}

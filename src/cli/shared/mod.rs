@@ -1,0 +1,16 @@
+//! What several commands use.
+
+pub(super) mod argv;
+pub(super) mod closing;
+pub(super) mod containers;
+pub(super) mod control_client;
+pub(super) mod coordinator;
+pub(super) mod daemon_progress;
+pub(super) mod holders;
+pub(super) mod mountpoint;
+pub(super) mod patience;
+pub(super) mod progress;
+pub(super) mod shrink_warning;
+pub(super) mod table;
+pub(super) mod unit_file;
+pub(super) mod values;

@@ -1,0 +1,194 @@
+//! How long a command waits for the daemon. A request that the daemon has taken, and does not answer, keeps whoever made it in the
+//! kernel, whatever signal comes. So a process of its own, the relay, does all that reads or writes a file of a mount, and the command
+//! ends without it.
+
+use std::ffi::OsStr;
+use std::io::{self, BufRead, BufReader, Write};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
+
+use clap::ValueEnum;
+use serde_json::Value;
+
+use crate::error::{Error, Kind, Result};
+use crate::os::other_process::OWN_PROGRAM;
+
+/// For commands that do not say how long.
+pub(in crate::cli) const ANSWER_WAIT: Duration = Duration::from_secs(10);
+
+/// How often a command that waits for long work looks whether that advances.
+const PROGRESS_POLL: Duration = Duration::from_millis(250);
+
+/// How long the relay may take to let go of the mount once nobody asks any more.
+const END_WAIT: Duration = Duration::from_secs(1);
+
+/// What a relay does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(in crate::cli) enum Task {
+    /// Hands lines to the control file, and its replies back.
+    Control,
+    /// Reads that file of the mount.
+    Status,
+    /// The same.
+    Requests,
+    /// The same.
+    Fleet,
+    /// Asks for the attributes, past the kernel's cache.
+    Look,
+    /// Looks whether a store is there, rather than a mount.
+    Store,
+    /// Pins files.
+    Pin,
+    /// Unpins files.
+    Unpin,
+    /// Finds pinned files.
+    ListPins,
+    /// Makes a path canonical.
+    Resolve,
+    /// Measures a store's filesystem.
+    Disk,
+    /// Tests what a user may do in a directory.
+    Rights,
+}
+
+/// A relay, as the command sees it that has started it.
+pub(in crate::cli) struct Relay {
+    process: Child,
+    words: Receiver<String>,
+    /// An answer did not come. It may come yet, and would be taken for another's.
+    is_behind: bool,
+}
+
+impl Drop for Relay {
+    /// The next command may unmount: nothing of this one is to keep the mount busy.
+    fn drop(&mut self) {
+        drop(self.process.stdin.take());
+        let until = Instant::now() + END_WAIT;
+        while !self.is_behind && matches!(self.process.try_wait(), Ok(None)) && Instant::now() < until {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+}
+
+impl Relay {
+    pub(in crate::cli) fn start(
+        task: Task,
+        paths: impl IntoIterator<Item = impl AsRef<OsStr>>,
+    ) -> Result<Self> {
+        let failed = |e| Error::os("cannot start the helper process that talks to the daemon", e);
+        let task = task.to_possible_value().expect("no task is skipped");
+        let mut process = Command::new(OWN_PROGRAM)
+            .arg0("fencefs")
+            .args(["relay", &std::process::id().to_string(), task.get_name(), "--"])
+            .args(paths)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()
+            .map_err(failed)?;
+        let (sender, words) = channel();
+        let said = BufReader::new(process.stdout.take().expect("stdout is piped"));
+        let listen = move || said.lines().map_while(|line| line.ok()).try_for_each(|line| sender.send(line));
+        std::thread::Builder::new().spawn(listen).map_err(failed)?;
+        Ok(Relay { process, words, is_behind: false })
+    }
+
+    /// Whether it still waits for the answer to an earlier question.
+    pub(in crate::cli) fn is_behind(&self) -> bool {
+        self.is_behind
+    }
+
+    /// Gives it a line for the control file.
+    pub(in crate::cli) fn say(&mut self, line: &str) -> Result<()> {
+        if self.is_behind {
+            return Err(Error::new(Kind::NoAnswer, "the daemon has not answered an earlier request"));
+        }
+        let relay = self.process.stdin.as_mut().expect("stdin is piped");
+        writeln!(relay, "{line}").map_err(|e| Error::os("cannot send the request to the daemon", e))
+    }
+
+    /// What it says next: a reply, or the error that it met at `place`.
+    ///
+    /// # Errors
+    /// [`Kind::NoAnswer`] after `limit`.
+    pub(in crate::cli) fn hear(&mut self, limit: Duration, place: &Path) -> Result<io::Result<String>> {
+        self.hear_while(limit, place, &mut || false)
+    }
+
+    /// Like [`Relay::hear`], but the limit begins again whenever `advances` returns true.
+    pub(in crate::cli) fn hear_while(
+        &mut self,
+        limit: Duration,
+        place: &Path,
+        advances: &mut dyn FnMut() -> bool,
+    ) -> Result<io::Result<String>> {
+        let mut since = Instant::now();
+        let word = loop {
+            let left = limit.saturating_sub(since.elapsed());
+            match self.words.recv_timeout(left.min(PROGRESS_POLL)) {
+                Ok(word) => break word,
+                Err(RecvTimeoutError::Disconnected) => break "failed 0".to_owned(),
+                Err(RecvTimeoutError::Timeout) if left.is_zero() => {
+                    self.is_behind = true;
+                    return Err(no_answer(limit, place));
+                }
+                Err(RecvTimeoutError::Timeout) if advances() => since = Instant::now(),
+                Err(RecvTimeoutError::Timeout) => {}
+            }
+        };
+        let (kind, rest) = word.split_once(' ').unwrap_or((&word, ""));
+        Ok(match kind {
+            "failed" => Err(io::Error::from_raw_os_error(rest.parse().unwrap_or(libc::EIO))),
+            _ => Ok(rest.to_owned()),
+        })
+    }
+}
+
+/// Has a relay do one thing at `place`, and gives up after `limit`.
+///
+/// # Errors
+/// [`Kind::NoAnswer`] then. What the relay met is within.
+pub(in crate::cli) fn ask(task: Task, place: &Path, limit: Duration) -> Result<io::Result<Value>> {
+    let said = Relay::start(task, [place])?.hear(limit, place)?;
+    Ok(said.and_then(|said| serde_json::from_str(&said).map_err(io::Error::from)))
+}
+
+/// The command that a process is the relay of, if it is one. Where that has ended, another process is the relay's parent.
+pub(super) fn asker_of(cmdline: &[u8]) -> Option<u32> {
+    let pid = cmdline.strip_prefix(b"fencefs\0relay\0")?.split(|b| *b == 0).next()?;
+    std::str::from_utf8(pid).ok()?.parse().ok()
+}
+
+/// The error of one that does not answer in time.
+fn no_answer(limit: Duration, mountpoint: &Path) -> Error {
+    let at = mountpoint.display();
+    Error::new(
+        Kind::NoAnswer,
+        format!(
+            "{at}: the daemon did not answer within {limit:?} (it may be stopped, or waiting for its disk or coordinator; to \
+             detach the mount: fencefs umount --lazy {at})"
+        ),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_relay_names_its_command() {
+        assert_eq!(asker_of(b"fencefs\0relay\x00812\0status\0--\0/m\0"), Some(812));
+        assert_eq!(asker_of(b"fencefs\0status\0/m\0"), None);
+        assert_eq!(asker_of(b""), None);
+    }
+
+    #[test]
+    fn no_answer_is_an_error_of_its_own() {
+        let e = no_answer(Duration::from_millis(10), Path::new("/m"));
+        assert_eq!((e.kind(), e.errno()), (Kind::NoAnswer, libc::ETIMEDOUT));
+        assert!(e.to_string().starts_with("/m: the daemon did not answer within 10ms"), "{e}");
+    }
+}

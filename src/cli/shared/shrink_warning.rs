@@ -1,0 +1,66 @@
+//! The warning before a quota evicts most of what is stored.
+
+use std::io::IsTerminal;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::cli::complain;
+use crate::config::format_size;
+use crate::format::checkpoint::{BEING_REMOVED, Reader};
+use crate::format::layout;
+use crate::os::Dir;
+
+/// How long a person at a terminal has to press Ctrl-C.
+const SECOND_THOUGHTS: Duration = Duration::from_secs(5);
+
+/// Warns if a quota would evict more than half of what is used, and on a terminal waits.
+pub(in crate::cli) fn warn(used_bytes: u64, quota_bytes: u64) {
+    let Some(warning) = loss(used_bytes, quota_bytes) else { return };
+    if std::io::stderr().is_terminal() {
+        complain(&format!("{warning}, in {} seconds (press Ctrl-C to cancel)", SECOND_THOUGHTS.as_secs()));
+        std::thread::sleep(SECOND_THOUGHTS);
+    } else {
+        complain(&warning);
+    }
+}
+
+/// The same before a mount, on a terminal. Only a clean stop leaves the store's size on record; in every case the daemon logs a warning
+/// when it begins to evict.
+pub(in crate::cli) fn warn_before_mount(store: &Path, quota_bytes: u64) {
+    if std::io::stderr().is_terminal()
+        && let Some(used_bytes) = bytes_at_last_stop(store)
+    {
+        warn(used_bytes, quota_bytes);
+    }
+}
+
+fn bytes_at_last_stop(store: &Path) -> Option<u64> {
+    let file = Dir::open_root(store).ok()?.open_file(layout::CHECKPOINT, false).ok()??;
+    let tenants = Reader::new(file).ok()?.preface.tenants;
+    let kept = tenants.iter().filter(|tenant| tenant.shards != BEING_REMOVED);
+    Some(kept.map(|tenant| tenant.bytes).fold(0, u64::saturating_add))
+}
+
+/// What a quota deletes, if it is more than half of what is used.
+fn loss(used_bytes: u64, quota_bytes: u64) -> Option<String> {
+    let lost = used_bytes.saturating_sub(quota_bytes);
+    (lost > used_bytes / 2).then(|| {
+        format!(
+            "a quota of {} evicts {} of {}",
+            format_size(quota_bytes),
+            format_size(lost),
+            format_size(used_bytes)
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quota_says_what_it_deletes_if_that_is_most() {
+        assert_eq!(loss(100 << 30, 10 << 30).unwrap(), "a quota of 10 GiB evicts 90 GiB of 100 GiB");
+        assert!(loss(100 << 30, 50 << 30).is_none() && loss(0, 1).is_none() && loss(1, 2).is_none());
+    }
+}

@@ -1,0 +1,49 @@
+//! Cells of the tables that people read.
+
+use serde_json::Value;
+
+use crate::os::Timespec;
+use crate::printable::one_line;
+
+/// A text of the mount's as one line.
+pub(in crate::cli) fn text_of(value: &Value) -> Option<String> {
+    value.as_str().map(one_line)
+}
+
+/// `1 key`, `2 keys`.
+pub(in crate::cli) fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// When a storage was last heard of, in words.
+pub(in crate::cli) fn contact(state: &str, last_contact_ms: u64, now_ms: u64) -> String {
+    match state {
+        "present" => "present".to_owned(),
+        state => format!("{state}, last contact {} ago", since(last_contact_ms, now_ms)),
+    }
+}
+
+/// How long ago a moment was, in words.
+pub(in crate::cli) fn since(moment_ms: u64, now_ms: u64) -> String {
+    let seconds = now_ms.saturating_sub(moment_ms) / 1000;
+    match seconds {
+        0..=119 => format!("{seconds} s"),
+        120..=7_199 => format!("{} min", seconds / 60),
+        7_200..=172_799 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
+pub(in crate::cli) fn now_ms() -> u64 {
+    Timespec::now().millis()
+}
+
+/// The hits as a percentage of all uses, rounded down. `None` without a use.
+pub(in crate::cli) fn hit_percent(hits: u64, other_uses: u64) -> Option<u128> {
+    (u128::from(hits) * 100).checked_div(u128::from(hits) + u128::from(other_uses))
+}
+
+/// `75 %`, from a tenant's entry in the status's member `served`. `None` without a use.
+pub(in crate::cli) fn served_percent(served: &Value) -> Option<String> {
+    hit_percent(served["hits"].as_u64()?, served["puts"].as_u64()?).map(|percent| format!("{percent} %"))
+}

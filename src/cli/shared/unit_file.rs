@@ -1,0 +1,288 @@
+//! Finds the lines of `/etc/fencefs/NAME.conf` that systemd would drop or misread.
+//!
+//! systemd reads the file as an `EnvironmentFile=` (systemd.exec(5)), and skips what it does not understand. The check runs
+//! in the unit's main process, because `RestartPreventExitStatus=` applies to no other.
+
+use std::ffi::OsString;
+use std::io::Read;
+use std::path::Path;
+
+/// The environment variable in which the unit names its file.
+const VARIABLE: &str = "FENCEFS_UNIT_FILE";
+const SETTINGS: [&str; 4] = ["DRIVE", "STORE", "MOUNTPOINT", "OPTIONS"];
+/// Prefixes of variables that the daemon or its libraries read.
+const ENVIRONMENT: [&str; 9] = ["FENCEFS_", "RUST_", "MALLOC_", "GLIBC_", "LD_", "LC_", "LANG", "TZ", "PATH"];
+const MAX_BYTES: u64 = 1 << 20;
+
+/// Something in the file that does not do what it seems to.
+#[derive(Debug)]
+pub(in crate::cli) struct Mistake {
+    /// Whether a setting is lost or changed by it, so that the unit must not start.
+    pub(in crate::cli) is_fatal: bool,
+    pub(in crate::cli) message: String,
+    pub(in crate::cli) cure: String,
+}
+
+fn mistake(is_fatal: bool, message: impl Into<String>, cure: impl Into<String>) -> Mistake {
+    Mistake { is_fatal, message: message.into(), cure: cure.into() }
+}
+
+/// The file of the unit that runs a process, from its `environ` and `cgroup` in /proc. Units before 0.4.0 set no [`VARIABLE`].
+pub(in crate::cli) fn of_process(environment: &str, cgroups: &str) -> Option<String> {
+    let named = environment.split('\0').find_map(|entry| entry.strip_prefix(VARIABLE)?.strip_prefix('='));
+    let instance =
+        cgroups.split(['/', '\n']).find_map(|group| group.strip_prefix("fencefs@")?.strip_suffix(".service"));
+    named.map(str::to_owned).or(instance.map(|name| format!("/etc/fencefs/{name}.conf")))
+}
+
+/// The mistakes in the unit's file, if `argv` is the unit's start or reload. A daemon's restart never depends on the file.
+pub(in crate::cli) fn check_command(argv: &[OsString]) -> Vec<Mistake> {
+    let words: Vec<String> = argv.iter().map(|word| word.to_string_lossy().into_owned()).collect();
+    let is_of_unit = words.get(1).is_some_and(|w| w == "mount") && !words.iter().any(|w| w == "--ready-pipe");
+    let file = std::env::var_os(VARIABLE).filter(|_| is_of_unit);
+    file.map_or_else(Vec::new, |file| check(Path::new(&file), &words))
+}
+
+/// The mistakes in `file`. `words` are the mount's arguments, which a drop-in may take from elsewhere.
+pub(in crate::cli) fn check(file: &Path, words: &[String]) -> Vec<Mistake> {
+    // systemd passes an unset `${STORE}` as an empty argument.
+    let lacks_path = words.iter().any(String::is_empty);
+    let example = "see /usr/share/doc/fencefs/examples/example.conf";
+    let mut bytes = Vec::new();
+    let read = std::fs::File::open(file).and_then(|file| file.take(MAX_BYTES + 1).read_to_end(&mut bytes));
+    let mut found = match read {
+        Err(e) => vec![mistake(lacks_path, format!("cannot read it: {e}"), example)],
+        Ok(length) if length as u64 > MAX_BYTES => vec![mistake(true, "it is larger than 1 MiB", example)],
+        Ok(_) if bytes.contains(&0) => vec![mistake(true, "it is UTF-16, or not text", "save it as UTF-8")],
+        Ok(_) => check_text(&String::from_utf8_lossy(&bytes), words),
+    };
+    if lacks_path && !found.iter().any(|found| found.is_fatal) {
+        found.push(mistake(true, "it must set STORE and MOUNTPOINT", example));
+    }
+    for found in &mut found {
+        found.message = format!("{}: {}", file.display(), found.message);
+    }
+    found
+}
+
+fn check_text(text: &str, words: &[String]) -> Vec<Mistake> {
+    let entries = entries(text);
+    let last_entries = SETTINGS.map(|name| entries.iter().rfind(|e| e.name == name && e.value.is_some()));
+    let in_force: Vec<&Entry> = last_entries.into_iter().flatten().collect();
+    let judge = |entry: &Entry| {
+        let last = in_force.iter().find(|last| last.name == entry.name);
+        let found = match (&entry.value, last) {
+            (Some(value), _) if value.is_unclosed => {
+                let swallows_lines = value.text.trim_end().contains('\n') || entry.name != "OPTIONS";
+                Some(mistake(swallows_lines, "a quote is never closed", "close it"))
+            }
+            (Some(value), _) if value.text.contains(char::REPLACEMENT_CHARACTER) => {
+                Some(mistake(true, "it is not UTF-8", "save the file as UTF-8"))
+            }
+            _ if entry.follows_continued_comment => Some(mistake(
+                false,
+                "the comment above ends with a backslash, so systemd before 254 skips this line",
+                "remove the backslash",
+            )),
+            (Some(value), Some(last)) if last.line == entry.line => check_value(&entry.name, value),
+            (Some(_), Some(last)) => Some(mistake(
+                false,
+                format!("line {} replaces this {}", last.line, entry.name),
+                "keep one line",
+            )),
+            _ => check_name(entry, &in_force, words),
+        }?;
+        Some(Mistake { message: format!("line {}: {}", entry.line, found.message), ..found })
+    };
+    entries.iter().filter_map(judge).collect()
+}
+
+fn check_value(name: &str, value: &Value) -> Option<Mistake> {
+    let is_path = name != "OPTIONS";
+    let (message, cure) = if value.has_comment {
+        (format!("systemd takes the comment as part of {name}"), "put it on a line of its own")
+    } else if value.text.contains('$') || value.text.starts_with('~') {
+        (format!("systemd does not expand $ or ~ in {name}"), "write the value out")
+    } else if value.text.starts_with(['\u{201c}', '\u{2018}', '\u{a0}']) {
+        (format!("{name} begins with a typographic quote or space"), "remove it")
+    } else {
+        return None;
+    };
+    // An odd path that exists may be meant. Stray words in OPTIONS are refused by the parser of the command line.
+    Some(mistake(is_path && !Path::new(&value.text).exists(), message, cure))
+}
+
+/// Judges a line that assigns none of the settings.
+fn check_name(entry: &Entry, in_force: &[&Entry], words: &[String]) -> Option<Mistake> {
+    let unmarked = entry.name.trim_start_matches('\u{feff}').trim_start();
+    if unmarked.is_empty() || unmarked.starts_with(['#', ';']) {
+        return None;
+    }
+    if unmarked.starts_with("--") {
+        let cure =
+            "put them on the line of OPTIONS, or end each line before with a backslash and LF, not CRLF";
+        return Some(mistake(true, "systemd ignores these options", cure));
+    }
+    let name = unmarked.split_whitespace().find(|word| *word != "export").unwrap_or_default();
+    let letters = name.replace(|c: char| !c.is_ascii_alphanumeric(), "").to_ascii_uppercase();
+    let meant = if matches!(letters.as_str(), "OPTION" | "OPTS") { "OPTIONS" } else { &letters };
+    let value = entry.value.as_ref().map(|value| value.text.as_str());
+    let is_passed = |part: &str| words.iter().any(|word| word.split(['=', ',']).any(|word| word == part));
+    let is_used = value.is_some_and(|value| value.split_whitespace().all(is_passed));
+    let is_set = in_force.iter().any(|last| last.name == meant);
+    let is_lost = SETTINGS.contains(&meant) && !is_used && (value.is_some() || !is_set)
+        || matches!(meant, "SIZE" | "QUOTA") && !is_used && !is_passed("--size") && !is_passed("size");
+    let (message, cure) = if entry.name.starts_with('\u{feff}') {
+        (
+            format!("systemd ignores {name} after a byte-order mark"),
+            "save the file as UTF-8 without one".into(),
+        )
+    } else if unmarked.split_whitespace().next() == Some("export") {
+        (format!("systemd ignores {name} after `export`"), "remove that word".into())
+    } else if value.is_none() {
+        ("systemd ignores a line without `=`".into(), "write NAME=VALUE, or begin a comment with #".into())
+    } else if is_used || ENVIRONMENT.iter().any(|prefix| name.starts_with(prefix)) {
+        return None;
+    } else if SETTINGS.contains(&meant) {
+        (format!("the unit does not read {}", entry.name), format!("write {meant}="))
+    } else {
+        let cure = "it reads DRIVE, STORE, MOUNTPOINT and OPTIONS, as in OPTIONS=--size 2TiB";
+        (format!("the unit does not read {name}"), cure.into())
+    };
+    Some(mistake(is_lost, message, cure))
+}
+
+/// A line that is no comment, with its continuation lines.
+struct Entry {
+    line: usize,
+    /// All that stands before the `=`.
+    name: String,
+    value: Option<Value>,
+    follows_continued_comment: bool,
+}
+
+#[derive(Default)]
+struct Value {
+    text: String,
+    /// Whether a word outside quotes begins with `#` or `;`.
+    has_comment: bool,
+    is_unclosed: bool,
+}
+
+fn entries(text: &str) -> Vec<Entry> {
+    let (mut entries, mut rest, mut line, mut follows_continued_comment) = (Vec::new(), text, 1, false);
+    while !rest.is_empty() {
+        let mut end = rest.find(['\n', '\r']).unwrap_or(rest.len());
+        let head = &rest[..end];
+        let is_comment = head.trim_ascii().starts_with(['#', ';']);
+        if !is_comment && !head.trim_ascii().is_empty() {
+            let (name, value) = head.split_once('=').map_or((head, None), |(name, _)| {
+                let (value, length) = read_value(&rest[name.len() + 1..]);
+                end = name.len() + 1 + length;
+                (name, Some(value))
+            });
+            entries.push(Entry {
+                line,
+                name: name.trim_ascii().to_owned(),
+                value,
+                follows_continued_comment,
+            });
+        }
+        follows_continued_comment = is_comment && head.ends_with('\\');
+        line += 1 + rest[..end].matches('\n').count();
+        rest = rest[end..].strip_prefix("\r\n").or(rest.get(end + 1..)).unwrap_or_default();
+    }
+    entries
+}
+
+/// The value at the start of `text`, and its length there. Quotes count only before the first unquoted character.
+fn read_value(text: &str) -> (Value, usize) {
+    let (mut value, mut quote, mut is_bare, mut end) = (Value::default(), None, false, text.len());
+    let mut chars = text.char_indices();
+    while let Some((at, c)) = chars.next() {
+        match (quote, c) {
+            (Some(open), _) if c == open => quote = None,
+            (None | Some('"'), '\\') => {
+                is_bare |= quote.is_none();
+                value.text.extend(chars.next().map(|(_, c)| c).filter(|c| !matches!(c, '\n' | '\r')));
+            }
+            (Some(_), _) => value.text.push(c),
+            (None, '\n' | '\r') => {
+                end = at;
+                break;
+            }
+            (None, '"' | '\'') if !is_bare => quote = Some(c),
+            (None, ' ' | '\t') if !is_bare => {}
+            (None, _) => {
+                value.has_comment |=
+                    matches!(c, '#' | ';') && (!is_bare || value.text.ends_with([' ', '\t']));
+                is_bare = true;
+                value.text.push(c);
+            }
+        }
+    }
+    value.is_unclosed = quote.is_some();
+    if is_bare {
+        value.text.truncate(value.text.trim_ascii_end().len());
+    }
+    (value, end)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const EXAMPLE: &str = include_str!("../../../packaging/systemd/example.conf");
+
+    #[test]
+    fn an_older_units_file_follows_from_its_name() {
+        let cgroups = "1:cpu:/\n0::/system.slice/system-fencefs.slice/fencefs@cache.service\n";
+        assert_eq!(of_process("DRIVE=\0", cgroups).as_deref(), Some("/etc/fencefs/cache.conf"));
+        assert_eq!(of_process("FENCEFS_UNIT_FILE=/other\0", cgroups).as_deref(), Some("/other"));
+        assert_eq!(of_process("DRIVE=\0", "0::/system.slice/ssh.service\n"), None);
+    }
+
+    #[test]
+    fn a_file_that_systemd_reads_as_meant_has_no_mistake() {
+        for text in [
+            EXAMPLE,
+            &format!("\u{feff}{EXAMPLE}"),
+            &EXAMPLE.replace('\n', "\r\n"),
+            "; note\n  STORE = \"/no/disk #1\" \nMOUNTPOINT='/no/a b'\nDRIVE=",
+            "OPTIONS=--size 1G \\\n  --evict=lru\nSTORE=/no/a#b\nRUST_BACKTRACE=1",
+            "OPTIONS=\"--size 1G\n  --evict lru\"\n",
+            "SIZE=7G",
+        ] {
+            let found = check_text(text, &["--size=7G".into()]);
+            assert!(found.is_empty(), "{text:?}: {found:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_lost_setting_is_fatal() {
+        for (text, is_fatal, message) in [
+            ("\u{feff}DRIVE=/d", true, "line 1: systemd ignores DRIVE after a byte-order mark"),
+            ("\u{feff}DRIVE=", false, "byte-order mark"),
+            ("#\r\n\r\nexport OPTIONS=--size 1G", true, "line 3: systemd ignores OPTIONS after `export`"),
+            ("STORE=/s\nexport STORE", false, "`export`"),
+            ("OPTIONS=a \\\n b\nSIZE=1G", true, "line 3: the unit does not read SIZE"),
+            ("options=--size 1G", true, "does not read options"),
+            ("OPTIONS=a\nOPTIONS+=b", true, "does not read OPTIONS+"),
+            ("TEAM=search", false, "does not read TEAM"),
+            ("MOUNTPOINT=/no/cache  # for vllm", true, "comment"),
+            ("MOUNTPOINT=\"/no/cache\" # for vllm", true, "comment"),
+            ("STORE=$DRIVE/store", true, "does not expand"),
+            ("STORE=\u{201c}/s\u{201d}", true, "typographic"),
+            ("STORE=\"/s\nDRIVE=/d\n", true, "never closed"),
+            ("OPTIONS=a \\\r\n --size 1G\r\n", true, "line 2: systemd ignores these options"),
+            ("DRIVE: /d", true, "without `=`"),
+            ("[Service]", false, "without `=`"),
+            ("OPTIONS=a\nOPTIONS=b", false, "line 1: line 2 replaces"),
+            ("# old \\\nDRIVE=/d", false, "backslash"),
+        ] {
+            let found = check_text(text, &[]);
+            let is_right = matches!(&found[..], [m] if m.is_fatal == is_fatal && m.message.contains(message));
+            assert!(is_right, "{text:?}: {found:?}");
+        }
+    }
+}

@@ -1,0 +1,31 @@
+//! Parsers for the values that several commands take.
+
+use std::ffi::OsStr;
+
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+
+use crate::error::Result;
+use crate::key::Tenant;
+
+/// Takes one of these names, as people type them.
+#[derive(Clone, Copy)]
+pub(in crate::cli) struct OneOf<T: 'static>(pub(in crate::cli) &'static [(&'static str, T)]);
+
+impl<T: Copy + Send + Sync + 'static> TypedValueParser for OneOf<T> {
+    type Value = T;
+
+    fn parse_ref(&self, of: &clap::Command, arg: Option<&clap::Arg>, text: &OsStr) -> Result<T, clap::Error> {
+        let known = PossibleValuesParser::new(self.0.iter().map(|(name, _)| *name));
+        let found = text.to_str().and_then(|text| crate::config::named(text, self.0)).map(|(_, value)| value);
+        found.ok_or_else(|| known.parse_ref(of, arg, text).expect_err("it is none of the names"))
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        Some(Box::new(self.0.iter().map(|(name, _)| PossibleValue::new(*name))))
+    }
+}
+
+/// A tenant's name.
+pub(in crate::cli) fn tenant(text: &str) -> Result<Tenant> {
+    Tenant::new(text.as_bytes())
+}

@@ -1,0 +1,23 @@
+//! `fencefs status --alive`: a liveness probe that tells a daemon that opens a large store from one that is stuck.
+
+use std::path::Path;
+use std::time::Duration;
+
+use crate::channels::lock_file::StallLimit;
+use crate::cli::shared::patience::Task;
+use crate::cli::shared::{control_client, mountpoint};
+use crate::error::{Kind, Result};
+use crate::os::mountinfo;
+
+/// Succeeds if the daemon answers, or if its start or stop advances while the answer is awaited.
+pub(super) fn probe(place: &Path) -> Result<()> {
+    let (mounts, resolved) = (mountinfo::read()?, mountpoint::resolve(place)?);
+    let mount =
+        mounts.iter().rev().find(|mount| mount.is_fencefs() && resolved.starts_with(&mount.mountpoint));
+    let mut limit = mount.map(|mount| StallLimit::new(&mount.source, Duration::ZERO));
+    let mut has_advanced = || limit.as_mut().is_some_and(|limit| !limit.is_over(&mut |_, _| {}));
+    match control_client::read(place, Task::Status) {
+        Err(e) if e.kind() == Kind::NoAnswer && has_advanced() => Ok(()),
+        answer => answer.map(drop),
+    }
+}

@@ -1,0 +1,69 @@
+//! `fencefs status --sizing`: the hit ratios that other quotas would give.
+
+use serde_json::Value;
+
+use crate::cli::shared::table::text_of;
+use crate::config::format_size;
+use crate::error::{Error, Kind, Result};
+
+const LEGEND: &str =
+    "\nHits as a share of hits and puts, if the store's quota and the tenants' were all multiplied.\n";
+const NOT_FILLED: &str =
+    "* A cache of this size would have evicted none of these keys yet, so the figure may still rise.\n";
+
+/// The member `sizing` of a status, as JSON or as a table.
+pub(super) fn shown(status: &Value, as_json: bool) -> Result<String> {
+    let Some(sizing) = status.get("sizing") else {
+        let sentence = "the daemon of this mount is too old to estimate sizes; upgrade it";
+        return Err(Error::new(Kind::Invalid, sentence));
+    };
+    if as_json {
+        return Ok(format!("{sizing}\n"));
+    }
+    let names = status["tenants"].as_array().into_iter().flatten().map(|tenant| &tenant["name"]);
+    let tenants = names.filter_map(|name| Some((text_of(name)?, &sizing["tenants"][name.as_str()?])));
+    let rows: Vec<(String, &Value)> = [("(all)".to_owned(), sizing)].into_iter().chain(tenants).collect();
+    let width = rows.iter().map(|(name, _)| name.len()).fold("tenant".len(), usize::max);
+    let head = ["now", "x0.5", "x2", "x4", "x8"].map(|title| format!("{title:>8} ")).concat();
+    let mut out = format!("{:width$}  {:>10}{}\n", "tenant", "quota", head.trim_end());
+    for (name, of) in &rows {
+        let figures = figures(of).unwrap_or_else(|| "too little traffic to tell".to_owned());
+        out += &format!("{name:width$}  {}\n", figures.trim_end());
+    }
+    let has_mark = out.contains("%*");
+    Ok(out + LEGEND + if has_mark { NOT_FILLED } else { "" })
+}
+
+/// The cells of a row; `None` while there is too little traffic.
+fn figures(of: &Value) -> Option<String> {
+    let cell = |of: &Value| {
+        let mark = if of["filled"] == false { '*' } else { ' ' };
+        Some(format!("{:>6.1} %{mark}", of["hit_ratio"].as_f64()? * 100.0))
+    };
+    let cells: Option<String> = [of].into_iter().chain(of["estimates"].as_array()?).map(cell).collect();
+    Some(format!("{:>10}{}", format_size(of["quota_bytes"].as_u64()?), cells?))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_table_marks_what_cannot_be_told_yet() {
+        let estimates = [(0.5, 0.125, true), (2.0, 0.3, true), (4.0, 0.35, true), (8.0, 0.366, false)]
+            .map(|(factor, ratio, filled)| json!({"factor": factor, "hit_ratio": ratio, "filled": filled}));
+        let busy = json!({"quota_bytes": 1 << 30, "hit_ratio": 0.218, "estimates": estimates});
+        let mut sizing = busy.clone();
+        sizing["tenants"] = json!({"busy": busy});
+        let status = json!({"sizing": sizing, "tenants": [{"name": "busy"}, {"name": "default"}]});
+        let table = "tenant        quota     now     x0.5       x2       x4       x8\n\
+                     (all)         1 GiB  21.8 %   12.5 %   30.0 %   35.0 %   36.6 %*\n\
+                     busy          1 GiB  21.8 %   12.5 %   30.0 %   35.0 %   36.6 %*\n\
+                     default  too little traffic to tell\n";
+        assert_eq!(shown(&status, false).unwrap(), [table, LEGEND, NOT_FILLED].concat());
+        assert_eq!(shown(&status, true).unwrap(), format!("{sizing}\n"));
+        assert!(shown(&json!({}), false).unwrap_err().to_string().contains("too old"));
+    }
+}

@@ -1,0 +1,494 @@
+//! `fencefs status --watch` on a terminal: what a mount holds and does, once a second, with bars.
+//!
+//! A frame is made of two status objects and the size of the terminal, and of nothing else. The terminal gets its own screen
+//! back at the end, whatever ends it.
+
+use std::io::{IsTerminal, Read, Write, stdin};
+use std::path::Path;
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::time::{Duration, Instant};
+
+use rustix::termios::{self, LocalModes, OptionalActions, Termios};
+use serde_json::Value;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGWINCH};
+use signal_hook::iterator::Signals;
+
+use crate::cli::shared::control_client;
+use crate::cli::shared::patience::Task;
+use crate::cli::shared::table::{counted, served_percent, text_of};
+use crate::config::format_size;
+use crate::error::{Error, Kind, Result};
+use crate::printable::one_line;
+
+const EVERY: Duration = Duration::from_secs(1);
+/// Where the terminal does not say how large it is.
+const USUAL_SIZE: (usize, usize) = (80, 24);
+/// The width of the longest label that is not a tenant's name.
+const LABEL_COLUMNS: usize = 9;
+/// What a bar leaves for the text beside it where it can, and at least.
+const TEXT_COLUMNS: usize = 54;
+const LEAST_TEXT_COLUMNS: usize = 30;
+const LEAST_BAR_COLUMNS: usize = 10;
+
+/// The terminal's other screen, without a cursor; and back.
+const ENTER: &str = "\x1b[?1049h\x1b[?25l";
+const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
+
+/// How a frame is drawn.
+#[derive(Debug, Clone, Copy)]
+struct Style {
+    colours: bool,
+    /// Full and empty, of a bar.
+    bar: (char, char),
+}
+
+impl Style {
+    fn of_environment() -> Self {
+        let var = |name| std::env::var(name).unwrap_or_default();
+        let locale = ["LC_ALL", "LC_CTYPE", "LANG"].map(var).into_iter().find(|v| !v.is_empty());
+        let utf8 = locale.is_some_and(|l| l.to_ascii_uppercase().replace('-', "").contains("UTF8"));
+        let bar = if utf8 { ('\u{2588}', '\u{2591}') } else { ('#', '.') };
+        Style { colours: std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty()), bar }
+    }
+
+    fn paint(self, code: u8, text: &str) -> String {
+        if self.colours { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
+    }
+
+    /// Paints a text that may be broken at any blank.
+    fn paint_words(self, code: u8, text: &str) -> String {
+        text.split(' ').map(|word| self.paint(code, word)).collect::<Vec<_>>().join(" ")
+    }
+
+    /// A share as a bar: green, yellow from 85 %, red from 97 %; the other way round where much is good.
+    fn bar(self, share: f64, much_is_good: bool, columns: usize) -> String {
+        let full = ((share.clamp(0.0, 1.0) * columns as f64).round()) as usize;
+        let filled: String = std::iter::repeat_n(self.bar.0, full).collect();
+        let empty: String = std::iter::repeat_n(self.bar.1, columns - full).collect();
+        let code = match if much_is_good { 1.0 - share } else { share } {
+            0.97.. => 31,
+            0.85.. => 33,
+            _ => 32,
+        };
+        self.paint(code, &filled) + &self.paint(90, &empty)
+    }
+}
+
+/// Whether stdout can show it.
+pub(super) fn is_possible() -> bool {
+    std::io::stdout().is_terminal() && std::env::var("TERM").is_ok_and(|term| term != "dumb")
+}
+
+/// Shows the mount until somebody has seen enough (Ctrl-C or q), or it is gone.
+pub(super) fn run(mountpoint: &Path) -> Result<()> {
+    let signals = Signals::new([SIGINT, SIGTERM, SIGHUP, SIGWINCH]);
+    let mut signals = signals.map_err(|e| Error::os("cannot install signal handlers", e))?;
+    let (sender, receiver) = channel();
+    let _keys = Keys::listen(sender.clone());
+    let listen = move || signals.forever().try_for_each(|signal| sender.send(signal));
+    let spawned = std::thread::Builder::new().spawn(listen);
+    drop(spawned.map_err(|e| Error::os("cannot start a thread", e))?);
+    // Before the screen is taken: no mount is said where the command was typed.
+    let mut before = read(mountpoint)?;
+    let style = Style::of_environment();
+    crate::cli::draw(ENTER)?;
+    let shown = (|| {
+        let mut at = Instant::now();
+        let mut rates = Rates::default();
+        loop {
+            crate::cli::draw(&on_screen(&frame(
+                &one_line(&mountpoint.display().to_string()),
+                &before,
+                rates,
+                size(),
+                style,
+            )))?;
+            match receiver.recv_timeout(EVERY.saturating_sub(at.elapsed())) {
+                Ok(SIGWINCH) => {}
+                Err(RecvTimeoutError::Timeout) => {
+                    let (now, then) = (read(mountpoint)?, std::mem::replace(&mut at, Instant::now()));
+                    rates = Rates::between(&before, &now, at.duration_since(then).as_secs_f64());
+                    before = now;
+                }
+                Ok(_) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
+            }
+        }
+    })();
+    drop(std::io::stdout().write_all(LEAVE.as_bytes()).and_then(|()| std::io::stdout().flush()));
+    shown
+}
+
+/// The terminal's settings from before it passed on single keys. They are restored on drop.
+struct Keys(Termios);
+
+impl Keys {
+    /// Reports `q` as SIGINT. `None` where stdin is not a terminal that this process may read.
+    fn listen(tell: Sender<i32>) -> Option<Keys> {
+        if termios::tcgetpgrp(stdin()).ok()? != rustix::process::getpgrp() {
+            return None;
+        }
+        let keys = Keys(termios::tcgetattr(stdin()).ok()?);
+        let mut unbuffered = keys.0.clone();
+        unbuffered.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
+        termios::tcsetattr(stdin(), OptionalActions::Now, &unbuffered).ok()?;
+        let wait = move || {
+            stdin()
+                .lock()
+                .bytes()
+                .map_while(|key| key.ok())
+                .find(|key| *key == b'q')
+                .map(|_| tell.send(SIGINT))
+        };
+        std::thread::Builder::new().spawn(wait).ok().map(|_| keys)
+    }
+}
+
+impl Drop for Keys {
+    fn drop(&mut self) {
+        if let Err(e) = termios::tcsetattr(stdin(), OptionalActions::Now, &self.0) {
+            log::debug!("cannot restore the terminal: {e}");
+        }
+    }
+}
+
+fn read(mountpoint: &Path) -> Result<Value> {
+    let text = control_client::read(mountpoint, Task::Status)?;
+    serde_json::from_str(&text)
+        .map_err(|e| Error::new(Kind::Corrupt, format!("the mount's status is not valid JSON: {e}")))
+}
+
+/// Columns and rows.
+fn size() -> (usize, usize) {
+    match rustix::termios::tcgetwinsize(std::io::stdout()) {
+        Ok(size) if size.ws_col > 0 && size.ws_row > 0 => (size.ws_col.into(), size.ws_row.into()),
+        _ => USUAL_SIZE,
+    }
+}
+
+/// From the first line, each line to its end, and nothing below: without a flicker.
+fn on_screen(lines: &[String]) -> String {
+    format!("\x1b[H{}\x1b[K\x1b[J", lines.join("\x1b[K\r\n"))
+}
+
+/// What happened since the last look.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+struct Rates {
+    hits: f64,
+    puts: f64,
+    misses: f64,
+    evictions: f64,
+    read_bytes: f64,
+    written_bytes: f64,
+}
+
+impl Rates {
+    fn between(before: &Value, now: &Value, seconds: f64) -> Self {
+        let rate = |pointer: &str| {
+            let [a, b] =
+                [before, now].map(|status| status.pointer(pointer).and_then(Value::as_u64).unwrap_or(0));
+            // A daemon that was started again counts from zero.
+            b.saturating_sub(a) as f64 / seconds.max(0.001)
+        };
+        let byte_rate = |name| {
+            let [a, b] = [before, now].map(|status| sum_of_tenants(status, name).unwrap_or(0));
+            b.saturating_sub(a) as f64 / seconds.max(0.001)
+        };
+        Rates {
+            hits: rate("/hits"),
+            puts: rate("/served/puts"),
+            misses: rate("/misses"),
+            evictions: rate("/evicted_keys"),
+            read_bytes: byte_rate("read_bytes"),
+            written_bytes: byte_rate("written_bytes"),
+        }
+    }
+}
+
+/// A counter of all tenants together. `None` if the daemon is too old to report it.
+fn sum_of_tenants(status: &Value, name: &str) -> Option<u64> {
+    status["tenants"]
+        .as_array()?
+        .iter()
+        .filter_map(|tenant| tenant[name].as_u64())
+        .reduce(u64::saturating_add)
+}
+
+/// How the width is divided between labels, bars and text.
+#[derive(Debug, Clone, Copy)]
+struct Layout {
+    style: Style,
+    columns: usize,
+    label_columns: usize,
+    /// 0 where the terminal is too narrow for bars.
+    bar_columns: usize,
+}
+
+impl Layout {
+    fn new(status: &Value, columns: usize, style: Style) -> Self {
+        let names = status["tenants"].as_array().into_iter().flatten().filter_map(|t| t["name"].as_str());
+        let label_columns = names.map(str::len).max().unwrap_or(0).min(columns / 3).max(LABEL_COLUMNS);
+        let rest = columns.saturating_sub(label_columns + 4);
+        let has_bars = rest >= LEAST_BAR_COLUMNS + LEAST_TEXT_COLUMNS;
+        let bar_columns = if has_bars { rest.saturating_sub(TEXT_COLUMNS).max(LEAST_BAR_COLUMNS) } else { 0 };
+        Layout { style, columns, label_columns, bar_columns }
+    }
+
+    /// The lines of a label, a bar (its share, and whether much is good) and a text. A long label stands above the rest.
+    fn row(self, label: &str, bar: Option<(f64, bool)>, text: &str) -> Vec<String> {
+        if label.len() > self.label_columns {
+            return [vec![label.to_owned()], self.row("", bar, text)].concat();
+        }
+        let mut head = format!("{label:0$}  ", self.label_columns);
+        if let Some((share, much_is_good)) = bar.filter(|_| self.bar_columns > 0) {
+            head += &(self.style.bar(share, much_is_good, self.bar_columns) + "  ");
+        }
+        self.wrap(&head, text)
+    }
+
+    /// Breaks a text after commas, else at blanks. Its first line follows `head`, and the others are indented as far.
+    fn wrap(self, head: &str, text: &str) -> Vec<String> {
+        let indent = width(head);
+        // The last column stays empty: erasing to the end of a full line would erase it.
+        let fits = |at: usize, part: &str| at + width(part.trim_end()) < self.columns;
+        let clauses = text.split_inclusive(", ");
+        let parts =
+            clauses.flat_map(|clause| clause.split_inclusive(if fits(indent, clause) { ", " } else { " " }));
+        let (mut lines, mut line) = (Vec::new(), head.to_owned());
+        for part in parts {
+            if width(&line) > indent && !fits(width(&line), part) {
+                lines.push(std::mem::replace(&mut line, " ".repeat(indent)).trim_end().to_owned());
+            }
+            line += part;
+        }
+        lines.push(line);
+        lines
+    }
+}
+
+/// The columns that a painted text takes.
+fn width(text: &str) -> usize {
+    text.chars().count() - cut(text, 0).len()
+}
+
+/// What fits of the view.
+fn frame(
+    at: &str,
+    status: &Value,
+    rates: Rates,
+    (columns, rows): (usize, usize),
+    style: Style,
+) -> Vec<String> {
+    let number = |name: &str| status[name].as_u64().unwrap_or(0);
+    let text = |name: &str| text_of(&status[name]).unwrap_or("-".to_owned());
+    let state = text("state");
+    let state_code = if state == "ready" { 32 } else { 31 };
+    let copies = if status["passthrough"] == true { "passthrough" } else { "copying" };
+    let layout = Layout::new(status, columns, style);
+    let (title, state) = (style.paint_words(1, &format!("fencefs {at}")), style.paint(state_code, &state));
+    let mut lines =
+        layout.wrap("", &format!("{title}  {state}  {copies}, {}, {}", text("evict"), text("version")));
+    lines.push(String::new());
+    let (used, quota) = (number("used_bytes"), number("quota_bytes"));
+    let holds = format!("{}, {}", of(used, quota), counted(number("keys"), "key"));
+    lines.extend(layout.row("used", Some((share(used, quota), false)), &holds));
+    let (ratio, served) = hit_ratio(status, rates);
+    lines.extend(layout.row("hit ratio", Some((ratio, true)), &served));
+    if sum_of_tenants(status, "read_bytes").is_some() {
+        let [read, written] = [rates.read_bytes, rates.written_bytes].map(|rate| format_size(rate as u64));
+        lines.extend(layout.row("traffic", None, &format!("{read}/s read, {written}/s written")));
+    }
+    let evictions = format!(
+        "{:.0}/s, {} in all, staged {}, pinned {}",
+        rates.evictions,
+        number("evicted_keys"),
+        format_size(number("staged_bytes")),
+        format_size(number("pinned_bytes"))
+    );
+    lines.extend(layout.row("evictions", None, &evictions));
+    let pending = format!("{} pending", number("pending_requests"));
+    let pending = if number("pending_requests") > 0 { style.paint_words(33, &pending) } else { pending };
+    lines.extend(layout.row("removals", None, &format!("{pending}, generation {}", number("generation"))));
+    if let Some(error) = text_of(&status["last_error"]) {
+        lines.extend(layout.row("error", None, &style.paint_words(31, &error)));
+    }
+    lines.push(String::new());
+    lines.extend(tenants(status, rows.saturating_sub(lines.len() + 1), layout));
+    lines.truncate(rows.saturating_sub(1));
+    lines.push(style.paint(90, "Ctrl-C ends this"));
+    lines.iter().map(|line| cut(line, columns)).collect()
+}
+
+/// The share served since the last look, or since the mount if nothing was used; and the text beside its bar.
+fn hit_ratio(status: &Value, rates: Rates) -> (f64, String) {
+    let (others, other_rate, other_total) = match status["served"]["puts"].as_f64() {
+        Some(puts) => ("puts", rates.puts, puts),
+        // An older daemon does not report its puts.
+        None => ("misses", rates.misses, status["misses"].as_f64().unwrap_or(0.0)),
+    };
+    let (hits, other_uses, since) = if rates.hits + other_rate > 0.0 {
+        (rates.hits, other_rate, "")
+    } else {
+        (status["hits"].as_f64().unwrap_or(0.0), other_total, " since the mount")
+    };
+    let ratio = hits / (hits + other_uses).max(1e-9);
+    (ratio, format!("{:.0} %{since}, {:.0} hits/s, {other_rate:.0} {others}/s", ratio * 100.0, rates.hits))
+}
+
+/// The tenants that use most, as many as fit, a bar each.
+fn tenants(status: &Value, rows: usize, layout: Layout) -> Vec<String> {
+    let mut tenants: Vec<&Value> = status["tenants"].as_array().into_iter().flatten().collect();
+    tenants.sort_by_key(|t| std::cmp::Reverse(t["bytes"].as_u64()));
+    let name = |t: &Value| text_of(&t["name"]).unwrap_or_default();
+    let row = |t: &Value| {
+        let used = t["bytes"].as_u64().unwrap_or(0);
+        // The store's quota limits a tenant too.
+        let own = t["quota_bytes"].as_u64();
+        let quota = own.into_iter().chain(status["quota_bytes"].as_u64()).min().unwrap_or(0);
+        let state = text_of(&t["state"]).unwrap_or_default();
+        let state =
+            if state == "ready" { String::new() } else { format!("  {}", layout.style.paint(31, &state)) };
+        let of = own.map_or_else(|| format_size(used), |own| of(used, own));
+        let keys = counted(t["keys"].as_u64().unwrap_or(0), "key");
+        let served = served_percent(&status["served"]["tenants"][name(t)]);
+        let served = served.map_or(String::new(), |percent| format!(", {percent} served"));
+        layout.row(&name(t), Some((share(used, quota), false)), &format!("{of}, {keys}{served}{state}"))
+    };
+    let mut lines = Vec::new();
+    for (shown, tenant) in tenants.iter().enumerate() {
+        let (row, left) = (row(tenant), tenants.len() - shown);
+        if lines.len() + row.len() + usize::from(left > 1) > rows {
+            lines.push(format!("and {}", counted(left as u64, "more tenant")));
+            break;
+        }
+        lines.extend(row);
+    }
+    lines
+}
+
+fn share(part: u64, whole: u64) -> f64 {
+    if whole == 0 { 0.0 } else { part as f64 / whole as f64 }
+}
+
+fn of(used: u64, quota: u64) -> String {
+    format!("{:.0} % ({} of {})", share(used, quota) * 100.0, format_size(used), format_size(quota))
+}
+
+/// The first columns of a line. What paints takes none; what is cut leaves no paint behind.
+fn cut(line: &str, columns: usize) -> String {
+    let (mut out, mut left, mut painting) = (String::new(), columns, false);
+    for c in line.chars() {
+        if c == '\x1b' {
+            painting = true;
+        }
+        if painting {
+            out.push(c);
+            painting = c != 'm';
+        } else if left > 0 {
+            out.push(c);
+            left -= 1;
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PLAIN: Style = Style { colours: false, bar: ('#', '.') };
+
+    fn status() -> Value {
+        serde_json::json!({"version": "1", "state": "ready", "passthrough": true, "evict": "lru", "quota_bytes": 4096,
+            "used_bytes": 1024, "keys": 3, "hits": 30, "misses": 10, "evicted_keys": 5, "staged_bytes": 0,
+            "pinned_bytes": 0, "pending_requests": 1, "generation": 7, "last_error": null, "tenants": [
+                {"name": "a", "state": "ready", "keys": 1, "bytes": 256, "quota_bytes": null},
+                {"name": "b", "state": "removing", "keys": 2, "bytes": 768, "quota_bytes": 1024}]})
+    }
+
+    #[test]
+    fn a_frame_for_people() {
+        let lines = frame("/m", &status(), Rates::default(), (91, 24), PLAIN);
+        assert_eq!(
+            lines,
+            [
+                "fencefs /m  ready  passthrough, lru, 1",
+                "",
+                "used       ######..................  25 % (1 KiB of 4 KiB), 3 keys",
+                "hit ratio  ##################......  75 % since the mount, 0 hits/s, 0 misses/s",
+                "evictions  0/s, 5 in all, staged 0 B, pinned 0 B",
+                "removals   1 pending, generation 7",
+                "",
+                "b          ##################......  75 % (768 B of 1 KiB), 2 keys  removing",
+                "a          ##......................  256 B, 1 key",
+                "Ctrl-C ends this",
+            ]
+        );
+    }
+
+    #[test]
+    fn rates_are_of_the_last_look() {
+        let mut now = status();
+        now["hits"] = 70.into();
+        now["evicted_keys"] = 0.into();
+        let rates = Rates::between(&status(), &now, 2.0);
+        assert_eq!(rates, Rates { hits: 20.0, ..Rates::default() });
+        let line = &frame("/m", &now, rates, (91, 24), PLAIN)[3];
+        assert_eq!(line, "hit ratio  ########################  100 %, 20 hits/s, 0 misses/s");
+    }
+
+    #[test]
+    fn traffic_is_that_of_all_tenants() {
+        let [before, now] = [1024, 3072].map(|bytes| {
+            let tenant = serde_json::json!({"read_bytes": 3 * bytes, "written_bytes": bytes});
+            serde_json::json!({"tenants": [tenant, tenant]})
+        });
+        let lines = frame("/m", &now, Rates::between(&before, &now, 4.0), (91, 24), PLAIN);
+        assert_eq!(lines[4], "traffic    3 KiB/s read, 1 KiB/s written");
+    }
+
+    #[test]
+    fn the_hit_ratio_is_of_hits_and_puts() {
+        let mut before = status();
+        before["served"] = serde_json::json!({"puts": 30, "tenants": {"a": {"hits": 1, "puts": 3}}});
+        let lines = frame("/m", &before, Rates::default(), (91, 24), PLAIN);
+        assert!(lines[3].ends_with("  50 % since the mount, 0 hits/s, 0 puts/s"), "{lines:?}");
+        assert!(lines[8].ends_with("256 B, 1 key, 25 % served"), "{lines:?}");
+        let mut now = before.clone();
+        (now["hits"], now["misses"], now["served"]["puts"]) = (39.into(), 1000.into(), 31.into());
+        assert_eq!(hit_ratio(&now, Rates::between(&before, &now, 1.0)).1, "90 %, 9 hits/s, 1 puts/s");
+    }
+
+    #[test]
+    fn a_frame_fits_its_terminal() {
+        let style = Style { colours: true, ..PLAIN };
+        for (columns, rows) in [(10, 3), (40, 8), (1, 1), (200, 50)] {
+            let lines = frame("/m", &status(), Rates::default(), (columns, rows), style);
+            assert!(lines.len() <= rows);
+            for line in &lines {
+                let bare: String =
+                    line.split('\x1b').map(|s| s.split_once('m').map_or(s, |(_, t)| t)).collect();
+                assert!(bare.chars().count() <= columns.max(bare.len().min(columns)), "{line:?}");
+                assert_eq!(line.matches("\x1b[0m").count() * 2, line.matches('\x1b').count(), "{line:?}");
+            }
+        }
+        assert!(frame("/m", &status(), Rates::default(), (80, 9), PLAIN)[7].contains("2 more tenants"));
+    }
+
+    #[test]
+    fn bars_take_the_width_and_a_narrow_terminal_loses_no_word() {
+        let mut status = status();
+        status["tenants"][0]["name"] = "a-tenant-of-long-name".into();
+        status["last_error"] = "the disk of the store is full and nothing can be evicted".into();
+        let drawn = |columns| frame("/m", &status, Rates::default(), (columns, 60), PLAIN);
+        let words = |columns| drawn(columns).concat().replace([' ', '#', '.'], "");
+        (24..200).for_each(|columns| assert_eq!(words(columns), words(200), "{columns}"));
+        assert_eq!(drawn(200)[2].len() - drawn(120)[2].len(), 80);
+    }
+
+    #[test]
+    fn nothing_is_painted_where_nobody_wants_it() {
+        let lines = frame("/m", &status(), Rates::default(), (91, 24), PLAIN);
+        assert!(!lines.iter().any(|l| l.contains('\x1b')));
+        assert_eq!(on_screen(&["a".into(), "b".into()]), "\x1b[Ha\x1b[K\r\nb\x1b[K\x1b[J");
+    }
+}

@@ -1,0 +1,66 @@
+//! What a daemon gives up before it serves anybody, so that a fault in it is worth less to whoever finds it.
+//!
+//! All of this is a thread's own and handed to those that it starts: to be called by the main thread, before there are
+//! others.
+
+use rustix::process::DumpableBehavior;
+use rustix::thread::{CapabilitySet, CapabilitySets};
+
+/// What of root's powers a daemon uses. Values belong to whoever wrote them, with their modes; the kernel asks for
+/// `SYS_ADMIN` at each file that it is to pass through, and at the end of the mount; how a caller ended is told to those who
+/// might trace it; the store is to have what is left of a full disk, and a thread to go before others.
+/// `LINUX_IMMUTABLE` stops a writer that has outlived the last daemon.
+const USED: CapabilitySet = CapabilitySet::CHOWN
+    .union(CapabilitySet::DAC_OVERRIDE)
+    .union(CapabilitySet::DAC_READ_SEARCH)
+    .union(CapabilitySet::FOWNER)
+    .union(CapabilitySet::FSETID)
+    .union(CapabilitySet::LINUX_IMMUTABLE)
+    .union(CapabilitySet::SYS_ADMIN)
+    .union(CapabilitySet::SYS_NICE)
+    .union(CapabilitySet::SYS_PTRACE)
+    .union(CapabilitySet::SYS_RESOURCE);
+/// And to hand its mount on: answers pass through a socket that takes larger ones than anybody's.
+const USED_TO_HAND_ON: CapabilitySet = CapabilitySet::NET_ADMIN;
+
+/// Keeps what a daemon uses. Its memory has values and perhaps a password: it leaves no core, and another process of the
+/// same user does not read it. A user's daemon has no powers, and unmounts through fusermount3, which must get root's.
+pub(crate) fn keep_what_a_daemon_uses(is_supervised: bool) {
+    if is_root() {
+        keep(if is_supervised { USED | USED_TO_HAND_ON } else { USED });
+    }
+    tell("cannot turn off core dumps", rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable));
+}
+
+pub(crate) fn is_root() -> bool {
+    rustix::process::geteuid().is_root()
+}
+
+/// Whether this process may call mount(2) itself.
+pub(crate) fn can_mount() -> bool {
+    rustix::thread::capabilities(None)
+        .map_or(is_root(), |has| has.effective.contains(CapabilitySet::SYS_ADMIN))
+}
+
+/// Keeps nothing.
+pub(crate) fn keep_none() {
+    keep(CapabilitySet::empty());
+}
+
+/// No program that is started later gets more either.
+fn keep(used: CapabilitySet) {
+    tell("cannot set no_new_privs", rustix::thread::set_no_new_privs(true));
+    let kept = rustix::thread::capabilities(None).and_then(|has| {
+        let kept = has.permitted & used;
+        let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() };
+        rustix::thread::set_capabilities(None, sets)
+    });
+    tell("cannot drop its unneeded capabilities", kept);
+}
+
+/// A mount is worth more than any of this.
+fn tell(what: &str, done: rustix::io::Result<()>) {
+    if let Err(e) = done {
+        log::warn!("this process {what}: {e}");
+    }
+}

@@ -1,0 +1,104 @@
+//! The guard of a mount: a process beside the daemon that aborts the mount's connection when the daemon dies.
+//!
+//! A daemon that is killed should end its mount by itself: the kernel aborts a connection that nobody serves. But a
+//! thread of it may stand in the kernel at that moment, waiting to have a directory's entry forgotten, for a lock that
+//! some program holds which waits for the daemon; neither can go on, and no signal ends either of them. The guard is
+//! told of the death of the daemon's main thread by the kernel and ends the wait from outside. Its only power is
+//! the file that aborts this one connection, which does nothing once the connection is gone. It also logs the death.
+//!
+//! With `--supervise` another daemon is to take the connection over, and the guard aborts it only where that cannot be:
+//! where a thread of the dead daemon is left that does not merely wait for the kernel to forget an entry.
+//!
+//! The guard ignores SIGTERM, SIGINT and SIGHUP: what tells both to stop is the daemon's affair. It is called
+//! `fuse-guard`, so `pkill -9 fencefs` leaves it. Where it was killed as well, `fencefs mount` and `fencefs umount`
+//! find a mount that does not answer and a store that nobody has, and abort the connection themselves.
+
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::process::{CommandExt, parent_id};
+use std::path::Path;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use rustix::process::set_parent_process_death_signal;
+
+use super::service;
+use crate::channels::memory::RunningMark;
+use crate::channels::{signals, threads};
+use crate::error::{Error, Result};
+use crate::os::other_process::{OWN_PROGRAM, OtherProcess};
+use crate::os::{device, mountinfo, privileges};
+
+/// How long a daemon whose mount can be taken over may take to be gone, with all of its threads.
+const GRACE: Duration = Duration::from_secs(2);
+/// The same for a daemon that only has to finish a call to the disk, or to release its memory.
+const LONG_GRACE: Duration = Duration::from_secs(60);
+/// How often is looked whether it is.
+const LOOK: Duration = Duration::from_millis(100);
+
+/// The daemon's log file, and whether it logs to syslog.
+type Log<'a> = (Option<&'a File>, bool);
+
+/// Starts the guard of a mount, which can do without one. Only the main thread may call this, since the guard waits for the
+/// caller's death. `connection` is that of a supervised daemon, whose death the supervisor logs. Otherwise the guard logs it.
+pub(crate) fn start(mountpoint: &Path, connection: Option<u32>, log: Log<'_>) -> Option<RunningMark> {
+    let start = || -> Result<Option<RunningMark>> {
+        let mounted = mountinfo::at(mountpoint)?.map(|mount| mount.device.1);
+        let Some(number) = connection.or(mounted) else { return Ok(None) };
+        let mark = connection.is_none().then(RunningMark::new).transpose()?;
+        let [stdout, stderr] = [mark.as_ref().map(|mark| &mark.0), mark.as_ref().and(log.0)]
+            .map(|file| file.and_then(|file| file.try_clone().ok()).map_or_else(Stdio::null, Stdio::from));
+        let mut command = service::without_manager(Path::new(OWN_PROGRAM));
+        command.arg0("fencefs").args(["guard", &format!("--daemon={}", std::process::id())]);
+        command.args(connection.map(|_| format!("--supervisor={}", parent_id())));
+        command.args(log.1.then_some("--syslog")).arg("--").arg(mountpoint);
+        let spawned = command.stdin(device::abort_file(number)?).stdout(stdout).stderr(stderr).spawn();
+        spawned.map(|_| mark).map_err(|e| Error::os("cannot start it", e))
+    };
+    let lost = "cannot start the guard process, so programs may hang if the daemon is killed";
+    start().inspect_err(|e| log::info!("{lost} ({e})")).ok()?
+}
+
+/// Whether a daemon that has died is gone, so that another one can take its mount over. Threads of it that the kernel holds for programs
+/// which wait for an answer are no hindrance while there is somebody to start that one.
+fn is_followed(daemon: &OtherProcess, supervisor: Option<&OtherProcess>) -> bool {
+    let died = Instant::now();
+    while !daemon.has_ended(LOOK) {
+        let hinders = threads::wait_for_own_mount(daemon.pid)
+            || (died.elapsed() >= LONG_GRACE && !threads::are_held(daemon.pid));
+        if died.elapsed() >= GRACE && (hinders || supervisor.is_none_or(|it| it.has_ended(Duration::ZERO))) {
+            return false;
+        }
+    }
+    true
+}
+
+/// Waits for the daemon's death and aborts its connection. Returns whether the guard must log that the daemon was killed or has crashed.
+pub(crate) fn run(daemon: u32, supervisor: Option<u32>) -> Result<bool> {
+    privileges::keep_none();
+    // Whoever ends every process by the daemon's name leaves this one, which then ends what those leave behind.
+    if let Err(e) = rustix::thread::set_name(c"fuse-guard") {
+        log::debug!("cannot rename the guard process: {e}");
+    }
+    let mut caught = signals::catch(&[signals::HAND_OVER])?;
+    set_parent_process_death_signal(Some(signals::HAND_OVER))
+        .map_err(|e| Error::os("cannot watch for the daemon's exit", e))?;
+    std::env::set_current_dir("/").map_err(|e| Error::os("cannot change to the root directory", e))?;
+    // Before they can die: their numbers may be others' later.
+    let watched = supervisor.map(|supervisor| [daemon, supervisor].map(OtherProcess::open));
+    if parent_id() == daemon {
+        signals::received(&mut caught, true).find(|signal| *signal == signals::HAND_OVER);
+    }
+    if watched
+        .is_some_and(|[daemon, supervisor]| daemon.is_none_or(|it| is_followed(&it, supervisor.as_ref())))
+    {
+        return Ok(false);
+    }
+    let abort = rustix::io::dup(std::io::stdin())
+        .map_err(|e| Error::os("cannot open the FUSE connection's abort file", e))?;
+    // Not there any more: the mount ended before its daemon did.
+    if let Err(e) = File::from(abort).write_all(b"1") {
+        log::debug!("nothing to abort: {e}");
+    }
+    Ok(RunningMark::is_left())
+}

@@ -1,0 +1,405 @@
+//! (tests) The supervisor's real decisions against a model of everything around it, in every order.
+//!
+//! Commands ask for reloads and may give up. Daemons fail to start, crash or freeze. Another supervisor takes the mount over or
+//! fails to, and an administrator signals or unmounts.
+
+use std::time::Duration;
+
+use stateright::{Checker, Model, Property};
+
+use super::state::{Action, End, Event, Exit, Look, Options, Reload, Start, State};
+
+const ONE_DAEMON: &str = "one daemon serves at a time";
+const ONE_ANSWER: &str = "each reload gets one answer";
+const NO_CHANGE: &str = "a failed reload changes nothing";
+const NO_UNMOUNT: &str = "nothing unmounts unasked";
+
+const RELOADS: u8 = 2;
+/// How often a daemon or a trial may fail in one history. That is enough to give up a connection.
+const FAILURES: u8 = 4;
+
+/// The options of reload `number`. Those of the mount have the number 0.
+fn options(number: u8) -> Options {
+    Options { argv: vec![number.to_string().into()], watchdog: None }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct Daemon {
+    options: Options,
+    serves: bool,
+    /// It has been asked to release the mount or to unmount.
+    is_leaving: bool,
+}
+
+/// Another supervisor, which comes at most once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Successor {
+    Absent,
+    /// It holds its claim, and waits for the old daemon's end.
+    Waiting,
+    Starting,
+    Serving,
+    Failed,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Mailbox {
+    Empty,
+    Requested(u8),
+    Taken(u8),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct World {
+    state: State,
+    daemon: Option<Daemon>,
+    successor: Successor,
+    mailbox: Mailbox,
+    /// The number of the last reload, and whether its command still waits.
+    reloads: u8,
+    is_waiting: bool,
+    /// The supervisor has taken a request, and has not answered it.
+    owes_answer: bool,
+    refused: Vec<Options>,
+    has_signal: bool,
+    /// An administrator has sent SIGUSR1 without a request.
+    was_signalled: bool,
+    has_trial: bool,
+    /// A mount or a passed trial lets the next daemon apply the tenants file.
+    may_apply_tenants: bool,
+    failures: u8,
+    failed_starts: u8,
+    was_live: bool,
+    /// The supervisor from which the mount is being taken over still stands by.
+    has_predecessor: bool,
+    was_stopped: bool,
+    is_unmounted: bool,
+    has_exited: bool,
+    broken: Option<&'static str>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Move {
+    Reload,
+    GiveUp,
+    Signal,
+    DeliverSignal,
+    Stop,
+    Unmount,
+    Ready,
+    Leave,
+    Die { is_killed: bool },
+    Freeze,
+    EndTrial { passes: bool },
+    Look,
+    Succeed(Successor),
+}
+
+/// A mistake that is planted around [`State::step`].
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Fault {
+    /// The supervisor overlooks a successor's claim.
+    IgnoresClaim,
+    /// It forgets a signal that came while a daemon was starting, if that daemon dies.
+    ForgetsSignal,
+    /// It answers a failed reload when the daemon fails, and again when the next one serves.
+    AnswersTwice,
+    /// It keeps a reload's options as soon as their daemon is started.
+    AdoptsEarly,
+    /// It has every daemon apply the tenants file.
+    AlwaysAppliesTenants,
+    /// It takes a daemon's orderly end for an unmount.
+    EndsWithDaemon,
+    /// It does not give the mount back when the first daemon of a take-over fails.
+    KeepsFailedTakeOver,
+}
+
+struct Supervision(Option<Fault>);
+
+impl Supervision {
+    fn decide(&self, state: &mut State, mut event: Event) -> Vec<Action> {
+        match (self.0, &mut event) {
+            (Some(Fault::IgnoresClaim), Event::Looked(look)) => look.is_claimed = false,
+            (Some(Fault::ForgetsSignal), Event::Ended(_)) => state.is_asked = false,
+            (Some(Fault::AlwaysAppliesTenants), _) => state.is_next_requested = true,
+            (Some(Fault::EndsWithDaemon), Event::Ended(end)) => state.is_stopping |= end.is_in_order,
+            (Some(Fault::KeepsFailedTakeOver), _) => state.is_on_probation = false,
+            _ => {}
+        }
+        let (is_end, mut actions) = (matches!(event, Event::Ended(_)), state.step(event));
+        match (self.0, &state.reload) {
+            (Some(Fault::AnswersTwice), Reload::Failed(why)) if is_end => {
+                actions.push(Action::Answer(Some(why.clone())))
+            }
+            (Some(Fault::AdoptsEarly), Reload::Starting(options)) => state.options = options.clone(),
+            _ => {}
+        }
+        actions
+    }
+
+    fn tell(&self, world: &mut World, event: Event) {
+        for action in self.decide(&mut world.state, event) {
+            if let Some(result) = world.carry_out(action) {
+                self.tell(world, result);
+            }
+        }
+    }
+
+    fn end_daemon(&self, world: &mut World, is_in_order: bool, was_killed: bool) {
+        let serves = world.daemon.take().is_some_and(|daemon| daemon.serves);
+        world.has_trial = false;
+        world.failures += u8::from(!is_in_order);
+        world.failed_starts += u8::from(!serves);
+        let served = serves.then_some(Duration::ZERO);
+        self.tell(
+            world,
+            Event::Ended(End { served, is_in_order, was_killed, is_explained: false, cause: String::new() }),
+        );
+    }
+}
+
+impl World {
+    fn new(was_live: bool, has_predecessor: bool) -> World {
+        let (state, start) = State::begin(options(0), was_live, has_predecessor);
+        let mut world = World {
+            state,
+            daemon: None,
+            successor: Successor::Absent,
+            mailbox: Mailbox::Empty,
+            reloads: 0,
+            is_waiting: false,
+            owes_answer: false,
+            refused: Vec::new(),
+            has_signal: false,
+            was_signalled: false,
+            has_trial: false,
+            may_apply_tenants: true,
+            failures: 0,
+            failed_starts: 0,
+            was_live,
+            has_predecessor,
+            was_stopped: false,
+            is_unmounted: false,
+            has_exited: false,
+            broken: None,
+        };
+        world.carry_out(start);
+        world
+    }
+
+    fn require(&mut self, rule: &'static str, holds: bool) {
+        self.broken = self.broken.or((!holds).then_some(rule));
+    }
+
+    fn is_claimed(&self) -> bool {
+        matches!(self.successor, Successor::Waiting | Successor::Starting | Successor::Serving)
+    }
+
+    fn is_awaited(&self) -> bool {
+        self.is_waiting && self.mailbox == Mailbox::Taken(self.reloads)
+    }
+
+    /// Whether nothing is under way that could still lead to an answer.
+    fn is_at_rest(&self) -> bool {
+        let serves = self.daemon.as_ref().is_some_and(|daemon| daemon.serves && !daemon.is_leaving);
+        serves && !self.has_signal && !self.has_trial && !self.is_claimed()
+    }
+
+    fn carry_out(&mut self, action: Action) -> Option<Event> {
+        match action {
+            Action::Start(Start { options: given, applies_tenants, .. }) => {
+                self.require(ONE_DAEMON, self.daemon.is_none() && !self.is_claimed());
+                let is_reload = self.is_awaited() && given == options(self.reloads);
+                self.require(NO_CHANGE, !self.refused.contains(&given));
+                self.require(NO_CHANGE, !applies_tenants || self.may_apply_tenants || is_reload);
+                self.may_apply_tenants = false;
+                self.daemon = Some(Daemon { options: given, serves: false, is_leaving: false });
+            }
+            Action::Announce => (self.was_live, self.has_predecessor) = (true, false),
+            Action::ReadMailbox => {
+                let is_new = self.is_waiting && self.mailbox == Mailbox::Requested(self.reloads);
+                if is_new {
+                    (self.mailbox, self.owes_answer) = (Mailbox::Taken(self.reloads), true);
+                }
+                return Some(Event::Mail(is_new.then(|| options(self.reloads))));
+            }
+            Action::TryOut(_) => self.has_trial = true,
+            Action::Answer(refusal) => self.answer(refusal.is_some()),
+            Action::HandOver => self.daemon.iter_mut().for_each(|daemon| daemon.is_leaving = true),
+            Action::Stop => {
+                self.require(NO_UNMOUNT, self.was_stopped);
+                self.daemon.iter_mut().for_each(|daemon| daemon.is_leaving = true);
+            }
+            Action::Reconnect => self.require(NO_UNMOUNT, self.failed_starts >= 2 && !self.has_predecessor),
+            Action::Exit(exit) => {
+                // All but the last two abort the connection.
+                let is_right = match exit {
+                    Exit::Over { unmounts } => {
+                        let is_asked = if unmounts { self.was_stopped } else { self.is_unmounted };
+                        is_asked && !self.is_claimed() && !self.has_predecessor
+                    }
+                    Exit::NotMounted(_) => !self.was_live,
+                    Exit::GivenBack(_) => self.has_predecessor,
+                    Exit::TakenOver => self.is_claimed(),
+                };
+                self.require(NO_UNMOUNT, is_right);
+                // A command that waits notices the exit, which is its answer.
+                (self.has_exited, self.is_waiting) = (true, false);
+            }
+            _ => {}
+        }
+        None
+    }
+
+    fn answer(&mut self, is_refusal: bool) {
+        let is_owed = std::mem::take(&mut self.owes_answer);
+        self.require(ONE_ANSWER, is_owed);
+        let Mailbox::Taken(number) = self.mailbox else { return };
+        let has_them = self.daemon.as_ref().is_some_and(|daemon| daemon.options == options(number));
+        self.require(if is_refusal { NO_CHANGE } else { ONE_ANSWER }, has_them != is_refusal);
+        self.refused.extend(is_refusal.then(|| options(number)));
+        (self.mailbox, self.is_waiting) = (Mailbox::Empty, false);
+    }
+}
+
+impl Model for Supervision {
+    type State = World;
+    type Action = Move;
+
+    /// A new mount, the mount of a daemon without a supervisor, and a take-over.
+    fn init_states(&self) -> Vec<World> {
+        vec![World::new(false, false), World::new(true, false), World::new(true, true)]
+    }
+
+    fn actions(&self, world: &World, moves: &mut Vec<Move>) {
+        if world.has_exited || world.broken.is_some() {
+            return;
+        }
+        let (daemon, may_fail) = (world.daemon.as_ref(), world.failures < FAILURES);
+        let serves = daemon.is_some_and(|daemon| daemon.serves);
+        let possible = [
+            // A command that has found a daemon may leave its request after that daemon's death.
+            (Move::Reload, world.was_live && !world.is_waiting && world.reloads < RELOADS),
+            (Move::GiveUp, world.is_waiting),
+            (Move::Signal, !world.was_signalled),
+            (Move::DeliverSignal, world.has_signal),
+            (Move::Stop, !world.was_stopped),
+            (Move::Unmount, world.was_live && !world.is_unmounted),
+            (Move::Ready, daemon.is_some() && !serves),
+            (Move::Leave, serves && daemon.is_some_and(|it| it.is_leaving || world.is_unmounted)),
+            (Move::Die { is_killed: false }, daemon.is_some() && may_fail),
+            (Move::Die { is_killed: true }, daemon.is_some() && may_fail),
+            (Move::Freeze, daemon.is_some() && may_fail),
+            (Move::EndTrial { passes: true }, world.has_trial),
+            (Move::EndTrial { passes: false }, world.has_trial && may_fail),
+            (Move::Look, daemon.is_none()),
+            (Move::Succeed(Successor::Waiting), world.successor == Successor::Absent && serves),
+            (Move::Succeed(Successor::Starting), world.successor == Successor::Waiting && daemon.is_none()),
+            (Move::Succeed(Successor::Serving), world.successor == Successor::Starting),
+            (
+                Move::Succeed(Successor::Failed),
+                matches!(world.successor, Successor::Waiting | Successor::Starting),
+            ),
+        ];
+        moves.extend(possible.into_iter().filter_map(|(next, is_possible)| is_possible.then_some(next)));
+    }
+
+    fn next_state(&self, last: &World, next: Move) -> Option<World> {
+        let mut world = last.clone();
+        match next {
+            Move::Reload => {
+                world.reloads += 1;
+                (world.mailbox, world.is_waiting, world.has_signal) =
+                    (Mailbox::Requested(world.reloads), true, true);
+            }
+            Move::GiveUp => world.is_waiting = false,
+            Move::Signal => (world.was_signalled, world.has_signal) = (true, true),
+            Move::DeliverSignal => {
+                world.has_signal = false;
+                self.tell(&mut world, Event::Asked);
+            }
+            Move::Stop => {
+                world.was_stopped = true;
+                self.tell(&mut world, Event::Stop);
+            }
+            Move::Unmount => world.is_unmounted = true,
+            Move::Ready => {
+                (world.daemon.as_mut()?.serves, world.failed_starts) = (true, 0);
+                self.tell(&mut world, Event::Ready { has_lost_place: false });
+            }
+            Move::Leave => self.end_daemon(&mut world, true, false),
+            Move::Die { is_killed } => self.end_daemon(&mut world, false, is_killed),
+            Move::Freeze => {
+                let actions =
+                    self.decide(&mut world.state, Event::Frozen { has_let_go: false, waits_for_disk: false });
+                assert!(matches!(actions[..], [Action::Kill(_)]), "{actions:?}");
+                self.end_daemon(&mut world, false, true);
+            }
+            Move::EndTrial { passes } => {
+                world.has_trial = false;
+                world.failures += u8::from(!passes);
+                world.may_apply_tenants |= passes;
+                self.tell(&mut world, Event::Tried((!passes).then(String::new)));
+            }
+            Move::Look => {
+                let look = Look {
+                    is_claimed: world.is_claimed(),
+                    is_taken: world.successor == Successor::Serving,
+                    is_unmounted: world.is_unmounted,
+                    has_lost_place: false,
+                    is_awaited: world.is_awaited(),
+                    is_due: true,
+                };
+                self.tell(&mut world, Event::Looked(look));
+            }
+            Move::Succeed(successor) => {
+                world.successor = successor;
+                world
+                    .daemon
+                    .iter_mut()
+                    .for_each(|daemon| daemon.is_leaving |= successor == Successor::Waiting);
+            }
+        }
+        world.require(ONE_ANSWER, !(world.is_waiting && world.is_at_rest()));
+        Some(world)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        vec![
+            Property::always(ONE_DAEMON, |_, world: &World| world.broken != Some(ONE_DAEMON)),
+            Property::always(ONE_ANSWER, |_, world: &World| world.broken != Some(ONE_ANSWER)),
+            Property::always(NO_CHANGE, |_, world: &World| world.broken != Some(NO_CHANGE)),
+            Property::always(NO_UNMOUNT, |_, world: &World| world.broken != Some(NO_UNMOUNT)),
+            Property::sometimes("a reload follows a refused one", |_, world: &World| {
+                world.refused == [options(1)] && world.state.options == options(2)
+            }),
+            Property::sometimes("the mount is kept after a failed take-over", |_, world: &World| {
+                world.successor == Successor::Failed && world.is_at_rest()
+            }),
+        ]
+    }
+}
+
+#[test]
+fn the_supervisor_keeps_its_rules_in_every_order() {
+    let checker = Supervision(None).checker().spawn_bfs().join();
+    eprintln!("{} states", checker.unique_state_count());
+    checker.assert_properties();
+}
+
+#[test]
+fn planted_faults_are_found() {
+    for (fault, rule) in [
+        (Fault::IgnoresClaim, ONE_DAEMON),
+        (Fault::ForgetsSignal, ONE_ANSWER),
+        (Fault::AnswersTwice, ONE_ANSWER),
+        (Fault::AdoptsEarly, NO_CHANGE),
+        (Fault::AlwaysAppliesTenants, NO_CHANGE),
+        (Fault::EndsWithDaemon, NO_UNMOUNT),
+        (Fault::KeepsFailedTakeOver, NO_UNMOUNT),
+    ] {
+        let found = stateright::HasDiscoveries::AnyOf([rule].into());
+        let checker = Supervision(Some(fault)).checker().finish_when(found).spawn_bfs().join();
+        assert!(checker.discovery(rule).is_some(), "{fault:?} does not break the rule: {rule}");
+    }
+}

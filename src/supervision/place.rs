@@ -1,0 +1,70 @@
+//! Where a store is mounted, and what the table of mounts says of that place.
+
+use std::path::PathBuf;
+
+use crate::error::{Error, Kind, Result};
+use crate::os::mountinfo::{self, MountEntry};
+
+/// A store and a mountpoint that can be joined.
+#[derive(Debug, Clone)]
+pub(crate) struct MountPaths {
+    /// The store, absolute; it may not exist yet.
+    pub(crate) store: PathBuf,
+    /// The mountpoint: absolute, an existing directory.
+    pub(crate) mountpoint: PathBuf,
+    /// The connection of the mount that is at the mountpoint now. Even a dead one stays until the next one answers, so that nobody
+    /// writes to the directory below.
+    pub(crate) replaced: Option<u32>,
+}
+
+impl MountPaths {
+    /// Whether `mount` shows the store through the connection `replaced`. The number alone may be another mount's by now, since
+    /// the kernel gives it again once a mount is gone.
+    pub(crate) fn is_replaced(&self, mount: &MountEntry) -> bool {
+        mount.is_of(&self.store) && self.replaced == Some(mount.device.1)
+    }
+
+    /// Whether the mount that is to be replaced is at the mountpoint. Fails if another filesystem covers it.
+    pub(super) fn has_own_mount(&self) -> Result<bool> {
+        match mountinfo::at(&self.mountpoint)? {
+            Some(other) if !other.is_of(&self.store) => {
+                let (at, what) = (self.mountpoint.display(), other.fstype);
+                let why = format!(
+                    "the mount at {at} cannot be recreated: a filesystem of type {what} was mounted over it"
+                );
+                Err(Error::new(Kind::Busy, why))
+            }
+            // Another mount of the same store may have come since ours was unmounted.
+            top => Ok(top.is_some_and(|mount| self.is_replaced(&mount))),
+        }
+    }
+
+    /// Fails if something is mounted on a directory of the mount that is to be replaced, or of a bind mount of it. The kernel would
+    /// detach that when it looks the directory up again.
+    pub(super) fn refuse_mounts_inside(&self) -> Result<()> {
+        let mounts = mountinfo::read()?;
+        let is_inside = |inner: &&MountEntry| {
+            let mut outer = mounts.iter().filter(|m| self.is_replaced(m));
+            outer.any(|outer| inner.parent == outer.id && inner.mountpoint != outer.mountpoint)
+        };
+        let Some(inside) = mounts.iter().find(is_inside) else { return Ok(()) };
+        let why = format!("something is mounted inside it, at {}", inside.mountpoint.display());
+        Err(Error::new(Kind::Busy, why))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_number_that_was_given_again_is_another_mounts() {
+        let place = MountPaths { store: "/srv/a".into(), mountpoint: "/mnt/a".into(), replaced: Some(98) };
+        let is_ours = |store: &str| {
+            let line = format!("36 35 0:98 / /mnt/a rw,nosuid shared:1 - fuse.fencefs {store} rw\n");
+            place.is_replaced(&mountinfo::parse(line.as_bytes())[0])
+        };
+        assert!(is_ours("/srv/a"));
+        assert!(!is_ours("/srv/b"));
+    }
+}

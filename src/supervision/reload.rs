@@ -1,0 +1,88 @@
+//! The command's side of a reload: it asks a supervisor for a new daemon, and waits for the result.
+
+use std::ffi::OsString;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use super::running_daemon::RunningDaemon;
+use super::trial;
+use crate::channels::lock_file::{StallLimit, Tell};
+use crate::channels::mailbox::Mailbox;
+use crate::channels::signals;
+use crate::error::{Error, Kind, Result};
+use crate::os::other_process::{OWN_PROGRAM, OtherProcess};
+
+/// How long the old daemon may make no progress towards its exit, the new program's trial included.
+const RELEASE_WAIT: Duration = Duration::from_secs(90);
+/// The daemons that a reload may need: the new one, and two attempts with the old options.
+const DAEMONS_NEEDED: usize = 3;
+const POLL: Duration = Duration::from_millis(20);
+
+/// Refuses a reload that could use up the connection's daemons.
+pub(crate) fn require_daemons_left(daemon: &RunningDaemon) -> Result<()> {
+    let mut next = std::iter::successors(Some(daemon.handed.incarnation), |daemon| daemon.next());
+    let why = "a mount can have 128 daemons, and a further reload could replace the mount under its users (restart the \
+               service, or unmount and mount again)";
+    next.nth(DAEMONS_NEEDED).map(drop).ok_or_else(|| Error::new(Kind::Unsupported, why))
+}
+
+/// Leaves `argv` in the mailbox of the daemon's supervisor, and waits for the answer. The daemons' progress goes to `tell`.
+pub(crate) fn request(
+    daemon: &RunningDaemon,
+    mailbox: &Mailbox,
+    argv: &[OsString],
+    tell: Tell,
+) -> Result<()> {
+    mailbox.request(argv)?;
+    supervisor(daemon, Duration::ZERO)?.signal(signals::HAND_OVER)?;
+    let mut limit = StallLimit::new(&daemon.place.store, RELEASE_WAIT);
+    loop {
+        if let Some(outcome) = mailbox.outcome()? {
+            return outcome;
+        }
+        supervisor(daemon, POLL)?;
+        if limit.is_over(tell) && !daemon.is_gone() {
+            return Err(daemon.not_released(RELEASE_WAIT));
+        }
+    }
+}
+
+/// Has a supervisor without a mailbox start the installed program. It gives no answer, so the result is read from the daemon
+/// that `next` returns once one serves.
+pub(crate) fn upgrade_only(
+    daemon: &RunningDaemon,
+    argv: &[OsString],
+    tell: Tell,
+    next: &dyn Fn() -> Option<RunningDaemon>,
+) -> Result<()> {
+    trial::ask(Command::new(OWN_PROGRAM).args(argv))?;
+    match daemon.can_hand_over() {
+        true => supervisor(daemon, Duration::ZERO)?.signal(signals::HAND_OVER)?,
+        false => daemon.dismiss()?,
+    }
+    daemon.wait_for_end(RELEASE_WAIT, tell)?;
+    let next = loop {
+        if let Some(next) = supervisor(daemon, POLL).map(|_| next())? {
+            break next.process.pid;
+        }
+    };
+    if !is_same_file(format!("/proc/{next}/exe"), OWN_PROGRAM) {
+        let why = "another program than this one serves it: the supervisor starts the one at its own path, and goes back \
+                   to the old version if that fails (its log then says why)";
+        return Err(Error::new(Kind::Invalid, why));
+    }
+    Ok(())
+}
+
+/// Waits for `wait`, and returns the daemon's supervisor unless that has exited.
+fn supervisor(daemon: &RunningDaemon, wait: Duration) -> Result<&OtherProcess> {
+    let alive = daemon.supervisor.as_ref().filter(|supervisor| !supervisor.has_ended(wait));
+    alive.ok_or_else(|| Error::new(Kind::NotFound, "its supervisor has exited"))
+}
+
+pub(crate) fn is_same_file(a: impl AsRef<Path>, b: impl AsRef<Path>) -> bool {
+    let file = |path: &Path| path.metadata().map(|meta| (meta.dev(), meta.ino())).ok();
+    file(a.as_ref()) == file(b.as_ref())
+}

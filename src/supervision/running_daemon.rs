@@ -1,0 +1,191 @@
+//! A supervised daemon as another process finds it, to reload its mount or to take it over.
+//!
+//! A daemon has all that its supervisor knows of the connection: what it was handed stands on its command line, and what it
+//! answered the kernel is in a file in memory. So a new supervisor takes a descriptor of the connection from it, and has it let go
+//! in order. That works whether the old supervisor is gone or still lives ([`crate::channels::offer`]).
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use super::place::MountPaths;
+use super::trial;
+use crate::channels::lock_file::{StallLimit, Tell};
+use crate::channels::offer::Predecessor;
+use crate::channels::{launch, memory, signals, threads};
+use crate::error::{Error, Kind, Result};
+use crate::fuse::{Connection, ConnectionInfo};
+use crate::key::Tenant;
+use crate::os::other_process::{self, OtherProcess, command_line};
+use crate::os::{device, lock_exclusive, mountinfo, process};
+
+/// How often to look whether the kernel holds the last threads of a daemon.
+const HELD_POLL: Duration = Duration::from_millis(50);
+/// How long the daemon of a mount that is taken over may make no progress in letting go of it and closing the store.
+const LETTING_GO_WAIT: Duration = Duration::from_secs(60);
+
+/// A daemon whose mount this process may reload or take over.
+#[derive(Debug)]
+pub(crate) struct RunningDaemon {
+    pub(crate) process: OtherProcess,
+    /// Its mount, which is live.
+    pub(crate) place: MountPaths,
+    /// One more descriptor of its connection.
+    device: OwnedFd,
+    pub(super) handed: ConnectionInfo,
+    /// `None` if the daemon cannot hand its mount over: before version 0.3 that needed Linux 6.16.
+    answer: Option<Vec<u8>>,
+    known: File,
+    /// Its supervisor, if that lives.
+    pub(crate) supervisor: Option<OtherProcess>,
+}
+
+impl RunningDaemon {
+    /// Whether its daemon can release the connection to another one.
+    pub(crate) fn can_hand_over(&self) -> bool {
+        self.answer.is_some()
+    }
+
+    /// Makes its daemon close the store and exit. One that cannot hand over has its connection aborted, which leaves the dead mount
+    /// in place until it is replaced.
+    pub(crate) fn dismiss(&self) -> Result<()> {
+        if self.can_hand_over() {
+            return self.process.signal(signals::HAND_OVER);
+        }
+        let aborted = device::abort_file(self.handed.connection())?.write_all(b"1");
+        aborted.map_err(|e| Error::os("cannot abort the FUSE connection", e))
+    }
+
+    /// Keeps others from supervising it. Returns the claim on its supervisor, if it has one.
+    fn claim(&self) -> Result<Option<Predecessor>> {
+        let predecessor =
+            self.supervisor.as_ref().map(|it| Predecessor::claim(it.pid, self.process.pid)).transpose()?;
+        let why = match predecessor {
+            None if !lock_exclusive(&self.known)? => "another process is about to supervise it",
+            // Before the claim, a supervisor may have started a daemon that this process knows nothing of.
+            _ if self.process.has_ended(Duration::ZERO) => "its daemon has just ended (try again)",
+            _ => return Ok(predecessor),
+        };
+        Err(Error::new(Kind::Busy, why))
+    }
+
+    /// Waits a moment for its end, and returns whether it came. Threads that the kernel holds end only once the next daemon answers.
+    pub(super) fn is_gone(&self) -> bool {
+        self.process.has_ended(HELD_POLL) || threads::are_held(self.process.pid)
+    }
+
+    /// Waits for its end, and passes its progress to `tell`. Fails once it has made none for `limit`.
+    pub(super) fn wait_for_end(&self, limit: Duration, tell: Tell) -> Result<()> {
+        let mut stall = StallLimit::new(&self.place.store, limit);
+        while !self.is_gone() {
+            if stall.is_over(tell) {
+                return Err(self.not_released(limit));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn not_released(&self, limit: Duration) -> Error {
+        let pid = self.process.pid;
+        let why = format!(
+            "its daemon (process {pid}) did not release it within {limit:?} of its last progress (its log says why)"
+        );
+        Error::new(Kind::Busy, why)
+    }
+
+    /// Has it let go of its mount, once `next` has shown that it could serve. Returns its connection, and its supervisor if that
+    /// stands by. After an error the daemon goes on.
+    pub(super) fn take_over(
+        self,
+        mut next: Command,
+        tell: Tell,
+    ) -> Result<(Connection, Option<Predecessor>)> {
+        let at = self.place.mountpoint.display().to_string();
+        let stays = |e: Error| e.context(format!("the mount at {at} is not taken over"));
+        let predecessor = self.claim().map_err(stays)?;
+        trial::ask(&mut next).and_then(|()| self.place.refuse_mounts_inside()).map_err(stays)?;
+        self.dismiss().and_then(|()| self.wait_for_end(LETTING_GO_WAIT, tell)).map_err(stays)?;
+        // From here on nobody else serves it.
+        let is_handed_over = self.can_hand_over();
+        let predecessor = predecessor.map(Predecessor::displace).transpose()?.flatten();
+        let connection = Connection::inherit(self.device, self.handed, self.answer, self.known);
+        if (is_handed_over && !connection.is_alive()) || !self.place.has_own_mount()? {
+            return Err(stays(Error::new(Kind::NotFound, "it was unmounted meanwhile (mount it again)")));
+        }
+        log::info!("the mount at {at} is taken over from another supervisor");
+        Ok((connection, predecessor))
+    }
+}
+
+/// The daemon that serves `store` at `mountpoint`, if its supervisor is gone or it `is_wanted` all the same. Both paths are
+/// canonical, and `tenant` is the caller's `--tenant`.
+///
+/// # Errors
+/// [`Kind::Unsupported`] where it can be given to nobody.
+pub(crate) fn find(
+    store: PathBuf,
+    mountpoint: PathBuf,
+    tenant: Option<&Tenant>,
+    is_wanted: bool,
+) -> Result<Option<RunningDaemon>> {
+    let ours = mountinfo::at(&mountpoint)?.filter(|mount| mount.is_of(&store));
+    let Some(number) = ours.map(|mount| mount.device.1) else { return Ok(None) };
+    let mut daemons = other_process::pids()
+        .filter_map(|pid| Some((pid, handed_to(pid).filter(|h| h.connection() == number)?)));
+    // Any user can fake a command line. And the kernel reuses an unmounted connection's number while that daemon still closes its store.
+    let is_ours =
+        |pid| process::is_of_root(pid) && command_line(pid).get(2).is_some_and(|word| *word == store);
+    let Some((pid, handed)) = daemons.find(|(pid, _)| is_ours(*pid)) else { return Ok(None) };
+    let supervisor = supervisor_of(pid, &handed);
+    if supervisor.is_some() && !is_wanted {
+        return Ok(None);
+    }
+    let at = mountpoint.display();
+    let cannot = |why: &str| {
+        let cure = format!("fencefs umount {at}, and mount again");
+        Error::new(Kind::Unsupported, format!("the mount at {at} cannot be taken over: {why} ({cure})"))
+    };
+    let process = OtherProcess::open(pid).ok_or_else(|| cannot("its daemon has just ended"))?;
+    let shown = launch::option_of(pid, "--tenant=").and_then(|name| Tenant::new(name.as_bytes()).ok());
+    if shown.as_ref() != tenant {
+        return Err(cannot("--tenant differs, and its users would see other tenants' keys"));
+    }
+    let known = memory::find(pid, memory::JOURNAL)
+        .ok_or_else(|| cannot("its daemon's hand-over state cannot be read"))?;
+    let mut answer = Vec::new();
+    let read = memory::find(pid, memory::ANSWER).map(|mut file| file.read_to_end(&mut answer));
+    let answer = matches!(read, Some(Ok(1..))).then_some(answer);
+    // A connection's first daemon has saved its answer, if it ever does, before its mount appears.
+    if answer.is_none() && handed.was_served() {
+        let why = "its daemon is still starting (try again)";
+        return Err(Error::new(Kind::Busy, format!("the mount at {at} cannot be taken over yet: {why}")));
+    }
+    if answer.is_none() && !is_wanted {
+        let why = "its daemon is too old to hand it over on this kernel; add --take-over to replace it";
+        return Err(cannot(why));
+    }
+    let served = process.descriptor_of(device::DEVICE.as_ref());
+    let served = served.ok_or_else(|| cannot("the kernel does not allow access to its FUSE connection"))?;
+    // Of its own: what the daemon has taken and not answered must fail when that dies.
+    let device = device::clone_connection(served.as_fd())?;
+    let place = MountPaths { store, mountpoint, replaced: Some(number) };
+    Ok(Some(RunningDaemon { process, place, device, handed, answer, known, supervisor }))
+}
+
+/// The pidfds of the daemon with this ID and of its supervisor, as far as they live.
+pub(crate) fn with_supervisor(daemon: u32) -> Vec<OtherProcess> {
+    let supervisor = handed_to(daemon).and_then(|handed| supervisor_of(daemon, &handed));
+    OtherProcess::open(daemon).into_iter().chain(supervisor).collect()
+}
+
+fn supervisor_of(daemon: u32, handed: &ConnectionInfo) -> Option<OtherProcess> {
+    process::parent(daemon).filter(|parent| Some(*parent) == handed.keeper()).and_then(OtherProcess::open)
+}
+
+/// What a process was handed by its supervisor, if it is a supervised daemon.
+fn handed_to(pid: u32) -> Option<ConnectionInfo> {
+    launch::option_of(pid, launch::HANDED)?.parse().ok()
+}

@@ -1,0 +1,43 @@
+//! The daemon's side of supervision.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::channels::pipe::dev_null;
+use crate::error::{Error, Kind, Result};
+use crate::fuse::{ConnectionInfo, Takeover};
+use crate::os::mountinfo;
+use crate::os::other_process::OtherProcess;
+use crate::store::Store;
+use crate::workers::pool::thread;
+
+/// Takes the connection off stdin.
+pub(crate) fn take_connection(handed: ConnectionInfo, mountpoint: &Path) -> Result<Takeover> {
+    let failed = |e: rustix::io::Errno| Error::os("cannot receive the FUSE connection on stdin", e);
+    let kept = rustix::io::fcntl_dupfd_cloexec(std::io::stdin(), 3).map_err(failed)?;
+    rustix::stdio::dup2_stdin(dev_null()?).map_err(failed)?;
+    // A supervisor's first daemon starts before its mount appears. A later one finds the live mount, or the dead one that it replaces.
+    let is_mounted = mountinfo::fencefs_at(mountpoint)?.is_some();
+    Ok(handed.take_at(kept, Some(mountpoint))?.continuing(is_mounted))
+}
+
+/// Says, in the log and in the status, when the supervisor of this daemon dies.
+pub(crate) fn watch_supervisor(store: &Arc<Store>, mountpoint: &Path) -> Result<()> {
+    let supervisor = std::os::unix::process::parent_id();
+    let watched = OtherProcess::open(supervisor);
+    let watched = watched.ok_or_else(|| Error::new(Kind::NotFound, "cannot watch the supervisor process"))?;
+    let (store, mountpoint) = (Arc::downgrade(store), mountpoint.to_owned());
+    thread("fencefs-keeper", move || {
+        watched.has_ended(Duration::MAX);
+        let Some(store) = store.upgrade() else { return };
+        let told = format!(
+            "the process {supervisor} that supervised this mount is gone: the daemon will not be restarted if it dies (fencefs mount \
+             --supervise {} {}, with the same options, takes the mount over)",
+            store.path().display(),
+            mountpoint.display()
+        );
+        log::error!("{told}");
+        store.note_error(told);
+    })
+}

@@ -1,0 +1,63 @@
+//! Asks a program whether it could serve a mount, before the daemon that serves it now is asked to make way.
+
+use std::process::{Command, Stdio};
+use std::sync::mpsc::channel;
+use std::time::Duration;
+
+use crate::channels::{launch, pipe};
+use crate::error::{Error, Kind, Result};
+use crate::os::other_process::ending;
+use crate::workers::pool::thread;
+
+/// How long a program may take to show that it could serve.
+const TRIAL_WAIT: Duration = Duration::from_secs(30);
+
+/// Runs a program that is to say whether it could serve.
+pub(super) fn ask(command: &mut Command) -> Result<()> {
+    let failed = |e| Error::os("it cannot be started", e);
+    let mut child =
+        command.arg(launch::TRIAL).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().map_err(failed)?;
+    let stdout = child.stdout.take().expect("stdout is piped");
+    let (sender, receiver) = channel();
+    thread("trial", move || drop(sender.send(pipe::outcome(stdout, |_, _| {}))))?;
+    let word = receiver.recv_timeout(TRIAL_WAIT);
+    if word.is_err() {
+        child.kill().map_err(failed)?;
+        return Err(Error::new(
+            Kind::NoAnswer,
+            format!("its self-check did not finish within {TRIAL_WAIT:?}"),
+        ));
+    }
+    let status = child.wait().map_err(failed)?;
+    match word.ok().flatten() {
+        Some(outcome) => outcome,
+        // The exit code for an invalid command line.
+        _ if status.code() == Some(2) => Err(Error::new(
+            Kind::Invalid,
+            "its self-check refused the mount's options (reload without those that are newer than that version)",
+        )),
+        _ => Err(Error::new(
+            Kind::Invalid,
+            format!("its self-check ended without a result ({})", ending(status)),
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_shows_whether_it_could_serve() {
+        let says = |script: &str| {
+            let mut command = Command::new("sh");
+            command.args(["-c", script]);
+            ask(&mut command).map_err(|e| e.to_string())
+        };
+        assert_eq!(says("echo progress x 1; echo ready"), Ok(()));
+        assert_eq!(says("echo error: no such store; exit 1"), Err("no such store".to_owned()));
+        assert!(says("exit 3").unwrap_err().contains("exit status 3"));
+        assert!(says("exit 2").unwrap_err().contains("refused the mount's options"));
+        assert!(says("echo usage").is_err());
+    }
+}

@@ -1,0 +1,129 @@
+//! The supervisor's check that its daemon answers, for `--watchdog` and for a service manager's watchdog.
+//!
+//! One thread asks the mount and may block in the kernel. Another measures how long that takes.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use rustix::fs::{AtFlags, CWD, StatxFlags};
+
+use super::service::Service;
+use crate::error::Result;
+use crate::workers::pool::thread;
+
+/// The longest pause between two looks at the clock, and between two requests to the mount, which wake an idle daemon.
+const LONGEST_TICK: Duration = Duration::from_secs(1);
+const LONGEST_ASK_PAUSE: Duration = Duration::from_secs(5);
+
+/// Tracks how long the daemon has neither answered a request nor reported progress.
+pub(super) struct Watchdog {
+    limit: Option<Duration>,
+    times: Mutex<Times>,
+}
+
+/// What the watchdog expects of the daemon.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Expect {
+    Nothing,
+    /// Progress in its start. The limit doubles with each failed start in a row, so that a slow start ends at last.
+    Progress {
+        failed_starts: u32,
+    },
+    Answers,
+}
+
+struct Times {
+    expected: Expect,
+    /// When the expectation began, or the daemon last made progress.
+    since: Instant,
+    asked_at: Option<Instant>,
+}
+
+impl Watchdog {
+    /// Calls `on_frozen` repeatedly while a daemon has been silent for `limit`. Without a limit and without a service manager's
+    /// watchdog it starts no thread, so an idle mount stays idle.
+    pub(super) fn start(
+        mountpoint: PathBuf,
+        limit: Option<Duration>,
+        service: Arc<Service>,
+        on_frozen: impl Fn() + Send + 'static,
+    ) -> Result<Arc<Watchdog>> {
+        let times = Times { expected: Expect::Nothing, since: Instant::now(), asked_at: None };
+        let watchdog = Arc::new(Watchdog { limit, times: Mutex::new(times) });
+        let ping_interval = service.watchdog();
+        let pauses = [ping_interval, limit.map(|limit| limit / 4)];
+        let Some(pause) = pauses.into_iter().flatten().min() else { return Ok(watchdog) };
+        repeat("watchdog-ask", pause.min(LONGEST_ASK_PAUSE), &watchdog, move |asker| {
+            if asker.expects_answers() {
+                asker.times.lock().asked_at = Some(Instant::now());
+                // An error is an answer too.
+                let answer =
+                    rustix::fs::statx(CWD, &mountpoint, AtFlags::STATX_FORCE_SYNC, StatxFlags::BASIC_STATS);
+                asker.times.lock().asked_at = None;
+                log::debug!("the mount answers the watchdog: {:?}", answer.err());
+            }
+        })?;
+        let tick = pause.min(LONGEST_TICK);
+        repeat("watchdog", tick, &watchdog, move |timer| {
+            // A restart by the manager ends the mount. So it gets only a frozen daemon that the supervisor will not replace.
+            let needs_manager = limit.is_none() && timer.expects_answers() && timer.silence() >= tick;
+            if ping_interval.is_some() && !needs_manager {
+                service.well();
+            }
+            if timer.is_frozen() {
+                on_frozen();
+            }
+        })?;
+        Ok(watchdog)
+    }
+
+    pub(super) fn expect(&self, expected: Expect) {
+        let mut times = self.times.lock();
+        (times.expected, times.since) = (expected, Instant::now());
+    }
+
+    fn expects_answers(&self) -> bool {
+        self.times.lock().expected == Expect::Answers
+    }
+
+    /// Ends the daemon's silence.
+    pub(super) fn note_progress(&self) {
+        self.times.lock().since = Instant::now();
+    }
+
+    /// Whether the daemon has been silent for the limit.
+    pub(super) fn is_frozen(&self) -> bool {
+        let factor = match self.times.lock().expected {
+            Expect::Progress { failed_starts } => 2_u32.saturating_pow(failed_starts),
+            Expect::Nothing | Expect::Answers => 1,
+        };
+        self.limit.is_some_and(|limit| self.silence() >= limit.saturating_mul(factor))
+    }
+
+    /// A request that waited for this daemon's start counts from that start.
+    pub(super) fn silence(&self) -> Duration {
+        let times = self.times.lock();
+        match (times.expected, times.asked_at) {
+            (Expect::Progress { .. }, _) => times.since.elapsed(),
+            (Expect::Answers, Some(asked)) => times.since.max(asked).elapsed(),
+            _ => Duration::ZERO,
+        }
+    }
+}
+
+/// Runs `work` on a thread of its own until the watchdog is dropped.
+fn repeat(
+    name: &str,
+    pause: Duration,
+    watchdog: &Arc<Watchdog>,
+    work: impl Fn(&Watchdog) + Send + 'static,
+) -> Result<()> {
+    let watchdog = Arc::downgrade(watchdog);
+    thread(name, move || {
+        while watchdog.upgrade().map(|watchdog| work(&watchdog)).is_some() {
+            std::thread::sleep(pause);
+        }
+    })
+}
