@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
+use std::time::Duration;
 
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, unmount};
 
@@ -53,6 +54,41 @@ fn a_reload_applies_new_options_or_fails_and_keeps_the_old_ones() {
 
     let (_, said) = reload(&Builder::new().unsupervised().mount(), &[]).failed();
     assert!(said.contains("no supervised daemon"), "{said}");
+}
+
+/// Inode numbers tell 128 daemons apart by their highest bits, so the default is a few more. `FENCEFS_TEST_RELOADS` sets another count.
+#[test]
+fn a_volume_outlives_any_number_of_reloads() {
+    if !can_mount() {
+        return;
+    }
+    let reloads = std::env::var("FENCEFS_TEST_RELOADS").map_or(131, |text| text.parse().unwrap());
+    let m = Builder::new().size("100M").longer_by(Duration::from_secs(4 * reloads)).mount();
+    m.shell("mkdir -p $R/team/d $W/volume; echo old > $R/team/old; mount --bind $R/team $W/volume").ok();
+    let (mut engine, mut reader) = (m.peer(), m.peer());
+    // The bind mount goes with the engine's directory, also if the test fails.
+    engine.run("os.chdir(W + '/volume/d')");
+    unmount(m.scratch.join("volume"), UnmountFlags::DETACH).unwrap();
+    reader.run("path = os.open(R + '/team/old', os.O_PATH); os.unlink(R + '/team/old')");
+    engine.begin(
+        "n = 0
+while not os.path.exists(W + '/enough'):
+    n += 1; key, value = f'{n % 50}', b'%d' % n * 999
+    write(key + '.tmp', value); os.rename(key + '.tmp', key)
+    assert read(key) == value
+    time.sleep(0.02)",
+    );
+    for n in 1..=reloads {
+        reload(&m, &["--preset=engines", &format!("--size={}M", 100 + n)]).ok();
+        // No later file may be taken for the deleted one.
+        assert_eq!(reader.error("read(f'/proc/self/fd/{path}')"), "ESTALE", "after {n} reloads");
+    }
+    fs::write(m.scratch.join("enough"), "").unwrap();
+    let answer = engine.finish();
+    assert!(answer.get("ok").is_some(), "{answer}");
+    kill(&m);
+    engine.run("assert n > 100 and read(key) == value and len(os.listdir('.')) == 50");
+    assert_eq!(m.status_number("quota_bytes"), (100 + reloads) << 20);
 }
 
 #[test]

@@ -12,6 +12,8 @@ use crate::os::{self, other_process};
 pub(crate) const JOURNAL: &str = "fencefs-known";
 /// What a daemon answered to the kernel's first message, for a supervisor that takes its mount over.
 pub(crate) const ANSWER: &str = "fencefs-answer";
+/// An empty file by which a supervisor says that it can start any number of daemons.
+pub(crate) const NO_LIMIT: &str = "fencefs-no-limit";
 
 /// Makes a file with this content. Others can find it for as long as the result is held.
 pub(crate) fn keep(name: &str, content: &[u8]) -> Result<File> {

@@ -10,7 +10,7 @@ use super::running_daemon::RunningDaemon;
 use super::trial;
 use crate::channels::lock_file::{StallLimit, Tell};
 use crate::channels::mailbox::Mailbox;
-use crate::channels::signals;
+use crate::channels::{memory, signals};
 use crate::error::{Error, Kind, Result};
 use crate::os::other_process::{OWN_PROGRAM, OtherProcess};
 
@@ -20,12 +20,16 @@ const RELEASE_WAIT: Duration = Duration::from_secs(90);
 const DAEMONS_NEEDED: usize = 3;
 const POLL: Duration = Duration::from_millis(20);
 
-/// Refuses a reload that could use up the connection's daemons.
+/// Refuses a hand-over that could use up the 128 daemons that a supervisor up to version 0.4 can start.
 pub(crate) fn require_daemons_left(daemon: &RunningDaemon) -> Result<()> {
     let mut next = std::iter::successors(Some(daemon.handed.incarnation), |daemon| daemon.next());
-    let why = "a mount can have 128 daemons, and a further reload could replace the mount under its users (restart the \
-               service, or unmount and mount again)";
-    next.nth(DAEMONS_NEEDED).map(drop).ok_or_else(|| Error::new(Kind::Unsupported, why))
+    let has_limit = memory::find(supervisor(daemon, Duration::ZERO)?.pid, memory::NO_LIMIT).is_none();
+    if has_limit && next.nth(DAEMONS_NEEDED).is_none() {
+        let why = "its supervisor is of version 0.4 or older and can start only 128 daemons, so a further reload could replace the \
+                   mount under its users (restart the service, or use --take-over outside systemd)";
+        return Err(Error::new(Kind::Unsupported, why));
+    }
+    Ok(())
 }
 
 /// Leaves `argv` in the mailbox of the daemon's supervisor, and waits for the answer. The daemons' progress goes to `tell`.

@@ -27,7 +27,7 @@ use super::{service, trial};
 use crate::channels::mailbox::Mailbox;
 use crate::channels::offer::{Offer, Predecessor};
 use crate::channels::pipe::Line;
-use crate::channels::{launch, lock_file, signals, threads};
+use crate::channels::{launch, lock_file, memory, signals, threads};
 use crate::config::MountSettings;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Connection;
@@ -107,7 +107,7 @@ pub(crate) fn run(setup: Setup<'_>, argv: &[OsString], running: Option<RunningDa
     thread("signals", move || signals::received(&mut caught, in_background).for_each(send))?;
     let (options, has_served) = ((setup.options_of)(argv), running.is_some());
     let watchdog = setup.watchdog(options.watchdog, tell.clone())?;
-    let (mailbox, offer) = (Mailbox::new()?, Offer::new()?);
+    let (mailbox, offer, _no_limit) = (Mailbox::new()?, Offer::new()?, memory::keep(memory::NO_LIMIT, &[])?);
     let on_progress = &mut |phase: &str, count| setup.audience.progress(phase, count);
     let (connection, predecessor) = match running {
         Some(running) => running.take_over(setup.command(&options, false), on_progress)?,

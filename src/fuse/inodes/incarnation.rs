@@ -2,6 +2,11 @@
 //!
 //! A connection may outlive its daemon (`fuse/takeover/`). What the kernel still has of an earlier one must never be
 //! taken for something of this one's, so each number has its daemon's in it.
+//!
+//! Seven bits tell 128 daemons apart, which make one *lap*. The kernel can keep a number for longer, as it does for a bind mount.
+//! So a later lap also flips the highest bits of a node's slot and of its generation, which a store does not reach. With 16 million
+//! keys, the slots of 256 laps are all different. After that, two numbers meet only if a slot is also reused a certain, large number
+//! of times.
 
 use crate::error::{Error, Kind};
 
@@ -9,40 +14,62 @@ use crate::error::{Error, Kind};
 pub(in crate::fuse) const VIRTUAL_BIT: u64 = 1 << 63;
 /// Where the daemon's number stands: below it is a slot and its generation, or a count of handles.
 const SHIFT: u32 = 56;
-const MASK: u64 = (Incarnation::LAST.0 as u64) << SHIFT;
+const MASK: u64 = Incarnation::LAST.0 << SHIFT;
+/// The highest bits that a lap flips. Only a node's number has bits of its own there.
+const LAP_MASK: u64 = 0x7f << 48;
 
 /// Which daemon of its connection this one is: the first is 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Incarnation(u8);
+pub struct Incarnation(pub(in crate::fuse) u64);
 
 impl Incarnation {
-    /// The last one that can be told from the others.
+    /// The last one of the first lap. A supervisor up to version 0.4 can start no later one.
     pub const LAST: Incarnation = Incarnation(0x7f);
 
-    /// The one of this number, if there can be one.
+    /// The one of this number in the first lap, if there can be one.
     pub fn new(number: u8) -> Option<Self> {
-        (number <= Self::LAST.0).then_some(Incarnation(number))
+        (u64::from(number) <= Self::LAST.0).then_some(Incarnation(number.into()))
     }
 
-    /// Its number.
+    /// Its number within its lap.
     pub fn number(self) -> u8 {
-        self.0
+        (self.0 & Self::LAST.0) as u8
     }
 
-    /// The one after it; none after the last.
+    /// The one after it in the first lap; none after the last.
     pub fn next(self) -> Option<Self> {
-        Self::new(self.0 + 1)
+        Some(self.following()).filter(|next| next.is_in_first_lap())
+    }
+
+    /// The one after it, in whichever lap.
+    pub(in crate::fuse) fn following(self) -> Self {
+        Incarnation(self.0.wrapping_add(1))
+    }
+
+    pub(in crate::fuse) fn is_in_first_lap(self) -> bool {
+        self.0 <= Self::LAST.0
+    }
+
+    /// The bits that it flips in every number. The lap's bits are reversed, so that they begin at the top of each field.
+    fn flipped(self) -> u64 {
+        let lap = u64::from(((self.0 >> 7) as u32).reverse_bits());
+        u64::from(self.number()) << SHIFT | lap >> 9 << 32 | lap
     }
 
     /// The number as this daemon gives it to the kernel.
     pub(in crate::fuse) fn mark(self, number: u64) -> u64 {
         debug_assert!(number & MASK == 0, "{number:#x} has no room for the daemon's number");
-        number | u64::from(self.0) << SHIFT
+        number ^ self.flipped()
     }
 
-    /// What this daemon gave; `None` for what an earlier one did.
+    /// The handle, cookie or virtual file that this daemon gave; `None` for what an earlier one did.
     pub(in crate::fuse) fn unmark(self, number: u64) -> Option<u64> {
-        (number & MASK == u64::from(self.0) << SHIFT).then_some(number & !MASK)
+        self.unmark_node(number).filter(|number| number & LAP_MASK == 0)
+    }
+
+    /// Like [`Incarnation::unmark`], for a node. A number of another lap may give a slot far beyond those in use.
+    pub(in crate::fuse) fn unmark_node(self, number: u64) -> Option<u64> {
+        Some(number ^ self.flipped()).filter(|number| number & MASK == 0)
     }
 }
 
@@ -66,9 +93,27 @@ mod tests {
         for number in [0, 1, (1 << SHIFT) - 1, VIRTUAL_BIT | 7] {
             assert_eq!(first.mark(number), number);
             for (a, b) in [(first, second), (second, last), (last, first)] {
-                assert_eq!(a.unmark(a.mark(number)), Some(number));
-                assert_eq!(b.unmark(a.mark(number)), None);
+                assert_eq!(a.unmark_node(a.mark(number)), Some(number));
+                assert_eq!(b.unmark_node(a.mark(number)), None);
             }
         }
+    }
+
+    #[test]
+    fn later_laps_repeat_no_number() {
+        assert_eq!(Incarnation::LAST.following(), Incarnation(128));
+        let laps = |count: u64| (0..count).map(|lap| Incarnation(lap << 7 | 5));
+        for (a, b) in laps(128).flat_map(|a| laps(128).map(move |b| (a, b))) {
+            for number in [3, 1 << 47, 1 << 55 | 9, VIRTUAL_BIT | 7] {
+                assert_eq!(b.unmark(a.mark(number)), (a == b).then_some(number));
+                assert_eq!(
+                    a.mark(number) & 1 << 55,
+                    number & 1 << 55,
+                    "a later daemon reads this bit of a handle"
+                );
+            }
+        }
+        let slot_ranges: std::collections::HashSet<_> = laps(256).map(|it| it.mark(0) as u32 >> 24).collect();
+        assert_eq!(slot_ranges.len(), 256);
     }
 }

@@ -113,13 +113,13 @@ const IN_ORDER: &str = "in order, listings ";
 
 /// That line.
 pub(super) fn end(cookies: Incarnation) -> String {
-    format!("{IN_ORDER}{}\n", cookies.number())
+    format!("{IN_ORDER}{}\n", cookies.0)
 }
 
 /// What that line says, if a daemon that let go in order has written this.
 pub(in crate::fuse) fn cookies_of(text: &str) -> Option<Incarnation> {
     let last = text.strip_suffix('\n')?.lines().next_back()?;
-    last.strip_prefix(IN_ORDER)?.parse().ok().and_then(Incarnation::new)
+    last.strip_prefix(IN_ORDER)?.parse().ok().map(Incarnation)
 }
 
 /// What is written down of one number, as a line. The last one counts.

@@ -6,6 +6,7 @@ pub(super) mod journal;
 
 use std::fs::File;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use fuser::INodeNo;
 
@@ -20,6 +21,8 @@ pub(super) struct Inodes {
     store: Arc<Store>,
     top: NodeId,
     incarnation: Incarnation,
+    /// The highest slot that the kernel has got from this daemon. A higher one is a number of an earlier lap.
+    highest_slot: AtomicU32,
     /// The daemon whose readdir cookies are still valid.
     cookies: Incarnation,
     inherited: InheritedInodes,
@@ -60,6 +63,7 @@ impl Inodes {
             store: Arc::clone(store),
             top,
             incarnation,
+            highest_slot: AtomicU32::new(if incarnation.is_in_first_lap() { u32::MAX } else { 0 }),
             cookies,
             inherited,
             journal: Journal::new(journal),
@@ -95,6 +99,9 @@ impl Inodes {
         if id == self.top {
             return INodeNo(ROOT.0);
         }
+        if id.slot() > self.highest_slot.load(Ordering::Relaxed) {
+            self.highest_slot.fetch_max(id.slot(), Ordering::Relaxed);
+        }
         INodeNo(self.inherited.number(id).unwrap_or_else(|| self.incarnation.mark(id.0)))
     }
 
@@ -111,11 +118,9 @@ impl Inodes {
         if ino.0 == ROOT.0 {
             return self.top;
         }
-        self.incarnation
-            .unmark(ino.0)
-            .map(NodeId)
-            .or_else(|| self.inherited.directory(ino.0))
-            .unwrap_or(NOWHERE)
+        let own = self.incarnation.unmark_node(ino.0).map(NodeId);
+        let own = own.filter(|id| id.slot() <= self.highest_slot.load(Ordering::Relaxed));
+        own.or_else(|| self.inherited.directory(ino.0)).unwrap_or(NOWHERE)
     }
 
     /// The number without this daemon's mark, if it is a virtual file's.
@@ -154,6 +159,23 @@ mod tests {
         assert_eq!(second.node(second.number(gone)).unwrap(), gone);
         assert_eq!(daemon(2).number(kept), first.number(kept), "and so does the one after it");
         assert_eq!(first.node(INodeNo(VIRTUAL_BIT | 1)).unwrap_err().kind(), Kind::NotPermitted);
+    }
+
+    #[test]
+    fn a_number_is_not_mistaken_a_lap_later() {
+        let (_dir, fs) = quiet();
+        let (store, top, file) = (&fs.store, fs.inodes.top(), tempfile::tempfile().unwrap());
+        let daemon = |n| Inodes::handed(store, top, Incarnation(n), file.try_clone().unwrap()).unwrap();
+        let owner = Owner { mode: 0o755, uid: 0, gid: 0 };
+        let [kept, other] = [b"a", b"b"].map(|name| store.make_dir(top, name, owner).unwrap());
+        let first = daemon(0);
+        first.note_directory(kept);
+        for later in [128, 256, 384, 1 << 15].map(daemon) {
+            assert_eq!(later.node(later.number(other)).unwrap(), other);
+            assert_eq!(later.node(first.number(kept)).unwrap(), kept);
+            assert!(later.is_an_earlier_daemons(first.number(other)));
+        }
+        assert!(daemon(128).is_an_earlier_daemons(INodeNo(VIRTUAL_BIT | 1)));
     }
 
     #[test]

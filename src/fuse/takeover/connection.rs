@@ -33,7 +33,7 @@ pub struct Connection {
     number: u32,
     first_message: Vec<u8>,
     answer: Option<Vec<u8>>,
-    next: Option<Incarnation>,
+    next: Incarnation,
     known: File,
     /// Ends it, also where the kernel still holds a thread of a daemon that has it open.
     abort: Option<File>,
@@ -59,7 +59,7 @@ impl Connection {
         let length = rustix::io::read(&device, &mut first_message)
             .map_err(|e| Error::os("cannot read the FUSE handshake from the kernel", e))?;
         first_message.truncate(length);
-        let next = Some(Incarnation::default());
+        let next = Incarnation::default();
         let known = memory_file(JOURNAL)?;
         // As long as its keeper lives: nobody else keeps it as well.
         lock_exclusive(&known)?;
@@ -81,7 +81,7 @@ impl Connection {
     ) -> Connection {
         let ConnectionInfo { incarnation, connection: number, first_message, .. } = handed;
         let abort = abort_file(number);
-        let next = incarnation.next();
+        let next = incarnation.following();
         Connection { device, mount: None, number, first_message, answer, next, known, abort }
     }
 
@@ -92,12 +92,12 @@ impl Connection {
 
     /// What the next daemon gets: this and [`Connection::device`]. `None`: no daemon can take it over any more.
     pub fn hand(&mut self) -> Option<ConnectionInfo> {
-        let incarnation = self.next.take()?;
+        let incarnation = self.next;
         let is_first = incarnation == Incarnation::default();
         if !self.is_alive() || (self.answer.is_none() && !is_first) {
             return None;
         }
-        self.next = incarnation.next();
+        self.next = incarnation.following();
         let (first_message, answer) = (self.first_message.clone(), self.answer.clone());
         let known = format!("/proc/{}/fd/{}", std::process::id(), self.known.as_raw_fd());
         Some(ConnectionInfo { incarnation, connection: self.number, first_message, answer, known })

@@ -45,7 +45,7 @@ impl fmt::Display for ConnectionInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let answer = self.answer.as_deref().unwrap_or_default();
         let [first, answer] = [&self.first_message[..], answer].map(|bytes| STANDARD_NO_PAD.encode(bytes));
-        write!(f, "{}:{}:{first}:{answer}:{}", self.incarnation.number(), self.connection, self.known)
+        write!(f, "{}:{}:{first}:{answer}:{}", self.incarnation.0, self.connection, self.known)
     }
 }
 
@@ -64,7 +64,7 @@ impl FromStr for ConnectionInfo {
         let bytes = |text: &str| STANDARD_NO_PAD.decode(text).map_err(|_| wrong());
         let answer = bytes(answer)?;
         Ok(ConnectionInfo {
-            incarnation: incarnation.parse().ok().and_then(Incarnation::new).ok_or_else(wrong)?,
+            incarnation: Incarnation(incarnation.parse().map_err(|_| wrong())?),
             connection: connection.parse().map_err(|_| wrong())?,
             first_message: bytes(first)?,
             answer: (!answer.is_empty()).then_some(answer),
@@ -257,7 +257,7 @@ mod tests {
     #[test]
     fn a_connection_is_described_in_one_word() {
         for answer in [None, Some(vec![0, 1, 255])] {
-            let incarnation = Incarnation::new(3).unwrap();
+            let incarnation = Incarnation(300);
             let handed = ConnectionInfo {
                 incarnation,
                 connection: 7,
@@ -269,7 +269,7 @@ mod tests {
             assert!(!text.contains(char::is_whitespace), "{text}");
             assert_eq!(text.parse::<ConnectionInfo>().unwrap(), handed);
         }
-        for wrong in ["", "0:1:AA:", "128:1:AA::", "0:x:AA::", "0:1:!::", "0:1:AA:::"] {
+        for wrong in ["", "0:1:AA:", "-1:1:AA::", "0:x:AA::", "0:1:!::", "0:1:AA:::"] {
             assert!(wrong.parse::<ConnectionInfo>().is_err(), "{wrong}");
         }
     }
