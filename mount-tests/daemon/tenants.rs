@@ -4,8 +4,8 @@ use std::fs;
 use std::process::Command;
 
 use super::reload::reload;
-use super::supervise::kill;
-use crate::harness::{BINARY, Builder, Mount, can_mount, run};
+use super::supervise::{PATIENCE, kill};
+use crate::harness::{BINARY, Builder, Mount, can_mount, run, wait_until};
 
 const TEAM: &str = "[a]\nowner = \"1000:1001\"\nmode = \"0750\"\nquota = \"80MiB\"\nreserve = \"60MiB\"\nkeep_directories = true\n";
 
@@ -55,6 +55,116 @@ fn a_blank_store_gets_its_tenants_and_a_reload_changes_only_what_is_declared() {
         format!("5:1001 750 tenant a: quota 80 MiB\n0:0 755 tenant b: quota 70 MiB, never evicts\n{others}")
     );
     assert!(!m.shell("cat $M/.fencefs/status").ok().contains(&file));
+}
+
+#[test]
+fn a_changed_file_is_applied_by_the_running_daemon() {
+    if !can_mount() {
+        return;
+    }
+    let mut m = declaring(TEAM);
+    m.mount();
+    let (daemon, mut engine) = (m.pid(), m.peer());
+    // The kernel caches the root's listing, the tenant's attributes, and that `b` is missing.
+    engine.run("os.chdir(R + '/a'); os.listdir(R); os.stat('.'); assert not os.path.exists(R + '/b')");
+    engine.run("f = open('k', 'wb', buffering=0); f.write(b'begun, ')");
+    let file = declare(&m, "[a]\nowner = 5\nquota = \"70MiB\"\n[b]\nttl = \"1h\"");
+    let options = ["--preset=engines", "--size=100M", "--tenants", &file];
+    let changes = ":\n  changed tenant a, owner from 1000:1001 to 5:1001, quota from 80 MiB to 70 MiB\n  created tenant b, ttl 3600s\n";
+    let said = reload(&m, &options).ok();
+    assert!(said.ends_with(changes), "{said}");
+    engine.run("assert os.stat('.').st_uid == 5 and os.path.isdir(R + '/b') and 'b' in os.listdir(R)");
+    engine.run("f.write(b'ended'); f.close(); assert read('k') == b'begun, ended'; os.chdir('/')");
+
+    // A new comment is a change too, and so is a setting that was made by hand.
+    declare(&m, "# Team a\n[a]\nquota = \"70MiB\"");
+    assert!(reload(&m, &options).ok().ends_with("with the same settings\n"));
+    m.shell(&format!("{BINARY} quota $R/a 90M")).ok();
+    assert!(reload(&m, &options).ok().ends_with("quota from 90 MiB to 70 MiB\n"));
+    assert_eq!(m.pid(), daemon);
+
+    // A reload without any change gets a new daemon, and so does one that also changes an option.
+    reload(&m, &options).ok();
+    let second = m.pid();
+    declare(&m, "[c]");
+    let said = reload(&m, &[&options[..], &["--evict=lru"]].concat()).ok();
+    assert!(said.ends_with("added --evict=lru\n  created tenant c\n"), "{said}");
+    assert!(second != daemon && m.pid() != second);
+}
+
+#[test]
+fn a_changed_file_does_not_keep_a_reload_from_upgrading_or_from_reopening_the_log() {
+    if !can_mount() {
+        return;
+    }
+    let m = declaring("[a]");
+    let (program, log) = (m.scratch.join("fencefs"), m.scratch.join("log"));
+    let mount = |more: &[&str]| {
+        let mut command = Command::new(&program);
+        command.args(["mount", "--supervise", "--tenants"]).arg(m.scratch.join("tenants.toml"));
+        run(command.arg("--log-file").arg(&log).args(more).args([&m.store, &m.mnt])).ok()
+    };
+    let install = format!("cp {BINARY} $W/new; mv $W/new $W/fencefs");
+    let starts = || fs::read_to_string(&log).unwrap().matches("] serving ").count();
+    m.shell(&install).ok();
+    mount(&[]);
+    m.shell(&install).ok();
+    declare(&m, "[b]");
+    mount(&["--reload"]);
+    let after_upgrade = wait_until(PATIENCE, || starts() == 2);
+    fs::remove_file(&log).unwrap();
+    declare(&m, "[c]");
+    mount(&["--reload"]);
+    let after_rotation = wait_until(PATIENCE, || log.exists() && starts() == 1);
+    run(Command::new(BINARY).arg("umount").arg(&m.mnt)).ok();
+    assert!(after_upgrade && after_rotation);
+}
+
+#[test]
+fn a_tenant_that_outgrew_its_declared_limits_keeps_its_own_and_stops_nobody() {
+    if !can_mount() {
+        return;
+    }
+    let mut m = declaring("[a]\nquota = \"1MiB\"\nevict = \"never\"\n");
+    m.mount();
+    let (_, said) = m.shell(&format!("{BINARY} quota $R/a 40M 2>&1; exit 1")).failed();
+    assert!(said.contains("the tenants file declares another quota for tenant a"), "{said}");
+    assert!(!m.shell(&format!("{BINARY} quota $R/a --ttl 1h 2>&1")).ok().contains("warning"));
+    let doctor = |m: &Mount| m.shell(&format!("{BINARY} doctor $R; true")).ok();
+    assert!(doctor(&m).contains("would change tenant a: quota from 40 MiB to 1 MiB"));
+    m.shell("head -c 2M /dev/zero > $R/a/k").ok();
+    m.umount();
+
+    // The reserve of `c` would fit beside the declared quota of `a`, but not beside the stored one.
+    let text = "[a]\nquota = \"1MiB\"\nevict = \"never\"\nmode = \"0700\"\n[b]\n[c]\nquota = \"80MiB\"\nreserve = \"70MiB\"";
+    let file = declare(&m, text);
+    m.mount();
+    let served = "0:0 700 tenant a: quota 40 MiB, never evicts, keys live 3600 s\n0:0 755 tenant b: no quota\n\
+                  0:0 755 tenant c: quota 80 MiB\n0:0 755 tenant default: no quota\n";
+    assert_eq!(tenants(&m), served);
+    let misfit = "tenant a keeps its stored limits, since line 3 of the tenants file does not fit";
+    let status = |m: &Mount, dir: &str| m.shell(&format!("cat $R/{dir}/.fencefs/status")).ok();
+    assert!(m.log().contains(misfit) && doctor(&m).contains(misfit) && status(&m, "a").contains(misfit));
+    assert!(!status(&m, "b").contains("does not fit"));
+    kill(&m);
+    assert!(status(&m, ".").contains(misfit) && status(&m, ".").contains("tenant c keeps"));
+
+    // A reload warns and succeeds, with or without a hand-over.
+    let mut command = Command::new(BINARY);
+    command.args(["mount", "--reload", "--preset=engines", "--size=100M", "--tenants", &file]);
+    command.args([&m.store, &m.mnt]);
+    for more in [None, Some("--evict=lru")] {
+        let done = command.args(more).output().unwrap();
+        let said = String::from_utf8_lossy(&done.stderr);
+        assert!(done.status.success() && said.contains(&format!("warning: {misfit}")), "{said}");
+    }
+    m.shell("rm $R/a/k").ok();
+    let said = run(&mut command).ok();
+    assert!(
+        said.contains("quota from 40 MiB to 1 MiB") && said.contains("reserve from none to 70 MiB"),
+        "{said}"
+    );
+    assert!(!status(&m, ".").contains("does not fit"));
 }
 
 #[test]
@@ -117,4 +227,21 @@ fn a_start_that_fails_late_undoes_its_tenants_and_evicts_nothing() {
     m.unset_arg("--max-keys");
     m.mount();
     assert_eq!((tenants(&m), m.status_number("keys")), (before, 8));
+}
+
+#[test]
+#[cfg(feature = "failpoints")]
+fn a_reload_in_place_that_fails_late_undoes_its_tenants() {
+    if !can_mount() {
+        return;
+    }
+    let mut m = declaring(TEAM);
+    m.set_env("FAILPOINTS", "tenants.declare=3*off->return(enospc)");
+    m.mount();
+    m.shell("for i in 1 2 3 4; do head -c 1M /dev/zero > $R/a/$i; done").ok();
+    let (before, daemon) = (tenants(&m), m.pid());
+    let file = declare(&m, "[a]\nowner = 5\nquota = \"1M\"\nreserve = \"none\"\n[b]\n[c]");
+    let (_, said) = reload(&m, &["--preset=engines", "--size=100M", "--tenants", &file]).failed();
+    assert!(said.contains("line 6: cannot set up tenant c"), "{said}");
+    assert_eq!((tenants(&m), m.status_number("keys"), m.pid()), (before, 4, daemon));
 }

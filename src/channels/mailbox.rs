@@ -1,6 +1,6 @@
-//! How `--reload` gives a supervisor new arguments, and learns the result.
+//! How `--reload` gives a supervisor or a daemon new arguments, and learns the result.
 //!
-//! Every supervisor keeps a file in memory. The command opens it through /proc, locks it, writes a request and sends SIGUSR1. The
+//! Each of them keeps a file in memory. The command opens it through /proc, locks it, writes a request and sends a signal. The
 //! file's first byte is the state, and is written last. Arguments or an error's text follow it.
 
 use std::ffi::{OsStr, OsString};
@@ -18,41 +18,57 @@ const REQUESTED: u8 = b'?';
 const TAKEN: u8 = b'.';
 const APPLIED: u8 = b'+';
 const REFUSED: u8 = b'-';
+const NEEDS_HAND_OVER: u8 = b'>';
 
-/// The name of a supervisor's mailbox among its descriptors.
-fn name(supervisor: u32) -> String {
-    format!("fencefs-reload-{supervisor}")
+/// The name of a mailbox among its owner's descriptors.
+fn name(owner: u32) -> String {
+    format!("fencefs-reload-{owner}")
+}
+
+/// The result of a request.
+pub(crate) enum Answer {
+    Applied,
+    /// Nothing has changed, for this reason.
+    Refused(String),
+    /// The daemon has changed nothing, and the command must ask the supervisor.
+    NeedsHandOver,
 }
 
 /// Either side's handle of the file.
 pub(crate) struct Mailbox(File);
 
 impl Mailbox {
-    /// Makes this supervisor's mailbox.
+    /// Makes this process's mailbox.
     pub(crate) fn new() -> Result<Mailbox> {
         memory_file(&name(std::process::id())).map(Mailbox)
     }
 
-    /// Opens the mailbox of a supervisor. One before version 0.3 has none.
-    pub(crate) fn of(supervisor: u32) -> Option<Mailbox> {
-        memory::find(supervisor, &name(supervisor)).map(Mailbox)
+    /// Opens the mailbox of a process. A supervisor before version 0.3 has none, nor has a daemon before 0.5.
+    pub(crate) fn of(owner: u32) -> Option<Mailbox> {
+        memory::find(owner, &name(owner)).map(Mailbox)
+    }
+
+    /// Keeps other commands from reloading until the mailbox is dropped.
+    pub(crate) fn lock(&self) -> Result<()> {
+        match lock_exclusive(&self.0)? {
+            // The lock must not revive the request of a command that has ended.
+            true => self.write(EMPTY, &[]),
+            false => Err(Error::new(Kind::Busy, "another reload is under way")),
+        }
     }
 
     /// Locks the mailbox and leaves a request there. The request is void once the mailbox is dropped.
     pub(crate) fn request(&self, argv: &[OsString]) -> Result<()> {
-        if !lock_exclusive(&self.0)? {
-            return Err(Error::new(Kind::Busy, "another reload is under way"));
-        }
+        self.lock()?;
         self.write(REQUESTED, argv.join(OsStr::new("\0")).as_bytes())
     }
 
-    /// The supervisor's answer, if it has given one.
-    pub(crate) fn outcome(&self) -> Result<Option<Result<()>>> {
+    /// The answer, if it has been given.
+    pub(crate) fn outcome(&self) -> Result<Option<Answer>> {
         Ok(match self.read()? {
-            (APPLIED, _) => Some(Ok(())),
-            (REFUSED, why) => {
-                Some(Err(Error::new(Kind::Invalid, String::from_utf8_lossy(&why).into_owned())))
-            }
+            (APPLIED, _) => Some(Answer::Applied),
+            (REFUSED, why) => Some(Answer::Refused(String::from_utf8_lossy(&why).into_owned())),
+            (NEEDS_HAND_OVER, _) => Some(Answer::NeedsHandOver),
             _ => None,
         })
     }
@@ -74,11 +90,12 @@ impl Mailbox {
         Ok(self.read()?.0 == TAKEN && memory::is_locked(&self.0)?)
     }
 
-    /// Answers the request that was taken last: with the reason if it is refused.
-    pub(crate) fn answer(&self, refusal: Option<&str>) -> Result<()> {
-        match (self.read()?.0, refusal) {
-            (TAKEN, None) => self.write(APPLIED, &[]),
-            (TAKEN, Some(why)) => self.write(REFUSED, why.as_bytes()),
+    /// Answers the request that was taken last.
+    pub(crate) fn answer(&self, answer: &Answer) -> Result<()> {
+        match (self.read()?.0, answer) {
+            (TAKEN, Answer::Applied) => self.write(APPLIED, &[]),
+            (TAKEN, Answer::Refused(why)) => self.write(REFUSED, why.as_bytes()),
+            (TAKEN, Answer::NeedsHandOver) => self.write(NEEDS_HAND_OVER, &[]),
             _ => Ok(()),
         }
     }

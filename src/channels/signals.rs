@@ -10,6 +10,8 @@ use crate::error::{Error, Result};
 pub(crate) const STOP: Signal = Signal::TERM;
 /// Asks a supervisor for a new daemon, and a daemon to release the mount. The kernel sends it to a guard whose daemon has died.
 pub(crate) const HAND_OVER: Signal = Signal::USR1;
+/// Tells a daemon that its mailbox has a request.
+pub(crate) const RELOAD_IN_PLACE: Signal = Signal::USR2;
 
 /// Catches the signals that ask for a stop, and these others.
 pub(crate) fn catch(others: &[Signal]) -> Result<Signals> {

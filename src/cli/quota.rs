@@ -99,6 +99,7 @@ pub(super) fn run(args: &QuotaArgs) -> Result<ExitCode> {
         return Ok(refused);
     }
     print(if args.json { reply.json_line() } else { human(args.tenant.as_ref(), args.size, &reply) })?;
+    warn_of_declared(args, &reply);
     if let (Some(Limit::Size(DiskAmount::Bytes(bytes))), Some(_)) = (args.size, tenant_of(&reply))
         && let Some(store) = store_quota(args).filter(|store| *store < bytes)
     {
@@ -108,6 +109,26 @@ pub(super) fn run(args: &QuotaArgs) -> Result<ExitCode> {
         ));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Warns if the command has set a limit to another value than the tenants file declares.
+fn warn_of_declared(args: &QuotaArgs, reply: &Reply) {
+    let Some((tenant, declared)) = tenant_of(reply).zip(reply.get("declared")) else { return };
+    let settings = [
+        ("quota", "quota_bytes", args.size.is_some()),
+        ("reserve", "reserve_bytes", args.reserve.is_some()),
+        ("ttl", "ttl_seconds", args.ttl.is_some()),
+        ("evict", "evict", args.evict.is_some()),
+    ];
+    let differing = settings.iter().filter(|(_, member, is_set)| *is_set && declared.get(member).is_some());
+    let names: Vec<_> = differing.map(|(name, ..)| *name).collect();
+    if !names.is_empty() {
+        complain(&format!(
+            "warning: the tenants file declares another {} for tenant {tenant}, which the next reload or mount applies \
+             (change the file too)",
+            names.join(" and ")
+        ));
+    }
 }
 
 /// The store's quota, if the mount's root is in reach.

@@ -21,6 +21,7 @@ const SYNTAX: &str = "the file is TOML: [team-a] once, and below it lines such a
 #[derive(Debug)]
 pub(crate) struct TenantsFile {
     pub(crate) path: PathBuf,
+    pub(crate) text: String,
     pub(crate) tenants: Vec<Declaration>,
 }
 
@@ -36,7 +37,7 @@ pub(crate) struct Declaration {
 }
 
 /// `None` leaves a setting as it is. `Some(None)` removes a limit.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct DeclaredSettings {
     pub(crate) uid: Option<u32>,
     pub(crate) gid: Option<u32>,
@@ -65,7 +66,7 @@ impl TenantsFile {
     }
 
     pub(crate) fn parse(path: &Path, text: &str) -> Result<TenantsFile> {
-        let mut file = TenantsFile { path: path.to_owned(), tenants: Vec::new() };
+        let mut file = TenantsFile { path: path.to_owned(), text: text.to_owned(), tenants: Vec::new() };
         let line_ends: Vec<usize> = text.match_indices('\n').map(|(at, _)| at).collect();
         let line_of = |span: Range<usize>| line_ends.partition_point(|end| *end < span.start) + 1;
         let tables = DeTable::parse(text).map_err(|e| {

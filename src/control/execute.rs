@@ -262,6 +262,20 @@ fn quota(
         ("used_bytes", json!(used)),
         ("keys", json!(keys)),
     ]);
+    if let Some((now, declared)) =
+        tenant.zip(limits).and_then(|(of, now)| Some((now, store.declared_limits(of, now)?)))
+    {
+        let pairs = [
+            ("quota_bytes", json!(declared.quota_bytes)),
+            ("reserve_bytes", json!(declared.reserve_bytes)),
+            ("ttl_seconds", json!(declared.ttl_seconds)),
+            ("evict", json!(declared.evict.as_str())),
+        ];
+        if declared != now {
+            let differing = pairs.into_iter().filter(|(name, value)| reply.get(*name) != Some(value));
+            reply.insert("declared".into(), differing.collect());
+        }
+    }
     if tenant.is_none() {
         let (setting, disk_bytes) = store.quota_setting();
         let percent = if let DiskAmount::Percent(percent) = setting { Some(percent) } else { None };

@@ -48,9 +48,10 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
     object.insert("directory_bytes".into(), json!(directory_bytes));
     object.insert("served".into(), json!(store.served(&of_store, &counts, tenant.is_some())));
     let lines = object.get_mut("tenants").and_then(Value::as_array_mut).into_iter().flatten();
-    for (line, counts) in lines.zip(counts) {
+    for ((line, counts), tenant) in lines.zip(counts).zip(&of_store.tenants) {
         if let (Value::Object(line), Value::Object(counts)) = (line, json!(counts)) {
             line.extend(counts);
+            line.insert("misfit".into(), json!(store.misfit_of(tenant)));
         }
     }
     let disk = store.disk_status();

@@ -39,6 +39,7 @@ pub use crate::channels::threads::HELD_THREADS;
 pub use crate::os::{fusermount, mounts::detach};
 pub use inodes::incarnation::Incarnation;
 
+pub(crate) use kernel_cache::declared_tenants::TenantDeclarer;
 pub use mount::{Mount, Stopper};
 pub use takeover::connection::Connection;
 pub use takeover::take::{ConnectionInfo, Takeover};

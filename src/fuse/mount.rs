@@ -15,6 +15,7 @@ use super::event_loops::Loops;
 use super::identify::Idmap;
 use super::inodes::Inodes;
 use super::kernel_cache::KernelCache;
+use super::kernel_cache::declared_tenants::TenantDeclarer;
 use super::kernel_cache::invalidate::Invalidator;
 use super::kernel_cache::{boundary, store_events};
 use super::open_files::table;
@@ -206,6 +207,10 @@ impl Mount {
     /// Sets `--defer-temp-files`. Called before [`Mount::run`].
     pub(crate) fn set_defers_temp_files(&self, defers: bool) {
         self.fs.deferred.is_enabled.store(defers, Ordering::Relaxed);
+    }
+
+    pub(crate) fn tenant_declarer(&self) -> TenantDeclarer {
+        TenantDeclarer(Arc::clone(&self.fs))
     }
 
     /// Tells what the mount alone knows of itself, whenever it is called.

@@ -3,6 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -20,6 +21,12 @@ pub(crate) const OWN_PROGRAM: &str = "/proc/self/exe";
 /// The path by which this program was started.
 pub(crate) fn installed_program() -> Result<PathBuf> {
     std::env::current_exe().map_err(|e| Error::os("cannot find the fencefs program", e))
+}
+
+/// Whether two paths lead to one file, or both to none.
+pub(crate) fn is_same_file(a: impl AsRef<Path>, b: impl AsRef<Path>) -> bool {
+    let file = |path: &Path| path.metadata().map(|meta| (meta.dev(), meta.ino())).ok();
+    file(a.as_ref()) == file(b.as_ref())
 }
 
 /// A process that is never confused with a later one of the same ID.

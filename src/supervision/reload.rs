@@ -1,18 +1,16 @@
-//! The command's side of a reload: it asks a supervisor for a new daemon, and waits for the result.
+//! The command's side of a reload: it asks the daemon to reload in place or the supervisor for a new daemon, and waits for the result.
 
 use std::ffi::OsString;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use super::running_daemon::RunningDaemon;
 use super::trial;
 use crate::channels::lock_file::{StallLimit, Tell};
-use crate::channels::mailbox::Mailbox;
+use crate::channels::mailbox::{Answer, Mailbox};
 use crate::channels::{memory, signals};
 use crate::error::{Error, Kind, Result};
-use crate::os::other_process::{OWN_PROGRAM, OtherProcess};
+use crate::os::other_process::{OWN_PROGRAM, OtherProcess, is_same_file};
 
 /// How long the old daemon may make no progress towards its exit, the new program's trial included.
 const RELEASE_WAIT: Duration = Duration::from_secs(90);
@@ -32,6 +30,29 @@ pub(crate) fn require_daemons_left(daemon: &RunningDaemon) -> Result<()> {
     Ok(())
 }
 
+/// Asks the daemon to apply its tenants file. Returns `false` if the reload needs a hand-over.
+pub(crate) fn in_place(daemon: &RunningDaemon, argv: &[OsString], tell: Tell) -> Result<bool> {
+    let Some(mailbox) = Mailbox::of(daemon.process.pid) else { return Ok(false) };
+    mailbox.request(argv)?;
+    daemon.process.signal(signals::RELOAD_IN_PLACE)?;
+    let mut limit = StallLimit::new(&daemon.place.store, RELEASE_WAIT);
+    loop {
+        let has_ended = daemon.is_gone();
+        match mailbox.outcome()? {
+            Some(answer) => return is_applied(answer),
+            None if has_ended => return Ok(false),
+            None if limit.is_over(tell) => {
+                let why = format!(
+                    "its daemon (process {}) did not apply the tenants file within {RELEASE_WAIT:?} of its last progress (its log says why)",
+                    daemon.process.pid
+                );
+                return Err(Error::new(Kind::Busy, why));
+            }
+            None => {}
+        }
+    }
+}
+
 /// Leaves `argv` in the mailbox of the daemon's supervisor, and waits for the answer. The daemons' progress goes to `tell`.
 pub(crate) fn request(
     daemon: &RunningDaemon,
@@ -43,13 +64,21 @@ pub(crate) fn request(
     supervisor(daemon, Duration::ZERO)?.signal(signals::HAND_OVER)?;
     let mut limit = StallLimit::new(&daemon.place.store, RELEASE_WAIT);
     loop {
-        if let Some(outcome) = mailbox.outcome()? {
-            return outcome;
+        if let Some(answer) = mailbox.outcome()? {
+            return is_applied(answer).map(drop);
         }
         supervisor(daemon, POLL)?;
         if limit.is_over(tell) && !daemon.is_gone() {
             return Err(daemon.not_released(RELEASE_WAIT));
         }
+    }
+}
+
+fn is_applied(answer: Answer) -> Result<bool> {
+    match answer {
+        Answer::Applied => Ok(true),
+        Answer::NeedsHandOver => Ok(false),
+        Answer::Refused(why) => Err(Error::new(Kind::Invalid, why)),
     }
 }
 
@@ -84,9 +113,4 @@ pub(crate) fn upgrade_only(
 fn supervisor(daemon: &RunningDaemon, wait: Duration) -> Result<&OtherProcess> {
     let alive = daemon.supervisor.as_ref().filter(|supervisor| !supervisor.has_ended(wait));
     alive.ok_or_else(|| Error::new(Kind::NotFound, "its supervisor has exited"))
-}
-
-pub(crate) fn is_same_file(a: impl AsRef<Path>, b: impl AsRef<Path>) -> bool {
-    let file = |path: &Path| path.metadata().map(|meta| (meta.dev(), meta.ino())).ok();
-    file(a.as_ref()) == file(b.as_ref())
 }

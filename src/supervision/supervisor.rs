@@ -24,7 +24,7 @@ use super::service::Service;
 use super::state::{Action, End, Event, Exit, LOOK_PAUSE, Look, Options, Start, State};
 use super::watchdog::{Expect, Watchdog};
 use super::{service, trial};
-use crate::channels::mailbox::Mailbox;
+use crate::channels::mailbox::{Answer, Mailbox};
 use crate::channels::offer::{Offer, Predecessor};
 use crate::channels::pipe::Line;
 use crate::channels::{launch, lock_file, memory, signals, threads};
@@ -224,7 +224,9 @@ impl Supervisor<'_> {
                 let at = self.setup.place.mountpoint.display();
                 self.setup.service.status(&format!("Serving {at}; not handed on: {why}"));
             }
-            Action::Answer(refusal) => self.mailbox.answer(refusal.as_deref())?,
+            Action::Answer(refusal) => {
+                self.mailbox.answer(&refusal.map_or(Answer::Applied, Answer::Refused))?
+            }
             Action::Stop => {
                 self.setup.service.stopping();
                 self.signal(signals::STOP);

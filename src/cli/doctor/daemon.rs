@@ -6,7 +6,6 @@ use super::live::Live;
 use super::report::{Finding, ok, problem, warning};
 use crate::cli::shared::table::{counted, now_ms, since};
 use crate::cli::shared::unit_file;
-use crate::config::TenantsFile;
 use crate::os::kernel::Feature;
 
 /// More misses than people cause by hand.
@@ -54,7 +53,9 @@ pub(super) fn state(live: &Live) -> Vec<Finding> {
             "check etcd, and the network to it",
         ));
     }
-    if let Some(error) = text("last_error") {
+    // The check of the tenants reports a misfit.
+    let is_misfit = |error: &&str| live.tenants().iter().any(|(_, tenant)| tenant["misfit"] == *error);
+    if let Some(error) = text("last_error").filter(|error| !is_misfit(error)) {
         let ago = since(live.number("last_error_ms"), now_ms());
         found.push(warning(format!("an error {ago} ago: {error}"), "see the log: journalctl -t fencefs"));
     }
@@ -119,19 +120,6 @@ pub(super) fn unit(live: &Live, daemon: u32) -> Vec<Finding> {
         .into_iter()
         .map(|m| if m.is_fatal { problem(m.message, m.cure) } else { warning(m.message, m.cure) })
         .collect()
-}
-
-/// Checks the file of `--tenants` as it is now, and as the daemon sees it, which may run in a container.
-pub(super) fn tenants_file(live: &Live, daemon: u32) -> Option<Finding> {
-    // Another user's daemon must not choose the file that root reads.
-    let file = live.option("--tenants").filter(|_| crate::os::process::is_of_root(daemon))?;
-    let namespace = |pid: &str| std::fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
-    let is_beside = namespace(&daemon.to_string())? == namespace("self")?;
-    let root = if is_beside { String::new() } else { format!("/proc/{daemon}/root") };
-    Some(match TenantsFile::read(Path::new(&(root + file))) {
-        Ok(read) => ok(format!("{file} declares {}", counted(read.tenants.len() as u64, "tenant"))),
-        Err(e) => problem(e.to_string(), "mend the file, or the next start or reload fails"),
-    })
 }
 
 pub(super) fn traffic(live: &Live) -> Vec<Finding> {

@@ -9,6 +9,7 @@ mod holding;
 mod live;
 pub(super) mod probe;
 mod report;
+mod tenants;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -101,8 +102,9 @@ fn examine(
         report.add("space", capacity::space(&live, disk));
         report.add("memory", [capacity::memory(&live, daemon)]);
         report.add("unit", daemon.into_iter().flat_map(|pid| daemon::unit(&live, pid)));
-        report.add("tenants", daemon.and_then(|pid| daemon::tenants_file(&live, pid)));
+        report.add("tenants", daemon.into_iter().flat_map(|pid| tenants::file(&live, pid)));
     }
+    report.add("tenants", tenants::misfits(&live));
     report.add("access", access::check(&live, user));
     report.add("traffic", daemon::traffic(&live));
     status

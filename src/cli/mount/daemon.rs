@@ -11,6 +11,8 @@ use super::options::spelled;
 use super::options::table::{self, Shown};
 use super::reporter::Reporter;
 use super::tenants::PendingTenants;
+use super::tenants::in_place::InPlace;
+use crate::channels::mailbox::Mailbox;
 use crate::channels::{memory, signals};
 use crate::cli::shared::{closing, mountpoint};
 use crate::config::StoreSettings;
@@ -41,9 +43,10 @@ pub(super) fn serve(
     let given = MountPaths { store: args.store.clone(), mountpoint: args.mountpoint.clone(), replaced: None };
     let place = if takeover.is_some() { given } else { mountpoint::prepare(&args.store, &args.mountpoint)? };
     // By a path from here, before the daemon goes elsewhere.
-    let (settings, sizes) = args.daemon_settings(takeover.as_ref().is_some_and(Takeover::continues_mount))?;
+    let continues_mount = takeover.as_ref().is_some_and(Takeover::continues_mount);
+    let (settings, sizes) = args.daemon_settings(continues_mount)?;
     let settings = StoreSettings { attach: args.attach(&place.mountpoint)?, ..settings };
-    let (coordinator, tenants) = (args.coordinator()?, PendingTenants::of_daemon(args));
+    let (coordinator, tenants) = (args.coordinator()?, PendingTenants::of_daemon(args, continues_mount));
     // Before the store is touched: a port that is taken is found out at once.
     let metrics = args.metrics_listen.map(Listener::bind).transpose()?;
     raise_file_limit();
@@ -70,10 +73,13 @@ pub(super) fn serve(
     // Not before: a file that was to be read may be one of them.
     inherited.close();
     // The new limits are applied last, so that a start that fails has evicted and forgotten nothing.
-    let apply_limits = || {
+    let apply_limits = |mount: &Mount| {
+        let store = Arc::clone(removals.store());
+        let (mailbox, declarer) = (Mailbox::new()?, mount.tenant_declarer());
+        let in_place = InPlace { mailbox, store, declarer, coordinator, text: tenants.text() };
         tenants.apply(removals.store())?;
         removals.store().set_mount_sizes(sizes);
-        removals.store().start_keeper()
+        removals.store().start_keeper().map(|()| in_place)
     };
     let served = mount_and_run(&place, args, &removals, metrics, apply_limits, reporter, takeover);
     let closed = reporter.during(|| removals.close());
@@ -86,13 +92,14 @@ fn mount_and_run(
     args: &MountArgs,
     removals: &Arc<Removals>,
     metrics: Option<Listener>,
-    apply_limits: impl FnOnce() -> Result<()>,
+    apply_limits: impl FnOnce(&Mount) -> Result<InPlace>,
     reporter: &Arc<Reporter>,
     takeover: Option<Takeover>,
 ) -> Result<()> {
     let connection = takeover.as_ref().map(Takeover::connection);
     // Before the mount: a signal that comes in between must find the handler, or the mount outlives the daemon.
-    let mut caught = signals::catch(connection.map(|_| signals::HAND_OVER).as_slice())?;
+    let mut caught =
+        signals::catch(connection.map_or(&[], |_| &[signals::HAND_OVER, signals::RELOAD_IN_PLACE]))?;
     let (at, settings) = ((&*place.mountpoint, replaced(place)?), args.mount_settings(is_root()));
     let loops = args.event_loops.map(usize::from);
     let mount = Mount::with_idmap(Arc::clone(removals), at, &settings, takeover, args.allow_idmap, loops)?;
@@ -107,9 +114,12 @@ fn mount_and_run(
     let scrapes = metrics.map(|m| m.serve(move || report::metrics(&removals, facts(), None))).transpose();
     let (end, handle) = (mount.stopper()?, caught.handle());
     let (ending, told, in_background) = (end.clone(), Arc::clone(reporter), args.ready_pipe);
-    let listen = move || signals::received(&mut caught, in_background).for_each(|s| obey(s, &ending, &told));
     let running = scrapes.and_then(|scrapes| {
-        reporter.during(apply_limits)?;
+        let mut in_place = reporter.during(|| apply_limits(&mount))?;
+        let listen = move || {
+            signals::received(&mut caught, in_background)
+                .for_each(|signal| obey(signal, &ending, &mut in_place, &told));
+        };
         let stopper = std::thread::Builder::new().name("signals".into()).spawn(listen);
         let stopper = stopper.map_err(|e| Error::os("cannot start the signal thread", e))?;
         reporter.parent.iter().zip(mount.answer()).for_each(|(parent, answer)| parent.answered(answer));
@@ -144,8 +154,11 @@ fn replaced(place: &MountPaths) -> Result<Option<u32>> {
     Ok(place.replaced)
 }
 
-/// Releases the mount or detaches it, as the signal asks.
-fn obey(signal: Signal, mount: &Stopper, reporter: &Arc<Reporter>) {
+/// Applies the tenants file, releases the mount or detaches it, as the signal asks.
+fn obey(signal: Signal, mount: &Stopper, in_place: &mut InPlace, reporter: &Arc<Reporter>) {
+    if signal == signals::RELOAD_IN_PLACE {
+        return in_place.answer(reporter).unwrap_or_else(|e| log::error!("cannot answer a reload: {e}"));
+    }
     if signal == signals::HAND_OVER {
         return reporter.during(|| mount.leave());
     }

@@ -1,4 +1,4 @@
-//! `fencefs mount --reload`: has a running supervisor start a new daemon with this command's options, and waits for the result.
+//! `fencefs mount --reload`: gives a running mount this command's options and tenants file, and waits for the result.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -11,17 +11,18 @@ use super::options::spelled;
 use super::options::table::{self, Reload};
 use super::underlay::Underlay;
 use crate::channels::mailbox::Mailbox;
-use crate::cli::print;
 use crate::cli::shared::patience::Task;
 use crate::cli::shared::progress::Progress;
-use crate::cli::shared::{control_client, mountpoint, shrink_warning};
+use crate::cli::shared::{control_client, mountpoint, shrink_warning, tenant_changes};
+use crate::cli::{complain, print};
 use crate::config::TenantsFile;
 use crate::error::{Error, Kind, Result};
 use crate::os::other_process::command_line;
+use crate::store::namespace::declared::TenantSettings;
 use crate::supervision::reload;
 use crate::supervision::running_daemon::RunningDaemon;
 
-/// Returns once a new daemon serves with `args`, whose spelled form is `argv`, and prints the changes. After an error the old options hold.
+/// Returns once the mount is served with `args`, whose spelled form is `argv`, and prints the changes. After an error the old options hold.
 pub(super) fn run(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) -> Result<()> {
     let at = args.mountpoint.display();
     let changes = reload(args, argv, tenants).map_err(|e| e.context(format!("cannot reload {at}")))?;
@@ -47,9 +48,9 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
         );
         return Err(Error::new(Kind::Unsupported, why));
     }
-    reload::require_daemons_left(daemon)?;
-    let status = control_client::read(&daemon.place.mountpoint, Task::Status).unwrap_or_default();
-    let status: Value = serde_json::from_str(&status).unwrap_or_default();
+    let mailbox = Mailbox::of(supervisor.pid);
+    mailbox.iter().try_for_each(Mailbox::lock)?;
+    let status = status_of(daemon);
     let mut options = [running_options(daemon, &running_argv, &status), spelled::in_force(argv, true)];
     let was_sealed = running.seal_mountpoint || options[0].iter().any(|option| option == "--seal-mountpoint");
     let (mut argv, mut underlay) = (argv.to_vec(), Underlay::default());
@@ -58,9 +59,8 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
         argv.push(spelled::SEALED.into());
         options.iter_mut().for_each(|options| options.retain(|option| option != "--seal-mountpoint"));
     }
-    let tenant_changes =
-        || tenants.map(|file| changes::of_tenants(file, &daemon.place.store)).unwrap_or_default();
-    let changes = [changes::of_options(&options[0], &options[1]), tenant_changes()].concat();
+    let mut changes = changes::of_options(&options[0], &options[1]);
+    let before = tenants.map(|file| (file, tenant_changes::stored(file, &daemon.place.store)));
     // With the same `--size`, a quota that was set at run time stays.
     let [old_size, new_size] = options.each_ref().map(|all| all.iter().find(|o| o.starts_with("--size=")));
     if old_size != new_size {
@@ -73,26 +73,74 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     }
     let mut shown = Progress::new();
     let tell = &mut |phase: &str, count| shown.update(phase, count);
-    // An error in the search means that the next daemon is still starting.
-    let is_live = || mountpoint::is_dead(&daemon.place.mountpoint).is_ok_and(|is_dead| !is_dead);
-    let next = || is_live().then(|| args.running_daemon().ok()).flatten().flatten();
-    match Mailbox::of(supervisor.pid) {
-        Some(mailbox) => reload::request(daemon, &mailbox, &argv, tell)?,
-        None if options_of(&running_argv) == options_of(&argv) => {
-            reload::upgrade_only(daemon, &argv, tell, &next)?
-        }
-        None => {
-            let why = "its supervisor is older than version 0.3 and keeps its options (restart the service to change them, or use --take-over outside systemd)";
-            return Err(Error::new(Kind::Unsupported, why));
+    let is_in_place = tenants.is_some() && changes.is_empty() && reload::in_place(daemon, &argv, tell)?;
+    if !is_in_place {
+        reload::require_daemons_left(daemon)?;
+        // An error in the search means that the next daemon is still starting.
+        let is_live = || mountpoint::is_dead(&daemon.place.mountpoint).is_ok_and(|is_dead| !is_dead);
+        let next = || is_live().then(|| args.running_daemon().ok()).flatten().flatten();
+        match &mailbox {
+            Some(mailbox) => reload::request(daemon, mailbox, &argv, tell)?,
+            None if options_of(&running_argv) == options_of(&argv) => {
+                reload::upgrade_only(daemon, &argv, tell, &next)?
+            }
+            None => {
+                let why = "its supervisor is older than version 0.3 and keeps its options (restart the service to change them, or use --take-over outside systemd)";
+                return Err(Error::new(Kind::Unsupported, why));
+            }
         }
     }
     underlay.commit();
-    // Under a supervisor of version 0.3, the daemon starts even if the store refuses the file.
-    if !tenant_changes().is_empty() {
-        let why = "the new options are in force, but the tenants differ from their file (see `last error` in fencefs status)";
-        return Err(Error::new(Kind::Invalid, why));
+    if let Some((file, before)) = before {
+        let after = tenant_changes::stored(file, &daemon.place.store);
+        warn_of_misfits(file, &after, daemon, args.tenant.is_some())?;
+        changes.extend(changes::of_tenants(file, &before, &after));
     }
     Ok(changes)
+}
+
+/// The mount's status, or null if it gives none.
+fn status_of(daemon: &RunningDaemon) -> Value {
+    let status = control_client::read(&daemon.place.mountpoint, Task::Status).unwrap_or_default();
+    serde_json::from_str(&status).unwrap_or_default()
+}
+
+/// One member of each tenant in a status, by the tenant's name.
+fn by_tenant<'a>(status: &'a Value, member: &str) -> HashMap<&'a str, &'a Value> {
+    let tenants = status["tenants"].as_array().into_iter().flatten();
+    tenants.filter_map(|tenant| Some((tenant["name"].as_str()?, &tenant[member]))).collect()
+}
+
+/// Says why tenants still differ from the file. It fails if the whole file was refused, which a daemon under a supervisor of
+/// version 0.3 survives.
+fn warn_of_misfits(
+    file: &TenantsFile,
+    stored: &[Option<TenantSettings>],
+    daemon: &RunningDaemon,
+    is_view: bool,
+) -> Result<()> {
+    let tenants = file.tenants.iter().zip(stored);
+    let mut differing =
+        tenants.filter(|(it, stored)| tenant_changes::pending(it, **stored).is_some()).peekable();
+    let status = differing.peek().map_or(Value::Null, |_| status_of(daemon));
+    let misfits = by_tenant(&status, "misfit");
+    for (declared, stored) in differing {
+        match misfits.get(declared.tenant.as_str()) {
+            Some(Value::String(why)) => complain(&format!("warning: {why}")),
+            // A view's status has no other tenant.
+            None if is_view && stored.is_some() => {
+                complain(&format!(
+                    "warning: tenant {} differs from the tenants file (the log says why)",
+                    declared.tenant
+                ));
+            }
+            _ => {
+                let why = "the new options are in force, but the tenants differ from their file (see `last error` in fencefs status)";
+                return Err(Error::new(Kind::Invalid, why));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// The options in force, from the daemon's command line, since a view's status omits some. `first_argv` has those of the
@@ -110,14 +158,11 @@ fn running_options(daemon: &RunningDaemon, first_argv: &[OsString], status: &Val
 
 /// Warns, as `fencefs quota` does, if the declared quotas would evict most of what their tenants hold.
 fn warn_of_evictions(file: &TenantsFile, status: &Value) {
-    let tenants = status["tenants"].as_array().into_iter().flatten();
-    let used: HashMap<_, _> =
-        tenants.map(|tenant| (tenant["name"].as_str(), tenant["bytes"].as_u64())).collect();
+    let used = by_tenant(status, "bytes");
     for declared in &file.tenants {
-        if let (Some(Some(used)), Some(Some(quota))) =
-            (used.get(&Some(declared.tenant.as_str())), declared.settings.quota_bytes)
-        {
-            shrink_warning::warn(*used, quota);
+        let used = used.get(declared.tenant.as_str()).and_then(|bytes| bytes.as_u64());
+        if let Some((used, quota)) = used.zip(declared.settings.quota_bytes.flatten()) {
+            shrink_warning::warn(used, quota);
         }
     }
 }

@@ -2,6 +2,7 @@
 //! service manager and the terminal. Commands that wait for the store read the progress from its lock file.
 
 use std::fs::File;
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -15,6 +16,7 @@ use crate::channels::pipe::Ready;
 use crate::cli::shared::progress::Progress;
 use crate::error::Result;
 use crate::long_step;
+use crate::os::other_process::is_same_file;
 use crate::supervision::service::Service;
 use crate::supervision::supervisor::Audience;
 
@@ -25,6 +27,7 @@ pub(super) struct Reporter {
     pub(super) parent: Option<Arc<Ready>>,
     keeps_stderr: bool,
     pub(super) log_file: Option<File>,
+    log_path: Option<PathBuf>,
     pub(super) service: Arc<Service>,
     /// The service manager hears only from a supervisor, or from a daemon in the foreground.
     is_main_process: bool,
@@ -46,10 +49,17 @@ impl Reporter {
             parent,
             keeps_stderr: args.keep_stderr,
             log_file: logging::start(args)?,
+            log_path: args.log_file.as_ref().and_then(|path| std::path::absolute(path).ok()),
             service: Arc::new(Service::take()),
             shown: Mutex::default(),
             underlay: underlay.into(),
         }))
+    }
+
+    /// Whether the log file has been moved or deleted, as by a rotation.
+    pub(super) fn has_lost_log_file(&self) -> bool {
+        let open = self.log_file.iter().map(|file| format!("/proc/self/fd/{}", file.as_raw_fd()));
+        open.zip(&self.log_path).any(|(open, path)| !is_same_file(open, path))
     }
 
     /// Runs `work`, and reports its long steps to everybody.

@@ -12,5 +12,6 @@ pub(super) mod patience;
 pub(super) mod progress;
 pub(super) mod shrink_warning;
 pub(super) mod table;
+pub(super) mod tenant_changes;
 pub(super) mod unit_file;
 pub(super) mod values;

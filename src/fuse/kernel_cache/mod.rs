@@ -1,6 +1,7 @@
 //! What the kernel remembers, and taking it back.
 
 pub(super) mod boundary;
+pub(super) mod declared_tenants;
 pub(super) mod invalidate;
 mod lanes;
 mod removed;

@@ -1,10 +1,14 @@
-//! Applies the file of `--tenants`: all of it, or nothing. Tenants and settings that the file leaves out stay as they are.
+//! Applies the file of `--tenants`. Tenants and settings that the file leaves out stay as they are.
+//!
+//! A *misfit* is a declaration whose limits the store refuses because of what it holds. That tenant keeps its stored limits, and
+//! the rest of the file is applied. Any other failure changes nothing.
 
+use std::collections::HashMap;
 use std::path::Path;
 
 use super::tenant_limits::TenantLimits;
-use crate::config::{Declaration, DeclaredSettings, TenantsFile};
-use crate::error::Result;
+use crate::config::{Declaration, DeclaredSettings, TenantEviction, TenantsFile, format_size};
+use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::key::Tenant;
 use crate::long_step::{LongStep, Phase};
@@ -12,8 +16,13 @@ use crate::os::{Dir, SetTime};
 use crate::store::Store;
 use crate::store::disk::top_mode::top_attr;
 use crate::store::removal::kept_directories;
+use crate::store::report::errors::About;
 use crate::store::space::quota::fits_reserves;
 use crate::store::writing::attributes::SetAttr;
+use crate::sync::Mutex;
+
+/// What the file last declared of each tenant.
+pub(in crate::store) type Declared = Mutex<HashMap<Tenant, DeclaredSettings>>;
 
 /// All that a file can declare of a tenant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,96 +71,149 @@ impl TenantSettings {
             uid: declared.uid.unwrap_or(self.uid),
             gid: declared.gid.unwrap_or(self.gid),
             mode: declared.mode.unwrap_or(self.mode),
-            limits: TenantLimits {
-                quota_bytes: declared.quota_bytes.unwrap_or(self.limits.quota_bytes),
-                reserve_bytes: declared.reserve_bytes.unwrap_or(self.limits.reserve_bytes),
-                ttl_seconds: declared.ttl_seconds.unwrap_or(self.limits.ttl_seconds),
-                evict: declared.evict.unwrap_or(self.limits.evict),
-            },
+            limits: limits_with(self.limits, declared),
             keeps_directories: declared.keeps_directories.unwrap_or(self.keeps_directories),
         }
     }
 }
 
+fn limits_with(stored: TenantLimits, declared: &DeclaredSettings) -> TenantLimits {
+    TenantLimits {
+        quota_bytes: declared.quota_bytes.unwrap_or(stored.quota_bytes),
+        reserve_bytes: declared.reserve_bytes.unwrap_or(stored.reserve_bytes),
+        ttl_seconds: declared.ttl_seconds.unwrap_or(stored.ttl_seconds),
+        evict: declared.evict.unwrap_or(stored.evict),
+    }
+}
+
 /// Refuses a file that an empty store with this quota would refuse.
 pub(crate) fn check_for_empty_store(file: &TenantsFile, quota_bytes: u64) -> Result<()> {
-    let changes: Vec<_> = file.tenants.iter().map(Change::creating).collect();
-    check(file, &changes, 0, quota_bytes)
+    let changes: Vec<_> = file.tenants.iter().map(|declared| Change { declared, stored: None }).collect();
+    for change in &changes {
+        let checked = change.wanted().limits.check_change(change.tenant(), &TenantLimits::default(), 0, 0);
+        checked.map_err(|e| file.at_line(change.declared.limits_line, e))?;
+    }
+    check_reserves(file, &changes, 0, quota_bytes)
 }
 
 /// What a declaration does to its tenant.
 struct Change<'a> {
     declared: &'a Declaration,
-    is_new: bool,
-    old: TenantSettings,
-    pinned_bytes: u64,
-    used_bytes: u64,
+    /// The tenant's settings, if it exists.
+    stored: Option<TenantSettings>,
 }
 
 impl Change<'_> {
-    fn creating(declared: &Declaration) -> Change<'_> {
-        Change { declared, is_new: true, old: TenantSettings::default(), pinned_bytes: 0, used_bytes: 0 }
+    fn tenant(&self) -> &Tenant {
+        &self.declared.tenant
+    }
+
+    fn old(&self) -> TenantSettings {
+        self.stored.unwrap_or_default()
     }
 
     fn wanted(&self) -> TenantSettings {
-        self.old.with(&self.declared.settings)
+        self.old().with(&self.declared.settings)
     }
 
     fn reserves_more(&self) -> bool {
-        self.wanted().limits.guaranteed_bytes() > self.old.limits.guaranteed_bytes()
+        self.wanted().limits.guaranteed_bytes() > self.old().limits.guaranteed_bytes()
     }
 }
 
 /// Checks the changes in their order, for a store whose tenants have `reserved` bytes of its quota.
-fn check(file: &TenantsFile, changes: &[Change<'_>], mut reserved: u64, quota_bytes: u64) -> Result<()> {
+fn check_reserves(
+    file: &TenantsFile,
+    changes: &[Change<'_>],
+    mut reserved: u64,
+    quota_bytes: u64,
+) -> Result<()> {
     for change in changes {
-        let (old, new) = (change.old.limits, change.wanted().limits);
-        let refused = |e| file.at_line(change.declared.limits_line, e);
-        new.check_change(&change.declared.tenant, &old, change.pinned_bytes, change.used_bytes)
-            .map_err(refused)?;
+        let (old, new) = (change.old().limits, change.wanted().limits);
         reserved = reserved.saturating_sub(old.guaranteed_bytes()).saturating_add(new.guaranteed_bytes());
         if change.reserves_more() {
-            fits_reserves(quota_bytes, reserved).map_err(refused)?;
+            fits_reserves(quota_bytes, reserved).map_err(|e| file.at_line(change.declared.limits_line, e))?;
         }
     }
     Ok(())
 }
 
 impl Store {
-    /// Creates and changes tenants as the file declares. A failure undoes the changes. Call it before clients are served
-    /// and before the keeper starts, so that nothing is evicted under a limit that is then undone.
-    pub(crate) fn declare_tenants(&self, file: &TenantsFile) -> Result<()> {
-        let mut changes = file.tenants.iter().map(|d| self.change_for(d)).collect::<Result<Vec<_>>>()?;
-        // Reserves that shrink come first, and make room for those that grow.
-        changes.sort_by_key(Change::reserves_more);
+    /// Refuses a file whose reserves would exceed the store's quota, together with those that it leaves out.
+    pub(crate) fn check_declared_reserves(&self, file: &TenantsFile) -> Result<()> {
+        let changes = self.changes_for(file)?;
         let reserved = self.index.lock().reserves_but(None);
-        check(file, &changes, reserved, self.capacity().quota_bytes())?;
+        check_reserves(file, &changes, reserved, self.capacity().quota_bytes())
+    }
+
+    /// Whether any tenant differs from the file.
+    pub(crate) fn differs_from(&self, file: &TenantsFile) -> Result<bool> {
+        Ok(self.changes_for(file)?.iter().any(|change| change.stored != Some(change.wanted())))
+    }
+
+    /// Creates and changes tenants as the file declares. `touched` hears of each tenant whose directory is created, changed or
+    /// removed again, and whether the file had to create it.
+    pub(crate) fn declare_tenants(&self, file: &TenantsFile, touched: &dyn Fn(&Tenant, bool)) -> Result<()> {
+        let mut changes = self.changes_for(file)?;
         let step = LongStep::begin(Phase::Declaring);
-        for (at, change) in changes.iter().enumerate() {
-            if let Err(e) = self.apply_change(change) {
-                changes[..=at].iter().rev().for_each(|change| self.undo_change(change));
-                let Declaration { tenant, line, .. } = change.declared;
-                return Err(file.at_line(*line, e.context(format!("cannot set up tenant {tenant}"))));
-            }
+        let failed = |change: &Change<'_>, e: Error| {
+            file.at_line(change.declared.line, e.context(format!("cannot set up tenant {}", change.tenant())))
+        };
+        let mut begun = 0;
+        let directories = changes.iter_mut().try_for_each(|change| {
+            begun += 1;
             step.advance(1);
+            self.set_up_directory(change, touched).map_err(|e| failed(change, e))
+        });
+        // Limits come last, since what a lower one evicts cannot be put back.
+        let applied = directories.and_then(|()| {
+            changes.iter().try_for_each(|change| {
+                step.advance(1);
+                self.set_declared_limits(change).map_err(|e| failed(change, e))
+            })
+        });
+        if applied.is_err() {
+            changes[..begun].iter().rev().for_each(|change| self.undo_change(change, touched));
+            return applied;
         }
+        self.note_declared(file);
         Ok(())
     }
 
-    fn change_for<'a>(&self, declared: &'a Declaration) -> Result<Change<'a>> {
-        let Ok(tenant_epoch) = self.records().tenant_epoch(&declared.tenant) else {
-            return Ok(Change::creating(declared));
+    /// Remembers what the file declares, and reports its misfits. It applies nothing.
+    pub(crate) fn note_declared(&self, file: &TenantsFile) {
+        *self.declared.lock() = file.tenants.iter().map(|it| (it.tenant.clone(), it.settings)).collect();
+        self.errors.end_misfits(None);
+        for Declaration { tenant, settings, limits_line, .. } in &file.tenants {
+            let Ok(stored) = self.tenant_limits(tenant) else { continue };
+            let wanted = limits_with(stored, settings);
+            if let Some(Err(e)) = (wanted != stored).then(|| self.check_tenant_limits(tenant, wanted)) {
+                let why = format!(
+                    "tenant {tenant} keeps its stored limits, since line {limits_line} of the tenants file does not fit: {e}"
+                );
+                log::warn!("{why}");
+                self.errors.note_error_about(About::Misfit(tenant.clone()), why);
+            }
+        }
+    }
+
+    /// The limits that a tenant would have if the file were applied now, or `None` if the file does not declare it.
+    pub(crate) fn declared_limits(&self, tenant: &Tenant, stored: TenantLimits) -> Option<TenantLimits> {
+        self.declared.lock().get(tenant).map(|declared| limits_with(stored, declared))
+    }
+
+    /// Reserves that shrink come first, and make room for those that grow.
+    fn changes_for<'a>(&self, file: &'a TenantsFile) -> Result<Vec<Change<'a>>> {
+        let change = |declared: &'a Declaration| {
+            let exists = self.tenant_node(&declared.tenant).is_ok();
+            Ok(Change {
+                declared,
+                stored: exists.then(|| self.tenant_settings(&declared.tenant)).transpose()?,
+            })
         };
-        let old = self.tenant_settings(&declared.tenant)?;
-        let index = self.index.lock();
-        let pinned_bytes = index.tenants[tenant_epoch.number as usize].pinned_bytes;
-        Ok(Change {
-            declared,
-            is_new: false,
-            old,
-            pinned_bytes,
-            used_bytes: index.promised_to(tenant_epoch.number),
-        })
+        let mut changes = file.tenants.iter().map(change).collect::<Result<Vec<_>>>()?;
+        changes.sort_by_key(Change::reserves_more);
+        Ok(changes)
     }
 
     fn tenant_settings(&self, tenant: &Tenant) -> Result<TenantSettings> {
@@ -161,40 +223,76 @@ impl Store {
         Ok(TenantSettings { limits: self.tenant_limits(tenant)?, ..stored })
     }
 
-    fn apply_change(&self, change: &Change<'_>) -> Result<()> {
+    fn set_up_directory(&self, change: &mut Change<'_>, touched: &dyn Fn(&Tenant, bool)) -> Result<()> {
         let (tenant, wanted) = (&change.declared.tenant, change.wanted());
-        if change.is_new {
-            self.make_tenant(tenant.as_str().as_bytes(), wanted.mode, wanted.uid, wanted.gid)?;
+        if change.stored.is_none() {
+            match self.make_tenant(tenant.as_str().as_bytes(), wanted.mode, wanted.uid, wanted.gid) {
+                // A client has created the tenant meanwhile, so a failure must not remove it.
+                Err(e) if e.kind() == Kind::Exists => change.stored = Some(self.tenant_settings(tenant)?),
+                made => made.map(|_| touched(tenant, true))?,
+            }
         }
         step!("tenants.declare");
-        self.set_tenant_settings(tenant, wanted)
+        self.set_directory(tenant, change.wanted(), touched)
     }
 
-    fn undo_change(&self, change: &Change<'_>) {
-        let tenant = &change.declared.tenant;
-        let undone = match change.is_new {
-            true if self.tenant_node(tenant).is_err() => Ok(()),
-            true => self.remove_tenant(tenant.as_str().as_bytes()),
-            false => self.set_tenant_settings(tenant, change.old),
-        };
-        if let Err(e) = undone {
-            log::error!("cannot undo the declared settings of tenant {tenant}: {e}");
-        }
-    }
-
-    /// Writes only the settings that differ, so an unchanged file needs no space on the disk.
-    fn set_tenant_settings(&self, tenant: &Tenant, new: TenantSettings) -> Result<()> {
+    /// Sets all but the limits. It writes only what differs, so an unchanged file needs no space on the disk.
+    fn set_directory(
+        &self,
+        tenant: &Tenant,
+        new: TenantSettings,
+        touched: &dyn Fn(&Tenant, bool),
+    ) -> Result<()> {
         let (node, old) = (self.tenant_node(tenant)?, self.tenant_settings(tenant)?);
         if (new.uid, new.gid, new.mode) != (old.uid, old.gid, old.mode) {
             let (uid, gid, mode) = (Some(new.uid), Some(new.gid), Some(new.mode));
-            self.set_attr(node, &SetAttr { mode, uid, gid, atime: SetTime::Keep, mtime: SetTime::Keep })?;
+            let set =
+                self.set_attr(node, &SetAttr { mode, uid, gid, atime: SetTime::Keep, mtime: SetTime::Keep });
+            touched(tenant, false);
+            set?;
         }
         if new.keeps_directories != old.keeps_directories {
             self.removing().set_keeps_directories(node, new.keeps_directories)?;
         }
-        if new.limits != old.limits {
-            self.change_tenant_limits(tenant, |limits| *limits = new.limits)?;
-        }
         Ok(())
+    }
+
+    /// Sets a tenant's declared limits, unless they are a misfit.
+    fn set_declared_limits(&self, change: &Change<'_>) -> Result<()> {
+        let (tenant, wanted) = (change.tenant(), change.wanted().limits);
+        let (used_bytes, ..) = self.usage(Some(tenant));
+        match self.set_limits(tenant, wanted) {
+            Err(e) if e.kind() == Kind::Invalid && change.stored.is_some() => Ok(()),
+            // A new tenant has no stored limits. It gets those that need no reserve.
+            Err(e) if e.kind() == Kind::Invalid => self.set_limits(
+                tenant,
+                TenantLimits { reserve_bytes: None, evict: TenantEviction::Auto, ..wanted },
+            ),
+            set => set.inspect(|()| {
+                if let Some(quota) = wanted.quota_bytes.filter(|quota| *quota < used_bytes) {
+                    let (used, quota) = (format_size(used_bytes), format_size(quota));
+                    log::warn!("tenant {tenant} uses {used}, and is evicted down to its quota of {quota}");
+                }
+            }),
+        }
+    }
+
+    fn set_limits(&self, tenant: &Tenant, new: TenantLimits) -> Result<()> {
+        if new == self.tenant_limits(tenant)? {
+            return Ok(());
+        }
+        self.change_tenant_limits(tenant, |limits| *limits = new)
+    }
+
+    fn undo_change(&self, change: &Change<'_>, touched: &dyn Fn(&Tenant, bool)) {
+        let tenant = change.tenant();
+        let undone = match change.stored {
+            None if self.tenant_node(tenant).is_err() => Ok(()),
+            None => self.remove_tenant(tenant.as_str().as_bytes()).map(|()| touched(tenant, true)),
+            Some(old) => self.set_directory(tenant, old, touched).and(self.set_limits(tenant, old.limits)),
+        };
+        if let Err(e) = undone {
+            log::error!("cannot undo the declared settings of tenant {tenant}: {e}");
+        }
     }
 }

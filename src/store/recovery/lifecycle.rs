@@ -70,6 +70,7 @@ impl Store {
             writes: Arc::new(Writes::new()),
             events: Events::default(),
             errors: Errors::default(),
+            declared: Default::default(),
             sizing: Sizing::new(settings),
             settings: settings.clone(),
             recovery,

@@ -21,13 +21,15 @@ pub enum About {
     Removal(Scope),
     /// A recurring task, identified by the prefix of its message. The error is resolved when the task succeeds.
     Work(&'static str),
+    /// A tenant's declared limits, which are not in force. The error is resolved when they are, or when the file changes.
+    Misfit(Tenant),
 }
 
 impl About {
     fn concerns(&self, tenant: &Tenant) -> bool {
         match self {
             About::Store | About::Work(_) => true,
-            About::Keys(of) => of == tenant,
+            About::Keys(of) | About::Misfit(of) => of == tenant,
             About::Removal(scope) => scope.includes_tenant(tenant),
         }
     }
@@ -95,6 +97,20 @@ impl Errors {
         }
     }
 
+    /// Why a tenant's declared limits are not in force.
+    pub(in crate::store) fn misfit(&self, tenant: &Tenant) -> Option<String> {
+        Some(self.0.lock().by_subject.get(&About::Misfit(tenant.clone()))?.message.clone())
+    }
+
+    /// Clears the misfit of one tenant, or of all.
+    pub(in crate::store) fn end_misfits(&self, tenant: Option<&Tenant>) {
+        let subjects = &mut self.0.lock().by_subject;
+        match tenant {
+            Some(tenant) => _ = subjects.remove(&About::Misfit(tenant.clone())),
+            None => subjects.retain(|about, _| !matches!(about, About::Misfit(_))),
+        }
+    }
+
     /// Counts a request that failed with an error of the disk. Returns whether this errno is new, or new after a pause.
     pub(in crate::store) fn count_request_error(&self, errno: i32) -> bool {
         let mut errors = self.0.lock();
@@ -113,7 +129,7 @@ impl Errors {
         let is_resolved = |about: &About| match about {
             About::Removal(scope) => done.includes(scope),
             About::Keys(tenant) => done.includes_tenant(tenant),
-            About::Store | About::Work(_) => false,
+            About::Store | About::Work(_) | About::Misfit(_) => false,
         };
         self.0.lock().by_subject.retain(|about, _| !is_resolved(about));
     }

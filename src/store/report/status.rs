@@ -244,6 +244,11 @@ impl Store {
         status.tenants.iter().map(|line| counts(line).unwrap_or_default()).collect()
     }
 
+    /// Why the limits that the tenants file declares for a tenant are not in force.
+    pub(crate) fn misfit_of(&self, line: &TenantStatus) -> Option<String> {
+        self.errors.misfit(&Tenant::new(line.name.as_bytes()).ok()?)
+    }
+
     /// The figures for statfs(2) on a node. They describe the node's tenant if that tenant never evicts or the
     /// mount is a view, and the whole store otherwise.
     pub fn space_report(&self, at: NodeId, is_view: bool) -> SpaceReport {

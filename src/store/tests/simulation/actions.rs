@@ -144,7 +144,14 @@ impl World<'_> {
                     ..DeclaredSettings::default()
                 };
                 let declared = Declaration { tenant: tenant("b"), settings, line: 1, limits_line: 1 };
-                store.declare_tenants(&TenantsFile { path: "tenants.toml".into(), tenants: vec![declared] })
+                let file =
+                    TenantsFile { path: "tenants.toml".into(), text: String::new(), tenants: vec![declared] };
+                store.declare_tenants(&file, &|_, _| {})?;
+                // A misfit is reported exactly when the limits are not in force, and counts as a refusal.
+                let misfit = store.errors.misfit(&tenant("b"));
+                let wanted = store.declared_limits(&tenant("b"), *new);
+                assert_eq!(misfit.is_none(), wanted == store.tenant_limits(&tenant("b")).ok(), "{misfit:?}");
+                misfit.map_or(Ok(()), |why| Err(Error::new(Kind::Invalid, why)))
             }
             Op::SetLimits(name, new) => store.change_tenant_limits(&tenant(name), |limits| *limits = *new),
             Op::KeepDirectories(name, keeps) => {

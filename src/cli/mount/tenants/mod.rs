@@ -1,7 +1,9 @@
 //! `--tenants`: which daemons apply the file, and what a mistake in it does.
 //!
-//! A mount, reload or take-over applies the file or fails. A daemon that only replaces a dead or failed one does not read it:
+//! A mount, reload or take-over applies the file or fails. A daemon that only replaces a dead or failed one does not apply it:
 //! the store has the settings, and the file may be half edited.
+
+pub(super) mod in_place;
 
 use super::args::MountArgs;
 use crate::channels::launch::APPLIES_TENANTS;
@@ -40,23 +42,39 @@ pub(super) fn read_for_command(args: &MountArgs) -> Result<Option<TenantsFile>> 
 /// The file that a starting daemon has yet to apply.
 pub(super) struct PendingTenants {
     file: Result<Option<TenantsFile>>,
-    /// False under a supervisor of version 0.3, which does not tell a reload from a restart. The mount must survive the latter.
-    may_fail: bool,
+    /// `None` under a supervisor of version 0.3, which does not tell a reload from a restart. The mount must survive the latter.
+    applies: Option<bool>,
+    /// Whether the mount goes on with its old daemon if this one fails.
+    continues_mount: bool,
 }
 
 impl PendingTenants {
-    pub(super) fn of_daemon(args: &MountArgs) -> PendingTenants {
+    pub(super) fn of_daemon(args: &MountArgs, continues_mount: bool) -> PendingTenants {
         let applies = match args.handed {
             Some(_) => std::env::var(APPLIES_TENANTS).ok().and_then(|word| word.parse().ok()),
             None => Some(true),
         };
-        let file = if applies == Some(false) { Ok(None) } else { read(args) };
-        PendingTenants { file, may_fail: applies.is_some() }
+        PendingTenants { file: read(args), applies, continues_mount }
+    }
+
+    pub(super) fn text(&self) -> Option<String> {
+        Some(self.file.as_ref().ok()?.as_ref()?.text.clone())
     }
 
     pub(super) fn apply(self, store: &Store) -> Result<()> {
-        match self.file.and_then(|file| file.map_or(Ok(()), |file| store.declare_tenants(&file))) {
-            Err(e) if !self.may_fail => {
+        if self.applies == Some(false) {
+            self.file.iter().flatten().for_each(|file| store.note_declared(file));
+            return Ok(());
+        }
+        let declare = |file: TenantsFile| {
+            // A refusal harms nobody while the mount can go on. A new mount must serve the tenants that do fit.
+            if self.continues_mount {
+                store.check_declared_reserves(&file)?;
+            }
+            store.declare_tenants(&file, &|_, _| {})
+        };
+        match self.file.and_then(|file| file.map_or(Ok(()), declare)) {
+            Err(e) if self.applies.is_none() => {
                 let message = format!("the tenants stay as they were: {e}");
                 log::error!("{message}");
                 store.note_error(message);

@@ -1,0 +1,53 @@
+//! Checks of the tenants file, and of how the tenants differ from it.
+
+use std::path::{Path, PathBuf};
+
+use super::live::Live;
+use super::report::{Finding, ok, problem, warning};
+use crate::cli::shared::table::counted;
+use crate::cli::shared::tenant_changes;
+use crate::config::TenantsFile;
+use crate::store::namespace::declared::check_for_empty_store;
+
+/// How many differing tenants are named.
+const MOST_NAMED: usize = 10;
+
+/// Checks the file of `--tenants` as it is now, and as the daemon sees it, which may run in a container.
+pub(super) fn file(live: &Live, daemon: u32) -> Vec<Finding> {
+    // Another user's daemon must not choose the file that root reads.
+    let name = live.option("--tenants").filter(|_| crate::os::process::is_of_root(daemon));
+    let Some((name, root)) = name.zip(root_of(daemon)) else { return Vec::new() };
+    let seen = |path: &Path| PathBuf::from_iter([&root, path.strip_prefix("/").unwrap_or(path)]);
+    let read = TenantsFile::read(&seen(name.as_ref()));
+    let file = match read.and_then(|file| check_for_empty_store(&file, u64::MAX).map(|()| file)) {
+        Ok(file) => file,
+        Err(e) => return vec![problem(e.to_string(), "mend the file, or the next start or reload fails")],
+    };
+    let stored = tenant_changes::stored(&file, &seen(&live.mount.source));
+    let differing = file.tenants.iter().zip(stored).filter_map(|(declared, stored)| {
+        let (tenant, wanted) = (&declared.tenant, tenant_changes::pending(declared, stored)?);
+        Some(match stored {
+            Some(_) => {
+                format!("change tenant {tenant}: {}", tenant_changes::differences(stored, wanted).join(", "))
+            }
+            None => format!("create tenant {tenant}"),
+        })
+    });
+    let cure = "change the file to keep the present settings, or reload to apply it";
+    let differing = differing.take(MOST_NAMED).map(|change| warning(format!("{name} would {change}"), cure));
+    let declares = ok(format!("{name} declares {}", counted(file.tenants.len() as u64, "tenant")));
+    [declares].into_iter().chain(differing).collect()
+}
+
+/// The daemon's root directory, by a path from this process.
+fn root_of(daemon: u32) -> Option<PathBuf> {
+    let namespace = |pid: &str| std::fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
+    let is_beside = namespace(&daemon.to_string())? == namespace("self")?;
+    Some(if is_beside { "/".into() } else { format!("/proc/{daemon}/root").into() })
+}
+
+/// Reports the tenants whose declared limits are not in force.
+pub(super) fn misfits(live: &Live) -> Vec<Finding> {
+    let cure = "change the tenants file or what the tenant holds, and reload";
+    live.tenants().iter().filter_map(|(_, tenant)| Some(warning(tenant["misfit"].as_str()?, cure))).collect()
+}

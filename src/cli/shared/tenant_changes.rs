@@ -1,0 +1,52 @@
+//! How the settings of declared tenants differ, as lines for people.
+
+use std::path::Path;
+
+use crate::config::{Declaration, TenantsFile, format_size};
+use crate::store::namespace::declared::TenantSettings;
+
+/// The stored settings of each tenant of the file, in its order. A tenant that does not exist has `None`.
+pub(in crate::cli) fn stored(file: &TenantsFile, store: &Path) -> Vec<Option<TenantSettings>> {
+    file.tenants.iter().map(|declared| TenantSettings::stored(store, &declared.tenant).ok()).collect()
+}
+
+/// The settings that applying a declaration would give a tenant, if they differ from the `stored` ones.
+pub(in crate::cli) fn pending(
+    declared: &Declaration,
+    stored: Option<TenantSettings>,
+) -> Option<TenantSettings> {
+    Some(stored.unwrap_or_default().with(&declared.settings)).filter(|wanted| stored != Some(*wanted))
+}
+
+/// Names each setting that differs, as in `quota from 1 GiB to 2 GiB`. Without `old` settings, it names those that are not the default.
+pub(in crate::cli) fn differences(old: Option<TenantSettings>, new: TenantSettings) -> Vec<String> {
+    let pairs = shown(old.unwrap_or_default()).into_iter().zip(shown(new));
+    let difference = |((name, from), (_, to))| match old {
+        Some(_) => format!("{name} from {from} to {to}"),
+        None => format!("{name} {to}"),
+    };
+    pairs.filter(|(from, to)| from != to).map(difference).collect()
+}
+
+/// A tenant's settings under their names in the file.
+fn shown(settings: TenantSettings) -> [(&'static str, String); 7] {
+    let TenantSettings { uid, gid, mode, limits, keeps_directories } = settings;
+    let or_none = |text: Option<String>| text.unwrap_or_else(|| "none".to_owned());
+    [
+        ("owner", format!("{uid}:{gid}")),
+        ("mode", format!("{mode:04o}")),
+        ("quota", or_none(limits.quota_bytes.map(exact_size))),
+        ("reserve", or_none(limits.reserve_bytes.map(exact_size))),
+        ("ttl", or_none(limits.ttl_seconds.map(|seconds| format!("{seconds}s")))),
+        ("evict", limits.evict.as_str().to_owned()),
+        ("keep_directories", keeps_directories.to_string()),
+    ]
+}
+
+/// Adds the bytes to a rounded size, so that a small change shows.
+fn exact_size(bytes: u64) -> String {
+    match format_size(bytes) {
+        text if crate::config::parse_size(&text).is_ok_and(|parsed| parsed == bytes) => text,
+        text => format!("{text} ({bytes} bytes)"),
+    }
+}

@@ -1,0 +1,38 @@
+//! Applies the tenants file while the mount is served, and has the kernel forget what that outdates.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::config::TenantsFile;
+use crate::error::Result;
+use crate::fuse::Fs;
+use crate::fuse::writes::EntryName;
+use crate::key::Tenant;
+use crate::store::ROOT;
+
+/// How long a reload waits for the kernel, which needs the root directory's lock.
+const FORGET_WAIT: Duration = Duration::from_secs(5);
+
+/// Changes a mount's tenants from any thread but an event loop.
+pub(crate) struct TenantDeclarer(pub(in crate::fuse) Arc<Fs>);
+
+impl TenantDeclarer {
+    /// Returns once clients see the tenants as the file declares them.
+    pub(crate) fn declare(&self, file: &TenantsFile) -> Result<()> {
+        let Fs { store, cache, inodes, .. } = &*self.0;
+        let touched = |tenant: &Tenant, is_new: bool| {
+            // The entry of a tenant that existed must stay, or its bind mounts would show as deleted.
+            if is_new && inodes.top() == ROOT {
+                cache.listing_changed(ROOT);
+                cache.after_forgetting(
+                    Some(EntryName::new(ROOT, tenant.as_str().as_bytes())),
+                    Box::new(|| ()),
+                );
+            }
+            store.tenant_node(tenant).into_iter().for_each(|node| cache.forget_attributes(node));
+        };
+        let declared = store.declare_tenants(file, &touched);
+        cache.settle(FORGET_WAIT);
+        declared
+    }
+}
