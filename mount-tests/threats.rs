@@ -277,8 +277,10 @@ fn a_store_that_others_could_change_is_refused_or_corrected() {
     assert_eq!(fs::read(m.key("k")).unwrap(), b"v\n");
 }
 
-/// capabilities(7): chown, dac_override, dac_read_search, fowner, fsetid, linux_immutable, sys_ptrace, sys_admin, sys_nice, sys_resource.
-const USED: u64 = 1 << 0 | 1 << 1 | 1 << 2 | 1 << 3 | 1 << 4 | 1 << 9 | 1 << 19 | 1 << 21 | 1 << 23 | 1 << 24;
+/// capabilities(7): chown, dac_override, dac_read_search, fowner, fsetid, linux_immutable, sys_ptrace, sys_admin, sys_nice, sys_resource,
+/// lease.
+const USED: u64 =
+    1 << 0 | 1 << 1 | 1 << 2 | 1 << 3 | 1 << 4 | 1 << 9 | 1 << 19 | 1 << 21 | 1 << 23 | 1 << 24 | 1 << 28;
 /// net_admin, with which a supervised daemon hands its mount over.
 const USED_IF_SUPERVISED: u64 = 1 << 12;
 

@@ -21,6 +21,7 @@ mod reload;
 mod store_dir;
 mod succession;
 pub(crate) mod supervise;
+mod survivors;
 mod takeover;
 pub(crate) mod tenants;
 mod unanswered;

@@ -5,7 +5,8 @@ use std::process::Command;
 
 use super::reload::reload;
 use super::supervise::{PATIENCE, kill};
-use crate::harness::{BINARY, Builder, Mount, can_mount, run, wait_until};
+use crate::harness::{BINARY, Builder, Mount, Output, can_mount, run, wait_until};
+use crate::shipped::{PRESET, drive_of};
 
 const TEAM: &str = "[a]\nowner = \"1000:1001\"\nmode = \"0750\"\nquota = \"80MiB\"\nreserve = \"60MiB\"\nkeep_directories = true\n";
 
@@ -20,6 +21,13 @@ fn declaring(text: &str) -> Mount {
     let mut m = Builder::new().size("100M").prepare();
     m.set_arg("--tenants", &declare(&m, text));
     m
+}
+
+/// Reloads with the options of [`declaring`], and `more`.
+fn reload_with_file(m: &Mount, more: &[&str]) -> Output {
+    let drive = format!("--require-drive={}", drive_of(&m.scratch).display());
+    let file = format!("--tenants={}", m.scratch.join("tenants.toml").display());
+    reload(m, &[&[PRESET, "--size=100M", &drive, &file], more].concat())
 }
 
 /// Each tenant's name, owner, mode and limits.
@@ -68,26 +76,25 @@ fn a_changed_file_is_applied_by_the_running_daemon() {
     // The kernel caches the root's listing, the tenant's attributes, and that `b` is missing.
     engine.run("os.chdir(R + '/a'); os.listdir(R); os.stat('.'); assert not os.path.exists(R + '/b')");
     engine.run("f = open('k', 'wb', buffering=0); f.write(b'begun, ')");
-    let file = declare(&m, "[a]\nowner = 5\nquota = \"70MiB\"\n[b]\nttl = \"1h\"");
-    let options = ["--preset=engines", "--size=100M", "--tenants", &file];
+    declare(&m, "[a]\nowner = 5\nquota = \"70MiB\"\n[b]\nttl = \"1h\"");
     let changes = ":\n  changed tenant a, owner from 1000:1001 to 5:1001, quota from 80 MiB to 70 MiB\n  created tenant b, ttl 3600s\n";
-    let said = reload(&m, &options).ok();
+    let said = reload_with_file(&m, &[]).ok();
     assert!(said.ends_with(changes), "{said}");
     engine.run("assert os.stat('.').st_uid == 5 and os.path.isdir(R + '/b') and 'b' in os.listdir(R)");
     engine.run("f.write(b'ended'); f.close(); assert read('k') == b'begun, ended'; os.chdir('/')");
 
     // A new comment is a change too, and so is a setting that was made by hand.
     declare(&m, "# Team a\n[a]\nquota = \"70MiB\"");
-    assert!(reload(&m, &options).ok().ends_with("with the same settings\n"));
+    assert!(reload_with_file(&m, &[]).ok().ends_with("with the same settings\n"));
     m.shell(&format!("{BINARY} quota $R/a 90M")).ok();
-    assert!(reload(&m, &options).ok().ends_with("quota from 90 MiB to 70 MiB\n"));
+    assert!(reload_with_file(&m, &[]).ok().ends_with("quota from 90 MiB to 70 MiB\n"));
     assert_eq!(m.pid(), daemon);
 
     // A reload without any change gets a new daemon, and so does one that also changes an option.
-    reload(&m, &options).ok();
+    reload_with_file(&m, &[]).ok();
     let second = m.pid();
     declare(&m, "[c]");
-    let said = reload(&m, &[&options[..], &["--evict=lru"]].concat()).ok();
+    let said = reload_with_file(&m, &["--evict=lru"]).ok();
     assert!(said.ends_with("added --evict=lru\n  created tenant c\n"), "{said}");
     assert!(second != daemon && m.pid() != second);
 }
@@ -101,7 +108,9 @@ fn a_changed_file_does_not_keep_a_reload_from_upgrading_or_from_reopening_the_lo
     let (program, log) = (m.scratch.join("fencefs"), m.scratch.join("log"));
     let mount = |more: &[&str]| {
         let mut command = Command::new(&program);
-        command.args(["mount", "--supervise", "--tenants"]).arg(m.scratch.join("tenants.toml"));
+        command
+            .args(["mount", "--supervise", "--log-level=info", "--tenants"])
+            .arg(m.scratch.join("tenants.toml"));
         run(command.arg("--log-file").arg(&log).args(more).args([&m.store, &m.mnt])).ok()
     };
     let install = format!("cp {BINARY} $W/new; mv $W/new $W/fencefs");
@@ -127,7 +136,7 @@ fn a_tenant_that_outgrew_its_declared_limits_keeps_its_own_and_stops_nobody() {
     }
     let mut m = declaring("[a]\nquota = \"1MiB\"\nevict = \"never\"\n");
     m.mount();
-    let (_, said) = m.shell(&format!("{BINARY} quota $R/a 40M 2>&1; exit 1")).failed();
+    let said = m.shell(&format!("{BINARY} quota $R/a 40M 2>&1")).ok();
     assert!(said.contains("the tenants file declares another quota for tenant a"), "{said}");
     assert!(!m.shell(&format!("{BINARY} quota $R/a --ttl 1h 2>&1")).ok().contains("warning"));
     let doctor = |m: &Mount| m.shell(&format!("{BINARY} doctor $R; true")).ok();
@@ -137,29 +146,28 @@ fn a_tenant_that_outgrew_its_declared_limits_keeps_its_own_and_stops_nobody() {
 
     // The reserve of `c` would fit beside the declared quota of `a`, but not beside the stored one.
     let text = "[a]\nquota = \"1MiB\"\nevict = \"never\"\nmode = \"0700\"\n[b]\n[c]\nquota = \"80MiB\"\nreserve = \"70MiB\"";
-    let file = declare(&m, text);
-    m.mount();
+    declare(&m, text);
+    let logged = m.try_mount();
+    m.find_again();
     let served = "0:0 700 tenant a: quota 40 MiB, never evicts, keys live 3600 s\n0:0 755 tenant b: no quota\n\
                   0:0 755 tenant c: quota 80 MiB\n0:0 755 tenant default: no quota\n";
     assert_eq!(tenants(&m), served);
     let misfit = "tenant a keeps its stored limits, since line 3 of the tenants file does not fit";
     let status = |m: &Mount, dir: &str| m.shell(&format!("cat $R/{dir}/.fencefs/status")).ok();
-    assert!(m.log().contains(misfit) && doctor(&m).contains(misfit) && status(&m, "a").contains(misfit));
+    assert!(
+        logged.stderr.contains(misfit) && doctor(&m).contains(misfit) && status(&m, "a").contains(misfit)
+    );
     assert!(!status(&m, "b").contains("does not fit"));
     kill(&m);
     assert!(status(&m, ".").contains(misfit) && status(&m, ".").contains("tenant c keeps"));
 
     // A reload warns and succeeds, with or without a hand-over.
-    let mut command = Command::new(BINARY);
-    command.args(["mount", "--reload", "--preset=engines", "--size=100M", "--tenants", &file]);
-    command.args([&m.store, &m.mnt]);
-    for more in [None, Some("--evict=lru")] {
-        let done = command.args(more).output().unwrap();
-        let said = String::from_utf8_lossy(&done.stderr);
-        assert!(done.status.success() && said.contains(&format!("warning: {misfit}")), "{said}");
+    for more in [&[][..], &["--evict=lru"]] {
+        let Output { status, stderr, .. } = reload_with_file(&m, more);
+        assert!(status.success() && stderr.contains(&format!("warning: {misfit}")), "{stderr}");
     }
     m.shell("rm $R/a/k").ok();
-    let said = run(&mut command).ok();
+    let said = reload_with_file(&m, &["--evict=lru"]).ok();
     assert!(
         said.contains("quota from 40 MiB to 1 MiB") && said.contains("reserve from none to 70 MiB"),
         "{said}"
@@ -240,8 +248,8 @@ fn a_reload_in_place_that_fails_late_undoes_its_tenants() {
     m.mount();
     m.shell("for i in 1 2 3 4; do head -c 1M /dev/zero > $R/a/$i; done").ok();
     let (before, daemon) = (tenants(&m), m.pid());
-    let file = declare(&m, "[a]\nowner = 5\nquota = \"1M\"\nreserve = \"none\"\n[b]\n[c]");
-    let (_, said) = reload(&m, &["--preset=engines", "--size=100M", "--tenants", &file]).failed();
+    declare(&m, "[a]\nowner = 5\nquota = \"1M\"\nreserve = \"none\"\n[b]\n[c]");
+    let (_, said) = reload_with_file(&m, &[]).failed();
     assert!(said.contains("line 6: cannot set up tenant c"), "{said}");
     assert_eq!((tenants(&m), m.status_number("keys"), m.pid()), (before, 4, daemon));
 }

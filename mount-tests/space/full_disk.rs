@@ -15,7 +15,7 @@ pub(crate) fn on_disk(m: &Mount, size: &str, mkfs: &str, mount: &str, script: &s
 }
 
 /// The same on a filesystem that this command makes.
-fn on_filesystem(m: &Mount, size: &str, mkfs: &str, mount: &str, script: &str) {
+pub(crate) fn on_filesystem(m: &Mount, size: &str, mkfs: &str, mount: &str, script: &str) {
     m.shell(&format!(
         "set -e; F={BINARY}; mkdir -p $W/disk $W/mnt; truncate -s {size} $W/img; {mkfs} $W/img > /dev/null
          mount -o loop $W/img $W/disk; S=$W/disk/store; D=$W/mnt/default

@@ -30,7 +30,7 @@ use crate::control::report::MountFacts;
 use crate::error::{Error, Kind, Result};
 use crate::os::kernel::{self, Feature};
 use crate::os::mounts::{detach_as_any_user, detached, number_at, number_of, put_in_place};
-use crate::os::{device, idmap, notify};
+use crate::os::{self, device, idmap, notify};
 use crate::store::{ROOT, Store};
 use crate::workers::Workers;
 
@@ -258,8 +258,11 @@ impl Mount {
         let config = options(&store, settings, loops, takeover.is_some());
         let acl = config.acl;
         let connection = takeover.as_ref().map(Takeover::connection);
-        let inodes = match &takeover {
-            Some(takeover) => Inodes::handed(&store, top, takeover.incarnation(), takeover.known_file()?)?,
+        let journal = takeover.as_ref().map(Takeover::known_file).transpose()?;
+        // The journal lives as long as the connection. The kernel reuses a connection's number, but not the journal's inode.
+        let identity = journal.as_ref().map(|journal| os::stat(journal).map(|attr| attr.ino)).transpose()?;
+        let inodes = match takeover.as_ref().zip(journal) {
+            Some((takeover, journal)) => Inodes::handed(&store, top, takeover.incarnation(), journal)?,
             None => Inodes::new(&store, top),
         };
         let fs = Fs::new(removals, settings, inodes, loops)?;
@@ -309,7 +312,7 @@ impl Mount {
             mount.fs.inherit_retries();
         }
         store_events::start(&mount.fs, for_events)?;
-        super::open_files::cut_off::start(&mount.fs, mountpoint, &device);
+        super::open_files::cut_off::start(&mount.fs, mountpoint, &device, identity);
         event_loops::start(&mount.fs, device, acl);
         streams::report_outcomes(&mount.fs);
         boundary::start(&mount.fs);
@@ -422,6 +425,7 @@ impl Mount {
         fs.publish_all_deferred();
         fs.workers.fences().end();
         fs.streams.end();
+        fs.store.note_mount_ended();
         fs.opens.discard_all();
         crate::sync::log_shares();
         std::mem::replace(&mut *done.lock(), Ok(()))

@@ -10,13 +10,15 @@ use crate::error::{Error, Result};
 
 /// As many as ext4, XFS and tmpfs need; a longer one is none.
 const MOST_BYTES: usize = 12;
+/// The most that any filesystem needs: `MAX_HANDLE_SZ`.
+const LONG_BYTES: usize = 128;
 
 /// `struct file_handle`.
 #[repr(C)]
-struct Raw {
+struct Raw<const BYTES: usize> {
     length: u32,
     kind: i32,
-    bytes: [u8; MOST_BYTES],
+    bytes: [u8; BYTES],
 }
 
 /// What a filesystem calls a file, for good: another file never has the same.
@@ -59,47 +61,76 @@ impl FileHandle {
 
 /// Opens files of one filesystem by their handles, where that has them and this process may.
 #[derive(Debug)]
-pub struct Handles(Option<OwnedFd>);
+pub struct Handles {
+    on: Option<OwnedFd>,
+    /// Whether the filesystem's handles fit a [`FileHandle`]. Those of btrfs do not.
+    are_short: bool,
+}
 
 impl Handles {
     /// Those of the filesystem of a directory.
     pub fn on(dir: &Dir) -> Handles {
-        let all = Handles(dir.as_fd().try_clone_to_owned().ok());
-        match all.open(all.of(dir)) {
-            Ok(Some(_)) => all,
-            _ => Handles(None),
+        let all = Handles { on: dir.as_fd().try_clone_to_owned().ok(), are_short: true };
+        match all.long_of(dir).map(|handle| all.open_long(&handle)) {
+            Some(Ok(Some(_))) => Handles { are_short: all.of(dir).is_known(), ..all },
+            _ => Handles { on: None, are_short: false },
         }
     }
 
     /// The handle of an open file.
-    #[expect(unsafe_code, reason = "rustix does not have this call")]
     pub fn of(&self, file: impl AsFd) -> FileHandle {
-        if self.0.is_none() {
-            return FileHandle::default();
-        }
-        let (mut raw, mut mount) = (Raw { length: MOST_BYTES as u32, kind: 0, bytes: [0; MOST_BYTES] }, 0);
+        let handle = |raw: Raw<MOST_BYTES>| {
+            Some(FileHandle {
+                length: raw.length.try_into().ok()?,
+                kind: raw.kind.try_into().ok()?,
+                bytes: raw.bytes,
+            })
+        };
+        self.are_short.then(|| Raw::of(file)).flatten().and_then(handle).unwrap_or_default()
+    }
+
+    /// Opens a file for reading, with a name or without; `None` where it is gone.
+    pub fn open(&self, handle: FileHandle) -> Result<Option<File>> {
+        let Some(on) = self.on.as_ref().filter(|_| handle.is_known()) else { return Ok(None) };
+        Raw { length: handle.length.into(), kind: handle.kind.into(), bytes: handle.bytes }.open(on)
+    }
+
+    /// Like [`Handles::of`], for a handle of any length. Its first byte is its kind.
+    pub(crate) fn long_of(&self, file: impl AsFd) -> Option<Vec<u8>> {
+        let raw = self.on.as_ref().and_then(|_| Raw::<LONG_BYTES>::of(file))?;
+        Some([&[raw.kind.try_into().ok()?], raw.bytes.get(..raw.length as usize)?].concat())
+    }
+
+    /// Like [`Handles::open`], for a result of [`Handles::long_of`].
+    pub(crate) fn open_long(&self, handle: &[u8]) -> Result<Option<File>> {
+        let parts = handle.split_first().filter(|(_, bytes)| bytes.len() <= LONG_BYTES);
+        let Some((on, (kind, bytes))) = self.on.as_ref().zip(parts) else { return Ok(None) };
+        let mut raw = Raw { length: bytes.len() as u32, kind: (*kind).into(), bytes: [0; LONG_BYTES] };
+        raw.bytes[..bytes.len()].copy_from_slice(bytes);
+        raw.open(on)
+    }
+}
+
+impl<const BYTES: usize> Raw<BYTES> {
+    #[expect(unsafe_code, reason = "rustix does not have this call")]
+    fn of(file: impl AsFd) -> Option<Self> {
+        let (mut raw, mut mount) = (Raw { length: BYTES as u32, kind: 0, bytes: [0; BYTES] }, 0);
         let file = file.as_fd().as_raw_fd();
         // SAFETY: the path is a string that ends, the handle has room for `length` bytes, and the mount's number is an integer.
         let done = unsafe {
             let handle = (&raw mut raw).cast();
             libc::name_to_handle_at(file, c"".as_ptr(), handle, &raw mut mount, libc::AT_EMPTY_PATH)
         };
-        match (done, u8::try_from(raw.length), u8::try_from(raw.kind)) {
-            (0, Ok(length), Ok(kind)) => FileHandle { length, kind, bytes: raw.bytes },
-            _ => FileHandle::default(),
-        }
+        (done == 0).then_some(raw)
     }
 
-    /// Opens a file for reading, with a name or without; `None` where it is gone.
     #[expect(unsafe_code, reason = "rustix does not have this call")]
-    pub fn open(&self, handle: FileHandle) -> Result<Option<File>> {
-        let Some(on) = self.0.as_ref().filter(|_| handle.is_known()) else { return Ok(None) };
+    fn open(mut self, on: &OwnedFd) -> Result<Option<File>> {
         call!("open");
-        let mut raw = Raw { length: handle.length.into(), kind: handle.kind.into(), bytes: handle.bytes };
         let flags = libc::O_RDONLY | libc::O_NONBLOCK | libc::O_NOCTTY | libc::O_CLOEXEC;
         // SAFETY: the handle has `length` bytes; a number that is not negative is a descriptor that nobody else has.
         let file = unsafe {
-            match libc::open_by_handle_at(on.as_raw_fd(), (&raw mut raw).cast(), flags) {
+            match libc::open_by_handle_at(on.as_raw_fd(), (&raw mut self).cast(), flags) {
                 number @ 0.. => Ok(File::from_raw_fd(number)),
                 _ => Err(std::io::Error::last_os_error()),
             }

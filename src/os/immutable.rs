@@ -4,11 +4,11 @@ use std::os::fd::AsFd;
 
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 
-/// Sets the flag. That needs CAP_LINUX_IMMUTABLE.
-pub(crate) fn make_immutable(fd: impl AsFd) -> std::io::Result<()> {
+/// Sets or clears the flag. That needs CAP_LINUX_IMMUTABLE.
+pub(crate) fn set_immutable(fd: impl AsFd, is_immutable: bool) -> std::io::Result<()> {
     let flags = ioctl_getflags(&fd)?;
-    if !flags.contains(IFlags::IMMUTABLE) {
-        ioctl_setflags(&fd, flags | IFlags::IMMUTABLE)?;
+    if flags.contains(IFlags::IMMUTABLE) != is_immutable {
+        ioctl_setflags(&fd, flags ^ IFlags::IMMUTABLE)?;
     }
     Ok(())
 }

@@ -46,7 +46,7 @@ pub use file::{
 };
 pub(crate) use file::{has_hole, stat_and_born};
 pub use handle::{FileHandle, Handles};
-pub(crate) use immutable::make_immutable;
+pub(crate) use immutable::set_immutable;
 pub use in_place::{frees_late, is_moved_by_changes, keep_in_place};
 pub use lease::{RangeLock, is_open_elsewhere, is_written, lock_range};
 pub(crate) use ranges::{copy_between, read_range};

@@ -9,12 +9,13 @@ use rustix::thread::{CapabilitySet, CapabilitySets};
 /// What of root's powers a daemon uses. Values belong to whoever wrote them, with their modes; the kernel asks for
 /// `SYS_ADMIN` at each file that it is to pass through, and at the end of the mount; how a caller ended is told to those who
 /// might trace it; the store is to have what is left of a full disk, and a thread to go before others.
-/// `LINUX_IMMUTABLE` stops a writer that has outlived the last daemon.
+/// `LEASE` tells whether another user's file has stayed open from the last daemon, and `LINUX_IMMUTABLE` stops its writer.
 const USED: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::DAC_OVERRIDE)
     .union(CapabilitySet::DAC_READ_SEARCH)
     .union(CapabilitySet::FOWNER)
     .union(CapabilitySet::FSETID)
+    .union(CapabilitySet::LEASE)
     .union(CapabilitySet::LINUX_IMMUTABLE)
     .union(CapabilitySet::SYS_ADMIN)
     .union(CapabilitySet::SYS_NICE)

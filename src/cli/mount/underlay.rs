@@ -53,7 +53,7 @@ impl Underlay {
     pub(super) fn commit(&mut self) {
         self.made.clear();
         if let Some((mountpoint, covered)) = self.to_seal.take()
-            && let Err(e) = covered.and_then(|dir| crate::os::make_immutable(&dir))
+            && let Err(e) = covered.and_then(|dir| crate::os::set_immutable(&dir, true))
         {
             complain(&format!(
                 "warning: cannot seal the mountpoint {}: {e}; programs can write there while the mount is away \

@@ -7,26 +7,28 @@
 //!   that attribute if there is one. The daemon says that there is, and fails the removal, which fails the write with the
 //!   value's errno. Reads go on. This stops no write through a map, and ends with the daemon.
 //! - **Revoke.** A look-up that gives the inode another generation makes the kernel take it for bad, for good: every read
-//!   and write fails with EIO. Only then is the file truncated.
+//!   and write fails with EIO. Only then is the file truncated. This also works on an inode of an earlier daemon.
 
 use std::collections::HashMap;
+use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use fuser::{Generation, INodeNo, ReplyEntry};
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
+use fuser::{FileAttr, Generation, INodeNo, ReplyEntry};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
 
 use crate::channels::threads::{CUT_OFF, HELD_THREADS};
 use crate::error::{Error, Kind, Result};
-use crate::fuse::reply::errno;
+use crate::fuse::reply::{errno, negative};
 use crate::fuse::{Fs, NO_CACHE};
 use crate::key::RESERVED;
 use crate::os::{self, device::Number};
 use crate::store::NodeId;
 use crate::store::writing::StagedState;
+use crate::store::writing::descriptors::{Descriptors, Holder};
 use crate::sync::Mutex;
 use crate::workers::pool::Pool;
 
@@ -44,7 +46,12 @@ enum Means {
 }
 
 /// The inode that an alias names, and what a call of the alias does to it.
-type Target = (NodeId, Means);
+#[derive(Debug, Clone, Copy)]
+enum Target {
+    Node(NodeId, Means),
+    /// An inode that an earlier daemon gave to the kernel. It is revoked.
+    Earlier(INodeNo),
+}
 
 /// The aliases that exist, and the threads that call them.
 pub(in crate::fuse) struct Aliases {
@@ -58,15 +65,60 @@ impl Default for Aliases {
     }
 }
 
-/// Has the write watch cut off the descriptors of this mount.
-pub(in crate::fuse) fn start(fs: &Arc<Fs>, mountpoint: &Path, device: &Arc<OwnedFd>) {
+/// Lets the store list and cut off the descriptors of this mount. `connection` identifies a connection that outlives its daemons.
+pub(in crate::fuse) fn start(
+    fs: &Arc<Fs>,
+    mountpoint: &Path,
+    device: &Arc<OwnedFd>,
+    connection: Option<u64>,
+) {
     let directory = mountpoint.join(String::from_utf8_lossy(RESERVED).as_ref());
-    let (mount, device) = (Arc::downgrade(fs), Arc::downgrade(device));
+    let mount =
+        Arc::new(WeakMount { fs: Arc::downgrade(fs), directory, device: Arc::downgrade(device), connection });
+    fs.store.set_descriptors(mount.clone());
     fs.store.on_discarded(Arc::new(move |id, state, is_room_needed| {
-        let (Some(fs), Some(device)) = (mount.upgrade(), device.upgrade()) else { return false };
         let means = if is_room_needed { Means::Revoke } else { Means::RefuseWrites };
-        fs.cut_off(id, state, means, Route { directory: directory.clone(), device })
+        mount.reach().is_some_and(|(fs, route)| fs.cut_off(id, state, means, route))
     }));
+}
+
+/// The store's reference to the mount, which does not keep the mount alive.
+struct WeakMount {
+    fs: Weak<Fs>,
+    directory: PathBuf,
+    device: Weak<OwnedFd>,
+    connection: Option<u64>,
+}
+
+impl WeakMount {
+    fn reach(&self) -> Option<(Arc<Fs>, Route)> {
+        Some((
+            self.fs.upgrade()?,
+            Route { directory: self.directory.clone(), device: self.device.upgrade()? },
+        ))
+    }
+}
+
+impl Descriptors for WeakMount {
+    fn open_files(&self) -> Vec<(NodeId, Arc<File>)> {
+        self.fs.upgrade().map(|fs| fs.opens.with_passthrough()).unwrap_or_default()
+    }
+
+    fn holder(&self, id: NodeId) -> Option<Holder> {
+        Some(Holder { connection: self.connection?, inode: self.fs.upgrade()?.inodes.number(id).0 })
+    }
+
+    fn revoke(&self, holders: Vec<Holder>, done: Box<dyn FnOnce(Result<()>) + Send>) {
+        let is_ours = holders.iter().all(|holder| Some(holder.connection) == self.connection);
+        let Some((fs, route)) = self.reach().filter(|_| is_ours) else {
+            return done(Err(Error::new(Kind::Stale, "it was opened through an earlier mount")));
+        };
+        let mount = Arc::clone(&fs);
+        mount.aliases.pool.run(move || {
+            let revoke = |holder: &Holder| fs.call_alias(Target::Earlier(INodeNo(holder.inode)), &route);
+            done(holders.iter().try_for_each(revoke).inspect_err(|_| std::thread::sleep(RETRY_PAUSE)));
+        });
+    }
 }
 
 /// How the daemon reaches its own mount.
@@ -94,7 +146,7 @@ impl Fs {
         let fs = Arc::clone(self);
         self.aliases.pool.run(move || {
             let cut = &open.uses.cut;
-            match (fs.call_alias(id, means, &route), means) {
+            match (fs.call_alias(Target::Node(id, means), &route), means) {
                 (Ok(()), Means::RefuseWrites) => cut.are_writes_refused.store(true, Ordering::SeqCst),
                 (Ok(()), Means::Revoke) => {
                     log::warn!(
@@ -116,18 +168,22 @@ impl Fs {
         false
     }
 
-    fn call_alias(&self, id: NodeId, means: Means, route: &Route) -> Result<()> {
+    fn call_alias(&self, target: Target, route: &Route) -> Result<()> {
         let name = uuid::Uuid::new_v4().simple().to_string();
         let path = route.directory.join(&name);
-        self.aliases.by_name.lock().insert(name.as_bytes().into(), (id, means));
-        let called = apart(route, || match means {
-            Means::RefuseWrites => {
+        self.aliases.by_name.lock().insert(name.as_bytes().into(), target);
+        let called = apart(route, || match target {
+            Target::Node(_, Means::RefuseWrites) => {
                 let [last_access, last_modification] =
                     [UTIME_NOW, UTIME_OMIT].map(|tv_nsec| Timespec { tv_sec: 0, tv_nsec });
                 let times = Timestamps { last_access, last_modification };
                 rustix::fs::utimensat(CWD, &path, &times, AtFlags::SYMLINK_NOFOLLOW)
             }
-            Means::Revoke => rustix::fs::lstat(&path).map(drop),
+            Target::Node(_, Means::Revoke) => rustix::fs::lstat(&path).map(drop),
+            // This asks for no attributes, which only the earlier daemon knew.
+            Target::Earlier(_) => {
+                rustix::fs::open(&path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map(drop)
+            }
         });
         self.aliases.by_name.lock().remove(name.as_bytes());
         // A look-up that fails makes the kernel drop the alias.
@@ -137,7 +193,15 @@ impl Fs {
 
     /// Answers the LOOKUP of a name in `.fencefs` if it is an alias. Returns the reply otherwise.
     pub(in crate::fuse) fn lookup_alias(&self, name: &[u8], reply: ReplyEntry) -> Option<ReplyEntry> {
-        let Some((id, means)) = self.aliases.by_name.lock().get(name).copied() else { return Some(reply) };
+        let target = self.aliases.by_name.lock().get(name).copied();
+        let (id, means) = match target {
+            None => return Some(reply),
+            Some(Target::Node(id, means)) => (id, means),
+            Some(Target::Earlier(ino)) => {
+                reply.entry(&NO_CACHE, &FileAttr { ino, ..negative() }, Generation(1));
+                return None;
+            }
+        };
         let attr = || {
             let open = self.opens.node(id).ok_or_else(Error::no_key)?;
             Ok(self.value_attr(id, os::stat(&*open.file)?, self.store.is_named(id)))

@@ -65,7 +65,7 @@ impl Writes {
         of: &Arc<Processes>,
     ) -> Arc<PendingWrite> {
         if state.is_read_write {
-            staged.state().note_readable(staged.file());
+            staged.note_readable();
         }
         let writing = Arc::new(PendingWrite {
             table: Arc::clone(self),

@@ -303,6 +303,13 @@ impl OpenFileTable {
         self.tables.lock().nodes.keys().copied().collect()
     }
 
+    /// The files that the kernel reads and writes by itself, each with its node.
+    pub(super) fn with_passthrough(&self) -> Vec<(NodeId, Arc<File>)> {
+        let tables = self.tables.lock();
+        let backed = tables.nodes.values().filter(|open| open.backing.is_some());
+        backed.map(|open| (open.node, Arc::clone(&open.file))).collect()
+    }
+
     /// Whether anything is open but for reading by the kernel itself.
     pub(crate) fn need_the_daemon(&self) -> bool {
         self.tables.lock().handles.values().any(|handle| handle.needs_daemon())

@@ -59,7 +59,13 @@ impl Index {
         }
     }
 
-    fn close(&mut self, id: NodeId) {
+    /// Counts a node's file as open once more, until [`Index::count_close`].
+    pub(in crate::store) fn count_open(&mut self, id: NodeId) {
+        let tenant = self.get(id).map_or(u32::MAX, |node| node.tenant);
+        self.open.entry(id).or_insert(OpenCount { files: 0, tenant, nameless_bytes: 0 }).files += 1;
+    }
+
+    pub(in crate::store) fn count_close(&mut self, id: NodeId) {
         let Some(opened) = self.open.get_mut(&id) else { return };
         opened.files -= 1;
         if opened.files == 0 {
@@ -78,17 +84,14 @@ pub struct OpenGuard {
 
 impl Drop for OpenGuard {
     fn drop(&mut self) {
-        self.store.index.lock().close(self.id);
+        self.store.index.lock().count_close(self.id);
     }
 }
 
 impl Store {
     /// Counts a node's file as open until the returned guard is dropped.
     pub fn keep_open(self: &Arc<Self>, id: NodeId) -> OpenGuard {
-        let mut index = self.index.lock();
-        let tenant = index.get(id).map_or(u32::MAX, |node| node.tenant);
-        index.open.entry(id).or_insert(OpenCount { files: 0, tenant, nameless_bytes: 0 }).files += 1;
-        drop(index);
+        self.index.lock().count_open(id);
         OpenGuard { store: Arc::clone(self), id }
     }
 }

@@ -48,6 +48,17 @@ impl Records<'_> {
         self.state.handles.handles.of(file)
     }
 
+    /// Like [`Records::handle_of`], also on a filesystem whose handles are too long for the index.
+    pub(in crate::store) fn long_handle_of(&self, file: impl AsFd) -> Option<Vec<u8>> {
+        self.state.handles.handles.long_of(file)
+    }
+
+    /// Opens a regular file for reading, whether or not it has a name. `None` if it is gone.
+    pub(in crate::store) fn open_by_long_handle(&self, handle: &[u8]) -> Result<Option<File>> {
+        let file = self.state.handles.handles.open_long(handle)?;
+        Ok(file.filter(|file| os::stat(file).is_ok_and(|attr| attr.is_file())))
+    }
+
     /// Opens the record of a locked key, by path if the kernel has the path cached and otherwise by file handle.
     /// `None` if a full lookup by path is needed.
     pub(super) fn open_fast(

@@ -68,6 +68,7 @@ impl Store {
             disk,
             index: Checked::new(Index::new(order, root_attr)),
             writes: Arc::new(Writes::new()),
+            survivors: Default::default(),
             events: Events::default(),
             errors: Errors::default(),
             declared: Default::default(),
@@ -81,7 +82,8 @@ impl Store {
         });
         store.load_tenants()?;
         store.capacity().follow_disk_size();
-        let undeleted = store.recover(stop, progress)?;
+        let (undeleted, open) = store.recover(stop, progress)?;
+        store.adopt_survivors(open);
         memory::release_free_pages();
         store.resume_horizon()?;
         store.capacity().ttls().start_round();
@@ -100,7 +102,7 @@ impl Store {
     pub fn close(&self) -> Result<()> {
         self.stop_keeper();
         self.disk.drop_ready_files(true);
-        self.release_orphaned_writers();
+        self.end_looks();
         self.drop_damaged_values()?;
         self.advance_relocations(crate::config::limits::FOLLOWERS_AT_ONCE);
         self.capacity().recount_waiting();

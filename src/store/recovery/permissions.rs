@@ -8,7 +8,7 @@ use crate::format::layout;
 use crate::os::{self, Attr, Dir};
 
 /// The files in the store's root that a start trusts.
-const FILES: [&str; 7] = [
+const FILES: [&str; 8] = [
     layout::SUPERBLOCK,
     layout::LEDGER,
     layout::LOCK,
@@ -16,6 +16,7 @@ const FILES: [&str; 7] = [
     layout::PROVEN,
     layout::CHECKPOINT,
     layout::ATTACHED,
+    layout::OPEN,
 ];
 
 /// Fails if another user owns the store or one of its root files, or may write to such a file.

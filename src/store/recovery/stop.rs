@@ -3,6 +3,7 @@
 //! Clients wait through a hand-over's stop, so whatever can be done earlier is done while the daemon still serves
 //! ([`Store::prepare_hand_over`]).
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -87,8 +88,9 @@ impl Store {
         let hands_over = self.recovery.hands_over.load(Ordering::Relaxed);
         let with_order = !(hands_over && self.recovery.is_prepared.load(Ordering::Relaxed));
         let stop = Uuid::new_v4().as_u128();
+        let edits = self.list_open_files_at(stop);
         let written = match held {
-            Ok(()) => self.write_index(stop, &live, with_order, hands_over),
+            Ok(()) => self.write_index(stop, &live, &edits, with_order, hands_over),
             Err(_) => Err(no_checkpoint("a tenant is being changed")),
         };
         match written {
@@ -107,7 +109,7 @@ impl Store {
         }
         step!("checkpoint.mark");
         let has_pending_renames = live.iter().any(|tenant| tenant.relocation.is_under_way());
-        Mark { stop, has_pending_renames }.set(self.disk.data())?;
+        Mark { stop, has_pending_renames, has_edits: !edits.is_empty() }.set(self.disk.data())?;
         step!("checkpoint.marked");
         self.disk.data().sync()
     }
@@ -153,12 +155,13 @@ impl Store {
         &self,
         stop: u128,
         live: &[Arc<TenantEpoch>],
+        edits: &HashSet<NodeId>,
         with_order: bool,
         hands_over: bool,
     ) -> Result<()> {
         let (head, data) = (self.head(stop), self.records().handle_of(self.disk.data()).to_bytes());
         let mut index = self.index.lock();
-        let plan = self.plan(&index, live)?;
+        let plan = self.plan(&index, live, edits)?;
         let mut order = with_order.then(|| order_file::create(&self.root.dir)).transpose()?;
         let mut file = NewRootFile::create(&self.root.dir, layout::CHECKPOINT)?;
         // A torn checkpoint fails its checksum, and the next daemon deletes this one within seconds.
@@ -209,8 +212,8 @@ impl Store {
         file.replace()
     }
 
-    /// Describes the tenants and numbers the directories.
-    fn plan(&self, index: &Index, live: &[Arc<TenantEpoch>]) -> Result<Plan> {
+    /// Describes the tenants and numbers the directories. Only the values in `edits` may be open for writing.
+    fn plan(&self, index: &Index, live: &[Arc<TenantEpoch>], edits: &HashSet<NodeId>) -> Result<Plan> {
         if self.records().attached().is_some() {
             return Err(no_checkpoint("a legacy directory is attached, which other programs may change"));
         }
@@ -233,7 +236,7 @@ impl Store {
             if plan.tenant_of(node).is_none() {
                 continue;
             }
-            if node.writers > 0 {
+            if node.writers > 0 && !edits.contains(&index.id_of(slot)) {
                 return Err(no_checkpoint("values are being written"));
             }
             if node.content.unverified {

@@ -345,16 +345,30 @@ fn a_hand_over_saves_the_order_before_its_stop() {
 }
 
 #[test]
-fn a_value_that_is_being_edited_leaves_no_checkpoint() {
-    let mut bench = rich();
-    let id = bench.find_key(&tenant("default"), &key(b"one")).unwrap().unwrap();
-    let (file, _) = bench.begin_edit(id).unwrap().unwrap();
-    bench.close().unwrap();
-    assert!(!checkpoint(&bench).exists() && mark(&bench).is_none());
-    file.set_len(1).unwrap();
-    bench.reopen();
-    assert_eq!(get(&bench, b"one").unwrap(), b"o");
-    bench.sound();
+fn a_value_that_is_being_edited_costs_no_scan_unless_the_list_of_open_files_is_lost() {
+    // Only root may open a file by its handle.
+    let has_handles = rustix::process::geteuid().is_root();
+    for (is_closed_meanwhile, loses_list) in [(false, false), (true, false), (false, true)] {
+        let mut bench = rich();
+        let id = bench.find_key(&tenant("default"), &key(b"one")).unwrap().unwrap();
+        let (file, _) = bench.begin_edit(id).unwrap().unwrap();
+        bench.close().unwrap();
+        assert_eq!(mark(&bench).map(|mark| mark[16..].to_vec()), has_handles.then(|| vec![2]));
+        file.set_len(1).unwrap();
+        let file = (!is_closed_meanwhile).then_some(file);
+        if loses_list && has_handles {
+            std::fs::write(bench.root().join("open"), "{").unwrap();
+        }
+        bench.reopen();
+        assert_eq!(scanned(&bench) > 0, loses_list || !has_handles);
+        assert_eq!(get(&bench, b"one").unwrap(), b"o");
+        bench.close_and_reopen();
+        assert_eq!(scanned(&bench) > 0, !has_handles && file.is_some());
+        drop(file);
+        bench.close_and_reopen();
+        assert!(!bench.root().join("open").exists());
+        bench.sound();
+    }
 }
 
 #[test]

@@ -213,7 +213,7 @@ fn writers_outlive_their_daemon() {
     }
     drop((file, staged));
     while !bench.writes.may_rest() {
-        bench.sample_writes();
+        bench.poll_survivors();
     }
     bench.sound();
     bench.close_and_reopen();

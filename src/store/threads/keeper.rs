@@ -45,6 +45,7 @@ impl Store {
                 store.disk.shards().close_when_due(Instant::now());
                 store.disk.drop_ready_files(false);
                 store.save_order_when_due();
+                store.look_at_open_files_when_due();
                 store.verify_idle_tenants_when_due();
                 pause = next_turn.min(if store.writes.are_active() {
                     limits::STAGED_POLL

@@ -3,7 +3,8 @@
 
 use std::fs::File;
 
-use super::staged_state::{READABLE_XATTR, StagedState};
+use super::descriptors::READABLE_XATTR;
+use super::staged_state::StagedState;
 use crate::error::Result;
 use crate::format::record;
 use crate::os::{self, Attr, Timespec, XattrMode};

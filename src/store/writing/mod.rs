@@ -2,13 +2,14 @@
 
 pub mod attributes;
 pub mod checksum;
+pub(crate) mod descriptors;
 pub mod edit;
 mod growth;
 mod inherit;
-pub(super) mod orphaned_writers;
 pub mod publish;
 mod staged;
 mod staged_state;
+pub(super) mod survivors;
 mod sync;
 mod unnamed;
 mod write_watch;

@@ -81,6 +81,11 @@ pub struct Staged {
 }
 
 impl Staged {
+    /// Records that the value is open for reading too.
+    pub(crate) fn note_readable(&self) {
+        self.store.note_readable(self.node, &self.state, &self.file);
+    }
+
     /// The open file. It is in the staging directory until the value is published, and is the key's record
     /// afterwards.
     pub fn file(&self) -> &Arc<File> {

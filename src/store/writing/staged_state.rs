@@ -21,9 +21,6 @@ const PUBLISHED: u8 = 8;
 /// The write watch has left the content of the failed value in place.
 const KEPT: u8 = 16;
 
-/// The attribute of a staged file that a descriptor can read. It tells the next daemon not to truncate the file.
-pub(super) const READABLE_XATTR: &str = "user.fencefs.readable";
-
 /// Tracks whether a value that is being written has lost data. No lock in it is held for long, so other threads can
 /// use it during a sync or a publication.
 #[derive(Debug, Default)]
@@ -131,14 +128,9 @@ impl StagedState {
         size_bytes.max(1) <= self.preallocated_bytes.load(Ordering::Acquire)
     }
 
-    /// Records that the value is open for reading too, also on its staged `file`.
-    pub(crate) fn note_readable(&self, file: &File) {
-        if !self.is_readable.swap(true, Ordering::AcqRel)
-            && !self.is_published()
-            && let Err(e) = os::xattr_set(file, READABLE_XATTR, b"", os::XattrMode::Set)
-        {
-            log::debug!("cannot mark a staged file as readable: {e}");
-        }
+    /// Records that the value is open for reading too. Returns whether that is new.
+    pub(super) fn mark_readable(&self) -> bool {
+        !self.is_readable.swap(true, Ordering::AcqRel)
     }
 
     /// Records whether this value's writer made the last change to the extended attribute `name`. If so, the

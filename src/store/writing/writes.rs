@@ -47,25 +47,12 @@ struct Written {
     /// The staged values, by file name in staging.
     staged: HashMap<String, Staging>,
     edited: HashMap<NodeId, Edited>,
-    orphans: Vec<OrphanedWriter>,
 }
 
 impl Written {
     fn is_empty(&self) -> bool {
-        self.staged.is_empty() && self.edited.is_empty() && self.orphans.is_empty()
+        self.staged.is_empty() && self.edited.is_empty()
     }
-}
-
-/// A file that a program opened for writing under an earlier daemon, and may still write to.
-#[derive(Clone)]
-pub(in crate::store) struct OrphanedWriter {
-    pub(super) file: Arc<File>,
-    pub(super) state: Arc<StagedState>,
-    /// The node that the program edits in place; `None` for a staged value.
-    pub(super) edits: Option<NodeId>,
-    /// A descriptor may be able to read the file.
-    pub(super) is_readable: bool,
-    pub(super) polled_at: Instant,
 }
 
 /// A value that is being written.
@@ -113,11 +100,10 @@ impl Writes {
         *self.cut_off.lock() = Some(cut_off);
     }
 
-    /// Calls the mount's [`CutOff`]. The descriptors of an earlier daemon are beyond its reach, and may read.
+    /// Calls the mount's [`CutOff`].
     pub(super) fn cut_off(&self, id: NodeId, state: &Arc<StagedState>, is_room_needed: bool) -> bool {
         let cut_off = self.cut_off.lock().clone();
-        !self.orphans().iter().any(|orphan| orphan.edits == Some(id))
-            && cut_off.is_none_or(|cut_off| cut_off(id, state, is_room_needed))
+        cut_off.is_none_or(|cut_off| cut_off(id, state, is_room_needed))
     }
 
     pub(super) fn add_staged(
@@ -216,25 +202,6 @@ impl Writes {
 
     pub(super) fn count_edit(&self, id: NodeId) {
         self.edits[id.slot() as usize % self.edits.len()].fetch_add(1, Ordering::AcqRel);
-    }
-
-    pub(super) fn add_orphan(&self, orphan: OrphanedWriter) {
-        self.written.lock().orphans.push(orphan);
-    }
-
-    pub(super) fn orphans(&self) -> Vec<OrphanedWriter> {
-        self.written.lock().orphans.clone()
-    }
-
-    pub(super) fn forget_orphan(&self, file: &Arc<File>) {
-        self.written.lock().orphans.retain(|one| !Arc::ptr_eq(&one.file, file));
-    }
-
-    /// Records that an orphaned writer's file was just checked for being open.
-    pub(super) fn note_polled(&self, file: &Arc<File>) {
-        for one in self.written.lock().orphans.iter_mut().filter(|one| Arc::ptr_eq(&one.file, file)) {
-            one.polled_at = Instant::now();
-        }
     }
 
     /// Lists the staged values and the edits in place.

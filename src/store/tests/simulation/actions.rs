@@ -128,6 +128,11 @@ impl World<'_> {
             Op::Hold { path, edits } => self.hold(path, *edits),
             Op::LetGo => {
                 self.open_files.let_go();
+                store.poll_survivors();
+                Ok(())
+            }
+            Op::GrowSurvivors(bytes) => {
+                self.grow_survivors(*bytes);
                 Ok(())
             }
             Op::MakeTenant(name) => store.make_tenant(name.as_bytes(), 0o755, 0, 0).map(drop),
@@ -179,6 +184,7 @@ impl World<'_> {
                 store.advance_relocations(limits::FOLLOWERS_AT_ONCE);
                 store.capacity().reclaim_directories();
                 store.capacity().keep();
+                store.look_at_open_files();
                 Ok(())
             }
             Op::Restart { is_clean: true, runs_fsck } => {
@@ -187,9 +193,16 @@ impl World<'_> {
                     store.prepare_hand_over();
                     store.note_hand_over();
                 }
+                if self.is_guarded {
+                    self.keep_files_open(true);
+                }
                 self.writers.fill_with(|| None);
                 self.open_files.let_go_of_all();
                 store.close()
+            }
+            Op::Restart { .. } if self.is_guarded => {
+                self.keep_files_open(false);
+                Ok(())
             }
             Op::FailSync(then) => {
                 self.go_on_after_failure(*then);

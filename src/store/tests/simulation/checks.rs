@@ -111,6 +111,7 @@ impl World<'_> {
         self.check_limits(&outcome, &seen)?;
         self.check_isolation(&outcome, &seen)?;
         self.check_open_files(&outcome)?;
+        self.check_survivors(&outcome)?;
         if outcome.restarts {
             self.in_doubt.clear();
         }

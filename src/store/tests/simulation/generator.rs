@@ -104,7 +104,7 @@ const PRESSING_OPS: [(usize, Draw); 11] = [
 ];
 
 /// What a guarded run adds to the usual operations: the guarded tenant's puts, and neighbours that take all they can.
-const HOSTILE_OPS: [(usize, Draw); 8] = [
+const HOSTILE_OPS: [(usize, Draw); 10] = [
     (24, |g, _| Op::Put { path: g.guarded_key(), data: g.small_data(), pinned: false }),
     (8, |g, _| Op::Open { writer: g.random.below(WRITERS), path: g.guarded_key(), data: g.small_data() }),
     (6, |g, _| Op::Unlink(g.guarded_key())),
@@ -124,6 +124,8 @@ const HOSTILE_OPS: [(usize, Draw); 8] = [
     }),
     (2, |_, _| Op::LetGo),
     (12, |_, _| Op::Background),
+    (3, |g, _| Op::Restart { is_clean: !g.one_in(4), runs_fsck: false }),
+    (6, |g, _| Op::GrowSurvivors(g.pick(&[40_000, 300_000, 6 << 20]))),
 ];
 
 pub(super) struct Generator {
@@ -183,7 +185,7 @@ impl Generator {
     pub(super) fn guarded(seed: u64, steps: usize) -> Generator {
         let mut generator = Generator { is_guarded: true, ..Generator::new(seed, steps) };
         generator.holds_to_edit = generator.one_in(3);
-        // A crash closes every file, so most runs have few.
+        // An injected crash closes every file, so most runs have few.
         generator.fault_rarity = generator.fault_rarity.saturating_mul(8);
         for (weight, draw) in HOSTILE_OPS {
             generator.urn.extend(std::iter::repeat_n(draw, weight * 2));

@@ -22,6 +22,7 @@ mod model;
 mod open_files;
 mod regressions;
 mod steps;
+mod survivors;
 mod world;
 
 use std::ops::RangeInclusive;

@@ -1,19 +1,21 @@
 //! Files that stay open across steps, and the mount's part in them. Checks that no reader gets zeros, and that a removal
 //! tells the kernel of every staged name.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use super::Verdict;
 use super::actions::{gone, node};
 use super::checks::{Outcome, require};
 use super::disk::Disk;
 use super::steps::{Data, Op, Path};
+use super::survivors::Survivor;
 use super::world::{World, Writer};
 use crate::error::Result;
 use crate::store::index::open_nodes::OpenGuard;
+use crate::store::writing::descriptors::{Descriptors, Holder};
 use crate::store::{Event, NodeId, Staged, Store};
 use crate::sync::Mutex;
 
@@ -47,6 +49,32 @@ struct Mount {
     readable: HashSet<NodeId>,
     /// The nodes whose names a removal has had the kernel forget.
     forgotten: HashSet<NodeId>,
+    open: HashMap<NodeId, Weak<File>>,
+    /// How many daemons the connection has had.
+    daemons: u64,
+    /// The inodes of earlier daemons that no longer work.
+    revoked: Vec<Holder>,
+}
+
+impl Mount {
+    fn holder(&self, id: NodeId) -> Holder {
+        Holder { connection: 1, inode: self.daemons << 48 ^ id.0 }
+    }
+}
+
+impl Descriptors for Mutex<Mount> {
+    fn open_files(&self) -> Vec<(NodeId, Arc<File>)> {
+        self.lock().open.iter().filter_map(|(id, file)| Some((*id, file.upgrade()?))).collect()
+    }
+
+    fn holder(&self, id: NodeId) -> Option<Holder> {
+        Some(self.lock().holder(id))
+    }
+
+    fn revoke(&self, holders: Vec<Holder>, done: Box<dyn FnOnce(Result<()>) + Send>) {
+        self.lock().revoked.extend(holders);
+        done(Ok(()));
+    }
 }
 
 #[derive(Default)]
@@ -54,13 +82,20 @@ pub(super) struct OpenFiles {
     held: VecDeque<Held>,
     mount: Arc<Mutex<Mount>>,
     /// A staged file that was open for reading and writing at the last crash, and still is.
-    survivor: Option<(Arc<File>, Data)>,
+    left_in_staging: Option<(Arc<File>, Data)>,
+    pub(super) survivors: VecDeque<Survivor>,
+    /// The store has just been stopped, and nothing but its open files could keep it from writing a checkpoint.
+    pub(super) expects_checkpoint: bool,
+    /// An injected crash has ended a daemon in this step.
+    pub(super) has_crashed_unasked: bool,
 }
 
 impl OpenFiles {
     /// Stands in for the mount of a store that has just been opened.
     pub(super) fn connect(&self, store: &Store) {
-        *self.mount.lock() = Mount::default();
+        let Mount { daemons, revoked, .. } = std::mem::take(&mut *self.mount.lock());
+        *self.mount.lock() = Mount { daemons: daemons + 1, revoked, ..Mount::default() };
+        store.set_descriptors(self.mount.clone());
         let mount = Arc::clone(&self.mount);
         store.on_discarded(Arc::new(move |id, _, is_room_needed| {
             let readable = &mut mount.lock().readable;
@@ -78,8 +113,9 @@ impl OpenFiles {
 
     /// Makes every second writer one that can read.
     pub(super) fn note_opened(&self, staged: &Staged, data: Data) {
+        self.mount.lock().open.insert(staged.node(), Arc::downgrade(staged.file()));
         if data.tag.is_multiple_of(2) {
-            staged.state().note_readable(staged.file());
+            staged.note_readable();
             self.mount.lock().readable.insert(staged.node());
         }
     }
@@ -98,12 +134,33 @@ impl OpenFiles {
         let is_marked = crate::os::xattr_list(&**file).is_ok_and(|names| !names.is_empty());
         let path = paths.find(|path| path.metadata().unwrap().ino() == file.metadata().unwrap().ino());
         if is_marked && path.is_some_and(|path| std::fs::hard_link(path, staging.join("left")).is_ok()) {
-            self.survivor = Some((Arc::clone(file), writer.data));
+            self.left_in_staging = Some((Arc::clone(file), writer.data));
         }
     }
 
+    /// Keeps the descriptors of the held files and of the readable writers. The store hears of no close.
+    pub(super) fn turn_into_survivors<'a>(&mut self, writers: impl Iterator<Item = &'a Writer>) {
+        let survivor = |id, file: &Arc<File>, tenant, edits, staged| {
+            let holder = self.mount.lock().holder(id);
+            Survivor { file: Arc::clone(file), tenant, holder, edits, staged, must_count: true }
+        };
+        let writers = writers.filter(|writer| self.can_read(writer) && !writer.is_cancelled);
+        let staged =
+            writers.map(|w| survivor(w.staged.node(), w.staged.file(), w.tenant, false, Some(w.data)));
+        let held = self.held.iter().map(|it| survivor(it.id, &it.file, it.tenant, it.edits, None));
+        let all: Vec<_> = staged.chain(held).collect();
+        self.survivors.extend(all);
+        self.held.drain(..).for_each(|mut held| held.edits = false);
+    }
+
+    pub(super) fn is_revoked(&self, holder: Holder) -> bool {
+        self.mount.lock().revoked.contains(&holder)
+    }
+
     pub(super) fn let_go(&mut self) {
-        self.held.pop_front();
+        if self.survivors.pop_front().is_none() {
+            self.held.pop_front();
+        }
     }
 
     pub(super) fn let_go_of_all(&mut self) {
@@ -111,16 +168,18 @@ impl OpenFiles {
     }
 
     pub(super) fn holds_nothing(&self) -> bool {
-        self.held.is_empty()
+        self.held.is_empty() && self.survivors.is_empty()
     }
 
     /// Whether a value of this tenant, or of any, is held open for writing.
     pub(super) fn is_editing(&self, tenant: Option<&str>) -> bool {
-        self.held.iter().any(|held| held.edits && tenant.is_none_or(|tenant| tenant == held.tenant))
+        let held = self.held.iter().map(|it| (it.edits, it.tenant));
+        let mut all = held.chain(self.survivors.iter().map(|it| (it.edits, it.tenant)));
+        all.any(|(edits, of)| edits && tenant.is_none_or(|tenant| tenant == of))
     }
 }
 
-fn is_intact(file: &File, data: Data) -> bool {
+pub(super) fn is_intact(file: &File, data: Data) -> bool {
     let mut bytes = vec![0; data.length];
     file.read_exact_at(&mut bytes, 0).is_ok() && bytes == data.bytes()
 }
@@ -135,9 +194,11 @@ impl World<'_> {
         };
         store.retain(id)?;
         let _open = store.keep_open(id);
+        self.open_files.mount.lock().open.insert(id, Arc::downgrade(&file));
         self.open_files.held.push_back(Held { store, id, tenant: path.tenant, file, edits, _open });
-        if self.open_files.held.len() > MOST_HELD {
+        if self.open_files.held.len() + self.open_files.survivors.len() > MOST_HELD {
             self.open_files.let_go();
+            self.store().poll_survivors();
         }
         Ok(())
     }
@@ -152,7 +213,7 @@ impl World<'_> {
     pub(super) fn check_open_files(&self, outcome: &Outcome<'_>) -> Verdict {
         let files = &self.open_files;
         let readable = self.writers.iter().flatten().filter(|writer| files.can_read(writer));
-        let survivor = files.survivor.iter().map(|(file, data)| (file, *data));
+        let survivor = files.left_in_staging.iter().map(|(file, data)| (file, *data));
         for (file, data) in readable.map(|writer| (writer.staged.file(), writer.data)).chain(survivor) {
             require!(is_intact(file, data), "a file is emptied under its reader: {data:?}");
         }

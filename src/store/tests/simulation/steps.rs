@@ -125,6 +125,8 @@ pub(super) enum Op {
     },
     /// Closes the file that has been held for longest.
     LetGo,
+    /// Each staged file that is open from before the last start grows by this many bytes.
+    GrowSurvivors(usize),
     /// The kernel reports a write error for this value's file, and for no other.
     FailFile(Path),
     MakeTenant(&'static str),

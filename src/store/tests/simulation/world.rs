@@ -225,6 +225,7 @@ impl<'a> World<'a> {
         let has_disk_failed = self.store().disk_status().failures > failures;
         let restarts = injector.0.borrow().has_crashed
             || matches!(op, Op::Restart { .. } | Op::FailSync(AfterFailure::Stop | AfterFailure::Crash));
+        self.open_files.has_crashed_unasked = injector.0.borrow().has_crashed;
         if restarts {
             self.open_files.outlive(self.writers.iter().flatten(), self.disk);
             self.writers.fill_with(|| None);
@@ -428,6 +429,7 @@ impl<'a> World<'a> {
         let injector = Injector::start(fault, self.broken);
         let first = open().ok().filter(|_| !injector.0.borrow().has_crashed);
         let is_faulted = injector.0.borrow().has_failed;
+        self.open_files.has_crashed_unasked |= injector.0.borrow().has_crashed;
         drop(injector);
         self.has_met_errors = is_faulted && first.is_some();
         self.store = Some(first.map_or_else(open, Ok).map_err(|e| format!("the store does not start: {e}"))?);

@@ -1,0 +1,151 @@
+//! Finds the files that were open when the last daemon ended, and has the store adopt those that still are (`writing/survivors.rs`).
+//!
+//! There are three sources: the file `open`, the leftovers in staging, and the edits that a scan meets.
+
+use std::collections::HashMap;
+use std::fs::File;
+
+use super::open_list::OpenList;
+use crate::error::Result;
+use crate::format::record::Record;
+use crate::key::{Key, Tenant};
+use crate::os;
+use crate::store::Store;
+use crate::store::counters::Reason;
+use crate::store::disk::record_attribute::record_of;
+use crate::store::index::NodeId;
+use crate::store::writing::descriptors::Label;
+use crate::store::writing::survivors::{Access, Holders};
+
+/// A record that was being edited when its daemon died.
+pub(super) struct Interrupted {
+    pub(super) tenant: Tenant,
+    pub(super) key: Key,
+    /// A program still has the record open for writing.
+    pub(super) is_written: bool,
+    pub(super) has_grown: bool,
+}
+
+/// The files that may still be open, by inode number. Each is open for reading only.
+#[derive(Default)]
+pub(super) struct Candidates {
+    files: HashMap<u64, (File, Holders)>,
+    /// The stop whose list was read whole.
+    pub(super) stop: Option<u128>,
+}
+
+impl Candidates {
+    /// Adds a file, unless the list has named it.
+    fn add(&mut self, file: File, holders: Holders) -> Result<()> {
+        self.files.entry(os::stat(&file)?.ino).or_insert((file, holders));
+        Ok(())
+    }
+}
+
+impl Store {
+    /// Opens the files that the last daemon has listed.
+    pub(super) fn listed_candidates(&self) -> Candidates {
+        let OpenList { stop, files, .. } = self.read_open_list();
+        let mut found = Candidates { stop, ..Candidates::default() };
+        for (handle, holders) in files {
+            let opened = self.records().open_by_long_handle(&handle);
+            if let Err(e) = opened.and_then(|file| file.map_or(Ok(()), |file| found.add(file, holders))) {
+                log::warn!("cannot find a file that was open under the last daemon: {e}");
+                found.stop = None;
+            }
+        }
+        found
+    }
+
+    /// Deletes a staged file that the last daemon left behind.
+    pub(super) fn discard_leftover(&self, name: &[u8], found: &mut Candidates) -> Result<()> {
+        let file = self.disk.staging().open_file(name, false)?.filter(os::is_open_elsewhere);
+        step!("recover.staging");
+        self.disk.staging().unlink(name)?;
+        let Some(file) = file else { return Ok(()) };
+        let holders = Holders::of(Label::of(&file).and_then(|label| label.holder));
+        found.add(file, holders)
+    }
+
+    /// Takes note of the edits that a scan has met. A value that has outgrown the quota meanwhile is evicted at once, so that it
+    /// displaces no other key.
+    pub(super) fn note_interrupted(&self, edits: Vec<Interrupted>, found: &mut Candidates) -> Result<()> {
+        for Interrupted { tenant, key, is_written, has_grown } in edits {
+            let Some(id) = self.records().find_key(&tenant, &key)? else { continue };
+            if let Some(file) = is_written.then(|| self.attribute_file(id).ok()).flatten().flatten() {
+                found.add(file, Holders::of(None))?;
+            }
+            self.evict_if_outgrown(id, has_grown)?;
+        }
+        Ok(())
+    }
+
+    fn evict_if_outgrown(&self, id: NodeId, has_grown: bool) -> Result<()> {
+        if has_grown && self.settings.evicts && self.capacity().is_beyond_quota(id) {
+            let (home, place) = self.records().locate(id)?;
+            log::warn!(
+                "{} of tenant {} has outgrown the quota in place and is evicted",
+                place.key,
+                home.tenant
+            );
+            self.capacity().evict(id, Reason::Overgrown)?;
+        }
+        Ok(())
+    }
+
+    /// Adopts the files that are still open, and finishes the edits of the others.
+    pub(super) fn adopt_survivors(&self, found: Candidates) {
+        if found.files.is_empty() {
+            return;
+        }
+        let tenants = self.live_tenants().into_iter().map(|home| (Label::hash(&home.tenant), home.number));
+        let tenants: HashMap<_, _> = tenants.collect();
+        for (file, holders) in found.files.into_values() {
+            if let Err(e) = self.adopt(file, holders, &tenants) {
+                log::warn!("cannot count a file that was open under the last daemon: {e}");
+                self.recovery.invalidate_checkpoint();
+            }
+        }
+        self.poll_survivors();
+    }
+
+    fn adopt(&self, file: File, holders: Holders, tenants: &HashMap<u64, u32>) -> Result<()> {
+        let record = record_of(&file);
+        if let Some((id, record)) = self.node_of(&file).zip(record.as_ref()) {
+            if record.editing && os::is_written(&file) {
+                log::warn!(
+                    "{} of tenant {} is still open for writing by a program that opened it before this daemon started",
+                    record.key,
+                    record.tenant
+                );
+            }
+            return self.adopt_key(id, file, holders, record.editing);
+        }
+        let label = Label::of(&file);
+        let access = match os::is_written(&file) {
+            false => Access::Read,
+            // Only a staged file tells whether its writer can read it.
+            true if record.is_none() && label.is_none() => Access::Write,
+            true => Access::ReadWrite,
+        };
+        let tenant =
+            record.map(|record| Label::hash(&record.tenant)).or(label.and_then(|label| label.tenant));
+        self.adopt_nameless(tenant.and_then(|hash| tenants.get(&hash)).copied(), file, holders, access)
+    }
+
+    /// The linked node whose record is this file.
+    pub(super) fn node_of(&self, file: &File) -> Option<NodeId> {
+        let attr = os::stat(file).ok().filter(|attr| attr.named)?;
+        let Record { tenant, key, origin, kind, .. } = record_of(file)?;
+        // A failed rename leaves its target in the metadata, and a directory's rename reaches the metadata late.
+        let renaming = self.records().tenant_epoch(&tenant).ok()?.relocation.current();
+        let keys = [key].into_iter().chain(origin);
+        let keys =
+            keys.flat_map(|key| [renaming.as_ref().and_then(|it| it.apply(&key, kind)), Some(key)]).flatten();
+        let is_it = |id: &NodeId| {
+            let record = self.attribute_file(*id).ok().flatten();
+            record.and_then(|record| os::stat(&record).ok()).is_some_and(|it| it.ino == attr.ino)
+        };
+        keys.filter_map(|key| self.records().find_key(&tenant, &key).ok()?).find(is_it)
+    }
+}

@@ -1,0 +1,184 @@
+//! The file `open`: the files that programs have open, for the next daemon. It names each by its file handle, since a deleted file
+//! has no other name.
+//!
+//! The list is a hint. It is rewritten in the background while files stay open, and at a stop. Only the list of a stop is complete,
+//! and a checkpoint that holds values being edited is valid only with it.
+
+use std::collections::{BTreeMap, HashSet};
+use std::fs::File;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use super::root_file::NewRootFile;
+use crate::error::Result;
+use crate::format::layout;
+use crate::os;
+use crate::store::Store;
+use crate::store::index::NodeId;
+use crate::store::threads::chore::Chore;
+use crate::store::writing::survivors::Holders;
+use crate::sync::Mutex;
+
+/// The time between two looks at the open files. A file is listed once two looks have seen it.
+const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+/// With very many open files, the pause after a look is this many times as long as the look.
+const LOOK_REST: u32 = 20;
+
+/// The content of the file, which is JSON.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct OpenList {
+    /// The handle of the data directory. In a copy of the store it differs, and the other handles are invalid.
+    data: Vec<u8>,
+    /// The ID of the stop that wrote the list.
+    pub(super) stop: Option<u128>,
+    pub(super) files: Vec<(Vec<u8>, Holders)>,
+}
+
+/// A file that the mount has open.
+struct Open {
+    id: NodeId,
+    file: Arc<File>,
+    holders: Holders,
+}
+
+/// The state of the looks.
+pub(super) struct Listing {
+    chore: Chore,
+    last: Mutex<LastLook>,
+    /// What the mount had open when it ended.
+    at_end: Mutex<Option<Arc<[Open]>>>,
+}
+
+#[derive(Default)]
+struct LastLook {
+    seen: HashSet<NodeId>,
+    /// What the file holds, once this daemon has written or deleted it.
+    written: Option<OpenList>,
+    rests_until: Option<Instant>,
+    /// The store is being closed, so no look may follow.
+    is_final: bool,
+}
+
+impl Listing {
+    pub(super) fn new() -> Listing {
+        Listing { chore: Chore::new("fencefs-open"), last: Mutex::default(), at_end: Mutex::default() }
+    }
+}
+
+impl Store {
+    /// Reads the list that the last daemon left. An unusable one counts as empty.
+    pub(super) fn read_open_list(&self) -> OpenList {
+        let file = self.root.dir.open_file(layout::OPEN, false).ok().flatten();
+        let list = file.and_then(|file| serde_json::from_slice::<OpenList>(&os::read_all(&file).ok()?).ok());
+        let data = self.records().long_handle_of(self.disk.data());
+        list.filter(|list| Some(&list.data) == data.as_ref()).unwrap_or_default()
+    }
+
+    /// Remembers what the mount has open, before it drops its tables.
+    pub(crate) fn note_mount_ended(&self) {
+        *self.recovery.listing.at_end.lock() = Some(self.open_in_mount());
+    }
+
+    fn open_in_mount(&self) -> Arc<[Open]> {
+        let at_end = self.recovery.listing.at_end.lock().clone();
+        let Some(mount) = self.survivors.mount().filter(|_| at_end.is_none()) else {
+            return at_end.unwrap_or_default();
+        };
+        let open = |(id, file)| Open { id, file, holders: Holders::of(mount.holder(id)) };
+        mount.open_files().into_iter().map(open).collect()
+    }
+
+    /// Starts a look at the open files on a thread of its own, unless the last one is recent or there is nothing to do.
+    pub(in crate::store) fn look_at_open_files_when_due(self: &Arc<Self>) {
+        self.recovery.listing.chore.start_if_due(LOOK_INTERVAL, || {
+            let last = self.recovery.listing.last.lock();
+            let is_resting = last.is_final || last.rests_until.is_some_and(|until| Instant::now() < until);
+            let is_idle = || {
+                last.written.as_ref().is_some_and(|list| list.files.is_empty())
+                    && self.survivors.is_empty()
+                    && self.open_in_mount().is_empty()
+            };
+            let store = (!is_resting && !is_idle()).then(|| Arc::clone(self))?;
+            Some(move || store.look_at_open_files())
+        });
+    }
+
+    /// Releases the survivors that were closed, and lists the files that stay open.
+    pub(in crate::store) fn look_at_open_files(&self) {
+        self.poll_survivors();
+        let (begin, open) = (Instant::now(), self.open_in_mount());
+        let mut last = self.recovery.listing.last.lock();
+        let seen = std::mem::replace(&mut last.seen, open.iter().map(|it| it.id).collect());
+        let (list, _) = self.list_of(open.iter().filter(|it| seen.contains(&it.id)), None);
+        last.rests_until = Some(Instant::now() + begin.elapsed() * LOOK_REST);
+        if last.written.as_ref() != Some(&list) {
+            let written = self.write_open_list(&list);
+            last.written =
+                written.inspect_err(|e| log::debug!("cannot list the open files: {e}")).ok().map(|()| list);
+        }
+    }
+
+    /// Waits for the look that is under way, and releases the survivors that were closed.
+    pub(super) fn end_looks(&self) {
+        self.recovery.listing.last.lock().is_final = true;
+        self.recovery.listing.chore.join();
+        self.poll_survivors();
+    }
+
+    /// Writes the list of a stop. Returns the values being edited that the next start finds through it.
+    pub(super) fn list_open_files_at(&self, stop: u128) -> HashSet<NodeId> {
+        let edits = self.writes.all().into_iter().filter(|write| write.staged_by.is_none());
+        let edits: Vec<_> =
+            edits.map(|it| Open { id: it.node, file: it.file, holders: Holders::default() }).collect();
+        let (list, listed) = self.list_of(self.open_in_mount().iter().chain(&edits), Some(stop));
+        if let Err(e) = self.write_open_list(&list) {
+            log::warn!(
+                "cannot list the open files, so the next daemon does not count those that are deleted: {e}"
+            );
+            return HashSet::new();
+        }
+        let is_found = |edit: &&Open| listed.contains(&edit.id) && self.node_of(&edit.file) == Some(edit.id);
+        edits.iter().filter(is_found).map(|edit| edit.id).collect()
+    }
+
+    /// Lists these files and the survivors. Also returns the nodes of those among `open` that are listed.
+    fn list_of<'a>(
+        &self,
+        open: impl Iterator<Item = &'a Open>,
+        stop: Option<u128>,
+    ) -> (OpenList, HashSet<NodeId>) {
+        let (mut files, mut listed) = (BTreeMap::<_, Holders>::new(), HashSet::new());
+        for Open { id, file, holders } in open {
+            // An attached file may be on another filesystem, where a handle means something else.
+            let is_own = os::stat(&**file).is_ok_and(|attr| attr.dev == self.recovery.device);
+            let Some(handle) = self.records().long_handle_of(&**file).filter(|_| is_own) else { continue };
+            files.entry(handle).or_default().add(holders);
+            listed.insert(*id);
+        }
+        let mount = self.survivors.mount();
+        for (id, survivor) in self.survivors.all() {
+            let Some(handle) = self.records().long_handle_of(&*survivor.file) else { continue };
+            let holders = files.entry(handle).or_default();
+            holders.add(&survivor.holders);
+            // A program may open the key again just before a crash, so this daemon's inode is listed in advance.
+            if stop.is_none() && self.index.lock().linked(id).is_ok() {
+                holders.add(&Holders::of(mount.as_ref().and_then(|mount| mount.holder(id))));
+            }
+        }
+        let data = self.records().long_handle_of(self.disk.data()).unwrap_or_default();
+        (OpenList { data, stop, files: files.into_iter().collect() }, listed)
+    }
+
+    fn write_open_list(&self, list: &OpenList) -> Result<()> {
+        if list.files.is_empty() {
+            return self.root.dir.unlink(layout::OPEN).map(drop);
+        }
+        let mut file = NewRootFile::create(&self.root.dir, layout::OPEN)?;
+        // No file stays open through a power loss, and a start that misses the list of a stop scans the store.
+        file.set_durable(false);
+        file.write(&serde_json::to_vec(list).unwrap_or_default())?;
+        file.replace()
+    }
+}

@@ -1,0 +1,91 @@
+//! Files that stay open through a hand-over or a crash, in a guarded run. Checks that they count for their tenant, and that they
+//! cost no scan.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use super::Verdict;
+use super::checks::{Outcome, require};
+use super::model::TENANTS;
+use super::open_files::is_intact;
+use super::steps::{Data, Op};
+use super::world::World;
+use crate::os;
+use crate::store::tests::tenant;
+use crate::store::writing::descriptors::Holder;
+
+/// A program's descriptor from before the last start.
+pub(super) struct Survivor {
+    pub(super) file: Arc<File>,
+    pub(super) tenant: &'static str,
+    pub(super) holder: Holder,
+    pub(super) edits: bool,
+    /// What a staged file began with.
+    pub(super) staged: Option<Data>,
+    /// No error can have kept a daemon from finding the file, and its tenant has existed all along.
+    pub(super) must_count: bool,
+}
+
+impl World<'_> {
+    /// Lets the open files outlive the store, which is about to stop or to crash.
+    pub(super) fn keep_files_open(&mut self, is_clean: bool) {
+        let store = Arc::clone(self.store());
+        match is_clean {
+            true => store.note_mount_ended(),
+            false => (0..2).for_each(|_| store.look_at_open_files()),
+        }
+        let is_calm = !self.has_met_errors && !store.recovery.was_unclean() && !self.is_moving();
+        self.open_files.expects_checkpoint = is_clean && is_calm && self.pending.is_empty();
+        self.open_files.turn_into_survivors(self.writers.iter().flatten());
+    }
+
+    /// Has each staged survivor append `bytes`, and then runs the write watch.
+    pub(super) fn grow_survivors(&self, bytes: usize) {
+        let files = &self.open_files;
+        for survivor in files.survivors.iter().filter(|it| it.staged.is_some() && it.must_count) {
+            let end = survivor.file.metadata().unwrap().len();
+            if !files.is_revoked(survivor.holder) {
+                // The store may have made the file immutable.
+                drop(survivor.file.write_all_at(&vec![7; bytes], end));
+            }
+            // The first round revokes, and the second truncates.
+            (0..2).for_each(|_| self.store().sample_writes());
+        }
+    }
+
+    pub(super) fn check_survivors(&mut self, outcome: &Outcome<'_>) -> Verdict {
+        let is_faulted = outcome.is_faulted || self.open_files.has_crashed_unasked;
+        for survivor in &mut self.open_files.survivors {
+            let has_lost_tenant = matches!(outcome.op, Op::RemoveTenant(name) if *name == survivor.tenant);
+            survivor.must_count &= !(has_lost_tenant || is_faulted && outcome.restarts);
+        }
+        let (store, files) = (Arc::clone(self.store()), &mut self.open_files);
+        require!(
+            !std::mem::take(&mut files.expects_checkpoint)
+                || is_faulted
+                || store.recovery.is_from_checkpoint(),
+            "open files make a hand-over scan the store: {} of them",
+            files.survivors.len()
+        );
+        for survivor in files.survivors.iter().filter(|it| !files.is_revoked(it.holder)) {
+            let is_whole = survivor.staged.is_none_or(|data| is_intact(&survivor.file, data));
+            require!(is_whole, "a survivor is emptied under its reader: {:?}", survivor.staged);
+        }
+        if !matches!(outcome.op, Op::Background) || is_faulted {
+            return Ok(());
+        }
+        for name in TENANTS {
+            let counted = files.survivors.iter().filter(|it| it.must_count && it.tenant == name);
+            let inode = |it: &Survivor| (os::stat(&*it.file).unwrap().ino, os::unlinked_bytes(&*it.file));
+            let held: u64 = counted.map(inode).collect::<std::collections::HashMap<_, _>>().values().sum();
+            let open =
+                store.home(&tenant(name)).map_or(0, |home| store.index.lock().open_bytes.of(home.number));
+            require!(
+                open >= held,
+                "survivors escape their tenant: {name} holds {held} bytes, and {open} count"
+            );
+        }
+        Ok(())
+    }
+}

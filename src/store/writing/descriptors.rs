@@ -1,0 +1,77 @@
+//! What the store must know of the mount's descriptors, so that the next daemon can find the files that stay open.
+
+use std::fs::File;
+use std::sync::Arc;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::staged_state::StagedState;
+use crate::error::Result;
+use crate::key::Tenant;
+use crate::os;
+use crate::store::Store;
+use crate::store::index::NodeId;
+
+/// The attribute of a staged file that a descriptor can read. It tells the next daemon not to truncate the file, and holds a [`Label`].
+pub(super) const READABLE_XATTR: &str = "user.fencefs.readable";
+
+/// An inode of a mount, through which programs have a file of the store open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
+pub(crate) struct Holder {
+    /// Tells the mount's connection from all others since the host's start.
+    pub(crate) connection: u64,
+    pub(crate) inode: u64,
+}
+
+/// The mount, as far as the kernel reads and writes its files without asking. No method may wait.
+pub(crate) trait Descriptors: Send + Sync {
+    /// The files that are open with passthrough, each with its node.
+    fn open_files(&self) -> Vec<(NodeId, Arc<File>)>;
+
+    /// A node's inode. `None` if the connection ends with this daemon.
+    fn holder(&self, id: NodeId) -> Option<Holder>;
+
+    /// Makes every read and write through these inodes fail, and then calls `done`.
+    fn revoke(&self, holders: Vec<Holder>, done: Box<dyn FnOnce(Result<()>) + Send>);
+}
+
+/// Whose a readable staged file is. Daemons up to version 0.4 leave both parts out.
+#[derive(Debug, Clone, Copy, Default)]
+pub(in crate::store) struct Label {
+    /// A hash of the tenant's name, since a long name would cost the attribute a block of its own.
+    pub(in crate::store) tenant: Option<u64>,
+    pub(in crate::store) holder: Option<Holder>,
+}
+
+impl Label {
+    pub(in crate::store) fn hash(tenant: &Tenant) -> u64 {
+        xxh3_64(tenant.as_str().as_bytes())
+    }
+
+    /// Returns `None` only if the file is known not to be marked as readable.
+    pub(in crate::store) fn of(file: &File) -> Option<Label> {
+        let bytes = os::xattr_get(file, READABLE_XATTR, 64).unwrap_or(Some(Vec::new()))?;
+        let mut numbers = bytes.as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes));
+        let (tenant, holder) = (numbers.next(), numbers.next().zip(numbers.next()));
+        Some(Label { tenant, holder: holder.map(|(connection, inode)| Holder { connection, inode }) })
+    }
+
+    fn encode(self) -> Vec<u8> {
+        let holder = self.tenant.and(self.holder).into_iter().flat_map(|it| [it.connection, it.inode]);
+        self.tenant.into_iter().chain(holder).flat_map(u64::to_le_bytes).collect()
+    }
+}
+
+impl Store {
+    /// Records that the value being written for a node is open for reading too, also on its staged `file`.
+    pub(crate) fn note_readable(&self, id: NodeId, state: &StagedState, file: &File) {
+        if !state.mark_readable() || state.is_published() {
+            return;
+        }
+        let tenant = self.index.lock().tenant_of(id).ok().map(|entry| Label::hash(&entry.home.tenant));
+        let label = Label { tenant, holder: self.survivors.mount().and_then(|mount| mount.holder(id)) };
+        if let Err(e) = os::xattr_set(file, READABLE_XATTR, &label.encode(), os::XattrMode::Set) {
+            log::debug!("cannot mark a staged file as readable: {e}");
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Survivors: files that programs opened under an earlier daemon and still have open. With passthrough their reads and writes
+//! go on without a daemon.
+//!
+//! A start gives each survivor a node (`recovery/open_files.rs`), so that it counts for its tenant like any other open file. The write
+//! watch samples a survivor that is written as an edit in place. Two things differ. The store must ask the disk's filesystem whether
+//! the file is still open. And it can stop the descriptors only by revoking them, or else by making the file immutable, which only
+//! ext4 applies to descriptors that are open already.
+
+use std::collections::{BTreeSet, HashMap};
+use std::fs::File;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::descriptors::{Descriptors, Holder};
+use crate::error::Result;
+use crate::key::RecordKind;
+use crate::os;
+use crate::store::Store;
+use crate::store::index::{NodeId, ROOT};
+use crate::sync::Mutex;
+
+/// The kernel's inodes through which programs have a file open.
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(in crate::store) struct Holders {
+    pub(in crate::store) known: BTreeSet<Holder>,
+    /// Whether there may be others, which cannot be revoked.
+    pub(in crate::store) has_unknown: bool,
+}
+
+impl Holders {
+    /// One holder. It is unknown if the mount could not name it.
+    pub(in crate::store) fn of(holder: Option<Holder>) -> Holders {
+        Holders { known: holder.into_iter().collect(), has_unknown: holder.is_none() }
+    }
+
+    pub(in crate::store) fn add(&mut self, others: &Holders) {
+        self.known.extend(&others.known);
+        self.has_unknown |= others.has_unknown;
+    }
+}
+
+/// A file that is open from before this daemon's start.
+#[derive(Debug)]
+pub(in crate::store) struct Survivor {
+    pub(in crate::store) file: Arc<File>,
+    pub(in crate::store) holders: Holders,
+    is_written: bool,
+    /// No descriptor can read the file, or none works any more.
+    is_unreadable: AtomicBool,
+    is_being_revoked: AtomicBool,
+    has_failed_revoke: AtomicBool,
+    is_frozen: AtomicBool,
+}
+
+/// How programs have a survivor open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::store) enum Access {
+    Read,
+    Write,
+    ReadWrite,
+}
+
+/// The survivors by node, and the mount's part in them.
+#[derive(Default)]
+pub(in crate::store) struct Survivors {
+    by_node: Mutex<HashMap<NodeId, Arc<Survivor>>>,
+    mount: Mutex<Option<Arc<dyn Descriptors>>>,
+}
+
+impl Survivors {
+    pub(in crate::store) fn all(&self) -> Vec<(NodeId, Arc<Survivor>)> {
+        self.by_node.lock().iter().map(|(id, survivor)| (*id, Arc::clone(survivor))).collect()
+    }
+
+    pub(in crate::store) fn is_empty(&self) -> bool {
+        self.by_node.lock().is_empty()
+    }
+
+    pub(in crate::store) fn mount(&self) -> Option<Arc<dyn Descriptors>> {
+        self.mount.lock().clone()
+    }
+
+    /// Whether a node is a survivor whose content nobody can ever read.
+    pub(super) fn is_unreadable(&self, id: NodeId) -> bool {
+        self.by_node.lock().get(&id).is_some_and(|survivor| survivor.is_unreadable.load(Ordering::SeqCst))
+    }
+}
+
+impl Store {
+    /// Tells the store how to learn which files the mount has open.
+    pub(crate) fn set_descriptors(&self, mount: Arc<dyn Descriptors>) {
+        *self.survivors.mount.lock() = Some(mount);
+    }
+
+    /// Adopts a survivor that is the record of the linked node `id`.
+    pub(in crate::store) fn adopt_key(
+        &self,
+        id: NodeId,
+        file: File,
+        holders: Holders,
+        is_edited: bool,
+    ) -> Result<()> {
+        let (file, access) = match is_edited {
+            true => (self.edit(id, None)?.map(|(file, _)| file), Access::ReadWrite),
+            false => (Some(Arc::new(file)), Access::Read),
+        };
+        file.map_or(Ok(()), |file| self.add_survivor(id, file, holders, access))
+    }
+
+    /// Adopts a survivor that no key has. `tenant` is its tenant's number, if that is known.
+    pub(in crate::store) fn adopt_nameless(
+        &self,
+        tenant: Option<u32>,
+        file: File,
+        holders: Holders,
+        access: Access,
+    ) -> Result<()> {
+        let is_written = access != Access::Read;
+        if is_written {
+            thaw(&file);
+        }
+        let file = Arc::new(if is_written { os::reopen_to_write(&file)? } else { file });
+        let id = {
+            let mut index = self.index.lock();
+            let id = index.add_pending(ROOT, b"", tenant.unwrap_or(u32::MAX), RecordKind::File, None);
+            index.add_writers(id, is_written.into())?;
+            id
+        };
+        if is_written {
+            self.capacity().watch_edited(id, &file);
+        }
+        self.add_survivor(id, file, holders, access)?;
+        self.index.lock().abandon(id);
+        Ok(())
+    }
+
+    fn add_survivor(&self, id: NodeId, file: Arc<File>, holders: Holders, access: Access) -> Result<()> {
+        {
+            let mut index = self.index.lock();
+            index.retain(id)?;
+            index.count_open(id);
+        }
+        let survivor = Survivor {
+            file,
+            holders,
+            is_written: access != Access::Read,
+            is_unreadable: (access == Access::Write).into(),
+            is_being_revoked: false.into(),
+            has_failed_revoke: false.into(),
+            is_frozen: false.into(),
+        };
+        self.survivors.by_node.lock().insert(id, Arc::new(survivor));
+        Ok(())
+    }
+
+    /// Releases the survivors that programs have closed, and counts those that are read and have lost their name.
+    pub(in crate::store) fn poll_survivors(&self) {
+        for (id, survivor) in self.survivors.all() {
+            // Lock the key, so that no other thread of the daemon opens the file during the check.
+            let key = self.records().lock_key(id).ok().flatten();
+            let is_open = os::is_open_elsewhere(&survivor.file);
+            drop(key);
+            if !is_open {
+                self.release_survivor(id, &survivor);
+            } else if !survivor.is_written {
+                let bytes = os::unlinked_bytes(&*survivor.file);
+                self.index.lock().set_nameless(id, bytes);
+            }
+        }
+    }
+
+    fn release_survivor(&self, id: NodeId, survivor: &Survivor) {
+        if self.survivors.by_node.lock().remove(&id).is_none() {
+            return;
+        }
+        if let Some(Err(e)) = survivor.is_written.then(|| self.end_edit(id, &survivor.file)) {
+            log::warn!("cannot update the record of a value that was edited in place: {e}");
+        }
+        let mut index = self.index.lock();
+        index.count_close(id);
+        index.release(id, 1);
+    }
+
+    /// Begins to stop the old descriptors of a value that the write watch has discarded. Returns whether they allow its truncation now.
+    pub(super) fn cut_off_survivor(&self, id: NodeId, is_room_needed: bool) -> bool {
+        let Some(survivor) = self.survivors.by_node.lock().get(&id).cloned() else { return true };
+        // An immutable file cannot be deleted, so one that is still in the trash must wait.
+        if !os::stat(&*survivor.file).is_ok_and(|attr| !attr.named) {
+            return false;
+        }
+        if survivor.is_unreadable.load(Ordering::SeqCst) {
+            if survivor.is_frozen.swap(false, Ordering::SeqCst) {
+                thaw(&survivor.file);
+            }
+            return true;
+        }
+        let mount = self.survivors.mount().filter(|_| is_room_needed && !survivor.holders.has_unknown);
+        if mount.is_none() || survivor.has_failed_revoke.load(Ordering::SeqCst) {
+            self.freeze(&survivor);
+        }
+        if let Some(mount) = mount.filter(|_| !survivor.is_being_revoked.swap(true, Ordering::SeqCst)) {
+            mount.revoke(
+                survivor.holders.known.iter().copied().collect(),
+                Box::new(move |done| survivor.note_revoked(done)),
+            );
+        }
+        false
+    }
+
+    fn freeze(&self, survivor: &Survivor) {
+        if !survivor.is_written || survivor.is_frozen.swap(true, Ordering::SeqCst) {
+            return;
+        }
+        if let Err(e) = os::set_immutable(&*survivor.file, true) {
+            log::warn!("cannot make the file of a writer from before this start immutable: {e}");
+        }
+        let sentence = "a file that was opened before this daemon started has outgrown the quota, and keeps its \
+                        space until it is closed; restart the program that writes it";
+        log::warn!("{sentence}");
+        self.errors.note_error(sentence.to_owned());
+    }
+}
+
+impl Survivor {
+    fn note_revoked(&self, done: Result<()>) {
+        match done {
+            Ok(()) => {
+                log::warn!(
+                    "a discarded file that was opened before this daemon started is emptied because its room is needed; \
+                     the programs that have it open get EIO"
+                );
+                self.is_unreadable.store(true, Ordering::SeqCst);
+            }
+            Err(e) if !self.has_failed_revoke.swap(true, Ordering::SeqCst) => {
+                log::warn!("cannot revoke a file that was opened before this daemon started: {e}");
+            }
+            Err(_) => {}
+        }
+        self.is_being_revoked.store(false, Ordering::SeqCst);
+    }
+}
+
+/// Clears the immutable flag that this daemon or an earlier one has set. A filesystem without the flag refuses, which does no harm.
+fn thaw(file: &File) {
+    if let Err(e) = os::set_immutable(file, false) {
+        log::debug!("cannot clear the immutable flag of a file: {e}");
+    }
+}
