@@ -20,7 +20,7 @@ def status():
 def open_bytes(): return next(t for t in status()['tenants'] if t['name'] == 'hog')['open_bytes']
 def listed():
     try:
-        with open(store + '/open') as file: return len(json.load(file)['files'])
+        with open(store + '/open-files') as file: return len(json.load(file)['files'])
     except FileNotFoundError: return 0
 def put(key, size):
     with open(f'{mount}/{key}', 'wb') as file: file.write(b'v' * size)
@@ -42,8 +42,11 @@ for _ in range(2):
 
 growing = set(writers)
 for turn in range(400):
-    growing = {file for file in growing if outcome(os.write, file, b'v' * MIB) == MIB}
-    if growing: time.sleep(0.05)
+    if not growing: break
+    part = b'v' * (5 * MIB // len(growing))
+    growing = {file for file in growing if outcome(os.write, file, part) == len(part)}
+    status()  # This takes a sample, however late the write watch is.
+    time.sleep(0.04)
 assert not growing, (growing, status())
 assert len(os.listdir(mount + '/plain')) == 20, status()
 for n in range(10): put(f'safe/{n}', MIB)

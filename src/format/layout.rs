@@ -17,7 +17,7 @@ pub const PROVEN: &str = "proven";
 /// The index at the last clean stop: believed once, with its mark on the data.
 pub const CHECKPOINT: &str = "checkpoint";
 /// The files that programs have open: a hint for the next daemon.
-pub(crate) const OPEN: &str = "open";
+pub(crate) const OPEN: &str = "open-files";
 /// While a legacy directory is attached: its path. Removals that are pending then are about it too.
 pub const ATTACHED: &str = "attached";
 /// On XFS and btrfs: free blocks that the store holds for a full disk. It has no content.

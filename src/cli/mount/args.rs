@@ -63,7 +63,7 @@ pub(in crate::cli) struct MountArgs {
     /// With --supervise: if another supervisor has STORE mounted at MOUNTPOINT, take that mount over without unmounting
     #[arg(long)]
     pub(super) take_over: bool,
-    /// Mount nothing: have the supervisor of this mount start a new daemon with these options in place of all earlier ones, wait for it, and print what changed. Give paths in options as absolute paths
+    /// Mount nothing: have the supervisor of this mount start a new daemon with these options in place of all earlier ones, wait for it, and print what changed. If only the file of --tenants has changed, the running daemon applies it. Give paths in options as absolute paths
     #[arg(long, conflicts_with = "ready_pipe")]
     pub(super) reload: bool,
     /// Refuse to start unless a filesystem of its own is mounted at DIR and STORE is below it; an empty DIR checks nothing

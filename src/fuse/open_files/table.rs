@@ -20,10 +20,10 @@ use crate::fuse::writes::state::LastClose;
 use crate::key::Tenant;
 use crate::os::descriptor_shares::{Client, Clients};
 use crate::os::{self, process};
-use crate::store::NodeId;
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::open_nodes::OpenGuard;
 use crate::store::writing::StagedState;
+use crate::store::{NodeId, Store};
 use crate::sync::Mutex;
 
 /// An inode that is open.
@@ -289,8 +289,9 @@ impl OpenFileTable {
     }
 
     /// Allocated bytes of what is open and has lost its name, of one tenant or of all: the disk has them back at the last close.
-    pub(crate) fn unlinked_bytes(&self, tenant: Option<&Tenant>) -> u64 {
-        let (handles, mut files) = (self.handles(), HashMap::new());
+    pub(crate) fn unlinked_bytes(&self, store: &Store, tenant: Option<&Tenant>) -> u64 {
+        let (handles, survivors) = (self.handles(), store.files_of_survivors(tenant));
+        let mut files: HashMap<_, _> = survivors.iter().map(|(id, file)| (*id, file)).collect();
         for handle in handles.values().filter(|h| tenant.is_none_or(|tenant| h.open.home.tenant == *tenant)) {
             files.insert(handle.open.node, &handle.open.file);
             files.extend(handle.writing.as_ref().map(|writing| (writing.node, &writing.file)));

@@ -223,7 +223,7 @@ impl Fs {
     pub(super) fn facts(&self, tenant: Option<&Tenant>) -> MountFacts {
         MountFacts {
             passthrough: self.is_passthrough(),
-            unlinked_bytes: self.opens.unlinked_bytes(tenant),
+            unlinked_bytes: self.opens.unlinked_bytes(&self.store, tenant),
             tells_clients_apart: namespace::numbers_every_process(),
         }
     }

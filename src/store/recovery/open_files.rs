@@ -1,6 +1,6 @@
 //! Finds the files that were open when the last daemon ended, and has the store adopt those that still are (`writing/survivors.rs`).
 //!
-//! There are three sources: the file `open`, the leftovers in staging, and the edits that a scan meets.
+//! There are three sources: the file `open-files`, the leftovers in staging, and the edits that a scan meets.
 
 use std::collections::HashMap;
 use std::fs::File;

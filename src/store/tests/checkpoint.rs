@@ -357,7 +357,7 @@ fn a_value_that_is_being_edited_costs_no_scan_unless_the_list_of_open_files_is_l
         file.set_len(1).unwrap();
         let file = (!is_closed_meanwhile).then_some(file);
         if loses_list && has_handles {
-            std::fs::write(bench.root().join("open"), "{").unwrap();
+            std::fs::write(bench.root().join("open-files"), "{").unwrap();
         }
         bench.reopen();
         assert_eq!(scanned(&bench) > 0, loses_list || !has_handles);
@@ -366,7 +366,7 @@ fn a_value_that_is_being_edited_costs_no_scan_unless_the_list_of_open_files_is_l
         assert_eq!(scanned(&bench) > 0, !has_handles && file.is_some());
         drop(file);
         bench.close_and_reopen();
-        assert!(!bench.root().join("open").exists());
+        assert!(!bench.root().join("open-files").exists());
         bench.sound();
     }
 }

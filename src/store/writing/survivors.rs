@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::descriptors::{Descriptors, Holder};
 use crate::error::Result;
-use crate::key::RecordKind;
+use crate::key::{RecordKind, Tenant};
 use crate::os;
 use crate::store::Store;
 use crate::store::index::{NodeId, ROOT};
@@ -90,6 +90,15 @@ impl Store {
     /// Tells the store how to learn which files the mount has open.
     pub(crate) fn set_descriptors(&self, mount: Arc<dyn Descriptors>) {
         *self.survivors.mount.lock() = Some(mount);
+    }
+
+    /// The files of one tenant's survivors, or of all.
+    pub(crate) fn files_of_survivors(&self, tenant: Option<&Tenant>) -> Vec<(NodeId, Arc<File>)> {
+        let is_of =
+            |id, tenant| self.index.lock().tenant_of(id).is_ok_and(|entry| entry.home.tenant == *tenant);
+        let wanted =
+            self.survivors.all().into_iter().filter(|(id, _)| tenant.is_none_or(|tenant| is_of(*id, tenant)));
+        wanted.map(|(id, survivor)| (id, Arc::clone(&survivor.file))).collect()
     }
 
     /// Adopts a survivor that is the record of the linked node `id`.
