@@ -162,6 +162,7 @@ fn a_tenant_that_outgrew_its_declared_limits_keeps_its_own_and_stops_nobody() {
     assert!(status(&m, ".").contains(misfit) && status(&m, ".").contains("tenant c keeps"));
 
     // A reload warns and succeeds, with or without a hand-over.
+    declare(&m, &format!("{text}\n# edited"));
     for more in [&[][..], &["--evict=lru"]] {
         let Output { status, stderr, .. } = reload_with_file(&m, more);
         assert!(status.success() && stderr.contains(&format!("warning: {misfit}")), "{stderr}");

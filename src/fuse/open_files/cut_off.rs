@@ -10,7 +10,6 @@
 //!   and write fails with EIO. Only then is the file truncated. This also works on an inode of an earlier daemon.
 
 use std::collections::HashMap;
-use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -28,7 +27,7 @@ use crate::key::RESERVED;
 use crate::os::{self, device::Number};
 use crate::store::NodeId;
 use crate::store::writing::StagedState;
-use crate::store::writing::descriptors::{Descriptors, Holder};
+use crate::store::writing::descriptors::{Descriptors, Holder, OpenFile};
 use crate::sync::Mutex;
 use crate::workers::pool::Pool;
 
@@ -100,7 +99,7 @@ impl WeakMount {
 }
 
 impl Descriptors for WeakMount {
-    fn open_files(&self) -> Vec<(NodeId, Arc<File>)> {
+    fn open_files(&self) -> Vec<OpenFile> {
         self.fs.upgrade().map(|fs| fs.opens.with_passthrough()).unwrap_or_default()
     }
 

@@ -23,6 +23,7 @@ use crate::os::{self, process};
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::open_nodes::OpenGuard;
 use crate::store::writing::StagedState;
+use crate::store::writing::descriptors::OpenFile;
 use crate::store::{NodeId, Store};
 use crate::sync::Mutex;
 
@@ -304,11 +305,14 @@ impl OpenFileTable {
         self.tables.lock().nodes.keys().copied().collect()
     }
 
-    /// The files that the kernel reads and writes by itself, each with its node.
-    pub(super) fn with_passthrough(&self) -> Vec<(NodeId, Arc<File>)> {
-        let tables = self.tables.lock();
-        let backed = tables.nodes.values().filter(|open| open.backing.is_some());
-        backed.map(|open| (open.node, Arc::clone(&open.file))).collect()
+    /// The files that the kernel reads and writes by itself.
+    pub(super) fn with_passthrough(&self) -> Vec<OpenFile> {
+        let described = |open: &Arc<OpenInode>| OpenFile {
+            id: open.node,
+            file: Arc::clone(&open.file),
+            can_read: open.uses.cut.is_readable.load(Ordering::SeqCst),
+        };
+        self.tables.lock().nodes.values().filter(|open| open.backing.is_some()).map(described).collect()
     }
 
     /// Whether anything is open but for reading by the kernel itself.

@@ -121,7 +121,8 @@ impl Change<'_> {
     }
 }
 
-/// Checks the changes in their order, for a store whose tenants have `reserved` bytes of its quota.
+/// Checks the changes in their order, for a store whose tenants have `reserved` bytes of its quota. Only a new tenant is refused,
+/// since any other can keep its stored limits.
 fn check_reserves(
     file: &TenantsFile,
     changes: &[Change<'_>],
@@ -130,25 +131,35 @@ fn check_reserves(
 ) -> Result<()> {
     for change in changes {
         let (old, new) = (change.old().limits, change.wanted().limits);
-        reserved = reserved.saturating_sub(old.guaranteed_bytes()).saturating_add(new.guaranteed_bytes());
-        if change.reserves_more() {
-            fits_reserves(quota_bytes, reserved).map_err(|e| file.at_line(change.declared.limits_line, e))?;
+        let sum = reserved.saturating_sub(old.guaranteed_bytes()).saturating_add(new.guaranteed_bytes());
+        match change.reserves_more().then(|| fits_reserves(quota_bytes, sum)) {
+            Some(Err(e)) if change.stored.is_none() => {
+                return Err(file.at_line(change.declared.limits_line, e));
+            }
+            Some(Err(_)) => {}
+            _ => reserved = sum,
         }
     }
     Ok(())
 }
 
 impl Store {
-    /// Refuses a file whose reserves would exceed the store's quota, together with those that it leaves out.
+    /// Refuses a file that would create a tenant whose reserve does not fit the store's quota.
     pub(crate) fn check_declared_reserves(&self, file: &TenantsFile) -> Result<()> {
         let changes = self.changes_for(file)?;
         let reserved = self.index.lock().reserves_but(None);
         check_reserves(file, &changes, reserved, self.capacity().quota_bytes())
     }
 
-    /// Whether any tenant differs from the file.
+    /// Whether applying the file would change any tenant.
     pub(crate) fn differs_from(&self, file: &TenantsFile) -> Result<bool> {
-        Ok(self.changes_for(file)?.iter().any(|change| change.stored != Some(change.wanted())))
+        let would_change = |change: &Change<'_>| {
+            let (old, wanted) = (change.old(), change.wanted());
+            change.stored != Some(TenantSettings { limits: old.limits, ..wanted })
+                || wanted.limits != old.limits
+                    && self.check_tenant_limits(change.tenant(), wanted.limits).is_ok()
+        };
+        Ok(self.changes_for(file)?.iter().any(would_change))
     }
 
     /// Creates and changes tenants as the file declares. `touched` hears of each tenant whose directory is created, changed or

@@ -5,8 +5,9 @@
 use std::collections::HashMap;
 use std::fs::File;
 
-use super::open_list::OpenList;
-use crate::error::Result;
+use rustix::process::Resource;
+
+use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
 use crate::key::{Key, Tenant};
 use crate::os;
@@ -43,16 +44,47 @@ impl Candidates {
 }
 
 impl Store {
-    /// Opens the files that the last daemon has listed.
-    pub(super) fn listed_candidates(&self) -> Candidates {
-        let OpenList { stop, files, .. } = self.read_open_list();
-        let mut found = Candidates { stop, ..Candidates::default() };
-        for (handle, holders) in files {
-            let opened = self.records().open_by_long_handle(&handle);
-            if let Err(e) = opened.and_then(|file| file.map_or(Ok(()), |file| found.add(file, holders))) {
-                log::warn!("cannot find a file that was open under the last daemon: {e}");
-                found.stop = None;
+    /// Opens the listed files that are still open, or whose edit is unfinished. `stop` is the ID in the mark of the last stop.
+    pub(super) fn listed_candidates(&self, stop: Option<u128>) -> Candidates {
+        let list = self.read_open_list();
+        // A daemon that keeps no list may have run since, and given the published files other holders.
+        let is_current = if list.stop.is_some() { list.stop == stop } else { self.follows_crash() };
+        let mut found = Candidates { stop: list.stop, ..Candidates::default() };
+        // Clients keep at least half of the daemon's descriptors.
+        let most = rustix::process::getrlimit(Resource::Nofile)
+            .current
+            .map_or(usize::MAX, |limit| limit as usize / 2);
+        let mut missed = 0;
+        for (handle, mut holders) in list.files {
+            let added = self.records().open_by_long_handle(&handle).and_then(|file| {
+                let Some(file) = file else { return Ok(()) };
+                let record = record_of(&file);
+                let is_edited = record.as_ref().is_some_and(|record| record.editing);
+                holders.has_unknown |= record.is_some() && !is_current;
+                // Readers get only half of the places, since they cannot fill the disk.
+                let has_room =
+                    found.files.len() < if is_edited || os::is_written(&file) { most } else { most / 2 };
+                match (is_edited || os::is_open_elsewhere(&file), has_room) {
+                    (false, _) => Ok(()),
+                    (true, true) => found.add(file, holders),
+                    (true, false) if is_edited => {
+                        Err(Error::new(Kind::Io(libc::EMFILE), "too many files are open"))
+                    }
+                    (true, false) => {
+                        missed += 1;
+                        Ok(())
+                    }
+                }
+            });
+            if let Err(e) = added {
+                log::debug!("cannot find a file that was open under the last daemon: {e}");
+                (found.stop, missed) = (None, missed + 1);
             }
+        }
+        if missed > 0 {
+            log::warn!(
+                "{missed} files that were open under the last daemon are not counted for their tenants"
+            );
         }
         found
     }
@@ -119,13 +151,20 @@ impl Store {
                     record.tenant
                 );
             }
-            return self.adopt_key(id, file, holders, record.editing);
+            if !record.editing {
+                return self.adopt_reader(id, file, holders);
+            }
+            match self.adopt_edit(id, &holders) {
+                Ok(true) => return Ok(()),
+                // The file is still counted and watched, as one without a key.
+                Ok(false) | Err(_) => self.recovery.invalidate_checkpoint(),
+            }
         }
         let label = Label::of(&file);
         let access = match os::is_written(&file) {
             false => Access::Read,
             // Only a staged file tells whether its writer can read it.
-            true if record.is_none() && label.is_none() => Access::Write,
+            true if record.is_none() && label.is_none() && !holders.can_read => Access::Write,
             true => Access::ReadWrite,
         };
         let tenant =

@@ -18,6 +18,7 @@ use crate::os;
 use crate::store::Store;
 use crate::store::index::NodeId;
 use crate::store::threads::chore::Chore;
+use crate::store::writing::descriptors::OpenFile;
 use crate::store::writing::survivors::Holders;
 use crate::sync::Mutex;
 
@@ -86,7 +87,11 @@ impl Store {
         let Some(mount) = self.survivors.mount().filter(|_| at_end.is_none()) else {
             return at_end.unwrap_or_default();
         };
-        let open = |(id, file)| Open { id, file, holders: Holders::of(mount.holder(id)) };
+        let open = |OpenFile { id, file, can_read }| Open {
+            id,
+            file,
+            holders: Holders { can_read, ..Holders::of(mount.holder(id)) },
+        };
         mount.open_files().into_iter().map(open).collect()
     }
 
@@ -113,10 +118,16 @@ impl Store {
         let seen = std::mem::replace(&mut last.seen, open.iter().map(|it| it.id).collect());
         let (list, _) = self.list_of(open.iter().filter(|it| seen.contains(&it.id)), None);
         last.rests_until = Some(Instant::now() + begin.elapsed() * LOOK_REST);
-        if last.written.as_ref() != Some(&list) {
-            let written = self.write_open_list(&list);
-            last.written =
-                written.inspect_err(|e| log::debug!("cannot list the open files: {e}")).ok().map(|()| list);
+        if last.written.as_ref() == Some(&list) {
+            return;
+        }
+        match self.write_open_list(&list) {
+            Ok(()) => last.written = Some(list),
+            // The list of the last daemon lacks this daemon's holders, so the next one must not trust it.
+            Err(_) if last.written.is_none() && self.root.dir.unlink(layout::OPEN).is_ok() => {
+                last.written = Some(OpenList::default())
+            }
+            Err(e) => log::debug!("cannot list the open files: {e}"),
         }
     }
 

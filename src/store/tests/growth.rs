@@ -221,6 +221,19 @@ fn writers_outlive_their_daemon() {
     assert_eq!(bench.counters.scanned.load(Ordering::Relaxed), 0, "there was nothing to look for");
 }
 
+/// A value does not expire while it is edited, also if its editor has been idle since an earlier daemon.
+#[test]
+fn an_idle_edit_outlives_its_daemon_and_its_time_to_live() {
+    let mut bench = of_size(256);
+    let log = put(&bench, b"log", b"0123").unwrap();
+    let (file, _) = bench.begin_edit(log).unwrap().unwrap();
+    bench.change_tenant_limits(&tenant("default"), |limits| limits.ttl_seconds = Some(60)).unwrap();
+    file.set_modified(std::time::UNIX_EPOCH).unwrap();
+    bench.close_and_reopen();
+    bench.capacity().expire_due();
+    assert_eq!((names(&bench), bench.writes.edited().len()), (vec!["log".to_owned()], 1));
+}
+
 /// If an edit outgrows the quota while no daemon runs, the next start evicts that key and no other.
 #[test]
 fn an_edit_that_outgrows_the_quota_unwatched_takes_only_its_own_key() {

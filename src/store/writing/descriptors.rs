@@ -23,10 +23,17 @@ pub(crate) struct Holder {
     pub(crate) inode: u64,
 }
 
+/// A file of the store that a program has open through the mount.
+pub(crate) struct OpenFile {
+    pub(crate) id: NodeId,
+    pub(crate) file: Arc<File>,
+    pub(crate) can_read: bool,
+}
+
 /// The mount, as far as the kernel reads and writes its files without asking. No method may wait.
 pub(crate) trait Descriptors: Send + Sync {
-    /// The files that are open with passthrough, each with its node.
-    fn open_files(&self) -> Vec<(NodeId, Arc<File>)>;
+    /// The files that are open with passthrough.
+    fn open_files(&self) -> Vec<OpenFile>;
 
     /// A node's inode. `None` if the connection ends with this daemon.
     fn holder(&self, id: NodeId) -> Option<Holder>;

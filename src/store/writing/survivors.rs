@@ -25,17 +25,20 @@ pub(in crate::store) struct Holders {
     pub(in crate::store) known: BTreeSet<Holder>,
     /// Whether there may be others, which cannot be revoked.
     pub(in crate::store) has_unknown: bool,
+    /// Whether the mount has seen one of them opened for reading.
+    pub(in crate::store) can_read: bool,
 }
 
 impl Holders {
     /// One holder. It is unknown if the mount could not name it.
     pub(in crate::store) fn of(holder: Option<Holder>) -> Holders {
-        Holders { known: holder.into_iter().collect(), has_unknown: holder.is_none() }
+        Holders { known: holder.into_iter().collect(), has_unknown: holder.is_none(), can_read: false }
     }
 
     pub(in crate::store) fn add(&mut self, others: &Holders) {
         self.known.extend(&others.known);
         self.has_unknown |= others.has_unknown;
+        self.can_read |= others.can_read;
     }
 }
 
@@ -94,26 +97,27 @@ impl Store {
 
     /// The files of one tenant's survivors, or of all.
     pub(crate) fn files_of_survivors(&self, tenant: Option<&Tenant>) -> Vec<(NodeId, Arc<File>)> {
-        let is_of =
-            |id, tenant| self.index.lock().tenant_of(id).is_ok_and(|entry| entry.home.tenant == *tenant);
+        let is_of = |id, tenant: &Tenant| {
+            self.index.lock().tenant_of(id).is_ok_and(|entry| entry.home.tenant == *tenant)
+        };
         let wanted =
             self.survivors.all().into_iter().filter(|(id, _)| tenant.is_none_or(|tenant| is_of(*id, tenant)));
         wanted.map(|(id, survivor)| (id, Arc::clone(&survivor.file))).collect()
     }
 
-    /// Adopts a survivor that is the record of the linked node `id`.
-    pub(in crate::store) fn adopt_key(
-        &self,
-        id: NodeId,
-        file: File,
-        holders: Holders,
-        is_edited: bool,
-    ) -> Result<()> {
-        let (file, access) = match is_edited {
-            true => (self.edit(id, None)?.map(|(file, _)| file), Access::ReadWrite),
-            false => (Some(Arc::new(file)), Access::Read),
-        };
-        file.map_or(Ok(()), |file| self.add_survivor(id, file, holders, access))
+    /// Adopts a survivor that is the record of the linked node `id`, and is only read.
+    pub(in crate::store) fn adopt_reader(&self, id: NodeId, file: File, holders: Holders) -> Result<()> {
+        self.add_survivor(id, Arc::new(file), holders, Access::Read)
+    }
+
+    /// Resumes the edit of the linked node `id`. Returns `false` if its record can no longer be edited.
+    pub(in crate::store) fn adopt_edit(&self, id: NodeId, holders: &Holders) -> Result<bool> {
+        // A value does not expire while it has a writer, and the program has been one all along.
+        self.index.lock().add_writers(id, 1)?;
+        let edited = self.edit(id, None);
+        self.index.lock().add_writers(id, -1)?;
+        let Some((file, _)) = edited? else { return Ok(false) };
+        self.add_survivor(id, file, holders.clone(), Access::ReadWrite).map(|()| true)
     }
 
     /// Adopts a survivor that no key has. `tenant` is its tenant's number, if that is known.

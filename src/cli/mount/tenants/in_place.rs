@@ -47,7 +47,10 @@ impl InPlace {
             && self.store.settings().attach.is_none();
         let file = if has_same_files { super::read(&args)? } else { None };
         match file {
-            Some(file) if self.text.as_ref() != Some(&file.text) || self.store.differs_from(&file)? => {
+            Some(file)
+                if self.text.as_ref() != Some(&file.text)
+                    || self.store.differs_from(&file).unwrap_or(false) =>
+            {
                 self.apply(file).map(|()| Answer::Applied)
             }
             // A reload that changes nothing is how an operator asks for a new daemon.

@@ -15,7 +15,7 @@ use super::survivors::Survivor;
 use super::world::{World, Writer};
 use crate::error::Result;
 use crate::store::index::open_nodes::OpenGuard;
-use crate::store::writing::descriptors::{Descriptors, Holder};
+use crate::store::writing::descriptors::{Descriptors, Holder, OpenFile};
 use crate::store::{Event, NodeId, Staged, Store};
 use crate::sync::Mutex;
 
@@ -63,8 +63,12 @@ impl Mount {
 }
 
 impl Descriptors for Mutex<Mount> {
-    fn open_files(&self) -> Vec<(NodeId, Arc<File>)> {
-        self.lock().open.iter().filter_map(|(id, file)| Some((*id, file.upgrade()?))).collect()
+    fn open_files(&self) -> Vec<OpenFile> {
+        let Mount { open, readable, .. } = &*self.lock();
+        let described = |(&id, file): (_, &Weak<_>)| {
+            Some(OpenFile { id, file: file.upgrade()?, can_read: readable.contains(&id) })
+        };
+        open.iter().filter_map(described).collect()
     }
 
     fn holder(&self, id: NodeId) -> Option<Holder> {
