@@ -273,9 +273,7 @@ fn a_removed_key_is_gone_at_once_whoever_holds_what() {
         for step in [
             "open('k')",
             "os.stat('k')",
-            "os.stat('.')",
             "os.stat('../k')",
-            "os.listdir('.')",
             "open('new', 'w')",
             "os.mkdir('new')",
             "os.symlink('x', 'new')",
@@ -283,6 +281,8 @@ fn a_removed_key_is_gone_at_once_whoever_holds_what() {
         ] {
             assert_eq!(inside.error(step), "ENOENT", "{step}");
         }
+        // As on ext4. kubelet does not unmount a `subPath` for which stat gives ENOENT.
+        assert_eq!(inside.text("str((os.stat('.').st_nlink, os.listdir('.')))"), "(0, [])");
         let after = fs::metadata(m.keys()).unwrap();
         assert_eq!(
             (after.ino(), after.uid(), after.gid(), after.mode()),

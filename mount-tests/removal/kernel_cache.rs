@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::harness::{Builder, Mount, each_with};
+use crate::harness::{BINARY, Builder, Mount, each_with};
 use crate::removal::{Control, generation, wait_complete};
 
 /// Fail points that make the kernel one before Linux 6.16.
@@ -55,6 +55,32 @@ fn kept_directories_are_listed_and_take_keys_after_a_removal_that_was_watched() 
                 a.run("write(M + '/d/e/k', b'new')");
                 let seen = a.text("str((os.stat(M).st_nlink, [entry[1:] for entry in os.walk(M)]))");
                 assert_eq!(seen, "(3, [(['d'], []), (['e'], []), ([], ['k'])])", "{scope}{kernel}");
+            },
+        );
+    }
+}
+
+/// What a pod's `subPath` is. A working directory holds the same inode as a bind mount.
+#[test]
+fn a_program_inside_a_kept_directory_goes_on_after_removals_and_a_new_daemon() {
+    for (kernel, scope) in [("", "tenant=default"), ("", "scope=global"), (OLD_KERNEL, "tenant=default")] {
+        each_with(
+            |b: Builder| b.env("FAILPOINTS", kernel.trim_start_matches(';')).arg("--supervise"),
+            |m| {
+                let mut a = m.peer();
+                a.run("os.setxattr(M, 'user.fencefs.keep_directories', b'1'); os.makedirs(M + '/d/e'); os.chdir(M + '/d/e')");
+                for is_reloaded in [false, true, false] {
+                    a.run("write('old', b'v'); os.listdir('.'); os.stat('old')");
+                    let number = generation(&Control::open(m).ask(&format!("remove-all {scope}")));
+                    wait_complete(m, &format!("generation={number}"));
+                    if is_reloaded {
+                        m.shell(&format!("{BINARY} mount --reload {} $R", m.store.display())).ok();
+                    }
+                    assert_eq!(a.error("os.stat('old')"), "ENOENT", "{scope}{kernel}");
+                    a.run("write('new', b'v')");
+                    let seen = a.text("str((os.listdir('.'), os.listdir(M + '/d/e'), os.path.samefile('.', M + '/d/e')))");
+                    assert_eq!(seen, "(['new'], ['new'], True)", "{scope}{kernel}");
+                }
             },
         );
     }

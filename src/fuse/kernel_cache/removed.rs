@@ -59,7 +59,8 @@ impl KernelCache {
             // A look-up that was answered before the removal may have brought them back.
             held.iter().for_each(|id| self.forget_attributes(*id));
         }
-        self.inodes.note_gone(&held);
+        let gone: Vec<_> = held.into_iter().filter(|id| !self.store.outlasts_removal(*id)).collect();
+        self.inodes.note_gone(&gone);
     }
 
     /// Has the kernel drop the entries of those nodes that no process uses.

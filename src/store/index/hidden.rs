@@ -3,6 +3,7 @@
 use std::hint::black_box;
 
 use super::children::Children;
+use super::node::{NodeState, Stamp};
 use super::tenant_entry::{TenantEntry, Usage};
 use super::{Index, NodeId};
 use crate::error::{Error, Kind, Result};
@@ -57,6 +58,20 @@ impl Index {
         }
         self.count_hidden(number as u32, hidden);
         Ok(())
+    }
+
+    /// Links a directory that [`Index::hide`] has unlinked again, empty and without a record. Fails if nothing referred to it.
+    pub(in crate::store) fn bring_back(&mut self, id: NodeId, parent: NodeId, name: &[u8]) -> Result<()> {
+        self.dir(parent)?;
+        let node = self.get_mut(id)?;
+        let Some(dir) = node.dir.as_mut().filter(|dir| dir.taken) else {
+            return Err(Error::new(Kind::NotFound, "no removal has taken the directory"));
+        };
+        (dir.taken, dir.returns, dir.recorded) = (false, false, false);
+        node.state = NodeState::Pending;
+        (node.content, node.handle, node.stamp) = (Default::default(), Default::default(), Stamp::NONE);
+        self.retarget(id, parent, name);
+        self.join(id, 0, Timespec::now()).map(drop)
     }
 
     /// Adds `hidden` to the usage of tenant `number`, for records that a removal has yet to delete and that have no nodes
@@ -120,6 +135,11 @@ impl Index {
 }
 
 impl Store {
+    /// Returns whether a node is a directory that its tenant keeps across the removal in progress.
+    pub(crate) fn outlasts_removal(&self, id: NodeId) -> bool {
+        self.index.lock().get(id).is_ok_and(|node| node.dir.as_ref().is_some_and(|dir| dir.returns))
+    }
+
     /// Returns whether a node still exists but is hidden by a removal.
     pub fn is_hidden(&self, id: NodeId) -> bool {
         let index = self.index.lock();

@@ -145,8 +145,10 @@ pub struct Directory {
     pub recorded: bool,
     /// Whether `attr` has timestamps that are not yet written to disk.
     pub dirty: bool,
-    /// A removal has deleted the directory. It is invisible even to programs that have it open.
+    /// A removal has deleted the directory. Until its tenant reopens, it is invisible even to programs that have it open.
     pub(in crate::store) taken: bool,
+    /// The removal in progress links this directory again at its end, if it is still referred to then.
+    pub(in crate::store) returns: bool,
     /// The directory is not reclaimed before this time, since a client may be about to create a file in it.
     pub(super) kept_until: Option<Instant>,
     /// How far the kernel has forgotten the directory since its last look-up.
@@ -179,6 +181,7 @@ impl Directory {
             recorded,
             dirty: false,
             taken: false,
+            returns: false,
             kept_until: None,
             in_kernel: InKernel::Cached,
         }
