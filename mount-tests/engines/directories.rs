@@ -121,3 +121,27 @@ fn kept_directories_outlast_removals_that_follow_each_other_and_a_crash() {
     m.crash();
     assert_eq!(a.int("sum(map(os.path.isdir, fixed))"), 256);
 }
+
+#[test]
+fn a_tenant_keeps_its_directories_open_to_its_group_and_tells_when_one_was_closed() {
+    each(|m| {
+        let mut a = engine(m);
+        a.run("G = 'user.fencefs.group_directories'; os.chown(M, 0, 9); os.chmod(M, 0o2770); os.umask(0o022)");
+        let made = |name| format!("os.mkdir(M + '/{name}') or '%o %d' % os.stat(M + '/{name}')[0:6:5]");
+        let state = "os.getxattr(M, G)";
+        assert_eq!([a.text(state), a.text(&made("before"))], ["off", "42755 9"]);
+        assert_eq!(a.error("os.setxattr(M, G, b'1')"), "EINVAL");
+        assert_eq!(a.error("os.setxattr(M + '/before', G, b'all')"), "EPERM");
+        a.run("os.setxattr(M, G, b'all')");
+        m.crash();
+        assert_eq!([a.text(&made("d")), a.text(&made("d/e"))], ["42775 9"; 2]);
+        a.run("write(M + '/d/k', b'v'); os.chmod(M + '/d/k', 0o600); os.chown(M + '/d', 7, 9); os.chmod(M + '/d', 0o2770)");
+        assert_eq!(a.text(state), "all");
+        for closing in ["os.chmod(M + '/d/e', 0o2750)", "os.chown(M + '/d', -1, 8)", "os.chown(M, -1, 8)"] {
+            a.run(&format!("os.setxattr(M, G, b'all'); {closing}"));
+            assert_eq!(a.text(state), "new", "{closing}");
+        }
+        a.run("os.setxattr(M, G, b'off')");
+        assert_eq!(a.text(&made("after")), "42755 8");
+    });
+}

@@ -59,14 +59,15 @@ impl NewOwner {
     }
 
     /// Makes a directory for thread `tid`.
-    pub(super) fn make_dir(&self, store: &Arc<Store>, tid: u32, at: &EntryName) -> Result<NodeId> {
-        let owner = Owner { mode: self.owner.mode | self.inherited_bits, ..self.owner };
+    pub(super) fn make_dir(&self, fs: &Fs, tid: u32, at: &EntryName) -> Result<NodeId> {
+        let (store, mode) = (&fs.store, self.owner.mode | self.inherited_bits);
+        let owner = Owner { mode: mode | fs.group_bits(at.dir, mode)?, ..self.owner };
         let id = store.make_dir_for(tid, at.dir, &at.name, owner)?;
         step!("mkdir.unnoted");
         if self.default.is_some()
             && let Some(file) = store.attribute_file(id)?
         {
-            write_acl(&file, KEPT_ACCESS, self.access.as_ref())?;
+            write_acl(&file, KEPT_ACCESS, self.access.clone().map(|acl| acl.with_mode(owner.mode)).as_ref())?;
             write_acl(&file, KEPT_DEFAULT, self.default.as_ref())?;
             store.recount(id, &file)?;
         }

@@ -79,7 +79,7 @@ impl Fs {
         self.store.give_way(at.dir, &at.name)?;
         self.refuse_taken(&at)?;
         let id = match what {
-            NewEntry::Directory => owner.make_dir(&self.store, who.tid, &at)?,
+            NewEntry::Directory => owner.make_dir(self, who.tid, &at)?,
             NewEntry::Symlink(target) => self.store.make_symlink(at.dir, &at.name, target, owner.owner)?,
             NewEntry::Node => {
                 let mut staged = owner.stage(&self.store, &at)?;

@@ -6,6 +6,7 @@ mod by_key;
 pub(super) mod dirs;
 pub(super) mod entry;
 mod find;
+mod group_directories;
 mod lookup;
 pub(super) mod readdir;
 mod rename;

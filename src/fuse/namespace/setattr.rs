@@ -132,6 +132,7 @@ impl Fs {
             return Ok(());
         }
         let subject = self.subject_to_change(who, id)?;
+        self.note_closing_directory(id, &set)?;
         if who.uid != 0 && set.mode.is_none() && changes_owner {
             // The store's filesystem clears set-id bits as it does for root. That leaves the bit of a group that the caller is not in.
             let attr = self.attr_of(id, who)?.attr;

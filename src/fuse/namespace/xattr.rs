@@ -8,6 +8,7 @@ use std::sync::Arc;
 use fuser::{INodeNo, ReplyEmpty, ReplyXattr};
 
 use super::access::KEPT_DEFAULT;
+use super::group_directories::GROUP_DIRECTORIES;
 use super::set_id;
 use super::setattr::UNCHANGED;
 use super::subject::{KEPT_ACCESS, MAX_VALUE_BYTES, Subject};
@@ -110,6 +111,7 @@ impl Fs {
             KEEP_DIRECTORIES if self.store.is_tenant_dir(id) => {
                 u8::from(self.store.keeps_directories(id)?).to_string()
             }
+            GROUP_DIRECTORIES if self.store.is_tenant_dir(id) => return self.group_directories(id),
             _ if self.is_top(id) => return Err(unset()),
             TTL if !self.store.is_directory(id) => ttl::own_ttl(&*file()?)?.ok_or_else(unset)?.to_string(),
             PIN => self.store.identity(id).map(|_| u8::from(self.store.is_pinned(id)))?.to_string(),
@@ -156,6 +158,7 @@ impl Fs {
         match name {
             ACL_ACCESS | ACL_DEFAULT => self.set_acl(who, id, subject, name, &Acl::parse(value)?),
             KEEP_DIRECTORIES => self.store.set_keeps_directories(id, parse_switch(name, value)?),
+            GROUP_DIRECTORIES if self.store.is_tenant_dir(id) => self.set_group_directories(id, value),
             "user.fencefs.epoch" => self.expect_epoch(id, subject, value),
             PIN => {
                 let pinned = parse_switch(name, value)?;

@@ -1,0 +1,50 @@
+//! Keeps the directories of a tenant open to its group, whatever the umask of the program that makes them.
+//!
+//! The Kubernetes driver gives every directory of a volume to a pod's `fsGroup`. With this it must walk the volume only once.
+
+use crate::error::{Error, Kind, Result};
+use crate::fuse::Fs;
+use crate::store::{NodeId, ROOT, SetAttr};
+
+/// The attribute of a tenant's directory. It has this name in the mount and on disk, where `off` is its absence.
+pub(super) const GROUP_DIRECTORIES: &str = "user.fencefs.group_directories";
+const OFF: &[u8] = b"off";
+/// New directories are opened to the group.
+const NEW: &[u8] = b"new";
+/// As [`NEW`], and whoever set it has opened the existing ones. A change that closes one sets the attribute back to [`NEW`].
+const ALL: &[u8] = b"all";
+/// The mode bits of a directory that is open to its group, and passes the group on.
+const OPEN: u32 = libc::S_ISGID | libc::S_IRWXG;
+
+impl Fs {
+    /// The attribute's value in the tenant of a node.
+    pub(super) fn group_directories(&self, id: NodeId) -> Result<Vec<u8>> {
+        Ok(self.store.tenant_attribute(id, GROUP_DIRECTORIES)?.unwrap_or_else(|| OFF.into()))
+    }
+
+    pub(super) fn set_group_directories(&self, tenant_dir: NodeId, value: &[u8]) -> Result<()> {
+        if ![OFF, NEW, ALL].contains(&value) {
+            return Err(Error::new(Kind::Invalid, format!("{GROUP_DIRECTORIES} must be off, new or all")));
+        }
+        self.store.set_tenant_attribute(tenant_dir, GROUP_DIRECTORIES, Some(value).filter(|value| *value != OFF))
+    }
+
+    /// The mode bits that a new directory in `parent` gets in addition to `mode`, which includes the inherited set-group-id bit.
+    pub(super) fn group_bits(&self, parent: NodeId, mode: u32) -> Result<u32> {
+        let may_lack = mode & libc::S_ISGID != 0 && mode & OPEN != OPEN && parent != ROOT;
+        Ok(if may_lack && self.group_directories(parent)? != OFF { OPEN } else { 0 })
+    }
+
+    /// Withdraws [`ALL`] before a change that takes a directory from its group.
+    pub(super) fn note_closing_directory(&self, id: NodeId, set: &SetAttr) -> Result<()> {
+        let closes = set.mode.is_some_and(|mode| mode & OPEN != OPEN);
+        if (!closes && set.gid.is_none()) || id == ROOT || !self.store.is_directory(id) {
+            return Ok(());
+        }
+        let Some(dir) = self.store.attr(id)? else { return Ok(()) };
+        if (closes || set.gid != Some(dir.attr.gid)) && self.group_directories(id)? == ALL {
+            self.set_group_directories(id, NEW)?;
+        }
+        Ok(())
+    }
+}
