@@ -126,7 +126,9 @@ fn kept_directories_outlast_removals_that_follow_each_other_and_a_crash() {
 fn a_tenant_keeps_its_directories_open_to_its_group_and_tells_when_one_was_closed() {
     each(|m| {
         let mut a = engine(m);
-        a.run("G = 'user.fencefs.group_directories'; os.chown(M, 0, 9); os.chmod(M, 0o2770); os.umask(0o022)");
+        a.run(
+            "G = 'user.fencefs.group_directories'; os.chown(M, 0, 9); os.chmod(M, 0o2770); os.umask(0o022)",
+        );
         let made = |name| format!("os.mkdir(M + '/{name}') or '%o %d' % os.stat(M + '/{name}')[0:6:5]");
         let state = "os.getxattr(M, G)";
         assert_eq!([a.text(state), a.text(&made("before"))], ["off", "42755 9"]);

@@ -109,3 +109,35 @@ fn a_bind_mount_is_named_by_the_doctor_and_at_the_unmount() {
            fails 0 "stays open .* at $W/bound" $F umount $R; $F umount bound; flock -n $S/lock true"#,
     );
 }
+
+#[test]
+fn a_volume_of_kubernetes_is_checked_with_its_pods_group() {
+    doctor(
+        r#"start; install -d -m 700 $R/csi.a.00000000; finds access csi.a --user 10001; grep -q 'cure: .*fsGroup' said
+           install -d -m 2770 -g 20001 $R/csi.a.00000000; healthy --user 10001; grep -q '^ok *access .*fsGroup 20001' said
+           install -d -m 2770 -g 20001 $R/team; AT=$R/team finds access team --user 10001"#,
+    );
+}
+
+/// `in_pod VOLUME OPTION...` mounts a store on that volume in a root of its own, and runs the doctor there.
+#[test]
+fn in_a_pod_the_drive_is_compared_with_the_nodes_root_disk() {
+    doctor(
+        r#"cat > pod <<'END'
+mount -t tmpfs none volume; cd volume
+for path in usr bin sbin lib lib64 proc; do [ ! -e /$path ] || mount --mkdir --bind /$path $path; done
+mkdir dev old; cp -a /dev/fuse /dev/null dev/; touch fencefs; mount --bind $1 fencefs; mount --mkdir --bind $2 srv
+pivot_root . old; cd /; umount -l /old
+/fencefs doctor /srv/mnt || true
+/fencefs mount /srv/store /srv/mnt --preset engines --no-seal-mountpoint --no-keep-awake "${@:3}"
+/fencefs doctor /srv/mnt || true
+/fencefs umount /srv/mnt
+END
+           in_pod() { KUBERNETES_SERVICE_HOST=pod unshare -m bash -e pod $F "$@" > said; }
+           in_pod $W/disk; grep -q '^ok *drive' said; grep -q 'cure: .*kubectl logs' said; [ $(grep -c 'journalctl' said) = 0 ]
+           if [ $(stat -c %d $W/..) = $(stat -c %d /) ]; then
+               mkdir $W/../root-disk; in_pod $W/../root-disk --require-drive /srv
+               grep -Eq '^problem +drive .*(root disk|not supported)' said
+           fi"#,
+    );
+}

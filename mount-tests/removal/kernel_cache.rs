@@ -78,7 +78,9 @@ fn a_program_inside_a_kept_directory_goes_on_after_removals_and_a_new_daemon() {
                     }
                     assert_eq!(a.error("os.stat('old')"), "ENOENT", "{scope}{kernel}");
                     a.run("write('new', b'v')");
-                    let seen = a.text("str((os.listdir('.'), os.listdir(M + '/d/e'), os.path.samefile('.', M + '/d/e')))");
+                    let seen = a.text(
+                        "str((os.listdir('.'), os.listdir(M + '/d/e'), os.path.samefile('.', M + '/d/e')))",
+                    );
                     assert_eq!(seen, "(['new'], ['new'], True)", "{scope}{kernel}");
                 }
             },

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use super::live::{Live, WAIT};
+use super::node::is_volume;
 use super::probe::{Rights, User};
 use super::report::{Finding, ok, problem, warning};
 use crate::cli::shared::holders::abridged;
@@ -47,7 +48,7 @@ pub(super) fn check(live: &Live, given: Option<&User>) -> Vec<Finding> {
         true => live.tenants().into_iter().map(|(dir, _)| dir).collect(),
         false => vec![live.place.to_owned()],
     };
-    let (open, closed): (Vec<_>, Vec<_>) = match ask(dirs, user) {
+    let (open, closed): (Vec<_>, Vec<_>) = match ask(dirs, user).and_then(|all| with_fs_groups(all, user)) {
         Ok(rights) => rights.into_iter().partition(|(_, rights)| rights.can_write),
         Err(e) => return vec![problem(e.to_string(), "name the mountpoint, or a tenant's directory in it")],
     };
@@ -60,6 +61,9 @@ pub(super) fn check(live: &Live, given: Option<&User>) -> Vec<Finding> {
             _ if live.option("--no-allow-other").is_some() => {
                 "mount again without --no-allow-other".to_owned()
             }
+            _ if closed.iter().any(|(dir, _)| is_volume(dir)) => {
+                "give the pod an fsGroup in its securityContext, and start it again".to_owned()
+            }
             [(dir, rights)] if rights.owner.0 == user.uid => format!("chmod u+rwx {}", dir.display()),
             [(dir, _)] => {
                 format!("chown -R {ids} {}, and declare owner = \"{ids}\" with --tenants", dir.display())
@@ -69,24 +73,40 @@ pub(super) fn check(live: &Live, given: Option<&User>) -> Vec<Finding> {
         let refused = if closed.is_empty() { "any tenant" } else { &refused };
         return vec![problem(format!("user {ids} cannot write to {refused}"), cure)];
     }
-    let names = abridged(open.iter().map(|(dir, _)| dir.display().to_string()));
+    let names = abridged(open.iter().map(|(dir, rights)| match rights.fs_group {
+        Some(group) => format!("{} (in a pod with fsGroup {group})", dir.display()),
+        None => dir.display().to_string(),
+    }));
     let others = if closed.is_empty() { String::new() } else { format!(", but not to {refused}") };
     let hint = if given.is_none() { "; --user checks the engine's user" } else { "" };
     let mut found = vec![ok(format!("user {ids} can write to {names}{others}{hint}"))];
     for child in open.iter().filter_map(|(dir, rights)| Some(dir.join(rights.closed_child.as_ref()?))) {
-        let child = child.display();
-        found.push(warning(
-            format!("user {ids} cannot write to {child}"),
-            format!("if the engine uses that directory, give it to {ids} with chown -R"),
-        ));
+        let cure = match child.parent().is_some_and(is_volume) {
+            true => "if the engine uses that directory, start its pod again with an fsGroup".to_owned(),
+            false => format!("if the engine uses that directory, give it to {ids} with chown -R"),
+        };
+        found.push(warning(format!("user {ids} cannot write to {}", child.display()), cure));
     }
-    if open.iter().any(|(_, rights)| !rights.can_reach) {
+    if open.iter().any(|(dir, rights)| !rights.can_reach && !is_volume(dir)) {
         found.push(warning(
             format!("user {ids} gets there only through a container's volume"),
             "for an engine on the host, chmod o+x the directories above",
         ));
     }
     found
+}
+
+/// Checks a Kubernetes volume that is closed to the user again, with the volume's group. A pod has that as its `fsGroup`.
+fn with_fs_groups(mut all: Vec<(PathBuf, Rights)>, user: &User) -> Result<Vec<(PathBuf, Rights)>> {
+    for (dir, rights) in &mut all {
+        if !rights.can_write && is_volume(dir) && rights.mode & libc::S_ISGID != 0 {
+            let member = User { groups: [&user.groups[..], &[rights.owner.1]].concat(), ..*user };
+            if let Some((_, with_group)) = ask(vec![dir.clone()], &member)?.pop() {
+                *rights = Rights { fs_group: Some(rights.owner.1), ..with_group };
+            }
+        }
+    }
+    Ok(all)
 }
 
 fn ask(dirs: Vec<PathBuf>, user: &User) -> Result<Vec<(PathBuf, Rights)>> {

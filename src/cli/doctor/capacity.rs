@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use super::live::Live;
+use super::node::Node;
 use super::probe::Disk;
 use super::report::{Finding, ok, problem, warning};
 use crate::config::format_size;
@@ -25,8 +26,8 @@ pub(super) fn drive(
     let (at, size, free) =
         (drive.mountpoint.display(), format_size(disk.bytes), format_size(disk.free_bytes));
     let facts = format!("{} on {} at {at}, {free} of {size} free", drive.fstype, drive.source.display());
-    let is_root_disk =
-        mountinfo::topmost(mounts, Path::new("/")).is_some_and(|root| root.device == drive.device);
+    let node = Node::around(mounts);
+    let is_root_disk = node.root_device == Some(drive.device);
     let is_unguarded = |live: &Live| {
         live.status["options"].is_array()
             && !live.is_one_tenant()
@@ -46,7 +47,7 @@ pub(super) fn drive(
         )
     } else if is_root_disk {
         warning(format!("{facts}: this is the root disk"), own_drive)
-    } else if live.is_some_and(is_unguarded) {
+    } else if !node.is_outside && live.is_some_and(is_unguarded) {
         warning(
             format!("{facts}: without this drive, a start would use the disk below it"),
             format!("add --require-drive {at}, or DRIVE={at} for the unit"),

@@ -57,7 +57,8 @@ pub(super) fn state(live: &Live) -> Vec<Finding> {
     let is_misfit = |error: &&str| live.tenants().iter().any(|(_, tenant)| tenant["misfit"] == *error);
     if let Some(error) = text("last_error").filter(|error| !is_misfit(error)) {
         let ago = since(live.number("last_error_ms"), now_ms());
-        found.push(warning(format!("an error {ago} ago: {error}"), "see the log: journalctl -t fencefs"));
+        let finding = warning(format!("an error {ago} ago: {error}"), "see the log: journalctl -t fencefs");
+        found.push(finding.in_pod("see this pod's log with kubectl logs"));
     }
     if live.status["tells_clients_apart"] == false {
         let message =
@@ -65,7 +66,10 @@ pub(super) fn state(live: &Live) -> Vec<Finding> {
         found.push(warning(message, "run its container with --pid host, or hostPID: true"));
     }
     if let Some(version) = text("version").filter(|version| *version != env!("CARGO_PKG_VERSION")) {
-        found.push(warning(format!("the daemon runs version {version}"), UPGRADE));
+        let finding = warning(format!("the daemon runs version {version}"), UPGRADE);
+        found.push(
+            finding.in_pod("wait for the DaemonSet's rollout; if it has stopped, the new pod's log says why"),
+        );
     }
     found
 }

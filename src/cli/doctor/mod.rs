@@ -7,6 +7,7 @@ mod capacity;
 mod daemon;
 mod holding;
 mod live;
+mod node;
 pub(super) mod probe;
 mod report;
 mod tenants;
@@ -63,6 +64,9 @@ pub(super) fn run(args: &DoctorArgs) -> Result<ExitCode> {
         }
     };
     report.add("holders", holding::check(&mounts, &place, mount));
+    if node::is_daemon_set(&mounts) {
+        report.use_cures_of_pod();
+    }
     print(if args.json { report.json(status.as_ref()) } else { report.text() })?;
     Ok(if report.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -140,7 +144,8 @@ fn not_mounted(mounts: &[MountEntry], place: &Path) -> Finding {
         None => problem(
             format!("no fencefs is mounted at {at}"),
             "fencefs list shows the mounts, and journalctl -u fencefs@NAME says why a unit did not start",
-        ),
+        )
+        .in_pod("fencefs list shows the mounts, and kubectl logs says why this pod's daemon did not start"),
     }
 }
 
@@ -161,13 +166,15 @@ fn read_status(mount: &MountEntry) -> Result<Value, Finding> {
             format!("the daemon of {at} did not answer within {WAIT:?}"),
             format!("wait if it is starting or its disk hangs (see its log); else kill -9 the pid in {store}/lock, which a supervisor replaces"),
         )
+        .in_pod("see kubectl logs, and wait if it is starting or its disk hangs; the pod's watchdog replaces a frozen daemon")
     })?;
     let status = answer.and_then(|text| Ok(serde_json::from_str(text.as_str().unwrap_or_default())?));
     status.map_err(|e| match e.raw_os_error() {
         Some(libc::ENOTCONN | libc::ECONNABORTED) => problem(
             format!("the mount at {at} is dead: its daemon is gone"),
             format!("systemctl restart fencefs@NAME, or fencefs mount {store} {at} with its options; then restart its containers"),
-        ),
+        )
+        .in_pod("see kubectl logs; delete this pod, and then restart the pods that use its volumes"),
         _ => problem(format!("cannot read the status of {at}: {e}"), "run this on the host, as the user who mounted it"),
     })
 }

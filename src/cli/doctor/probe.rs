@@ -56,6 +56,8 @@ pub(super) struct Rights {
     pub(super) closed_child: Option<String>,
     pub(super) owner: (u32, u32),
     pub(super) mode: u32,
+    /// The group that a pod needs in addition to the user's own for these rights.
+    pub(super) fs_group: Option<u32>,
 }
 
 /// Asks the kernel for the [`Rights`] in `dir` of the [`User`] on the next line of stdin, so that ACLs and mount options count.
@@ -77,6 +79,7 @@ pub(in crate::cli) fn rights(dir: &Path) -> io::Result<Value> {
             closed_child: can_write.then(|| closed_child(&opened)).flatten(),
             owner: (stat.st_uid, stat.st_gid),
             mode: stat.st_mode & 0o7777,
+            fs_group: None,
         }))
     };
     // The IDs change for that thread alone.

@@ -14,15 +14,23 @@ pub(super) struct Finding {
     level: &'static str,
     message: String,
     cure: Option<String>,
+    cure_in_pod: Option<&'static str>,
+}
+
+impl Finding {
+    /// Adds the cure for the DaemonSet's pod, where the usual one names systemd or a command of the host.
+    pub(super) fn in_pod(self, cure: &'static str) -> Finding {
+        Finding { cure_in_pod: Some(cure), ..self }
+    }
 }
 
 pub(super) fn ok(message: impl Into<String>) -> Finding {
-    Finding { level: "ok", message: message.into(), cure: None }
+    Finding { level: "ok", message: message.into(), cure: None, cure_in_pod: None }
 }
 
 /// Something that costs speed, may be intended, or could not be checked.
 pub(super) fn warning(message: impl Into<String>, cure: impl Into<String>) -> Finding {
-    Finding { level: WARNING, message: message.into(), cure: Some(cure.into()) }
+    Finding { level: WARNING, cure: Some(cure.into()), ..ok(message) }
 }
 
 /// Something that fails engines now, or will.
@@ -39,6 +47,13 @@ impl Report {
         self.0.extend(findings.into_iter().map(|finding| (check, finding)));
     }
 
+    /// Replaces the cures that do not work in the DaemonSet's pod.
+    pub(super) fn use_cures_of_pod(&mut self) {
+        for (_, finding) in &mut self.0 {
+            finding.cure = finding.cure_in_pod.map(str::to_owned).or(finding.cure.take());
+        }
+    }
+
     pub(super) fn is_ok(&self) -> bool {
         self.count(PROBLEM) == 0
     }
@@ -49,7 +64,7 @@ impl Report {
 
     pub(super) fn text(&self) -> String {
         let mut text = String::new();
-        for (check, Finding { level, message, cure }) in &self.0 {
+        for (check, Finding { level, message, cure, .. }) in &self.0 {
             text += &format!("{level:9}{check:9}{}\n", one_line(message));
             text.extend(cure.iter().map(|cure| format!("{:18}cure: {}\n", "", one_line(cure))));
         }
@@ -61,7 +76,7 @@ impl Report {
     }
 
     pub(super) fn json(&self, status: Option<&Value>) -> String {
-        let checks = self.0.iter().map(|(check, Finding { level, message, cure })| {
+        let checks = self.0.iter().map(|(check, Finding { level, message, cure, .. })| {
             json!({"check": check, "level": level, "message": message, "cure": cure})
         });
         format!("{}\n", json!({"ok": self.is_ok(), "checks": Value::from_iter(checks), "status": status}))

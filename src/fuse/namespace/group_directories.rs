@@ -26,7 +26,11 @@ impl Fs {
         if ![OFF, NEW, ALL].contains(&value) {
             return Err(Error::new(Kind::Invalid, format!("{GROUP_DIRECTORIES} must be off, new or all")));
         }
-        self.store.set_tenant_attribute(tenant_dir, GROUP_DIRECTORIES, Some(value).filter(|value| *value != OFF))
+        self.store.set_tenant_attribute(
+            tenant_dir,
+            GROUP_DIRECTORIES,
+            Some(value).filter(|value| *value != OFF),
+        )
     }
 
     /// The mode bits that a new directory in `parent` gets in addition to `mode`, which includes the inherited set-group-id bit.
