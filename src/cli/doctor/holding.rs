@@ -1,6 +1,6 @@
 //! Checks who holds a live or dead mount, in containers too.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::time::Duration;
 
@@ -27,6 +27,9 @@ pub(super) fn check(mounts: &[MountEntry], place: &Path, mount: Option<&MountEnt
         }
         None => foreign.retain(|f| mounts.iter().all(|own| own.device != f.mount.device)),
     }
+    // The Kubernetes driver repairs a dead volume by mounting the live one on top of it.
+    let on_top: HashSet<_> = foreign.iter().map(|f| (f.mount.parent, f.mount.mountpoint.clone())).collect();
+    foreign.retain(|f| !on_top.contains(&(f.mount.id, f.mount.mountpoint.clone())));
     let mut known = HashMap::new();
     let mut is_dead =
         |pid, mount: &MountEntry| *known.entry(mount.device).or_insert_with(|| is_dead(pid, mount));
