@@ -2,8 +2,9 @@
 
 use std::fs;
 
-use crate::harness::{BINARY, Builder, Mount, each_with};
-use crate::removal::{Control, generation, wait_complete};
+use crate::daemon::supervise::hand_on;
+use crate::harness::{Builder, Mount, each_with};
+use crate::removal::{Control, assert_counters_equal_the_disk, generation, wait_complete};
 
 /// Fail points that make the kernel one before Linux 6.16.
 const OLD_KERNEL: &str = ";boundary.epoch=return;boundary.prune=return";
@@ -74,7 +75,7 @@ fn a_program_inside_a_kept_directory_goes_on_after_removals_and_a_new_daemon() {
                     let number = generation(&Control::open(m).ask(&format!("remove-all {scope}")));
                     wait_complete(m, &format!("generation={number}"));
                     if is_reloaded {
-                        m.shell(&format!("{BINARY} mount --reload {} $R", m.store.display())).ok();
+                        hand_on(m);
                     }
                     assert_eq!(a.error("os.stat('old')"), "ENOENT", "{scope}{kernel}");
                     a.run("write('new', b'v')");
@@ -83,6 +84,7 @@ fn a_program_inside_a_kept_directory_goes_on_after_removals_and_a_new_daemon() {
                     );
                     assert_eq!(seen, "(['new'], ['new'], True)", "{scope}{kernel}");
                 }
+                assert_counters_equal_the_disk(m);
             },
         );
     }

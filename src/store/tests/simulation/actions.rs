@@ -166,10 +166,16 @@ impl World<'_> {
                 self.generation += 1;
                 let scope = name.map_or(Scope::Global, |name| Scope::Tenant(tenant(name)));
                 let removal = Pending { scope, generation: Generation(self.generation), mode: *mode };
+                // The kernel refers to some directories, as for a bind mount. Those that are kept come back as the same nodes.
+                let held = self.kept_dirs.iter().step_by(2).filter_map(|dir| node(&store, dir).ok());
+                let held: Vec<_> =
+                    held.filter(|id| store.is_directory(*id) && store.retain(*id).is_ok()).collect();
                 store.accept_removal(&removal);
                 self.pending.push(removal);
                 self.cancel_writers(*name);
-                if *at_once { self.finish_removals() } else { Ok(()) }
+                let finished = if *at_once { self.finish_removals() } else { Ok(()) };
+                held.into_iter().for_each(|id| store.release(id, 1));
+                finished
             }
             Op::FinishRemovals => self.finish_removals(),
             Op::CollectTrash => store.collect_trash().map(drop),
