@@ -66,8 +66,8 @@ class Node:
         self.processes.append(self.daemon)
         wait_until(self.status)
 
-    def start_driver(self) -> None:
-        options = [f"--endpoint=unix://{self.socket}", f"--mount={self.mount}", f"--node-id={NODE_NAME}"]
+    def start_driver(self, *further: str) -> None:
+        options = [f"--endpoint=unix://{self.socket}", f"--mount={self.mount}", f"--node-id={NODE_NAME}", *further]
         with self.driver_log.open("w") as log:
             self.driver = subprocess.Popen(
                 [TOOLS / "fencefs-csi", *options, "--max-inline-size=8Mi", "--log-level=debug"], stderr=log

@@ -17,9 +17,13 @@ PROPAGATION = {None: "rprivate", "HostToContainer": "rslave", "Bidirectional": "
 RUN = ["run", "--pull=never", "--network=none", "--ulimit=nofile=1024:1024", "--ulimit=nproc=1024:1024"]
 
 
+def objects(name: str) -> list[Any]:
+    return list(yaml.safe_load_all((MANIFESTS / name).read_text()))
+
+
 def manifest(name: str) -> dict[str, Any]:
     """The objects of a file, by kind."""
-    return {found["kind"]: found for found in yaml.safe_load_all((MANIFESTS / name).read_text())}
+    return {found["kind"]: found for found in objects(name)}
 
 
 def pod_spec(name: str) -> Any:

@@ -1,10 +1,12 @@
 """A volume's settings: they outlive the store, reach its directories, and are refused where a user sees it."""
 
 import errno
+import os
+import re
 import shutil
 
 import pytest
-from host import MIB, STORE_BYTES, TIMEOUT, run, wait_until
+from host import MIB, STORE_BYTES, TIMEOUT, TOOLS, run, wait_until
 from kubelet import capability, code, inline_handle
 
 PROVISIONED = {"storage.kubernetes.io/csiProvisionerIdentity": "1-csi.fencefs"}
@@ -81,3 +83,45 @@ def test_a_pods_group_reaches_every_directory_and_follows_no_link(node, kubelet)
     (top / "a/link").symlink_to(outside)
     kubelet.publish(volume, node.target("pod"), volume_capability=capability(volume_mount_group="9"))
     assert run("stat", "--format=%g %a", top, *directories, outside).splitlines() == ["9 2770"] * 4 + ["0 700"]
+
+
+def test_a_volume_is_walked_only_for_another_group_or_a_closed_directory(node, kubelet):
+    volume, directories = kubelet.create("a"), 200
+    top = node.mount / volume
+
+    def requests():
+        metrics = (node.mount / ".fencefs/metrics").read_text()
+        return sum(map(int, re.findall(r"_seconds_count\S* (\d+)", metrics)))
+
+    def start_walks(group):
+        before = requests()
+        kubelet.publish(volume, node.target("pod"), volume_capability=capability(volume_mount_group=group))
+        kubelet.unpublish(volume, node.target("pod"))
+        walked = requests() - before >= directories
+        assert set(run("find", top, "-printf", "%G %M\n").splitlines()) == {f"{group} drwxrws---"}
+        return walked
+
+    start_walks("9")
+    for number in range(directories):
+        (top / f"d{number}").mkdir(0o700)
+    assert [start_walks(group) for group in "9889"] == [False, True, False, True]
+    (top / "d7").chmod(0o700)
+    start_walks("9")
+    assert not start_walks("9")
+
+
+def test_a_sub_path_outlasts_a_removal_and_other_volumes_keep_no_directory(node, kubelet):
+    volume, other = kubelet.create("a"), kubelet.create("b")
+    target, sub_path = kubelet.publish(volume, node.target("pod")), node.pods / "pod/sub-path"
+    for directory in (target / "replicas/0", sub_path, node.mount / other / "model"):
+        directory.mkdir(parents=True)
+    run("mount", "--bind", target / "replicas/0", sub_path)
+    wait_until(lambda: os.getxattr(target, "user.fencefs.keep_directories") == b"1")
+    (sub_path / "old").write_text("value")
+    run(TOOLS / "fencefs", "remove-all", node.mount, "--global")
+    (sub_path / "new").write_text("value")
+    assert os.listdir(target / "replicas/0") == ["new"] and os.listdir(node.mount / other) == []
+    run("umount", sub_path)
+    kubelet.unpublish(volume, target)
+    kubelet.delete(volume)
+    assert list(node.tenants()) == [other]

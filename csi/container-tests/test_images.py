@@ -2,12 +2,13 @@
 
 import os
 import signal
+import zipfile
 from pathlib import Path
 
 import pytest
 from host import wait_until
 from kubelet import Kubelet, retry
-from pods import pod_spec
+from pods import RUN, pod_spec
 
 TENANT = "/fencefs/mnt/team-a"
 # Returns once `cat` has written part of the value, because a pipe holds less than this. Closing descriptor 5 ends it.
@@ -123,3 +124,21 @@ def test_a_new_container_takes_the_mount_over(podman, node):
     wait_until(lambda: daemon_of(podman, new) and not daemon_of(podman, old) and node.status())
     podman("stop", old)
     assert client("cat key; echo new >key; cat key") == "value\nnew"
+
+
+def test_the_init_container_gives_any_user_the_package(podman, node):
+    wheel, volume = node.root / "fencefs.whl", node.root / "adapters"
+    with zipfile.ZipFile(wheel, "w") as archive:
+        archive.writestr("fencefs/vllm.py", "adapter")
+    volume.mkdir()
+    volume.chmod(0o777)
+    podman.env["FENCEFS_WHEEL"] = str(wheel)
+    podman.build("fencefs-csi", "--adapters")
+    (container,) = pod_spec("vllm.yaml")["initContainers"]
+    command = [*RUN, "--rm", "--cap-drop=all", "--read-only", "--user=2000"]
+    for _ in range(2):
+        podman(*command, f"--volume={volume}:{container['volumeMounts'][0]['mountPath']}", container["image"], *container["args"])
+    copy = volume / "fencefs/vllm.py"
+    assert copy.read_text() == "adapter" and copy.stat().st_mode & 0o004 and copy.parent.stat().st_mode & 0o001
+    with pytest.raises(ChildProcessError, match="must be a writable volume"):
+        podman(*command, container["image"], *container["args"])

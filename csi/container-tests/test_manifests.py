@@ -2,14 +2,14 @@
 
 import pytest
 from kubernetes_validate import ValidationError, validate  # type: ignore[import-untyped]
-from pods import MANIFESTS, manifest, pod_spec
+from pods import MANIFESTS, manifest, objects, pod_spec
 
 VERSION = "1.34"
 
 
 @pytest.mark.parametrize("name", sorted(path.name for path in MANIFESTS.glob("*.yaml") if path.stem != "kustomization"))
 def test_a_manifest_fits_the_schemas(name):
-    for found in manifest(name).values():
+    for found in objects(name):
         validate(found, VERSION, strict=True)
 
 

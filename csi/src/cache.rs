@@ -137,6 +137,12 @@ impl Cache {
         Ok(())
     }
 
+    pub(crate) fn set_quota(&self, id: &VolumeId, quota_bytes: u64) -> Result<()> {
+        send(&self.root, &format!("quota tenant={id} bytes={quota_bytes}B"))?.reply::<IgnoredAny>()?;
+        log::info!("raised the quota of {id} to {quota_bytes} bytes");
+        Ok(())
+    }
+
     /// Removes all values of a tenant, waits until this store has acknowledged that, and removes the tenant.
     pub(crate) fn delete(&self, id: &VolumeId) -> Result<()> {
         let Some(tenant) = self.tenant(id) else { return Ok(()) };
@@ -147,7 +153,13 @@ impl Cache {
         if tenant.state != "ready" {
             return Err(Status::aborted(format!("a removal of {id} is in progress")));
         }
-        self.stop_keeping_directories(id)?;
+        // In a fleet, one node's removal empties a shared claim on all. The others need no request of their own.
+        if id.is_shared() && self.remove_empty(id).is_ok() {
+            log::info!("deleted {id}, which was empty");
+            return Ok(());
+        }
+        // Otherwise the removal would make the tenant's directories again, and the tenant would never be empty.
+        self.set_keeps_directories(id, false)?;
         // No `id=`: a later volume of the same name would be answered with this request, and keep its values.
         let command = format!("remove-all tenant={id}");
         let mut exchange = send(&self.root, &command)?;
@@ -158,19 +170,19 @@ impl Cache {
         Ok(())
     }
 
-    /// Otherwise the removal would make the tenant's directories again, and the tenant would never be empty.
-    fn stop_keeping_directories(&self, id: &VolumeId) -> Result<()> {
+    /// Sets whether removals keep the tenant's directories.
+    pub(crate) fn set_keeps_directories(&self, id: &VolumeId, keeps: bool) -> Result<()> {
         const KEEP_DIRECTORIES: &str = "user.fencefs.keep_directories";
-        let (directory, mut value) = (self.directory(id)?, [0_u8]);
-        let cleared = match rustix::fs::fgetxattr(&directory, KEEP_DIRECTORIES, &mut value) {
-            Ok(_) if value == *b"1" => {
-                rustix::fs::fsetxattr(&directory, KEEP_DIRECTORIES, b"0", XattrFlags::empty())
+        let (directory, mut value, wanted) = (self.directory(id)?, [0_u8], if keeps { b"1" } else { b"0" });
+        let set = match rustix::fs::fgetxattr(&directory, KEEP_DIRECTORIES, &mut value) {
+            Ok(_) if value != *wanted => {
+                rustix::fs::fsetxattr(&directory, KEEP_DIRECTORIES, wanted, XattrFlags::empty())
             }
             // A daemon before 0.2.0 does not have the attribute.
             Ok(_) | Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(()),
             Err(e) => Err(e),
         };
-        cleared.map_err(|e| os_error(format!("cannot clear {KEEP_DIRECTORIES} of tenant {id}"), e))
+        set.map_err(|e| os_error(format!("cannot set {KEEP_DIRECTORIES} of tenant {id}"), e))
     }
 
     fn remove_empty(&self, id: &VolumeId) -> Result<()> {

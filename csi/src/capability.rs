@@ -1,4 +1,4 @@
-//! The volume capabilities that a tenant supports: a filesystem on one node.
+//! The volume capabilities that a tenant supports: a filesystem, on one node unless the claim is shared.
 
 use bpfman_csi::v1::VolumeCapability;
 use bpfman_csi::v1::volume_capability::AccessType;
@@ -20,14 +20,16 @@ pub(crate) struct Access {
 
 impl Access {
     /// `INVALID_ARGUMENT` for a malformed capability, `FAILED_PRECONDITION` for an unsupported one.
-    pub(crate) fn parse(capability: &VolumeCapability) -> Result<Self> {
+    pub(crate) fn parse(capability: &VolumeCapability, is_shared_claim: bool) -> Result<Self> {
         let unsupported = |why: String| Err(Status::failed_precondition(why));
         let mode = capability.access_mode.as_ref().map_or(Mode::Unknown, |access| access.mode());
         match mode {
             Mode::Unknown => return Err(missing("access_mode")),
-            Mode::MultiNodeReaderOnly | Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter => {
+            Mode::MultiNodeReaderOnly | Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter
+                if !is_shared_claim =>
+            {
                 return unsupported(
-                    "a volume exists on one node: use ReadWriteOnce or ReadWriteOncePod".into(),
+                    "a volume of this class exists on one node: use the accessModes ReadWriteOnce or ReadWriteOncePod, or the class fencefs-shared".into(),
                 );
             }
             _ => {}
@@ -40,7 +42,8 @@ impl Access {
         if !["", "fencefs", "fuse.fencefs"].contains(&mount.fs_type.as_str()) {
             return unsupported(format!("a volume cannot have fsType {:?}: leave it out", mount.fs_type));
         }
-        let mut options = BindOptions { read_only: mode == Mode::SingleNodeReaderOnly, no_exec: false };
+        let read_only = matches!(mode, Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly);
+        let mut options = BindOptions { read_only, no_exec: false };
         for flag in mount.mount_flags.iter().flat_map(|flags| flags.split(',')) {
             match flag {
                 "ro" => options.read_only = true,
@@ -54,14 +57,18 @@ impl Access {
         let group = group
             .transpose()
             .map_err(|why| Status::invalid_argument(format!("volume_mount_group: {why}")))?;
-        Ok(Self { options, shared: mode == Mode::SingleNodeMultiWriter, group })
+        let is_for_one = matches!(
+            mode,
+            Mode::SingleNodeWriter | Mode::SingleNodeReaderOnly | Mode::SingleNodeSingleWriter
+        );
+        Ok(Self { options, shared: !is_for_one, group })
     }
 }
 
 /// Fails as [`Access::parse`] does, or if the list is empty.
-pub(crate) fn check_all(capabilities: &[VolumeCapability]) -> Result<()> {
+pub(crate) fn check_all(capabilities: &[VolumeCapability], is_shared_claim: bool) -> Result<()> {
     if capabilities.is_empty() {
         return Err(missing("volume_capabilities"));
     }
-    capabilities.iter().try_for_each(|capability| Access::parse(capability).map(drop))
+    capabilities.iter().try_for_each(|capability| Access::parse(capability, is_shared_claim).map(drop))
 }

@@ -5,21 +5,71 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 use std::{fs, io, thread};
 
-use clap::Parser;
+use clap::{Args, Parser, Subcommand};
 use rustix::fs::Mode;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::driver::{Driver, VolumeLocks};
-use crate::error::{Result, os_error};
-use crate::{mount_table, parameters, repair, server};
+use crate::driver::{Bell, Driver, VolumeLocks};
+use crate::error::{Result, missing, os_error};
+use crate::shared::SharedClaims;
+use crate::{adapters, drive, mount_table, parameters, repair, server};
 
 /// Serve the tenants of a fencefs mount as Kubernetes volumes
 #[derive(Parser)]
-#[command(name = "fencefs-csi", version)]
+#[command(
+    name = "fencefs-csi",
+    version,
+    args_conflicts_with_subcommands = true,
+    arg_required_else_help = true
+)]
 #[command(after_help = "Example:\n  fencefs-csi --endpoint unix:///csi/csi.sock --mount /mnt/cache")]
-struct Args {
+struct CommandLine {
+    #[command(flatten)]
+    serve: Option<Serve>,
+    #[command(subcommand)]
+    command: Option<Command>,
+    /// error, warn, info or debug; the log goes to stderr
+    #[arg(long, value_name = "LEVEL", default_value = "info", global = true)]
+    log_level: log::LevelFilter,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Check that a drive is mounted at the node's DIRECTORY, or format blank devices and mount them there
+    PrepareNode(NodeDrive),
+    /// Delete the store in the node's DIRECTORY once its daemon has ended, and make the devices blank again
+    EraseNode {
+        #[command(flatten)]
+        drive: NodeDrive,
+        /// Keep running afterwards, as a DaemonSet's container must
+        #[arg(long)]
+        stay: bool,
+    },
+    /// Copy the Python package with the engines' adapters into DIRECTORY
+    CopyAdapters {
+        /// A volume that the engine has in its PYTHONPATH
+        directory: PathBuf,
+        /// The unpacked wheel
+        #[arg(long, value_name = "DIRECTORY", default_value = "/usr/share/fencefs/adapters")]
+        from: PathBuf,
+    },
+}
+
+#[derive(Args)]
+struct NodeDrive {
+    /// The parent of the store and of its mountpoint, as process 1 sees it
+    #[arg(value_parser = parse_absolute)]
+    directory: PathBuf,
+    /// A device that is blank, or that prepare-node has formatted; several are joined as RAID 0
+    #[arg(long = "device", value_name = "DEVICE", value_parser = parse_absolute)]
+    devices: Vec<PathBuf>,
+}
+
+#[derive(Args)]
+struct Serve {
     /// The socket to listen on; only its owner can connect
     #[arg(long, env = "CSI_ENDPOINT", value_name = "unix:///PATH", value_parser = parse_endpoint)]
     endpoint: PathBuf,
@@ -35,9 +85,16 @@ struct Args {
     /// The default and largest size of an inline volume; as in Kubernetes, Gi counts in 1024 and G in 1000
     #[arg(long, value_name = "SIZE", default_value = "10Gi", value_parser = parameters::parse_size)]
     max_inline_size: u64,
-    /// error, warn, info or debug; the log goes to stderr
-    #[arg(long, value_name = "LEVEL", default_value = "info")]
-    log_level: log::LevelFilter,
+    /// How often to ask Kubernetes whether a shared claim of this node has grown or is deleted
+    #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..))]
+    claim_check_interval: u32,
+    /// The cluster to ask [default: that of the pod's service account]
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
+}
+
+fn parse_absolute(text: &str) -> std::result::Result<PathBuf, &'static str> {
+    text.starts_with('/').then(|| text.into()).ok_or("expected an absolute path")
 }
 
 fn parse_endpoint(text: &str) -> std::result::Result<PathBuf, &'static str> {
@@ -59,12 +116,20 @@ fn parse_name(text: &str) -> std::result::Result<String, &'static str> {
 
 /// Runs the driver until SIGTERM or SIGINT. Published volumes stay mounted.
 pub fn run() -> ExitCode {
-    let args = Args::parse();
+    let args = CommandLine::parse();
     env_logger::Builder::new()
         .filter_module(env!("CARGO_CRATE_NAME"), args.log_level)
         .format_target(false)
         .init();
-    match start(args) {
+    let done = match args.command {
+        Some(Command::PrepareNode(node)) => drive::prepare(&node.directory, &node.devices),
+        Some(Command::EraseNode { drive: node, stay }) => {
+            drive::erase(&node.directory, &node.devices).inspect(|()| stay_if(stay))
+        }
+        Some(Command::CopyAdapters { directory, from }) => adapters::copy(&from, &directory),
+        None => args.serve.ok_or_else(|| missing("--endpoint")).and_then(start),
+    };
+    match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             eprintln!("fencefs-csi: {}", e.message());
@@ -73,7 +138,15 @@ pub fn run() -> ExitCode {
     }
 }
 
-fn start(args: Args) -> Result<()> {
+fn stay_if(stays: bool) {
+    if stays {
+        loop {
+            thread::park();
+        }
+    }
+}
+
+fn start(args: Serve) -> Result<()> {
     // Access to the socket is access to every volume.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let mountpoint = std::path::absolute(&args.mount).map_err(|e| os_error("cannot resolve --mount", e))?;
@@ -85,9 +158,17 @@ fn start(args: Args) -> Result<()> {
         mountpoint: mount_table::resolve(&mountpoint)?,
         max_inline_bytes: args.max_inline_size,
         locks: VolumeLocks::default(),
+        shared_claims_due: Bell::default(),
     });
     let failed = |e| os_error(format!("cannot serve at {}", args.endpoint.display()), e);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
+    let (claims, of_claims) =
+        (SharedClaims::new(args.kubeconfig, runtime.handle().clone()), Arc::clone(&driver));
+    let interval = Duration::from_secs(args.claim_check_interval.into());
+    thread::Builder::new()
+        .name("shared".into())
+        .spawn(move || claims.watch(&of_claims, interval))
+        .map_err(failed)?;
     let served = runtime.block_on(serve_until_signal(&args.endpoint, driver));
     // A call may be waiting for a hung daemon. Its caller repeats it with the next driver.
     runtime.shutdown_background();

@@ -10,7 +10,7 @@ use crate::capability::{self, Access};
 use crate::driver::{Driver, signed};
 use crate::error::{Result, no_such_volume, required};
 use crate::mount_table::MountTable;
-use crate::parameters::Parameters;
+use crate::parameters::{Parameters, SHARED};
 use crate::volume_id::VolumeId;
 
 pub(crate) fn capabilities(
@@ -29,18 +29,21 @@ pub(crate) fn create(
     request: csi::CreateVolumeRequest,
 ) -> Result<csi::CreateVolumeResponse> {
     let name = required("name", &request.name)?;
-    capability::check_all(&request.volume_capabilities).map_err(|e| Status::invalid_argument(e.message()))?;
+    let parameters = Parameters::of_claim(&request.parameters)?;
+    capability::check_all(&request.volume_capabilities, parameters.is_shared)
+        .map_err(|e| Status::invalid_argument(e.message()))?;
     if request.volume_content_source.is_some() || !request.mutable_parameters.is_empty() {
         return Err(Status::invalid_argument(
             "a claim can have no dataSource and no volumeAttributesClassName",
         ));
     }
-    let parameters = Parameters::of_claim(&request.parameters)?;
     let range = SizeRange::parse(&request.capacity_range.unwrap_or_default())?;
     let requisite = request.accessibility_requirements.unwrap_or_default().requisite;
-    let is_reachable = requisite.is_empty() || requisite.iter().any(|topology| driver.is_in(topology));
+    let is_reachable = parameters.is_shared
+        || requisite.is_empty()
+        || requisite.iter().any(|topology| driver.is_in(topology));
 
-    let id = VolumeId::of_claim(name, &parameters.canonical());
+    let id = VolumeId::of_claim(name, &parameters.canonical(), parameters.is_shared);
     let _lock = driver.locks.try_lock(&id)?;
     let cache = Cache::open(&driver.mountpoint)?;
     let existing = cache.claims().find(|(other, _)| other.stem() == id.stem());
@@ -57,7 +60,7 @@ pub(crate) fn create(
             )));
         }
         unfinished => {
-            let quota = range.choose(parameters.reserve_bytes.unwrap_or(0), cache.status.quota_bytes)?;
+            let quota = range.choose(&parameters, cache.status.quota_bytes)?;
             let free = cache.unreserved_bytes();
             if unfinished.is_none() && parameters.reserved_of(quota) > free {
                 return Err(Status::resource_exhausted(format!(
@@ -91,7 +94,8 @@ pub(crate) fn validate(
     request: csi::ValidateVolumeCapabilitiesRequest,
 ) -> Result<csi::ValidateVolumeCapabilitiesResponse> {
     let id = required("volume_id", &request.volume_id)?;
-    let (confirmed, message) = match capability::check_all(&request.volume_capabilities) {
+    let is_shared = VolumeId::of_either(id).is_shared();
+    let (confirmed, message) = match capability::check_all(&request.volume_capabilities, is_shared) {
         Ok(()) => (
             Some(Confirmed { volume_capabilities: request.volume_capabilities, ..Default::default() }),
             String::new(),
@@ -99,8 +103,11 @@ pub(crate) fn validate(
         Err(e) if e.code() == Code::InvalidArgument => return Err(e),
         Err(e) => (None, e.message().to_owned()),
     };
-    let cache = Cache::open(&driver.mountpoint)?;
-    VolumeId::parse_claim(id).and_then(|id| cache.tenant(&id)).ok_or_else(|| no_such_volume(id))?;
+    // A shared claim has no tenant on a node that has not served it yet.
+    if !is_shared {
+        let cache = Cache::open(&driver.mountpoint)?;
+        VolumeId::parse_claim(id).and_then(|id| cache.tenant(&id)).ok_or_else(|| no_such_volume(id))?;
+    }
     Ok(csi::ValidateVolumeCapabilitiesResponse { confirmed, message })
 }
 
@@ -132,10 +139,15 @@ pub(crate) fn capacity(
     request: csi::GetCapacityRequest,
 ) -> Result<csi::GetCapacityResponse> {
     // An error here would look like a full disk to the scheduler. `create` reports bad parameters, in the claim's events.
+    if request.parameters.get(SHARED).is_some_and(|value| value != "false") {
+        // A shared claim may be larger than a node's store. For any smaller figure, no provisioner would take it or say why.
+        Cache::open(&driver.mountpoint)?;
+        return Ok(csi::GetCapacityResponse { available_capacity: i64::MAX, ..Default::default() });
+    }
     let reserve = Parameters::of_claim(&request.parameters).unwrap_or_default().reserve_bytes.unwrap_or(0);
     // An incomplete capability rules nothing out.
     let is_unsupported =
-        |capability| Access::parse(capability).is_err_and(|e| e.code() == Code::FailedPrecondition);
+        |capability| Access::parse(capability, false).is_err_and(|e| e.code() == Code::FailedPrecondition);
     let free = Cache::open(&driver.mountpoint)?.unreserved_bytes();
     let fits = reserve <= free
         && !request.volume_capabilities.iter().any(is_unsupported)
@@ -150,7 +162,7 @@ fn describe(driver: &Driver, id: &VolumeId, quota_bytes: u64) -> csi::Volume {
     csi::Volume {
         capacity_bytes: signed(quota_bytes),
         volume_id: id.to_string(),
-        accessible_topology: vec![driver.topology()],
+        accessible_topology: if id.is_shared() { Vec::new() } else { vec![driver.topology()] },
         ..Default::default()
     }
 }
@@ -172,10 +184,11 @@ impl SizeRange {
         }
     }
 
-    /// The required size, or without one the largest possible.
-    fn choose(&self, reserve: u64, store: u64) -> Result<u64> {
+    /// The required size, or without one the largest possible. A shared claim is not bound by this node's store, since others may be larger.
+    fn choose(&self, parameters: &Parameters, store: u64) -> Result<u64> {
+        let reserve = parameters.reserve_bytes.unwrap_or(0);
         let quota = if self.least == 0 { self.most.min(store) } else { self.least };
-        if (reserve..=store).contains(&quota) {
+        if reserve <= quota && (quota <= store || parameters.is_shared) {
             return Ok(quota);
         }
         Err(Status::out_of_range(format!(

@@ -2,9 +2,10 @@
 
 use std::collections::HashSet;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use bpfman_csi::v1::Topology;
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use tonic::Status;
 
 use crate::error::Result;
@@ -16,6 +17,8 @@ pub(crate) struct Driver {
     pub(crate) mountpoint: PathBuf,
     pub(crate) max_inline_bytes: u64,
     pub(crate) locks: VolumeLocks,
+    /// Has the shared claims checked before their next turn.
+    pub(crate) shared_claims_due: Bell,
 }
 
 impl Driver {
@@ -54,6 +57,27 @@ pub(crate) struct VolumeGuard<'a> {
 impl Drop for VolumeGuard<'_> {
     fn drop(&mut self) {
         self.locks.0.lock().remove(&self.stem);
+    }
+}
+
+/// Wakes a background thread.
+#[derive(Default)]
+pub(crate) struct Bell {
+    has_rung: Mutex<bool>,
+    changed: Condvar,
+}
+
+impl Bell {
+    pub(crate) fn ring(&self) {
+        *self.has_rung.lock() = true;
+        self.changed.notify_one();
+    }
+
+    /// Returns early if the bell has rung since the last call.
+    pub(crate) fn wait(&self, most: Duration) {
+        let mut has_rung = self.has_rung.lock();
+        self.changed.wait_while_for(&mut has_rung, |has_rung| !*has_rung, most);
+        *has_rung = false;
     }
 }
 

@@ -1,5 +1,6 @@
 //! Errors are gRPC statuses: the code tells the caller whether to retry.
 
+use std::collections::HashSet;
 use std::fmt::Display;
 use std::io;
 
@@ -32,4 +33,17 @@ pub(crate) fn required<'a>(field: &str, value: &'a str) -> Result<&'a str> {
 
 pub(crate) fn no_such_volume(id: impl Display) -> Status {
     Status::not_found(format!("there is no volume {id} on this node"))
+}
+
+/// The failures of a background job's last round, so that one that lasts is logged once.
+#[derive(Default)]
+pub(crate) struct LastingFailures(HashSet<String>);
+
+impl LastingFailures {
+    pub(crate) fn log(&mut self, what: &str, results: impl IntoIterator<Item = Result<()>>) {
+        let failures: HashSet<_> =
+            results.into_iter().filter_map(|done| Some(done.err()?.message().to_owned())).collect();
+        failures.difference(&self.0).for_each(|failure| log::warn!("{what}: {failure}"));
+        self.0 = failures;
+    }
 }

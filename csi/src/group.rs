@@ -1,21 +1,36 @@
 //! A pod's `fsGroup`. kubelet leaves it to the driver, which opens every directory of the volume to the group. Keys keep their
 //! group and mode, so that a pod's start does not write to millions of files.
+//!
+//! The mount keeps new directories open to the group, and remembers in an attribute that all are. So the driver walks a volume only
+//! for another group, or after a program has closed a directory.
 
 use std::os::fd::OwnedFd;
 
-use rustix::fs::{Dir, FileType, Gid, Mode, OFlags};
+use rustix::fs::{Dir, FileType, Gid, Mode, OFlags, XattrFlags};
 use rustix::io::Errno;
 
 use crate::error::{Result, os_error};
 use crate::volume_id::VolumeId;
 
+const GROUP_DIRECTORIES: &str = "user.fencefs.group_directories";
+
 /// Only a failure at `top` is an error: other pods and eviction change the tree meanwhile.
 pub(crate) fn grant(id: &VolumeId, top: &OwnedFd, group: u32) -> Result<()> {
     grant_one(top, group).map_err(|e| os_error(format!("cannot give tenant {id} to group {group}"), e))?;
+    // A change of `top` has withdrawn `all`.
+    let mut state = [0; 3];
+    if rustix::fs::fgetxattr(top, GROUP_DIRECTORIES, &mut state).is_ok() && state == *b"all" {
+        return Ok(());
+    }
+    // A daemon up to 0.4.0 does not have the attribute, so each start walks.
+    let note = |state: &[u8]| rustix::fs::fsetxattr(top, GROUP_DIRECTORIES, state, XattrFlags::empty());
+    let is_noted = note(b"new").is_ok();
     if let Err(e) = grant_below(top, group) {
         log::warn!(
             "cannot give every directory of {id} to the fsGroup {group}: {e}; the pod may get EACCES in some"
         );
+    } else if is_noted && let Err(e) = note(b"all") {
+        log::warn!("cannot set {GROUP_DIRECTORIES} of {id}: {e}; the next pod waits for another walk");
     }
     Ok(())
 }

@@ -1,14 +1,17 @@
 //! A Container Storage Interface driver for one node: each volume is a tenant of the node's fencefs mount.
 //!
 //! The driver keeps no database. Volumes are read from the mount and publications from the kernel's mount table, so it can be
-//! killed at any point and a repeated call finishes the work. It uses only the mount's public interface.
+//! killed at any point and a repeated call finishes the work. It uses only the mount's public interface. A shared claim is a tenant of
+//! the same name on each node that has served it.
 //!
 //! | modules | job (each row imports only from rows below) |
 //! |---|---|
 //! | `cli` | options and process lifetime |
 //! | `server` | the socket, and routing gRPC calls to functions |
 //! | `identity`, `controller`, `node`, `repair` | the three CSI services; rebinding after the mount was replaced |
-//! | `publication` | making a lost volume again |
+//! | `shared`, `sub_paths`, `publication` | resizing and clearing shared claims; a pod's `subPath`; making a lost volume again |
+//! | `drive`, `adapters` | the commands of the chart's and the engines' init containers |
+//! | `api`, `devices` | the Kubernetes API; blank drives |
 //! | `driver` | settings and per-volume locks |
 //! | `cache`, `capability` | tenants of the mount; supported access modes |
 //! | `bind`, `group`, `parameters` | bind mounts; a pod's `fsGroup`; volume parameters |
@@ -30,12 +33,16 @@
 
 #![allow(clippy::result_large_err, reason = "every error is a tonic::Status on its way to the caller")]
 
+mod adapters;
+mod api;
 mod bind;
 mod cache;
 mod capability;
 mod cli;
 mod control;
 mod controller;
+mod devices;
+mod drive;
 mod driver;
 mod error;
 mod group;
@@ -46,6 +53,8 @@ mod parameters;
 mod publication;
 mod repair;
 mod server;
+mod shared;
+mod sub_paths;
 mod volume_id;
 
 pub use cli::run;

@@ -3,7 +3,10 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
+
+use rustix::event::{PollFd, PollFlags, poll};
 
 use crate::error::{Result, os_error};
 
@@ -11,7 +14,7 @@ const MOUNTINFO: &str = "/proc/self/mountinfo";
 
 #[derive(Clone, Debug)]
 pub(crate) struct Mount {
-    id: String,
+    pub(crate) id: String,
     parent_id: String,
     /// Identifies the FUSE connection.
     device: String,
@@ -81,9 +84,35 @@ impl MountTable {
             .find(|mount| mount.directory.as_ref().is_some_and(|dir| Path::new(dir).starts_with(tenant)))
     }
 
+    /// The mounts of directories inside the tenants of `live`, each with its tenant.
+    pub(crate) fn inside_tenants(&self, live: &Mount) -> impl Iterator<Item = (&Mount, &str)> {
+        let of_store = self.0.iter().filter(|mount| mount.device == live.device);
+        of_store.filter_map(|mount| Some((mount, mount.directory.as_ref()?.split_once('/')?.0)))
+    }
+
     /// The topmost mounts that `live` supersedes.
     pub(crate) fn superseded_by(&self, live: &Mount) -> impl Iterator<Item = &Mount> {
         self.0.iter().filter(|mount| mount.is_superseded_by(live) && !self.is_covered(mount))
+    }
+}
+
+/// Tells when the table has changed.
+pub(crate) struct Changes(Option<fs::File>);
+
+impl Changes {
+    pub(crate) fn watch() -> Self {
+        Self(fs::File::open(MOUNTINFO).ok())
+    }
+
+    /// Returns early if something was mounted or unmounted since the last call.
+    pub(crate) fn wait(&self, most: Duration) {
+        let polled = self
+            .0
+            .as_ref()
+            .map(|table| poll(&mut [PollFd::new(table, PollFlags::PRI)], most.try_into().ok().as_ref()));
+        if !matches!(polled, Some(Ok(_))) {
+            std::thread::sleep(most);
+        }
     }
 }
 

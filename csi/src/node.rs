@@ -47,9 +47,10 @@ pub(crate) fn publish(
 ) -> Result<csi::NodePublishVolumeResponse> {
     let handle = required("volume_id", &request.volume_id)?;
     let target = target_path(&request.target_path)?;
-    let mut access = Access::parse(&request.volume_capability.ok_or_else(|| missing("volume_capability"))?)?;
-    access.options.read_only |= request.readonly;
     let id = VolumeId::of_either(handle);
+    let capability = request.volume_capability.ok_or_else(|| missing("volume_capability"))?;
+    let mut access = Access::parse(&capability, id.is_shared())?;
+    access.options.read_only |= request.readonly;
     match (id.is_inline(), request.volume_context.get(EPHEMERAL).is_some_and(|value| value == "true")) {
         (true, false) => return Err(no_such_volume(handle)),
         (false, true) => {

@@ -9,7 +9,10 @@ use crate::error::Result;
 /// Keys that Kubernetes adds on its own.
 pub(crate) const KUBERNETES_PREFIX: &str = "csi.storage.k8s.io/";
 
-const OF_CLAIM: [&str; 6] = ["uid", "gid", "mode", "ttl", "reserve", "evict"];
+/// The parameter that makes a class's claims shared.
+pub(crate) const SHARED: &str = "shared";
+
+const OF_CLAIM: [&str; 7] = ["uid", "gid", "mode", "ttl", "reserve", "evict", SHARED];
 
 #[derive(Debug, Default)]
 pub(crate) struct Parameters {
@@ -21,6 +24,7 @@ pub(crate) struct Parameters {
     /// One word, which the daemon parses.
     pub(crate) ttl: Option<String>,
     pub(crate) never_evicts: bool,
+    pub(crate) is_shared: bool,
 }
 
 impl Parameters {
@@ -32,7 +36,7 @@ impl Parameters {
     pub(crate) fn of_volume(attributes: &HashMap<String, String>) -> Result<Self> {
         let known = [&OF_CLAIM[..], &["size"]].concat();
         let mut attributes = attributes.clone();
-        attributes.retain(|key, _| known.contains(&key.as_str()));
+        attributes.retain(|key, _| key != SHARED && known.contains(&key.as_str()));
         Self::parse(&attributes, &known)
     }
 
@@ -74,6 +78,9 @@ impl Parameters {
                 Some("size") => parsed.size_bytes = Some(parse_size(value).map_err(invalid)?),
                 Some("ttl") => parsed.ttl = Some(parse_ttl(value).map_err(invalid)?),
                 Some("evict") => parsed.never_evicts = parse_evict(value).map_err(invalid)?,
+                Some(SHARED) => {
+                    parsed.is_shared = value.parse().map_err(|_| invalid("expected true or false"))?
+                }
                 _ => return Err(invalid(&format!("expected one of {}", allowed.join(", ")))),
             }
         }

@@ -68,6 +68,10 @@ impl Publication {
             }
             None => return Err(no_such_volume(id)),
         };
+        if id.is_shared() {
+            // The attributes have the claim's first size, and it may have grown since.
+            return cache.create(id, quota, &parameters).inspect(|()| driver.shared_claims_due.ring());
+        }
         log::warn!(
             "volume {id} is missing from the node's store, as after a wiped disk; creating it again, empty"
         );

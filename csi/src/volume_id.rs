@@ -1,24 +1,26 @@
 //! Tenant names of volumes. The prefixes keep the driver away from tenants that it did not create.
 //!
 //! A claim is `csi.NAME.DIGEST`, which is also its CSI volume ID. DIGEST covers the parameters, so a repeated `CreateVolume` can
-//! be compared with the first even after a pod has changed the directory's mode. An inline volume is `csi-inline.NAME`.
+//! be compared with the first even after a pod has changed the directory's mode. A shared claim is `csi-shared.NAME.DIGEST`,
+//! and an inline volume is `csi-inline.NAME`.
 
 use std::fmt;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 const CLAIM: &str = "csi.";
+const SHARED: &str = "csi-shared.";
 const INLINE: &str = "csi-inline.";
 const MAX_TENANT_BYTES: usize = 64;
-const MAX_NAME_BYTES: usize = MAX_TENANT_BYTES - CLAIM.len() - ".00000000".len();
 
 /// A valid tenant name, safe as a path component and as a word of a control line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct VolumeId(String);
 
 impl VolumeId {
-    pub(crate) fn of_claim(name: &str, parameters: &str) -> Self {
-        Self(format!("{CLAIM}{}.{}", shorten(name), digest(parameters)))
+    pub(crate) fn of_claim(name: &str, parameters: &str, is_shared: bool) -> Self {
+        let prefix = if is_shared { SHARED } else { CLAIM };
+        Self(format!("{prefix}{}.{}", shorten(name, prefix), digest(parameters)))
     }
 
     /// Whether a claim was created with these parameters.
@@ -28,7 +30,7 @@ impl VolumeId {
 
     /// `handle` is the volume ID that kubelet made up for the pod.
     pub(crate) fn of_inline(handle: &str) -> Self {
-        Self(format!("{INLINE}{}", shorten(handle)))
+        Self(format!("{INLINE}{}", shorten(handle, CLAIM)))
     }
 
     /// For node calls that do not say which kind of volume they mean.
@@ -39,7 +41,10 @@ impl VolumeId {
     /// `None` for a tenant that is not the driver's.
     pub(crate) fn parse(tenant: &str) -> Option<Self> {
         let is_claim = || {
-            let parts = tenant.strip_prefix(CLAIM).and_then(|rest| rest.split_once('.'));
+            let parts = tenant
+                .strip_prefix(CLAIM)
+                .or(tenant.strip_prefix(SHARED))
+                .and_then(|rest| rest.split_once('.'));
             parts
                 .is_some_and(|(_, digest)| digest.len() == 8 && digest.bytes().all(|b| b.is_ascii_hexdigit()))
         };
@@ -56,9 +61,13 @@ impl VolumeId {
         self.0.starts_with(INLINE)
     }
 
+    pub(crate) fn is_shared(&self) -> bool {
+        self.0.starts_with(SHARED)
+    }
+
     /// The part that does not depend on parameters.
     pub(crate) fn stem(&self) -> &str {
-        self.0.rsplit_once('.').filter(|_| !self.is_inline()).map_or(&self.0, |(stem, _)| stem)
+        self.0.split('.').nth(1).filter(|_| !self.is_inline()).unwrap_or(&self.0)
     }
 
     pub(crate) fn as_str(&self) -> &str {
@@ -77,8 +86,9 @@ fn digest(parameters: &str) -> String {
 }
 
 /// Keeps a short, plain name readable and hashes any other. Only hashes contain `_`, so the two never collide.
-fn shorten(name: &str) -> String {
-    if name.len() <= MAX_NAME_BYTES && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-') {
+fn shorten(name: &str, prefix: &str) -> String {
+    let most_bytes = MAX_TENANT_BYTES - prefix.len() - ".00000000".len();
+    if name.len() <= most_bytes && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-') {
         name.to_owned()
     } else {
         format!("_{:032x}", xxh3_128(name.as_bytes()))

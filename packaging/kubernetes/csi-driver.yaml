@@ -21,13 +21,26 @@ provisioner: csi.fencefs
 volumeBindingMode: WaitForFirstConsumer
 reclaimPolicy: Delete
 ---
+# One claim for pods on many nodes. Each node keeps its own values: nodes do not share them.
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: fencefs-shared
+provisioner: csi.fencefs
+parameters:
+  shared: "true"
+# Until a claim that waits for its first pod is bound, the scheduler allows all its pods only that pod's node.
+volumeBindingMode: Immediate
+allowVolumeExpansion: true
+reclaimPolicy: Delete
+---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: fencefs-csi
   namespace: fencefs
 ---
-# Both roles are for the provisioner. The driver never calls the API server.
+# Both roles are for the provisioner. The driver reads the volumes and claims of the shared class, and records their new sizes.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -45,6 +58,9 @@ rules:
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
     verbs: [update]
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims/status]
+    verbs: [patch]
   - apiGroups: [""]
     resources: [events]
     verbs: [create, update, patch]

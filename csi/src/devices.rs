@@ -1,0 +1,192 @@
+//! Blank drives: formatting them once, and finding the filesystem again. The work is done by the node's `wipefs`, `mkfs.ext4` and `mdadm`.
+//!
+//! Only a device without any signature is ever formatted. One with our label is used as it is, and any other is refused.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use serde::Deserialize;
+use tonic::Status;
+
+use crate::error::{Result, os_error};
+
+/// The label of our filesystem, and the name of our array.
+const LABEL: &str = "fencefs";
+const ARRAY: &str = "/dev/md/fencefs";
+const FILESYSTEM: &str = "ext4";
+const MEMBER: &str = "linux_raid_member";
+/// Signatures are within this distance of a device's start or end.
+const PROBED_BYTES: u64 = 4 << 20;
+const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// A block device, under the name that the user gave.
+#[derive(Clone)]
+pub(crate) struct Device {
+    pub(crate) path: PathBuf,
+    pub(crate) number: u64,
+}
+
+#[derive(Deserialize)]
+struct Signature {
+    r#type: String,
+    label: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+struct Signatures {
+    signatures: Vec<Signature>,
+}
+
+fn refusal(why: String) -> Status {
+    Status::failed_precondition(format!("{why}; nothing was changed (see the chart's drive.devices)"))
+}
+
+impl Device {
+    /// Fails unless the paths name distinct block devices.
+    pub(crate) fn all(paths: &[PathBuf]) -> Result<Vec<Self>> {
+        let mut devices: Vec<Self> = Vec::new();
+        for path in paths {
+            let device = Self::at(path)?;
+            if let Some(same) = devices.iter().find(|other| other.number == device.number) {
+                return Err(refusal(format!(
+                    "{} and {} are one device",
+                    same.path.display(),
+                    path.display()
+                )));
+            }
+            devices.push(device);
+        }
+        Ok(devices)
+    }
+
+    fn at(path: &Path) -> Result<Self> {
+        match fs::metadata(path) {
+            Ok(found) if found.file_type().is_block_device() => {
+                Ok(Self { path: path.to_owned(), number: found.rdev() })
+            }
+            Ok(_) => Err(refusal(format!("{} is not a block device", path.display()))),
+            Err(e) => Err(refusal(format!("cannot find {} on this node: {e}", path.display()))),
+        }
+    }
+
+    /// Whether the device has our signature of that type. `false` means that it is blank and unused, and anything else is an error.
+    fn is_ours(&self, kind: &str) -> Result<bool> {
+        let (at, listed) = (self.path.display(), run("wipefs", &["--no-act", "--json"], [self])?);
+        let found = match listed.trim() {
+            "" => Signatures::default(),
+            json => serde_json::from_str(json)
+                .map_err(|e| refusal(format!("cannot read what wipefs says of {at}: {e}")))?,
+        };
+        // An array's name begins with a host's.
+        let is_own = |found: &Signature| {
+            found.r#type == kind
+                && found.label.as_deref().and_then(|label| label.rsplit(':').next()) == Some(LABEL)
+        };
+        if let Some(Signature { r#type, label }) = found.signatures.iter().find(|found| !is_own(found)) {
+            let label = label.as_ref().map(|label| format!(" with the label {label:?}")).unwrap_or_default();
+            return Err(refusal(format!(
+                "{at} is not blank: it has a signature of the type {type}{label}, which `wipefs -a {at}` would erase with all its data"
+            )));
+        }
+        if found.signatures.is_empty() {
+            self.read_ends().map_err(|e| refusal(format!("{at} is in use or cannot be read: {e}")))?;
+        }
+        Ok(!found.signatures.is_empty())
+    }
+
+    /// `wipefs` lists nothing for a device that it cannot read. The exclusive open fails if the kernel uses the device.
+    fn read_ends(&self) -> io::Result<()> {
+        let mut device = File::options().read(true).custom_flags(libc::O_EXCL).open(&self.path)?;
+        let length = device.seek(SeekFrom::End(0))?;
+        for start in [0, length.saturating_sub(PROBED_BYTES)] {
+            device.seek(SeekFrom::Start(start))?;
+            io::copy(&mut (&device).take(PROBED_BYTES), &mut io::sink())?;
+        }
+        Ok(())
+    }
+
+    /// The name of the array that the device is a running member of.
+    fn holder(&self) -> Option<PathBuf> {
+        let (major, minor) = (rustix::fs::major(self.number), rustix::fs::minor(self.number));
+        let holder = fs::read_dir(format!("/sys/dev/block/{major}:{minor}/holders")).ok()?.next()?.ok()?;
+        Some(Path::new("/dev").join(holder.file_name()))
+    }
+}
+
+/// The device with the filesystem, if it is there without any action: the only one, or the running array of several.
+pub(crate) fn running(devices: &[Device]) -> Option<Device> {
+    if let [only] = devices {
+        return Some(only.clone());
+    }
+    let array = devices.first()?.holder()?;
+    devices.iter().all(|device| device.holder().as_ref() == Some(&array)).then(|| Device::at(&array).ok())?
+}
+
+/// Returns the device with our filesystem. Several devices are joined as RAID 0.
+pub(crate) fn ensure_filesystem(devices: &[Device]) -> Result<Device> {
+    if devices.len() > 1 {
+        ensure_array(devices)?;
+    }
+    let device = running(devices).ok_or_else(|| refusal("the devices are not in one array".to_owned()))?;
+    if !device.is_ours(FILESYSTEM)? {
+        // An inode of 512 bytes has room for an engine's key.
+        run("mkfs.ext4", &["-q", "-m", "0", "-b", "4096", "-I", "512", "-L", LABEL], [&device])?;
+        log::info!("formatted {}", device.path.display());
+    }
+    Ok(device)
+}
+
+fn ensure_array(devices: &[Device]) -> Result<()> {
+    let ours = devices.iter().map(|device| device.is_ours(MEMBER)).collect::<Result<Vec<_>>>()?;
+    match ours.iter().position(|is_ours| !is_ours) {
+        None if running(devices).is_some() => Ok(()),
+        None => run("mdadm", &["--assemble", ARRAY], devices).map(drop),
+        Some(blank) if ours.contains(&true) => Err(refusal(format!(
+            "{} is blank, but other devices are of an earlier array: to start anew, stop that with `mdadm --stop` and run `wipefs -a` on them",
+            devices[blank].path.display()
+        ))),
+        Some(_) => {
+            let count = format!("--raid-devices={}", devices.len());
+            let options =
+                ["--create", ARRAY, "--run", "--level=0", "--metadata=1.2", "--homehost=any", &count];
+            run("mdadm", &options, devices).map(drop)
+        }
+    }
+}
+
+/// Makes the devices blank again. Their filesystem must be unmounted.
+pub(crate) fn wipe(devices: &[Device]) -> Result<()> {
+    let is_array = devices.len() > 1;
+    let mut ours = Vec::new();
+    for device in devices {
+        ours.extend(device.is_ours(if is_array { MEMBER } else { FILESYSTEM })?.then_some(device));
+    }
+    if is_array && let Some(array) = running(devices) {
+        if array.is_ours(FILESYSTEM)? {
+            run("wipefs", &["--all"], [&array])?;
+        }
+        run("mdadm", &["--stop"], [&array])?;
+    }
+    ours.into_iter().try_for_each(|device| run("wipefs", &["--all"], [device]).map(drop))
+}
+
+/// Runs a program of the node, and returns its output.
+fn run<'a>(program: &str, options: &[&str], on: impl IntoIterator<Item = &'a Device>) -> Result<String> {
+    let mut command = Command::new(program);
+    command
+        .args(options)
+        .args(on.into_iter().map(|device| &device.path))
+        .env("PATH", PATH)
+        .stdin(Stdio::null());
+    let done = command.output().map_err(|e| {
+        os_error(format!("cannot run {program}, which a node needs for the chart's drive.type blank"), e)
+    })?;
+    if !done.status.success() {
+        let said = String::from_utf8_lossy(&done.stderr);
+        return Err(Status::internal(format!("{program} {} failed: {}", options.join(" "), said.trim())));
+    }
+    Ok(String::from_utf8_lossy(&done.stdout).into_owned())
+}

@@ -1,0 +1,154 @@
+//! `fencefs-csi prepare-node` and `erase-node`: what an administrator would otherwise do by hand on each node.
+//!
+//! Both enter the mount namespace of process 1, so their container needs privileges and the host's PID namespace. Both can be repeated.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::fs::IFlags;
+use rustix::io::Errno;
+use rustix::mount::{MountFlags, UnmountFlags};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use tonic::Status;
+
+use crate::devices::{self, Device};
+use crate::error::{Result, os_error};
+use crate::mount_table::MountTable;
+
+/// The names that the DaemonSet uses in the node's directory, and the file that a daemon locks in its store.
+const STORE: &str = "store";
+const MOUNTPOINT: &str = "mnt";
+const LOCK: &str = "lock";
+const DAEMON_WAIT: Duration = Duration::from_secs(1);
+
+/// Succeeds once a drive is mounted at `directory`. With `devices`, it mounts them there, and formats them if they are blank.
+pub(crate) fn prepare(directory: &Path, devices: &[PathBuf]) -> Result<()> {
+    enter_node()?;
+    let (at, devices) = (directory.display(), Device::all(devices)?);
+    let refused = |why: String| Err(Status::failed_precondition(why));
+    let mounted = mounted_at(directory)?;
+    if devices.is_empty() {
+        return match mounted {
+            Some(device) if device != device_of(Path::new("/"))? => Ok(()),
+            _ => refused(format!(
+                "no drive is mounted at {at} on this node: mount it, or correct the chart's drive.path"
+            )),
+        };
+    }
+    if mounted.is_some() && mounted == devices::running(&devices).map(|device| device.number) {
+        return Ok(());
+    }
+    let failed = |e| os_error(format!("cannot mount the drive at {at}"), e);
+    fs::create_dir_all(directory).map_err(failed)?;
+    if mounted.is_some() || !names_in(directory).map_err(failed)?.is_empty() {
+        return refused(format!(
+            "{at} already holds files or another drive, which drive.devices would hide: erase the earlier installation, or change drive.path"
+        ));
+    }
+    let device = devices::ensure_filesystem(&devices)?;
+    rustix::mount::mount(&device.path, directory, "ext4", MountFlags::NOATIME, None)
+        .map_err(|e| failed(e.into()))?;
+    log::info!("mounted {} at {at}", device.path.display());
+    Ok(())
+}
+
+/// Deletes the store and its mountpoint once the daemon has ended, and makes `devices` blank again. Other files stay, with their drive.
+pub(crate) fn erase(directory: &Path, devices: &[PathBuf]) -> Result<()> {
+    enter_node()?;
+    let (at, devices) = (directory.display(), Device::all(devices)?);
+    let failed = |e| os_error(format!("cannot erase the store in {at}"), e);
+    let (store, mountpoint) = (directory.join(STORE), directory.join(MOUNTPOINT));
+    let lock = wait_for_daemon(&store, &mountpoint).map_err(failed)?;
+    delete_store(&store).and_then(|()| delete_mountpoint(&mountpoint)).map_err(failed)?;
+    drop(lock);
+    let mounted = mounted_at(directory)?;
+    if mounted.is_some() && mounted == devices::running(&devices).map(|device| device.number) {
+        if let Some(name) = names_in(directory).map_err(failed)?.iter().find(|name| *name != "lost+found") {
+            return Err(Status::failed_precondition(format!(
+                "the drive at {at} stays, since it also holds {name:?}"
+            )));
+        }
+        rustix::mount::unmount(directory, UnmountFlags::empty()).map_err(|e| failed(e.into()))?;
+    }
+    devices::wipe(&devices)?;
+    if let Err(e) = fs::remove_dir(directory) {
+        log::debug!("{at} stays: {e}");
+    }
+    log::info!("no store is left in {at}");
+    Ok(())
+}
+
+fn enter_node() -> Result<()> {
+    File::open("/proc/1/ns/mnt")
+        .and_then(|node| Ok(move_into_link_name_space(node.as_fd(), Some(LinkNameSpaceType::Mount))?))
+        .map_err(|e| {
+            os_error("cannot enter the node's mount namespace, which needs a privileged container", e)
+        })
+}
+
+fn device_of(path: &Path) -> Result<u64> {
+    Ok(fs::metadata(path).map_err(|e| os_error(format!("cannot read {}", path.display()), e))?.dev())
+}
+
+/// The device that is mounted at this very directory.
+fn mounted_at(directory: &Path) -> Result<Option<u64>> {
+    let Ok(directory) = directory.canonicalize() else { return Ok(None) };
+    MountTable::read()?.at(&directory).map(|_| device_of(&directory)).transpose()
+}
+
+/// None for a directory that does not exist.
+fn names_in(directory: &Path) -> io::Result<Vec<std::ffi::OsString>> {
+    let entries = unless_missing(fs::read_dir(directory))?;
+    entries.into_iter().flatten().map(|entry| Ok(entry?.file_name())).collect()
+}
+
+fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// Waits until nothing serves the store, and returns its lock. A mount that a killed daemon has left is removed.
+fn wait_for_daemon(store: &Path, mountpoint: &Path) -> io::Result<Option<File>> {
+    const FUSE_MAGIC: rustix::fs::FsWord = 0x6573_5546;
+    log::info!("waiting until no daemon serves {}", store.display());
+    loop {
+        match rustix::fs::statfs(mountpoint) {
+            Err(Errno::NOTCONN | Errno::CONNABORTED) => {
+                rustix::mount::unmount(mountpoint, UnmountFlags::DETACH)?
+            }
+            Ok(found) if found.f_type == FUSE_MAGIC => std::thread::sleep(DAEMON_WAIT),
+            _ => break,
+        }
+    }
+    let lock = unless_missing(File::open(store.join(LOCK)))?;
+    lock.as_ref().map(File::lock).transpose()?;
+    Ok(lock)
+}
+
+/// The lock file shows that the directory is a store, so it goes last.
+fn delete_store(store: &Path) -> io::Result<()> {
+    let mut names = names_in(store)?;
+    names.sort_by_key(|name| name == LOCK);
+    if names.last().is_some_and(|last| last != LOCK) {
+        return Err(io::Error::other(format!("{} is not a fencefs store", store.display())));
+    }
+    for path in names.iter().map(|name| store.join(name)) {
+        if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }?;
+    }
+    unless_missing(fs::remove_dir(store)).map(drop)
+}
+
+fn delete_mountpoint(mountpoint: &Path) -> io::Result<()> {
+    let Some(directory) = unless_missing(File::open(mountpoint))? else { return Ok(()) };
+    // The daemon has sealed it, if its filesystem has the flag.
+    if let Ok(flags) = rustix::fs::ioctl_getflags(&directory) {
+        rustix::fs::ioctl_setflags(&directory, flags - IFlags::IMMUTABLE)?;
+    }
+    fs::remove_dir(mountpoint)
+}

@@ -1,0 +1,173 @@
+{{- $kubelet := clean .Values.kubeletDir }}
+{{- if not .Values.erase }}
+# The CSI driver is a pod of its own, so that replacing it interrupts no volume.
+apiVersion: storage.k8s.io/v1
+kind: CSIDriver
+metadata:
+  name: csi.fencefs
+spec:
+  attachRequired: false
+  # Tells the driver which volumes are inline.
+  podInfoOnMount: true
+  storageCapacity: true
+  fsGroupPolicy: File
+  volumeLifecycleModes: [Persistent, Ephemeral]
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: fencefs
+provisioner: csi.fencefs
+# A volume is created on the node of its first pod.
+volumeBindingMode: WaitForFirstConsumer
+reclaimPolicy: Delete
+---
+# One claim for pods on many nodes. Each node keeps its own values: nodes do not share them.
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: fencefs-shared
+provisioner: csi.fencefs
+parameters:
+  shared: "true"
+# Until a claim that waits for its first pod is bound, the scheduler allows all its pods only that pod's node.
+volumeBindingMode: Immediate
+allowVolumeExpansion: true
+reclaimPolicy: Delete
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: fencefs-csi
+  namespace: {{ .Release.Namespace | quote }}
+---
+# Both roles are for the provisioner. The driver reads the volumes and claims of the shared class, and records their new sizes.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: fencefs-csi
+rules:
+  - apiGroups: [""]
+    resources: [nodes, persistentvolumes, persistentvolumeclaims]
+    verbs: [get, list, watch]
+  - apiGroups: [storage.k8s.io]
+    resources: [csinodes, storageclasses]
+    verbs: [get, list, watch]
+  - apiGroups: [""]
+    resources: [persistentvolumes]
+    verbs: [create, patch, delete]
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims]
+    verbs: [update]
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims/status]
+    verbs: [patch]
+  - apiGroups: [""]
+    resources: [events]
+    verbs: [create, update, patch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: fencefs-csi
+  namespace: {{ .Release.Namespace | quote }}
+rules:
+  - apiGroups: [storage.k8s.io]
+    resources: [csistoragecapacities]
+    verbs: [get, list, watch, create, update, patch, delete]
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: fencefs-csi
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: fencefs-csi}
+subjects:
+  - {kind: ServiceAccount, name: fencefs-csi, namespace: {{ .Release.Namespace | quote }} }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: fencefs-csi
+  namespace: {{ .Release.Namespace | quote }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: fencefs-csi}
+subjects:
+  - {kind: ServiceAccount, name: fencefs-csi, namespace: {{ .Release.Namespace | quote }} }
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: fencefs-csi
+  namespace: {{ .Release.Namespace | quote }}
+spec:
+  selector:
+    matchLabels:
+      app: fencefs-csi
+  template:
+    metadata:
+      labels:
+        app: fencefs-csi
+    spec:
+      {{- include "fencefs.pod" . | nindent 6 }}
+      priorityClassName: system-node-critical
+      serviceAccountName: fencefs-csi
+      containers:
+        - name: driver
+          image: {{ include "fencefs.driverImage" . }}
+          args:
+            - --endpoint=unix:///csi/csi.sock
+            - --mount=/srv/fencefs/mnt
+            - --node-id=$(NODE_NAME)
+            {{- range .Values.driver.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          env:
+            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+          resources:
+            requests: {cpu: 10m, memory: 32Mi}
+          securityContext:
+            # Required for Bidirectional propagation.
+            privileged: true
+          volumeMounts:
+            - {name: socket, mountPath: /csi}
+            - {name: fencefs, mountPath: /srv/fencefs, mountPropagation: HostToContainer}
+            - {name: pods, mountPath: {{ $kubelet }}/pods, mountPropagation: Bidirectional}
+        - name: registrar
+          image: {{ include "fencefs.image" (list .Values.sidecars.registry "csi-node-driver-registrar" .Values.sidecars.registrarTag) }}
+          args:
+            - --csi-address=/csi/csi.sock
+            - --kubelet-registration-path={{ $kubelet }}/plugins/csi.fencefs/csi.sock
+          resources:
+            requests: {cpu: 10m, memory: 20Mi}
+          securityContext:
+            runAsUser: 0
+          volumeMounts:
+            - {name: socket, mountPath: /csi}
+            - {name: registration, mountPath: /registration}
+        - name: provisioner
+          image: {{ include "fencefs.image" (list .Values.sidecars.registry "csi-provisioner" .Values.sidecars.provisionerTag) }}
+          args:
+            - --csi-address=/csi/csi.sock
+            - --node-deployment
+            - --strict-topology
+            - --immediate-topology=false
+            - --enable-capacity
+            - --capacity-ownerref-level=0
+          env:
+            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+          resources:
+            requests: {cpu: 10m, memory: 64Mi}
+          securityContext:
+            runAsUser: 0
+          volumeMounts:
+            - {name: socket, mountPath: /csi}
+      volumes:
+        - {name: socket, hostPath: {path: {{ $kubelet }}/plugins/csi.fencefs, type: DirectoryOrCreate}}
+        - {name: registration, hostPath: {path: {{ $kubelet }}/plugins_registry, type: Directory}}
+        - {name: pods, hostPath: {path: {{ $kubelet }}/pods, type: Directory}}
+        - {name: fencefs, hostPath: {path: {{ include "fencefs.path" . | quote }}, type: {{ include "fencefs.pathType" . }} }}
+{{- end }}

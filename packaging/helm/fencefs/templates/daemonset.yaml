@@ -1,0 +1,140 @@
+{{- $drive := .Values.drive }}
+{{- if not .Values.erase }}
+# GKE admits pods of this priority class only in a namespace whose quota names it.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: critical-pods
+  namespace: {{ .Release.Namespace | quote }}
+spec:
+  hard:
+    pods: "100000"
+  scopeSelector:
+    matchExpressions:
+      - {scopeName: PriorityClass, operator: In, values: [system-node-critical]}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: fencefs
+  namespace: {{ .Release.Namespace | quote }}
+  labels:
+    app: fencefs
+spec:
+  selector:
+    matchLabels:
+      app: fencefs
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate:
+      # The new pod starts beside the old one and takes its mount over.
+      maxSurge: 1
+      maxUnavailable: 0
+  template:
+    metadata:
+      labels:
+        app: fencefs
+      annotations:
+        prometheus.io/scrape: "true"
+        prometheus.io/port: "9469"
+    spec:
+      {{- include "fencefs.pod" . | nindent 6 }}
+      priorityClassName: system-node-critical
+      # A stop saves the index, in a time that grows with the keys. If it is cut off, the next start scans the store.
+      terminationGracePeriodSeconds: 600
+      # The daemon identifies writers by their process IDs, and a new pod finds the old one's daemon.
+      hostPID: true
+      {{- if has $drive.type (list "mounted" "blank") }}
+      initContainers:
+        {{- include "fencefs.driveContainer" (list . "prepare" "prepare-node") | nindent 8 }}
+      {{- end }}
+      containers:
+        - name: fencefs
+          image: {{ include "fencefs.daemonImage" . }}
+          args:
+            - mount
+            - --foreground
+            - --preset=engines
+            - --take-over
+            {{- /* kubelet evicts pods below 10 % (nodefs) and 15 % (imagefs) of free space. */}}
+            {{- $mayBeKubelets := has $drive.type (list "kubelet" "manual") }}
+            {{- with $drive.size | default (ternary "80%" "" $mayBeKubelets) }}
+            - --size={{ . }}
+            {{- end }}
+            {{- with $drive.minFree | default (ternary "20%" "" $mayBeKubelets) }}
+            - --min-free={{ . }}
+            {{- end }}
+            - --allow-other
+            # For pods with hostUsers: false.
+            - --allow-idmap
+            - --metrics-listen=0.0.0.0:9469
+            {{- with .Values.etcd.url }}
+            - {{ print "--coordinator=" . | quote }}
+            {{- end }}
+            {{- if .Values.etcd.secret }}
+            - --coordinator-file=/etc/fencefs/fleet
+            {{- end }}
+            {{- range .Values.daemon.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+            - /srv/fencefs/store
+            - /srv/fencefs/mnt
+          securityContext:
+            # For mount(2), and for the kernel to take backing files.
+            privileged: true
+          resources: {{ toJson .Values.daemon.resources }}
+          ports:
+            - name: metrics
+              containerPort: 9469
+          # Only this pod's own daemon answers here, so the old pod stays until the take-over is done. A scan of the store
+          # after a crash may take a day.
+          startupProbe:
+            httpGet: {path: /metrics, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 43200
+          # The last resort, after five minutes: the supervisor replaces a frozen daemon without ending the mount.
+          # It passes while a new daemon is scanning the store, and with a failed disk, which no restart repairs.
+          livenessProbe:
+            exec:
+              command: ["fencefs", "status", "--alive", "/srv/fencefs/mnt"]
+            periodSeconds: 30
+            timeoutSeconds: 15
+            failureThreshold: 10
+            terminationGracePeriodSeconds: 10
+          volumeMounts:
+            - name: fuse
+              mountPath: /dev/fuse
+            # The parent of the mountpoint: a mount below it is to be seen outside.
+            - name: fencefs
+              mountPath: /srv/fencefs
+              mountPropagation: Bidirectional
+            {{- if .Values.etcd.secret }}
+            - {name: etcd, mountPath: /etc/fencefs, readOnly: true}
+            {{- end }}
+            {{- if eq $drive.type "manual" }}
+            # Unused, but kubelet checks only the volumes that a container mounts.
+            - name: drive
+              mountPath: /drive
+              readOnly: true
+            {{- end }}
+      volumes:
+        - name: fuse
+          hostPath:
+            path: /dev/fuse
+            type: CharDevice
+        - name: fencefs
+          hostPath:
+            path: {{ include "fencefs.path" . | quote }}
+            type: {{ include "fencefs.pathType" . }}
+        {{- with .Values.etcd.secret }}
+        # The daemon refuses a password that others can read.
+        - {name: etcd, secret: {secretName: {{ quote . }}, defaultMode: 256}}
+        {{- end }}
+        {{- if eq $drive.type "manual" }}
+        - name: drive
+          hostPath:
+            path: {{ print (include "fencefs.path" .) "/store" | quote }}
+            type: Directory
+        {{- end }}
+{{- end }}

@@ -1,0 +1,26 @@
+{{- if .Values.erase }}
+# Takes the place of the other DaemonSets. A pod is ready once its node is clean.
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: fencefs-erase
+  namespace: {{ .Release.Namespace | quote }}
+spec:
+  selector:
+    matchLabels:
+      app: fencefs-erase
+  # Helm 3's --wait does not wait for as many pods as may be unavailable.
+  updateStrategy:
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  template:
+    metadata:
+      labels:
+        app: fencefs-erase
+    spec:
+      {{- include "fencefs.pod" . | nindent 6 }}
+      hostPID: true
+      initContainers:
+        {{- include "fencefs.driveContainer" (list . "erase" "erase-node") | nindent 8 }}
+      containers:
+        {{- include "fencefs.driveContainer" (list . "erased" "erase-node" "--stay") | nindent 8 }}
+{{- end }}

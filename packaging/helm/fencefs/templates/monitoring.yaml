@@ -1,0 +1,42 @@
+{{- $monitoring := .Values.monitoring }}
+{{- if $monitoring.podMonitor }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: fencefs
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{ toJson $monitoring.labels }}
+spec:
+  selector:
+    matchLabels:
+      app: fencefs
+  # The alerts look for the job fencefs, and name the instance.
+  jobLabel: app
+  podMetricsEndpoints:
+    - port: metrics
+      relabelings:
+        - {action: replace, sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: instance}
+{{- end }}
+{{- if $monitoring.alerts }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: fencefs
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{ toJson $monitoring.labels }}
+spec:
+  {{- .Files.Get "files/alerts.yaml" | nindent 2 }}
+{{- end }}
+{{- if $monitoring.dashboard }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: fencefs-dashboard
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{ merge dict $monitoring.labels (dict "grafana_dashboard" "1") | toJson }}
+data:
+  fencefs.json: {{ .Files.Get "files/dashboard.json" | toJson }}
+{{- end }}
