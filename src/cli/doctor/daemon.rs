@@ -63,7 +63,9 @@ pub(super) fn state(live: &Live) -> Vec<Finding> {
     if live.status["tells_clients_apart"] == false {
         let message =
             "the daemon cannot see its clients' processes, so a killed writer's partial value is published";
-        found.push(warning(message, "run its container with --pid host, or hostPID: true"));
+        found.push(warning(message, "run its container with --pid host, or hostPID: true").in_pod(
+            "this pod has hostPID, so the node is itself a container, as in kind; engines that rename their files are not affected",
+        ));
     }
     if let Some(version) = text("version").filter(|version| *version != env!("CARGO_PKG_VERSION")) {
         let finding = warning(format!("the daemon runs version {version}"), UPGRADE);
