@@ -1,33 +1,40 @@
-"""One cluster for all tests, with the shipped manifests applied."""
+"""One cluster for all tests. Each file installs fencefs in its own way, and leaves the cluster clean."""
 
+import os
+
+import images
 import pytest
-from cluster import STATE, WAIT, eventually, kubectl, node, prepare_drive, start_sidecars, tenants, wait_for_daemon_sets
-from host import TOOLS
-from pods import MANIFESTS, pod_spec
+from cluster import NODES, STATE, cluster, delete_workloads, install, kubectl, start_sidecars, uninstall
 
 
-@pytest.fixture(scope="session")
-def installed():
-    node("down")
-    node("up")
-    driver, *sidecars = pod_spec("csi-driver.yaml")["containers"]
-    node("image", pod_spec("daemonset.yaml")["containers"][0]["image"], TOOLS / "fencefs")
-    node("image", driver["image"], TOOLS / "fencefs-csi")
-    for sidecar in sidecars:
-        node("idle-image", sidecar["image"])
-    start_sidecars()
-    prepare_drive()
-    kubectl("label", "node", "node1", "fencefs=yes")
-    kubectl("apply", "-k", MANIFESTS)
-    wait_for_daemon_sets()
+@pytest.fixture(scope="session", autouse=True)
+def running_cluster():
+    if not os.environ.get("FENCEFS_TEST_RUNNING"):
+        cluster("down")
+        cluster("up")
+        images.load_sidecars()
+        images.load_release()
+        images.load_vllm()
+        for node in NODES:
+            start_sidecars(node)
+    images.load_own()
+
+
+@pytest.fixture(scope="module")
+def chart():
+    """The chart with its defaults, on both nodes."""
+    kubectl("label", "nodes", *NODES, "fencefs=yes")
+    install()
+    yield
+    uninstall()
 
 
 @pytest.fixture(autouse=True)
-def clean_cluster(installed):
+def clean_cluster():
     """Every test ends with all pods and claims deleted, and their tenants gone. pytest shows the output after a failure."""
     yield
     print(kubectl("get", "pods,pvc,events", "-A"))
-    print(kubectl("-n", "fencefs", "logs", "-l", "app", "--all-containers", "--ignore-errors", "--tail=50"))
-    print((STATE / "log/sidecars.log").read_text()[-2000:])
-    kubectl("delete", "pods,pvc", "--all", WAIT)
-    eventually(lambda: tenants() == {})
+    print(kubectl("-n", "fencefs", "logs", "-l", "app", "--all-containers", "--ignore-errors", "--prefix", "--tail=30"))
+    for node in NODES:
+        print((STATE / node / "log/sidecars.log").read_text()[-1000:])
+    delete_workloads()

@@ -6,45 +6,39 @@ import time
 
 import pytest
 from cluster import (
+    NODES,
+    REGISTRY,
     STATE,
     WAIT,
     assert_undisturbed,
     claim,
+    cluster,
+    daemon_pid,
     eventually,
+    fencefs,
     get,
     inline,
     kubectl,
     mount,
-    node,
     of_claim,
+    on,
     pod,
-    prepare_drive,
+    restart,
     sh,
+    shared_claim,
     start,
-    start_sidecars,
     status,
     tenants,
+    upgrade,
     wait_for_daemon_sets,
 )
 from host import MIB, TOOLS
+from load import PROPAGATED, assert_advances, writer
 from pods import MANIFESTS
 
-PROPAGATED = {"mountPropagation": "HostToContainer"}
+pytestmark = pytest.mark.usefixtures("chart")
+
 OLD_KERNEL_LACKS = ["passthrough", "resend", "epoch", "prune"]
-# Puts and gets through a plain mount, a subPath, an inline volume and a working directory. Prints only what fails.
-WRITER = """exec 2>&1; mkdir /cache/work; cd /cache/work; n=0
-while :; do
-    n=$((n + 1))
-    for dir in /cache /sub /scratch .; do
-        echo $n >$dir/tmp && mv $dir/tmp $dir/key && read seen <$dir/key && [ $seen = $n ] || echo "round $n failed in $dir"
-    done
-    read seen </read-only/key || echo "round $n failed in /read-only"
-    sleep 0.01
-done"""
-
-
-def daemon_pid():
-    return node("run", "pgrep", "--full", "--", "^/usr/bin/fencefs .*--handed=")
 
 
 def test_the_example_runs():
@@ -63,7 +57,7 @@ def test_a_full_cache_evicts_no_pod():
     assert status()["evictions"]["free_space"] > 0 and status()["used_bytes"] > 1000 * MIB
     # kubelet looks at the disk every ten seconds, and acts within as many again.
     for _ in range(30):
-        disk = shutil.disk_usage(STATE / "lib")
+        disk = shutil.disk_usage(STATE / "node1/lib")
         assert disk.free >= 0.2 * disk.total
         time.sleep(1)
     assert_undisturbed()
@@ -71,24 +65,10 @@ def test_a_full_cache_evicts_no_pod():
 
 
 def update(tag):
-    """A rolling update of the DaemonSet to an image of that tag."""
-    node("image", f"fencefs:{tag}", TOOLS / "fencefs")
-    kubectl("-n", "fencefs", "set", "image", "ds/fencefs", f"fencefs=fencefs:{tag}")
-
-
-def start_writer():
-    mounts = [
-        mount("cache"),
-        mount("cache", "/sub", subPath="part"),
-        mount("cache", "/read-only", readOnly=True, **PROPAGATED),
-        mount("scratch"),
-    ]
-    start(claim("cache", "100Mi"), pod("writer", WRITER, [of_claim("cache"), inline("scratch")], mounts))
-
-
-def writer_advances():
-    before = int(eventually(lambda: sh("writer", "cat /cache/key")))
-    eventually(lambda: int(sh("writer", "cat /cache/key")) > before + 10)
+    """`helm upgrade` to images of that tag."""
+    for program in ("fencefs", "fencefs-csi"):
+        cluster("image", f"{REGISTRY}/{program}:{tag}", TOOLS / program)
+    upgrade(f"--set=image.tag={tag}")
 
 
 @pytest.fixture
@@ -97,11 +77,11 @@ def old_kernel():
 
     def remount(variable):
         # A take-over would keep what the first daemon has agreed with the kernel.
-        kubectl("label", "node", "node1", "fencefs-")
+        kubectl("label", "nodes", *NODES, "fencefs-")
         eventually(lambda: not get("-n", "fencefs", "pods")["items"])
         kubectl("-n", "fencefs", "set", "env", "ds/fencefs", variable)
         kubectl("-n", "fencefs", "rollout", "status", "ds/fencefs", WAIT)
-        kubectl("label", "node", "node1", "fencefs=yes")
+        kubectl("label", "nodes", *NODES, "fencefs=yes")
         wait_for_daemon_sets()
 
     remount("FAILPOINTS=" + ";".join(f"kernel.{feature}=return" for feature in OLD_KERNEL_LACKS))
@@ -110,16 +90,14 @@ def old_kernel():
 
 
 def test_an_upgrade_fails_no_call():
-    start_writer()
+    start(claim("cache", "100Mi"), writer(), shared_claim("shared"), *(writer(node, "shared", node) for node in NODES))
     for tag in ("second", "third"):
-        writer_advances()
-        daemon = daemon_pid()
+        assert_advances("writer", *NODES)
+        daemons = [daemon_pid(node) for node in NODES]
         update(tag)
-        kubectl("-n", "fencefs", "rollout", "restart", "ds/fencefs-csi")
         wait_for_daemon_sets()
-        assert daemon_pid() != daemon
-    writer_advances()
-    assert kubectl("logs", "writer") == ""
+        assert all(daemon_pid(node) != daemon for node, daemon in zip(NODES, daemons, strict=True))
+    assert_advances("writer", *NODES)
     assert "Read-only" in sh("writer", "touch /read-only/other || true")
     assert_undisturbed()
     start(pod("late", "", [of_claim("cache")], [mount("cache", subPath="part")]))
@@ -127,24 +105,23 @@ def test_an_upgrade_fails_no_call():
 
 
 def test_an_update_on_an_old_kernel_ends_by_itself(old_kernel):
-    start_writer()
-    writer_advances()
+    start(claim("cache", "100Mi"), writer())
+    assert_advances("writer")
     daemon = daemon_pid()
     update("on-an-old-kernel")
     wait_for_daemon_sets()
     assert daemon_pid() != daemon
     assert status()["kernel_lacks"] == OLD_KERNEL_LACKS
-    (new,) = get("-n", "fencefs", "pods", "-l", "app=fencefs")["items"]
-    assert new["status"]["containerStatuses"][0]["restartCount"] == 0
-    writer_advances()
-    assert kubectl("logs", "writer") == ""
+    for new in get("-n", "fencefs", "pods", "-l", "app=fencefs")["items"]:
+        assert new["status"]["containerStatuses"][0]["restartCount"] == 0
+    assert_advances("writer")
     assert_undisturbed()
 
 
 def test_a_frozen_daemon_is_replaced_within_30_seconds():
     start(pod("client", "", [inline("scratch")], [mount("scratch")]))
     sh("client", "echo value >/scratch/key")
-    node("run", "bash", "-c", f"kill -STOP {daemon_pid()}")
+    on("node1", "bash", "-c", f"kill -STOP {daemon_pid()}")
     began = time.monotonic()
     assert sh("client", "echo new >/scratch/other; cat /scratch/key") == "value"
     assert 15 < time.monotonic() - began < 30
@@ -164,6 +141,7 @@ def test_a_tainted_node_gets_new_pods_and_volumes_come_back():
     eventually(lambda: sh("reader", "cat /cache/key") == sh("writer", "cat /cache/key") == "first")
     assert sh("writer", "echo second >/cache/key") == "" and sh("reader", "cat /cache/key") == "second"
     assert "Read-only" in sh("reader", "touch /cache/other || true")
+    assert "a dead mount" not in fencefs("node1", "doctor", "/srv/fencefs/mnt")
     assert_undisturbed()
 
 
@@ -186,12 +164,10 @@ def test_a_node_with_a_wiped_store_strands_no_pod():
     }
     start(storage_class, claim("cache", "100Mi", "owned"), pod("client", "", [of_claim("cache")], [mount("cache")], fsGroup=None))
     sh("client", "echo value >/cache/key")
-    node("stop")
-    subprocess.run(["chattr", "-i", STATE / "lib/fencefs/mnt"], check=True)
-    shutil.rmtree(STATE / "lib/fencefs")
-    prepare_drive()
-    node("start")
-    start_sidecars()
+    cluster("stop", "node1")
+    subprocess.run(["chattr", "-i", STATE / "node1/lib/kubelet/fencefs/mnt"], check=True)
+    shutil.rmtree(STATE / "node1/lib/kubelet/fencefs")
+    restart("node1")
     assert eventually(lambda: sh("client", "stat -c '%u %g %a' /cache; ls /cache")) == "10001 7 750"
     assert sh("client", "echo new >/cache/key; cat /cache/key") == "new"
     (tenant,) = tenants().values()
