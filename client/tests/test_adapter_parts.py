@@ -45,8 +45,10 @@ def test_an_engine_that_does_not_fit_is_refused_with_the_way_out(monkeypatch, ve
 
 
 @pytest.mark.parametrize(("package", "version", "is_untested"), [
-    ("vllm", "0.36.2+cu130", False), ("vllm", "0.99.0", True), ("vllm", "0.1.dev7", True), ("sglang", "1.0.9", False),
-    ("sglang", "0.5.23.post1", False), ("sglang", "9.1.0", True), ("lmcache", "0.5.7.post1", False), ("lmcache", "0.5.70", True),
+    ("vllm", "0.36.0", False), ("vllm", "0.36.0+cu130", False), ("vllm", "0.36.2+cu130", True), ("vllm", "0.36.0rc1", True),
+    ("vllm", "0.36.1rc1.dev292+g0123abcde", True), ("vllm", "0.36.0.dev5", True), ("vllm", "0.99.0", True), ("vllm", "0.1.dev7", True),
+    ("sglang", "1.0.1", False), ("sglang", "1.0.0", True), ("sglang", "1.0.10", True), ("sglang", "0.5.23", False),
+    ("sglang", "0.5.23.post1", True), ("sglang", "9.1.0", True), ("lmcache", "0.5.7.post1", False), ("lmcache", "0.5.70", True),
 ])
 def test_an_untested_release_is_checked_and_tried_with_one_warning(monkeypatch, caplog, package, version, is_untested):
     checks = []

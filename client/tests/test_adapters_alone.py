@@ -18,8 +18,8 @@ from unittest import mock
 
 import fencefs
 import pytest
-from fencefs import _updates
-from fencefs._sglang_names import Names, Shard
+from fencefs import _updates, _vllm_peers
+from fencefs._sglang_names import Hosts, Names, Shard
 from mounts import SIZE, collect, etcd, names, wait_for
 from weights import moment, write_model
 
@@ -48,15 +48,15 @@ def load(adapter, modules, **members):
 
 
 class Vllm:
-    def __init__(self, mount, layout="LBHNC", vllm_config=None, **options):
+    def __init__(self, mount, layout="LBHNC", vllm_config=None, spec=None, **options):
         model = vllm_config.model_config.model if vllm_config else "org/model"
         mapper = Record(base_path="/old", rank=0, get_run_config=lambda: {"kv_cache_groups": [], "model_name": model})
         modules = [f"vllm.v1.kv_offload.{name}" for name in ("base", "file_mapper", "async_lookup", "tiering.base")]
         adapter = load("vllm", [*modules, "vllm.distributed.kv_transfer.kv_connector.v1.offloading.metrics"], SecondaryTierManager=Base,
                        AsyncLookupManager=Base, Medium=Record(STORAGE="disk"), OffloadingEvent=Event,
                        FileMapper=Record(from_offloading_spec=lambda *_, **__: mapper))
-        config = Record(model=Record(name=model), canonical_layout=False, kv_cache_layout=layout)
-        spec = Record(config=config, blocks_per_chunk=1, kv_events_config=Record(enable_kv_cache_events=True))
+        config = Record(model=Record(name=model), canonical_layout=False, kv_cache_layout=layout, cache=Record(tokens_per_hash=1))
+        spec = Record(config=config, blocks_per_chunk=1, kv_events_config=Record(enable_kv_cache_events=True), **spec or {})
         self.tier = adapter["FencefsTier"](spec, memoryview(mmap.mmap(-1, SIZE)), "fencefs", mount.tenant, **options)
         self.cache, self.close = self.tier.cache, self.tier.shutdown
 
@@ -77,10 +77,18 @@ class VllmCore(Vllm):
 
     after_load = staticmethod(lambda: None)
 
-    def __init__(self, mount, model, load_format="auto", **options):
+    def __init__(self, mount, model, load_format="auto", config=None, **options):
         whole = Record(model_config=Record(model=str(model), revision=None), speculative_config=None, cache_config=None,
                        load_config=Record(load_format=load_format), attention_config=None, parallel_config=Record(worker_extension_cls=""))
+        vars(whole).update(config or {})
+        self.vllm_config = whole
         super().__init__(mount, vllm_config=whole, **options)
+
+    def sleep(self, level=1):
+        self.tier.drain_jobs()
+
+    def discard_weights(self):
+        self.sleep(2)
 
     def preprocess_add_request(self): ...
 
@@ -130,14 +138,19 @@ class Sglang:
 class SglangScheduler(Sglang):
     """With the weight updater around the backend. Each instance stands for a process."""
 
+    failure = None
     after_load = staticmethod(lambda: None)
 
-    def __init__(self, mount, model, load_format="auto", lora=None, scales=None, **options):
+    def __init__(self, mount, model, load_format="auto", lora=None, scales=None, config=None, **options):
         engine = self
 
         class Updater:
+            offload_tags = ("weights",)
+
             def update_weights_from_disk(self, recv_req):
                 engine.after_load()
+                if engine.failure:
+                    return Record(message=engine.failure)
                 self.flush_cache_after_weight_update(recv_req, True, "")
 
             def flush_cache_after_weight_update(self, recv_req, success, message):
@@ -145,9 +158,12 @@ class SglangScheduler(Sglang):
 
             def end_weight_update(self, recv_req): ...
 
+            get_weights_by_name = check_weights = release_memory_occupation = of_a_later_release = end_weight_update
+
         self.updater, loras = Updater(), [Record(lora_name="a", lora_path=str(lora))] if lora else None
         server = Record(model_path=str(model), revision=None, load_format=load_format, hicache_storage_backend="dynamic", lora_paths=loras,
                         quantization_param_path=scales and str(scales))
+        vars(server).update({"enable_memory_saver": True, "enable_weights_cpu_backup": False} | (config or {}))
         module = {"sglang.srt.managers.scheduler_components.weight_updater": Record(SchedulerWeightUpdaterManager=Updater)}
         with mock.patch.dict(sys.modules, module):
             super().__init__(mount, {"get_server_args": lambda: server, "get_lora": lambda: server}, **options)
@@ -161,6 +177,9 @@ class SglangScheduler(Sglang):
             self.updater.update_weights_from_disk(Record(flush_cache=is_emptied, model_path=str(model), load_format="auto"))
         else:
             self.updater.flush_cache_after_weight_update(Record(flush_cache=is_emptied), True, "")
+
+    def discard_weights(self):
+        self.updater.release_memory_occupation(None)
 
     def namespace(self):
         return self.backend.cache.namespace
@@ -263,6 +282,148 @@ def test_after_a_function_in_vllms_workers_values_are_shared_only_under_a_tag(mo
         assert engine.put("a") == (tag is None)
     assert caplog.text.count("passed to apply_model or collective_rpc") == 1
     engine.close()
+
+
+@pytest.mark.parametrize("tag", [None, "a"])
+@pytest.mark.parametrize("method", ["load_model", "apply_delta", "update_config"])
+def test_any_unknown_method_of_vllms_workers_ends_the_name(mounts, tmp_path, caplog, method, tag):
+    with contextlib.closing(VllmCore(mounts(), write_model(tmp_path / "model", 1), tag=tag)) as engine:
+        assert engine.put("a")
+        engine.collective_rpc(method)
+        assert engine.put("a") and f"the workers' method {method} may change them" in caplog.text
+
+
+@pytest.mark.parametrize("others", [{}, {"load_config": {"load_format": "dummy"}}])
+def test_vllm_follows_a_model_that_update_config_names(mounts, tmp_path, others):
+    mount, old, new = mounts(), write_model(tmp_path / "old", 1), write_model(tmp_path / "new", 2)
+    engine, replica = VllmCore(mount, old), VllmCore(mount, old)
+    replica.update(new)
+    assert engine.put("a") and replica.put("b")
+    engine.tier.drain_jobs()
+    engine.collective_rpc("update_config", None, ({"model_config": {"model": str(new)}} | others,))
+    engine.collective_rpc("reload_weights")
+    assert engine.put("a") and engine.put("b") == bool(others)
+    engine.update(old)
+    assert engine.put("a") == bool(others)
+    engine.close(), replica.close()
+
+
+@pytest.mark.parametrize(("method", "action", "ends"), [
+    ("get_weights_by_name", None, False), ("check_weights", "checksum", False), ("check_weights", "reset_tensors", True),
+    ("end_weight_update", None, True), ("of_a_later_release", None, True),
+])
+def test_any_unknown_call_of_sglangs_updater_ends_the_name(mounts, tmp_path, method, action, ends):
+    with contextlib.closing(SglangScheduler(mounts(), write_model(tmp_path / "model", 1))) as engine:
+        assert engine.put("a")
+        getattr(engine.updater, method)(Record(action=action))
+        assert engine.put("a") == ends
+
+
+@pytest.mark.parametrize(("message", "is_overwritten", "ends"), [
+    ("Failed to get weights iterator: no such path.", True, False), ("Failed to update weights: x. Rollback failed: y.", False, True),
+    ("Failed to update weights: x. Rolled back to original weights.", False, False),
+    ("Failed to update weights: x. Rolled back to original weights.", True, True),
+])
+def test_a_failed_update_of_sglang_keeps_the_name_only_with_the_same_weights(mounts, tmp_path, message, is_overwritten, ends):
+    model = write_model(tmp_path / "model", 1)
+    with contextlib.closing(SglangScheduler(mounts(), model)) as engine:
+        assert engine.put("a")
+        write_model(model, 1 + is_overwritten)
+        engine.failure = message
+        engine.update(model)
+        assert engine.put("a") == ends
+
+
+def test_discarded_weights_keep_their_name_only_if_they_are_loaded_before_a_request(start, tmp_path):
+    new = write_model(tmp_path / "new", 2)
+    engine = start(write_model(tmp_path / "old", 1))
+    engine.update(new)
+    assert engine.put("a")
+    engine.discard_weights()
+    engine.update(new, is_emptied=False)
+    assert not engine.put("a")
+    engine.discard_weights()
+    assert engine.put("a")
+    engine.update(new, is_emptied=False)
+    assert engine.put("a")
+
+
+@pytest.mark.parametrize("tag", [None, "a"])
+def test_a_tier_that_does_not_find_its_engine_shares_values_only_under_a_tag(mounts, caplog, tag):
+    mount = mounts()
+    first, second = (Vllm(mount, spec={"get_manager": None}, tag=tag) for _ in range(2))
+    assert first.serve([], ["a"]) and not first.serve([], ["a"]) and bool(second.serve([], ["a"])) == (tag is None)
+    first.tier.drain_jobs()
+    assert bool(first.serve([], ["a"])) == (tag is None) and "vLLM's configuration was not found" in caplog.text
+    first.close(), second.close()
+
+
+class VllmWithPeer(VllmCore):
+    """Under a MultiConnector. A key stands for a block of one token."""
+
+    def __init__(self, mount, model, tiers=(), **options):
+        own = {"kv_connector": "OffloadingConnector", "kv_connector_extra_config": {"secondary_tiers": tiers}}
+        both = Record(kv_connector="MultiConnector", kv_connector_extra_config={"connectors": [{"kv_connector": "NixlConnector"}, own]})
+        self.peer = Record(get_num_new_matched_tokens=lambda request, _: (request.brought, False))
+        self.scheduler = Record(get_kv_connector=lambda: Record(sub_connectors=[self.peer]))
+        super().__init__(mount, model, config={"kv_transfer_config": both}, **options)
+
+    def add_request(self, request):
+        self.peer.get_num_new_matched_tokens(request, request.in_memory)
+        request.block_hashes += request.answer
+        return self.serve([], request.block_hashes[-1:], request.request_id)
+
+    def stores(self, blocks, in_memory=0, brought=0, answer=""):
+        return self.add_request(Record(request_id=blocks, block_hashes=list(blocks), lora_request=None, in_memory=in_memory,
+                                       brought=brought, answer=list(answer))) > 0
+
+
+@pytest.mark.parametrize("are_same", [False, True])
+def test_what_depends_on_another_connectors_blocks_is_stored_only_for_peers_with_the_same_weights(mounts, tmp_path, caplog, are_same):
+    engine = VllmWithPeer(mounts(), write_model(tmp_path / "model", 1), [{"type": "p2p"}], peers_have_same_weights=are_same)
+    assert ("of which NixlConnector has" in caplog.text, "what the tier p2p brings" in caplog.text) == (not are_same, not are_same)
+    assert [engine.stores("abc", in_memory=1, brought=1), engine.stores("abcd", in_memory=3)] == [are_same] * 2
+    assert engine.stores("ax", in_memory=1)
+    # The peer has brought only a part of a block, which the answer fills.
+    assert [engine.stores("k", in_memory=1, brought=1, answer="l"), engine.stores("klm", in_memory=2)] == [are_same] * 2
+    engine.close()
+
+
+def test_vllm_stores_nothing_once_it_has_forgotten_what_peers_have_brought(mounts, tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr(_vllm_peers, "_MOST_BLOCKS", 2)
+    with contextlib.closing(VllmWithPeer(mounts(), write_model(tmp_path / "model", 1))) as engine:
+        assert [engine.stores(key, brought=key in "ac") for key in "abcd"] == [False, True, False, False]
+        assert "stores nothing until vLLM restarts" in caplog.text
+
+
+def test_a_decode_server_of_sglang_shares_values_only_with_peers_of_the_same_weights(mounts, tmp_path):
+    mount, model = mounts(), write_model(tmp_path / "model", 1)
+
+    def is_new(mode, **options):
+        with contextlib.closing(SglangScheduler(mount, model, config={"disaggregation_mode": mode}, **options)) as engine:
+            return engine.put("a")
+
+    assert is_new("decode") and is_new("prefill") and not is_new("decode", peers_have_same_weights=True)
+    with pytest.raises(TypeError, match="true or false, not 'false'"):
+        is_new("decode", peers_have_same_weights="false")
+
+
+def test_an_unknown_option_changes_the_name_unless_that_of_0_4_0_is_asked_for(start, tmp_path, caplog):
+    model = write_model(tmp_path / "model", 1)
+    names = [start(model, config={"new_option": value}).namespace() for value in (None, 1, 2)]
+    assert len(set(names)) == 3 and names[0] == start(model).namespace()
+    engine = start(model, config={"new_option": 1}, namespace="0.4.0")
+    assert engine.namespace() == names[0] and 'names of "0.4.0" lack new_option' in caplog.text and engine.put("a")
+    engine.update(write_model(tmp_path / "new", 2))
+    assert engine.put("a")
+
+
+def test_the_values_of_0_4_0_are_found(start, tmp_path, monkeypatch):
+    """The digests are those that version 0.4.0 gave these stand-ins."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("fencefs._releases.installed", lambda _: None)
+    write_model(tmp_path / "local", 1)
+    assert start("local").namespace() in ("vllm_local_22d249cfa36ec5d7", "sglang_m_dca76c646f874ef9")
 
 
 def test_an_engine_that_cannot_open_its_new_namespace_keeps_out_of_the_old_one(start, tmp_path, monkeypatch):
@@ -443,3 +604,27 @@ def test_sglang_ranks_cover_each_shard_once(tp_size, cp_size, is_mla, has_dp_att
                                      is_mla_model=is_mla), has_dp_attention) for rank in range(tp_size)]
     count = cp_size if is_mla else tp_size
     assert [(shard.number, shard.total) for shard in shards if not shard.is_replica] == [(index, count) for index in range(count)]
+
+
+@pytest.mark.parametrize(("ranks", "attention_ranks", "cp_size", "ranks_per_host", "writers"), [
+    (8, 8, 1, 8, [0]), (16, 16, 1, 8, [0, 8]), (2, 2, 1, 1, [0, 1]), (16, 4, 1, 8, [0, 4, 8, 12]), (16, 16, 2, 4, [0, 4, 8, 12]),
+    (12, 6, 1, 4, [0, 4, 6, 8]), (8, 8, 4, 4, [0, 2, 4, 6]),
+])
+def test_each_host_has_one_writer_of_mla_pages(ranks, attention_ranks, cp_size, ranks_per_host, writers):
+    """With DP attention, `attention_ranks` serve a request together."""
+    size = attention_ranks // cp_size
+    shards = [Shard.of(sglang_config(tp_rank=rank % size, tp_size=size, attn_cp_rank=rank % attention_ranks // size, attn_cp_size=cp_size,
+                                     is_mla_model=True), True, None, Hosts(rank, ranks_per_host)) for rank in range(ranks)]
+    assert [rank for rank, shard in enumerate(shards) if not shard.is_replica] == writers
+    assert sum(shards[rank].readers for rank in writers) == ranks and {shard.total for shard in shards} == {cp_size}
+    first = shards[:attention_ranks]
+    assert [shard.writer for shard in first if shard.writer < shard.writers] == list(range(first[0].writers))
+
+
+@pytest.mark.parametrize(("is_mla", "options", "is_direct"), [(False, {}, True), (True, {}, False), (True, {"direct": True}, True)])
+def test_ranks_that_load_the_same_pages_read_through_the_page_cache(mounts, monkeypatch, is_mla, options, is_direct):
+    config = sglang_config
+    monkeypatch.setitem(globals(), "sglang_config", lambda **given: config(tp_size=2, is_mla_model=is_mla, **given))
+    with mock.patch("fencefs._cache.Cache", wraps=fencefs.Cache) as cache:
+        Sglang(mounts(), **options).close()
+    assert cache.call_args.kwargs["direct"] is is_direct

@@ -6,22 +6,53 @@ import shutil
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from engineslib import manual, models
-from engineslib.session import BLOCK_TOKENS, Prompt, Session
+from engineslib import images, manual, models
+from engineslib.servers import Server, Sglang
+from engineslib.session import BLOCK_TOKENS, Prompt, Session, assert_whole
 from engineslib.setups import ADAPTERS_PAGE, CLIENTS_PAGE
 
 MISS, NEEDS_TAG, RIGHT_HIT = "miss", "needs a tag", "hit, and right"
+# The cell of an engine that the change is not made with.
+NOT_MADE = "-"
 # Below the scratch directory. The changes edit these copies.
 MODEL, LORA, OTHER_LORA = "changing-model", "changing-lora", "other-lora"
+OTHER_MODEL, VISION_MODEL = "dense-1", "vision-0"
+
+
+def _update_as_in_manual(session: Session) -> None:
+    """Without the removal, so that only the names keep the weights apart."""
+    for step in manual.commands(CLIENTS_PAGE, session.server.NEW_WEIGHTS):
+        if "remove-all" not in step:
+            session.shell(step, session.server.variables() | {"WEIGHTS": f"{session.plan.scratch}/{OTHER_MODEL}"})
+
+
+def _call_vllms_workers(server: Server, *calls: Mapping[str, object]) -> None:
+    server.http.request("/pause?mode=wait", method="POST").close()
+    for call in calls:
+        server.http.request("/collective_rpc", call).close()
+    server.http.request("/resume", method="POST").close()
+
+
+def _update_by_config(session: Session) -> None:
+    overrides = {"model_config": {"model": f"{session.plan.scratch}/{OTHER_MODEL}"}}
+    _call_vllms_workers(session.server, {"method": "update_config", "kwargs": {"overrides": overrides}}, {"method": "reload_weights"})
+
+
+def _update_by_other_call(session: Session) -> None:
+    if isinstance(session.server, Sglang):
+        session.server.http.request("/weights_checker", {"action": "reset_tensors"}).close()
+    else:
+        _call_vllms_workers(session.server, {"method": "turn"})
 
 
 @dataclasses.dataclass(frozen=True)
 class Start:
     """How a server is started and asked."""
 
-    # Those of `servers.Options`. Paths are relative to the scratch directory.
+    # Those of `Session.start`. Paths are relative to the scratch directory.
     options: Mapping[str, Any] = dataclasses.field(default_factory=dict)
-    is_updated_in_place: bool = False
+    # Is called once the server runs.
+    update: Callable[[Session], None] = lambda _: None
     salt: str | None = None
 
 
@@ -31,6 +62,8 @@ class Change:
     before: Start = Start()
     # Is given the scratch directory, between the two starts.
     edit: Callable[[str], object] = lambda _: None
+    # The columns of the engines that have such a change.
+    columns: tuple[str, ...] = ("vLLM", "SGLang", "LMCache")
 
 
 def _negate(tensor: str, rows: slice) -> Callable[[str], None]:
@@ -38,23 +71,39 @@ def _negate(tensor: str, rows: slice) -> Callable[[str], None]:
 
 
 WITH_LORA = Start({"loras": (LORA,)})
+WITH_IMAGES, FEWER_PIXELS = Start({"model": VISION_MODEL}), {"model": VISION_MODEL, "max_pixels": images.FEWER_PIXELS}
+HOOK = {"words": ("--forward-hooks", '[{"target_modules": ["model.embed_tokens"], "hook_factory": "engineslib.extensions:negation"}]')}
+EXTENSION = {"words": ("--worker-extension-cls", "engineslib.extensions.WorkerExtension")}
+AS_0_4_0 = {"adapter": {"namespace": "0.4.0"}}
+PEERS = {"peers": "peers"}
 CHANGES = {
     "None": Change(),
+    "Other ports, limits of batches and logging": Change(Start({"has_other_limits": True})),
+    "Another `max_pixels` for images": Change(Start(FEWER_PIXELS), WITH_IMAGES),
+    'Another `max_pixels`, with `"namespace": "0.4.0"`': Change(Start(FEWER_PIXELS | AS_0_4_0), WITH_IMAGES, columns=("vLLM",)),
+    "A hook of `--forward-hooks`": Change(Start(HOOK), columns=("SGLang",)),
+    'Such a hook, with `"namespace": "0.4.0"`': Change(Start(HOOK | AS_0_4_0), columns=("SGLang",)),
     "A trailing slash on the model's path": Change(Start({"model": f"{MODEL}/"})),
     "Another `--load-format`": Change(Start({"load_format": "safetensors"})),
-    "Another model, at another path": Change(Start({"model": "dense-1"})),
+    "Another model, at another path": Change(Start({"model": OTHER_MODEL})),
     "One tensor of the model, at the same path": Change(edit=_negate("model.layers.0.self_attn.v_proj.weight", slice(None))),
     "Only those rows of a tensor that lie between the samples": Change(edit=_negate("model.embed_tokens.weight", slice(0, None, 8))),
     "An override of the model's configuration": Change(Start({"overrides": {"rms_norm_eps": 1.0}})),
-    "An update in place": Change(Start(is_updated_in_place=True)),
-    "After an update in place, a start with the first weights": Change(before=Start(is_updated_in_place=True)),
+    "An update in place": Change(Start(update=_update_as_in_manual)),
+    "An update by `update_config` and then `reload_weights`": Change(Start(update=_update_by_config), columns=("vLLM", "LMCache")),
+    "An update by a worker extension's method of any name": Change(Start(EXTENSION, _update_by_other_call), columns=("vLLM", "LMCache")),
+    "Random weights from `/weights_checker`": Change(Start(update=_update_by_other_call), columns=("SGLang",)),
+    "After an update in place, a start with the first weights": Change(before=Start(update=_update_as_in_manual)),
+    "Another connector has brought the prompt from other weights": Change(before=Start(PEERS), columns=("vLLM",)),
+    "The same, with `peers_have_same_weights`": Change(
+        before=Start(PEERS | {"adapter": {"peers_have_same_weights": True}}), columns=("vLLM",)),
     "Another LoRA adapter": Change(Start({"loras": (OTHER_LORA,)}), WITH_LORA),
     "A LoRA adapter that was trained again, at the same path": Change(
         WITH_LORA, WITH_LORA, lambda scratch: models.write_lora(f"{scratch}/{LORA}", seed=3)),
     "Another data type of the same size": Change(Start({"dtype": "bfloat16"}), Start({"dtype": "float16"})),
     "Another memory layout": Change(Start({"has_other_layout": True})),
     "Another `cache_salt`": Change(Start(salt="other")),
-    "Another `tag`": Change(Start({"tag": "other"})),
+    "Another `tag`": Change(Start({"adapter": {"tag": "other"}})),
 }
 
 
@@ -62,21 +111,22 @@ def promised(column: str) -> dict[str, str]:
     """The page's cell for each change, in an engine's column."""
     cells = {row["Change"]: row[column] for row in manual.table(ADAPTERS_PAGE, "Names")}
     assert cells.keys() == CHANGES.keys(), f"only one of {ADAPTERS_PAGE} and changes.py has {sorted(cells.keys() ^ CHANGES.keys())}"
-    assert set(cells.values()) <= {MISS, NEEDS_TAG, RIGHT_HIT}, f"{ADAPTERS_PAGE} has an unknown cell for {column}"
+    for name, cell in cells.items():
+        allowed = (MISS, NEEDS_TAG, RIGHT_HIT) if column in CHANGES[name].columns else (NOT_MADE,)
+        assert cell in allowed, f'{ADAPTERS_PAGE} has an unknown cell for {column} in the row "{name}"'
     return cells
 
 
 def observe(session: Session) -> dict[str, str]:
     """Stores a prompt for each change, makes the change, and asks again. Returns the true cells."""
-    prompts = {name: session.new_prompt() for name in CHANGES}
-    befores = [change.before for change in CHANGES.values()]
+    changes = {name: change for name, change in CHANGES.items() if session.setup.server.COLUMN in change.columns}
+    prompts = {name: session.new_prompt() for name in changes}
+    befores = [change.before for change in changes.values()]
     _restore_files(session.plan.scratch)
     for before in (each for place, each in enumerate(befores) if befores.index(each) == place):
-        _start(session, before)
-        for name in (name for name, change in CHANGES.items() if change.before == before):
-            session.store(prompts[name])
+        _store(session, before, [prompts[name] for name, change in changes.items() if change.before == before])
     cells = {}
-    for name, change in CHANGES.items():
+    for name, change in changes.items():
         session.stop()
         _restore_files(session.plan.scratch)
         change.edit(session.plan.scratch)
@@ -86,9 +136,30 @@ def observe(session: Session) -> dict[str, str]:
     return cells
 
 
+def _store(session: Session, start: Start, prompts: list[Prompt]) -> None:
+    if "peers" not in start.options:
+        _start(session, start)
+        for prompt in prompts:
+            session.store(prompt)
+        return
+    _start(session, Start({**start.options, "model": OTHER_MODEL}))
+    for prompt in prompts:
+        session.store(prompt)
+    _start(session, start)
+    before = session.tenant.values()
+    for prompt in prompts:
+        assert_whole(session.server.ask(prompt))
+        # The second request finds the peer's blocks in the engine's memory, and so never meets the other connector.
+        session.server.ask(prompt + session.new_prompt())
+    assert "adapter" in start.options or session.tenant.settled_values() == before, "blocks that depend on the peer's were stored"
+    # What the engine computes itself is still stored.
+    session.store(session.new_prompt())
+
+
 def _restore_files(scratch: str) -> None:
     shutil.copytree(models.generate(scratch, "dense"), f"{scratch}/{MODEL}", dirs_exist_ok=True)
     models.generate(scratch, "dense", seed=1)
+    models.generate(scratch, "vision")
     models.write_lora(f"{scratch}/{LORA}", seed=1)
     models.write_lora(f"{scratch}/{OTHER_LORA}", seed=2)
 
@@ -97,13 +168,10 @@ def _start(session: Session, start: Start) -> None:
     scratch, options = session.plan.scratch, {"model": MODEL, **start.options}
     options["model"] = os.path.join(scratch, options["model"])
     options["loras"] = tuple(os.path.join(scratch, lora) for lora in options.get("loras", ()))
+    options["peers"] = os.path.join(scratch, options["peers"]) if "peers" in options else None
     session.stop()
-    server = session.start(**options)
-    if start.is_updated_in_place:
-        # Without the removal, so that only the names keep the weights apart.
-        for step in manual.commands(CLIENTS_PAGE, server.NEW_WEIGHTS):
-            if "remove-all" not in step:
-                session.shell(step, server.variables() | {"WEIGHTS": models.generate(scratch, "dense", seed=1)})
+    session.start(**options)
+    start.update(session)
 
 
 def _cell(session: Session, prompt: Prompt, salt: str | None) -> str:

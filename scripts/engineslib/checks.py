@@ -9,8 +9,8 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from engineslib import changes, manual, models, tenant
-from engineslib.process import until
+from engineslib import changes, images, manual, models, tenant
+from engineslib.process import free_port, until
 from engineslib.router import Router
 from engineslib.servers import Answer, Lmcache, Paused, Vllm
 from engineslib.session import BLOCK_TOKENS, TAIL_TOKENS, Session, assert_whole
@@ -293,6 +293,59 @@ def layout(session: Session) -> str:
     return _ask_after_change(session, {}, {"has_other_layout": True}, must_miss=session.setup.server is not Lmcache)
 
 
+def pixels(session: Session) -> str:
+    """What was stored for an image is a miss under a lower `max_pixels`."""
+    return _ask_after_change(session, {}, {"max_pixels": images.FEWER_PIXELS})
+
+
+def read_once(session: Session) -> str:
+    """With MLA, the drive delivers a prompt once, although every rank loads it."""
+    session.stop()
+    with tenant.on_own_drive(session.plan.binary, session.plan.scratch, "cache") as own, contextlib.ExitStack() as stack:
+        stack.callback(session.stop)
+        session.start([own])
+        prompt = session.new_prompt(2 * BLOCK_TOKENS + TAIL_TOKENS)
+        session.compute(prompt)
+        stored = sum(own.new_values({}).values())
+        session.server.empty_memory_tiers()
+        times = tenant.bytes_read_cold(own, lambda: assert_whole(session.ask(prompt), 2 * BLOCK_TOKENS)) / stored
+    assert 0.9 < times < 1.3, f"the drive read {times:.2f} times the stored bytes"
+    return f"{session.setup.ranks} ranks loaded {stored} bytes, and the drive read {times:.2f} times as much"
+
+
+def hosts(session: Session) -> str:
+    """SGLang has a rank on each of two hosts. Each host's mount gets the pages, and a router hears when one host loses them."""
+    session.stop()
+    with contextlib.ExitStack() as stack:
+        mounts = [stack.enter_context(tenant.on_own_drive(session.plan.binary, session.plan.scratch, "cache")) for _ in range(2)]
+        stack.callback(session.stop)
+
+        def start() -> None:
+            session.stop()
+            # SGLang also takes ports above this one.
+            address = f"127.0.0.1:{free_port() + 3000}"
+            for host, own in enumerate(mounts):
+                session.launch([own], words=("--nnodes", len(mounts), "--node-rank", host, "--dist-init-addr", address))
+            session.server.http.wait_until_ready()
+
+        start()
+        prompt = session.new_prompt()
+        session.compute(prompt)
+        counts = [len(own.new_values({})) for own in mounts]
+        start()
+        router = stack.enter_context(contextlib.closing(Router(session.server)))
+        assert until(lambda: session.compute(session.new_prompt(72)) and router.has_heard(), 30), "the engine sends no events"
+        answer = session.ask(prompt)
+        assert_whole(answer)
+        assert until(lambda: router.count_blocks() >= counts[0], 30), "the router has not heard of the pages"
+        mounts[1].remove_all()
+        assert until(lambda: router.count_blocks() == 0, 30), "the router has not heard that the second host has lost the pages"
+        assert not session.ask_from_disk(prompt).cached_tokens, "the engine used pages that one host lacks"
+        mounts[1].new_values({})
+        assert_whole(session.ask_from_disk(prompt))
+    return f"{' and '.join(map(str, counts))} values on the hosts; {answer.cached_tokens} tokens from them after a restart"
+
+
 def drive(session: Session) -> str:
     """One of three drives dies under load. No request fails, and new prompts are served whole."""
     session.stop()
@@ -325,5 +378,6 @@ def drive(session: Session) -> str:
 # In this order: those that share one running server come first.
 CHECKS: dict[str, Callable[[Session], str]] = {
     check.__name__.replace("_", "-"): check
-    for check in (damage, evict, remove, kill, freeze, events, share, system_prompt, restart, weights, names, lora, dtype, layout, drive)
+    for check in (damage, evict, remove, kill, freeze, events, share, system_prompt, restart, weights, names, lora, dtype, layout,
+                  pixels, read_once, hosts, drive)
 }

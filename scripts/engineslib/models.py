@@ -4,6 +4,8 @@ import json
 import os
 from typing import Any
 
+from engineslib import images
+
 WORDS, WIDTH, LAYERS, HEADS, HEAD = 1024, 64, 2, 4, 64
 # The only sizes that vLLM's CPU backend accepts for multi-head latent attention (MLA).
 LATENT, ROTARY = 512, 64
@@ -31,6 +33,7 @@ CONFIGS: dict[str, dict[str, Any]] = {
             "qk_rope_head_dim": ROTARY, "qk_nope_head_dim": HEAD, "v_head_dim": HEAD, "first_k_dense_replace": LAYERS,
             "n_routed_experts": 2, "n_shared_experts": 1, "num_experts_per_tok": 1, "moe_intermediate_size": WIDTH, "moe_layer_freq": 1,
             "rope_scaling": {"type": "yarn", "factor": 2.0, "original_max_position_embeddings": 2048, "mscale_all_dim": 1.0}},
+    "vision": images.CONFIG,
 }
 
 
@@ -73,7 +76,8 @@ def _weights(kind: str, seed: int) -> dict[str, Any]:
             own |= {"self_attn.q_proj": matrix(2 * HEADS * HEAD, WIDTH, 1.3)}
             own |= {f"self_attn.{name}_norm": numpy.full(HEAD, 0.3, numpy.float32) for name in "qk"}
         weights |= {f"model.layers.{layer}.{name}": value for name, value in own.items()}
-    return {name if name.endswith(("A_log", "dt_bias")) else f"{name}.weight": value for name, value in weights.items()}
+    weights = {name if name.endswith(("A_log", "dt_bias")) else f"{name}.weight": value for name, value in weights.items()}
+    return weights | (images.weights(matrix, LAYERS) if kind == "vision" else {})
 
 
 def generate(parent: str, kind: str, seed: int = 0) -> str:
@@ -86,14 +90,25 @@ def generate(parent: str, kind: str, seed: int = 0) -> str:
         return directory
     os.mkdir(directory)
     save_file(_weights(kind, seed), f"{directory}/model.safetensors", {"format": "pt"})
-    tokenizer = Tokenizer(models.WordLevel({f"w{number}": number for number in range(WORDS)}, "w0"))
+    special = images.SPECIAL_WORDS if kind == "vision" else []
+    words = [*(f"w{number}" for number in range(WORDS - len(special))), *special]
+    tokenizer = Tokenizer(models.WordLevel({word: number for number, word in enumerate(words)}, "w0"))
     tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    tokenizer.add_special_tokens(special)
     tokenizer.save(f"{directory}/tokenizer.json")
     tokenizer_config = {"tokenizer_class": "PreTrainedTokenizerFast", "unk_token": "w0", "bos_token": "w1", "eos_token": "w2"}
-    for name, content in {"config.json": COMMON | CONFIGS[kind], "tokenizer_config.json": tokenizer_config}.items():
+    files: dict[str, Any] = {"config.json": COMMON | CONFIGS[kind], "tokenizer_config.json": tokenizer_config}
+    if kind == "vision":
+        files["preprocessor_config.json"] = images.PREPROCESSOR
+        tokenizer_config["chat_template"] = images.TEXT
+    for name, content in files.items():
         with open(f"{directory}/{name}", "w", encoding="ascii") as out:
             json.dump(content, out)
     return directory
+
+
+def takes_images(directory: str) -> bool:
+    return os.path.exists(f"{directory}/preprocessor_config.json")
 
 
 def negate(directory: str, tensor: str, rows: slice) -> None:

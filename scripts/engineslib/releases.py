@@ -3,8 +3,9 @@
     scripts/adapters                               the newest of each
     scripts/adapters vllm==0.34.0 sglang==0.5.23   these releases instead
 
-Each adapter is imported as into an untested release, which checks all that it uses of the engine. Then client/tests/test_engines.py
-calls it through the engine's own factory, on a mount. Needs root, and the environment of scripts/engines. Exits with 1 if anything fails.
+Each adapter is imported as into an untested release, which checks all that it uses of the engine. Each field of vLLM's and SGLang's
+configuration must be declared: as part of the name, or as harmless. Then client/tests/test_engines.py calls each adapter through the
+engine's own factory, on a mount. Needs root, and the environment of scripts/engines. Exits with 1 if anything fails.
 """
 
 import argparse
@@ -25,12 +26,18 @@ from engineslib.process import VARIABLES
 # The stand-ins of an engine let it be imported without a GPU. Their patches, which fit only the pinned release, are not applied.
 IMPORTS = {"vllm": "engineslib.standins.vllm_cpu, fencefs.vllm", "sglang": "engineslib.standins.sglang_cpu, fencefs.sglang",
            "lmcache": "fencefs.lmcache_events"}
+CONFIGURATIONS = {"vllm": "vllm.config:VllmConfig", "sglang": "sglang.srt.server_args:ServerArgs"}
 FIT = """
-import os
-from fencefs import _releases
+import os, pkgutil, sys
+from fencefs import _options, _releases
 is_untested = _releases.is_untested("{engine}")
 _releases.is_untested, _releases.warn_if_untested = lambda _: True, lambda _: None
 import {imports}
+if "{configuration}":
+    from fencefs._{engine}_options import SECTIONS
+    if fields := _options.undeclared(pkgutil.resolve_name("{configuration}"), SECTIONS):
+        print("declare in client/python/fencefs/_{engine}_options.py whether these can change a block:", *fields, file=sys.stderr)
+        os._exit(1)
 print("fits" + is_untested * "; if the tests pass, add it to TESTED in client/python/fencefs/_releases.py", flush=True)
 os._exit(0)
 """
@@ -83,8 +90,8 @@ def check(args: argparse.Namespace, scratch: str) -> bool:
     python = [*UNSHARE, "sh", "-c", ISOLATE, "sh", environment.python, "-B"]
     passed = True
     for engine, version in versions.items():
-        done = subprocess.run([*python, "-c", FIT.format(engine=engine, imports=IMPORTS[engine])], env=variables, cwd="/",
-                              capture_output=True, text=True, check=False)
+        program = FIT.format(engine=engine, imports=IMPORTS[engine], configuration=CONFIGURATIONS.get(engine, ""))
+        done = subprocess.run([*python, "-c", program], env=variables, cwd="/", capture_output=True, text=True, check=False)
         passed &= done.returncode == 0
         detail = done.stderr[-2000:] if done.returncode else done.stdout.splitlines()[-1]
         print(f"{'FAIL' if done.returncode else 'PASS'}|{engine} {version}|{detail}", flush=True)

@@ -3,12 +3,14 @@ reach the disk."""
 
 import abc
 import dataclasses
+import json
 import os
 import re
+import time
 from collections.abc import Mapping, Sequence
 from typing import ClassVar
 
-from engineslib import manual, models
+from engineslib import images, manual, models
 from engineslib.manual import Command
 from engineslib.process import ADMIN_KEY, HttpProcess, free_port, until
 
@@ -44,6 +46,13 @@ class Options:
     overrides: Mapping[str, object] = dataclasses.field(default_factory=dict)
     # The directories of LoRA adapters. Each is served under the name of its directory.
     loras: tuple[str, ...] = ()
+    # Options that cannot change a block: of batches and of logging.
+    has_other_limits: bool = False
+    max_pixels: int | None = None
+    # More words for the engine's command.
+    words: tuple[object, ...] = ()
+    # The directory of a second connector of vLLM, through which engines share blocks.
+    peers: str | None = None
 
 
 class Server(abc.ABC):
@@ -59,7 +68,7 @@ class Server(abc.ABC):
     COLUMN: ClassVar[str]
 
     def __init__(self, command: Command, model: str, options: Options, log: str) -> None:
-        self.model, self.options = model, options
+        self.model, self.options, self.takes_images = model, options, models.takes_images(model)
         self.loras = {os.path.basename(directory): directory for directory in options.loras}
         # The LoRA adapter that requests ask for.
         self.lora = next(iter(self.loras), None)
@@ -75,7 +84,7 @@ class Server(abc.ABC):
 
     @abc.abstractmethod
     def ask(self, prompt: Sequence[int], salt: str | None = None, new_tokens: int = NEW_TOKENS) -> Answer:
-        """Greedy decoding. A request with a new `salt` can use nothing that is cached."""
+        """Greedy decoding. A request with a new `salt` can use nothing that is cached. A model for images is sent one for the prompt."""
 
     @abc.abstractmethod
     def empty_memory_tiers(self) -> None: ...
@@ -120,9 +129,25 @@ class Vllm(Server):
             command.words += ["--enable-lora", "--max-lora-rank", models.LORA_RANK, "--lora-modules", *map("=".join, self.loras.items())]
         if self.options.has_other_layout:
             command.variables["VLLM_KV_CACHE_LAYOUT"] = "LBNHC"
+        if self.options.has_other_limits:
+            command.words += ["--max-num-seqs", 3, "--max-num-batched-tokens", 256, "--max-model-len", 1024, "--enable-log-requests",
+                              "--enable-logging-iteration-details", "--seed", 7, "--scheduling-policy", "priority"]
+        if self.takes_images:
+            command.words += ["--limit-mm-per-prompt", {"image": 1, "video": 0}]
+        if self.options.max_pixels:
+            command.words += ["--mm-processor-kwargs", {"max_pixels": self.options.max_pixels}]
+        if self.options.peers:
+            place = command.words.index("--kv-transfer-config") + 1
+            peer = {"kv_connector": "ExampleConnector", "kv_role": "kv_both",
+                    "kv_connector_extra_config": {"shared_storage_path": self.options.peers}}
+            command.words[place] = {"kv_connector": "MultiConnector", "kv_role": "kv_both",
+                                    "kv_connector_extra_config": {"connectors": [peer, command.words[place]]}}
+        command.words += self.options.words
         return [HttpProcess(command, self.port, "/health", log)]
 
     def ask(self, prompt: Sequence[int], salt: str | None = None, new_tokens: int = NEW_TOKENS) -> Answer:
+        if self.takes_images:
+            return self._ask_of_image(prompt, salt, new_tokens)
         pieces, seconds = self.http.stream("/v1/completions", {
             "prompt": prompt, "max_tokens": new_tokens, "temperature": 0, "ignore_eos": True, "logprobs": 0, "return_token_ids": True,
             "stream_options": {"include_usage": True}, "cache_salt": salt, "model": self.lora})
@@ -133,6 +158,17 @@ class Vllm(Server):
         return Answer([token for choice in choices for token in choice["token_ids"]],
                       [value for choice in choices for value in choice["logprobs"]["token_logprobs"]],
                       (pieces[-1]["usage"].get("prompt_tokens_details") or {}).get("cached_tokens", 0), seconds)
+
+    def _ask_of_image(self, prompt: Sequence[int], salt: str | None, new_tokens: int) -> Answer:
+        message = {"role": "user", "content": [{"type": "image_url", "image_url": {"url": images.url(prompt)}}]}
+        start = time.monotonic()
+        with self.http.request("/v1/chat/completions", {
+                "messages": [message], "max_tokens": new_tokens, "temperature": 0, "ignore_eos": True, "logprobs": True,
+                "return_token_ids": True, "cache_salt": salt}) as response:
+            answer = json.load(response)
+        (choice,) = answer["choices"]
+        return Answer(choice["token_ids"], [token["logprob"] for token in choice["logprobs"]["content"]],
+                      (answer["usage"].get("prompt_tokens_details") or {}).get("cached_tokens", 0), time.monotonic() - start)
 
     def empty_memory_tiers(self) -> None:
         assert until(lambda: "true" in (self.http.reply(self.RESET, "POST") or ""), 60), "vLLM does not reset its prefix cache"
@@ -198,13 +234,20 @@ class Sglang(Server):
             command.words += ["--enable-lora", "--lora-backend", "torch_native", "--lora-paths", *map("=".join, self.loras.items())]
         if self.options.has_other_layout:
             command.words += ["--hicache-mem-layout", "layer_first"]
+        if self.options.has_other_limits:
+            command.words += ["--max-running-requests", 3, "--chunked-prefill-size", 256, "--context-length", 1024, "--log-requests",
+                              "--decode-log-interval", 1, "--random-seed", 7, "--schedule-policy", "lpm"]
+        if self.options.max_pixels:
+            command.words += ["--mm-process-config", {"image": {"max_pixels": self.options.max_pixels}}]
+        command.words += self.options.words
         cores = "|".join(map(str, range(self.options.ranks))) if self.options.ranks > 1 else "all"
         command.variables["SGLANG_CPU_OMP_THREADS_BIND"] = cores
         return [HttpProcess(command, self.port, "/health", log)]
 
     def ask(self, prompt: Sequence[int], salt: str | None = None, new_tokens: int = NEW_TOKENS) -> Answer:
-        pieces, seconds = self.http.stream("/generate", {
-            "input_ids": prompt, "return_logprob": True, "cache_salt": salt, "lora_path": self.lora,
+        inputs: dict[str, object] = {"text": images.TEXT, "image_data": images.url(prompt)} if self.takes_images else {"input_ids": prompt}
+        pieces, seconds = self.http.stream("/generate", inputs | {
+            "return_logprob": True, "cache_salt": salt, "lora_path": self.lora,
             "sampling_params": {"temperature": 0, "max_new_tokens": new_tokens, "ignore_eos": True}})
         facts = pieces[-1].get("meta_info", {}) if pieces else {}
         generated = facts.get("output_token_logprobs") or []

@@ -53,20 +53,25 @@ class Session:
                               capture_output=True, text=True, timeout=300, check=False)
         assert done.returncode == 0, f"{command}: {done.stdout} {done.stderr}"
 
-    def start(self, drives: Sequence[Tenant] = (), model: str | None = None, tag: str | None = None, **options: Any) -> Server:
-        """Starts one more server. `options` are those of `Options`."""
+    def start(self, drives: Sequence[Tenant] = (), model: str | None = None, **options: Any) -> Server:
+        """Starts one more server, and waits for it. `options` are those of `launch`."""
+        server = self.launch(drives, model, **options)
+        for process in server.processes:
+            process.wait_until_ready()
+        return server
+
+    def launch(self, drives: Sequence[Tenant], model: str | None = None, adapter: Mapping[str, object] | None = None,
+               **options: Any) -> Server:
+        """`adapter` has options of the adapter, and `options` are those of `Options`."""
         command = manual.Command.parse(self.command.replace(manual.MOUNTPOINT, self.mount.mountpoint))
         for member, values in self.setup.json.items():
             command.update_json(member, values)
         if drives:
             command.update_json("path", {"path": [drive.directory for drive in drives]})
-        if tag:
-            command.update_json("path", {"tag": tag})
+        command.update_json("path", adapter or {})
         options.setdefault("loras", self.loras)
         server = self.setup.server(command, model or self.model, Options(ranks=self.setup.ranks, **options), self.log)
         self.servers.append(server)
-        for process in server.processes:
-            process.wait_until_ready()
         return server
 
     @property

@@ -52,6 +52,10 @@ for _name in ("vllm-fs", "vllm-fencefs", "sglang-fast-file", "sglang-fencefs"):
     SETUPS[f"{_name}-tp2"] = dataclasses.replace(SETUPS[_name], checks=LAYOUT_CHECKS, ranks=2)
     SETUPS[f"{_name}-hybrid"] = dataclasses.replace(SETUPS[_name], checks=LAYOUT_CHECKS, model="hybrid")
     SETUPS[f"{_name}-mla"] = dataclasses.replace(SETUPS[_name], checks=LAYOUT_CHECKS, model="mla")
+for _name in ("vllm-fencefs", "sglang-fencefs"):
+    SETUPS[f"{_name}-mla-tp2"] = dataclasses.replace(SETUPS[_name], checks=("restart", "read-once"), model="mla", ranks=2)
+    SETUPS[f"{_name}-images"] = dataclasses.replace(SETUPS[_name], checks=("damage", "restart", "pixels"), model="vision")
+SETUPS["sglang-fencefs-mla-hosts"] = dataclasses.replace(SETUPS["sglang-fencefs-mla-tp2"], checks=("hosts",))
 for _name in ("vllm-fs", "vllm-fencefs"):
     SETUPS[f"{_name}-qwen3-next"] = dataclasses.replace(SETUPS[_name], checks=LAYOUT_CHECKS, model="recurrent")
 for _name in ("vllm-fencefs", "sglang-fencefs", "lmcache-fencefs"):

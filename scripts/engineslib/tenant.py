@@ -7,7 +7,8 @@ import struct
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from pathlib import Path
 
 from clientslib.mount import ENGINE_OPTIONS, Mount
 
@@ -17,6 +18,7 @@ SIZE = "1GiB"
 # Smaller files are not values: the engines and the adapters also store descriptions of their layouts.
 LEAST_VALUE_BYTES = 16 << 10
 QUIET_SECONDS = 0.5
+SECTOR_BYTES = 512
 EXT4_IOC_SHUTDOWN, EXT4_GOING_FLAGS_NOLOGFLUSH = 0x8004587D, 2
 
 
@@ -68,6 +70,19 @@ def on_own_drive(binary: str, parent: str, name: str) -> Iterator[Tenant]:
                 yield Tenant(mount, name)
         finally:
             subprocess.run(["umount", "--lazy", f"{base}/disk"], check=True)
+
+
+def bytes_read_cold(tenant: Tenant, load: Callable[[], object]) -> int:
+    """What the drive of a tenant from `on_own_drive` delivers during `load`, if the page cache has none of its values."""
+    device = os.stat(tenant.mount.store).st_dev
+    counters = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
+    for path in (path for path in Path(tenant.mount.store).rglob("*") if path.is_file()):
+        with path.open("rb") as file:
+            os.fsync(file)
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    before = int(counters.read_text().split()[2])
+    load()
+    return (int(counters.read_text().split()[2]) - before) * SECTOR_BYTES
 
 
 def fail_drive(tenant: Tenant) -> None:

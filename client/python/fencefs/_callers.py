@@ -1,4 +1,4 @@
-"""Finds objects of an engine that it does not hand to its storage plug-ins, among the variables of the functions that call them."""
+"""Finds objects that vLLM does not hand to a tier or to any hook, among the variables of the functions that call them."""
 
 import inspect
 from typing import Any

@@ -37,7 +37,7 @@ class Connector:
     """
 
     def __init__(self, path: Directories, tenants: Mapping[str, Directories] | None = None, tag: str | None = None, **options: Any) -> None:
-        if options.get("namespace") == _namespace.PREVIOUS:
+        if options.get("namespace") in (_namespace.PREVIOUS, _namespace.WITHOUT_OPTIONS):
             # LMCache's names have not changed since then.
             del options["namespace"]
         if tag is not None or options.get("namespace") is not None:

@@ -12,8 +12,11 @@ from typing import Any, NamedTuple
 
 from fencefs._cache import Directories, logger
 
-LEGACY, PREVIOUS = "0.2.0", "0.3.0"
+LEGACY, PREVIOUS, WITHOUT_OPTIONS = "0.2.0", "0.3.0", "0.4.0"
 """As the option `namespace`: the names that these versions of the adapters used."""
+
+DERIVED = (None, PREVIOUS, WITHOUT_OPTIONS)
+"""The values of the option `namespace` with which the name follows from the engine."""
 
 _LOOKUP_SECONDS = 10.0
 
@@ -34,7 +37,7 @@ def choose(engine: str, model: str | None, facts: Mapping[str, Any], tag: object
     """The namespace for `facts` and the options `tag` and `namespace` (`given`). Logs what it stands for."""
     if tag is not None and not isinstance(tag, str):
         raise TypeError(f"tag must be a str, not {type(tag).__name__}")
-    if given not in (None, PREVIOUS):
+    if given not in DERIVED:
         if tag is not None:
             raise ValueError("give either tag or namespace: a tag is part of the name that namespace replaces")
         name = legacy if given == LEGACY else given
@@ -55,23 +58,29 @@ class Naming:
     """The namespaces of one engine: at its start, and after updates of its weights. `options` are the adapter's."""
 
     def __init__(self, engine: str, options: Mapping[str, Any], legacy: str, facts: Facts, previous: Callable[[], Facts],
-                 was_right: bool, sampled: Iterable[object] = ()) -> None:
+                 was_right: bool, sampled: Iterable[object] = (), engine_options: Mapping[str, Any] | None = None) -> None:
         """`previous` gives the facts as version 0.3.0 saw them. If they were right, values that are stored under them stay in use.
 
-        `sampled` are the models, and the like, whose files the facts stand for.
+        `sampled` are the models, and the like, whose files the facts stand for. `engine_options` are those that the engine has
+        set and the facts lack.
         """
         self.sampled = list(sampled)
         self._engine, self._tag, self._given, self._legacy = engine, options.get("tag"), options.get("namespace"), legacy
-        self.is_derived = self._given in (None, PREVIOUS)
+        self.is_derived = self._given in DERIVED
         self._facts = facts
         if self._given == PREVIOUS:
             self._facts = previous()
             warn_of_unknown(engine, f'the names of "{PREVIOUS}" can miss a fine-tune, and know no LoRA adapter')
-        elif self._given is None and was_right:
+        elif self._given is None and engine_options:
+            self._facts = Facts(facts.model, {**facts.members, "options": engine_options})
+        elif self.is_derived and was_right:
             old = previous()
             name = _derive(engine, *old, self._tag).name or ""
             if name != _derive(engine, *facts, self._tag).name and _is_on_a_drive(options.get("path", ()), name):
                 self._facts = old
+        if self._given in (PREVIOUS, WITHOUT_OPTIONS) and engine_options:
+            warn(engine, f'the fencefs names of "{self._given}" lack {", ".join(engine_options)}. Give the adapter a new tag whenever one '
+                 "of these options changes")
 
     def after(self, updates: str | None) -> Namespace:
         facts = {**self._facts.members, "updates": updates}
@@ -96,6 +105,10 @@ def warn_of_unknown(engine: str, cause: str) -> None:
 def warn_of_private(engine: str, cause: str) -> None:
     _logger(engine).warning("fencefs cannot tell which weights the engine has: %s. So its derived namespace is one that no other "
                             "engine or later start shares", cause)
+
+
+def warn(engine: str, message: str) -> None:
+    _logger(engine).warning("%s", message)
 
 
 def log(engine: str, message: str) -> None:

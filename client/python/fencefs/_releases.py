@@ -10,7 +10,8 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Any
 
-TESTED = {"vllm": ("0.34", "0.35", "0.36"), "sglang": ("0.5.23", "1.0"), "lmcache": ("0.5.7",)}
+# Each is one release, as in pip's `==`: 0.36 is 0.36.0, and not 0.36.1.
+TESTED = {"vllm": ("0.34", "0.35", "0.36"), "sglang": ("0.5.23", "1.0.1"), "lmcache": ("0.5.7.post1",)}
 _OWN_BACKENDS = {"vllm": 'vLLM\'s own tier "fs"', "sglang": 'SGLang\'s own backend "fast_file"', "lmcache": 'LMCache\'s own "fs_native"'}
 # Has the releases that were warned of. An engine's processes inherit it, and so do not repeat the warning.
 _WARNED = "FENCEFS_UNTESTED_RELEASES"
@@ -27,10 +28,15 @@ def _numbers(version: str) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", version)[:3]]
 
 
+def _release(version: str) -> str:
+    """The version without trailing zeros, and without a label such as +cu130, which names a build of the same release."""
+    return re.sub(r"(\.0)+$", "", version.partition("+")[0])
+
+
 def is_untested(package: str) -> bool:
     """Whether the package is installed in a release that is not in TESTED."""
     version = installed(package)
-    return version is not None and not any(_numbers(version)[: len(known)] == known for known in map(_numbers, TESTED[package]))
+    return version is not None and _release(version) not in map(_release, TESTED[package])
 
 
 @contextlib.contextmanager

@@ -5,14 +5,25 @@ import os
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple, Self
 
-from fencefs import _namespace, _releases, _weights
+from fencefs import _namespace, _options, _releases, _weights
 from fencefs._namespace import Facts, Naming, settings
+from fencefs._sglang_options import SECTIONS
 
 _POOL = ("layout", "page_size", "size_per_token", "layer_num", "head_num", "head_dim", "storage_format_tag")
 _DRAFT = ("speculative_algorithm", "speculative_draft_model_path", "speculative_draft_model_revision",
           "speculative_draft_model_quantization")
 SERVER_OPTIONS = ("model_path", "revision", "weight_version", "load_format", "json_model_override_args", "quantization",
                   "quantization_param_path", "modelopt_quant", *_DRAFT)
+_ATTENTION = ("attention_backend", "prefill_attention_backend", "decode_attention_backend", "speculative_draft_attention_backend",
+              "dsa_prefill_backend", "dsa_decode_backend", "dsv4_prefill_backend", "dsv4_attn_backend")
+
+
+class Hosts(NamedTuple):
+    """How SGLang spreads the ranks of one pipeline stage over hosts."""
+
+    rank: int
+    """This rank's number among them."""
+    ranks_per_host: int
 
 
 class Shard(NamedTuple):
@@ -23,21 +34,47 @@ class Shard(NamedTuple):
     is_replicated: bool
     """Whether the TP ranks of one CP rank have equal pages."""
     is_replica: bool
-    """Whether another rank puts this rank's pages."""
+    """Whether another rank of this host puts this rank's pages."""
+    readers: int
+    """How many ranks of this host load this rank's pages."""
+    writer: int
+    """This rank's number among those that put pages, or `writers` for a replica."""
+    writers: int
 
     @classmethod
-    def of(cls, config: Any, has_dp_attention: bool, is_replicated: bool | None = None) -> Self:
-        """`config` is SGLang's HiCacheStorageConfig. Unless `is_replicated` says otherwise, the pages of MLA are replicated."""
+    def of(cls, config: Any, has_dp_attention: bool, is_replicated: bool | None = None, hosts: Hosts | None = None) -> Self:
+        """`config` is SGLang's HiCacheStorageConfig. Unless `is_replicated` says otherwise, the pages of MLA are replicated.
+
+        Without `hosts`, all ranks are on one host.
+        """
         if is_replicated is None:
             is_replicated = config.is_mla_model
         # Without DP attention, SGLang numbers the TP ranks across the CP ranks.
         tp_size = config.tp_size if has_dp_attention else max(1, config.tp_size // config.attn_cp_size)
         tp_rank, tp_shards = config.tp_rank % tp_size, 1 if is_replicated else tp_size
-        is_replica = is_replicated and tp_rank != config.dcp_rank
-        return cls(config.attn_cp_rank * tp_shards + tp_rank % tp_shards, config.attn_cp_size * tp_shards, is_replicated, is_replica)
+        # The ranks that serve a request together have consecutive numbers. For each: its shard and its host.
+        own, count = config.attn_cp_rank * tp_size + tp_rank, config.attn_cp_size * tp_size
+        rank, ranks_per_host = hosts or Hosts(own, count)
+        places = [(each // tp_size * tp_shards + each % tp_shards, (rank - own + each) // ranks_per_host) for each in range(count)]
+        # Each host has drives of its own, so the first rank of a shard on each host puts its pages.
+        writers = list(dict.fromkeys(places))
+        is_replica = is_replicated and own - places.index(places[own]) != config.dcp_rank
+        return cls(places[own][0], config.attn_cp_size * tp_shards, is_replicated, is_replica, places.count(places[own]),
+                   len(writers) if is_replica else writers.index(places[own]), len(writers))
 
 
-def _naming(given: dict[str, Any], loras: Mapping[str, str], weights: str | None, options: Mapping[str, Any], legacy: str) -> Naming:
+def _set_options(server: object, kv_pool: object) -> dict[str, Any]:
+    # All attention backends write a cache of 16 bits alike. They differ in the scales and the order of a quantised one.
+    is_quantised = getattr(getattr(kv_pool, "dtype", None), "itemsize", 2) < 2
+    ignored = [] if is_quantised else list(_ATTENTION)
+    # The algorithm "fake", for benchmarks, sends tokens to the wrong experts.
+    if getattr(server, "ep_dispatch_algorithm", None) != "fake":
+        ignored.append("ep_dispatch_algorithm")
+    return _options.those_set(server, SECTIONS, ignored)
+
+
+def _naming(given: dict[str, Any], loras: Mapping[str, str], weights: str | None, options: Mapping[str, Any], legacy: str,
+            engine_options: Mapping[str, Any]) -> Naming:
     server, name = _weights.plain_options(given["server"]), given["model_name"]
     model, revision = given["server"].get("model_path"), server.get("revision")
     if cause := _weights.doubt(model, revision, given["server"].get("load_format")):
@@ -64,7 +101,7 @@ def _naming(given: dict[str, Any], loras: Mapping[str, str], weights: str | None
     return Naming("sglang", options, legacy, Facts(name, plain),
                   lambda: Facts(given["model_name"], given | {"weights": _weights.identify_as_0_3_0(model, revision)}),
                   was_right=not (loras or draft_weights or kv_scales) and _weights.was_known_to_0_3_0(model),
-                  sampled=(model, draft, scales, *loras.values()))
+                  sampled=(model, draft, scales, *loras.values()), engine_options=engine_options)
 
 
 class Names:
@@ -75,7 +112,7 @@ class Names:
         """`loras` has the path of each LoRA adapter of the start. `weights` identifies the model's, if that is known already."""
         self._config, self._is_replica = config, shard.is_replica
         self._given = config.extra_config.get("namespace")
-        if self._given not in (None, _namespace.LEGACY, _namespace.PREVIOUS) and shard.total * config.pp_size * config.dcp_size > 1:
+        if self._given not in (*_namespace.DERIVED, _namespace.LEGACY) and shard.total * config.pp_size * config.dcp_size > 1:
             raise ValueError(f'these ranks have different pages, and cannot share a namespace: use a tag, or "{_namespace.LEGACY}"')
         ranks = {
             "tp": None if shard.is_replicated else (config.tp_rank, config.tp_size),
@@ -89,7 +126,7 @@ class Names:
         legacy = hashlib.sha256(repr((config.model_name, *ranks.values(), layout, *calls.values())).encode()).hexdigest()[:16]
         given = {"version": _releases.installed("sglang"), "model_name": config.model_name, "ranks": ranks, "shards": shard.total,
                  "pool": settings(kv_pool, _POOL), "server": settings(server_args, SERVER_OPTIONS), **calls}
-        self.naming = _naming(given, loras or {}, weights, config.extra_config, f"sglang_{legacy}")
+        self.naming = _naming(given, loras or {}, weights, config.extra_config, f"sglang_{legacy}", _set_options(server_args, kv_pool))
         self._suffixes: dict[str, str] = {"kv": ""}
         # Those of the pools that this rank puts.
         self._own_suffixes: dict[str, str] = {} if shard.is_replica else dict(self._suffixes)

@@ -4,7 +4,7 @@ from typing import Any
 
 from fencefs import _releases
 from fencefs._releases import require, require_call, require_overrides
-from fencefs._sglang_names import SERVER_OPTIONS
+from fencefs._sglang_names import SERVER_OPTIONS, Hosts
 
 with _releases.needs("sglang", "0.5.23"):
     from sglang.srt.layers.dp_attention import is_dp_attention_enabled
@@ -16,7 +16,7 @@ with _releases.needs("sglang", "0.5.23"):
         PoolTransfer,
         PoolTransferResult,
     )
-    from sglang.srt.runtime_context import get_lora, get_server_args
+    from sglang.srt.runtime_context import get_lora, get_parallel, get_server_args
 
 __all__ = ["HiCacheStorage", "HiCacheStorageConfig", "PoolHitPolicy", "PoolName", "PoolTransfer", "PoolTransferResult",
            "is_dp_attention_enabled"]
@@ -35,6 +35,20 @@ def refuse_unsupported(config: HiCacheStorageConfig, has_events: bool, is_replic
         raise ValueError("enable_kv_events of the fencefs backend needs SGLang 1.0.1 or later")
     if is_replicated and config.attn_cp_size > 1 and not hasattr(HiCacheStorage, "requires_rank_local_backup"):
         raise ValueError("with MLA and context parallelism, the fencefs backend needs SGLang 1.0.1 or later")
+
+
+def elect_writer(config: HiCacheStorageConfig) -> None:
+    """Makes this rank put its pages in 0.5.23, which lacks `requires_rank_local_backup` and asks only the configuration."""
+    if not hasattr(HiCacheStorage, "requires_rank_local_backup"):
+        config.__class__ = type(type(config).__name__, (type(config),), {"is_storage_writer": True})
+
+
+def hosts() -> Hosts | None:
+    """None if the engine has one host."""
+    if getattr(server_args(), "nnodes", 1) == 1:
+        return None
+    parallel = get_parallel()
+    return Hosts(parallel.tp_rank, max(1, parallel.tp_size // max(1, parallel.nnodes // parallel.pp_size)))
 
 
 def server_args() -> Any:
@@ -65,7 +79,7 @@ def weight_updater() -> Any:
 def check_fit(storage: type) -> None:
     """Raises ImportError unless SGLang has all that the adapter uses."""
     from sglang.srt.lora.lora_registry import LoRARef
-    from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput
+    from sglang.srt.managers.io_struct import CheckWeightsReqInput, UpdateWeightFromDiskReqInput
     from sglang.srt.mem_cache.hicache_storage import HiCacheStorageExtraInfo
     from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
     from sglang.srt.server_args import PortArgs, ServerArgs
@@ -81,8 +95,10 @@ def check_fit(storage: type) -> None:
     require_call(PoolTransferResult, "kv_hit_pages", "extra_pool_hit_pages", "restorable_prefix_pages")
     require(PoolName, "KV")
     require(MHATokenToKVPoolHost, "get_page_buffer_meta", "get_data_page", "get_dummy_flat_data_page", "set_from_flat_data_page")
-    require(ServerArgs, *SERVER_OPTIONS, "lora_paths", "hicache_storage_backend")
+    require(ServerArgs, *SERVER_OPTIONS, "lora_paths", "hicache_storage_backend", "nnodes", "disaggregation_mode", "enable_memory_saver",
+            "enable_weights_cpu_backup")
     require(PortArgs, "instance_id")
     require(LoRARef, "lora_name", "lora_path")
     require(UpdateWeightFromDiskReqInput, "model_path", "load_format", "flush_cache")
-    weight_updater()
+    require(CheckWeightsReqInput, "action")
+    require(weight_updater(), "offload_tags")

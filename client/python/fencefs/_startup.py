@@ -2,8 +2,14 @@
 
 import importlib
 import sys
+from typing import Any
 
 from fencefs import _releases
+
+_SGLANG_SCHEDULER = "sglang.srt.managers.scheduler"
+
+sglang_launch: str | None = None
+"""In a scheduler of SGLang: what is equal in all ranks that one launcher has started, and in no others."""
 
 
 def _try_adapter(engine: str) -> None:
@@ -23,3 +29,12 @@ def vllm() -> None:
 
 def sglang() -> None:
     _try_adapter("sglang")
+    # A hook would import the scheduler into SGLang's other processes too.
+    if _SGLANG_SCHEDULER in sys.modules and (hooks := sys.modules.get("sglang.srt.plugins.hook_registry")):
+        hooks.HookRegistry.register(f"{_SGLANG_SCHEDULER}.Scheduler.__init__", _note_launch, hooks.HookType.BEFORE)
+
+
+def _note_launch(*arguments: Any, **keywords: Any) -> None:
+    """Is given the arguments of SGLang's scheduler, among them its PortArgs."""
+    global sglang_launch
+    sglang_launch = next((each.instance_id for each in (*arguments, *keywords.values()) if getattr(each, "instance_id", None)), None)

@@ -20,6 +20,13 @@ def _process_start_ns() -> int:
     return time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME) + ticks * 10**9 // os.sysconf("SC_CLK_TCK")
 
 
+def trusts_peers(option: object) -> bool:
+    """Checks the option `peers_have_same_weights`, since the text "false" would count as true."""
+    if not isinstance(option, bool):
+        raise TypeError(f"peers_have_same_weights must be true or false, not {option!r}")
+    return option
+
+
 class Updates:
     """What has happened to the weights since the engine's start. `launch` is unique to that start, and equal in all its ranks."""
 
@@ -30,6 +37,8 @@ class Updates:
         self._first = self._last = (_weights.plain_path(model), weights)
         # The model that the engine is loading, and the times of its files before that.
         self._loading: tuple[str, object] | None = None
+        # While the weights are discarded and nothing has been served: the files that they were, and their mark.
+        self._discarded: tuple[tuple[object, str | None], str | None] | None = None
 
     def check_start(self, paths: Iterable[object]) -> None:
         """Call it once the files of the start are sampled. The engine has loaded them earlier, and they may have changed since."""
@@ -40,10 +49,34 @@ class Updates:
         except OSError as error:
             cause = f"the times of their files cannot be read ({error})"
         if cause:
-            _namespace.warn_of_private(self._engine, cause)
-            # An update that loads the same files again would not replace the configuration, a draft model or a LoRA adapter.
-            self._first = (None, None)
-            self.record(None, None, None, is_memory_empty=False)
+            self.keep_private(cause)
+
+    def keep_private(self, cause: str) -> None:
+        """Shares no namespace for the rest of this launch."""
+        _namespace.warn_of_private(self._engine, cause)
+        # An update that loads the same files again would not replace the configuration, a draft model or a LoRA adapter.
+        self._first = (None, None)
+        self.record_unknown()
+
+    def record_unknown(self) -> None:
+        """The engine has done something that may have changed its weights."""
+        self.record(None, None, None, is_memory_empty=False)
+
+    def discard(self) -> None:
+        """The engine gives up the memory of its weights. If it loads the same files before it serves again, it keeps its name."""
+        discarded = self._discarded or (self._last, self.mark)
+        self.record_unknown()
+        self._discarded = discarded
+
+    def serve(self) -> None:
+        """The engine is making blocks with the weights that it has now."""
+        self._discarded = None
+
+    def are_files_unchanged(self, revision: str | None) -> bool:
+        """Whether the files that the engine has loaded last would give the same weights again."""
+        with contextlib.suppress(OSError):
+            return self._last[1] is not None and _weights.identify(self._last[0], revision) == self._last[1]
+        return False
 
     def begin(self, model: str) -> None:
         """The engine is about to load the files of `model`."""
@@ -61,6 +94,9 @@ class Updates:
             if before is not None:
                 _namespace.warn_of_private(self._engine, f"the files of {model} have changed during the update")
         loaded = (_weights.plain_path(model), weights)
+        discarded, self._discarded = self._discarded, None
+        if weights is not None and discarded is not None:
+            self._last, self.mark = discarded
         if weights is not None and loaded == self._last:
             return
         self._last = loaded
@@ -93,6 +129,7 @@ class Follower:
         if self._updates is None or self._updates.mark == self._mark:
             return True
         with self._lock:
+            self._updates.serve()
             mark = self._updates.mark
             if mark != self._mark and time.monotonic() >= self._next_try:
                 self._move(mark)

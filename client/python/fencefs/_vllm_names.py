@@ -4,8 +4,9 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from fencefs import _namespace, _releases, _weights
+from fencefs import _namespace, _options, _releases, _weights
 from fencefs._namespace import Facts, Naming, settings
+from fencefs._vllm_options import SECTIONS
 
 OPTIONS = {
     "ModelConfig": ("revision", "code_revision", "model_weights", "hf_config_path", "hf_overrides", "quantization", "quantization_config",
@@ -15,7 +16,7 @@ OPTIONS = {
     "AttentionConfig": ("backend", "backend_per_kind"),
     "SpeculativeConfig": ("method", "model", "revision", "quantization"),
 }
-"""By vLLM's class: the options that are in the name."""
+"""By vLLM's class: the options that are always in the name."""
 
 
 def naming(mapper: Any, config: Any, whole: Any, weights: str | None, chunk_bytes: int, options: Mapping[str, Any]) -> Naming:
@@ -34,7 +35,6 @@ def naming(mapper: Any, config: Any, whole: Any, weights: str | None, chunk_byte
     # Too long for a log line: it names every layer.
     given["kv_cache_groups"] = _namespace.digest(_namespace.describe({"groups": given["kv_cache_groups"]}))
     if whole is None:
-        _namespace.warn_of_unknown("vllm", "vLLM's configuration was not found")
         facts = Facts(config.model.name, given)
         return Naming("vllm", options, legacy, facts, lambda: facts, was_right=False)
     model, draft = whole.model_config, whole.speculative_config
@@ -57,4 +57,31 @@ def naming(mapper: Any, config: Any, whole: Any, weights: str | None, chunk_byte
     }
     return Naming("vllm", options, legacy, Facts(_weights.plain_path(config.model.name), plain),
                   lambda: Facts(config.model.name, given | {"weights": _weights.identify_as_0_3_0(model.model, model.revision)}),
-                  was_right=draft_weights is None and _weights.was_known_to_0_3_0(model.model), sampled=(model.model, draft_model))
+                  was_right=draft_weights is None and _weights.was_known_to_0_3_0(model.model), sampled=(model.model, draft_model),
+                  engine_options=_options.those_set(whole, SECTIONS, _without_effect(whole)) | _long_rope(model))
+
+
+def _without_effect(whole: Any) -> list[str]:
+    """The options that vLLM has set by itself, or that cannot change the blocks of this model."""
+    parallel, lora, draft = getattr(whole, "parallel_config", None), getattr(whole, "lora_config", None), whole.speculative_config
+    is_without_effect = {
+        "parallel_config.worker_cls": str(getattr(parallel, "worker_cls", None)).startswith("vllm."),
+        "lora_config.lora_dtype": lora and lora.lora_dtype == whole.model_config.dtype,
+        "speculative_config.draft_tensor_parallel_size":
+            getattr(draft, "draft_tensor_parallel_size", None) == getattr(parallel, "tensor_parallel_size", None),
+        # A recurrent layer's state has room for the draft's tokens.
+        "speculative_config.num_speculative_tokens": not getattr(whole.cache_config, "mamba_block_size", None),
+    }
+    return [path for path, is_so in is_without_effect.items() if is_so]
+
+
+def _long_rope(model: Any) -> dict[str, bool]:
+    """With LongRoPE, a `max_model_len` beyond the length of the training selects other factors for all positions."""
+    config = getattr(model, "hf_text_config", None)
+    rope = getattr(config, "rope_parameters", None) or {}
+    if "longrope" not in str(rope):
+        return {}
+    # vLLM's default is the length of the training if the configuration has it at its top level, and otherwise the longest.
+    trained = getattr(config, "original_max_position_embeddings", None)
+    is_long = model.max_model_len > (trained or rope.get("original_max_position_embeddings", 0))
+    return {} if is_long == (trained is None) else {"long_rope": is_long}

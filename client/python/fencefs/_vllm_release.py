@@ -59,9 +59,11 @@ def event_origin(request: ReqContext | None, keys: list[bytes]) -> dict[str, Any
 def check_fit(tier: type, lookups: type) -> None:
     """Raises ImportError unless vLLM has all that the adapter's classes use."""
     from vllm import config
+    from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
     from vllm.lora.request import LoRARequest
+    from vllm.v1.core.sched.interface import SchedulerInterface
     from vllm.v1.engine.core import EngineCore
-    from vllm.v1.kv_offload.config import OffloadingConfig
+    from vllm.v1.kv_offload.config import OffloadingCacheConfig, OffloadingConfig, OffloadingGroupConfig
 
     require_overrides(tier, SecondaryTierManager)
     require_overrides(lookups, AsyncLookupManager)
@@ -86,8 +88,14 @@ def check_fit(tier: type, lookups: type) -> None:
     require(OffloadingConnectorStats, "set_gauge")
     require(FileMapper, "from_offloading_spec", "get_run_config")
     require_call(FileMapper.from_offloading_spec, "root_dir", "offloading_spec", "blocks_per_file", parallel_agnostic=True)
-    require(OffloadingConfig, "model", "canonical_layout", "kv_cache_layout")
-    require(EngineCore, "collective_rpc", "add_lora", "add_request")
+    require(OffloadingConfig, "model", "canonical_layout", "kv_cache_layout", "cache", "groups")
+    require(OffloadingCacheConfig, "tokens_per_hash")
+    require(OffloadingGroupConfig, "tokens_per_block")
+    require(SchedulerInterface, "get_kv_connector")
+    require(MultiConnector, "sub_connectors")
+    require_call(MultiConnector.get_num_new_matched_tokens, "self", "request", "num_computed_tokens")
+    require(config.CacheConfig, "prefix_caching_hash_algo")
+    require(EngineCore, "collective_rpc", "sleep", "add_lora", "add_request")
     require_call(EngineCore.collective_rpc, "self", "method", "timeout", "args", "kwargs")
     require(LoRARequest, "lora_name", "lora_path")
     require(config, *OPTIONS)

@@ -6,14 +6,25 @@ import functools
 import os
 import re
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from typing import Any
 
 from fencefs import _callers, _namespace, _weights
 from fencefs._cache import logger
 from fencefs._updates import Updates
+from fencefs._vllm_peers import Peers
 
-# The workers' methods that change weights, and the names that trainers give to those of their worker extensions.
+# The workers' methods that are known to leave the weights and the model as they are. Any other one ends the name.
+_HARMLESS_CALLS = frozenset("""
+    check_health checkpoint_prepare checkpoint_restore compile_or_warm_up_model compute_weight_checksums execute_dummy_batch
+    flush_aux_output get_compilation_match_table get_encoder_timing_stats get_kv_cache_layer_configs get_kv_connector_handshake_metadata
+    get_model_inspection get_supported_kv_cache_layouts get_supported_tasks has_incomplete_weight_update init_weight_transfer_engine
+    list_loras notify_kv_cache_ready pin_lora probe_forward profile release_late_interaction_query_cache remove_lora reset_encoder_cache
+    reset_mm_cache save_sharded_state save_tensorized_model set_kv_cache_reclaimable shutdown shutdown_weight_transfer_engine
+    supports_draft_weight_updates synchronize_device wake_up
+""".split())
+# A function whose name says that it changes the weights ends the name even under a tag.
 _CHANGES_WEIGHTS = re.compile(r"_*(update|reload|load|reset|sync)_\w*(weights\w*|weight|params?)|finish_weight_update")
 _LORA_CONFIG = "adapter_config.json"
 
@@ -30,33 +41,63 @@ def _wrap(method: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[.
     return functools.update_wrapper(functools.partial(wrapper, method), method)
 
 
-class EngineWeights:
-    """Made while vLLM creates the tier. It wraps three public methods of the engine core that is doing so."""
+def _only_model(overrides: Any) -> str | None:
+    """The model that the argument of `update_config` names, if it changes nothing else."""
+    match overrides:
+        case {"model_config": {"model": str(model), **other_options}, **other_sections} if not (other_options or other_sections):
+            return model
+    return None
 
-    def __init__(self, has_lora_suffixes: bool, has_tag: bool) -> None:
+
+class EngineWeights:
+    """Made while vLLM creates the tier. It wraps public methods of the engine core that is doing so.
+
+    vLLM has no hook that gives a tier the core or the configuration, so they are taken from the callers' variables.
+    """
+
+    def __init__(self, spec: Any, has_lora_suffixes: bool, has_tag: bool, trusts_peers: bool) -> None:
+        """`spec` is vLLM's OffloadingSpec."""
         self.config = _callers.find("vllm_config", "model_config")
         self.identity: str | None = None
         self.updates: Updates | None = None
         self._has_lora_suffixes, self._has_tag = has_lora_suffixes, has_tag
-        self._has_warned_of_functions = False
+        self._warned_calls: set[str] = set()
         self._loras: dict[tuple[str, str], _Lora] = {}
         # By the id of each request with a LoRA adapter: vLLM's LoRARequest, and the suffix.
         self._suffixes: dict[str, tuple[Any, str | None]] = {}
         self._running: set[str] = set()
         self._has_blocks = False
-        if self.config is None:
+        self._peers: Peers | None = None
+        # What the workers would load again. The model is None once their configuration is not known any more.
+        self._model: str | None = None
+        self._revision: str | None = None
+        if self.config is not None:
+            self._model, self._revision = self.config.model_config.model, self.config.model_config.revision
+            self.identity = _weights.identify(self._model, self._revision)
+        core = _callers.find("self", "preprocess_add_request")
+        self._is_blind = core is None or self.config is None
+        if self._is_blind:
+            cause = f"vLLM's {'configuration' if self.config is None else 'engine core'} was not found, so updates and options are not seen"
+            # A program that drives the tier with a stand-in for the spec has no engine, and so no weights.
+            if has_tag or not hasattr(spec, "get_manager"):
+                _namespace.warn_of_unknown("vllm", cause)
+            else:
+                self.updates = Updates("vllm", uuid.uuid4().hex, None, None)
+                self.updates.keep_private(f"{cause}, and the adapter has no tag")
             return
-        self._model, self._revision = self.config.model_config.model, self.config.model_config.revision
-        self.identity = _weights.identify(self._model, self._revision)
-        if (core := _callers.find("self", "preprocess_add_request")) is None:
-            _namespace.warn_of_unknown("vllm", "vLLM's engine core was not found, so updates in place and LoRA adapters are not seen")
-            return
-        if self.config.parallel_config.worker_extension_cls:
-            _namespace.warn_of_unknown("vllm", "a worker extension may change them by a method whose name does not say so")
         self.updates = Updates("vllm", uuid.uuid4().hex, self._model, self.identity)
-        core.collective_rpc = _wrap(core.collective_rpc, self._call_workers)
-        core.add_lora = _wrap(core.add_lora, self._add_lora)
-        core.add_request = _wrap(core.add_request, self._add_request)
+        # Under a MultiConnector, `self.config` is a copy that names only one connector.
+        if not trusts_peers and hasattr(core, "vllm_config"):
+            self._peers = Peers(core, core.vllm_config, spec.config.cache.tokens_per_hash)
+        wrappers: dict[str, Callable[..., Any]] = {
+            "collective_rpc": self._call_workers, "sleep": self._sleep, "add_lora": self._add_lora, "add_request": self._add_request}
+        for name, wrapper in wrappers.items():
+            if hasattr(core, name):
+                setattr(core, name, _wrap(getattr(core, name), wrapper))
+
+    def may_store(self, request_id: str) -> bool:
+        """False if the request's blocks may come from the weights of another engine."""
+        return self._peers is None or self._peers.is_own(request_id)
 
     def suffix(self, request_id: str) -> str | None:
         """What follows the request's keys in their names. None if they must stay off the disk."""
@@ -75,40 +116,79 @@ class EngineWeights:
     def end(self, request_id: str) -> None:
         self._running.discard(request_id)
         self._suffixes.pop(request_id, None)
+        if self._peers is not None:
+            self._peers.end(request_id)
 
     def set_has_blocks(self, has_blocks: bool) -> None:
         """Whether vLLM's memory has blocks: true after a put, false after a reset."""
         self._has_blocks = has_blocks
+        if self._is_blind and not has_blocks and self.updates is not None:
+            # A reset is then the only sign of an update.
+            self.updates.record_unknown()
 
     def _call_workers(self, call: Callable[..., Any], method: Any, timeout: Any = None, args: Any = (), kwargs: Any = None) -> Any:
-        name = method if isinstance(method, str) else getattr(method, "__name__", "")
-        is_function = method == "apply_model" or not isinstance(method, str)
-        if not (_CHANGES_WEIGHTS.fullmatch(name) or is_function and self._moves_after_function()):
-            return call(method, timeout, args, kwargs)
         assert self.updates is not None
-        options, model = kwargs or {}, None
-        if is_from_files := method == "reload_weights" and not args and options.keys() <= {"weights_path"}:
-            if options.get("weights_path") is not None:
-                self._model, self._revision = options["weights_path"], None
-            self.updates.begin(self._model)
+        options = kwargs or {}
+        if method == "reload_weights" and not args and options.keys() <= {"weights_path"}:
+            with self._reloading(options.get("weights_path")):
+                return call(method, timeout, args, kwargs)
+        if method == "update_config":
+            # Until the call has succeeded, the workers may have either configuration.
+            is_known, self._model = self._model is not None, None
+            if is_known and (model := _only_model(args[0] if args else options.get("overrides"))):
+                result = call(method, timeout, args, kwargs)
+                self._model = model
+                return result
+        if self._keeps_name(method):
+            return call(method, timeout, args, kwargs)
         try:
-            result = call(method, timeout, args, kwargs)
-            model = self._model if is_from_files else None
-            return result
+            return call(method, timeout, args, kwargs)
         finally:
-            # An update that fails may have changed some tensors.
+            # A call that fails may have changed some tensors.
+            self.updates.record_unknown()
+
+    @contextlib.contextmanager
+    def _reloading(self, path: str | None) -> Iterator[None]:
+        assert self.updates is not None
+        if self._model is not None:
+            if path is not None:
+                self._model, self._revision = path, None
+            self.updates.begin(self._model)
+        model = None
+        try:
+            yield
+            model = self._model
+        finally:
             self.updates.record(model, self._revision, self.config.load_config.load_format, not (self._has_blocks or self._running))
 
-    def _moves_after_function(self) -> bool:
+    def _keeps_name(self, method: Any) -> bool:
         """A caller's function that runs in the workers may change the weights, or only read them. A tag vouches for what it does."""
-        if not self._has_warned_of_functions:
-            self._has_warned_of_functions = True
-            cause = "a function that was passed to apply_model or collective_rpc may change them"
-            if self._has_tag:
-                _namespace.warn_of_unknown("vllm", cause)
+        if isinstance(method, str) and method in _HARMLESS_CALLS:
+            return True
+        if _CHANGES_WEIGHTS.fullmatch(method if isinstance(method, str) else getattr(method, "__name__", "")):
+            return False
+        is_function = method == "apply_model" or not isinstance(method, str)
+        call = "a function that was passed to apply_model or collective_rpc" if is_function else f"the workers' method {method}"
+        if call not in self._warned_calls:
+            self._warned_calls.add(call)
+            if is_function and self._has_tag:
+                _namespace.warn_of_unknown("vllm", f"{call} may change them")
             else:
-                _namespace.warn_of_private("vllm", f"{cause}, and the adapter has no tag")
-        return not self._has_tag
+                _namespace.warn_of_private("vllm", f"{call} may change them" + is_function * ", and the adapter has no tag")
+        return is_function and self._has_tag
+
+    def _sleep(self, call: Callable[..., Any], level: int = 1, *others: Any, **options: Any) -> Any:
+        """Level 2 discards the weights, and nothing forces the caller to load them again."""
+        assert self.updates is not None
+        if level < 2:
+            return call(level, *others, **options)
+        updates, result = self.updates, call(level, *others, **options)
+        # With a future, the sleep begins when the running requests have ended.
+        if isinstance(result, Future):
+            result.add_done_callback(lambda _: updates.discard())
+        else:
+            updates.discard()
+        return result
 
     def _add_lora(self, call: Callable[..., Any], lora_request: Any) -> Any:
         name, path = lora_request.lora_name, os.path.expanduser(lora_request.lora_path)
@@ -121,6 +201,8 @@ class EngineWeights:
     def _add_request(self, call: Callable[..., Any], request: Any, *others: Any, **options: Any) -> Any:
         if request.lora_request is not None:
             self._suffixes[request.request_id] = (request.lora_request, self._suffix_of(request.lora_request))
+        if self._peers is not None:
+            self._peers.begin(request)
         return call(request, *others, **options)
 
     def _suffix_of(self, request: Any) -> str | None:

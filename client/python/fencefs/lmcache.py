@@ -31,7 +31,7 @@ class FencefsConnector(Connector):
     def __init__(self, path: Directories, tenants: Mapping[str, Directories] | None = None, tag: str | None = None, **options: Any) -> None:
         super().__init__(path, tenants, tag, **options)
         _releases.warn_if_untested("lmcache")
-        if tag is None and options.get("namespace", _namespace.PREVIOUS) == _namespace.PREVIOUS:
+        if tag is None and options.get("namespace", _namespace.PREVIOUS) in (_namespace.PREVIOUS, _namespace.WITHOUT_OPTIONS):
             logger.warning(
                 "LMCache does not tell a native plug-in the data type, so a model that is restarted in another one would load the old "
                 "values: give a tag, or use the class FencefsAdapter"

@@ -4,7 +4,7 @@ import collections
 import time
 from typing import Any
 
-from fencefs import _releases
+from fencefs import _gain, _releases
 from fencefs._cache import Cache, logger
 from fencefs._namespace import Namespace
 from fencefs._residency import Residency
@@ -18,6 +18,8 @@ from fencefs._sglang_release import (
     PoolTransfer,
     PoolTransferResult,
     check_fit,
+    elect_writer,
+    hosts,
     is_dp_attention_enabled,
     refuse_unsupported,
     server_args,
@@ -25,7 +27,7 @@ from fencefs._sglang_release import (
     stated_replication,
 )
 from fencefs._sglang_weights import watch
-from fencefs._updates import Follower
+from fencefs._updates import Follower, trusts_peers
 from fencefs._uses import Uses
 
 # The extra config also has SGLang's own settings.
@@ -49,14 +51,17 @@ class FencefsStorage(HiCacheStorage):
         config = self._config = storage_config
         if "path" not in (config.extra_config or {}):
             raise ValueError('the extra config of the fencefs backend needs "path": a tenant\'s directory, or a list of them')
-        shard = self._shard = Shard.of(config, config.attn_cp_size > 1 and is_dp_attention_enabled(), stated_replication(config))
+        has_dp_attention = config.attn_cp_size > 1 and is_dp_attention_enabled()
+        shard = self._shard = Shard.of(config, has_dp_attention, stated_replication(config), hosts())
+        self._trusts_peers = trusts_peers(config.extra_config.get("peers_have_same_weights", False))
         self.publishes_kv_events = bool(config.extra_config.get("enable_kv_events"))
-        # SGLang elects one writer of replicated pages, but every CP rank has pages of its own.
+        # SGLang elects one writer of replicated pages, but every CP rank has pages of its own, and every host drives of its own.
         self.requires_rank_local_backup = not shard.is_replica and not config.is_storage_writer
         refuse_unsupported(config, self.publishes_kv_events, shard.is_replicated)
-        self.kv_event_shard_count = shard.total
-        # SGLang ignores a shard that is out of range, as that of a replica must be.
-        self.kv_event_shard = shard.total if shard.is_replica else shard.number
+        if self.requires_rank_local_backup:
+            elect_writer(config)
+        # SGLang announces a page once every writer has it. It ignores a number that is out of range, as that of a replica is.
+        self.kv_event_shard, self.kv_event_shard_count = shard.writer, shard.writers
         self.registered_pools: dict[str, Any] = {}
         # A tag is the BlockStored of a page, and for its loss the block's hash.
         self._residency: Residency[Any] | None = None
@@ -79,7 +84,8 @@ class FencefsStorage(HiCacheStorage):
         self.close()
         self.mem_pool_host = self.registered_pools[PoolName.KV] = mem_pool_host
         server = server_args()
-        weights, updates = watch(server)
+        weights, updates = watch(server, self._trusts_peers)
+        _gain.check_sglang(getattr(mem_pool_host, "page_size", None))
         self._names = Names(self._config, self._shard, mem_pool_host, server, start_loras(server), weights)
         for name, pool in self.registered_pools.items():
             self._names.add_pool(name, pool)
@@ -192,7 +198,8 @@ class FencefsStorage(HiCacheStorage):
 
     def _open(self, namespace: Namespace) -> Cache:
         extra = self._config.extra_config
-        options = {name: extra[name] for name in _CACHE_OPTIONS if name in extra}
+        # Through the page cache, the drive delivers a page once for all the ranks that load it.
+        options = {"direct": self._shard.readers == 1} | {name: extra[name] for name in _CACHE_OPTIONS if name in extra}
         announces = self.publishes_kv_events and not self._shard.is_replica
         cache = Cache(extra["path"], namespace=namespace.name, description=namespace.description, events=announces, **options)
         self._cache, self._uses = cache, Uses(cache)

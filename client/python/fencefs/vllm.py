@@ -7,12 +7,12 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from fencefs import _releases, _vllm_names
+from fencefs import _gain, _namespace, _releases, _vllm_names
 from fencefs._cache import Cache, Directories, logger
 from fencefs._job import Completion, Job
 from fencefs._namespace import Namespace
 from fencefs._residency import Residency
-from fencefs._updates import Follower
+from fencefs._updates import Follower, trusts_peers
 from fencefs._uses import Uses
 from fencefs._vllm_release import (
     AsyncLookupManager,
@@ -88,6 +88,7 @@ class FencefsTier(SecondaryTierManager):
         namespace: str | None = None,
         timeout: float = 10.0,
         parent_ctx: Any = None,
+        peers_have_same_weights: bool = False,
         **options: Any,
     ) -> None:
         if path is None:
@@ -99,7 +100,9 @@ class FencefsTier(SecondaryTierManager):
             logger.warning("the tier's enable_kv_events has no effect, because vLLM's KV cache events are off")
             enable_kv_events = False
         mapper = FileMapper.from_offloading_spec("", offloading_spec, offloading_spec.blocks_per_chunk, parallel_agnostic=True)
-        self._weights = weights = EngineWeights(has_lora_suffixes=namespace is None, has_tag=tag is not None or namespace is not None)
+        is_named_as_today = namespace in (None, _namespace.WITHOUT_OPTIONS)
+        self._weights = weights = EngineWeights(offloading_spec, is_named_as_today, has_tag=tag is not None or not is_named_as_today,
+                                                trusts_peers=trusts_peers(peers_have_same_weights))
         naming = _vllm_names.naming(mapper, offloading_spec.config, weights.config, weights.identity, self.block_size_bytes,
                                     {"path": path, "tag": tag, "namespace": namespace})
         self._path, self._cache_options = path, {"events": enable_kv_events, "timeout": timeout, **options}
@@ -117,6 +120,7 @@ class FencefsTier(SecondaryTierManager):
         self._follower = Follower(naming, weights.updates, self._open)
         self._timeout = float(timeout)
         self._memory = primary_memory(primary).cast("B")
+        _gain.check_vllm(offloading_spec, len(self._memory) // self.block_size_bytes, weights.config)
         self._lookups = _Lookups(lambda names: self.cache.contains(names), tier_type)
 
     def lookup(self, key: bytes, req_context: ReqContext) -> LookupResult:
@@ -130,7 +134,10 @@ class FencefsTier(SecondaryTierManager):
     def submit_store(self, job_metadata: TransferJob) -> None:
         self._weights.set_has_blocks(True)
         self._weights.check_lora(job_metadata.req_context.req_id)
-        self._submit(job_metadata, is_load=False)
+        if self._weights.may_store(job_metadata.req_context.req_id):
+            self._submit(job_metadata, is_load=False)
+        else:
+            self._skip(job_metadata, success=True)
 
     def submit_load(self, job_metadata: TransferJob) -> None:
         if materialize(job_metadata):

@@ -50,6 +50,17 @@ def prepare_pos_seq_lens_cpu(requests: Tensor, starts: Tensor, computed: Tensor,
         lengths[row] = computed[request] + end - start
 
 
+def prepare_mrope_positions_cpu(positions: Tensor, of_prompts: Tensor, deltas: Tensor, requests: Tensor, starts: Tensor, prefill: Tensor,
+                                computed: Tensor) -> None:
+    axes = len(positions)
+    for _, request, start, end in _rows(requests, starts):
+        done = int(computed[request])
+        if done < prefill[request]:
+            positions[:, start:end] = of_prompts[axes * request : axes * (request + 1), done : done + end - start]
+        else:
+            positions[:, start:end] = done + deltas[request] + torch.arange(end - start)
+
+
 def combine_sampled_and_draft_tokens_cpu(inputs: Tensor, requests: Tensor, last: Tensor, starts: Tensor, lengths: Tensor, prefill: Tensor,
                                          *_: Any) -> Tensor:
     for row, request, _start, end in _rows(requests, starts):
@@ -168,6 +179,8 @@ def _platform(module: Any) -> None:
 
     cpu.check_and_update_config = staticmethod(update_for_checks)
     torch.ops._C.init_cpu_memory_env = lambda _: None
+    # A vision tower looks it up, but does not call it.
+    torch.ops._C.gelu_quick = None
     torch.cpu.Stream.wait_event = lambda *_: None
 
 
