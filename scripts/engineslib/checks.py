@@ -306,11 +306,12 @@ def read_once(session: Session) -> str:
         session.start([own])
         prompt = session.new_prompt(2 * BLOCK_TOKENS + TAIL_TOKENS)
         session.compute(prompt)
-        stored = sum(own.new_values({}).values())
+        own.new_values({})
+        size = 2 * BLOCK_TOKENS * models.bytes_per_token(session.model)
         session.server.empty_memory_tiers()
-        times = tenant.bytes_read_cold(own, lambda: assert_whole(session.ask(prompt), 2 * BLOCK_TOKENS)) / stored
-    assert 0.9 < times < 1.3, f"the drive read {times:.2f} times the stored bytes"
-    return f"{session.setup.ranks} ranks loaded {stored} bytes, and the drive read {times:.2f} times as much"
+        times = tenant.bytes_read_cold(own, lambda: assert_whole(session.ask(prompt), 2 * BLOCK_TOKENS)) / size
+    assert 0.9 < times < 1.3, f"the drive read {times:.2f} times the prompt's bytes"
+    return f"{session.setup.ranks} ranks loaded a prompt of {size} bytes, and the drive read {times:.2f} times as much"
 
 
 def hosts(session: Session) -> str:

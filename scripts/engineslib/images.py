@@ -15,7 +15,7 @@ CONFIG = {
     "architectures": ["Qwen2VLForConditionalGeneration"], "model_type": "qwen2_vl", "num_attention_heads": 1, "num_key_value_heads": 1,
     "rope_scaling": {"type": "mrope", "mrope_section": [8, 12, 12]},
     "vision_start_token_id": 1020, "vision_end_token_id": 1021, "image_token_id": 1022, "video_token_id": 1023,
-    "vision_config": {"depth": 1, "embed_dim": WIDTH, "hidden_size": WIDTH, "num_heads": 1, "mlp_ratio": 1},
+    "vision_config": {"depth": 1, "embed_dim": WIDTH, "hidden_size": WIDTH, "num_heads": 1, "mlp_ratio": 1, "in_chans": 3},
 }
 PREPROCESSOR = {"image_processor_type": "Qwen2VLImageProcessor", "processor_class": "Qwen2VLProcessor", "min_pixels": 56 * 56,
                 "max_pixels": SIDE * SIDE, "patch_size": 14, "temporal_patch_size": 2, "merge_size": 2}

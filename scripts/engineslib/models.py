@@ -135,11 +135,20 @@ def write_lora(directory: str, seed: int) -> str:
     return directory
 
 
+def _config(directory: str) -> Any:
+    with open(f"{directory}/config.json", encoding="utf-8") as file:
+        return json.load(file)
+
+
+def has_latents(directory: str) -> bool:
+    """Whether the model has MLA, with which every rank holds the whole KV cache."""
+    return "kv_lora_rank" in _config(directory)
+
+
 def bytes_per_token(directory: str) -> int:
     """The size of a model's KV cache in float32."""
-    with open(f"{directory}/config.json", encoding="utf-8") as file:
-        config = json.load(file)
-    if "kv_lora_rank" in config:
+    config = _config(directory)
+    if has_latents(directory):
         numbers = config["kv_lora_rank"] + config["qk_rope_head_dim"]
     else:
         numbers = 2 * config["num_key_value_heads"] * config.get("head_dim", config["hidden_size"] // config["num_attention_heads"])

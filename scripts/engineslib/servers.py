@@ -116,11 +116,12 @@ class Vllm(Server):
         tier_bytes = DEVICE_TOKENS * models.bytes_per_token(self.model)
         command.update_json("cpu_bytes_to_use", {"cpu_bytes_to_use": tier_bytes})
         command.words.insert(2, self.model)
+        rank_bytes = tier_bytes if models.has_latents(self.model) else tier_bytes // self.options.ranks
         # vLLM has no LoRA in float32.
         dtype = "float16" if self.loras else self.options.dtype
         command.words += [
             "--host", "127.0.0.1", "--port", self.port, "--dtype", dtype, "--tensor-parallel-size", self.options.ranks,
-            "--enforce-eager", "--block-size", 64, "--kv-cache-memory-bytes", tier_bytes // self.options.ranks, "--max-num-seqs", 4,
+            "--enforce-eager", "--block-size", 64, "--kv-cache-memory-bytes", rank_bytes, "--max-num-seqs", 4,
             "--max-model-len", DEVICE_TOKENS - 256, "--max-num-batched-tokens", DEVICE_TOKENS, "--enable-prompt-tokens-details",
             "--kv-events-config", self.events_config | {"enable_kv_cache_events": True}, "--load-format", self.options.load_format]
         if self.options.overrides:

@@ -45,7 +45,7 @@ def elect_writer(config: HiCacheStorageConfig) -> None:
 
 def hosts() -> Hosts | None:
     """None if the engine has one host."""
-    if getattr(server_args(), "nnodes", 1) == 1:
+    if (getattr(server_args(), "nnodes", None) or 1) == 1:
         return None
     parallel = get_parallel()
     return Hosts(parallel.tp_rank, max(1, parallel.tp_size // max(1, parallel.nnodes // parallel.pp_size)))
