@@ -100,7 +100,7 @@ def generate(parent: str, kind: str, seed: int = 0) -> str:
     files: dict[str, Any] = {"config.json": COMMON | CONFIGS[kind], "tokenizer_config.json": tokenizer_config}
     if kind == "vision":
         files["preprocessor_config.json"] = images.PREPROCESSOR
-        tokenizer_config["chat_template"] = images.TEXT
+        tokenizer_config |= {"chat_template": images.TEXT, "pad_token": "w0"}
     for name, content in files.items():
         with open(f"{directory}/{name}", "w", encoding="ascii") as out:
             json.dump(content, out)
