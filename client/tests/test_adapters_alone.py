@@ -287,10 +287,14 @@ def test_after_a_function_in_vllms_workers_values_are_shared_only_under_a_tag(mo
 @pytest.mark.parametrize("tag", [None, "a"])
 @pytest.mark.parametrize("method", ["load_model", "apply_delta", "update_config"])
 def test_any_unknown_method_of_vllms_workers_ends_the_name(mounts, tmp_path, caplog, method, tag):
-    with contextlib.closing(VllmCore(mounts(), write_model(tmp_path / "model", 1), tag=tag)) as engine:
+    model = write_model(tmp_path / "model", 1)
+    with contextlib.closing(VllmCore(mounts(), model, tag=tag)) as engine:
         assert engine.put("a")
         engine.collective_rpc(method)
         assert engine.put("a") and f"the workers' method {method} may change them" in caplog.text
+        # The method may have changed more than the weights.
+        engine.update(model)
+        assert engine.put("a")
 
 
 @pytest.mark.parametrize("others", [{}, {"load_config": {"load_format": "dummy"}}])

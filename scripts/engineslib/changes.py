@@ -38,6 +38,12 @@ def _update_by_config(session: Session) -> None:
     _call_vllms_workers(session.server, {"method": "update_config", "kwargs": {"overrides": overrides}}, {"method": "reload_weights"})
 
 
+def _sleep_and_reload(session: Session) -> None:
+    for path in ("/sleep?level=2", "/wake_up"):
+        session.server.http.request(path, method="POST").close()
+    _call_vllms_workers(session.server, {"method": "reload_weights"})
+
+
 def _update_by_other_call(session: Session) -> None:
     if isinstance(session.server, Sglang):
         session.server.http.request("/weights_checker", {"action": "reset_tensors"}).close()
@@ -92,6 +98,7 @@ CHANGES = {
     "An update in place": Change(Start(update=_update_as_in_manual)),
     "An update by `update_config` and then `reload_weights`": Change(Start(update=_update_by_config), columns=("vLLM", "LMCache")),
     "An update by a worker extension's method of any name": Change(Start(EXTENSION, _update_by_other_call), columns=("vLLM", "LMCache")),
+    "A sleep of level 2, and a reload of the same files": Change(Start(update=_sleep_and_reload), columns=("vLLM",)),
     "Random weights from `/weights_checker`": Change(Start(update=_update_by_other_call), columns=("SGLang",)),
     "After an update in place, a start with the first weights": Change(before=Start(update=_update_as_in_manual)),
     "Another connector has brought the prompt from other weights": Change(before=Start(PEERS), columns=("vLLM",)),

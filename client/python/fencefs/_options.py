@@ -2,9 +2,10 @@
 
 import contextlib
 import dataclasses
+import functools
 import json
 import typing
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from fencefs import _namespace
@@ -29,7 +30,8 @@ Sections = Mapping[str, Section]
 
 class _Field(NamedTuple):
     name: str
-    default: Any = None
+    # Is called only for the few fields that need it, since an engine's factory may do much.
+    default: Callable[[], Any] = lambda: None
     annotation: Any = None
 
 
@@ -59,7 +61,7 @@ def _changed(config: Any, sections: Sections, name: str, prefix: str) -> Iterato
         return
     values: Mapping[str, Any]
     if fields := _fields(type(config)):
-        values = {field.name: getattr(config, field.name, field.default) for field in fields}
+        values = {field.name: getattr(config, field.name, None) for field in fields}
     else:
         values = config if isinstance(config, Mapping) else getattr(config, "__dict__", {"value": config})
         fields = [_Field(member) for member in values]
@@ -67,7 +69,7 @@ def _changed(config: Any, sections: Sections, name: str, prefix: str) -> Iterato
         value = values[field.name]
         if field.name in sections:
             yield from _changed(value, sections, field.name, f"{prefix}{field.name}.")
-        elif field.name not in sections[name].left_out and _text(value) != _text(field.default):
+        elif field.name not in sections[name].left_out and _text(value) != _text(field.default()):
             yield f"{prefix}{field.name}", value
 
 
@@ -78,12 +80,14 @@ def _text(value: object) -> str:
 def _fields(kind: Any) -> list[_Field]:
     """Those of a dataclass, as vLLM's are, or of a msgspec Struct, as SGLang's is. Any other class has none."""
     if dataclasses.is_dataclass(kind):
-        return [_Field(field.name, _default(field, dataclasses.MISSING), field.type) for field in dataclasses.fields(kind)]
-    if hasattr(kind, "__struct_fields__"):
+        fields, missing = dataclasses.fields(kind), dataclasses.MISSING
+    elif hasattr(kind, "__struct_fields__"):
         import msgspec
 
-        return [_Field(field.name, _default(field, msgspec.NODEFAULT), field.type) for field in msgspec.structs.fields(kind)]
-    return []
+        fields, missing = msgspec.structs.fields(kind), msgspec.NODEFAULT
+    else:
+        return []
+    return [_Field(field.name, functools.partial(_default, field, missing), field.type) for field in fields]
 
 
 def _default(field: Any, missing: object) -> Any:

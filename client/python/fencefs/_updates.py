@@ -51,9 +51,10 @@ class Updates:
         if cause:
             self.keep_private(cause)
 
-    def keep_private(self, cause: str) -> None:
-        """Shares no namespace for the rest of this launch."""
-        _namespace.warn_of_private(self._engine, cause)
+    def keep_private(self, cause: str | None = None) -> None:
+        """Shares no namespace for the rest of this launch. Warns of a `cause`."""
+        if cause:
+            _namespace.warn_of_private(self._engine, cause)
         # An update that loads the same files again would not replace the configuration, a draft model or a LoRA adapter.
         self._first = (None, None)
         self.record_unknown()

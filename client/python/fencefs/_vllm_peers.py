@@ -47,7 +47,8 @@ class Peers:
         if not self._is_watching:
             self._is_watching = True
             self._watch(self._core.scheduler.get_kv_connector())
-        self._requests[request.request_id] = request
+        # A request with streaming input comes again for each part, and the scheduler extends the first object.
+        self._requests.setdefault(request.request_id, request)
 
     def end(self, request_id: str) -> None:
         self._requests.pop(request_id, None)

@@ -24,7 +24,7 @@ _HARMLESS_CALLS = frozenset("""
     reset_mm_cache save_sharded_state save_tensorized_model set_kv_cache_reclaimable shutdown shutdown_weight_transfer_engine
     supports_draft_weight_updates synchronize_device wake_up
 """.split())
-# A function whose name says that it changes the weights ends the name even under a tag.
+# The names of methods and functions that are updates of the weights.
 _CHANGES_WEIGHTS = re.compile(r"_*(update|reload|load|reset|sync)_\w*(weights\w*|weight|params?)|finish_weight_update")
 _LORA_CONFIG = "adapter_config.json"
 
@@ -139,13 +139,17 @@ class EngineWeights:
                 result = call(method, timeout, args, kwargs)
                 self._model = model
                 return result
-        if self._keeps_name(method):
+        is_update = _CHANGES_WEIGHTS.fullmatch(method if isinstance(method, str) else getattr(method, "__name__", ""))
+        if not is_update and self._keeps_name(method):
             return call(method, timeout, args, kwargs)
         try:
             return call(method, timeout, args, kwargs)
         finally:
-            # A call that fails may have changed some tensors.
-            self.updates.record_unknown()
+            # Also a call that fails may have changed some tensors. Any but an update may have changed what no reload restores.
+            if is_update:
+                self.updates.record_unknown()
+            else:
+                self.updates.keep_private()
 
     @contextlib.contextmanager
     def _reloading(self, path: str | None) -> Iterator[None]:
@@ -165,8 +169,6 @@ class EngineWeights:
         """A caller's function that runs in the workers may change the weights, or only read them. A tag vouches for what it does."""
         if isinstance(method, str) and method in _HARMLESS_CALLS:
             return True
-        if _CHANGES_WEIGHTS.fullmatch(method if isinstance(method, str) else getattr(method, "__name__", "")):
-            return False
         is_function = method == "apply_model" or not isinstance(method, str)
         call = "a function that was passed to apply_model or collective_rpc" if is_function else f"the workers' method {method}"
         if call not in self._warned_calls:
