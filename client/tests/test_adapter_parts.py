@@ -108,3 +108,15 @@ def test_touches_are_bounded(monkeypatch):
     job.done = lambda: True
     uses.report(prompt[:1])
     assert sent[2:] == [prompt[:1]]
+
+
+def test_sglangs_plug_in_learns_the_launch_from_a_hook_on_the_scheduler(monkeypatch):
+    hooks = {}
+    registry = types.SimpleNamespace(register=lambda target, hook, kind: hooks.update({(target, kind): hook}))
+    module = types.SimpleNamespace(HookRegistry=registry, HookType=types.SimpleNamespace(BEFORE="before"))
+    monkeypatch.setitem(sys.modules, "sglang.srt.plugins.hook_registry", module)
+    monkeypatch.setitem(sys.modules, "sglang.srt.managers.scheduler", object())
+    monkeypatch.setattr(_startup, "sglang_launch", None)
+    _startup.sglang()
+    before = hooks["sglang.srt.managers.scheduler.Scheduler.__init__", "before"]
+    assert before(object(), object(), port_args=types.SimpleNamespace(instance_id="a1")) is None and _startup.sglang_launch == "a1"

@@ -62,8 +62,8 @@ def test_sglangs_options(dtype_bytes, server, named):
 def test_what_vllm_sets_by_itself_is_not_in_the_name(mamba_block_size, worker, named):
     whole = Record(model_config=Record(dtype="bfloat16", multimodal_config=Record(mm_processor_kwargs={"device": "cuda"})),
                    lora_config=Record(lora_dtype="bfloat16"), cache_config=Record(mamba_block_size=mamba_block_size),
-                   speculative_config=Record(num_speculative_tokens=3, draft_tensor_parallel_size=2),
-                   parallel_config=Record(worker_cls=worker, tensor_parallel_size=2))
+                   speculative_config=Record(num_speculative_tokens=3, draft_tensor_parallel_size=2, draft_decode_context_parallel_size=1),
+                   parallel_config=Record(worker_cls=worker, tensor_parallel_size=2, decode_context_parallel_size=1))
     assert list(_options.those_set(whole, _vllm_options.SECTIONS, _vllm_names._without_effect(whole))) == named
 
 

@@ -27,8 +27,10 @@ from engineslib.process import VARIABLES
 IMPORTS = {"vllm": "engineslib.standins.vllm_cpu, fencefs.vllm", "sglang": "engineslib.standins.sglang_cpu, fencefs.sglang",
            "lmcache": "fencefs.lmcache_events"}
 CONFIGURATIONS = {"vllm": "vllm.config:VllmConfig", "sglang": "sglang.srt.server_args:ServerArgs"}
+# The exit status of FIT for fields that no list has.
+UNDECLARED = 3
 FIT = """
-import os, pkgutil, sys
+import os, pkgutil
 from fencefs import _options, _releases
 is_untested = _releases.is_untested("{engine}")
 _releases.is_untested, _releases.warn_if_untested = lambda _: True, lambda _: None
@@ -36,8 +38,8 @@ import {imports}
 if "{configuration}":
     from fencefs._{engine}_options import SECTIONS
     if fields := _options.undeclared(pkgutil.resolve_name("{configuration}"), SECTIONS):
-        print("declare in client/python/fencefs/_{engine}_options.py whether these can change a block:", *fields, file=sys.stderr)
-        os._exit(1)
+        print("declare in client/python/fencefs/_{engine}_options.py whether these can change a block:", *fields, flush=True)
+        os._exit({undeclared})
 print("fits" + is_untested * "; if the tests pass, add it to TESTED in client/python/fencefs/_releases.py", flush=True)
 os._exit(0)
 """
@@ -90,10 +92,10 @@ def check(args: argparse.Namespace, scratch: str) -> bool:
     python = [*UNSHARE, "sh", "-c", ISOLATE, "sh", environment.python, "-B"]
     passed = True
     for engine, version in versions.items():
-        program = FIT.format(engine=engine, imports=IMPORTS[engine], configuration=CONFIGURATIONS.get(engine, ""))
+        program = FIT.format(engine=engine, imports=IMPORTS[engine], configuration=CONFIGURATIONS.get(engine, ""), undeclared=UNDECLARED)
         done = subprocess.run([*python, "-c", program], env=variables, cwd="/", capture_output=True, text=True, check=False)
         passed &= done.returncode == 0
-        detail = done.stderr[-2000:] if done.returncode else done.stdout.splitlines()[-1]
+        detail = done.stdout.splitlines()[-1] if done.returncode in (0, UNDECLARED) else done.stderr[-2000:]
         print(f"{'FAIL' if done.returncode else 'PASS'}|{engine} {version}|{detail}", flush=True)
     tests = [*python, "-m", "pytest", "-p", "no:cacheprovider", "-q", "-rfEs", "--tb=short", os.path.join(CLIENT, "tests/test_engines.py")]
     return subprocess.run(tests, env=variables, cwd="/", check=False).returncode == 0 and passed

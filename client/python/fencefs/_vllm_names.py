@@ -67,8 +67,8 @@ def _without_effect(whole: Any) -> list[str]:
     is_without_effect = {
         "parallel_config.worker_cls": str(getattr(parallel, "worker_cls", None)).startswith("vllm."),
         "lora_config.lora_dtype": lora and lora.lora_dtype == whole.model_config.dtype,
-        "speculative_config.draft_tensor_parallel_size":
-            getattr(draft, "draft_tensor_parallel_size", None) == getattr(parallel, "tensor_parallel_size", None),
+        **{f"speculative_config.draft_{size}": getattr(draft, f"draft_{size}", None) == getattr(parallel, size, None)
+           for size in ("tensor_parallel_size", "decode_context_parallel_size")},
         # A recurrent layer's state has room for the draft's tokens.
         "speculative_config.num_speculative_tokens": not getattr(whole.cache_config, "mamba_block_size", None),
     }
