@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::cli::mountinfo::{self, MountEntry};
+use crate::os::mountinfo::{self, MountEntry};
 
 /// The machine, as the mounts of process 1 show it. A container sees that process only with the host's PID namespace.
 pub(super) struct Node {
