@@ -72,12 +72,23 @@ def test_monitoring_has_the_shipped_alerts_and_dashboard():
     assert monitor["spec"]["podMetricsEndpoints"][0]["port"] == daemon["spec"]["containers"][0]["ports"][0]["name"]
 
 
+def test_a_value_that_is_left_blank_is_an_empty_one():
+    fields = "image.tag image.pullSecrets drive.path drive.devices drive.size drive.minFree daemon.extraArgs driver.extraArgs etcd.url"
+    blank = ",".join(f"{field}=null" for field in [*fields.split(), "etcd.secret", "monitoring.labels", "monitoring.alerts"])
+    shown = "monitoring.podMonitor=true,monitoring.dashboard=true"
+    assert render(f"{shown},{blank}") == render(shown)
+    assert pod_of(render("daemon.resources=null"), "fencefs")["containers"][0]["resources"] == {}
+
+
 @pytest.mark.parametrize(
     "values",
     [
         "drive.typ=blank",
         "drive.type=nvme",
         "drive.size=100",
+        "drive.size=0%",
+        "drive.minFree=100%",
+        "nodeSelector=null",
         "drive.path=srv/kv",
         "drive.devices={/dev/a}",
         "drive.type=blank,drive.devices={nvme1n1}",

@@ -24,7 +24,7 @@
 
 {{/* The fields that all pods of the chart have. */}}
 {{- define "fencefs.pod" -}}
-nodeSelector: {{ .Values.nodeSelector | default dict | toJson }}
+nodeSelector: {{ .Values.nodeSelector | toJson }}
 tolerations: {{ .Values.tolerations | default list | toJson }}
 {{- with .Values.image.pullSecrets }}
 imagePullSecrets:

@@ -1,4 +1,7 @@
 {{- /* Refuses values that the schema cannot judge, before anything is changed. */ -}}
+{{- if not .Values.nodeSelector }}
+{{- fail "nodeSelector is empty, so every node would get a store, also those of the control plane: name a label, or kubernetes.io/os: linux for all nodes" }}
+{{- end }}
 {{- $drive := .Values.drive }}
 {{- if and (eq $drive.type "blank") (not $drive.devices) }}
 {{- fail "drive.devices is empty: the drive.type blank needs at least one device" }}

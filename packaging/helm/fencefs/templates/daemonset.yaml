@@ -82,7 +82,7 @@ spec:
           securityContext:
             # For mount(2), and for the kernel to take backing files.
             privileged: true
-          resources: {{ toJson .Values.daemon.resources }}
+          resources: {{ .Values.daemon.resources | default dict | toJson }}
           ports:
             - name: metrics
               containerPort: 9469

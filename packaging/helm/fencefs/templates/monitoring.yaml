@@ -1,4 +1,5 @@
 {{- $monitoring := .Values.monitoring }}
+{{- $labels := $monitoring.labels | default dict }}
 {{- if $monitoring.podMonitor }}
 ---
 apiVersion: monitoring.coreos.com/v1
@@ -6,7 +7,7 @@ kind: PodMonitor
 metadata:
   name: fencefs
   namespace: {{ .Release.Namespace | quote }}
-  labels: {{ toJson $monitoring.labels }}
+  labels: {{ toJson $labels }}
 spec:
   selector:
     matchLabels:
@@ -25,7 +26,7 @@ kind: PrometheusRule
 metadata:
   name: fencefs
   namespace: {{ .Release.Namespace | quote }}
-  labels: {{ toJson $monitoring.labels }}
+  labels: {{ toJson $labels }}
 spec:
   {{- .Files.Get "files/alerts.yaml" | nindent 2 }}
 {{- end }}
@@ -36,7 +37,7 @@ kind: ConfigMap
 metadata:
   name: fencefs-dashboard
   namespace: {{ .Release.Namespace | quote }}
-  labels: {{ merge dict $monitoring.labels (dict "grafana_dashboard" "1") | toJson }}
+  labels: {{ merge dict $labels (dict "grafana_dashboard" "1") | toJson }}
 data:
   fencefs.json: {{ .Files.Get "files/dashboard.json" | toJson }}
 {{- end }}
