@@ -55,7 +55,7 @@ def test_a_device_with_any_other_signature_is_never_changed(on_node, tmp_path):
     (tmp_path / "member").write_bytes(raid_member(b"host:data"))
     (tmp_path / "table").write_bytes(struct.pack("<446xB3xB3xII48xH", 0, 0x83, 2048, 2048, 0xAA55))
     on_node("""
-        for make in 'mkfs.ext4 -q' 'mkfs.ext4 -q -L data' 'mkswap -L fencefs' 'cp member' 'cp table'; do
+        for make in 'mkfs.ext4 -q' 'mkfs.ext4 -q -L data' 'mkfs.ext4 -q -L backup:fencefs' 'mkswap -L fencefs' 'cp member' 'cp table'; do
             $make $A; before=$(cksum $A $B)
             refuses "$A is not blank" prepare-node $D --device $A
             refuses "$A is not blank" prepare-node $D --device $B --device $A
@@ -82,6 +82,7 @@ def test_a_blank_device_is_formatted_once_and_erased_after_its_daemon(on_node):
         mkfifo log; $CSI erase-node $D --device $A 2>log & exec 3<log; read -r line <&3; [[ $line == *waiting* ]]
         [ $(cat $D/mnt/default/key) = value ]; touch $D/other; $F umount $D/mnt
         wait $! && exit 1; grep -q 'also holds "other"' <&3
+        umount $D; refuses 'also holds "other"' erase-node $D --device $A
         mkdir -p $D/store/mine; refuses 'not a fencefs store' erase-node $D --device $A; rm -r $D/other $D/store
         $CSI erase-node $D --device $A; $CSI erase-node $D --device $A
         [ ! -e $D ]; [ -z "$(wipefs $A)" ]
@@ -92,11 +93,13 @@ def test_several_devices_become_one_array_that_is_found_again(on_node, tmp_path)
     (tmp_path / "member").write_bytes(raid_member(b"any:fencefs"))
     script = """
         both="$D --device $A --device $B"
-        $CSI prepare-node $both; touch $D/kept; $CSI prepare-node $both
+        mkfs.ext4 -q -L fencefs $C; debugfs -wR 'mkdir scrambled' $C >/dev/null 2>&1
+        $CSI prepare-node $both; [ ! -e $D/scrambled ]; touch $D/kept; $CSI prepare-node $both
         umount $D; $CSI prepare-node $both
-        umount $D; rm holders/*; $CSI prepare-node $both; rm $D/kept
+        umount $D; rm holders/*; $CSI prepare-node $both
+        umount $D; rm holders/*; refuses 'also holds "kept"' erase-node $both; rm $D/kept
         $CSI erase-node $both; [ -z "$(wipefs $A $B $C)" ]
         cp member $A; refuses 'of an earlier array' prepare-node $both
         cat calls
     """
-    assert on_node(MDADM + script).split() == ["--create", "--assemble", "--stop"]
+    assert on_node(MDADM + script).split() == ["--create", "--assemble", "--assemble", "--stop"]

@@ -80,10 +80,11 @@ impl Device {
             json => serde_json::from_str(json)
                 .map_err(|e| refusal(format!("cannot read what wipefs says of {at}: {e}")))?,
         };
-        // An array's name begins with a host's.
         let is_own = |found: &Signature| {
-            found.r#type == kind
-                && found.label.as_deref().and_then(|label| label.rsplit(':').next()) == Some(LABEL)
+            let label = found.label.as_deref().unwrap_or_default();
+            // An array's name begins with a host's.
+            let name = if kind == MEMBER { label.rsplit(':').next() } else { Some(label) };
+            found.r#type == kind && name == Some(LABEL)
         };
         if let Some(Signature { r#type, label }) = found.signatures.iter().find(|found| !is_own(found)) {
             let label = label.as_ref().map(|label| format!(" with the label {label:?}")).unwrap_or_default();
@@ -152,8 +153,31 @@ fn ensure_array(devices: &[Device]) -> Result<()> {
             let count = format!("--raid-devices={}", devices.len());
             let options =
                 ["--create", ARRAY, "--run", "--level=0", "--metadata=1.2", "--homehost=any", &count];
-            run("mdadm", &options, devices).map(drop)
+            run("mdadm", &options, devices)?;
+            // The drives of an earlier array still hold its filesystem's superblock, but the rest is scrambled.
+            wipe_filesystem(devices)
         }
+    }
+}
+
+/// Returns the device with our filesystem, if there is one. It assembles our array, and formats nothing.
+pub(crate) fn find_filesystem(devices: &[Device]) -> Result<Option<Device>> {
+    if devices.len() > 1 {
+        let ours = devices.iter().map(|device| device.is_ours(MEMBER)).collect::<Result<Vec<_>>>()?;
+        if ours.contains(&false) {
+            return Ok(None);
+        }
+        ensure_array(devices)?;
+    }
+    let Some(device) = running(devices) else { return Ok(None) };
+    Ok(device.is_ours(FILESYSTEM)?.then_some(device))
+}
+
+/// Erases the signature of our filesystem from the running array.
+fn wipe_filesystem(devices: &[Device]) -> Result<()> {
+    match running(devices) {
+        Some(array) if array.is_ours(FILESYSTEM)? => run("wipefs", &["--all"], [&array]).map(drop),
+        _ => Ok(()),
     }
 }
 
@@ -165,9 +189,7 @@ pub(crate) fn wipe(devices: &[Device]) -> Result<()> {
         ours.extend(device.is_ours(if is_array { MEMBER } else { FILESYSTEM })?.then_some(device));
     }
     if is_array && let Some(array) = running(devices) {
-        if array.is_ours(FILESYSTEM)? {
-            run("wipefs", &["--all"], [&array])?;
-        }
+        wipe_filesystem(devices)?;
         run("mdadm", &["--stop"], [&array])?;
     }
     ours.into_iter().try_for_each(|device| run("wipefs", &["--all"], [device]).map(drop))

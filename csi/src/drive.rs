@@ -49,10 +49,13 @@ pub(crate) fn prepare(directory: &Path, devices: &[PathBuf]) -> Result<()> {
             "{at} already holds files or another drive, which drive.devices would hide: erase the earlier installation, or change drive.path"
         ));
     }
-    let device = devices::ensure_filesystem(&devices)?;
-    rustix::mount::mount(&device.path, directory, "ext4", MountFlags::NOATIME, None)
-        .map_err(|e| failed(e.into()))?;
-    log::info!("mounted {} at {at}", device.path.display());
+    mount(&devices::ensure_filesystem(&devices)?, directory).map_err(failed)
+}
+
+fn mount(device: &Device, directory: &Path) -> io::Result<()> {
+    fs::create_dir_all(directory)?;
+    rustix::mount::mount(&device.path, directory, "ext4", MountFlags::NOATIME, None)?;
+    log::info!("mounted {} at {}", device.path.display(), directory.display());
     Ok(())
 }
 
@@ -61,6 +64,12 @@ pub(crate) fn erase(directory: &Path, devices: &[PathBuf]) -> Result<()> {
     enter_node()?;
     let (at, devices) = (directory.display(), Device::all(devices)?);
     let failed = |e| os_error(format!("cannot erase the store in {at}"), e);
+    // After a restart of the node, nothing has mounted the drive. It may hold other files.
+    if mounted_at(directory)?.is_none()
+        && let Some(device) = devices::find_filesystem(&devices)?
+    {
+        mount(&device, directory).map_err(failed)?;
+    }
     let (store, mountpoint) = (directory.join(STORE), directory.join(MOUNTPOINT));
     let lock = wait_for_daemon(&store, &mountpoint).map_err(failed)?;
     delete_store(&store).and_then(|()| delete_mountpoint(&mountpoint)).map_err(failed)?;

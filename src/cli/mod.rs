@@ -1,4 +1,4 @@
-//! Commands for people: the clap tree, a file or folder for each command, and [`shared`] for what several of them use.
+//! Commands for people: the clap tree, a file or folder for each command, and `shared` for what several of them use.
 //!
 //! The only layer that prints. Results go to stdout, errors to stderr as one line `fencefs: what: why`; exit status 0
 //! is done, 1 failed, 2 a command line that means nothing (clap prints why), 3 the daemon did not answer; `fsck` also 4,
