@@ -76,6 +76,16 @@ def test_the_context_length_counts_only_where_it_selects_the_factors_of_longrope
     assert named("longrope", 4097) == named("longrope", 8192) != {}
 
 
+def test_the_context_length_counts_where_images_are_shrunk_to_fit_it():
+    def named(vision, given):
+        config = Record(vision_config=vision)
+        return _vllm_names._image_room(Record(hf_config=config, original_max_model_len=given, max_model_len=given or 131072))
+
+    dynamic = Record(args={"min_num_patches": 1024})
+    assert named(dynamic, None) == named(Record(args={}), 4096) == named(Record(), 4096) == named(None, 4096) == {}
+    assert {} != named(dynamic, 4096) != named(dynamic, 8192) != {}
+
+
 @pytest.mark.parametrize(("page_size", "is_warned"), [(1, True), (64, False)])
 def test_sglang_is_warned_of_small_pages(caplog, page_size, is_warned):
     _gain.check_sglang(page_size)

@@ -58,7 +58,7 @@ def naming(mapper: Any, config: Any, whole: Any, weights: str | None, chunk_byte
     return Naming("vllm", options, legacy, Facts(_weights.plain_path(config.model.name), plain),
                   lambda: Facts(config.model.name, given | {"weights": _weights.identify_as_0_3_0(model.model, model.revision)}),
                   was_right=draft_weights is None and _weights.was_known_to_0_3_0(model.model), sampled=(model.model, draft_model),
-                  engine_options=_options.those_set(whole, SECTIONS, _without_effect(whole)) | _long_rope(model))
+                  engine_options=_options.those_set(whole, SECTIONS, _without_effect(whole)) | _long_rope(model) | _image_room(model))
 
 
 def _without_effect(whole: Any) -> list[str]:
@@ -85,3 +85,11 @@ def _long_rope(model: Any) -> dict[str, bool]:
     trained = getattr(config, "original_max_position_embeddings", None)
     is_long = model.max_model_len > (trained or rope.get("original_max_position_embeddings", 0))
     return {} if is_long == (trained is None) else {"long_rope": is_long}
+
+
+def _image_room(model: Any) -> dict[str, int]:
+    """Nemotron's models with dynamic resolution shrink images to fit `max_model_len`, and vLLM's hash of an image lacks its size."""
+    vision = getattr(getattr(model, "hf_config", None), "vision_config", None)
+    arguments = getattr(vision, "args", None)
+    is_dynamic = isinstance(arguments, Mapping) and "min_num_patches" in arguments
+    return {"model_config.max_model_len": model.max_model_len} if is_dynamic and model.original_max_model_len is not None else {}

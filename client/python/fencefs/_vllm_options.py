@@ -11,7 +11,7 @@ SECTIONS = {
     "additional_config": Section(
         harmless="decode_backend gdn_prefill_backend kda_prefill_backend kda_decode_backend",
     ),
-    # A tokenizer decides only the tokens, which are in the keys. `max_model_len` counts where it selects the factors of LongRoPE.
+    # A tokenizer decides only the tokens, which are in the keys. `max_model_len` counts where it decides LongRoPE or an image's size.
     "model_config": Section(
         always="""
             model model_weights dtype hf_config_path revision code_revision max_model_len quantization quantization_config
