@@ -141,7 +141,7 @@ fn a_tenant_that_outgrew_its_declared_limits_keeps_its_own_and_stops_nobody() {
     assert!(!m.shell(&format!("{BINARY} quota $R/a --ttl 1h 2>&1")).ok().contains("warning"));
     let doctor = |m: &Mount| m.shell(&format!("{BINARY} doctor $R; true")).ok();
     assert!(doctor(&m).contains("would change tenant a: quota from 40 MiB to 1 MiB"));
-    m.shell("head -c 2M /dev/zero > $R/a/k").ok();
+    m.shell("head -c 12M /dev/zero > $R/a/k").ok();
     m.umount();
 
     // The reserve of `c` would fit beside the declared quota of `a`, but not beside the stored one.
@@ -166,6 +166,7 @@ fn a_tenant_that_outgrew_its_declared_limits_keeps_its_own_and_stops_nobody() {
     for more in [&[][..], &["--evict=lru"]] {
         let Output { status, stderr, .. } = reload_with_file(&m, more);
         assert!(status.success() && stderr.contains(&format!("warning: {misfit}")), "{stderr}");
+        assert!(!stderr.contains(" evicts 1"), "{stderr}");
     }
     m.shell("rm $R/a/k").ok();
     let said = reload_with_file(&m, &["--evict=lru"]).ok();

@@ -1,5 +1,6 @@
 //! Checks of the tenants file, and of how the tenants differ from it.
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
 use super::live::Live;
@@ -24,7 +25,11 @@ pub(super) fn file(live: &Live, daemon: u32) -> Vec<Finding> {
         Err(e) => return vec![problem(e.to_string(), "mend the file, or the next start or reload fails")],
     };
     let stored = tenant_changes::stored(&file, &seen(&live.mount.source));
-    let differing = file.tenants.iter().zip(stored).filter_map(|(declared, stored)| {
+    let tenants = live.status["tenants"].as_array().into_iter().flatten();
+    let misfits: HashSet<_> =
+        tenants.filter(|it| it["misfit"].is_string()).filter_map(|it| it["name"].as_str()).collect();
+    let fitting = file.tenants.iter().zip(stored).filter(|(it, _)| !misfits.contains(it.tenant.as_str()));
+    let differing = fitting.filter_map(|(declared, stored)| {
         let (tenant, wanted) = (&declared.tenant, tenant_changes::pending(declared, stored)?);
         Some(match stored {
             Some(_) => {

@@ -15,7 +15,7 @@ use crate::cli::shared::patience::Task;
 use crate::cli::shared::progress::Progress;
 use crate::cli::shared::{control_client, mountpoint, shrink_warning, tenant_changes};
 use crate::cli::{complain, print};
-use crate::config::TenantsFile;
+use crate::config::{TenantEviction, TenantsFile};
 use crate::error::{Error, Kind, Result};
 use crate::os::other_process::command_line;
 use crate::store::namespace::declared::TenantSettings;
@@ -158,9 +158,12 @@ fn running_options(daemon: &RunningDaemon, first_argv: &[OsString], status: &Val
 
 /// Warns, as `fencefs quota` does, if the declared quotas would evict most of what their tenants hold.
 fn warn_of_evictions(file: &TenantsFile, status: &Value) {
-    let used = by_tenant(status, "bytes");
+    let (used, modes) = (by_tenant(status, "bytes"), by_tenant(status, "evict"));
+    let never = TenantEviction::Never.as_str();
     for declared in &file.tenants {
-        let used = used.get(declared.tenant.as_str()).and_then(|bytes| bytes.as_u64());
+        let name = declared.tenant.as_str();
+        let mode = declared.settings.evict.map(TenantEviction::as_str).or_else(|| modes.get(name)?.as_str());
+        let used = used.get(name).and_then(|bytes| bytes.as_u64()).filter(|_| mode != Some(never));
         if let Some((used, quota)) = used.zip(declared.settings.quota_bytes.flatten()) {
             shrink_warning::warn(used, quota);
         }

@@ -166,6 +166,7 @@ impl Store {
     /// removed again, and whether the file had to create it.
     pub(crate) fn declare_tenants(&self, file: &TenantsFile, touched: &dyn Fn(&Tenant, bool)) -> Result<()> {
         let mut changes = self.changes_for(file)?;
+        // Each of the two passes counts for half of a tenant.
         let step = LongStep::begin(Phase::Declaring);
         let failed = |change: &Change<'_>, e: Error| {
             file.at_line(change.declared.line, e.context(format!("cannot set up tenant {}", change.tenant())))
@@ -173,13 +174,13 @@ impl Store {
         let mut begun = 0;
         let directories = changes.iter_mut().try_for_each(|change| {
             begun += 1;
-            step.advance(1);
+            step.reach(begun as u64 / 2);
             self.set_up_directory(change, touched).map_err(|e| failed(change, e))
         });
         // Limits come last, since what a lower one evicts cannot be put back.
         let applied = directories.and_then(|()| {
-            changes.iter().try_for_each(|change| {
-                step.advance(1);
+            changes.iter().zip(1..).try_for_each(|(change, n)| {
+                step.reach((begun as u64 + n) / 2);
                 self.set_declared_limits(change).map_err(|e| failed(change, e))
             })
         });
