@@ -476,7 +476,9 @@ impl World<'_> {
             && self.open_files.holds_nothing()
         {
             let entries = store.index.lock().tenants_in_use();
-            require!(entries == accounts.len(), "removed tenants stay in memory: {entries} entries");
+            // A file that is open from before a crash refers to its tenant, as any open file does.
+            let allowed = accounts.len()..=accounts.len() + store.survivors.all().len();
+            require!(allowed.contains(&entries), "removed tenants stay in memory: {entries} entries");
         }
         Ok(())
     }
