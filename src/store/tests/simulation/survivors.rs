@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::Verdict;
 use super::checks::{Outcome, require};
+use super::isolation::GUARDED;
 use super::model::TENANTS;
 use super::open_files::is_intact;
 use super::steps::{Data, Op};
@@ -37,7 +38,8 @@ impl World<'_> {
         }
         let is_calm = !self.has_met_errors && !store.recovery.was_unclean() && !self.is_moving();
         self.open_files.expects_checkpoint = is_clean && is_calm && self.pending.is_empty();
-        self.open_files.turn_into_survivors(self.writers.iter().flatten());
+        // The guarded tenant's own staged files would take it beyond its reserve.
+        self.open_files.turn_into_survivors(self.writers.iter().flatten().filter(|it| it.tenant != GUARDED));
     }
 
     /// Has each staged survivor append `bytes`, and then runs the write watch.
