@@ -13,7 +13,7 @@ decode:
   initContainers:
     - name: adapters
       # Put your registry before the name.
-      image: fencefs-adapters:0.4.0
+      image: fencefs-adapters:0.5.0
       args: [/adapters]
       volumeMounts:
         - {name: adapters, mountPath: /adapters}

@@ -16,7 +16,7 @@ servingEngineSpec:
       initContainer:
         name: adapters
         # Put your registry before the name.
-        image: fencefs-adapters:0.4.0
+        image: fencefs-adapters:0.5.0
         args: [/adapters]
         extraVolumeMounts:
           - {name: adapters, mountPath: /adapters}

@@ -58,7 +58,7 @@ spec:
       hostPID: true
       containers:
         - name: fencefs
-          image: fencefs:0.4.0
+          image: fencefs:0.5.0
           args:
             - mount
             - --foreground
