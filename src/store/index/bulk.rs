@@ -8,9 +8,8 @@ use std::hash::BuildHasher;
 use hashbrown::{DefaultHashBuilder, HashMap};
 
 use super::children::Children;
-use super::node::Stamp;
 use super::tenant_entry::Usage;
-use super::{Content, Directory, FIRST_COOKIE, Index, Node, NodeId, NodeState};
+use super::{Directory, FIRST_COOKIE, Index, Node, NodeId, NodeState};
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, RecordKind};
 use crate::long_step::{LongStep, Phase};
@@ -141,24 +140,8 @@ impl Group {
             keys_with_bytes,
             pinned_bytes,
         });
-        self.nodes.push(Node {
-            generation: 0,
-            parent: parent.node.slot(),
-            parent_generation: parent.node.generation(),
-            tenant: parent.tenant,
-            refs: 0,
-            writers: 0,
-            state: NodeState::Linked,
-            kind,
-            pinned,
-            content: Content::default(),
-            handle,
-            stamp: Stamp::NONE,
-            blocks,
-            cookie,
-            name: name.into(),
-            dir: dir.map(Box::new),
-        });
+        let node = Node::new(parent.node, name, parent.tenant, kind, dir);
+        self.nodes.push(Node { state: NodeState::Linked, pinned, handle, blocks, cookie, ..node });
     }
 }
 

@@ -39,7 +39,7 @@ use lru::LruCache;
 use super::evict::{Order, Slot};
 use crate::error::Result;
 use crate::key::{MAX_KEY_BYTES, RecordKind};
-use crate::os::{FileHandle, Timespec};
+use crate::os::Timespec;
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::report::traffic::Traffic;
 use crate::tables::{Chunked, SplitTable};
@@ -47,7 +47,6 @@ pub(super) use audit::Nodes;
 use directory_tally::DirectoryTally;
 use expiry::Deadlines;
 pub use node::{Content, DirAttr, Directory, FIRST_COOKIE, NOWHERE, Node, NodeId, NodeState, ROOT, Source};
-use node::{ROOT_SLOT, Stamp};
 use open_nodes::OpenCount;
 use overwritten::Overwritten;
 use shadows::AttachedUsage;
@@ -119,27 +118,14 @@ impl Index {
     /// An index with nothing but the root directory.
     pub fn new(order: Order, root: DirAttr) -> Self {
         let node = |state, dir| Node {
-            generation: 0,
-            parent: ROOT_SLOT,
-            parent_generation: 0,
-            tenant: u32::MAX,
             refs: 1,
-            writers: 0,
             state,
-            kind: RecordKind::Directory,
-            pinned: false,
-            content: Content::default(),
-            handle: FileHandle::default(),
-            stamp: Stamp::NONE,
-            blocks: 0,
-            cookie: 0,
-            name: Box::default(),
-            dir,
+            ..Node::new(ROOT, b"", u32::MAX, RecordKind::Directory, dir)
         };
         let mut nodes = Nodes::default();
         // Slot 0 stays unused, so that no node has number 0.
         nodes.push(node(NodeState::Free, None));
-        nodes.push(node(NodeState::Linked, Some(Box::new(Directory::new(root, true)))));
+        nodes.push(node(NodeState::Linked, Some(Directory::new(root, true))));
         Index {
             nodes,
             free: Chunked::default(),
@@ -199,48 +185,16 @@ impl Index {
         dir: Option<Directory>,
     ) -> NodeId {
         self.tenant_numbers.count_node(tenant);
-        let slot = self.free.pop().unwrap_or_else(|| {
-            self.nodes.push(Node {
-                generation: 0,
-                parent: 0,
-                parent_generation: 0,
-                tenant: 0,
-                refs: 0,
-                writers: 0,
-                state: NodeState::Free,
-                kind,
-                pinned: false,
-                content: Content::default(),
-                handle: FileHandle::default(),
-                stamp: Stamp::NONE,
-                blocks: 0,
-                cookie: 0,
-                name: Box::default(),
-                dir: None,
-            });
+        let node = Node::new(parent, name, tenant, kind, dir);
+        let slot = if let Some(slot) = self.free.pop() {
+            self.nodes[slot as usize] = Node { generation: self.at(slot).generation, ..node };
+            slot
+        } else {
+            self.nodes.push(node);
             (self.nodes.len() - 1) as Slot
-        });
-        self.traffic.clear_unread(slot);
-        let node = &mut self.nodes[slot as usize];
-        *node = Node {
-            generation: node.generation,
-            parent: parent.slot(),
-            parent_generation: parent.generation(),
-            tenant,
-            refs: 0,
-            writers: 0,
-            state: NodeState::Pending,
-            kind,
-            pinned: false,
-            content: Content::default(),
-            handle: FileHandle::default(),
-            stamp: Stamp::NONE,
-            blocks: 0,
-            cookie: 0,
-            name: name.into(),
-            dir: dir.map(Box::new),
         };
-        NodeId::new(slot, node.generation)
+        self.traffic.clear_unread(slot);
+        self.id_of(slot)
     }
 
     /// Returns a node's readdir cookie. A pending node that has none is assigned one now. That cookie is provisional: if

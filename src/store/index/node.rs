@@ -238,6 +238,34 @@ pub struct Node {
 pub(in crate::store) const INHERITED_REFS: u32 = u32::MAX / 2;
 
 impl Node {
+    /// A pending node without references, in the first generation of its slot.
+    pub(super) fn new(
+        parent: NodeId,
+        name: &[u8],
+        tenant: u32,
+        kind: RecordKind,
+        dir: Option<Directory>,
+    ) -> Node {
+        Node {
+            generation: 0,
+            parent: parent.slot(),
+            parent_generation: parent.generation(),
+            tenant,
+            refs: 0,
+            writers: 0,
+            state: NodeState::Pending,
+            kind,
+            pinned: false,
+            content: Content::default(),
+            handle: FileHandle::default(),
+            stamp: Stamp::NONE,
+            blocks: 0,
+            cookie: 0,
+            name: name.into(),
+            dir: dir.map(Box::new),
+        }
+    }
+
     /// Returns whether the kernel may have this directory in its cache. References inherited from an earlier daemon are
     /// never released, so they are ignored once the kernel has dropped the directory's inode.
     pub(in crate::store) fn is_cached_directory(&self) -> bool {
