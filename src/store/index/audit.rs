@@ -128,6 +128,13 @@ impl Nodes {
         black_box(nodes.fold(0, |sum, node| sum ^ ends(node)));
     }
 
+    /// A node's directory and name, by which the table of names finds it.
+    #[inline]
+    pub(super) fn name_of(&self, slot: Slot) -> (Slot, &[u8]) {
+        let node = &self[slot as usize];
+        (node.parent, &node.name)
+    }
+
     /// A node and its ancestors below its tenant's directory.
     pub(super) fn path_upwards(&self, slot: Slot) -> impl Iterator<Item = &Node> + Clone {
         let parent = |node: &&Node| Some(&self[node.parent as usize]);

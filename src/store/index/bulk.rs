@@ -237,7 +237,7 @@ impl<'a> BulkLoad<'a> {
         let (positions, hashes) =
             (std::mem::take(&mut self.notes.positions), std::mem::take(&mut self.notes.hashes));
         let (nodes, hasher, first) = (&self.index.nodes, &self.index.hasher, self.first as Slot);
-        let name_of = |slot: Slot| (nodes[slot as usize].parent, &*nodes[slot as usize].name);
+        let name_of = |slot: Slot| nodes.name_of(slot);
         let hash_of = |slot: &Slot| hasher.hash_one(name_of(*slot));
         let mut names = SplitTable::default();
         names.reserve(self.index.names.len() + hashes.len(), hash_of);
@@ -281,9 +281,7 @@ impl<'a> BulkLoad<'a> {
         pathless.flat_map(|(_, children, _)| children.slots()).any(|slot| {
             let node = index.at(slot);
             let top = index.tenants[node.tenant as usize].node;
-            let at_path = Key::new(&*node.name)
-                .ok()
-                .and_then(|key| key.path()?.try_fold(top, |dir, name| index.entry(dir.slot(), name)));
+            let at_path = Key::new(&*node.name).ok().and_then(|key| index.entry_at_path(top, &key));
             at_path.is_some_and(|id| index.at(id.slot()).dir.is_none())
         })
     }

@@ -15,12 +15,8 @@ fn gone() -> Error {
 impl Index {
     /// Returns the node `id`, whether it is linked, pending or an orphan.
     pub fn get(&self, id: NodeId) -> Result<&Node> {
-        let node = self.nodes.get(id.slot() as usize).ok_or_else(gone)?;
-        if node.state == NodeState::Free || node.generation != id.generation() {
-            Err(gone())
-        } else {
-            Ok(node)
-        }
+        let is_it = |node: &&Node| node.state != NodeState::Free && node.generation == id.generation();
+        self.nodes.get(id.slot() as usize).filter(is_it).ok_or_else(gone)
     }
 
     /// Returns the node `id` mutably, whether it is linked, pending or an orphan.
@@ -68,11 +64,13 @@ impl Index {
 
     /// Looks up `name` in the directory at `slot`. Unlike [`Index::child`], it ignores pathless keys.
     pub(in crate::store) fn entry(&self, slot: Slot, name: &[u8]) -> Option<NodeId> {
-        let found = self.names.find(self.hash(slot, name), |&s| {
-            let n = &self.nodes[s as usize];
-            n.parent == slot && *n.name == *name
-        });
+        let found = self.names.find(self.hash(slot, name), |&s| self.nodes.name_of(s) == (slot, name));
         found.map(|&s| self.id_of(s))
+    }
+
+    /// Follows the path of `key` from its tenant's directory `top`. It ignores pathless keys.
+    pub(in crate::store) fn entry_at_path(&self, top: NodeId, key: &Key) -> Option<NodeId> {
+        key.path()?.try_fold(top, |dir, name| self.entry(dir.slot(), name))
     }
 
     /// Returns a node's key: its path below the tenant's directory.

@@ -163,11 +163,7 @@ impl Index {
     /// Prepares the table of names for `nodes` more nodes, which makes adding them faster.
     pub fn reserve(&mut self, nodes: usize) {
         self.order.reserve(self.nodes.len() + nodes);
-        let (slots, hasher) = (&self.nodes, &self.hasher);
-        self.names.reserve(nodes, |&s| {
-            let n = &slots[s as usize];
-            hasher.hash_one((n.parent, &*n.name))
-        });
+        self.names.reserve(nodes, |&s| self.hasher.hash_one(self.nodes.name_of(s)));
     }
 
     /// Looks up `name` in `parent`. Also finds the key if its node is among the tenant's pathless keys.
@@ -244,11 +240,7 @@ impl Index {
         (node.cookie, node.state) = (cookie, NodeState::Linked);
         let hash = self.hash(parent.slot(), &self.nodes[slot as usize].name);
         self.missed.pop(&hash);
-        let (nodes, hasher) = (&self.nodes, &self.hasher);
-        self.names.insert_unique(hash, slot, |&s| {
-            let n = &nodes[s as usize];
-            hasher.hash_one((n.parent, &*n.name))
-        });
+        self.names.insert_unique(hash, slot, |&s| self.hasher.hash_one(self.nodes.name_of(s)));
         self.tally_linked(slot);
         if was_empty {
             self.tally_emptiness(parent.slot());

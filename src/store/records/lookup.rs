@@ -116,20 +116,16 @@ impl<'a> Records<'a> {
         let tenant_epoch = self.tenant_epoch(tenant)?;
         let index = self.index.lock();
         let entry = &index.tenants[tenant_epoch.number as usize];
-        if let Some(id) = index.entry(entry.unspelled.slot(), key.as_bytes()) {
-            return Ok(Some(id));
-        }
-        let Some(mut path) = key.path() else { return Ok(None) };
-        Ok(path.try_fold(entry.node, |at, part| index.entry(at.slot(), part)))
+        let pathless = index.entry(entry.unspelled.slot(), key.as_bytes());
+        Ok(pathless.or_else(|| index.entry_at_path(entry.node, key)))
     }
 
     /// Finds the node that has the key and kind of `place`; [`NOWHERE`] if there is none.
     pub(in crate::store) fn node_at(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> NodeId {
         let index = self.index.lock();
         let Some(tenant) = index.tenants.get(tenant_epoch.number as usize) else { return NOWHERE };
-        let entry = |at: NodeId, name: &[u8]| index.entry(at.slot(), name);
-        let at_path = place.key.path().and_then(|mut path| path.try_fold(tenant.node, entry));
-        let found = [at_path, entry(tenant.unspelled, place.key.as_bytes())];
+        let at_path = index.entry_at_path(tenant.node, &place.key);
+        let found = [at_path, index.entry(tenant.unspelled.slot(), place.key.as_bytes())];
         let is_it = |id: &NodeId| index.at(id.slot()).kind == place.kind;
         found.into_iter().flatten().find(is_it).unwrap_or(NOWHERE)
     }
