@@ -134,12 +134,8 @@ impl Group {
         let usage = Usage { bytes: blocks * 512, keys: dir.is_none().into() };
         let pinned_bytes = if pinned { usage.bytes } else { 0 };
         let keys_with_bytes = u64::from(dir.is_none() && blocks > 0);
-        notes.totals.entry(parent.tenant).or_default().add(Totals {
-            nodes: 1,
-            usage,
-            keys_with_bytes,
-            pinned_bytes,
-        });
+        let totals = Totals { nodes: 1, usage, keys_with_bytes, pinned_bytes };
+        notes.totals.entry(parent.tenant).or_default().add(totals);
         let node = Node::new(parent.node, name, parent.tenant, kind, dir);
         self.nodes.push(Node { state: NodeState::Linked, pinned, handle, blocks, cookie, ..node });
     }
@@ -182,10 +178,9 @@ impl<'a> BulkLoad<'a> {
         self.notes.hashes.extend(notes.hashes);
         self.notes.positions.extend(notes.positions);
         self.notes.directories.extend(notes.directories);
-        notes
-            .totals
-            .into_iter()
-            .for_each(|(tenant, more)| self.notes.totals.entry(tenant).or_default().add(more));
+        for (tenant, more) in notes.totals {
+            self.notes.totals.entry(tenant).or_default().add(more);
+        }
     }
 
     /// Links the nodes. `expected` has the usage of every tenant, and its sum must not overflow.
@@ -217,14 +212,11 @@ impl<'a> BulkLoad<'a> {
         }
         for (&number, &Totals { nodes, usage, keys_with_bytes, pinned_bytes }) in &self.notes.totals {
             index.tenant_numbers.count_nodes(number, nodes);
-            *index.keys_with_bytes_mut(number as usize) += keys_with_bytes;
-            let count = |sum: &mut Usage| {
-                *sum = Usage { bytes: sum.bytes + usage.bytes, keys: sum.keys + usage.keys }
-            };
-            count(&mut index.usage);
+            *index.keys_with_bytes.entry(number).or_default() += keys_with_bytes;
+            index.usage.add(usage);
             index.pinned_bytes += pinned_bytes;
             index.change_tenant(number, |tenant| {
-                count(&mut tenant.usage);
+                tenant.usage.add(usage);
                 tenant.pinned_bytes += pinned_bytes;
             });
         }

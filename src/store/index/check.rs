@@ -168,11 +168,8 @@ impl Index {
     /// Compares the index's counters with the sums over all its nodes.
     fn check_totals(&self, sums: &Sums, found: &mut Vec<String>) {
         self.check_sums(sums, found);
-        found.extend(self.check_directories([
-            sums.directories,
-            sums.empty_directories,
-            sums.directory_bytes,
-        ]));
+        let directories = [sums.directories, sums.empty_directories, sums.directory_bytes];
+        found.extend(self.check_directories(directories));
         found.extend(self.deadlines.check_length());
         let Sums { listed, in_directories, named, .. } = *sums;
         if (listed, sums.subdirectories) != (in_directories, sums.directories) {
@@ -193,8 +190,8 @@ impl Index {
     fn check_sums(&self, of_nodes: &Sums, found: &mut Vec<String>) {
         let with_hidden = |tenant: &TenantEntry| {
             let mut sum = of_nodes.tenants.get(&tenant.home.number).copied().unwrap_or_default();
-            sum.usage.bytes += tenant.hidden.bytes + self.attached.shadow_bytes(tenant.home.number);
-            sum.usage.keys += tenant.hidden.keys;
+            sum.usage.add(tenant.hidden);
+            sum.usage.bytes += self.attached.shadow_bytes(tenant.home.number);
             sum
         };
         let (sums, served): (Vec<Sum>, _) = (self.tenants.iter().map(with_hidden).collect(), of_nodes.served);
@@ -205,24 +202,19 @@ impl Index {
         };
         let mut total = Usage { bytes: self.trash_bytes, keys: 0 };
         let (mut pinned_bytes, mut reserved_bytes) = (0, 0);
+        let keys = |n: u64| format!("{n} keys that take space");
+        let pinned = |n: u64| format!("{n} pinned bytes");
         for (sum, tenant) in sums.iter().zip(self.tenants.iter()) {
-            let name = &tenant.home.tenant;
-            differ(&format!("tenant {name} has"), amount(sum.usage), amount(tenant.usage));
-            let keys = |n: u64| format!("{n} keys that take space");
-            differ(
-                &format!("tenant {name} has"),
-                keys(sum.keys_with_bytes),
-                keys(self.keys_with_bytes(tenant)),
-            );
-            let bytes = |n: u64| format!("{n} pinned bytes");
-            differ(&format!("tenant {name} has"), bytes(sum.pinned_bytes), bytes(tenant.pinned_bytes));
-            total = Usage { bytes: total.bytes + sum.usage.bytes, keys: total.keys + sum.usage.keys };
+            let tenant_has = format!("tenant {} has", tenant.home.tenant);
+            differ(&tenant_has, amount(sum.usage), amount(tenant.usage));
+            differ(&tenant_has, keys(sum.keys_with_bytes), keys(self.keys_with_bytes(tenant)));
+            differ(&tenant_has, pinned(sum.pinned_bytes), pinned(tenant.pinned_bytes));
+            total.add(sum.usage);
             pinned_bytes += sum.pinned_bytes;
             reserved_bytes += tenant.reserved_bytes;
         }
         differ("the store has", amount(total), amount(self.usage));
-        let bytes = |n: u64| format!("{n} pinned bytes");
-        differ("the store has", bytes(pinned_bytes), bytes(self.pinned_bytes));
+        differ("the store has", pinned(pinned_bytes), pinned(self.pinned_bytes));
         let held = self.tenants.iter().map(TenantEntry::held_bytes).sum::<u64>();
         let bytes = |n: u64| format!("{n} bytes in reserve");
         differ("the tenants keep", bytes(held), bytes(self.held_bytes));

@@ -129,13 +129,6 @@ impl Index {
         self.deadlines.queue.first() == Some(&(deadline, id))
     }
 
-    /// Gives the node `to` the expiry data of the node that it was copied from.
-    pub(super) fn inherit_life(&mut self, from: Option<Life>, to: NodeId) {
-        if let Some(life) = from {
-            self.note_life(to, life);
-        }
-    }
-
     /// Finds values that may have a time to live (with `all`, every value), in one batch of a scan of the index. The
     /// batch starts at slot `at`, and ends after `slots` slots or `most` values. Also returns the slot at which the next
     /// batch starts, or `Slot::MAX` if the scan is complete.

@@ -77,31 +77,25 @@ impl Index {
     /// Adds `hidden` to the usage of tenant `number`, for records that a removal has yet to delete and that have no nodes
     /// in the index. They stay counted until [`Index::forget_hidden`].
     pub fn count_hidden(&mut self, number: u32, hidden: Usage) {
-        let count = |usage: &mut Usage| {
-            *usage = Usage { bytes: usage.bytes + hidden.bytes, keys: usage.keys + hidden.keys };
-        };
         if self.tenants.get(number as usize).is_some() {
             self.change_tenant(number, |tenant| {
-                count(&mut tenant.usage);
-                count(&mut tenant.hidden);
+                tenant.usage.add(hidden);
+                tenant.hidden.add(hidden);
             });
-            count(&mut self.usage);
-            count(&mut self.hidden);
+            self.usage.add(hidden);
+            self.hidden.add(hidden);
         }
     }
 
     /// Stops counting a tenant's hidden usage, once its removal has deleted the records.
     pub fn forget_hidden(&mut self, number: u32) {
         let hidden = self.tenants.get(number as usize).map_or_else(Usage::default, |t| t.hidden);
-        let uncount = |usage: &mut Usage| {
-            *usage = Usage { bytes: usage.bytes - hidden.bytes, keys: usage.keys - hidden.keys };
-        };
         self.change_tenant(number, |tenant| {
-            uncount(&mut tenant.usage);
-            uncount(&mut tenant.hidden);
+            tenant.usage.subtract(hidden);
+            tenant.hidden.subtract(hidden);
         });
-        uncount(&mut self.usage);
-        uncount(&mut self.hidden);
+        self.usage.subtract(hidden);
+        self.hidden.subtract(hidden);
     }
 
     /// Counts a tenant's hidden bytes as trash, after a logical removal has moved its records there without deleting

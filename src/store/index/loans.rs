@@ -44,7 +44,7 @@ impl Index {
     /// Lists a record that is deleted, or that a removal is about to delete.
     pub(in crate::store) fn note_deleted(&mut self, loan: Loan, is_removed: bool) {
         if self.loans.has_lent && loan.handle.is_known() {
-            self.tenant_numbers.count_node(loan.tenant);
+            self.tenant_numbers.count_nodes(loan.tenant, 1);
             if is_removed { &mut self.loans.removed } else { &mut self.loans.deleted }.push(loan);
         }
     }

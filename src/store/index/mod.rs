@@ -104,7 +104,7 @@ pub struct Index {
     /// miss from counting again.
     pub(super) missed: LruCache<u64, ()>,
     /// By tenant number, how many linked keys take space.
-    keys_with_bytes: Vec<u64>,
+    keys_with_bytes: HashMap<u32, u64>,
     /// The empty values that are open, and so must not be evicted or expire. The number is how many of the mount's inodes
     /// have the value open.
     pub(super) held: HashMap<NodeId, u32>,
@@ -153,7 +153,7 @@ impl Index {
             open_bytes: Default::default(),
             loans: Default::default(),
             missed: LruCache::unbounded(),
-            keys_with_bytes: Vec::new(),
+            keys_with_bytes: HashMap::new(),
             held: HashMap::new(),
             newest: None,
             traffic: Traffic::default(),
@@ -180,7 +180,7 @@ impl Index {
         kind: RecordKind,
         dir: Option<Directory>,
     ) -> NodeId {
-        self.tenant_numbers.count_node(tenant);
+        self.tenant_numbers.count_nodes(tenant, 1);
         let node = Node::new(parent, name, tenant, kind, dir);
         let slot = if let Some(slot) = self.free.pop() {
             self.nodes[slot as usize] = Node { generation: self.at(slot).generation, ..node };
@@ -349,7 +349,9 @@ impl Index {
         self.link(copy, blocks, now)?;
         self.set_pinned(copy, pinned)?;
         self.set_retained(copy, until)?;
-        self.inherit_life(life, copy);
+        if let Some(life) = life {
+            self.note_life(copy, life);
+        }
         Ok(())
     }
 
@@ -442,9 +444,9 @@ impl Index {
     /// Sets a linked node's size in 512-byte blocks, and updates the usage totals.
     pub fn set_blocks(&mut self, id: NodeId, blocks: u64) -> Result<()> {
         let node = self.linked(id)?;
-        let (old, new, tenant, pinned) = (node.blocks * 512, blocks * 512, node.tenant as usize, node.pinned);
+        let (old, new, tenant, pinned) = (node.blocks * 512, blocks * 512, node.tenant, node.pinned);
         if node.dir.is_none() && (old == 0) != (new == 0) {
-            let count = self.keys_with_bytes_mut(tenant);
+            let count = self.keys_with_bytes.entry(tenant).or_default();
             *count = *count + u64::from(new > 0) - u64::from(old > 0);
         }
         if self.is_attached(id) {
@@ -455,9 +457,9 @@ impl Index {
         self.usage.bytes = self.usage.bytes - old + new;
         if pinned {
             self.pinned_bytes = self.pinned_bytes - old + new;
-            self.retentions.resize(id.slot(), tenant as u32, old, new);
+            self.retentions.resize(id.slot(), tenant, old, new);
         }
-        self.change_tenant(tenant as u32, |t| {
+        self.change_tenant(tenant, |t| {
             t.usage.bytes = t.usage.bytes - old + new;
             if pinned {
                 t.pinned_bytes = t.pinned_bytes - old + new;
@@ -469,10 +471,8 @@ impl Index {
     /// Schedules measuring a linked value's disk usage again if it has more blocks than `size_bytes` needs, because the
     /// filesystem may free the extra blocks later.
     pub(in crate::store) fn watch_allocation(&mut self, id: NodeId, size_bytes: u64) {
-        if self
-            .linked(id)
-            .is_ok_and(|node| node.dir.is_none() && recounts::is_allocated_ahead(node.blocks, size_bytes))
-        {
+        let Ok(node) = self.linked(id) else { return };
+        if node.dir.is_none() && recounts::is_allocated_ahead(node.blocks, size_bytes) {
             self.recounts.begin(id, std::time::Instant::now());
         }
     }
@@ -483,12 +483,7 @@ impl Index {
     }
 
     fn keys_with_bytes(&self, tenant: &TenantEntry) -> u64 {
-        self.keys_with_bytes.get(tenant.home.number as usize).copied().unwrap_or(0)
-    }
-
-    fn keys_with_bytes_mut(&mut self, tenant: usize) -> &mut u64 {
-        self.keys_with_bytes.resize(self.keys_with_bytes.len().max(tenant + 1), 0);
-        &mut self.keys_with_bytes[tenant]
+        self.keys_with_bytes.get(&tenant.home.number).copied().unwrap_or(0)
     }
 
     fn count_keys(&mut self, slot: Slot, n: i64) {

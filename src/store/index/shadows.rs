@@ -58,8 +58,7 @@ impl Index {
         let bytes = self.linked(id)?.blocks * 512;
         if !self.is_attached(id) {
             self.get_mut(id)?.content.source = Source::Attached;
-            self.attached.served.bytes += bytes;
-            self.attached.served.keys += 1;
+            self.attached.served.add(Usage { bytes, keys: 1 });
         }
         Ok(())
     }
@@ -70,8 +69,7 @@ impl Index {
         let was = self.is_attached(id);
         if was {
             self.get_mut(id)?.content.source = Source::Record;
-            self.attached.served.bytes -= bytes;
-            self.attached.served.keys -= 1;
+            self.attached.served.subtract(Usage { bytes, keys: 1 });
         }
         Ok(was)
     }

@@ -59,3 +59,13 @@ pub struct Usage {
     /// Values and symlinks.
     pub keys: u64,
 }
+
+impl Usage {
+    pub(super) fn add(&mut self, more: Usage) {
+        *self = Usage { bytes: self.bytes + more.bytes, keys: self.keys + more.keys };
+    }
+
+    pub(super) fn subtract(&mut self, less: Usage) {
+        *self = Usage { bytes: self.bytes - less.bytes, keys: self.keys - less.keys };
+    }
+}

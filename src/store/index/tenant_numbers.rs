@@ -22,10 +22,6 @@ pub(super) struct TenantNumbers {
 }
 
 impl TenantNumbers {
-    pub(super) fn count_node(&mut self, number: u32) {
-        self.count_nodes(number, 1);
-    }
-
     pub(super) fn count_nodes(&mut self, number: u32, nodes: u32) {
         *self.nodes.entry(number).or_default() += nodes;
     }
