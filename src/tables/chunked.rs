@@ -83,15 +83,9 @@ impl<T> IndexMut<usize> for Chunked<T> {
 }
 
 /// An array without an end. Only the chunks that were written take memory.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Sparse<T> {
     chunks: Vec<Vec<T>>,
-}
-
-impl<T> Default for Sparse<T> {
-    fn default() -> Self {
-        Sparse { chunks: Vec::new() }
-    }
 }
 
 impl<T: Clone + Default> Sparse<T> {
@@ -123,16 +117,10 @@ impl<T: Clone + Default> Sparse<T> {
 }
 
 /// A queue. INVARIANT: no chunk is empty.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ChunkedQueue<T> {
     chunks: VecDeque<VecDeque<T>>,
     len: usize,
-}
-
-impl<T> Default for ChunkedQueue<T> {
-    fn default() -> Self {
-        ChunkedQueue { chunks: VecDeque::new(), len: 0 }
-    }
 }
 
 impl<T> ChunkedQueue<T> {

@@ -22,7 +22,7 @@ const ABSENT: Slot = Slot::MAX - 1;
 pub(super) struct List {
     cold: Slot,
     hot: Slot,
-    skip_ranges: SkipRanges,
+    pub(super) skip_ranges: SkipRanges,
 }
 
 impl Default for List {
@@ -35,16 +35,6 @@ impl List {
     /// The list's coldest slot.
     pub(super) fn coldest(&self) -> Option<Slot> {
         Some(self.cold).filter(|s| *s != NIL)
-    }
-
-    /// Saves a range of slots that later searches for a victim in `scope` can skip.
-    pub(super) fn save_skip_range(&mut self, scope: SearchScope, range: SkipRange) {
-        self.skip_ranges.save(scope, range);
-    }
-
-    /// Drops a scope's skip range, so that its next search visits every slot.
-    pub(super) fn clear_skip_range(&mut self, scope: SearchScope) {
-        self.skip_ranges.clear(scope);
     }
 }
 
@@ -82,7 +72,7 @@ pub struct Walk {
 }
 
 /// The links of all slots, and a value for each slot that is in a list.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct Links<T: Copy> {
     // INVARIANT: following `hotter` from a list's cold end visits each of its slots once and ends at its hot end.
     // `colder` gives the same order in reverse. The lists have `len` slots together, and every other entry is `ABSENT`.
@@ -90,12 +80,6 @@ pub(super) struct Links<T: Copy> {
     len: usize,
     /// The cursors of the walks in progress.
     cursors: Vec<Arc<AtomicU32>>,
-}
-
-impl<T: Copy> Default for Links<T> {
-    fn default() -> Self {
-        Links { entries: Sparse::default(), len: 0, cursors: Vec::new() }
-    }
 }
 
 impl<T: Copy + Default> Links<T> {
@@ -222,12 +206,8 @@ impl<T: Copy + Default> Links<T> {
 
     /// The slots of a list, coldest first.
     pub(super) fn iter(&self, list: &List) -> impl Iterator<Item = Slot> + '_ {
-        let mut at = list.cold;
-        std::iter::from_fn(move || {
-            let slot = at;
-            at = self.entry(slot)?.hotter;
-            Some(slot)
-        })
+        let hotter = |slot: &Slot| Some(self.entry(*slot)?.hotter).filter(|hotter| *hotter != NIL);
+        std::iter::successors(list.coldest(), hotter)
     }
 }
 

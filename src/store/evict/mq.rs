@@ -183,12 +183,12 @@ impl Policy for Mq {
 
     fn note_passed(&mut self, scope: SearchScope, passed: Passed) {
         for (queue, range) in passed {
-            self.queues[usize::from(queue)].save_skip_range(scope, range);
+            self.queues[usize::from(queue)].skip_ranges.save(scope, range);
         }
     }
 
     fn forget_passed(&mut self, scope: SearchScope) {
-        self.queues.iter_mut().for_each(|list| list.clear_skip_range(scope));
+        self.queues.iter_mut().for_each(|list| list.skip_ranges.clear(scope));
     }
 
     fn heat(&self, slot: Slot) -> Option<Heat> {

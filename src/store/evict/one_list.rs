@@ -66,11 +66,11 @@ impl Policy for OneList {
     }
 
     fn note_passed(&mut self, scope: SearchScope, passed: Passed) {
-        passed.into_iter().for_each(|(_, range)| self.list.save_skip_range(scope, range));
+        passed.into_iter().for_each(|(_, range)| self.list.skip_ranges.save(scope, range));
     }
 
     fn forget_passed(&mut self, scope: SearchScope) {
-        self.list.clear_skip_range(scope);
+        self.list.skip_ranges.clear(scope);
     }
 
     fn order_later(&self) -> Later {

@@ -60,20 +60,17 @@ impl SkipRanges {
         if self.get(scope) != Some(range) && range.slots >= limits::GAP_SLOTS {
             self.clear(scope);
             self.by_scope.insert(scope, range);
-            self.add_endpoints(&range);
+            *self.endpoints.entry(range.cold).or_default() += 1;
+            *self.endpoints.entry(range.hot).or_default() += 1;
         }
     }
 
+    /// Drops a scope's range, so that its next search visits every slot.
     pub(super) fn clear(&mut self, scope: SearchScope) {
         if let Some(range) = self.by_scope.remove(&scope) {
             self.remove_endpoint(range.cold);
             self.remove_endpoint(range.hot);
         }
-    }
-
-    fn add_endpoints(&mut self, range: &SkipRange) {
-        *self.endpoints.entry(range.cold).or_default() += 1;
-        *self.endpoints.entry(range.hot).or_default() += 1;
     }
 
     fn remove_endpoint(&mut self, slot: Slot) {
