@@ -52,22 +52,6 @@ struct LastError {
     message: String,
 }
 
-impl LastErrors {
-    fn note(&mut self, about: About, message: String) {
-        self.count += 1;
-        self.by_subject
-            .insert(about, LastError { sequence: self.count, at_ms: Timespec::now().millis(), message });
-    }
-
-    /// The latest error and its time in milliseconds since 1970. With a tenant, only errors that concern it count.
-    pub(in crate::store) fn last(&self, tenant: Option<&Tenant>) -> Option<(String, u64)> {
-        let visible =
-            self.by_subject.iter().filter(|(about, _)| tenant.is_none_or(|tenant| about.concerns(tenant)));
-        let (_, last) = visible.max_by_key(|(_, error)| error.sequence)?;
-        Some((last.message.clone(), last.at_ms))
-    }
-}
-
 /// The errors of background work, for the status.
 #[derive(Default)]
 pub(in crate::store) struct Errors(Mutex<LastErrors>);
@@ -75,7 +59,11 @@ pub(in crate::store) struct Errors(Mutex<LastErrors>);
 impl Errors {
     /// The latest unresolved error of the store, or of one tenant, and its time in milliseconds since 1970.
     pub(in crate::store) fn last(&self, tenant: Option<&Tenant>) -> Option<(String, u64)> {
-        self.0.lock().last(tenant)
+        let errors = self.0.lock();
+        let visible =
+            errors.by_subject.iter().filter(|(about, _)| tenant.is_none_or(|tenant| about.concerns(tenant)));
+        let (_, last) = visible.max_by_key(|(_, error)| error.sequence)?;
+        Some((last.message.clone(), last.at_ms))
     }
 
     /// Records an error of the whole store, for the status.
@@ -85,15 +73,17 @@ impl Errors {
 
     /// Records an error for the status, in place of its subject's previous one.
     pub(in crate::store) fn note_error_about(&self, about: About, message: String) {
-        self.0.lock().note(about, message);
+        let mut errors = self.0.lock();
+        errors.count += 1;
+        let error = LastError { sequence: errors.count, at_ms: Timespec::now().millis(), message };
+        errors.by_subject.insert(about, error);
     }
 
     /// Records the error of a recurring task, or clears it if the task succeeded. `what` begins the message: "cannot ...".
     pub(in crate::store) fn note_work<T>(&self, what: &'static str, done: &Result<T>) {
-        let mut errors = self.0.lock();
         match done {
-            Ok(_) => _ = errors.by_subject.remove(&About::Work(what)),
-            Err(e) => errors.note(About::Work(what), format!("{what}: {e}")),
+            Ok(_) => _ = self.0.lock().by_subject.remove(&About::Work(what)),
+            Err(e) => self.note_error_about(About::Work(what), format!("{what}: {e}")),
         }
     }
 
@@ -141,16 +131,16 @@ mod tests {
 
     #[test]
     fn an_error_is_shown_until_it_is_resolved() {
-        let mut errors = LastErrors::default();
-        let last = |errors: &LastErrors, tenant| errors.last(tenant).map(|(message, at)| (message, at > 0));
+        let errors = Errors::default();
+        let last = |errors: &Errors, tenant| errors.last(tenant).map(|(message, at)| (message, at > 0));
         let shown = |message: &str| Some((message.to_owned(), true));
         let [a, b] = ["a", "b"].map(|name| Tenant::new(name.as_bytes()).unwrap());
-        errors.note(About::Store, "one".into());
-        errors.note(About::Removal(Scope::Tenant(a.clone())), "two".into());
-        errors.note(About::Keys(b.clone()), "three".into());
+        errors.note_error_about(About::Store, "one".into());
+        errors.note_error_about(About::Removal(Scope::Tenant(a.clone())), "two".into());
+        errors.note_error_about(About::Keys(b.clone()), "three".into());
         assert_eq!(last(&errors, None), shown("three"));
         assert_eq!((last(&errors, Some(&a)), last(&errors, Some(&b))), (shown("two"), shown("three")));
-        errors.by_subject.remove(&About::Keys(b.clone()));
+        errors.end_errors(&Scope::Tenant(b.clone()));
         assert_eq!((last(&errors, None), last(&errors, Some(&b))), (shown("two"), shown("one")));
     }
 }

@@ -13,7 +13,7 @@ use crate::error::Result;
 use crate::key::Tenant;
 use crate::store::Store;
 use crate::store::index::grants::BLOCK_BYTES;
-use crate::store::index::tenant_entry::Usage;
+use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::index::{NodeId, ROOT};
 use crate::store::legacy::AttachedStatus;
 use crate::store::removal::remove::ScopeState;
@@ -137,18 +137,6 @@ fn state_name<'a>(closed: impl Iterator<Item = &'a ScopeState>) -> &'static str 
     )
 }
 
-impl StoreStatus {
-    fn copy_counters(&mut self, counters: &Counters) {
-        let of = |n: &AtomicU64| n.load(Ordering::Relaxed);
-        self.evictions = counters.evictions_by_reason().collect();
-        self.evicted_keys = counters.evicted_keys();
-        self.evictions_inline = of(&counters.evictions_inline);
-        self.eviction_errors = of(&counters.eviction_errors);
-        (self.hits, self.misses) = (of(&counters.hits), of(&counters.misses));
-        self.quarantined = of(&counters.quarantined);
-    }
-}
-
 impl Store {
     /// The status as one tenant sees it: with its own usage, counters and errors.
     ///
@@ -156,7 +144,7 @@ impl Store {
     /// [`crate::error::Kind::UnknownTenant`].
     pub fn status_of(self: &Arc<Self>, tenant: &Tenant) -> Result<StoreStatus> {
         let tenant_epoch = self.records().tenant_epoch(tenant)?;
-        let mut status = self.status();
+        let mut status = self.status_with(&tenant_epoch.counters);
         status.tenants.retain(|t| t.name == tenant.as_str());
         if status.state != DISK_FAILED {
             status.state = status.tenants.first().map_or("ready", |t| t.state);
@@ -167,64 +155,60 @@ impl Store {
         (status.last_error, status.last_error_ms) = self.errors.last(Some(tenant)).unzip();
         // Leave out the attached directory's figures, since they include other tenants' data.
         status.attached = None;
-        status.copy_counters(&tenant_epoch.counters);
         Ok(status)
     }
 
     /// A snapshot of the store's state.
     pub fn status(self: &Arc<Self>) -> StoreStatus {
+        self.status_with(&self.counters)
+    }
+
+    /// The status of the whole store, with the `counters` of the store or of one tenant.
+    fn status_with(self: &Arc<Self>, counters: &Counters) -> StoreStatus {
         self.sample_writes();
         self.commit_misses();
         let attached = self.attached_status();
         let (last_error, last_error_ms) = self.errors.last(None).unzip();
         let scopes = self.removing().scopes();
         let index = self.index.lock();
-        let mut tenants: Vec<TenantStatus> = index
-            .tenants
-            .iter()
-            .filter(|t| t.live)
-            .map(|t| TenantStatus {
-                name: t.home.tenant.to_string(),
-                epoch: t.home.fence.epoch().0,
-                state: state_name(scopes.of(&t.home.tenant)),
-                keys: t.usage.keys,
-                bytes: t.usage.bytes,
-                quota_bytes: t.quota_bytes,
-                reserve_bytes: (t.reserve_bytes > 0).then_some(t.reserve_bytes),
-                ttl_seconds: t.ttl_seconds,
-                evict: t.evict.as_str(),
-            })
-            .collect();
+        let line = |t: &TenantEntry| TenantStatus {
+            name: t.home.tenant.to_string(),
+            epoch: t.home.fence.epoch().0,
+            state: state_name(scopes.of(&t.home.tenant)),
+            keys: t.usage.keys,
+            bytes: t.usage.bytes,
+            quota_bytes: t.quota_bytes,
+            reserve_bytes: (t.reserve_bytes > 0).then_some(t.reserve_bytes),
+            ttl_seconds: t.ttl_seconds,
+            evict: t.evict.as_str(),
+        };
+        let mut tenants: Vec<_> = index.tenants.iter().filter(|t| t.live).map(line).collect();
         tenants.sort_by(|a, b| a.name.cmp(&b.name));
-        let mut status = StoreStatus {
+        let has_no_disk = self.is_disk_failed() || self.missing_drive().is_some();
+        let count = |n: &AtomicU64| n.load(Ordering::Relaxed);
+        StoreStatus {
             storage_id: self.root.storage_id().to_string(),
-            state: if self.is_disk_failed() || self.missing_drive().is_some() {
-                DISK_FAILED
-            } else {
-                state_name(scopes.all())
-            },
+            state: if has_no_disk { DISK_FAILED } else { state_name(scopes.all()) },
             quota_bytes: self.capacity().quota_bytes(),
             used_bytes: index.usage.bytes,
             keys: index.usage.keys,
             evict: self.settings.policy.as_str(),
-            evicted_keys: 0,
-            evictions_inline: 0,
-            evictions: BTreeMap::new(),
-            eviction_errors: 0,
-            hits: 0,
-            misses: 0,
+            evicted_keys: counters.evicted_keys(),
+            evictions_inline: count(&counters.evictions_inline),
+            evictions: counters.evictions_by_reason().collect(),
+            eviction_errors: count(&counters.eviction_errors),
+            hits: count(&counters.hits),
+            misses: count(&counters.misses),
             staged_bytes: self.writes.staged_bytes(),
             pinned_bytes: index.pinned_bytes,
-            quarantined: 0,
+            quarantined: count(&counters.quarantined),
             longest_key_bytes: self.disk.longest_key(&Tenant::default_tenant()),
             generation: tenants.iter().map(|t| t.epoch).max().unwrap_or(0),
             last_error,
             last_error_ms,
             attached,
             tenants,
-        };
-        status.copy_counters(&self.counters);
-        status
+        }
     }
 
     /// The counts of each tenant in `status.tenants`, in that order.
