@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use crate::config::TenantEviction;
+use crate::config::{TenantEviction, format_size};
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::os::{self, Dir, XattrMode};
@@ -53,49 +53,26 @@ impl TenantLimits {
         pinned: u64,
         used: u64,
     ) -> Result<()> {
-        if self.quota_bytes == Some(0) && old.quota_bytes != Some(0) {
-            let sentence = format!(
+        let is_new_quota = self.quota_bytes != old.quota_bytes;
+        let is_new_hard_quota =
+            self.evict == TenantEviction::Never && (is_new_quota || self.evict != old.evict);
+        let sentence = match (self.quota_bytes, self.reserve_bytes) {
+            (Some(0), _) if is_new_quota => format!(
                 "a quota of 0 would evict every key of tenant {tenant}; use remove-all to remove them, or \
                  `none` for no quota"
-            );
-            return Err(Error::new(Kind::Invalid, sentence));
-        }
-        if let Some(quota) = self.quota_bytes.filter(|quota| *quota < pinned)
-            && self.quota_bytes != old.quota_bytes
-        {
-            let sentence = format!(
+            ),
+            (Some(quota), _) if is_new_quota && quota < pinned => format!(
                 "{pinned} bytes are pinned in tenant {tenant}, more than a quota of {quota} bytes; unpin some first"
-            );
-            return Err(Error::new(Kind::Invalid, sentence));
-        }
-        if let (Some(quota), Some(reserve)) = (self.quota_bytes, self.reserve_bytes)
-            && reserve > quota
-        {
-            return Err(Error::new(
-                Kind::Invalid,
-                format!(
-                    "a reserve of {} is more than the quota of tenant {tenant}, {}; reserve less, or raise the quota",
-                    crate::config::format_size(reserve),
-                    crate::config::format_size(quota)
-                ),
-            ));
-        }
-        if (self.evict, self.quota_bytes) != (old.evict, old.quota_bytes) {
-            self.check_hard_quota(tenant, used)?;
-        }
-        Ok(())
-    }
-
-    /// Checks the limits of a tenant that never evicts: it must have a quota, and the quota must be at least the
-    /// `used` bytes.
-    fn check_hard_quota(&self, tenant: &Tenant, used: u64) -> Result<()> {
-        let sentence = match (self.evict, self.quota_bytes) {
-            (TenantEviction::Never, None) => {
-                format!(
-                    "a tenant that never evicts needs a quota; give tenant {tenant} a size, or set evict to auto"
-                )
-            }
-            (TenantEviction::Never, Some(quota)) if quota < used => format!(
+            ),
+            (Some(quota), Some(reserve)) if reserve > quota => format!(
+                "a reserve of {} is more than the quota of tenant {tenant}, {}; reserve less, or raise the quota",
+                format_size(reserve),
+                format_size(quota)
+            ),
+            (None, _) if is_new_hard_quota => format!(
+                "a tenant that never evicts needs a quota; give tenant {tenant} a size, or set evict to auto"
+            ),
+            (Some(quota), _) if is_new_hard_quota && quota < used => format!(
                 "tenant {tenant} uses {used} bytes, more than a quota of {quota} bytes, and would never \
                  evict; delete some keys first"
             ),
