@@ -4,13 +4,11 @@
 use std::fs::File;
 
 use super::Records;
+use super::lookup::LockedKey;
 use super::open::OpenValue;
-use super::record_file::RecordPath;
 use crate::error::Result;
 use crate::format::legacy::Span;
 use crate::os::{self, Attr, RangeLock};
-use crate::store::index::NodeId;
-use crate::store::index::home::TenantEpoch;
 use crate::store::legacy::entry::{Layout, LegacyFile};
 
 /// For a value that is packed into one file with others, takes a shared lock on its byte range, so that the range
@@ -24,14 +22,10 @@ fn lock_if_packed(file: &File, found: &LegacyFile) -> bool {
 }
 
 impl Records<'_> {
-    /// Opens a value in the attached legacy directory. The caller holds the key's lock. If the file is gone or
+    /// Opens the value of a locked key in the attached legacy directory. If the file is gone or
     /// invalid, removes the key from the index and returns `None`.
-    pub(super) fn open_attached(
-        &self,
-        tenant_epoch: &TenantEpoch,
-        place: &RecordPath,
-        id: NodeId,
-    ) -> Result<Option<OpenValue>> {
+    pub(super) fn open_attached(&self, locked: &LockedKey<'_>) -> Result<Option<OpenValue>> {
+        let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
         let Some(attached) = self.attached() else { return Ok(None) };
         let found = attached.tree.find(&tenant_epoch.tenant, &place.key)?;
         if let Some((file, found)) = found.filter(|(file, found)| lock_if_packed(file, found)) {

@@ -10,7 +10,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
 use super::Records;
-use super::record_file::{RecordLookup, RecordPath, judge_as};
+use super::lookup::LockedKey;
+use super::record_file::{RecordPath, Validation, judge_file};
 use crate::at_once::may_wait;
 use crate::error::Result;
 use crate::os::{self, Attr, Dir, FileHandle, Handles, Pace, Timespec};
@@ -71,12 +72,9 @@ impl Records<'_> {
 
     /// Opens the record of a locked key, by path if the kernel has the path cached and otherwise by file handle.
     /// `None` if a full lookup by path is needed.
-    pub(super) fn open_fast(
-        &self,
-        tenant_epoch: &TenantEpoch,
-        place: &RecordPath,
-        id: NodeId,
-    ) -> Result<Option<(File, Attr)>> {
+    pub(super) fn open_fast(&self, locked: &LockedKey<'_>) -> Result<Option<(File, Attr)>> {
+        let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
+        let place = &place.on_disk(tenant_epoch);
         match tenant_epoch.dir.open_known(place.path()) {
             Ok(Some(file)) => self.validated(file, tenant_epoch, place, id),
             Ok(None) => self.open_by_handle(tenant_epoch, place, id),
@@ -150,10 +148,8 @@ impl Records<'_> {
         if self.is_known_valid(id, &file, &attr)? {
             return Ok(Some((file, attr)));
         }
-        Ok(match judge_as(file, attr, tenant_epoch, place.digest)? {
-            (RecordLookup::Record(file, attr, record), Some(key))
-                if key == place.key && record.kind == place.kind =>
-            {
+        Ok(match judge_file(&file, attr, &tenant_epoch.tenant, tenant_epoch.epoch, place.digest)? {
+            Validation::Valid { record, key } if key == place.key && record.kind == place.kind => {
                 self.note_valid(id, &attr);
                 Some((file, attr))
             }

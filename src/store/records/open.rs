@@ -30,9 +30,8 @@ impl From<(File, Attr)> for OpenValue {
 impl Records<'_> {
     /// Opens the value of a locked key, from its record or from the attached directory. `None` if it is gone.
     pub(in crate::store) fn open_linked(&self, locked: &LockedKey<'_>) -> Result<Option<OpenValue>> {
-        let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
-        if self.is_attached(id) {
-            return self.open_attached(tenant_epoch, place, id);
+        if self.is_attached(locked.id) {
+            return self.open_attached(locked);
         }
         Ok(self.open_or_forget(locked)?.map(OpenValue::from))
     }
@@ -41,7 +40,7 @@ impl Records<'_> {
     /// returns `None`.
     pub(in crate::store) fn open_or_forget(&self, locked: &LockedKey<'_>) -> Result<Option<(File, Attr)>> {
         let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
-        if let Some(found) = self.open_fast(tenant_epoch, &place.on_disk(tenant_epoch), id)? {
+        if let Some(found) = self.open_fast(locked)? {
             return Ok(Some(found));
         }
         match self.open_record(tenant_epoch, place, false)? {

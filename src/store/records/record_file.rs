@@ -83,16 +83,6 @@ pub(super) const MISPLACED: &str = "its file name does not match its key";
 /// Validates an open file as the record named `digest`. If it is valid, also returns the key that it holds.
 pub fn judge(file: File, tenant_epoch: &TenantEpoch, digest: Digest) -> Result<(RecordLookup, Option<Key>)> {
     let attr = os::stat(&file)?;
-    judge_as(file, attr, tenant_epoch, digest)
-}
-
-/// [`judge`] with attributes that the caller has just read.
-pub(in crate::store) fn judge_as(
-    file: File,
-    attr: Attr,
-    tenant_epoch: &TenantEpoch,
-    digest: Digest,
-) -> Result<(RecordLookup, Option<Key>)> {
     Ok(match judge_file(&file, attr, &tenant_epoch.tenant, tenant_epoch.epoch, digest)? {
         Validation::Valid { record, key } => (RecordLookup::Record(file, attr, record), Some(key)),
         Validation::Invalid(why) => (RecordLookup::Invalid(why), None),
