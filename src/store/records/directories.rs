@@ -86,40 +86,31 @@ impl<'a> Records<'a> {
         tenant_epoch: &TenantEpoch,
         place: &RecordPath,
     ) -> Result<File> {
-        self.disk
-            .with_staging_name(place.digest, |name| self.make_directory_record(id, tenant_epoch, place, name))
-    }
-
-    fn make_directory_record(
-        &self,
-        id: NodeId,
-        tenant_epoch: &TenantEpoch,
-        place: &RecordPath,
-        name: &str,
-    ) -> Result<File> {
-        let attr = self.index.lock().dir(id)?.attr;
-        let file = self.disk.staging().create_file(name, attr.mode)?;
-        self.disk.own(&file, attr.uid, attr.gid)?;
-        if attr.mode & 0o7000 != 0 {
-            os::chmod(&file, attr.mode & 0o7777)?;
-        }
-        let record = tenant_epoch.record(RecordKind::Directory, place.key.clone());
-        self.disk.write_record(&file, &record)?;
-        let shard = self.ensure_shard(tenant_epoch, place.digest)?;
-        if self.disk.is_durable() {
-            os::sync_file(&file)?;
-        }
-        let Attr { blocks, ino, .. } = os::stat(&file)?;
-        self.disk.staging().rename(name, &shard, place.digest.to_string(), RenameHow::Replace)?;
-        tenant_epoch.known.add(place.digest, ino);
-        {
-            let mut index = self.index.lock();
-            index.set_blocks(id, blocks)?;
-            index.dir_mut(id)?.recorded = true;
-        }
-        if self.disk.is_durable() {
-            shard.sync()?;
-        }
-        Ok(file)
+        self.disk.with_staging_name(place.digest, |name| {
+            let attr = self.index.lock().dir(id)?.attr;
+            let file = self.disk.staging().create_file(name, attr.mode)?;
+            self.disk.own(&file, attr.uid, attr.gid)?;
+            if attr.mode & 0o7000 != 0 {
+                os::chmod(&file, attr.mode & 0o7777)?;
+            }
+            let record = tenant_epoch.record(RecordKind::Directory, place.key.clone());
+            self.disk.write_record(&file, &record)?;
+            let shard = self.ensure_shard(tenant_epoch, place.digest)?;
+            if self.disk.is_durable() {
+                os::sync_file(&file)?;
+            }
+            let Attr { blocks, ino, .. } = os::stat(&file)?;
+            self.disk.staging().rename(name, &shard, place.digest.to_string(), RenameHow::Replace)?;
+            tenant_epoch.known.add(place.digest, ino);
+            {
+                let mut index = self.index.lock();
+                index.set_blocks(id, blocks)?;
+                index.dir_mut(id)?.recorded = true;
+            }
+            if self.disk.is_durable() {
+                shard.sync()?;
+            }
+            Ok(file)
+        })
     }
 }

@@ -85,13 +85,9 @@ impl Records<'_> {
     /// Lists a node's record, which a copy has replaced under the same node.
     pub(super) fn note_copied(&self, id: NodeId) {
         let mut index = self.index.lock();
-        if let Ok(loan) = index.get_mut(id).map(|node| Loan {
-            handle: std::mem::take(&mut node.handle),
-            tenant: node.tenant,
-            node: NOWHERE,
-        }) {
-            index.note_deleted(loan, false);
-        }
+        let Ok(node) = index.get_mut(id) else { return };
+        let loan = Loan { handle: std::mem::take(&mut node.handle), tenant: node.tenant, node: NOWHERE };
+        index.note_deleted(loan, false);
     }
 }
 

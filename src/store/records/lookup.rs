@@ -81,10 +81,8 @@ impl<'a> Records<'a> {
 
     /// Fails if `name` in `parent` would make a key that is too long for a record.
     pub(in crate::store) fn refuse_long_key(&self, index: &Index, parent: NodeId, name: &[u8]) -> Result<()> {
-        let (bytes, longest) = (
-            index.key_bytes(parent.slot(), name),
-            self.disk.longest_key(&index.tenant_of(parent)?.home.tenant),
-        );
+        let bytes = index.key_bytes(parent.slot(), name);
+        let longest = self.disk.longest_key(&index.tenant_of(parent)?.home.tenant);
         if bytes <= longest {
             return Ok(());
         }
@@ -94,16 +92,10 @@ impl<'a> Records<'a> {
     }
 
     pub(in crate::store) fn tenant_epochs_in(&self, scope: &Scope) -> Vec<Arc<TenantEpoch>> {
-        let index = self.index.lock();
-        match scope {
-            Scope::Global => index.tenants.iter().filter(|t| t.live).map(|t| Arc::clone(&t.home)).collect(),
-            Scope::Tenant(tenant) => {
-                let node = index.child(ROOT, tenant.as_str().as_bytes());
-                let tenant_epoch =
-                    node.and_then(|node| index.tenant_of(node).ok()).map(|t| Arc::clone(&t.home));
-                tenant_epoch.into_iter().collect()
-            }
+        if let Scope::Tenant(tenant) = scope {
+            return self.tenant_epoch(tenant).into_iter().collect();
         }
+        self.index.lock().tenants.iter().filter(|t| t.live).map(|t| Arc::clone(&t.home)).collect()
     }
 
     /// Returns whether a linked node has a pin without an end.
@@ -158,14 +150,12 @@ impl<'a> Records<'a> {
     /// Removes a node from its directory in the index, because its record is gone. Also tells the mount to
     /// invalidate the kernel's cached entry.
     pub(in crate::store) fn forget_linked(&self, id: NodeId) {
-        let gone = {
-            let mut index = self.index.lock();
-            let gone = index.linked(id).ok().map(|n| (n.parent, n.name.clone()));
-            gone.map(|(parent, name)| (index.id_of(parent), name, index.unlink(id, os::Timespec::now())))
-        };
-        if let Some((parent, name, _)) = gone {
-            self.events.gone(parent, &name, id);
-        }
+        let mut index = self.index.lock();
+        let Ok(node) = index.linked(id) else { return };
+        let (parent, name) = (index.id_of(node.parent), node.name.clone());
+        _ = index.unlink(id, os::Timespec::now());
+        drop(index);
+        self.events.gone(parent, &name, id);
     }
 }
 

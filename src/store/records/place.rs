@@ -77,8 +77,9 @@ impl Records<'_> {
     ) -> Result<()> {
         let SourceFile { dir: from, name, inode } = source;
         let canonical = place.digest.to_string();
+        let rename_into = |shard: &Dir, how| from.rename(name, shard, &canonical, how);
         if !known {
-            match from.rename(name, shard, &canonical, RenameHow::NoReplace) {
+            match rename_into(shard, RenameHow::NoReplace) {
                 Err(e) if e.kind() == Kind::Exists => self.displace(tenant_epoch, place, shard)?,
                 Err(e) if e.kind() == Kind::NotFound => {}
                 Err(e) => return Err(e),
@@ -89,15 +90,10 @@ impl Records<'_> {
             }
         }
         let old = shard.stat(&canonical)?;
-        match from.rename(name, shard, &canonical, RenameHow::Replace) {
+        match rename_into(shard, RenameHow::Replace) {
             // The empty shard was pruned meanwhile to free space, so create it again.
             Err(e) if e.kind() == Kind::NotFound => {
-                from.rename(
-                    name,
-                    &*self.ensure_shard(tenant_epoch, place.digest)?,
-                    canonical,
-                    RenameHow::Replace,
-                )?;
+                rename_into(&*self.ensure_shard(tenant_epoch, place.digest)?, RenameHow::Replace)?;
             }
             done => done?,
         }
@@ -154,16 +150,14 @@ impl Records<'_> {
         match self.open_record(tenant_epoch, place, false)? {
             RecordLookup::Record(_, attr, _) => {
                 let digest = place.on_disk(tenant_epoch).digest;
-                match self.disk.shard(tenant_epoch, digest)? {
-                    Some(shard) => self.unlink_record(tenant_epoch, &shard, digest, &attr),
-                    None => Ok(Applied { outcome: Ok(None) }),
+                if let Some(shard) = self.disk.shard(tenant_epoch, digest)? {
+                    return self.unlink_record(tenant_epoch, &shard, digest, &attr);
                 }
             }
-            RecordLookup::Invalid(why) => {
-                self.quarantine_key(tenant_epoch, place, why).map(|()| Applied { outcome: Ok(None) })
-            }
-            RecordLookup::Absent | RecordLookup::OtherKey => Ok(Applied { outcome: Ok(None) }),
+            RecordLookup::Invalid(why) => self.quarantine_key(tenant_epoch, place, why)?,
+            RecordLookup::Absent | RecordLookup::OtherKey => {}
         }
+        Ok(Applied { outcome: Ok(None) })
     }
 
     /// [`Records::delete_record_with_mtime`] for a locked key. A record that is unchanged since it was validated is not opened.
