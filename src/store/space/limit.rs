@@ -2,7 +2,7 @@
 //!
 //! The disk is treated as one more quota. Its size is what the store holds there, plus the free space, less the floor.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use super::Capacity;
 use crate::error::Result;
@@ -111,18 +111,6 @@ impl Level {
     }
 }
 
-/// How many bytes and keys the store can hold on its disk in total, as of the last free-space check.
-pub(super) struct DiskSize {
-    bytes: AtomicU64,
-    keys: AtomicU64,
-}
-
-impl Default for DiskSize {
-    fn default() -> Self {
-        DiskSize { bytes: u64::MAX.into(), keys: u64::MAX.into() }
-    }
-}
-
 pub(super) fn percent(size: u64, percent: u8) -> u64 {
     (u128::from(size) * u128::from(percent) / 100) as u64
 }
@@ -140,9 +128,9 @@ impl Capacity<'_> {
         let bytes = bytes.saturating_add(space.available_bytes).saturating_sub(kept_free);
         // btrfs has no fixed number of inodes, and reports none.
         let free_inodes = if space.total_inodes == 0 { u64::MAX } else { space.available_inodes };
-        self.state.disk_size.bytes.store(bytes, Ordering::Relaxed);
+        self.state.most_disk_bytes.store(bytes, Ordering::Relaxed);
         let keys = keys.saturating_add(free_inodes).saturating_sub(free_inodes_floor(&space));
-        self.state.disk_size.keys.store(keys, Ordering::Relaxed);
+        self.state.most_disk_keys.store(keys, Ordering::Relaxed);
         Ok(space)
     }
 
@@ -153,8 +141,8 @@ impl Capacity<'_> {
             Limit::TenantQuota(number) => index.tenants.get(number as usize).and_then(|t| t.quota_bytes),
             Limit::Quota => Some(self.quota_bytes()),
             Limit::MaxKeys => self.settings.quota.max_keys,
-            Limit::DiskBytes => Some(self.state.disk_size.bytes.load(Ordering::Relaxed)),
-            Limit::Inodes => Some(self.state.disk_size.keys.load(Ordering::Relaxed)),
+            Limit::DiskBytes => Some(self.state.most_disk_bytes.load(Ordering::Relaxed)),
+            Limit::Inodes => Some(self.state.most_disk_keys.load(Ordering::Relaxed)),
         };
         let size = size.unwrap_or(u64::MAX);
         Level { limit, size, target: size }

@@ -5,7 +5,7 @@
 //! then on. Records are checked for the attribute only if a mark on the data directory says that some may have it.
 
 use std::fs::File;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Capacity;
@@ -14,7 +14,7 @@ use super::pins::Counted;
 use super::ttl::parse_own;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
-use crate::os::{self, Dir, Timespec, XattrMode};
+use crate::os::{self, Timespec, XattrMode};
 use crate::store::index::check::Guard;
 use crate::store::index::expiry::time_between;
 use crate::store::index::retentions::Until;
@@ -24,7 +24,7 @@ use crate::store::index::{Index, NodeId};
 /// The attribute of a record that holds the end of its retention, in decimal seconds since 1970.
 pub(crate) const UNTIL_XATTR: &str = "user.fencefs.until";
 /// The attribute of the data directory that says that some record may have a retention.
-const MARK_XATTR: &str = "user.fencefs.retentions";
+pub(super) const MARK_XATTR: &str = "user.fencefs.retentions";
 /// The share of the store that retentions may fill together with pins and reserves. The rest is for new values.
 const MOST_PERCENT: u8 = 90;
 /// The share of a limit that retentions leave free below the low watermark, so that new values survive the keeper.
@@ -53,30 +53,15 @@ pub(in crate::store) fn seconds_left(until: Until) -> Option<u32> {
     until.checked_sub(now().saturating_add(1)).map(|seconds| seconds.max(1))
 }
 
-/// Whether some record may have a retention.
-pub(in crate::store) struct RetentionMark(AtomicBool);
-
-impl RetentionMark {
-    pub(in crate::store) fn of(data: &Dir) -> Result<RetentionMark> {
-        Ok(RetentionMark(os::xattr_get(data, MARK_XATTR, 8)?.is_some().into()))
-    }
-}
-
 impl Capacity<'_> {
     /// Returns whether the store has ever had a retention.
     pub(in crate::store) fn has_had_retentions(&self) -> bool {
-        self.state.retention_mark.0.load(Ordering::Relaxed)
+        self.state.has_had_retentions.load(Ordering::Relaxed)
     }
 
     /// Durably marks the store before its first retention. Without the mark, the next start would ignore them.
     pub(in crate::store) fn note_retentions(&self) -> Result<()> {
-        if !self.has_had_retentions() {
-            crate::at_once::may_block("a sync")?;
-            os::xattr_set(self.disk.data(), MARK_XATTR, b"1", XattrMode::Set)?;
-            self.disk.data().sync()?;
-            self.state.retention_mark.0.store(true, Ordering::Relaxed);
-        }
-        Ok(())
+        self.set_mark(MARK_XATTR, &self.state.has_had_retentions)
     }
 
     /// Reads the end of a file's retention. `None` if it has none, or that is over.
