@@ -65,13 +65,7 @@ impl Store {
 
     /// Counts a hit, and adds `size_bytes` to the tenant's bytes read. For callers that already hold the index lock
     /// and know the key's digest.
-    pub(in crate::store) fn count_hit_locked(
-        &self,
-        mut index: Guard<'_>,
-        id: NodeId,
-        digest: Digest,
-        size_bytes: u64,
-    ) {
+    pub(super) fn count_hit_locked(&self, mut index: Guard<'_>, id: NodeId, digest: Digest, size_bytes: u64) {
         if let Ok(tenant) = index.tenant_of(id) {
             self.increment(&tenant.home.counters, |c| &c.hits);
             let number = tenant.home.number;

@@ -1,7 +1,6 @@
 //! Makes room on the disk in the cases that no reservation covers: creating a file, allocating space ahead, and retrying
 //! a call that the filesystem refused for lack of space.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Capacity;
@@ -12,6 +11,7 @@ use crate::at_once::may_block;
 use crate::config::{format_size, limits};
 use crate::error::{Error, Kind, Result};
 use crate::os::FsSpace;
+use crate::scope::Scope;
 use crate::store::disk::free_space::{free_floor, nearly_full_bytes};
 
 /// The least time between two log messages about writes that `--min-free` refused.
@@ -119,8 +119,7 @@ impl Capacity<'_> {
 
     /// Removes the empty shard directories of all tenants, and returns their number.
     fn prune_shards(&self) -> usize {
-        let tenant_epochs: Vec<_> =
-            self.index.lock().tenants.iter().filter(|t| t.live).map(|t| Arc::clone(&t.home)).collect();
+        let tenant_epochs = self.records.tenant_epochs_in(&Scope::Global);
         let removed = |removed: Result<bool>| usize::from(removed.is_ok_and(|there| there));
         self.disk.shards().close();
         let mut pruned = 0;

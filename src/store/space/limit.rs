@@ -104,10 +104,8 @@ impl Level {
     /// Sets the eviction target so that `room` bytes or keys of the limit are left free, but so that at most `step` must
     /// be evicted now. The keeper evicts any remainder later.
     pub(super) fn with_room(self, index: &Index, room: u64, step: u64) -> Level {
-        Level {
-            target: self.size.saturating_sub(room).max(self.limit.used(index).saturating_sub(step)),
-            ..self
-        }
+        let target = self.size.saturating_sub(room).max(self.limit.used(index).saturating_sub(step));
+        Level { target, ..self }
     }
 }
 

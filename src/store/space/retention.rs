@@ -139,12 +139,9 @@ impl Capacity<'_> {
         Guard::unlock_fair(index);
         // A pinned key is not in the expiry queue, so these must enter it again.
         ended.into_iter().filter(|_| self.ttls().is_used()).for_each(|id| self.read_deadline(id));
-        next.map_or(Duration::MAX, |until| {
-            time_between(
-                Timespec { sec: now().into(), ..Timespec::now() },
-                Timespec { sec: until.into(), nsec: 0 },
-            )
-        })
+        let Some(until) = next else { return Duration::MAX };
+        let from = Timespec { sec: now().into(), ..Timespec::now() };
+        time_between(from, Timespec { sec: until.into(), nsec: 0 })
     }
 
     /// Ends the retention of a key that has grown in place to `bytes`, if its tenant has no room to retain the growth.

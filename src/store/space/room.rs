@@ -73,10 +73,9 @@ impl Capacity<'_> {
         let with_quota = index.tenants.iter().filter(|t| t.live && t.quota_bytes.is_some());
         let tenants: Vec<_> = with_quota.map(|t| Limit::TenantQuota(t.home.number)).collect();
         drop(index);
-        tenants
-            .into_iter()
-            .chain([Limit::Quota, Limit::MaxKeys])
-            .for_each(|limit| self.keep_within(limit, 0));
+        for limit in tenants.into_iter().chain([Limit::Quota, Limit::MaxKeys]) {
+            self.keep_within(limit, 0);
+        }
         let stored = Limit::DiskBytes.stored(&self.index.lock());
         if let Ok(space) = self.sample_disk(stored - percent(stored, self.settings.quota.high_percent)) {
             // Measure the values being written again. The last sample may include values that have since been published,
@@ -108,11 +107,8 @@ impl Capacity<'_> {
 
     /// Evicts until at most `bytes` are used. Returns the number of keys evicted.
     pub(in crate::store) fn evict_down_to(&self, bytes: u64) -> u64 {
-        self.evict_to(
-            Level { limit: Limit::Quota, size: self.quota_bytes(), target: bytes },
-            Evictor::Command,
-        )
-        .keys
+        let level = Level { limit: Limit::Quota, size: self.quota_bytes(), target: bytes };
+        self.evict_to(level, Evictor::Command).keys
     }
 
     /// Evicts up to `count` keys, choosing only keys whose deletion frees an inode on the store's disk. Returns the

@@ -50,11 +50,8 @@ impl Store {
                 store.save_order_when_due();
                 store.look_at_open_files_when_due();
                 store.verify_idle_tenants_when_due();
-                pause = next_turn.min(if store.writes.are_active() {
-                    limits::STAGED_POLL
-                } else {
-                    limits::IDLE_POLL
-                });
+                let poll = if store.writes.are_active() { limits::STAGED_POLL } else { limits::IDLE_POLL };
+                pause = next_turn.min(poll);
             }
         };
         start_thread("fencefs-keeper", run)
