@@ -51,13 +51,17 @@ impl TenantEpoch {
         shards: Shards,
         fence: Arc<Fence>,
     ) -> TenantEpoch {
-        let (top, dir) = (tenant.to_string(), format!("{tenant}/{epoch}"));
+        TenantEpoch::at(Below::new(tenants, tenant.to_string()), tenant, number, epoch, shards, fence)
+    }
+
+    /// Describes an epoch in the tenant's directory `top`.
+    fn at(top: Below, tenant: Tenant, number: u32, epoch: Epoch, shards: Shards, fence: Arc<Fence>) -> Self {
         TenantEpoch {
             tenant,
             number,
             epoch,
-            top: Below::new(tenants, top),
-            dir: Below::new(tenants, dir),
+            dir: top.below(&epoch.to_string()),
+            top,
             shards,
             fence,
             durable_shards: Mutex::default(),
@@ -74,19 +78,9 @@ impl TenantEpoch {
 
     /// Returns the tenant's state for a later `epoch`, with the same fence and counters.
     pub(in crate::store) fn after(&self, epoch: Epoch) -> TenantEpoch {
-        TenantEpoch {
-            tenant: self.tenant.clone(),
-            number: self.number,
-            epoch,
-            top: self.top.clone(),
-            dir: self.top.below(&epoch.to_string()),
-            shards: self.shards,
-            fence: Arc::clone(&self.fence),
-            durable_shards: Mutex::default(),
-            counters: Arc::clone(&self.counters),
-            known: Arc::new(Evidence::new(self.shards)),
-            relocation: Relocation::default(),
-        }
+        let (top, fence) = (self.top.clone(), Arc::clone(&self.fence));
+        let next = TenantEpoch::at(top, self.tenant.clone(), self.number, epoch, self.shards, fence);
+        TenantEpoch { counters: Arc::clone(&self.counters), ..next }
     }
 
     /// Returns fresh state for the same epoch, with another fence.
