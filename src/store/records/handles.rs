@@ -7,66 +7,47 @@
 
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
-use std::time::Duration;
 
 use super::Records;
 use super::lookup::LockedKey;
 use super::record_file::{RecordPath, Validation, judge_file};
 use crate::at_once::may_wait;
 use crate::error::Result;
-use crate::os::{self, Attr, Dir, FileHandle, Handles, Pace, Timespec};
+use crate::os::{self, Attr, FileHandle, Handles};
 use crate::store::index::NodeId;
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::node::Stamp;
 
-/// An open that takes less than this was served from memory: even a fast SSD needs longer for one read.
-const BRIEF_OPEN: Duration = Duration::from_micros(40);
-
-/// Opens records by file handle, and tracks whether recent opens were fast enough to have been served from
-/// memory.
-pub(in crate::store) struct RecordHandles {
-    handles: Handles,
-    pace: Pace,
-    /// The time of the checkpoint. Records that have not changed since then need no validation.
-    stopped_at: Timespec,
-}
-
-impl RecordHandles {
-    pub(super) fn on(data: &Dir, stopped_at: Timespec) -> RecordHandles {
-        RecordHandles { handles: Handles::on(data), pace: Pace::new(BRIEF_OPEN), stopped_at }
-    }
-}
-
 impl Records<'_> {
     /// Measures how long the opens by file handle take.
     #[cfg(test)]
-    pub(in crate::store) fn open_pace(&self) -> &Pace {
-        &self.state.handles.pace
+    pub(in crate::store) fn open_pace(&self) -> &os::Pace {
+        &self.state.pace
     }
 
     /// The file handle of an open file or directory; unknown if the daemon cannot open it by handle.
     pub(in crate::store) fn handle_of(&self, file: impl AsFd) -> FileHandle {
-        self.state.handles.handles.of(file)
+        self.state.handles.of(file)
     }
 
     /// Like [`Records::handle_of`], also on a filesystem whose handles are too long for the index.
     pub(in crate::store) fn long_handle_of(&self, file: impl AsFd) -> Option<Vec<u8>> {
-        self.state.handles.handles.long_of(file)
+        self.state.handles.long_of(file)
     }
 
     /// Opens records through the mount of the descriptor `on`. `None` if the daemon cannot open them by handle.
     pub(in crate::store) fn handles_through(&self, on: OwnedFd) -> Option<Handles> {
-        self.state.handles.handles.through(on).filter(|handles| handles.of(self.disk.data()).is_known())
+        self.state.handles.through(on).filter(|handles| handles.of(self.disk.data()).is_known())
     }
 
     /// The attributes of a file, whether or not it has a name. `None` if it is gone.
     pub(super) fn stat_by_handle(&self, handle: FileHandle) -> Result<Option<Attr>> {
-        self.state.handles.handles.stat(handle)
+        self.state.handles.stat(handle)
     }
 
     /// Opens a regular file for reading, whether or not it has a name. `None` if it is gone.
     pub(in crate::store) fn open_by_long_handle(&self, handle: &[u8]) -> Result<Option<File>> {
-        let file = self.state.handles.handles.open_long(handle)?;
+        let file = self.state.handles.open_long(handle)?;
         Ok(file.filter(|file| os::stat(file).is_ok_and(|attr| attr.is_file())))
     }
 
@@ -92,10 +73,10 @@ impl Records<'_> {
         id: NodeId,
     ) -> Result<Option<(File, Attr)>> {
         let handle = self.index.lock().linked(id)?.handle;
-        if !handle.is_known() || !self.state.handles.pace.is_quick() {
+        if !handle.is_known() || !self.state.pace.is_quick() {
             may_wait()?;
         }
-        let found = self.state.handles.pace.of(|| match self.state.handles.handles.open(handle)? {
+        let found = self.state.pace.of(|| match self.state.handles.open(handle)? {
             Some(file) => self.validated(file, tenant_epoch, place, id),
             None => Ok(None),
         });
@@ -162,6 +143,6 @@ impl Records<'_> {
         if stamp != Stamp::NONE {
             return Ok(stamp == Stamp::of(attr));
         }
-        Ok(attr.ctime < self.state.handles.stopped_at && handle.is_known() && handle == self.handle_of(file))
+        Ok(attr.ctime < self.state.stopped_at && handle.is_known() && handle == self.handle_of(file))
     }
 }

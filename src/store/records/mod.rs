@@ -18,6 +18,8 @@ mod retire;
 mod tenant_dirs;
 pub(super) mod tenant_limits;
 
+use std::time::Duration;
+
 use super::Shared;
 use super::counters::Counters;
 use super::disk::Disk;
@@ -26,21 +28,28 @@ use super::index::check::Checked;
 use super::legacy::Attached;
 use super::report::errors::Errors;
 use super::report::events::Events;
-use crate::os::{Dir, Timespec};
-use handles::RecordHandles;
+use crate::os::{Dir, Handles, Pace, Timespec};
 use key_locks::KeyLocks;
+
+/// An open that takes less than this was served from memory: even a fast SSD needs longer for one read.
+const BRIEF_OPEN: Duration = Duration::from_micros(40);
 
 /// The state that only [`Records`] uses.
 pub(super) struct RecordsState {
     keys: KeyLocks,
-    handles: RecordHandles,
+    handles: Handles,
+    /// Tracks whether recent opens by file handle were fast enough to have been served from memory.
+    pace: Pace,
+    /// The time of the checkpoint. Records that have not changed since then need no validation.
+    stopped_at: Timespec,
     attached: Option<Attached>,
 }
 
 impl RecordsState {
     /// `stopped_at` is when the checkpoint was written.
     pub(super) fn new(data: &Dir, stopped_at: Timespec, attached: Option<Attached>) -> Self {
-        RecordsState { keys: KeyLocks::default(), handles: RecordHandles::on(data, stopped_at), attached }
+        let (handles, pace) = (Handles::on(data), Pace::new(BRIEF_OPEN));
+        RecordsState { keys: KeyLocks::default(), handles, pace, stopped_at, attached }
     }
 }
 

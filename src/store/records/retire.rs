@@ -75,19 +75,16 @@ impl<'a> Records<'a> {
             step!("retire.unlinked");
             return Ok(Applied { outcome: taken.outcome.map(|taken| taken.values > 0) });
         }
-        let Some(path) = found.layout.path(&found.storage_key) else {
-            return Ok(Applied { outcome: Ok(false) });
-        };
+        let left_alone = Applied { outcome: Ok(false) };
+        let Some(path) = found.layout.path(&found.storage_key) else { return Ok(left_alone) };
         let at = path.iter().rposition(|b| *b == b'/').unwrap_or(0);
         step!("retire.unlink");
-        let Some(dir) = attached.tree.fsdir().open_dir_if_any(&path[..at])? else {
-            return Ok(Applied { outcome: Ok(false) });
-        };
+        let Some(dir) = attached.tree.fsdir().open_dir_if_any(&path[..at])? else { return Ok(left_alone) };
         let name = &path[at + 1..];
         // The file is gone or was replaced since it was found. Leave a replacement alone: it is validated when its
         // key is next used.
         if dir.stat(name)?.is_none_or(|a| (a.dev, a.ino) != (found.attr.dev, found.attr.ino)) {
-            return Ok(Applied { outcome: Ok(false) });
+            return Ok(left_alone);
         }
         let gone = dir.unlink(name)?;
         step!("retire.unlinked");
