@@ -1,5 +1,5 @@
 //! Tracks the records that are still stored under their directory's old name. Renaming a directory changes
-//! only the index and one attribute; the records are then moved one by one (`store/namespace/followers.rs`).
+//! only the index and one attribute; the records are then moved one by one (`store/records/relocation.rs`).
 //!
 //! INVARIANT: nothing is published under a key for which `Relocation::blocks` is true.
 //!
