@@ -8,6 +8,7 @@
 
 use std::fs::File;
 use std::path::Path;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use super::checkpoint::{count_at_stop, take_mark};
@@ -222,14 +223,11 @@ pub fn check(root: &Path, options: FsckOptions, report: &dyn Report) -> Result<F
         kept: AtomicUsize::new(0),
         stop: AtomicBool::new(false),
         is_incomplete: AtomicBool::new(false),
+        quarantine_dir: OnceLock::new(),
+        trash_dir: OnceLock::new(),
     };
-    let ledger = match ledger {
-        Ok(ledger) => Some(ledger),
-        Err(e) => {
-            check.report(FsckFinding::new(FsckIssue::Ledger, layout::LEDGER, e));
-            None
-        }
-    };
+    let ledger =
+        ledger.inspect_err(|e| check.report(FsckFinding::new(FsckIssue::Ledger, layout::LEDGER, e))).ok();
     if data.is_none()
         && ledger.is_some()
         && let Err(e) = held.check_ledger(superblock.storage_id)
@@ -263,6 +261,9 @@ struct Check<'a> {
     stop: AtomicBool,
     /// Part of the store was unreadable, so the record count is incomplete.
     is_incomplete: AtomicBool,
+    /// The directories into which repairs move files. Each stays unset if it is missing or cannot be opened.
+    quarantine_dir: OnceLock<Dir>,
+    trash_dir: OnceLock<Dir>,
 }
 
 impl Check<'_> {
@@ -311,36 +312,18 @@ impl Check<'_> {
         for entry in data.entries()? {
             let known = [layout::STAGING, layout::TRASH, layout::QUARANTINE, layout::TENANTS];
             if !known.iter().any(|name| name.as_bytes() == entry.name) {
-                self.report_foreign_file(
-                    shown(&entry.name),
-                    None,
-                    data.stat(&entry.name)?,
-                    "it is not part of the store",
-                );
+                let attr = data.stat(&entry.name)?;
+                self.report_foreign_file(shown(&entry.name), None, attr, "it is not part of the store");
             }
         }
-        let open = |name: &str| match data.open_dir_if_any(name) {
-            Ok(dir) => dir,
-            Err(e) => {
-                self.area(&shown(name.as_bytes()), Err(e));
-                None
-            }
+        let check_area = |name: &str, check: &dyn Fn(Dir) -> Result<()>| {
+            let checked = data.open_dir_if_any(name).and_then(|dir| dir.map_or(Ok(()), check));
+            self.area(&shown(name.as_bytes()), checked);
         };
-        let quarantine = open(layout::QUARANTINE);
-        if let Some(dir) = &quarantine {
-            self.area(&shown(layout::QUARANTINE.as_bytes()), self.quarantine(dir));
-        }
-        if let Some(dir) = open(layout::STAGING) {
-            self.area(&shown(layout::STAGING.as_bytes()), self.staging(&dir));
-        }
-        let trash = open(layout::TRASH);
-        let places = FsckPlaces { quarantine: quarantine.as_ref(), trash: trash.as_ref() };
-        if let Some(dir) = &trash {
-            self.area(&shown(layout::TRASH.as_bytes()), self.trash(dir, &places));
-        }
-        if let Some(dir) = open(layout::TENANTS) {
-            self.area(&shown(layout::TENANTS.as_bytes()), self.tenants(&dir, ledger, &places));
-        }
+        check_area(layout::QUARANTINE, &|dir| self.quarantine(self.quarantine_dir.get_or_init(|| dir)));
+        check_area(layout::STAGING, &|dir| self.staging(&dir));
+        check_area(layout::TRASH, &|dir| self.trash(self.trash_dir.get_or_init(|| dir)));
+        check_area(layout::TENANTS, &|dir| self.tenants(&dir, ledger));
         if self.sums.lock().repaired > 0 {
             data.sync_filesystem()?;
         }
@@ -388,14 +371,14 @@ impl Check<'_> {
         Ok(())
     }
 
-    fn trash(&self, dir: &Dir, places: &FsckPlaces<'_>) -> Result<()> {
+    fn trash(&self, dir: &Dir) -> Result<()> {
         let trashed = trash::list(dir, &mut |path| {
             self.report_foreign_file(path, None, None, "no removal put it in the trash")
         })?;
         for trashed in &trashed {
             let why = "a removal moved it to the trash and has not deleted it yet";
             let finding = FsckFinding::new(FsckIssue::Trash, trashed.shown(), why).of(&trashed.tenant);
-            self.repair_and_report(finding, || self.finish(dir, trashed, places));
+            self.repair_and_report(finding, || self.finish(dir, trashed));
         }
         if self.repair {
             for entry in dir.entries()?.iter().filter(|e| layout::parse_epoch(&e.name).is_some()) {
@@ -410,32 +393,30 @@ impl Check<'_> {
     }
 
     /// Deletes a trashed epoch directory. Files not proven to be the tenant's records are quarantined.
-    fn finish(&self, dir: &Dir, trashed: &Trashed, places: &FsckPlaces<'_>) -> Result<()> {
+    fn finish(&self, dir: &Dir, trashed: &Trashed) -> Result<()> {
         let Some(above) = dir.open_dir_if_any(trashed.generation.to_string())? else { return Ok(()) };
         let Some(epoch) = above.open_dir_if_any(&trashed.name)? else { return Ok(()) };
-        let finish = Finish { check: self, tenant: &trashed.tenant, places };
+        let finish = Finish { check: self, tenant: &trashed.tenant };
         let shown = trashed.shown();
         let walk = EpochDir { dir: &epoch, tenant: &trashed.tenant, shards: self.shards, shown: &shown };
         walk.walk(&self.walkers(), &finish)?;
         above.rmdir(&trashed.name).map(drop)
     }
 
-    fn tenants(&self, dir: &Dir, ledger: Option<&LedgerState>, places: &FsckPlaces<'_>) -> Result<()> {
+    fn tenants(&self, dir: &Dir, ledger: Option<&LedgerState>) -> Result<()> {
         for entry in dir.entries()? {
             let path = format!("{}/{}/{}", layout::DATA, layout::TENANTS, entry.name.escape_ascii());
             match Tenant::new(&entry.name) {
                 Ok(tenant) if entry.kind == EntryType::Dir => {
-                    self.area(&path, self.tenant(dir, &tenant, &path, ledger, places));
+                    self.area(&path, self.tenant(dir, &tenant, &path, ledger));
                 }
                 Ok(tenant) if tenant == Tenant::default_tenant() => {
                     self.report(FsckFinding::in_the_way(path))
                 }
-                _ => self.report_foreign_file(
-                    path,
-                    None,
-                    dir.stat(&entry.name)?,
-                    "it is not a tenant directory",
-                ),
+                _ => {
+                    let attr = dir.stat(&entry.name)?;
+                    self.report_foreign_file(path, None, attr, "it is not a tenant directory");
+                }
             }
         }
         Ok(())
@@ -447,7 +428,6 @@ impl Check<'_> {
         tenant: &Tenant,
         shown: &str,
         ledger: Option<&LedgerState>,
-        places: &FsckPlaces<'_>,
     ) -> Result<()> {
         let top = tenants.open_dir(tenant.as_str())?;
         let (mut epochs, mut others) = (Vec::new(), Vec::new());
@@ -465,12 +445,8 @@ impl Check<'_> {
             if epoch == Some(current) {
                 self.report(FsckFinding::in_the_way(path).of(tenant));
             } else {
-                self.report_foreign_file(
-                    path,
-                    Some(tenant),
-                    top.stat(&name)?,
-                    "it is not an epoch directory",
-                );
+                let attr = top.stat(&name)?;
+                self.report_foreign_file(path, Some(tenant), attr, "it is not an epoch directory");
             }
         }
         for epoch in epochs {
@@ -478,7 +454,7 @@ impl Check<'_> {
             let of = |what, why| FsckFinding::new(what, &path, why).of(tenant);
             if epoch == current {
                 self.area(&path, self.noted_rename(&top, tenant, epoch, &path));
-                self.area(&path, self.epoch(&top, tenant, epoch, &path, places));
+                self.area(&path, self.epoch(&top, tenant, epoch, &path));
             } else if epoch > current {
                 let why = format!(
                     "it comes from a removal that {} does not know: restore the newest one",
@@ -490,7 +466,7 @@ impl Check<'_> {
             } else if ledger.is_some() {
                 let why = format!("it predates the applied removal {current}");
                 self.repair_and_report(of(FsckIssue::Epoch, why), || {
-                    self.discard(&top, tenant, epoch, current, places)
+                    self.discard(&top, tenant, epoch, current)
                 });
             }
         }
@@ -498,15 +474,9 @@ impl Check<'_> {
     }
 
     /// Moves a stale epoch directory to the trash, and deletes it.
-    fn discard(
-        &self,
-        top: &Dir,
-        tenant: &Tenant,
-        stale: Epoch,
-        applied: Epoch,
-        places: &FsckPlaces<'_>,
-    ) -> Result<()> {
-        let trash = places.trash.ok_or_else(|| Error::new(Kind::NotFound, "there is no data/.trash"))?;
+    fn discard(&self, top: &Dir, tenant: &Tenant, stale: Epoch, applied: Epoch) -> Result<()> {
+        let trash =
+            self.trash_dir.get().ok_or_else(|| Error::new(Kind::NotFound, "there is no data/.trash"))?;
         self.step()?;
         let trashed = Trashed {
             generation: Generation(applied.0),
@@ -516,7 +486,7 @@ impl Check<'_> {
         };
         let into = trash.ensure_dir(trashed.generation.to_string(), 0o700)?;
         top.rename(stale.to_string(), &into, &trashed.name, RenameHow::NoReplace)?;
-        self.finish(trash, &trashed, places)?;
+        self.finish(trash, &trashed)?;
         self.prune(trash, trashed.generation.to_string().as_bytes());
         Ok(())
     }
@@ -536,23 +506,18 @@ impl Check<'_> {
         Ok(())
     }
 
-    fn epoch(
-        &self,
-        top: &Dir,
-        tenant: &Tenant,
-        epoch: Epoch,
-        shown: &str,
-        places: &FsckPlaces<'_>,
-    ) -> Result<()> {
+    fn epoch(&self, top: &Dir, tenant: &Tenant, epoch: Epoch, shown: &str) -> Result<()> {
         let Some(dir) = top.open_dir_if_any(epoch.to_string())? else { return Ok(()) };
-        let visitor = EpochCheck { check: self, dir: &dir, tenant, epoch, places };
+        let visitor = EpochCheck { check: self, dir: &dir, tenant, epoch };
         EpochDir { dir: &dir, tenant, shards: self.shards, shown }.walk(&self.walkers(), &visitor)
     }
 
     /// Moves a file to the quarantine. Fails if the quarantine is full, and never deletes to make room.
-    fn set_aside(&self, dir: &Dir, name: &[u8], called: &str, places: &FsckPlaces<'_>) -> Result<()> {
-        let to =
-            places.quarantine.ok_or_else(|| Error::new(Kind::NotFound, "there is no data/.quarantine"))?;
+    fn set_aside(&self, dir: &Dir, name: &[u8], called: &str) -> Result<()> {
+        let to = self
+            .quarantine_dir
+            .get()
+            .ok_or_else(|| Error::new(Kind::NotFound, "there is no data/.quarantine"))?;
         if self.kept.fetch_add(1, Ordering::Relaxed) >= limits::QUARANTINED_RECORDS {
             return Err(Error::new(Kind::NotEmpty, "data/.quarantine is full: empty it"));
         }
@@ -578,17 +543,10 @@ impl Check<'_> {
     }
 }
 
-/// The directories into which repairs move files. Each is `None` if it is missing or cannot be opened.
-struct FsckPlaces<'a> {
-    quarantine: Option<&'a Dir>,
-    trash: Option<&'a Dir>,
-}
-
 /// A visitor that deletes a tenant's proven records and quarantines all other files.
 struct Finish<'a> {
     check: &'a Check<'a>,
     tenant: &'a Tenant,
-    places: &'a FsckPlaces<'a>,
 }
 
 impl Visitor for Finish<'_> {
@@ -598,7 +556,7 @@ impl Visitor for Finish<'_> {
     }
 
     fn stranger(&self, dir: &Dir, name: &[u8], _: &str, _: &str) -> Result<()> {
-        self.check.set_aside(dir, name, &format!("{}.stranger", self.tenant), self.places)
+        self.check.set_aside(dir, name, &format!("{}.stranger", self.tenant))
     }
 
     fn walked(&self, above: &Dir, name: &[u8]) -> Result<()> {
@@ -612,7 +570,6 @@ struct EpochCheck<'a> {
     dir: &'a Dir,
     tenant: &'a Tenant,
     epoch: Epoch,
-    places: &'a FsckPlaces<'a>,
 }
 
 impl EpochCheck<'_> {
@@ -625,7 +582,7 @@ impl EpochCheck<'_> {
     fn report_bad_record(&self, what: FsckIssue, shard: &Dir, digest: Digest, key: Option<Key>, why: &str) {
         self.check.repair_and_report(self.finding(what, digest, key, why), || {
             let (name, called) = (digest.to_string(), format!("{}.{digest}", self.tenant));
-            self.check.set_aside(shard, name.as_bytes(), &called, self.places)
+            self.check.set_aside(shard, name.as_bytes(), &called)
         });
     }
 
