@@ -86,8 +86,4 @@ impl Visitor for MovedRecords {
         }
         Ok(())
     }
-
-    fn stranger(&self, _: &Dir, _: &[u8], _: &str, _: &str) -> Result<()> {
-        Ok(())
-    }
 }

@@ -89,12 +89,7 @@ impl Store {
                 continue;
             }
             let noted = tenant_epoch.dir.with(|dir| {
-                let at = EpochDir {
-                    dir,
-                    tenant: &tenant_epoch.tenant,
-                    shards: tenant_epoch.shards,
-                    shown: tenant_epoch.tenant.as_str(),
-                };
+                let at = EpochDir::of(tenant_epoch, dir);
                 NotedRename::read(&at, tenant_epoch.epoch, &self.removing().walkers_at_start())
             })?;
             let rename = match noted {
