@@ -51,7 +51,7 @@ pub(in crate::store) struct ScannedRecord<'a> {
 
 /// A scanned record in compact form. It must be small, because a start keeps one for every key in memory while it also
 /// builds the index.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(super) struct LoadRow {
     blocks: u64,
     /// The sort key for eviction; the lowest is evicted first. It is the record's position in the saved eviction order
@@ -62,27 +62,19 @@ pub(super) struct LoadRow {
     length: u16,
     heat: Heat,
     handle: FileHandle,
-    /// Bit flags: [`PINNED`], [`UNVERIFIED`], [`ATTACHED`], [`DIRECTORY`], [`SYMLINK`], [`ALLOCATED_AHEAD`].
+    /// Bit flags: [`PINNED`], [`UNVERIFIED`], [`ATTACHED`], [`SYMLINK`], [`ALLOCATED_AHEAD`].
     marks: u8,
 }
 
 const PINNED: u8 = 1;
 const UNVERIFIED: u8 = 2;
 const ATTACHED: u8 = 4;
-const DIRECTORY: u8 = 8;
-const SYMLINK: u8 = 16;
-const ALLOCATED_AHEAD: u8 = 32;
+const SYMLINK: u8 = 8;
+const ALLOCATED_AHEAD: u8 = 16;
 
 impl LoadRow {
-    fn recovered(&self) -> Recovered {
-        let [pinned, unverified, attached, directory, symlink] =
-            [PINNED, UNVERIFIED, ATTACHED, DIRECTORY, SYMLINK].map(|mark| self.marks & mark != 0);
-        let kind = match (directory, symlink) {
-            (true, _) => RecordKind::Directory,
-            (_, true) => RecordKind::Symlink,
-            _ => RecordKind::File,
-        };
-        Recovered { kind, pinned, unverified, attached, blocks: self.blocks, heat: self.heat }
+    fn is_marked(&self, mark: u8) -> bool {
+        self.marks & mark != 0
     }
 }
 
@@ -134,11 +126,7 @@ impl Batch {
                 | (u8::from(seen.unverified) * UNVERIFIED)
                 | (u8::from(seen.attached) * ATTACHED)
                 | (u8::from(is_allocated_ahead(seen.attr.blocks, seen.attr.size_bytes)) * ALLOCATED_AHEAD)
-                | match seen.kind {
-                    RecordKind::Directory => DIRECTORY,
-                    RecordKind::Symlink => SYMLINK,
-                    RecordKind::File => 0,
-                },
+                | (u8::from(seen.kind == RecordKind::Symlink) * SYMLINK),
         };
         self.keys.extend_from_slice(key);
         match seen.kind {
@@ -263,7 +251,7 @@ fn directory_of(index: &mut Index, batch: &Batch, key: &Key, own: Option<&DirRow
             (Some(id), _, _) => at = id,
             (None, false, _) => at = implied_dir(index, at, part)?,
             (None, true, Some(DirRow { row, attr })) => {
-                at = link(index, at, part, &row.recovered(), Some(Directory::new(*attr, true)))?;
+                at = link(index, at, part, row, Some(Directory::new(*attr, true)))?;
             }
         }
     }
@@ -272,16 +260,15 @@ fn directory_of(index: &mut Index, batch: &Batch, key: &Key, own: Option<&DirRow
 
 fn place(index: &mut Index, batch: &Batch, row: &LoadRow, key: &Key) -> Result<()> {
     let pathless_dir = index.tenants[batch.tenant_epoch.number as usize].unspelled;
-    let what = row.recovered();
     let name = key.path().and_then(Iterator::last);
     let id = match (directory_of(index, batch, key, None)?, name) {
         (Some(parent), Some(name)) if index.entry(parent.slot(), name).is_none() => {
-            link(index, parent, name, &what, None)?
+            link(index, parent, name, row, None)?
         }
-        _ => link(index, pathless_dir, key.as_bytes(), &what, None)?,
+        _ => link(index, pathless_dir, key.as_bytes(), row, None)?,
     };
     index.get_mut(id)?.handle = row.handle;
-    if row.marks & ALLOCATED_AHEAD != 0 && !what.attached {
+    if row.is_marked(ALLOCATED_AHEAD) && !row.is_marked(ATTACHED) {
         index.recounts.begin(id, Instant::now());
     }
     Ok(())
@@ -293,25 +280,7 @@ pub(in crate::store) fn implied_dir(index: &mut Index, parent: NodeId, name: &[u
     let now = Timespec::now();
     let above = index.dir(parent)?.attr;
     let attr = DirAttr { mode: above.mode, atime: now, mtime: now, ctime: now, ..above };
-    let what = Recovered {
-        kind: RecordKind::Directory,
-        pinned: false,
-        unverified: false,
-        attached: false,
-        blocks: 0,
-        heat: Heat::default(),
-    };
-    link(index, parent, name, &what, Some(Directory::new(attr, false)))
-}
-
-/// The properties of a recovered node, apart from its name.
-struct Recovered {
-    kind: RecordKind,
-    pinned: bool,
-    unverified: bool,
-    attached: bool,
-    blocks: u64,
-    heat: Heat,
+    link(index, parent, name, &LoadRow::default(), Some(Directory::new(attr, false)))
 }
 
 /// Links a recovered node into `parent` without updating the parent's times.
@@ -319,25 +288,30 @@ fn link(
     index: &mut Index,
     parent: NodeId,
     name: &[u8],
-    what: &Recovered,
+    row: &LoadRow,
     dir: Option<Directory>,
 ) -> Result<NodeId> {
     let tenant = index.tenant_of(parent)?.home.number;
     let above = index.dir(parent)?;
     let (attr, dirty) = (above.attr, above.dirty);
     let is_value = dir.is_none();
-    let id = index.add_pending(parent, name, tenant, what.kind, dir);
-    index.join(id, what.blocks, attr.mtime)?;
+    let kind = match dir {
+        Some(_) => RecordKind::Directory,
+        None if row.is_marked(SYMLINK) => RecordKind::Symlink,
+        None => RecordKind::File,
+    };
+    let id = index.add_pending(parent, name, tenant, kind, dir);
+    index.join(id, row.blocks, attr.mtime)?;
     if is_value {
-        index.order.restored(id.slot(), what.heat);
+        index.order.restored(id.slot(), row.heat);
     }
     let above = index.dir_mut(parent)?;
     (above.attr, above.dirty) = (attr, dirty);
-    if what.pinned {
+    if row.is_marked(PINNED) {
         index.set_pinned(id, true)?;
     }
-    index.get_mut(id)?.content.unverified = what.unverified;
-    if what.attached {
+    index.get_mut(id)?.content.unverified = row.is_marked(UNVERIFIED);
+    if row.is_marked(ATTACHED) {
         index.mark_attached(id)?;
     }
     Ok(id)
