@@ -2,6 +2,7 @@
 
 use hashbrown::HashMap;
 
+use super::root_file::write_root_file;
 use crate::error::Result;
 use crate::format::layout;
 use crate::key::{Epoch, Tenant};
@@ -39,7 +40,7 @@ impl Store {
             bytes.extend_from_slice(&tenant_epoch.epoch.0.to_le_bytes());
             tenant_epoch.known.encode(&mut bytes);
         }
-        self.replace_root_file(layout::PROVEN, &bytes)
+        write_root_file(&self.root.dir, layout::PROVEN, &bytes, true)
     }
 
     /// Loads the ownership evidence of the last stop. Without it, a tenant's next removal must read all its

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::root_file::NewRootFile;
+use super::root_file::write_root_file;
 use crate::error::Result;
 use crate::format::layout;
 use crate::os;
@@ -201,10 +201,13 @@ impl Store {
         if list.is_empty() {
             return self.root.dir.unlink(layout::OPEN).map(drop);
         }
-        let mut file = NewRootFile::create(&self.root.dir, layout::OPEN)?;
         // No file stays open through a power loss, and a start that misses the list of a stop scans the store.
-        file.set_durable(false);
-        file.write(&serde_json::to_vec(list).unwrap_or_default())?;
-        file.replace()
+        let is_durable = false;
+        write_root_file(
+            &self.root.dir,
+            layout::OPEN,
+            &serde_json::to_vec(list).unwrap_or_default(),
+            is_durable,
+        )
     }
 }

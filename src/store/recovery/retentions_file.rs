@@ -1,11 +1,9 @@
 //! The file `retentions`, which goes with the checkpoint and names its retained keys. The checkpoint lists these keys as not
 //! pinned, since a release that knows no retentions would keep them for ever.
 
-use std::io::Read;
-
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::root_file::NewRootFile;
+use super::root_file::{read_root_file, write_root_file};
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::store::Store;
@@ -46,10 +44,7 @@ impl Store {
         if !self.capacity().has_had_retentions() {
             return Ok(());
         }
-        let mut file = NewRootFile::create(&self.root.dir, layout::RETENTIONS)?;
-        file.set_durable(is_durable);
-        file.write(&encode(stop, entries))?;
-        file.replace()
+        write_root_file(&self.root.dir, layout::RETENTIONS, &encode(stop, entries), is_durable)
     }
 
     /// Reads the retentions of the checkpoint of `stop`. Fails if they are unknown, so that the start scans the records for them.
@@ -57,10 +52,7 @@ impl Store {
         if !self.capacity().has_had_retentions() {
             return Ok(Vec::new());
         }
-        let mut bytes = Vec::new();
-        if let Some(mut file) = self.root.dir.open_file(layout::RETENTIONS, false)? {
-            file.read_to_end(&mut bytes).map_err(|e| Error::os("cannot read its retentions", e))?;
-        }
+        let bytes = read_root_file(&self.root.dir, layout::RETENTIONS, "its retentions")?.unwrap_or_default();
         let why = "its retentions are missing or damaged, as after a stop of an earlier release";
         decode(&bytes, stop).ok_or_else(|| Error::new(Kind::Corrupt, why))
     }

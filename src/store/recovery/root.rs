@@ -14,7 +14,7 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::ledger_file::{open_ledger, without_ledger};
-use super::root_file::NewRootFile;
+use super::root_file::write_root_file;
 use super::{copied, permissions};
 use crate::error::{Error, Kind, Result};
 use crate::format::layout::{self, Shards};
@@ -305,12 +305,6 @@ impl LockedRoot {
     }
 }
 
-pub(in crate::store) fn write_root_file(root: &Dir, name: &str, bytes: &[u8]) -> Result<()> {
-    let mut file = NewRootFile::create(root, name)?;
-    file.write(bytes)?;
-    file.replace()
-}
-
 fn take_lock(root: &Dir, path: &Path) -> Result<std::fs::File> {
     let file = match root.open_file(layout::LOCK, true)? {
         Some(file) => file,
@@ -337,13 +331,11 @@ fn take_lock(root: &Dir, path: &Path) -> Result<std::fs::File> {
     Ok(file)
 }
 
-fn lock_or_name_holder(mut file: &std::fs::File, path: &Path) -> Result<()> {
+fn lock_or_name_holder(file: &std::fs::File, path: &Path) -> Result<()> {
     if os::lock_exclusive(file)? {
         return Ok(());
     }
-    let mut holder = String::new();
-    std::io::Read::read_to_string(&mut file, &mut holder)
-        .map_err(|e| Error::os("cannot read the lock file", e))?;
+    let holder = std::io::read_to_string(file).map_err(|e| Error::os("cannot read the lock file", e))?;
     let by = match holder.trim() {
         "" => "another process".to_owned(),
         pid => format!("pid {pid}"),
@@ -454,9 +446,8 @@ fn decode(text: &str, path: &Path) -> Result<Superblock> {
 }
 
 fn read_superblock(root: &Dir, path: &Path) -> Result<Option<String>> {
-    let Some(mut file) = root.open_file(layout::SUPERBLOCK, false)? else { return Ok(None) };
-    let mut text = String::new();
-    std::io::Read::read_to_string(&mut file, &mut text)
+    let Some(file) = root.open_file(layout::SUPERBLOCK, false)? else { return Ok(None) };
+    let text = std::io::read_to_string(file)
         .map_err(|e| Error::os(format!("cannot read {}/{}", path.display(), layout::SUPERBLOCK), e))?;
     Ok(Some(text))
 }
@@ -467,7 +458,7 @@ fn open_superblock(root: &Dir, path: &Path) -> Result<String> {
     }
     refuse_what_is_no_store(root, path)?;
     let text = Superblock::new().encode();
-    write_root_file(root, layout::SUPERBLOCK, text.as_bytes())?;
+    write_root_file(root, layout::SUPERBLOCK, text.as_bytes(), true)?;
     Ok(text)
 }
 

@@ -1,7 +1,7 @@
-//! Replaces a file at the root of the store. Its content is written piece by piece, so it need not fit in memory.
+//! Reads and replaces the files at the root of the store. A large one is written piece by piece, so it need not fit in memory.
 
 use std::fs::File;
-use std::io::Write;
+use std::io::{Read, Write};
 
 use crate::error::{Error, Result};
 use crate::os::{self, Dir, RenameHow};
@@ -10,6 +10,26 @@ use crate::os::{self, Dir, RenameHow};
 const BUFFER_BYTES: usize = 64 << 10;
 /// A durable file is synced each time it has grown by this much, so that no one sync takes long.
 const SYNCED_BYTES: usize = 256 << 20;
+
+/// Reads a small file; `None` if it is missing. The error of a failed read calls the file `shown`.
+pub(in crate::store) fn read_root_file(root: &Dir, name: &str, shown: &str) -> Result<Option<Vec<u8>>> {
+    let Some(mut file) = root.open_file(name, false)? else { return Ok(None) };
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes).map_err(|e| Error::os(format!("cannot read {shown}"), e))?;
+    Ok(Some(bytes))
+}
+
+/// Replaces a small file. With `is_durable`, its content and its name survive a power loss.
+pub(in crate::store) fn write_root_file(
+    root: &Dir,
+    name: &str,
+    bytes: &[u8],
+    is_durable: bool,
+) -> Result<()> {
+    let mut file = NewRootFile::create(root, name, is_durable)?;
+    file.write(bytes)?;
+    file.replace()
+}
 
 /// The next content of a file at the store's root, under a temporary name. Dropping it deletes it, so that no partial
 /// file stays on a full disk.
@@ -25,7 +45,8 @@ pub(super) struct NewRootFile<'a> {
 }
 
 impl<'a> NewRootFile<'a> {
-    pub(super) fn create(root: &'a Dir, name: &'a str) -> Result<Self> {
+    /// With `is_durable`, the content and the name will survive a power loss.
+    pub(super) fn create(root: &'a Dir, name: &'a str, is_durable: bool) -> Result<Self> {
         let temporary = format!("{name}.new");
         root.unlink(&temporary)?;
         let file = root.create_file(&temporary, 0o600)?;
@@ -35,14 +56,9 @@ impl<'a> NewRootFile<'a> {
             temporary: Some(temporary),
             file,
             buffer: Vec::new(),
-            is_durable: true,
+            is_durable,
             unsynced_bytes: 0,
         })
-    }
-
-    /// Sets whether the content and the name must survive a power loss, as they do by default.
-    pub(super) fn set_durable(&mut self, is_durable: bool) {
-        self.is_durable = is_durable;
     }
 
     pub(super) fn file(&self) -> &File {

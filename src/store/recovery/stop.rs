@@ -167,9 +167,8 @@ impl Store {
         let mut index = self.index.lock();
         let plan = self.plan(&index, live, edits)?;
         let mut order = with_order.then(|| order_file::create(&self.root.dir)).transpose()?;
-        let mut file = NewRootFile::create(&self.root.dir, layout::CHECKPOINT)?;
-        // A torn checkpoint fails its checksum, and the next daemon deletes this one within seconds.
-        file.set_durable(!hands_over);
+        // A torn checkpoint fails its checksum, and after a hand-over the next daemon deletes this one within seconds.
+        let mut file = NewRootFile::create(&self.root.dir, layout::CHECKPOINT, !hands_over)?;
         let (step, mut sum) = (LongStep::begin(Phase::SavingCheckpoint), Sum::default());
         let mut write = |bytes: &[u8]| file.write(sum.of(bytes));
         write(&encode_head(&head, &data, &plan.parts, plan.directories.len() as u64 + plan.keys))?;
