@@ -16,22 +16,6 @@ use crate::os::{Timespec, XattrMode};
 use crate::scope::{Generation, Scope};
 
 impl Store {
-    /// The number of entries in the attached legacy directory that removals leave in place. It is counted at the start
-    /// and at each removal. `None` if no directory is attached.
-    pub fn left_alone(&self) -> Option<u64> {
-        self.removing().left_alone()
-    }
-
-    /// Returns whether removals keep a tenant's directories and delete only its values.
-    pub(crate) fn keeps_directories(&self, tenant_dir: NodeId) -> Result<bool> {
-        self.removing().keeps_directories(tenant_dir)
-    }
-
-    /// Sets, durably, whether removals keep a tenant's directories.
-    pub(crate) fn set_keeps_directories(&self, tenant_dir: NodeId, keeps: bool) -> Result<()> {
-        self.removing().set_keeps_directories(tenant_dir, keeps)
-    }
-
     /// Checks, before a removal, that everything below a tenant's directory belongs to that tenant.
     ///
     /// A removal of all tenants needs no proof of ownership, and like any removal it deletes only records. For that

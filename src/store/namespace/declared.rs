@@ -264,7 +264,7 @@ impl Store {
             set?;
         }
         if new.keeps_directories != old.keeps_directories {
-            self.removing().set_keeps_directories(node, new.keeps_directories)?;
+            self.set_keeps_directories(node, new.keeps_directories)?;
         }
         Ok(())
     }

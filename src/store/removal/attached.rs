@@ -92,12 +92,6 @@ impl Removing<'_> {
         Ok(())
     }
 
-    /// Returns the number of entries in the attached directory that removals leave alone, as counted by the last
-    /// walk. `None` if nothing is attached.
-    pub(in crate::store) fn left_alone(&self) -> Option<u64> {
-        self.records.attached().map(|attached| attached.rejected.load(Ordering::Relaxed))
-    }
-
     /// Makes the deletions in the attached directory durable.
     pub(super) fn sync_attached(&self) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
