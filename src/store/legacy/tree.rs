@@ -5,18 +5,18 @@
 //! the walk finds first. A read error ends the walk and names the path, so no entry is skipped silently.
 
 use std::ffi::OsStr;
+use std::fmt::Display;
 use std::fs::File;
-use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use super::entry::{Layout, LegacyFile, Rejected, TreeEntry, Why};
-use super::packs::{Found, LOCK_FILE, Packs, attr_of, entries_of};
+use super::packs::{Found, LOCK_FILE, Packs, attr_of, entries_of, reading};
 use super::recognise;
 use super::tenant_map::TenantMap;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout::Shards;
-use crate::format::legacy::{self, LegacyPath, Malformed, Pack, Packed, Part, Place, STAGING, StorageKey};
+use crate::format::legacy::{self, LegacyPath, Malformed, Pack, Packed, Part, STAGING, StorageKey};
 use crate::key::{Key, Tenant};
 use crate::os::{self, Dir, DirEntry, EntryType};
 use crate::store::disk::spare::Spare;
@@ -41,12 +41,6 @@ pub struct Tree {
 const PROGRESS_INTERVAL: u64 = 1000;
 
 type Visit<'a> = &'a (dyn Fn(TreeEntry) -> Result<()> + Sync);
-
-/// The result of validating a file of a Mooncake directory.
-enum Verdict {
-    Valid(LegacyFile),
-    Rejected(Why),
-}
 
 impl Tree {
     /// Opens Mooncake's storage directory `dir` for reading, whichever backend wrote it. Files that hold one key each
@@ -220,49 +214,34 @@ impl Tree {
         layout: Layout,
         storage_key: &StorageKey,
     ) -> Result<Option<(File, LegacyFile)>> {
-        if let Layout::Packed(pack, place) = layout {
-            return self.open_packed(pack, place, storage_key);
-        }
-        let Some(path) = layout.path(storage_key) else { return Ok(None) };
-        let opened = match self.fsdir.read_file(&path) {
-            Ok(opened) => opened,
-            Err(e) if is_obstacle(&e) => None,
-            Err(e) => return Err(e.context(self.path.display())),
+        let Layout::Packed(pack, place) = layout else {
+            let Some(path) = layout.path(storage_key) else { return Ok(None) };
+            let opened = self.open_valid(&path, self.path.display())?;
+            return Ok(opened.filter(|(_, found)| found.storage_key == *storage_key));
         };
-        let Some(file) = opened else { return Ok(None) };
-        match self.validate(&file, &path).map_err(|e| e.context(self.display_path(&path)))? {
-            Verdict::Valid(found) if found.storage_key == *storage_key => Ok(Some((file, found))),
-            _ => Ok(None),
-        }
-    }
-
-    fn open_packed(
-        &self,
-        pack: Pack,
-        place: Place,
-        storage_key: &StorageKey,
-    ) -> Result<Option<(File, LegacyFile)>> {
         let opened =
             self.packs.open_value(pack, place, storage_key).map_err(|e| e.context(self.path.display()))?;
         let owner = self.tenants.owner(storage_key).ok();
         Ok(opened.zip(owner).map(|((file, attr), (tenant, key))| {
-            let (layout, storage_key) = (Layout::Packed(pack, place), storage_key.clone());
+            let storage_key = storage_key.clone();
             (file, LegacyFile { layout, storage_key, tenant, key, value: place.value, attr })
         }))
     }
 
     /// Returns the valid record at `path` below the fsdir, if there is one.
     pub fn record_at(&self, path: &[u8]) -> Result<Option<LegacyFile>> {
+        Ok(self.open_valid(path, self.display_path(path))?.map(|(_, found)| found))
+    }
+
+    /// Opens the file at `path` below the fsdir, if it is a valid record. The error of a failed open names `shown`.
+    fn open_valid(&self, path: &[u8], shown: impl Display) -> Result<Option<(File, LegacyFile)>> {
         let opened = match self.fsdir.read_file(path) {
-            Ok(opened) => opened,
             Err(e) if is_obstacle(&e) => None,
-            Err(e) => return Err(e.context(self.display_path(path))),
+            opened => opened.map_err(|e| e.context(shown))?,
         };
         let Some(file) = opened else { return Ok(None) };
-        match self.validate(&file, path).map_err(|e| e.context(self.display_path(path)))? {
-            Verdict::Valid(found) => Ok(Some(found)),
-            Verdict::Rejected(_) => Ok(None),
-        }
+        let validated = self.validate(&file, path).map_err(|e| e.context(self.display_path(path)))?;
+        Ok(validated.ok().map(|found| (file, found)))
     }
 
     /// Opens the record of `key` that takes precedence, if the key has any.
@@ -277,33 +256,28 @@ impl Tree {
         Ok(None)
     }
 
-    /// Checks that `file` is a valid record whose key matches `path`.
-    fn validate(&self, file: &File, path: &[u8]) -> Result<Verdict> {
+    /// Checks that `file` is a valid record whose key matches `path`. The inner error says why it is not.
+    fn validate(&self, file: &File, path: &[u8]) -> Result<Result<LegacyFile, Why>> {
         let attr = os::stat(file)?;
         if !attr.is_file() {
-            return Ok(Verdict::Rejected(if attr.is_dir() { Why::Directory } else { Why::Special }));
+            return Ok(Err(if attr.is_dir() { Why::Directory } else { Why::Special }));
         }
-        let Some(place) = LegacyPath::parse(path) else { return Ok(Verdict::Rejected(Why::Stranger)) };
+        let Some(place) = LegacyPath::parse(path) else { return Ok(Err(Why::Stranger)) };
         step!("legacy.locate");
-        let located = legacy::locate(file).map_err(|e: io::Error| Error::os("cannot read", e))?;
-        let record = match located {
+        let record = match legacy::locate(file).map_err(reading)? {
             Ok(record) => record,
-            Err(why) => return Ok(Verdict::Rejected(Why::Malformed(why))),
+            Err(why) => return Ok(Err(Why::Malformed(why))),
         };
         if !place.binds(record.storage_key.as_bytes()) {
-            return Ok(Verdict::Rejected(Why::Misplaced(record.storage_key)));
+            return Ok(Err(Why::Misplaced(record.storage_key)));
         }
         let layout = match place {
             LegacyPath::Canonical(_) => Layout::Canonical,
             LegacyPath::Legacy(_) => Layout::Legacy,
         };
-        Ok(match self.tenants.owner(&record.storage_key) {
-            Ok((tenant, key)) => {
-                let legacy::Record { storage_key, value } = record;
-                Verdict::Valid(LegacyFile { layout, storage_key, tenant, key, value, attr })
-            }
-            Err(why) => Verdict::Rejected(Why::Unowned(why)),
-        })
+        let legacy::Record { storage_key, value } = record;
+        let owner = self.tenants.owner(&storage_key).map_err(Why::Unowned);
+        Ok(owner.map(|(tenant, key)| LegacyFile { layout, storage_key, tenant, key, value, attr }))
     }
 }
 
@@ -417,11 +391,11 @@ impl TreeWalk<'_> {
             Err(e) => return Err(e),
         };
         match self.tree.validate(&file, path)? {
-            Verdict::Valid(found) => match self.shadowed_by(&found)? {
+            Ok(found) => match self.shadowed_by(&found)? {
                 None => (self.visit)(TreeEntry::Record(found)),
                 Some(by) => self.report(path, Why::Shadow { by: by.into() }),
             },
-            Verdict::Rejected(why) => self.report(path, why),
+            Err(why) => self.report(path, why),
         }
     }
 
@@ -446,7 +420,7 @@ impl TreeWalk<'_> {
                 Found::Malformed(at, why) => return reject(at, Why::Malformed(why)),
             };
             step!("legacy.locate");
-            if !place.is_of(&key, &file).map_err(|e| Error::os("cannot read", e))? {
+            if !place.is_of(&key, &file).map_err(reading)? {
                 return reject(at, Why::Malformed(Malformed::OtherKey));
             }
             let key_bytes = key.len() as u64;
