@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use super::Disk;
 use crate::error::{Error, Kind, Result};
 use crate::os::{self, Timespec};
 use crate::store::threads::worker::WakeSignal;
@@ -260,12 +259,6 @@ impl Health {
         self.has_damaged.store(!state.damaged.is_empty(), Ordering::SeqCst);
         self.is_failed.store(state.failure.is_some(), Ordering::SeqCst);
         result
-    }
-}
-
-impl Disk {
-    pub(in crate::store) fn probe(&self) -> Result<()> {
-        probe(&self.data)
     }
 }
 

@@ -69,6 +69,7 @@ pub(super) struct Disk {
     tenants: Arc<Dir>,
     shards: OpenShards,
     daemon: (u32, u32),
+    /// The maximum size in bytes of a record's metadata attribute on this filesystem.
     record_bytes: usize,
     serial: AtomicU64,
     has_acls: AtomicBool,
@@ -206,11 +207,6 @@ impl Disk {
         &self.shards
     }
 
-    /// The maximum size in bytes of a record's metadata attribute on this filesystem.
-    pub(super) fn record_bytes(&self) -> usize {
-        self.record_bytes
-    }
-
     /// Returns a serial number for making a unique file name. The numbers start from the clock's time, so that
     /// names from before a restart are not reused.
     pub(super) fn next_serial(&self) -> u64 {
@@ -248,7 +244,7 @@ impl Disk {
 
     /// The longest key that a tenant can have here, in bytes.
     pub(super) fn longest_key(&self, tenant: &Tenant) -> usize {
-        record::longest_key(self.record_bytes(), tenant).min(MAX_KEY_BYTES)
+        record::longest_key(self.record_bytes, tenant).min(MAX_KEY_BYTES)
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
-use crate::store::disk::health::DiskStatus;
+use crate::store::disk::health::{DiskStatus, probe};
 use crate::store::index::{Node, NodeId, NodeState};
 use crate::store::threads::worker::start_thread;
 use crate::store::{Event, Store};
@@ -54,7 +54,7 @@ impl Store {
         const SYNCING: &str = "cannot sync the store, so recent writes may not be on the disk";
         let health = self.disk.health();
         let (known, needs_recovery) = (health.errors(), health.is_failed() || health.has_loss());
-        let probed = self.disk.probe().inspect_err(|e| health.fail(e));
+        let probed = probe(self.disk.data()).inspect_err(|e| health.fail(e));
         if needs_recovery && probed.is_ok() {
             if self.horizon.recover(known) {
                 log::warn!("the store's disk works again");

@@ -11,6 +11,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
 use crate::key::{Key, Tenant};
 use crate::os::{self, FileHandle};
+use crate::scope::Scope;
 use crate::store::Store;
 use crate::store::counters::Reason;
 use crate::store::disk::record_attribute::record_of;
@@ -139,8 +140,9 @@ impl Store {
         if found.files.is_empty() && found.lent.is_empty() {
             return;
         }
-        let tenants = self.live_tenants().into_iter().map(|home| (Label::hash(&home.tenant), home.number));
-        let tenants: HashMap<_, _> = tenants.collect();
+        let live = self.records().tenant_epochs_in(&Scope::Global);
+        let tenants: HashMap<_, _> =
+            live.iter().map(|home| (Label::hash(&home.tenant), home.number)).collect();
         for (file, holders) in found.files.into_values() {
             if let Err(e) = self.adopt(file, holders, &tenants) {
                 log::warn!("cannot count a file that was open under the last daemon: {e}");

@@ -22,6 +22,7 @@ use crate::format::layout;
 use crate::key::{Digest, RecordKind, Tenant};
 use crate::long_step::{LongStep, Phase};
 use crate::os::{self, Timespec};
+use crate::scope::Scope;
 use crate::store::Store;
 use crate::store::evict::{Heat, OrderWalk, Slot};
 use crate::store::index::home::TenantEpoch;
@@ -78,7 +79,7 @@ impl Store {
     pub(in crate::store) fn write_stop(&self) -> Result<()> {
         self.write_times()?;
         step!("checkpoint.begin");
-        let live = self.live_tenants();
+        let live = self.records().tenant_epochs_in(&Scope::Global);
         // Block new mutations, and wait for those in progress. A fence that a removal has closed blocks them already.
         let held = live.iter().map(|tenant| &tenant.fence).try_for_each(|fence| match fence.hold() {
             Err(_) if fence.closed_towards().is_some() => {
