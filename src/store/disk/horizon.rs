@@ -91,25 +91,19 @@ impl Horizon {
         let data: &Dir = disk.data();
         let text = os::xattr_get(data, XATTR, 256)?;
         let noted = text.as_deref().and_then(parse);
-        // If the data directory was created later than the horizon stored on it, the store must have been copied.
-        let is_copy = match noted {
-            Some((at, _)) => at != ALL && os::born(data)? > at,
-            None => false,
-        };
-        let is_cut_off = match noted {
-            Some((at, then)) => {
-                let now = cache_id(data)?;
-                // A copy of the store may be on another device, but that does not mean that data was lost: the copying
-                // read through the page cache, so it got the unsynced data too. For a copy, only a reboot counts as a
-                // loss of the cache.
-                // Older versions stored fewer words, so only the words that both ids have are compared.
-                let mut words =
-                    then.split(' ').zip(now.split(' ')).take(if is_copy { 1 } else { usize::MAX });
-                let is_same = words.all(|(then, now)| then == now);
-                unclean && at != ALL && !is_same
-            }
-            None => false,
-        };
+        let (mut is_copy, mut is_cut_off) = (false, false);
+        if let Some((at, then)) = noted {
+            // If the data directory was created later than the horizon stored on it, the store must have been copied.
+            is_copy = at != ALL && os::born(data)? > at;
+            let now = cache_id(data)?;
+            // A copy of the store may be on another device, but that does not mean that data was lost: the copying
+            // read through the page cache, so it got the unsynced data too. For a copy, only a reboot counts as a
+            // loss of the cache.
+            // Older versions stored fewer words, so only the words that both ids have are compared.
+            let mut words = then.split(' ').zip(now.split(' ')).take(if is_copy { 1 } else { usize::MAX });
+            let is_same = words.all(|(then, now)| then == now);
+            is_cut_off = unclean && at != ALL && !is_same;
+        }
         let follows_write_error = is_cut_off && noted.is_some_and(|(_, id)| id == WRITE_ERROR);
         let synced_dir = data.open_dir(".")?;
         // A new descriptor gets a writeback error that nobody has seen yet. This start deletes what that may have damaged,

@@ -81,10 +81,8 @@ impl Deferred {
     /// Deletes all deferred values from their buckets now.
     pub(in crate::store) fn flush(&self, packs: &Packs) -> Result<()> {
         let buckets: Vec<Pack> = self.0.lock().values.keys().copied().collect();
-        let mut flushed = Ok(());
-        for pack in buckets {
-            flushed = flushed.and(self.flush_bucket(packs, pack));
-        }
+        let flushed =
+            buckets.into_iter().map(|pack| self.flush_bucket(packs, pack)).fold(Ok(()), Result::and);
         self.0.lock().has_failed = flushed.is_err();
         flushed
     }

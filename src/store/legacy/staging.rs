@@ -14,11 +14,8 @@ impl Attached {
     /// Empties Mooncake's staging directory. It is not an error if the filesystem is read-only, or if something
     /// unexpected, such as a symbolic link or a mount point, is in the way.
     pub(super) fn empty_staging(&self) -> Result<()> {
-        let emptied = match self.tree.fsdir().read_dir(STAGING) {
-            Ok(Some(dir)) => empty(&dir, LEVELS),
-            Ok(None) => Ok(()),
-            Err(e) => Err(e),
-        };
+        let staging = self.tree.fsdir().read_dir(STAGING);
+        let emptied = staging.and_then(|dir| dir.map_or(Ok(()), |dir| empty(&dir, LEVELS)));
         match emptied {
             // Leave the files in place. The scan that follows reports a staging directory that is not empty.
             Err(e) if is_obstacle(&e) || e.errno() == libc::EROFS => Ok(()),

@@ -129,12 +129,8 @@ impl Store {
             }
             // Move the directory's own record first: the record of a replaced empty directory may be at its
             // new path.
-            let kind = RecordKind::Directory;
-            let own = RecordPath::new(
-                tenant_epoch,
-                tenant_epoch.relocation.add(&tenant_epoch.tenant, from, kind),
-                kind,
-            );
+            let key = tenant_epoch.relocation.add(&tenant_epoch.tenant, from, RecordKind::Directory);
+            let own = RecordPath::new(tenant_epoch, key, RecordKind::Directory);
             if let Err(e) = self.records().relocate(tenant_epoch, &own) {
                 log::warn!(
                     "the renamed directory {to} of tenant {} has the attributes of the directory that it \

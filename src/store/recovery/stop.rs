@@ -37,6 +37,7 @@ const ENCODED_AT_ONCE: usize = 4096;
 const FETCHED_AT_ONCE: usize = 32;
 
 /// What a checkpoint will hold, apart from the values.
+#[derive(Default)]
 struct Plan {
     parts: Vec<TenantPart>,
     /// By tenant number: its name, or `None` if its keys are left out.
@@ -147,8 +148,7 @@ impl Store {
         if !self.index.lock().is_tenant_dir(dir.slot()) {
             return os::set_times(&self.directory_record(dir)?, atime, mtime);
         }
-        let tenant_epoch = Arc::clone(&self.index.lock().tenant_of(dir)?.home);
-        tenant_epoch.top.with(|top| os::set_times(top, atime, mtime))
+        self.records().tenant_epoch_of(dir)?.top.with(|top| os::set_times(top, atime, mtime))
     }
 
     /// Writes the checkpoint and, in the same pass over the keys, the file `order`. The index stays locked, since no client
@@ -228,14 +228,8 @@ impl Store {
         if self.recovery.checkpoint_invalid.load(Ordering::Relaxed) {
             return Err(no_checkpoint("an operation failed halfway"));
         }
-        let mut plan = Plan {
-            parts: Vec::new(),
-            tenants: vec![None; index.tenants.len()],
-            directories: Vec::new(),
-            numbers: HashMap::new(),
-            keys: 0,
-            trash_bytes: Some(index.trash_bytes),
-        };
+        let mut plan = Plan { trash_bytes: Some(index.trash_bytes), ..Plan::default() };
+        plan.tenants.resize(index.tenants.len(), None);
         let tenants = || live.iter().map(|tenant| &index.tenants[tenant.number as usize]);
         tenants().try_for_each(|tenant| plan.add_tenant(index, tenant))?;
         let tops = tenants().map(|tenant| tenant.node).chain(tenants().map(|tenant| tenant.unspelled));
@@ -263,13 +257,8 @@ impl Plan {
         let TenantEntry { home, usage, hidden, .. } = entry;
         let (tenant, epoch, has_hidden) = (home.tenant.clone(), home.epoch, *hidden != Usage::default());
         if entry.is_hidden() || has_hidden && index.is_empty(home.number) {
-            self.parts.push(TenantPart {
-                tenant,
-                epoch,
-                shards: BEING_REMOVED,
-                keys: usage.keys,
-                bytes: usage.bytes,
-            });
+            let Usage { keys, bytes } = *usage;
+            self.parts.push(TenantPart { tenant, epoch, shards: BEING_REMOVED, keys, bytes });
             return Ok(());
         }
         if home.relocation.has_surplus() {
@@ -329,15 +318,9 @@ impl Plan {
                     (entry_of(node, self.number_of(node.parent)?), node.handle.encode(&mut handle));
                 let until = entry.pinned.then(|| retentions.of(slot)).flatten();
                 encoded.retained.extend(until.map(|until| (encoded.keys as u32, until)));
-                encode_entry(
-                    &mut encoded.checkpoint,
-                    &CheckpointEntry {
-                        heat: heat.byte(),
-                        handle,
-                        pinned: entry.pinned && until.is_none(),
-                        ..entry
-                    },
-                );
+                let pinned = entry.pinned && until.is_none();
+                let entry = CheckpointEntry { heat: heat.byte(), handle, pinned, ..entry };
+                encode_entry(&mut encoded.checkpoint, &entry);
                 encoded.keys += 1;
                 if with_order {
                     nodes.key_into(slot, &mut key);

@@ -346,13 +346,7 @@ impl Store {
                 RecordKind::File | RecordKind::Symlink => None,
             })
         })();
-        let dir = match made {
-            Ok(dir) => dir,
-            Err(e) => {
-                self.disk.staging().unlink(&staged_name)?;
-                return Err(e);
-            }
-        };
+        let dir = made.or_else(|e| self.disk.staging().unlink(&staged_name).and(Err(e)))?;
         let node = self.index.lock().add_pending(parent, name, tenant_epoch.number, kind, dir);
         let (file, state) = (Arc::new(file), Arc::new(StagedState::default()));
         if kind == RecordKind::File {
