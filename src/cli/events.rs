@@ -26,7 +26,6 @@ const POLL_WAIT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 #[derive(Debug, Args)]
 pub(super) struct EventsArgs {
     /// Where the filesystem is mounted, or a tenant's directory in it
-    #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
 }
 

@@ -17,7 +17,6 @@ use crate::error::{Error, Kind, Result};
 #[derive(Debug, Args)]
 pub(super) struct EvictArgs {
     /// Where the filesystem is mounted
-    #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
     /// The share of the quota that may stay in use, such as 50 or 50%. With 0, every key that can be evicted
     /// is evicted

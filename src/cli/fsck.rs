@@ -22,7 +22,6 @@ const REPAIRED: u8 = 4;
 #[command(after_help = AFTER_HELP)]
 pub(super) struct FsckArgs {
     /// Directory that holds the store
-    #[arg(value_name = "STORE")]
     store: PathBuf,
     /// Delete leftover files, and move invalid values to the store's quarantine directory. It is safe to
     /// interrupt a repair

@@ -20,7 +20,6 @@ pub(super) struct GuardArgs {
     #[arg(long)]
     syslog: bool,
     /// Its mount
-    #[arg(value_name = "MOUNTPOINT")]
     mountpoint: std::path::PathBuf,
 }
 

@@ -25,7 +25,6 @@ use crate::store::legacy::{TenantMap, TenantRule, Tree};
 #[command(after_help = AFTER_HELP)]
 pub(super) struct ImportArgs {
     /// Directory that holds the store. It is created if it is missing
-    #[arg(value_name = "STORE")]
     store: PathBuf,
     /// Mooncake's storage directory. The command only reads it
     #[arg(long, value_name = "DIR")]

@@ -21,13 +21,11 @@ use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
 #[derive(Debug, Args)]
 pub(super) struct PathArgs {
     /// Directory that holds the store. It need not exist, and the command changes nothing in it
-    #[arg(value_name = "STORE")]
     store: PathBuf,
     /// The tenant that the key belongs to
     #[arg(long, value_name = "NAME", value_parser = values::tenant)]
     tenant: Tenant,
     /// The key, which may contain any bytes
-    #[arg(value_name = "KEY")]
     key: OsString,
     /// Print the result as one JSON object
     #[arg(long)]

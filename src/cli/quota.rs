@@ -24,7 +24,6 @@ use crate::key::Tenant;
 )]
 pub(in crate::cli) struct QuotaArgs {
     /// Where the filesystem is mounted, or the directory of a tenant in it
-    #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
     /// The tenant whose limits to show or set [default: the tenant whose directory is given as MOUNTPOINT,
     /// otherwise the whole store]

@@ -30,7 +30,6 @@ pub(super) struct RelayArgs {
     #[arg(value_name = "PID")]
     asker: u32,
     /// What to do
-    #[arg(value_name = "TASK")]
     task: Task,
     /// With what: mounts, directories of tenants, files
     #[arg(value_name = "PATH", required = true)]

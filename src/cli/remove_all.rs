@@ -26,7 +26,6 @@ use crate::long_step::Phase;
 )]
 pub(super) struct RemoveAllArgs {
     /// Where the filesystem is mounted, or the directory of the tenant to clear
-    #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
     /// Remove the keys of this tenant
     #[arg(long, value_name = "NAME", value_parser = values::tenant, group = "scope")]

@@ -17,7 +17,6 @@ use crate::printable::one_line;
 #[derive(Debug, Args)]
 pub(super) struct RequestsArgs {
     /// Where the filesystem is mounted
-    #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
     /// Print one JSON object per line, newest last
     #[arg(long)]

@@ -19,7 +19,6 @@ use crate::error::Result;
 )]
 pub(super) struct RetryArgs {
     /// Where the filesystem is mounted
-    #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
     /// Retry only the request with this generation number, as `fencefs requests` shows it [default: all
     /// failed requests]

@@ -36,7 +36,6 @@ const STALL_WAIT: Duration = Duration::from_secs(30);
 #[derive(Debug, Args)]
 pub(super) struct UmountArgs {
     /// Where the filesystem is mounted
-    #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
     /// Detach the mount now, even if files are open or containers use it. The daemon exits when the last of
     /// these has released the mount

@@ -37,7 +37,6 @@ mod target;
 #[derive(Debug, Args)]
 pub(super) struct BenchArgs {
     /// Where the store is mounted, or a tenant's directory
-    #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
     /// Also give the results in tokens, for a model whose KV cache takes this much space per token
     ///

@@ -42,7 +42,6 @@ const RESOLVE_WAIT: Duration = Duration::from_secs(2);
 )]
 pub(super) struct DoctorArgs {
     /// Where the filesystem is mounted, or the directory of a tenant in it
-    #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
     /// Check that this user can write to the cache. Give the engine's user as a name, UID or UID:GID
     /// [default: the user who runs the command]

@@ -32,11 +32,9 @@ use crate::supervision::running_daemon::{self, RunningDaemon};
 pub(in crate::cli) struct MountArgs {
     /// Directory in which fencefs keeps the cached data, on a single local filesystem. It is created if it is
     /// missing
-    #[arg(value_name = "STORE")]
     pub(super) store: PathBuf,
     /// Directory where the filesystem appears. It must exist, unless you give --make-mountpoint or --preset
     /// engines
-    #[arg(value_name = "MOUNTPOINT")]
     pub(super) mountpoint: PathBuf,
 
     /// The only preset is `engines`. It is short for the options recommended for production:

@@ -39,7 +39,6 @@ const DISK_FAILED_STATUS: u8 = 4;
 #[command(after_help = "The exit status is 4 while the store's disk has failed.")]
 pub(super) struct StatusArgs {
     /// Where the filesystem is mounted, or the directory of a tenant in it
-    #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
     /// Print the status as one JSON object
     #[arg(long)]
