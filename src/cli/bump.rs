@@ -1,7 +1,6 @@
 //! `fencefs bump`: an operator's word that the ledger of a fleet counts as it is, though it went backwards.
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use clap::Args;
 use serde_json::json;
@@ -28,22 +27,18 @@ pub(super) struct BumpArgs {
 }
 
 /// Bumps.
-pub(super) fn run(args: &BumpArgs) -> Result<ExitCode> {
+pub(super) fn run(args: &BumpArgs) -> Result<()> {
     let words = args.coordinator.clone().unwrap_or_default();
     let Coordinator::Etcd(settings) = coordinator::read(words, args.coordinator_file.as_deref())? else {
-        return Err(Error::new(
-            Kind::Invalid,
-            "bump applies only to a fleet's ledger: give an etcd:// coordinator",
-        ));
+        let sentence = "bump applies only to a fleet's ledger: give an etcd:// coordinator";
+        return Err(Error::new(Kind::Invalid, sentence));
     };
     let (from, to) = bump_at(&settings)?;
     if args.json {
-        print(format!("{}\n", json!({ "from": from, "to": to })))?;
-        return Ok(ExitCode::SUCCESS);
+        return print(format!("{}\n", json!({ "from": from, "to": to })));
     }
     print(format!(
         "the ledger is accepted up to generation {from}; new requests are numbered above {to}\nrestart the daemons that \
          refused it, and repeat the removals that were made after the backup\n"
-    ))?;
-    Ok(ExitCode::SUCCESS)
+    ))
 }

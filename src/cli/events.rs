@@ -4,7 +4,6 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 use clap::Args;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -30,7 +29,7 @@ pub(super) struct EventsArgs {
 }
 
 /// Prints the feed until it ends, also across a change of the daemon.
-pub(super) fn run(args: &EventsArgs) -> Result<ExitCode> {
+pub(super) fn run(args: &EventsArgs) -> Result<()> {
     let path = args.mountpoint.join(FEED);
     loop {
         // This explains a path that is no mount, and a daemon that does not answer.
@@ -38,7 +37,7 @@ pub(super) fn run(args: &EventsArgs) -> Result<ExitCode> {
         let feed = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&path);
         let feed = feed.map_err(|e| Error::os(format!("cannot open {}", path.display()), e))?;
         match print_feed(feed)? {
-            Ok(()) => return Ok(ExitCode::SUCCESS),
+            Ok(()) => return Ok(()),
             Err(e) if matches!(e.raw_os_error(), Some(libc::ESTALE | libc::ECONNABORTED)) => {
                 complain("a new daemon has taken over the mount; some events may be missing");
             }

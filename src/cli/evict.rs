@@ -1,15 +1,14 @@
 //! `fencefs evict`: makes room now, through the control file.
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use clap::Args;
 use serde::Deserialize;
 
-use super::print;
 use super::shared::control_client::ControlClient;
 use super::shared::patience::ANSWER_WAIT;
 use super::shared::table::{counted, text_of};
+use super::{Stop, print};
 use crate::config::{self, format_size};
 use crate::error::{Error, Kind, Result};
 
@@ -48,14 +47,11 @@ fn share(text: &str) -> Result<u8> {
 }
 
 /// Evicts.
-pub(super) fn run(args: &EvictArgs) -> Result<ExitCode> {
+pub(super) fn run(args: &EvictArgs) -> Result<(), Stop> {
     let line = format!("evict to={}", args.to);
     let reply = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?.ask::<Evicted>(&line, ANSWER_WAIT)?;
-    if let Some(refused) = reply.refusal("cannot evict", args.json)? {
-        return Ok(refused);
-    }
-    print(if args.json { reply.json_line() } else { human(&reply) })?;
-    Ok(ExitCode::SUCCESS)
+    reply.stop_if_refused("cannot evict", args.json)?;
+    Ok(print(if args.json { reply.json_line() } else { human(&reply) })?)
 }
 
 /// `3 keys evicted: 1 GiB of 2 GiB is used`, and why it is not less.

@@ -1,7 +1,6 @@
 //! `fencefs forget`: an operator's word that a storage identity never comes back.
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
@@ -35,7 +34,7 @@ pub(super) struct ForgetArgs {
 }
 
 /// Forgets, through the daemon where one serves the store.
-pub(super) fn run(args: &ForgetArgs) -> Result<ExitCode> {
+pub(super) fn run(args: &ForgetArgs) -> Result<()> {
     if ask(Task::Store, &args.place, ANSWER_WAIT)?.is_ok_and(|is_store| is_store == true) {
         let store = mountpoint::resolve_new(&args.place)?;
         closing::wait(&store, |_| true, || forget_at(&args.place, args.storage))?;
@@ -45,6 +44,5 @@ pub(super) fn run(args: &ForgetArgs) -> Result<ExitCode> {
         let reply = ControlClient::open(&args.place, ANSWER_WAIT)?.ask::<IgnoredAny>(&line, ABSENCE_WAIT)?;
         reply.check("cannot forget")?;
     }
-    print(format!("storage {} is forgotten\n", args.storage))?;
-    Ok(ExitCode::SUCCESS)
+    print(format!("storage {} is forgotten\n", args.storage))
 }

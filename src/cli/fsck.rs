@@ -1,7 +1,6 @@
 //! `fencefs fsck`: whether a store that is not mounted is as it should be, and repairs.
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use clap::Args;
 use parking_lot::Mutex;
@@ -9,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::shared::progress::Progress;
 use super::shared::{closing, mountpoint};
-use super::{path, print};
+use super::{Stop, path, print};
 use crate::error::Result;
 use crate::format::layout;
 use crate::store::recovery::fsck::{FsckFinding, FsckIssue, FsckOptions, FsckSummary, Report, check};
@@ -40,7 +39,7 @@ Exit status: 0 if there are no errors, 1 if errors remain, 4 if all errors were 
 Warnings, such as foreign files or records quarantined earlier, need no repair and do not change the exit status.";
 
 /// Checks, and says what was found.
-pub(super) fn run(args: &FsckArgs) -> Result<ExitCode> {
+pub(super) fn run(args: &FsckArgs) -> Result<(), Stop> {
     let options = FsckOptions { repair: args.repair, verify_data: args.verify_data };
     let found = Findings { progress: Mutex::new(Progress::new()), findings: Mutex::default() };
     let store = mountpoint::resolve_new(&args.store)?;
@@ -55,11 +54,11 @@ pub(super) fn run(args: &FsckArgs) -> Result<ExitCode> {
     } else {
         human(options, &summary, &findings)
     })?;
-    Ok(match (summary.left(), summary.repaired) {
-        (0, 0) => ExitCode::SUCCESS,
-        (0, _) => ExitCode::from(REPAIRED),
-        _ => ExitCode::FAILURE,
-    })
+    match (summary.left(), summary.repaired) {
+        (0, 0) => Ok(()),
+        (0, _) => Err(Stop::Status(REPAIRED)),
+        _ => Err(Stop::Status(1)),
+    }
 }
 
 /// Kept until the end, so that they come in order whatever the threads did.

@@ -1,7 +1,5 @@
 //! `fencefs guard`: the process that `mount` starts beside a daemon.
 
-use std::process::ExitCode;
-
 use clap::Args;
 
 use super::mount::logging;
@@ -23,7 +21,7 @@ pub(super) struct GuardArgs {
     mountpoint: std::path::PathBuf,
 }
 
-pub(super) fn run(args: &GuardArgs) -> Result<ExitCode> {
+pub(super) fn run(args: &GuardArgs) -> Result<()> {
     if crate::supervision::guard::run(args.daemon, args.supervisor)? {
         if args.syslog {
             logging::copy_to_syslog(&args.mountpoint)?;
@@ -34,5 +32,5 @@ pub(super) fn run(args: &GuardArgs) -> Result<ExitCode> {
             args.daemon
         );
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

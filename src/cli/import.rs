@@ -1,7 +1,6 @@
 //! `fencefs import`: a Mooncake directory's values into a store that is not mounted.
 
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
@@ -12,7 +11,7 @@ use super::shared::coordinator::{self, WordsParser};
 use super::shared::progress::Progress;
 use super::shared::values::OneOf;
 use super::shared::{closing, mountpoint};
-use super::{path, print};
+use super::{Stop, path, print};
 use crate::config::{Checksum, CoordinatorWords, StoreSettings};
 use crate::control::removals::Removals;
 use crate::error::{Error, Kind, Result};
@@ -79,7 +78,7 @@ impl ImportArgs {
 }
 
 /// Copies, and says what was done and what was not.
-pub(super) fn run(args: &ImportArgs) -> Result<ExitCode> {
+pub(super) fn run(args: &ImportArgs) -> Result<(), Stop> {
     let tree = Tree::open(&args.from, &args.fsdir, args.tenants()?)?;
     keep_apart(&args.store, tree.path())?;
     // Modes are those of the directory's files.
@@ -100,7 +99,7 @@ pub(super) fn run(args: &ImportArgs) -> Result<ExitCode> {
     let summary = imported?;
     closed?;
     print(if args.json { format!("{}\n", object(args, &tree, &summary)) } else { human(&summary) })?;
-    Ok(if summary.left() == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    if summary.left() == 0 { Ok(()) } else { Err(Stop::Status(1)) }
 }
 
 /// A store in the directory, or the other way round, would be read as records, or change what is only to be read. A

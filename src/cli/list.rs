@@ -1,7 +1,5 @@
 //! `fencefs list`: what is mounted where. No daemon is asked, so a dead one does not hold it up.
 
-use std::process::ExitCode;
-
 use clap::Args;
 use serde_json::json;
 
@@ -19,11 +17,10 @@ pub(super) struct ListArgs {
 }
 
 /// Lists them, in the order of mounting.
-pub(super) fn run(args: &ListArgs) -> Result<ExitCode> {
+pub(super) fn run(args: &ListArgs) -> Result<()> {
     let mut mounts = mountinfo::read()?;
     mounts.retain(MountEntry::is_fencefs);
-    print(if args.json { objects(&mounts) } else { table(&mounts) })?;
-    Ok(ExitCode::SUCCESS)
+    print(if args.json { objects(&mounts) } else { table(&mounts) })
 }
 
 fn objects(mounts: &[MountEntry]) -> String {

@@ -98,7 +98,8 @@ pub fn tree() -> clap::Command {
 /// Parses the command line and runs it.
 pub fn main() -> ExitCode {
     match dispatch(std::env::args_os().collect()) {
-        Ok(code) => code,
+        Ok(()) => ExitCode::SUCCESS,
+        Err(Stop::Status(status)) => ExitCode::from(status),
         Err(Stop::Usage(e)) => {
             let status = u8::try_from(e.exit_code()).unwrap_or(2);
             // Help that nobody can read any more is no failure.
@@ -114,24 +115,33 @@ pub fn main() -> ExitCode {
     }
 }
 
-fn dispatch(argv: Vec<OsString>) -> Result<ExitCode, Stop> {
+fn dispatch(argv: Vec<OsString>) -> Result<(), Stop> {
     if argv.first().is_some_and(|program| std::path::Path::new(program).ends_with("umount.fuse.fencefs")) {
-        return umount::run_as_helper(&argv[1..]).map_err(Stop::Failed);
+        return umount::run_as_helper(&argv[1..]);
     }
-    let argv::Argv::Run(argv) = argv::normalise(argv) else { return Ok(ExitCode::SUCCESS) };
+    let argv::Argv::Run(argv) = argv::normalise(argv) else { return Ok(()) };
     let mistakes = unit_file::check_command(&argv);
     for unit_file::Mistake { is_fatal, message, cure } in &mistakes {
         complain(&format!("{}{message} ({cure})", if *is_fatal { "" } else { "warning: " }));
     }
     if mistakes.iter().any(|mistake| mistake.is_fatal) {
-        return Ok(ExitCode::from(2));
+        return Err(Stop::Status(2));
     }
-    run(parse(argv).map_err(Stop::Usage)?).map_err(Stop::Failed)
+    run(parse(argv).map_err(Stop::Usage)?)
 }
 
+/// Why the exit status may not be 0.
 enum Stop {
     Usage(clap::Error),
     Failed(Error),
+    /// The command has printed all that it has to say, and ends with this status.
+    Status(u8),
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Stop {
+        Stop::Failed(error)
+    }
 }
 
 /// A parsed command line, with what the daemon of a `mount` is started with.
@@ -223,43 +233,46 @@ fn parse_mount(argv: Vec<OsString>) -> Result<(Box<mount::args::MountArgs>, Vec<
 }
 
 /// Runs a command. Who asked for JSON has that where there is no result as well, as the control file would say it.
-fn run(parsed: Parsed) -> Result<ExitCode> {
+fn run(parsed: Parsed) -> Result<(), Stop> {
     let is_json = parsed.is_json;
-    carry_out(parsed).inspect_err(|e| {
-        if is_json && e.kind() != Kind::Io(libc::EPIPE) {
+    match carry_out(parsed) {
+        Err(Stop::Failed(e)) if is_json && e.kind() != Kind::Io(libc::EPIPE) => {
             // What is said on stderr is the first error, whatever becomes of this.
-            drop(print(reply::failure(e)));
+            drop(print(reply::failure(&e)));
+            Err(e.into())
         }
-    })
+        outcome => outcome,
+    }
 }
 
-fn carry_out(parsed: Parsed) -> Result<ExitCode> {
+fn carry_out(parsed: Parsed) -> Result<(), Stop> {
     match parsed.cli.command {
-        Command::Mount(args) => mount::run(&args, &parsed.daemon_argv),
-        Command::Umount(args) => umount::run(&args),
-        Command::List(args) => list::run(&args),
-        Command::Status(args) => status::run(&args),
-        Command::Doctor(args) => doctor::run(&args),
-        Command::RemoveAll(args) => remove_all::run(&args),
-        Command::Requests(args) => requests::run(&args),
-        Command::Events(args) => events::run(&args),
-        Command::Retry(args) => retry::run(&args),
-        Command::Quota(args) => quota::run(&args),
-        Command::Evict(args) => evict::run(&args),
-        Command::Prefetch(args) => prefetch::run(&args),
-        Command::Bench(args) => bench::run(&args),
-        Command::BenchLoad(args) => bench::script::run(&args),
-        Command::Pin(args) if args.list => pin::list(&args.files),
-        Command::Pin(args) => pin::run(&args.files, true, args.seconds),
-        Command::Unpin(args) => pin::run(&args.files, false, None),
-        Command::Path(args) => path::run(&args),
-        Command::Fsck(args) => fsck::run(&args),
-        Command::Import(args) => import::run(&args),
-        Command::Forget(args) => forget::run(&args),
-        Command::Bump(args) => bump::run(&args),
-        Command::Guard(args) => guard::run(&args),
-        Command::Relay(args) => relay::run(&args),
+        Command::Mount(args) => mount::run(&args, &parsed.daemon_argv)?,
+        Command::Umount(args) => umount::run(&args)?,
+        Command::List(args) => list::run(&args)?,
+        Command::Status(args) => status::run(&args)?,
+        Command::Doctor(args) => doctor::run(&args)?,
+        Command::RemoveAll(args) => remove_all::run(&args)?,
+        Command::Requests(args) => requests::run(&args)?,
+        Command::Events(args) => events::run(&args)?,
+        Command::Retry(args) => retry::run(&args)?,
+        Command::Quota(args) => quota::run(&args)?,
+        Command::Evict(args) => evict::run(&args)?,
+        Command::Prefetch(args) => prefetch::run(&args)?,
+        Command::Bench(args) => bench::run(&args)?,
+        Command::BenchLoad(args) => bench::script::run(&args)?,
+        Command::Pin(args) if args.list => pin::list(&args.files)?,
+        Command::Pin(args) => pin::run(&args.files, true, args.seconds)?,
+        Command::Unpin(args) => pin::run(&args.files, false, None)?,
+        Command::Path(args) => path::run(&args)?,
+        Command::Fsck(args) => fsck::run(&args)?,
+        Command::Import(args) => import::run(&args)?,
+        Command::Forget(args) => forget::run(&args)?,
+        Command::Bump(args) => bump::run(&args)?,
+        Command::Guard(args) => guard::run(&args)?,
+        Command::Relay(args) => relay::run(&args)?,
     }
+    Ok(())
 }
 
 /// Writes lines to stdout; a reader that went away is an error, not a panic. No text may have a terminal do anything.

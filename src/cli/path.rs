@@ -5,7 +5,6 @@ use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 use clap::Args;
 use serde_json::json;
@@ -33,12 +32,11 @@ pub(super) struct PathArgs {
 }
 
 /// Shows the paths of a key.
-pub(super) fn run(args: &PathArgs) -> Result<ExitCode> {
+pub(super) fn run(args: &PathArgs) -> Result<()> {
     let key = Key::new(args.key.clone().into_vec())?;
     let shards = shards(&args.store)?;
     let places = RecordPlaces::of(&args.tenant, &key, epoch(&args.store, &args.tenant)?, shards);
-    print(if args.json { places.json(&args.tenant, &key) } else { places.human() })?;
-    Ok(ExitCode::SUCCESS)
+    print(if args.json { places.json(&args.tenant, &key) } else { places.human() })
 }
 
 /// Where records stand in a store, or will in one that is not there yet. One whose names this build does not know is refused.

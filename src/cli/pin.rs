@@ -2,14 +2,13 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
 use serde_json::Value;
 
 use super::shared::patience::{ANSWER_WAIT, Relay, Task};
-use super::{complain, print};
+use super::{Stop, complain, print};
 use crate::config::parse_duration;
 use crate::error::{Error, Kind, Result};
 use crate::printable;
@@ -49,12 +48,12 @@ fn parse_seconds(text: &str) -> Result<u64> {
 
 /// Pins or unpins every file, with `seconds` for that long. One that fails does not stop the others, except a retention that
 /// finds no room.
-pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Result<ExitCode> {
+pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Result<(), Stop> {
     let task = seconds.map_or(if pinned { Task::Pin } else { Task::Unpin }, |_| Task::Retain);
     let seconds = seconds.map(|seconds| PathBuf::from(seconds.to_string()));
     let start = |files: &[PathBuf]| Relay::start(task, seconds.iter().chain(files));
     let mut relay = start(files)?;
-    let mut code = ExitCode::SUCCESS;
+    let mut outcome = Ok(());
     for (n, file) in files.iter().enumerate() {
         if relay.is_behind() {
             relay = start(&files[n..])?;
@@ -68,7 +67,7 @@ pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Resu
                 n + 1,
                 files.len()
             );
-            return Err(Error::new(Kind::TenantQuota, sentence));
+            return Err(Error::new(Kind::TenantQuota, sentence).into());
         }
         let done = if task == Task::Retain && errno == Some(libc::EPERM) {
             let why = "it is not a key, or the mount's daemon is too old for --for";
@@ -78,14 +77,14 @@ pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Resu
         };
         if let Err(e) = done {
             complain(&e.to_string());
-            code = ExitCode::from(e.exit_status());
+            outcome = Err(Stop::Status(e.exit_status()));
         }
     }
-    Ok(code)
+    outcome
 }
 
 /// Prints the pinned files at or below each path.
-pub(super) fn list(paths: &[PathBuf]) -> Result<ExitCode> {
+pub(super) fn list(paths: &[PathBuf]) -> Result<()> {
     let mut relay = Relay::start(Task::ListPins, paths)?;
     for path in paths {
         let what = || format!("cannot list the pins in {}", path.display());
@@ -120,7 +119,7 @@ pub(super) fn list(paths: &[PathBuf]) -> Result<ExitCode> {
             }
         }
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn check(file: &Path, pinned: bool, said: io::Result<String>) -> Result<()> {

@@ -2,7 +2,6 @@
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -14,7 +13,7 @@ use super::shared::mountpoint;
 use super::shared::patience::ANSWER_WAIT;
 use super::shared::progress::Progress;
 use super::shared::table::counted;
-use super::{complain, print};
+use super::{Stop, complain, print};
 use crate::config::{self, format_size};
 use crate::control::prefetch::{DEFAULT_SHARE_PERCENT, DEFAULT_TIME};
 use crate::error::Result;
@@ -61,7 +60,7 @@ struct Prefetched {
 }
 
 /// Prefetches each path in turn, until one ends at a limit.
-pub(super) fn run(args: &PrefetchArgs) -> Result<ExitCode> {
+pub(super) fn run(args: &PrefetchArgs) -> Result<(), Stop> {
     let (began, mut bytes_left) = (Instant::now(), args.bytes);
     let mut replies = Vec::new();
     for path in &args.paths {
@@ -71,9 +70,7 @@ pub(super) fn run(args: &PrefetchArgs) -> Result<ExitCode> {
         start.extend(bytes_left.map(|bytes| format!(" bytes={bytes}B")));
         start.extend((!below.is_empty()).then(|| format!(" path={below}")));
         let reply = ask_and_wait(&mount, if args.stop { "prefetch action=stop" } else { &start })?;
-        if let Some(refused) = reply.refusal(&format!("cannot prefetch {}", path.display()), args.json)? {
-            return Ok(refused);
-        }
+        reply.stop_if_refused(&format!("cannot prefetch {}", path.display()), args.json)?;
         bytes_left = Some(reply.limit_bytes.saturating_sub(reply.bytes));
         let goes_on = args.stop || reply.state == "complete";
         replies.push(reply);
@@ -107,7 +104,7 @@ fn ask_and_wait(mount: &Path, line: &str) -> Result<Reply<Prefetched>> {
     Ok(reply)
 }
 
-fn report(replies: &[Reply<Prefetched>], is_json: bool) -> Result<ExitCode> {
+fn report(replies: &[Reply<Prefetched>], is_json: bool) -> Result<(), Stop> {
     let sum = |count: fn(&Prefetched) -> u64| replies.iter().map(|reply| count(reply)).sum::<u64>();
     let (keys, bytes, errors) = (sum(|it| it.keys), sum(|it| it.bytes), sum(|it| it.errors));
     let state = replies.last().map_or("", |reply| &reply.state);
@@ -120,8 +117,8 @@ fn report(replies: &[Reply<Prefetched>], is_json: bool) -> Result<ExitCode> {
         format!("{} prefetched, {} ({})\n", counted(keys, "key"), format_size(bytes), state.replace('_', " "))
     })?;
     if errors == 0 {
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     complain(&format!("{errors} values could not be read (the daemon's log says why)"));
-    Ok(ExitCode::FAILURE)
+    Err(Stop::Status(1))
 }

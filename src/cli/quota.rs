@@ -1,7 +1,6 @@
 //! `fencefs quota`: shows or sets the quota of a store or of a tenant, through the control file.
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use clap::Args;
 use serde::Deserialize;
@@ -11,7 +10,7 @@ use super::shared::control_client::ControlClient;
 use super::shared::patience::ANSWER_WAIT;
 use super::shared::shrink_warning;
 use super::shared::values;
-use super::{complain, print};
+use super::{Stop, complain, print};
 use crate::config::{self, DiskAmount, TenantEviction, format_size};
 use crate::control::command::{TtlValue, ttl_value};
 use crate::error::Result;
@@ -83,19 +82,17 @@ fn limit(text: &str) -> Result<Limit> {
 }
 
 /// Shows or sets the quota.
-pub(super) fn run(args: &QuotaArgs) -> Result<ExitCode> {
+pub(super) fn run(args: &QuotaArgs) -> Result<(), Stop> {
     let mut control = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?;
     let sets_tenant = args.reserve.is_some() || args.ttl.is_some() || args.evict.is_some();
     if args.tenant.is_none() && sets_tenant {
         let whose = control.ask::<Limits>("quota", ANSWER_WAIT)?;
-        if let Some(refused) = whose.refusal("cannot show the quota", args.json)? {
-            return Ok(refused);
-        }
+        whose.stop_if_refused("cannot show the quota", args.json)?;
         if whose.tenant.is_none() {
             complain(
                 "--evict, --reserve and --ttl apply to a tenant: give --tenant NAME, or the tenant's directory",
             );
-            return Ok(ExitCode::from(2));
+            return Err(Stop::Status(2));
         }
     }
     if !args.yes {
@@ -106,9 +103,7 @@ pub(super) fn run(args: &QuotaArgs) -> Result<ExitCode> {
     let reply = control.ask::<Limits>(&line, ANSWER_WAIT)?;
     let sets = args.size.is_some() || sets_tenant;
     let doing = if sets { "cannot set the quota" } else { "cannot show the quota" };
-    if let Some(refused) = reply.refusal(doing, args.json)? {
-        return Ok(refused);
-    }
+    reply.stop_if_refused(doing, args.json)?;
     print(if args.json { reply.json_line() } else { human(&reply) })?;
     warn_of_declared(args, &reply);
     if let (Some(Limit::Size(DiskAmount::Bytes(bytes))), Some(_)) = (args.size, &reply.tenant)
@@ -119,7 +114,7 @@ pub(super) fn run(args: &QuotaArgs) -> Result<ExitCode> {
             format_size(store)
         ));
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Warns if the command has set a limit to another value than the tenants file declares.

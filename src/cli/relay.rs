@@ -4,7 +4,6 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -12,8 +11,8 @@ use rustix::fs::{AtFlags, CWD, StatxFlags, XattrFlags, major, minor};
 use serde_json::Value;
 
 use super::doctor::probe;
-use super::draw;
 use super::shared::patience::Task;
+use super::{Stop, draw};
 use crate::error::Result;
 use crate::format::layout;
 use crate::os::mountinfo;
@@ -37,7 +36,7 @@ pub(super) struct RelayArgs {
 }
 
 /// What the relay says: for each path, and each line that is for a control file, `reply JSON` or `failed ERRNO`.
-pub(super) fn run(args: &RelayArgs) -> Result<ExitCode> {
+pub(super) fn run(args: &RelayArgs) -> Result<(), Stop> {
     for path in args.paths.iter().skip((args.task == Task::Retain).into()) {
         let file = |name: &str| fs::read_to_string(path.join(".fencefs").join(name)).map(Value::from);
         let done = match args.task {
@@ -66,18 +65,18 @@ pub(super) fn run(args: &RelayArgs) -> Result<ExitCode> {
             break;
         }
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn failed(e: &io::Error) -> String {
     format!("failed {}\n", e.raw_os_error().unwrap_or(libc::EIO))
 }
 
-fn relay_lines(mountpoint: &Path) -> Result<ExitCode> {
+fn relay_lines(mountpoint: &Path) -> Result<(), Stop> {
     let opened = OpenOptions::new().read(true).write(true).open(mountpoint.join(".fencefs/control"));
     let mut file = match opened {
         Ok(file) => BufReader::new(file),
-        Err(e) => return draw(&failed(&e)).map(|()| ExitCode::FAILURE),
+        Err(e) => return Err(draw(&failed(&e)).map_or_else(Stop::Failed, |()| Stop::Status(1))),
     };
     draw("reply null\n")?;
     for line in io::stdin().lines().map_while(|line| line.ok()) {
@@ -90,7 +89,7 @@ fn relay_lines(mountpoint: &Path) -> Result<ExitCode> {
             (Ok(0), Ok(())) => "failed 0\n".to_owned(),
         })?;
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Pins or unpins a file; whether it is on a mount of ours.

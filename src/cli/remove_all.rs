@@ -1,7 +1,6 @@
 //! `fencefs remove-all`: asks for a removal and waits until it is complete.
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{ArgGroup, Args};
@@ -11,7 +10,7 @@ use super::shared::daemon_progress::DaemonProgress;
 use super::shared::removal::RemovalRequest;
 use super::shared::table;
 use super::shared::values;
-use super::{complain, print, quota};
+use super::{Stop, complain, print, quota};
 use crate::config;
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
@@ -66,11 +65,11 @@ const STALL_WAIT: Duration = Duration::from_secs(30);
 const PHASES: [Phase; 3] = [Phase::Proving, Phase::Hiding, Phase::Deleting];
 
 /// Asks and waits.
-pub(super) fn run(args: &RemoveAllArgs) -> Result<ExitCode> {
+pub(super) fn run(args: &RemoveAllArgs) -> Result<(), Stop> {
     let limit = args.timeout.unwrap_or(STALL_WAIT).max(LEAST_WAIT);
     let Some(scope) = scope(args, limit) else {
         complain("say what to remove: give --tenant NAME, a tenant's directory, or --global");
-        return Ok(ExitCode::from(2));
+        return Err(Stop::Status(2));
     };
     let mut control = ControlClient::open(&args.mountpoint, limit)?;
     let mut progress = progress_of(&scope, args);
@@ -83,9 +82,7 @@ pub(super) fn run(args: &RemoveAllArgs) -> Result<ExitCode> {
         }
         _ => e,
     })?;
-    if let Some(refused) = asked.refusal("cannot remove", args.json)? {
-        return Ok(refused);
-    }
+    asked.stop_if_refused("cannot remove", args.json)?;
     let waited = if args.no_wait { Ok(asked.clone()) } else { wait(&asked, &scope, args) };
     let last = match waited {
         Ok(last) => last,
@@ -94,11 +91,11 @@ pub(super) fn run(args: &RemoveAllArgs) -> Result<ExitCode> {
     let last = last.with(&asked, ["repeated", "note"])?;
     print(if args.json { last.json_line() } else { format!("{}\n", human(&last)) })?;
     if args.no_wait || last.state == "complete" {
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     complain(&unfinished(&last, args));
     last.awaited(table::now_ms()).iter().for_each(|what| complain(what));
-    Ok(ExitCode::FAILURE)
+    Err(Stop::Status(1))
 }
 
 /// Follows the daemon's work on the tenants of `scope`.
@@ -124,10 +121,10 @@ fn unfinished(last: &RemovalRequest, args: &RemoveAllArgs) -> String {
 }
 
 /// The daemon died, or stopped answering, after it had accepted the request.
-fn lost(asked: Reply<RemovalRequest>, e: Error, args: &RemoveAllArgs) -> Result<ExitCode> {
+fn lost(asked: Reply<RemovalRequest>, e: Error, args: &RemoveAllArgs) -> Result<(), Stop> {
     if e.kind() == Kind::Invalid {
         // It answers.
-        return Err(e);
+        return Err(e.into());
     }
     let then = match e.kind() {
         Kind::NoAnswer => "is carried out when the daemon resumes, or at the next mount",
@@ -138,7 +135,7 @@ fn lost(asked: Reply<RemovalRequest>, e: Error, args: &RemoveAllArgs) -> Result<
         print(asked.unanswered(&e))?;
     }
     complain(&e.to_string());
-    Ok(ExitCode::from(e.exit_status()))
+    Err(Stop::Status(e.exit_status()))
 }
 
 /// The scope as the control file takes it; `None` if neither an option nor the path names one.

@@ -1,7 +1,6 @@
 //! `fencefs requests`: every removal request that is kept, with what has become of it.
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use clap::Args;
 
@@ -24,10 +23,9 @@ pub(super) struct RequestsArgs {
 }
 
 /// Shows the requests.
-pub(super) fn run(args: &RequestsArgs) -> Result<ExitCode> {
+pub(super) fn run(args: &RequestsArgs) -> Result<()> {
     let text = control_client::read(&args.mountpoint, Task::Requests)?;
-    print(if args.json { text } else { human(&text, now_ms())? })?;
-    Ok(ExitCode::SUCCESS)
+    print(if args.json { text } else { human(&text, now_ms())? })
 }
 
 fn human(text: &str, now_ms: u64) -> Result<String> {

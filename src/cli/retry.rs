@@ -1,7 +1,6 @@
 //! `fencefs retry`: failed removals are attempted again now, not at the end of their pauses.
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use clap::Args;
 use serde::Deserialize;
@@ -9,7 +8,7 @@ use serde::Deserialize;
 use super::shared::control_client::ControlClient;
 use super::shared::patience::ANSWER_WAIT;
 use super::shared::removal::RemovalRequest;
-use super::{print, remove_all};
+use super::{Stop, print, remove_all};
 use crate::error::Result;
 
 /// Retry failed removals now, for example after fixing the cause
@@ -38,14 +37,11 @@ struct Retried {
 }
 
 /// Ends the pauses.
-pub(super) fn run(args: &RetryArgs) -> Result<ExitCode> {
+pub(super) fn run(args: &RetryArgs) -> Result<(), Stop> {
     let line = args.generation.map_or("retry".to_owned(), |n| format!("retry generation={n}"));
     let reply = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?.ask::<Retried>(&line, ANSWER_WAIT)?;
-    if let Some(refused) = reply.refusal("cannot retry", args.json)? {
-        return Ok(refused);
-    }
-    print(if args.json { reply.json_line() } else { told(&reply, args) })?;
-    Ok(ExitCode::SUCCESS)
+    reply.stop_if_refused("cannot retry", args.json)?;
+    Ok(print(if args.json { reply.json_line() } else { told(&reply, args) })?)
 }
 
 fn told(reply: &Retried, args: &RetryArgs) -> String {

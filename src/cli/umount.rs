@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -11,7 +11,7 @@ use super::shared::containers::{self, ForeignMount, Relation};
 use super::shared::holders::{self, Holder};
 use super::shared::mountpoint;
 use super::shared::progress::Progress;
-use super::{complain, events};
+use super::{Stop, complain, events};
 use crate::channels::lock_file::{self, StallLimit};
 use crate::config;
 use crate::error::{Error, Kind, Result};
@@ -49,21 +49,16 @@ pub(super) struct UmountArgs {
 }
 
 /// Unmounts.
-pub(super) fn run(args: &UmountArgs) -> Result<ExitCode> {
+pub(super) fn run(args: &UmountArgs) -> Result<()> {
     let place = mountpoint::resolve(&args.mountpoint)?;
     // A shell in the mount gives its directory to us: that must not be what keeps the mount busy.
     std::env::set_current_dir("/").map_err(|e| Error::os("cannot change to the root directory", e))?;
     let mounts = mountinfo::read()?;
     let mount = ours(&mounts, &place)?;
-    if args.lazy {
-        // Nobody is asked: this is the way out where the daemon does not answer.
-        mount.detach()?;
-        return Ok(ExitCode::SUCCESS);
-    }
-    if mountpoint::is_dead(&place)? {
-        // Its daemon closed nothing, which whoever clears it away knows.
-        mount.detach()?;
-        return Ok(ExitCode::SUCCESS);
+    // With `--lazy` nobody is asked: it is the way out where the daemon does not answer. A dead daemon has closed nothing,
+    // which whoever clears its mount away knows.
+    if args.lazy || mountpoint::is_dead(&place)? {
+        return mount.detach();
     }
     refuse_beside_containers(&mounts, mount, args.timeout.unwrap_or_default().max(CONTAINER_WAIT))?;
     // It may have taken long to answer.
@@ -82,12 +77,12 @@ pub(super) fn run(args: &UmountArgs) -> Result<ExitCode> {
         let places = holders::abridged(others.iter().map(|other| other.mountpoint.display().to_string()));
         complain(&format!("warning: {} stays open while it is mounted at {places}", mount.source.display()));
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// The helper `umount.fuse.fencefs MOUNTPOINT [-flnrv] [-N NAMESPACE]`. It leaves the unmount and the exit status to umount(8), and
 /// then waits for the store to close, so that systemd can unmount the drive next.
-pub(super) fn run_as_helper(args: &[OsString]) -> Result<ExitCode> {
+pub(super) fn run_as_helper(args: &[OsString]) -> Result<(), Stop> {
     let mounts = mountinfo::read()?;
     let waits = !args.iter().any(|arg| arg == "-l" || arg == "-N");
     let awaited = args.first().filter(|_| waits).and_then(|place| ours(&mounts, Path::new(place)).ok());
@@ -96,8 +91,10 @@ pub(super) fn run_as_helper(args: &[OsString]) -> Result<ExitCode> {
     // The path is canonical already. umount(8) drops its privileges if another user than root says so.
     umount.arg("--internal-only").args(rustix::process::getuid().is_root().then_some("--no-canonicalize"));
     let status = umount.args(args).status().map_err(|e| Error::os("cannot run /bin/umount", e))?;
-    if status.success()
-        && let Some(mount) = awaited
+    if !status.success() {
+        return Err(Stop::Status(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1)));
+    }
+    if let Some(mount) = awaited
         && other_mounts(mount)?.is_empty()
     {
         let volumes = held_as(&mounts, mount, Relation::Volume);
@@ -111,7 +108,7 @@ pub(super) fn run_as_helper(args: &[OsString]) -> Result<ExitCode> {
             complain(&format!("warning: {e}"));
         }
     }
-    Ok(status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
+    Ok(())
 }
 
 /// This namespace's remaining mounts of an unmounted filesystem, such as bind mounts. They keep the daemon.

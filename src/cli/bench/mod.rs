@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -16,7 +15,7 @@ use self::rounds::{Rounds, VALUE_BYTES};
 use self::scratch::Scratch;
 use self::target::Target;
 use super::shared::progress::Progress;
-use super::{complain, print};
+use super::{Stop, complain, print};
 use crate::config::{self, format_size};
 use crate::error::{Error, Kind, Result};
 
@@ -58,7 +57,7 @@ fn parse_token_bytes(text: &str) -> Result<NonZeroU64> {
     NonZeroU64::new(bytes).ok_or_else(|| Error::new(Kind::Invalid, "a token takes at least one byte"))
 }
 
-pub(super) fn run(args: &BenchArgs) -> Result<ExitCode> {
+pub(super) fn run(args: &BenchArgs) -> Result<(), Stop> {
     let target = Target::open(&args.mountpoint)?;
     scratch::delete_all(&target)?;
     let caught = Arc::new(AtomicUsize::new(0));
@@ -78,7 +77,7 @@ pub(super) fn run(args: &BenchArgs) -> Result<ExitCode> {
             .map_err(|e| Error::os("cannot exit", e))?;
     }
     print(if args.json { report?.json() } else { report?.text() })?;
-    Ok(if deleted.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    if deleted.is_ok() { Ok(()) } else { Err(Stop::Status(1)) }
 }
 
 fn measure(args: &BenchArgs, target: &Target, may_go_on: &(dyn Fn() -> Result<()> + Sync)) -> Result<Report> {

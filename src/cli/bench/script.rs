@@ -5,7 +5,6 @@ use std::io::{self, BufRead};
 use std::num::NonZeroUsize;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use clap::{Args, value_parser};
 
@@ -35,7 +34,7 @@ pub(in crate::cli) struct LoadArgs {
     repeat: u16,
 }
 
-pub(in crate::cli) fn run(args: &LoadArgs) -> Result<ExitCode> {
+pub(in crate::cli) fn run(args: &LoadArgs) -> Result<()> {
     let lines = io::stdin().lock().split(b'\n').map(|line| Ok(PathBuf::from(OsString::from_vec(line?))));
     let all = lines.collect::<io::Result<Vec<_>>>().map_err(|e| Error::os("cannot read the paths", e))?;
     let (paths, old) = all.split_at(if args.evict.is_some() { all.len() / 2 } else { all.len() });
@@ -50,6 +49,5 @@ pub(in crate::cli) fn run(args: &LoadArgs) -> Result<ExitCode> {
         may_go_on: &|| Ok(()),
     };
     let took = load.run()?;
-    print(format!("{:.6} {:.6}\n", took.elapsed.as_secs_f64(), took.processor.as_secs_f64()))?;
-    Ok(ExitCode::SUCCESS)
+    print(format!("{:.6} {:.6}\n", took.elapsed.as_secs_f64(), took.processor.as_secs_f64()))
 }

@@ -15,15 +15,14 @@ mod tenants;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::print;
 use super::shared::patience::{Task, ask};
+use super::{Stop, print};
 use crate::control::status::Status;
 use crate::error::{Error, Result};
 use crate::os::kernel;
@@ -53,7 +52,7 @@ pub(super) struct DoctorArgs {
 }
 
 /// Runs every check that the mount's condition allows.
-pub(super) fn run(args: &DoctorArgs) -> Result<ExitCode> {
+pub(super) fn run(args: &DoctorArgs) -> Result<(), Stop> {
     let (place, mounts) = (resolve(&args.mountpoint)?, mountinfo::read()?);
     let mount = mountinfo::containing(&mounts, &place).filter(|mount| mount.is_fencefs());
     let mut report = Report::default();
@@ -71,7 +70,7 @@ pub(super) fn run(args: &DoctorArgs) -> Result<ExitCode> {
         report.use_cures_of_pod();
     }
     print(if args.json { report.json(status.as_ref()) } else { report.text() })?;
-    Ok(if report.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    if report.is_ok() { Ok(()) } else { Err(Stop::Status(1)) }
 }
 
 /// Adds the checks of a mount that exists. Returns its status, if the daemon answers.

@@ -19,13 +19,12 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::path::Path;
-use std::process::ExitCode;
 use std::sync::Arc;
 
 use rustix::thread::LinkNameSpaceType;
 
-use super::complain;
 use super::shared::{mountpoint, shrink_warning};
+use super::{Stop, complain};
 use crate::channels::pipe::Ready;
 use crate::config::Coordinator;
 use crate::error::{Error, Kind, Result};
@@ -43,13 +42,13 @@ use reporter::Reporter;
 use underlay::Underlay;
 
 /// Mounts, in this process or in a daemon of its own.
-pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<ExitCode> {
+pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Stop> {
     let inherited = Inherited::note();
     kernel::require_supported()?;
     memory::disable_fastbins();
     args.namespace.as_deref().map_or(Ok(()), enter_mount_namespace)?;
     if args.remount {
-        return remount::run(&args.mountpoint, &args.kernel_options);
+        return Ok(remount::run(&args.mountpoint, &args.kernel_options)?);
     }
     let cannot_mount = |e: Error| e.context(format!("cannot mount {}", args.store.display()));
     let require = if args.serve_without_drive { drive::require_below } else { drive::require };
@@ -66,14 +65,14 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<ExitCode
             false => Reporter::new(args, Some(Arc::clone(&ready)), underlay).and_then(run_here),
         };
         return match served {
-            Ok(()) => Ok(ExitCode::SUCCESS),
+            Ok(()) => Ok(()),
             Err(e) if ready.is_waiting() => {
                 ready.failed(&e);
-                Ok(ExitCode::FAILURE)
+                Err(Stop::Status(1))
             }
             Err(e) => {
                 logging::to_syslog(log::Level::Error, &format!("the daemon ends with an error: {e}"));
-                Err(e)
+                Err(e.into())
             }
         };
     }
@@ -81,10 +80,10 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<ExitCode
     let required = args.drive().filter(|_| !args.serve_without_drive);
     required.map_or(Ok(()), drive::refuse_bind_mount).map_err(cannot_mount)?;
     let Ok(tenants) = tenants::read_for_command(args).inspect_err(|e| complain(&e.to_string())) else {
-        return Ok(ExitCode::from(2));
+        return Err(Stop::Status(2));
     };
     if args.reload {
-        return reload::run(args, daemon_argv, tenants.as_ref()).map(|()| ExitCode::SUCCESS);
+        return Ok(reload::run(args, daemon_argv, tenants.as_ref())?);
     }
     if args.preset.is_some() && !is_root() && !args.no_supervise {
         complain(
@@ -113,7 +112,7 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<ExitCode
         underlay.commit();
         logging::warn_if_nowhere(args);
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Moves this process, which has no other thread yet, into the mount namespace that `file` stands for.

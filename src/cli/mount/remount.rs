@@ -1,7 +1,6 @@
 //! `mount -o remount`: other options of the kernel for a mount that is there. The daemon goes on as it is.
 
 use std::path::Path;
-use std::process::ExitCode;
 
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, mount_remount};
@@ -11,14 +10,14 @@ use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo;
 
 /// Gives the mount at `mountpoint` these options, and the usual ones where they say nothing.
-pub(super) fn run(mountpoint: &Path, kernel_options: &[String]) -> Result<ExitCode> {
+pub(super) fn run(mountpoint: &Path, kernel_options: &[String]) -> Result<()> {
     let place = mountpoint::resolve(mountpoint)?;
     let what = format!("cannot remount {}", place.display());
     if mountinfo::fencefs_at(&place)?.is_none() {
         return Err(Error::new(Kind::NotFound, format!("{what}: no fencefs is mounted there")));
     }
     match mount_remount(&place, flags(kernel_options), "") {
-        Ok(()) => Ok(ExitCode::SUCCESS),
+        Ok(()) => Ok(()),
         Err(Errno::BUSY) => {
             let sentence = format!("{what}: files are open for writing (close them first)");
             Err(Error::new(Kind::Busy, sentence))

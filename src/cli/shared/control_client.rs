@@ -2,7 +2,6 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -11,7 +10,7 @@ use serde_json::Value;
 
 use super::mountpoint;
 use super::patience::{ANSWER_WAIT, Relay, Task, ask};
-use crate::cli::{complain, print};
+use crate::cli::{Stop, complain, print};
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo;
 
@@ -145,14 +144,14 @@ impl<T: DeserializeOwned> Reply<T> {
         Reply::of(self.object)
     }
 
-    /// Says why, if it is a refusal, and as the daemon said it where that is asked for. The exit status then.
-    pub(in crate::cli) fn refusal(&self, doing: &str, is_json: bool) -> Result<Option<ExitCode>> {
-        let Err(e) = self.check(doing) else { return Ok(None) };
+    /// Ends the command if the reply is a refusal. It says why, and with `is_json` also prints the reply.
+    pub(in crate::cli) fn stop_if_refused(&self, doing: &str, is_json: bool) -> Result<(), Stop> {
+        let Err(e) = self.check(doing) else { return Ok(()) };
         if is_json {
             print(self.json_line())?;
         }
         complain(&e.to_string());
-        Ok(Some(ExitCode::FAILURE))
+        Err(Stop::Status(1))
     }
 
     /// The refusal as an error, if it is one.

@@ -7,19 +7,18 @@ mod tests;
 mod watch;
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::print;
 use super::shared::control_client::{self, ControlClient, parse_status, typed};
 use super::shared::daemon_progress::DaemonProgress;
 use super::shared::patience::{ANSWER_WAIT, Task};
 use super::shared::removal::{Applied, Storage};
 use super::shared::table::{columns, counted, hit_percent, now_ms, or_dash, served_percent, since, text_of};
+use super::{Stop, print};
 use crate::config::{TenantEviction, format_size};
 use crate::control::status::{AttachedEntry, FleetHealth, Status, TenantEntry};
 use crate::error::{Error, Kind, Result};
@@ -78,19 +77,19 @@ struct Checked {
 }
 
 /// Shows the status.
-pub(super) fn run(args: &StatusArgs) -> Result<ExitCode> {
+pub(super) fn run(args: &StatusArgs) -> Result<(), Stop> {
     if args.check {
         return check(args);
     }
     if args.alive {
-        return alive::probe(&args.mountpoint).map(|()| ExitCode::SUCCESS);
+        return Ok(alive::probe(&args.mountpoint)?);
     }
     if args.sizing {
         let status = control_client::status(&args.mountpoint)?;
-        return print(sizing::shown(&status, args.json)?).map(|()| ExitCode::SUCCESS);
+        return Ok(print(sizing::shown(&status, args.json)?)?);
     }
     if args.watch && !args.json && watch::is_possible() {
-        return watch::run(&args.mountpoint).map(|()| ExitCode::SUCCESS);
+        return Ok(watch::run(&args.mountpoint)?);
     }
     loop {
         let mut object: Value = control_client::status(&args.mountpoint)?;
@@ -104,24 +103,22 @@ pub(super) fn run(args: &StatusArgs) -> Result<ExitCode> {
         print(if args.json { format!("{object}\n") } else { human(&typed(&object)?, now_ms()) })?;
         if !args.watch {
             let has_failed = state.as_deref() == Some(DISK_FAILED);
-            return Ok(ExitCode::from(if has_failed { DISK_FAILED_STATUS } else { 0 }));
+            return if has_failed { Err(Stop::Status(DISK_FAILED_STATUS)) } else { Ok(()) };
         }
         std::thread::sleep(Duration::from_secs(1));
     }
 }
 
 /// Asks for a check of the whole store.
-fn check(args: &StatusArgs) -> Result<ExitCode> {
+fn check(args: &StatusArgs) -> Result<(), Stop> {
     let mut control = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?;
     let mut progress = DaemonProgress::new(&args.mountpoint, &[Phase::Checking]);
     let reply = control.ask_while::<Checked>("check", CHECK_WAIT, &mut || progress.advances())?;
     drop(progress);
-    if let Some(refused) = reply.refusal("cannot check the store", args.json)? {
-        return Ok(refused);
-    }
+    reply.stop_if_refused("cannot check the store", args.json)?;
     let (said, sound) = told(&reply)?;
     print(if args.json { reply.json_line() } else { said })?;
-    Ok(if sound { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    if sound { Ok(()) } else { Err(Stop::Status(1)) }
 }
 
 /// What a check found, for people, and whether it was nothing.
