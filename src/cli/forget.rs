@@ -35,7 +35,7 @@ pub(super) struct ForgetArgs {
 
 /// Forgets, through the daemon where one serves the store.
 pub(super) fn run(args: &ForgetArgs) -> Result<()> {
-    if ask(Task::Store, &args.place, ANSWER_WAIT)?.is_ok_and(|is_store| is_store == true) {
+    if ask(Task::Store, &args.place, ANSWER_WAIT)?.unwrap_or(false) {
         let store = mountpoint::resolve_new(&args.place)?;
         closing::wait(&store, |_| true, || forget_at(&args.place, args.storage))?;
     } else {

@@ -87,46 +87,34 @@ pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Resu
 pub(super) fn list(paths: &[PathBuf]) -> Result<()> {
     let mut relay = Relay::start(Task::ListPins, paths)?;
     for path in paths {
-        let what = || format!("cannot list the pins in {}", path.display());
+        let what = format!("cannot list the pins in {}", path.display());
         loop {
-            let said = relay.hear(ANSWER_WAIT, path)?.and_then(|said| Ok(serde_json::from_str(&said)?));
-            let failed = |e: io::Error| match e.raw_os_error() {
-                // Every key has the pin attribute; only the files in .fencefs lack it.
-                Some(libc::ENODATA) => Error::new(
-                    Kind::Invalid,
-                    format!(
-                        "{}: the files in .fencefs are not keys (give the mountpoint or a tenant's directory)",
-                        what()
-                    ),
-                ),
-                _ => Error::os(what(), e),
-            };
-            match said.map_err(failed)? {
-                Value::Array(files) => print(
-                    files
-                        .iter()
-                        .filter_map(Value::as_str)
-                        .map(|file| printable::line(file).to_string() + "\n")
-                        .collect::<String>(),
-                )?,
-                Value::Bool(true) => break,
-                _ => {
-                    return Err(Error::new(
-                        Kind::Unsupported,
-                        format!("{}: it is not on a fencefs mount", what()),
-                    ));
+            let (kind, why) = match relay.hear(ANSWER_WAIT, path)? {
+                Ok(Value::Array(files)) => {
+                    let files = files.iter().filter_map(Value::as_str);
+                    print(files.map(|file| format!("{}\n", printable::line(file))).collect::<String>())?;
+                    continue;
                 }
-            }
+                Ok(Value::Bool(true)) => break,
+                Ok(_) => (Kind::Unsupported, "it is not on a fencefs mount"),
+                // Every key has the pin attribute; only the files in .fencefs lack it.
+                Err(e) if e.raw_os_error() == Some(libc::ENODATA) => (
+                    Kind::Invalid,
+                    "the files in .fencefs are not keys (give the mountpoint or a tenant's directory)",
+                ),
+                Err(e) => return Err(Error::os(what, e)),
+            };
+            return Err(Error::new(kind, format!("{what}: {why}")));
         }
     }
     Ok(())
 }
 
-fn check(file: &Path, pinned: bool, said: io::Result<String>) -> Result<()> {
+fn check(file: &Path, pinned: bool, said: io::Result<bool>) -> Result<()> {
     let what = format!("cannot {} {}", if pinned { "pin" } else { "unpin" }, file.display());
     match said {
-        Ok(is_ours) if is_ours == "true" => Ok(()),
-        Ok(_) => Err(Error::new(Kind::Unsupported, format!("{what}: it is not on a fencefs mount"))),
+        Ok(true) => Ok(()),
+        Ok(false) => Err(Error::new(Kind::Unsupported, format!("{what}: it is not on a fencefs mount"))),
         Err(e) if matches!(e.raw_os_error(), Some(libc::EISDIR | libc::EPERM)) => Err(Error::new(
             Kind::Invalid,
             format!("{what}: only keys can be pinned, not directories or the files in .fencefs"),
@@ -140,14 +128,14 @@ fn check(file: &Path, pinned: bool, said: io::Result<String>) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::relay::set_pin;
+    use super::super::relay::set_on_fencefs;
     use super::*;
 
     #[test]
     fn files_elsewhere_are_refused() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let told = |file: &Path, pinned| {
-            let said = set_pin(file, pinned).map(|is_ours| is_ours.to_string());
+            let said = set_on_fencefs(file, "user.fencefs.pin", if pinned { b"1" } else { b"0" });
             check(file, pinned, said).unwrap_err().to_string()
         };
         assert!(told(file.path(), true).ends_with("it is not on a fencefs mount"));

@@ -39,6 +39,7 @@ pub(super) struct RelayArgs {
 pub(super) fn run(args: &RelayArgs) -> Result<(), Stop> {
     for path in args.paths.iter().skip((args.task == Task::Retain).into()) {
         let file = |name: &str| fs::read_to_string(path.join(".fencefs").join(name)).map(Value::from);
+        let set = |name: &str, value: &[u8]| set_on_fencefs(path, name, value).map(Value::from);
         let done = match args.task {
             Task::Control => return relay_lines(path),
             Task::Status => file("status"),
@@ -52,10 +53,9 @@ pub(super) fn run(args: &RelayArgs) -> Result<(), Stop> {
             Task::Disk => probe::disk(path),
             Task::Rights => probe::rights(path),
             Task::ListPins => list_pins(path).map(Value::from),
-            Task::Pin | Task::Unpin => set_pin(path, args.task == Task::Pin).map(Value::from),
-            Task::Retain => {
-                set_on_fencefs(path, RETAIN, args.paths[0].as_os_str().as_encoded_bytes()).map(Value::from)
-            }
+            Task::Pin => set(PIN, b"1"),
+            Task::Unpin => set(PIN, b"0"),
+            Task::Retain => set(RETAIN, args.paths[0].as_os_str().as_encoded_bytes()),
         };
         // A prompt's later files are useless without the one that did not fit.
         let is_last =
@@ -92,14 +92,9 @@ fn relay_lines(mountpoint: &Path) -> Result<(), Stop> {
     Ok(())
 }
 
-/// Pins or unpins a file; whether it is on a mount of ours.
-pub(super) fn set_pin(file: &Path, pinned: bool) -> io::Result<bool> {
-    set_on_fencefs(file, PIN, if pinned { b"1" } else { b"0" })
-}
-
 /// Sets an attribute if the file is on a mount of ours, and returns whether it is. Another filesystem would take the attribute and
 /// do nothing about it.
-fn set_on_fencefs(file: &Path, name: &str, value: &[u8]) -> io::Result<bool> {
+pub(super) fn set_on_fencefs(file: &Path, name: &str, value: &[u8]) -> io::Result<bool> {
     if !is_on_fencefs(file)? {
         return Ok(false);
     }

@@ -140,7 +140,7 @@ fn ask(dirs: Vec<PathBuf>, user: &User) -> Result<Vec<(PathBuf, Rights)>> {
     let mut relay = Relay::start(Task::Rights, &dirs)?;
     let ask_one = |dir: PathBuf| {
         relay.say(&serde_json::json!(user).to_string())?;
-        let rights = relay.hear(WAIT, &dir)?.and_then(|reply| Ok(serde_json::from_str(&reply)?));
+        let rights = relay.hear(WAIT, &dir)?;
         let rights = rights.map_err(|e| Error::os(format!("cannot check {}", dir.display()), e))?;
         Ok((dir, rights))
     };

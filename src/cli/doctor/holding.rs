@@ -77,6 +77,6 @@ fn only_in_containers(mounts: &[MountEntry], place: &Path) -> Vec<ForeignMount> 
 fn is_dead(pid: u32, mount: &MountEntry) -> bool {
     let mut path = std::ffi::OsString::from(format!("/proc/{pid}/root"));
     path.push(&mount.mountpoint);
-    let answer = patience::ask(Task::Look, Path::new(&path), DEAD_WAIT);
+    let answer = patience::ask::<()>(Task::Look, Path::new(&path), DEAD_WAIT);
     matches!(answer, Ok(Err(e)) if e.raw_os_error() == Some(libc::ENOTCONN))
 }

@@ -125,8 +125,8 @@ fn examine(
 fn resolve(path: &Path) -> Result<PathBuf> {
     let absolute =
         std::path::absolute(path).map_err(|e| Error::os(format!("cannot find {}", path.display()), e))?;
-    let answer = ask(Task::Resolve, &absolute, RESOLVE_WAIT).ok().and_then(|answer| answer.ok());
-    Ok(answer.and_then(|path| serde_json::from_value::<OsString>(path).ok()).map_or(absolute, PathBuf::from))
+    let answer = ask::<OsString>(Task::Resolve, &absolute, RESOLVE_WAIT).ok().and_then(|answer| answer.ok());
+    Ok(answer.map_or(absolute, PathBuf::from))
 }
 
 fn version() -> Finding {
@@ -170,14 +170,14 @@ fn can_mount() -> Finding {
 /// The status, and the JSON that the daemon sent.
 fn read_status(mount: &MountEntry) -> Result<(Status, Value), Finding> {
     let (at, store) = (mount.mountpoint.display(), mount.source.display());
-    let answer = ask(Task::Status, &mount.mountpoint, WAIT).map_err(|_| {
+    let answer = ask::<String>(Task::Status, &mount.mountpoint, WAIT).map_err(|_| {
         problem(
             format!("the daemon of {at} did not answer within {WAIT:?}"),
             format!("wait if it is starting or its disk hangs (see its log); else kill -9 the pid in {store}/lock, which a supervisor replaces"),
         )
         .in_pod("see kubectl logs, and wait if it is starting or its disk hangs; the pod's watchdog replaces a frozen daemon")
     })?;
-    let object = answer.and_then(|text| Ok(text.as_str().unwrap_or_default().parse::<Value>()?));
+    let object = answer.and_then(|text| Ok(text.parse::<Value>()?));
     let status = object.and_then(|object| Ok((Status::deserialize(&object)?, object)));
     status.map_err(|e| match e.raw_os_error() {
         Some(libc::ENOTCONN | libc::ECONNABORTED) => problem(
@@ -194,7 +194,7 @@ fn read_disk(store: &Path) -> Result<Disk, Finding> {
     let answer = ask(Task::Disk, store, WAIT).map_err(|_| {
         problem(format!("the drive of {at} did not answer within {WAIT:?}"), "see the kernel's log")
     })?;
-    answer.and_then(|disk| Ok(serde_json::from_value(disk)?)).map_err(|e| {
+    answer.map_err(|e| {
         warning(
             format!("drive, space and memory were not checked: {at}: {e}"),
             "run this as root where the daemon runs, and see that the drive is mounted",

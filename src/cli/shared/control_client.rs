@@ -63,10 +63,8 @@ impl ControlClient {
     /// Opens the control file of the mount (or of the tenant's directory) at `mountpoint`.
     pub(in crate::cli) fn open(mountpoint: &Path, limit: Duration) -> Result<Self> {
         let mut relay = Relay::start(Task::Control, [mountpoint])?;
-        match relay.hear(limit, mountpoint)? {
-            Ok(_) => Ok(ControlClient { relay, mountpoint: mountpoint.to_owned() }),
-            Err(e) => Err(no_mount(mountpoint, e)),
-        }
+        relay.hear::<()>(limit, mountpoint)?.map_err(|e| no_mount(mountpoint, e))?;
+        Ok(ControlClient { relay, mountpoint: mountpoint.to_owned() })
     }
 
     /// Sends a command and reads its reply. A command that is refused has a reply too; an error is no reply at all.
@@ -185,10 +183,7 @@ pub(in crate::cli) fn parse_status<T: DeserializeOwned>(text: &str) -> Result<T>
 
 /// The text of a virtual file of the mount.
 pub(in crate::cli) fn read(mountpoint: &Path, file: Task) -> Result<String> {
-    match ask(file, mountpoint, ANSWER_WAIT)? {
-        Ok(text) => Ok(text.as_str().unwrap_or_default().to_owned()),
-        Err(e) => Err(no_mount(mountpoint, e)),
-    }
+    ask(file, mountpoint, ANSWER_WAIT)?.map_err(|e| no_mount(mountpoint, e))
 }
 
 /// The error of a virtual file that could not be opened or read, with what to do.

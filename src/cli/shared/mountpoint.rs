@@ -165,7 +165,7 @@ pub(in crate::cli) fn is_dead(mountpoint: &Path) -> Result<bool> {
     if mountinfo::at(mountpoint)?.is_none() {
         return Ok(false);
     }
-    match ask(Task::Look, mountpoint, ANSWER_WAIT) {
+    match ask::<()>(Task::Look, mountpoint, ANSWER_WAIT) {
         Err(e) if e.kind() == Kind::NoAnswer && end_abandoned(mountpoint)? => Ok(true),
         answer => {
             Ok(answer?.is_err_and(|e| matches!(e.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED))))

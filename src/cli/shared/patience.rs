@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 
 use crate::error::{Error, Kind, Result};
 use crate::os::other_process::OWN_PROGRAM;
@@ -55,6 +55,9 @@ pub(in crate::cli) enum Task {
     /// Tests what a user may do in a directory.
     Rights,
 }
+
+/// What a relay says. The outer error is that it said nothing, and the inner one is what its call met.
+type Answer<T> = Result<io::Result<T>>;
 
 /// A command's handle on the `fencefs relay` process that it has started.
 pub(in crate::cli) struct Relay {
@@ -116,17 +119,18 @@ impl Relay {
     ///
     /// # Errors
     /// [`Kind::NoAnswer`] after `limit`.
-    pub(in crate::cli) fn hear(&mut self, limit: Duration, place: &Path) -> Result<io::Result<String>> {
-        self.hear_while(limit, place, &mut || false)
+    pub(in crate::cli) fn hear<T: DeserializeOwned>(&mut self, limit: Duration, place: &Path) -> Answer<T> {
+        let said = self.hear_while(limit, place, &mut || false)?;
+        Ok(said.and_then(|said| Ok(serde_json::from_str(&said)?)))
     }
 
-    /// Like [`Relay::hear`], but the limit begins again whenever `advances` returns true.
+    /// Like [`Relay::hear`], but the reply stays text, and the limit begins again whenever `advances` returns true.
     pub(in crate::cli) fn hear_while(
         &mut self,
         limit: Duration,
         place: &Path,
         advances: &mut dyn FnMut() -> bool,
-    ) -> Result<io::Result<String>> {
+    ) -> Answer<String> {
         let mut since = Instant::now();
         let word = loop {
             let left = limit.saturating_sub(since.elapsed());
@@ -153,9 +157,8 @@ impl Relay {
 ///
 /// # Errors
 /// [`Kind::NoAnswer`] then. What the relay met is within.
-pub(in crate::cli) fn ask(task: Task, place: &Path, limit: Duration) -> Result<io::Result<Value>> {
-    let said = Relay::start(task, [place])?.hear(limit, place)?;
-    Ok(said.and_then(|said| serde_json::from_str(&said).map_err(io::Error::from)))
+pub(in crate::cli) fn ask<T: DeserializeOwned>(task: Task, place: &Path, limit: Duration) -> Answer<T> {
+    Relay::start(task, [place])?.hear(limit, place)
 }
 
 /// The command that a process is the relay of, if it is one. Where that has ended, another process is the relay's parent.
