@@ -71,7 +71,7 @@ pub(super) fn end_feed(mountpoint: &Path, holders: &[Holder]) -> bool {
     let mut files = descriptors.flatten().filter_map(|fd| fs::read_link(fd.ok()?.path()).ok());
     let end = || {
         let mut control = ControlClient::open(mountpoint, ANSWER_WAIT)?;
-        control.ask::<IgnoredAny>("events action=end", ANSWER_WAIT)?.check("events")
+        control.ask::<IgnoredAny>("events action=end")?.check("events")
     };
     files.any(|file| file.ends_with(FEED)) && end().is_ok()
 }

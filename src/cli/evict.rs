@@ -49,7 +49,7 @@ fn share(text: &str) -> Result<u8> {
 /// Evicts.
 pub(super) fn run(args: &EvictArgs) -> Result<(), Stop> {
     let line = format!("evict to={}", args.to);
-    let reply = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?.ask::<Evicted>(&line, ANSWER_WAIT)?;
+    let reply = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?.ask::<Evicted>(&line)?;
     reply.stop_if_refused("cannot evict", args.json)?;
     Ok(print(if args.json { reply.json_line() } else { human(&reply) })?)
 }

@@ -41,8 +41,8 @@ pub(super) fn run(args: &ForgetArgs) -> Result<()> {
     } else {
         let force = if args.force { " force=yes" } else { "" };
         let line = format!("forget storage={}{force}", args.storage);
-        let reply = ControlClient::open(&args.place, ANSWER_WAIT)?.ask::<IgnoredAny>(&line, ABSENCE_WAIT)?;
-        reply.check("cannot forget")?;
+        let mut control = ControlClient::open(&args.place, ANSWER_WAIT)?;
+        control.ask_while::<IgnoredAny>(&line, ABSENCE_WAIT, &mut || false)?.check("cannot forget")?;
     }
     print(format!("storage {} is forgotten\n", args.storage))
 }

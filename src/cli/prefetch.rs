@@ -94,12 +94,12 @@ fn split_at_mount(path: &Path) -> Result<(PathBuf, String)> {
 
 fn ask_and_wait(mount: &Path, line: &str) -> Result<Reply<Prefetched>> {
     let (mut control, mut shown) = (ControlClient::open(mount, ANSWER_WAIT)?, Progress::new());
-    let (mut reply, mut pause) = (control.ask::<Prefetched>(line, ANSWER_WAIT)?, Duration::from_millis(1));
+    let (mut reply, mut pause) = (control.ask::<Prefetched>(line)?, Duration::from_millis(1));
     while reply.state == "running" {
         shown.update("prefetching", reply.keys);
         std::thread::sleep(pause);
         pause = LONGEST_POLL.min(pause * 2);
-        reply = control.ask("prefetch action=show", ANSWER_WAIT)?;
+        reply = control.ask("prefetch action=show")?;
     }
     Ok(reply)
 }

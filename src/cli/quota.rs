@@ -86,7 +86,7 @@ pub(super) fn run(args: &QuotaArgs) -> Result<(), Stop> {
     let mut control = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?;
     let sets_tenant = args.reserve.is_some() || args.ttl.is_some() || args.evict.is_some();
     if args.tenant.is_none() && sets_tenant {
-        let whose = control.ask::<Limits>("quota", ANSWER_WAIT)?;
+        let whose = control.ask::<Limits>("quota")?;
         whose.stop_if_refused("cannot show the quota", args.json)?;
         if whose.tenant.is_none() {
             complain(
@@ -100,7 +100,7 @@ pub(super) fn run(args: &QuotaArgs) -> Result<(), Stop> {
     }
     let mut line = command(args.tenant.as_ref(), args.size, args.reserve, args.ttl);
     line.extend(args.evict.map(|mode| format!(" evict={}", mode.as_str())));
-    let reply = control.ask::<Limits>(&line, ANSWER_WAIT)?;
+    let reply = control.ask::<Limits>(&line)?;
     let sets = args.size.is_some() || sets_tenant;
     let doing = if sets { "cannot set the quota" } else { "cannot show the quota" };
     reply.stop_if_refused(doing, args.json)?;
@@ -140,7 +140,7 @@ fn warn_of_declared(args: &QuotaArgs, reply: &Limits) {
 /// The store's quota, if the mount's root is in reach.
 fn store_quota(args: &QuotaArgs) -> Option<u64> {
     [args.mountpoint.clone(), args.mountpoint.join("..")].iter().find_map(|root| {
-        let reply = ControlClient::open(root, ANSWER_WAIT).ok()?.ask::<Limits>("quota", ANSWER_WAIT).ok()?;
+        let reply = ControlClient::open(root, ANSWER_WAIT).ok()?.ask::<Limits>("quota").ok()?;
         reply.quota_bytes.filter(|_| reply.tenant.is_none())
     })
 }
@@ -148,7 +148,7 @@ fn store_quota(args: &QuotaArgs) -> Option<u64> {
 /// Says first what a quota is about to delete, where that is most of what there is.
 fn warn_of_loss(control: &mut ControlClient, args: &QuotaArgs) -> Result<()> {
     let Some(Limit::Size(size)) = args.size else { return Ok(()) };
-    let now = control.ask::<Limits>(&command(args.tenant.as_ref(), None, None, None), ANSWER_WAIT)?;
+    let now = control.ask::<Limits>(&command(args.tenant.as_ref(), None, None, None))?;
     if args.evict.map_or(never_evicts(&now), |mode| mode == TenantEviction::Never) {
         return Ok(());
     }

@@ -144,8 +144,7 @@ fn scope(args: &RemoveAllArgs, limit: Duration) -> Option<String> {
         Some(tenant) => Some(format!("tenant={tenant}")),
         None if args.global => Some("scope=global".to_owned()),
         None => {
-            let reply =
-                ControlClient::open(&args.mountpoint, limit).ok()?.ask::<quota::Limits>("quota", limit);
+            let reply = ControlClient::open(&args.mountpoint, limit).ok()?.ask::<quota::Limits>("quota");
             reply.ok()?.tenant.as_ref().map(|tenant| format!("tenant={tenant}"))
         }
     }

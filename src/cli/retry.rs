@@ -39,7 +39,7 @@ struct Retried {
 /// Ends the pauses.
 pub(super) fn run(args: &RetryArgs) -> Result<(), Stop> {
     let line = args.generation.map_or("retry".to_owned(), |n| format!("retry generation={n}"));
-    let reply = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?.ask::<Retried>(&line, ANSWER_WAIT)?;
+    let reply = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?.ask::<Retried>(&line)?;
     reply.stop_if_refused("cannot retry", args.json)?;
     Ok(print(if args.json { reply.json_line() } else { told(&reply, args) })?)
 }

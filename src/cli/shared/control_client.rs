@@ -18,6 +18,8 @@ use crate::os::mountinfo;
 pub(in crate::cli) struct ControlClient {
     relay: Relay,
     mountpoint: PathBuf,
+    /// How long a reply may take.
+    limit: Duration,
 }
 
 /// A reply of the control file. It dereferences to `T`, which has the members that a command reads.
@@ -47,36 +49,20 @@ impl<T> std::ops::Deref for Reply<T> {
     }
 }
 
-/// What became of a command that has no reply.
-fn unanswered(line: &str, e: &std::io::Error) -> String {
-    match e.raw_os_error() {
-        Some(libc::ENOTCONN | libc::ECONNABORTED) => {
-            format!(
-                "the daemon ended before it answered {line:?}, so the command may not have been carried out; mount again and check"
-            )
-        }
-        _ => format!("the daemon refused {line:?}"),
-    }
-}
-
 impl ControlClient {
-    /// Opens the control file of the mount (or of the tenant's directory) at `mountpoint`.
+    /// Opens the control file of the mount (or of the tenant's directory) at `mountpoint`. That, and each reply, may take `limit`.
     pub(in crate::cli) fn open(mountpoint: &Path, limit: Duration) -> Result<Self> {
         let mut relay = Relay::start(Task::Control, [mountpoint])?;
         relay.hear::<()>(limit, mountpoint)?.map_err(|e| no_mount(mountpoint, e))?;
-        Ok(ControlClient { relay, mountpoint: mountpoint.to_owned() })
+        Ok(ControlClient { relay, mountpoint: mountpoint.to_owned(), limit })
     }
 
     /// Sends a command and reads its reply. A command that is refused has a reply too; an error is no reply at all.
-    pub(in crate::cli) fn ask<T: DeserializeOwned>(
-        &mut self,
-        line: &str,
-        limit: Duration,
-    ) -> Result<Reply<T>> {
-        self.ask_while(line, limit, &mut || false)
+    pub(in crate::cli) fn ask<T: DeserializeOwned>(&mut self, line: &str) -> Result<Reply<T>> {
+        self.ask_while(line, self.limit, &mut || false)
     }
 
-    /// Like [`ControlClient::ask`], but the limit begins again whenever `advances` returns true.
+    /// Like [`ControlClient::ask`], but with another limit, which begins again whenever `advances` returns true.
     pub(in crate::cli) fn ask_while<T: DeserializeOwned>(
         &mut self,
         line: &str,
@@ -91,7 +77,13 @@ impl ControlClient {
                     format!("the daemon at {} gave no reply to {line:?}", self.mountpoint.display());
                 Err(Error::new(Kind::NotFound, sentence))
             }
-            Err(e) => Err(Error::os(unanswered(line, &e), e)),
+            Err(e) if matches!(e.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED)) => {
+                let sentence = format!(
+                    "the daemon ended before it answered {line:?}, so the command may not have been carried out; mount again and check"
+                );
+                Err(Error::os(sentence, e))
+            }
+            Err(e) => Err(Error::os(format!("the daemon refused {line:?}"), e)),
         }
     }
 }
