@@ -37,7 +37,7 @@ pub(super) struct ForgetArgs {
 pub(super) fn run(args: &ForgetArgs) -> Result<()> {
     if ask(Task::Store, &args.place, ANSWER_WAIT)?.unwrap_or(false) {
         let store = mountpoint::resolve_new(&args.place)?;
-        closing::wait(&store, |_| true, || forget_at(&args.place, args.storage))?;
+        closing::wait(&store, || forget_at(&args.place, args.storage))?;
     } else {
         let force = if args.force { " force=yes" } else { "" };
         let line = format!("forget storage={}{force}", args.storage);

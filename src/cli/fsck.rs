@@ -44,7 +44,7 @@ pub(super) fn run(args: &FsckArgs) -> Result<(), Stop> {
     let found = Findings { progress: Mutex::new(Progress::new()), findings: Mutex::default() };
     let store = mountpoint::resolve_new(&args.store)?;
     mountpoint::refuse_a_mount(&store)?;
-    let summary = closing::wait(&store, |_| true, || check(&args.store, options, &found))?;
+    let summary = closing::wait(&store, || check(&args.store, options, &found))?;
     let Findings { progress, findings } = found;
     drop(progress);
     let mut findings = findings.into_inner();

@@ -89,7 +89,7 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), Stop> {
     let coordinator = coordinator::read(words, args.coordinator_file.as_deref())?;
     let (store, settings) = (mountpoint::resolve_new(&args.store)?, args.settings()?);
     let open = || Removals::open(&args.store, &settings, &coordinator, update);
-    let removals = closing::wait(&store, |_| true, open)?;
+    let removals = closing::wait(&store, open)?;
     let opened = removals.wait_until_open(update);
     let update = &mut |phase: &str, count, total| shown.update_of(phase, count, total);
     let options = ImportOptions { replace: args.replace };

@@ -119,7 +119,7 @@ fn dispatch(argv: Vec<OsString>) -> Result<(), Stop> {
     if argv.first().is_some_and(|program| std::path::Path::new(program).ends_with("umount.fuse.fencefs")) {
         return umount::run_as_helper(&argv[1..]);
     }
-    let argv::Argv::Run(argv) = argv::normalise(argv) else { return Ok(()) };
+    let Some(argv) = argv::normalise(argv) else { return Ok(()) };
     let mistakes = unit_file::check_command(&argv);
     for unit_file::Mistake { is_fatal, message, cure } in &mistakes {
         complain(&format!("{}{message} ({cure})", if *is_fatal { "" } else { "warning: " }));
@@ -146,7 +146,7 @@ impl From<Error> for Stop {
 
 /// A parsed command line, with what the daemon of a `mount` is started with.
 struct Parsed {
-    cli: Cli,
+    command: Command,
     daemon_argv: Vec<OsString>,
     /// Whether the command has the option `--json`, and was given it.
     is_json: bool,
@@ -177,17 +177,17 @@ fn parse(mut argv: Vec<OsString>) -> Result<Parsed, clap::Error> {
         Some(("mount", mount)) => spelled::daemon_argv(&root, mount, &kernel_options),
         _ => Vec::new(),
     };
-    let mut cli = Cli::from_arg_matches(&matches)?;
-    if let Command::Mount(args) = &mut cli.command {
+    let mut command = Cli::from_arg_matches(&matches)?.command;
+    if let Command::Mount(args) = &mut command {
         args.set_kernel_options(kernel_options, remount);
         args.check().map_err(|e| fstab::usage(&mut root, &e.to_string()))?;
     }
-    if let Command::Import(args) = &cli.command {
+    if let Command::Import(args) = &command {
         args.check().map_err(|e| fstab::usage(&mut root, &e.to_string()))?;
     }
     let is_json =
         matches.subcommand().is_some_and(|(_, it)| matches!(it.try_get_one::<bool>("json"), Ok(Some(true))));
-    Ok(Parsed { cli, daemon_argv, is_json })
+    Ok(Parsed { command, daemon_argv, is_json })
 }
 
 /// Improves clap's guess at an unknown command: it answers the known intents, and suggests no internal command.
@@ -220,11 +220,8 @@ fn advise_command(root: &mut clap::Command, mut error: clap::Error) -> clap::Err
 
 /// Parses the command line of a running `fencefs mount`. Returns its arguments, and those of its daemon.
 fn parse_mount(argv: Vec<OsString>) -> Result<(Box<mount::args::MountArgs>, Vec<OsString>)> {
-    let argv = if let argv::Argv::Run(argv) = argv::normalise(argv) { argv } else { Vec::new() };
-    match parse(argv) {
-        Ok(Parsed { cli: Cli { command: Command::Mount(args), .. }, daemon_argv, .. }) => {
-            Ok((args, daemon_argv))
-        }
+    match parse(argv::normalise(argv).unwrap_or_default()) {
+        Ok(Parsed { command: Command::Mount(args), daemon_argv, .. }) => Ok((args, daemon_argv)),
         _ => Err(Error::new(
             Kind::Unsupported,
             "this version does not understand the options of the running mount",
@@ -246,7 +243,7 @@ fn run(parsed: Parsed) -> Result<(), Stop> {
 }
 
 fn carry_out(parsed: Parsed) -> Result<(), Stop> {
-    match parsed.cli.command {
+    match parsed.command {
         Command::Mount(args) => mount::run(&args, &parsed.daemon_argv)?,
         Command::Umount(args) => umount::run(&args)?,
         Command::List(args) => list::run(&args)?,
@@ -302,7 +299,7 @@ mod tests {
     }
 
     fn mount_args(line: &[&str]) -> mount::args::MountArgs {
-        match parsed(line).unwrap().cli.command {
+        match parsed(line).unwrap().command {
             Command::Mount(args) => *args,
             other => panic!("{other:?}"),
         }
@@ -394,7 +391,7 @@ mod tests {
 
     #[test]
     fn what_people_type_for_a_command_is_taken() {
-        assert!(matches!(parsed(&["unmount", "/m"]).unwrap().cli.command, Command::Umount(_)));
+        assert!(matches!(parsed(&["unmount", "/m"]).unwrap().command, Command::Umount(_)));
         let version = parsed(&["-V"]).err().unwrap();
         assert_eq!((version.kind(), version.exit_code()), (clap::error::ErrorKind::DisplayVersion, 0));
         for line in [&["mount", "/s", "/m", "--read-only"][..], &["mount", "/s", "/m", "-o", "read_only"]] {
@@ -468,7 +465,7 @@ mod tests {
         let list = format!("attach_legacy={},map_tenant=team:1=a,legacy_fsdir=records", path.display());
         let daemon = parsed(&["mount", "-o", &list, "/s", "/m", "--map-tenant", "b=c"]).unwrap().daemon_argv;
         let argv = std::iter::once(OsString::from("fencefs")).chain(daemon).collect();
-        let Command::Mount(args) = parse(argv).unwrap().cli.command else { panic!("not a mount") };
+        let Command::Mount(args) = parse(argv).unwrap().command else { panic!("not a mount") };
         let attach = args.attach(std::path::Path::new("/m")).unwrap().unwrap();
         assert_eq!((&attach.dir, attach.fsdir.to_str()), (&path, Some("records")));
         assert_eq!(attach.tenants, ["b=c", "team:1=a"]);
@@ -494,7 +491,7 @@ mod tests {
         assert_eq!(daemon[..5], ["mount", "./-s", "m", "--foreground", "--ready-pipe"]);
         let mut argv = vec![OsString::from("fencefs")];
         argv.extend(daemon);
-        let Command::Mount(args) = parse(argv).unwrap().cli.command else { panic!("not a mount") };
+        let Command::Mount(args) = parse(argv).unwrap().command else { panic!("not a mount") };
         assert!(args.foreground && args.ready_pipe);
         let store = args.store_settings().unwrap();
         assert_eq!((store.quota.size_bytes, store.quota.max_keys), (Some(1 << 30), Some(5)));

@@ -67,18 +67,13 @@ pub(super) struct Limits {
     declared: Value,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Limit {
-    None,
-    Size(DiskAmount),
-}
+/// A quota or a reserve; `None` is `none`.
+#[derive(Debug, Clone, Copy)]
+struct Limit(Option<DiskAmount>);
 
 fn limit(text: &str) -> Result<Limit> {
-    if text.eq_ignore_ascii_case("none") {
-        Ok(Limit::None)
-    } else {
-        config::parse_disk_amount(text).map(Limit::Size)
-    }
+    let is_none = text.eq_ignore_ascii_case("none");
+    Ok(Limit(if is_none { None } else { Some(config::parse_disk_amount(text)?) }))
 }
 
 /// Shows or sets the quota.
@@ -106,7 +101,7 @@ pub(super) fn run(args: &QuotaArgs) -> Result<(), Stop> {
     reply.stop_if_refused(doing, args.json)?;
     print(if args.json { reply.json_line() } else { human(&reply) })?;
     warn_of_declared(args, &reply);
-    if let (Some(Limit::Size(DiskAmount::Bytes(bytes))), Some(_)) = (args.size, &reply.tenant)
+    if let (Some(Limit(Some(DiskAmount::Bytes(bytes)))), Some(_)) = (args.size, &reply.tenant)
         && let Some(store) = store_quota(args).filter(|store| *store < bytes)
     {
         complain(&format!(
@@ -147,7 +142,7 @@ fn store_quota(args: &QuotaArgs) -> Option<u64> {
 
 /// Says first what a quota is about to delete, where that is most of what there is.
 fn warn_of_loss(control: &mut ControlClient, args: &QuotaArgs) -> Result<()> {
-    let Some(Limit::Size(size)) = args.size else { return Ok(()) };
+    let Some(Limit(Some(size))) = args.size else { return Ok(()) };
     let now = control.ask::<Limits>(&command(args.tenant.as_ref(), None, None, None))?;
     if args.evict.map_or(never_evicts(&now), |mode| mode == TenantEviction::Never) {
         return Ok(());
@@ -163,7 +158,7 @@ fn command(
     reserve: Option<Limit>,
     ttl: Option<TtlValue>,
 ) -> String {
-    let amount = |limit| if let Limit::Size(size) = limit { size.to_string() } else { "none".to_owned() };
+    let amount = |Limit(amount)| amount.map_or("none".to_owned(), |amount| amount.to_string());
     let time = |ttl: TtlValue| ttl.seconds().map_or("none".to_owned(), |seconds| format!("{seconds}s"));
     let mut line = "quota".to_owned();
     line.extend(tenant.map(|tenant| format!(" tenant={tenant}")));

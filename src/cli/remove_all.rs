@@ -100,9 +100,7 @@ pub(super) fn run(args: &RemoveAllArgs) -> Result<(), Stop> {
 
 /// Follows the daemon's work on the tenants of `scope`.
 fn progress_of<'a>(scope: &'a str, args: &'a RemoveAllArgs) -> DaemonProgress<'a> {
-    let mut progress = DaemonProgress::new(&args.mountpoint, &PHASES);
-    progress.tenant = scope.strip_prefix("tenant=");
-    progress
+    DaemonProgress::new(&args.mountpoint, &PHASES, scope.strip_prefix("tenant="))
 }
 
 /// What stays true of a request that this command no longer waits for.

@@ -2,13 +2,13 @@
 
 use std::num::NonZeroU64;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use indicatif::HumanCount;
 use serde::Serialize;
 use serde_json::json;
 
 use super::rounds::Row;
+use super::scratch::Side;
 use crate::config::format_size;
 use crate::printable;
 
@@ -39,12 +39,13 @@ struct Rates {
 }
 
 impl Report {
-    fn rates(&self, row: &Row, time: Duration) -> Rates {
-        let values_per_second = row.values as f64 / time.as_secs_f64();
+    fn rates(&self, row: &Row, side: Side) -> Rates {
+        let seconds = row.times[side as usize].as_secs_f64();
+        let values_per_second = row.values as f64 / seconds;
         let bytes_per_second = values_per_second * row.value_bytes as f64;
         Rates {
             values: row.values,
-            seconds: time.as_secs_f64(),
+            seconds,
             gb_per_second: bytes_per_second / 1e9,
             values_per_second,
             tokens_per_second: self.bytes_per_token.map(|bytes| bytes_per_second / bytes.get() as f64),
@@ -58,8 +59,8 @@ impl Report {
                 "operation": row.operation,
                 "value_bytes": row.value_bytes,
                 "threads": row.threads,
-                "mount": self.rates(row, row.mount),
-                "filesystem": self.rates(row, row.filesystem),
+                "mount": self.rates(row, Side::Mount),
+                "filesystem": self.rates(row, Side::Filesystem),
             })
         };
         let rows = |parallel| {
@@ -103,7 +104,7 @@ impl Report {
     }
 
     fn row_line(&self, row: &Row) -> String {
-        let (mount, plain) = (self.rates(row, row.mount), self.rates(row, row.filesystem));
+        let (mount, plain) = (self.rates(row, Side::Mount), self.rates(row, Side::Filesystem));
         table_line([
             format!("{} {}", row.engine, row.operation),
             format_size(row.value_bytes as u64),
@@ -129,7 +130,7 @@ impl Report {
         let gets = |parallel| {
             self.rows.iter().filter(move |row| row.operation == "get" && row.is_parallel_get == parallel)
         };
-        let tokens = |row: &Row| whole(self.rates(row, row.mount).tokens_per_second.unwrap_or_default());
+        let tokens = |row: &Row| whole(self.rates(row, Side::Mount).tokens_per_second.unwrap_or_default());
         lines.extend(gets(false).zip(gets(true)).map(|(one, many)| {
             let (engine, size) = (one.engine, format_size(one.value_bytes as u64));
             format!(

@@ -59,17 +59,8 @@ pub(super) struct Row {
     pub(super) value_bytes: usize,
     pub(super) threads: usize,
     pub(super) values: usize,
-    pub(super) mount: Duration,
-    pub(super) filesystem: Duration,
-}
-
-impl Row {
-    fn add(&mut self, side: Side, time: Duration) {
-        match side {
-            Side::Mount => self.mount += time,
-            Side::Filesystem => self.filesystem += time,
-        }
-    }
+    /// The time of each [`Side`].
+    pub(super) times: [Duration; 2],
 }
 
 pub(super) struct Measured {
@@ -145,12 +136,12 @@ impl Rounds<'_> {
                 may_go_on: self.may_go_on,
             };
             row.threads = row.threads.max(load.threads);
-            load.run().map(|took| row.add(side, took.elapsed))
+            load.run().map(|took| row.times[side as usize] += took.elapsed)
         };
         time(Operation::Put, self.engine.put_threads, puts)?;
         let written = Instant::now();
         disk.sync_filesystem()?;
-        puts.add(side, written.elapsed());
+        puts.times[side as usize] += written.elapsed();
         for (threads, row) in [(1, gets), (PARALLEL_GETS, parallel)] {
             self.scratch.uncache(side, &paths)?;
             time(Operation::Get, threads, row)?;

@@ -8,25 +8,13 @@ use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
-/// What to do with a command line.
-#[derive(Debug, PartialEq, Eq)]
-pub(in crate::cli) enum Argv {
-    /// Parse this one.
-    Run(Vec<OsString>),
-    /// mount(8) asked to do everything but the mount.
-    Nothing,
-}
-
-/// The command line with its subcommand first.
-pub(in crate::cli) fn normalise(mut argv: Vec<OsString>) -> Argv {
-    let helper = argv
-        .first()
-        .and_then(|a| Path::new(a).file_name())
-        .is_some_and(|name| name.as_bytes().starts_with(b"mount."));
-    if helper {
+/// The command line with its subcommand first. `None` if mount(8) asks to do everything but the mount.
+pub(in crate::cli) fn normalise(mut argv: Vec<OsString>) -> Option<Vec<OsString>> {
+    let program = argv.first().and_then(|a| Path::new(a).file_name());
+    if program.is_some_and(|name| name.as_bytes().starts_with(b"mount.")) {
         let has = |flag| argv.iter().skip(1).any(|a| is_flag_of_mount(a) && a.as_bytes().contains(&flag));
         if has(b'f') {
-            return Argv::Nothing;
+            return None;
         }
         if has(b's') {
             argv.extend(["-o".into(), "sloppy".into()]);
@@ -43,7 +31,7 @@ pub(in crate::cli) fn normalise(mut argv: Vec<OsString>) -> Argv {
         }
         argv.insert(1, "mount".into());
     }
-    Argv::Run(argv)
+    Some(argv)
 }
 
 /// A list of options without that one. In a value a comma is escaped.
@@ -67,12 +55,12 @@ fn is_flag_of_mount(arg: &OsString) -> bool {
 mod tests {
     use super::*;
 
-    fn normalised(line: &[&str]) -> Argv {
+    fn normalised(line: &[&str]) -> Option<Vec<OsString>> {
         normalise(line.iter().map(OsString::from).collect())
     }
 
-    fn run(line: &[&str]) -> Argv {
-        Argv::Run(line.iter().map(OsString::from).collect())
+    fn run(line: &[&str]) -> Option<Vec<OsString>> {
+        Some(line.iter().map(OsString::from).collect())
     }
 
     #[test]
@@ -83,7 +71,7 @@ mod tests {
         );
         let helper = normalised(&["/sbin/mount.fencefs", "/s", "/m", "-sv", "-o", "rw"]);
         assert_eq!(helper, run(&["/sbin/mount.fencefs", "mount", "/s", "/m", "-o", "rw", "-o", "sloppy"]));
-        assert_eq!(normalised(&["mount.fencefs", "/s", "/m", "-f"]), Argv::Nothing);
+        assert_eq!(normalised(&["mount.fencefs", "/s", "/m", "-f"]), None);
     }
 
     #[test]

@@ -11,21 +11,16 @@ use crate::os::mountinfo::{self, MountEntry};
 /// How long a store may stay locked that is mounted nowhere, if its last daemon reports no progress in closing it.
 const CLOSING_WAIT: Duration = Duration::from_secs(10);
 
-/// Does something with a store, and again while that is locked, yet mounted nowhere. `is_in_the_way`: of its mounts, whether this one
-/// counts. The store is told by its canonical path.
+/// Does something with a store, and again while that is locked, yet mounted nowhere. The store is told by its canonical path.
 ///
 /// # Errors
 /// [`Kind::Locked`] where it is mounted, or is not closed in time; what `work` says.
-pub(in crate::cli) fn wait<T>(
-    store: &Path,
-    is_in_the_way: impl Fn(&MountEntry) -> bool,
-    work: impl FnMut() -> Result<T>,
-) -> Result<T> {
+pub(in crate::cli) fn wait<T>(store: &Path, work: impl FnMut() -> Result<T>) -> Result<T> {
     let mut shown = Progress::new();
-    wait_telling(store, is_in_the_way, |phase, count| shown.update(phase, count), work)
+    wait_telling(store, |_| true, |phase, count| shown.update(phase, count), work)
 }
 
-/// Like [`wait`], but passes the other daemon's progress to `tell`.
+/// Like [`wait`], but only a mount that `is_in_the_way` counts, and the other daemon's progress goes to `tell`.
 pub(in crate::cli) fn wait_telling<T>(
     store: &Path,
     is_in_the_way: impl Fn(&MountEntry) -> bool,

@@ -17,14 +17,14 @@ pub(in crate::cli) struct DaemonProgress<'a> {
     mountpoint: &'a Path,
     phases: &'a [Phase],
     /// Set if only the work for this tenant counts.
-    pub(in crate::cli) tenant: Option<&'a str>,
+    tenant: Option<&'a str>,
     asked_at: Instant,
     pub(in crate::cli) shown: Progress,
 }
 
 impl<'a> DaemonProgress<'a> {
-    pub(in crate::cli) fn new(mountpoint: &'a Path, phases: &'a [Phase]) -> Self {
-        DaemonProgress { mountpoint, phases, tenant: None, asked_at: Instant::now(), shown: Progress::new() }
+    pub(in crate::cli) fn new(mountpoint: &'a Path, phases: &'a [Phase], tenant: Option<&'a str>) -> Self {
+        DaemonProgress { mountpoint, phases, tenant, asked_at: Instant::now(), shown: Progress::new() }
     }
 
     /// Whether one of the phases advances. A daemon that is silent, or too old to tell, shows no progress.

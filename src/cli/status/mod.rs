@@ -112,7 +112,7 @@ pub(super) fn run(args: &StatusArgs) -> Result<(), Stop> {
 /// Asks for a check of the whole store.
 fn check(args: &StatusArgs) -> Result<(), Stop> {
     let mut control = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?;
-    let mut progress = DaemonProgress::new(&args.mountpoint, &[Phase::Checking]);
+    let mut progress = DaemonProgress::new(&args.mountpoint, &[Phase::Checking], None);
     let reply = control.ask_while::<Checked>("check", CHECK_WAIT, &mut || progress.advances())?;
     drop(progress);
     reply.stop_if_refused("cannot check the store", args.json)?;

@@ -3,7 +3,6 @@
 //! A name of a long option of `mount` becomes that option and goes through the same parser; what the kernel interprets
 //! is passed on; what mount(8) and systemd keep for themselves is ignored; anything else is a usage error.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use clap::ArgMatches;
@@ -78,7 +77,6 @@ pub(in crate::cli) fn given(mount: &ArgMatches) -> Vec<String> {
 
 /// Sorts the options of every `-o`; `root` is the whole clap tree.
 pub(in crate::cli) fn expand(root: &mut clap::Command, given: Vec<String>) -> Result<Expanded, clap::Error> {
-    let known = long_names(root);
     let options: Vec<_> = given.iter().flat_map(|list| split(config::typed(list))).collect();
     let remount = options.iter().any(|option| option == "remount");
     // `mount -s` asks to skip unknown options. For a remount, mount(8) repeats the options that the kernel lists.
@@ -100,12 +98,12 @@ pub(in crate::cli) fn expand(root: &mut clap::Command, given: Vec<String>) -> Re
             if !matches!(*kernel, "rw" | "async") {
                 expanded.kernel_options.push((*kernel).to_owned());
             }
-        } else if let Some(takes_value) = known.get(&long) {
-            if *takes_value && value.is_none() {
+        } else if let Some(takes_value) = takes_value(root, &long) {
+            if takes_value && value.is_none() {
                 return Err(usage(root, &format!("the option {name} in -o has no value ({name}=...)")));
             }
             // mount(8) lets a mode follow it.
-            let value = value.filter(|_| *takes_value || name != "x-mount.mkdir");
+            let value = value.filter(|_| takes_value || name != "x-mount.mkdir");
             let typed = value.map_or(format!("--{long}"), |value| format!("--{long}={value}"));
             expanded.long_options.push(typed.into());
         } else if !skips_unknown && !IGNORED.into_iter().any(is_in) && !name.starts_with("x-") {
@@ -158,13 +156,11 @@ pub(in crate::cli) fn usage(root: &mut clap::Command, message: &str) -> clap::Er
     mount.error(ErrorKind::ValueValidation, message)
 }
 
-/// The long options that fstab may name, and whether each takes a value.
-fn long_names(root: &clap::Command) -> BTreeMap<String, bool> {
+/// Whether a long option takes a value. `None` if it is no option that fstab may name.
+fn takes_value(root: &clap::Command, long: &str) -> Option<bool> {
     let mount = root.find_subcommand("mount").expect("mount is a command of the tree");
-    let named = mount
-        .get_arguments()
-        .filter_map(|arg| Some((arg.get_long()?.to_owned(), arg.get_action().takes_values())));
-    named.filter(|(long, _)| table::of(long).reach != Reach::Typed).collect()
+    let arg = mount.get_arguments().find(|arg| arg.get_long() == Some(long))?;
+    (table::of(long).reach != Reach::Typed).then(|| arg.get_action().takes_values())
 }
 
 /// Splits at commas; `\,` is a comma within a value, and so is one in a value that is all in quotes. Empty options are
