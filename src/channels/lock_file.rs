@@ -77,6 +77,11 @@ impl StallLimit {
     }
 }
 
+/// The process that has locked a store last. Its ID may be that of another PID namespace.
+pub(crate) fn last_holder(store: &Path) -> Option<u32> {
+    std::fs::read_to_string(store.join(layout::LOCK)).ok()?.trim().parse().ok()
+}
+
 /// Whether nobody has a store; `None` where that cannot be seen.
 pub(crate) fn is_free(store: &Path) -> Result<Option<bool>> {
     let Ok(lock) = std::fs::File::open(store.join(layout::LOCK)) else { return Ok(None) };

@@ -15,7 +15,6 @@ use super::{Stop, complain, events};
 use crate::channels::lock_file::{self, StallLimit};
 use crate::config;
 use crate::error::{Error, Kind, Result};
-use crate::format::layout;
 use crate::os::mountinfo::{self, MountEntry};
 use crate::os::other_process::OtherProcess;
 use crate::os::process;
@@ -155,8 +154,7 @@ fn refuse_beside_containers(mounts: &[MountEntry], mount: &MountEntry, wait: Dur
 
 /// Pidfds of the mount's daemon and supervisor, if they can be seen from here.
 fn processes_of(mount: &MountEntry) -> Vec<OtherProcess> {
-    let lock = std::fs::read_to_string(mount.source.join(layout::LOCK)).unwrap_or_default();
-    let daemon = lock.trim().parse().ok().filter(|pid| process::was_given(*pid, b"mount"));
+    let daemon = lock_file::last_holder(&mount.source).filter(|pid| process::was_given(*pid, b"mount"));
     daemon.map(running_daemon::with_supervisor).unwrap_or_default()
 }
 

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use super::live::Live;
 use super::report::{Finding, ok, problem, warning};
+use crate::cli::shared::holders::proc_text;
 use crate::cli::shared::table::{counted, now_ms, since};
 use crate::cli::shared::unit_file;
 use crate::os::kernel::Feature;
@@ -122,11 +123,7 @@ pub(super) fn options(live: &Live) -> Vec<Finding> {
 
 /// Checks the unit's file as it is now, which the next start will read. No finding for a daemon without a unit.
 pub(super) fn unit(live: &Live, daemon: u32) -> Vec<Finding> {
-    let [environment, cgroups] = ["environ", "cgroup"].map(|name| {
-        String::from_utf8_lossy(&std::fs::read(format!("/proc/{daemon}/{name}")).unwrap_or_default())
-            .into_owned()
-    });
-    let file = unit_file::of_process(&environment, &cgroups);
+    let file = unit_file::of_process(&proc_text(daemon, "environ"), &proc_text(daemon, "cgroup"));
     // Another user's daemon must not choose the file that root reads.
     let Some(file) = file.filter(|_| crate::os::process::is_of_root(daemon)) else { return Vec::new() };
     let mistakes = unit_file::check(Path::new(&file), live.status.options.as_deref().unwrap_or_default());

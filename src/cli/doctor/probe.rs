@@ -10,7 +10,7 @@ use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::format::layout;
+use crate::channels::lock_file;
 
 /// How many of a tenant's entries are searched for a directory that the user cannot write.
 const SAMPLED_ENTRIES: usize = 64;
@@ -32,9 +32,7 @@ pub(in crate::cli) fn disk(store: &Path) -> io::Result<Value> {
         bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
         free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
         free_inodes: (stat.f_files > 0).then_some(stat.f_favail),
-        daemon: std::fs::read_to_string(store.join(layout::LOCK))
-            .ok()
-            .and_then(|pid| pid.trim().parse().ok()),
+        daemon: lock_file::last_holder(store),
     }))
 }
 

@@ -1,11 +1,11 @@
 //! The fencefs mounts of other mount namespaces, and which of them outlive an unmount here. Only /proc is read.
 
 use std::collections::HashSet;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
-use super::holders;
+use super::holders::{self, proc_text};
 use crate::os::mountinfo::{self, MountEntry};
 use crate::os::other_process;
 
@@ -36,11 +36,8 @@ pub(in crate::cli) fn mounts(own: &[MountEntry], place: &Path) -> Vec<ForeignMou
     for pid in other_process::pids() {
         let Some(table) = read_new_table(pid, &mut first_lines) else { continue };
         for mount in table.iter().filter(|mount| mount.is_fencefs() && seen.insert(mount.id)) {
-            found.push(ForeignMount {
-                pid,
-                mount: mount.clone(),
-                relation: relation(own, place, &table, mount),
-            });
+            let relation = relation(own, place, &table, mount);
+            found.push(ForeignMount { pid, mount: mount.clone(), relation });
         }
     }
     found
@@ -82,11 +79,8 @@ pub(in crate::cli) fn relation(
     let their_parent = table.iter().find(|parent| parent.id == mount.parent);
     let Some((ours, theirs)) = our_parent.zip(their_parent) else {
         // A chroot hides the parent.
-        return if mount.mountpoint.ends_with(place.strip_prefix("/").unwrap_or(place)) {
-            Relation::Inherited
-        } else {
-            Relation::Volume
-        };
+        let is_at_same_path = mount.mountpoint.ends_with(place.strip_prefix("/").unwrap_or(place));
+        return if is_at_same_path { Relation::Inherited } else { Relation::Volume };
     };
     let root_of = |table| mountinfo::topmost(table, Path::new("/")).map(|root| (root.device, &root.root));
     if directory(ours, place) != directory(theirs, &mount.mountpoint) {
@@ -107,13 +101,9 @@ fn directory(parent: &MountEntry, path: &Path) -> ((u32, u32), PathBuf) {
 
 /// `pid 812 (vllm) in container 3f2a9c1b7d4e at /cache, ...`.
 pub(in crate::cli) fn describe(mounts: &[ForeignMount]) -> String {
-    holders::abridged(mounts.iter().map(|foreign| {
-        let process = PathBuf::from(format!("/proc/{}", foreign.pid));
-        let read =
-            |name| String::from_utf8_lossy(&fs::read(process.join(name)).unwrap_or_default()).into_owned();
-        let within = owner(&read("cgroup")).unwrap_or_else(|| "another mount namespace".to_owned());
-        let (name, at) = (holders::name(&process), foreign.mount.mountpoint.display());
-        format!("pid {} ({name}) in {within} at {at}", foreign.pid)
+    holders::abridged(mounts.iter().map(|ForeignMount { pid, mount, .. }| {
+        let within = owner(&proc_text(*pid, "cgroup")).unwrap_or_else(|| "another mount namespace".into());
+        format!("pid {pid} ({}) in {within} at {}", holders::name(*pid), mount.mountpoint.display())
     }))
 }
 

@@ -84,7 +84,7 @@ fn look_at(pid: u32, device: (u32, u32)) -> Option<Holder> {
     // One that is just opening something holds it already, and does not show it.
     (is_left_behind || holds(&process, device)).then(|| {
         let pid = asker.filter(|_| !is_left_behind).unwrap_or(pid);
-        Holder { pid, name: name(&PathBuf::from(format!("/proc/{pid}"))), is_left_behind }
+        Holder { pid, name: name(pid), is_left_behind }
     })
 }
 
@@ -106,11 +106,15 @@ fn maps(process: &Path, device: (u32, u32)) -> bool {
     maps.split(|b| *b == b'\n').any(|line| line.split(|b| *b == b' ').nth(3) == Some(wanted.as_bytes()))
 }
 
-/// The name of the process with this directory in /proc.
-pub(in crate::cli) fn name(process: &Path) -> String {
-    let comm = fs::read(process.join("comm")).unwrap_or_default();
-    let name = crate::printable::one_line(&String::from_utf8_lossy(&comm));
+/// The name of a process.
+pub(in crate::cli) fn name(pid: u32) -> String {
+    let name = crate::printable::one_line(&proc_text(pid, "comm"));
     if name.is_empty() { "?".to_owned() } else { name }
+}
+
+/// The text of a file in a process's directory in /proc; empty if it cannot be read.
+pub(in crate::cli) fn proc_text(pid: u32, file: &str) -> String {
+    String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default()).into_owned()
 }
 
 #[cfg(test)]
