@@ -3,15 +3,17 @@
 //! A frame is made of two status objects and the size of the terminal, and of nothing else. The terminal gets its own screen
 //! back at the end, whatever ends it.
 
-use std::io::{IsTerminal, Read, Write, stdin};
+use std::io::{IsTerminal, Read, stdin};
 use std::path::Path;
-use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
 use rustix::termios::{self, LocalModes, OptionalActions, Termios};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGWINCH};
-use signal_hook::iterator::Signals;
+use signal_hook::consts::{SIGINT, SIGWINCH};
 
+use crate::channels::signals;
+use crate::cli::draw;
 use crate::cli::shared::control_client;
 use crate::cli::shared::table::{counted, or_dash, served_percent, text_of};
 use crate::config::format_size;
@@ -80,42 +82,37 @@ pub(super) fn is_possible() -> bool {
 
 /// Shows the mount until somebody has seen enough (Ctrl-C or q), or it is gone.
 pub(super) fn run(mountpoint: &Path) -> Result<()> {
-    let signals = Signals::new([SIGINT, SIGTERM, SIGHUP, SIGWINCH]);
-    let mut signals = signals.map_err(|e| Error::os("cannot install signal handlers", e))?;
+    let mut signals = signals::catch(&[Signal::WINCH])?;
     let (sender, receiver) = channel();
     let _keys = Keys::listen(sender.clone());
     let listen = move || signals.forever().try_for_each(|signal| sender.send(signal));
     let spawned = std::thread::Builder::new().spawn(listen);
     drop(spawned.map_err(|e| Error::os("cannot start a thread", e))?);
     // Before the screen is taken: no mount is said where the command was typed.
-    let mut before = control_client::status(mountpoint)?;
-    let style = Style::of_environment();
-    crate::cli::draw(ENTER)?;
-    let shown = (|| {
-        let mut at = Instant::now();
-        let mut rates = Rates::default();
-        loop {
-            crate::cli::draw(&on_screen(&frame(
-                &one_line(&mountpoint.display().to_string()),
-                &before,
-                rates,
-                size(),
-                style,
-            )))?;
-            match receiver.recv_timeout(EVERY.saturating_sub(at.elapsed())) {
-                Ok(SIGWINCH) => {}
-                Err(RecvTimeoutError::Timeout) => {
-                    let (now, then) =
-                        (control_client::status(mountpoint)?, std::mem::replace(&mut at, Instant::now()));
-                    rates = Rates::between(&before, &now, at.duration_since(then).as_secs_f64());
-                    before = now;
-                }
-                Ok(_) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
-            }
-        }
-    })();
-    drop(std::io::stdout().write_all(LEAVE.as_bytes()).and_then(|()| std::io::stdout().flush()));
+    let first = control_client::status(mountpoint)?;
+    draw(ENTER)?;
+    let shown = refresh(mountpoint, first, &receiver);
+    drop(draw(LEAVE));
     shown
+}
+
+/// Draws a frame each second and after each change of size, until another signal comes.
+fn refresh(mountpoint: &Path, mut before: Status, signals: &Receiver<i32>) -> Result<()> {
+    let (title, style) = (one_line(&mountpoint.display().to_string()), Style::of_environment());
+    let (mut at, mut rates) = (Instant::now(), Rates::default());
+    loop {
+        draw(&on_screen(&frame(&title, &before, rates, size(), style)))?;
+        match signals.recv_timeout(EVERY.saturating_sub(at.elapsed())) {
+            Ok(SIGWINCH) => {}
+            Err(RecvTimeoutError::Timeout) => {
+                let now = control_client::status(mountpoint)?;
+                let then = std::mem::replace(&mut at, Instant::now());
+                rates = Rates::between(&before, &now, at.duration_since(then).as_secs_f64());
+                before = now;
+            }
+            Ok(_) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
+        }
+    }
 }
 
 /// The terminal's settings from before it passed on single keys. They are restored on drop.
@@ -132,12 +129,8 @@ impl Keys {
         unbuffered.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
         termios::tcsetattr(stdin(), OptionalActions::Now, &unbuffered).ok()?;
         let wait = move || {
-            stdin()
-                .lock()
-                .bytes()
-                .map_while(|key| key.ok())
-                .find(|key| *key == b'q')
-                .map(|_| tell.send(SIGINT))
+            let mut typed = stdin().lock().bytes().map_while(|key| key.ok());
+            typed.any(|key| key == b'q').then(|| tell.send(SIGINT))
         };
         std::thread::Builder::new().spawn(wait).ok().map(|_| keys)
     }
