@@ -41,21 +41,14 @@ impl Service {
     }
 
     fn at(name: Option<OsString>) -> Service {
-        let connect = |name: &OsString| {
-            let address = match name.as_bytes() {
-                [b'@', rest @ ..] => SocketAddr::from_abstract_name(rest)?,
-                _ => SocketAddr::from_pathname(name)?,
-            };
-            Ok::<_, std::io::Error>((UnixDatagram::unbound()?, address))
+        let Some(name) = name.filter(|name| !name.is_empty()) else { return Service::default() };
+        let address = match name.as_bytes() {
+            [b'@', rest @ ..] => SocketAddr::from_abstract_name(rest),
+            _ => SocketAddr::from_pathname(&name),
         };
-        let socket = name.filter(|name| !name.is_empty()).and_then(|name| match connect(&name) {
-            Ok(socket) => Some(socket),
-            Err(e) => {
-                log::warn!("cannot connect to the service manager at {}: {e}", name.display());
-                None
-            }
-        });
-        Service { socket }
+        let socket = address.and_then(|address| Ok((UnixDatagram::unbound()?, address)));
+        let warn = |e: &_| log::warn!("cannot connect to the service manager at {}: {e}", name.display());
+        Service { socket: socket.inspect_err(warn).ok() }
     }
 
     /// How often it wants to hear that the service is well: no more than half its patience goes by in between.

@@ -20,27 +20,21 @@ pub(super) fn ask(command: &mut Command) -> Result<()> {
     let stdout = child.stdout.take().expect("stdout is piped");
     let (sender, receiver) = channel();
     spawn("trial", move || drop(sender.send(pipe::outcome(stdout, |_, _| {}))))?;
-    let word = receiver.recv_timeout(TRIAL_WAIT);
-    if word.is_err() {
+    let Ok(outcome) = receiver.recv_timeout(TRIAL_WAIT) else {
         child.kill().map_err(failed)?;
-        return Err(Error::new(
-            Kind::NoAnswer,
-            format!("its self-check did not finish within {TRIAL_WAIT:?}"),
-        ));
-    }
+        let why = format!("its self-check did not finish within {TRIAL_WAIT:?}");
+        return Err(Error::new(Kind::NoAnswer, why));
+    };
     let status = child.wait().map_err(failed)?;
-    match word.ok().flatten() {
-        Some(outcome) => outcome,
+    let how = match (outcome, status.code()) {
+        (Some(outcome), _) => return outcome,
         // The exit code for an invalid command line.
-        _ if status.code() == Some(2) => Err(Error::new(
-            Kind::Invalid,
-            "its self-check refused the mount's options (reload without those that are newer than that version)",
-        )),
-        _ => Err(Error::new(
-            Kind::Invalid,
-            format!("its self-check ended without a result ({})", ending(status)),
-        )),
-    }
+        (None, Some(2)) => {
+            "refused the mount's options (reload without those that are newer than that version)".to_owned()
+        }
+        (None, _) => format!("ended without a result ({})", ending(status)),
+    };
+    Err(Error::new(Kind::Invalid, format!("its self-check {how}")))
 }
 
 #[cfg(test)]
