@@ -37,12 +37,10 @@ struct Evicted {
 }
 
 fn share(text: &str) -> Result<u8> {
-    if matches!(config::typed(text), "0" | "0%") {
-        Ok(0)
-    } else {
-        config::parse_percent(text).map_err(|_| {
-            Error::new(Kind::Invalid, "give a percentage of the quota from 0 to 100, such as 50%")
-        })
+    let refusal = |_| Error::new(Kind::Invalid, "give a percentage of the quota from 0 to 100, such as 50%");
+    match config::typed(text) {
+        "0" | "0%" => Ok(0),
+        _ => config::parse_percent(text).map_err(refusal),
     }
 }
 

@@ -85,22 +85,19 @@ fn severity(finding: &FsckFinding) -> &'static str {
 }
 
 fn object(store: &str, options: FsckOptions, summary: &FsckSummary, findings: &[FsckFinding]) -> Value {
-    let listed: Vec<Value> = findings
-        .iter()
-        .map(|f| {
-            let key = f.key.as_ref().map(|k| k.as_bytes());
-            json!({
-                "path": f.path,
-                "tenant": f.tenant.as_ref().map(|t| t.as_str()),
-                "key": key.map(String::from_utf8_lossy),
-                "key_hex": key.map(path::hex),
-                "kind": f.what.as_str(),
-                "severity": severity(f),
-                "what": f.why,
-                "repaired": f.repaired,
-            })
+    let entry = |f: &FsckFinding| {
+        let key = f.key.as_ref().map(|k| k.as_bytes());
+        json!({
+            "path": f.path,
+            "tenant": f.tenant.as_ref().map(|t| t.as_str()),
+            "key": key.map(String::from_utf8_lossy),
+            "key_hex": key.map(path::hex),
+            "kind": f.what.as_str(),
+            "severity": severity(f),
+            "what": f.why,
+            "repaired": f.repaired,
         })
-        .collect();
+    };
     json!({
         "store": store,
         "repair": options.repair,
@@ -113,17 +110,15 @@ fn object(store: &str, options: FsckOptions, summary: &FsckSummary, findings: &[
         "repaired": summary.repaired,
         "left": summary.left(),
         "warnings": summary.warnings,
-        "findings": listed,
+        "findings": Value::from_iter(findings.iter().map(entry)),
     })
 }
 
 fn human(options: FsckOptions, summary: &FsckSummary, findings: &[FsckFinding]) -> String {
     let mut text = String::new();
     for f in findings {
-        let whose = match (&f.tenant, &f.key) {
-            (Some(tenant), Some(key)) => format!(" (tenant {tenant}, key {key})"),
-            _ => String::new(),
-        };
+        let owner = f.tenant.as_ref().zip(f.key.as_ref());
+        let whose = owner.map_or(String::new(), |(tenant, key)| format!(" (tenant {tenant}, key {key})"));
         let repaired = if f.repaired { "; repaired" } else { "" };
         let why = super::one_line(&f.why);
         text.push_str(&format!("{}: {}: {}{whose}: {why}{repaired}\n", severity(f), f.what.as_str(), f.path));

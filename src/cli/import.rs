@@ -107,37 +107,27 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), Stop> {
 fn keep_apart(store: &Path, fsdir: &Path) -> Result<()> {
     let store = mountpoint::resolve_new(store)?;
     mountpoint::refuse_a_mount(&store)?;
-    if store.starts_with(fsdir) || fsdir.starts_with(&store) {
-        return Err(Error::new(
-            Kind::Invalid,
-            format!(
-                "the store {} and {} are one inside the other; put the store outside the directory that is \
-                 imported",
-                store.display(),
-                fsdir.display()
-            ),
-        ));
+    if !store.starts_with(fsdir) && !fsdir.starts_with(&store) {
+        return Ok(());
     }
-    Ok(())
+    let cure = "put the store outside the directory that is imported";
+    let why = format!("the store {} and {} are one inside the other", store.display(), fsdir.display());
+    Err(Error::new(Kind::Invalid, format!("{why}; {cure}")))
 }
 
 fn object(args: &ImportArgs, tree: &Tree, summary: &ImportSummary) -> Value {
-    let listed: Vec<Value> = summary
-        .findings
-        .iter()
-        .map(|f| {
-            let key = f.owner.as_ref().map(|(_, key)| key.as_bytes());
-            json!({
-                "path": f.path.escape_ascii().to_string(),
-                "offset": f.at,
-                "tenant": f.owner.as_ref().map(|(tenant, _)| tenant.as_str()),
-                "key": key.map(String::from_utf8_lossy),
-                "key_hex": key.map(path::hex),
-                "kind": f.what.as_str(),
-                "what": f.what.to_string(),
-            })
+    let entry = |f: &ImportFinding| {
+        let key = f.owner.as_ref().map(|(_, key)| key.as_bytes());
+        json!({
+            "path": f.path.escape_ascii().to_string(),
+            "offset": f.at,
+            "tenant": f.owner.as_ref().map(|(tenant, _)| tenant.as_str()),
+            "key": key.map(String::from_utf8_lossy),
+            "key_hex": key.map(path::hex),
+            "kind": f.what.as_str(),
+            "what": f.what.to_string(),
         })
-        .collect();
+    };
     let left = summary.left();
     json!({
         "store": args.store.to_string_lossy(),
@@ -148,9 +138,9 @@ fn object(args: &ImportArgs, tree: &Tree, summary: &ImportSummary) -> Value {
         "replaced": summary.replaced,
         "already_there": summary.already_there,
         "differing": summary.differing(),
-        "rejected": listed.len() - summary.differing(),
+        "rejected": summary.findings.len() - summary.differing(),
         "left": left,
-        "findings": listed,
+        "findings": Value::from_iter(summary.findings.iter().map(entry)),
     })
 }
 

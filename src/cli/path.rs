@@ -43,15 +43,14 @@ pub(super) fn run(args: &PathArgs) -> Result<()> {
 pub(super) fn shards(store: &Path) -> Result<Shards> {
     let path = store.join(layout::SUPERBLOCK);
     match fs::read_to_string(&path) {
-        Ok(text) => match Superblock::decode(&text) {
-            Ok(superblock) => Ok(superblock.shards()),
-            Err(e) => Err(e.context(path.display())),
-        },
-        Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-            Ok(Superblock::new().shards())
-        }
+        Ok(text) => Ok(Superblock::decode(&text).map_err(|e| e.context(path.display()))?.shards()),
+        Err(e) if is_missing(&e) => Ok(Superblock::new().shards()),
         Err(e) => Err(Error::os(format!("cannot read {}", path.display()), e)),
     }
+}
+
+fn is_missing(e: &io::Error) -> bool {
+    matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
 struct RecordPlaces {
@@ -105,11 +104,8 @@ fn epoch(store: &Path, tenant: &Tenant) -> Result<Epoch> {
     let dir = store.join("data/t").join(tenant.as_str());
     let failed = |e| Error::os(format!("cannot read {}", dir.display()), e);
     let entries = match fs::read_dir(&dir) {
-        Ok(entries) => entries,
-        Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-            return Ok(Epoch(0));
-        }
-        Err(e) => return Err(failed(e)),
+        Err(e) if is_missing(&e) => return Ok(Epoch(0)),
+        entries => entries.map_err(failed)?,
     };
     let mut highest = 0;
     for entry in entries {

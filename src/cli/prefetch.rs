@@ -109,10 +109,8 @@ fn report(replies: &[Reply<Prefetched>], is_json: bool) -> Result<(), Stop> {
     let (keys, bytes, errors) = (sum(|it| it.keys), sum(|it| it.bytes), sum(|it| it.errors));
     let state = replies.last().map_or("", |reply| &reply.state);
     print(if is_json {
-        format!(
-            "{}\n",
-            json!({"ok": errors == 0, "state": state, "keys": keys, "bytes": bytes, "errors": errors})
-        )
+        let all = json!({"ok": errors == 0, "state": state, "keys": keys, "bytes": bytes, "errors": errors});
+        format!("{all}\n")
     } else {
         format!("{} prefetched, {} ({})\n", counted(keys, "key"), format_size(bytes), state.replace('_', " "))
     })?;

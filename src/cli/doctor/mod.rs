@@ -84,14 +84,8 @@ fn examine(
     let (status, object) = read_status(mount).map_err(|finding| report.add("mount", [finding])).ok().unzip();
     let live = status.as_ref().map(|status| Live { mount, place, status });
     if let Some(live) = &live {
-        report.add(
-            "mount",
-            [ok(format!(
-                "{} answers, with the store {}",
-                mount.mountpoint.display(),
-                mount.source.display()
-            ))],
-        );
+        let (at, store) = (mount.mountpoint.display(), mount.source.display());
+        report.add("mount", [ok(format!("{at} answers, with the store {store}"))]);
         report.add("kernel", [daemon::kernel(live)]);
         report.add("lending", daemon::lending(live));
         report.add("state", daemon::state(live));
@@ -99,13 +93,11 @@ fn examine(
     }
     // The check of the state reports a missing drive.
     let has_drive = status.as_ref().is_none_or(|status| status.missing_drive.is_none());
-    let disk = has_drive
-        .then(|| read_disk(&mount.source).map_err(|finding| report.add("drive", [finding])).ok())
-        .flatten();
-    report.add(
-        "drive",
-        disk.as_ref().and_then(|disk| capacity::drive(mounts, &mount.source, disk, live.as_ref())),
-    );
+    let disk = has_drive.then(|| read_disk(&mount.source));
+    let disk = disk.and_then(|read| read.map_err(|finding| report.add("drive", [finding])).ok());
+    if let Some(disk) = &disk {
+        report.add("drive", capacity::drive(mounts, &mount.source, disk, live.as_ref()));
+    }
     let live = live?;
     if let Some(disk) = &disk {
         // The pid of a daemon in another PID namespace means nothing here.

@@ -68,11 +68,8 @@ impl Report {
             text += &format!("{level:9}{check:9}{}\n", one_line(message));
             text.extend(cure.iter().map(|cure| format!("{:18}cure: {}\n", "", one_line(cure))));
         }
-        format!(
-            "{text}\n{}, {}\n",
-            counted(self.count(PROBLEM), PROBLEM),
-            counted(self.count(WARNING), WARNING)
-        )
+        let [problems, warnings] = [PROBLEM, WARNING].map(|level| counted(self.count(level), level));
+        format!("{text}\n{problems}, {warnings}\n")
     }
 
     pub(super) fn json(&self, status: Option<&Value>) -> String {

@@ -23,15 +23,12 @@ impl TypedValueParser for WordsParser {
         command: &clap::Command,
         _arg: Option<&clap::Arg>,
         value: &OsStr,
-    ) -> std::result::Result<CoordinatorWords, clap::Error> {
-        let words = value.to_str().map_or_else(
-            || Err(Error::new(Kind::Invalid, "it is not valid UTF-8")),
-            str::parse::<CoordinatorWords>,
-        );
-        let said = |e: Error| {
-            clap::Error::raw(ErrorKind::ValueValidation, format!("--coordinator: {e}\n")).with_cmd(command)
+    ) -> Result<CoordinatorWords, clap::Error> {
+        let said = |why: &str| {
+            clap::Error::raw(ErrorKind::ValueValidation, format!("--coordinator: {why}\n")).with_cmd(command)
         };
-        words.map_err(said)
+        let text = value.to_str().ok_or_else(|| said("it is not valid UTF-8"))?;
+        text.parse().map_err(|e: Error| said(&e.to_string()))
     }
 }
 

@@ -94,13 +94,8 @@ pub(in crate::cli) fn refuse_a_mount(store: &Path) -> Result<()> {
     let around = mountinfo::containing(&mounts, store);
     let Some(mount) = around.filter(|m| m.is_fencefs()) else { return Ok(()) };
     let (there, source) = (mount.mountpoint.display(), mount.source.display());
-    Err(Error::new(
-        Kind::Invalid,
-        format!(
-            "{} is inside the mount of {source} (run fencefs umount {there}, and give the store itself)",
-            store.display()
-        ),
-    ))
+    let cure = format!("run fencefs umount {there}, and give the store itself");
+    Err(Error::new(Kind::Invalid, format!("{} is inside the mount of {source} ({cure})", store.display())))
 }
 
 /// Whether a directory has what every store has.

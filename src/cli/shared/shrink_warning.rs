@@ -44,14 +44,8 @@ fn bytes_at_last_stop(store: &Path) -> Option<u64> {
 /// What a quota deletes, if it is more than half of what is used.
 fn loss(used_bytes: u64, quota_bytes: u64) -> Option<String> {
     let lost = used_bytes.saturating_sub(quota_bytes);
-    (lost > used_bytes / 2).then(|| {
-        format!(
-            "a quota of {} evicts {} of {}",
-            format_size(quota_bytes),
-            format_size(lost),
-            format_size(used_bytes)
-        )
-    })
+    let [quota, evicted, used] = [quota_bytes, lost, used_bytes].map(format_size);
+    (lost > used_bytes / 2).then(|| format!("a quota of {quota} evicts {evicted} of {used}"))
 }
 
 #[cfg(test)]
