@@ -12,8 +12,8 @@ use serde::de::IgnoredAny;
 use super::shared::control_client::{self, ControlClient};
 use super::shared::holders::Holder;
 use super::shared::patience::{ANSWER_WAIT, Task};
-use super::{complain, print};
-use crate::error::{Error, Result};
+use super::{cannot, complain, print};
+use crate::error::Result;
 
 const FEED: &str = ".fencefs/events";
 /// Longer than any line, so that each read returns whole lines.
@@ -35,13 +35,12 @@ pub(super) fn run(args: &EventsArgs) -> Result<()> {
         // This explains a path that is no mount, and a daemon that does not answer.
         control_client::read(&args.mountpoint, Task::Status)?;
         let feed = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&path);
-        let feed = feed.map_err(|e| Error::os(format!("cannot open {}", path.display()), e))?;
-        match print_feed(feed)? {
+        match print_feed(feed.map_err(cannot("open", &path))?)? {
             Ok(()) => return Ok(()),
             Err(e) if matches!(e.raw_os_error(), Some(libc::ESTALE | libc::ECONNABORTED)) => {
                 complain("a new daemon has taken over the mount; some events may be missing");
             }
-            Err(e) => return Err(Error::os(format!("cannot read {}", path.display()), e)),
+            Err(e) => return Err(cannot("read", &path)(e)),
         }
     }
 }

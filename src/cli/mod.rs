@@ -6,6 +6,7 @@
 
 use std::ffi::OsString;
 use std::io::Write;
+use std::path::Path;
 use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
@@ -116,7 +117,7 @@ pub fn main() -> ExitCode {
 }
 
 fn dispatch(argv: Vec<OsString>) -> Result<(), Stop> {
-    if argv.first().is_some_and(|program| std::path::Path::new(program).ends_with("umount.fuse.fencefs")) {
+    if argv.first().is_some_and(|program| Path::new(program).ends_with("umount.fuse.fencefs")) {
         return umount::run_as_helper(&argv[1..]);
     }
     let Some(argv) = argv::normalise(argv) else { return Ok(()) };
@@ -270,6 +271,11 @@ fn carry_out(parsed: Parsed) -> Result<(), Stop> {
         Command::Relay(args) => relay::run(&args)?,
     }
     Ok(())
+}
+
+/// Makes the error "cannot VERB PATH".
+fn cannot<E: Into<std::io::Error>>(verb: &str, path: &Path) -> impl Fn(E) -> Error + Copy {
+    move |e| Error::os(format!("cannot {verb} {}", path.display()), e)
 }
 
 /// Writes lines to stdout; a reader that went away is an error, not a panic. No text may have a terminal do anything.
@@ -466,7 +472,7 @@ mod tests {
         let daemon = parsed(&["mount", "-o", &list, "/s", "/m", "--map-tenant", "b=c"]).unwrap().daemon_argv;
         let argv = std::iter::once(OsString::from("fencefs")).chain(daemon).collect();
         let Command::Mount(args) = parse(argv).unwrap().command else { panic!("not a mount") };
-        let attach = args.attach(std::path::Path::new("/m")).unwrap().unwrap();
+        let attach = args.attach(Path::new("/m")).unwrap().unwrap();
         assert_eq!((&attach.dir, attach.fsdir.to_str()), (&path, Some("records")));
         assert_eq!(attach.tenants, ["b=c", "team:1=a"]);
         assert!(args.attach(&path).is_err() && args.attach(&path.join("records/m")).is_err());

@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use serde_json::json;
 
-use super::print;
 use super::shared::values;
-use crate::error::{Error, Result};
+use super::{cannot, print};
+use crate::error::Result;
 use crate::format::superblock::Superblock;
 use crate::format::{layout, layout::Shards, legacy};
 use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
@@ -45,7 +45,7 @@ pub(super) fn shards(store: &Path) -> Result<Shards> {
     match fs::read_to_string(&path) {
         Ok(text) => Ok(Superblock::decode(&text).map_err(|e| e.context(path.display()))?.shards()),
         Err(e) if is_missing(&e) => Ok(Superblock::new().shards()),
-        Err(e) => Err(Error::os(format!("cannot read {}", path.display()), e)),
+        Err(e) => Err(cannot("read", &path)(e)),
     }
 }
 
@@ -102,7 +102,7 @@ impl RecordPlaces {
 /// The tenant's epoch: the highest number among its directories; 0 where there is none.
 fn epoch(store: &Path, tenant: &Tenant) -> Result<Epoch> {
     let dir = store.join("data/t").join(tenant.as_str());
-    let failed = |e| Error::os(format!("cannot read {}", dir.display()), e);
+    let failed = cannot("read", &dir);
     let entries = match fs::read_dir(&dir) {
         Err(e) if is_missing(&e) => return Ok(Epoch(0)),
         entries => entries.map_err(failed)?,

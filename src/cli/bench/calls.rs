@@ -12,6 +12,7 @@ use clap::{Args, ValueEnum};
 use rustix::fs::{Access, AtFlags, CWD, Mode, OFlags, RawDir, Stat};
 use rustix::io::Errno;
 
+use crate::cli::cannot;
 use crate::error::{Error, Kind, Result};
 
 /// The alignment that O_DIRECT needs, and the size of a small read.
@@ -144,11 +145,6 @@ impl<'a> Client<'a> {
         let length = found.map_err(cannot("stat", path))?.st_size;
         require(usize::try_from(length) == Ok(self.content.len()), path, "has the wrong length")
     }
-}
-
-/// Makes the error "cannot VERB PATH".
-pub(super) fn cannot<E: Into<io::Error>>(verb: &str, path: &Path) -> impl FnOnce(E) -> Error {
-    move |e| Error::os(format!("cannot {verb} {}", path.display()), e)
 }
 
 fn path_of(key: &CStr) -> &Path {

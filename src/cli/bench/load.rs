@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::calls::{self, Client, Operation, Style};
+use crate::cli::cannot;
 use crate::error::{Error, Kind, Result};
 
 pub(super) struct Load<'a> {
@@ -52,8 +53,7 @@ impl Load<'_> {
     /// The time leaves out the start and end of the threads, and the filling and checking of their buffers.
     pub(super) fn run(&self) -> Result<Took> {
         let (content, counts) = (&content(self.value_bytes), &Counts::default());
-        let key_of =
-            |path: &PathBuf| CString::new(path.as_os_str().as_bytes()).map_err(calls::cannot("use", path));
+        let key_of = |path: &PathBuf| CString::new(path.as_os_str().as_bytes()).map_err(cannot("use", path));
         let keys = &self.paths.iter().map(key_of).collect::<Result<Vec<_>>>()?;
         // Threads wait at a lock, and report by dropping a sender. A barrier would hang if one of them could not start.
         let (start, finish) = (&RwLock::new(()), &RwLock::new(()));

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use rustix::fs::Advice;
 use uuid::Uuid;
 
-use super::calls::cannot;
 use super::target::Target;
+use crate::cli::cannot;
 use crate::error::{Error, Kind, Result};
 use crate::key::{Digest, Epoch, RecordKind, Tenant};
 

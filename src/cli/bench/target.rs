@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::calls::cannot;
+use crate::cli::cannot;
 use crate::cli::shared::control_client;
 use crate::cli::shared::mountpoint;
 use crate::cli::shared::patience::Task;

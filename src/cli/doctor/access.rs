@@ -8,6 +8,7 @@ use super::live::{Live, WAIT};
 use super::node::is_volume;
 use super::probe::{Rights, User};
 use super::report::{Finding, ok, problem, warning};
+use crate::cli::cannot;
 use crate::cli::shared::holders::abridged;
 use crate::cli::shared::patience::{Relay, Task};
 use crate::error::{Error, Kind, Result};
@@ -140,8 +141,7 @@ fn ask(dirs: Vec<PathBuf>, user: &User) -> Result<Vec<(PathBuf, Rights)>> {
     let mut relay = Relay::start(Task::Rights, &dirs)?;
     let ask_one = |dir: PathBuf| {
         relay.say(&serde_json::json!(user).to_string())?;
-        let rights = relay.hear(WAIT, &dir)?;
-        let rights = rights.map_err(|e| Error::os(format!("cannot check {}", dir.display()), e))?;
+        let rights = relay.hear(WAIT, &dir)?.map_err(cannot("check", &dir))?;
         Ok((dir, rights))
     };
     dirs.into_iter().map(ask_one).collect()

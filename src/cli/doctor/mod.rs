@@ -22,9 +22,9 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::shared::patience::{Task, ask};
-use super::{Stop, print};
+use super::{Stop, cannot, print};
 use crate::control::status::Status;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::os::kernel;
 use crate::os::mountinfo::{self, MountEntry};
 use live::{Live, WAIT};
@@ -115,8 +115,7 @@ fn examine(
 }
 
 fn resolve(path: &Path) -> Result<PathBuf> {
-    let absolute =
-        std::path::absolute(path).map_err(|e| Error::os(format!("cannot find {}", path.display()), e))?;
+    let absolute = std::path::absolute(path).map_err(cannot("find", path))?;
     let answer = ask::<OsString>(Task::Resolve, &absolute, RESOLVE_WAIT).ok().and_then(|answer| answer.ok());
     Ok(answer.map_or(absolute, PathBuf::from))
 }

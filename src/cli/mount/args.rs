@@ -11,6 +11,7 @@ use log::LevelFilter;
 
 use super::drive;
 use super::options::preset::{self, Preset};
+use crate::cli::cannot;
 use crate::cli::shared::coordinator::WordsParser;
 use crate::cli::shared::values::{OneOf, tenant};
 use crate::cli::shared::{coordinator, mountpoint};
@@ -298,10 +299,7 @@ fn bytes_of(amount: DiskAmount, disk_bytes: impl Fn() -> Result<u64>) -> Result<
 fn disk_bytes(store: &Path) -> Result<u64> {
     let store = mountpoint::resolve_new(store)?;
     let existing = store.ancestors().find(|dir| dir.exists()).unwrap_or(&store);
-    let disk = rustix::fs::statvfs(existing);
-    let disk = disk.map_err(|e| {
-        Error::os(format!("cannot find the size of the filesystem of {}", store.display()), e)
-    })?;
+    let disk = rustix::fs::statvfs(existing).map_err(cannot("find the size of the filesystem of", &store))?;
     Ok(disk.f_blocks.saturating_mul(disk.f_frsize))
 }
 
@@ -481,15 +479,14 @@ impl MountArgs {
     pub(in crate::cli) fn attach(&self, mountpoint: &Path) -> Result<Option<AttachLegacy>> {
         let given = self.attach_legacy.as_ref().filter(|_| self.drive_fault().is_none());
         let Some(given) = given else { return Ok(None) };
-        let cannot = format!("cannot attach {}", given.display());
-        let dir = given.canonicalize().map_err(|e| Error::os(cannot.clone(), e))?;
+        let dir = given.canonicalize().map_err(cannot("attach", given))?;
         let fsdir = self.legacy_fsdir.clone().unwrap_or_else(|| legacy::FSDIR.into());
         let inside = dir.join(&fsdir);
         let is_itself = dir.ends_with(&fsdir) && !inside.is_dir();
         let records = if is_itself { &dir } else { &inside };
         if records.starts_with(mountpoint) || mountpoint.starts_with(records) {
             let why = "the mountpoint and it are inside one another (use another mountpoint)";
-            return Err(Error::new(Kind::Invalid, format!("{cannot}: {why}")));
+            return Err(Error::new(Kind::Invalid, format!("cannot attach {}: {why}", given.display())));
         }
         // Supervisors up to version 0.3 pass the options in `-o` twice.
         let mut tenants = self.map_tenant.clone();

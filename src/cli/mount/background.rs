@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::channels::pipe;
 use crate::cli::shared::progress::Progress;
+use crate::cli::{cannot, complain};
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo::{self, MountEntry};
 use crate::os::other_process::{ending, installed_program};
@@ -24,8 +25,7 @@ pub(super) fn start(place: &MountPaths, argv: &[std::ffi::OsString]) -> Result<(
     let mut command = Command::new(installed_program()?);
     let spawned =
         command.args(argv).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-    let mut child =
-        spawned.map_err(|e| Error::os(format!("cannot start {}", command.get_program().display()), e))?;
+    let mut child = spawned.map_err(cannot("start", command.get_program().as_ref()))?;
     let stdout = child.stdout.take().expect("stdout is piped");
     let stderr = collect(child.stderr.take().expect("stderr is piped"));
     let mut shown = Progress::new();
@@ -96,7 +96,7 @@ fn clean_up(place: &MountPaths) {
     if let Some(Err(e)) =
         mountinfo::at(&place.mountpoint).unwrap_or_default().filter(is_ours).map(|m| m.detach())
     {
-        crate::cli::complain(&e.to_string());
+        complain(&e.to_string());
     }
 }
 

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use rustix::thread::LinkNameSpaceType;
 
 use super::shared::{mountpoint, shrink_warning};
-use super::{Stop, complain};
+use super::{Stop, cannot, complain};
 use crate::channels::pipe::Ready;
 use crate::config::Coordinator;
 use crate::error::{Error, Kind, Result};
@@ -120,7 +120,7 @@ fn enter_mount_namespace(file: &Path) -> Result<()> {
     let entered = File::open(file).and_then(|namespace| {
         Ok(rustix::thread::move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?)
     });
-    entered.map_err(|e| Error::os(format!("cannot enter the mount namespace {}", file.display()), e))
+    entered.map_err(cannot("enter the mount namespace", file))
 }
 
 /// Fails if a daemon with these arguments would not start. The store is in use, so only its format is read and its disk probed.

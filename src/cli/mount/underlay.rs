@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, Dir, Mode, OFlags};
 use rustix::mount::OpenTreeFlags;
 
-use crate::cli::complain;
-use crate::error::{Error, Result};
+use crate::cli::{cannot, complain};
+use crate::error::Result;
 use crate::os::mountinfo;
 use crate::supervision::place::MountPaths;
 
@@ -29,7 +29,7 @@ impl Underlay {
         let is_missing = |dir: &&Path| dir.symlink_metadata().is_err_and(|e| e.kind() == ErrorKind::NotFound);
         // The daemon changes its directory.
         self.made.extend(mountpoint.ancestors().take_while(is_missing).flat_map(std::path::absolute));
-        let failed = |e| Error::os(format!("cannot make the mountpoint {}", mountpoint.display()), e);
+        let failed = cannot("make the mountpoint", mountpoint);
         // A dead mount is not missing.
         if is_missing(&mountpoint) { std::fs::create_dir_all(mountpoint).map_err(failed) } else { Ok(()) }
     }

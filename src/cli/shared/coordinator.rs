@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::builder::TypedValueParser;
 use clap::error::ErrorKind;
 
+use crate::cli::cannot;
 use crate::config::{Again, Coordinator, CoordinatorWords};
 use crate::error::{Error, Kind, Result};
 
@@ -37,9 +38,7 @@ impl TypedValueParser for WordsParser {
 /// # Errors
 /// [`Kind::Invalid`] where they make none; [`Kind::AccessDenied`] for a file with a password that others may read.
 pub(in crate::cli) fn read(words: CoordinatorWords, file: Option<&Path>) -> Result<Coordinator> {
-    let absolute = |path: &PathBuf| {
-        std::path::absolute(path).map_err(|e| Error::os(format!("cannot find {}", path.display()), e))
-    };
+    let absolute = |path: &PathBuf| std::path::absolute(path).map_err(cannot("find", path));
     let file = file.map(Path::to_owned).or_else(|| words.file()).as_ref().map(absolute).transpose()?;
     let mut coordinator = read_once(words.clone(), file.as_deref())?;
     if let Coordinator::Etcd(settings) = &mut coordinator {
@@ -76,10 +75,9 @@ fn read_once(mut words: CoordinatorWords, file: Option<&Path>) -> Result<Coordin
         None => e,
     };
     if let Some(path) = file {
-        let cannot = |e| Error::os(format!("cannot read {}", path.display()), e);
-        let text = std::fs::read(path).map_err(cannot)?;
+        let text = std::fs::read(path).map_err(cannot("read", path))?;
         words.add_file(&text).map_err(of_file)?;
-        let mode = std::fs::metadata(path).map_err(cannot)?.permissions().mode();
+        let mode = std::fs::metadata(path).map_err(cannot("read", path))?.permissions().mode();
         if words.has_secret() && mode & 0o077 != 0 {
             let sentence =
                 format!("{} holds a password and others may read it: chmod 600 {0}", path.display());

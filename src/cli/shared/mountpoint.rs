@@ -10,6 +10,7 @@ use rustix::mount::UnmountFlags;
 
 use super::patience::{ANSWER_WAIT, Task, ask};
 use crate::channels::lock_file::is_free;
+use crate::cli::cannot;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::os::mountinfo::{self, MountEntry};
@@ -118,7 +119,7 @@ fn refuse_nesting(what: &str, store: &Path, mountpoint: &Path) -> Result<()> {
 
 /// The canonical path of a mountpoint. What is mounted there is not asked: it may be dead.
 pub(in crate::cli) fn resolve(mountpoint: &Path) -> Result<PathBuf> {
-    let failed = |e| Error::os(format!("cannot find {}", mountpoint.display()), e);
+    let failed = cannot("find", mountpoint);
     if let Ok(path) = fs::canonicalize(mountpoint) {
         return Ok(path);
     }
@@ -131,7 +132,7 @@ pub(in crate::cli) fn resolve(mountpoint: &Path) -> Result<PathBuf> {
 
 /// The canonical path of something that need not exist: its nearest existing ancestor, then what is missing.
 pub(in crate::cli) fn resolve_new(path: &Path) -> Result<PathBuf> {
-    let failed = |e| Error::os(format!("cannot find the store {}", path.display()), e);
+    let failed = cannot("find the store", path);
     let absolute = std::path::absolute(path).map_err(failed)?;
     for ancestor in absolute.ancestors() {
         match fs::canonicalize(ancestor) {
@@ -176,7 +177,7 @@ fn end_abandoned(mountpoint: &Path) -> Result<bool> {
         return Ok(false);
     }
     let aborted = device::abort_file(mount.device.1)?.write_all(b"1");
-    aborted.map_err(|e| Error::os(format!("cannot abort the dead mount at {}", mountpoint.display()), e))?;
+    aborted.map_err(cannot("abort the dead mount at", mountpoint))?;
     Ok(true)
 }
 

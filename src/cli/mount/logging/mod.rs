@@ -13,7 +13,7 @@ use log::{Level, LevelFilter};
 use parking_lot::Mutex;
 
 use super::args::MountArgs;
-use crate::cli::complain;
+use crate::cli::{cannot, complain};
 use crate::error::{Error, Kind, Result};
 use crate::printable;
 use limit::LogLimit;
@@ -24,8 +24,7 @@ static SYSLOG: OnceLock<Syslog> = OnceLock::new();
 /// Opens the file of `--log-file`, if there is one.
 pub(super) fn open_file(args: &MountArgs) -> Result<Option<File>> {
     let Some(path) = &args.log_file else { return Ok(None) };
-    let opened = OpenOptions::new().create(true).append(true).open(path);
-    opened.map(Some).map_err(|e| Error::os(format!("cannot open log file {}", path.display()), e))
+    OpenOptions::new().create(true).append(true).open(path).map(Some).map_err(cannot("open log file", path))
 }
 
 /// Starts the log of a daemon or supervisor; its log file, if it has one.
