@@ -76,7 +76,7 @@ pub(super) fn run(args: &BenchArgs) -> Result<(), Stop> {
         signal_hook::low_level::emulate_default_handler(signal as i32)
             .map_err(|e| Error::os("cannot exit", e))?;
     }
-    print(if args.json { report?.json() } else { report?.text() })?;
+    print(if args.json { report?.json(&target) } else { report?.text(&target) })?;
     if deleted.is_ok() { Ok(()) } else { Err(Stop::Status(1)) }
 }
 
@@ -117,15 +117,7 @@ fn measure(args: &BenchArgs, target: &Target, may_go_on: &(dyn Fn() -> Result<()
         return Err(no_room(target, room.limit));
     }
     rows.sort_by_key(|row| row.operation);
-    Ok(Report {
-        store: target.store.clone(),
-        has_passthrough: status.passthrough == Some(true),
-        is_in_memory: target.is_in_memory(),
-        quota_bytes: status.quota_bytes,
-        bytes_per_token: args.bytes_per_token,
-        rows,
-        notes: notes.into_iter().collect(),
-    })
+    Ok(Report { status, bytes_per_token: args.bytes_per_token, rows, notes })
 }
 
 fn no_room(target: &Target, limit: &str) -> Error {

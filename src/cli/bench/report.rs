@@ -1,7 +1,7 @@
 //! The benchmark's result, as a table or as JSON.
 
+use std::collections::BTreeSet;
 use std::num::NonZeroU64;
-use std::path::PathBuf;
 
 use indicatif::HumanCount;
 use serde::Serialize;
@@ -9,7 +9,9 @@ use serde_json::json;
 
 use super::rounds::Row;
 use super::scratch::Side;
+use super::target::Target;
 use crate::config::format_size;
+use crate::control::status::Status;
 use crate::printable;
 
 const WHICH_RATE: &str = "\
@@ -18,14 +20,12 @@ The rate of many threads is the sum over many prompts at once. One prompt gets i
 parallel: the fencefs adapters, SGLang's fast_file with read_workers, or LMCache's fs_native with num_workers.";
 
 pub(super) struct Report {
-    pub(super) store: PathBuf,
-    pub(super) has_passthrough: bool,
-    pub(super) is_in_memory: bool,
-    pub(super) quota_bytes: u64,
+    /// The mount's status before the first round.
+    pub(super) status: Status,
     pub(super) bytes_per_token: Option<NonZeroU64>,
     pub(super) rows: Vec<Row>,
     /// Sentences on what was left out, or may have skewed the figures.
-    pub(super) notes: Vec<String>,
+    pub(super) notes: BTreeSet<String>,
 }
 
 /// One side of a row.
@@ -52,7 +52,7 @@ impl Report {
         }
     }
 
-    pub(super) fn json(&self) -> String {
+    pub(super) fn json(&self, target: &Target) -> String {
         let row = |row: &Row| {
             json!({
                 "engine": row.engine,
@@ -68,12 +68,12 @@ impl Report {
         };
         let object = json!({
             "ok": true,
-            "store": self.store.to_string_lossy(),
-            "passthrough": self.has_passthrough,
-            "in_memory": self.is_in_memory,
-            "quota_bytes": self.quota_bytes,
+            "store": target.store.to_string_lossy(),
+            "passthrough": self.status.passthrough == Some(true),
+            "in_memory": target.is_in_memory(),
+            "quota_bytes": self.status.quota_bytes,
             "bytes_per_token": self.bytes_per_token,
-            "quota_tokens": self.bytes_per_token.map(|bytes| self.quota_bytes / bytes),
+            "quota_tokens": self.bytes_per_token.map(|bytes| self.status.quota_bytes / bytes),
             "rows": rows(false),
             "parallel_rows": rows(true),
             "notes": self.notes,
@@ -81,10 +81,11 @@ impl Report {
         format!("{object}\n")
     }
 
-    pub(super) fn text(&self) -> String {
-        let passthrough = if self.has_passthrough { "on" } else { "off" };
+    pub(super) fn text(&self, target: &Target) -> String {
+        let passthrough = if self.status.passthrough == Some(true) { "on" } else { "off" };
+        let store = target.store.to_string_lossy();
         let mut lines = vec![
-            format!("Store {}, passthrough {passthrough}\n", printable::line(&self.store.to_string_lossy())),
+            format!("Store {}, passthrough {passthrough}\n", printable::line(&store)),
             format!("{:29}{:>19}{:>19}", "", "mount", "plain filesystem"),
             table_line(
                 ["", "value", "threads", "GB/s", "values/s", "GB/s", "values/s", "mount/plain"]
@@ -95,7 +96,7 @@ impl Report {
         lines.push(String::new());
         lines.extend(self.token_lines());
         lines.push(WHICH_RATE.to_owned());
-        lines.push(String::from(if self.is_in_memory {
+        lines.push(String::from(if target.is_in_memory() {
             "The store is on tmpfs, so these are speeds of memory and not of a drive."
         } else {
             "Puts include a sync, and no get comes from the page cache. A cache in or below the drive counts."
@@ -124,8 +125,8 @@ impl Report {
         let mut lines = vec![format!(
             "At {} a token, the quota of {} holds up to {} tokens, and the mount loads",
             format_size(bytes.get()),
-            format_size(self.quota_bytes),
-            HumanCount(self.quota_bytes / bytes)
+            format_size(self.status.quota_bytes),
+            HumanCount(self.status.quota_bytes / bytes)
         )];
         let gets = |parallel| {
             self.rows.iter().filter(move |row| row.operation == "get" && row.is_parallel_get == parallel)
