@@ -98,11 +98,8 @@ pub(super) fn run_as_helper(args: &[OsString]) -> Result<(), Stop> {
     {
         let volumes = held_as(&mounts, mount, Relation::Volume);
         if !volumes.is_empty() {
-            complain(&format!(
-                "warning: {} is still mounted for {}",
-                mount.source.display(),
-                containers::describe(&volumes)
-            ));
+            let by = containers::describe(&volumes);
+            complain(&format!("warning: {} is still mounted for {by}", mount.source.display()));
         } else if let Err(e) = require_closed(&mounts, mount, &processes, None) {
             complain(&format!("warning: {e}"));
         }
@@ -112,10 +109,9 @@ pub(super) fn run_as_helper(args: &[OsString]) -> Result<(), Stop> {
 
 /// This namespace's remaining mounts of an unmounted filesystem, such as bind mounts. They keep the daemon.
 fn other_mounts(mount: &MountEntry) -> Result<Vec<MountEntry>> {
-    Ok(mountinfo::read()?
-        .into_iter()
-        .filter(|m| m.device == mount.device && m.source == mount.source)
-        .collect())
+    let mut mounts = mountinfo::read()?;
+    mounts.retain(|m| m.device == mount.device && m.source == mount.source);
+    Ok(mounts)
 }
 
 /// The mounts of the same filesystem in other namespaces that have this relation to `mount`.
@@ -165,7 +161,7 @@ fn require_closed(
     processes: &[OtherProcess],
     timeout: Option<Duration>,
 ) -> Result<()> {
-    let place = &mount.mountpoint;
+    let (at, store) = (mount.mountpoint.display(), mount.source.display());
     if !closed(&mount.source, timeout)? {
         let why = match &held_as(mounts, mount, Relation::Inherited)[..] {
             [] => "its disk may be slow, or a container that cannot be seen from here still holds the mount"
@@ -175,9 +171,7 @@ fn require_closed(
             }
         };
         let sentence = format!(
-            "{} is unmounted, but the daemon has not closed {} after {:?}{}: {why}",
-            place.display(),
-            mount.source.display(),
+            "{at} is unmounted, but the daemon has not closed {store} after {:?}{}: {why}",
             timeout.unwrap_or(STALL_WAIT),
             if timeout.is_none() { " without progress" } else { "" }
         );
@@ -189,10 +183,8 @@ fn require_closed(
     }
     if lock_file::was_left_open(&mount.source)? {
         let sentence = format!(
-            "{} is unmounted, but the daemon could not close {} cleanly: its disk failed, or it died (see its log). The next mount scans \
-             every record",
-            place.display(),
-            mount.source.display()
+            "{at} is unmounted, but the daemon could not close {store} cleanly: its disk failed, or it died (see its log). The next mount scans \
+             every record"
         );
         return Err(Error::new(Kind::Io(libc::EIO), sentence));
     }
@@ -212,19 +204,15 @@ fn ours<'a>(mounts: &'a [MountEntry], place: &Path) -> Result<&'a MountEntry> {
         let sentence = format!("{what}: this is a store, which is mounted at {at} (fencefs umount {at})");
         return Err(Error::new(Kind::NotFound, sentence));
     }
-    match there {
-        Some(mount) => {
-            let sentence = format!("{what}: the mount there is {}, not fencefs (use umount)", mount.fstype);
-            Err(Error::new(Kind::Invalid, sentence))
-        }
-        None => {
-            let around = mounts.iter().rev().find(|m| m.is_fencefs() && place.starts_with(&m.mountpoint));
-            let hint = around.map_or(String::new(), |m| {
-                format!(" (it is within the mount {0}: fencefs umount {0})", m.mountpoint.display())
-            });
-            Err(Error::new(Kind::NotFound, format!("{what}: nothing is mounted there{hint}")))
-        }
+    if let Some(mount) = there {
+        let sentence = format!("{what}: the mount there is {}, not fencefs (use umount)", mount.fstype);
+        return Err(Error::new(Kind::Invalid, sentence));
     }
+    let around = mounts.iter().rev().find(|m| m.is_fencefs() && place.starts_with(&m.mountpoint));
+    let hint = around.map_or(String::new(), |m| {
+        format!(" (it is within the mount {0}: fencefs umount {0})", m.mountpoint.display())
+    });
+    Err(Error::new(Kind::NotFound, format!("{what}: nothing is mounted there{hint}")))
 }
 
 /// Unmounts. What earlier commands of fencefs have left behind there is waited for: nobody else can end it, and the daemon will.

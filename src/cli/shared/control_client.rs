@@ -221,16 +221,12 @@ fn instead(path: &Path) -> String {
     let mounts = mountinfo::read().unwrap_or_default();
     let ours = || mounts.iter().rev().filter(|m| m.is_fencefs());
     if let Some(mount) = ours().find(|m| m.source == path) {
-        return format!(
-            "this is a store, which is mounted at {0} (name {0} instead)",
-            mount.mountpoint.display()
-        );
+        let at = mount.mountpoint.display();
+        return format!("this is a store, which is mounted at {at} (name {at} instead)");
     }
     if let Some(mount) = ours().find(|m| path.starts_with(&m.mountpoint)) {
-        return format!(
-            "this is within the mount {0} (name {0}, or the directory of a tenant in it)",
-            mount.mountpoint.display()
-        );
+        let at = mount.mountpoint.display();
+        return format!("this is within the mount {at} (name {at}, or the directory of a tenant in it)");
     }
     let at = path.display();
     if mountpoint::is_store(&path) {
