@@ -14,7 +14,7 @@ use crate::control::load_ioctls;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
-use crate::fuse::namespace::access::guard;
+use crate::fuse::namespace::access::require;
 use crate::fuse::schedule::{Plan, send};
 use crate::os::access::{Credentials, READ, SEARCH};
 use crate::os::{Handles, Pace};
@@ -96,9 +96,7 @@ impl Fs {
         if attr.kind != FileType::Directory {
             return Err(Error::new(Kind::NotDirectory, "the ioctl is for a directory"));
         }
-        if !credentials.may(SEARCH, guard(&attr, self.access_list(who, dir)?.as_ref())) {
-            return Err(Error::new(Kind::AccessDenied, "the directory's permissions do not allow a search"));
-        }
+        require(&credentials, SEARCH, &attr, self.access_list(who, dir)?)?;
         Ok((dir, credentials))
     }
 

@@ -89,6 +89,14 @@ pub(crate) fn guard<'a>(attr: &FileAttr, acl: Option<&'a Acl>) -> Guard<'a> {
     Guard { mode: kind | u32::from(attr.perm), uid: attr.uid, gid: attr.gid, acl }
 }
 
+/// Fails with EACCES unless `who` has the permissions that it `wants` on a node with these attributes and this ACL.
+pub(crate) fn require(who: &Credentials, wants: u32, attr: &FileAttr, acl: Option<Acl>) -> Result<()> {
+    if who.may(wants, guard(attr, acl.as_ref())) {
+        return Ok(());
+    }
+    Err(Error::new(Kind::AccessDenied, "the file's permissions do not allow this access"))
+}
+
 impl Fs {
     /// Owner and mode of something that the caller makes in a directory. A default ACL there takes the place of the umask.
     pub(crate) fn new_owner(
@@ -160,9 +168,6 @@ impl Fs {
     ) -> Result<()> {
         let attr = self.value_attr(id, attr, true);
         let acl = if self.store.has_acls() { read_acl(value, KEPT_ACCESS)? } else { None };
-        if who.may(wants, guard(&attr, acl.as_ref())) {
-            return Ok(());
-        }
-        Err(Error::new(Kind::AccessDenied, "the file's permissions do not allow this access"))
+        require(who, wants, &attr, acl)
     }
 }

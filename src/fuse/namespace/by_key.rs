@@ -9,7 +9,7 @@ use std::borrow::Cow;
 
 use fuser::{FileAttr, FileType};
 
-use super::access::guard;
+use super::access::require;
 use super::entry::{NamedEntry, RequestName};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
@@ -83,13 +83,7 @@ impl Fs {
         }
         let credentials = who.credentials();
         while !self.store.is_tenant_dir(at) {
-            let (attr, acl) = (self.attr_of(at, who)?.attr, self.access_list(who, at)?);
-            if !credentials.may(wants, guard(&attr, acl.as_ref())) {
-                return Err(Error::new(
-                    Kind::AccessDenied,
-                    "the permissions of a directory in the key's path do not allow this access",
-                ));
-            }
+            require(&credentials, wants, &self.attr_of(at, who)?.attr, self.access_list(who, at)?)?;
             (at, wants) = (self.store.parent(at)?, SEARCH);
         }
         Ok(())

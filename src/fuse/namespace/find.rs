@@ -1,7 +1,7 @@
 //! The ioctl on `by-key` that finds keys without counting hits or misses. A look-up cannot serve a client that only wants to touch
 //! keys: the daemon does not learn its purpose, and counts a missing name as a miss.
 
-use super::access::guard;
+use super::access::require;
 use crate::control::find_ioctl::FindBatch;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
@@ -36,9 +36,7 @@ impl Fs {
         let id = id.ok_or_else(Error::no_key)?;
         let attr = self.attr_of(id, who)?.attr;
         if is_use {
-            if !who.credentials().may(READ, guard(&attr, self.access_list(who, id)?.as_ref())) {
-                return Err(Error::new(Kind::AccessDenied, "the file's permissions do not allow reading it"));
-            }
+            require(&who.credentials(), READ, &attr, self.access_list(who, id)?)?;
             self.store.mark_used(id, self.opens.processes.opener(who));
         }
         self.store.has_ttl(id)

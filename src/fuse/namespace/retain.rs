@@ -1,6 +1,6 @@
 //! The two ways to a retention: the attribute `user.fencefs.retain` of one file, and the ioctl on `by-key` for a whole prompt.
 
-use super::access::guard;
+use super::access::require;
 use super::subject::Subject;
 use crate::control::retain_ioctl::RetainBatch;
 use crate::error::{Error, Kind, Result};
@@ -73,9 +73,7 @@ impl Fs {
         if attr.kind != fuser::FileType::RegularFile {
             return Err(Error::no_key());
         }
-        if !who.credentials().may(WRITE, guard(&attr, self.access_list(who, id)?.as_ref())) {
-            return Err(Error::new(Kind::AccessDenied, "the file's permissions do not allow changing it"));
-        }
+        require(&who.credentials(), WRITE, &attr, self.access_list(who, id)?)?;
         self.change_key(who, id, |id| self.set_retention(who, id, seconds.into()))
     }
 }
