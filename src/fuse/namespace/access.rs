@@ -13,11 +13,10 @@ use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::writes::{EntryName, Flags};
-use crate::key::RecordKind;
 use crate::os::access::{Credentials, Guard};
 use crate::os::acl::Acl;
 use crate::os::{self, XattrMode};
-use crate::store::{NodeId, Owner, Staged, Store};
+use crate::store::{NodeId, Owner, Staged};
 
 /// The attribute of a directory's record that keeps its default ACL.
 pub(super) const KEPT_DEFAULT: &str = "user.fencefs.dacl";
@@ -39,23 +38,10 @@ pub(crate) struct NewOwner {
 }
 
 impl NewOwner {
-    /// Stages a new value.
-    pub(crate) fn stage(&self, store: &Arc<Store>, at: &EntryName) -> Result<Staged> {
-        self.with_acl(store.stage(at.dir, &at.name, RecordKind::File, self.owner)?)
-    }
-
-    /// Stages a new temporary file.
-    pub(crate) fn stage_temporary(&self, store: &Arc<Store>, at: &EntryName) -> Result<Staged> {
-        self.with_acl(store.stage_temporary(at.dir, &at.name, self.owner)?)
-    }
-
-    fn with_acl(&self, staged: Staged) -> Result<Staged> {
+    /// Has `stage` stage a new value for this owner, and gives that value its ACL.
+    pub(crate) fn stage(&self, stage: impl FnOnce(Owner) -> Result<Staged>) -> Result<Staged> {
+        let staged = stage(self.owner)?;
         write_acl(staged.file(), KEPT_ACCESS, self.access.as_ref()).map(|()| staged)
-    }
-
-    /// Stages a new value without a name.
-    pub(crate) fn stage_unnamed(&self, store: &Arc<Store>, dir: NodeId) -> Result<Staged> {
-        self.with_acl(store.stage_unnamed(dir, self.owner)?)
     }
 
     /// Makes a directory for thread `tid`.

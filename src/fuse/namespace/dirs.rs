@@ -16,6 +16,7 @@ use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::Visibility;
 use crate::fuse::writes::table::NameGuard;
 use crate::fuse::{Fs, Inode};
+use crate::key::RecordKind;
 use crate::os::kernel::longest_fuse_name;
 use crate::store::status::SpaceReport;
 use crate::store::{NodeId, ROOT};
@@ -82,7 +83,8 @@ impl Fs {
             NewEntry::Directory => owner.make_dir(self, who.tid, &at)?,
             NewEntry::Symlink(target) => self.store.make_symlink(at.dir, &at.name, target, owner.owner)?,
             NewEntry::Node => {
-                let mut staged = owner.stage(&self.store, &at)?;
+                let mut staged =
+                    owner.stage(|owner| self.store.stage(at.dir, &at.name, RecordKind::File, owner))?;
                 self.store.publish(&mut staged, false).map(|_| staged.node())?
             }
         };

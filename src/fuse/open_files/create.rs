@@ -16,6 +16,7 @@ use crate::fuse::writes::Flags;
 use crate::fuse::writes::rules::{self, Verdict};
 use crate::fuse::writes::state::{Event, InodeUse};
 use crate::fuse::{CACHE_TTL, Fs, NO_CACHE};
+use crate::key::RecordKind;
 use crate::store::NodeId;
 
 impl Fs {
@@ -95,12 +96,10 @@ impl Fs {
         let mut staged = match written.first() {
             Some(first) => self.stage_replacement(who, &Value::of(first.node, &first.file)?, at)?,
             None => {
-                let owner = self.new_owner(who, at.dir, mode)?;
-                let mut staged = if is_temporary {
-                    owner.stage_temporary(&self.store, at)
-                } else {
-                    owner.stage(&self.store, at)
-                }?;
+                let mut staged = self.new_owner(who, at.dir, mode)?.stage(|owner| match is_temporary {
+                    true => self.store.stage_temporary(at.dir, &at.name, owner),
+                    false => self.store.stage(at.dir, &at.name, RecordKind::File, owner),
+                })?;
                 self.opens.spare_descriptors(who, staged.file())?;
                 staged.opener = self.opens.processes.opener(who);
                 // Another process may create it too, and be faster.

@@ -42,7 +42,8 @@ impl Fs {
 
     fn create_unnamed(&self, op: Opening, dir: INodeNo, mode: NewMode) -> Result<OpenedFile> {
         let dir = self.inodes.node(dir)?;
-        let staged = self.new_owner(op.who, dir, mode)?.stage_unnamed(&self.store, dir)?;
+        let staged =
+            self.new_owner(op.who, dir, mode)?.stage(|owner| self.store.stage_unnamed(dir, owner))?;
         self.opens.spare_descriptors(op.who, staged.file())?;
         let writing = self.begin_write(op, staged, EntryName::none(), InodeUse::Created { by_key: false });
         writing.step(Event::Unnamed(Origin { dir, uid: op.who.uid }));
