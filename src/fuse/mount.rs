@@ -496,7 +496,7 @@ mod tests {
         let known = InheritedInodes::adopt(store, ROOT, journal);
         let stands_for = [4, 6, 7, 10, 9].map(|number| known.directory(number));
         assert_eq!(stands_for, [Some(a), Some(d), Some(sub), Some(f), None]);
-        assert!(known.cookies().is_some(), "it ended in order");
+        assert!(known.cookies.is_some(), "it ended in order");
         removals.close().unwrap();
     }
 }

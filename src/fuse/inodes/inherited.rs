@@ -17,14 +17,14 @@ pub(in crate::fuse) struct InheritedInodes {
     directories: HashMap<u64, NodeId>,
     numbers: HashMap<NodeId, u64>,
     files: HashMap<u64, NodeId>,
-    /// Directories that are not there any more.
-    lost: Vec<u64>,
+    /// The numbers of directories that are not there any more: the kernel may have their listings.
+    pub(in crate::fuse) lost: Vec<u64>,
     /// Whose places in listings the earlier daemon gave, if it let go in order.
-    cookies: Option<Incarnation>,
-    /// Names that directories were moved away from and that are free. The kernel may have missed the last move.
-    vacated: Vec<(NodeId, Box<[u8]>)>,
+    pub(in crate::fuse) cookies: Option<Incarnation>,
+    /// Names that directories were moved away from and that are free, each with its parent. The kernel may have missed the last move.
+    pub(in crate::fuse) vacated: Vec<(NodeId, Box<[u8]>)>,
     /// The thread and the flags of each open that the earlier daemon sent into a retry.
-    refused_opens: Vec<(u32, i32)>,
+    pub(in crate::fuse) refused_opens: Vec<(u32, i32)>,
 }
 
 impl InheritedInodes {
@@ -52,26 +52,6 @@ impl InheritedInodes {
         }
         known.refused_opens = places.refused_opens;
         known
-    }
-
-    /// Free names that directories were moved away from, each with its parent.
-    pub(in crate::fuse) fn vacated(&self) -> &[(NodeId, Box<[u8]>)] {
-        &self.vacated
-    }
-
-    /// The thread and the flags of each open that the earlier daemon sent into a retry.
-    pub(in crate::fuse) fn refused_opens(&self) -> &[(u32, i32)] {
-        &self.refused_opens
-    }
-
-    /// The daemon whose places in listings the earlier one gave, if that let go in order.
-    pub(in crate::fuse) fn cookies(&self) -> Option<Incarnation> {
-        self.cookies
-    }
-
-    /// The numbers of directories that are not there any more: the kernel may have their listings.
-    pub(in crate::fuse) fn lost(&self) -> &[u64] {
-        &self.lost
     }
 
     /// The directory that has kept its number.

@@ -14,7 +14,7 @@ use std::fs::File;
 use std::ops::Bound;
 use std::os::unix::fs::FileExt;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::Inodes;
@@ -31,12 +31,9 @@ const MOST_IDLE_LINES: usize = 4096;
 /// The lines that one release of a node repeats. Look-ups wait meanwhile.
 const REPEATED_AT_ONCE: usize = 256;
 
-/// The file; none where no other daemon is to take over.
+/// The file, and what is written in it.
 #[derive(Debug)]
-pub(super) struct Journal(Option<Mutex<Pages>>);
-
-#[derive(Debug)]
-struct Pages {
+pub(super) struct Journal {
     file: File,
     length: u64,
     lines: usize,
@@ -53,7 +50,7 @@ struct Pages {
 struct Rewrite {
     /// Where the new text begins. The old one counts until the new one is whole.
     begin: u64,
-    /// The last directory, and the last node of `Pages::cached`, whose line was repeated.
+    /// The last directory, and the last node of `Journal::cached`, whose line was repeated.
     directory: NodeId,
     cached: NodeId,
 }
@@ -79,24 +76,19 @@ pub(in crate::fuse) fn read(file: &File) -> std::io::Result<String> {
 }
 
 impl Journal {
-    pub(super) fn new(file: Option<File>) -> Self {
-        let pages = |file: File| {
-            let length = file.metadata().map_or(0, |meta| meta.len()).max(HEAD_BYTES);
-            Pages {
-                file,
-                length,
-                lines: 0,
-                directories: BTreeSet::new(),
-                cached: None,
-                moving: 0,
-                rewrite: None,
-            }
-        };
-        Journal(file.map(|file| Mutex::new(pages(file))))
+    pub(super) fn new(file: File) -> Self {
+        let length = file.metadata().map_or(0, |meta| meta.len()).max(HEAD_BYTES);
+        Journal {
+            file,
+            length,
+            lines: 0,
+            directories: BTreeSet::new(),
+            cached: None,
+            moving: 0,
+            rewrite: None,
+        }
     }
-}
 
-impl Pages {
     fn write(&mut self, lines: &[Line]) {
         let text: String = lines.iter().map(Line::to_string).collect();
         self.lines += lines.len();
@@ -127,6 +119,11 @@ impl Pages {
 }
 
 impl Inodes {
+    /// Locks the journal, if there is one.
+    fn lock_journal(&self) -> Option<MutexGuard<'_, Journal>> {
+        self.journal.as_ref().map(Mutex::lock)
+    }
+
     fn place_of(&self, id: NodeId, is_directory: bool) -> Option<JournalPlace> {
         let (parent, name) = self.store.place(id).ok()?;
         Some(JournalPlace { is_directory, parent: self.number(parent).0, name })
@@ -137,15 +134,15 @@ impl Inodes {
     }
 
     /// Begins or continues to write the text anew.
-    fn rewrite_some(&self, pages: &mut Pages) {
-        let mut rewrite = pages.rewrite.take().unwrap_or_else(|| {
-            pages.lines = 0;
-            Rewrite { begin: pages.length, directory: NOWHERE, cached: NOWHERE }
+    fn rewrite_some(&self, journal: &mut Journal) {
+        let mut rewrite = journal.rewrite.take().unwrap_or_else(|| {
+            journal.lines = 0;
+            Rewrite { begin: journal.length, directory: NOWHERE, cached: NOWHERE }
         });
-        let directories = next_after(&pages.directories, &mut rewrite.directory);
+        let directories = next_after(&journal.directories, &mut rewrite.directory);
         let mut lines: Vec<Line> = directories.iter().filter_map(|id| self.line_of_directory(*id)).collect();
         let mut is_whole = directories.len() < REPEATED_AT_ONCE;
-        if let Some(cached) = &mut pages.cached {
+        if let Some(cached) = &mut journal.cached {
             let nodes = next_after(cached, &mut rewrite.cached);
             is_whole &= nodes.len() < REPEATED_AT_ONCE;
             for id in nodes {
@@ -156,94 +153,89 @@ impl Inodes {
                 }
             }
         }
-        pages.write(&lines);
+        journal.write(&lines);
         match is_whole {
-            true => pages.begin_at(rewrite.begin),
-            false => pages.rewrite = Some(rewrite),
+            true => journal.begin_at(rewrite.begin),
+            false => journal.rewrite = Some(rewrite),
         }
     }
 
-    fn write_anew(&self, pages: &mut Pages) {
-        self.rewrite_some(pages);
-        while pages.rewrite.is_some() {
-            self.rewrite_some(pages);
+    fn write_anew(&self, journal: &mut Journal) {
+        self.rewrite_some(journal);
+        while journal.rewrite.is_some() {
+            self.rewrite_some(journal);
         }
     }
 
     /// Begins with what an earlier daemon knew.
     pub(super) fn begin_journal(&self) {
-        if let Some(pages) = &self.journal.0 {
-            let mut pages = pages.lock();
-            pages.directories.extend(self.inherited.directories());
-            self.write_anew(&mut pages);
+        if let Some(mut journal) = self.lock_journal() {
+            journal.directories.extend(self.inherited.directories());
+            self.write_anew(&mut journal);
         }
     }
 
     /// From now on notes every inode that the kernel gets. To be called before the first request.
     pub(in crate::fuse) fn journal_all_inodes(&self) {
-        if let Some(pages) = &self.journal.0 {
-            let mut pages = pages.lock();
-            pages.cached = Some(pages.directories.clone());
-            self.write_anew(&mut pages);
+        if let Some(mut journal) = self.lock_journal() {
+            journal.cached = Some(journal.directories.clone());
+            self.write_anew(&mut journal);
         }
     }
 
     /// Notes a node whose number the kernel is about to get, and which is counted as referred to.
     pub(in crate::fuse) fn note_inode(&self, id: NodeId) {
-        let Some(pages) = &self.journal.0 else { return };
-        let mut pages = pages.lock();
-        if pages.cached.as_mut().is_some_and(|cached| cached.insert(id)) {
-            pages.write(&[Line::Cached(self.number(id).0)]);
+        let Some(mut journal) = self.lock_journal() else { return };
+        if journal.cached.as_mut().is_some_and(|cached| cached.insert(id)) {
+            journal.write(&[Line::Cached(self.number(id).0)]);
         }
     }
 
     /// Notes that a thread's open is answered with ESTALE, so that its retry reaches the next daemon.
     pub(in crate::fuse) fn note_refused_open(&self, tid: u32, flags: i32) {
-        if let Some(pages) = &self.journal.0 {
-            pages.lock().write(&[Line::Refused { tid, flags }]);
+        if let Some(mut journal) = self.lock_journal() {
+            journal.write(&[Line::Refused { tid, flags }]);
         }
     }
 
     /// Notes a directory whose number the kernel is about to get.
     pub(in crate::fuse) fn note_directory(&self, id: NodeId) {
-        let Some(pages) = &self.journal.0 else { return };
-        let mut pages = pages.lock();
-        if id != self.top && pages.directories.insert(id) {
+        let Some(mut journal) = self.lock_journal() else { return };
+        if id != self.top && journal.directories.insert(id) {
             let line = self.line_of_directory(id);
-            pages.write(line.as_slice());
+            journal.write(line.as_slice());
         }
     }
 
     /// Notes that nodes are gone, before somebody makes others in their places.
     pub(in crate::fuse) fn note_gone(&self, nodes: &[NodeId]) {
-        if let Some(pages) = &self.journal.0 {
-            let mut pages = pages.lock();
-            nodes.iter().for_each(|id| self.strike(&mut pages, *id));
+        if let Some(mut journal) = self.lock_journal() {
+            nodes.iter().for_each(|id| self.strike(&mut journal, *id));
         }
     }
 
-    fn strike(&self, pages: &mut Pages, id: NodeId) {
-        if pages.directories.remove(&id) {
-            pages.write(&[Line::Gone(self.number(id).0)]);
+    fn strike(&self, journal: &mut Journal, id: NodeId) {
+        if journal.directories.remove(&id) {
+            journal.write(&[Line::Gone(self.number(id).0)]);
         }
     }
 
     /// Gives back references to a node, which the kernel had.
     pub(in crate::fuse) fn release(&self, id: NodeId, references: u64) {
-        let mut pages = self.journal.0.as_ref().map(Mutex::lock);
+        let mut journal = self.lock_journal();
         self.store.release(id, references);
-        if let Some(pages) = &mut pages
-            && (pages.cached.is_some() || pages.directories.contains(&id))
+        if let Some(journal) = &mut journal
+            && (journal.cached.is_some() || journal.directories.contains(&id))
             && !self.store.is_referred_to(id)
         {
-            self.strike(pages, id);
-            let cached = pages.cached.as_mut().map_or(0, |cached| {
+            self.strike(journal, id);
+            let cached = journal.cached.as_mut().map_or(0, |cached| {
                 cached.remove(&id);
                 cached.len()
             });
-            let is_due = pages.lines > 2 * (pages.directories.len() + cached) + MOST_IDLE_LINES;
-            if (is_due || pages.rewrite.is_some()) && pages.moving == 0 {
-                self.rewrite_some(pages);
+            let is_due = journal.lines > 2 * (journal.directories.len() + cached) + MOST_IDLE_LINES;
+            if (is_due || journal.rewrite.is_some()) && journal.moving == 0 {
+                self.rewrite_some(journal);
             }
         }
     }
@@ -277,29 +269,22 @@ impl Inodes {
         meanwhile: impl FnOnce(u64) -> Line,
         change: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        let Some(pages) = &self.journal.0 else { return change() };
-        let is_noted = {
-            let mut pages = pages.lock();
-            let is_noted = pages.directories.contains(&id);
-            if is_noted {
-                pages.write(&[meanwhile(self.number(id).0)]);
-                pages.moving += 1;
-            }
-            is_noted
+        let Some(mut journal) = self.lock_journal().filter(|journal| journal.directories.contains(&id))
+        else {
+            return change();
         };
-        let changed = change();
-        if is_noted {
-            let mut pages = pages.lock();
-            pages.moving -= 1;
-            let line = self.line_of_directory(id);
-            pages.write(line.as_slice());
-        }
+        journal.write(&[meanwhile(self.number(id).0)]);
+        journal.moving += 1;
+        let changed = MutexGuard::unlocked(&mut journal, change);
+        journal.moving -= 1;
+        let line = self.line_of_directory(id);
+        journal.write(line.as_slice());
         changed
     }
 
     /// Adds the files that are open, with the directories above them: the mount is another daemon's then.
     pub(in crate::fuse) fn end_journal(&self, open: Vec<NodeId>) {
-        let Some(pages) = &self.journal.0 else { return };
+        let Some(journal) = &self.journal else { return };
         let own = open.into_iter().map(|id| (self.number(id).0, id));
         for (number, id) in own.chain(self.inherited.files()) {
             let mut above = id;
@@ -311,10 +296,10 @@ impl Inodes {
                 above = parent;
             }
             if let Some(place) = self.place_of(id, false) {
-                pages.lock().write(&[Line::At(number, place)]);
+                journal.lock().write(&[Line::At(number, place)]);
             }
         }
-        pages.lock().append(&inherited::end(self.cookies));
+        journal.lock().append(&inherited::end(self.cookies));
     }
 }
 
@@ -327,17 +312,16 @@ mod tests {
         let file = tempfile::tempfile().unwrap();
         assert_eq!(read(&file).unwrap(), "");
         for _ in 0..2 {
-            let journal = Journal::new(Some(file.try_clone().unwrap()));
-            let mut pages = journal.0.unwrap().into_inner();
+            let mut journal = Journal::new(file.try_clone().unwrap());
             for n in 0..3000 {
-                let begin = pages.length;
-                pages.write(&[Line::Gone(n), Line::Gone(7)]);
-                pages.begin_at(begin);
-                pages.write(&[Line::Gone(8)]);
+                let begin = journal.length;
+                journal.write(&[Line::Gone(n), Line::Gone(7)]);
+                journal.begin_at(begin);
+                journal.write(&[Line::Gone(8)]);
                 assert_eq!(read(&file).unwrap(), format!("x {n}\nx 7\nx 8\n"));
             }
             // What is not whole yet does not count.
-            pages.append("x 1");
+            journal.append("x 1");
         }
         assert!(rustix::fs::fstat(&file).unwrap().st_blocks * 512 <= 3 * 4096, "it takes no room");
     }

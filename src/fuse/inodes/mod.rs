@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use fuser::INodeNo;
+use parking_lot::Mutex;
 
 use crate::error::{Error, Kind, Result};
 use crate::store::{NOWHERE, NodeId, ROOT, Store};
@@ -26,14 +27,22 @@ pub(super) struct Inodes {
     /// The daemon whose readdir cookies are still valid.
     cookies: Incarnation,
     inherited: InheritedInodes,
-    /// What the next daemon inherits.
-    journal: Journal,
+    /// What the next daemon inherits; `None` if no other daemon is to take over.
+    journal: Option<Mutex<Journal>>,
 }
 
 impl Inodes {
     /// Of a connection that ends with this daemon.
     pub(super) fn new(store: &Arc<Store>, top: NodeId) -> Self {
-        Self::with(store, top, Incarnation::default(), InheritedInodes::default(), None)
+        Inodes {
+            store: Arc::clone(store),
+            top,
+            incarnation: Incarnation::default(),
+            highest_slot: AtomicU32::new(u32::MAX),
+            cookies: Incarnation::default(),
+            inherited: InheritedInodes::default(),
+            journal: None,
+        }
     }
 
     /// Of a connection that a supervisor keeps: reads the last daemon's journal from `file`, and goes on with it.
@@ -45,29 +54,14 @@ impl Inodes {
     ) -> Result<Self> {
         let text = journal::read(&file)
             .map_err(|e| Error::os("cannot read the previous daemon's list of open files", e))?;
+        let inherited = InheritedInodes::adopt(store, top, &text);
+        let cookies = inherited.cookies.filter(|_| store.keeps_cookies()).unwrap_or(incarnation);
+        let highest_slot = AtomicU32::new(if incarnation.is_in_first_lap() { u32::MAX } else { 0 });
+        let journal = Some(Mutex::new(Journal::new(file)));
         let inodes =
-            Self::with(store, top, incarnation, InheritedInodes::adopt(store, top, &text), Some(file));
+            Inodes { store: Arc::clone(store), top, incarnation, highest_slot, cookies, inherited, journal };
         inodes.begin_journal();
         Ok(inodes)
-    }
-
-    fn with(
-        store: &Arc<Store>,
-        top: NodeId,
-        incarnation: Incarnation,
-        inherited: InheritedInodes,
-        journal: Option<File>,
-    ) -> Self {
-        let cookies = inherited.cookies().filter(|_| store.keeps_cookies()).unwrap_or(incarnation);
-        Inodes {
-            store: Arc::clone(store),
-            top,
-            incarnation,
-            highest_slot: AtomicU32::new(if incarnation.is_in_first_lap() { u32::MAX } else { 0 }),
-            cookies,
-            inherited,
-            journal: Journal::new(journal),
-        }
     }
 
     /// The node at the root of the mount: the root of the store, or one tenant.

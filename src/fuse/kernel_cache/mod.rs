@@ -250,9 +250,9 @@ impl KernelCache {
     /// that is gone, and of any after a crash, may be wrong although its time has not changed.
     pub(super) fn forget_inherited(&self, invalidator: &Invalidator) {
         let inherited = self.inodes.inherited();
-        inherited.lost().iter().for_each(|number| invalidator.inode(INodeNo(*number)));
+        inherited.lost.iter().for_each(|number| invalidator.inode(INodeNo(*number)));
         if kernel::lacks(Feature::Epoch) {
-            for (dir, name) in inherited.vacated().iter().cloned() {
+            for (dir, name) in inherited.vacated.iter().cloned() {
                 self.invalidate_later(Invalidation::Entry {
                     parent: self.inodes.number(dir),
                     name,
@@ -261,7 +261,7 @@ impl KernelCache {
             }
         }
         for id in inherited.directories().chain([self.inodes.top()]) {
-            match inherited.cookies() {
+            match inherited.cookies {
                 Some(_) => self.forget_attributes(id),
                 None => invalidator.inode(self.inodes.number(id)),
             }

@@ -155,7 +155,7 @@ impl Fs {
 
     /// Issues tickets for the opens that the last daemon answered with ESTALE when it let go.
     pub(crate) fn inherit_retries(self: &Arc<Self>) {
-        for (tid, flags) in self.inodes.inherited().refused_opens() {
+        for (tid, flags) in &self.inodes.inherited().refused_opens {
             self.issue_ticket(*tid, Ticket::new(Call::Open(Flags(*flags)), store::NOWHERE, None), None);
         }
     }
