@@ -24,10 +24,7 @@ impl TenantDeclarer {
             // The entry of a tenant that existed must stay, or its bind mounts would show as deleted.
             if is_new && inodes.top() == ROOT {
                 cache.listing_changed(ROOT);
-                cache.after_forgetting(
-                    Some(EntryName::new(ROOT, tenant.as_str().as_bytes())),
-                    Box::new(|| ()),
-                );
+                cache.after_forgetting(Some(EntryName::new(ROOT, tenant.as_str().as_bytes())), || ());
             }
             store.tenant_node(tenant).into_iter().for_each(|node| cache.forget_attributes(node));
         };

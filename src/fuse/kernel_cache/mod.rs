@@ -102,17 +102,14 @@ impl KernelCache {
         *self.device.lock() = None;
     }
 
-    fn notifier(&self) -> Option<Notifier> {
-        self.notifier.lock().clone()
-    }
-
     fn device(&self) -> Option<Arc<OwnedFd>> {
         self.device.lock().clone()
     }
 
     /// Notifies the kernel from this thread, if there is one. It fails where the kernel has no such inode any more.
     fn notify(&self, what: &str, send: impl FnOnce(Notifier) -> std::io::Result<()>) {
-        if let Some(Err(e)) = self.notifier().map(send) {
+        let notifier = self.notifier.lock().clone();
+        if let Some(Err(e)) = notifier.map(send) {
             log::debug!("cannot {what} in the kernel's cache: {e}");
         }
     }
@@ -133,8 +130,13 @@ impl KernelCache {
         }
     }
 
+    /// Has the kernel drop the entry of a name soon.
+    pub(super) fn forget_name(&self, dir: NodeId, name: Box<[u8]>) {
+        self.invalidate_later(Invalidation::Entry { parent: self.inodes.number(dir), name, then: None });
+    }
+
     /// Queues an invalidation that nobody waits for, or not for long.
-    pub(super) fn invalidate_later(&self, invalidation: Invalidation) {
+    fn invalidate_later(&self, invalidation: Invalidation) {
         self.send(&self.unawaited, invalidation);
     }
 
@@ -194,7 +196,7 @@ impl KernelCache {
     }
 
     /// Runs `then` once the kernel has forgotten a stale entry; at once if there is none.
-    pub(super) fn after_forgetting(&self, stale: Stale, then: Job) {
+    pub(super) fn after_forgetting(&self, stale: Stale, then: impl FnOnce() + Send + 'static) {
         let Some(entry) = stale else { return then() };
         let (parent, name) = (self.inodes.number(entry.dir), entry.name.clone());
         self.stale.lock().push(entry.clone());
@@ -253,11 +255,7 @@ impl KernelCache {
         inherited.lost.iter().for_each(|number| invalidator.inode(INodeNo(*number)));
         if kernel::lacks(Feature::Epoch) {
             for (dir, name) in inherited.vacated.iter().cloned() {
-                self.invalidate_later(Invalidation::Entry {
-                    parent: self.inodes.number(dir),
-                    name,
-                    then: None,
-                });
+                self.forget_name(dir, name);
             }
         }
         for id in inherited.directories().chain([self.inodes.top()]) {
@@ -344,10 +342,9 @@ mod tests {
     /// A close that has replaced `k`; where its answer arrives.
     fn close(cache: &KernelCache) -> mpsc::Receiver<()> {
         let (reply, answer) = mpsc::channel();
-        cache.after_forgetting(
-            Some(EntryName::new(cache.inodes.top(), *b"k")),
-            Box::new(move || reply.send(()).unwrap()),
-        );
+        cache.after_forgetting(Some(EntryName::new(cache.inodes.top(), *b"k")), move || {
+            reply.send(()).unwrap()
+        });
         answer
     }
 

@@ -13,7 +13,6 @@ use super::access::require;
 use super::entry::{NamedEntry, RequestName};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
-use crate::fuse::kernel_cache::invalidate::Invalidation;
 use crate::fuse::reply::{self, TimedAttr};
 use crate::fuse::virtual_files::VirtualIno;
 use crate::fuse::writes::EntryName;
@@ -110,8 +109,7 @@ impl Fs {
     /// A value was made: where it was made by its key, the kernel may remember that its path leads nowhere.
     pub(crate) fn entry_appeared(&self, named: &NamedEntry) {
         if named.by_key {
-            let (parent, name) = (self.inodes.number(named.at.dir), named.at.name.clone());
-            self.cache.invalidate_later(Invalidation::Entry { parent, name, then: None });
+            self.cache.forget_name(named.at.dir, named.at.name.clone());
         }
     }
 

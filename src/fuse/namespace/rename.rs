@@ -78,7 +78,7 @@ impl Fs {
         }
         if let Some(overwrite) = own.take_if(|writing| !writing.is_created()) {
             // The kernel is about to move the old inode's entry.
-            self.cache.after_forgetting(self.publish(&overwrite, true)?, Box::new(|| ()));
+            self.cache.after_forgetting(self.publish(&overwrite, true)?, || ());
             source.inspect(|old| self.cache.forget_attributes(*old));
             source = self.store.child(from.dir, &from.name);
         }

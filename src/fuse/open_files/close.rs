@@ -57,7 +57,7 @@ impl Fs {
                 let answer = move || {
                     later.cache.after_catching_up(&value.home, Vec::new(), Box::new(move || reply.ok()))
                 };
-                fs.cache.after_forgetting(stale, Box::new(answer));
+                fs.cache.after_forgetting(stale, answer);
             }
             Err(e) => {
                 log::info!("a value was not published: {e}");
@@ -129,9 +129,7 @@ impl Fs {
     pub(crate) fn release_file(self: &Arc<Self>, fh: FileHandle, reply: ReplyEmpty) {
         stall!("close.last");
         let fs = Arc::clone(self);
-        self.release_handle(fh.0, move |stale| {
-            fs.cache.after_forgetting(stale, Box::new(move || reply.ok()))
-        });
+        self.release_handle(fh.0, move |stale| fs.cache.after_forgetting(stale, move || reply.ok()));
     }
 
     /// Ends a handle, and then tells `done` which entry the kernel must forget.

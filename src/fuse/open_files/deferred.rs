@@ -147,7 +147,7 @@ impl Fs {
         let entry = (!writing.is_staged()).then(|| self.deferred.list.lock().entries.remove(&writing.node));
         let Some(handle) = entry.flatten().and_then(|entry| entry.released) else { return };
         let fs = Arc::clone(self);
-        let finish = move || fs.cache.after_forgetting(fs.finish(&handle, Action::Finish), Box::new(|| ()));
+        let finish = move || fs.cache.after_forgetting(fs.finish(&handle, Action::Finish), || ());
         if self.store.has_ample_room() && self.workers.is_quick() {
             finish()
         } else {

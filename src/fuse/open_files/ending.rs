@@ -30,7 +30,7 @@ impl Fs {
         let kept = if action == Action::Publish { self.keep_lock_file(handle, writing) } else { Ok(None) };
         if let Ok(Some(made)) = &kept {
             let stale = self.end_write(made, None, self.publish(made, false));
-            self.cache.after_forgetting(stale, Box::new(|| ()));
+            self.cache.after_forgetting(stale, || ());
         }
         if handle.replaces() {
             // Before the inode loses its key, or the next open by path would be taken for a reopen of it.

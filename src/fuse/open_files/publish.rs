@@ -65,7 +65,7 @@ impl Fs {
             && !self.always_syncs()
             && let Err(e) = self.store.sync_value(writing.node, &writing.file, false)
         {
-            self.cache.after_forgetting(stale, Box::new(|| ()));
+            self.cache.after_forgetting(stale, || ());
             return Err(e);
         }
         Ok(stale)
@@ -74,7 +74,7 @@ impl Fs {
     /// Publishes a value outside any request of its writer, so an error is only logged.
     pub(super) fn publish_unasked(&self, writing: &PendingWrite) {
         match self.publish(writing, true) {
-            Ok(stale) => self.cache.after_forgetting(stale, Box::new(|| ())),
+            Ok(stale) => self.cache.after_forgetting(stale, || ()),
             Err(e) => log::info!("a value was not published: {e}"),
         }
     }

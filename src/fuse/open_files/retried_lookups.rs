@@ -190,8 +190,7 @@ impl Fs {
             (Action::Nothing, _) => self.leave(&handle.open),
             // The value's other writers have closed it, and it has waited for this open. A publication may block.
             (Action::Publish, Some(fs)) => {
-                self.workers
-                    .run(move || fs.cache.after_forgetting(fs.finish(&handle, action), Box::new(|| ())));
+                self.workers.run(move || fs.cache.after_forgetting(fs.finish(&handle, action), || ()));
             }
             _ => _ = self.finish(&handle, Action::Discard),
         }

@@ -89,7 +89,7 @@ impl Fs {
             return then();
         }
         let (sender, forgotten) = mpsc::channel::<()>();
-        self.cache.after_forgetting(stale, Box::new(move || drop(sender)));
+        self.cache.after_forgetting(stale, move || drop(sender));
         self.workers.run_waiting(move || {
             if forgotten.recv_timeout(wait) == Err(mpsc::RecvTimeoutError::Timeout) {
                 log::debug!("a directory is locked; its cached entry is invalidated after the reply");

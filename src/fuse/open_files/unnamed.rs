@@ -115,7 +115,7 @@ impl Fs {
             self.store.unname(&writing.staged.lock());
             // Only the sync has failed, and the kernel takes the name for free.
             let stale = writing.integrity.is_published().then(|| to.clone());
-            self.cache.after_forgetting(stale, Box::new(|| ()));
+            self.cache.after_forgetting(stale, || ());
             return Err(e);
         }
         writing.integrity.check_whole()?;
