@@ -592,11 +592,15 @@ impl Filesystem for Dispatcher {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());
                 fs.on_pool(reply, move |fs| fs.retain_batch(who, v, &argument));
             }
-            Inode::Node(_) if cmd == link_ioctl::LINK => {
-                fs.link_batch(fs.caller(req), fh, in_data, reply);
+            Inode::Node(_) if cmd == link_ioctl::LINK => fs.link_batch(fs.caller(req), fh, in_data, reply),
+            Inode::Node(_) if cmd == CONNECT => fs.connect(fs.caller(req), ino, reply),
+            Inode::Node(_) if cmd == BORROW => {
+                let (who, argument) = (fs.caller(req), in_data.to_vec());
+                fs.on_pool(reply, move |fs| fs.borrow(who, ino, &argument));
             }
-            Inode::Node(_) if matches!(cmd, LOOK_UP | CONNECT | BORROW) => {
-                fs.load_ioctl(fs.caller(req), ino, cmd, in_data.to_vec(), reply);
+            Inode::Node(_) if cmd == LOOK_UP => {
+                let (who, argument) = (fs.caller(req), in_data.to_vec());
+                fs.schedule(Plan::READ, reply, move |fs, _| fs.look_up_all(who, ino, &argument), send);
             }
             _ => reply.error(Errno::ENOTTY),
         }

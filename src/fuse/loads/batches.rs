@@ -8,14 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use fuser::{FileType, INodeNo, ReplyIoctl};
+use fuser::{FileType, INodeNo};
 
 use crate::control::load_ioctls;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::namespace::access::require;
-use crate::fuse::schedule::{Plan, send};
 use crate::os::access::{Credentials, READ, SEARCH};
 use crate::os::{Handles, Pace};
 use crate::store::NodeId;
@@ -24,23 +23,8 @@ use crate::store::NodeId;
 const COLD_OPEN: Duration = Duration::from_micros(80);
 
 impl Fs {
-    /// `FENCEFS_IOC_LOOK_UP`, `FENCEFS_IOC_CONNECT` or `FENCEFS_IOC_BORROW`.
-    pub(in crate::fuse) fn load_ioctl(
-        self: &Arc<Self>,
-        who: Caller,
-        ino: INodeNo,
-        command: u32,
-        argument: Vec<u8>,
-        reply: ReplyIoctl,
-    ) {
-        match command {
-            load_ioctls::CONNECT => self.connect(who, ino, reply),
-            load_ioctls::BORROW => self.on_pool(reply, move |fs| fs.borrow(who, ino, &argument)),
-            _ => self.schedule(Plan::READ, reply, move |fs, _| fs.look_up_all(who, ino, &argument), send),
-        }
-    }
-
-    fn look_up_all(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
+    /// `FENCEFS_IOC_LOOK_UP`.
+    pub(in crate::fuse) fn look_up_all(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
         let ((batch, _), (dir, _)) = (load_ioctls::parse(argument)?, self.searched(who, ino)?);
         let mut results = Vec::with_capacity(batch.keys.len());
         for name in &batch.keys {
@@ -52,9 +36,9 @@ impl Fs {
         Ok(batch.answer(&results))
     }
 
-    /// Lends the records in the order of their names, which is the order that the eviction policy learns. So it stops at the first name
-    /// that needs its path.
-    fn borrow(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
+    /// `FENCEFS_IOC_BORROW`. Lends the records in the order of their names, which is the order that the eviction policy learns. So it
+    /// stops at the first name that needs its path.
+    pub(in crate::fuse) fn borrow(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
         let (batch, number) = load_ioctls::parse(argument)?;
         let (through, channel) = (self.channels.handles_for(who)?, self.channels.get(number)?);
         let ((dir, credentials), opener) = (self.searched(who, ino)?, self.opens.processes.opener(who));

@@ -174,7 +174,7 @@ impl Fs {
     }
 
     /// `FENCEFS_IOC_CONNECT`. The channel is listed before the gate is checked, so that a hand-over either waits for it or refuses it.
-    pub(super) fn connect(self: &Arc<Self>, who: Caller, ino: INodeNo, reply: ReplyIoctl) {
+    pub(in crate::fuse) fn connect(self: &Arc<Self>, who: Caller, ino: INodeNo, reply: ReplyIoctl) {
         let home = self.channels.handles_for(who).and_then(|_| self.store.home_of(self.inodes.node(ino)?));
         let number = match home.and_then(|home| self.channels.begin(home.number)) {
             Ok(number) => number,
