@@ -94,22 +94,13 @@ impl InHand<'_> {
     }
 
     /// MKDIR, MKNOD or SYMLINK.
-    fn make_entry(
-        &self,
-        req: &Request,
-        owner: Owner,
-        name: RequestName,
-        what: NewEntry,
-        mode: NewMode,
-        reply: ReplyEntry,
-    ) {
-        let (fs, locked) = (self, self.creator(req, name.parent, owner));
-        self.note_new_name(locked.who, &name, NewName::Exclusive);
+    fn make_entry(&self, locked: Locked, at: RequestName, what: NewEntry, mode: NewMode, reply: ReplyEntry) {
+        self.note_new_name(locked.who, &at, NewName::Exclusive);
         let backlog = matches!(what, NewEntry::Directory)
-            .then(|| fs.store.backlog_of_mkdir(fs.inodes.node_or_nowhere(name.parent), &name.name));
-        let plan = fs.plan_names(locked, &[&name]);
-        let run = move |fs: &Arc<Fs>, _: &_| fs.make(locked.who, &name, &what, mode);
-        fs.schedule_locked(locked, backlog.flatten(), plan, reply, run, send);
+            .then(|| self.store.backlog_of_mkdir(self.inodes.node_or_nowhere(at.parent), &at.name));
+        let plan = self.plan_names(locked, &[&at]);
+        let run = move |fs: &Arc<Fs>, _: &_| fs.make(locked.who, &at, &what, mode);
+        self.schedule_locked(locked, backlog.flatten(), plan, reply, run, send);
     }
 
     /// UNLINK or RMDIR.
@@ -222,14 +213,8 @@ impl Filesystem for Dispatcher {
         if let Some(socket) = fs.socket_named(name.as_bytes(), true) {
             return reply.answer(Ok(TimedAttr::uncached(socket)));
         }
-        fs.make_entry(
-            req,
-            owner,
-            RequestName::new(parent, name),
-            NewEntry::Node,
-            NewMode { mode, umask },
-            reply,
-        );
+        let (locked, name) = (fs.creator(req, parent, owner), RequestName::new(parent, name));
+        fs.make_entry(locked, name, NewEntry::Node, NewMode { mode, umask }, reply);
     }
 
     fn mkdir(
@@ -243,8 +228,8 @@ impl Filesystem for Dispatcher {
         reply: ReplyEntry,
     ) {
         let fs = self.begin(Operation::Mkdir);
-        let mode = NewMode { mode, umask };
-        fs.make_entry(req, owner, RequestName::new(parent, name), NewEntry::Directory, mode, reply);
+        let (locked, name) = (fs.creator(req, parent, owner), RequestName::new(parent, name));
+        fs.make_entry(locked, name, NewEntry::Directory, NewMode { mode, umask }, reply);
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -268,14 +253,8 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin(Operation::Other);
         let link = NewEntry::Symlink(target.as_os_str().as_bytes().into());
-        fs.make_entry(
-            req,
-            owner,
-            RequestName::new(parent, name),
-            link,
-            NewMode { mode: 0o777, umask: 0 },
-            reply,
-        );
+        let (locked, name) = (fs.creator(req, parent, owner), RequestName::new(parent, name));
+        fs.make_entry(locked, name, link, NewMode { mode: 0o777, umask: 0 }, reply);
     }
 
     fn rename(
