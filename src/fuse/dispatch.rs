@@ -308,7 +308,7 @@ impl Filesystem for Dispatcher {
         let (flags, later) = (Flags(flags.0), Arc::clone(&fs));
         let who = fs.caller_at(req, Call::Open(flags), ino);
         if fs.inodes.is_an_earlier_daemons(ino) {
-            return fs.refuse_open(who, NOWHERE, flags, fs.request_retry(who, NOWHERE), reply);
+            return fs.refuse_open(who, NOWHERE, fs.request_retry(who, NOWHERE), reply);
         }
         if who.arrival != Arrival::First {
             // What it comes back for is this daemon's.

@@ -45,7 +45,7 @@ impl Fs {
         };
         let changes = flags.writes() || flags.truncates();
         if let Some(overwrites) = (!changes).then(|| self.overwrites_to_await(who, id)).flatten() {
-            return self.retry_after(overwrites, who, id, flags, reply);
+            return self.retry_after(overwrites, who, id, reply);
         }
         let on = match () {
             () if self.store.prepares_first(id, changes) => RunOn::Pool,
@@ -59,7 +59,7 @@ impl Fs {
             OpenReply::Open(reply),
             move |fs, reply| fs.open_looked_up(Opening { who, flags, reply }, id),
             move |fs, reply, done| match (fs.conclude_open(who, id, done), reply) {
-                (Err(e), OpenReply::Open(reply)) => fs.refuse_open(who, id, flags, e, reply),
+                (Err(e), OpenReply::Open(reply)) => fs.refuse_open(who, id, e, reply),
                 (done, reply) => reply.answer(done),
             },
         );

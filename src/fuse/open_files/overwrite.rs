@@ -23,7 +23,6 @@ use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::namespace::set_id;
 use crate::fuse::writes::EntryName;
-use crate::fuse::writes::Flags;
 use crate::fuse::writes::rules::{self, Overwrite, OverwriteVerdict, Via};
 use crate::fuse::writes::state::{Event, InodeUse, LastClose, Truncation, Write};
 use crate::fuse::writes::ticket::Arrival;
@@ -163,14 +162,13 @@ impl Fs {
         overwrites: Vec<Arc<PendingWrite>>,
         who: Caller,
         id: NodeId,
-        flags: Flags,
         reply: ReplyOpen,
     ) {
         let fs = Arc::clone(self);
         self.workers.run_waiting(move || {
             fs.writes
                 .wait_for(&overwrites.iter().map(|writing| writing.node).collect::<Vec<_>>(), READERS_WAIT);
-            fs.refuse_open(who, id, flags, fs.request_retry(who, id), reply);
+            fs.refuse_open(who, id, fs.request_retry(who, id), reply);
         });
     }
 

@@ -17,21 +17,15 @@ use crate::fuse::caller::Caller;
 use crate::fuse::reply::Answer;
 use crate::fuse::writes::Flags;
 use crate::fuse::writes::state::Event;
+use crate::fuse::writes::ticket::Call;
 use crate::os::calling_thread;
 use crate::store::NodeId;
 
 impl Fs {
     /// Answers an OPEN of `id` with the error `e`, unless it is a scanner's.
-    pub(crate) fn refuse_open(
-        self: &Arc<Self>,
-        who: Caller,
-        id: NodeId,
-        flags: Flags,
-        e: Error,
-        reply: ReplyOpen,
-    ) {
+    pub(crate) fn refuse_open(self: &Arc<Self>, who: Caller, id: NodeId, e: Error, reply: ReplyOpen) {
         let reply = OpenReply::Open(reply);
-        if who.tid == 0 || flags.truncates() {
+        if who.tid == 0 || matches!(who.call, Call::Open(flags) if flags.truncates()) {
             return reply.answer(Err(e));
         }
         let fs = Arc::clone(self);
