@@ -36,9 +36,12 @@ impl Fs {
             },
             Inode::Virtual(v) => {
                 if let Some(socket) = self.socket_named(&name, false) {
-                    reply.answer(Ok(TimedAttr::uncached(socket)));
-                } else if let Some(reply) = self.lookup_alias(&name, reply) {
-                    reply.answer(self.lookup_virtual(v, &name).map(TimedAttr::uncached));
+                    return reply.answer(Ok(TimedAttr::uncached(socket)));
+                }
+                match self.lookup_alias(&name) {
+                    Some(Ok((attr, generation))) => reply.entry(&NO_CACHE, &attr, generation),
+                    Some(Err(e)) => reply.answer(Err(e)),
+                    None => reply.answer(self.lookup_virtual(v, &name).map(TimedAttr::uncached)),
                 }
             }
         }

@@ -16,13 +16,13 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use fuser::{FileAttr, Generation, INodeNo, ReplyEntry};
+use fuser::{FileAttr, Generation, INodeNo};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
 
 use crate::channels::threads::{CUT_OFF, HELD_THREADS};
 use crate::error::{Error, Kind, Result};
-use crate::fuse::reply::{errno, negative};
-use crate::fuse::{Fs, NO_CACHE};
+use crate::fuse::Fs;
+use crate::fuse::reply::negative;
 use crate::key::RESERVED;
 use crate::os::{self, device::Number};
 use crate::store::NodeId;
@@ -203,26 +203,18 @@ impl Fs {
         apart(&route, Some(Number::of(kept)), || call(&route.directory))
     }
 
-    /// Answers the LOOKUP of a name in `.fencefs` if it is an alias. Returns the reply otherwise.
-    pub(in crate::fuse) fn lookup_alias(&self, name: &[u8], reply: ReplyEntry) -> Option<ReplyEntry> {
-        let target = self.aliases.by_name.lock().get(name).copied();
+    /// The attributes and the generation that answer the LOOKUP of a name in `.fencefs`, if that is an alias.
+    pub(in crate::fuse) fn lookup_alias(&self, name: &[u8]) -> Option<Result<(FileAttr, Generation)>> {
+        let target = *self.aliases.by_name.lock().get(name)?;
         let (id, means) = match target {
-            None => return Some(reply),
-            Some(Target::Node(id, means)) => (id, means),
-            Some(Target::Earlier(ino)) => {
-                reply.entry(&NO_CACHE, &FileAttr { ino, ..negative() }, Generation(1));
-                return None;
-            }
+            Target::Node(id, means) => (id, means),
+            Target::Earlier(ino) => return Some(Ok((FileAttr { ino, ..negative() }, Generation(1)))),
         };
         let attr = || {
             let open = self.opens.node(id).ok_or_else(Error::no_key)?;
             Ok(self.value_attr(id, os::stat(&*open.file)?, self.store.is_named(id)))
         };
-        match self.with_lookup(id, attr) {
-            Ok(attr) => reply.entry(&NO_CACHE, &attr, Generation((means == Means::Revoke).into())),
-            Err(e) => reply.error(errno(&e)),
-        }
-        None
+        Some(self.with_lookup(id, attr).map(|attr| (attr, Generation((means == Means::Revoke).into()))))
     }
 
     /// The error for the next passthrough write of an inode, if that is to fail.
