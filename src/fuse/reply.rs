@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
 use crate::key::RecordKind;
-use crate::os::Attr;
 use crate::os::direct::AlignedBuffer;
+use crate::os::{Attr, Timespec};
 use crate::store::Store;
 
 /// The store that is told of the disk's errors. One process serves one store.
@@ -105,6 +105,13 @@ pub(in crate::fuse) fn plain(ino: INodeNo, kind: FileType, a: &Attr) -> FileAttr
         blksize: 4096,
         flags: 0,
     }
+}
+
+/// Attributes of a virtual file, whose times are always now.
+pub(in crate::fuse) fn current(ino: INodeNo, kind: FileType, attr: Attr) -> FileAttr {
+    let now = Timespec::now();
+    let nlink = if kind == FileType::Directory { 2 } else { 1 };
+    FileAttr { nlink, ..plain(ino, kind, &Attr { atime: now, mtime: now, ctime: now, ..attr }) }
 }
 
 /// The kernel's word for a kind of record.

@@ -18,8 +18,8 @@ use crate::fuse::virtual_files::VirtualIno;
 use crate::fuse::writes::EntryName;
 use crate::fuse::{Fs, Inode};
 use crate::key::Key;
+use crate::os::Attr;
 use crate::os::access::{SEARCH, WRITE};
-use crate::os::{Attr, Timespec};
 use crate::percent;
 use crate::store::NodeId;
 
@@ -119,12 +119,10 @@ impl Fs {
             let tenant = tenant.ok_or_else(no_name)?;
             self.attr_of(self.store.tenant_node(&tenant)?, Caller::new(0, 0, 0))
         });
-        let now = Timespec::now();
         let (perm, uid, gid) = above.map_or((0, 0, 0), |TimedAttr { attr: a, .. }| (a.perm, a.uid, a.gid));
-        let plain =
-            Attr { mode: perm.into(), uid, gid, atime: now, mtime: now, ctime: now, ..Attr::default() };
+        let attr = Attr { mode: perm.into(), uid, gid, ..Attr::default() };
         // The time of its last change is always now, so that the kernel never believes a listing that it kept.
-        FileAttr { nlink: 2, ..reply::plain(self.virtual_ino(v), FileType::Directory, &plain) }
+        reply::current(self.virtual_ino(v), FileType::Directory, attr)
     }
 
     /// The directory of the tenant's pathless keys.

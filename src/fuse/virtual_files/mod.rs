@@ -22,7 +22,7 @@ use crate::control::permission::Requester;
 use crate::control::report::{self, MountFacts};
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
-use crate::os::{Attr, Timespec, calling_thread, namespace, process};
+use crate::os::{Attr, calling_thread, namespace, process};
 use crate::printable;
 use crate::store::NodeId;
 use streams::{Asker, Written};
@@ -147,21 +147,11 @@ impl Fs {
             // Programs such as tail(1) believe the size of a file that they have opened.
             (_, open) => open.map_or(0, |bytes| bytes.max(1)),
         };
-        let now = Timespec::now();
-        let plain = Attr {
-            mode,
-            size_bytes: size_bytes as u64,
-            // cp(1) looks for holes in a file with fewer blocks than its size, and the control file cannot seek.
-            blocks: if v.is_control() { size_bytes.div_ceil(512) as u64 } else { 0 },
-            uid: above.uid,
-            gid: above.gid,
-            atime: now,
-            mtime: now,
-            ctime: now,
-            ..Attr::default()
-        };
-        let nlink = if kind == FileType::Directory { 2 } else { 1 };
-        FileAttr { nlink, ..super::reply::plain(self.virtual_ino(v), kind, &plain) }
+        // cp(1) looks for holes in a file with fewer blocks than its size, and the control file cannot seek.
+        let blocks = if v.is_control() { size_bytes.div_ceil(512) as u64 } else { 0 };
+        let Attr { uid, gid, .. } = above;
+        let attr = Attr { mode, size_bytes: size_bytes as u64, blocks, uid, gid, ..Attr::default() };
+        super::reply::current(self.virtual_ino(v), kind, attr)
     }
 
     pub(super) fn lookup_virtual(&self, dir: VirtualIno, name: &[u8]) -> Result<FileAttr> {
