@@ -85,17 +85,6 @@ struct Tables {
     latest: LruCache<Asker, Replies>,
 }
 
-impl Tables {
-    /// Adds the line of an attempt that ended wherever it is awaited; whom to tell.
-    fn end(&mut self, generation: Generation, line: &str) -> Vec<PollNotifier> {
-        for (_, latest) in &mut self.latest {
-            latest.end(generation, line);
-        }
-        let reached = self.streams.values_mut().filter_map(|s| s.replies.end(generation, line).then_some(s));
-        reached.filter_map(|stream| stream.polled.take()).collect()
-    }
-}
-
 /// Open virtual files, and each user's latest replies.
 pub(in crate::fuse) struct Streams {
     tables: Arc<Mutex<Tables>>,
@@ -238,14 +227,11 @@ impl Streams {
             let mut tables = tables.lock();
             let stream = tables.streams.get_mut(&handle);
             let ready = stream.as_ref().is_none_or(|s| !s.replies.text.is_empty());
-            if !ready && !last {
-                return false;
-            }
-            match (stream.map(|s| s.take(size)), reply.take()) {
-                (_, None) => {}
-                (None, Some(reply)) => reply.error(Errno::EBADF),
-                (Some(text), Some(reply)) if text.is_empty() => reply.error(Errno::EINTR),
-                (Some(text), Some(reply)) => reply.data(&text),
+            let Some(reply) = reply.take_if(|_| ready || last) else { return false };
+            match stream.map(|s| s.take(size)) {
+                None => reply.error(Errno::EBADF),
+                Some(text) if text.is_empty() => reply.error(Errno::EINTR),
+                Some(text) => reply.data(&text),
             }
             true
         };
@@ -282,8 +268,16 @@ impl Streams {
         all.any(|replies| replies.removals.contains(&generation))
     }
 
+    /// Adds the line of an attempt that ended wherever it is awaited.
     fn add_end(&self, generation: Generation, line: &str) {
-        let polled = self.tables.lock().end(generation, line);
+        let mut tables = self.tables.lock();
+        for (_, latest) in &mut tables.latest {
+            latest.end(generation, line);
+        }
+        let reached =
+            tables.streams.values_mut().filter_map(|s| s.replies.end(generation, line).then_some(s));
+        let polled: Vec<_> = reached.filter_map(|stream| stream.polled.take()).collect();
+        drop(tables);
         self.tell(polled);
     }
 
@@ -305,9 +299,7 @@ impl Streams {
             if !stream.begun || !stream.replies.text.is_empty() {
                 ready |= PollEvents::POLLIN;
             }
-            if notifier.is_some() {
-                stream.polled = notifier;
-            }
+            stream.polled = notifier.or(stream.polled.take());
         }
         ready & events
     }
