@@ -88,7 +88,7 @@ impl Stopper {
         let Some(hold) = &self.hold else {
             return log::warn!("SIGUSR1 is ignored: a hand-over to a new daemon needs --supervise");
         };
-        match hold.let_go() {
+        match hold.let_go(&self.mountpoint, self.number) {
             Ok(()) => {
                 self.end.left.store(true, Ordering::SeqCst);
                 self.end.changed.notify_all();
@@ -398,9 +398,7 @@ impl Mount {
 
     /// What ends this mount from another thread.
     pub fn stopper(&self) -> Result<Stopper> {
-        let hold = self.connection.map(|connection| {
-            ReleasePlan::new(&self.fs, &self.session, connection, &self.mountpoint, self.loops)
-        });
+        let hold = self.connection.map(|_| ReleasePlan::new(&self.fs, &self.session, self.loops));
         let (end, mountpoint) = (Arc::clone(&self.end), self.mountpoint.clone());
         let number = self.connection.map_or_else(|| number_at(&mountpoint), Ok);
         let number = number.map_err(|e| Error::os("cannot read the device number of the new mount", e))?;

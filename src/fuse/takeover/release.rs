@@ -8,7 +8,7 @@
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -149,26 +149,16 @@ pub(in crate::fuse) struct ReleasePlan {
     /// What the event loops read from.
     read: Number,
     kernel: Arc<OwnedFd>,
-    connection: u32,
-    mountpoint: PathBuf,
     loops: usize,
     begun: Instant,
 }
 
 impl ReleasePlan {
-    pub(in crate::fuse) fn new(
-        fs: &Arc<Fs>,
-        session: &impl AsFd,
-        connection: u32,
-        mountpoint: &Path,
-        loops: usize,
-    ) -> Result<Self> {
+    pub(in crate::fuse) fn new(fs: &Arc<Fs>, session: &impl AsFd, loops: usize) -> Result<Self> {
         Ok(ReleasePlan {
             fs: Arc::downgrade(fs),
             read: Number::of(session.as_fd()),
             kernel: Arc::new(duplicate(session)?),
-            connection,
-            mountpoint: mountpoint.to_owned(),
             loops,
             begun: Instant::now(),
         })
@@ -176,16 +166,15 @@ impl ReleasePlan {
 
     /// When this returns no event loop reads from the kernel any more, all that was done is answered, and all that was not
     /// is asked again. An error: the mount goes on as before.
-    pub(in crate::fuse) fn let_go(&self) -> Result<()> {
+    pub(in crate::fuse) fn let_go(&self, mountpoint: &Path, connection: u32) -> Result<()> {
         let Some(fs) = self.fs.upgrade() else { return Ok(()) };
         // Who was sent back to look its path up again comes back, and is sent back once only.
         std::thread::sleep(LEAST_SERVICE.saturating_sub(self.begun.elapsed()));
         // Through this the loops are led away. It is opened while they still answer.
-        let root = rustix::fs::openat(CWD, &self.mountpoint, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
-            .map_err(|e| Error::os(format!("cannot open {}", self.mountpoint.display()), e))?;
-        if number_of(&root) != Ok(self.connection) {
-            let sentence =
-                format!("another mount covers {}; unmount that one first", self.mountpoint.display());
+        let root = rustix::fs::openat(CWD, mountpoint, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
+            .map_err(|e| Error::os(format!("cannot open {}", mountpoint.display()), e))?;
+        if number_of(&root) != Ok(connection) {
+            let sentence = format!("another mount covers {}; unmount that one first", mountpoint.display());
             return Err(Error::new(Kind::Busy, sentence));
         }
         let root = Arc::new(root);
@@ -311,14 +300,11 @@ fn message_to_rest() -> [u8; 48] {
 /// Hands answers on to the kernel, each as one message, until it is told to end.
 fn forward_answers(answers: &UnixDatagram, kernel: &OwnedFd) {
     let mut buffer = vec![0; MOST_ANSWER_BYTES];
-    while let Ok(length) = answers.recv(&mut buffer) {
-        match &buffer[..length] {
-            END => return,
-            answer => {
-                if let Err(e) = rustix::io::write(kernel, answer) {
-                    log::debug!("the kernel no longer waits for a forwarded reply: {e}");
-                }
-            }
+    while let Ok(length) = answers.recv(&mut buffer)
+        && buffer[..length] != *END
+    {
+        if let Err(e) = rustix::io::write(kernel, &buffer[..length]) {
+            log::debug!("the kernel no longer waits for a forwarded reply: {e}");
         }
     }
 }
