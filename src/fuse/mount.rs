@@ -21,8 +21,7 @@ use super::kernel_cache::{boundary, store_events};
 use super::open_files::table;
 use super::takeover::release::{Gate, ReleasePlan};
 use super::takeover::take::{Takeover, close_backings};
-use super::virtual_files::streams;
-use super::virtual_files::streams::Streams;
+use super::virtual_files::streams::{self, Streams};
 use super::{event_loops, passthrough};
 use crate::config::{DirectIo, MountSettings, Passthrough};
 use crate::control::removals::{Removals, Serving};
@@ -63,7 +62,8 @@ struct End {
     told: AtomicBool,
     /// The connection is another daemon's now.
     left: AtomicBool,
-    over: Mutex<bool>,
+    /// How the session has ended, once it has.
+    over: Mutex<Option<Result<()>>>,
     changed: Condvar,
 }
 
@@ -109,7 +109,6 @@ fn options(store: &Store, settings: &MountSettings, loops: Loops, is_handed: boo
     if !settings.only_root_sees_it() {
         config.mount_options.push(MountOption::DefaultPermissions);
     }
-    let mut nosuid = true;
     for option in &settings.kernel_options {
         config.mount_options.push(match option.as_str() {
             "ro" => MountOption::RO,
@@ -119,15 +118,12 @@ fn options(store: &Store, settings: &MountSettings, loops: Loops, is_handed: boo
             "atime" => MountOption::Atime,
             "sync" => MountOption::Sync,
             "dirsync" => MountOption::DirSync,
-            "suid" => {
-                nosuid = false;
-                MountOption::Suid
-            }
+            "suid" => MountOption::Suid,
             "rw" | "dev" | "nodev" | "nosuid" => continue,
             other => MountOption::CUSTOM(other.into()),
         });
     }
-    if nosuid {
+    if !config.mount_options.contains(&MountOption::Suid) {
         config.mount_options.push(MountOption::NoSuid);
     }
     config.acl = if settings.allow_other { SessionACL::All } else { SessionACL::Owner };
@@ -259,15 +255,10 @@ impl Mount {
         let allows_idmap = choose_idmap(wants_idmap, takeover.as_ref())?;
         let store = Arc::clone(removals.store());
         let top = match &settings.tenant {
-            Some(tenant) => match store.tenant_node(tenant) {
-                Ok(node) => node,
-                Err(_) => store.make_tenant(
-                    tenant.as_str().as_bytes(),
-                    0o755,
-                    rustix::process::geteuid().as_raw(),
-                    rustix::process::getegid().as_raw(),
-                )?,
-            },
+            Some(tenant) => store.tenant_node(tenant).or_else(|_| {
+                let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+                store.make_tenant(tenant.as_str().as_bytes(), 0o755, uid, gid)
+            })?,
             None => ROOT,
         };
         let loops = choose_loops(&store, settings, wanted_loops);
@@ -408,20 +399,16 @@ impl Mount {
     /// Serves until the mount is gone: unmounted by anyone, aborted, or stopped.
     pub fn run(self) -> Result<()> {
         let Mount { session, fs, end, .. } = self;
-        let (tell, done) = (Arc::clone(&end), Arc::new(Mutex::new(Ok(()))));
-        let result = Arc::clone(&done);
+        let tell = Arc::clone(&end);
         let serve = move || {
-            *result.lock() = session.run().map_err(|e| Error::os("the FUSE session ended", e));
-            *tell.over.lock() = true;
+            let result = session.run().map_err(|e| Error::os("the FUSE session ended", e));
+            *tell.over.lock() = Some(result);
             tell.changed.notify_all();
         };
         crate::sync::spawn("fencefs-session", serve)?;
         let mut over = end.over.lock();
         let mut deadline = None;
-        while !*over {
-            if end.left.load(Ordering::SeqCst) {
-                break;
-            }
+        while over.is_none() && !end.left.load(Ordering::SeqCst) {
             if end.told.load(Ordering::SeqCst) {
                 let until = *deadline.get_or_insert_with(|| Instant::now() + STOP_GRACE);
                 if end.changed.wait_until(&mut over, until).timed_out() {
@@ -441,7 +428,7 @@ impl Mount {
         fs.streams.end();
         fs.store.note_mount_ended();
         fs.opens.discard_all();
-        std::mem::replace(&mut *done.lock(), Ok(()))
+        end.over.lock().take().unwrap_or(Ok(()))
     }
 }
 
