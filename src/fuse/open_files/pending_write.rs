@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::error::{Error, Result};
 use crate::fuse::caller::{Caller, Processes};
-use crate::fuse::writes::rules::{self, OpenRule, Relation, Visibility};
+use crate::fuse::writes::rules::{self, OpenFacts, OpenRule, Relation, Visibility};
 use crate::fuse::writes::state::{Action, Content, Event, Intent, LastClose, Release, Truncation, Write};
 use crate::fuse::writes::table::WriteTable;
 use crate::fuse::writes::{EntryName, Flags};
@@ -257,8 +257,8 @@ impl PendingWrite {
     /// Applies a rule to the caller's open.
     pub(super) fn decide(&self, rule: OpenRule, who: Caller, flags: Flags) -> bool {
         let process = self.processes.of(who);
-        let [with_data, when_empty] =
-            self.state(|write| [false, true].map(|is_empty| rule(write, flags, process, who.tid, is_empty)));
+        let opens = [false, true].map(|is_empty| OpenFacts { flags, process, thread: who.tid, is_empty });
+        let [with_data, when_empty] = self.state(|write| opens.map(|open| rule(write, open)));
         if with_data != when_empty && self.is_empty() { when_empty } else { with_data }
     }
 

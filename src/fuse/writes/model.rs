@@ -283,7 +283,8 @@ impl Machine {
     fn decide(&self, rule: rules::OpenRule, who: usize, node: usize, flags: Flags) -> bool {
         let is_empty = (self.is_empty(node) || self.has(Fault::ThreadsAlwaysShare))
             && !self.has(Fault::ThreadsNeverShare);
-        rule(self.write(node), flags, self.process(who), thread(who), is_empty)
+        let open = rules::OpenFacts { flags, process: self.process(who), thread: thread(who), is_empty };
+        rule(self.write(node), open)
     }
 
     fn write(&self, node: usize) -> &Write {

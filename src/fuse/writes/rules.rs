@@ -97,39 +97,40 @@ pub(crate) fn create(flags: Flags, who: Relation, is_empty: bool) -> Verdict {
     }
 }
 
-/// A rule about an open of a written file: its flags, process and thread, and whether the file is empty.
-pub(crate) type OpenRule = fn(&Write, Flags, Process, u32, bool) -> bool;
+/// The facts of an open of a written file.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct OpenFacts {
+    pub(crate) flags: Flags,
+    pub(crate) process: Process,
+    pub(crate) thread: u32,
+    pub(crate) is_empty: bool,
+}
+
+/// A rule about such an open.
+pub(crate) type OpenRule = fn(&Write, OpenFacts) -> bool;
 
 /// Whether an open is an O_TRUNC by an opener's thread, while another of its threads may be writing the value.
-fn is_other_threads_put(write: &Write, flags: Flags, process: Process, thread: u32) -> bool {
+fn is_other_threads_put(write: &Write, OpenFacts { flags, process, thread, .. }: OpenFacts) -> bool {
     let is_alone = thread == write.thread && !write.is_shared_by_threads;
     flags.writes() && flags.truncates() && write.is_opener(process) && !is_alone
 }
 
 /// Whether another thread's O_TRUNC joins a value: it does while that is empty, so that threads can write one file in parts. Later it
 /// begins a value of its own, so that it cuts nothing that is written.
-pub(crate) fn shares(write: &Write, flags: Flags, process: Process, thread: u32, is_empty: bool) -> bool {
-    is_other_threads_put(write, flags, process, thread) && is_empty && write.is_shareable()
+pub(crate) fn shares(write: &Write, open: OpenFacts) -> bool {
+    is_other_threads_put(write, open) && open.is_empty && write.is_shareable()
 }
 
 /// Whether another thread's O_TRUNC of a new key begins a value of its own. A file that can be read, or whose descriptor a shell has
 /// moved, is opened again on purpose.
-pub(crate) fn is_second_put(
-    write: &Write,
-    flags: Flags,
-    process: Process,
-    thread: u32,
-    is_empty: bool,
-) -> bool {
+pub(crate) fn is_second_put(write: &Write, open: OpenFacts) -> bool {
     let is_moved = write.flushes > 0 && !write.is_shared_by_threads;
     let is_put = write.intent == Intent::Plain
         && !write.is_unnamed()
         && !write.is_read_write
         && !is_moved
-        && !flags.reads();
-    is_put
-        && is_other_threads_put(write, flags, process, thread)
-        && !shares(write, flags, process, thread, is_empty)
+        && !open.flags.reads();
+    is_put && is_other_threads_put(write, open) && !shares(write, open)
 }
 
 /// An OPEN of a staged file's inode. It proves no lookup: CREATE fills a negative entry in place while other path walks pass it. A
@@ -185,17 +186,11 @@ pub(crate) fn reads_successor(arrival: Arrival) -> bool {
 }
 
 /// Whether another open of a key gets the overwrite that the caller's process has staged.
-pub(crate) fn joins_overwrite(
-    write: &Write,
-    flags: Flags,
-    process: Process,
-    thread: u32,
-    is_empty: bool,
-) -> bool {
-    if is_other_threads_put(write, flags, process, thread) {
-        return shares(write, flags, process, thread, is_empty);
+pub(crate) fn joins_overwrite(write: &Write, open: OpenFacts) -> bool {
+    if is_other_threads_put(write, open) {
+        return shares(write, open);
     }
-    write.phase == Phase::Staged && write.is_open() && write.is_opener(process) && flags.writes()
+    write.phase == Phase::Staged && write.is_open() && write.is_opener(open.process) && open.flags.writes()
 }
 
 /// Whether a descriptor of the old inode is reopened on this overwrite. An unlinked one of an empty file gives way to that file, which
@@ -368,8 +363,8 @@ mod tests {
             (O_RDWR | O_TRUNC, O_WRONLY | O_TRUNC, 7, false),
             (O_WRONLY | O_EXCL, O_WRONLY | O_TRUNC, 7, false),
         ] {
-            let got = [true, false]
-                .map(|is_empty| is_second_put(&created(first), Flags(second), OPENER, thread, is_empty));
+            let open = |is_empty| OpenFacts { flags: Flags(second), process: OPENER, thread, is_empty };
+            let got = [true, false].map(|is_empty| is_second_put(&created(first), open(is_empty)));
             assert_eq!(got, [false, is_separate], "{first:o}, {second:o}, {thread}");
         }
     }
@@ -413,8 +408,8 @@ mod tests {
             (O_RDONLY, OPENER, 1, false, false),
             (O_WRONLY, OTHER, 2, false, false),
         ] {
-            let joins =
-                |is_empty| joins_overwrite(&created(O_WRONLY), Flags(flags), process, thread, is_empty);
+            let open = |is_empty| OpenFacts { flags: Flags(flags), process, thread, is_empty };
+            let joins = |is_empty| joins_overwrite(&created(O_WRONLY), open(is_empty));
             assert_eq!([true, false].map(joins), [when_empty, with_data], "{flags:o}");
         }
     }
