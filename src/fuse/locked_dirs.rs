@@ -114,12 +114,9 @@ impl Fs {
             && self.locked.begun.elapsed() < self.settings.fence_wait + RETRY_LIFE;
         let may_retry = stage.is_none() && locked.may_retry && locked.who.tid != 0 && !may_be_inherited;
         let is_retry = stage.is_some();
-        let backlog = match backlog {
-            Some(backlog) if may_retry => {
-                return answer(self, reply, Err(self.retry_unlocked(locked, Obstacle::Backlog(backlog))));
-            }
-            backlog => backlog,
-        };
+        if may_retry && let Some(backlog) = backlog {
+            return answer(self, reply, Err(self.retry_unlocked(locked, Obstacle::Backlog(backlog))));
+        }
         let waits = plan.waits && !matches!(stage, Some(Stage::TimedOut)) && !self.locked.has_timed_out(dir);
         let answer = move |fs: &Arc<Fs>, reply: R, done: Result<T>| match done {
             // A removal that has overtaken the request uses up the retry too.

@@ -86,15 +86,13 @@ impl Fs {
     /// Sets the length of a file, which takes its set-id bits unless root does it.
     pub(crate) fn set_size(&self, who: Caller, id: NodeId, fh: Option<FileHandle>, size: u64) -> Result<()> {
         self.resize(who, id, fh, size)?;
-        let Some(TimedAttr { attr, .. }) = (who.uid != 0).then(|| self.attr_of(id, who)).transpose()? else {
+        if who.uid == 0 {
             return Ok(());
-        };
+        }
+        let attr = self.attr_of(id, who)?.attr;
         let left = set_id::changed_by(who, attr.perm.into(), attr.gid);
-        self.set_attributes(
-            who,
-            id,
-            &SetAttr { mode: Some(left).filter(|left| *left != u32::from(attr.perm)), ..UNCHANGED },
-        )
+        let mode = Some(left).filter(|left| *left != u32::from(attr.perm));
+        self.set_attributes(who, id, &SetAttr { mode, ..UNCHANGED })
     }
 
     fn resize(&self, who: Caller, id: NodeId, fh: Option<FileHandle>, size: u64) -> Result<()> {

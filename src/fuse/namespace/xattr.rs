@@ -296,12 +296,10 @@ impl Fs {
             // What is edited in place is visible as it happens: its writer is refused before it has done anything.
             _ => self.opens.node(id).filter(|open| open.is_written()).ok_or_else(not_ours_to_set)?.home.epoch,
         };
-        let moved_on = || {
-            Error::new(
-                Kind::Stale,
-                format!("the writer expects epoch {epoch}, but the value belongs to epoch {now}"),
-            )
-        };
-        if now == epoch { Ok(()) } else { Err(moved_on()) }
+        if now == epoch {
+            return Ok(());
+        }
+        let why = format!("the writer expects epoch {epoch}, but the value belongs to epoch {now}");
+        Err(Error::new(Kind::Stale, why))
     }
 }

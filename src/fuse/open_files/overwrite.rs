@@ -250,10 +250,7 @@ impl Fs {
         // A create holds the name already.
         let name = (!op.is_create()).then(|| self.writes.lock(&names, None));
         // If it has missed a rename, it would replace another file.
-        if self.place_of(old)? != at {
-            return Err(Error::raced());
-        }
-        if self.missed_share(op, old) {
+        if self.place_of(old)? != at || self.missed_share(op, old) {
             return Err(Error::raced());
         }
         self.writes.list(writing.node);

@@ -108,17 +108,14 @@ impl Fs {
 
     /// Records a LOOKUP; the call whose retry it is part of.
     pub(crate) fn begin_second_lookup(&self, who: Caller, dir: NodeId, name: &[u8]) -> Option<Call> {
-        let call = self.retries.with(who, |retry| {
+        let (call, is_covered) = self.retries.with(who, |retry| {
             retry.held = None;
-            Some(
-                (retry.ticket.look_up(&EntryName::new(dir, name)) || who.tid == 0)
-                    .then_some(retry.ticket.call),
-            )
+            Some((retry.ticket.call, retry.ticket.look_up(&EntryName::new(dir, name)) || who.tid == 0))
         })?;
-        if call.is_none() {
+        if !is_covered {
             self.drop_ticket(who);
         }
-        call
+        is_covered.then_some(call)
     }
 
     /// Holds what a second lookup has found. The walk ends there unless that is a symbolic link.

@@ -206,6 +206,7 @@ struct Tables {
 pub(super) const NO_FLUSH_BIT: u64 = 1 << 55;
 
 /// The tables of everything open.
+#[derive(Default)]
 pub(crate) struct OpenFileTable {
     tables: Mutex<Tables>,
     incarnation: Incarnation,
@@ -215,12 +216,7 @@ pub(crate) struct OpenFileTable {
 
 impl OpenFileTable {
     pub(crate) fn new(incarnation: Incarnation) -> Self {
-        OpenFileTable {
-            incarnation,
-            tables: Mutex::default(),
-            processes: Arc::default(),
-            mapped: MappedPages::default(),
-        }
+        OpenFileTable { incarnation, ..OpenFileTable::default() }
     }
 
     /// Refuses an open that has taken `file` from descriptors that are kept for closes, or for other clients.

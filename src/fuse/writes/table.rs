@@ -58,12 +58,6 @@ fn unlist<K: Ord>(index: &mut BTreeMap<K, Vec<NodeId>>, key: &K, node: NodeId) -
     was_listed
 }
 
-impl<F> Inner<F> {
-    fn files<'a>(&self, lists: impl IntoIterator<Item = &'a Vec<NodeId>>) -> Vec<Arc<F>> {
-        lists.into_iter().flatten().filter_map(|node| self.writes[node].file.upgrade()).collect()
-    }
-}
-
 impl<F> Default for WriteTable<F> {
     fn default() -> Self {
         let (writes, by_name, by_old, locked) = Default::default();
@@ -131,7 +125,7 @@ impl<F> WriteTable<F> {
         }
         let from = inner.by_name.range(EntryName::new(dir, name.unwrap_or_default())..);
         let found = from.take_while(|(at, _)| at.dir == dir && name.is_none_or(|name| *at.name == *name));
-        inner.files(found.map(|(_, nodes)| nodes))
+        found.flat_map(|(_, nodes)| nodes).filter_map(|node| inner.writes[node].file.upgrade()).collect()
     }
 
     /// The overwrites of a node whose state passes `filter`.
