@@ -159,10 +159,8 @@ impl Processes {
 
     fn read(&self, who: Caller) -> Thread {
         let info = ThreadInfo::of(who.tid);
-        self.remember(
-            who,
-            Thread { info, since: Instant::now(), request: who.request, ancestors: None, uid: None },
-        )
+        let thread = Thread { info, since: Instant::now(), request: who.request, ancestors: None, uid: None };
+        self.remember(who, thread)
     }
 
     fn remember(&self, who: Caller, thread: Thread) -> Thread {

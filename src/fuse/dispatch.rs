@@ -43,12 +43,8 @@ impl InHand<'_> {
     /// The caller of a request for which the kernel has locked `dirs`.
     fn locker(&self, req: &Request, dirs: [INodeNo; 2]) -> Locked {
         let who = self.sender(req);
-        Locked {
-            may_retry: !self.has_ticket(who),
-            who: self.arrive(who, Call::Other, NOWHERE),
-            dirs,
-            call: Call::Other,
-        }
+        let may_retry = !self.has_ticket(who);
+        Locked { who: self.arrive(who, Call::Other, NOWHERE), dirs, may_retry, call: Call::Other }
     }
 
     /// The caller of a request that is never part of a retry.
@@ -278,21 +274,15 @@ impl Filesystem for Dispatcher {
         let mut plan = fs.plan_names(locked, &[&old, &new]);
         let deferred = if is_exchange { None } else { fs.take_renamed(&mut plan, locked.who, from) };
         let run = move |fs: &Arc<Fs>, _: &_| fs.rename(locked.who, &old, &new, flags);
-        fs.schedule_locked(
-            locked,
-            backlog,
-            plan,
-            reply,
-            run,
-            move |fs, reply: ReplyEmpty, done| match done {
-                Ok(moved) => {
-                    reply.ok();
-                    moved.into_iter().for_each(|entry| fs.cache.invalidate(entry));
-                    deferred.iter().for_each(|writing| fs.end_deferral(writing));
-                }
-                Err(e) => reply.error(errno(&e)),
-            },
-        );
+        let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<Vec<_>>| match done {
+            Ok(moved) => {
+                reply.ok();
+                moved.into_iter().for_each(|entry| fs.cache.invalidate(entry));
+                deferred.iter().for_each(|writing| fs.end_deferral(writing));
+            }
+            Err(e) => reply.error(errno(&e)),
+        };
+        fs.schedule_locked(locked, backlog, plan, reply, run, answer);
     }
 
     fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {

@@ -223,14 +223,8 @@ impl Fs {
         let (own, theirs) =
             net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         net::shutdown(&own, net::Shutdown::Read)?;
-        self.channels.set(
-            number,
-            Some(Stage::Open(Arc::new(Channel {
-                socket: own,
-                sent: AtomicUsize::new(0),
-                is_cold: false.into(),
-            }))),
-        );
+        let channel = Channel { socket: own, sent: AtomicUsize::new(0), is_cold: false.into() };
+        self.channels.set(number, Some(Stage::Open(Arc::new(channel))));
         send(&connection, &[theirs.as_fd()])
     }
 

@@ -92,21 +92,14 @@ impl Fs {
         NewMode { mode, umask }: NewMode,
     ) -> Result<NewOwner> {
         let dir = self.store.governing(dir);
-        let above = self
-            .store
-            .attr(dir)?
-            .ok_or_else(|| Error::new(Kind::NotFound, "no such directory any more"))?
-            .attr;
+        let gone = || Error::new(Kind::NotFound, "no such directory any more");
+        let above = self.store.attr(dir)?.ok_or_else(gone)?.attr;
         let (inherited_bits, default) = (above.mode & libc::S_ISGID, self.kept_acl(who, dir, KEPT_DEFAULT)?);
         let (access, mode) =
             default.as_ref().map_or((None, mode & !umask), |default| Acl::inherit(default, mode & 0o7777));
         let gid = if inherited_bits == 0 { who.gid } else { above.gid };
-        Ok(NewOwner {
-            owner: Owner { mode: mode & 0o7777, uid: who.uid, gid },
-            access,
-            default,
-            inherited_bits,
-        })
+        let owner = Owner { mode: mode & 0o7777, uid: who.uid, gid };
+        Ok(NewOwner { owner, access, default, inherited_bits })
     }
 
     fn kept_acl(&self, who: Caller, id: NodeId, name: &str) -> Result<Option<Acl>> {

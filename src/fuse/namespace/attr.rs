@@ -41,10 +41,10 @@ impl Fs {
             // It was opened just before it lost its key. Another value's length would cut or pad that reader's page cache.
             (Some(open), _) => return self.open_attr(&open),
             (None, Some(held)) => NodeAttr { kind: held.kind, attr: os::stat(&*held.file)?, links: 1 },
-            (None, None) => self
-                .store
-                .attr(self.store.successor(id).ok_or_else(Error::lost_key)?)?
-                .ok_or_else(Error::raced)?,
+            (None, None) => {
+                let successor = self.store.successor(id).ok_or_else(Error::lost_key)?;
+                self.store.attr(successor)?.ok_or_else(Error::raced)?
+            }
         };
         Ok(TimedAttr::uncached(self.file_attr(id, &lost)))
     }

@@ -26,11 +26,8 @@ impl Fs {
         if ![OFF, NEW, ALL].contains(&value) {
             return Err(Error::new(Kind::Invalid, format!("{GROUP_DIRECTORIES} must be off, new or all")));
         }
-        self.store.set_tenant_attribute(
-            tenant_dir,
-            GROUP_DIRECTORIES,
-            Some(value).filter(|value| *value != OFF),
-        )
+        let kept = Some(value).filter(|value| *value != OFF);
+        self.store.set_tenant_attribute(tenant_dir, GROUP_DIRECTORIES, kept)
     }
 
     /// The mode bits that a new directory in `parent` gets in addition to `mode`, which includes the inherited set-group-id bit.

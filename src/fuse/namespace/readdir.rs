@@ -99,14 +99,8 @@ impl Fs {
             cookies.unmark(offset).ok_or_else(of_an_earlier_daemon)?
         };
         for (cookie, ino, name) in [(1, ino, b".".as_slice()), (2, above, b"..")] {
-            if at < cookie
-                && reply.add(
-                    cookie,
-                    name,
-                    &FileAttr { ino, kind: FileType::Directory, ..negative() },
-                    NO_CACHE,
-                )
-            {
+            let bare = FileAttr { ino, kind: FileType::Directory, ..negative() };
+            if at < cookie && reply.add(cookie, name, &bare, NO_CACHE) {
                 return Ok(());
             }
         }

@@ -114,12 +114,8 @@ impl Fs {
     }
 
     fn rename_key(&self, who: Caller, Move { from, to, how }: Move) -> Result<()> {
-        let renamed = self.store.rename_by(
-            (from.dir, &from.name),
-            (to.dir, &to.name),
-            how,
-            self.opens.processes.opener(who),
-        );
+        let opener = self.opens.processes.opener(who);
+        let renamed = self.store.rename_by((from.dir, &from.name), (to.dir, &to.name), how, opener);
         // A file that must be copied may only seem open: its last close does not hold close(2) up.
         renamed.map(drop).map_err(|e| if e.kind() == Kind::Locked { e.repeatable() } else { e })
     }

@@ -152,11 +152,8 @@ impl Fs {
         if let Some(mode) = set.mode.filter(|_| self.store.has_acls())
             && let Some(file) = self.attributes(who, id)?
         {
-            write_acl(
-                &file,
-                KEPT_ACCESS,
-                read_acl(&file, KEPT_ACCESS)?.map(|acl| acl.with_mode(mode)).as_ref(),
-            )?;
+            let acl = read_acl(&file, KEPT_ACCESS)?.map(|acl| acl.with_mode(mode));
+            write_acl(&file, KEPT_ACCESS, acl.as_ref())?;
         }
         if only_times { Ok(()) } else { self.share_permissions(who, id) }
     }

@@ -137,11 +137,8 @@ impl Fs {
         let Some(handle) = self.opens.take_handle(number) else { return done(None) };
         // Only the last close of a value that no FLUSH has decided depends on its content.
         let is_undecided = |write: &Write| write.is_staged() && !write.is_deferred();
-        let attr = handle
-            .writing
-            .as_ref()
-            .filter(|writing| writing.state(is_undecided))
-            .map(|writing| writing.attr());
+        let undecided = handle.writing.as_ref().filter(|writing| writing.state(is_undecided));
+        let attr = undecided.map(|writing| writing.attr());
         let release = |writing: &Arc<PendingWrite>| {
             writing.release(handle.opened_by, attr.as_ref(), handle.open.has_other_opens())
         };

@@ -93,10 +93,8 @@ struct WeakMount {
 
 impl WeakMount {
     fn reach(&self) -> Option<(Arc<Fs>, Route)> {
-        Some((
-            self.fs.upgrade()?,
-            Route { directory: self.directory.clone(), device: self.device.upgrade()? },
-        ))
+        let (fs, device) = (self.fs.upgrade()?, self.device.upgrade()?);
+        Some((fs, Route { directory: self.directory.clone(), device }))
     }
 }
 

@@ -208,13 +208,8 @@ impl Fs {
         let fh = FileHandle(self.opens.add_handle(&handle, needs_flush));
         let attr = if op.is_create() { self.keeping_length(handle.open.node, attr, false) } else { attr };
         let flush = if needs_flush { FopenFlags::empty() } else { FopenFlags::FOPEN_NOFLUSH };
-        OpenedFile {
-            attr,
-            fh,
-            flags: self.cache_flags(&handle, op.flags, attr.size) | flush,
-            ttl: NO_CACHE,
-            handle,
-        }
+        let flags = self.cache_flags(&handle, op.flags, attr.size) | flush;
+        OpenedFile { attr, fh, flags, ttl: NO_CACHE, handle }
     }
 
     /// Whether a handle bypasses passthrough and the page cache, or keeps what is cached.

@@ -57,10 +57,8 @@ impl Fs {
     fn content(&self, handle: &Handle) -> Result<Content> {
         let span = handle.open.span.filter(|_| handle.only_reads());
         let moved = if span.is_some() { self.moved(&handle.open)? } else { None };
-        Ok(Content {
-            file: Arc::clone(moved.unwrap_or(&handle.file)),
-            span: span.filter(|_| moved.is_none()),
-        })
+        let file = Arc::clone(moved.unwrap_or(&handle.file));
+        Ok(Content { file, span: span.filter(|_| moved.is_none()) })
     }
 
     /// Attributes of what an open inode holds.
@@ -89,12 +87,8 @@ impl Fs {
         let data = self.read_value(&handle, from.offset, size, os::read_range)?;
         if let Some(mut tracked) = tracked {
             // Once a replacement is published, others write it through its new inode, unseen here.
-            self.opens.mapped.note_fill(
-                &mut tracked,
-                from.offset,
-                size as usize,
-                handle.replaces().then_some(&data),
-            );
+            let copy = handle.replaces().then_some(data.as_slice());
+            self.opens.mapped.note_fill(&mut tracked, from.offset, size as usize, copy);
             let is_own =
                 |writing: &PendingWrite| writing.node == handle.written_node() && !handle.only_reads();
             for writing in self.writes_on(handle.open.node) {
@@ -140,13 +134,8 @@ impl Fs {
         let at = if request.has(libc::O_APPEND) { os::stat(&*handle.file)?.size_bytes } else { offset };
         self.room_to_write(&handle, at, data.len() as u64)?;
         let tracked = handle.open.backing.is_none().then(|| handle.open.uses.cached_pages.lock());
-        let merged = self.opens.mapped.merge(
-            tracked.as_deref().copied().flatten(),
-            &handle.file,
-            request.source,
-            at,
-            data,
-        );
+        let pages = tracked.as_deref().copied().flatten();
+        let merged = self.opens.mapped.merge(pages, &handle.file, request.source, at, data);
         let merged = merged.map_err(|e| Error::os("cannot read a mapped page", e));
         let data =
             &*merged.inspect_err(|e| handle.writing.iter().for_each(|writing| writing.integrity.fail(e)))?;

@@ -62,10 +62,8 @@ impl Fs {
             let names = links.iter().zip(errors.iter());
             let names = names
                 .filter(|(link, error)| **error == 0 || **error == libc::EEXIST && has_value(&link.name));
-            let (names, answer) = (
-                names.map(|(link, _)| EntryName::new(call.dir, &*link.name)).collect(),
-                call.batch.answer(&errors),
-            );
+            let names = names.map(|(link, _)| EntryName::new(call.dir, &*link.name)).collect();
+            let answer = call.batch.answer(&errors);
             fs.cache.after_catching_up(&call.through.home, names, Box::new(move || reply.answer(Ok(answer))));
         });
     }

@@ -321,11 +321,8 @@ impl Fs {
         let file = match self.store.begin_edit_by(id, self.opens.processes.opener(who), reads)? {
             Some((file, _)) => file,
             None => {
-                let unlinked = self
-                    .retries
-                    .found(who, id)
-                    .map(|held| held.file)
-                    .or_else(|| self.unpublished_file(who, id));
+                let held = self.retries.found(who, id).map(|held| held.file);
+                let unlinked = held.or_else(|| self.unpublished_file(who, id));
                 let file = Arc::new(os::reopen_to_write(&*unlinked.ok_or_else(Error::lost_key)?)?);
                 self.store.begin_nameless_edit(id, &file)?;
                 file

@@ -44,11 +44,8 @@ impl Fs {
                 writing.step(Event::Scanned);
                 self.store.note_readable(writing.node, &writing.integrity, &writing.file);
             }
-            self.open_existing(
-                Opening { who, flags: Flags(libc::O_RDONLY), reply: &reply },
-                open,
-                Access::Read,
-            )
+            let op = Opening { who, flags: Flags(libc::O_RDONLY), reply: &reply };
+            self.open_existing(op, open, Access::Read)
         });
         match (opened, reply) {
             (Err(_), OpenReply::Open(reply)) => {

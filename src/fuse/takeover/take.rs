@@ -53,12 +53,8 @@ impl FromStr for ConnectionInfo {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let wrong = || {
-            Error::new(
-                Kind::Invalid,
-                "it does not describe a FUSE connection; only the supervisor passes this option",
-            )
-        };
+        let why = "it does not describe a FUSE connection; only the supervisor passes this option";
+        let wrong = || Error::new(Kind::Invalid, why);
         let [incarnation, connection, first, answer, known] =
             <[&str; 5]>::try_from(text.split(':').collect::<Vec<_>>()).map_err(|_| wrong())?;
         let bytes = |text: &str| STANDARD_NO_PAD.decode(text).map_err(|_| wrong());

@@ -44,10 +44,8 @@ impl Fs {
         if readers.is_empty() {
             self.start_feed()?;
         }
-        readers.insert(
-            handle,
-            Reader { who, tenant, backlog: Backlog::default(), has_ended: false, polled: None },
-        );
+        let reader = Reader { who, tenant, backlog: Backlog::default(), has_ended: false, polled: None };
+        readers.insert(handle, reader);
         Ok(handle)
     }
 
