@@ -134,15 +134,14 @@ mod tests {
     use super::*;
 
     const TEXT: &[u8] = b"\
-22 27 0:21 / /proc rw,nosuid shared:12 - proc proc rw
-27 1 254:1 / / rw,relatime - ext4 /dev/vda1 rw
-90 27 0:63 / /mnt/with\\040space\\134x rw,nosuid shared:1 master:2 - fuse.fencefs /srv/my\\040store rw,user_id=0
-91 27 0:64 / /mnt/a rw - fuse.fencefs /srv/a rw
-92 91 0:65 / /mnt/a rw - tmpfs  rw
-nonsense
-93 27 0:x / /bad rw - tmpfs none rw
-94 27 0:66 / /no-dash rw
-";
+        22 27 0:21 / /proc rw,nosuid shared:12 - proc proc rw\n\
+        27 1 254:1 / / rw,relatime - ext4 /dev/vda1 rw\n\
+        90 27 0:63 / /mnt/with\\040space\\134x rw,nosuid shared:1 master:2 - fuse.fencefs /srv/my\\040store rw,user_id=0\n\
+        91 27 0:64 / /mnt/a rw - fuse.fencefs /srv/a rw\n\
+        92 91 0:65 / /mnt/a rw - tmpfs  rw\n\
+        nonsense\n\
+        93 27 0:x / /bad rw - tmpfs none rw\n\
+        94 27 0:66 / /no-dash rw\n";
 
     #[test]
     fn lines_parse() {
