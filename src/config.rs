@@ -1,14 +1,14 @@
 //! Validated settings, the text forms of their values, and the limits of everything.
 //!
 //! Everything that a person types (sizes, percents, durations, modes, names of choices) is parsed here, once; each
-//! refusal is a [`Kind::Invalid`] error whose sentence names the text and what it should have been.
+//! refusal is a [`crate::Kind::Invalid`] error whose sentence names the text and what it should have been.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Result, invalid};
 
 mod coordinator;
 mod evict;
@@ -48,7 +48,7 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// A quota; an empty one, or a high watermark below the low one, is [`Kind::Invalid`]. A watermark that is not
+    /// A quota; an empty one, or a high watermark below the low one, is [`crate::Kind::Invalid`]. A watermark that is not
     /// given is its default, moved where the other one needs it.
     pub fn new(
         size_bytes: Option<u64>,
@@ -464,10 +464,6 @@ pub mod limits {
     pub const LEDGER_CACHE_BYTES: usize = 8 << 20;
 }
 
-fn invalid(sentence: impl Into<String>) -> Error {
-    Error::new(Kind::Invalid, sentence.into())
-}
-
 fn choice<T: Copy>(what: &str, text: &str, names: &[(&'static str, T)]) -> Result<T> {
     named(text, names).map(|(_, value)| value).ok_or_else(|| {
         let known: Vec<&str> = names.iter().map(|(name, _)| *name).collect();
@@ -478,6 +474,7 @@ fn choice<T: Copy>(what: &str, text: &str, names: &[(&'static str, T)]) -> Resul
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::Kind;
 
     pub(super) fn refusal<T: std::fmt::Debug>(r: Result<T>) -> String {
         let e = r.unwrap_err();

@@ -224,6 +224,11 @@ impl Error {
     }
 }
 
+/// An error of [`Kind::Invalid`].
+pub(crate) fn invalid(sentence: impl Into<Cow<'static, str>>) -> Error {
+    Error::new(Kind::Invalid, sentence)
+}
+
 /// What a disk, or the filesystem on it, says when it is not well.
 const DISK_ERRORS: [i32; 7] =
     [libc::EIO, libc::EROFS, libc::EDQUOT, libc::ENODEV, libc::EUCLEAN, libc::ESHUTDOWN, libc::EREMOTEIO];

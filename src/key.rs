@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Kind, Result, invalid};
 
 /// Longest key, in bytes: what one ext4 xattr block holds beside the rest of a record's metadata.
 pub const MAX_KEY_BYTES: usize = 3072;
@@ -30,13 +30,10 @@ impl Tenant {
     pub fn new(name: &[u8]) -> Result<Self> {
         let bytes_ok = name.iter().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-'));
         if name.is_empty() || name.len() > MAX_TENANT_BYTES || name[0] == b'.' || !bytes_ok {
-            return Err(Error::new(
-                Kind::Invalid,
-                format!(
-                    "tenant name {:?} is not 1-64 of A-Z a-z 0-9 . _ - (not beginning with a dot)",
-                    String::from_utf8_lossy(&name[..name.len().min(80)])
-                ),
-            ));
+            return Err(invalid(format!(
+                "tenant name {:?} is not 1-64 of A-Z a-z 0-9 . _ - (not beginning with a dot)",
+                String::from_utf8_lossy(&name[..name.len().min(80)])
+            )));
         }
         let text = std::str::from_utf8(name).expect("the alphabet is ASCII");
         Ok(Tenant(Arc::from(text)))

@@ -8,9 +8,8 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use super::invalid;
 use super::text::{QUOTES, saved_text};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, invalid};
 
 /// Who keeps the removal requests.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

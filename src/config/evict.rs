@@ -3,8 +3,8 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::{choice, invalid, parse_duration};
-use crate::error::{Error, Result};
+use super::{choice, parse_duration};
+use crate::error::{Error, Result, invalid};
 
 /// Which key goes when room is needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,9 +8,8 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::evict::TenantEviction;
-use super::invalid;
 use super::text::{format_size, named, parse_id, parse_mode, parse_size, parse_ttl, saved_text, typed};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, invalid};
 use crate::key::Tenant;
 
 const MAX_FILE_BYTES: u64 = 1 << 20;

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::{MAX_FENCE_WAIT, invalid};
-use crate::error::{Error, Result};
+use super::MAX_FENCE_WAIT;
+use crate::error::{Error, Result, invalid};
 
 /// Most digits after the point of a fraction: what keeps every product below within `u128`.
 const MAX_FRACTION_DIGITS: usize = 9;

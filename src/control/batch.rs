@@ -8,7 +8,7 @@ use super::permission::{Requester, must_be_owners};
 use super::removals::Removals;
 use super::reply;
 use super::report::{self, MountFacts};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Kind, Result, invalid};
 use crate::ledger::{Request, RequestState};
 use crate::scope::Generation;
 
@@ -76,8 +76,7 @@ impl Batch<'_> {
     ) -> Result<()> {
         // The reply to a single command may be of any length.
         if replies.text.len() > MOST_WAITING_BYTES {
-            return Err(Error::new(
-                Kind::Invalid,
+            return Err(invalid(
                 "too many commands in one write: the replies are too long; this command and those after it were not carried out",
             ));
         }

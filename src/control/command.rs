@@ -7,7 +7,7 @@ use super::prefetch::{DEFAULT_SHARE_PERCENT, DEFAULT_TIME, PrefetchBounds};
 use crate::config::{
     DiskAmount, TenantEviction, parse_disk_amount, parse_duration, parse_percent, parse_size, parse_ttl,
 };
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Result, invalid};
 use crate::key::Tenant;
 use crate::ledger::RequestName;
 use crate::scope::{Generation, Mode, Scope};
@@ -509,13 +509,10 @@ fn shown(word: &str) -> String {
     }
 }
 
-fn invalid(sentence: impl Into<std::borrow::Cow<'static, str>>) -> Error {
-    Error::new(Kind::Invalid, sentence)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::Kind;
 
     fn tenant_named(name: &str) -> Tenant {
         Tenant::new(name.as_bytes()).unwrap()

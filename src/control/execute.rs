@@ -9,7 +9,7 @@ use super::prefetch::PrefetchProgress;
 use super::removals::Removals;
 use super::report::{self, MountFacts, members};
 use crate::config::{DiskAmount, TenantEviction};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Kind, Result, invalid};
 use crate::key::Tenant;
 use crate::ledger::{Request, RequestName};
 use crate::scope::Generation;
@@ -169,7 +169,7 @@ fn refused(removals: &Removals, asker: &Requester, id: Option<&str>, why: Error)
         Ok(used) => asker.may_see(&used.scope),
         Err(e) => e.kind() == Kind::NotFound,
     };
-    if may_be_told { why } else { Error::new(Kind::Invalid, "this id is taken; take another id") }
+    if may_be_told { why } else { invalid("this id is taken; take another id") }
 }
 
 fn query(removals: &Removals, asker: &Requester, name: &RequestName) -> Result<Map<String, Value>> {
@@ -198,7 +198,7 @@ fn storage_id(text: &str) -> Result<Uuid> {
     Uuid::parse_str(text).map_err(|_| {
         let why =
             format!("storage={text} is not a storage ID, which is a UUID like `storage_id` in the status");
-        Error::new(Kind::Invalid, why)
+        invalid(why)
     })
 }
 
@@ -225,25 +225,25 @@ fn quota(
         }
         Some(_) => {}
         None if reserve.is_some() => {
-            return Err(Error::new(Kind::Invalid, "a reserve applies to a tenant; give tenant=NAME"));
+            return Err(invalid("a reserve applies to a tenant; give tenant=NAME"));
         }
         None if evict.is_some() => {
-            return Err(Error::new(Kind::Invalid, "the eviction mode applies to a tenant; give tenant=NAME"));
+            return Err(invalid("the eviction mode applies to a tenant; give tenant=NAME"));
         }
         None if ttl.is_some() => {
             let sentence =
                 "a time to live applies to a tenant, or to a key (user.fencefs.ttl); give tenant=NAME";
-            return Err(Error::new(Kind::Invalid, sentence));
+            return Err(invalid(sentence));
         }
         None => match bytes {
             Some(QuotaValue::Bytes(0)) => {
                 let sentence = "a quota of 0 would evict every key; to do that, run fencefs evict \
                                 MOUNTPOINT 0 (evict to=0 in the control file)";
-                return Err(Error::new(Kind::Invalid, sentence));
+                return Err(invalid(sentence));
             }
             Some(QuotaValue::Bytes(n)) => store.set_quota_bytes(n)?,
             Some(QuotaValue::None) => {
-                return Err(Error::new(Kind::Invalid, "the store always has a quota; give bytes=SIZE"));
+                return Err(invalid("the store always has a quota; give bytes=SIZE"));
             }
             None => {}
         },

@@ -5,8 +5,8 @@
 
 use rustix::ioctl::{Opcode, opcode};
 
-use super::ioctl_argument::{header, invalid, parse_header, parse_names, sized};
-use crate::error::Result;
+use super::ioctl_argument::{header, parse_header, parse_names, sized};
+use crate::error::{Result, invalid};
 
 const FLAG_USE: u32 = 1;
 const MAX_KEYS: usize = 64;

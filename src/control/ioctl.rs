@@ -5,10 +5,10 @@
 
 use rustix::ioctl::{Opcode, opcode};
 
-use super::ioctl_argument::{VERSION, invalid, long_word, word};
+use super::ioctl_argument::{VERSION, long_word, word};
 use super::permission::{Requester, may_remove};
 use super::removals::Removals;
-use crate::error::Result;
+use crate::error::{Result, invalid};
 use crate::key::Tenant;
 use crate::ledger::{RequestName, RequestState};
 use crate::scope::{Generation, Mode, Scope};

@@ -1,13 +1,9 @@
 //! The parts that the arguments of the ioctls have in common. Numbers are in the byte order of the machine.
 
-use crate::error::{Error, Kind, Result};
+use crate::error::{Result, invalid};
 
 /// The first word of every argument.
 pub(super) const VERSION: u32 = 1;
-
-pub(super) fn invalid(why: impl Into<std::borrow::Cow<'static, str>>) -> Error {
-    Error::new(Kind::Invalid, why)
-}
 
 /// Refuses an argument that does not have `N` bytes.
 pub(super) fn sized<const N: usize>(bytes: &[u8]) -> Result<&[u8; N]> {

@@ -5,8 +5,8 @@
 
 use rustix::ioctl::{Opcode, opcode};
 
-use super::ioctl_argument::{VERSION, invalid, long_word, parse_names, sized, word};
-use crate::error::Result;
+use super::ioctl_argument::{VERSION, long_word, parse_names, sized, word};
+use crate::error::{Result, invalid};
 use crate::key::Epoch;
 
 const MAX_LINKS: usize = 64;

@@ -7,8 +7,8 @@ use rustix::ioctl::{Opcode, opcode};
 
 use super::find_ioctl::{BYTES, FindBatch};
 use super::ioctl::GROUP;
-use super::ioctl_argument::{invalid, long_word};
-use crate::error::Result;
+use super::ioctl_argument::long_word;
+use crate::error::{Result, invalid};
 
 pub(crate) const LOOK_UP: Opcode = opcode::read_write::<[u8; BYTES]>(GROUP, 5);
 pub(crate) const CONNECT: Opcode = opcode::read::<u64>(GROUP, 6);

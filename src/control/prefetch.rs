@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Kind, Result, invalid};
 use crate::key::Tenant;
 use crate::store::{NodeId, ROOT, Store};
 use crate::sync::Mutex;
@@ -205,7 +205,7 @@ fn available_memory_bytes() -> Result<u64> {
     let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
     let sentence = "/proc/meminfo does not say how much memory is available; give --bytes (bytes=SIZE in \
                     the control file)";
-    kib.map(|kib| kib.saturating_mul(1024)).ok_or_else(|| Error::new(Kind::Invalid, sentence))
+    kib.map(|kib| kib.saturating_mul(1024)).ok_or_else(|| invalid(sentence))
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use super::agent::Agent;
 use super::in_time::Questions;
 use super::prefetch::Prefetcher;
 use crate::config::{Coordinator, EtcdSettings, StoreSettings, limits};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Kind, Result, invalid};
 use crate::key::Tenant;
 use crate::ledger::{
     Census, EtcdLedger, Ledger, LocalLedger, Pending, Request, RequestName, RequestState, StorageStatus,
@@ -355,24 +355,18 @@ impl Removals {
     pub fn ack(&self, storage: Uuid, scope: &Scope, generation: Generation) -> Result<()> {
         let own = self.store.storage();
         if storage == own.identity() && !own.applied().covers(scope, generation) {
-            return Err(Error::new(
-                Kind::Invalid,
-                format!(
-                    "this storage has not applied generation {generation} of {scope}, and cannot acknowledge it"
-                ),
-            ));
+            return Err(invalid(format!(
+                "this storage has not applied generation {generation} of {scope}, and cannot acknowledge it"
+            )));
         }
         if storage != own.identity() {
             let standing = self.ledger.standing(storage)?;
             if generation <= standing.highest && !standing.acked.covers(scope, generation) {
-                return Err(Error::new(
-                    Kind::Invalid,
-                    format!(
-                        "storage {storage} has not acknowledged generation {generation} of {scope}, and \
-                         only its own daemon can do so: start that daemon, or, if it will never return, \
-                         run fencefs forget (forget storage={storage} in the control file)"
-                    ),
-                ));
+                return Err(invalid(format!(
+                    "storage {storage} has not acknowledged generation {generation} of {scope}, and \
+                     only its own daemon can do so: start that daemon, or, if it will never return, \
+                     run fencefs forget (forget storage={storage} in the control file)"
+                )));
             }
         }
         let done = self.ledger.ack(storage, scope, generation);
@@ -384,10 +378,9 @@ impl Removals {
     /// Retires a storage identity for good; not the one that is open here, and one whose daemon runs only if `forced`.
     pub fn forget(&self, storage: Uuid, forced: bool) -> Result<()> {
         if storage == self.store.storage().identity() {
-            return Err(Error::new(
-                Kind::Invalid,
-                format!("storage {storage} is the one that is mounted here; it cannot be forgotten"),
-            ));
+            return Err(invalid(format!(
+                "storage {storage} is the one that is mounted here; it cannot be forgotten"
+            )));
         }
         let done = if forced { self.ledger.forget(storage) } else { self.ledger.forget_absent(storage) };
         self.agent.look_for_changes();
@@ -459,18 +452,14 @@ pub fn bump_at(settings: &EtcdSettings) -> Result<(Generation, Generation)> {
 pub fn forget_at(root: &Path, storage: Uuid) -> Result<()> {
     let root = StoreRoot::lock(root)?;
     if let Some(coordinator) = root.storage().coordinator()? {
-        return Err(Error::new(
-            Kind::Invalid,
-            format!(
-                "this store is a member of the ledger {coordinator}: run forget on a mount of that fleet"
-            ),
-        ));
+        return Err(invalid(format!(
+            "this store is a member of the ledger {coordinator}: run forget on a mount of that fleet"
+        )));
     }
     if storage == root.storage_id() {
-        return Err(Error::new(
-            Kind::Invalid,
-            format!("storage {storage} is this store itself; it cannot be forgotten in its own ledger"),
-        ));
+        return Err(invalid(format!(
+            "storage {storage} is this store itself; it cannot be forgotten in its own ledger"
+        )));
     }
     LocalLedger::new(Arc::clone(root.ledger())).forget(storage)
 }

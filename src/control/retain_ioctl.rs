@@ -5,8 +5,8 @@
 
 use rustix::ioctl::{Opcode, opcode};
 
-use super::ioctl_argument::{header, invalid, parse_header, parse_names, sized};
-use crate::error::Result;
+use super::ioctl_argument::{header, parse_header, parse_names, sized};
+use crate::error::{Result, invalid};
 
 const MAX_KEYS: usize = 128;
 const KEYS_AT: usize = 16 + 4 * MAX_KEYS;

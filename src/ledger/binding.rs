@@ -11,7 +11,7 @@ use super::local::LocalLedger;
 use super::rules::Member;
 use super::storage::StorageFile;
 use super::{Ledger, last_requests, row, tables};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Kind, Result, invalid};
 use crate::scope::Generation;
 
 /// `ledger`, `name`, `registered`, `bumped`: absent where the storage keeps its requests itself.
@@ -54,14 +54,11 @@ impl StorageFile {
         let bound = database.read(binding)?;
         match (ledger.identity()?, bound) {
             (None, None) => self.register_with(ledger),
-            (None, Some(bound)) => Err(Error::new(
-                Kind::Invalid,
-                format!(
-                    "this store is a member of the ledger {}: mount it with --coordinator {0}, or start \
-                     with an empty store",
-                    bound.name
-                ),
-            )),
+            (None, Some(bound)) => Err(invalid(format!(
+                "this store is a member of the ledger {}: mount it with --coordinator {0}, or start \
+                 with an empty store",
+                bound.name
+            ))),
             (Some(id), Some(bound)) if bound.ledger != id => Err(Error::new(
                 Kind::Stale,
                 format!(
@@ -161,14 +158,11 @@ impl StorageFile {
             Err(e) if e.kind() == Kind::NotFound => Ok(()),
             Err(e) => Err(e),
             Ok(pending) if pending.is_empty() => Ok(()),
-            Ok(pending) => Err(Error::new(
-                Kind::Invalid,
-                format!(
-                    "this store has {} pending removals in its local ledger: mount it once with \
-                     --coordinator local to finish them",
-                    pending.len()
-                ),
-            )),
+            Ok(pending) => Err(invalid(format!(
+                "this store has {} pending removals in its local ledger: mount it once with \
+                 --coordinator local to finish them",
+                pending.len()
+            ))),
         }
     }
 

@@ -7,7 +7,7 @@ use super::markers::Applied;
 use super::request::{Pending, Request, RequestState};
 use super::{Submitted, Token};
 use crate::config::limits;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Kind, Result, invalid};
 use crate::printable;
 use crate::scope::{Generation, Mode, Scope};
 
@@ -118,10 +118,7 @@ pub(super) fn advances(
     let covered = marks.covers(scope, generation);
     if kept.map_or(!covered, |request| request.scope != *scope) {
         let of = kept.map_or_else(|| "another scope".to_owned(), |request| request.scope.to_string());
-        return Err(Error::new(
-            Kind::Invalid,
-            format!("generation {generation} is a removal of {of}, not of {scope}"),
-        ));
+        return Err(invalid(format!("generation {generation} is a removal of {of}, not of {scope}")));
     }
     if generation < marks.of(scope) {
         return Err(Error::new(
@@ -155,20 +152,16 @@ pub(super) fn of_targets(request: Request, targets: Vec<Uuid>, now_ms: u64) -> R
 /// Refuses ids that cannot be kept.
 pub(super) fn check_id(id: Option<&str>) -> Result<()> {
     if id.is_some_and(|id| id.contains(is_unseen)) {
-        return Err(Error::new(
-            Kind::Invalid,
+        return Err(invalid(
             "an id must not contain spaces, control characters or invisible formatting characters",
         ));
     }
     match id.map(str::len) {
         None | Some(1..=limits::REQUEST_ID_BYTES) => Ok(()),
-        Some(length) => Err(Error::new(
-            Kind::Invalid,
-            format!(
-                "an id of {length} bytes is invalid: it must be 1 to {} bytes long",
-                limits::REQUEST_ID_BYTES
-            ),
-        )),
+        Some(length) => Err(invalid(format!(
+            "an id of {length} bytes is invalid: it must be 1 to {} bytes long",
+            limits::REQUEST_ID_BYTES
+        ))),
     }
 }
 
@@ -181,15 +174,12 @@ fn is_unseen(c: char) -> bool {
 /// The answer to a submission whose id has been used.
 pub(super) fn answered(request: Request, scope: &Scope, mode: Mode) -> Result<Submitted> {
     if request.scope != *scope || request.mode != mode {
-        return Err(Error::new(
-            Kind::Invalid,
-            format!(
-                "this id was already used for generation {}, a {} removal of {}; use another id",
-                request.generation,
-                request.mode.word(),
-                request.scope
-            ),
-        ));
+        return Err(invalid(format!(
+            "this id was already used for generation {}, a {} removal of {}; use another id",
+            request.generation,
+            request.mode.word(),
+            request.scope
+        )));
     }
     Ok(Submitted { request, fresh: false })
 }

@@ -12,7 +12,7 @@ use super::EtcdLedger;
 use super::keys::{KINDS, Keys};
 use super::wire::{KeyValue, Range};
 use crate::config::limits;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Kind, Result, invalid};
 
 impl EtcdLedger {
     /// Refuses to begin a ledger where it would be within another one, or around it.
@@ -26,16 +26,13 @@ impl EtcdLedger {
             }
         };
         let Some(other) = other else { return Ok(()) };
-        Err(Error::new(
-            Kind::Invalid,
-            format!(
-                "cannot create a fleet at {}: the fleet {} is there, and nested prefixes would mix their \
-                 keys (use a separate prefix, such as {}-2)",
-                self.name,
-                self.name_of(&other),
-                self.name_of(other.split('/').next().unwrap_or(&other))
-            ),
-        ))
+        Err(invalid(format!(
+            "cannot create a fleet at {}: the fleet {} is there, and nested prefixes would mix their \
+             keys (use a separate prefix, such as {}-2)",
+            self.name,
+            self.name_of(&other),
+            self.name_of(other.split('/').next().unwrap_or(&other))
+        )))
     }
 
     /// Looks whether this ledger was begun so all the same, by an older version.
