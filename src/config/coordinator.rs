@@ -193,29 +193,28 @@ impl CoordinatorWords {
             if line.is_empty() || line.starts_with(['#', ';']) {
                 continue;
             }
-            let of_line = |e: Error| e.context(format!("line {number}"));
-            // What is no name may be a secret, and is not repeated.
-            let is_name = |name: &str| name.bytes().all(|b| b.is_ascii_alphanumeric());
-            let named = line.strip_prefix("export ").unwrap_or(line).split_once('=');
-            let Some((name, value)) = named.filter(|(name, _)| is_name(name.trim())) else {
-                return Err(of_line(invalid("it is not NAME=VALUE (a comment begins with #)")));
-            };
-            let name = name.trim().to_ascii_lowercase();
-            if value.contains(char::REPLACEMENT_CHARACTER) {
-                return Err(of_line(invalid(format!(
-                    "the value of {name} is not UTF-8: save the file as UTF-8"
-                ))));
-            }
-            match (name.as_str(), value_of(&name, value.trim()).map_err(of_line)?) {
-                ("config", _) => {
-                    return Err(of_line(invalid("config= cannot be used in a coordinator file")));
-                }
-                ("coordinator", _) if self.url.is_some() || self.local => {}
-                ("coordinator", value) => self.url(value).map_err(of_line)?,
-                (name, value) => self.option(name, value).map_err(of_line)?,
-            }
+            self.add_line(line).map_err(|e| e.context(format!("line {number}")))?;
         }
         Ok(())
+    }
+
+    fn add_line(&mut self, line: &str) -> Result<()> {
+        // What is no name may be a secret, and is not repeated.
+        let is_name = |name: &str| name.bytes().all(|b| b.is_ascii_alphanumeric());
+        let named = line.strip_prefix("export ").unwrap_or(line).split_once('=');
+        let Some((name, value)) = named.filter(|(name, _)| is_name(name.trim())) else {
+            return Err(invalid("it is not NAME=VALUE (a comment begins with #)"));
+        };
+        let name = name.trim().to_ascii_lowercase();
+        if value.contains(char::REPLACEMENT_CHARACTER) {
+            return Err(invalid(format!("the value of {name} is not UTF-8: save the file as UTF-8")));
+        }
+        match (name.as_str(), value_of(&name, value.trim())?) {
+            ("config", _) => Err(invalid("config= cannot be used in a coordinator file")),
+            ("coordinator", _) if self.url.is_some() || self.local => Ok(()),
+            ("coordinator", value) => self.url(value),
+            (name, value) => self.option(name, value),
+        }
     }
 
     /// Whether a file that says this is nobody else's to read.
@@ -304,11 +303,7 @@ impl CoordinatorWords {
             return Err(invalid(format!("{bad:?} is not HOST:PORT: a coordinator is {form}")));
         }
         let prefix = prefix.trim_end_matches('/');
-        let is_name = |part: &str| {
-            !part.is_empty()
-                && part.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'))
-        };
-        if !prefix.split('/').all(is_name) {
+        if !prefix.split('/').all(is_plain_name) {
             return Err(invalid(format!(
                 "the prefix {prefix:?} must consist of A-Z a-z 0-9 . _ - with slashes between: a \
                  coordinator is {form}"
@@ -342,15 +337,17 @@ fn value_of<'a>(name: &str, text: &'a str) -> Result<&'a str> {
     Ok(comment.map_or(text, |at| text[..at].trim_end()))
 }
 
+/// Whether a text can be the name of a host, or a part of a prefix.
+fn is_plain_name(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'))
+}
+
 /// `HOST:PORT`, `[IPv6]:PORT`; whether there is such a host is another question.
 fn is_endpoint(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     let is_port = port.parse::<u16>().is_ok_and(|port| port > 0) && port.bytes().all(|b| b.is_ascii_digit());
-    let is_name = |host: &str| {
-        !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'))
-    };
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-    is_port && bare.map_or_else(|| is_name(host), |ip| ip.parse::<std::net::Ipv6Addr>().is_ok())
+    is_port && bare.map_or_else(|| is_plain_name(host), |ip| ip.parse::<std::net::Ipv6Addr>().is_ok())
 }
 
 #[cfg(test)]

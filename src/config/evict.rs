@@ -22,7 +22,7 @@ pub enum PolicyName {
 }
 
 impl PolicyName {
-    /// Every choice, by the name that a person types.
+    /// Every choice, by the name that a person types. The order is that of the variants.
     pub const NAMES: [(&'static str, Self); 5] = [
         ("fifo", Self::Fifo),
         ("lru", Self::Lru),
@@ -33,13 +33,7 @@ impl PolicyName {
 
     /// The name that a person types, and that the status shows.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Fifo => "fifo",
-            Self::Lru => "lru",
-            Self::LruChain => "lru-chain",
-            Self::Mq => "mq",
-            Self::MqChain => "mq-chain",
-        }
+        Self::NAMES[self as usize].0
     }
 }
 

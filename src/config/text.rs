@@ -236,21 +236,19 @@ pub fn parse_mode(text: &str) -> Result<u32> {
 /// A size for people: `512 B`, `1.5 GiB`. [`parse_size`] reads it back, rounded to a tenth.
 pub fn format_size(size_bytes: u64) -> String {
     const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    let tenths = |shift: u32| ((u128::from(size_bytes) * 10) + (1 << (shift - 1))) >> shift;
     if size_bytes < 1024 {
         return format!("{size_bytes} B");
     }
-    for (i, unit) in (1_u32..).zip(UNITS) {
-        let t = tenths(10 * i);
-        if t < 10 * 1024 || i == 6 {
-            return if t % 10 == 0 {
-                format!("{} {unit}", t / 10)
-            } else {
-                format!("{}.{} {unit}", t / 10, t % 10)
-            };
-        }
+    let tenths_of = |unit: usize| {
+        let shift = 10 * (unit + 1);
+        (u128::from(size_bytes) * 10 + (1 << (shift - 1))) >> shift
+    };
+    let largest = UNITS.len() - 1;
+    let unit = (0..largest).find(|unit| tenths_of(*unit) < 10 * 1024).unwrap_or(largest);
+    match (tenths_of(unit) / 10, tenths_of(unit) % 10) {
+        (whole, 0) => format!("{whole} {}", UNITS[unit]),
+        (whole, tenth) => format!("{whole}.{tenth} {}", UNITS[unit]),
     }
-    unreachable!("the last unit always answers")
 }
 
 /// The number that a text begins with, and the unit that follows it.
