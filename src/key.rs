@@ -118,17 +118,23 @@ impl fmt::Display for Key {
 }
 
 /// What a record holds; part of what its digest covers, so a directory and a value of one path never meet.
+/// Records and checkpoints store its number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RecordKind {
     /// A value.
-    File,
+    File = 0,
     /// A symbolic link; the payload is its target.
-    Symlink,
+    Symlink = 1,
     /// A directory that was made with mkdir; no payload.
-    Directory,
+    Directory = 2,
 }
 
 impl RecordKind {
+    /// The kind that is stored as this number.
+    pub(crate) fn from_number(number: u8) -> Option<Self> {
+        [Self::File, Self::Symlink, Self::Directory].get(usize::from(number)).copied()
+    }
+
     /// Directories hash with a seed of their own: the path `a` as a directory and as a value are two records.
     fn seed(self) -> u64 {
         match self {

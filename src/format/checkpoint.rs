@@ -156,11 +156,7 @@ pub(crate) fn encode_head(head: &Head, data: &[u8], tenants: &[TenantPart], entr
 pub(crate) fn encode_entry(out: &mut Vec<u8>, entry: &CheckpointEntry<'_>) {
     let recorded = entry.directory.is_some_and(|d| d.recorded);
     out.extend_from_slice(&entry.parent.to_le_bytes());
-    out.push(match entry.kind {
-        RecordKind::File => 0,
-        RecordKind::Symlink => 1,
-        RecordKind::Directory => 2,
-    });
+    out.push(entry.kind as u8);
     out.push(if entry.pinned { PINNED } else { 0 } | if recorded { RECORDED } else { 0 });
     out.extend_from_slice(&(entry.name.len() as u16).to_le_bytes());
     out.extend_from_slice(&entry.blocks.to_le_bytes());
@@ -230,9 +226,7 @@ fn bad(what: &'static str) -> Error {
 }
 
 fn take<'a>(rest: &mut &'a [u8], n: usize) -> Result<&'a [u8]> {
-    let (head, tail) = rest.split_at_checked(n).ok_or_else(|| bad("it is truncated"))?;
-    *rest = tail;
-    Ok(head)
+    rest.split_off(..n).ok_or_else(|| bad("it is truncated"))
 }
 
 fn array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N]> {
@@ -305,12 +299,8 @@ fn fields_of<'a>(rest: &mut &'a [u8], directories: &mut Directories) -> Result<C
         return Err(bad("one of its entries has no parent directory"));
     }
     let [kind, flags] = array(rest)?;
-    let kind = match kind {
-        0 => RecordKind::File,
-        1 => RecordKind::Symlink,
-        2 => RecordKind::Directory,
-        _ => return Err(bad("one of its entries is of an unknown kind")),
-    };
+    let kind =
+        RecordKind::from_number(kind).ok_or_else(|| bad("one of its entries is of an unknown kind"))?;
     let is_dir = kind == RecordKind::Directory;
     if flags & !(PINNED | RECORDED) != 0 || (flags & RECORDED != 0 && !is_dir) {
         return Err(bad("one of its entries has unknown flags"));

@@ -71,11 +71,7 @@ impl Record {
                 | flag(self.checksum.is_some(), CHECKSUM)
                 | flag(self.origin.is_some(), ORIGIN),
         );
-        out.push(match self.kind {
-            RecordKind::File => 0,
-            RecordKind::Symlink => 1,
-            RecordKind::Directory => 2,
-        });
+        out.push(self.kind as u8);
         out.push(tenant.len() as u8);
         out.extend_from_slice(&self.epoch.0.to_le_bytes());
         out.extend_from_slice(&self.payload_bytes.to_le_bytes());
@@ -100,11 +96,7 @@ impl Record {
     pub fn decode(bytes: &[u8]) -> Result<Record> {
         let bad = |what: &'static str| Error::new(Kind::Corrupt, what);
         let mut rest = bytes;
-        let mut take = |n: usize| -> Result<&[u8]> {
-            let (head, tail) = rest.split_at_checked(n).ok_or_else(|| bad("record metadata is cut short"))?;
-            rest = tail;
-            Ok(head)
-        };
+        let mut take = |n: usize| rest.split_off(..n).ok_or_else(|| bad("record metadata is cut short"));
         let head: [u8; 4] = take(4)?.try_into().expect("four bytes");
         if head[0] != VERSION {
             return Err(bad("record metadata is of an unknown version"));
@@ -113,12 +105,8 @@ impl Record {
         if flags & !KNOWN_FLAGS != 0 {
             return Err(bad("record metadata has unknown flags"));
         }
-        let kind = match head[2] {
-            0 => RecordKind::File,
-            1 => RecordKind::Symlink,
-            2 => RecordKind::Directory,
-            _ => return Err(bad("record metadata is of an unknown kind")),
-        };
+        let kind =
+            RecordKind::from_number(head[2]).ok_or_else(|| bad("record metadata is of an unknown kind"))?;
         let mut u64_field =
             || -> Result<u64> { Ok(u64::from_le_bytes(take(8)?.try_into().expect("eight bytes"))) };
         let epoch = Epoch(u64_field()?);
