@@ -54,11 +54,8 @@ pub(crate) fn read_entries(index: &File, bucket_bytes: u64) -> io::Result<Result
 
 /// The same of an index in memory.
 pub fn read_index_bytes(index: &[u8], bucket_bytes: u64) -> Result<Vec<Packed>, Malformed> {
-    match read_values(&|buf, at| Ok(read_memory(index, buf, at)), index.len() as u64, bucket_bytes) {
-        Ok(index) => Ok(index.into_values()),
-        Err(Stop::Malformed(why)) => Err(why),
-        Err(Stop::Io(e)) => unreachable!("memory does not fail: {e}"),
-    }
+    let found = read_values(&|buf, at| Ok(read_memory(index, buf, at)), index.len() as u64, bucket_bytes);
+    settle(found).expect("memory does not fail").map(Index::into_values)
 }
 
 fn read_values(read: super::fields::ReadAt<'_>, index_bytes: u64, bucket_bytes: u64) -> Result<Index, Stop> {
@@ -131,14 +128,14 @@ pub fn write_index(values: &[Packed]) -> Vec<u8> {
     let data_bytes = values.iter().map(|v| v.place.value.end() - v.place.key_at).sum();
     put_number(&mut out, DATA_BYTES, data_bytes);
     for value in values {
-        put_bytes(&mut out, KEY, &value.key);
+        wire::put_bytes(&mut out, KEY, &value.key);
     }
     for Packed { key, place } in values {
         let mut message = Vec::new();
         put_number(&mut message, PLACE_OFFSET, place.key_at);
         put_number(&mut message, PLACE_KEY_BYTES, key.len() as u64);
         put_number(&mut message, PLACE_VALUE_BYTES, place.value.bytes);
-        put_bytes(&mut out, PLACE, &message);
+        wire::put_bytes(&mut out, PLACE, &message);
     }
     out
 }
@@ -146,13 +143,6 @@ pub fn write_index(values: &[Packed]) -> Vec<u8> {
 /// Zeros are left out.
 fn put_number(out: &mut Vec<u8>, field: u32, value: u64) {
     if value > 0 {
-        out.push(wire::tag(field, wire::VARINT));
-        wire::put_varint(out, value);
+        wire::put_field(out, field, wire::VARINT, value);
     }
-}
-
-fn put_bytes(out: &mut Vec<u8>, field: u32, bytes: &[u8]) {
-    out.push(wire::tag(field, wire::BYTES));
-    wire::put_varint(out, bytes.len() as u64);
-    out.extend_from_slice(bytes);
 }

@@ -10,12 +10,9 @@ use super::wire;
 pub fn head(storage_key: &StorageKey, value_bytes: u64) -> Vec<u8> {
     let key = storage_key.as_bytes();
     let mut out = Vec::with_capacity(2 * (1 + wire::MAX_VARINT_BYTES) + key.len());
-    out.push(wire::tag(super::record::KEY_FIELD, wire::BYTES));
-    wire::put_varint(&mut out, key.len() as u64);
-    out.extend_from_slice(key);
+    wire::put_bytes(&mut out, super::record::KEY_FIELD, key);
     if value_bytes > 0 {
-        out.push(wire::tag(super::record::VALUE_FIELD, wire::BYTES));
-        wire::put_varint(&mut out, value_bytes);
+        wire::put_field(&mut out, super::record::VALUE_FIELD, wire::BYTES, value_bytes);
     }
     out
 }

@@ -140,14 +140,19 @@ impl<'a, const WINDOW: usize> FieldReader<'a, WINDOW> {
         }
     }
 
+    /// Padding with zero groups is taken as protobuf takes it, up to ten bytes in all.
     fn varint(&mut self) -> Result<u64, Stop> {
-        let mut varint = wire::Varint::default();
+        let (mut value, mut shift) = (0, 0);
         loop {
-            match varint.push(self.byte()?) {
-                wire::Step::More => {}
-                wire::Step::Done(value) => return Ok(value),
-                wire::Step::Overflow => return Err(Malformed::Varint { at: self.field_at }.into()),
+            let byte = self.byte()?;
+            if shift == 63 && byte > 1 {
+                return Err(Malformed::Varint { at: self.field_at }.into());
             }
+            value |= u64::from(byte & 0x7f) << shift;
+            if byte & 0x80 == 0 {
+                return Ok(value);
+            }
+            shift += 7;
         }
     }
 
@@ -161,24 +166,13 @@ impl<'a, const WINDOW: usize> FieldReader<'a, WINDOW> {
     }
 
     fn byte(&mut self) -> Result<u8, Stop> {
-        if self.at >= self.end {
-            return Err(self.cut());
+        let span = self.skip(1)?;
+        if self.in_window(span).is_none() {
+            self.window_bytes = read_some(self.read, &mut self.window, span.offset).map_err(Stop::Io)?;
+            self.window_at = span.offset;
         }
-        let within = self.at.checked_sub(self.window_at).filter(|n| *n < self.window_bytes as u64);
-        let index = match within {
-            Some(n) => n as usize,
-            None => {
-                self.window_bytes = read_some(self.read, &mut self.window, self.at).map_err(Stop::Io)?;
-                self.window_at = self.at;
-                if self.window_bytes == 0 {
-                    // Shorter now than it was when the walk began.
-                    return Err(self.cut());
-                }
-                0
-            }
-        };
-        self.at += 1;
-        Ok(self.window[index])
+        // The file may be shorter now than it was when the walk began.
+        self.in_window(span).map(|found| found[0]).ok_or_else(|| self.cut())
     }
 
     /// The bytes of a span, when the window holds them all.
@@ -233,5 +227,40 @@ fn read_some(read: ReadAt<'_>, buf: &mut [u8], at: u64) -> io::Result<usize> {
             Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
             result => return result,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The varint at the start of `bytes`, and how many bytes were taken.
+    fn take(bytes: &[u8]) -> (Result<u64, Malformed>, usize) {
+        let read = |buf: &mut [u8], at| Ok(read_memory(bytes, buf, at));
+        let mut reader = FieldReader::<4>::new(&read, Span { offset: 0, bytes: bytes.len() as u64 });
+        (settle(reader.varint()).unwrap(), reader.at as usize)
+    }
+
+    #[test]
+    fn varints_come_back() {
+        let edges = (0..64).flat_map(|bit| [(1_u64 << bit) - 1, 1 << bit]).chain([u64::MAX]);
+        for value in edges {
+            let mut bytes = Vec::new();
+            wire::put_varint(&mut bytes, value);
+            assert!(bytes.len() <= wire::MAX_VARINT_BYTES);
+            assert_eq!(take(&bytes), (Ok(value), bytes.len()));
+        }
+    }
+
+    #[test]
+    fn padding_is_taken_and_overflow_is_not() {
+        let (overflow, cut) = (Err(Malformed::Varint { at: 0 }), Err(Malformed::Cut { at: 0 }));
+        assert_eq!(take(&[0x85, 0x00]), (Ok(5), 2));
+        assert_eq!(take(b"\x85\x80\x80\x80\x80\x80\x80\x80\x80\x00"), (Ok(5), 10));
+        assert_eq!(take(b"\x85\x80\x80\x80\x80\x80\x80\x80\x80\x80"), (overflow, 10));
+        assert_eq!(take(b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01"), (Ok(u64::MAX), 10));
+        assert_eq!(take(b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x02"), (overflow, 10));
+        assert_eq!(take(&[0x80; 3]), (cut, 3));
+        assert_eq!(take(&[]), (cut, 0));
     }
 }

@@ -37,11 +37,8 @@ pub fn locate(file: &fs::File) -> io::Result<Result<Record, Malformed>> {
 
 /// The same of bytes in memory.
 pub fn locate_bytes(bytes: &[u8]) -> Result<Record, Malformed> {
-    match read_record(&|buf, at| Ok(read_memory(bytes, buf, at)), bytes.len() as u64) {
-        Ok(record) => Ok(record),
-        Err(Stop::Malformed(why)) => Err(why),
-        Err(Stop::Io(e)) => unreachable!("memory does not fail: {e}"),
-    }
+    let found = read_record(&|buf, at| Ok(read_memory(bytes, buf, at)), bytes.len() as u64);
+    settle(found).expect("memory does not fail")
 }
 
 fn read_record(read: ReadAt<'_>, file_bytes: u64) -> Result<Record, Stop> {
