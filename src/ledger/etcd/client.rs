@@ -49,7 +49,7 @@ struct Endpoint {
     url: String,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct ClientState {
     /// The endpoint that answered last.
     current: usize,
@@ -93,12 +93,7 @@ impl Client {
             endpoints: endpoints.collect(),
             access: Mutex::new(Access::by(settings)?),
             again: settings.again.clone(),
-            state: Mutex::new(ClientState {
-                current: 0,
-                token: None,
-                silent_since: None,
-                is_unreadable: false,
-            }),
+            state: Mutex::default(),
         })
     }
 

@@ -314,13 +314,11 @@ impl EtcdLedger {
     }
 
     fn renew(&self, storage: Uuid, session: &Session) -> Result<()> {
-        let asked: Result<Renewed, _> =
-            self.client.call("/v3/lease/keepalive", &json!({ "ID": session.lease }));
-        let session = match asked {
-            Ok(renewed) if renewed.result.seconds > Int(0) => Session { renewed: Instant::now(), ..*session },
-            Ok(_) => return self.begin_session(storage),
-            Err(e) => return Err(e.into()),
-        };
+        let renewed: Renewed = self.client.call("/v3/lease/keepalive", &json!({ "ID": session.lease }))?;
+        if renewed.result.seconds <= Int(0) {
+            return self.begin_session(storage);
+        }
+        let session = Session { renewed: Instant::now(), ..*session };
         self.sessions.lock().insert(storage, session);
         Ok(())
     }

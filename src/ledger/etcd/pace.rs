@@ -61,9 +61,7 @@ impl EtcdLedger {
     pub(super) fn even_pace(&self) -> Pace {
         Pace::of(self.size.load(Ordering::Relaxed))
     }
-}
 
-impl EtcdLedger {
     /// Tells when a request was made or is complete, for a while. In a large fleet nobody watches: a member of etcd would
     /// keep a stream for each, and all would ask at once.
     pub(super) fn watch_requests(&self, heard: &dyn Fn()) -> Result<()> {

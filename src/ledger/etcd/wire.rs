@@ -109,15 +109,13 @@ pub(super) struct Compare {
 }
 
 impl Compare {
+    fn equal(target: &'static str, key: &[u8]) -> Compare {
+        Compare { result: "EQUAL", target, key: Bytes(key.into()), mod_revision: None, value: None }
+    }
+
     /// Nobody has written the key since it was read; revision 0 is that of a key that was not there.
     pub(super) fn unchanged(key: &str, revision: Int) -> Compare {
-        Compare {
-            result: "EQUAL",
-            target: "MOD",
-            key: Bytes(key.into()),
-            mod_revision: Some(revision),
-            value: None,
-        }
+        Compare { mod_revision: Some(revision), ..Compare::equal("MOD", key.as_bytes()) }
     }
 
     /// The key is as it was found, or not there as it was not.
@@ -129,28 +127,15 @@ impl Compare {
 
     /// The same. An etcd that was restored gives revisions again, but not with the same values.
     pub(super) fn as_found(entry: &KeyValue) -> [Compare; 2] {
-        let compare = |target| Compare {
-            result: "EQUAL",
-            target,
-            key: entry.key.clone(),
-            mod_revision: None,
-            value: None,
-        };
         [
-            Compare { mod_revision: Some(entry.mod_revision), ..compare("MOD") },
-            Compare { value: Some(entry.value.clone()), ..compare("VALUE") },
+            Compare { mod_revision: Some(entry.mod_revision), ..Compare::equal("MOD", &entry.key.0) },
+            Compare { value: Some(entry.value.clone()), ..Compare::equal("VALUE", &entry.key.0) },
         ]
     }
 
     /// The key has this value.
     pub(super) fn holds(key: &str, value: &str) -> Compare {
-        Compare {
-            result: "EQUAL",
-            target: "VALUE",
-            key: Bytes(key.into()),
-            mod_revision: None,
-            value: Some(Bytes(value.into())),
-        }
+        Compare { value: Some(Bytes(value.into())), ..Compare::equal("VALUE", key.as_bytes()) }
     }
 }
 
@@ -160,29 +145,26 @@ pub(super) enum Op {
     #[serde(rename = "request_range")]
     Range(Range),
     #[serde(rename = "request_put")]
-    Put(Put),
+    Put {
+        key: Bytes,
+        value: Bytes,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        lease: Option<Int>,
+    },
     #[serde(rename = "request_delete_range")]
     DeleteRange(Range),
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(super) struct Put {
-    key: Bytes,
-    value: Bytes,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    lease: Option<Int>,
 }
 
 impl Op {
     pub(super) fn put(key: &str, value: impl Into<String>) -> Op {
         let value = Bytes(value.into().into_bytes());
-        Op::Put(Put { key: Bytes(key.into()), value, lease: None })
+        Op::Put { key: Bytes(key.into()), value, lease: None }
     }
 
     /// The key goes with the lease.
     pub(super) fn put_leased(key: &str, value: impl Into<String>, lease: Int) -> Op {
         let value = Bytes(value.into().into_bytes());
-        Op::Put(Put { key: Bytes(key.into()), value, lease: Some(lease) })
+        Op::Put { key: Bytes(key.into()), value, lease: Some(lease) }
     }
 
     pub(super) fn delete(key: &str) -> Op {
@@ -215,11 +197,10 @@ pub(super) struct KeyValue {
 
 /// What a range had.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
+#[serde(default)]
 pub(super) struct RangeResponse {
-    #[serde(default)]
     pub(super) kvs: Vec<KeyValue>,
     /// How many there are, more than `kvs` where a limit was given.
-    #[serde(default)]
     pub(super) count: Int,
 }
 
