@@ -82,7 +82,7 @@ impl EtcdLedger {
     }
 
     pub(super) fn has_mark(&self, generation: Generation, mark: Uuid) -> Result<bool> {
-        let [found] = self.read([Range::one(&self.keys.numbered("req", generation))])?;
+        let [found] = self.read_keys([&self.keys.numbered("req", generation)])?;
         let row = found.one().map(rows::record::<RequestRow>).transpose()?;
         Ok(row.is_some_and(|row| row.nonce == mark))
     }
@@ -92,14 +92,14 @@ impl EtcdLedger {
         let session_key = self.keys.session(storage);
         let mut has_tried = false;
         self.until_committed(|| {
-            let [found, retired, seq, request, global, own, session] = self.read([
-                Range::one(&mine),
-                Range::one(&self.keys.retired(storage)),
-                Range::one(&self.keys.seq()),
-                Range::one(&self.keys.numbered("req", generation)),
-                Range::one(&self.keys.ack(storage, &Scope::Global)),
-                Range::one(&mark),
-                Range::one(&session_key),
+            let [found, retired, seq, request, global, own, session] = self.read_keys([
+                &mine,
+                &self.keys.retired(storage),
+                &self.keys.seq(),
+                &self.keys.numbered("req", generation),
+                &self.keys.ack(storage, &Scope::Global),
+                &mark,
+                &session_key,
             ])?;
             Member::live(rows::member(&found, &retired)?, storage)?;
             let mut compare =
@@ -137,8 +137,7 @@ impl EtcdLedger {
     pub(super) fn failed(&self, generation: Generation, error: &str) -> Result<()> {
         let (open, fail) = (self.keys.numbered("open", generation), self.keys.numbered("fail", generation));
         self.until_committed(|| {
-            let [waits, before, seq] =
-                self.read([Range::one(&open), Range::one(&fail), Range::one(&self.keys.seq())])?;
+            let [waits, before, seq] = self.read_keys([&open, &fail, &self.keys.seq()])?;
             if generation == Generation(0) || generation > rows::number(&seq)? {
                 return Err(no_such(generation));
             }

@@ -7,7 +7,7 @@ use uuid::Uuid;
 use super::EtcdLedger;
 use super::failure::corrupt;
 use super::rows::{self, Made, RequestRow};
-use super::wire::{KeyValue, Range, RangeResponse};
+use super::wire::{KeyValue, RangeResponse};
 use crate::error::{Error, Kind, Result};
 use crate::ledger::request::Request;
 use crate::ledger::rules::{no_such, no_such_id};
@@ -31,23 +31,21 @@ impl HistoryQuery {
 
 impl EtcdLedger {
     pub(super) fn by_id(&self, id: &str) -> Result<Request> {
-        let rid = Range::one(&self.keys.rid(id));
+        let rid = self.keys.rid(id);
         self.until_committed(|| {
-            let [found] = self.read([rid.clone()])?;
+            let [found] = self.read_keys([&rid])?;
             if found.one().is_none() {
                 return Err(no_such_id(id));
             }
             let generation = rows::number(&found)?;
             // Gone from both places only if it was dropped between the two reads: then its id is gone as well.
-            let [past, again] =
-                self.read([Range::one(&self.keys.numbered("past", generation)), rid.clone()])?;
+            let [past, again] = self.read_keys([&self.keys.numbered("past", generation), &rid])?;
             if let Some(entry) = past.one() {
                 return rows::record::<RequestRow>(entry)?.request(generation).map(Some);
             }
             match self.by_generation(generation) {
                 Err(e) if e.kind() == Kind::NotFound && again.revision() == found.revision() => {
-                    let [past, again] =
-                        self.read([Range::one(&self.keys.numbered("past", generation)), rid.clone()])?;
+                    let [past, again] = self.read_keys([&self.keys.numbered("past", generation), &rid])?;
                     if past.one().is_none() && again.one().is_some() {
                         return Err(corrupt(format!(
                             "the id {id:?} refers to request {generation}, which is missing"
@@ -61,9 +59,9 @@ impl EtcdLedger {
     }
 
     pub(super) fn by_generation(&self, generation: Generation) -> Result<Request> {
-        let one = |kind: &str| Range::one(&self.keys.numbered(kind, generation));
+        let key = |kind: &str| self.keys.numbered(kind, generation);
         let [request, done, failed, seq] =
-            self.read([one("req"), one("done"), one("fail"), Range::one(&self.keys.seq())])?;
+            self.read_keys([&key("req"), &key("done"), &key("fail"), &self.keys.seq()])?;
         let Some(entry) = request.one() else {
             return Err(if generation == Generation(0) || generation > rows::number(&seq)? {
                 no_such(generation)

@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::EtcdLedger;
 use super::failure::corrupt;
 use super::rows::{self, Members, RetiredRow, SessionRow, StorageRow};
-use super::wire::{Compare, Granted, Int, Op, Range, RangeResponse, Renewed, TimeToLive};
+use super::wire::{Compare, Granted, Int, Op, RangeResponse, Renewed, TimeToLive};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::ledger::Token;
@@ -39,11 +39,9 @@ impl EtcdLedger {
         self.count()?;
         let session = self.session(next)?;
         let (mine, gone, seq) = (self.keys.storage(storage), self.keys.retired(storage), self.keys.seq());
-        let bump = Range::one(&self.keys.bump());
         let mut has_tried = false;
         self.until_committed(|| {
-            let [found, retired, highest, bump] =
-                self.read([Range::one(&mine), Range::one(&gone), Range::one(&seq), bump.clone()])?;
+            let [found, retired, highest, bump] = self.read_keys([&mine, &gone, &seq, &self.keys.bump()])?;
             let bumped = rows::bumped(&bump)?;
             let before = rows::member(&found, &retired)?;
             if has_tried && before.as_ref().is_some_and(|m| m.token == next && !m.retired) {
@@ -84,16 +82,11 @@ impl EtcdLedger {
     /// Retires a storage; with `must_be_absent` not one whose daemon runs, also if that has come up just now.
     pub(super) fn retire(&self, storage: Uuid, must_be_absent: bool) -> Result<()> {
         let (mine, gone, seq) = (self.keys.storage(storage), self.keys.retired(storage), self.keys.seq());
-        let (seen, session_key) = (Range::one(&self.keys.seen(storage)), self.keys.session(storage));
+        let (seen_key, session_key) = (self.keys.seen(storage), self.keys.session(storage));
         let left_behind = if must_be_absent { self.require_absent(storage)? } else { Int(0) };
         self.until_committed(|| {
-            let [found, retired, highest, seen, session] = self.read([
-                Range::one(&mine),
-                Range::one(&gone),
-                Range::one(&seq),
-                seen.clone(),
-                Range::one(&session_key),
-            ])?;
+            let [found, retired, highest, seen, session] =
+                self.read_keys([&mine, &gone, &seq, &seen_key, &session_key])?;
             if Member::known(rows::member(&found, &retired)?, storage)?.retired {
                 return Ok(Some(()));
             }
@@ -118,7 +111,7 @@ impl EtcdLedger {
                 Op::put(&gone, row::to_text(&row)),
                 Op::delete(&mine),
                 Op::delete(&session_key),
-                Op::delete(&self.keys.seen(storage)),
+                Op::delete(&seen_key),
                 Op::put(&self.keys.mver(), storage.to_string()),
             ];
             step!("ledger.forget");
@@ -138,7 +131,7 @@ impl EtcdLedger {
         let [storages, retired] = self.read_parts(["storage", "retired"])?;
         let members = Arc::new(self.to_members(&storages, &retired)?);
         // They are those of a moment only if nobody came or went while they were read.
-        let [now] = self.read([Range::one(&self.keys.mver())])?;
+        let [now] = self.read_keys([&self.keys.mver()])?;
         if now.revision() == mver {
             *self.members.lock() = Some((mver, Arc::clone(&members)));
         }
@@ -152,10 +145,10 @@ impl EtcdLedger {
     /// Refuses a storage whose daemon runs. One that has died without a word has its lease for a while, and does not renew it: that is
     /// waited for, where it does not take long. The revision of what it has left behind.
     fn require_absent(&self, storage: Uuid) -> Result<Int> {
-        let key = Range::one(&self.keys.session(storage));
+        let key = self.keys.session(storage);
         let mut least = None;
         loop {
-            let [found] = self.read([key.clone()])?;
+            let [found] = self.read_keys([&key])?;
             let Some(entry) = found.one() else { return Ok(Int(0)) };
             let host = || rows::record::<SessionRow>(entry).map(|row| row.host).unwrap_or_default();
             let asked = self.client.call("/v3/lease/timetolive", &json!({ "ID": entry.lease }));
@@ -248,7 +241,7 @@ impl EtcdLedger {
     /// Changes what is a storage's own, as long as it is the one that registered here: another may have its identity by now.
     fn change_as(&self, storage: Uuid, token: Token, change: Vec<Op>) -> Result<bool> {
         let key = self.keys.storage(storage);
-        let [found] = self.read([Range::one(&key)])?;
+        let [found] = self.read_keys([&key])?;
         let Some(entry) = found.one() else { return Ok(false) };
         require_token(storage, rows::record::<StorageRow>(entry)?.token, token)?;
         self.commit(vec![Compare::unchanged(&key, found.revision())], change)

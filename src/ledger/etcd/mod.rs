@@ -127,7 +127,7 @@ impl Ledger for EtcdLedger {
     }
 
     fn bumped(&self) -> Result<Generation> {
-        let [bump] = self.read([wire::Range::one(&self.keys.bump())])?;
+        let [bump] = self.read_keys([&self.keys.bump()])?;
         rows::bumped(&bump)
     }
 
@@ -193,7 +193,7 @@ impl Ledger for EtcdLedger {
     /// For a status, which does not wait for a cluster that is known to be silent.
     fn highest(&self) -> Result<Generation> {
         self.client.require_answering()?;
-        let [seq] = self.read([wire::Range::one(&self.keys.seq())])?;
+        let [seq] = self.read_keys([&self.keys.seq()])?;
         rows::number(&seq)
     }
 

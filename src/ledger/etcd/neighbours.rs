@@ -73,7 +73,7 @@ impl EtcdLedger {
     fn fleet_around(&self) -> Result<Option<String>> {
         let prefix = self.keys.prefix();
         for (end, _) in prefix.match_indices('/') {
-            match self.read([Range::one(&Keys::below(&prefix[..end]).ledger_id())]) {
+            match self.read_keys([&Keys::below(&prefix[..end]).ledger_id()]) {
                 Err(e) if e.kind() == Kind::AccessDenied => {}
                 Err(e) => return Err(e),
                 Ok([found]) if found.one().is_some_and(is_ledger_id) => {

@@ -31,12 +31,8 @@ impl EtcdLedger {
                 return Ok(Some(submitted));
             }
             let rid = self.keys.rid(id.unwrap_or_default());
-            let [seq, mver, used, floor] = self.read([
-                Range::one(&self.keys.seq()),
-                Range::one(&self.keys.mver()),
-                Range::one(&rid),
-                Range::one(&self.keys.floor(scope)),
-            ])?;
+            let [seq, mver, used, floor] =
+                self.read_keys([&self.keys.seq(), &self.keys.mver(), &rid, &self.keys.floor(scope)])?;
             if let Some(id) = id
                 && used.one().is_some()
             {
@@ -89,7 +85,7 @@ impl EtcdLedger {
     pub(super) fn raise_to(&self, least: Generation) -> Result<()> {
         let key = self.keys.seq();
         self.until_committed(|| {
-            let [seq] = self.read([Range::one(&key)])?;
+            let [seq] = self.read_keys([&key])?;
             if rows::number(&seq)? >= least {
                 return Ok(Some(()));
             }
@@ -106,7 +102,7 @@ impl EtcdLedger {
     pub fn bump(&self) -> Result<(Generation, Generation)> {
         let (seq_key, bump_key) = (self.keys.seq(), self.keys.bump());
         self.until_committed(|| {
-            let [seq, bump] = self.read([Range::one(&seq_key), Range::one(&bump_key)])?;
+            let [seq, bump] = self.read_keys([&seq_key, &bump_key])?;
             if self.ledger_id.get().is_none() {
                 return Err(Error::new(Kind::NotFound, format!("there is no ledger at {}", self.name)));
             }
@@ -124,7 +120,7 @@ impl EtcdLedger {
 
     /// The request of a generation, if this submission made it.
     fn made_as(&self, generation: Generation, nonce: Uuid) -> Result<Option<Submitted>> {
-        let [found] = self.read([Range::one(&self.keys.numbered("req", generation))])?;
+        let [found] = self.read_keys([&self.keys.numbered("req", generation)])?;
         let Some(entry) = found.one() else { return Ok(None) };
         if rows::record::<RequestRow>(entry)?.nonce != nonce {
             return Ok(None);

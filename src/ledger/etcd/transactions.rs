@@ -19,6 +19,11 @@ impl EtcdLedger {
         found.try_into().map_err(|_| corrupt("etcd returned the wrong number of results"))
     }
 
+    /// The same of single keys.
+    pub(super) fn read_keys<const N: usize>(&self, keys: [&str; N]) -> Result<[RangeResponse; N]> {
+        self.read(keys.map(Range::one))
+    }
+
     /// The same of any number of ranges, of which etcd takes [`limits::ETCD_QUESTIONS`] at once.
     pub(super) fn read_all(&self, ranges: Vec<Range>) -> Result<Vec<RangeResponse>> {
         let found = self.ask(Vec::new(), ranges)?;

@@ -3,7 +3,7 @@
 use uuid::Uuid;
 
 use super::EtcdLedger;
-use super::wire::{Compare, Range};
+use super::wire::Compare;
 use crate::error::{Error, Kind, Result};
 
 impl EtcdLedger {
@@ -14,7 +14,7 @@ impl EtcdLedger {
     /// lets nobody in.
     pub fn try_out(&self, storage: Uuid) -> Result<()> {
         let mine = self.keys.storage(storage);
-        let [found] = self.read([Range::one(&mine)])?;
+        let [found] = self.read_keys([&mine])?;
         if found.one().is_none() {
             let why = format!("storage {storage} is not a member of the ledger {}", self.name);
             return Err(Error::new(Kind::NotFound, why));
