@@ -53,7 +53,7 @@ impl EtcdLedger {
         }
         let (mut requested, mut marks) = (Vec::new(), BTreeMap::new());
         for entry in &floors.kvs {
-            let Some(scope) = self.scope_of("floor", entry) else { continue };
+            let Some(scope) = self.parse_key("floor", entry, keys::to_scope) else { continue };
             let (floor, mark) = rows::to_floor(entry)?;
             requested.push((scope, floor));
             marks.insert(floor.highest(), mark);
@@ -261,37 +261,30 @@ impl EtcdLedger {
     pub(super) fn marks(&self, found: &RangeResponse) -> Result<BTreeMap<Uuid, Applied>> {
         let mut marks = BTreeMap::<Uuid, Applied>::new();
         for entry in &found.kvs {
-            let name = self.keys.rest("ack", &entry.key.0).and_then(|rest| rest.split_once('/'));
-            let named =
-                name.and_then(|(id, scope)| Some((Uuid::parse_str(id).ok()?, keys::to_scope(scope)?)));
-            let Some((id, scope)) = named else {
-                self.pass_over(entry);
-                continue;
-            };
+            let named = self.parse_key("ack", entry, |name| {
+                let (id, scope) = name.split_once('/')?;
+                Uuid::parse_str(id).ok().zip(keys::to_scope(scope))
+            });
+            let Some((id, scope)) = named else { continue };
             let generation = keys::to_number(&entry.value.0).ok_or_else(|| unreadable(entry))?;
             marks.entry(id).or_default().advance(&scope, generation);
         }
         Ok(marks)
     }
 
-    /// The scope that a key names; none where it is not the ledger's.
-    fn scope_of(&self, kind: &str, entry: &KeyValue) -> Option<Scope> {
-        self.of_ledger(entry, self.keys.rest(kind, &entry.key.0).and_then(keys::to_scope))
-    }
-
-    /// The generation that it names.
+    /// The generation that a key names.
     pub(super) fn generation_of(&self, kind: &str, entry: &KeyValue) -> Option<Generation> {
-        let name = self.keys.rest(kind, &entry.key.0);
-        self.of_ledger(entry, name.and_then(|name| keys::to_number(name.as_bytes())))
+        self.parse_key(kind, entry, |name| keys::to_number(name.as_bytes()))
     }
 
-    /// The storage that it names.
+    /// The storage that a key names.
     pub(super) fn named(&self, kind: &str, entry: &KeyValue) -> Option<Uuid> {
-        let name = self.keys.rest(kind, &entry.key.0);
-        self.of_ledger(entry, name.and_then(|name| Uuid::parse_str(name).ok()))
+        self.parse_key(kind, entry, |name| Uuid::parse_str(name).ok())
     }
 
-    fn of_ledger<T>(&self, entry: &KeyValue, named: Option<T>) -> Option<T> {
+    /// What a key names behind its kind; none where it is not the ledger's.
+    fn parse_key<T>(&self, kind: &str, entry: &KeyValue, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
+        let named = self.keys.rest(kind, &entry.key.0).and_then(parse);
         if named.is_none() {
             self.pass_over(entry);
         }

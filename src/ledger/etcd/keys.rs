@@ -133,8 +133,7 @@ impl Keys {
 
     /// What a key says after its prefix and its kind.
     pub(super) fn rest<'k>(&self, kind: &str, key: &'k [u8]) -> Option<&'k str> {
-        let rest = key.strip_prefix(self.prefix.as_bytes())?.strip_prefix(kind.as_bytes())?;
-        std::str::from_utf8(rest.strip_prefix(b"/")?).ok()
+        self.within(key)?.strip_prefix(kind)?.strip_prefix('/')
     }
 }
 
