@@ -123,21 +123,10 @@ impl RequestRow {
 
     /// The request without its targets: complete where it says so.
     pub(super) fn request(&self, generation: Generation) -> Result<Request> {
-        Ok(Request {
-            generation,
-            scope: self.scope()?,
-            mode: self.mode,
-            id: self.id.clone(),
-            targets: Vec::new(),
-            acked: Vec::new(),
-            retired: Vec::new(),
-            state: if self.completed_ms.is_some() { RequestState::Complete } else { RequestState::Pending },
-            last_error: None,
-            failed_ms: None,
-            failed_attempts: 0,
-            submitted_ms: self.submitted_ms,
-            completed_ms: self.completed_ms,
-        })
+        let (scope, id) = (self.scope()?, self.id.clone());
+        let made = Request::made(generation, scope, self.mode, id, Vec::new(), self.submitted_ms);
+        let state = if self.completed_ms.is_some() { RequestState::Complete } else { RequestState::Pending };
+        Ok(Request { state, completed_ms: self.completed_ms, ..made })
     }
 }
 

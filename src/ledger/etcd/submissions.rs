@@ -3,14 +3,13 @@
 use uuid::Uuid;
 
 use super::EtcdLedger;
-use super::failure::corrupt;
 use super::keys::{number, scope_name};
 use super::rows::{self, BumpRow, DoneRow, RequestRow};
-use super::wire::{Compare, Op, Range, RangeResponse};
+use super::wire::{Compare, KeyValue, Op, Range, RangeResponse};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::ledger::local::now_ms;
-use crate::ledger::request::Submitted;
+use crate::ledger::request::{Request, Submitted};
 use crate::ledger::row;
 use crate::ledger::rules;
 use crate::scope::{Generation, Mode, Scope};
@@ -26,9 +25,9 @@ impl EtcdLedger {
         let submitted = self.until_committed(|| {
             // A commit that seemed to fail may have been this very request, sent twice.
             if let Some(generation) = tried
-                && let Some(submitted) = self.made_as(generation, nonce)?
+                && self.has_mark(generation, nonce)?
             {
-                return Ok(Some(submitted));
+                return Ok(Some(Submitted { request: self.by_generation(generation)?, fresh: true }));
             }
             let rid = self.keys.rid(id.unwrap_or_default());
             let [seq, mver, used, floor] =
@@ -43,8 +42,7 @@ impl EtcdLedger {
             let now_ms = now_ms();
             let row = RequestRow::new(scope, mode, id, nonce, now_ms);
             let targets = members.targets(generation);
-            let request = row.request(generation)?;
-            let request = rules::of_targets(request, targets, now_ms);
+            let request = Request::made(generation, scope.clone(), mode, row.id.clone(), targets, now_ms);
 
             let mut compare = vec![
                 Compare::unchanged(&self.keys.seq(), seq.revision()),
@@ -118,16 +116,6 @@ impl EtcdLedger {
         })
     }
 
-    /// The request of a generation, if this submission made it.
-    fn made_as(&self, generation: Generation, nonce: Uuid) -> Result<Option<Submitted>> {
-        let [found] = self.read_keys([&self.keys.numbered("req", generation)])?;
-        let Some(entry) = found.one() else { return Ok(None) };
-        if rows::record::<RequestRow>(entry)?.nonce != nonce {
-            return Ok(None);
-        }
-        Ok(Some(Submitted { request: self.by_generation(generation)?, fresh: true }))
-    }
-
     /// Drops the oldest complete requests, then the oldest ids: a few of each, so that no submission pays for all. Where
     /// another host does the same at the same time, one of the two does it.
     fn drop_oldest(&self) -> Result<()> {
@@ -142,11 +130,10 @@ impl EtcdLedger {
             return Ok(());
         }
         let (mut compare, mut change) = (Vec::new(), Vec::new());
-        for (generation, found) in &oldest {
+        for (generation, entry) in &oldest {
             let key = self.keys.numbered("past", *generation);
-            compare.push(Compare::unchanged(&key, found.revision()));
+            compare.push(Compare::unchanged(&key, entry.mod_revision));
             change.push(Op::delete(&key));
-            let entry = found.one().ok_or_else(|| corrupt("an old request's entry is missing"))?;
             if let Some(id) = rows::record::<RequestRow>(entry)?.id {
                 change.push(Op::delete(&self.keys.rid(&id)));
             }
@@ -154,17 +141,13 @@ impl EtcdLedger {
         self.commit(compare, change).map(drop)
     }
 
-    fn drop_requests(
-        &self,
-        oldest: &[(Generation, RangeResponse)],
-        requests: &[RangeResponse],
-    ) -> Result<()> {
+    fn drop_requests(&self, oldest: &[(Generation, KeyValue)], requests: &[RangeResponse]) -> Result<()> {
         let (mut compare, mut change) = (Vec::new(), Vec::new());
         for ((generation, done), request) in oldest.iter().zip(requests) {
             let key = |kind: &str| self.keys.numbered(kind, *generation);
-            compare.push(Compare::unchanged(&key("done"), done.revision()));
+            compare.push(Compare::unchanged(&key("done"), done.mod_revision));
             change.extend(["done", "req", "fail"].map(|kind| Op::delete(&key(kind))));
-            if let (Some(done), Some(request)) = (done.one(), request.one()) {
+            if let Some(request) = request.one() {
                 let DoneRow { completed_ms } = rows::record(done)?;
                 let row: RequestRow = rows::record(request)?;
                 if row.id.is_some() {
@@ -177,14 +160,12 @@ impl EtcdLedger {
     }
 
     /// The oldest of a kind, where there are more than should be.
-    fn beyond(&self, kind: &str, most: u64) -> Result<Vec<(Generation, RangeResponse)>> {
+    fn beyond(&self, kind: &str, most: u64) -> Result<Vec<(Generation, KeyValue)>> {
         let [found] = self.read([self.keys.all(kind).first(limits::DROPPED_AT_ONCE)])?;
         let all = u64::try_from(found.count.0).unwrap_or(0);
         let excess = usize::try_from(all.saturating_sub(most)).unwrap_or(usize::MAX);
         let named =
             found.kvs.into_iter().filter_map(|entry| Some((self.generation_of(kind, &entry)?, entry)));
-        let alone =
-            |(generation, entry)| (generation, RangeResponse { kvs: vec![entry], count: super::Int(1) });
-        Ok(named.take(excess).map(alone).collect())
+        Ok(named.take(excess).collect())
     }
 }
