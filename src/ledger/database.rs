@@ -182,7 +182,7 @@ impl Database {
                 self.discard();
             }
             match e.kind() {
-                Kind::Corrupt => self.damaged(&e),
+                Kind::Corrupt => damaged(&self.path, &e),
                 _ if e.is_full_disk() => self.out_of_room(e),
                 _ => e,
             }
@@ -198,8 +198,9 @@ impl Database {
                 if self.file.get().is_some() {
                     self.require_in_place()?;
                 }
-                let damaged = |e: Error| if e.kind() == Kind::Corrupt { self.damaged(&e) } else { e };
-                *slot = Some(caught(|| self.open_file()).map_err(damaged)?);
+                let explained =
+                    |e: Error| if e.kind() == Kind::Corrupt { damaged(&self.path, &e) } else { e };
+                *slot = Some(caught(|| self.open_file()).map_err(explained)?);
             }
             guard = RwLockWriteGuard::downgrade(slot);
         }
@@ -244,10 +245,6 @@ impl Database {
              fencefs evict, and try again)",
             self.path.display()
         ))
-    }
-
-    fn damaged(&self, what: &Error) -> Error {
-        damaged(&self.path, what)
     }
 }
 

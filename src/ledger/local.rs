@@ -196,9 +196,8 @@ impl Ledger for LocalLedger {
         self.database.read(|tx| {
             let mut found = Vec::new();
             for table in [tables::WAITING, tables::COMPLETE] {
-                for entry in tx.open_table(table)?.iter()? {
-                    let (generation, text) = entry?;
-                    found.push(row::to_request(generation.value(), text.value())?);
+                for request in tables::requests_in(tx.open_table(table)?.iter()?) {
+                    found.push(request?);
                 }
             }
             found.sort_by_key(|request| request.generation);
@@ -208,13 +207,10 @@ impl Ledger for LocalLedger {
 
     fn unfinished(&self) -> Result<BTreeMap<Generation, Scope>> {
         self.database.read(|tx| {
-            let mut found = BTreeMap::new();
-            for entry in tx.open_table(tables::WAITING)?.iter()? {
-                let (generation, text) = entry?;
-                let request = row::to_request(generation.value(), text.value())?;
-                found.insert(request.generation, request.scope);
-            }
-            Ok(found)
+            let waiting = tx.open_table(tables::WAITING)?;
+            tables::requests_in(waiting.iter()?)
+                .map(|request| request.map(|r| (r.generation, r.scope)))
+                .collect()
         })
     }
 
@@ -278,12 +274,7 @@ impl<'tx> RequestTables<'tx> {
 
     /// The requests above one generation, up to another, that are not complete.
     fn waiting_between(&self, above: Generation, last: Generation) -> Result<Vec<Request>> {
-        let mut found = Vec::new();
-        for entry in self.waiting.range(above.0.saturating_add(1)..=last.0)? {
-            let (generation, text) = entry?;
-            found.push(row::to_request(generation.value(), text.value())?);
-        }
-        Ok(found)
+        tables::requests_in(self.waiting.range(above.0.saturating_add(1)..=last.0)?).collect()
     }
 }
 

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 
 use redb::{
-    ReadTransaction, ReadableTable, ReadableTableMetadata, TableDefinition, TableError, WriteTransaction,
+    Range, ReadTransaction, ReadableTable, ReadableTableMetadata, TableDefinition, TableError,
+    WriteTransaction,
 };
 use uuid::Uuid;
 
 use super::failure::corrupt;
 use super::markers::Applied;
+use super::request::Request;
 use super::rules::Member;
 use super::{row, tables};
 use crate::config::limits;
@@ -104,10 +106,7 @@ pub(super) fn check(tx: &ReadTransaction, storage: Uuid) -> Result<()> {
         to_scope(entry?.0.value().1)?;
     }
     for table in [WAITING, COMPLETE, PAST] {
-        for entry in tx.open_table(table)?.iter()? {
-            let (generation, text) = entry?;
-            row::to_request(generation.value(), text.value())?;
-        }
+        requests_in(tx.open_table(table)?.iter()?).try_for_each(|request| request.map(drop))?;
     }
     for entry in tx.open_table(IDS)?.iter()? {
         entry?;
@@ -147,6 +146,14 @@ pub(super) fn applied(table: &impl ReadableTable<&'static str, u64>) -> Result<A
         applied.advance(&to_scope(scope.value())?, Generation(generation.value()));
     }
     Ok(applied)
+}
+
+/// The requests in a range of [`WAITING`], [`COMPLETE`] or [`PAST`].
+pub(super) fn requests_in(range: Range<'_, u64, &'static str>) -> impl Iterator<Item = Result<Request>> {
+    range.map(|entry| {
+        let (generation, text) = entry?;
+        row::to_request(generation.value(), text.value())
+    })
 }
 
 /// All watermarks of a storage.
