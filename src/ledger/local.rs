@@ -34,13 +34,17 @@ pub(super) struct HistoryLimits {
     pub(super) ids: u64,
 }
 
+/// The history that a ledger keeps, except in tests.
+pub(super) const KEPT_HISTORY: HistoryLimits =
+    HistoryLimits { requests: limits::KEPT_REQUESTS, ids: limits::KEPT_REQUEST_IDS };
+
 impl LocalLedger {
     /// The ledger in this file.
     pub fn new(database: Arc<Database>) -> LocalLedger {
-        let kept = HistoryLimits { requests: limits::KEPT_REQUESTS, ids: limits::KEPT_REQUEST_IDS };
-        LocalLedger::keeping(database, kept)
+        LocalLedger { database, kept: KEPT_HISTORY }
     }
 
+    #[cfg(test)]
     pub(super) fn keeping(database: Arc<Database>, kept: HistoryLimits) -> LocalLedger {
         LocalLedger { database, kept }
     }

@@ -34,11 +34,11 @@ use self::members::Session;
 use self::rows::Members;
 use self::wire::{Compare, Int};
 use super::fleet::{Census, StorageProgress, StorageStatus};
-use super::local::HistoryLimits;
+use super::local::{HistoryLimits, KEPT_HISTORY};
 use super::request::{Request, RequestName, Submitted};
 use super::trouble::{Lasting, Trouble};
 use super::{Ledger, Token};
-use crate::config::{EtcdSettings, limits};
+use crate::config::EtcdSettings;
 use crate::error::Result;
 use crate::scope::{Generation, Mode, Scope};
 
@@ -79,16 +79,11 @@ impl EtcdLedger {
     /// # Errors
     /// What reading the certificates says.
     pub fn new(settings: &EtcdSettings) -> Result<EtcdLedger> {
-        let kept = HistoryLimits { requests: limits::KEPT_REQUESTS, ids: limits::KEPT_REQUEST_IDS };
-        EtcdLedger::keeping(settings, kept)
-    }
-
-    pub(super) fn keeping(settings: &EtcdSettings, kept: HistoryLimits) -> Result<EtcdLedger> {
         Ok(EtcdLedger {
             client: Client::new(settings)?,
             keys: Keys::below(&settings.prefix),
             name: format!("etcd://{}/{}", settings.endpoints.join(","), settings.prefix),
-            kept,
+            kept: KEPT_HISTORY,
             ledger_id: OnceLock::new(),
             sessions: Mutex::default(),
             members: Mutex::default(),
@@ -102,6 +97,11 @@ impl EtcdLedger {
             advice: Mutex::default(),
             host: rustix::system::uname().nodename().to_string_lossy().into_owned(),
         })
+    }
+
+    #[cfg(test)]
+    pub(super) fn keeping(settings: &EtcdSettings, kept: HistoryLimits) -> Result<EtcdLedger> {
+        Ok(EtcdLedger { kept, ..EtcdLedger::new(settings)? })
     }
 }
 
