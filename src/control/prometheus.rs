@@ -51,11 +51,6 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Nothing yet.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// A value that goes up and down, without labels.
     pub fn gauge(&mut self, name: &str, help: &str, value: impl Into<Number>) {
         self.gauges(name, help).sample(&[], value);
@@ -88,14 +83,10 @@ impl Metrics {
 
     fn family<'a>(&'a mut self, name: &'a str, help: &str, kind: &str) -> Family<'a> {
         debug_assert!(is_name(name), "{name:?} is no metric name");
-        let header = format!("# TYPE {name} {kind}\n");
         debug_assert!(!self.text.contains(&format!("# TYPE {name} ")), "{name} is begun twice");
-        self.text.push_str("# HELP ");
-        self.text.push_str(name);
-        self.text.push(' ');
+        self.text.push_str(&format!("# HELP {name} "));
         escape(&mut self.text, help, false);
-        self.text.push('\n');
-        self.text.push_str(&header);
+        self.text.push_str(&format!("\n# TYPE {name} {kind}\n"));
         Family { text: &mut self.text, name }
     }
 }
@@ -166,7 +157,7 @@ mod tests {
 
     #[test]
     fn the_text_follows_the_exposition_format() {
-        let mut metrics = Metrics::new();
+        let mut metrics = Metrics::default();
         metrics.gauge("fencefs_used_bytes", "Allocated bytes.", u64::MAX);
         metrics.counter("fencefs_evicted_keys_total", "Keys evicted.", 3_u64);
         metrics
@@ -194,7 +185,7 @@ mod tests {
 
     #[test]
     fn data_cannot_break_out_of_its_place() {
-        let mut metrics = Metrics::new();
+        let mut metrics = Metrics::default();
         metrics.gauges("m", "a \\ \"b\"\nc").sample(&[("l", "x\"} 1\ny\\")], 1_u64);
         assert_eq!(
             metrics.finish(),

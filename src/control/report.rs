@@ -272,7 +272,7 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
     let (directories, directory_bytes) = directories(&removals.store().tenant_counts(&status));
     status.tenants.retain(|t| tenant.is_none_or(|own| t.name == own.as_str()));
     let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
-    let mut m = Metrics::new();
+    let mut m = Metrics::default();
     m.gauge("fencefs_quota_bytes", "Quota of the store.", status.quota_bytes);
     m.gauge("fencefs_used_bytes", "Allocated bytes of all records.", status.used_bytes);
     m.gauge(
@@ -305,54 +305,32 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
     for (reason, n) in counters.evictions_by_reason() {
         evictions.sample(&[("reason", reason)], n);
     }
-    for (name, help, counter) in [
-        (
-            "fencefs_evictions_inline_total",
-            "Evictions that an operation waited for.",
-            &counters.evictions_inline,
-        ),
-        ("fencefs_abandoned_total", "Staged values that were discarded.", &counters.abandoned),
-        ("fencefs_published_bytes_total", "Allocated bytes of published values.", &counters.published_bytes),
-        ("fencefs_read_bytes_total", "Bytes read through the daemon.", &counters.read_bytes),
-        ("fencefs_written_bytes_total", "Bytes written through the daemon.", &counters.written_bytes),
-        ("fencefs_evicted_bytes_total", "Allocated bytes of evicted values.", &counters.evicted_bytes),
-        (
-            "fencefs_eviction_errors_total",
-            "Keys chosen for eviction that could not be deleted.",
-            &counters.eviction_errors,
-        ),
-        ("fencefs_quarantined_total", "Records that failed validation.", &counters.quarantined),
-        ("fencefs_removed_records_total", "Records that removals deleted.", &counters.removed_records),
-        ("fencefs_removal_failures_total", "Failed removal attempts.", &counters.removal_failures),
-    ] {
-        m.counter(name, help, load(counter));
-    }
+    let help = "Evictions that an operation waited for.";
+    m.counter("fencefs_evictions_inline_total", help, load(&counters.evictions_inline));
+    m.counter("fencefs_abandoned_total", "Staged values that were discarded.", load(&counters.abandoned));
+    let help = "Allocated bytes of published values.";
+    m.counter("fencefs_published_bytes_total", help, load(&counters.published_bytes));
+    m.counter("fencefs_read_bytes_total", "Bytes read through the daemon.", load(&counters.read_bytes));
+    let help = "Bytes written through the daemon.";
+    m.counter("fencefs_written_bytes_total", help, load(&counters.written_bytes));
+    let help = "Allocated bytes of evicted values.";
+    m.counter("fencefs_evicted_bytes_total", help, load(&counters.evicted_bytes));
+    let help = "Keys chosen for eviction that could not be deleted.";
+    m.counter("fencefs_eviction_errors_total", help, load(&counters.eviction_errors));
+    m.counter("fencefs_quarantined_total", "Records that failed validation.", load(&counters.quarantined));
+    let help = "Records that removals deleted.";
+    m.counter("fencefs_removed_records_total", help, load(&counters.removed_records));
+    m.counter("fencefs_removal_failures_total", "Failed removal attempts.", load(&counters.removal_failures));
     if let Some(attached) = &status.attached {
-        for (name, help, value) in [
-            ("fencefs_attached_records", "Values served from the legacy directory.", attached.records),
-            (
-                "fencefs_attached_bytes",
-                "Allocated bytes of the files in the legacy directory.",
-                attached.bytes,
-            ),
-            (
-                "fencefs_attached_rejected",
-                "Entries of the legacy directory that are not served.",
-                attached.rejected,
-            ),
-            (
-                "fencefs_attached_shadows",
-                "Keys that also have older copies in the legacy directory.",
-                attached.shadows,
-            ),
-            (
-                "fencefs_attached_shadow_bytes",
-                "Allocated bytes of older copies of keys in the legacy directory.",
-                attached.shadow_bytes,
-            ),
-        ] {
-            m.gauge(name, help, value);
-        }
+        m.gauge("fencefs_attached_records", "Values served from the legacy directory.", attached.records);
+        let help = "Allocated bytes of the files in the legacy directory.";
+        m.gauge("fencefs_attached_bytes", help, attached.bytes);
+        let help = "Entries of the legacy directory that are not served.";
+        m.gauge("fencefs_attached_rejected", help, attached.rejected);
+        let help = "Keys that also have older copies in the legacy directory.";
+        m.gauge("fencefs_attached_shadows", help, attached.shadows);
+        let help = "Allocated bytes of older copies of keys in the legacy directory.";
+        m.gauge("fencefs_attached_shadow_bytes", help, attached.shadow_bytes);
         let help = "Legacy values copied into records of the store.";
         m.counter("fencefs_attached_migrated_total", help, attached.migrated);
         let help = "Older legacy copies that could not be deleted.";

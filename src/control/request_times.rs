@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn buckets_are_cumulative_and_include_their_bound() {
-        let (times, mut metrics) = (RequestTimes::default(), Metrics::new());
+        let (times, mut metrics) = (RequestTimes::default(), Metrics::default());
         for micros in [100, 101, 20_000_000] {
             times.record(Operation::Rename, Duration::from_micros(micros));
         }
