@@ -13,6 +13,14 @@ use std::time::{Duration, Instant};
 use crate::config::limits;
 use crate::error::{Error, Result};
 
+/// The status and the body of a reply.
+type Reply<'a> = (&'a str, &'a str);
+
+const NONSENSE: Reply = ("400 Bad Request", "this is not a valid HTTP request\n");
+const OTHER_PAGE: Reply = ("404 Not Found", "the metrics are at /metrics\n");
+const OTHER_METHOD: Reply = ("405 Method Not Allowed", "only GET and HEAD are supported\n");
+const TOO_LONG: Reply = ("431 Request Header Fields Too Large", "the request is too long\n");
+
 /// An address that is taken, and not served yet.
 #[derive(Debug)]
 pub struct Listener {
@@ -107,12 +115,7 @@ fn answer(mut stream: TcpStream, text: &impl Fn() -> String) -> io::Result<()> {
     let mut request = Vec::new();
     while !is_whole(&request) {
         if request.len() >= limits::SCRAPE_BYTES {
-            return reply(
-                &mut stream,
-                "431 Request Header Fields Too Large",
-                "the request is too long\n",
-                false,
-            );
+            return reply(&mut stream, TOO_LONG, false);
         }
         let left = deadline.saturating_duration_since(Instant::now());
         stream.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
@@ -124,14 +127,8 @@ fn answer(mut stream: TcpStream, text: &impl Fn() -> String) -> io::Result<()> {
         }
     }
     match asked(&request) {
-        ScrapeRequest::Metrics { body } => reply(&mut stream, "200 OK", &text(), !body),
-        ScrapeRequest::Other => reply(&mut stream, "404 Not Found", "the metrics are at /metrics\n", false),
-        ScrapeRequest::Change => {
-            reply(&mut stream, "405 Method Not Allowed", "only GET and HEAD are supported\n", false)
-        }
-        ScrapeRequest::Nonsense => {
-            reply(&mut stream, "400 Bad Request", "this is not a valid HTTP request\n", false)
-        }
+        Ok(head_only) => reply(&mut stream, ("200 OK", &text()), head_only),
+        Err(refusal) => reply(&mut stream, refusal, false),
     }
 }
 
@@ -139,40 +136,32 @@ fn is_whole(request: &[u8]) -> bool {
     request.windows(4).any(|end| end == b"\r\n\r\n") || request.windows(2).any(|end| end == b"\n\n")
 }
 
-/// What the first line of a request asks for.
-#[derive(Debug, PartialEq, Eq)]
-enum ScrapeRequest {
-    Metrics { body: bool },
-    Other,
-    Change,
-    Nonsense,
-}
-
-fn asked(request: &[u8]) -> ScrapeRequest {
+/// Judges the first line of a request. Returns whether it asks only for the head of the metrics, or else its refusal.
+fn asked(request: &[u8]) -> Result<bool, Reply<'static>> {
     let line = request.split(|b| *b == b'\n').next().unwrap_or_default();
-    let Ok(line) = std::str::from_utf8(line) else { return ScrapeRequest::Nonsense };
+    let Ok(line) = std::str::from_utf8(line) else { return Err(NONSENSE) };
     let words: Vec<&str> = line.trim_end_matches('\r').split(' ').collect();
-    let [method, target, version] = words[..] else { return ScrapeRequest::Nonsense };
+    let [method, target, version] = words[..] else { return Err(NONSENSE) };
     if !version.starts_with("HTTP/1.") {
-        return ScrapeRequest::Nonsense;
+        return Err(NONSENSE);
     }
     let path = target.split('?').next().unwrap_or_default();
     match method {
-        "GET" | "HEAD" if path == "/metrics" => ScrapeRequest::Metrics { body: method == "GET" },
-        "GET" | "HEAD" => ScrapeRequest::Other,
-        _ => ScrapeRequest::Change,
+        "GET" | "HEAD" if path == "/metrics" => Ok(method == "HEAD"),
+        "GET" | "HEAD" => Err(OTHER_PAGE),
+        _ => Err(OTHER_METHOD),
     }
 }
 
 /// (fuzzing) What a peer sends, as far as it is looked at.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn judges(request: &[u8]) {
-    if is_whole(request) && matches!(asked(request), ScrapeRequest::Metrics { .. }) {
+    if is_whole(request) && asked(request).is_ok() {
         assert!(request.starts_with(b"GET /metrics") || request.starts_with(b"HEAD /metrics"));
     }
 }
 
-fn reply(stream: &mut TcpStream, status: &str, body: &str, head_only: bool) -> io::Result<()> {
+fn reply(stream: &mut TcpStream, (status, body): Reply<'_>, head_only: bool) -> io::Result<()> {
     let head = format!(
         "HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\nContent-Length: {}\r\n\
          Connection: close\r\n\r\n",
