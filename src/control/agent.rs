@@ -12,6 +12,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::config::limits;
 use crate::error::{Kind, Result};
+use crate::key::Tenant;
 use crate::ledger::{Applied, Lasting, Ledger, Pending, Request, StorageProgress, Trouble};
 use crate::scope::{Generation, Mode, Scope};
 use crate::store::removal::remove::ScopeState;
@@ -97,12 +98,8 @@ impl Work {
     fn startable(&self, pending: &[Pending], now: Instant) -> Vec<Pending> {
         let is_due = |p: &&Pending| Pause::is_over(self.failed.get(&p.scope), now);
         if let Some(global) = pending.iter().find(|p| p.scope == Scope::Global) {
-            return Some(global)
-                .filter(is_due)
-                .filter(|_| self.running.is_empty())
-                .cloned()
-                .into_iter()
-                .collect();
+            let may_start = is_due(&global) && self.running.is_empty();
+            return if may_start { vec![global.clone()] } else { Vec::new() };
         }
         if self.running.contains_key(&Scope::Global) {
             return Vec::new();
@@ -130,11 +127,6 @@ impl Work {
         let settled: Vec<_> = before.into_keys().filter(|g| !self.open.contains_key(g)).collect();
         self.uncounted = false;
         self.tell(&settled);
-    }
-
-    fn take_on(&mut self, request: &Request) {
-        self.open.insert(request.generation, request.scope.clone());
-        self.changes += 1;
     }
 
     /// The ledger answers. Where it did not before, what could not be acknowledged has paused for long enough.
@@ -223,7 +215,8 @@ impl Agent {
         let mut work = self.work.lock();
         work.heard = work.heard.map(|heard| heard.max(request.generation));
         if !is_complete || self.is_held(&work, &request.scope, request.generation) {
-            work.take_on(request);
+            work.open.insert(request.generation, request.scope.clone());
+            work.changes += 1;
             work.uncounted = true;
         }
         work.woken = true;
@@ -253,8 +246,10 @@ impl Agent {
         self.work.lock().listeners.push(Listener(Box::new(listener)));
     }
 
-    pub(super) fn open_count(&self) -> usize {
-        self.work.lock().open.len()
+    /// Requests that are not complete; of a tenant, those that include it.
+    pub(super) fn open_count(&self, tenant: Option<&Tenant>) -> usize {
+        let open = &self.work.lock().open;
+        tenant.map_or(open.len(), |tenant| open.values().filter(|of| of.includes_tenant(tenant)).count())
     }
 
     pub(super) fn open_requests(&self) -> BTreeMap<Generation, Scope> {

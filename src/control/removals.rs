@@ -166,12 +166,7 @@ impl Removals {
 
     /// Requests that are not complete; of a tenant, those that include it.
     pub fn pending_count(&self, tenant: Option<&Tenant>) -> usize {
-        match tenant {
-            None => self.agent.open_count(),
-            Some(tenant) => {
-                self.agent.open_requests().values().filter(|scope| scope.includes_tenant(tenant)).count()
-            }
-        }
+        self.agent.open_count(tenant)
     }
 
     /// Asks for a removal. When it returns, the request is durable, and a boundary: nothing that its scope held is found here any
@@ -234,23 +229,15 @@ impl Removals {
     /// How many requests there are in each state, without asking a coordinator: of its complete ones nothing is said. Waits for no
     /// disk that hangs ([`Kind::NoAnswer`]).
     pub fn counts(&self) -> Result<BTreeMap<RequestState, u64>> {
-        let mut counts = BTreeMap::new();
+        let unfinished =
+            [RequestState::Pending, RequestState::Removing, RequestState::Applied, RequestState::Failed];
+        let mut counts = BTreeMap::from(unfinished.map(|state| (state, 0)));
         if self.is_shared() {
-            let states =
-                [RequestState::Pending, RequestState::Removing, RequestState::Applied, RequestState::Failed];
-            counts.extend(states.map(|state| (state, 0)));
             for (generation, scope) in self.agent.open_requests() {
                 *counts.entry(self.state_here(&scope, generation).0).or_default() += 1;
             }
         } else {
-            let states = [
-                RequestState::Pending,
-                RequestState::Removing,
-                RequestState::Applied,
-                RequestState::Complete,
-                RequestState::Failed,
-            ];
-            counts.extend(states.map(|state| (state, 0)));
+            counts.insert(RequestState::Complete, 0);
             let ledger = Arc::clone(&self.ledger);
             let requests = self.questions.ask(move || ledger.requests());
             let hangs = || Error::new(Kind::NoAnswer, "the disk of the ledger does not answer");
