@@ -64,19 +64,9 @@ impl Call {
 
     /// The argument as the program gets it back.
     fn answer(mut self, generation: Generation, state: RequestState) -> [u8; BYTES] {
-        self.bytes[STATE_AT..TENANT_AT].copy_from_slice(&state_number(state).to_ne_bytes());
+        self.bytes[STATE_AT..TENANT_AT].copy_from_slice(&(state as u32).to_ne_bytes());
         self.bytes[GENERATION_AT..RESERVED_AT].copy_from_slice(&generation.0.to_ne_bytes());
         self.bytes
-    }
-}
-
-fn state_number(state: RequestState) -> u32 {
-    match state {
-        RequestState::Pending => 0,
-        RequestState::Removing => 1,
-        RequestState::Applied => 2,
-        RequestState::Complete => 3,
-        RequestState::Failed => 4,
     }
 }
 

@@ -6,20 +6,20 @@ use uuid::Uuid;
 use crate::scope::{Generation, Mode, Scope};
 
 /// What has become of a request. `Removing` and `Applied` are what the storage at hand knows of itself; a ledger
-/// keeps the others.
+/// keeps the others. Programs get a state's number from the ioctls, so the numbers never change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RequestState {
     /// Not begun, or waiting for its next attempt.
-    Pending,
+    Pending = 0,
     /// An attempt is under way.
-    Removing,
+    Removing = 1,
     /// Done here; not acknowledged yet, or not by every target.
-    Applied,
+    Applied = 2,
     /// Acknowledged by every target that was not retired.
-    Complete,
+    Complete = 3,
     /// The last attempt failed; it will be tried again.
-    Failed,
+    Failed = 4,
 }
 
 impl RequestState {
