@@ -200,12 +200,9 @@ fn pause_after(burst: Duration, share_percent: u8) -> Duration {
 }
 
 fn available_memory_bytes() -> Result<u64> {
-    let info = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let line = info.lines().find_map(|line| line.strip_prefix("MemAvailable:"));
-    let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
     let sentence = "/proc/meminfo does not say how much memory is available; give --bytes (bytes=SIZE in \
                     the control file)";
-    kib.map(|kib| kib.saturating_mul(1024)).ok_or_else(|| invalid(sentence))
+    crate::os::memory::available_bytes().ok_or_else(|| invalid(sentence))
 }
 
 #[cfg(test)]

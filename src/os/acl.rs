@@ -25,11 +25,7 @@ enum Tag {
 impl Tag {
     fn from_bits(bits: u16) -> Option<Tag> {
         let all = [Tag::UserObj, Tag::User, Tag::GroupObj, Tag::Group, Tag::Mask, Tag::Other];
-        all.into_iter().find(|tag| tag.bits() == bits)
-    }
-
-    fn bits(self) -> u16 {
-        self as u16
+        all.into_iter().find(|tag| *tag as u16 == bits)
     }
 
     fn is_named(self) -> bool {
@@ -85,7 +81,7 @@ impl Acl {
         let mut value = Vec::with_capacity(HEADER_BYTES + ENTRY_BYTES * self.entries.len());
         value.extend_from_slice(&VERSION.to_le_bytes());
         for entry in &self.entries {
-            value.extend_from_slice(&entry.tag.bits().to_le_bytes());
+            value.extend_from_slice(&(entry.tag as u16).to_le_bytes());
             value.extend_from_slice(&entry.perm.to_le_bytes());
             value.extend_from_slice(&entry.id.to_le_bytes());
         }
@@ -211,7 +207,7 @@ fn check_order(entries: &[AclEntry]) -> Result<()> {
 
 fn check_ids(entries: &[AclEntry]) -> Result<()> {
     let mut ids: Vec<(u16, u32)> =
-        entries.iter().filter(|e| e.tag.is_named()).map(|e| (e.tag.bits(), e.id)).collect();
+        entries.iter().filter(|e| e.tag.is_named()).map(|e| (e.tag as u16, e.id)).collect();
     ids.sort_unstable();
     match ids.windows(2).find(|pair| pair[0] == pair[1]) {
         Some(pair) => Err(invalid(format!("id {} appears twice", pair[0].1))),

@@ -82,6 +82,11 @@ pub(crate) fn release_name() -> String {
     rustix::system::uname().release().to_string_lossy().into_owned()
 }
 
+/// The random ID of this boot of the machine; empty where /proc does not tell.
+pub(super) fn boot_id() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
+}
+
 /// The longest name that FUSE carries: PATH_MAX since Linux 6.14, less before.
 pub fn longest_fuse_name() -> usize {
     if release() >= (6, 14) { 4095 } else { 1024 }

@@ -24,8 +24,7 @@ use crate::error::{Error, Kind, Result};
 /// are not lent, and no file can be given to this user. The ID is drawn from a billion at each boot, so that no program can depend on it.
 /// All daemons of one boot agree on it, and no descriptor outlives a boot.
 pub(crate) static MAPPED_ID: LazyLock<u32> = LazyLock::new(|| {
-    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    let random = boot.get(..8).and_then(|digits| u32::from_str_radix(digits, 16).ok());
+    let random = super::kernel::boot_id().get(..8).and_then(|digits| u32::from_str_radix(digits, 16).ok());
     1 << 31 | random.unwrap_or(u32::MAX) >> 2
 });
 /// `CAP_DAC_READ_SEARCH` opens any file of a filesystem by its handle, and `CAP_LEASE` takes leases on the files of others.

@@ -23,6 +23,11 @@ pub(crate) fn anonymous_bytes() -> Option<u64> {
     field_bytes(Path::new("/proc/self/status"), "RssAnon:")
 }
 
+/// The bytes of the machine's memory that programs can have without swapping.
+pub(crate) fn available_bytes() -> Option<u64> {
+    field_bytes(Path::new("/proc/meminfo"), "MemAvailable:")
+}
+
 /// Returns the heap's free pages to the kernel. By itself glibc returns only those at the end of a heap.
 #[cfg(target_env = "gnu")]
 #[expect(unsafe_code, reason = "only the C library has this call")]

@@ -353,11 +353,11 @@ const WAKE_LATENCY: &str = "/dev/cpu_dma_latency";
 /// Which life of the page cache over a disk this is: another one began with no more than what had been written. It changes
 /// with the machine's start, and where the disk was taken away and came back.
 pub fn life_of_cache(dev: u64) -> String {
-    let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let disk = format!("/sys/dev/block/{}:{}", rustix::fs::major(dev), rustix::fs::minor(dev));
-    let attached = ["diskseq", "../diskseq"].map(|name| read(&format!("{disk}/{name}")));
+    let attached = ["diskseq", "../diskseq"]
+        .map(|name| std::fs::read_to_string(format!("{disk}/{name}")).unwrap_or_default());
     let attached = attached.iter().find(|number| !number.is_empty()).map_or("-", |number| number.trim());
-    format!("{} {attached}", read("/proc/sys/kernel/random/boot_id").trim())
+    format!("{} {attached}", super::kernel::boot_id().trim())
 }
 
 /// Keeps idle processors from sleeping for as long as the file is held.

@@ -4,7 +4,7 @@ use std::os::fd::{AsFd, AsRawFd};
 
 use super::failed::failed;
 use super::file::sync_data;
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 /// Filesystems with one journal, which commit nothing before the disk has all content whose writing had ended by then, and which end
 /// that writing once its place is in the journal: ext4 and XFS, by their magic numbers.
@@ -25,16 +25,14 @@ pub fn write_out(fd: impl AsFd) -> Result<()> {
     // SAFETY: the call takes a descriptor, which is open, and numbers.
     match unsafe { libc::sync_file_range(fd.as_fd().as_raw_fd(), 0, 0, all) } {
         0 => Ok(()),
-        _ => {
-            Err(crate::error::Error::os("cannot flush a value to the disk", std::io::Error::last_os_error()))
-        }
+        _ => Err(Error::os("cannot flush a value to the disk", std::io::Error::last_os_error())),
     }
 }
 
 /// Returns the writeback error that the kernel holds for a file, if nobody has been told of it yet. Neither writes nor
 /// waits. The kernel forgets the error when it drops the inode from memory.
 #[expect(unsafe_code, reason = "rustix does not have this call")]
-pub(crate) fn take_write_error(fd: impl AsFd) -> Option<crate::error::Error> {
+pub(crate) fn take_write_error(fd: impl AsFd) -> Option<Error> {
     // A range beyond the end of any file has no pages to wait for. The call still checks the whole file's error.
     const BEYOND: i64 = 1 << 62;
     // SAFETY: the call takes a descriptor, which is open, and numbers.
@@ -42,5 +40,5 @@ pub(crate) fn take_write_error(fd: impl AsFd) -> Option<crate::error::Error> {
         libc::sync_file_range(fd.as_fd().as_raw_fd(), BEYOND, 1, libc::SYNC_FILE_RANGE_WAIT_BEFORE)
     };
     let error = (result != 0).then(std::io::Error::last_os_error)?;
-    Some(crate::error::Error::os("a value did not reach the disk", error)).filter(|e| e.is_of_disk())
+    Some(Error::os("a value did not reach the disk", error)).filter(|e| e.is_of_disk())
 }
