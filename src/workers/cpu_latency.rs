@@ -48,10 +48,6 @@ pub(super) struct Awake {
     born: Instant,
     /// When the last full burst ended, in microseconds since then.
     burst_ended: AtomicU64,
-    seen: Arc<RequestCount>,
-}
-
-struct RequestCount {
     served: AtomicU64,
     /// Processors are not kept awake now, and may be.
     may_begin: AtomicBool,
@@ -59,24 +55,24 @@ struct RequestCount {
 
 impl Awake {
     pub(super) fn new(wanted: bool) -> Awake {
-        let seen = Arc::new(RequestCount { served: AtomicU64::new(0), may_begin: AtomicBool::new(wanted) });
-        Awake { born: Instant::now(), burst_ended: AtomicU64::new(0), seen }
+        let (burst_ended, served) = Default::default();
+        Awake { born: Instant::now(), burst_ended, served, may_begin: AtomicBool::new(wanted) }
     }
 
     /// Counts a request; whether to call [`Awake::keep`] now.
     pub(super) fn count(&self) -> bool {
-        let served = self.seen.served.fetch_add(1, Ordering::Relaxed) + 1;
+        let served = self.served.fetch_add(1, Ordering::Relaxed) + 1;
         served.is_multiple_of(BURST)
-            && self.seen.may_begin.load(Ordering::Relaxed)
+            && self.may_begin.load(Ordering::Relaxed)
             && self.is_quick(self.born.elapsed())
-            && self.seen.may_begin.swap(false, Ordering::Relaxed)
+            && self.may_begin.swap(false, Ordering::Relaxed)
     }
 
     /// Keeps processors awake until requests slow down. If that is refused it is not tried again.
-    pub(super) fn keep(&self, timer: &Timer) {
-        let (seen, mut hold, mut before) = (Arc::clone(&self.seen), None, 0);
+    pub(super) fn keep(self: &Arc<Self>, timer: &Timer) {
+        let (awake, mut hold, mut before) = (Arc::clone(self), None, 0);
         timer.repeat(move || {
-            let served = seen.served.load(Ordering::Relaxed);
+            let served = awake.served.load(Ordering::Relaxed);
             if hold.is_none() {
                 let held = os::process::keep_processors_awake();
                 hold = Some(
@@ -86,7 +82,7 @@ impl Awake {
                     .ok()?,
                 );
             } else if served - before < BURST {
-                seen.may_begin.store(true, Ordering::Relaxed);
+                awake.may_begin.store(true, Ordering::Relaxed);
                 return None;
             }
             before = served;
@@ -96,7 +92,7 @@ impl Awake {
 
     /// How many requests have come.
     pub(super) fn served_until_now(&self) -> u64 {
-        self.seen.served.load(Ordering::Relaxed)
+        self.served.load(Ordering::Relaxed)
     }
 
     /// Whether a burst that ends now was a quick one.

@@ -38,7 +38,7 @@ pub(crate) struct Workers {
     pace: Arc<Pace>,
     /// Has one more reference for each slow change under way.
     slow_changes: Arc<()>,
-    awake: Awake,
+    awake: Arc<Awake>,
     keep_awake: KeepAwake,
     busy_poll: BusyPoll,
     standby: Arc<Standby>,
@@ -56,7 +56,7 @@ impl Workers {
             fences: Parked::new("fencefs-fence", FENCE_THREADS, &timer),
             pace: Arc::new(Pace::new(BRIEF_CHANGE)),
             slow_changes: Arc::default(),
-            awake: Awake::new(keep_awake && process::is_small_machine()),
+            awake: Arc::new(Awake::new(keep_awake && process::is_small_machine())),
             keep_awake: KeepAwake::choose(keep_awake, least_loops),
             busy_poll: BusyPoll::default(),
             standby: Arc::new(Standby::new(least_loops)),
