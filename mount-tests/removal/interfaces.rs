@@ -162,6 +162,8 @@ fn the_command_removes_waits_and_reports() {
         assert_eq!((code, text.trim_end().lines().count()), (1, 1), "{text}");
         assert!(text.contains("nosuch"), "{text}");
         assert_eq!(fencefs(["remove-all", m.scratch.to_str().unwrap(), "--global"]).failed().0, 1);
+        let (code, text) = fencefs(["remove-all", m.scratch.to_str().unwrap()]).failed();
+        assert!(code == 2 && text.contains(m.scratch.to_str().unwrap()), "the cause is named: {text}");
         assert_eq!(fencefs(["requests", m.scratch.to_str().unwrap()]).failed().0, 1);
         let zero = "00000000-0000-4000-8000-000000000001";
         assert_eq!(fencefs(["forget", &mnt, "--storage", zero]).failed().0, 1);

@@ -184,7 +184,8 @@ fn parse(mut argv: Vec<OsString>) -> Result<Parsed, clap::Error> {
         args.check().map_err(|e| fstab::usage(&mut root, &e.to_string()))?;
     }
     if let Command::Import(args) = &command {
-        args.check().map_err(|e| fstab::usage(&mut root, &e.to_string()))?;
+        let import = root.find_subcommand_mut("import").expect("import is a command of the tree");
+        args.check().map_err(|e| import.error(ErrorKind::ValueValidation, e))?;
     }
     let is_json =
         matches.subcommand().is_some_and(|(_, it)| matches!(it.try_get_one::<bool>("json"), Ok(Some(true))));
@@ -392,6 +393,15 @@ mod tests {
             &["nonsense"],
         ] {
             assert_eq!(parsed(line).err().map(|e| e.exit_code()), Some(2), "{line:?}");
+        }
+    }
+
+    #[test]
+    fn conflicting_values_show_the_usage_of_their_own_command() {
+        for command in [&["mount", "/s", "/m"][..], &["import", "/s", "--from", "/d"]] {
+            let line = [command, &["--high-watermark", "80", "--low-watermark", "90"]].concat();
+            let error = parsed(&line).err().unwrap().to_string();
+            assert!(error.contains(&format!("Usage: fencefs {}", command[0])), "{error}");
         }
     }
 

@@ -142,8 +142,10 @@ fn scope(args: &RemoveAllArgs, limit: Duration) -> Option<String> {
         Some(tenant) => Some(format!("tenant={tenant}")),
         None if args.global => Some("scope=global".to_owned()),
         None => {
-            let reply = ControlClient::open(&args.mountpoint, limit).ok()?.ask::<quota::Limits>("quota");
-            reply.ok()?.tenant.as_ref().map(|tenant| format!("tenant={tenant}"))
+            let control = ControlClient::open(&args.mountpoint, limit);
+            let reply = control.and_then(|mut control| control.ask::<quota::Limits>("quota"));
+            let reply = reply.inspect_err(|e| complain(&e.to_string())).ok()?;
+            reply.tenant.as_ref().map(|tenant| format!("tenant={tenant}"))
         }
     }
 }
