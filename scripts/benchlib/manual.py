@@ -100,7 +100,7 @@ def large_block(results: str) -> dict[str, str]:
 
     lines = [[row.label, *(figure(row, millions * 10**6) for millions in MILLIONS)] for row in large.MANUAL]
     waits = max(wait for row in large.WAITS.values() for wait in table[f"{row.label}, {row.unit}"])
-    head = ["Keys: **measured**, or in proportion", *(f"{millions} million" for millions in MILLIONS)]
+    head = ["Keys in the store", *(f"{millions} million" for millions in MILLIONS)]
     return {"large": f"""The figures come from `scripts/bench --parts large`, which stores empty values with names of 64 digits
 on ext4, and measures with warm kernel caches. `scripts/benchlib/results.md` describes the machine and the method, and has more rows.
 

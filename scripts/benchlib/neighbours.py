@@ -285,7 +285,7 @@ def run_neighbours(args: argparse.Namespace) -> str:
             missed = missed_targets(fenced, plain)
             print(f"neighbours: beside {name}: {'NOT MET: ' + '; '.join(missed) if missed else 'met'}", file=sys.stderr)
         machine = about(args, passthrough_of(device))
-    head = ["milliseconds, beside", "get, median", "get, 99th percentile", "put, 99th percentile", "longest call", "gets"]
+    head = ["Load of the busy tenant", "get, median", "get, 99th percentile", "put, 99th percentile", "longest call", "gets"]
     return f"""The table shows the latencies of a quiet tenant's gets and puts, in milliseconds, while a busy tenant runs one heavy load.
 For the figures in brackets, both tenants do the same work in two directories on plain ext4, without fencefs.
 

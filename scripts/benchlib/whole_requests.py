@@ -130,7 +130,7 @@ def time_small_work(timings: Timings, directories: dict[str, str]) -> str:
             if place == PLAIN:
                 timings.take("two threads", place, functools.partial(get_on_two_threads, keys))
             cache.delete(keys)
-    lines = [[row, timings.cell(row)] for row in rows] + [["the same, against two plain threads", timings.cell(rows[2], "two threads")]]
+    lines = [[row, timings.cell(row)] for row in rows] + [["Warm get, against two threads on ext4", timings.cell(rows[2], "two threads")]]
     return markdown_table(["The library", HEAD], lines)
 
 
