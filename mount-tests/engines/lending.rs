@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::daemon::supervise::hand_on;
 use crate::harness::{Builder, Mount, can_mount, fencefs, has_program, is_linux_at_least, wait_until};
 use crate::peer::Peer;
+use crate::removal::Control;
 use crate::space::full_disk::on_filesystem;
 
 const CALLS: &str = include_str!("lending.py");
@@ -62,7 +63,7 @@ fn a_hoard_counts_after_a_reload_that_follows_its_removal_at_once() {
     a.run("for number in range(2000): write(f'{M}/{number}', b'v' * 4096)");
     m.remount();
     a.run("channel = Channel(M); hoard = [channel.borrow([str(number)]) for number in range(0, 2000, 10)]");
-    assert!(m.control("remove-all tenant=default").1["ok"] == true);
+    Control::open(&m).remove("tenant=default");
     hand_on(&m);
     assert_eq!(m.status_number("unlinked_bytes"), 200 * 4096);
 }
