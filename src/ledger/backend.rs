@@ -71,8 +71,14 @@ impl Backend {
     fn reserve(&self, len: u64) -> Result<(), Errno> {
         let allocate =
             |offset, bytes| rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, offset, bytes);
-        // Piece by piece: XFS gives all of a range or nothing, and when the file shrinks btrfs frees only whole pieces.
         let mut owned = rustix::fs::fstat(&self.file)?.st_blocks as u64 * 512;
+        // Holes are filled first, because the file needs those blocks soonest. A copy may have some, and `owned` reaches beyond
+        // the last data block if the file's extent tree has a block. A full XFS refuses the call even if there is no hole.
+        match allocate(0, owned.min(len).max(BLOCK_BYTES)) {
+            Ok(()) | Err(Errno::NOSPC) => {}
+            Err(errno) => return Err(errno),
+        }
+        // Piece by piece: XFS gives all of a range or nothing, and when the file shrinks btrfs frees only whole pieces.
         let mut step = (len / PIECES).next_multiple_of(BLOCK_BYTES).max(BLOCK_BYTES);
         while owned < len {
             match allocate(owned, step) {
@@ -81,8 +87,7 @@ impl Backend {
                 Err(errno) => return Err(errno),
             }
         }
-        // A copy may have holes. A full XFS refuses this even if there are none.
-        allocate(0, len).or_else(|errno| if errno == Errno::NOSPC { Ok(()) } else { Err(errno) })
+        Ok(())
     }
 
     /// Where tests let one of the calls that change the file fail.

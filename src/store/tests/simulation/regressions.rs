@@ -2,15 +2,15 @@
 
 use super::disk::Disk;
 use super::limits::Binding;
-use super::steps::{Data, Fault, Op, Path, Step};
+use super::steps::{AfterFailure, Data, Fault, Op, Path, Step};
 use super::world::Setup;
 use crate::config::TenantEviction;
 use crate::os::RenameHow;
 use crate::scope::Mode;
 use crate::store::namespace::tenant_limits::TenantLimits;
 
-/// A seed determines the store's settings. This seed and the next two serve only to select the settings that their
-/// names describe.
+/// A seed determines the store's settings. These seeds serve only to select the settings that their names describe.
+const WITH_BUCKETS: u64 = 1_798_610_974_566;
 const WITH_BUCKETS_AND_CHECKSUMS: u64 = 1_798_275_991_056;
 const WITH_BUCKETS_AND_FSYNC: u64 = 1_798_280_134_566;
 const WITHOUT_BUCKETS: u64 = 1_798_280_432_196;
@@ -100,6 +100,25 @@ fn the_ledger_grows_into_its_reserve_on_a_full_disk() {
             [remove("b"), restart(false), Op::FillDisk].into_iter().chain((0..12).flat_map(round)),
         );
     }
+}
+
+/// The file's blocks include one of its extent tree here, so their number is not the offset at which they end.
+#[test]
+fn a_ledger_that_shrinks_on_a_full_ext4_gets_no_hole_in_its_reserve() {
+    let remove = |tenant, mode, at_once| Op::Remove { tenant, mode, at_once };
+    let checked_crash = || Op::Restart { is_clean: false, runs_fsck: true };
+    let ops = [
+        remove(Some("default"), Mode::Logical, false),
+        checked_crash(),
+        Op::FinishRemovals,
+        checked_crash(),
+        Op::FillDisk,
+        remove(None, Mode::Physical, true),
+        Op::Restart { is_clean: true, runs_fsck: false },
+        Op::FailSync(AfterFailure::Stop),
+        remove(Some("b"), Mode::Physical, true),
+    ];
+    passes("ext4", WITH_BUCKETS, ops);
 }
 
 #[test]
