@@ -8,7 +8,7 @@
 //! | variable | meaning |
 //! |---|---|
 //! | `FENCEFS_TEST_SEED` | runs only this seed; if a duration is set too, starts at this seed |
-//! | `FENCEFS_TEST_SIMULATION_SECONDS` | runs consecutive seeds for this long; by default the clock gives the first seed |
+//! | `FENCEFS_TEST_SIMULATION_SECONDS` | runs consecutive seeds for this long in each of the three groups; by default the clock gives the first seed |
 //! | `FENCEFS_TEST_SIMULATION_FS` | `ext4` (the default), `xfs` or `btrfs` |
 
 mod actions;
