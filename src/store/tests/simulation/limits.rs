@@ -171,8 +171,11 @@ impl World<'_> {
                 // Allow one extra block, which the checksum may take when the file is released.
                 let slack = match self.binding {
                     Binding::MaxKeys | Binding::Inodes => 0,
-                    // On a disk that is short already, an earlier put may have evicted for this one.
-                    Binding::MinFree | Binding::Disk if before > size => BLOCK_BYTES + length,
+                    // On a disk that is short already, or becomes so by two new shard directories, an earlier put may have
+                    // evicted for this one.
+                    Binding::MinFree | Binding::Disk if before + 2 * BLOCK_BYTES > size => {
+                        BLOCK_BYTES + length
+                    }
                     _ => BLOCK_BYTES,
                 };
                 let passable = if self.binding == Binding::MaxKeys { retained.keys } else { 0 };

@@ -11,7 +11,7 @@ use super::actions::{gone, node};
 use super::checks::{Outcome, require};
 use super::disk::Disk;
 use super::steps::{Data, Op, Path};
-use super::survivors::Survivor;
+use super::survivors::{BORROWER, Survivor};
 use super::world::{World, Writer};
 use crate::error::{Kind, Result};
 use crate::store::index::open_nodes::OpenGuard;
@@ -212,11 +212,10 @@ impl World<'_> {
                 Err(e) if e.kind() == Kind::Unsupported => return Ok(false),
                 lent => Arc::new(lent?.ok_or_else(gone)?),
             };
-        let holder = Holder { connection: 0, inode: 0 };
         self.open_files.survivors.push_back(Survivor {
             file,
             tenant,
-            holder,
+            holder: BORROWER,
             edits: false,
             staged: None,
             must_count: true,

@@ -16,6 +16,9 @@ use crate::os;
 use crate::store::tests::tenant;
 use crate::store::writing::descriptors::Holder;
 
+/// The holder of every lent descriptor, which no inode of the mount stands for.
+pub(super) const BORROWER: Holder = Holder { connection: 0, inode: 0 };
+
 /// A program's descriptor from before the last start.
 pub(super) struct Survivor {
     pub(super) file: Arc<File>,
@@ -36,10 +39,21 @@ impl World<'_> {
             true => store.note_mount_ended(),
             false => (0..2).for_each(|_| store.look_at_open_files()),
         }
+        self.excuse_loans_of_unfinished_removals();
         let is_calm = !self.has_met_errors && !store.recovery.was_unclean() && !self.is_moving();
         self.open_files.expects_checkpoint = is_clean && is_calm && self.pending.is_empty();
         // The guarded tenant's own staged files would take it beyond its reserve.
         self.open_files.turn_into_survivors(self.writers.iter().flatten().filter(|it| it.tenant != GUARDED));
+    }
+
+    /// The next daemon does not count a lent record that was removed, if this one ends while a removal still has files to delete.
+    fn excuse_loans_of_unfinished_removals(&mut self) {
+        let store = Arc::clone(self.store());
+        for survivor in self.open_files.survivors.iter_mut().filter(|it| it.holder == BORROWER) {
+            let (handle, index) = (store.records().handle_of(&*survivor.file), store.index.lock());
+            let is_listed = (0..index.loans.removed.len()).any(|at| index.loans.removed[at].handle == handle);
+            survivor.must_count &= !(is_listed && index.hidden.bytes > 0);
+        }
     }
 
     /// Has each staged survivor append `bytes`, and then runs the write watch.
