@@ -28,6 +28,8 @@ const CHURN: &str = "churn";
 const LONGEST: u64 = 512 << 10;
 /// The errors of a put whose daemon is killed. Under a supervisor its close gets ESTALE, and the rename of a deferred file ENOENT.
 const AT_A_KILL: [i32; 4] = [libc::ENOTCONN, libc::ECONNABORTED, libc::ESTALE, libc::ENOENT];
+/// The size of the daemon's cache of writers (`src/fuse/caller.rs`), and some more for the closes that are under way.
+const MOST_CACHED_WRITERS: usize = 128 + 16;
 /// Requests of one write.
 const ROUND_TRIPS: u32 = 8;
 /// How often the daemon is looked at.
@@ -128,13 +130,16 @@ fn sample(m: &Mount, churn: &Churn) -> Sample {
 }
 
 /// The daemon's descriptors: of shards (`TENANT/EPOCH/h/h`), which stay open for a second after their use, and the others.
+/// The cache of the last writers' `statm` files is left out, since each command that clears a tenant adds one until it is full.
 fn descriptors(m: &Mount) -> (u64, u64) {
     let open = fs::read_dir(format!("/proc/{}/fd", m.pid().as_raw_nonzero())).unwrap();
     let tenants = m.store.join("data/t");
     let is_shard = |path: &PathBuf| path.strip_prefix(&tenants).is_ok_and(|rest| rest.iter().count() == 4);
     let (shards, others): (Vec<_>, Vec<_>) =
         open.filter_map(|fd| fs::read_link(fd.ok()?.path()).ok()).partition(is_shard);
-    (shards.len() as u64, others.len() as u64)
+    let writers = others.iter().filter(|path| path.ends_with("statm")).count();
+    assert!(writers <= MOST_CACHED_WRITERS, "the daemon keeps {writers} files of writers open");
+    (shards.len() as u64, (others.len() - writers) as u64)
 }
 
 /// Looks at a daemon for a time, and holds what it used at the end against what it used once it was warm. What a program
