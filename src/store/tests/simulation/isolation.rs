@@ -12,8 +12,8 @@ use crate::store::index::grants::BLOCK_BYTES;
 pub(super) const GUARDED: &str = "a";
 /// Room for three short values, one more beside them, and all writers.
 pub(super) const GUARDED_RESERVE_BYTES: u64 = 160 << 10;
-/// The most that one eviction frees, since eviction takes whole values.
-const LARGEST_VICTIM_BYTES: u64 = 64 << 10;
+/// The space of the longest value that a put writes. An unnamed file that gets a name can be longer.
+const LARGEST_PUT_BYTES: u64 = 64 << 10;
 
 impl World<'_> {
     pub(super) fn check_isolation(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
@@ -48,13 +48,17 @@ impl World<'_> {
             return Ok(());
         }
         let replaced = self.model.value(path).map_or(0, |old| old.bytes.len() as u64 + 2 * BLOCK_BYTES);
-        let most = 2 * (length + 2 * BLOCK_BYTES) + replaced + LARGEST_VICTIM_BYTES;
+        // Eviction takes whole values.
+        let values = self.model.tree.keys().filter_map(|path| self.model.value(path));
+        let largest_victim =
+            values.map(|value| value.bytes.len() as u64 + 2 * BLOCK_BYTES).fold(LARGEST_PUT_BYTES, u64::max);
+        let most = 2 * (length + 2 * BLOCK_BYTES) + replaced + largest_victim;
         require!(from_reserve <= most, "a put empties its reserve: {from_reserve} bytes for {length}");
         // On a disk that another program has filled, a put needs the room for its writes too. Each limit may end
         // within a value.
         let evicted = outcome.evictions.bytes;
         require!(
-            self.is_full || self.is_squeezed || evicted <= most + 2 * LARGEST_VICTIM_BYTES,
+            self.is_full || self.is_squeezed || evicted <= most + 2 * largest_victim,
             "a put evicts more than it needs: {evicted} bytes for {length}"
         );
         Ok(())
