@@ -2,7 +2,7 @@
 //! cost no scan.
 
 use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{DirEntryExt, FileExt, MetadataExt};
 use std::sync::Arc;
 
 use super::Verdict;
@@ -56,6 +56,15 @@ impl World<'_> {
         }
     }
 
+    /// The store does not follow a lent record into the quarantine.
+    fn excuse_quarantined_loans(&mut self) {
+        let Ok(entries) = std::fs::read_dir(self.disk.store().join("data/.quarantine")) else { return };
+        let inodes: Vec<_> = entries.map(|entry| entry.unwrap().ino()).collect();
+        for survivor in self.open_files.survivors.iter_mut().filter(|it| it.holder == BORROWER) {
+            survivor.must_count &= !inodes.contains(&survivor.file.metadata().unwrap().ino());
+        }
+    }
+
     /// Has each staged survivor append `bytes`, and then runs the write watch.
     pub(super) fn grow_survivors(&self, bytes: usize) {
         let files = &self.open_files;
@@ -71,6 +80,7 @@ impl World<'_> {
     }
 
     pub(super) fn check_survivors(&mut self, outcome: &Outcome<'_>) -> Verdict {
+        self.excuse_quarantined_loans();
         let is_faulted = outcome.is_faulted || self.open_files.has_crashed_unasked;
         for survivor in &mut self.open_files.survivors {
             let has_lost_tenant = matches!(outcome.op, Op::RemoveTenant(name) if *name == survivor.tenant);
