@@ -86,7 +86,7 @@ pub(super) struct OpenFiles {
     held: VecDeque<Held>,
     mount: Arc<Mutex<Mount>>,
     /// A staged file that was open for reading and writing at the last crash, and still is.
-    left_in_staging: Option<(Arc<File>, Data)>,
+    left_in_staging: Option<(Arc<File>, Data, Holder)>,
     pub(super) survivors: VecDeque<Survivor>,
     /// The store has just been stopped, and nothing but its open files could keep it from writing a checkpoint.
     pub(super) expects_checkpoint: bool,
@@ -138,7 +138,8 @@ impl OpenFiles {
         let is_marked = crate::os::xattr_list(&**file).is_ok_and(|names| !names.is_empty());
         let path = paths.find(|path| path.metadata().unwrap().ino() == file.metadata().unwrap().ino());
         if is_marked && path.is_some_and(|path| std::fs::hard_link(path, staging.join("left")).is_ok()) {
-            self.left_in_staging = Some((Arc::clone(file), writer.data));
+            let holder = self.mount.lock().holder(writer.staged.node());
+            self.left_in_staging = Some((Arc::clone(file), writer.data, holder));
         }
     }
 
@@ -246,7 +247,8 @@ impl World<'_> {
     pub(super) fn check_open_files(&self, outcome: &Outcome<'_>) -> Verdict {
         let files = &self.open_files;
         let readable = self.writers.iter().flatten().filter(|writer| files.can_read(writer));
-        let survivor = files.left_in_staging.iter().map(|(file, data)| (file, *data));
+        let left = files.left_in_staging.iter().filter(|(.., holder)| !files.is_revoked(*holder));
+        let survivor = left.map(|(file, data, _)| (file, *data));
         for (file, data) in readable.map(|writer| (writer.staged.file(), writer.data)).chain(survivor) {
             require!(is_intact(file, data), "a file is emptied under its reader: {data:?}");
         }

@@ -49,10 +49,12 @@ impl World<'_> {
     /// The next daemon does not count a lent record that was removed, if this one ends while a removal still has files to delete.
     fn excuse_loans_of_unfinished_removals(&mut self) {
         let store = Arc::clone(self.store());
+        let closed: Vec<_> = TENANTS.into_iter().filter(|name| self.is_closed(name)).collect();
         for survivor in self.open_files.survivors.iter_mut().filter(|it| it.holder == BORROWER) {
             let (handle, index) = (store.records().handle_of(&*survivor.file), store.index.lock());
             let is_listed = (0..index.loans.removed.len()).any(|at| index.loans.removed[at].handle == handle);
-            survivor.must_count &= !(is_listed && index.hidden.bytes > 0);
+            survivor.must_count &=
+                !(closed.contains(&survivor.tenant) || is_listed && index.hidden.bytes > 0);
         }
     }
 
