@@ -13,6 +13,7 @@ use super::open_files::is_intact;
 use super::steps::{Data, Op};
 use super::world::World;
 use crate::os;
+use crate::store::Store;
 use crate::store::tests::tenant;
 use crate::store::writing::descriptors::Holder;
 
@@ -29,6 +30,15 @@ pub(super) struct Survivor {
     pub(super) staged: Option<Data>,
     /// No error can have kept a daemon from finding the file, and its tenant has existed all along.
     pub(super) must_count: bool,
+}
+
+impl Survivor {
+    /// Whether this is a lent record that was removed, and that the store counts only once no removal has files left to delete.
+    fn waits_for_trash(&self, store: &Store) -> bool {
+        let (handle, index) = (store.records().handle_of(&*self.file), store.index.lock());
+        let is_listed = (0..index.loans.removed.len()).any(|at| index.loans.removed[at].handle == handle);
+        self.holder == BORROWER && is_listed && index.hidden.bytes > 0
+    }
 }
 
 impl World<'_> {
@@ -51,10 +61,7 @@ impl World<'_> {
         let store = Arc::clone(self.store());
         let closed: Vec<_> = TENANTS.into_iter().filter(|name| self.is_closed(name)).collect();
         for survivor in self.open_files.survivors.iter_mut().filter(|it| it.holder == BORROWER) {
-            let (handle, index) = (store.records().handle_of(&*survivor.file), store.index.lock());
-            let is_listed = (0..index.loans.removed.len()).any(|at| index.loans.removed[at].handle == handle);
-            survivor.must_count &=
-                !(closed.contains(&survivor.tenant) || is_listed && index.hidden.bytes > 0);
+            survivor.must_count &= !(closed.contains(&survivor.tenant) || survivor.waits_for_trash(&store));
         }
     }
 
@@ -105,6 +112,7 @@ impl World<'_> {
         }
         for name in TENANTS {
             let counted = files.survivors.iter().filter(|it| it.must_count && it.tenant == name);
+            let counted = counted.filter(|it| !it.waits_for_trash(&store));
             let inode = |it: &Survivor| (os::stat(&*it.file).unwrap().ino, os::unlinked_bytes(&*it.file));
             let held: u64 = counted.map(inode).collect::<std::collections::HashMap<_, _>>().values().sum();
             let open =
