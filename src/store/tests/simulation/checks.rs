@@ -455,6 +455,11 @@ impl World<'_> {
         let differences =
             store.check_against_disk().map_err(|e| format!("the store cannot be checked: {e}"))?;
         require!(outcome.is_faulted || differences.is_empty(), "a record is miscounted: {differences:?}");
+        // That check leaves out the values that are being edited, whose count only the end of the edit would correct.
+        for edit in store.writes.all().iter().filter(|write| outcome.is_faulted && write.staged_by.is_none())
+        {
+            store.capacity().recount(edit.node, &edit.file).map_err(|e| format!("a recount fails: {e}"))?;
+        }
         let accounts = self.read_accounts();
         for (name, account) in accounts.iter().filter(|(name, _)| !self.is_closed(name)) {
             let keys = seen
