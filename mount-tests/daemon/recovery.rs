@@ -223,6 +223,26 @@ fn killed_at_every_step_of_a_stop_and_of_a_start() {
     });
 }
 
+/// The second dead mount lies beneath the first one, although the kernel lists it later.
+#[test]
+#[cfg(feature = "failpoints")]
+fn killed_while_it_replaces_a_dead_mount() {
+    each_with(Builder::unsupervised, |m| {
+        m.shell("echo x > $M/k").ok();
+        m.kill();
+        m.set_env("FAILPOINTS", "mount.beneath=return(kill)");
+        for _ in 0..2 {
+            let (_, why) = m.try_mount().failed();
+            assert!(!why.contains("dead mount"), "{why}");
+        }
+        m.unset_env("FAILPOINTS");
+        m.mount();
+        m.shell("[ $(cat $M/k) = x ]").ok();
+        m.umount();
+        assert!(!m.is_mounted(), "nothing is left below");
+    });
+}
+
 #[test]
 fn a_second_mount_names_the_holder() {
     if !can_mount() {

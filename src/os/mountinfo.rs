@@ -46,6 +46,11 @@ impl MountEntry {
         self.is_fencefs() && self.source == store
     }
 
+    /// Whether it is mounted on the root of `below`, and so hides it.
+    pub(crate) fn covers(&self, below: &MountEntry) -> bool {
+        self.parent == below.id && self.id != below.id && self.mountpoint == below.mountpoint
+    }
+
     /// Unmounts one of our mounts at once, also with files open. What has come to its place since stays.
     pub(crate) fn detach(&self) -> Result<()> {
         mounts::detach_as_any_user(&self.mountpoint, self.device.1).map(drop)
@@ -59,9 +64,11 @@ pub(crate) fn read() -> Result<Vec<MountEntry>> {
     Ok(parse(&text))
 }
 
-/// The mount that is seen at this very path: the last one there.
+/// The mount that is seen at this very path: the last one there that no other is mounted on. The order alone does not tell, because
+/// a new mount can be put beneath an older one.
 pub(crate) fn topmost<'a>(mounts: &'a [MountEntry], mountpoint: &Path) -> Option<&'a MountEntry> {
-    mounts.iter().rev().find(|m| m.mountpoint == mountpoint)
+    let here = || mounts.iter().rev().filter(|m| m.mountpoint == mountpoint);
+    here().find(|m| !here().any(|above| above.covers(m)))
 }
 
 /// Like [`topmost`], of the mounts as they are now.
@@ -171,6 +178,17 @@ mod tests {
         let mounts = parse(TEXT);
         assert_eq!(topmost(&mounts, Path::new("/mnt/a")).unwrap().fstype, "tmpfs");
         assert_eq!(topmost(&mounts, Path::new("/mnt")), None);
+    }
+
+    #[test]
+    fn a_mount_beneath_an_older_one_is_not_seen() {
+        let mounts = parse(
+            b"1 1 0:1 / / rw - rootfs rootfs rw\n\
+              91 92 0:64 / /mnt/a rw - fuse.fencefs /srv/a rw\n\
+              92 1 0:65 / /mnt/a rw - fuse.fencefs /srv/a rw\n",
+        );
+        assert_eq!(topmost(&mounts, Path::new("/mnt/a")).unwrap().id, 91);
+        assert_eq!(topmost(&mounts, Path::new("/")).unwrap().id, 1);
     }
 
     #[test]

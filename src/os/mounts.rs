@@ -78,7 +78,9 @@ pub(crate) fn put_in_place(mount: OwnedFd, mountpoint: &Path, replaced: Option<u
         move_mount(&mount, "", CWD, mountpoint, flags)
     };
     let dead = replaced.filter(|number| number_at(mountpoint) == Ok(*number));
-    let done = match dead.map(|number| (number, place(BENEATH))) {
+    let exchange = dead.map(|number| (number, place(BENEATH)));
+    step!("mount.beneath");
+    let done = match exchange {
         Some((number, Ok(()))) => {
             // From here it is seen, and must not be busy by us.
             drop(mount);

@@ -13,8 +13,7 @@ use crate::channels::lock_file::is_free;
 use crate::cli::cannot;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
-use crate::os::mountinfo::{self, MountEntry};
-use crate::os::{device, fusermount};
+use crate::os::{device, fusermount, mountinfo};
 use crate::supervision::place::MountPaths;
 
 /// Most dead mounts that are cleared off one directory: more than anybody stacks.
@@ -190,17 +189,14 @@ fn dead_mount(mountpoint: &Path) -> Result<Option<u32>> {
             return Ok(None);
         }
         let mounts = mountinfo::read()?;
-        let mut here = mounts.iter().rev().filter(|m| m.mountpoint == mountpoint);
-        match (here.next(), here.next()) {
-            (Some(dead), below) if dead.is_fencefs() => match below {
-                Some(below) if below.is_fencefs() => dead.detach()?,
-                _ => return Ok(Some(dead.device.1)),
-            },
-            (Some(MountEntry { fstype, .. }), _) => {
-                return Err(busy(&format!("a dead mount of type {fstype} is there (unmount it first)")));
-            }
-            (None, _) => return Ok(None),
+        let Some(dead) = mountinfo::topmost(&mounts, mountpoint) else { return Ok(None) };
+        if !dead.is_fencefs() {
+            return Err(busy(&format!("a dead mount of type {} is there (unmount it first)", dead.fstype)));
         }
+        if !mounts.iter().any(|below| below.is_fencefs() && dead.covers(below)) {
+            return Ok(Some(dead.device.1));
+        }
+        dead.detach()?;
     }
     Err(busy("each time a dead mount is removed there, another appears"))
 }
