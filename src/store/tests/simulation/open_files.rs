@@ -29,6 +29,7 @@ struct Held {
     tenant: &'static str,
     file: Arc<File>,
     edits: bool,
+    has_lost_tenant: bool,
     _open: OpenGuard,
 }
 
@@ -152,10 +153,19 @@ impl OpenFiles {
         let writers = writers.filter(|writer| self.can_read(writer) && !writer.is_cancelled);
         let staged =
             writers.map(|w| survivor(w.staged.node(), w.staged.file(), w.tenant, false, Some(w.data)));
-        let held = self.held.iter().map(|it| survivor(it.id, &it.file, it.tenant, it.edits, None));
+        let held = self.held.iter().map(|it| Survivor {
+            must_count: !it.has_lost_tenant,
+            ..survivor(it.id, &it.file, it.tenant, it.edits, None)
+        });
         let all: Vec<_> = staged.chain(held).collect();
         self.survivors.extend(all);
         self.held.drain(..).for_each(|mut held| held.edits = false);
+    }
+
+    /// The files of a tenant that was deleted need not count for it, nor for a later one of its name.
+    pub(super) fn excuse_files_of(&mut self, tenant: &str) {
+        self.held.iter_mut().for_each(|it| it.has_lost_tenant |= it.tenant == tenant);
+        self.survivors.iter_mut().for_each(|it| it.must_count &= it.tenant != tenant);
     }
 
     pub(super) fn is_revoked(&self, holder: Holder) -> bool {
@@ -233,7 +243,15 @@ impl World<'_> {
         store.retain(id)?;
         let _open = store.keep_open(id);
         self.open_files.mount.lock().open.insert(id, Arc::downgrade(&file));
-        self.open_files.held.push_back(Held { store, id, tenant, file, edits, _open });
+        self.open_files.held.push_back(Held {
+            store,
+            id,
+            tenant,
+            file,
+            edits,
+            has_lost_tenant: false,
+            _open,
+        });
         Ok(())
     }
 

@@ -91,9 +91,11 @@ impl World<'_> {
     pub(super) fn check_survivors(&mut self, outcome: &Outcome<'_>) -> Verdict {
         self.excuse_quarantined_loans();
         let is_faulted = outcome.is_faulted || self.open_files.has_crashed_unasked;
+        if let Op::RemoveTenant(name) = outcome.op {
+            self.open_files.excuse_files_of(name);
+        }
         for survivor in &mut self.open_files.survivors {
-            let has_lost_tenant = matches!(outcome.op, Op::RemoveTenant(name) if *name == survivor.tenant);
-            survivor.must_count &= !(has_lost_tenant || is_faulted && outcome.restarts);
+            survivor.must_count &= !(is_faulted && outcome.restarts);
         }
         let (store, files) = (Arc::clone(self.store()), &mut self.open_files);
         require!(
