@@ -15,7 +15,7 @@ use super::world::World;
 use crate::os;
 use crate::store::Store;
 use crate::store::tests::tenant;
-use crate::store::writing::descriptors::Holder;
+use crate::store::writing::descriptors::{Holder, Label};
 
 /// The holder of every lent descriptor, which no inode of the mount stands for.
 pub(super) const BORROWER: Holder = Holder { connection: 0, inode: 0 };
@@ -54,6 +54,14 @@ impl World<'_> {
         self.open_files.expects_checkpoint = is_clean && is_calm && self.pending.is_empty();
         // The guarded tenant's own staged files would take it beyond its reserve.
         self.open_files.turn_into_survivors(self.writers.iter().flatten().filter(|it| it.tenant != GUARDED));
+        self.excuse_unlabelled_files();
+    }
+
+    /// Only its label names the tenant of a staged file, and a put goes on if the disk refuses the label.
+    fn excuse_unlabelled_files(&mut self) {
+        for survivor in self.open_files.survivors.iter_mut().filter(|it| it.staged.is_some()) {
+            survivor.must_count &= !self.has_met_errors || Label::of(&survivor.file).is_some();
+        }
     }
 
     /// The next daemon does not count a lent record that was removed, if this one ends while a removal still has files to delete.
