@@ -11,7 +11,7 @@ use super::model::{Entry, Model};
 use super::steps::{Op, Path};
 use super::world::{HIGH_WATERMARK_PERCENT, STORE_QUOTA_BYTES, World};
 use crate::config::TenantEviction;
-use crate::config::limits::FULL_DISK_BYTES;
+use crate::config::limits::{DISK_PART, FULL_DISK_BYTES};
 use crate::error::Kind;
 use crate::store::disk::free_space::{free_floor, free_inodes_floor};
 use crate::store::index::directory_tally::Cost;
@@ -144,9 +144,11 @@ impl World<'_> {
             + if own.reserve_bytes > 0 { directories } else { 0 };
         // On a squeezed disk, the only room is what eviction frees outside all reserves, which may end within a value.
         let own_reserve = self.accounts[path.tenant].bytes.min(own.reserve_bytes + LONGEST_VALUE);
+        // Eviction for a value that is being written also leaves a part of the disk to the stored keys.
+        let on_disk = self.accounts.values().map(|a| a.bytes).sum::<u64>() + SQUEEZED_BYTES;
+        let stays = (on_disk / DISK_PART).max(if own.reserve_bytes > 0 { own_reserve } else { 0 });
         let room = match self.is_squeezed {
-            true => (self.accounts.values().map(|a| a.bytes).sum::<u64>() + SQUEEZED_BYTES)
-                .saturating_sub(FULL_DISK_BYTES + if own.reserve_bytes > 0 { own_reserve } else { 0 }),
+            true => on_disk.saturating_sub(FULL_DISK_BYTES + stays),
             // No put fails for retained keys.
             false if self.binding == Binding::Quota => STORE_QUOTA_BYTES + retained.bytes,
             false => STORE_QUOTA_BYTES,
