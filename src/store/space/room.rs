@@ -214,6 +214,8 @@ impl Capacity<'_> {
                 match index.victim(Some(payer), Exclusions { keeps_reserve: true, ..except }) {
                     // A just-closed value may be a temporary file, so other tenants' keys go before it.
                     Search::Found(id) if index.order.is_young(id.slot()) => {}
+                    // An empty key leaves a reserve only for a limit on keys.
+                    Search::Found(id) if !level.limit.counts_keys() && index.is_reserved(id.slot()) => {}
                     Search::Nothing => {}
                     search => return search,
                 }

@@ -13,6 +13,7 @@ use crate::store::namespace::tenant_limits::TenantLimits;
 const WITH_BUCKETS: u64 = 1_798_610_974_566;
 const WITH_BUCKETS_AND_CHECKSUMS: u64 = 1_798_275_991_056;
 const WITH_BUCKETS_AND_FSYNC: u64 = 1_798_280_134_566;
+const WITH_FIFO: u64 = 1_798_623_319_377;
 const WITHOUT_BUCKETS: u64 = 1_798_280_432_196;
 const CRASH: Op = Op::Restart { is_clean: false, runs_fsck: false };
 
@@ -300,4 +301,25 @@ fn empty_directories_are_reclaimed_under_every_limit_on_bytes() {
             panic!("{binding:?}: step {} fails: {failure}", history.len());
         }
     }
+}
+
+#[test]
+fn a_reserve_protects_an_empty_key_from_a_lack_of_bytes() {
+    let [open, small, empty] = ["open", "small", "empty"].map(|name| Path::top("a").join(name));
+    let limits = TenantLimits {
+        quota_bytes: Some(24 << 10),
+        reserve_bytes: Some(12 << 10),
+        ..TenantLimits::default()
+    };
+    let ops = [
+        Op::Open { writer: 0, path: open, data: Data { tag: 2, length: 20_000 } },
+        put(&Path::top("b").join("other"), 20_000),
+        Op::SetLimits("a", limits),
+        Op::MakeLink(small, Data { tag: 3, length: 30 }),
+        Op::MakeLink(Path::top("a").join("open"), Data { tag: 4, length: 30 }),
+        Op::FillDisk,
+        put(&empty, 0),
+        Op::Background,
+    ];
+    passes("ext4", WITH_FIFO, ops);
 }
