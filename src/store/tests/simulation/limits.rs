@@ -245,6 +245,11 @@ impl World<'_> {
         may_go.map(|(path, _)| path.clone()).collect()
     }
 
+    /// Whether a key counts for its tenant's quota. An empty one does if its attributes need a block, as with a retention.
+    fn takes_a_block(&self, path: &Path) -> bool {
+        node(self.store(), path).is_ok_and(|id| self.store().index.lock().counted_bytes(id) > 0)
+    }
+
     /// Checks that eviction is fair when the number of keys is the limit. While one tenant has more than its share of
     /// empty keys, a tenant without a quota loses no key. While none has, a quota changes nothing.
     fn check_shares(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
@@ -258,7 +263,8 @@ impl World<'_> {
             });
             let is_empty =
                 |path: &&Path| path.tenant == name && model.value(path).is_some_and(|v| v.bytes.is_empty());
-            (model.tree.keys().filter(is_empty).count() as u64).saturating_sub(share)
+            let takes_no_block = |path: &&Path| !self.takes_a_block(path);
+            (model.tree.keys().filter(is_empty).filter(takes_no_block).count() as u64).saturating_sub(share)
         };
         if let Op::Put { path, data, .. } = outcome.op
             && !outcome.next_victim.is_empty()
