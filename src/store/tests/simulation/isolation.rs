@@ -6,7 +6,9 @@ use super::checks::{Outcome, require};
 use super::model::{Answer, Model};
 use super::steps::{Op, Path};
 use super::world::World;
+use crate::error::Kind;
 use crate::store::index::grants::BLOCK_BYTES;
+use crate::store::tests::tenant;
 
 /// The tenant that stays within its reserve, in a guarded run.
 pub(super) const GUARDED: &str = "a";
@@ -35,6 +37,12 @@ impl World<'_> {
         }
     }
 
+    /// Files keep their grants when their tenant begins to evict. A put meets those in the tenant's quota only after it has evicted.
+    fn has_grants(&self, name: &str) -> bool {
+        let Ok(home) = self.store().home(&tenant(name)) else { return false };
+        self.store().index.lock().grants.values().any(|grant| grant.tenant == home.number)
+    }
+
     fn check_evicted(&self, outcome: &Outcome<'_>, path: &Path, length: u64) -> Verdict {
         if outcome.evictions.for_room == 0 || !self.in_buckets_is_empty() {
             return Ok(());
@@ -44,7 +52,10 @@ impl World<'_> {
         let [before, now] = [&self.accounts, &accounts].map(|accounts| accounts[path.tenant].bytes);
         let from_reserve = before.min(reserve).saturating_sub(now);
         if let Err(e) = &outcome.result {
-            require!(from_reserve == 0, "a put that fails evicts from a reserve: {from_reserve} bytes; {e}");
+            require!(
+                from_reserve == 0 || e.kind() == Kind::TenantQuota && self.has_grants(path.tenant),
+                "a put that fails evicts from a reserve: {from_reserve} bytes; {e}"
+            );
             return Ok(());
         }
         let replaced = self.model.value(path).map_or(0, |old| old.bytes.len() as u64 + 2 * BLOCK_BYTES);
