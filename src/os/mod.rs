@@ -50,7 +50,7 @@ pub use handle::{FileHandle, Handles};
 pub(crate) use immutable::set_immutable;
 pub use in_place::{frees_late, is_moved_by_changes, keep_in_place};
 pub use lease::{RangeLock, is_open_elsewhere, is_written, lock_range};
-pub(crate) use ranges::{copy_between, read_range};
+pub(crate) use ranges::{copy_between, copy_with_holes, read_range};
 pub use reopen::{read_all, reopen_to_write};
 pub(crate) use spare::{hold_blocks, needs_spare_blocks};
 pub(crate) use superblock::mount_instance;

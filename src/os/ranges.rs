@@ -6,10 +6,13 @@ use std::os::unix::fs::FileExt;
 
 use rustix::io::{Errno, ReadWriteFlags};
 
-use super::file::copy_range;
+use super::file::{Hole, copy_range, seek_hole, truncate};
 use crate::at_once::may_wait;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
+
+/// The most bytes that one call of the kernel is asked to copy.
+const MOST_COPIED_AT_ONCE: u64 = 1 << 30;
 
 /// Reads `length` bytes, or up to the end of the file.
 pub(crate) fn read_range(file: &File, offset: u64, length: usize) -> Result<Vec<u8>> {
@@ -57,5 +60,22 @@ pub(crate) fn copy_between(
             Ok(n)
         }
         done => done,
+    }
+}
+
+/// Copies a file of `size_bytes` to an empty one. Its holes stay holes, so that the copy takes no more space than the file.
+pub(crate) fn copy_with_holes(from: &File, to: &File, size_bytes: u64) -> Result<()> {
+    truncate(to, size_bytes)?;
+    let mut offset = 0;
+    loop {
+        offset = match seek_hole(from, Hole::Data, offset) {
+            Err(e) if e.errno() == libc::ENXIO => return Ok(()),
+            data => data?,
+        };
+        let length = seek_hole(from, Hole::Hole, offset)?.saturating_sub(offset).min(MOST_COPIED_AT_ONCE);
+        match copy_between(from, offset, to, offset, length as usize)? {
+            0 => return Ok(()),
+            copied => offset += copied as u64,
+        }
     }
 }

@@ -33,7 +33,6 @@ pub use super::records::open::OpenValue;
 pub use attach::AttachedStatus;
 pub(super) use attach::attach;
 pub(super) use attached::Attached;
-pub(super) use copy::copy_span;
 pub use entry::{Layout, LegacyFile, Rejected, TreeEntry, Why};
 pub use tenant_map::{TenantMap, TenantRule};
 pub use tree::Tree;

@@ -6,13 +6,11 @@ use super::Records;
 use super::place::SourceFile;
 use super::record_file::{RecordLookup, RecordPath, absent};
 use crate::error::{Error, Kind, Result};
-use crate::format::legacy::Span;
 use crate::format::record::{MAX_XATTR_BYTES, Record};
 use crate::key::RecordKind;
 use crate::os::{self, Attr};
 use crate::store::index::NodeId;
 use crate::store::index::home::TenantEpoch;
-use crate::store::legacy::copy_span;
 use crate::store::writing::attributes::copy_attributes;
 
 /// A change of a node's key, with the paths of its record before and after.
@@ -144,8 +142,7 @@ impl Records<'_> {
         }
         let (to, blocks) = self.disk.with_staging_name(new.digest, |name| {
             let copy = self.disk.staging().create_file(name, attr.mode)?;
-            os::truncate(&copy, attr.size_bytes)?;
-            copy_span(file, Span { offset: 0, bytes: attr.size_bytes }, &copy, None)?;
+            os::copy_with_holes(file, &copy, attr.size_bytes)?;
             copy_attributes(file, &copy)?;
             self.disk.write_record(&copy, &record)?;
             os::chown(&copy, Some(attr.uid), Some(attr.gid))?;

@@ -27,6 +27,23 @@ fn a_long_key_that_is_being_edited_is_not_renamed_by_copying() {
 }
 
 #[test]
+fn a_rename_by_copying_fills_no_hole() {
+    let bench = Bench::new(StoreSettings::default());
+    let dir = default_dir(&bench);
+    let id = put(&bench, &long(b'1'), b"first").unwrap();
+    let (file, _) = bench.begin_edit(id).unwrap().unwrap();
+    file.write_all_at(b"second", 1 << 20).unwrap();
+    file.set_len(2 << 20).unwrap();
+    bench.end_edit(id, &file).unwrap();
+    let (value, bytes) = (get(&bench, &long(b'1')).unwrap(), bench.index.lock().counted_bytes(id));
+    bench.rename((dir, &long(b'1')), (dir, &long(b'2')), RenameHow::Replace).unwrap();
+    assert_eq!(bench.index.lock().counted_bytes(id), bytes);
+    assert!(bytes < 1 << 20 && value.len() == 2 << 20);
+    assert!(get(&bench, &long(b'2')).unwrap() == value);
+    bench.sound();
+}
+
+#[test]
 fn a_copy_whose_original_cannot_be_removed_leaves_both() {
     let mut bench = Bench::new(StoreSettings::default());
     let dir = default_dir(&bench);
