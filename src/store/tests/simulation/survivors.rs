@@ -123,7 +123,11 @@ impl World<'_> {
         for name in TENANTS {
             let counted = files.survivors.iter().filter(|it| it.must_count && it.tenant == name);
             let counted = counted.filter(|it| !it.waits_for_trash(&store));
-            let inode = |it: &Survivor| (os::stat(&*it.file).unwrap().ino, os::unlinked_bytes(&*it.file));
+            // Writeback can add a block for extents after the store has looked, so only the file's length is required.
+            let inode = |it: &Survivor| {
+                let attr = os::stat(&*it.file).unwrap();
+                (attr.ino, os::unlinked_bytes(&*it.file).min(attr.size_bytes))
+            };
             let held: u64 = counted.map(inode).collect::<std::collections::HashMap<_, _>>().values().sum();
             let open =
                 store.home(&tenant(name)).map_or(0, |home| store.index.lock().open_bytes.of(home.number));
