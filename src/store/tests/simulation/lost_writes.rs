@@ -44,6 +44,23 @@ impl World<'_> {
         damaged
     }
 
+    /// Whether an error has left an older copy of this key in the attached directory.
+    pub(super) fn has_shadow(&self, path: &Path) -> bool {
+        let store = self.store();
+        let place = node(store, path).and_then(|id| store.records().locate(id));
+        place.is_ok_and(|(home, place)| store.index.lock().has_shadow(home.number, &place.key))
+    }
+
+    /// A start that has deleted a damaged record serves its older copy again.
+    pub(super) fn expect_older_copies(&mut self, paths: &[Path], after: &mut Model) {
+        let store = self.store().clone();
+        for path in paths.iter().filter(|path| node(&store, path).is_ok_and(|id| store.is_attached(id))) {
+            for tree in [&mut self.model.tree, &mut after.tree] {
+                tree.extend(self.in_buckets.get(path).map(|entry| (path.clone(), entry.clone())));
+            }
+        }
+    }
+
     /// Has the sync of one value fail.
     pub(super) fn fail_file(&self, path: &Path) {
         let id = node(self.store(), path).unwrap();

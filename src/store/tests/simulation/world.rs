@@ -216,6 +216,7 @@ impl<'a> World<'a> {
         self.is_write_cut = false;
         let failures = self.store().disk_status().failures;
         let damaged = matches!(op, Op::FailSync(_)).then(|| self.lose_writes());
+        let shadowing: Vec<_> = damaged.iter().flatten().filter(|it| self.has_shadow(it)).cloned().collect();
         if let Op::FailFile(path) = op {
             self.fail_file(path);
         }
@@ -258,6 +259,7 @@ impl<'a> World<'a> {
             };
             let suspects: Vec<Path> = damaged.unwrap_or_else(values);
             self.recover_disk(&suspects, &mut after)?;
+            self.expect_older_copies(&shadowing, &mut after);
         }
         let outcome = Outcome {
             op,
