@@ -122,8 +122,26 @@ const CALLS: [(&str, &str); 35] = [
     ("fallocate", "os.posix_fallocate(fd, 0, 8192)"),
     ("lseek", "os.lseek(fd, 0, os.SEEK_HOLE)"),
     ("copy_file_range", "os.copy_file_range(fd, fd, 5, 0, 4096)"),
-    ("batch_forget", "os.mkdir(path := new()); [os.mkdir(f'{path}/{n}') for n in range(64)]; remove_all()"),
+    ("batch_forget", "forget_together()"),
 ];
+
+/// The kernel sends BATCH_FORGET only if several inodes wait to be forgotten when a loop reads. So the daemon is stopped while they queue up.
+#[cfg(feature = "failpoints")]
+const FORGET_TOGETHER: &str = "
+def runs(thread):
+    try: return b'(stopped)' not in read(f'/proc/{daemon}/task/{thread}/status')
+    except OSError: return False
+def forget_together():
+    removed = []
+    for path in new(), new():
+        os.mkdir(path); removed.append(os.open(path, os.O_PATH)); os.rmdir(path)
+    os.kill(daemon, signal.SIGSTOP)
+    while any(map(runs, os.listdir(f'/proc/{daemon}/task'))):
+        os.sched_yield()
+    for directory in removed:
+        os.close(directory)
+    os.kill(daemon, signal.SIGCONT)
+";
 
 /// The handlers of the dispatcher, each with the line in which it takes its request in hand.
 #[cfg(feature = "failpoints")]
@@ -150,7 +168,7 @@ fn no_kind_of_request_stops_the_mount_while_it_hangs() {
     m.mount();
     let (mut peer, held) = (m.peer(), m.scratch.join("held"));
     peer.run("names = iter(range(9999)); new = lambda: f'{M}/{next(names)}'");
-    peer.run("remove_all = lambda: write(R + '/.fencefs/control', b'remove-all tenant=default\\n')");
+    peer.run(&format!("daemon = {}{FORGET_TOGETHER}", m.pid().as_raw_nonzero()));
     peer.run("write(path := new(), b'value'); fd = os.open(path, os.O_RDWR)");
     for (handler, call) in CALLS {
         ask_alone(&m);
