@@ -13,6 +13,7 @@ use crate::store::namespace::tenant_limits::TenantLimits;
 const WITH_BUCKETS: u64 = 1_798_610_974_566;
 const WITH_BUCKETS_AND_CHECKSUMS: u64 = 1_798_275_991_056;
 const WITH_BUCKETS_AND_FSYNC: u64 = 1_798_280_134_566;
+const WITH_CHECKSUMS: u64 = 1_798_634_055_350;
 const WITH_FIFO: u64 = 1_798_623_319_377;
 const WITHOUT_BUCKETS: u64 = 1_798_280_432_196;
 const CRASH: Op = Op::Restart { is_clean: false, runs_fsck: false };
@@ -87,6 +88,25 @@ fn a_truncate_succeeds_when_a_full_disk_has_no_block_for_the_checksum() {
         WITH_BUCKETS_AND_CHECKSUMS,
         [Op::FillDisk, put(&path, 0), edit, Op::Truncate { path, length: 8914 }],
     );
+}
+
+#[test]
+fn a_checksum_takes_no_block_beyond_the_quota_of_a_tenant_that_never_evicts() {
+    // With a key of this length, a checksum needs a block. An edit that fails halfway leaves the value without one.
+    let path = Path::top("default").join(&"r".repeat(30));
+    let edit = Op::Edit { path: path.clone(), offset: 100, data: Data { tag: 2, length: 1 } };
+    let limits =
+        TenantLimits { quota_bytes: Some(4096), evict: TenantEviction::Never, ..TenantLimits::default() };
+    for call in 2..7 {
+        let steps = [
+            put(&Path::top("default").join("a"), 4096).into(),
+            put(&path, 0).into(),
+            failing_from(call, edit.clone()),
+            Op::SetLimits("default", limits).into(),
+            edit.clone().into(),
+        ];
+        passes("ext4", WITH_CHECKSUMS, steps);
+    }
 }
 
 #[test]
