@@ -6,6 +6,7 @@ import json
 import multiprocessing
 import os
 import runpy
+import select
 import shlex
 import shutil
 import signal
@@ -70,6 +71,15 @@ def _execute(command: Command, log: str) -> None:
         runpy.run_path(shutil.which(arguments[0]) or arguments[0], run_name="__main__")
 
 
+def _wait_for_group(group: int) -> None:
+    """Waits until the processes of a group have ended. They need not be children of this process."""
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with contextlib.suppress(ProcessLookupError):
+            if os.getpgid(pid) == group:
+                with open(os.pidfd_open(pid), "rb") as pidfd:
+                    select.select([pidfd], [], [], 90)
+
+
 class HttpProcess:
     def __init__(self, command: Command, port: int, health_path: str, log: str) -> None:
         self.url, self.health_path, self.log = f"http://127.0.0.1:{port}", health_path, log
@@ -109,9 +119,10 @@ class HttpProcess:
         return until(lambda: not self.process.is_alive(), 90)
 
     def kill(self) -> None:
-        """Ends it and its children."""
+        """Ends the server and its children. It waits for them all, because a dying child still has files open on the mount."""
         assert self.process.pid
         self.process.kill()
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.join()
+        _wait_for_group(self.process.pid)
