@@ -60,7 +60,7 @@ def memory_table(figures, args):
     if args.held:
         a_key = (held - last) / args.held - len(tree_name(0))
         lines.append(f"A key beside its name of {len(tree_name(0))} bytes, made through the mount and known to the kernel: {a_key:.0f} bytes. "
-                     "What a start takes for 1,000,000 is above, with recovery.")
+                     "The section Recovery has the memory of a start.")
     return "\n".join(lines)
 
 
