@@ -2,6 +2,7 @@
 //! characters that move the cursor, forge a line or turn the direction of what follows; here they become escapes.
 
 use std::borrow::Cow;
+use std::path::Path;
 
 /// Whether a terminal does something else with a character than show it, or shows nothing.
 pub fn is_hidden(c: char) -> bool {
@@ -27,6 +28,13 @@ pub fn line(text: &str) -> Cow<'_, str> {
 pub(crate) fn one_line(message: &str) -> String {
     let parts = message.lines().map(str::trim).filter(|s| !s.is_empty());
     parts.map(line).collect::<Vec<_>>().join("; ")
+}
+
+/// The path as one word of a shell command that a message suggests. It is quoted only if it needs to be.
+pub(crate) fn shell_word(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    // Quoting fails only for a NUL byte, which no file's path has.
+    shlex::try_quote(&text).as_deref().unwrap_or(&text).to_owned()
 }
 
 fn escape(text: &str, is_escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
@@ -62,6 +70,16 @@ mod tests {
             assert_eq!(line(text), shown);
         }
         assert_eq!((lines("a\nb"), line("a\nb")), ("a\nb".into(), "a\\u000ab".into()));
+    }
+
+    #[test]
+    fn a_shell_reads_a_quoted_path_as_that_path() {
+        assert_eq!(shell_word(Path::new("/mnt/kv-cache/team_1.a")), "/mnt/kv-cache/team_1.a");
+        for path in ["/mnt/my cache", "/mnt/it's", "/mnt/$HOME;`true`", "/*", "/mnt/\"\u{e9}\\"] {
+            let command = format!("printf '[%s]' {}", shell_word(Path::new(path)));
+            let output = std::process::Command::new("sh").args(["-c", &command]).output().unwrap();
+            assert_eq!(String::from_utf8_lossy(&output.stdout), format!("[{path}]"));
+        }
     }
 
     #[test]

@@ -45,6 +45,16 @@ fn a_cache_that_the_engine_cannot_write_is_found() {
 }
 
 #[test]
+fn a_cure_can_be_pasted_if_the_path_has_a_space() {
+    doctor(
+        r#"R="$W/my cache"; mkdir "$R" $W/my; $F mount $S "$R" --preset engines --require-drive $W/disk
+           fails 1 '^problem +access' $F doctor "$R" --user 2000:2000
+           eval "$(sed -n 's/.*cure: \(chown .*\), and declare .*/\1/p' said)"
+           [ $(stat -c %u "$R/default") = 2000 ]; [ $(stat -c %u $W/my) = 0 ]; $F umount "$R""#,
+    );
+}
+
+#[test]
 fn a_tenant_that_others_can_read_is_found() {
     doctor(
         r#"printf '[team]\nowner = "2000:0"\n' > declared; start --tenants declared; warns access "read .* in $R/team .mode 0755.$"

@@ -15,6 +15,7 @@ use crate::config;
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::long_step::Phase;
+use crate::printable::shell_word;
 
 /// Remove every key of a tenant, or of all tenants, and wait until every host has confirmed it
 #[derive(Debug, Args)]
@@ -111,7 +112,7 @@ fn unfinished(last: &RemovalRequest, args: &RemoveAllArgs) -> String {
         None => format!(" after {STALL_WAIT:?} without progress"),
     };
     let id = last.id.as_ref().map_or(String::new(), |id| format!(" (id {id})"));
-    let (generation, at) = (last.generation, args.mountpoint.display());
+    let (generation, at) = (last.generation, shell_word(&args.mountpoint));
     format!(
         "request {generation}{id} is durable, and not complete{waited}; it continues, also after a restart: fencefs \
          requests {at} shows its progress, and fencefs retry {at} retries a failure now"

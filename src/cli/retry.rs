@@ -10,6 +10,7 @@ use super::shared::patience::ANSWER_WAIT;
 use super::shared::removal::RemovalRequest;
 use super::{Stop, print, remove_all};
 use crate::error::Result;
+use crate::printable::shell_word;
 
 /// Retry failed removals now, for example after fixing the cause
 #[derive(Debug, Args)]
@@ -52,7 +53,7 @@ fn told(reply: &Retried, args: &RetryArgs) -> String {
         }
         None => format!(
             "every failed removal is attempted again now (fencefs requests {} shows the results)\n",
-            args.mountpoint.display()
+            shell_word(&args.mountpoint)
         ),
     }
 }

@@ -18,6 +18,7 @@ use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo::{self, MountEntry};
 use crate::os::other_process::OtherProcess;
 use crate::os::process;
+use crate::printable::shell_word;
 use crate::supervision::running_daemon;
 
 /// How long readers of the event feed get to close it.
@@ -200,8 +201,8 @@ fn ours<'a>(mounts: &'a [MountEntry], place: &Path) -> Result<&'a MountEntry> {
     }
     // Before the mount there is judged: it may be the disk that the store has for itself.
     if let Some(mount) = mounts.iter().rev().find(|m| m.is_fencefs() && m.source == place) {
-        let at = mount.mountpoint.display();
-        let sentence = format!("{what}: this is a store, which is mounted at {at} (fencefs umount {at})");
+        let (at, word) = (mount.mountpoint.display(), shell_word(&mount.mountpoint));
+        let sentence = format!("{what}: this is a store, which is mounted at {at} (fencefs umount {word})");
         return Err(Error::new(Kind::NotFound, sentence));
     }
     if let Some(mount) = there {
@@ -210,7 +211,11 @@ fn ours<'a>(mounts: &'a [MountEntry], place: &Path) -> Result<&'a MountEntry> {
     }
     let around = mounts.iter().rev().find(|m| m.is_fencefs() && place.starts_with(&m.mountpoint));
     let hint = around.map_or(String::new(), |m| {
-        format!(" (it is within the mount {0}: fencefs umount {0})", m.mountpoint.display())
+        format!(
+            " (it is within the mount {}: fencefs umount {})",
+            m.mountpoint.display(),
+            shell_word(&m.mountpoint)
+        )
     });
     Err(Error::new(Kind::NotFound, format!("{what}: nothing is mounted there{hint}")))
 }
@@ -255,9 +260,9 @@ fn busy(place: &Path, holders: &[Holder], is_asked: bool) -> Error {
             .to_owned(),
         holders => format!("in use by {}", holders::describe(holders)),
     };
-    let at = place.display();
+    let (at, word) = (place.display(), shell_word(place));
     let then = if holders.is_empty() && is_asked { "try again" } else { "stop using it" };
-    let sentence = format!("cannot unmount {at}: {by} ({then}, or detach now: fencefs umount --lazy {at})");
+    let sentence = format!("cannot unmount {at}: {by} ({then}, or detach now: fencefs umount --lazy {word})");
     Error::new(Kind::Busy, sentence)
 }
 

@@ -21,6 +21,7 @@ use crate::fuse::{Connection, ConnectionInfo};
 use crate::key::Tenant;
 use crate::os::other_process::{self, OtherProcess, command_line};
 use crate::os::{device, lock_exclusive, mountinfo, process};
+use crate::printable::shell_word;
 
 /// How often to look whether the kernel holds the last threads of a daemon.
 const HELD_POLL: Duration = Duration::from_millis(50);
@@ -145,7 +146,7 @@ pub(crate) fn find(
     }
     let at = mountpoint.display();
     let cannot = |why: &str| {
-        let cure = format!("fencefs umount {at}, and mount again");
+        let cure = format!("fencefs umount {}, and mount again", shell_word(&mountpoint));
         Error::new(Kind::Unsupported, format!("the mount at {at} cannot be taken over: {why} ({cure})"))
     };
     let process = OtherProcess::open(pid).ok_or_else(|| cannot("its daemon has just ended"))?;

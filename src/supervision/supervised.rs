@@ -10,6 +10,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::{ConnectionInfo, Takeover};
 use crate::os::mountinfo;
 use crate::os::other_process::OtherProcess;
+use crate::printable::shell_word;
 use crate::store::Store;
 use crate::sync::spawn;
 
@@ -39,8 +40,8 @@ pub(crate) fn watch_supervisor(store: &Arc<Store>, place: &MountPaths) -> Result
             "the process {} that supervised this mount is gone: the daemon will not be restarted if it dies (fencefs mount \
              --supervise {} {}, with the same options, takes the mount over)",
             watched.pid,
-            place.store.display(),
-            place.mountpoint.display()
+            shell_word(&place.store),
+            shell_word(&place.mountpoint)
         );
         log::error!("{told}");
         store.note_error(told);

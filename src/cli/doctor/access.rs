@@ -13,6 +13,7 @@ use crate::cli::shared::holders::abridged;
 use crate::cli::shared::patience::{Relay, Task};
 use crate::error::{Error, Kind, Result};
 use crate::key::DEFAULT_TENANT;
+use crate::printable::shell_word;
 
 /// Parses `USER[:GROUP]`. A number needs no account, since a container's user often has none on the host.
 pub(super) fn parse_user(text: &str) -> Result<User> {
@@ -92,9 +93,9 @@ fn writers(live: &Live, user: &User, is_given: bool, dirs: Vec<(PathBuf, Rights)
             _ if closed.iter().any(|(dir, _)| is_volume(dir)) => {
                 "give the pod an fsGroup in its securityContext, and start it again".to_owned()
             }
-            [(dir, rights)] if rights.owner.0 == user.uid => format!("chmod u+rwx {}", dir.display()),
+            [(dir, rights)] if rights.owner.0 == user.uid => format!("chmod u+rwx {}", shell_word(dir)),
             [(dir, _)] => {
-                format!("chown -R {ids} {}, and declare owner = \"{ids}\" with --tenants", dir.display())
+                format!("chown -R {ids} {}, and declare owner = \"{ids}\" with --tenants", shell_word(dir))
             }
             _ => format!("declare a tenant with owner = \"{ids}\" in the file of --tenants"),
         };

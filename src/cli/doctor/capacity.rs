@@ -9,6 +9,7 @@ use super::report::{Finding, ok, problem, warning};
 use crate::config::{TenantEviction, format_size};
 use crate::os::memory;
 use crate::os::mountinfo::{self, MountEntry};
+use crate::printable::shell_word;
 
 /// The daemon's memory for a key of 64 digits, with the ghosts of evicted keys.
 const MEMORY_PER_KEY: u64 = 300;
@@ -50,7 +51,7 @@ pub(super) fn drive(
     } else if !node.is_outside && live.is_some_and(is_unguarded) {
         warning(
             format!("{facts}: without this drive, a start would use the disk below it"),
-            format!("add --require-drive {at}, or DRIVE={at} for the unit"),
+            format!("add --require-drive {0}, or DRIVE={0} for the unit", shell_word(&drive.mountpoint)),
         )
     } else {
         ok(facts)
@@ -77,7 +78,8 @@ pub(super) fn space(live: &Live, disk: &Disk) -> Vec<Finding> {
         found.push(warning(message, "use XFS, or make the ext4 with more inodes (mkfs.ext4 -i)"));
     }
     if live.status.pinned_bytes > quota / 10 * 9 {
-        let cure = format!("unpin some: fencefs pin --list {} finds them", live.mount.mountpoint.display());
+        let cure =
+            format!("unpin some: fencefs pin --list {} finds them", shell_word(&live.mount.mountpoint));
         found.push(problem("pinned values fill the quota", cure));
     }
     for (dir, tenant) in live.tenants() {

@@ -8,6 +8,7 @@ use crate::cli::shared::holders::proc_text;
 use crate::cli::shared::table::{counted, now_ms, since};
 use crate::cli::shared::unit_file;
 use crate::os::kernel::Feature;
+use crate::printable::shell_word;
 
 /// More misses than people cause by hand.
 const ENGINE_MISSES: u64 = 20;
@@ -44,7 +45,7 @@ pub(super) fn lending(live: &Live) -> Option<Finding> {
 }
 
 pub(super) fn state(live: &Live) -> Vec<Finding> {
-    let (status, at) = (live.status, live.mount.mountpoint.display());
+    let (status, at) = (live.status, shell_word(&live.mount.mountpoint));
     let mut found = vec![match status.state.as_deref().unwrap_or("unknown") {
         "disk_failed" if status.missing_drive.is_some() => problem(
             format!("the mount serves without its drive: {}", status.disk_error.as_deref().unwrap_or_default()),
@@ -145,7 +146,7 @@ pub(super) fn traffic(live: &Live) -> Vec<Finding> {
             let message = format!("{} had {misses} misses, but nothing was written to it", dir.display());
             let cure = format!(
                 "see that the engine's volume is not read-only, and run fencefs doctor {} --user USER",
-                dir.display()
+                shell_word(&dir)
             );
             found.push(if hits == 0 { problem(message, cure) } else { warning(message, cure) });
         }

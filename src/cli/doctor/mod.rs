@@ -27,6 +27,7 @@ use crate::control::status::Status;
 use crate::error::Result;
 use crate::os::kernel;
 use crate::os::mountinfo::{self, MountEntry};
+use crate::printable::shell_word;
 use live::{Live, WAIT};
 use probe::{Disk, User};
 use report::{Finding, Report, ok, problem, warning};
@@ -139,7 +140,10 @@ fn not_mounted(mounts: &[MountEntry], place: &Path) -> Finding {
             format!("{at} is a store"),
             format!("name its mountpoint, {}", mount.mountpoint.display()),
         ),
-        Some(_) => problem(format!("another filesystem covers the mount at {at}"), format!("umount {at}")),
+        Some(_) => problem(
+            format!("another filesystem covers the mount at {at}"),
+            format!("umount {}", shell_word(place)),
+        ),
         None => problem(
             format!("no fencefs is mounted at {at}"),
             "fencefs list shows the mounts, and journalctl -u fencefs@NAME says why a unit did not start",
@@ -173,7 +177,7 @@ fn read_status(mount: &MountEntry) -> Result<(Status, Value), Finding> {
     status.map_err(|e| match e.raw_os_error() {
         Some(libc::ENOTCONN | libc::ECONNABORTED) => problem(
             format!("the mount at {at} is dead: its daemon is gone"),
-            format!("systemctl restart fencefs@NAME, or fencefs mount {store} {at} with its options; then restart its containers"),
+            format!("systemctl restart fencefs@NAME, or fencefs mount {} {} with its options; then restart its containers", shell_word(&mount.source), shell_word(&mount.mountpoint)),
         )
         .in_pod("see kubectl logs; delete this pod, and then restart the pods that use its volumes"),
         _ => problem(format!("cannot read the status of {at}: {e}"), "run this on the host, as the user who mounted it"),

@@ -7,6 +7,7 @@ use super::progress::Progress;
 use crate::channels::lock_file::StallLimit;
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo::{self, MountEntry};
+use crate::printable::shell_word;
 
 /// How long a store may stay locked that is mounted nowhere, if its last daemon reports no progress in closing it.
 const CLOSING_WAIT: Duration = Duration::from_secs(10);
@@ -36,8 +37,8 @@ pub(in crate::cli) fn wait_telling<T>(
         let mounts = mountinfo::read()?;
         let of_it = |m: &&MountEntry| m.is_of(store) && is_in_the_way(m);
         if let Some(mount) = mounts.iter().find(of_it) {
-            let there = mount.mountpoint.display();
-            let why = format!("{locked}: it is mounted at {there} (fencefs umount {there})");
+            let (there, word) = (mount.mountpoint.display(), shell_word(&mount.mountpoint));
+            let why = format!("{locked}: it is mounted at {there} (fencefs umount {word})");
             return Err(Error::new(Kind::Locked, why));
         }
         if limit.is_over(&mut tell) {

@@ -13,6 +13,7 @@ use super::patience::{ANSWER_WAIT, Relay, Task, ask};
 use crate::cli::{Stop, complain, print};
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo;
+use crate::printable::shell_word;
 
 /// An open control file.
 pub(in crate::cli) struct ControlClient {
@@ -180,20 +181,21 @@ pub(in crate::cli) fn read(mountpoint: &Path, file: Task) -> Result<String> {
 
 /// The error of a virtual file that could not be opened or read, with what to do.
 fn no_mount(mountpoint: &Path, error: io::Error) -> Error {
-    let at = mountpoint.display();
+    let (at, word) = (mountpoint.display(), shell_word(mountpoint));
     match error.raw_os_error() {
         Some(libc::ENOENT | libc::ENOTDIR) => {
             Error::new(Kind::NotFound, format!("{at}: {}", instead(mountpoint)))
         }
         Some(libc::ENOTCONN | libc::ECONNABORTED) => {
-            let sentence =
-                format!("{at}: the daemon of this mount is gone (mount it again: fencefs mount STORE {at})");
+            let sentence = format!(
+                "{at}: the daemon of this mount is gone (mount it again: fencefs mount STORE {word})"
+            );
             Error::new(Kind::NotFound, sentence)
         }
         Some(libc::EROFS) => {
             let sentence = format!(
-                "the mount at {at} is read-only and accepts no commands (mount -o remount,rw {at} changes \
-                 that; fencefs status {at} still works)"
+                "the mount at {at} is read-only and accepts no commands (mount -o remount,rw {word} changes \
+                 that; fencefs status {word} still works)"
             );
             Error::os(sentence, error)
         }
@@ -206,7 +208,7 @@ fn no_mount(mountpoint: &Path, error: io::Error) -> Error {
         }
         Some(libc::EHOSTUNREACH) => {
             let sentence = format!(
-                "the coordinator does not answer the daemon at {at} (`last error` of fencefs status {at} says more)"
+                "the coordinator does not answer the daemon at {at} (`last error` of fencefs status {word} says more)"
             );
             Error::new(Kind::Unreachable, sentence)
         }
@@ -228,7 +230,7 @@ fn instead(path: &Path) -> String {
         let at = mount.mountpoint.display();
         return format!("this is within the mount {at} (name {at}, or the directory of a tenant in it)");
     }
-    let at = path.display();
+    let at = shell_word(&path);
     if mountpoint::is_store(&path) {
         return format!("this is a store, which is not mounted (fencefs mount {at} MOUNTPOINT)");
     }

@@ -10,6 +10,7 @@ use clap::error::ErrorKind;
 use crate::cli::cannot;
 use crate::config::{Again, Coordinator, CoordinatorWords};
 use crate::error::{Error, Kind, Result};
+use crate::printable::shell_word;
 
 /// Parses what stands on a command line. What is wrong with it is said without repeating it: clap would, and it may hold
 /// a password, which would then be in a log as well.
@@ -79,8 +80,11 @@ fn read_once(mut words: CoordinatorWords, file: Option<&Path>) -> Result<Coordin
         words.add_file(&text).map_err(of_file)?;
         let mode = std::fs::metadata(path).map_err(cannot("read", path))?.permissions().mode();
         if words.has_secret() && mode & 0o077 != 0 {
-            let sentence =
-                format!("{} holds a password and others may read it: chmod 600 {0}", path.display());
+            let sentence = format!(
+                "{} holds a password and others may read it: chmod 600 {}",
+                path.display(),
+                shell_word(path)
+            );
             return Err(Error::new(Kind::AccessDenied, sentence));
         }
     }

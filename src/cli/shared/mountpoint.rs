@@ -14,6 +14,7 @@ use crate::cli::cannot;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::os::{device, fusermount, mountinfo};
+use crate::printable::shell_word;
 use crate::supervision::place::MountPaths;
 
 /// Most dead mounts that are cleared off one directory: more than anybody stacks.
@@ -93,7 +94,7 @@ pub(in crate::cli) fn refuse_a_mount(store: &Path) -> Result<()> {
     // The innermost: a disk may be mounted in a mount of ours.
     let around = mountinfo::containing(&mounts, store);
     let Some(mount) = around.filter(|m| m.is_fencefs()) else { return Ok(()) };
-    let (there, source) = (mount.mountpoint.display(), mount.source.display());
+    let (there, source) = (shell_word(&mount.mountpoint), mount.source.display());
     let cure = format!("run fencefs umount {there}, and give the store itself");
     Err(Error::new(Kind::Invalid, format!("{} is inside the mount of {source} ({cure})", store.display())))
 }

@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 
 use crate::error::{Error, Kind, Result};
 use crate::os::other_process::OWN_PROGRAM;
+use crate::printable::shell_word;
 
 /// For commands that do not say how long.
 pub(in crate::cli) const ANSWER_WAIT: Duration = Duration::from_secs(10);
@@ -169,12 +170,12 @@ pub(super) fn asker_of(cmdline: &[u8]) -> Option<u32> {
 
 /// The error of one that does not answer in time.
 fn no_answer(limit: Duration, mountpoint: &Path) -> Error {
-    let at = mountpoint.display();
+    let (at, word) = (mountpoint.display(), shell_word(mountpoint));
     Error::new(
         Kind::NoAnswer,
         format!(
             "{at}: the daemon did not answer within {limit:?} (it may be stopped, or waiting for its disk or coordinator; to \
-             detach the mount: fencefs umount --lazy {at})"
+             detach the mount: fencefs umount --lazy {word})"
         ),
     )
 }

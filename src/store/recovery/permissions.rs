@@ -6,6 +6,7 @@ use std::path::Path;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::os::{self, Attr, Dir};
+use crate::printable::shell_word;
 
 /// The files in the store's root that a start trusts.
 const FILES: [&str; 9] = [
@@ -30,9 +31,10 @@ pub(super) fn check_owner(store: &Dir, path: &Path) -> Result<()> {
         // Refuse the store instead of fixing the mode: the file may be a hard link to a file outside the store.
         if attr.is_file() && attr.mode & 0o022 != 0 {
             let sentence = format!(
-                "other users may write to {0}, which fencefs must be able to trust: if nobody has changed \
-                 it, run chmod go-w {0}",
-                path.display()
+                "other users may write to {}, which fencefs must be able to trust: if nobody has changed \
+                 it, run chmod go-w {}",
+                path.display(),
+                shell_word(&path)
             );
             return Err(Error::new(Kind::AccessDenied, sentence));
         }

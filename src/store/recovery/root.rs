@@ -23,6 +23,7 @@ use crate::key::{Epoch, Tenant};
 use crate::ledger::Ledger;
 use crate::ledger::{self, Applied, Database, LocalLedger, StorageFile};
 use crate::os::{self, Dir, EntryType, RenameHow, XattrMode};
+use crate::printable::shell_word;
 use crate::scope::{Generation, Scope};
 use crate::store::disk::spare::Spare;
 use crate::store::disk::trash;
@@ -377,7 +378,7 @@ fn on_read_only_disk(root: &Path) -> Error {
          itself, the kernel's log says why)"
     );
     if root.join(layout::SUPERBLOCK).exists() {
-        sentence += &format!("; fencefs fsck {shown} checks the store as it is");
+        sentence += &format!("; fencefs fsck {} checks the store as it is", shell_word(root));
     }
     Error::new(Kind::Io(libc::EROFS), sentence)
 }
