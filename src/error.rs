@@ -276,6 +276,7 @@ pub fn errno_name(errno: i32) -> &'static str {
         libc::EHOSTUNREACH => "EHOSTUNREACH",
         libc::ENOTCONN => "ENOTCONN",
         libc::ECONNABORTED => "ECONNABORTED",
+        libc::ECANCELED => "ECANCELED",
         libc::E2BIG => "E2BIG",
         libc::EROFS => "EROFS",
         libc::ENODEV => "ENODEV",

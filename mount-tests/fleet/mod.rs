@@ -7,6 +7,7 @@ mod members;
 mod outage;
 mod partition;
 mod security;
+mod shell;
 mod storm;
 mod trouble;
 

@@ -43,7 +43,7 @@ fn one_open_file_gets_a_first_line_and_a_second() {
     });
 }
 
-/// docs/control-file.md: how a shell waits for the second line.
+/// Without `wait`, a shell can read the second line.
 #[test]
 fn a_shell_waits_for_the_end_on_the_descriptor_that_asked() {
     each(|m| {

@@ -18,6 +18,7 @@ mod neighbours;
 mod queued;
 mod restart;
 mod scope;
+pub(crate) mod shell;
 mod strangers;
 mod virtual_files;
 #[cfg(feature = "failpoints")]

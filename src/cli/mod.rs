@@ -50,7 +50,11 @@ mod umount;
     version,
     disable_version_flag = true,
     max_term_width = 100,
-    arg_required_else_help = true
+    arg_required_else_help = true,
+    after_help = "A mount also takes commands through its control file, MOUNTPOINT/.fencefs/control. This line \
+                  clears the tenant a, and succeeds only once the removal is complete:\n\n  \
+                  echo \"remove-all tenant=a wait=60s\" > MOUNTPOINT/.fencefs/control\n\n\
+                  Read the file for the reply. The line \"help\" lists the commands."
 )]
 struct Cli {
     /// Print version

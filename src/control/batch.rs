@@ -2,12 +2,13 @@
 
 use serde_json::{Map, Value};
 
-use super::command::{Command, Line, numbered_lines, parse_line};
+use super::command::{Command, Line, ends_in_open_wait, newlines, numbered_lines, parse_line};
 use super::execute::execute_line;
-use super::permission::{Requester, must_be_owners};
+use super::permission::{Requester, Restrictions};
 use super::removals::Removals;
 use super::reply;
 use super::report::{self, MountFacts};
+use super::wait::RemovalWait;
 use crate::error::{Error, Kind, Result, invalid};
 use crate::ledger::{Request, RequestState};
 use crate::scope::Generation;
@@ -16,12 +17,14 @@ use crate::scope::Generation;
 pub(crate) const MOST_WAITING_BYTES: usize = 128 << 10;
 
 /// Whole lines that were written to a control file.
-pub(crate) struct Batch<'a> {
-    pub(crate) text: &'a [u8],
+pub(crate) struct Batch {
+    text: Vec<u8>,
     /// Lines that the open file had before, for the number in an error.
-    pub(crate) lines_before: usize,
-    /// Its writer is a root that has only the rights of the tenant's owner.
-    pub(crate) is_confined: bool,
+    lines_before: usize,
+    /// The number within `text` of the last line that was begun.
+    line: usize,
+    restrictions: Restrictions,
+    replies: Replies,
 }
 
 /// The replies to one write.
@@ -44,52 +47,80 @@ impl Replies {
     }
 }
 
-impl Batch<'_> {
-    /// Carries the commands out up to the first that fails, and adds a reply for each.
+impl Batch {
+    pub(crate) fn new(text: Vec<u8>, lines_before: usize, restrictions: Restrictions) -> Batch {
+        Batch { text, lines_before, line: 0, restrictions, replies: Replies::default() }
+    }
+
+    /// Carries the remaining commands out, up to the first that fails or has to wait, and adds a reply for
+    /// each. After a wait, call [`Batch::end_wait`] and then this again.
     pub(crate) fn run(
-        &self,
+        &mut self,
         removals: &Removals,
         facts: impl Fn(&Requester) -> MountFacts,
         asker: Result<Requester>,
-        replies: &mut Replies,
-    ) -> Result<()> {
-        let done = numbered_lines(self.text).and_then(|lines| {
-            let asker = asker.map_err(|e| (1, e))?;
-            lines.into_iter().try_for_each(|(number, line)| {
-                self.run_line(removals, facts(&asker), &asker, line, replies).map_err(|e| (number, e))
-            })
-        });
-        done.map_err(|(number, e)| {
-            let line = Map::from_iter([("line".to_owned(), Value::from(self.lines_before + number))]);
-            replies.text.extend_from_slice(reply::failure_of(&e, &line).as_bytes());
-            e
-        })
+    ) -> Result<Option<RemovalWait>> {
+        let text = self.text.clone();
+        let mut lines = numbered_lines(&text).map_err(|(number, e)| self.fail(number, e, Map::new()))?;
+        if ends_in_open_wait(&text) {
+            let why = "a line with wait must have its newline in the same write; no line of this write was carried out";
+            return Err(self.fail(newlines(&text) + 1, invalid(why), Map::new()));
+        }
+        lines.retain(|(number, _)| *number > self.line);
+        if self.line > 0 && lines.is_empty() {
+            // The removal counts even if this control file's tenant was deleted during the wait.
+            return Ok(None);
+        }
+        let asker = asker.map_err(|e| self.fail(self.line + 1, e, Map::new()))?;
+        for (number, line) in lines {
+            self.line = number;
+            let ran = self.run_line(removals, facts(&asker), &asker, line);
+            if let Some(wait) = ran.map_err(|e| self.fail(number, e, Map::new()))? {
+                return Ok(Some(wait));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Adds the second reply of the line that has waited, and returns its outcome.
+    pub(crate) fn end_wait(&mut self, wait: &RemovalWait, outcome: Result<()>) -> Result<()> {
+        outcome.map_err(|e| self.fail(self.line, e, wait.members()))?;
+        self.replies.text.extend_from_slice(reply::ok(&wait.members()).as_bytes());
+        Ok(())
+    }
+
+    pub(crate) fn into_replies(self) -> Replies {
+        self.replies
+    }
+
+    /// Adds the reply of a line that has failed, and returns its error.
+    fn fail(&mut self, number: usize, error: Error, mut fields: Map<String, Value>) -> Error {
+        fields.insert("line".to_owned(), Value::from(self.lines_before + number));
+        self.replies.text.extend_from_slice(reply::failure_of(&error, &fields).as_bytes());
+        error
     }
 
     fn run_line(
-        &self,
+        &mut self,
         removals: &Removals,
         facts: MountFacts,
         asker: &Requester,
         line: &str,
-        replies: &mut Replies,
-    ) -> Result<()> {
+    ) -> Result<Option<RemovalWait>> {
         // The reply to a single command may be of any length.
-        if replies.text.len() > MOST_WAITING_BYTES {
+        if self.replies.text.len() > MOST_WAITING_BYTES {
             return Err(invalid(
                 "too many commands in one write: the replies are too long; this command and those after it were not carried out",
             ));
         }
         let command = parse_line(line)?;
-        if self.is_confined {
-            must_be_owners(&command)?;
-        }
-        let fields = execute_line(removals, facts, asker, &command)?;
-        replies.text.extend_from_slice(reply::ok(&fields).as_bytes());
+        self.restrictions.admit(&command)?;
+        let (fields, wait) = execute_line(removals, facts, asker, &command)?;
+        self.replies.text.extend_from_slice(reply::ok(&fields).as_bytes());
         if let Line::Command(Command::RemoveAll { .. }) = command {
-            replies.removals.extend(fields.get("generation").and_then(Value::as_u64).map(Generation));
+            self.replies.removals.extend(fields.get("generation").and_then(Value::as_u64).map(Generation));
         }
-        Ok(())
+        Ok(wait)
     }
 }
 

@@ -3,6 +3,8 @@
 //! Anything that is not exactly a command is refused with a sentence that names the word; a control file that
 //! guesses would turn a typing error into a removal. Parsing touches nothing and knows no store.
 
+use std::time::Duration;
+
 use super::prefetch::{DEFAULT_SHARE_PERCENT, DEFAULT_TIME, PrefetchBounds};
 use crate::config::{
     DiskAmount, TenantEviction, parse_disk_amount, parse_duration, parse_percent, parse_size, parse_ttl,
@@ -30,7 +32,7 @@ pub const COMMANDS: [(&str, &str); 15] = [
     ("prefetch", "[action=start|show|stop] [path=PATH] [bytes=SIZE] [time=DURATION] [share=PERCENT]"),
     ("check", ""),
     ("epoch", "tenant=NAME"),
-    ("remove-all", "scope=global|tenant=NAME [mode=physical|logical] [id=TEXT]"),
+    ("remove-all", "scope=global|tenant=NAME [mode=physical|logical] [id=TEXT] [wait=DURATION]"),
     ("query", "generation=N|id=TEXT"),
     ("retry", "[generation=N]"),
     ("requests", ""),
@@ -52,6 +54,13 @@ pub(crate) enum Line {
     EndEvents,
     /// Sets the store's quota to this percentage of its filesystem.
     QuotaShare(u8),
+    /// Asks for a removal, and waits at most `limit` until it is complete.
+    AwaitedRemoval {
+        scope: Scope,
+        mode: Mode,
+        id: Option<String>,
+        limit: Duration,
+    },
 }
 
 /// One command.
@@ -229,6 +238,14 @@ pub(crate) fn numbered_lines(written: &[u8]) -> Result<Vec<(usize, &str)>, (usiz
     Ok(lines)
 }
 
+/// Whether a text ends in a line that has the word `wait` and no newline. Its write must fail: the line would
+/// only run at the close, and a shell would take the success of the write for the acknowledgement.
+pub(crate) fn ends_in_open_wait(written: &[u8]) -> bool {
+    let last = String::from_utf8_lossy(written.rsplit(|b| *b == b'\n').next().unwrap_or_default());
+    let mut words = words_of(&last);
+    words.next().is_some_and(|first| !first.starts_with('#')) && words.any(|word| word.starts_with("wait="))
+}
+
 /// How many lines end in a text.
 pub(crate) fn newlines(text: &[u8]) -> usize {
     text.split(|b| *b == b'\n').count() - 1
@@ -240,6 +257,7 @@ pub fn parse(line: &str) -> Result<Command> {
         Line::Command(command) => Ok(command),
         Line::EndEvents => Err(invalid("only the control file of a mount takes the command events")),
         Line::QuotaShare(_) => Err(invalid("only the control file of a mount takes a quota in percent")),
+        Line::AwaitedRemoval { .. } => Err(invalid("only the control file of a mount takes the word wait")),
     }
 }
 
@@ -280,7 +298,7 @@ pub(crate) fn parse_line(line: &str) -> Result<Line> {
             prefetch(words.only(&["action", "path", "bytes", "time", "share"])?).map(Command::Prefetch)
         }
         "epoch" => Ok(Command::Epoch { tenant: tenant(words.only(&["tenant"])?.need("tenant")?)? }),
-        "remove-all" => remove_all(&words.only(&["scope", "tenant", "mode", "id"])?),
+        "remove-all" => return remove_all(&words.only(&["scope", "tenant", "mode", "id", "wait"])?),
         "query" => query(&words.only(&["generation", "id"])?),
         "retry" => {
             let words = words.only(&["generation"])?;
@@ -337,7 +355,7 @@ fn prefetch(words: Words<'_>) -> Result<PrefetchAction> {
     Ok(PrefetchAction::Start { path: names.map(decode).collect::<Result<_>>()?, bounds })
 }
 
-fn remove_all(words: &Words<'_>) -> Result<Command> {
+fn remove_all(words: &Words<'_>) -> Result<Line> {
     let scope = scope(words, words.get("tenant").map(|_| "tenant"))?;
     let mode = match (words.get("mode"), &scope) {
         (None, _) => Mode::Physical,
@@ -350,7 +368,11 @@ fn remove_all(words: &Words<'_>) -> Result<Command> {
             return Err(invalid(format!("mode={} is neither physical nor logical", shown(other))));
         }
     };
-    Ok(Command::RemoveAll { scope, mode, id: words.get("id").map(str::to_owned) })
+    let id = words.get("id").map(str::to_owned);
+    Ok(match words.get("wait").map(parse_duration).transpose()? {
+        Some(limit) => Line::AwaitedRemoval { scope, mode, id, limit },
+        None => Line::Command(Command::RemoveAll { scope, mode, id }),
+    })
 }
 
 fn query(words: &Words<'_>) -> Result<Command> {
@@ -376,7 +398,10 @@ fn ack(words: &Words<'_>) -> Result<Command> {
 /// The scope of the words `scope` and `tenant`; `implied` stands for a missing `scope`.
 fn scope(words: &Words<'_>, implied: Option<&'static str>) -> Result<Scope> {
     let Some(word) = words.get("scope").or(implied) else {
-        let sentence = format!("{}: the word scope is missing (scope=global, or tenant=NAME)", words.command);
+        let sentence = format!(
+            "{}: the word scope is missing (tenant=NAME, or scope=global at the root of the mount)",
+            words.command
+        );
         return Err(invalid(sentence));
     };
     match (word, words.get("tenant")) {

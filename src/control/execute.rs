@@ -1,5 +1,7 @@
 //! Carrying a command out.
 
+use std::time::Instant;
+
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
@@ -8,11 +10,12 @@ use super::permission::{self, Requester};
 use super::prefetch::PrefetchProgress;
 use super::removals::Removals;
 use super::report::{self, MountFacts, members};
+use super::wait::{RemovalWait, described};
 use crate::config::{DiskAmount, TenantEviction};
 use crate::error::{Error, Kind, Result, invalid};
 use crate::key::Tenant;
-use crate::ledger::{Request, RequestName};
-use crate::scope::Generation;
+use crate::ledger::{Request, RequestName, Submitted};
+use crate::scope::{Generation, Mode, Scope};
 use crate::store::{FeedEvent, ROOT, Store};
 
 /// Does what a command says; the fields of the reply.
@@ -69,11 +72,9 @@ pub fn execute(
         }
         Command::Prefetch(action) => prefetch(removals, asker, action),
         Command::RemoveAll { scope, mode, id } => {
-            permission::may_remove(store, asker, scope)?;
-            let submitted = removals.submit(scope, *mode, id.as_deref());
-            submitted.map(|s| report::submitted(&s)).map_err(|e| refused(removals, asker, id.as_deref(), e))
+            remove_all(removals, asker, scope, *mode, id.as_deref()).map(|s| report::submitted(&s))
         }
-        Command::Query { request } => query(removals, asker, request),
+        Command::Query { request } => described(removals, &visible(removals, asker, request)?),
         Command::Retry { generation } => retry(removals, asker, *generation),
         Command::Requests => {
             let mut requests = removals.requests()?;
@@ -100,26 +101,47 @@ pub fn execute(
     }
 }
 
-/// [`execute`] of any line that the control file takes.
+/// [`execute`] of any line that the control file takes. It also returns what the line has to wait for.
 pub(crate) fn execute_line(
     removals: &Removals,
     facts: MountFacts,
     asker: &Requester,
     line: &Line,
-) -> Result<Map<String, Value>> {
-    match line {
-        Line::Command(command) => execute(removals, facts, asker, command),
+) -> Result<(Map<String, Value>, Option<RemovalWait>)> {
+    let fields = match line {
+        Line::Command(command) => execute(removals, facts, asker, command)?,
         Line::QuotaShare(percent) => {
             of_the_store(asker, "a quota in percent")?;
             removals.store().set_quota(DiskAmount::Percent(*percent))?;
-            quota(removals.store(), asker, None, None, (None, None, None))
+            quota(removals.store(), asker, None, None, (None, None, None))?
         }
         Line::EndEvents => {
             of_the_store(asker, "ending the event feed")?;
             removals.store().publish_event(FeedEvent::End);
-            Ok(Map::new())
+            Map::new()
         }
-    }
+        Line::AwaitedRemoval { scope, mode, id, limit } => {
+            let began = Instant::now();
+            let submitted = remove_all(removals, asker, scope, *mode, id.as_deref())?;
+            // The pause after an earlier failure could outlast the wait.
+            retry_failed(removals, scope.tenant())?;
+            let fields = report::submitted(&submitted);
+            return Ok((fields, Some(RemovalWait::new(removals, submitted.request, began, *limit))));
+        }
+    };
+    Ok((fields, None))
+}
+
+/// Requests a removal, for a line or an ioctl.
+pub(super) fn remove_all(
+    removals: &Removals,
+    asker: &Requester,
+    scope: &Scope,
+    mode: Mode,
+    id: Option<&str>,
+) -> Result<Submitted> {
+    permission::may_remove(removals.store(), asker, scope)?;
+    removals.submit(scope, mode, id).map_err(|e| refused(removals, asker, id, e))
 }
 
 fn prefetch(removals: &Removals, asker: &Requester, action: &PrefetchAction) -> Result<Map<String, Value>> {
@@ -152,14 +174,14 @@ fn of_the_store(asker: &Requester, what: &str) -> Result<()> {
     ))
 }
 
-/// The request that a command names, where it may be seen through this control file.
-fn visible(removals: &Removals, asker: &Requester, name: &RequestName) -> Result<Request> {
+/// The request that a line or an ioctl names, or `None` if it may not be seen through this control file.
+pub(super) fn query(removals: &Removals, asker: &Requester, name: &RequestName) -> Result<Option<Request>> {
     let request = removals.request(name)?;
-    if asker.may_see(&request.scope) {
-        Ok(request)
-    } else {
-        Err(Error::new(Kind::NotFound, "this tenant has no such request"))
-    }
+    Ok(asker.may_see(&request.scope).then_some(request))
+}
+
+fn visible(removals: &Removals, asker: &Requester, name: &RequestName) -> Result<Request> {
+    query(removals, asker, name)?.ok_or_else(|| Error::new(Kind::NotFound, "this tenant has no such request"))
 }
 
 /// Why a removal is refused. Where its id is that of another request, that is told only to who may see it.
@@ -172,20 +194,18 @@ fn refused(removals: &Removals, asker: &Requester, id: Option<&str>, why: Error)
     if may_be_told { why } else { invalid("this id is taken; take another id") }
 }
 
-fn query(removals: &Removals, asker: &Requester, name: &RequestName) -> Result<Map<String, Value>> {
-    let request = visible(removals, asker, name)?;
-    let mut reply = report::named(removals, std::slice::from_ref(&request))?.remove(0);
-    reply.extend(removals.done_here(&request));
-    Ok(reply)
+/// Retries the failed removals that cover a tenant, or all of them. Returns how many there were.
+fn retry_failed(removals: &Removals, tenant: Option<&Tenant>) -> Result<usize> {
+    match tenant {
+        Some(tenant) => Ok(removals.retry_tenant(tenant)),
+        None => removals.retry(None),
+    }
 }
 
 fn retry(removals: &Removals, asker: &Requester, generation: Option<u64>) -> Result<Map<String, Value>> {
     let Some(generation) = generation.map(Generation) else {
         asker.must_administer()?;
-        let retried = match &asker.tenant {
-            Some(tenant) => removals.retry_tenant(tenant),
-            None => removals.retry(None)?,
-        };
+        let retried = retry_failed(removals, asker.tenant.as_ref())?;
         return Ok(members(json!({ "retried": retried })));
     };
     let name = RequestName::Generation(generation);
@@ -284,7 +304,6 @@ mod tests {
     use super::*;
     use crate::config::{Coordinator, StoreSettings};
     use crate::os::access::Credentials;
-    use crate::scope::{Mode, Scope};
 
     #[test]
     fn a_wrong_count_is_found_and_named() {

@@ -5,8 +5,10 @@
 
 use rustix::ioctl::{Opcode, opcode};
 
+use super::command::{Command, Line};
+use super::execute::{query, remove_all};
 use super::ioctl_argument::{VERSION, long_word, word};
-use super::permission::{Requester, may_remove};
+use super::permission::{Requester, Restrictions};
 use super::removals::Removals;
 use crate::error::{Result, invalid};
 use crate::key::Tenant;
@@ -86,29 +88,26 @@ pub(crate) fn is_command(command: Opcode) -> bool {
     command == REMOVE_ALL || command == QUERY
 }
 
-/// Carries a command out; the argument as the program gets it back.
+/// Carries an ioctl out with the checks of its text command. Returns the argument as the program gets it back.
 pub(crate) fn execute(
     removals: &Removals,
     asker: &Requester,
+    restrictions: Restrictions,
     command: Opcode,
     argument: &[u8],
 ) -> Result<Vec<u8>> {
     let call = Call::parse(argument)?;
     let request = if command == QUERY {
-        if !asker.may_see(&call.scope) {
-            asker.tenant(call.scope.tenant())?;
-        }
-        removals.request(&RequestName::Generation(call.generation))?
+        let name = RequestName::Generation(call.generation);
+        restrictions.admit(&Line::Command(Command::Query { request: name.clone() }))?;
+        asker.tenant(call.scope.tenant())?;
+        let request = query(removals, asker, &name)?.filter(|request| request.scope == call.scope);
+        request.ok_or_else(|| invalid(format!("generation {} belongs to another scope", call.generation)))?
     } else {
-        may_remove(removals.store(), asker, &call.scope)?;
-        removals.submit(&call.scope, call.mode, None)?.request
+        let command = Command::RemoveAll { scope: call.scope.clone(), mode: call.mode, id: None };
+        restrictions.admit(&Line::Command(command))?;
+        remove_all(removals, asker, &call.scope, call.mode, None)?.request
     };
-    if command == QUERY && request.scope != call.scope {
-        return Err(invalid(format!(
-            "generation {} belongs to the scope {}",
-            request.generation, request.scope
-        )));
-    }
     Ok(call.answer(request.generation, request.state).into())
 }
 

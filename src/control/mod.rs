@@ -26,3 +26,4 @@ pub(crate) mod retain_ioctl;
 mod sizing_metrics;
 pub(crate) mod status;
 mod tenant_metrics;
+pub(crate) mod wait;

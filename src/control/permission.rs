@@ -83,22 +83,48 @@ pub fn may_remove(store: &Store, asker: &Requester, scope: &Scope) -> Result<()>
     }
 }
 
-/// Refuses what a tenant's owner may not ask. For uid 0 without `CAP_SYS_ADMIN` in a tenant's control file: root of a container.
-pub(crate) fn must_be_owners(line: &Line) -> Result<()> {
+/// What the mount forbids a caller beyond the rules for its user. Every line and every ioctl of a control file
+/// passes [`Restrictions::admit`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Restrictions {
+    /// The caller is uid 0 without `CAP_SYS_ADMIN` in a tenant's control file: root of a container.
+    pub(crate) is_confined: bool,
+    pub(crate) is_read_only: bool,
+}
+
+impl Restrictions {
+    pub(super) fn admit(self, line: &Line) -> Result<()> {
+        // The kernel lets no text be written to a read-only mount, but it passes every ioctl on.
+        if self.is_read_only && !matches!(line, Line::Command(Command::Query { .. })) {
+            return Err(read_only());
+        }
+        if self.is_confined { must_be_owners(line) } else { Ok(()) }
+    }
+}
+
+/// The refusal of a change on a mount with `--read-only`.
+pub(crate) fn read_only() -> Error {
+    // `Kind::Io` would count as an error of the store's disk.
+    Error::new(Kind::Coordinator(libc::EROFS), "the mount is read-only")
+}
+
+/// Refuses what a tenant's owner may not ask.
+fn must_be_owners(line: &Line) -> Result<()> {
     let is_owners = matches!(
         line,
-        Line::Command(
-            Command::Help
-                | Command::Status
-                | Command::Tenants
-                | Command::Requests
-                | Command::Quota { bytes: None, reserve: None, ttl: None, evict: None, .. }
-                | Command::Epoch { .. }
-                | Command::RemoveAll { .. }
-                | Command::Query { .. }
-                | Command::Retry { generation: Some(_) }
-                | Command::Poll { .. }
-        )
+        Line::AwaitedRemoval { .. }
+            | Line::Command(
+                Command::Help
+                    | Command::Status
+                    | Command::Tenants
+                    | Command::Requests
+                    | Command::Quota { bytes: None, reserve: None, ttl: None, evict: None, .. }
+                    | Command::Epoch { .. }
+                    | Command::RemoveAll { .. }
+                    | Command::Query { .. }
+                    | Command::Retry { generation: Some(_) }
+                    | Command::Poll { .. }
+            )
     );
     if is_owners {
         return Ok(());

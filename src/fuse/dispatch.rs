@@ -551,7 +551,7 @@ impl Filesystem for Dispatcher {
         match fs.inode(ino) {
             Inode::Virtual(v) if v.is_control() && ioctl::is_command(cmd) => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());
-                fs.on_pool(reply, move |fs| ioctl::execute(&fs.removals, &fs.asker(who, v)?, cmd, &argument));
+                fs.on_pool(reply, move |fs| fs.control_ioctl(who, v, cmd, &argument));
             }
             Inode::Virtual(v) if v.is_by_key() && cmd == find_ioctl::FIND => {
                 let (who, argument) = (fs.caller(req), in_data.to_vec());

@@ -103,6 +103,10 @@ impl Fs {
         INodeNo(self.inodes.incarnation().mark(v.number()))
     }
 
+    fn is_read_only(&self) -> bool {
+        self.settings.kernel_options.iter().any(|option| option == "ro")
+    }
+
     fn is_passthrough(&self) -> bool {
         self.passthrough.load(Ordering::Relaxed)
     }

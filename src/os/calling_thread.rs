@@ -29,8 +29,21 @@ pub(crate) fn has_sys_admin(tid: u32) -> Option<bool> {
 
 /// Whether a thread has a signal to handle, or was killed; `None` if that cannot be known.
 pub(crate) fn has_signal(tid: u32) -> Option<bool> {
+    pending_signals(tid).map(|signals| signals != 0)
+}
+
+/// Whether a thread was killed, or has a signal by which a user or a timer stops a program. Other signals, such
+/// as a shell's SIGCHLD, do not count. It is false for a thread that the daemon cannot see.
+pub(crate) fn is_asked_to_stop(tid: u32) -> bool {
+    let pending = pending_signals(tid).unwrap_or(0);
+    let stopping = [libc::SIGKILL, libc::SIGINT, libc::SIGTERM, libc::SIGHUP, libc::SIGQUIT, libc::SIGALRM];
+    stopping.iter().any(|signal| pending >> (signal - 1) & 1 == 1)
+}
+
+/// The signals that wait for a thread and that it does not block. Bit 0 stands for signal 1.
+fn pending_signals(tid: u32) -> Option<u64> {
     let status = ThreadStatus::of(tid);
-    Some((status.mask("SigPnd")? | status.mask("ShdPnd")?) & !status.mask("SigBlk")? != 0)
+    Some((status.mask("SigPnd")? | status.mask("ShdPnd")?) & !status.mask("SigBlk")?)
 }
 
 /// Whether a thread is in read(2), which is where fanotify(7) opens a file for its listener. It can wait, like [`system_call`].

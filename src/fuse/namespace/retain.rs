@@ -2,6 +2,7 @@
 
 use super::access::require;
 use super::subject::Subject;
+use crate::control::permission::read_only;
 use crate::control::retain_ioctl::RetainBatch;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
@@ -45,8 +46,8 @@ impl Fs {
         argument: &[u8],
     ) -> Result<Vec<u8>> {
         let batch = RetainBatch::parse(argument)?;
-        if self.settings.kernel_options.iter().any(|option| option == "ro") {
-            return Err(Error::new(Kind::Io(libc::EROFS), "the mount is read-only"));
+        if self.is_read_only() {
+            return Err(read_only());
         }
         let tenant = self.tenant_of_scope(by_key)?.ok_or_else(Error::no_key)?;
         let mut errno = 0;

@@ -1,5 +1,10 @@
 //! The virtual files of `.fencefs`: control, status, metrics, requests, fleet, events, and by-key.
+//!
+//! The kernel locks an inode during a write, and other writes and O_TRUNC need the same lock (`fuse_dio_lock`
+//! in fs/fuse/file.c). A write to a control file can wait for a removal. So each LOOKUP of a control file
+//! returns another inode, a *twin*, and its callers share no lock. GETATTR shows one number for all twins.
 
+mod commands;
 mod feed;
 mod feed_readers;
 pub(super) mod streams;
@@ -7,8 +12,8 @@ pub(super) mod streams;
 use std::sync::Arc;
 
 use fuser::{
-    FileAttr, FileHandle, FileType, FopenFlags, PollEvents, PollNotifier, ReplyData, ReplyEmpty, ReplyOpen,
-    ReplyPoll, ReplyWrite,
+    FileAttr, FileHandle, FileType, FopenFlags, INodeNo, PollEvents, PollNotifier, ReplyData, ReplyEmpty,
+    ReplyOpen, ReplyPoll, ReplyWrite,
 };
 use serde_json::{Map, Value};
 
@@ -17,8 +22,9 @@ use super::caller::Caller;
 use super::inodes::incarnation::VIRTUAL_BIT;
 use super::open_files::transfer::Position;
 use super::reply::{Answer, errno};
-use crate::control::batch::{Batch, MOST_WAITING_BYTES, Replies};
-use crate::control::permission::Requester;
+use crate::control::batch::MOST_WAITING_BYTES;
+use crate::control::ioctl;
+use crate::control::permission::{Requester, Restrictions};
 use crate::control::report::{self, MountFacts};
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
@@ -57,15 +63,17 @@ const NAMES: [(&[u8], VirtualFile); 7] = [
 pub(super) struct VirtualIno {
     what: VirtualFile,
     scope: u32,
+    /// Which inode of a control file it is, below [`streams::TWINS`].
+    twin: u16,
 }
 
 impl VirtualIno {
     pub(super) fn directory(scope: u32) -> Self {
-        VirtualIno { what: VirtualFile::Directory, scope }
+        VirtualIno { what: VirtualFile::Directory, scope, twin: 0 }
     }
 
     pub(super) fn socket(scope: u32) -> Self {
-        VirtualIno { what: VirtualFile::Socket, scope }
+        VirtualIno { what: VirtualFile::Socket, scope, twin: 0 }
     }
 
     /// The directory that it stands in.
@@ -75,12 +83,20 @@ impl VirtualIno {
 
     pub(super) fn from_number(number: u64) -> Self {
         let mut files = NAMES.into_iter().map(|(_, what)| what).chain([VirtualFile::Socket]);
-        let what = files.find(|what| *what as u64 == number & 0xff).unwrap_or(VirtualFile::Directory);
-        VirtualIno { what, scope: (number >> 8) as u32 }
+        let what = files.find(|what| *what as u64 == number & 0xf).unwrap_or(VirtualFile::Directory);
+        let twin = (number >> 40 & 0xff) << 4 | number >> 4 & 0xf;
+        VirtualIno { what, scope: (number >> 8) as u32, twin: twin as u16 }
     }
 
+    /// The number of the file, which its twins share.
     pub(super) fn number(self) -> u64 {
         VIRTUAL_BIT | u64::from(self.scope) << 8 | self.what as u64
+    }
+
+    /// The number of this twin. It takes the free bits on both sides of the scope.
+    fn twin_number(self) -> u64 {
+        let twin = u64::from(self.twin);
+        self.number() | twin >> 4 << 40 | (twin & 0xf) << 4
     }
 
     pub(super) fn is_control(self) -> bool {
@@ -96,6 +112,11 @@ impl VirtualIno {
 fn lines(objects: impl IntoIterator<Item = Map<String, Value>>) -> Vec<u8> {
     let text: String = objects.into_iter().map(|object| format!("{}\n", Value::Object(object))).collect();
     printable::lines(&text).into_owned().into_bytes()
+}
+
+/// Logs the error of a line that ran at a close, because shells ignore the result of close(2).
+fn log_late_failure(error: &Error) {
+    log::warn!("a command without a newline failed when its control file was closed: {error}");
 }
 
 fn no_such_file() -> Error {
@@ -156,7 +177,16 @@ impl Fs {
 
     pub(super) fn lookup_virtual(&self, dir: VirtualIno, name: &[u8]) -> Result<FileAttr> {
         let found = self.rows(dir).into_iter().skip(2).find(|(row, _)| *row == name);
-        found.map(|(_, v)| self.virtual_attr(v)).ok_or_else(no_such_file)
+        let (_, mut file) = found.ok_or_else(no_such_file)?;
+        if file.is_control() {
+            file.twin = self.streams.unused_twin(file.number());
+        }
+        Ok(FileAttr { ino: self.twin_ino(file), ..self.virtual_attr(file) })
+    }
+
+    /// The number by which the kernel knows a virtual inode.
+    fn twin_ino(&self, v: VirtualIno) -> INodeNo {
+        INodeNo(self.inodes.incarnation().mark(v.twin_number()))
     }
 
     /// by-key belongs to a tenant, the fleet to the whole mount.
@@ -214,8 +244,8 @@ impl Fs {
             VirtualFile::Fleet => Some(lines(self.removals.storages()?.iter().map(report::storage))),
             VirtualFile::Directory | VirtualFile::ByKey | VirtualFile::Socket => return Err(no_such_file()),
         };
-        let handle = self.streams.open(who.tid, v.number(), text);
-        self.cache.mark_not_empty(self.virtual_ino(v));
+        let handle = self.streams.open(who.tid, v.number(), v.twin, text);
+        self.cache.mark_not_empty(self.twin_ino(v));
         Ok(FileHandle(handle))
     }
 
@@ -297,7 +327,7 @@ impl Fs {
         if !process::same_process(who.tid, opener) {
             return reply.ok();
         }
-        self.once_ended(who, v, fh, move |_, ended| reply.answer(ended));
+        self.once_ended(who, v, fh, move |_, ended| reply.answer(ended.inspect_err(log_late_failure)));
     }
 
     /// RELEASE of a virtual file: whoever wrote the last line is gone, and so is its end.
@@ -305,7 +335,9 @@ impl Fs {
         self.close_feed(fh.0);
         for begun in self.streams.close(fh.0) {
             let fs = Arc::clone(self);
-            self.workers.run(move || drop(fs.ask(v, fh, &begun)));
+            self.workers.run(move || {
+                fs.run_lines(v, fh, begun, |_, ended| drop(ended.inspect_err(log_late_failure)))
+            });
         }
         reply.ok();
     }
@@ -322,8 +354,7 @@ impl Fs {
         let fs = Arc::clone(self);
         self.workers.run(move || {
             // The container is that of the write: a close cannot look it up.
-            let ended = fs.ask(v, fh, &Written { who: Caller { ids: begun.who.ids, ..who }, ..begun });
-            then(&fs, ended);
+            fs.run_lines(v, fh, Written { who: Caller { ids: begun.who.ids, ..who }, ..begun }, then);
         });
     }
 
@@ -341,12 +372,16 @@ impl Fs {
         }
         // A command may evict: never on the event loop.
         let data = data.to_vec();
-        self.on_pool(reply, move |fs| {
+        let fs = Arc::clone(self);
+        self.workers.run(move || {
             // Now: an unfinished line may be carried out when its writer is gone.
             let who = who.identified();
             let (length, is_confined) = (data.len() as u32, fs.is_confined(who, v));
             let lines = fs.streams.take_lines(fh.0, Written { who, is_confined, text: data });
-            if lines.text.is_empty() { Ok(length) } else { fs.ask(v, fh, &lines).map(|()| length) }
+            if lines.text.is_empty() {
+                return reply.written(length);
+            }
+            fs.run_lines(v, fh, lines, move |_, done| reply.answer(done.map(|()| length)));
         });
     }
 
@@ -359,22 +394,22 @@ impl Fs {
             && !calling_thread::has_sys_admin(who.tid).unwrap_or(is_view)
     }
 
-    /// Carries lines out, and gives the replies to whom they belong.
-    fn ask(&self, v: VirtualIno, fh: FileHandle, lines: &Written) -> Result<()> {
-        let (mut replies, lines_before) = (Replies::default(), self.streams.count_lines(fh.0, &lines.text));
-        let batch = Batch { text: &lines.text, lines_before, is_confined: lines.is_confined };
-        let facts = |asker: &Requester| self.facts(asker.tenant.as_ref());
-        let done = batch.run(&self.removals, facts, self.asker(lines.who, v), &mut replies);
-        let awaited = replies.removals.clone();
-        self.streams.add(fh.0, Asker { uid: lines.who.uid, file: v.number() }, replies);
-        for generation in awaited {
-            self.tell_if_ended(generation);
-        }
-        done
+    /// IOCTL of a control file. Returns the argument with the results.
+    pub(super) fn control_ioctl(
+        &self,
+        who: Caller,
+        v: VirtualIno,
+        command: u32,
+        argument: &[u8],
+    ) -> Result<Vec<u8>> {
+        let who = who.identified();
+        let restrictions =
+            Restrictions { is_confined: self.is_confined(who, v), is_read_only: self.is_read_only() };
+        ioctl::execute(&self.removals, &self.asker(who, v)?, restrictions, command, argument)
     }
 
     /// Who asks, through this control file.
-    pub(super) fn asker(&self, who: Caller, v: VirtualIno) -> Result<Requester> {
+    fn asker(&self, who: Caller, v: VirtualIno) -> Result<Requester> {
         let daemon_uid = rustix::process::geteuid().as_raw();
         Ok(Requester { who: who.credentials(), daemon_uid, tenant: self.tenant_of_scope(v)? })
     }

@@ -8,7 +8,7 @@
 //! second line when an attempt at it has ended; a read that comes before that waits, without a thread. A fresh open that
 //! only reads gets the replies to that user's latest command in that control file, so that `echo ... > control; cat control` works.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,8 +18,9 @@ use lru::LruCache;
 use parking_lot::Mutex;
 
 use super::feed_readers::Readers;
+use crate::config::limits;
 use crate::control::batch::{MOST_WAITING_BYTES, Replies, end_line};
-use crate::control::command::{newlines, whole_lines};
+use crate::control::command::{ends_in_open_wait, newlines, whole_lines};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::Incarnation;
@@ -39,6 +40,8 @@ pub(super) struct Asker {
 
 /// For how many askers the latest replies are kept.
 const MOST_ASKERS: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+/// How many inodes one control file can have in the kernel.
+pub(super) const TWINS: u16 = 1 << 12;
 /// How long one read waits. It then ends as by a signal, so that a program which was told to end can: interrupts do not
 /// reach the daemon.
 const READ_WAIT: Duration = Duration::from_secs(1);
@@ -59,6 +62,7 @@ struct Stream {
     opener: u32,
     /// The number of its virtual inode.
     file: u64,
+    twin: u16,
     /// What each user has begun to write.
     begun_lines: Vec<Written>,
     /// Newlines that were written so far.
@@ -80,6 +84,7 @@ impl Stream {
 
 struct Tables {
     next: u64,
+    last_twin: u16,
     streams: HashMap<u64, Stream>,
     /// The replies to each asker's latest write.
     latest: LruCache<Asker, Replies>,
@@ -90,6 +95,10 @@ pub(in crate::fuse) struct Streams {
     tables: Arc<Mutex<Tables>>,
     /// Reads that wait for a line.
     pub(super) reads: Parked,
+    /// Writes that wait for a removal.
+    pub(super) waits: Parked,
+    /// The threads on which those writes ask the ledger.
+    pub(super) questions: Pool,
     /// They do not count as open files: no hand-over waits for them.
     pub(super) feed: Readers,
     incarnation: Incarnation,
@@ -98,13 +107,25 @@ pub(in crate::fuse) struct Streams {
 impl Streams {
     pub(in crate::fuse) fn new(incarnation: Incarnation, timer: &Arc<Timer>) -> Streams {
         let reads = Parked::new("fencefs-line", 1, timer);
-        let tables = Tables { next: 0, streams: HashMap::new(), latest: LruCache::new(MOST_ASKERS) };
-        Streams { tables: Arc::new(Mutex::new(tables)), reads, feed: Readers::default(), incarnation }
+        let waits = Parked::new("fencefs-waits", 1, timer);
+        let questions = Pool::on_demand("fencefs-query", limits::QUESTIONS_AT_ONCE);
+        let tables =
+            Tables { next: 0, last_twin: 0, streams: HashMap::new(), latest: LruCache::new(MOST_ASKERS) };
+        Streams {
+            tables: Arc::new(Mutex::new(tables)),
+            reads,
+            waits,
+            questions,
+            feed: Readers::default(),
+            incarnation,
+        }
     }
 
     /// Another daemon is asked: nobody who waits is answered.
     pub(in crate::fuse) fn abandon(&self, wait: Duration) {
         self.reads.abandon(wait);
+        // The next daemon does not know their handles, so it refuses the resent writes and runs no line twice.
+        self.waits.abandon(wait);
         // They poll the next daemon, whose answer to their read is ESTALE.
         self.tell(self.feed.take_polled());
     }
@@ -112,6 +133,7 @@ impl Streams {
     /// The mount is gone: so are those who wait.
     pub(in crate::fuse) fn end(&self) {
         self.reads.end();
+        self.waits.end();
     }
 
     pub(super) fn new_handle(&self) -> u64 {
@@ -120,13 +142,27 @@ impl Streams {
         self.incarnation.mark(tables.next)
     }
 
+    /// A twin of a control file that nobody has open, unless all are. Twins take turns, since the callers of
+    /// the latest look-ups may be about to open theirs.
+    pub(super) fn unused_twin(&self, file: u64) -> u16 {
+        let mut tables = self.tables.lock();
+        let open: HashSet<u16> = tables.streams.values().filter(|s| s.file == file).map(|s| s.twin).collect();
+        for _ in 0..=TWINS {
+            tables.last_twin = (tables.last_twin + 1) % TWINS;
+            if !open.contains(&tables.last_twin) {
+                break;
+            }
+        }
+        tables.last_twin
+    }
+
     /// A new open file with this text; one without is a stream.
-    pub(super) fn open(&self, opener: u32, file: u64, text: Option<Vec<u8>>) -> u64 {
+    pub(super) fn open(&self, opener: u32, file: u64, twin: u16, text: Option<Vec<u8>>) -> u64 {
         let handle = self.new_handle();
         let mut tables = self.tables.lock();
         let begun = text.is_some();
         let replies = Replies { text: text.unwrap_or_default(), removals: Vec::new() };
-        tables.streams.insert(handle, Stream { opener, file, replies, begun, ..Stream::default() });
+        tables.streams.insert(handle, Stream { opener, file, twin, replies, begun, ..Stream::default() });
         handle
     }
 
@@ -163,6 +199,9 @@ impl Streams {
             let begun = stream.begun_lines.swap_remove(at);
             written.text.splice(..0, begun.text);
             written.is_confined |= begun.is_confined;
+        }
+        if ends_in_open_wait(&written.text) {
+            return written;
         }
         let rest = written.text.split_off(whole_lines(&written.text));
         if !rest.is_empty() {
@@ -355,7 +394,7 @@ mod tests {
     #[test]
     fn an_end_is_told_once_for_each_time_it_is_awaited() {
         let streams = Streams::new(Incarnation::default(), &Timer::start().unwrap());
-        let (one, other) = (streams.open(0, 1, None), streams.open(0, 1, None));
+        let (one, other) = (streams.open(0, 1, 0, None), streams.open(0, 1, 0, None));
         streams.add(one, asker(7, 1), waiting("a\n", &[1, 2, 1]));
         streams.add(other, asker(8, 1), waiting("b\n", &[2]));
         assert!(streams.awaits(Generation(1)));
@@ -373,6 +412,15 @@ mod tests {
         };
         assert_eq!(latest(7), "a\nend 1\nend 1\nend 2\n");
         assert_eq!(latest(8), "b\nend 2\n");
+    }
+
+    #[test]
+    fn a_twin_that_is_open_is_not_given_out_again() {
+        let streams = Streams::new(Incarnation::default(), &Timer::start().unwrap());
+        let open = streams.unused_twin(1);
+        streams.open(0, 1, open, None);
+        let given: HashSet<u16> = (0..TWINS).map(|_| streams.unused_twin(1)).collect();
+        assert_eq!(given, (0..TWINS).filter(|twin| *twin != open).collect());
     }
 
     /// An operator asks in the control file of each of many tenants.
@@ -393,7 +441,7 @@ mod tests {
     #[test]
     fn a_stream_is_readable_while_a_line_waits_and_writable_always() {
         let streams = Streams::new(Incarnation::default(), &Timer::start().unwrap());
-        let handle = streams.open(0, 1, None);
+        let handle = streams.open(0, 1, 0, None);
         let both = PollEvents::POLLIN | PollEvents::POLLOUT;
         assert_eq!(streams.poll(handle, both, None), both, "the latest replies can be read");
         streams.add(handle, asker(0, 1), waiting("", &[1]));

@@ -1,0 +1,116 @@
+//! `remove-all ... wait=TIME`: what is known of the removal, and when that ends the wait.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use serde_json::{Map, Value};
+
+use super::removals::Removals;
+use super::report;
+use crate::error::{Error, Kind, Result};
+use crate::ledger::{Request, RequestName, RequestState};
+
+/// The bounds of the pause between two questions to the ledger. The pause grows with the time waited.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(2);
+const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+
+/// The members of the reply to `query`, and of the one that ends a wait.
+pub(super) fn described(removals: &Removals, request: &Request) -> Result<Map<String, Value>> {
+    let mut reply = report::named(removals, std::slice::from_ref(request))?.remove(0);
+    reply.extend(removals.done_here(request));
+    Ok(reply)
+}
+
+/// A caller's wait for one accepted removal.
+pub(crate) struct RemovalWait {
+    /// The request as it was when the wait began.
+    accepted: Request,
+    began: Instant,
+    limit: Duration,
+    latest: Mutex<Latest>,
+}
+
+/// What the ledger said last.
+struct Latest {
+    request: Request,
+    members: Map<String, Value>,
+    /// Why the last question got no answer.
+    trouble: Option<Error>,
+    /// When the next question is due. It is `None` while one is under way.
+    due: Option<Instant>,
+}
+
+impl RemovalWait {
+    pub(super) fn new(
+        removals: &Removals,
+        accepted: Request,
+        began: Instant,
+        limit: Duration,
+    ) -> RemovalWait {
+        let mut members = report::request(&accepted);
+        members.extend(removals.done_here(&accepted));
+        let latest = Latest { request: accepted.clone(), members, trouble: None, due: Some(began) };
+        RemovalWait { accepted, began, limit, latest: Mutex::new(latest) }
+    }
+
+    /// How long the ledger is left alone after an answer.
+    pub(crate) fn pause(&self) -> Duration {
+        (self.began.elapsed() / 4).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)
+    }
+
+    /// Returns true if a question is due. The caller must then call [`RemovalWait::ask`].
+    pub(crate) fn take_due_question(&self) -> bool {
+        self.latest.lock().due.take_if(|due| *due <= Instant::now()).is_some()
+    }
+
+    /// Asks the ledger about the request. This is the only method that can block.
+    pub(crate) fn ask(&self, removals: &Removals) {
+        let request = removals.request(&RequestName::Generation(self.accepted.generation));
+        let answer = request.and_then(|request| Ok((described(removals, &request)?, request)));
+        let due = Some(Instant::now() + self.pause());
+        let mut latest = self.latest.lock();
+        match answer {
+            Ok((members, request)) => *latest = Latest { request, members, trouble: None, due },
+            Err(e) => {
+                latest.trouble = Some(e);
+                latest.due = due;
+            }
+        }
+    }
+
+    /// How the wait ends, or `None` if it goes on.
+    pub(crate) fn outcome(&self) -> Option<Result<()>> {
+        let latest = self.latest.lock();
+        let request = &latest.request;
+        if request.state == RequestState::Complete {
+            return Some(Ok(()));
+        }
+        // An error from before the wait does not count, since its cause may have been repaired.
+        let is_new_error =
+            self.accepted.last_error.is_none() || request.failed_attempts > self.accepted.failed_attempts;
+        if let Some(why) = request.last_error.as_ref().filter(|_| is_new_error) {
+            return Some(Err(self.ended(libc::EIO, &format!("an attempt failed ({why})"))));
+        }
+        if self.began.elapsed() < self.limit {
+            return None;
+        }
+        let trouble = latest.trouble.as_ref().map_or(String::new(), |e| format!(" ({e})"));
+        let why = format!("the removal is not complete after {:?}{trouble}", self.limit);
+        Some(Err(self.ended(libc::ETIMEDOUT, &why)))
+    }
+
+    /// The error of a wait that ends before the removal is complete.
+    pub(crate) fn ended(&self, errno: i32, why: &str) -> Error {
+        let generation = self.accepted.generation;
+        let message = format!(
+            "{why}; request {generation} is durable and continues, and query generation={generation} shows its state"
+        );
+        // `Kind::Io` would count as an error of this host's disk.
+        Error::new(Kind::Coordinator(errno), message)
+    }
+
+    /// The members of the reply that ends the wait.
+    pub(super) fn members(&self) -> Map<String, Value> {
+        self.latest.lock().members.clone()
+    }
+}

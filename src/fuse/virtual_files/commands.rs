@@ -1,0 +1,102 @@
+//! Runs the lines that were written to a control file, and holds a write back while it waits for a removal.
+//!
+//! A waiting write has no thread. It is parked, and checked by a thread that never blocks, so a ledger that
+//! hangs delays neither its time limit nor a signal.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use fuser::FileHandle;
+
+use super::VirtualIno;
+use super::streams::{Asker, Written};
+use crate::control::batch::Batch;
+use crate::control::permission::{Requester, Restrictions};
+use crate::control::wait::RemovalWait;
+use crate::error::Result;
+use crate::fuse::Fs;
+use crate::fuse::caller::Caller;
+use crate::os::calling_thread;
+
+/// The longest pause between two checks of a waiting write. A hand-over keeps its gate closed for longer.
+const CHECK_PAUSE: Duration = Duration::from_millis(100);
+
+type Finish = Box<dyn FnOnce(&Arc<Fs>, Result<()>) + Send>;
+
+/// Lines that are being run, and who gets their replies.
+struct Running {
+    batch: Batch,
+    who: Caller,
+    file: VirtualIno,
+    fh: FileHandle,
+    finish: Finish,
+}
+
+impl Fs {
+    /// Carries lines out, adds their replies to the open file, and calls `finish`. Not for the event loop.
+    pub(super) fn run_lines(
+        self: &Arc<Self>,
+        file: VirtualIno,
+        fh: FileHandle,
+        lines: Written,
+        finish: impl FnOnce(&Arc<Fs>, Result<()>) + Send + 'static,
+    ) {
+        let lines_before = self.streams.count_lines(fh.0, &lines.text);
+        let restrictions = Restrictions { is_confined: lines.is_confined, is_read_only: self.is_read_only() };
+        let batch = Batch::new(lines.text, lines_before, restrictions);
+        self.continue_lines(Running { batch, who: lines.who, file, fh, finish: Box::new(finish) });
+    }
+
+    fn continue_lines(self: &Arc<Self>, mut running: Running) {
+        let facts = |asker: &Requester| self.facts(asker.tenant.as_ref());
+        match running.batch.run(&self.removals, facts, self.asker(running.who, running.file)) {
+            Ok(Some(wait)) => self.check_wait(running, Arc::new(wait)),
+            done => self.finish_lines(running, done.map(drop)),
+        }
+    }
+
+    fn finish_lines(self: &Arc<Self>, running: Running, done: Result<()>) {
+        let replies = running.batch.into_replies();
+        let awaited = replies.removals.clone();
+        self.streams.add(running.fh.0, Asker { uid: running.who.uid, file: running.file.number() }, replies);
+        for generation in awaited {
+            self.tell_if_ended(generation);
+        }
+        (running.finish)(self, done);
+    }
+
+    /// Ends a wait, or parks it until the next check.
+    fn check_wait(self: &Arc<Self>, mut running: Running, wait: Arc<RemovalWait>) {
+        if let Some(outcome) = wait.outcome().or_else(|| self.interruption(running.who, &wait)) {
+            let fs = Arc::clone(self);
+            return self.workers.run(move || match running.batch.end_wait(&wait, outcome) {
+                Ok(()) => fs.continue_lines(running),
+                Err(e) => fs.finish_lines(running, Err(e)),
+            });
+        }
+        if wait.take_due_question() {
+            let wait = Arc::downgrade(&wait);
+            let removals = Arc::clone(&self.removals);
+            self.streams.questions.run(move || drop(wait.upgrade().inspect(|wait| wait.ask(&removals))));
+        }
+        let due = Instant::now() + wait.pause().min(CHECK_PAUSE);
+        let mut parked = Some((Arc::clone(self), running, wait));
+        let check = move |_| {
+            if let Some((fs, running, wait)) = parked.take() {
+                fs.check_wait(running, wait);
+            }
+            true
+        };
+        self.streams.waits.park(self.streams.waits.changes(), due, Box::new(check));
+    }
+
+    /// The outcome of a wait that must end whatever becomes of its removal.
+    fn interruption(&self, who: Caller, wait: &RemovalWait) -> Option<Result<()>> {
+        if calling_thread::is_asked_to_stop(who.tid) {
+            // After EINTR, shells and runtimes repeat the write, which would request another removal.
+            return Some(Err(wait.ended(libc::ECANCELED, "a signal ended the wait")));
+        }
+        // A hand-over delays every open on the mount for as long as a control file stays open.
+        self.gate.is_closed().then(|| Err(wait.ended(libc::ESTALE, "a new daemon is taking over the mount")))
+    }
+}
