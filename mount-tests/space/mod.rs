@@ -7,5 +7,6 @@ pub(crate) mod full_disk;
 mod neighbours;
 mod never_evict;
 mod quota;
+mod redirection;
 mod runaway;
 mod ttl;

@@ -7,7 +7,7 @@ use fuser::{FileHandle, ReplyEmpty};
 use super::pending_write::PendingWrite;
 use super::table::{Handle, NO_FLUSH_BIT};
 use crate::config::limits;
-use crate::error::{Kind, Result};
+use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;
 use crate::fuse::caller::Caller;
 use crate::fuse::kernel_cache::Stale;
@@ -50,9 +50,13 @@ impl Fs {
         };
         let (value, attr, after) = (Arc::clone(&writing), writing.attr(), self.closing_beside(&writing));
         let is_slow = self.closes_slowly(&handle, Some(attr));
-        let run = move |fs: &Arc<Fs>, _: &_| fs.flush_write(who, handle.opened_by, &writing, &attr);
-        let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<Stale>| match done {
-            Ok(stale) => {
+        let run = move |fs: &Arc<Fs>, _: &_| {
+            let refusal = fs.refusal_for_heir(who, &writing, &attr);
+            Ok((fs.flush_write(who, handle.opened_by, &writing, &attr)?, refusal))
+        };
+        let answer = move |fs: &Arc<Fs>, reply: ReplyEmpty, done: Result<(Stale, Option<Error>)>| match done {
+            Ok((_, Some(refusal))) if value.is_staged() => reply.error(errno(&refusal)),
+            Ok((stale, _)) => {
                 let later = Arc::clone(fs);
                 let answer = move || {
                     later.cache.after_catching_up(&value.home, Vec::new(), Box::new(move || reply.ok()))
@@ -66,6 +70,20 @@ impl Fs {
             }
         };
         self.schedule(Plan { after, ..Plan::change(is_slow) }, reply, run, answer);
+    }
+
+    /// Why a staged value cannot be published as it is, if the closer has only inherited the descriptor. That
+    /// close decides nothing, but in `cat big > key` under dash it is the only one whose result is checked.
+    fn refusal_for_heir(&self, who: Caller, writing: &PendingWrite, attr: &Attr) -> Option<Error> {
+        let process = self.opens.processes.of(who);
+        if writing.state(|w| w.is_opener(process) || w.is_deferred() || !w.is_staged_under_name()) {
+            return None;
+        }
+        if attr.size_bytes == 0 || writing.integrity.is_doomed() {
+            return writing.integrity.check_whole().err();
+        }
+        let at = writing.place();
+        self.store.lack_of_room(&writing.home, writing.node, attr, self.store.child(at.dir, &at.name))
     }
 
     /// FLUSH of a value that had `attr` when the request came.
