@@ -371,3 +371,20 @@ fn a_coordinator_file_is_read_as_it_was_saved_and_an_empty_one_refused() {
     m.mount();
     assert_eq!(m.status()["coordinator"], "local");
 }
+
+#[test]
+fn path_takes_a_mountpoint_for_its_store() {
+    let m = Builder::new().mount();
+    Control::open(&m).remove("tenant=default");
+    let path =
+        |dir: &std::path::Path| fencefs(["path", dir.to_str().unwrap(), "--tenant", "default", "k"]).ok();
+    assert_eq!(path(&m.mnt), path(&m.store));
+}
+
+#[test]
+fn the_help_has_a_line_that_clears_a_tenant() {
+    let m = Builder::new().mount();
+    let help = fencefs(["--help"]).ok();
+    let line = help.lines().find(|line| line.contains("echo ")).unwrap().replace("MOUNTPOINT", "$R");
+    assert_eq!(m.shell(&format!("mkdir $R/a; echo x > $R/a/k; {line}; ls $R/a")).ok(), "");
+}

@@ -21,7 +21,7 @@ pub use evict::{
     TenantEviction, parse_order_interval,
 };
 pub(crate) use tenants::{Declaration, DeclaredSettings, TenantsFile};
-pub(crate) use text::{DiskAmount, parse_disk_amount, parse_id};
+pub(crate) use text::{DiskAmount, parse_disk_amount, parse_id, unusual_space};
 pub use text::{
     format_size, named, parse_address, parse_duration, parse_fence_wait, parse_mode, parse_percent,
     parse_size, parse_ttl, parse_whole, saved_text, typed,

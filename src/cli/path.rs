@@ -10,16 +10,17 @@ use clap::Args;
 use serde_json::json;
 
 use super::shared::values;
-use super::{cannot, print};
+use super::{cannot, complain, print};
 use crate::error::Result;
 use crate::format::superblock::Superblock;
 use crate::format::{layout, layout::Shards, legacy};
 use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
+use crate::os::mountinfo;
 
 /// Show which file holds a key, in the store and in Mooncake's layout
 #[derive(Debug, Args)]
 pub(super) struct PathArgs {
-    /// Directory that holds the store. It need not exist, and the command changes nothing in it
+    /// Directory that holds the store, or its mountpoint. It need not exist, and the command changes nothing in it
     store: PathBuf,
     /// The tenant that the key belongs to
     #[arg(long, value_name = "NAME", value_parser = values::tenant)]
@@ -34,9 +35,28 @@ pub(super) struct PathArgs {
 /// Shows the paths of a key.
 pub(super) fn run(args: &PathArgs) -> Result<()> {
     let key = Key::new(args.key.clone().into_vec())?;
-    let shards = shards(&args.store)?;
-    let places = RecordPlaces::of(&args.tenant, &key, epoch(&args.store, &args.tenant)?, shards);
+    let store = store_behind(&args.store).unwrap_or_else(|| args.store.clone());
+    let shards = shards(&store)?;
+    let places = RecordPlaces::of(&args.tenant, &key, epoch(&store, &args.tenant)?, shards);
     print(if args.json { places.json(&args.tenant, &key) } else { places.human() })
+}
+
+/// The store of the fencefs mount that `path` is in, if this process can read that store.
+fn store_behind(path: &Path) -> Option<PathBuf> {
+    let mounts = mountinfo::read().ok()?;
+    let mount = mountinfo::containing(&mounts, &fs::canonicalize(path).ok()?).filter(|m| m.is_fencefs())?;
+    let is_readable = fs::read_dir(mount.source.join("data/t")).is_ok();
+    let consequence = if is_readable {
+        "the canonical path is relative to that store"
+    } else {
+        "that store cannot be read from here, so the epoch and the canonical path may be wrong"
+    };
+    complain(&format!(
+        "{} is a mount of the store {}; {consequence}",
+        path.display(),
+        mount.source.display()
+    ));
+    is_readable.then(|| mount.source.clone())
 }
 
 /// Where records stand in a store, or will in one that is not there yet. One whose names this build does not know is refused.

@@ -5,10 +5,12 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use toml::Spanned;
-use toml::de::{DeTable, DeValue};
+use toml::de::{DeInteger, DeTable, DeValue};
 
 use super::evict::TenantEviction;
-use super::text::{format_size, named, parse_id, parse_mode, parse_size, parse_ttl, saved_text, typed};
+use super::text::{
+    character_name, format_size, named, parse_id, parse_mode, parse_size, parse_ttl, saved_text, typed,
+};
 use crate::error::{Error, Result, invalid};
 use crate::key::Tenant;
 
@@ -90,7 +92,9 @@ impl TenantsFile {
                     DeValue::Table(_) => Err(invalid(format!(
                         "tables cannot be nested: a tenant's name stands alone, and in quotes if it has a dot, as in [\"{name}.{key}\"]"
                     ))),
-                    _ => settings.set(key, text.get(value.span()).unwrap_or_default()),
+                    // The digits of a mode are octal, although TOML reads them as decimal.
+                    DeValue::Integer(number) if key != "mode" => settings.set(key, &decimal(number)),
+                    _ => settings.set(key, &text.get(value.span()).unwrap_or_default().replace('_', "")),
                 };
                 set.map_err(|e| file.at_line(line, e))?;
                 if matches!(key, "quota" | "reserve" | "evict") {
@@ -116,15 +120,28 @@ fn in_order<'a>(table: &'a DeTable<'a>) -> Vec<(Range<usize>, &'a str, &'a Spann
     entries
 }
 
-/// Names a curly quote or an unusual space in `line`, which the parser's message would not explain.
+/// A TOML integer in plain digits, however it was spelled.
+fn decimal(number: &DeInteger<'_>) -> String {
+    u64::from_str_radix(number.as_str(), number.radix())
+        .map_or_else(|_| number.to_string(), |n| n.to_string())
+}
+
+/// Names a curly quote, an unusual space or a leading zero in `line`, which the parser's message would not explain.
 fn syntax_error(message: &str, line: &str) -> Error {
-    match line.chars().take_while(|c| *c != '#').find(|c| !c.is_ascii()) {
-        Some(c) => invalid(format!(
-            "it has the character U+{:04X}; use only ASCII, with straight quotes and plain spaces",
-            u32::from(c)
-        )),
-        None => invalid(format!("{message} ({SYNTAX})")),
+    let code = line.split('#').next().unwrap_or_default();
+    if let Some(odd) = code.chars().find(|c| !c.is_ascii()) {
+        let name = character_name(odd);
+        return invalid(format!("it has {name}; use only ASCII, with straight quotes and plain spaces"));
     }
+    for setting in code.split([',', '{', '}']) {
+        let Some((key, value)) = setting.split_once('=') else { continue };
+        let value = value.trim();
+        if value.len() > 1 && value.starts_with('0') && value.bytes().all(|b| b.is_ascii_digit()) {
+            let key = key.trim();
+            return invalid(format!("a number in TOML cannot begin with 0; write {key} = \"{value}\""));
+        }
+    }
+    invalid(format!("{message} ({SYNTAX})"))
 }
 
 impl DeclaredSettings {
@@ -193,12 +210,25 @@ mod tests {
     }
 
     #[test]
+    fn a_number_may_have_any_spelling_of_toml() {
+        for number in ["20_971_520", "+20971520", "0x140_0000"] {
+            let file = read(format!("[a]\nquota = {number}\nowner = 1_000\nmode = 0o2_750")).unwrap();
+            let settings = file.tenants[0].settings;
+            assert_eq!(settings.quota_bytes, Some(Some(20 << 20)), "{number}");
+            assert_eq!(settings.uid, Some(1000));
+            assert_eq!(settings.mode, Some(0o2750));
+        }
+    }
+
+    #[test]
     fn a_mistake_names_its_line() {
         for (mistake, cause) in [
             ("qouta = \"1G\"", "unknown setting \"qouta\""),
             ("quota = 2TiB", "quota = \"2TiB\""),
             ("quota = 100", "no unit"),
             ("quota = \u{201c}1G\u{201d}", "U+201C"),
+            ("quota =\u{a0}\"1G\"", "a no-break space (U+00A0)"),
+            ("mode = 0700 # private", "cannot begin with 0; write mode = \"0700\""),
             ("mode = \"rwx\"", "not octal"),
             ("owner = \"vllm\"", "id NAME"),
             ("keep_directories = 2", "true or false"),

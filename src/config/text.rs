@@ -34,6 +34,21 @@ fn is_blank(c: char) -> bool {
     c.is_whitespace() || c == '\u{feff}'
 }
 
+/// Names a character that a reader may not be able to tell from an ASCII one.
+pub(crate) fn character_name(c: char) -> String {
+    let code = format!("U+{:04X}", u32::from(c));
+    match c {
+        '\u{a0}' | '\u{2007}' | '\u{202f}' => format!("a no-break space ({code})"),
+        _ if c.is_whitespace() => format!("a typographic space ({code})"),
+        _ => format!("the character {code}"),
+    }
+}
+
+/// Names the first space in a text that is not ASCII, and so separates no words.
+pub(crate) fn unusual_space(text: &str) -> Option<String> {
+    text.chars().find(|c| c.is_whitespace() && !c.is_ascii()).map(character_name)
+}
+
 /// The text of a file as a person has saved it: in UTF-8, or in UTF-16 as some programs write it, with a mark of that or
 /// without, and with whatever ends of lines. A byte that is neither becomes U+FFFD.
 pub fn saved_text(bytes: &[u8]) -> String {

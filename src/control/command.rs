@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::prefetch::{DEFAULT_SHARE_PERCENT, DEFAULT_TIME, PrefetchBounds};
 use crate::config::{
     DiskAmount, TenantEviction, parse_disk_amount, parse_duration, parse_percent, parse_size, parse_ttl,
+    unusual_space,
 };
 use crate::error::{Error, Result, invalid};
 use crate::key::Tenant;
@@ -264,6 +265,13 @@ pub fn parse(line: &str) -> Result<Command> {
 /// [`parse`] of any line that the control file takes.
 pub(crate) fn parse_line(line: &str) -> Result<Line> {
     check_line(line)?;
+    parse_words(line).map_err(|e| match unusual_space(line) {
+        Some(space) => e.context(format!("the line has {space}, which does not separate words")),
+        None => e,
+    })
+}
+
+fn parse_words(line: &str) -> Result<Line> {
     let mut parts = words_of(line);
     let Some(name) = parts.next() else { return Err(invalid("an empty line is not a command")) };
     let words = Words::new(name, parts)?;
@@ -659,6 +667,7 @@ mod tests {
     #[test]
     fn removals_never_guess() {
         refused("remove-all", "scope is missing");
+        refused("remove-all\u{a0}tenant=a", "no-break space");
         refused("remove-all id=x", "scope is missing");
         refused("remove-all scope=global tenant=a", "no tenant");
         refused("remove-all scope=tenant", "tenant is missing");

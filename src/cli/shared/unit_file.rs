@@ -7,6 +7,8 @@ use std::ffi::OsString;
 use std::io::Read;
 use std::path::Path;
 
+use crate::config::unusual_space;
+
 /// The environment variable in which the unit names its file.
 const VARIABLE: &str = "FENCEFS_UNIT_FILE";
 const SETTINGS: [&str; 4] = ["DRIVE", "STORE", "MOUNTPOINT", "OPTIONS"];
@@ -108,6 +110,13 @@ fn check_value(name: &str, value: &Value) -> Option<Mistake> {
         (format!("systemd does not expand $ or ~ in {name}"), "write the value out")
     } else if value.text.starts_with(['\u{201c}', '\u{2018}', '\u{a0}']) {
         (format!("{name} begins with a typographic quote or space"), "remove it")
+    } else if let Some(space) = unusual_space(&value.text) {
+        // A store is created under any name, so this is only a warning.
+        return Some(mistake(
+            false,
+            format!("{name} has {space}"),
+            "remove it, or type a plain space instead",
+        ));
     } else {
         return None;
     };
@@ -279,6 +288,7 @@ mod tests {
             ("TEAM=\"a\nDRIVE=/d\n", true, "never closed"),
             ("DRIVE=/d\nTEAM=\"a\n", false, "never closed"),
             ("OPTIONS=a \\\r\n --size 1G\r\n", true, "line 2: systemd ignores these options"),
+            ("OPTIONS=--preset\u{a0}engines", false, "line 1: OPTIONS has a no-break space"),
             ("DRIVE: /d", true, "without `=`"),
             ("[Service]", false, "without `=`"),
             ("OPTIONS=a\nOPTIONS=b", false, "line 1: line 2 replaces"),
