@@ -1,4 +1,4 @@
-//! `remove-all ... wait=TIME` as the manual writes it. `fleet/shell.rs` has the waits that last.
+//! The manual's recipes for a removal, from a shell, Python and C. `fleet/shell.rs` has the waits that last.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -8,7 +8,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::harness::{Builder, Mount, run};
-use crate::removal::{Control, OWNER, Stuck, assert_empty, requests};
+use crate::removal::{Control, OWNER, Stuck, assert_empty, requests, wait_complete};
 
 /// A shell, and the user who runs it.
 #[derive(Debug, Clone, Copy)]
@@ -38,8 +38,12 @@ impl Shell {
 
 /// The manual's recipe in a language, which clears the tenant `team-a` of this mount.
 pub(crate) fn recipe(m: &Mount, language: &str) -> String {
+    code_block(m, "### Waiting for a removal", language)
+}
+
+fn code_block(m: &Mount, heading: &str, language: &str) -> String {
     let manual = include_str!("../../docs/control-file.md");
-    let (_, section) = manual.split_once("### Waiting for a removal").unwrap();
+    let (_, section) = manual.split_once(heading).unwrap();
     let (_, rest) = section.split_once(&format!("```{language}\n")).unwrap();
     let (code, _) = rest.split_once("\n```").unwrap();
     code.replace("/mnt/cache", m.mnt.to_str().unwrap())
@@ -114,4 +118,40 @@ fn later_lines_run_only_after_a_complete_removal() {
     assert_eq!(control.line()["line"], 3);
     assert_eq!(control.refused("remove-all tenant=team-a wait=60").0, libc::EINVAL);
     assert_eq!(requests(&m).len(), 2);
+}
+
+#[test]
+fn the_recipe_for_c_succeeds_only_for_a_complete_removal() {
+    let mut m = Builder::new().mount();
+    let sources = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/c");
+    let lines = code_block(&m, "## ioctl", "sh").replace("/usr/share/doc/fencefs/examples", sources);
+    let (compile, clear) = lines.split_once('\n').unwrap();
+    m.shell(&format!("cd $W; {compile} -I{sources} -Wall -Wextra -Werror")).ok();
+    let clear = format!("cd $W; {clear}");
+    fill(&m);
+    assert!(m.shell(&clear.replace("team-a", "team_a")).failed().1.contains("No such file"));
+    assert_eq!(m.shell(&clear).ok(), "removal 1 is complete\n");
+    assert_empty(&m, "team-a");
+
+    fill(&m);
+    let mut stuck = Stuck::new(&m, "team-a/k1").unwrap();
+    assert!(m.shell(&clear).failed().1.contains("removal 2 has failed"));
+    stuck.release();
+    wait_complete(&m, "generation=2");
+
+    fill(&m);
+    m.set_arg("-o", "ro");
+    m.remount();
+    assert!(m.shell(&clear).failed().1.contains("Read-only file system"));
+    assert!(m.mnt.join("team-a/k1").exists());
+    assert_eq!(m.status()["last_error"], Value::Null, "the refusal is no error of the disk");
+    let mut peer = m.peer();
+    peer.run("import fcntl, struct; query = struct.pack('4I256s2Q', 1, 1, 0, 0, b'team-a', 2, 0)");
+    peer.run(
+        "with open(R + '/.fencefs/control', 'rb', 0) as control: fcntl.ioctl(control, 0xc120fc02, query)",
+    );
+
+    m.shell("mount -i -o remount,rw $R").ok();
+    m.shell(&clear).ok();
+    m.shell(&recipe(&m, "sh")).ok();
 }

@@ -3,6 +3,9 @@
 //! `struct fencefs_remove_all` in the byte order of the machine: u32 version, scope, flags, state; char tenant[256]; u64
 //! generation, reserved.
 
+#[cfg(test)]
+mod header_tests;
+
 use rustix::ioctl::{Opcode, opcode};
 
 use super::command::{Command, Line};

@@ -102,7 +102,7 @@ impl Restrictions {
     }
 }
 
-/// The refusal of a change on a mount with `--read-only`.
+/// The refusal of a change on a read-only mount.
 pub(crate) fn read_only() -> Error {
     // `Kind::Io` would count as an error of the store's disk.
     Error::new(Kind::Coordinator(libc::EROFS), "the mount is read-only")

@@ -36,6 +36,7 @@ use crate::config::MountSettings;
 use crate::control::removals::Removals;
 use crate::error::{Error, Kind, Result};
 use crate::key::RESERVED;
+use crate::os::mountinfo;
 use crate::store::{NodeId, Store};
 
 pub use crate::channels::threads::HELD_THREADS;
@@ -103,7 +104,14 @@ impl Fs {
         INodeNo(self.inodes.incarnation().mark(v.number()))
     }
 
+    /// Whether the mount is read-only now. The kernel does not tell the daemon of a remount.
     fn is_read_only(&self) -> bool {
+        let mut mounts = mountinfo::read().unwrap_or_default();
+        mounts.retain(|mount| mount.is_of(self.store.path()));
+        if mounts.is_empty() { self.began_read_only() } else { mounts.iter().all(|mount| mount.is_read_only) }
+    }
+
+    fn began_read_only(&self) -> bool {
         self.settings.kernel_options.iter().any(|option| option == "ro")
     }
 

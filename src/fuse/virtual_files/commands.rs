@@ -42,7 +42,8 @@ impl Fs {
         finish: impl FnOnce(&Arc<Fs>, Result<()>) + Send + 'static,
     ) {
         let lines_before = self.streams.count_lines(fh.0, &lines.text);
-        let restrictions = Restrictions { is_confined: lines.is_confined, is_read_only: self.is_read_only() };
+        // The kernel has let these lines be written.
+        let restrictions = Restrictions { is_confined: lines.is_confined, is_read_only: false };
         let batch = Batch::new(lines.text, lines_before, restrictions);
         self.continue_lines(Running { batch, who: lines.who, file, fh, finish: Box::new(finish) });
     }
