@@ -9,7 +9,7 @@ does not handle itself, is {"error": ...}. The engines of tiers.py also take {"p
 """
 
 import asyncio
-import ctypes
+import contextlib
 import hashlib
 import json
 import os
@@ -143,22 +143,42 @@ class LMCacheFs(LMCache):
 
 
 class LlmD:
-    """llm-d's file-system offloading: its file_io.cpp, which scripts/clients has compiled."""
+    """Imitates the file calls of llm-d's file backend, as of its commit 7be76e119ca5. None of llm-d's code runs."""
 
     def __init__(self, directory: str, model: str) -> None:
-        self.library = ctypes.CDLL(os.environ["FENCEFS_LLMD_LIBRARY"])
         self.base = os.path.join(directory, f"{model.replace('/', '_')}_{hash_of(model).hex()[:12]}_r0")
 
-    def path(self, key: str) -> bytes:
+    def path(self, key: str) -> str:
         name = hash_of(key).hex()
-        return os.path.join(self.base, name[:3], f"{name[3:5]}_g0", f"{name}.bin").encode()
+        return os.path.join(self.base, name[:3], f"{name[3:5]}_g0", f"{name}.bin")
 
     def put(self, key: str, value: bytes) -> bool:
-        return bool(self.library.store(self.path(key), value, ctypes.c_size_t(SIZE)))
+        path = self.path(key)
+        with contextlib.suppress(OSError), open(path, "rb") as stored:
+            # A stored block only gets a new access time.
+            os.utime(path, ns=(time.time_ns(), os.fstat(stored.fileno()).st_mtime_ns))
+            return True
+        temporary = f"{path}_{os.getpid()}.tmp"
+        try:
+            os.makedirs(os.path.dirname(path), exist_ok=True)
+            with open(temporary, "wb") as file:
+                file.write(value)
+                file.flush()
+                # Unlike the other engines, llm-d renames the file while it is still open.
+                os.rename(temporary, path)
+        except OSError:
+            with contextlib.suppress(OSError):
+                os.unlink(temporary)
+            return False
+        return True
 
     def get(self, key: str) -> bytes | None:
-        page = ctypes.create_string_buffer(SIZE)
-        return page.raw if self.library.load(self.path(key), page, ctypes.c_size_t(SIZE)) else None
+        try:
+            with open(self.path(key), "rb") as file:
+                file.seek(-SIZE, os.SEEK_END)
+                return file.read(SIZE)
+        except OSError:
+            return None
 
 
 ENGINES: dict[str, Callable[[str, str], Engine]] = {

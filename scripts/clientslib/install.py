@@ -1,4 +1,4 @@
-"""What the clients need: a virtual environment with pinned versions, programs of the distribution, and llm-d's source."""
+"""What the clients need: a virtual environment with pinned versions, and programs of the distribution."""
 
 import collections
 import ctypes
@@ -24,11 +24,6 @@ UV = {"uv": "0.13.15"}
 MOONCAKE = {"mooncake-transfer-engine-non-cuda": "0.3.13.post1"}
 ENVIRONMENT = os.environ.get("FENCEFS_TEST_ENVIRONMENT") or os.path.expanduser("~/.cache/fencefs-clients")
 CLIENT = os.path.join(os.path.dirname(os.path.dirname(HERE)), "client")
-LLMD_SOURCE = "https://github.com/llm-d/llm-d-kv-cache"
-LLMD_COMMIT = "7be76e119ca50c5700b3bca65a19b6a0218a9b62"
-LLMD_FILES = ("backends/fs_io/file_io.cpp", "backends/fs_io/file_io.hpp", "storage_types.hpp", "storage_handler.hpp", "logger.hpp")
-# What those include of torch, of CUDA and of the classes around them; llmd.cpp has what is used of it.
-LLMD_EMPTY = ("cuda_runtime.h", "torch/extension.h", "tensor_copier.hpp", "thread_pool.hpp")
 
 
 class Unavailable(Exception):
@@ -136,27 +131,3 @@ class Environment:
         run("gcc", "-w", "-fno-builtin", "-shared", "-fPIC", "-o", library, f"-Wl,-soname,{os.path.basename(library)}",
             f"-Wl,--version-script={library}.map", "-x", "c", "-", input=code)
         os.remove(f"{library}.map")
-
-    def llmd(self, source: str) -> str:
-        """A library of llm-d's file_io.cpp, as it is in its repository."""
-        library = os.path.join(self.directory, f"llmd-{LLMD_COMMIT[:12]}.so")
-        if os.path.exists(library):
-            return library
-        program("git")
-        program("g++")
-        build = os.path.join(self.directory, "llmd")
-        shutil.rmtree(build, ignore_errors=True)
-        os.makedirs(build)
-        if not os.path.isdir(source):
-            run("git", "clone", "-q", "--bare", "--filter=blob:none", source, f"{build}/git", timeout=600)
-            source = f"{build}/git"
-        for file in LLMD_FILES:
-            text = run("git", "-C", source, "show", f"{LLMD_COMMIT}:kv_connectors/llmd_fs_backend/csrc/storage/{file}")
-            with open(os.path.join(build, os.path.basename(file)), "w", encoding="utf-8") as out:
-                out.write(text)
-        for file in LLMD_EMPTY:
-            os.makedirs(os.path.dirname(os.path.join(build, file)), exist_ok=True)
-            with open(os.path.join(build, file), "w", encoding="ascii"):
-                pass
-        run("g++", "-std=c++17", "-O1", "-shared", "-fPIC", "-I", build, os.path.join(HERE, "llmd.cpp"), "-o", library)
-        return library
