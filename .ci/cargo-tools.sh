@@ -32,3 +32,13 @@ report_option() {
     printf "[profile.default.junit]\npath = '''%s.xml'''\nstore-success-output = true\n" "$report" >"$report.toml"
     echo "--tool-config-file=report:$report.toml"
 }
+
+# need_tests OPTION... -- FILTER...: builds the tests, and fails if none matches. `cargo test` would succeed.
+need_tests() {
+    local listed
+    listed=$(cargo test "$@" --list) || return
+    if [[ $listed != *': test'* ]]; then
+        echo "no test matches: cargo test $*" >&2
+        return 1
+    fi
+}

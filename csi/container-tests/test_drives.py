@@ -12,6 +12,7 @@ trap 'echo "failed: $BASH_COMMAND" >&2' ERR
 # The copies of other tests' mounts would keep their daemons and drives.
 findmnt -rno TARGET | grep -E '/(fencefs-test-|var/lib/)' | xargs -r umount -ilc 2>/dev/null || true
 refuses() { ! $CSI "${@:2}" 2>said && grep -q -- "$1" said || { cat said >&2; false; }; }
+is_blank() { signatures=$(wipefs "$@"); [ -z "$signatures" ]; }
 serve() { $F mount $D/store $D/mnt --preset engines --no-keep-awake; }
 """
 # The device $C plays the array of $A and $B, since the test must not need a kernel with RAID.
@@ -68,7 +69,7 @@ def test_a_device_with_any_other_signature_is_never_changed(on_node, tmp_path):
         python3 -c 'import os, sys; os.set_inheritable(os.open(sys.argv[1], os.O_EXCL), True); os.execv(sys.argv[2], sys.argv[2:])' \\
             $A $CSI prepare-node $D --device $A 2>&1 | grep -q 'is in use'
         touch $D/file; refuses 'already holds files' prepare-node $D --device $A
-        [ -z "$(wipefs $A $B)" ]
+        is_blank $A $B
     """)
 
 
@@ -85,7 +86,7 @@ def test_a_blank_device_is_formatted_once_and_erased_after_its_daemon(on_node):
         umount $D; refuses 'also holds "other"' erase-node $D --device $A
         mkdir -p $D/store/mine; refuses 'not a fencefs store' erase-node $D --device $A; rm -r $D/other $D/store
         $CSI erase-node $D --device $A; $CSI erase-node $D --device $A
-        [ ! -e $D ]; [ -z "$(wipefs $A)" ]
+        [ ! -e $D ]; is_blank $A
     """)
 
 
@@ -98,7 +99,7 @@ def test_a_mount_beside_the_drive_gets_it_once_it_is_prepared(on_node):
         timeout 60 sh -c "until $F status $P/mnt; do sleep 0.1; done" >/dev/null; [ -e $D/store/lock ]
         $F umount $P/mnt; umount $D; refuses 'no drive is mounted' prepare-node $node; [ ! -e $P/drive/store ]
         $CSI prepare-node $node --device $A; $CSI erase-node $node --device $A
-        [ ! -e $D ]; [ ! -e $P ]; [ -z "$(wipefs $A)" ]
+        [ ! -e $D ]; [ ! -e $P ]; is_blank $A
     """)
 
 
@@ -111,7 +112,7 @@ def test_several_devices_become_one_array_that_is_found_again(on_node, tmp_path)
         umount $D; $CSI prepare-node $both
         umount $D; rm holders/*; $CSI prepare-node $both
         umount $D; rm holders/*; refuses 'also holds "kept"' erase-node $both; rm $D/kept
-        $CSI erase-node $both; [ -z "$(wipefs $A $B $C)" ]
+        $CSI erase-node $both; is_blank $A $B $C
         cp member $A; refuses 'of an earlier array' prepare-node $both
         cat calls
     """

@@ -46,7 +46,7 @@ class Cargo(Programs):
         self.sh(self.CARGO + """cargo new -q --vcs none demo; cd demo
                 for i in 1 2 3; do
                     echo "fn main() { println!(\\"$i\\") }" > src/main.rs; [ $(cargo run -q --offline) = $i ]
-                    ls $M/target/debug/incremental/*/s-*/dep-graph.bin; [ -z "$(find $M/target -name '*-working')" ]
+                    ls $M/target/debug/incremental/*/s-*/dep-graph.bin; prints_nothing find $M/target -name '*-working'
                 done""")
 
     def restarted(self) -> None:

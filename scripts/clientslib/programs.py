@@ -12,11 +12,13 @@ from clientslib.install import HERE
 from clientslib.mount import Place
 
 SOURCE = "/usr/include/linux"
+# Unlike `[ -z "$(COMMAND)" ]`, this function also fails if the command fails.
+PRELUDE = 'prints_nothing() { printed=$("$@"); [ -z "$printed" ]; }\n'
 
 
 def sh(script: str, **places: str) -> str:
     """Runs a script of the shell; its variables are the places."""
-    done = subprocess.run(["bash", "-euo", "pipefail", "-c", script], capture_output=True, text=True, check=False, timeout=600,
+    done = subprocess.run(["bash", "-euo", "pipefail", "-c", PRELUDE + script], capture_output=True, text=True, check=False, timeout=600,
                           env=dict(os.environ, LC_ALL="C.UTF-8", **places))
     assert done.returncode == 0, f"exit {done.returncode}: {(done.stderr or done.stdout).strip()[-300:]}"
     return done.stdout.strip()
@@ -66,7 +68,7 @@ class Git(Programs):
         self.sh(self.GIT + """cd $M/clone; git mv tree moved; git commit -qm moved; git worktree add -q $M/work -b side
                               git worktree move $M/work $M/elsewhere; git -C $M/elsewhere mv moved/netfilter .; git -C $M/elsewhere commit -qm up""")
         self.mount.kill_daemon()
-        self.sh(self.GIT + """cd $M/clone; diff -r $SOURCE/netfilter $M/elsewhere/netfilter; [ -z "$(git status --porcelain)" ]
+        self.sh(self.GIT + """cd $M/clone; diff -r $SOURCE/netfilter $M/elsewhere/netfilter; prints_nothing git status --porcelain
                               git worktree remove $M/elsewhere; [ ! -e $M/elsewhere ]; git fsck --full""")
 
     ALL = (clone, collect, concurrent, moves)
@@ -77,13 +79,13 @@ class Rsync(Programs):
         """-a into the mount and back"""
         return self.sh("""cp -a $SOURCE $L/s; ln -s fs.h $L/s/link; chmod 600 $L/s/fs.h; touch -d 2001-02-03 $L/s/fs.h
                           rsync -a $L/s/ $M/s/; rsync -a $M/s/ $L/back/; diff -r $L/s $L/back
-                          [ -z "$(rsync -ain $L/s/ $L/back/)" ]; find $M/s -type f | wc -l""") + " files, nothing left to do"
+                          prints_nothing rsync -ain $L/s/ $L/back/; find $M/s -type f | wc -l""") + " files, nothing left to do"
 
     def changes(self) -> None:
         """--delete, --inplace and --partial over a restart"""
         self.sh("rm $L/s/fs.h; seq 100000 >> $L/s/big; rsync -a --delete $L/s/ $M/s/; seq 10 >> $L/s/big; rsync -a --inplace $L/s/ $M/s/")
         self.mount.restart()
-        self.sh("""[ -z "$(rsync -ain --delete --checksum $L/s/ $M/s/)" ]""")
+        self.sh("""prints_nothing rsync -ain --delete --checksum $L/s/ $M/s/""")
 
     def attributes(self) -> None:
         """-aX keeps attributes, and copies none of fencefs's own"""

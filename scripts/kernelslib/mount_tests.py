@@ -31,4 +31,7 @@ def run(guest: Guest, filters: list[str]) -> str:
     if status != 0:
         panics = re.findall(r"thread '(\S+)'.* panicked at (.*)\n(.*)", text)
         raise Failure("\n    ".join([summary, *(f"{name} at {place} {said[:300]}" for name, place, said in panics)]))
-    return summary
+    skips = sorted(set(re.findall(r"skipped: .*", text)))
+    if any(re.search("needs (root|CAP_SYS_ADMIN|/dev/fuse)", skip) for skip in skips):
+        raise Failure(f"the tests could not mount: {skips}")
+    return "; ".join([summary, *skips])

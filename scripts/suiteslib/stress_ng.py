@@ -29,7 +29,10 @@ def version(_):
 
 def stressors():
     said = subprocess.run(["stress-ng", "--class", "filesystem?"], check=False, capture_output=True, text=True, timeout=20)
-    return [name for name in said.stdout.partition(":")[2].split() if name not in ELSEWHERE]
+    names = [name for name in said.stdout.partition(":")[2].split() if name not in ELSEWHERE]
+    if not names:
+        raise SystemExit(f"suites: stress-ng lists no stressor of its class filesystem: {said.stderr}")
+    return names
 
 
 def run(mount, args):
