@@ -1,6 +1,7 @@
 """Sums up a run of scripts/test from its JUnit reports: the slowest tests, what was skipped and why, and what failed.
 
 Writes every test's time to times.txt beside the reports, and exits with 1 if a test or a step failed.
+With --strict, so does a skip that allowed-skips.txt does not list.
 """
 
 import argparse
@@ -8,7 +9,7 @@ import json
 import re
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from xml.etree import ElementTree
@@ -17,6 +18,13 @@ DIFFERENCES = Path(__file__).with_name("compat-differences.txt")
 KINDS_OF_DIFFERENCE = ("corrected", "reworded", "added")
 # Why nextest's list has a test that it does not run.
 LEFT_OUT = {"expression": "slow, so not in --quick (.config/slow-tests.txt)", "ignored": "marked #[ignore]: a script of its own runs it"}
+ALLOWED_SKIPS = Path(__file__).with_name("allowed-skips.txt")
+MISSING_PRIVILEGE = re.compile(r"needs (root|CAP_\w+|/dev/fuse|loop devices)")
+# A test names only the first thing that it lacks, so the advice covers all of them.
+PRIVILEGE_ADVICE = """
+This machine did not allow all tests. Run them as root on a host, or in a container that was started with:
+  docker run --privileged --volume /dev:/dev --user root --init ...
+--privileged gives CAP_SYS_ADMIN, the other capabilities and /dev/fuse. The volume makes new loop devices visible."""
 
 
 @dataclass
@@ -25,7 +33,7 @@ class Test:
     name: str
     seconds: float
     failure: str | None
-    skip: str | None
+    skips: set[str]
 
 
 def first_words(failure: ElementTree.Element, output: str) -> str:
@@ -47,8 +55,8 @@ def read_report(path: Path) -> Iterator[Test]:
         skips = [re.sub(r"(?s).*Skipped: (.*)['\"]\)$", r"\1", found.text or "") if found.get("message") == "collection skipped"
                  else found.get("message", "") for found in case.iter("skipped")]
         skips += re.findall(r"^skipped: (.*)", output, re.MULTILINE)
-        failure, skip = next(iter(failures), None), next(iter(skips), None)
-        yield Test(path.stem, name, float(case.get("time", 0)), failure, None if failure else skip)
+        failure = next(iter(failures), None)
+        yield Test(path.stem, name, float(case.get("time", 0)), failure, set() if failure else set(skips))
 
 
 def left_out(listing: Path, ran: set[str]) -> Iterator[str]:
@@ -76,7 +84,7 @@ def without_old_failures(tests: list[Test]) -> list[Test]:
     """Counts an earlier commit's test as skipped if it also failed with that commit's programs, in a report `own-*`."""
     old = {test.name for test in tests if test.report.startswith("own-") and test.failure}
     return [
-        replace(test, failure=None, skip=f"{test.name} fails here with its own commit's programs too") if test.name in old else test
+        replace(test, failure=None, skips={f"{test.name} fails here with its own commit's programs too"}) if test.name in old else test
         for test in tests
         if not test.report.startswith("own-")
     ]
@@ -92,12 +100,22 @@ def failed_steps(path: Path, tests: list[Test]) -> list[str]:
     return [step for report, _, step in (line.partition("\t") for line in lines_of(path)) if report not in explained]
 
 
+def forbidden_skips(reasons: Iterable[str], tests: list[Test]) -> Iterator[str]:
+    """A failure for each reason that --strict does not allow, with one test that gave it."""
+    allowed = [line for line in lines_of(ALLOWED_SKIPS) if line.strip() and not line.startswith("#")]
+    for reason in reasons:
+        if not any(line in reason for line in allowed):
+            example = next((f" (for example in {test.name})" for test in tests if reason in test.skips), "")
+            yield f"--strict does not allow this skip: {reason}{example}"
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("results", type=Path, help="the directory of the reports")
     parser.add_argument("--compat", metavar="COMMIT", help=f"the tests are that commit's, and {DIFFERENCES.name} applies")
     parser.add_argument("--failed-in", metavar="REPORT", help="only list the tests of this report that failed unexpectedly")
     parser.add_argument("--ended", type=int, default=0, metavar="STATUS", help="the status with which the run ended")
+    parser.add_argument("--strict", action="store_true", help=f"fail for a skip that {ALLOWED_SKIPS.name} does not list")
     args = parser.parse_args()
     expected = expected_differences(args.compat) if args.compat else {}
     if args.failed_in:
@@ -115,7 +133,7 @@ def main() -> int:
     failures += failed_steps(args.results / "failed-steps", tests)
     excusing = {test.report.removeprefix("own-") for test in tests if test.report.startswith("own-") and test.failure}
     tests = without_old_failures(tests)
-    for report_name in excusing - {test.report for test in tests if not test.failure and test.skip is None}:
+    for report_name in excusing - {test.report for test in tests if not test.failure and not test.skips}:
         failures.append(f"no test of {report_name} passes, with either program")
     tests.sort(key=lambda test: -test.seconds)
     times = [f"{test.seconds:.1f} {test.name}" for test in tests]
@@ -123,12 +141,16 @@ def main() -> int:
     if len(tests) > 10:
         print("\nThe slowest tests, in seconds:", *times[:10], sep="\n  ")
 
-    skips = Counter(test.skip for test in tests if test.skip is not None)
+    not_run = lines_of(args.results / "skipped-steps")
     for listing in args.results.glob("*.json"):
-        skips.update(left_out(listing, {test.name for test in tests}))
-    skips.update(lines_of(args.results / "skipped-steps"))
+        not_run += left_out(listing, {test.name for test in tests})
+    skips = Counter(not_run + [reason for test in tests for reason in test.skips])
     if skips:
         print("\nSkipped, wholly or in part:", *(f"{count:4} {why}" for why, count in skips.most_common()), sep="\n")
+    if any(map(MISSING_PRIVILEGE.search, skips)):
+        print(PRIVILEGE_ADVICE)
+    if args.strict:
+        failures += forbidden_skips(skips, tests)
 
     passed = 0
     print()
@@ -137,15 +159,16 @@ def main() -> int:
             print(f"Differs as listed: {test.name}: {expected[test.name]}")
         elif test.failure:
             failures.append(f"{test.name}: {test.failure}")
-        elif test.skip is None and test.name in expected:
+        elif not test.skips and test.name in expected:
             failures.append(f"{test.name}: it passes, so take it out of {DIFFERENCES.name}")
-        elif test.skip is None:
+        elif not test.skips:
             passed += 1
     if args.ended:
         failures.append(f"scripts/test ended early, with status {args.ended}")
     for failure in failures:
         print(f"FAILED {failure}")
-    print(f"{passed} passed, {len(failures)} failed, {skips.total()} skipped")
+    skipped = len(not_run) + sum(1 for test in tests if test.skips)
+    print(f"{passed} passed, {len(failures)} failed, {skipped} skipped")
     return 1 if failures else 0
 
 

@@ -1,9 +1,9 @@
 # shellcheck shell=bash
-# Sourced by scripts/test: the packages that its stages need, and the filesystem that the tests' files are on.
+# Prepares a machine for scripts/test: the packages that its stages need, FUSE, and the filesystem that the tests' files are on.
 
 # need PROGRAM PACKAGE
 need() {
-    command -v "$1" >/dev/null 2>&1 || echo "$2"
+    PATH=$PATH:/usr/sbin command -v "$1" >/dev/null 2>&1 || echo "$2"
 }
 
 # missing_packages STAGE...: prints the Debian packages that these stages lack.
@@ -27,7 +27,15 @@ missing_packages() {
         [[ $stage != @(lib|mount|client) ]] || need etcd etcd-server
         [[ $stage != @(mount|client) ]] || need fincore util-linux-extra
         case $stage in
-        mount) need openssl openssl && need ip iproute2 && need qemu-storage-daemon qemu-utils && need bindfs bindfs ;;
+        mount)
+            need openssl openssl
+            need ip iproute2
+            need qemu-storage-daemon qemu-utils
+            need bindfs bindfs
+            need busybox busybox
+            need systemd-analyze systemd
+            /usr/bin/python3 -c 'import yaml' 2>/dev/null || echo python3-yaml
+            ;;
         csi) need podman podman && need runc runc && need busybox busybox ;;
         esac
     done | sort -u
@@ -51,17 +59,41 @@ install_packages() {
         echo "could not install all of: $*"
 }
 
-# find_actionlint DIRECTORY: puts actionlint in PATH, or fails. Debian 12 has no package of it, so micromamba installs it in DIRECTORY.
-find_actionlint() {
-    PATH=$PATH:$1/bin
-    command -v actionlint >/dev/null 2>&1 && return
-    command -v micromamba >/dev/null 2>&1 && timeout 300 micromamba create -qy -p "$1" -c conda-forge actionlint >/dev/null
+# find_linter PROGRAM DIRECTORY: puts the program in PATH, or fails. If it is missing, micromamba installs it in DIRECTORY.
+find_linter() {
+    PATH=$PATH:$2/bin
+    command -v "$1" >/dev/null 2>&1 && return
+    command -v micromamba >/dev/null 2>&1 && timeout 300 micromamba create -qy -p "$2" -c conda-forge "$1" >/dev/null
 }
 
+# find_promtool DIRECTORY: puts promtool in PATH, or fails. If it is missing, its package is unpacked in DIRECTORY.
+# Debian 12 has it in the package prometheus, whose installation would start a server.
+find_promtool() {
+    PATH=$PATH:$1/usr/bin
+    command -v promtool >/dev/null 2>&1 && return
+    command -v apt-get >/dev/null 2>&1 || return
+    [ "$(id -u)" != 0 ] || timeout 300 apt-get update -qq || true
+    mkdir -p "$1"
+    local package
+    for package in promtool prometheus; do
+        env --chdir "$1" timeout 300 apt-get download -qq "$package" 2>/dev/null || continue
+        dpkg-deb --extract "$1/$package"_*.deb "$1" && return
+    done
+    return 1
+}
+
+# Provides /dev/fuse if it is missing and this machine allows its use.
 load_fuse() {
     [ "$(id -u)" = 0 ] && [ ! -e /dev/fuse ] || return 0
     modprobe fuse 2>/dev/null || true
-    [ -e /dev/fuse ] || mknod -m 0666 /dev/fuse c 10 229 2>/dev/null || true
+    mknod -m 0666 /dev/fuse c 10 229 2>/dev/null || return 0
+    # A default container may create the device file, but not open it.
+    true 2>/dev/null <>/dev/fuse || rm /dev/fuse
+}
+
+# Mounts the kernel's list of FUSE connections where systemd would. Some tests abort their connection there.
+mount_fusectl() {
+    mountpoint -q /sys/fs/fuse/connections || mount -t fusectl fusectl /sys/fs/fuse/connections
 }
 
 # mount_in_memory DIRECTORY: mounts an ext4 whose image is in memory; fails where that has no room.

@@ -11,6 +11,11 @@ permissions:
 
 jobs:
   gate:
+    name: ${{ matrix.stage }}
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [lint, lib, mount, client, csi, soak]
     runs-on: ubuntu-24.04
     # scripts/test ends itself before this limit, and then still prints its summary.
     timeout-minutes: 100
@@ -18,4 +23,11 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - run: .ci/github gate
+      # The cache has the stage's compiled dependencies and its tools. .ci/github names the version of Rust.
+      - uses: actions/cache@v6
+        with:
+          path: |
+            ~/.cargo/registry
+            target
+          key: ubuntu-24.04-${{ matrix.stage }}-${{ hashFiles('Cargo.*', 'client/Cargo.*', '.ci/github', '.ci/requirements.txt', 'csi/*/requirements.txt') }}
+      - run: .ci/github gate ${{ matrix.stage }}

@@ -1,16 +1,13 @@
 """Real mounts for the tests. FENCEFS_TEST_PROGRAM names the daemon."""
 
-import os
-
 import pytest
-from mounts import Mount
+from mounts import Mount, require
 
 
 @pytest.fixture
 def mounts(tmp_path):
     """Starts mounts with the README's options and then the given ones. `disk` is a directory for the store."""
-    if os.geteuid() != 0 or not os.path.exists("/dev/fuse"):
-        pytest.skip("needs root and /dev/fuse")
+    require("mount")
     started = []
 
     def start(*options, disk=None):

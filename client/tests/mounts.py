@@ -1,6 +1,7 @@
 """A daemon that a test can kill, suspend and restart, and values that can be checked."""
 
 import contextlib
+import functools
 import hashlib
 import json
 import mmap
@@ -98,9 +99,24 @@ def run(*command):
     return subprocess.run(list(map(str, command)), check=True, timeout=PATIENCE, stdout=subprocess.PIPE, text=True).stdout
 
 
+@functools.cache
+def lacks(ability):
+    return run(Path(__file__).resolve().parents[2] / ".ci/lacks", ability).strip()
+
+
+def require(ability):
+    """Skips the test unless this machine allows a "mount" or a "loop" device."""
+    # The tests' child processes import this module, and pytest would slow their start.
+    import pytest
+
+    if reason := lacks(ability):
+        pytest.skip(reason)
+
+
 @contextlib.contextmanager
 def loop_disk(image, directory):
     """An ext4 in the file `image`, mounted on `directory`."""
+    require("loop")
     directory.mkdir()
     run("truncate", "-s", "64M", image)
     run("mkfs.ext4", "-q", "-b", "4096", "-I", "512", "-E", "nodiscard", image)

@@ -1,13 +1,12 @@
 """Fixtures."""
 
-import os
 import subprocess
 import tempfile
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from host import Node, kill, mounts_below, run
+from host import Node, kill, mounts_below, require, run
 from kubelet import Kubelet
 from pods import Podman
 
@@ -15,8 +14,7 @@ from pods import Podman
 @contextmanager
 def shared_directory():
     """A temporary directory through which mounts propagate, as they do through a node's root."""
-    if os.geteuid() != 0 or not os.path.exists("/dev/fuse"):
-        pytest.skip("needs root and /dev/fuse")
+    require("mount")
     # Not $TMPDIR: the path of a socket holds 107 bytes.
     with tempfile.TemporaryDirectory(dir="/tmp") as name:
         root = Path(name).resolve()

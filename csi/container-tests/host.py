@@ -1,5 +1,6 @@
 """A node played by a temporary directory, with the daemon and the driver as plain processes."""
 
+import functools
 import json
 import os
 import signal
@@ -9,6 +10,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 TOP = Path(__file__).resolve().parents[2]
 TOOLS = Path(os.environ["FENCEFS_TEST_TOOLS"])
@@ -28,6 +31,17 @@ def run(*command: object, env: dict[str, str] | None = None) -> str:
     if done.returncode != 0:
         raise ChildProcessError(f"{done.args}: exit {done.returncode}: {done.stderr}")
     return done.stdout.strip()
+
+
+@functools.cache
+def lacks(ability: str) -> str:
+    return run(TOP / ".ci/lacks", ability)
+
+
+def require(ability: str) -> None:
+    """Skips the test unless this machine allows a "mount" or a "loop" device."""
+    if reason := lacks(ability):
+        pytest.skip(reason)
 
 
 def wait_until(condition: Callable[[], object]) -> None:

@@ -5,7 +5,7 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from host import MIB, TIMEOUT, TOOLS, kill, mounts_below, run, wait_until
+from host import MIB, TIMEOUT, TOOLS, kill, mounts_below, require, run, wait_until
 from kubelet import Kubelet, code, inline_handle, retry
 
 
@@ -110,6 +110,7 @@ def test_a_claim_is_unpublished_while_the_daemon_hangs_or_is_dead(node, kubelet)
 
 
 def test_a_failed_disk_makes_a_volume_abnormal(node):
+    require("loop")
     image = node.root / "drive"
     run("mkfs.ext4", "-q", "-b4096", image, "64M")
     run("mount", "-o", "loop", image, node.store)

@@ -4,7 +4,7 @@ import os
 import struct
 
 import pytest
-from host import TOOLS, run
+from host import TOOLS, require, run
 
 # `refuses WORDS ARGUMENT...` expects the program to fail with these words.
 PRELUDE = """
@@ -31,8 +31,8 @@ chmod +x /usr/local/sbin/mdadm
 
 @pytest.fixture
 def on_node(tmp_path):
-    if os.geteuid() != 0 or not os.path.exists("/dev/loop-control") or not os.path.exists("/dev/fuse"):
-        pytest.skip("needs root, loop devices and /dev/fuse")
+    require("mount")
+    require("loop")
     devices = {}
     for name in "ABC":
         run("truncate", "--size=64M", tmp_path / name)
