@@ -6,11 +6,9 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from benchlib.clients import seconds_together
 from benchlib.devices import Devices, passthrough_of, run
-from benchlib.figures import record
 from benchlib.operations import create_one, get_one, put_one
 from benchlib.page import about, markdown_table
 from benchlib.shapes import key_name
@@ -24,8 +22,6 @@ VALUE = bytes(4096)
 CALL = (r"sys_(\w+)\(", r"sys_\w+ ->")
 # How the event loop waits on a machine without a cpuidle driver. It counts time, not work.
 SPIN = "ppoll"
-# How much a count may grow: the daemon's background threads add a little, and more on a slow machine.
-TOLERANCE = 1.15
 
 
 def count(events: list[Event], operations: int, least: float = 0.1) -> dict[str, dict[str, float]]:
@@ -49,14 +45,6 @@ def waits(events: list[Event], operations: int) -> list[str]:
     waited = sum(took for event, _, took in locked if not event.of_daemon)
     shares = (in_loop["read"] + in_loop[SPIN], in_loop["futex"], elapsed - sum(in_loop.values()))
     return [f"{elapsed / operations:.0f}", f"{waited / elapsed:.1f}", *(f"{100 * share / elapsed:.1f}" for share in shares)]
-
-
-def worse(before: dict[str, Any], now: dict[str, Any]) -> tuple[list[str], int]:
-    """As `figures.worse`, for counts."""
-    old = before.get("ext4", {}).get("counts", {})
-    totals = [(row, what, sum(old[row][what].values()), sum(by_name.values()))
-              for row, counted in now["ext4"]["counts"].items() if row in old for what, by_name in counted.items()]
-    return [f"{row}: {new:.1f} {what}, was {was:.1f}" for row, what, was, new in totals if new > TOLERANCE * was], len(totals)
 
 
 def count_table(counts: dict[str, dict[str, dict[str, float]]]) -> str:
@@ -100,7 +88,6 @@ def run_counts(args: argparse.Namespace) -> str:
         counts = {row: count(trace(1, operation), OPERATIONS) for row, operation in alone.items()}
         waited = [[row, *waits(trace(CLIENTS, operation), OPERATIONS)] for row, operation in together.items()]
         machine = about(args, passthrough_of(device))
-    record(args, "counts", {"counts": counts})
     head = [f"{CLIENTS} clients", "us an operation, traced", "clients asleep on a directory's lock",
             "event loop: awaiting a request, %", "in `futex` (locks and hand-overs), %", "in its own code, %"]
     return f"""{machine}

@@ -13,7 +13,9 @@ from typing import NamedTuple
 
 from benchlib.devices import Devices, ResidentDevice, daemon_of, run
 from benchlib.engine_clients import compiled
-from benchlib.engine_rows import COPYING, DEFAULTS, FLOOR, LIBRARY_PLAIN, OPTIONS, OTHER, PEERS, PLAIN, PRESET, REAL, SLOW, XFS
+from benchlib.engine_rows import (
+    COPYING, DEFAULTS, FLOOR, LIBRARY_PLAIN, OPTIONS, OTHER, OTHER_COPYING, PEERS, PLAIN, PRESET, REAL, SLOW, XFS,
+)
 from benchlib.processes import serving
 from benchlib.slow_disk import SlowDevice
 
@@ -77,12 +79,13 @@ def mount(column: str, on: str, quota_mib: int | None, args: argparse.Namespace,
     base = tempfile.mkdtemp(prefix="fencefs-bench-", dir=on)
     source, mountpoint = os.path.join(base, "source"), os.path.join(base, "mount")
     directory = os.path.join(mountpoint, "default")
-    binary = None if column in (PLAIN, LIBRARY_PLAIN, FLOOR, *PEERS) else args.against if column == OTHER else args.binary
+    binary = None if column in (PLAIN, LIBRARY_PLAIN, FLOOR, *PEERS) else args.against if column in (OTHER, OTHER_COPYING) else args.binary
     undo.callback(unmount_and_delete, base, mountpoint, binary)
     os.mkdir(source)
     os.mkdir(mountpoint)
     if binary:
-        options = [] if column == DEFAULTS else options_of(binary) + (["--passthrough", "off"] if column == COPYING else [])
+        copying = ["--passthrough", "off"] if column in (COPYING, OTHER_COPYING) else []
+        options = [] if column == DEFAULTS else options_of(binary) + copying
         run(binary, "mount", source, mountpoint, *options, *(["--size", f"{quota_mib}MiB"] if quota_mib else []))
         place = Place(directory, daemon_of(source), is_fencefs=True)
     elif column in (FLOOR, *PEERS):

@@ -29,6 +29,7 @@ PASSTHROUGH_HP = "passthrough_hp"
 PEERS = (MERGERFS, PASSTHROUGH_HP)
 LIBRARY_PLAIN = "library on ext4"
 OTHER = "other binary"
+OTHER_COPYING = "other binary without passthrough"
 COLUMNS = (FENCEFS, COPYING, DEFAULTS, OTHER, FLOOR, *PEERS, LIBRARY_PLAIN)
 
 

@@ -18,7 +18,7 @@ from benchlib.engine_clients import Engine, Library, Took, build_library
 from benchlib.engine_mounts import Place
 from benchlib.engine_page import FULL_MIB, MOST_KEYS, STANDING_KEYS
 from benchlib.engine_rows import FENCEFS, FLOOR, LISTINGS, MEMORY, OTHER, PEERS, PLAIN, REAL, ROWS, SLOW, XFS, Row
-from benchlib.figures import read_json, record, summed_up
+from benchlib.figures import read_json, summed_up, write_json
 from benchlib.page import about, first_line
 from benchlib.processes import event_loop_seconds, processor_seconds
 from benchlib.shapes import FS_NATIVE
@@ -173,9 +173,9 @@ def begin(args: argparse.Namespace) -> tuple[dict[str, Any], list[Row]]:
         "real disk": first_line("findmnt", "-no", "FSTYPE", "-T", args.disk),
     }
     if args.resume:
-        measured = read_json(args.baseline).get("engines", {}).get("ext4", {})
+        measured = read_json(args.figures)
         if any(measured.get(name) != value for name, value in method.items()):
-            sys.exit(f"bench: --resume: {args.baseline} has no run with these rounds, sizes and options")
+            sys.exit(f"bench: --resume: {args.figures} has no run with these rounds, sizes and options")
     offered = [row for row in ROWS if row.disk != XFS or XFS in args.on]
     rows = [row for row in offered if (re.search(args.rows, str(row)) if args.rows else str(row) not in measured["rows"])]
     if args.rows and not rows:
@@ -186,6 +186,7 @@ def begin(args: argparse.Namespace) -> tuple[dict[str, Any], list[Row]]:
 def run_engines(args: argparse.Namespace, save: Callable[[str], None]) -> str:
     """Calls `save` with the section after each row. A row that fails is added to `args.failed`, and the others go on."""
     measured, rows = begin(args)
+    args.measured = measured
     args.peers = peers.found(args)
     if args.library is None and any(row.backend == FS_NATIVE for row in rows):
         args.library = build_library()
@@ -202,10 +203,10 @@ def run_engines(args: argparse.Namespace, save: Callable[[str], None]) -> str:
                     print(f"bench: FAILED: {args.failed[-1]}", file=sys.stderr)
                 finally:
                     if str(row) in measured["rows"]:
-                        record(args, "engines", measured)
+                        if args.output != "-":
+                            write_json(args.figures, measured)
                         save(engine_page.section(measured))
                         print(f"{time.monotonic() - begun:3.0f} s  {engine_page.progress(measured, row)}", file=sys.stderr)
     if not measured["rows"]:
         sys.exit("bench: no row of engines was measured")
-    record(args, "engines", measured)
     return engine_page.section(measured)

@@ -11,7 +11,6 @@ import sys
 import time
 
 from benchlib.devices import DISK_JOURNAL_MIB, LONGEST_REMOVAL, Devices, drop_caches, passthrough_of, run
-from benchlib.figures import record, summed_up
 from benchlib.page import about
 from benchlib.shapes import key_name
 from benchlib.trees import KEYS_A_DIRECTORY, fill, records_below
@@ -256,6 +255,4 @@ def run_removal(args):
         with Devices([kind], args, image_bytes, ["-J", f"size={DISK_JOURNAL_MIB}"]) as [device]:
             by_kind[kind] = measure_removal(device, args)
             passthrough = passthrough_of(device)
-        idle = {"native": by_kind[kind].totals["rm", True], "fencefs": by_kind[kind].totals["remove-all", True]}
-        record(args, "removal", {"rows": summed_up({"remove-all": idle})}, kind)
     return removal_section(by_kind, args, passthrough)

@@ -1,11 +1,12 @@
 """What of the bench needs neither root nor a mount, on figures that are made up and in temporary directories."""
 
+import itertools
 import os
 import random
 import tempfile
 from typing import Any
 
-from benchlib import counts, engine_page, engine_rows, figures, large, manual, neighbours, plot, trace
+from benchlib import counts, engine_page, engine_rows, figures, large, losses, manual, neighbours, plot, trace
 from benchlib.clients import seconds_together
 from benchlib.devices import ROOT
 from benchlib.engine_clients import Engine
@@ -17,14 +18,35 @@ def expect(is_so, what):
         raise SystemExit(f"bench: self-test: {what}")
 
 
-def test_check():
-    before = {"ext4": made_up_engines(200)}
-    lines, compared = figures.worse(before, {"ext4": made_up_engines(249)})
-    expect(not lines and compared > len(engine_rows.ROWS), "24 % is let pass")
-    expect(len(figures.worse(before, {"ext4": made_up_engines(251)})[0]) == len(engine_rows.ROWS), "25 % is not, in any row")
-    expect(figures.worse(before, {"xfs": made_up_engines(251)}) == ([], 0), "nothing is compared with another filesystem")
-    del before["ext4"]["rows"]["SGLang stat, 1 thread, with room"]
-    expect(figures.worse(before, {"ext4": made_up_engines(249)}) == ([], compared - 1), "a row without a baseline is left out")
+def test_check() -> None:
+    def lost(figure: str, *ratios: float) -> losses.Ratios:
+        trials = [{figure: ratio} for ratio in ratios]
+        found = losses.repeated_losses(lambda: trials.pop(0))
+        expect(not trials, "a loss is measured again")
+        return found
+
+    expect(not lost("time", 1.24) and not lost("requests", 1.14), "a figure within its tolerance passes at once")
+    expect(not lost("time", 3, 1) and not lost("time", 3, 3, 1), "a loss that does not repeat passes")
+    expect(lost("time", 2, 1.26, 2) == {"time": 1.26}, "a repeated loss fails")
+    expect(lost("requests", 1.16, 1.16, 1.16) == {"requests": 1.16}, "a count has a smaller tolerance")
+    changing = itertools.cycle([{"time": 2.0, "requests": 1.0}, {"time": 1.0, "requests": 2.0}])
+    expect(not losses.repeated_losses(lambda: next(changing)), "the loss must be in the same figure each time")
+
+
+def test_check_on_a_noisy_machine() -> None:
+    rng = random.Random(1)
+
+    def fails(slowdown: float) -> bool:
+        turns = itertools.count()
+
+        def turn() -> float:
+            """The machine's speed changes threefold every seven turns, and each turn has noise of its own."""
+            return (1, 3)[next(turns) // 7 % 2] * rng.lognormvariate(0, 0.15)
+
+        return bool(losses.repeated_losses(lambda: {losses.TIME: losses.time_ratio(lambda: slowdown * turn(), turn, 9)}))
+
+    expect(not any(fails(1) for _ in range(500)), "an unchanged program passes")
+    expect(all(fails(2) for _ in range(500)), "a program that is half as fast fails")
 
 
 def test_page():
@@ -34,9 +56,8 @@ def test_page():
     expect(parts_of(["cold", "counts", "values", "puts", "clear"]) == ["engines", "counts", "removal"], "old names select their successors")
     with tempfile.TemporaryDirectory() as scratch:
         path = os.path.join(scratch, "figures.json")
-        figures.write_json(path, "counts", {})
-        figures.write_json(path, "engines", {"ext4": made_up_engines(50)})
-        expect(figures.read_json(path) == {"counts": {}, "engines": {"ext4": made_up_engines(50)}}, "each part's figures are kept")
+        figures.write_json(path, made_up_engines(50))
+        expect(figures.read_json(path) == made_up_engines(50), "the figures are kept for --resume")
 
 
 def made_up_engines(fence: float) -> dict[str, Any]:
@@ -127,8 +148,6 @@ def test_counts():
 """, 10)
     expect(counts.count(events, 2) == {"requests": {"OPEN": 1}, "system calls": {"read": 0.5}}, "only the daemon's calls count")
     expect(counts.waits(events, 2) == ["50", "0.5", "30.0", "0.0", "70.0"], "waits are shares of the elapsed time")
-    few, many = ({"ext4": {"counts": {"get": counts.count(events, n)}}} for n in (2, 1))
-    expect(len(counts.worse(few, many)[0]) == 2 and counts.worse(many, few) == ([], 2), "--check sees a count that grew")
 
 
 def test_clients():
@@ -144,6 +163,7 @@ def test_clients():
 
 def run_all():
     test_check()
+    test_check_on_a_noisy_machine()
     test_page()
     test_engines()
     test_library()
