@@ -3,6 +3,7 @@
 mod at_rest;
 mod awake;
 mod cases;
+mod container;
 mod disk_faults;
 mod event_loops;
 mod fsck;

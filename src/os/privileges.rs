@@ -23,6 +23,9 @@ const USED: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::SYS_RESOURCE);
 /// And to hand its mount on: answers pass through a socket that takes larger ones than anybody's.
 const USED_TO_HAND_ON: CapabilitySet = CapabilitySet::NET_ADMIN;
+/// The options of `docker run` that let a container mount. Docker's AppArmor profile forbids all mounts.
+pub(crate) const CONTAINER_OPTIONS: &str =
+    "--device /dev/fuse --cap-add SYS_ADMIN --security-opt apparmor=unconfined";
 
 /// Keeps what a daemon uses. Its memory has values and perhaps a password: it leaves no core, and another process of the
 /// same user does not read it. A user's daemon has no powers, and unmounts through fusermount3, which must get root's.
@@ -41,6 +44,11 @@ pub(crate) fn is_root() -> bool {
 pub(crate) fn can_mount() -> bool {
     rustix::thread::capabilities(None)
         .map_or(is_root(), |has| has.effective.contains(CapabilitySet::SYS_ADMIN))
+}
+
+/// Whether a set-uid helper could gain the capability to mount. A daemon of root lets no helper gain any.
+pub(crate) fn helper_can_mount() -> bool {
+    !is_root() && rustix::thread::capability_is_in_bounding_set(CapabilitySet::SYS_ADMIN).unwrap_or(true)
 }
 
 /// Keeps nothing.

@@ -21,6 +21,8 @@ use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
 
+use rustix::fs::Access;
+use rustix::io::Errno;
 use rustix::thread::LinkNameSpaceType;
 
 use super::shared::{mountpoint, shrink_warning};
@@ -30,7 +32,7 @@ use crate::config::Coordinator;
 use crate::error::{Error, Kind, Result};
 use crate::ledger::EtcdLedger;
 use crate::os::device::{DEVICE, Inherited};
-use crate::os::privileges::{self, is_root};
+use crate::os::privileges::{self, CONTAINER_OPTIONS, is_root};
 use crate::os::{fusermount, kernel, memory, other_process};
 use crate::store::StoreRoot;
 use crate::supervision::place::MountPaths;
@@ -164,21 +166,43 @@ fn find_place(args: &MountArgs) -> Result<(MountPaths, Option<RunningDaemon>)> {
 /// Refuses early what would fail late, with what to do about it.
 fn check_fuse(args: &MountArgs) -> Result<()> {
     if !Path::new(DEVICE).exists() {
-        let cure = "load the module: modprobe fuse; for a container: --device /dev/fuse";
+        let cure = format!("load the module: modprobe fuse; for a container: {CONTAINER_OPTIONS}");
         return Err(Error::new(Kind::Unsupported, format!("cannot mount: {DEVICE} does not exist ({cure})")));
     }
     if !privileges::can_mount() {
         fusermount::find().map_err(|e| e.context("cannot mount"))?;
     }
+    if args.mount_settings(is_root()).allow_other && !is_root() && !user_allow_other() {
+        let why = "cannot mount with --allow-other: root has not allowed it (add user_allow_other to /etc/fuse.conf)";
+        return Err(Error::new(Kind::NotPermitted, why));
+    }
+    check_device_opens()?;
+    // This is only a warning, since a replacement for fusermount3 may have another process make the mount.
+    if !args.supervise && !privileges::can_mount() && !privileges::helper_can_mount() {
+        complain(&format!(
+            "warning: mounting needs CAP_SYS_ADMIN, which neither this process nor fusermount3 can get \
+             (for a container: {CONTAINER_OPTIONS})"
+        ));
+    }
+    Ok(())
+}
+
+/// Fails if opening the FUSE device is forbidden, and says whether its mode is the cause.
+fn check_device_opens() -> Result<()> {
     let opened = File::options().read(true).write(true).open(DEVICE);
-    let why = if args.mount_settings(is_root()).allow_other && !is_root() && !user_allow_other() {
-        "cannot mount with --allow-other: root has not allowed it (add user_allow_other to /etc/fuse.conf)"
-    } else if opened.is_err_and(|e| e.kind() == std::io::ErrorKind::PermissionDenied) {
-        "cannot mount: this user may not open /dev/fuse (as root: chmod 666 /dev/fuse, which is its usual mode)"
-    } else {
+    if !opened.is_err_and(|e| e.kind() == std::io::ErrorKind::PermissionDenied) {
         return Ok(());
+    }
+    // A container's device filter gives EPERM, and access(2) ignores the mount option nodev.
+    let why = match rustix::fs::access(DEVICE, Access::READ_OK | Access::WRITE_OK) {
+        Err(Errno::ACCESS) => {
+            format!("this user may not open {DEVICE} (as root: chmod 666 {DEVICE}, which is its usual mode)")
+        }
+        _ => {
+            format!("a container or sandbox forbids opening {DEVICE} (for a container: {CONTAINER_OPTIONS})")
+        }
     };
-    Err(Error::new(Kind::NotPermitted, why))
+    Err(Error::new(Kind::NotPermitted, format!("cannot mount: {why}")))
 }
 
 fn user_allow_other() -> bool {

@@ -19,6 +19,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::inodes::incarnation::Incarnation;
 use crate::fuse::inodes::{inherited, journal};
 use crate::os::mounts::{detached, number_of, put_in_place};
+use crate::os::privileges::{CONTAINER_OPTIONS, is_root};
 use crate::os::{device, lock_exclusive, memory_file};
 
 /// The least that the kernel takes for a buffer is 8 KiB.
@@ -43,10 +44,14 @@ impl Connection {
     /// Makes a connection whose mount nobody sees yet.
     ///
     /// # Errors
-    /// [`Kind::NotPermitted`] for users other than root; what the kernel says.
+    /// [`Kind::NotPermitted`] without root and `CAP_SYS_ADMIN`; what the kernel says.
     pub fn new(store: &Path, settings: &MountSettings) -> Result<Connection> {
         let device = device::open_device()?;
         let mount = detached(&device, store, settings).map_err(|e| match e {
+            Errno::PERM if is_root() => Error::new(
+                Kind::NotPermitted,
+                format!("cannot mount: even root needs CAP_SYS_ADMIN (for a container: {CONTAINER_OPTIONS})"),
+            ),
             Errno::PERM => Error::new(
                 Kind::NotPermitted,
                 "cannot mount with --supervise: only root can; run as root, or leave --supervise out",
