@@ -29,6 +29,7 @@ mod legacy;
 mod many;
 mod operators;
 mod peer;
+mod quickstart;
 mod removal;
 mod shipped;
 mod space;
