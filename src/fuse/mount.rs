@@ -426,7 +426,7 @@ impl Mount {
         fs.publish_all_deferred();
         fs.workers.fences().end();
         fs.streams.end();
-        fs.store.note_mount_ended();
+        fs.store.survivors().note_mount_ended();
         fs.opens.discard_all();
         end.over.lock().take().unwrap_or(Ok(()))
     }

@@ -20,6 +20,7 @@ const STORE: Folder = Folder {
     path: "store/",
     types: &[
         ("Store", "store"),
+        ("Survivors", "survivors"),
         ("Removing", "removing"),
         ("Capacity", "capacity"),
         ("Records", "records"),
@@ -109,6 +110,8 @@ fn largest_circle<'a>(sources: &'a [(String, String)], folder: &Folder) -> BTree
             .for_each(|method| owners.entry(&method.name).or_default().push((file, method)));
     }
     let owner = |call: &Method| match owners.get(call.name.as_str())?.as_slice() {
+        // `Vec` has a method of this name too.
+        _ if call.of.is_none() && call.name == "capacity" => None,
         [(file, method)] if call.of.is_none() => (!method.is_private).then_some(*file),
         all => {
             all.iter().find(|(_, method)| call.of.is_some() && method.of == call.of).map(|(file, _)| *file)

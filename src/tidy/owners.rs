@@ -6,7 +6,7 @@ use super::{code, has_word, sources};
 const OWNERS: [(&str, &str); 4] =
     [("Removing", "removal"), ("Capacity", "space"), ("Records", "records"), ("Disk", "disk")];
 /// The most files and folders directly in `src/store`.
-const MOST_ENTRIES: usize = 16;
+const MOST_ENTRIES: usize = 18;
 
 #[test]
 fn an_owner_has_its_methods_in_its_folder() {
@@ -37,6 +37,14 @@ fn an_owner_names_none_above_it() {
                 "src/store/{path}: return a value to `{above}` instead of calling it"
             );
         }
+    }
+}
+
+#[test]
+fn space_does_not_import_writing() {
+    for (path, text) in sources("src/store").into_iter().filter(|(path, _)| path.starts_with("space/")) {
+        let imports_writing = code(&text).any(|(_, line)| line.contains("writing::"));
+        assert!(!imports_writing, "src/store/{path}: move what both folders need to open_writes/");
     }
 }
 

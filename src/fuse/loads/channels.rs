@@ -170,7 +170,10 @@ impl Fs {
         if self.settings.kernel_options.iter().any(|option| option == "ro") {
             return Err(Error::new(Kind::Unsupported, "no socket can be made on a read-only mount"));
         }
-        self.store.lending_handles(users).map(|handles| _ = self.channels.handles.set(Arc::new(handles)))
+        self.store
+            .records()
+            .lending_handles(users)
+            .map(|handles| _ = self.channels.handles.set(Arc::new(handles)))
     }
 
     /// `FENCEFS_IOC_CONNECT`. The channel is listed before the gate is checked, so that a hand-over either waits for it or refuses it.
@@ -201,7 +204,7 @@ impl Fs {
         if self.gate.is_closed() {
             return Err(Error::new(Kind::Busy, "the mount is being handed over"));
         }
-        self.store.begin_lending()?;
+        self.store.records().begin_lending()?;
         let listener =
             net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
                 .map_err(failed)?;

@@ -20,16 +20,19 @@ impl Fs {
     pub(super) fn retention(&self, who: Caller, id: NodeId) -> Result<Option<u32>> {
         let key = self.key_of(who, id);
         let file = self.subject(who, key).file();
-        file.map_or_else(|| Ok(self.store.retention(key)), |file| self.store.retention_of(&file))
+        file.map_or_else(
+            || Ok(self.store.capacity().retention(key)),
+            |file| self.store.capacity().retention_of(&file),
+        )
     }
 
     /// Retains a file for `seconds`. 0 ends its retention.
     pub(super) fn set_retention(&self, who: Caller, id: NodeId, seconds: u64) -> Result<()> {
         match self.subject_to_change(who, id)? {
             Subject::Staged(writing) => writing
-                .unless_published(|staged| self.store.set_retention_of(staged.file(), seconds))
+                .unless_published(|staged| self.store.capacity().set_retention_of(staged.file(), seconds))
                 .unwrap_or_else(|| self.store.set_retention(writing.node, seconds)),
-            Subject::Unlinked(file) => self.store.set_retention_of(&file, seconds),
+            Subject::Unlinked(file) => self.store.capacity().set_retention_of(&file, seconds),
             Subject::Key => self.store.set_retention(id, seconds),
         }?;
         // A value that is staged under the key's name may outlast the key, and then needs its own copy of the deadline.

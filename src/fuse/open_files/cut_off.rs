@@ -26,8 +26,8 @@ use crate::fuse::reply::negative;
 use crate::key::RESERVED;
 use crate::os::{self, device::Number};
 use crate::store::NodeId;
-use crate::store::writing::StagedState;
-use crate::store::writing::descriptors::{Descriptors, Holder, OpenFile};
+use crate::store::open_writes::StagedState;
+use crate::store::survivors::descriptors::{Descriptors, Holder, OpenFile};
 use crate::sync::Mutex;
 use crate::workers::pool::Pool;
 
@@ -76,7 +76,7 @@ pub(in crate::fuse) fn start(
     let mount =
         Arc::new(WeakMount { fs: Arc::downgrade(fs), directory, device: Arc::downgrade(device), connection });
     fs.aliases.mount.get_or_init(|| Arc::clone(&mount));
-    fs.store.set_descriptors(mount.clone());
+    fs.store.survivors().set_descriptors(mount.clone());
     fs.store.on_discarded(Arc::new(move |id, state, is_room_needed| {
         let means = if is_room_needed { Means::Revoke } else { Means::RefuseWrites };
         mount.reach().is_some_and(|(fs, route)| fs.cut_off(id, state, means, route))

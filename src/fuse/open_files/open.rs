@@ -268,7 +268,7 @@ impl Fs {
         open.admitted()?;
         let (writing, open) = (open.writing.clone().ok_or_else(Error::raced)?, self.enter_again(open)?);
         if op.flags.reads() {
-            self.store.note_readable(writing.node, &writing.integrity, &writing.file);
+            self.store.survivors().note_readable(writing.node, &writing.integrity, &writing.file);
         }
         if !op.flags.writes() {
             return self.open_existing(op, open, Access::Read);

@@ -22,8 +22,8 @@ use crate::os::descriptor_shares::{Client, Clients};
 use crate::os::{self, process};
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::open_nodes::OpenGuard;
-use crate::store::writing::StagedState;
-use crate::store::writing::descriptors::OpenFile;
+use crate::store::open_writes::StagedState;
+use crate::store::survivors::descriptors::OpenFile;
 use crate::store::{NodeId, Store};
 use crate::sync::Mutex;
 
@@ -287,13 +287,14 @@ impl OpenFileTable {
 
     /// Allocated bytes of what is open and has lost its name, of one tenant or of all: the disk has them back at the last close.
     pub(crate) fn unlinked_bytes(&self, store: &Store, tenant: Option<&Tenant>) -> u64 {
-        let (handles, survivors) = (self.handles(), store.files_of_survivors(tenant));
+        let (handles, survivors) = (self.handles(), store.survivors().files_of(tenant));
         let mut files: HashMap<_, _> = survivors.iter().map(|(id, file)| (*id, file)).collect();
         for handle in handles.values().filter(|h| tenant.is_none_or(|tenant| h.open.home.tenant == *tenant)) {
             files.insert(handle.open.node, &handle.open.file);
             files.extend(handle.writing.as_ref().map(|writing| (writing.node, &writing.file)));
         }
-        files.into_values().map(|file| os::unlinked_bytes(&**file)).sum::<u64>() + store.lent_bytes(tenant)
+        files.into_values().map(|file| os::unlinked_bytes(&**file)).sum::<u64>()
+            + store.records().lent_bytes(tenant)
     }
 
     /// The nodes that are open.

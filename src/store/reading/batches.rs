@@ -3,15 +3,12 @@
 use std::fs::File;
 
 use crate::error::{Error, Kind, Result};
-use crate::key::{RecordKind, Tenant};
-use crate::os::lending::{MAPPED_ID, Users};
-use crate::os::{self, Attr, Handles, XattrMode};
+use crate::key::RecordKind;
+use crate::os::lending::MAPPED_ID;
+use crate::os::{Attr, Handles};
 use crate::store::Store;
 use crate::store::evict::Opener;
 use crate::store::index::NodeId;
-
-/// The attribute of the data directory that says that a record may have been lent.
-const LENT_XATTR: &str = "user.fencefs.lent";
 
 impl Store {
     /// Finds the value `name` in `dir`, without a read of the disk unless the index may be wrong about it. Fails for a directory, a
@@ -31,37 +28,6 @@ impl Store {
             false => !self.has_expired(id),
         };
         Ok(is_there.then_some(id))
-    }
-
-    /// Opens records through a new lending mount.
-    pub(crate) fn lending_handles(&self, users: &Users) -> Result<Handles> {
-        let why =
-            "the daemon cannot open the store's files by their handles, which needs CAP_DAC_READ_SEARCH";
-        let handles = self.records().handles_through(users.lending_mount(self.disk.data())?);
-        let handles = handles.ok_or_else(|| Error::new(Kind::Unsupported, why))?;
-        os::lending::require_no_leases(&handles, self.disk.staging()).map(|()| handles)
-    }
-
-    /// Marks the store as one that lends, for this daemon and all later ones. Call it before [`Store::lend_value`].
-    pub(crate) fn begin_lending(&self) -> Result<()> {
-        if !self.has_lent() {
-            // No descriptor outlives a power loss, so the mark needs no sync.
-            os::xattr_set(self.disk.data(), LENT_XATTR, b"1", XattrMode::Set)?;
-            self.index.lock().loans.has_lent = true;
-        }
-        Ok(())
-    }
-
-    /// Reads that mark at a start.
-    pub(in crate::store) fn resume_lending(&self) -> Result<()> {
-        let has_lent = os::xattr_get(self.disk.data(), LENT_XATTR, 8)?.is_some();
-        self.index.lock().loans.has_lent = has_lent;
-        Ok(())
-    }
-
-    /// Whether a client may hold a lent descriptor of any record.
-    pub(crate) fn has_lent(&self) -> bool {
-        self.index.lock().loans.has_lent
     }
 
     /// Like [`Store::open_value`], but opens the record `through` a lending mount, if `may_read` allows it. Counts nothing on a failure.
@@ -100,11 +66,5 @@ impl Store {
             drop(self.attr(id));
         }
         drop(through.open(handle()));
-    }
-
-    /// The bytes of deleted records that only lent descriptors keep, of one tenant or of all.
-    pub(crate) fn lent_bytes(&self, tenant: Option<&Tenant>) -> u64 {
-        let held = self.records().held_records().into_iter();
-        held.filter(|(_, of, _)| tenant.is_none() || of.as_ref() == tenant).map(|(.., bytes)| bytes).sum()
     }
 }

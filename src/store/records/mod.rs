@@ -5,6 +5,7 @@ mod attached;
 mod directories;
 mod handles;
 pub(super) mod key_locks;
+mod lending;
 mod loans;
 pub(super) mod lookup;
 pub(super) mod lost;
@@ -55,7 +56,7 @@ impl RecordsState {
 
 /// Opens, places, moves and deletes records.
 #[derive(Clone, Copy)]
-pub(super) struct Records<'a> {
+pub(crate) struct Records<'a> {
     state: &'a RecordsState,
     disk: &'a Disk,
     horizon: &'a Horizon,

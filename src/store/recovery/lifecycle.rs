@@ -15,13 +15,14 @@ use crate::store::disk::horizon::Horizon;
 use crate::store::disk::top_mode::top_attr;
 use crate::store::index::Index;
 use crate::store::index::check::Checked;
+use crate::store::open_writes::Writes;
 use crate::store::records::RecordsState;
 use crate::store::removal::RemovalState;
 use crate::store::report::errors::Errors;
 use crate::store::report::events::Events;
 use crate::store::sizing::Sizing;
 use crate::store::space::CapacityState;
-use crate::store::writing::Writes;
+use crate::store::survivors::SurvivorsState;
 use crate::store::{Store, evict, legacy};
 
 impl Store {
@@ -59,6 +60,7 @@ impl Store {
         disk.headroom().note(&space);
         let capacity = CapacityState::new(quota, space.total_bytes, disk.data())?;
         let recovery = root.spare.retry(|| Recovery::open(disk.data(), stop.is_some()))?;
+        let survivors = SurvivorsState::new(disk.data().attr()?.dev);
         let store = Arc::new(Store {
             removing: RemovalState::new(pending),
             capacity,
@@ -67,7 +69,7 @@ impl Store {
             disk,
             index: Checked::new(Index::new(order, root_attr)),
             writes: Arc::new(Writes::new()),
-            survivors: Default::default(),
+            survivors,
             events: Events::default(),
             errors: Errors::default(),
             declared: Default::default(),
@@ -79,11 +81,11 @@ impl Store {
             counters: Counters::default(),
             root,
         });
-        store.resume_lending()?;
+        store.records().resume_lending()?;
         store.load_tenants()?;
         store.capacity().follow_disk_size();
         let (undeleted, open) = store.recover(stop, progress)?;
-        store.adopt_survivors(open);
+        store.survivors().adopt_all(open);
         memory::release_free_pages();
         store.resume_horizon()?;
         store.capacity().ttls().start_round();
@@ -102,7 +104,7 @@ impl Store {
     pub fn close(&self) -> Result<()> {
         self.stop_keeper();
         self.disk.drop_ready_files(true);
-        self.end_looks();
+        self.survivors().end_looks();
         self.drop_damaged_values()?;
         self.advance_relocations(crate::config::limits::FOLLOWERS_AT_ONCE);
         self.capacity().recount_waiting();

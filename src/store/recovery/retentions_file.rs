@@ -6,7 +6,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::root_file::{read_root_file, write_root_file};
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
-use crate::store::Store;
+use crate::os::Dir;
 use crate::store::index::retentions::Until;
 use crate::store::removal::evidence::cut;
 
@@ -33,29 +33,17 @@ fn decode(bytes: &[u8], stop: u128) -> Option<Vec<RetainedEntry>> {
     Some(entries)
 }
 
-impl Store {
-    /// Saves the retentions of the checkpoint that the stop `stop` writes, if the store has ever had one.
-    pub(super) fn write_retentions(
-        &self,
-        stop: u128,
-        entries: &[RetainedEntry],
-        is_durable: bool,
-    ) -> Result<()> {
-        if !self.capacity().has_had_retentions() {
-            return Ok(());
-        }
-        write_root_file(&self.root.dir, layout::RETENTIONS, &encode(stop, entries), is_durable)
-    }
+/// Saves the retentions of the checkpoint that the stop `stop` writes.
+pub(super) fn write(root: &Dir, stop: u128, entries: &[RetainedEntry], is_durable: bool) -> Result<()> {
+    write_root_file(root, layout::RETENTIONS, &encode(stop, entries), is_durable)
+}
 
-    /// Reads the retentions of the checkpoint of `stop`. Fails if they are unknown, so that the start scans the records for them.
-    pub(super) fn read_retentions(&self, stop: u128) -> Result<Vec<RetainedEntry>> {
-        if !self.capacity().has_had_retentions() {
-            return Ok(Vec::new());
-        }
-        let bytes = read_root_file(&self.root.dir, layout::RETENTIONS, "its retentions")?.unwrap_or_default();
-        let why = "its retentions are missing or damaged, as after a stop of an earlier release";
-        decode(&bytes, stop).ok_or_else(|| Error::new(Kind::Corrupt, why))
-    }
+/// Reads the retentions of the checkpoint of `stop`. Fails if they are unknown, so that the start scans the
+/// records for them.
+pub(super) fn read(root: &Dir, stop: u128) -> Result<Vec<RetainedEntry>> {
+    let bytes = read_root_file(root, layout::RETENTIONS, "its retentions")?.unwrap_or_default();
+    let why = "its retentions are missing or damaged, as after a stop of an earlier release";
+    decode(&bytes, stop).ok_or_else(|| Error::new(Kind::Corrupt, why))
 }
 
 #[cfg(test)]

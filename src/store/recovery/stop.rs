@@ -94,7 +94,7 @@ impl Store {
         let hands_over = self.recovery.hands_over.load(Ordering::Relaxed);
         let with_order = !(hands_over && self.recovery.is_prepared.load(Ordering::Relaxed));
         let stop = Uuid::new_v4().as_u128();
-        let edits = self.list_open_files_at(stop);
+        let edits = self.survivors().list_open_files_at(stop);
         let written = match held {
             Ok(()) => self.write_index(stop, &live, &edits, with_order, hands_over),
             Err(_) => Err(no_checkpoint("a tenant is being changed")),
@@ -210,7 +210,9 @@ impl Store {
                  {e}"
             );
         }
-        self.write_retentions(stop, &retained, !hands_over)?;
+        if self.capacity().has_had_retentions() {
+            super::retentions_file::write(&self.root.dir, stop, &retained, !hands_over)?;
+        }
         step!("checkpoint.write");
         file.write(&sum.end())?;
         let is_removing = plan.parts.iter().any(|part| part.shards == BEING_REMOVED);

@@ -7,8 +7,8 @@ use super::Capacity;
 use crate::os;
 use crate::store::index::NodeId;
 use crate::store::index::open_nodes::BytesByTenant;
-use crate::store::writing::StagedState;
-use crate::store::writing::writes::Write;
+use crate::store::open_writes::StagedState;
+use crate::store::open_writes::Write;
 
 /// A value that is staged, or edited in place.
 #[derive(Debug, Clone, Copy, Default)]

@@ -77,7 +77,7 @@ fn what_is_open_without_a_name_counts_as_being_written() {
 #[test]
 fn a_deleted_value_counts_only_until_its_close_in_a_store_that_has_lent() {
     let bench = of_size(256);
-    bench.begin_lending().unwrap();
+    bench.records().begin_lending().unwrap();
     deleted_values_count_until_their_close(&bench);
 }
 
@@ -228,7 +228,7 @@ fn writers_outlive_their_daemon() {
     }
     drop((file, staged));
     while !bench.writes.may_rest() {
-        bench.poll_survivors();
+        bench.survivors().poll();
     }
     bench.sound();
     bench.close_and_reopen();

@@ -24,7 +24,7 @@ fn id_of(store: &Store, name: &[u8]) -> NodeId {
 
 /// The whole minutes that a key's retention has left.
 fn minutes(store: &Store, name: &[u8]) -> Option<u32> {
-    store.retention(id_of(store, name)).map(|seconds| seconds.div_ceil(60))
+    store.capacity().retention(id_of(store, name)).map(|seconds| seconds.div_ceil(60))
 }
 
 /// Puts values into a tenant and retains each, until that is refused. Returns how many are retained.

@@ -48,7 +48,7 @@ impl Store {
                 store.disk.shards().close_when_due(Instant::now());
                 store.disk.drop_ready_files(false);
                 store.save_order_when_due();
-                store.look_at_open_files_when_due();
+                store.survivors().look_at_open_files_when_due(&store);
                 store.verify_idle_tenants_when_due();
                 let poll = if store.writes.are_active() { limits::STAGED_POLL } else { limits::IDLE_POLL };
                 pause = next_turn.min(poll);

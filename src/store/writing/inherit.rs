@@ -3,11 +3,11 @@
 
 use std::fs::File;
 
-use super::descriptors::READABLE_XATTR;
-use super::staged_state::StagedState;
 use crate::error::Result;
 use crate::format::record;
 use crate::os::{self, Attr, Timespec, XattrMode};
+use crate::store::open_writes::StagedState;
+use crate::store::survivors::descriptors::READABLE_XATTR;
 
 /// The extended attribute by which clients pin a value. The pin itself is stored in the record's metadata.
 pub(crate) const PIN: &str = "user.fencefs.pin";

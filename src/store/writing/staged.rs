@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use super::checksum::{self, StreamingChecksum, Summed};
 use super::inherit::{self, Inheritance};
-use super::staged_state::StagedState;
 use crate::error::{Error, Kind, Result};
 use crate::key::{Digest, Epoch, Key, RecordKind};
 use crate::os::{self, Attr};
@@ -14,6 +13,7 @@ use crate::store::disk::ready_files::ReadyFile;
 use crate::store::evict::Opener;
 use crate::store::index::home::TenantEpoch;
 use crate::store::index::{DirAttr, Directory, NodeId};
+use crate::store::open_writes::StagedState;
 use crate::store::space::growth::Allocation;
 use crate::store::space::quota::HeldRoom;
 use crate::store::space::room::Evictor;
@@ -83,7 +83,7 @@ pub struct Staged {
 impl Staged {
     /// Records that the value is open for reading too.
     pub(crate) fn note_readable(&self) {
-        self.store.note_readable(self.node, &self.state, &self.file);
+        self.store.survivors().note_readable(self.node, &self.state, &self.file);
     }
 
     /// The open file. It is in the staging directory until the value is published, and is the key's record

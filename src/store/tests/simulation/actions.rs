@@ -138,7 +138,7 @@ impl World<'_> {
             Op::Hold { path, edits } => self.hold(path, *edits),
             Op::LetGo => {
                 self.open_files.let_go();
-                store.poll_survivors();
+                store.survivors().poll();
                 Ok(())
             }
             Op::GrowSurvivors(bytes) => {
@@ -200,7 +200,7 @@ impl World<'_> {
                 store.advance_relocations(limits::FOLLOWERS_AT_ONCE);
                 store.capacity().reclaim_directories();
                 store.capacity().keep();
-                store.look_at_open_files();
+                store.survivors().look_at_open_files();
                 Ok(())
             }
             Op::Restart { is_clean: true, runs_fsck } => {

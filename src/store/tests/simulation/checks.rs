@@ -496,7 +496,7 @@ impl World<'_> {
         {
             let entries = store.index.lock().tenants_in_use();
             // A file that is open from before a crash refers to its tenant, as any open file does.
-            let allowed = accounts.len()..=accounts.len() + store.survivors.all().len();
+            let allowed = accounts.len()..=accounts.len() + store.survivors().all().len();
             require!(allowed.contains(&entries), "removed tenants stay in memory: {entries} entries");
         }
         Ok(())
@@ -642,7 +642,10 @@ fn read_tree(store: &Store, dir: NodeId, at: Path, tree: &mut Tree) -> Result<()
             _ => Entry::Value(Value {
                 bytes: content(&opened).into(),
                 pinned: store.is_pinned(entry.node),
-                retained: store.retention(entry.node).map_or(0, |left| left.div_ceil(PERIOD_SECONDS)),
+                retained: store
+                    .capacity()
+                    .retention(entry.node)
+                    .map_or(0, |left| left.div_ceil(PERIOD_SECONDS)),
                 has_ttl: own_ttl(&opened.file)?.is_some(),
                 is_aged: opened.attr.mtime == LONG_AGO,
             }),

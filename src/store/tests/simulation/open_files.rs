@@ -15,7 +15,7 @@ use super::survivors::{BORROWER, Survivor};
 use super::world::{World, Writer};
 use crate::error::{Kind, Result};
 use crate::store::index::open_nodes::OpenGuard;
-use crate::store::writing::descriptors::{Descriptors, Holder, OpenFile};
+use crate::store::survivors::descriptors::{Descriptors, Holder, OpenFile};
 use crate::store::{Event, NodeId, Staged, Store};
 use crate::sync::Mutex;
 
@@ -100,7 +100,7 @@ impl OpenFiles {
     pub(super) fn connect(&self, store: &Store) {
         let Mount { daemons, revoked, .. } = std::mem::take(&mut *self.mount.lock());
         *self.mount.lock() = Mount { daemons: daemons + 1, revoked, ..Mount::default() };
-        store.set_descriptors(self.mount.clone());
+        store.survivors().set_descriptors(self.mount.clone());
         let mount = Arc::clone(&self.mount);
         store.on_discarded(Arc::new(move |id, _, is_room_needed| {
             let readable = &mut mount.lock().readable;
@@ -209,7 +209,7 @@ impl World<'_> {
         }
         if self.open_files.held.len() + self.open_files.survivors.len() > MOST_HELD {
             self.open_files.let_go();
-            self.store().poll_survivors();
+            self.store().survivors().poll();
         }
         Ok(())
     }
@@ -218,11 +218,14 @@ impl World<'_> {
     fn borrow(&mut self, id: NodeId, tenant: &'static str) -> Result<bool> {
         let store = Arc::clone(self.store());
         let through = crate::os::Handles::on(store.disk.data());
-        let file =
-            match store.begin_lending().and_then(|()| store.lend_value(id, None, &through, |_, _| Ok(()))) {
-                Err(e) if e.kind() == Kind::Unsupported => return Ok(false),
-                lent => Arc::new(lent?.ok_or_else(gone)?),
-            };
+        let file = match store
+            .records()
+            .begin_lending()
+            .and_then(|()| store.lend_value(id, None, &through, |_, _| Ok(())))
+        {
+            Err(e) if e.kind() == Kind::Unsupported => return Ok(false),
+            lent => Arc::new(lent?.ok_or_else(gone)?),
+        };
         self.open_files.survivors.push_back(Survivor {
             file,
             tenant,

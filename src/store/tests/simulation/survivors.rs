@@ -14,8 +14,8 @@ use super::steps::{Data, Op};
 use super::world::World;
 use crate::os;
 use crate::store::Store;
+use crate::store::survivors::descriptors::{Holder, Label};
 use crate::store::tests::tenant;
-use crate::store::writing::descriptors::{Holder, Label};
 
 /// The holder of every lent descriptor, which no inode of the mount stands for.
 pub(super) const BORROWER: Holder = Holder { connection: 0, inode: 0 };
@@ -46,8 +46,8 @@ impl World<'_> {
     pub(super) fn keep_files_open(&mut self, is_clean: bool) {
         let store = Arc::clone(self.store());
         match is_clean {
-            true => store.note_mount_ended(),
-            false => (0..2).for_each(|_| store.look_at_open_files()),
+            true => store.survivors().note_mount_ended(),
+            false => (0..2).for_each(|_| store.survivors().look_at_open_files()),
         }
         self.excuse_loans_of_unfinished_removals();
         let is_calm = !self.has_met_errors && !store.recovery.was_unclean() && !self.is_moving();

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::staged_state::StagedState;
+use super::Survivors;
 use crate::error::Result;
 use crate::key::Tenant;
 use crate::os;
-use crate::store::Store;
 use crate::store::index::NodeId;
+use crate::store::open_writes::StagedState;
 
 /// The attribute of a staged file that a descriptor can read. It tells the next daemon not to truncate the file, and holds a [`Label`].
-pub(super) const READABLE_XATTR: &str = "user.fencefs.readable";
+pub(in crate::store) const READABLE_XATTR: &str = "user.fencefs.readable";
 
 /// An inode of a mount, through which programs have a file of the store open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
@@ -69,14 +69,14 @@ impl Label {
     }
 }
 
-impl Store {
+impl Survivors<'_> {
     /// Records that the value being written for a node is open for reading too, also on its staged `file`.
     pub(crate) fn note_readable(&self, id: NodeId, state: &StagedState, file: &File) {
         if !state.mark_readable() || state.is_published() {
             return;
         }
-        let tenant = self.index.lock().tenant_of(id).ok().map(|entry| Label::hash(&entry.home.tenant));
-        let label = Label { tenant, holder: self.survivors.mount().and_then(|mount| mount.holder(id)) };
+        let tenant = self.store.index.lock().tenant_of(id).ok().map(|entry| Label::hash(&entry.home.tenant));
+        let label = Label { tenant, holder: self.mount().and_then(|mount| mount.holder(id)) };
         if let Err(e) = os::xattr_set(file, READABLE_XATTR, &label.encode(), os::XattrMode::Set) {
             log::debug!("cannot mark a staged file as readable: {e}");
         }

@@ -10,8 +10,8 @@ use std::sync::{Arc, OnceLock};
 
 use crate::error::{Error, Kind, Result};
 use crate::os;
+use crate::store::disk::allocation::Allocation;
 use crate::store::disk::headroom::{AmpleAt, Headroom};
-use crate::store::space::growth::Allocation;
 use crate::sync::{self, AtomicU8, Mutex};
 
 const FAILED: u8 = 1;
@@ -57,7 +57,7 @@ impl StagedState {
     }
 
     /// Marks the value as incomplete for lack of room, unless a publication has claimed it.
-    pub(super) fn refuse(&self, cause: &Error) {
+    pub(in crate::store) fn refuse(&self, cause: &Error) {
         if self.marks.load(Ordering::Acquire) & CLAIMED == 0 {
             self.loss.get_or_init(|| cause.kind());
             self.fail_unclaimed();
@@ -107,7 +107,7 @@ impl StagedState {
     /// Records a successful fallocate. The daemon may not see a write fail on a full disk, so it discards values that were
     /// written during a shortage, except within a preallocated range. If a write may be lost already, the range is not marked
     /// as preallocated.
-    pub(super) fn note_allocation(&self, range: Allocation, size_before: u64, headroom: &Headroom) {
+    pub(in crate::store) fn note_allocation(&self, range: Allocation, size_before: u64, headroom: &Headroom) {
         if range.mode & !(libc::FALLOC_FL_KEEP_SIZE | libc::FALLOC_FL_ZERO_RANGE) != 0 {
             return self.note_deallocation(range.offset);
         }
@@ -124,12 +124,12 @@ impl StagedState {
 
     /// Returns whether fallocate has reserved the first `size_bytes` of the value, so that no write within them can
     /// fail on a full disk.
-    pub(super) fn is_preallocated(&self, size_bytes: u64) -> bool {
+    pub(in crate::store) fn is_preallocated(&self, size_bytes: u64) -> bool {
         size_bytes.max(1) <= self.preallocated_bytes.load(Ordering::Acquire)
     }
 
     /// Records that the value is open for reading too. Returns whether that is new.
-    pub(super) fn mark_readable(&self) -> bool {
+    pub(in crate::store) fn mark_readable(&self) -> bool {
         !self.is_readable.swap(true, Ordering::AcqRel)
     }
 
@@ -144,22 +144,22 @@ impl StagedState {
         };
     }
 
-    pub(super) fn is_own_attribute(&self, name: &str) -> bool {
+    pub(in crate::store) fn is_own_attribute(&self, name: &str) -> bool {
         self.own_attributes.lock().contains(name)
     }
 
-    pub(super) fn is_readable(&self) -> bool {
+    pub(in crate::store) fn is_readable(&self) -> bool {
         self.is_readable.load(Ordering::Acquire)
     }
 
     /// Marks the value as incomplete, so that it is never published.
-    pub(super) fn mark_failed(&self) {
+    pub(in crate::store) fn mark_failed(&self) {
         self.marks.fetch_or(FAILED, Ordering::AcqRel);
     }
 
     /// Marks the value as incomplete, unless a publication has claimed it. Returns true if the value was marked; only
     /// then may the caller truncate the file.
-    pub(super) fn fail_unclaimed(&self) -> bool {
+    pub(in crate::store) fn fail_unclaimed(&self) -> bool {
         let unclaimed = |marks| (marks & CLAIMED == 0).then_some(marks | FAILED);
         self.marks.fetch_update(Ordering::AcqRel, Ordering::Acquire, unclaimed).is_ok()
     }
@@ -168,7 +168,7 @@ impl StagedState {
         self.marks.load(Ordering::Acquire) & FAILED != 0
     }
 
-    pub(super) fn leave_to_kernel(&self, headroom: &Headroom) {
+    pub(in crate::store) fn leave_to_kernel(&self, headroom: &Headroom) {
         if let Some(now) = headroom.ample_now() {
             self.unseen_since.get_or_init(|| now);
         }
@@ -179,29 +179,29 @@ impl StagedState {
     }
 
     /// Returns whether a write to a value of this length may have failed unseen by the daemon.
-    pub(super) fn may_have_met_full_disk(&self, size_bytes: u64, headroom: &Headroom) -> bool {
+    pub(in crate::store) fn may_have_met_full_disk(&self, size_bytes: u64, headroom: &Headroom) -> bool {
         !self.is_preallocated(size_bytes)
             && self.unseen_since.get().is_some_and(|&since| headroom.was_short_since(since))
     }
 
     /// Records that `bytes` of the value fit the quota. When room runs out, values that grew past their
     /// accepted size are truncated first.
-    pub(super) fn accept(&self, bytes: u64) {
+    pub(in crate::store) fn accept(&self, bytes: u64) {
         self.accepted_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// How much of `bytes` exceeds the size that was last accepted as fitting the quota.
-    pub(super) fn beyond_accepted(&self, bytes: u64) -> u64 {
+    pub(in crate::store) fn beyond_accepted(&self, bytes: u64) -> u64 {
         bytes.saturating_sub(self.accepted_bytes.load(Ordering::Relaxed))
     }
 
     /// Returns whether the value's file is being truncated at this moment.
-    pub(super) fn is_being_emptied(&self) -> bool {
+    pub(in crate::store) fn is_being_emptied(&self) -> bool {
         self.marks.load(Ordering::Acquire) & EMPTYING != 0
     }
 
     /// Returns whether a call of [`StagedState::empty`] has left the file as it is.
-    pub(super) fn is_kept(&self) -> bool {
+    pub(in crate::store) fn is_kept(&self) -> bool {
         self.marks.load(Ordering::Acquire) & KEPT != 0
     }
 
@@ -211,7 +211,7 @@ impl StagedState {
     ///
     /// On a busy disk the truncation takes long, and blocks the value's writer but no other. With
     /// `in_background` it runs on a new thread, and this call returns at once.
-    pub(super) fn empty(
+    pub(in crate::store) fn empty(
         self: &Arc<Self>,
         file: &Arc<File>,
         in_background: bool,
@@ -238,7 +238,7 @@ impl StagedState {
     }
 
     /// Claims the value for a publication, so that it cannot be truncated. `None` if the value has failed.
-    pub(super) fn claim(self: &Arc<Self>) -> Option<Claim> {
+    pub(in crate::store) fn claim(self: &Arc<Self>) -> Option<Claim> {
         let whole = |marks| (marks & FAILED == 0).then_some(marks | CLAIMED);
         self.marks.fetch_update(Ordering::AcqRel, Ordering::Acquire, whole).ok()?;
         Some(Claim { state: Arc::clone(self) })
@@ -247,13 +247,13 @@ impl StagedState {
 
 /// A publication's claim on a staged value, which keeps the write watch from truncating it. Dropping the claim
 /// without calling [`Claim::published`] returns the value to the ordinary staged state.
-pub(super) struct Claim {
+pub(in crate::store) struct Claim {
     state: Arc<StagedState>,
 }
 
 impl Claim {
     /// Marks the value as published, which makes the claim permanent.
-    pub(super) fn published(self) {
+    pub(in crate::store) fn published(self) {
         self.state.marks.fetch_or(PUBLISHED, Ordering::AcqRel);
     }
 }

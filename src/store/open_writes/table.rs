@@ -69,7 +69,7 @@ pub(in crate::store) struct Writes {
     written: Mutex<Written>,
     /// Held by a round of the watch from its samples to its decision. A round that another had overtaken would accept outdated
     /// sizes, and the oldest value would then seem to have grown most.
-    pub(super) round: Mutex<()>,
+    pub(in crate::store) round: Mutex<()>,
     /// Counts of the edits in place that have begun, indexed by the node's slot modulo 256.
     edits: [AtomicU64; 256],
     staged_bytes: AtomicU64,
@@ -96,17 +96,22 @@ impl Writes {
         }
     }
 
-    pub(super) fn set_cut_off(&self, cut_off: CutOff) {
+    pub(in crate::store) fn set_cut_off(&self, cut_off: CutOff) {
         *self.cut_off.lock() = Some(cut_off);
     }
 
     /// Calls the mount's [`CutOff`].
-    pub(super) fn cut_off(&self, id: NodeId, state: &Arc<StagedState>, is_room_needed: bool) -> bool {
+    pub(in crate::store) fn cut_off(
+        &self,
+        id: NodeId,
+        state: &Arc<StagedState>,
+        is_room_needed: bool,
+    ) -> bool {
         let cut_off = self.cut_off.lock().clone();
         cut_off.is_none_or(|cut_off| cut_off(id, state, is_room_needed))
     }
 
-    pub(super) fn add_staged(
+    pub(in crate::store) fn add_staged(
         &self,
         tenant_epoch: &Arc<TenantEpoch>,
         node: NodeId,
@@ -131,11 +136,11 @@ impl Writes {
     }
 
     /// Removes a staged value from the table, once it is published or can no longer be written.
-    pub(super) fn forget_staged(&self, name: &str) {
+    pub(in crate::store) fn forget_staged(&self, name: &str) {
         self.written.lock().staged.remove(name);
     }
 
-    pub(super) fn forget_edited(&self, id: NodeId) {
+    pub(in crate::store) fn forget_edited(&self, id: NodeId) {
         let mut written = self.written.lock();
         if let Some(edited) = written.edited.get_mut(&id) {
             edited.editors = edited.editors.saturating_sub(1);
@@ -185,7 +190,12 @@ impl Writes {
 
     /// Records the space that an edited value occupies. Returns whether that size has stayed the same for long
     /// enough to be added to usage.
-    pub(super) fn has_stopped_growing(&self, id: NodeId, allocated_bytes: u64, now: Instant) -> bool {
+    pub(in crate::store) fn has_stopped_growing(
+        &self,
+        id: NodeId,
+        allocated_bytes: u64,
+        now: Instant,
+    ) -> bool {
         let mut written = self.written.lock();
         let Some(edited) = written.edited.get_mut(&id) else { return false };
         if edited.seen.0 != allocated_bytes {
@@ -200,7 +210,7 @@ impl Writes {
         self.edits[id.slot() as usize % self.edits.len()].load(Ordering::Acquire)
     }
 
-    pub(super) fn count_edit(&self, id: NodeId) {
+    pub(in crate::store) fn count_edit(&self, id: NodeId) {
         self.edits[id.slot() as usize % self.edits.len()].fetch_add(1, Ordering::AcqRel);
     }
 
@@ -221,7 +231,7 @@ impl Writes {
     }
 
     /// Stores the result of a sample: the bytes being written, and whether they are near the quota.
-    pub(super) fn note_sample(&self, staged_bytes: u64, is_near: bool) {
+    pub(in crate::store) fn note_sample(&self, staged_bytes: u64, is_near: bool) {
         self.near.store(is_near, Ordering::Relaxed);
         self.staged_bytes.store(staged_bytes, Ordering::Relaxed);
     }
@@ -261,7 +271,7 @@ impl Writes {
 
     /// Runs the write watch's loop: calls `sample` whenever one is due, until it returns false or
     /// [`Writes::stop`] is called.
-    pub(super) fn watch(&self, mut sample: impl FnMut() -> bool) {
+    pub(in crate::store) fn watch(&self, mut sample: impl FnMut() -> bool) {
         let (mut idle_samples, mut sampling, mut took) = (0, false, Duration::ZERO);
         loop {
             let asked = !sampling && self.are_active();

@@ -1,41 +1,34 @@
-//! Survivors: files that programs opened under an earlier daemon and still have open. With passthrough their reads and writes
-//! go on without a daemon.
-//!
-//! A start gives each survivor a node (`recovery/open_files.rs`), so that it counts for its tenant like any other open file. The write
-//! watch samples a survivor that is written as an edit in place. Two things differ. The store must ask the disk's filesystem whether
-//! the file is still open. And it can stop the descriptors only by revoking them, or else by making the file immutable, which only
-//! ext4 applies to descriptors that are open already.
+//! Counts the adopted survivors until they are closed, and stops those that outgrow the quota.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::Survivors;
 use super::descriptors::{Descriptors, Holder};
 use crate::error::Result;
 use crate::key::{RecordKind, Tenant};
 use crate::os;
-use crate::store::Store;
 use crate::store::index::{NodeId, ROOT};
-use crate::sync::Mutex;
 
 /// The kernel's inodes through which programs have a file open.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(in crate::store) struct Holders {
-    pub(in crate::store) known: BTreeSet<Holder>,
+pub(super) struct Holders {
+    pub(super) known: BTreeSet<Holder>,
     /// Whether there may be others, which cannot be revoked.
-    pub(in crate::store) has_unknown: bool,
+    pub(super) has_unknown: bool,
     /// Whether the mount has seen one of them opened for reading.
-    pub(in crate::store) can_read: bool,
+    pub(super) can_read: bool,
 }
 
 impl Holders {
     /// One holder. It is unknown if the mount could not name it.
-    pub(in crate::store) fn of(holder: Option<Holder>) -> Holders {
+    pub(super) fn of(holder: Option<Holder>) -> Holders {
         Holders { known: holder.into_iter().collect(), has_unknown: holder.is_none(), can_read: false }
     }
 
-    pub(in crate::store) fn add(&mut self, others: &Holders) {
+    pub(super) fn add(&mut self, others: &Holders) {
         self.known.extend(&others.known);
         self.has_unknown |= others.has_unknown;
         self.can_read |= others.can_read;
@@ -45,8 +38,8 @@ impl Holders {
 /// A file that is open from before this daemon's start.
 #[derive(Debug)]
 pub(in crate::store) struct Survivor {
-    pub(in crate::store) file: Arc<File>,
-    pub(in crate::store) holders: Holders,
+    pub(super) file: Arc<File>,
+    pub(super) holders: Holders,
     is_written: bool,
     /// No descriptor can read the file, or none works any more.
     is_unreadable: AtomicBool,
@@ -57,71 +50,65 @@ pub(in crate::store) struct Survivor {
 
 /// How programs have a survivor open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) enum Access {
+pub(super) enum Access {
     Read,
     Write,
     ReadWrite,
 }
 
-/// The survivors by node, and the mount's part in them.
-#[derive(Default)]
-pub(in crate::store) struct Survivors {
-    by_node: Mutex<HashMap<NodeId, Arc<Survivor>>>,
-    mount: Mutex<Option<Arc<dyn Descriptors>>>,
-}
-
-impl Survivors {
+impl Survivors<'_> {
     pub(in crate::store) fn all(&self) -> Vec<(NodeId, Arc<Survivor>)> {
-        self.by_node.lock().iter().map(|(id, survivor)| (*id, Arc::clone(survivor))).collect()
+        self.state.by_node.lock().iter().map(|(id, survivor)| (*id, Arc::clone(survivor))).collect()
     }
 
-    pub(in crate::store) fn is_empty(&self) -> bool {
-        self.by_node.lock().is_empty()
+    pub(super) fn is_empty(&self) -> bool {
+        self.state.by_node.lock().is_empty()
     }
 
-    pub(in crate::store) fn mount(&self) -> Option<Arc<dyn Descriptors>> {
-        self.mount.lock().clone()
+    pub(super) fn mount(&self) -> Option<Arc<dyn Descriptors>> {
+        self.state.mount.lock().clone()
     }
 
     /// Whether a node is a survivor whose content nobody can ever read.
-    pub(super) fn is_unreadable(&self, id: NodeId) -> bool {
-        self.by_node.lock().get(&id).is_some_and(|survivor| survivor.is_unreadable.load(Ordering::SeqCst))
+    pub(in crate::store) fn is_unreadable(&self, id: NodeId) -> bool {
+        self.state
+            .by_node
+            .lock()
+            .get(&id)
+            .is_some_and(|survivor| survivor.is_unreadable.load(Ordering::SeqCst))
     }
-}
 
-impl Store {
     /// Tells the store how to learn which files the mount has open.
     pub(crate) fn set_descriptors(&self, mount: Arc<dyn Descriptors>) {
-        *self.survivors.mount.lock() = Some(mount);
+        *self.state.mount.lock() = Some(mount);
     }
 
     /// The files of one tenant's survivors, or of all.
-    pub(crate) fn files_of_survivors(&self, tenant: Option<&Tenant>) -> Vec<(NodeId, Arc<File>)> {
+    pub(crate) fn files_of(&self, tenant: Option<&Tenant>) -> Vec<(NodeId, Arc<File>)> {
         let is_of = |id, tenant: &Tenant| {
-            self.index.lock().tenant_of(id).is_ok_and(|entry| entry.home.tenant == *tenant)
+            self.store.index.lock().tenant_of(id).is_ok_and(|entry| entry.home.tenant == *tenant)
         };
-        let wanted =
-            self.survivors.all().into_iter().filter(|(id, _)| tenant.is_none_or(|tenant| is_of(*id, tenant)));
+        let wanted = self.all().into_iter().filter(|(id, _)| tenant.is_none_or(|tenant| is_of(*id, tenant)));
         wanted.map(|(id, survivor)| (id, Arc::clone(&survivor.file))).collect()
     }
 
     /// Adopts a survivor that is the record of the linked node `id`, and is only read.
-    pub(in crate::store) fn adopt_reader(&self, id: NodeId, file: File, holders: Holders) -> Result<()> {
+    pub(super) fn adopt_reader(&self, id: NodeId, file: File, holders: Holders) -> Result<()> {
         self.add_survivor(id, Arc::new(file), holders, Access::Read)
     }
 
     /// Resumes the edit of the linked node `id`. Returns `false` if its record can no longer be edited.
-    pub(in crate::store) fn adopt_edit(&self, id: NodeId, holders: &Holders) -> Result<bool> {
+    pub(super) fn adopt_edit(&self, id: NodeId, holders: &Holders) -> Result<bool> {
         // A value does not expire while it has a writer, and the program has been one all along.
-        self.index.lock().add_writers(id, 1)?;
-        let edited = self.edit(id, None);
-        self.index.lock().add_writers(id, -1)?;
+        self.store.index.lock().add_writers(id, 1)?;
+        let edited = self.store.edit(id, None);
+        self.store.index.lock().add_writers(id, -1)?;
         let Some((file, _)) = edited? else { return Ok(false) };
         self.add_survivor(id, file, holders.clone(), Access::ReadWrite).map(|()| true)
     }
 
     /// Adopts a survivor that no key has. `tenant` is its tenant's number, if that is known.
-    pub(in crate::store) fn adopt_unlinked(
+    pub(super) fn adopt_unlinked(
         &self,
         tenant: Option<u32>,
         file: File,
@@ -134,22 +121,22 @@ impl Store {
         }
         let file = Arc::new(if is_written { os::reopen_to_write(&file)? } else { file });
         let id = {
-            let mut index = self.index.lock();
+            let mut index = self.store.index.lock();
             let id = index.add_pending(ROOT, b"", tenant.unwrap_or(u32::MAX), RecordKind::File, None);
             index.add_writers(id, is_written.into())?;
             id
         };
         if is_written {
-            self.capacity().watch_edited(id, &file);
+            self.store.capacity().watch_edited(id, &file);
         }
         self.add_survivor(id, file, holders, access)?;
-        self.index.lock().abandon(id);
+        self.store.index.lock().abandon(id);
         Ok(())
     }
 
     fn add_survivor(&self, id: NodeId, file: Arc<File>, holders: Holders, access: Access) -> Result<()> {
         {
-            let mut index = self.index.lock();
+            let mut index = self.store.index.lock();
             index.retain(id)?;
             index.count_open(id);
         }
@@ -162,44 +149,44 @@ impl Store {
             has_failed_revoke: false.into(),
             is_frozen: false.into(),
         };
-        self.survivors.by_node.lock().insert(id, Arc::new(survivor));
+        self.state.by_node.lock().insert(id, Arc::new(survivor));
         Ok(())
     }
 
     /// Releases the survivors that programs have closed, and counts those that are read and have lost their name. Does the same for
     /// lent records.
-    pub(in crate::store) fn poll_survivors(&self) {
-        for (id, survivor) in self.survivors.all() {
+    pub(in crate::store) fn poll(&self) {
+        for (id, survivor) in self.all() {
             // Lock the key, so that no other thread of the daemon opens the file during the check.
-            let key = self.records().lock_key(id).ok().flatten();
+            let key = self.store.records().lock_key(id).ok().flatten();
             let is_open = os::is_open_elsewhere(&survivor.file);
             drop(key);
             if !is_open {
                 self.release_survivor(id, &survivor);
             } else if !survivor.is_written {
                 let bytes = os::unlinked_bytes(&*survivor.file);
-                self.index.lock().set_unlinked_bytes(id, bytes);
+                self.store.index.lock().set_unlinked_bytes(id, bytes);
             }
         }
         // This comes last, because the daemon's own descriptor of a survivor holds the record too.
-        self.records().poll_loans();
+        self.store.records().poll_loans();
     }
 
     fn release_survivor(&self, id: NodeId, survivor: &Survivor) {
-        if self.survivors.by_node.lock().remove(&id).is_none() {
+        if self.state.by_node.lock().remove(&id).is_none() {
             return;
         }
-        if let Some(Err(e)) = survivor.is_written.then(|| self.end_edit(id, &survivor.file)) {
+        if let Some(Err(e)) = survivor.is_written.then(|| self.store.end_edit(id, &survivor.file)) {
             log::warn!("cannot update the record of a value that was edited in place: {e}");
         }
-        let mut index = self.index.lock();
+        let mut index = self.store.index.lock();
         index.count_close(id);
         index.release(id, 1);
     }
 
     /// Begins to stop the old descriptors of a value that the write watch has discarded. Returns whether they allow its truncation now.
-    pub(super) fn cut_off_survivor(&self, id: NodeId, is_room_needed: bool) -> bool {
-        let Some(survivor) = self.survivors.by_node.lock().get(&id).cloned() else { return true };
+    pub(in crate::store) fn cut_off(&self, id: NodeId, is_room_needed: bool) -> bool {
+        let Some(survivor) = self.state.by_node.lock().get(&id).cloned() else { return true };
         // An immutable file cannot be deleted, so one that is still in the trash must wait.
         if !os::stat(&*survivor.file).is_ok_and(|attr| !attr.named) {
             return false;
@@ -210,7 +197,7 @@ impl Store {
             }
             return true;
         }
-        let mount = self.survivors.mount().filter(|_| is_room_needed && !survivor.holders.has_unknown);
+        let mount = self.mount().filter(|_| is_room_needed && !survivor.holders.has_unknown);
         if mount.is_none() || survivor.has_failed_revoke.load(Ordering::SeqCst) {
             self.freeze(&survivor);
         }
@@ -233,7 +220,7 @@ impl Store {
         let sentence = "a file that was opened before this daemon started has outgrown the quota, and keeps its \
                         space until it is closed; restart the program that writes it";
         log::warn!("{sentence}");
-        self.errors.note_error(sentence.to_owned());
+        self.store.errors.note_error(sentence.to_owned());
     }
 }
 

@@ -1,4 +1,4 @@
-//! Finds the files that were open when the last daemon ended, and has the store adopt those that still are (`writing/survivors.rs`).
+//! Finds the files that were open when the last daemon ended, and has the store adopt those that still are (`adopted.rs`).
 //!
 //! There are three sources: the file `open-files`, the leftovers in staging, and the edits that a scan meets.
 
@@ -7,36 +7,36 @@ use std::fs::File;
 
 use rustix::process::Resource;
 
+use super::Survivors;
+use super::adopted::{Access, Holders};
+use super::descriptors::Label;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
 use crate::key::{Key, Tenant};
 use crate::os::{self, FileHandle};
 use crate::scope::Scope;
-use crate::store::Store;
 use crate::store::counters::Reason;
 use crate::store::disk::record_attribute::record_of;
 use crate::store::index::loans::Loan;
 use crate::store::index::{NOWHERE, NodeId};
-use crate::store::writing::descriptors::Label;
-use crate::store::writing::survivors::{Access, Holders};
 
 /// A record that was being edited when its daemon died.
-pub(super) struct Interrupted {
-    pub(super) tenant: Tenant,
-    pub(super) key: Key,
+pub(in crate::store) struct Interrupted {
+    pub(in crate::store) tenant: Tenant,
+    pub(in crate::store) key: Key,
     /// A program still has the record open for writing.
-    pub(super) is_written: bool,
-    pub(super) has_grown: bool,
+    pub(in crate::store) is_written: bool,
+    pub(in crate::store) has_grown: bool,
 }
 
 /// The files that may still be open, by inode number. Each is open for reading only.
 #[derive(Default)]
-pub(super) struct Candidates {
+pub(in crate::store) struct Candidates {
     files: HashMap<u64, (File, Holders)>,
     /// The deleted records that were held through lent descriptors.
     lent: Vec<Loan>,
     /// The stop whose list was read whole.
-    pub(super) stop: Option<u128>,
+    pub(in crate::store) stop: Option<u128>,
 }
 
 impl Candidates {
@@ -47,26 +47,27 @@ impl Candidates {
     }
 }
 
-impl Store {
+impl Survivors<'_> {
     /// Opens the listed files that are still open, or whose edit is unfinished. `stop` is the ID in the mark of the last stop.
-    pub(super) fn listed_candidates(&self, stop: Option<u128>) -> Candidates {
+    pub(in crate::store) fn listed_candidates(&self, stop: Option<u128>) -> Candidates {
         let list = self.read_open_list();
         // A daemon that keeps no list may have run since, and given the published files other holders.
-        let is_current = if list.stop.is_some() { list.stop == stop } else { self.follows_crash() };
+        let is_current = if list.stop.is_some() { list.stop == stop } else { self.store.follows_crash() };
         let mut found = Candidates { stop: list.stop, ..Candidates::default() };
         // Clients keep at least half of the daemon's descriptors.
         let most = rustix::process::getrlimit(Resource::Nofile)
             .current
             .map_or(usize::MAX, |limit| limit as usize / 2);
         for (handle, name) in list.lent {
-            let home = Tenant::new(name.as_bytes()).and_then(|tenant| self.records().tenant_epoch(&tenant));
+            let home =
+                Tenant::new(name.as_bytes()).and_then(|tenant| self.store.records().tenant_epoch(&tenant));
             let (handle, tenant) =
                 (FileHandle::from_bytes(&handle), home.map_or(u32::MAX, |home| home.number));
             found.lent.push(Loan { handle, tenant, node: NOWHERE });
         }
         let mut missed = 0;
         for (handle, mut holders) in list.files {
-            let added = self.records().open_by_long_handle(&handle).and_then(|file| {
+            let added = self.store.records().open_by_long_handle(&handle).and_then(|file| {
                 let Some(file) = file else { return Ok(()) };
                 let record = record_of(&file);
                 let is_edited = record.as_ref().is_some_and(|record| record.editing);
@@ -100,10 +101,10 @@ impl Store {
     }
 
     /// Deletes a staged file that the last daemon left behind.
-    pub(super) fn discard_leftover(&self, name: &[u8], found: &mut Candidates) -> Result<()> {
-        let file = self.disk.staging().open_file(name, false)?.filter(os::is_open_elsewhere);
+    pub(in crate::store) fn discard_leftover(&self, name: &[u8], found: &mut Candidates) -> Result<()> {
+        let file = self.store.disk.staging().open_file(name, false)?.filter(os::is_open_elsewhere);
         step!("recover.staging");
-        self.disk.staging().unlink(name)?;
+        self.store.disk.staging().unlink(name)?;
         let Some(file) = file else { return Ok(()) };
         let holders = Holders::of(Label::of(&file).and_then(|label| label.holder));
         found.add(file, holders)
@@ -111,10 +112,14 @@ impl Store {
 
     /// Takes note of the edits that a scan has met. A value that has outgrown the quota meanwhile is evicted at once, so that it
     /// displaces no other key.
-    pub(super) fn note_interrupted(&self, edits: Vec<Interrupted>, found: &mut Candidates) -> Result<()> {
+    pub(in crate::store) fn note_interrupted(
+        &self,
+        edits: Vec<Interrupted>,
+        found: &mut Candidates,
+    ) -> Result<()> {
         for Interrupted { tenant, key, is_written, has_grown } in edits {
-            let Some(id) = self.records().find_key(&tenant, &key)? else { continue };
-            if let Some(file) = is_written.then(|| self.attribute_file(id).ok()).flatten().flatten() {
+            let Some(id) = self.store.records().find_key(&tenant, &key)? else { continue };
+            if let Some(file) = is_written.then(|| self.store.attribute_file(id).ok()).flatten().flatten() {
                 found.add(file, Holders::of(None))?;
             }
             self.evict_if_outgrown(id, has_grown)?;
@@ -123,45 +128,45 @@ impl Store {
     }
 
     fn evict_if_outgrown(&self, id: NodeId, has_grown: bool) -> Result<()> {
-        if has_grown && self.settings.evicts && self.capacity().is_beyond_quota(id) {
-            let (home, place) = self.records().locate(id)?;
+        if has_grown && self.store.settings.evicts && self.store.capacity().is_beyond_quota(id) {
+            let (home, place) = self.store.records().locate(id)?;
             log::warn!(
                 "{} of tenant {} has outgrown the quota in place and is evicted",
                 place.key,
                 home.tenant
             );
-            self.capacity().evict(id, Reason::Overgrown)?;
+            self.store.capacity().evict(id, Reason::Overgrown)?;
         }
         Ok(())
     }
 
     /// Adopts the files that are still open, and finishes the edits of the others.
-    pub(super) fn adopt_survivors(&self, found: Candidates) {
+    pub(in crate::store) fn adopt_all(&self, found: Candidates) {
         if found.files.is_empty() && found.lent.is_empty() {
             return;
         }
-        let live = self.records().tenant_epochs_in(&Scope::Global);
+        let live = self.store.records().tenant_epochs_in(&Scope::Global);
         let tenants: HashMap<_, _> =
             live.iter().map(|home| (Label::hash(&home.tenant), home.number)).collect();
         for (file, holders) in found.files.into_values() {
             if let Err(e) = self.adopt(file, holders, &tenants) {
                 log::warn!("cannot count a file that was open under the last daemon: {e}");
-                self.recovery.invalidate_checkpoint();
+                self.store.recovery.invalidate_checkpoint();
             }
         }
         self.adopt_loans(found.lent);
-        self.poll_survivors();
+        self.poll();
     }
 
     /// Lists the loans of the last daemon. One that is also a survivor gets that node, so that its bytes count once.
     fn adopt_loans(&self, loans: Vec<Loan>) {
         let mut nodes = HashMap::new();
-        for (id, survivor) in self.survivors.all() {
-            nodes.insert(self.records().handle_of(&*survivor.file).to_bytes(), id);
+        for (id, survivor) in self.all() {
+            nodes.insert(self.store.records().handle_of(&*survivor.file).to_bytes(), id);
         }
         for loan in loans {
             let node = nodes.get(&loan.handle.to_bytes()).copied().unwrap_or(NOWHERE);
-            self.index.lock().note_deleted(Loan { node, ..loan }, false);
+            self.store.index.lock().note_deleted(Loan { node, ..loan }, false);
         }
     }
 
@@ -181,7 +186,7 @@ impl Store {
             match self.adopt_edit(id, &holders) {
                 Ok(true) => return Ok(()),
                 // The file is still counted and watched, as one without a key.
-                Ok(false) | Err(_) => self.recovery.invalidate_checkpoint(),
+                Ok(false) | Err(_) => self.store.recovery.invalidate_checkpoint(),
             }
         }
         let label = Label::of(&file);
@@ -201,14 +206,14 @@ impl Store {
         let attr = os::stat(file).ok().filter(|attr| attr.named)?;
         let Record { tenant, key, origin, kind, .. } = record_of(file)?;
         // A failed rename leaves its target in the metadata, and a directory's rename reaches the metadata late.
-        let renaming = self.records().tenant_epoch(&tenant).ok()?.relocation.current();
+        let renaming = self.store.records().tenant_epoch(&tenant).ok()?.relocation.current();
         let keys = [key].into_iter().chain(origin);
         let keys =
             keys.flat_map(|key| [renaming.as_ref().and_then(|it| it.apply(&key, kind)), Some(key)]).flatten();
         let is_it = |id: &NodeId| {
-            let record = self.attribute_file(*id).ok().flatten();
+            let record = self.store.attribute_file(*id).ok().flatten();
             record.and_then(|record| os::stat(&record).ok()).is_some_and(|it| it.ino == attr.ino)
         };
-        keys.filter_map(|key| self.records().find_key(&tenant, &key).ok()?).find(is_it)
+        keys.filter_map(|key| self.store.records().find_key(&tenant, &key).ok()?).find(is_it)
     }
 }

@@ -1,0 +1,49 @@
+//! Prepares the store for lending descriptors of its records to clients.
+
+use super::Records;
+use crate::error::{Error, Kind, Result};
+use crate::key::Tenant;
+use crate::os::lending::Users;
+use crate::os::{self, Handles, XattrMode};
+
+/// The attribute of the data directory that says that a record may have been lent.
+const LENT_XATTR: &str = "user.fencefs.lent";
+
+impl Records<'_> {
+    /// Opens records through a new lending mount.
+    pub(crate) fn lending_handles(&self, users: &Users) -> Result<Handles> {
+        let why =
+            "the daemon cannot open the store's files by their handles, which needs CAP_DAC_READ_SEARCH";
+        let handles = self.handles_through(users.lending_mount(self.disk.data())?);
+        let handles = handles.ok_or_else(|| Error::new(Kind::Unsupported, why))?;
+        os::lending::require_no_leases(&handles, self.disk.staging()).map(|()| handles)
+    }
+
+    /// Marks the store as one that lends, for this daemon and all later ones. Call it before the first loan.
+    pub(crate) fn begin_lending(&self) -> Result<()> {
+        if !self.has_lent() {
+            // No descriptor outlives a power loss, so the mark needs no sync.
+            os::xattr_set(self.disk.data(), LENT_XATTR, b"1", XattrMode::Set)?;
+            self.index.lock().loans.has_lent = true;
+        }
+        Ok(())
+    }
+
+    /// Reads that mark at a start.
+    pub(in crate::store) fn resume_lending(&self) -> Result<()> {
+        let has_lent = os::xattr_get(self.disk.data(), LENT_XATTR, 8)?.is_some();
+        self.index.lock().loans.has_lent = has_lent;
+        Ok(())
+    }
+
+    /// Whether a client may hold a lent descriptor of any record.
+    pub(crate) fn has_lent(&self) -> bool {
+        self.index.lock().loans.has_lent
+    }
+
+    /// The bytes of deleted records that only lent descriptors keep, of one tenant or of all.
+    pub(crate) fn lent_bytes(&self, tenant: Option<&Tenant>) -> u64 {
+        let held = self.held_records().into_iter();
+        held.filter(|(_, of, _)| tenant.is_none() || of.as_ref() == tenant).map(|(.., bytes)| bytes).sum()
+    }
+}

@@ -1,0 +1,67 @@
+//! Gives a value a retention, or ends it. `retention.rs` has the limit, and the format on the disk.
+
+use std::fs::File;
+
+use super::Capacity;
+use super::retention::{seconds_left, until_after};
+use crate::error::{Error, Result};
+use crate::os;
+use crate::store::index::NodeId;
+use crate::store::index::retentions::Until;
+use crate::store::index::tenant_entry::Usage;
+
+impl Capacity<'_> {
+    /// Retains a linked value for at least `seconds`, or ends its retention for 0. The caller holds the key's lock.
+    pub(in crate::store) fn retain_record(&self, id: NodeId, file: &File, seconds: u64) -> Result<()> {
+        let changed = match seconds {
+            0 => self.end_retention(id, file),
+            _ => self.extend_retention(id, file, until_after(seconds)),
+        };
+        changed.and(self.note_change(id, file))
+    }
+
+    fn extend_retention(&self, id: NodeId, file: &File, until: Until) -> Result<()> {
+        let attr = os::stat(file)?;
+        if self.is_expired(id, file, &attr)? {
+            return Err(Error::no_key());
+        }
+        // The index comes first, so that checking the room and taking it are one step.
+        let mut index = self.index.lock();
+        let (old, tenant) = (index.retained_until(id), index.linked(id)?.tenant);
+        if old >= Some(until) || index.is_pinned_for_ever(id) {
+            return Ok(());
+        }
+        if old.is_none() {
+            self.room_to_retain(&mut index, tenant, Usage { bytes: attr.allocated_bytes(), keys: 1 })?;
+        }
+        index.set_retained(id, Some(until))?;
+        drop(index);
+        let undo = |e| self.index.lock().set_retained(id, old).and(Err(e));
+        self.write_until(file, Some(until)).or_else(undo)?;
+        // Only the write shows whether the attribute takes a block, which a tenant that never evicts must have room for.
+        let grown = os::stat(file)?.allocated_bytes().saturating_sub(attr.allocated_bytes());
+        match self.reserve_for_attributes(tenant, grown) {
+            Ok(_reservation) => self.recount(id, file),
+            Err(refusal) => self.write_until(file, old).and_then(|()| undo(refusal)),
+        }
+    }
+
+    /// Like [`Capacity::retain_record`] for a staged or unlinked file. A staged value is retained at its publication, if there is room.
+    pub(crate) fn set_retention_of(&self, file: &File, seconds: u64) -> Result<()> {
+        if seconds == 0 {
+            return self.write_until(file, None);
+        }
+        self.note_retentions()?;
+        self.write_until(file, self.read_until(file)?.max(Some(until_after(seconds))))
+    }
+
+    /// The seconds that the retention of a linked value has left, if it has one.
+    pub(crate) fn retention(&self, id: NodeId) -> Option<u32> {
+        self.index.lock().retained_until(id).and_then(seconds_left)
+    }
+
+    /// The same for a staged or unlinked file.
+    pub(crate) fn retention_of(&self, file: &File) -> Result<Option<u32>> {
+        Ok(self.read_until(file)?.and_then(seconds_left))
+    }
+}
