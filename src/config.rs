@@ -420,7 +420,7 @@ pub mod limits {
     pub const OTHERS_TIME: u32 = 3;
     /// How long all of them but one wait to see that nobody uses the store.
     pub const MAKE_WAY: Duration = Duration::from_millis(20);
-    /// How long a writer pauses when other publications have reserved all the room of a limit.
+    /// How long a writer pauses when values that are being published or released have the room of a limit.
     pub(crate) const PUBLICATION_PAUSE: Duration = Duration::from_millis(1);
     /// How often it does so before its own publication fails.
     pub(crate) const PUBLICATION_PAUSES: u32 = 2000;

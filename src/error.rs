@@ -189,6 +189,11 @@ impl Error {
         matches!(self.kind, Kind::NoSpace | Kind::Io(libc::EDQUOT))
     }
 
+    /// Whether a quota of the store's filesystem has refused the call.
+    pub(crate) fn is_filesystem_quota(&self) -> bool {
+        self.kind == Kind::Io(libc::EDQUOT)
+    }
+
     /// Whether the disk failed, or is full, and not what was asked of it.
     pub fn is_of_disk(&self) -> bool {
         match self.kind {

@@ -14,7 +14,8 @@ mod owners;
 /// `os/write_out.rs`: four calls that rustix does not have. `os/process.rs`: one ioctl of a pidfd.
 /// `os/idmap.rs`: three ioctls of a namespace, listmount and statmount. `os/memory.rs`: malloc_trim and mallopt.
 /// `cli/bench/calls.rs`: the result of close, and a mapped file. `os/lending.rs`: clone and mount_setattr.
-const UNSAFE_ALLOWED: [&str; 10] = [
+/// `os/quota.rs`: quotactl_fd, and an ioctl of btrfs.
+const UNSAFE_ALLOWED: [&str; 11] = [
     "cli/bench/calls.rs",
     "os/memory.rs",
     "os/device.rs",
@@ -23,6 +24,7 @@ const UNSAFE_ALLOWED: [&str; 10] = [
     "os/lending.rs",
     "os/handle.rs",
     "os/idmap.rs",
+    "os/quota.rs",
     "os/waited.rs",
     "os/write_out.rs",
 ];

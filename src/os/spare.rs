@@ -13,7 +13,11 @@ const LEAST_STEP_BYTES: u64 = 4096;
 
 /// Whether changes that take no space fail on a full disk. XFS first reserves blocks for the worst case, and btrfs copies on write.
 pub(crate) fn needs_spare_blocks(fd: impl AsFd) -> bool {
-    frees_late(&fd) || rustix::fs::fstatfs(&fd).is_ok_and(|found| found.f_type as u64 == XFS)
+    frees_late(&fd) || is_xfs(&fd)
+}
+
+pub(crate) fn is_xfs(fd: impl AsFd) -> bool {
+    rustix::fs::fstatfs(&fd).is_ok_and(|found| found.f_type as u64 == XFS)
 }
 
 /// Extends a file to `bytes` allocated bytes, as far as the disk has room; whether it has them all.

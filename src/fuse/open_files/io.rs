@@ -127,7 +127,7 @@ impl Fs {
 
     /// WRITE, where the kernel does not write by itself. An append goes to the file's true end: the kernel's offset may be out of date,
     /// because the reply to another process's create resets the length.
-    pub(super) fn write(&self, request: WriteRequest, data: &[u8]) -> Result<u32> {
+    pub(super) fn write(&self, request: WriteRequest, data: &[u8], may_evict: bool) -> Result<u32> {
         let WriteRequest { who, fh, offset, .. } = request;
         let handle = self.handle(fh)?;
         handle.admitted()?;
@@ -144,7 +144,11 @@ impl Fs {
             writing.hash_write(at, data);
         }
         let write = if request.is_direct(data.len()) { direct::write_all_at } else { File::write_all_at };
-        let written = write(&handle.file, data, at).map_err(|e| Error::os("cannot write a value", e));
+        let write = || write(&handle.file, data, at).map_err(|e| Error::os("cannot write a value", e));
+        let written = match may_evict {
+            true => self.store.capacity().within_filesystem_quota(handle.open.home.number, write),
+            false => write(),
+        };
         if let (Err(e), Some(writing)) = (&written, &handle.writing) {
             writing.invalidate_checksum();
             writing.integrity.fail(e);
@@ -233,7 +237,8 @@ impl Fs {
         let left = os::stat(&*content.file)?.size_bytes.saturating_sub(offset);
         self.room_to_write(&target, to.offset, left.min(bytes))?;
         target.writing.iter().for_each(|writing| writing.invalidate_checksum());
-        let copied = os::copy_between(&content.file, offset, &target.file, to.offset, bytes as usize);
+        let copy = || os::copy_between(&content.file, offset, &target.file, to.offset, bytes as usize);
+        let copied = self.store.capacity().within_filesystem_quota(target.open.home.number, copy);
         // After any other error programs go on with write(2).
         if let (Err(e), Some(writing)) = (&copied, &target.writing)
             && e.is_of_disk()

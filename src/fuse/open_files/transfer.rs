@@ -72,15 +72,15 @@ impl Fs {
         data: &[u8],
         reply: ReplyWrite,
     ) {
-        // A grant may evict.
+        // A grant may evict, and so may a quota of the filesystem.
         let needs_grant =
             || self.handle(request.fh).is_ok_and(|handle| self.store.needs_grant(handle.written_node()));
-        if !request.is_direct(data.len()) && !needs_grant() {
-            return self.write_and_answer(request, data, reply);
+        if !request.is_direct(data.len()) && !needs_grant() && !self.store.capacity().has_filesystem_quota() {
+            return self.write_and_answer(request, data, false, reply);
         }
         let fs = Arc::clone(self);
         match AlignedBuffer::copy_of(data, request.offset) {
-            Ok(data) => self.workers.run(move || fs.write_and_answer(request, &data, reply)),
+            Ok(data) => self.workers.run(move || fs.write_and_answer(request, &data, true, reply)),
             Err(e) => reply.answer(Err(fs.miss_write(request.fh, Error::os("cannot buffer a write", e)))),
         }
     }
@@ -93,8 +93,14 @@ impl Fs {
         e
     }
 
-    fn write_and_answer(self: &Arc<Self>, request: WriteRequest, data: &[u8], reply: ReplyWrite) {
-        match self.write(request, data) {
+    fn write_and_answer(
+        self: &Arc<Self>,
+        request: WriteRequest,
+        data: &[u8],
+        may_evict: bool,
+        reply: ReplyWrite,
+    ) {
+        match self.write(request, data, may_evict) {
             // After a write that bypassed its cache, the kernel sends no FSYNC.
             Ok(n) if request.has(libc::O_DSYNC) => {
                 self.fsync(request.fh, !request.has(libc::O_SYNC), move |synced| {

@@ -4,7 +4,7 @@
 //! file as usual. The daemon only samples the free space, and the disk can fill up and be freed again between two
 //! samples. So a new value uses passthrough only if the disk has ample room when the value is created, and the
 //! value is discarded if any later sample finds the disk nearly full. All other values are written through the
-//! daemon, which sees the errors.
+//! daemon, which sees the errors. Under a quota that the free space does not show, the room is never ample.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -17,6 +17,7 @@ use crate::os::FsSpace;
 pub(in crate::store) struct Headroom {
     is_ample: AtomicBool,
     is_nearly_full: AtomicBool,
+    has_hidden_quota: AtomicBool,
     /// The number of samples that found the disk nearly full.
     shortages: AtomicU64,
 }
@@ -34,6 +35,15 @@ impl Headroom {
         self.shortages.fetch_add(u64::from(is_nearly_full), Ordering::SeqCst);
     }
 
+    pub(in crate::store) fn note_hidden_quota(&self) {
+        self.has_hidden_quota.store(true, Ordering::SeqCst);
+    }
+
+    /// Returns whether the filesystem may refuse a write although it shows free space.
+    pub(in crate::store) fn has_hidden_quota(&self) -> bool {
+        self.has_hidden_quota.load(Ordering::SeqCst)
+    }
+
     /// Returns whether the last sample found the disk nearly full.
     pub(in crate::store) fn is_nearly_full(&self) -> bool {
         self.is_nearly_full.load(Ordering::SeqCst)
@@ -42,7 +52,7 @@ impl Headroom {
     /// Returns a token for the present moment, if the last sample found ample free space.
     pub(in crate::store) fn ample_now(&self) -> Option<AmpleAt> {
         let now = AmpleAt(self.shortages.load(Ordering::SeqCst));
-        self.is_ample.load(Ordering::SeqCst).then_some(now)
+        (self.is_ample.load(Ordering::SeqCst) && !self.has_hidden_quota()).then_some(now)
     }
 
     /// Returns whether a sample has found the disk nearly full since `then`, so that a write may have failed.

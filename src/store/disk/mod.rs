@@ -3,6 +3,7 @@
 
 pub(super) mod allocation;
 pub(super) mod directory_rename;
+mod filesystem_quota;
 pub(super) mod free_space;
 pub(super) mod headroom;
 pub(super) mod health;
@@ -74,6 +75,7 @@ pub(super) struct Disk {
     serial: AtomicU64,
     has_acls: AtomicBool,
     is_durable: bool,
+    has_subvolumes: bool,
     spare: Spare,
     headroom: Headroom,
     health: Health,
@@ -93,6 +95,7 @@ impl Disk {
         Ok(Disk {
             spare,
             is_durable: durability == Durability::Fsync,
+            has_subvolumes: os::frees_late(&data),
             headroom: Default::default(),
             health: Health::default(),
             late_space: Default::default(),

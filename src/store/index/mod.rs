@@ -266,8 +266,8 @@ impl Index {
             self.count_keys(slot, -1);
             self.order.removed(slot);
             self.deadlines.forget(id);
-            self.recounts.forget(id);
         }
+        self.recounts.forget(id);
         self.detach(id, now)?;
         self.nodes[slot as usize].state = NodeState::Orphan;
         self.drop_if_unused(slot);
@@ -473,6 +473,13 @@ impl Index {
     pub(in crate::store) fn watch_allocation(&mut self, id: NodeId, size_bytes: u64) {
         let Ok(node) = self.linked(id) else { return };
         if node.dir.is_none() && recounts::is_allocated_ahead(node.blocks, size_bytes) {
+            self.recounts.begin(id, std::time::Instant::now());
+        }
+    }
+
+    /// Schedules measuring a linked node again, because an error has hidden whether its record has changed.
+    pub(in crate::store) fn doubt_count(&mut self, id: NodeId) {
+        if self.linked(id).is_ok() {
             self.recounts.begin(id, std::time::Instant::now());
         }
     }

@@ -1,5 +1,6 @@
 //! Schedules recounts: measuring a value's blocks again. XFS allocates blocks ahead of a growing file, and frees the
-//! excess without notice, at the last close or minutes later. Without recounts, usage would stay too high.
+//! excess without notice, at the last close or minutes later. Without recounts, usage would stay too high. A record
+//! is also measured again if an error has kept the store from counting a change of it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

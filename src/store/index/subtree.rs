@@ -1,9 +1,13 @@
 //! Queries and updates of the index that renaming or removing a directory needs.
 
+use std::collections::HashSet;
+use std::time::Instant;
+
 use super::check::Checked;
 use super::home::TenantEpoch;
 use super::relocation::Surplus;
 use super::{DirAttr, Directory, Index, Node, NodeId};
+use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::renamed_directory::DirectoryRename;
 use crate::key::{Key, RecordKind};
@@ -41,6 +45,28 @@ impl Checked {
 }
 
 impl Index {
+    /// The bytes of the directories below `top` that no eviction lets the store reclaim now: those in use, and
+    /// those above a value that is pinned or `spared`. A tree that is too large to walk under the lock gives 0.
+    pub(in crate::store) fn kept_directory_bytes(&self, top: NodeId, spared: &HashSet<NodeId>) -> u64 {
+        let now = Instant::now();
+        let mut kept = HashSet::new();
+        // In reverse, each directory comes after its entries.
+        for id in self.subtree(top, limits::VISITED_AT_ONCE).unwrap_or_default().into_iter().rev() {
+            let node = self.at(id.slot());
+            if node
+                .dir
+                .as_ref()
+                .is_some_and(|dir| dir.arrivals > 0 || !dir.is_idle(now) || node.is_cached_directory())
+            {
+                kept.insert(id);
+            }
+            if node.pinned || spared.contains(&id) || kept.contains(&id) {
+                kept.insert(self.parent_of(node));
+            }
+        }
+        kept.into_iter().map(|id| self.counted_bytes(id)).sum()
+    }
+
     /// Returns a linked node and all nodes below it. Fails if there are more than `most`.
     pub(in crate::store) fn subtree(&self, id: NodeId, most: usize) -> Result<Vec<NodeId>> {
         self.linked(id)?;

@@ -13,6 +13,7 @@
 //! A young value may be about to be renamed, so it is evicted only if no other key can be, oldest first
 //! ([`crate::store::evict`]).
 
+use super::open_nodes::BytesByTenant;
 use super::retentions::Until;
 use super::tenant_entry::TenantEntry;
 use super::{Index, Node, NodeId, Source};
@@ -32,10 +33,12 @@ pub enum Search {
 }
 
 /// The keys that a search for a victim leaves out.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(in crate::store) struct Exclusions<'a> {
     pub(in crate::store) protect: Option<NodeId>,
     pub(in crate::store) skip: &'a [NodeId],
+    /// Victims that are not evicted yet. The search treats them as gone, also in their tenants' reserves.
+    pub(in crate::store) chosen: &'a [NodeId],
     /// Leaves out the keys whose eviction frees nothing on the store's disk: open ones, and attached ones on another disk.
     pub(in crate::store) frees_disk: bool,
     /// Leaves out the keys that the tenant's reserve protects, even in a search within that one tenant. Keys that occupy
@@ -143,7 +146,7 @@ impl Index {
     /// Finds the next value to evict in `tenant`, or in all tenants for `None`. Never chooses `protect` or a value in
     /// `skip`. A search of all tenants also leaves out the keys that a reserve protects.
     pub fn victim_of(&mut self, tenant: Option<u32>, protect: Option<NodeId>, skip: &[NodeId]) -> Search {
-        self.victim(tenant, Exclusions { protect, skip, frees_disk: false, keeps_reserve: false })
+        self.victim(tenant, Exclusions { protect, skip, ..Exclusions::default() })
     }
 
     /// Like [`Index::victim_of`], but takes the full set of exclusions.
@@ -157,6 +160,7 @@ impl Index {
             let is_elsewhere = index.attached.elsewhere && node.content.source == Source::Attached;
             Some(id) == except.protect
                 || except.skip.contains(&id)
+                || except.chosen.contains(&id)
                 || except.frees_disk && (is_elsewhere || index.is_open(id))
         };
         let judge = |index: &Index, slot| {
@@ -168,8 +172,14 @@ impl Index {
             if goes { VictimVerdict::Goes } else { VictimVerdict::Stays }
         };
         let may_go = |index: &Index, slot| judge(index, slot) == VictimVerdict::Goes;
+        let mut chosen_bytes = BytesByTenant::new();
+        for node in except.chosen.iter().filter_map(|id| self.linked(*id).ok()) {
+            *chosen_bytes.entry(node.tenant).or_default() += node.blocks * 512;
+        }
         let is_protected = |index: &Index, slot| {
-            (tenant.is_none() || except.keeps_reserve && index.at(slot).blocks > 0) && index.is_reserved(slot)
+            let gone_bytes = chosen_bytes.get(&index.at(slot).tenant).copied().unwrap_or(0);
+            (tenant.is_none() || except.keeps_reserve && index.at(slot).blocks > 0)
+                && index.is_reserved_without(slot, gone_bytes)
         };
         if !self.grow_up(tenant) {
             return Search::Again;
@@ -240,10 +250,16 @@ impl Index {
 
     /// Returns whether evicting a key would take its tenant below its reserve.
     pub(in crate::store) fn is_reserved(&self, slot: Slot) -> bool {
+        self.is_reserved_without(slot, 0)
+    }
+
+    /// [`Index::is_reserved`] once the tenant has lost `gone_bytes`.
+    fn is_reserved_without(&self, slot: Slot, gone_bytes: u64) -> bool {
         let node = self.at(slot);
         let tenant = self.tenants.get(node.tenant as usize);
         tenant.is_some_and(|t| {
-            t.never_evicts() || t.charged_bytes().saturating_sub(node.blocks * 512) < t.reserve_bytes
+            t.never_evicts()
+                || t.charged_bytes().saturating_sub(gone_bytes + node.blocks * 512) < t.reserve_bytes
         })
     }
 

@@ -1,11 +1,12 @@
 //! Applies the file of `--tenants`. Tenants and settings that the file leaves out stay as they are.
 //!
-//! A *misfit* is a declaration whose limits the store refuses because of what it holds. That tenant keeps its stored limits, and
-//! the rest of the file is applied. Any other failure changes nothing.
+//! A *misfit* is a declaration whose limits the store refuses because of what it holds. That tenant keeps its stored limits
+//! until the declared ones fit (`misfits.rs`), and the rest of the file is applied. Any other failure changes nothing.
 
 use std::collections::HashMap;
 use std::path::Path;
 
+use super::misfits::Misfits;
 use super::tenant_limits::TenantLimits;
 use crate::config::{Declaration, DeclaredSettings, TenantEviction, TenantsFile, format_size};
 use crate::error::{Error, Kind, Result};
@@ -71,18 +72,9 @@ impl TenantSettings {
             uid: declared.uid.unwrap_or(self.uid),
             gid: declared.gid.unwrap_or(self.gid),
             mode: declared.mode.unwrap_or(self.mode),
-            limits: limits_with(self.limits, declared),
+            limits: self.limits.with(declared),
             keeps_directories: declared.keeps_directories.unwrap_or(self.keeps_directories),
         }
-    }
-}
-
-fn limits_with(stored: TenantLimits, declared: &DeclaredSettings) -> TenantLimits {
-    TenantLimits {
-        quota_bytes: declared.quota_bytes.unwrap_or(stored.quota_bytes),
-        reserve_bytes: declared.reserve_bytes.unwrap_or(stored.reserve_bytes),
-        ttl_seconds: declared.ttl_seconds.unwrap_or(stored.ttl_seconds),
-        evict: declared.evict.unwrap_or(stored.evict),
     }
 }
 
@@ -165,6 +157,7 @@ impl Store {
     /// Creates and changes tenants as the file declares. `touched` hears of each tenant whose directory is created, changed or
     /// removed again, and whether the file had to create it.
     pub(crate) fn declare_tenants(&self, file: &TenantsFile, touched: &dyn Fn(&Tenant, bool)) -> Result<()> {
+        let mut misfits = self.misfits.lock();
         let mut changes = self.changes_for(file)?;
         // Each of the two passes counts for half of a tenant.
         let step = LongStep::begin(Phase::Declaring);
@@ -188,18 +181,35 @@ impl Store {
             changes[..begun].iter().rev().for_each(|change| self.undo_change(change, touched));
             return applied;
         }
-        self.note_declared(file);
+        *misfits = self.report_misfits(file);
+        let waiting: HashMap<_, _> = misfits.iter().cloned().collect();
+        for Declaration { tenant, .. } in &file.tenants {
+            self.mark_as_waiting(tenant, waiting.get(tenant));
+        }
         Ok(())
     }
 
-    /// Remembers what the file declares, and reports its misfits. It applies nothing.
+    /// Remembers what the file declares, and goes on with the misfits of the last daemon. It applies nothing else.
     pub(crate) fn note_declared(&self, file: &TenantsFile) {
+        let mut misfits = self.report_misfits(file);
+        misfits.retain(|(tenant, declared)| self.is_marked_as_waiting(tenant, declared));
+        *self.misfits.lock() = misfits;
+    }
+
+    /// Remembers what the file declares. Returns the declarations whose limits are not in force, and reports
+    /// those that do not fit.
+    fn report_misfits(&self, file: &TenantsFile) -> Misfits {
+        let mut misfits = Misfits::new();
         *self.declared.lock() = file.tenants.iter().map(|it| (it.tenant.clone(), it.settings)).collect();
         self.errors.end_misfits(None);
         for Declaration { tenant, settings, limits_line, .. } in &file.tenants {
             let Ok(stored) = self.tenant_limits(tenant) else { continue };
-            let wanted = limits_with(stored, settings);
-            if let Some(Err(e)) = (wanted != stored).then(|| self.check_tenant_limits(tenant, wanted)) {
+            let wanted = stored.with(settings);
+            if wanted == stored {
+                continue;
+            }
+            misfits.push_back((tenant.clone(), *settings));
+            if let Err(e) = self.check_tenant_limits(tenant, wanted) {
                 let why = format!(
                     "tenant {tenant} keeps its stored limits, since line {limits_line} of the tenants file does not fit: {e}"
                 );
@@ -207,11 +217,12 @@ impl Store {
                 self.errors.note_error_about(About::Misfit(tenant.clone()), why);
             }
         }
+        misfits
     }
 
     /// The limits that a tenant would have if the file were applied now, or `None` if the file does not declare it.
     pub(crate) fn declared_limits(&self, tenant: &Tenant, stored: TenantLimits) -> Option<TenantLimits> {
-        self.declared.lock().get(tenant).map(|declared| limits_with(stored, declared))
+        self.declared.lock().get(tenant).map(|declared| stored.with(declared))
     }
 
     /// Reserves that shrink come first, and make room for those that grow.

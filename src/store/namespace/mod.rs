@@ -5,6 +5,7 @@ pub(crate) mod declared;
 mod directories;
 mod directory_records;
 mod longest_key;
+pub(super) mod misfits;
 pub mod names;
 pub(super) mod noted_rename;
 pub(super) mod on_demand;

@@ -40,6 +40,8 @@ struct Edited {
     /// The value was unpinned because it grew beyond the limit on pinned bytes. Every close of the value reports
     /// this as an error.
     lost_pin: bool,
+    /// When the value was published or closed, unless it has been opened since.
+    closed_at: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -62,6 +64,13 @@ pub(in crate::store) struct Write {
     pub(in crate::store) node: NodeId,
     /// The number of the tenant, for a staged value; `None` for an edit in place.
     pub(in crate::store) staged_by: Option<u32>,
+}
+
+/// A published value that has a writer.
+pub(in crate::store) struct Edit {
+    pub(in crate::store) node: NodeId,
+    /// The value was closed a moment ago. Unless its writer has another descriptor, it is about to be released.
+    pub(in crate::store) is_closing: bool,
 }
 
 /// The table of the values that are being written, and the timing of the write watch that samples them.
@@ -125,14 +134,34 @@ impl Writes {
     }
 
     pub(in crate::store) fn add_editor(&self, id: NodeId, file: &Arc<File>) {
+        self.insert_editor(id, file, None);
+    }
+
+    /// Adds the writer of a value that its close has just published.
+    pub(in crate::store) fn add_closed_editor(&self, id: NodeId, file: &Arc<File>) {
+        self.insert_editor(id, file, Some(Instant::now()));
+    }
+
+    fn insert_editor(&self, id: NodeId, file: &Arc<File>, closed_at: Option<Instant>) {
         let new = || Edited {
             file: Arc::clone(file),
             state: Arc::default(),
             editors: 0,
             seen: (0, Instant::now()),
             lost_pin: false,
+            closed_at,
         };
-        self.written.lock().edited.entry(id).or_insert_with(new).editors += 1;
+        let mut written = self.written.lock();
+        let edited = written.edited.entry(id).or_insert_with(new);
+        edited.editors += 1;
+        edited.closed_at = closed_at;
+    }
+
+    /// Records that an edited value was closed, so that its release is about to come.
+    pub(in crate::store) fn note_closed(&self, id: NodeId) {
+        if let Some(edited) = self.written.lock().edited.get_mut(&id) {
+            edited.closed_at = Some(Instant::now());
+        }
     }
 
     /// Removes a staged value from the table, once it is published or can no longer be written.
@@ -180,8 +209,15 @@ impl Writes {
     }
 
     /// The values that are being edited in place.
-    pub(in crate::store) fn edited(&self) -> Vec<NodeId> {
-        self.written.lock().edited.keys().copied().collect()
+    pub(in crate::store) fn edited(&self) -> Vec<Edit> {
+        let now = Instant::now();
+        let is_recent = |at| now < at + limits::PUBLICATION_PAUSE * limits::PUBLICATION_PAUSES;
+        let written = self.written.lock();
+        written
+            .edited
+            .iter()
+            .map(|(id, it)| Edit { node: *id, is_closing: it.closed_at.is_some_and(is_recent) })
+            .collect()
     }
 
     pub(in crate::store) fn has_lost_pin(&self, id: NodeId) -> bool {

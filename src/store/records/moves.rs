@@ -91,7 +91,7 @@ impl Records<'_> {
         let mut blocks = match moved {
             Ok(blocks) => blocks,
             Err(e) => {
-                let blocks = os::stat(&file)?.blocks;
+                let blocks = os::stat(&file).inspect_err(|_| self.index.lock().doubt_count(id))?.blocks;
                 let mut index = self.index.lock();
                 if index.linked(id).is_ok() {
                     index.set_record_blocks(id, blocks)?;
@@ -105,7 +105,10 @@ impl Records<'_> {
         let is_inside =
             follows && tenant_epoch.relocation.current().is_some_and(|current| current.from != old.key);
         if is_inside || blocks > before.blocks {
-            blocks = self.disk.drop_origin(&file, &record).unwrap_or(blocks);
+            match self.disk.drop_origin(&file, &record) {
+                Some(left) => blocks = left,
+                None => self.index.lock().doubt_count(id),
+            }
         }
         if let Ok(attr) = os::stat(&file) {
             self.note_valid(id, &attr);

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use crate::config::{TenantEviction, format_size};
+use crate::config::{DeclaredSettings, TenantEviction, format_size};
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::os::{self, Dir, XattrMode};
@@ -34,6 +34,16 @@ impl TenantLimits {
             reserve_bytes,
             ttl_seconds: tenant.ttl_seconds,
             evict: tenant.evict,
+        }
+    }
+
+    /// These limits, overridden by the declared ones.
+    pub(in crate::store) fn with(self, declared: &DeclaredSettings) -> TenantLimits {
+        TenantLimits {
+            quota_bytes: declared.quota_bytes.unwrap_or(self.quota_bytes),
+            reserve_bytes: declared.reserve_bytes.unwrap_or(self.reserve_bytes),
+            ttl_seconds: declared.ttl_seconds.unwrap_or(self.ttl_seconds),
+            evict: declared.evict.unwrap_or(self.evict),
         }
     }
 

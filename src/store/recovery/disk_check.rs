@@ -53,6 +53,7 @@ impl Store {
     pub(in crate::store) fn check_disk(&self, syncs: bool) {
         const SYNCING: &str = "cannot sync the store, so recent writes may not be on the disk";
         let health = self.disk.health();
+        self.disk.look_for_hidden_quota();
         let (known, needs_recovery) = (health.errors(), health.is_failed() || health.has_loss());
         let probed = probe(self.disk.data()).inspect_err(|e| health.fail(e));
         if needs_recovery && probed.is_ok() {
@@ -142,6 +143,9 @@ impl Store {
 
     /// Reports a request that failed with an error of the disk, and has the disk checked unless it is merely full.
     pub(crate) fn note_disk_error(&self, error: &Error) {
+        if error.is_filesystem_quota() {
+            self.capacity().note_filesystem_quota();
+        }
         let is_failure = !error.is_full_disk() && error.kind() != Kind::Corrupt;
         if self.errors.count_request_error(error.errno()) && !self.is_disk_failed() {
             log::error!(

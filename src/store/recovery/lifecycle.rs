@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::Recovery;
+use super::checkpoint::take_mark;
 use super::root::StoreRoot;
 use crate::config::{DiskAmount, StoreSettings};
 use crate::error::Result;
@@ -48,9 +49,17 @@ impl Store {
     ) -> Result<Arc<Store>> {
         let attached = legacy::attach(&root, settings.attach.as_ref(), pending)?;
         let data = root.data()?;
+        let has_room = root.has_room_to_start(&data)?;
         root.note_closed(false);
         let stopped_at = root.dir.stat(layout::CHECKPOINT)?.map(|file| file.mtime).unwrap_or_default();
-        let stop = root.spare.retry(|| super::checkpoint::take_mark(&data))?;
+        let stop = if has_room {
+            root.spare.retry(|| take_mark(&data))?
+        } else {
+            // The mark cannot be removed yet, so the checkpoint itself must go before any record does.
+            root.dir.unlink(layout::CHECKPOINT)?;
+            root.dir.sync()?;
+            None
+        };
         let disk = Arc::new(Disk::open(data, root.spare.clone(), settings.durability)?);
         let space = disk.data().space()?;
         let quota = settings.quota.size_bytes.map_or(DiskAmount::DEFAULT_QUOTA, DiskAmount::Bytes);
@@ -58,8 +67,12 @@ impl Store {
         let policy = if settings.evicts { evict::new } else { evict::keeping_all };
         let order = evict::Order::new(policy(settings.policy, settings.evict));
         disk.headroom().note(&space);
+        disk.look_for_hidden_quota();
         let capacity = CapacityState::new(quota, space.total_bytes, disk.data())?;
-        let recovery = root.spare.retry(|| Recovery::open(disk.data(), stop.is_some()))?;
+        let recovery = Recovery::open(disk.data(), stop.is_some())?;
+        if has_room {
+            root.spare.retry(|| recovery.mark_open(disk.data()))?;
+        }
         let survivors = SurvivorsState::new(disk.data().attr()?.dev);
         let store = Arc::new(Store {
             removing: RemovalState::new(pending),
@@ -73,6 +86,7 @@ impl Store {
             events: Events::default(),
             errors: Errors::default(),
             declared: Default::default(),
+            misfits: Default::default(),
             sizing: Sizing::new(settings),
             settings: settings.clone(),
             recovery,
@@ -86,6 +100,9 @@ impl Store {
         store.capacity().follow_disk_size();
         let (undeleted, open) = store.recover(stop, progress)?;
         store.survivors().adopt_all(open);
+        if !has_room {
+            store.evict_to_start()?;
+        }
         memory::release_free_pages();
         store.resume_horizon()?;
         store.capacity().ttls().start_round();
@@ -100,6 +117,23 @@ impl Store {
         Ok(store)
     }
 
+    /// Evicts until a store that is above a quota of its filesystem can be marked as open.
+    fn evict_to_start(&self) -> Result<()> {
+        log::warn!("the store's filesystem has no room for a start, so keys are evicted first");
+        let data = self.disk.data();
+        let mark_open = || {
+            take_mark(data)?;
+            self.recovery.mark_open(data)?;
+            // The rest of the start creates files too.
+            data.create_unnamed_file().map(drop)
+        };
+        self.capacity().evict_until_room_for(mark_open).map_err(|e| {
+            e.context("the store cannot start above a quota of its filesystem (raise that quota, or free some space)")
+        })?;
+        self.root.note_closed(false);
+        Ok(())
+    }
+
     /// Ends all mutations and writes the state of a clean stop. Called once, after the last mount is gone.
     pub fn close(&self) -> Result<()> {
         self.stop_keeper();
@@ -107,7 +141,9 @@ impl Store {
         self.survivors().end_looks();
         self.drop_damaged_values()?;
         self.advance_relocations(crate::config::limits::FOLLOWERS_AT_ONCE);
-        self.capacity().recount_waiting();
+        if !self.capacity().recount_waiting() {
+            self.recovery.invalidate_checkpoint();
+        }
         self.join_order_writer();
         self.removing().verifier().join();
         self.write_stop()?;

@@ -161,9 +161,17 @@ impl StoreRoot {
     /// Opens the directory `data`, and creates it if it is missing. That can happen if the store's first start was
     /// interrupted right after it created the ledger.
     pub(in crate::store) fn data(&self) -> Result<Dir> {
-        let data = self.dir.ensure_dir(layout::DATA, 0o700)?;
-        self.spare.retry(|| require_xattrs(&data, &self.path))?;
-        Ok(data)
+        self.dir.ensure_dir(layout::DATA, 0o700)
+    }
+
+    /// Returns whether the filesystem takes the attributes that a start writes. Above a quota, XFS and btrfs
+    /// refuse every change but a deletion.
+    pub(super) fn has_room_to_start(&self, data: &Dir) -> Result<bool> {
+        let refuses_files = || data.create_unnamed_file().is_err_and(|e| e.is_full_disk());
+        match self.spare.retry(|| require_xattrs(data, &self.path)) {
+            Err(e) if e.is_full_disk() && os::needs_spare_blocks(data) && refuses_files() => Ok(false),
+            probed => probed.map(|()| true),
+        }
     }
 }
 

@@ -89,7 +89,7 @@ impl Capacity<'_> {
         mut run: impl FnMut() -> Result<T>,
     ) -> Result<T> {
         for attempt in 0..limits::ROOM_TRIES {
-            match run() {
+            match self.within_filesystem_quota(tenant, &mut run) {
                 Err(e) if e.kind() == Kind::NoSpace => {
                     may_block("eviction")?;
                     if let Err(e) = self.sample_disk(0) {

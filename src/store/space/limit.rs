@@ -25,6 +25,8 @@ pub(super) enum Limit {
     /// The disk's blocks, without those that `--min-free` leaves to other programs.
     DiskBytes,
     Inodes,
+    /// A quota that the filesystem sets for the user of the tenant with this number. Its size is unknown.
+    OwnerQuota(u32),
 }
 
 impl Limit {
@@ -35,18 +37,18 @@ impl Limit {
     /// Returns whether the limit is on the disk's blocks or inodes. A write may exceed such a limit, because the limit is
     /// set below the disk's real capacity, by the size of the floor.
     pub(super) fn is_of_disk(self) -> bool {
-        matches!(self, Limit::DiskBytes | Limit::Inodes)
+        matches!(self, Limit::DiskBytes | Limit::Inodes | Limit::OwnerQuota(_))
     }
 
     pub(super) fn tenant(self) -> Option<u32> {
-        if let Limit::TenantQuota(number) = self { Some(number) } else { None }
+        if let Limit::TenantQuota(number) | Limit::OwnerQuota(number) = self { Some(number) } else { None }
     }
 
     pub(super) fn reason(self) -> Reason {
         match self {
             Limit::TenantQuota(_) => Reason::TenantQuota,
             Limit::Quota | Limit::MaxKeys => Reason::Quota,
-            Limit::DiskBytes | Limit::Inodes => Reason::FreeSpace,
+            Limit::DiskBytes | Limit::Inodes | Limit::OwnerQuota(_) => Reason::FreeSpace,
         }
     }
 
@@ -58,7 +60,9 @@ impl Limit {
     /// How much of the limit the published records use.
     pub(super) fn stored(self, index: &Index) -> u64 {
         match self {
-            Limit::TenantQuota(number) => index.tenants.get(number as usize).map_or(0, |t| t.charged_bytes()),
+            Limit::TenantQuota(number) | Limit::OwnerQuota(number) => {
+                index.tenants.get(number as usize).map_or(0, |t| t.charged_bytes())
+            }
             _ if self.is_of_disk() && index.attached.elsewhere => {
                 self.of(index.charged()).saturating_sub(self.of(index.attached.served))
             }
@@ -77,6 +81,19 @@ impl Limit {
             _ => self.stored(index),
         }
     }
+
+    /// How much of a quota or of `--max-keys` is reserved by publications that are under way.
+    pub(super) fn reserved(self, index: &Index) -> u64 {
+        match self.tenant() {
+            Some(number) => index.tenants.get(number as usize).map_or(0, |tenant| tenant.reserved_bytes),
+            None => self.of(Usage { bytes: index.reserved_bytes, keys: index.reserved_keys }),
+        }
+    }
+
+    /// How much of a quota is granted to open files, beyond what they have stored.
+    pub(super) fn granted(self, index: &Index) -> u64 {
+        self.used(index).saturating_sub(self.stored(index) + self.reserved(index))
+    }
 }
 
 /// A goal for eviction: a limit, its current size, and the usage (`target`) down to which to evict.
@@ -90,15 +107,6 @@ pub(super) struct Level {
 impl Level {
     pub(super) fn lacking(&self, index: &Index) -> u64 {
         self.limit.used(index).saturating_sub(self.target)
-    }
-
-    /// Whether publications that are under way have reserved room under the limit. Their values can be evicted in a moment.
-    pub(super) fn is_reserved_briefly(&self, index: &Index) -> bool {
-        let reserved = match self.limit.tenant() {
-            Some(number) => index.tenants.get(number as usize).map_or(0, |tenant| tenant.reserved_bytes),
-            None => self.limit.of(Usage { bytes: index.reserved_bytes, keys: index.reserved_keys }),
-        };
-        reserved > self.size / HELD_SHARE
     }
 
     /// Sets the eviction target so that `room` bytes or keys of the limit are left free, but so that at most `step` must
@@ -138,6 +146,7 @@ impl Capacity<'_> {
         let size = match limit {
             Limit::TenantQuota(number) => index.tenants.get(number as usize).and_then(|t| t.quota_bytes),
             Limit::Quota => Some(self.quota_bytes()),
+            Limit::OwnerQuota(_) => None,
             Limit::MaxKeys => self.settings.quota.max_keys,
             Limit::DiskBytes => Some(self.state.most_disk_bytes.load(Ordering::Relaxed)),
             Limit::Inodes => Some(self.state.most_disk_keys.load(Ordering::Relaxed)),

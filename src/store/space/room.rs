@@ -8,6 +8,7 @@ use super::Capacity;
 use super::limit::{Level, Limit, percent};
 use super::relief::RoomFor;
 use super::swap::Swap;
+use super::unevictable::Put;
 use crate::at_once::blocks;
 use crate::config::limits;
 use crate::store::counters::Reason;
@@ -19,6 +20,9 @@ use crate::store::index::{Index, NodeId};
 /// Under a limit on the number of keys, a tenant's share of empty keys is at least this many (or a quarter of the limit,
 /// if less), so that a tiny tenant has room for its lock files.
 const LEAST_SHARE_OF_KEYS: u64 = 64;
+
+/// The most victims that a put chooses before it evicts the first.
+const CHOSEN_AT_ONCE: usize = 256;
 
 /// On whose behalf an eviction runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,8 +64,8 @@ pub(super) enum End {
     Enough,
     /// Keys that cannot be evicted hold the limit, and the writer may pass it: it is within its reserve, or those keys are retained.
     MayPass,
-    /// Other publications have reserved the room, and their values can be evicted in a moment.
-    Reserved,
+    /// Values that are being published or released have the room, and can be evicted in a moment.
+    RoomComes,
     Lacking,
 }
 
@@ -157,7 +161,11 @@ impl Capacity<'_> {
                 }
             }
             let bytes = if let Search::Found(victim) = search { index.counted_bytes(victim) } else { 0 };
-            let failed = if level.is_reserved_briefly(&index) { End::Reserved } else { End::Lacking };
+            let failed = if search == Search::Nothing {
+                self.end_without_victim(&index, level.limit)
+            } else {
+                End::Lacking
+            };
             drop(index);
             match search {
                 Search::Found(victim) => match self.evict_for(victim, reason, by.tenant().is_some()) {
@@ -183,6 +191,46 @@ impl Capacity<'_> {
         Evicted { keys, end: End::Lacking }
     }
 
+    fn end_without_victim(&self, index: &Index, limit: Limit) -> End {
+        if self.is_room_coming(index, limit) { End::RoomComes } else { End::Lacking }
+    }
+
+    /// Evicts `bytes` of what other tenants hold above their reserves. A key that reaches into a reserve stays,
+    /// so this chooses all victims first. If they are not enough, it evicts none and returns how the put ends.
+    /// `used_before` is the use of the quota from which `bytes` was computed.
+    pub(super) fn evict_surplus(&self, put: Put, bytes: u64, used_before: u64) -> Option<End> {
+        let mut chosen = Vec::new();
+        let mut victims = Vec::new();
+        let mut freed_bytes = 0;
+        while freed_bytes < bytes && chosen.len() < CHOSEN_AT_ONCE {
+            let mut index = self.index.lock();
+            match index
+                .victim(None, Exclusions { protect: put.replaces, chosen: &chosen, ..Exclusions::default() })
+            {
+                Search::Found(id) => {
+                    chosen.push(id);
+                    if index
+                        .tenant_of(id)
+                        .is_ok_and(|it| it.reserve_bytes > 0 && it.home.number != put.tenant)
+                    {
+                        victims.push(id);
+                        freed_bytes += index.counted_bytes(id);
+                    }
+                }
+                Search::Again => {}
+                // Another thread may have evicted the surplus meanwhile.
+                Search::Nothing if Limit::Quota.used(&index) != used_before => return Some(End::RoomComes),
+                Search::Nothing => return Some(self.end_without_victim(&index, Limit::Quota)),
+            }
+        }
+        let _batch = self.records.batch_evictions();
+        for victim in victims {
+            // The eviction that follows steps over a key that cannot be deleted.
+            drop(self.evict_for(victim, Reason::Quota, true));
+        }
+        None
+    }
+
     /// Chooses the next victim. If the limit is a tenant's quota, the victim comes from that tenant. For any other limit,
     /// tries in order: the tenants that exceed their share of the limit (`payers`), and all keys that no reserve
     /// protects.
@@ -202,6 +250,9 @@ impl Capacity<'_> {
             _ => index.newest.filter(|_| is_ahead),
         };
         let except = exclusions(level, protect, stuck);
+        if let Limit::OwnerQuota(tenant) = level.limit {
+            return index.victim(Some(tenant), Exclusions { keeps_reserve: true, ..except });
+        }
         if let Some(tenant) = level.limit.tenant() {
             let is_last = index.tenants.get(tenant as usize).is_some_and(|t| t.usage.keys <= 1);
             return match index.victim(Some(tenant), except) {
@@ -254,5 +305,5 @@ impl Capacity<'_> {
 
 /// The keys that no eviction for `level` may take.
 fn exclusions(level: Level, protect: Option<NodeId>, stuck: &[NodeId]) -> Exclusions<'_> {
-    Exclusions { protect, skip: stuck, frees_disk: level.limit.is_of_disk(), keeps_reserve: false }
+    Exclusions { protect, skip: stuck, frees_disk: level.limit.is_of_disk(), ..Exclusions::default() }
 }

@@ -65,6 +65,12 @@ impl Capacity<'_> {
         }
     }
 
+    /// A file of `bytes` that may have `most_bytes`, and of which nothing else is known.
+    pub(super) fn growth_to(&self, bytes: u64, most_bytes: u64) -> Growth {
+        let is_in_stand_in = self.disk.health().missing_drive.get().is_some();
+        Growth { bytes, most_bytes, is_in_stand_in, ..Growth::default() }
+    }
+
     /// Samples every value that is staged or edited in place.
     pub(in crate::store) fn samples(&self) -> Vec<WriteSample> {
         let largest_bytes = self.largest_value_bytes();

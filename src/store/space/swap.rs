@@ -23,7 +23,7 @@ impl<'a> Swap<'a> {
         let left = match limit {
             _ if limit.of(adds) == 0 => 0,
             // The search within a tenant has covered its reserve already.
-            Limit::TenantQuota(_) => 0,
+            Limit::TenantQuota(_) | Limit::OwnerQuota(_) => 0,
             Limit::Quota | Limit::MaxKeys => u64::MAX,
             Limit::Inodes => adds.keys,
             Limit::DiskBytes => {

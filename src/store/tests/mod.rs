@@ -20,6 +20,7 @@ use crate::scope::Scope;
 use crate::store::space::room::Evictor;
 use crate::sync::{Mutex, MutexGuard};
 
+mod admission;
 mod attach;
 #[cfg(feature = "failpoints")]
 mod attach_steps;
@@ -42,6 +43,7 @@ mod horizon;
 mod import;
 mod large;
 mod legacy_tree;
+mod misfits;
 mod nearby;
 mod order;
 mod packs;

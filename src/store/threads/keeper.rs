@@ -38,6 +38,7 @@ impl Store {
                     capacity.end_due_retentions().min(capacity.expire_due()).min(capacity.recount_due());
                 if Instant::now() >= directories_due {
                     store.capacity().follow_disk_size();
+                    store.retry_misfits();
                     store.capacity().reclaim_directories();
                     memory.look(&store);
                     directories_due = Instant::now() + limits::DIRECTORY_POLL;

@@ -26,15 +26,18 @@ impl Store {
         range: Allocation,
     ) -> Result<()> {
         let Allocation { mode, offset, length } = range;
+        let tenant = self.index.lock().get(id).map_or(u32::MAX, |node| node.tenant);
+        let allocate =
+            || self.capacity().within_filesystem_quota(tenant, || os::fallocate(file, mode, offset, length));
         if mode & libc::FALLOC_FL_PUNCH_HOLE != 0
             || self.capacity().grant(id, file, offset.saturating_add(length))?
         {
-            return os::fallocate(file, mode, offset, length);
+            return allocate();
         }
         let _alone = self.capacity().lock_allocations();
         self.sample_writes();
         self.capacity().room_to_allocate(id, &os::stat(file)?, is_edited, range)?;
-        os::fallocate(file, mode, offset, length)
+        allocate()
     }
 
     /// Sets an extended attribute on the record of a linked node. Reserves space for it first, and counts
@@ -77,6 +80,7 @@ impl Store {
     /// Checks the limits when a value that was edited in place is closed. Fails with [`Kind::NoSpace`] or
     /// [`Kind::TenantQuota`] if the value has outgrown a quota. Such a value is deleted, now or at its last close.
     pub fn closes_edit(&self, id: NodeId, file: &File) -> Result<()> {
+        self.writes.note_closed(id);
         self.capacity().keeps_edit(id)?;
         self.capacity().overgrown(id, os::stat(file)?.allocated_bytes())?;
         self.check_pin(id, file)

@@ -166,9 +166,11 @@ impl World<'_> {
                 let misfit = store.errors.misfit(&tenant("b"));
                 let wanted = store.declared_limits(&tenant("b"), *new);
                 assert_eq!(misfit.is_none(), wanted == store.tenant_limits(&tenant("b")).ok(), "{misfit:?}");
+                self.waiting_limits = misfit.is_some().then_some(*new);
                 misfit.map_or(Ok(()), |why| Err(Error::new(Kind::Invalid, why)))
             }
             Op::SetLimits(name, new) => store.change_tenant_limits(&tenant(name), |limits| *limits = *new),
+            Op::RetryLimits => self.retry_limits(),
             Op::KeepDirectories(name, keeps) => {
                 store.set_keeps_directories(node(&store, &Path::top(name))?, *keeps)
             }
@@ -209,14 +211,12 @@ impl World<'_> {
                     store.prepare_hand_over();
                     store.note_hand_over();
                 }
-                if self.is_guarded {
-                    self.keep_files_open(true);
-                }
+                self.keep_files_open(true);
                 self.writers.fill_with(|| None);
                 self.open_files.let_go_of_all();
                 store.close()
             }
-            Op::Restart { .. } if self.is_guarded => {
+            Op::Restart { .. } => {
                 self.keep_files_open(false);
                 Ok(())
             }
@@ -224,7 +224,7 @@ impl World<'_> {
                 self.go_on_after_failure(*then);
                 Ok(())
             }
-            Op::Restart { .. }
+            Op::Rest
             | Op::FailFile(_)
             | Op::FillDisk
             | Op::FreeDisk
@@ -232,6 +232,18 @@ impl World<'_> {
             | Op::BreakDisk { .. }
             | Op::RepairDisk => Ok(()),
         }
+    }
+
+    /// Fails as a direct change of the limits would, and with a kind that no step allows if they do fit.
+    fn retry_limits(&mut self) -> Result<()> {
+        let Some(wanted) = self.waiting_limits else { return Ok(()) };
+        self.store().retry_misfits();
+        if self.store().tenant_limits(&tenant("b"))? == wanted {
+            self.waiting_limits = None;
+            return Ok(());
+        }
+        self.store().change_tenant_limits(&tenant("b"), |limits| *limits = wanted)?;
+        Err(Error::new(Kind::Corrupt, "declared limits that fit were not applied"))
     }
 
     fn stage(&self, path: &Path, data: Data) -> Result<Staged> {

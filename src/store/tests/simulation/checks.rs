@@ -7,8 +7,10 @@ use std::sync::atomic::Ordering;
 
 use super::Verdict;
 use super::actions::{LONG_AGO, epoch_attributes, node};
+use super::disk::bytes_below;
 use super::limits::MOST_KEYS;
 use super::model::{Answer, Entry, Model, PERIOD_SECONDS, TENANTS, Tree, Value};
+use super::skips::is_excused;
 use super::steps::{Op, Path};
 use super::world::{LOW_WATERMARK_PERCENT, STORE_QUOTA_BYTES, WRITERS, World};
 use crate::config::{Checksum, TenantEviction};
@@ -20,7 +22,7 @@ use crate::store::legacy::OpenValue;
 use crate::store::recovery::fsck::{self, FsckIssue};
 use crate::store::space::ttl::own_ttl;
 use crate::store::tests::fsck::{Heard, LOOK};
-use crate::store::tests::{attach, names_in, tenant};
+use crate::store::tests::{names_in, tenant};
 use crate::store::{NodeId, Store};
 
 const BLOCK_BYTES: u64 = 4096;
@@ -41,7 +43,7 @@ pub(super) struct Account {
     pub(super) bytes: u64,
     pub(super) keys: u64,
     /// The part of `bytes` that is in the attached directory.
-    attached_bytes: u64,
+    pub(super) attached_bytes: u64,
 }
 
 /// The store's counters of evictions.
@@ -90,11 +92,11 @@ impl World<'_> {
     pub(super) fn check(&mut self, mut outcome: Outcome<'_>) -> Verdict {
         self.check_answer(&outcome)?;
         let seen = self.observe().map_err(|e| format!("the store cannot be read: {e}"))?;
-        if let (Op::MakeTenant(name) | Op::RemoveTenant(name) | Op::SetLimits(name, _), Err(_)) =
+        if let (Op::MakeTenant(_) | Op::RemoveTenant(_) | Op::SetLimits(..) | Op::RetryLimits, Err(_)) =
             (outcome.op, &outcome.result)
             && (outcome.is_faulted || self.is_full && !matches!(outcome.op, Op::MakeTenant(_)))
         {
-            self.in_doubt.insert(name);
+            self.in_doubt.extend(outcome.tenant);
         }
         self.expect_kept_directories(&mut outcome, &seen);
         self.expect_left_in_buckets(&mut outcome, &seen);
@@ -248,8 +250,7 @@ impl World<'_> {
         };
         // A value that lost data in an earlier step reports that error at its close.
         let is_lost = matches!(op, Op::Close { .. }) && *is_tight && self.has_met_errors;
-        if *is_faulted
-            || is_lost
+        if is_excused("an error is justified", &[(*is_faulted, "a fault"), (is_lost, "an earlier error")])
             || [Answer::Refused(e.kind()), Answer::DoneOrRefused(e.kind())].contains(answer)
         {
             return Ok(());
@@ -428,11 +429,18 @@ impl World<'_> {
                 let (before, now) = (self.accounts[path.tenant].bytes, accounts[path.tenant].bytes);
                 let is_own_pressure = outcome.tenant == Some(path.tenant)
                     || limits.quota_bytes.is_some_and(|quota| before > quota);
-                let shrinks_anyway =
-                    outcome.evictions.expired > 0 || outcome.was_moving || outcome.is_faulted;
+                let has_expiry = expected
+                    .tree
+                    .keys()
+                    .any(|other| other.tenant == path.tenant && expected.is_expired(other));
+                let excuses = [
+                    (has_expiry && outcome.evictions.expired > 0, "an expiry"),
+                    (outcome.was_moving, "a directory rename"),
+                    (outcome.is_faulted, "a fault"),
+                ];
                 let keeps_reserve = now >= limits.reserve_bytes.unwrap_or(0);
                 require!(
-                    is_own_pressure || shrinks_anyway || keeps_reserve,
+                    is_own_pressure || is_excused("a reserve is kept", &excuses) || keeps_reserve,
                     "a reserve is broken: {path:?} is evicted"
                 );
             }
@@ -449,17 +457,8 @@ impl World<'_> {
     fn check_counters(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
         let store = self.store();
         require!(store.check().is_empty(), "the index is inconsistent: {:?}", store.check());
+        // The keeper makes the recounts that the store has scheduled within milliseconds.
         store.capacity().recount_waiting();
-        // An injected error may have kept the store from reading a record's size, and so left it miscounted. The check
-        // against the disk also corrects the count.
-        let differences =
-            store.check_against_disk().map_err(|e| format!("the store cannot be checked: {e}"))?;
-        require!(outcome.is_faulted || differences.is_empty(), "a record is miscounted: {differences:?}");
-        // That check leaves out the values that are being edited, whose count only the end of the edit would correct.
-        for edit in store.writes.all().iter().filter(|write| outcome.is_faulted && write.staged_by.is_none())
-        {
-            store.capacity().recount(edit.node, &edit.file).map_err(|e| format!("a recount fails: {e}"))?;
-        }
         let accounts = self.read_accounts();
         for (name, account) in accounts.iter().filter(|(name, _)| !self.is_closed(name)) {
             let keys = seen
@@ -469,15 +468,22 @@ impl World<'_> {
                 .count();
             require!(account.keys == keys as u64, "keys are miscounted: {name} has {keys}, {account:?}");
             let on_disk = bytes_below(&store.path().join("data/t").join(name));
+            let excuses = [(
+                self.has_met_errors && self.open_files.is_editing(Some(name)),
+                "an open edit after an error",
+            )];
             require!(
-                account.bytes - account.attached_bytes == on_disk,
+                is_excused("a tenant's usage equals the disk", &excuses)
+                    || account.bytes - account.attached_bytes == on_disk,
                 "usage differs from the disk: {name} has {on_disk}, {account:?}"
             );
             let is_new = matches!(outcome.op, Op::Remove { tenant, .. } if tenant.is_none_or(|t| t == *name));
             let left = if is_new { epoch_attributes(store, name) } else { Vec::new() };
             require!(left.is_empty(), "a removal leaves something behind: {name} has {left:?}");
         }
-        if !self.has_met_errors && self.pending.is_empty() {
+        let excuses =
+            [(self.has_met_errors, "an earlier error"), (!self.pending.is_empty(), "a pending removal")];
+        if !is_excused("nothing is left over between steps", &excuses) {
             let (used, trash) = (store.usage(None).0, names_in(&store.path().join("data/.trash")));
             let of_tenants: u64 = accounts.values().map(|account| account.bytes).sum();
             require!(
@@ -509,7 +515,7 @@ impl World<'_> {
     }
 
     fn check_quotas(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
-        if outcome.is_faulted {
+        if is_excused("the quotas hold", &[(outcome.is_faulted, "a fault")]) {
             return Ok(());
         }
         let accounts = self.read_accounts();
@@ -601,7 +607,7 @@ impl World<'_> {
     pub(super) fn check_with_fsck(&self) -> Verdict {
         // Skip the check while removals are pending: the simulation keeps them in memory, not in the ledger that fsck
         // reads.
-        if !self.pending.is_empty() {
+        if is_excused("fsck finds no error", &[(!self.pending.is_empty(), "a pending removal")]) {
             return Ok(());
         }
         let heard = Heard::default();
@@ -615,11 +621,6 @@ impl World<'_> {
         require!(findings.is_empty(), "fsck finds errors: {findings:?}");
         Ok(())
     }
-}
-
-/// Allocated bytes of the files below a directory, if it exists.
-fn bytes_below(dir: &std::path::Path) -> u64 {
-    if dir.exists() { attach::files(dir).iter().map(|(_, bytes)| bytes).sum() } else { 0 }
 }
 
 fn content(OpenValue { file, attr, span }: &OpenValue) -> Vec<u8> {

@@ -2,10 +2,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::fs::{self, File};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::rc::Rc;
 
+use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, RawDir};
 use tempfile::TempDir;
 
 use super::steps::Fault;
@@ -53,10 +56,16 @@ impl Disk {
         .unwrap();
         image.as_file().set_len(mebibytes << 20).unwrap();
         let dir = tempfile::tempdir().unwrap();
-        let is_mounted = succeeds(Command::new(mkfs[0]).args(&mkfs[1..]).arg(image.path()))
-            && succeeds(Command::new("mount").args(["-o", "loop"]).arg(image.path()).arg(dir.path()));
+        let is_made = succeeds(Command::new(mkfs[0]).args(&mkfs[1..]).arg(image.path()));
+        let is_mounted =
+            is_made && succeeds(Command::new("mount").args(["-o", "loop"]).arg(image.path()).arg(dir.path()));
         if !is_mounted {
-            eprintln!("skipped: the simulation's full disks need root, {} and a loop device", mkfs[0]);
+            let needs = match (is_made, rustix::process::geteuid().is_root()) {
+                (_, false) => "root",
+                (false, _) => mkfs[0],
+                _ => "loop devices",
+            };
+            eprintln!("skipped: filling the simulation's disk needs {needs}");
         }
         Disk { dir, is_mounted, inodes_taken: Cell::new(0) }
     }
@@ -141,6 +150,28 @@ impl Drop for Disk {
             succeeds(Command::new("umount").arg("--lazy").arg(self.dir.path()));
         }
     }
+}
+
+/// The allocated bytes of the files below a directory, if it exists.
+pub(super) fn bytes_below(dir: &Path) -> u64 {
+    if dir.exists() { bytes_in(CWD, dir) } else { 0 }
+}
+
+/// Every step walks hundreds of shards, so this makes as few system calls as it can.
+fn bytes_in(parent: BorrowedFd<'_>, name: impl rustix::path::Arg) -> u64 {
+    let dir = rustix::fs::openat(parent, name, OFlags::NOATIME | OFlags::CLOEXEC, Mode::empty()).unwrap();
+    let mut buffer = [MaybeUninit::uninit(); 1024];
+    let mut entries = RawDir::new(&dir, &mut buffer);
+    let mut bytes = 0;
+    while let Some(entry) = entries.next() {
+        let entry = entry.unwrap();
+        bytes += match (entry.file_type(), entry.file_name()) {
+            (_, name) if [c".", c".."].contains(&name) => 0,
+            (FileType::Directory, name) => bytes_in(dir.as_fd(), name),
+            (_, name) => rustix::fs::statat(&dir, name, AtFlags::empty()).unwrap().st_blocks as u64 * 512,
+        };
+    }
+    bytes
 }
 
 /// What the injected errors have done in one step.

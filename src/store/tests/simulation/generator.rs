@@ -31,7 +31,7 @@ const BREAKABLE: [&str; 8] =
 type Draw = fn(&mut Generator, &World<'_>) -> Op;
 
 /// The operations, with their usual weights.
-const OPS: [(usize, Draw); 31] = [
+const OPS: [(usize, Draw); 34] = [
     (24, |g, w| Op::Put { path: g.any_path(w), data: g.data(), pinned: g.one_in(12) }),
     (3, |g, w| Op::Get(g.value(w))),
     (5, |g, w| Op::Edit { path: g.value(w), offset: g.random.below(9000), data: g.data() }),
@@ -83,11 +83,14 @@ const OPS: [(usize, Draw); 31] = [
     (1, |g, w| Op::Put { path: g.value(w), data: Data { tag: 0, length: 0 }, pinned: false }),
     (7, |g, w| Op::Retain(g.value(w), g.pick(&[0, 1, 2, 5]))),
     (2, |_, _| Op::Wait),
+    (4, |g, w| Op::Hold { path: g.value(w), edits: g.one_in(6) }),
+    (3, |_, _| Op::LetGo),
+    (1, |_, _| Op::Rest),
 ];
 
 /// The operations, with their weights, for a run that drives the store to one of its limits. Most puts use new keys, so
 /// the store fills up.
-const PRESSING_OPS: [(usize, Draw); 13] = [
+const PRESSING_OPS: [(usize, Draw); 15] = [
     (50, |g, _| Op::Put { path: g.new_key(), data: g.large_data(), pinned: g.one_in(40) }),
     (8, |g, _| Op::Put { path: g.new_key(), data: Data { tag: 0, length: 0 }, pinned: false }),
     (12, |g, _| {
@@ -105,6 +108,8 @@ const PRESSING_OPS: [(usize, Draw); 13] = [
     (1, |g, _| Op::Restart { is_clean: g.one_in(2), runs_fsck: false }),
     (16, |g, w| Op::Retain(g.value(w), g.pick(&[1, 5]))),
     (1, |_, _| Op::Wait),
+    (8, |g, w| Op::Hold { path: g.value(w), edits: g.one_in(4) }),
+    (7, |_, _| Op::LetGo),
 ];
 
 /// What a guarded run adds to the usual operations: the guarded tenant's puts, and neighbours that take all they can.
@@ -250,6 +255,9 @@ impl Generator {
 
     pub(super) fn next(&mut self, world: &World<'_>) -> Option<Step> {
         self.steps_left = self.steps_left.checked_sub(1)?;
+        if self.steps_left == 0 {
+            return Some(Op::Rest.into());
+        }
         let mut op = self.draw(world);
         while self.is_guarded && !Self::is_fit_beside_guarded(&op, world) {
             op = self.draw(world);
@@ -274,6 +282,8 @@ impl Generator {
             }
         } else if world.broken.is_some() && self.one_in(8) {
             Op::RepairDisk
+        } else if world.waiting_limits.is_some() && self.one_in(8) {
+            Op::RetryLimits
         } else if !world.pending.is_empty() && self.one_in(4) {
             Op::FinishRemovals
         } else {
@@ -374,7 +384,8 @@ impl Generator {
     fn limits(&mut self, world: &World<'_>) -> Op {
         let tenant = self.pick(&TENANTS);
         let used = world.accounts.get(tenant).map_or(0, |account| account.bytes);
-        let quota = (used + self.pick(&[0, 4096, 16_384, 65_536])).clamp(8192, 160 << 10);
+        let quota =
+            self.pick(&[used / 2, used, used + 4096, used + 16_384, used + 65_536]).clamp(8192, 160 << 10);
         let evict = self.pick(&[TenantEviction::Auto, TenantEviction::Never]);
         let limits = TenantLimits {
             quota_bytes: (evict == TenantEviction::Never || self.one_in(2)).then_some(quota),

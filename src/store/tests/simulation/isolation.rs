@@ -3,12 +3,13 @@
 
 use super::Verdict;
 use super::checks::{Outcome, require};
+use super::limits::Binding;
 use super::model::{Answer, Model};
+use super::skips::is_excused;
 use super::steps::{Op, Path};
 use super::world::World;
-use crate::error::Kind;
+use crate::config::TenantEviction;
 use crate::store::index::grants::BLOCK_BYTES;
-use crate::store::tests::tenant;
 
 /// The tenant that stays within its reserve, in a guarded run.
 pub(super) const GUARDED: &str = "a";
@@ -19,7 +20,12 @@ const LARGEST_PUT_BYTES: u64 = 64 << 10;
 
 impl World<'_> {
     pub(super) fn check_isolation(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
-        if self.is_guarded && !outcome.has_disk_failed {
+        if self.is_guarded
+            && !is_excused(
+                "a tenant within its reserve loses nothing",
+                &[(outcome.has_disk_failed, "a failed disk")],
+            )
+        {
             require!(
                 outcome.tenant != Some(GUARDED) || outcome.answer != Answer::Done || outcome.result.is_ok(),
                 "a tenant within its reserve is refused: {:?}",
@@ -29,22 +35,42 @@ impl World<'_> {
             let lost = outcome.after.tree.keys().find(is_lost);
             require!(lost.is_none(), "a tenant within its reserve loses a value: {lost:?}");
         }
+        self.check_refused_put(outcome)?;
+        let excuses = [
+            (outcome.is_faulted, "a fault"),
+            (outcome.was_moving, "a directory rename"),
+            (!self.in_buckets_is_empty(), "attached buckets"),
+        ];
         match outcome.op {
-            Op::Put { path, data, .. } if !outcome.is_faulted && !outcome.was_moving => {
+            Op::Put { path, data, .. } if !is_excused("a put evicts only what it needs", &excuses) => {
                 self.check_evicted(outcome, path, data.length as u64)
             }
             _ => Ok(()),
         }
     }
 
-    /// Files keep their grants when their tenant begins to evict. A put meets those in the tenant's quota only after it has evicted.
-    fn has_grants(&self, name: &str) -> bool {
-        let Ok(home) = self.store().home(&tenant(name)) else { return false };
-        self.store().index.lock().grants.values().any(|grant| grant.tenant == home.number)
+    fn check_refused_put(&self, outcome: &Outcome<'_>) -> Verdict {
+        let (Op::Put { .. } | Op::Close { .. } | Op::MakeDir(_) | Op::MakeLink(..), Err(e)) =
+            (outcome.op, &outcome.result)
+        else {
+            return Ok(());
+        };
+        // In the last two cases, the store must make room before it knows the value's length.
+        let never_evicts = |name| self.model.limits_of(name).evict == TenantEviction::Never;
+        let excuses = [
+            (outcome.is_faulted, "a fault"),
+            (self.is_full || self.is_squeezed || self.binding == Binding::Inodes, "a full disk"),
+            (matches!(outcome.op, Op::Put { .. }) && outcome.tenant.is_some_and(never_evicts), "a grant"),
+        ];
+        require!(
+            is_excused("a put that fails evicts nothing", &excuses) || outcome.evictions.for_room == 0,
+            "a put evicts and then fails: {e}"
+        );
+        Ok(())
     }
 
     fn check_evicted(&self, outcome: &Outcome<'_>, path: &Path, length: u64) -> Verdict {
-        if outcome.evictions.for_room == 0 || !self.in_buckets_is_empty() {
+        if outcome.evictions.for_room == 0 {
             return Ok(());
         }
         let (accounts, reserve) =
@@ -52,10 +78,7 @@ impl World<'_> {
         let [before, now] = [&self.accounts, &accounts].map(|accounts| accounts[path.tenant].bytes);
         let from_reserve = before.min(reserve).saturating_sub(now);
         if let Err(e) = &outcome.result {
-            require!(
-                from_reserve == 0 || e.kind() == Kind::TenantQuota && self.has_grants(path.tenant),
-                "a put that fails evicts from a reserve: {from_reserve} bytes; {e}"
-            );
+            require!(from_reserve == 0, "a put that fails evicts from a reserve: {from_reserve} bytes; {e}");
             return Ok(());
         }
         let replaced = self.model.value(path).map_or(0, |old| old.bytes.len() as u64 + 2 * BLOCK_BYTES);

@@ -8,6 +8,8 @@ use super::Verdict;
 use super::actions::node;
 use super::checks::{Outcome, require};
 use super::model::{Entry, Model};
+use super::open_files::HeldFile;
+use super::skips::is_excused;
 use super::steps::{Op, Path};
 use super::world::{HIGH_WATERMARK_PERCENT, STORE_QUOTA_BYTES, World};
 use crate::config::TenantEviction;
@@ -101,47 +103,69 @@ impl World<'_> {
     }
 
     pub(super) fn check_limits(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
-        if outcome.is_faulted
-            || outcome.restarts
-            || self.is_full
-            || self.has_met_errors
-            || outcome.was_moving
-            || !self.open_files.holds_nothing()
-            || !self.in_buckets_is_empty()
-        {
-            return Ok(());
-        }
+        let has_victim = match outcome.op {
+            Op::Put { path, .. } => {
+                self.beyond_held(path.tenant, evictable(seen, path.tenant).filter(|it| *it != path)) > 0
+            }
+            _ => true,
+        };
+        let excuses = [
+            (outcome.is_faulted, "a fault"),
+            (self.is_full, "a full disk"),
+            (outcome.was_moving, "a directory rename"),
+            (!self.in_buckets_is_empty(), "attached buckets"),
+            (
+                outcome.result.is_err() && outcome.tenant.is_some_and(|name| self.hoards(name)),
+                "too many deleted files",
+            ),
+            (!has_victim, "a tenant without a key to evict"),
+        ];
         match outcome.op {
-            Op::Put { path, data, pinned: false } => {
+            Op::Put { path, data, pinned: false } if !is_excused("a put that fits succeeds", &excuses) => {
                 self.check_put(outcome, seen, path, data.length as u64)?
             }
-            Op::Background => self.check_background(seen)?,
+            Op::Background if !is_excused("the keeper is ahead", &excuses) => self.check_background(seen)?,
             _ => return Ok(()),
         }
         self.check_shares(outcome, seen)
+    }
+
+    /// The held keys whose eviction is forbidden, or would free nothing of the binding limit.
+    fn held_keys(&self) -> impl Iterator<Item = HeldFile> {
+        let is_of_disk = !matches!(self.binding, Binding::Quota | Binding::MaxKeys);
+        self.open_files.on_disk().into_iter().filter(move |it| !it.is_deleted && (it.edits || is_of_disk))
+    }
+
+    /// How many of these keys of a tenant are certainly not held.
+    fn beyond_held<'p>(&self, name: &str, keys: impl Iterator<Item = &'p Path>) -> usize {
+        keys.count().saturating_sub(self.held_keys().filter(|it| it.tenant == name).count())
+    }
+
+    /// Whether deleted files exceed a quota, which has the tenant's new values refused.
+    fn hoards(&self, name: &str) -> bool {
+        let deleted: u64 =
+            self.open_files.on_disk().iter().filter(|it| it.is_deleted).map(|it| it.bytes).sum();
+        deleted > self.model.limits_of(name).quota_bytes.unwrap_or(STORE_QUOTA_BYTES)
     }
 
     pub(super) fn in_buckets_is_empty(&self) -> bool {
         self.in_buckets.keys().all(|path| path.key.is_empty())
     }
 
-    /// Checks that a put succeeds if its value fits, and does not take the store further past the limit. The check is
-    /// skipped if the put's tenant has no other key that could be evicted.
+    /// Checks that a put succeeds if its value fits, and does not take the store further past the limit.
     fn check_put(&self, outcome: &Outcome<'_>, seen: &Model, path: &Path, length: u64) -> Verdict {
-        if !evictable(seen, path.tenant).any(|other| other != path) {
-            return Ok(());
-        }
         let (retained, own_retained) = (self.retained(None), self.retained(Some(path.tenant)));
         let index = self.store().index.lock();
         let Some(own) = index.tenants.iter().find(|t| t.live && t.home.tenant.as_str() == path.tenant) else {
             return Ok(());
         };
-        // A put does not evict from a reserve in the hope that directories become empty.
+        // A put cannot count on directories becoming empty.
         let directories: u64 = index.directories.values().map(|tally| tally.bytes).sum();
         let needs = length
             + seen.value(path).map_or(0, |old| old.bytes.len() as u64)
             + 4 * BLOCK_BYTES
-            + if own.reserve_bytes > 0 { directories } else { 0 };
+            + self.held_keys().map(|it| it.bytes).sum::<u64>()
+            + if own.reserve_bytes > 0 || !self.is_under_pressure { directories } else { 0 };
         // On a squeezed disk, the only room is what eviction frees outside all reserves, which may end within a value.
         let own_reserve = self.accounts[path.tenant].bytes.min(own.reserve_bytes + LONGEST_VALUE);
         // Eviction for a value that is being written also leaves a part of the disk to the stored keys.
@@ -153,7 +177,13 @@ impl World<'_> {
             false if self.binding == Binding::Quota => STORE_QUOTA_BYTES + retained.bytes,
             false => STORE_QUOTA_BYTES,
         };
-        let fits = needs + index.held_from(own.home.number) + index.granted().bytes <= room
+        // Another tenant keeps the whole key that reaches into its reserve.
+        let others = self.accounts.iter().filter(|(name, _)| **name != path.tenant);
+        let surplus =
+            others.filter_map(|(name, it)| it.bytes.checked_sub(seen.limits_of(name).reserve_bytes?));
+        let remainders: u64 = surplus.map(|bytes| bytes.min(LONGEST_VALUE + 2 * BLOCK_BYTES)).sum();
+        let needs = needs + index.granted().bytes;
+        let fits = needs + index.held_from(own.home.number) + remainders <= room
             && own.quota_bytes.is_none_or(|quota| needs + own.pinned_bytes <= quota + own_retained.bytes);
         let is_within_reserve = own.charged_bytes() <= own.guaranteed_bytes();
         drop(index);
@@ -200,7 +230,7 @@ impl World<'_> {
         for (name, account) in self.read_accounts().into_iter().filter(|(name, _)| !self.is_closed(name)) {
             let limits = seen.limits_of(name);
             // Require at least two evictable keys, because the keeper spares the newest key.
-            if limits.reserve_bytes.is_none() && evictable(seen, name).count() > 1 {
+            if limits.reserve_bytes.is_none() && self.beyond_held(name, evictable(seen, name)) > 1 {
                 require!(used <= high(size), "the keeper is not ahead: {used} of {size}, {:?}", self.binding);
                 require!(
                     limits.quota_bytes.is_none_or(|quota| account.bytes <= high(quota)),
@@ -290,7 +320,7 @@ impl World<'_> {
         let is_above = |name: &&&str| {
             beyond_share(seen, name) > 1
                 && seen.limits_of(name).reserve_bytes.is_none()
-                && evictable(seen, name).count() > 1
+                && self.beyond_held(name, evictable(seen, name)) > 1
         };
         let Some(above) = accounts.keys().filter(|name| !self.is_closed(name)).find(is_above) else {
             return Ok(());

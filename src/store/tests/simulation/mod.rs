@@ -21,6 +21,8 @@ mod lost_writes;
 mod model;
 mod open_files;
 mod regressions;
+mod rest;
+mod skips;
 mod steps;
 mod survivors;
 mod world;
@@ -132,6 +134,7 @@ fn simulate(disk: &Disk, usual: RangeInclusive<u64>, draw: impl Fn(u64) -> (Setu
         count += 1;
     }
     eprintln!("{count} seeds from {first} on, of {STEPS_PER_SEED} steps each, in {:.0?}", begin.elapsed());
+    eprint!("{}", skips::take_report());
 }
 
 #[test]

@@ -43,6 +43,14 @@ impl Drop for Held {
     }
 }
 
+/// The file behind some descriptors of a program.
+pub(super) struct HeldFile {
+    pub(super) tenant: &'static str,
+    pub(super) bytes: u64,
+    pub(super) is_deleted: bool,
+    pub(super) edits: bool,
+}
+
 /// What the mount would know.
 #[derive(Default)]
 struct Mount {
@@ -180,6 +188,25 @@ impl OpenFiles {
 
     pub(super) fn let_go_of_all(&mut self) {
         self.held.clear();
+    }
+
+    pub(super) fn close_all(&mut self) {
+        self.held.clear();
+        self.survivors.clear();
+        self.left_in_staging = None;
+    }
+
+    /// Each file that is held or lent, once, as the filesystem reports it.
+    pub(super) fn on_disk(&self) -> Vec<HeldFile> {
+        let held = self.held.iter().map(|it| (&it.file, it.tenant, it.edits));
+        let survivors = self.survivors.iter().map(|it| (&it.file, it.tenant, it.edits));
+        let mut by_inode = HashMap::new();
+        for (file, tenant, edits) in held.chain(survivors) {
+            let attr = crate::os::stat(&**file).unwrap();
+            let new = HeldFile { tenant, bytes: attr.allocated_bytes(), is_deleted: !attr.named, edits };
+            by_inode.entry(attr.ino).or_insert(new).edits |= edits;
+        }
+        by_inode.into_values().collect()
     }
 
     pub(super) fn holds_nothing(&self) -> bool {

@@ -27,12 +27,6 @@ fn passes(filesystem: &str, seed: u64, steps: impl IntoIterator<Item = impl Into
     }
 }
 
-impl From<Op> for Step {
-    fn from(op: Op) -> Step {
-        Step { op, fault: None }
-    }
-}
-
 /// Returns a step that runs `op` with its disk call number `call`, and all later calls, failing with EIO.
 fn failing_from(call: usize, op: Op) -> Step {
     Step { op, fault: Some(Fault::From { call, errno: libc::EIO }) }

@@ -136,6 +136,8 @@ pub(super) enum Op {
     MakeTenant(&'static str),
     RemoveTenant(&'static str),
     SetLimits(&'static str, TenantLimits),
+    /// The keeper tries the declared limits of tenant `b` again, if they did not fit.
+    RetryLimits,
     /// Sets whether removals of the tenant keep its directories.
     KeepDirectories(&'static str, bool),
     /// Accepts the removal of one tenant or of all. `at_once` also carries it out.
@@ -152,6 +154,8 @@ pub(super) enum Op {
     },
     /// One round of the background threads.
     Background,
+    /// All faults end, all files are closed, and the background work is finished.
+    Rest,
     Restart {
         is_clean: bool,
         runs_fsck: bool,
@@ -210,6 +214,12 @@ impl Fault {
 pub(super) struct Step {
     pub(super) op: Op,
     pub(super) fault: Option<Fault>,
+}
+
+impl From<Op> for Step {
+    fn from(op: Op) -> Step {
+        Step { op, fault: None }
+    }
 }
 
 impl fmt::Display for Step {

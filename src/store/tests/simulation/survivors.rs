@@ -1,4 +1,4 @@
-//! Files that stay open through a hand-over or a crash, in a guarded run. Checks that they count for their tenant, and that they
+//! Files that stay open through a hand-over or a crash. Checks that they count for their tenant, and that they
 //! cost no scan.
 
 use std::fs::File;
@@ -10,6 +10,7 @@ use super::checks::{Outcome, require};
 use super::isolation::GUARDED;
 use super::model::TENANTS;
 use super::open_files::is_intact;
+use super::skips::is_excused;
 use super::steps::{Data, Op};
 use super::world::World;
 use crate::os;
@@ -50,8 +51,10 @@ impl World<'_> {
             false => (0..2).for_each(|_| store.survivors().look_at_open_files()),
         }
         self.excuse_loans_of_unfinished_removals();
+        let may_have_checkpoint = self.in_buckets_is_empty() && !self.is_full;
         let is_calm = !self.has_met_errors && !store.recovery.was_unclean() && !self.is_moving();
-        self.open_files.expects_checkpoint = is_clean && is_calm && self.pending.is_empty();
+        self.open_files.expects_checkpoint =
+            is_clean && is_calm && may_have_checkpoint && self.pending.is_empty();
         // The guarded tenant's own staged files would take it beyond its reserve.
         self.open_files.turn_into_survivors(self.writers.iter().flatten().filter(|it| it.tenant != GUARDED));
         self.excuse_unlabelled_files();
@@ -102,8 +105,10 @@ impl World<'_> {
         if let Op::RemoveTenant(name) = outcome.op {
             self.open_files.excuse_files_of(name);
         }
+        // The next daemon learns of deleted files from a list, which a full or failed disk refuses.
+        let may_lack_list = is_faulted || self.is_full || outcome.has_disk_failed;
         for survivor in &mut self.open_files.survivors {
-            survivor.must_count &= !(is_faulted && outcome.restarts);
+            survivor.must_count &= !(may_lack_list && outcome.restarts);
         }
         let (store, files) = (Arc::clone(self.store()), &mut self.open_files);
         require!(
@@ -121,8 +126,13 @@ impl World<'_> {
             return Ok(());
         }
         for name in TENANTS {
-            let counted = files.survivors.iter().filter(|it| it.must_count && it.tenant == name);
-            let counted = counted.filter(|it| !it.waits_for_trash(&store));
+            let counted = files.survivors.iter().filter(|it| it.tenant == name).filter(|it| {
+                let excuses = [
+                    (!it.must_count, "a file that the store has lost sight of"),
+                    (it.waits_for_trash(&store), "a removal's trash"),
+                ];
+                !is_excused("a held or lent file counts for its tenant", &excuses)
+            });
             // Writeback can add a block for extents after the store has looked, so only the file's length is required.
             let inode = |it: &Survivor| {
                 let attr = os::stat(&*it.file).unwrap();

@@ -104,6 +104,8 @@ pub(super) struct World<'a> {
     /// Tenants whose mkdir, rmdir or change of limits failed. The next start may find that operation done, or partly
     /// done.
     pub(super) in_doubt: BTreeSet<&'static str>,
+    /// The declared limits of tenant `b`, while they do not fit.
+    pub(super) waiting_limits: Option<TenantLimits>,
     /// Directories that pending removals must recreate, because their tenants are set to keep directories.
     pub(super) kept_dirs: BTreeSet<Path>,
     /// Directories that had no record before this step. A restart drops those that are empty.
@@ -159,6 +161,7 @@ impl<'a> World<'a> {
             has_met_errors: false,
             is_write_cut: false,
             in_doubt: BTreeSet::new(),
+            waiting_limits: None,
             kept_dirs: BTreeSet::new(),
             unrecorded_dirs: Vec::new(),
         };
@@ -207,6 +210,9 @@ impl<'a> World<'a> {
 
     /// Carries out a step, and checks its answer and everything that the store holds afterwards.
     pub(super) fn step(&mut self, Step { op, fault }: &Step) -> Verdict {
+        if matches!(op, Op::Rest) {
+            return self.come_to_rest();
+        }
         let Some((answer, mut after)) = self.expect(op) else { return Ok(()) };
         self.prepare_disk(op);
         self.adjust_room();
@@ -232,6 +238,7 @@ impl<'a> World<'a> {
             self.open_files.outlive(self.writers.iter().flatten(), self.disk);
             self.writers.fill_with(|| None);
             self.store = None;
+            self.waiting_limits = None;
         }
         let injected = injector.0.take();
         drop(injector);
@@ -306,7 +313,14 @@ impl<'a> World<'a> {
             {
                 return None;
             }
+            Op::RetryLimits => after.apply(&Op::SetLimits("b", self.waiting_limits?))?,
             Op::FailSync(_) if self.broken.is_some() => return None,
+            // A removal waits for the readers of a bucket.
+            Op::Hold { path, .. }
+                if node(self.store(), path).is_ok_and(|id| self.store().is_attached(id)) =>
+            {
+                return None;
+            }
             // Nothing writes to a value in a bucket.
             Op::FailFile(path) if self.in_buckets.contains_key(path) => return None,
             Op::Sync { writer } if self.writers[*writer].as_ref()?.staged.is_doomed() => return None,
@@ -365,6 +379,7 @@ impl<'a> World<'a> {
             Op::Sync { writer } | Op::Close { writer } => {
                 self.writers[*writer].as_ref().map(|writer| writer.tenant)
             }
+            Op::RetryLimits => Some("b"),
             Op::MakeTenant(name) | Op::RemoveTenant(name) | Op::SetLimits(name, _) => Some(name),
             _ => None,
         }

@@ -1,0 +1,70 @@
+//! Applies a tenant's declared limits as soon as they fit.
+//!
+//! A daemon that replaces a crashed one must not apply the tenants file, which may be half edited. So a hash of
+//! the limits that wait is kept on the tenant's directory, and the new daemon goes on only with those.
+
+use std::collections::VecDeque;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::config::DeclaredSettings;
+use crate::error::{Kind, Result};
+use crate::key::Tenant;
+use crate::store::Store;
+
+const WAITING_XATTR: &str = "user.fencefs.waiting";
+/// The most misfits that one round of the keeper tries.
+const TRIED_AT_ONCE: usize = 64;
+
+/// The declarations whose limits are not in force yet.
+pub(in crate::store) type Misfits = VecDeque<(Tenant, DeclaredSettings)>;
+
+fn hash_of_limits(declared: &DeclaredSettings) -> [u8; 8] {
+    let limits = (declared.quota_bytes, declared.reserve_bytes, declared.ttl_seconds, declared.evict);
+    xxh3_64(format!("{limits:?}").as_bytes()).to_le_bytes()
+}
+
+impl Store {
+    /// Returns whether a mount or a reload has left these limits waiting.
+    pub(super) fn is_marked_as_waiting(&self, tenant: &Tenant, declared: &DeclaredSettings) -> bool {
+        let mark = self.tenant_node(tenant).and_then(|top| self.tenant_attribute(top, WAITING_XATTR));
+        mark.ok().flatten().is_some_and(|mark| mark == hash_of_limits(declared))
+    }
+
+    /// Notes on the disk which limits wait, if any. After a failure, only a reload applies them after a crash.
+    pub(super) fn mark_as_waiting(&self, tenant: &Tenant, declared: Option<&DeclaredSettings>) {
+        let wanted = declared.map(|declared| hash_of_limits(declared).to_vec());
+        let marked = self.tenant_node(tenant).and_then(|top| {
+            if self.tenant_attribute(top, WAITING_XATTR)? == wanted {
+                return Ok(());
+            }
+            self.set_tenant_attribute(top, WAITING_XATTR, wanted.as_deref())
+        });
+        if let Err(e) = marked {
+            log::info!("cannot note whether the declared limits of tenant {tenant} wait: {e}");
+        }
+    }
+
+    /// Tries the declared limits again that did not fit.
+    pub(in crate::store) fn retry_misfits(&self) {
+        // A reload holds the lock, and brings declarations of its own.
+        let Some(mut misfits) = self.misfits.try_lock() else { return };
+        for _ in 0..misfits.len().min(TRIED_AT_ONCE) {
+            let Some((tenant, declared)) = misfits.pop_front() else { return };
+            match self.apply_if_fitting(&tenant, &declared) {
+                Ok(()) => {
+                    log::info!("the declared limits of tenant {tenant} fit now, and are in force");
+                    self.mark_as_waiting(&tenant, None);
+                }
+                Err(e) if e.kind() == Kind::UnknownTenant => self.errors.end_misfits(Some(&tenant)),
+                Err(_) => misfits.push_back((tenant, declared)),
+            }
+        }
+    }
+
+    fn apply_if_fitting(&self, tenant: &Tenant, declared: &DeclaredSettings) -> Result<()> {
+        // This check needs no lock that a removal may hold.
+        self.check_tenant_limits(tenant, self.tenant_limits(tenant)?.with(declared))?;
+        self.change_tenant_limits(tenant, |limits| *limits = limits.with(declared))
+    }
+}

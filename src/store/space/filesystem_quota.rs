@@ -1,0 +1,98 @@
+//! Evicts for a quota of the store's filesystem that statfs does not show: that of a user, a group or a btrfs
+//! subvolume. Only a refused call tells that such a quota is reached, so the store then frees a part of what it
+//! holds, and repeats the call.
+
+use super::Capacity;
+use super::limit::{Level, Limit};
+use super::room::Evictor;
+use crate::at_once::may_block;
+use crate::config::limits;
+use crate::error::{Error, Result};
+use crate::store::index::Index;
+use crate::store::index::tenant_entry::TenantEntry;
+
+/// One refusal frees one part in this many of the stored bytes, like the floor of a full disk.
+const FREED_SHARE: u64 = 20;
+
+impl Capacity<'_> {
+    /// Runs a step of a tenant's operation. If a quota of the filesystem refuses it, evicts and retries.
+    pub(crate) fn within_filesystem_quota<T>(
+        &self,
+        tenant: u32,
+        mut run: impl FnMut() -> Result<T>,
+    ) -> Result<T> {
+        let is_refused = |done: &Result<T>| done.as_ref().is_err_and(Error::is_filesystem_quota);
+        let mut done = run();
+        if !is_refused(&done) {
+            return done;
+        }
+        self.note_filesystem_quota();
+        may_block("eviction")?;
+        // Writers meet the quota together, and the first one's eviction may be enough for all.
+        let _alone = self.state.filesystem_quota.lock();
+        done = run();
+        for _ in 0..limits::ROOM_TRIES {
+            if !is_refused(&done) {
+                break;
+            }
+            let limit = self.refusing_limit(&self.index.lock(), tenant);
+            // As on a full disk, a value that can never fit leaves a part of the room to the stored keys.
+            let spared_bytes = self.written_bytes_of(tenant) / (limits::DISK_PART - 1);
+            if !self.free_a_part(limit, spared_bytes, Evictor::writer(tenant, None)) {
+                break;
+            }
+            done = run();
+        }
+        done
+    }
+
+    /// Returns whether any write may have to evict for a quota of the filesystem.
+    pub(crate) fn has_filesystem_quota(&self) -> bool {
+        self.disk.headroom().has_hidden_quota()
+    }
+
+    /// Evicts until `run` no longer fails for lack of room. A start calls it for a store that is above its quota.
+    pub(in crate::store) fn evict_until_room_for(&self, run: impl Fn() -> Result<()>) -> Result<()> {
+        loop {
+            match run() {
+                Err(e) if e.is_full_disk() && self.free_a_part(Limit::DiskBytes, 0, Evictor::Keeper) => {}
+                done => return done,
+            }
+        }
+    }
+
+    /// Records that the filesystem has refused a call for a quota, and tells the operator.
+    pub(in crate::store) fn note_filesystem_quota(&self) {
+        const REACHED: &str = "a quota of the store's filesystem is reached, so keys are evicted as on a full \
+                               disk; set --size or the tenant's quota below that quota to evict ahead of time";
+        self.disk.headroom().note_hidden_quota();
+        self.state.filesystem_quota_warning.call_once(|| log::warn!("{REACHED}"));
+        self.errors.note_error(REACHED.to_owned());
+    }
+
+    /// The limit whose keys count against the quota that has refused a writer. A user's quota is paid by the
+    /// tenant of that user that has the most to give.
+    fn refusing_limit(&self, index: &Index, writer: u32) -> Limit {
+        if self.disk.has_one_quota() {
+            return Limit::DiskBytes;
+        }
+        let owner = |tenant: &TenantEntry| index.dir(tenant.node).ok().map(|dir| dir.attr.uid);
+        // A directory of root says nothing about who writes in it.
+        let user = index.tenants.get(writer as usize).and_then(owner).filter(|uid| *uid != 0);
+        let of_user = index.tenants.iter().filter(|tenant| user.is_some() && owner(tenant) == user);
+        let largest = of_user.max_by_key(|tenant| tenant.charged_bytes().saturating_sub(tenant.held_bytes()));
+        Limit::OwnerQuota(largest.map_or(writer, |tenant| tenant.home.number))
+    }
+
+    /// Evicts a part of a limit's bytes, and waits until the filesystem has freed them. Returns whether it did.
+    fn free_a_part(&self, limit: Limit, spared_bytes: u64, by: Evictor) -> bool {
+        let used = limit.used(&self.index.lock());
+        let part = (used / FREED_SHARE).clamp(limits::FULL_DISK_BYTES, limits::STAGED_RUSH_BYTES);
+        let target = used.saturating_sub(part).max(spared_bytes);
+        let has_evicted = self.evict_to(Level { limit, size: target, target }, by).keys > 0;
+        if has_evicted {
+            self.disk.await_freed_blocks();
+        }
+        has_evicted
+    }
+}

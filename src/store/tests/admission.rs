@@ -1,0 +1,81 @@
+//! A put that cannot fit beside the unevictable bytes evicts nothing, and one that can fit waits for its room.
+
+use super::room::{KIB, of_size};
+use super::*;
+use crate::config::TenantEviction;
+
+fn kib(length: usize) -> Vec<u8> {
+    vec![7; length << 10]
+}
+
+/// Asserts that `room_kib` is the largest value that fits, and that a larger one costs no key.
+#[track_caller]
+fn assert_room(bench: &Bench, room_kib: usize, refusal: Kind) {
+    assert_eq!(put(bench, b"new", &kib(room_kib + 4)).unwrap_err().kind(), refusal);
+    assert_eq!(bench.counters.evicted_keys(), 0);
+    put(bench, b"new", &kib(room_kib)).unwrap();
+}
+
+#[test]
+fn an_open_edit_is_in_the_way_under_either_quota() {
+    for (store_kib, tenant_kib, refusal) in [(100, 1000, Kind::NoSpace), (1000, 100, Kind::TenantQuota)] {
+        let bench = of_size(store_kib);
+        bench.set_tenant_quota(&tenant("default"), Some(tenant_kib * KIB)).unwrap();
+        put(&bench, b"idle", &kib(20)).unwrap();
+        let _edit = bench.begin_edit(put(&bench, b"edited", &kib(60)).unwrap()).unwrap();
+        assert_room(&bench, 40, refusal);
+    }
+}
+
+#[test]
+fn a_grant_is_in_the_way_after_its_tenant_has_begun_to_evict() {
+    let bench = of_size(1000);
+    let set_evict =
+        |evict| bench.change_tenant_limits(&tenant("default"), |limits| limits.evict = evict).unwrap();
+    put(&bench, b"idle", &kib(20)).unwrap();
+    bench.set_tenant_quota(&tenant("default"), Some(100 * KIB)).unwrap();
+    set_evict(TenantEviction::Never);
+    let open = stage(&bench, default_dir(&bench), b"open", b"").unwrap();
+    bench.grant(open.node(), open.file(), 56 * KIB).unwrap();
+    set_evict(TenantEviction::Auto);
+    assert_room(&bench, 40, Kind::TenantQuota);
+}
+
+#[test]
+fn a_key_that_reaches_into_a_reserve_is_in_the_way_as_a_whole() {
+    let bench = of_size(140);
+    let other = bench.make_tenant(b"other", 0o755, 0, 0).unwrap();
+    bench.set_tenant_reserve(&tenant("other"), Some(50 * KIB)).unwrap();
+    put(&bench, b"idle", &kib(20)).unwrap();
+    for name in [b"a", b"b", b"c"] {
+        put_in(&bench, other, name, &kib(40)).unwrap();
+    }
+    assert_room(&bench, 60, Kind::NoSpace);
+}
+
+#[test]
+fn the_directory_of_a_pinned_key_is_in_the_way() {
+    let bench = of_size(100);
+    let dir = bench.make_dir(default_dir(&bench), &[b'd'; 2000], OWNER).unwrap();
+    bench.set_pinned(put_in(&bench, dir, b"pinned", &kib(40)).unwrap(), true).unwrap();
+    let room_kib = 100 - bench.usage(None).0 / KIB;
+    put(&bench, b"idle", &kib(20)).unwrap();
+    assert_room(&bench, room_kib as usize, Kind::NoSpace);
+}
+
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_put_waits_for_the_release_of_a_closed_value() {
+    for (quota_kib, max_keys) in [(100, None), (1000, Some(1))] {
+        let bench = super::room::with_limits(quota_kib, max_keys, crate::config::PolicyName::Lru);
+        let mut closed = stage(&bench, default_dir(&bench), b"closed", &kib(60)).unwrap();
+        let mut next = stage(&bench, default_dir(&bench), b"next", &kib(60)).unwrap();
+        bench.publish(&mut closed, true).unwrap();
+        let store = Arc::clone(&bench);
+        fail::cfg_callback("reserve.pause", move || store.end_writing(&closed).unwrap()).unwrap();
+        let published = bench.publish(&mut next, false);
+        fail::remove("reserve.pause");
+        published.unwrap();
+        assert_eq!(names(&bench), ["next"]);
+    }
+}

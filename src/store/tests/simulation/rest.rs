@@ -1,0 +1,52 @@
+//! Brings the store to rest, and checks that its counters then equal the disk. Nothing excuses a difference.
+
+use super::Verdict;
+use super::checks::require;
+use super::disk::bytes_below;
+use super::skips::is_excused;
+use super::steps::Op;
+use super::world::{WRITERS, World};
+
+impl World<'_> {
+    /// Ends all faults, closes all files and finishes the background work, with every step checked as usual.
+    pub(super) fn come_to_rest(&mut self) -> Verdict {
+        self.step(&Op::RepairDisk.into())?;
+        self.step(&Op::FreeDisk.into())?;
+        for writer in 0..WRITERS {
+            self.step(&Op::Close { writer }.into())?;
+        }
+        self.open_files.close_all();
+        for op in [Op::LetGo, Op::FinishRemovals, Op::CollectTrash, Op::Background] {
+            self.step(&op.into())?;
+        }
+        self.check_rest()
+    }
+
+    fn check_rest(&self) -> Verdict {
+        is_excused("the counters equal the disk at rest", &[]);
+        let store = self.store();
+        let attached: u64 = self.accounts.values().map(|account| account.attached_bytes).sum();
+        let data = store.path().join("data");
+        let on_disk = bytes_below(&data.join("t")) + bytes_below(&data.join(".trash"));
+        let (bytes, keys, _) = store.usage(None);
+        require!(
+            bytes == on_disk + attached,
+            "usage is wrong at rest: {bytes}, not {on_disk} and {attached}"
+        );
+        let served = self.model.tree.keys().filter(|path| !self.model.is_dir(path)).count();
+        require!(keys == served as u64, "the number of keys is wrong at rest: {keys}, not {served}");
+        let index = store.index.lock();
+        let left = [
+            ("reserved bytes", index.reserved_bytes),
+            ("reserved keys", index.reserved_keys),
+            ("granted bytes", index.granted().bytes),
+            ("removed bytes", index.hidden.bytes),
+            ("bytes of deleted files", index.unlinked_bytes),
+            ("bytes being written", store.writes.staged_bytes()),
+        ];
+        for (what, count) in left {
+            require!(count == 0, "something stays counted at rest: {count} {what}");
+        }
+        Ok(())
+    }
+}
