@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::Recovery;
 use super::checkpoint::take_mark;
-use super::root::StoreRoot;
+use super::root::{ABOVE_QUOTA, StoreRoot};
 use crate::config::{DiskAmount, StoreSettings};
 use crate::error::Result;
 use crate::format::layout;
@@ -127,9 +127,9 @@ impl Store {
             // The rest of the start creates files too.
             data.create_unnamed_file().map(drop)
         };
-        self.capacity().evict_until_room_for(mark_open).map_err(|e| {
-            e.context("the store cannot start above a quota of its filesystem (raise that quota, or free some space)")
-        })?;
+        self.capacity()
+            .evict_until_room_for(mark_open)
+            .map_err(|e| if e.is_full_disk() { e.context(ABOVE_QUOTA) } else { e })?;
         self.root.note_closed(false);
         Ok(())
     }

@@ -74,7 +74,11 @@ impl StoreRoot {
             // empty.
             missing.iter().take_while(|dir| std::fs::remove_dir(dir).is_ok()).for_each(drop);
         }
-        opened.map_err(|e| if e.errno() == libc::EROFS { on_read_only_disk(root) } else { e })
+        opened.map_err(|e| match e.errno() {
+            libc::EROFS => on_read_only_disk(root),
+            libc::EDQUOT => e.context(ABOVE_QUOTA),
+            _ => e,
+        })
     }
 
     fn lock_or_begin(root: &Path, check_removals: fn(&Dir, &Applied) -> Result<()>) -> Result<StoreRoot> {
@@ -175,6 +179,9 @@ impl StoreRoot {
     }
 }
 
+pub(super) const ABOVE_QUOTA: &str =
+    "the store has no room to start (raise its filesystem's quota, or free some space)";
+
 /// Checks that the ledger and the data are consistent, before either is opened for writing.
 fn check_ledger_against_data(
     root: &Dir,
@@ -274,6 +281,9 @@ impl LockedRoot {
         };
         Ok(LockedRoot { dir, is_read_only, path, _lock: lock })
     }
+
+    pub(super) const ABOVE_QUOTA: &str =
+        "the store has no room to start (raise its filesystem's quota, or free some space)";
 
     /// Checks that the ledger and the data are consistent, as a start does.
     pub(super) fn check_ledger(&self, storage_id: Uuid) -> Result<()> {

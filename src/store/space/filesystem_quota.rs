@@ -42,8 +42,19 @@ impl Capacity<'_> {
                 break;
             }
             done = run();
+            if done.is_ok() {
+                self.learn_size(limit);
+            }
         }
         done
+    }
+
+    /// Makes the limit's present use its size, so that the keeper evicts before the filesystem refuses again.
+    fn learn_size(&self, limit: Limit) {
+        let stored = limit.used(&self.index.lock());
+        // Room is left for as many writes as there are now, but one runaway writer must not shrink the cache.
+        let size = stored.max((stored + self.written_bytes()) / 4 * 3);
+        self.state.learned_sizes.learn(limit.tenant(), size);
     }
 
     /// Returns whether any write may have to evict for a quota of the filesystem.

@@ -25,7 +25,7 @@ pub(super) enum Limit {
     /// The disk's blocks, without those that `--min-free` leaves to other programs.
     DiskBytes,
     Inodes,
-    /// A quota that the filesystem sets for the user of the tenant with this number. Its size is unknown.
+    /// A quota that the filesystem sets for the user of the tenant with this number.
     OwnerQuota(u32),
 }
 
@@ -132,6 +132,7 @@ impl Capacity<'_> {
         let space = self.disk.space_with_margin(margin)?;
         let kept_free = free_floor(&space).saturating_add(self.disk.min_free_deficit(&space));
         let bytes = bytes.saturating_add(space.available_bytes).saturating_sub(kept_free);
+        let bytes = bytes.min(self.state.learned_sizes.bytes_of(None).unwrap_or(u64::MAX));
         // btrfs has no fixed number of inodes, and reports none.
         let free_inodes = if space.total_inodes == 0 { u64::MAX } else { space.available_inodes };
         self.state.most_disk_bytes.store(bytes, Ordering::Relaxed);
@@ -146,7 +147,7 @@ impl Capacity<'_> {
         let size = match limit {
             Limit::TenantQuota(number) => index.tenants.get(number as usize).and_then(|t| t.quota_bytes),
             Limit::Quota => Some(self.quota_bytes()),
-            Limit::OwnerQuota(_) => None,
+            Limit::OwnerQuota(number) => self.state.learned_sizes.bytes_of(Some(number)),
             Limit::MaxKeys => self.settings.quota.max_keys,
             Limit::DiskBytes => Some(self.state.most_disk_bytes.load(Ordering::Relaxed)),
             Limit::Inodes => Some(self.state.most_disk_keys.load(Ordering::Relaxed)),

@@ -4,6 +4,8 @@
 //! chooses among all keys that no reserve protects. If a publication still lacks room, it takes the place of keys in its
 //! own tenant's reserve, and last of all empty directories are removed.
 
+use std::time::Instant;
+
 use super::Capacity;
 use super::limit::{Level, Limit, percent};
 use super::relief::RoomFor;
@@ -75,7 +77,10 @@ impl Capacity<'_> {
         let mut index = self.index.lock();
         index.drop_removed_tenants();
         let with_quota = index.tenants.iter().filter(|t| t.live && t.quota_bytes.is_some());
-        let tenants: Vec<_> = with_quota.map(|t| Limit::TenantQuota(t.home.number)).collect();
+        let mut tenants: Vec<_> = with_quota.map(|t| Limit::TenantQuota(t.home.number)).collect();
+        let exists = |number| index.tenants.get(number as usize).is_some_and(|tenant| tenant.live);
+        let with_owner_quota = self.state.learned_sizes.keep_current(Instant::now(), exists);
+        tenants.extend(with_owner_quota.into_iter().map(Limit::OwnerQuota));
         drop(index);
         for limit in tenants.into_iter().chain([Limit::Quota, Limit::MaxKeys]) {
             self.keep_within(limit, 0);

@@ -33,6 +33,7 @@ mod collision;
 mod copied;
 #[cfg(feature = "failpoints")]
 mod crash;
+mod filesystem_quota;
 mod finished;
 mod fsck;
 #[cfg(feature = "failpoints")]

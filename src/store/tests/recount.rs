@@ -59,3 +59,17 @@ fn the_block_of_a_dropped_checksum_is_not_counted_during_an_edit() {
     }
     bench.sound();
 }
+
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_change_that_an_error_has_hidden_is_counted_later() {
+    let bench = Bench::new(StoreSettings::default());
+    let id = put(&bench, b"k", &[7; 8192]).unwrap();
+    let (file, _) = bench.begin_edit(id).unwrap().unwrap();
+    os::truncate(&*file, 4096).unwrap();
+    crate::step::at_calls(Some(Box::new(|_| Some(libc::EIO))));
+    assert_eq!(bench.end_edit(id, &file).unwrap_err().errno(), libc::EIO);
+    crate::step::at_calls(None);
+    bench.capacity().recount_waiting();
+    assert_eq!(bench.usage(None).0, 4096);
+}

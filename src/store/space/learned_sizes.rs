@@ -1,0 +1,47 @@
+//! The sizes that the store keeps to after a quota of its filesystem has refused a write.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use crate::sync::Mutex;
+
+/// The quota may be raised, or other files may leave it. So after this time the store grows again.
+const KEPT_FOR: Duration = Duration::from_secs(600);
+
+/// Each size and its end, by tenant number. `None` stands for the whole store.
+#[derive(Default)]
+pub(super) struct LearnedSizes(Mutex<HashMap<Option<u32>, (u64, Instant)>>);
+
+impl LearnedSizes {
+    pub(super) fn learn(&self, tenant: Option<u32>, bytes: u64) {
+        self.0.lock().insert(tenant, (bytes, Instant::now() + KEPT_FOR));
+    }
+
+    pub(super) fn bytes_of(&self, tenant: Option<u32>) -> Option<u64> {
+        self.0.lock().get(&tenant).map(|(bytes, _)| *bytes)
+    }
+
+    /// Forgets the sizes that are over, and those of deleted tenants. Returns the tenants that still have one.
+    pub(super) fn keep_current(&self, now: Instant, exists: impl Fn(u32) -> bool) -> Vec<u32> {
+        let mut sizes = self.0.lock();
+        sizes.retain(|tenant, (_, end)| now < *end && tenant.is_none_or(&exists));
+        sizes.keys().flatten().copied().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_size_ends_with_its_time_or_its_tenant() {
+        let sizes = LearnedSizes::default();
+        for tenant in [None, Some(1), Some(2)] {
+            sizes.learn(tenant, 9);
+        }
+        assert_eq!(sizes.keep_current(Instant::now(), |tenant| tenant == 1), [1]);
+        assert_eq!(sizes.bytes_of(None), Some(9));
+        assert!(sizes.keep_current(Instant::now() + KEPT_FOR, |_| true).is_empty());
+        assert_eq!(sizes.bytes_of(None), None);
+    }
+}
