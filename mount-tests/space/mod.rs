@@ -1,5 +1,6 @@
 //! A store that is full, or should not be.
 
+mod accounting;
 mod cases;
 pub(crate) mod eviction;
 mod finished;

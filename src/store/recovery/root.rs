@@ -282,9 +282,6 @@ impl LockedRoot {
         Ok(LockedRoot { dir, is_read_only, path, _lock: lock })
     }
 
-    pub(super) const ABOVE_QUOTA: &str =
-        "the store has no room to start (raise its filesystem's quota, or free some space)";
-
     /// Checks that the ledger and the data are consistent, as a start does.
     pub(super) fn check_ledger(&self, storage_id: Uuid) -> Result<()> {
         check_ledger_against_data(&self.dir, &self.path, storage_id, refuse_unknown_removals)

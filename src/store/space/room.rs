@@ -256,7 +256,10 @@ impl Capacity<'_> {
         };
         let except = exclusions(level, protect, stuck);
         if let Limit::OwnerQuota(tenant) = level.limit {
-            return index.victim(Some(tenant), Exclusions { keeps_reserve: true, ..except });
+            return match index.victim(Some(tenant), Exclusions { keeps_reserve: true, ..except }) {
+                Search::Found(id) if index.is_reserved(id.slot()) => Search::Nothing,
+                search => search,
+            };
         }
         if let Some(tenant) = level.limit.tenant() {
             let is_last = index.tenants.get(tenant as usize).is_some_and(|t| t.usage.keys <= 1);
