@@ -30,7 +30,7 @@ fn a_tenants_status_is_of_that_tenant_alone() {
         |m| {
             m.shell(
                 "mkdir $R/a $R/b; for i in $(seq 5); do echo x > $R/a/k$i; done; cat $R/a/k1 $R/a/k2 > $W/out
-                 ! cat $R/b/none $R/b/nothing 2> $W/err; head -c 1M /dev/zero > $R/b/k",
+                 refused 'No such file' cat $R/b/none $R/b/nothing; head -c 1M /dev/zero > $R/b/k",
             )
             .ok();
             fencefs(["pin".into(), m.mnt.join("a/k1")]).ok();

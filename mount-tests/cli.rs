@@ -372,10 +372,10 @@ fn pins_are_listed_and_a_tenants_directory_names_the_tenant() {
     m.shell(&format!(
         r#"set -e; F={BINARY}; mkdir -p $M/d/e $R/other; for k in $M/a $M/d/b $M/d/e/c $R/other/k; do echo x > $k; done
            $F pin $M/a $M/d/e/c; [ "$($F pin --list $R | sort | xargs)" = "$M/a $M/d/e/c" ]
-           [ "$($F pin --list $M/d/b $R/other $M/a)" = $M/a ]; $F pin --list $W 2> $W/said && exit 1; grep -q 'not on a fencefs' $W/said
+           [ "$($F pin --list $M/d/b $R/other $M/a)" = $M/a ]; refused 'not on a fencefs' $F pin --list $W
            status=0; $F pin --list $R/.fencefs 2> $W/said || status=$?; [ $status = 1 ]; grep -q 'files in .fencefs are not keys' $W/said
            $F quota $M 1T 2> $W/said; grep -q "store's quota is 64 MiB" $W/said; [ -z "$($F quota $R --tenant default 1M 2>&1 >/dev/null)" ]
-           $F remove-all $R || [ $? = 2 ]; [ -e $M/a ]
+           status=0; $F remove-all $R || status=$?; [ $status = 2 ]; [ -e $M/a ]
            $F remove-all $M; [ -z "$(ls $M)" ]; [ -e $R/other/k ]"#
     ))
     .ok();

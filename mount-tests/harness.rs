@@ -21,6 +21,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::peer::{Peer, python3};
+use crate::shell::run_script;
 use crate::shipped;
 
 /// The program under test. `FENCEFS_TEST_PROGRAM` names another one when the tests are built: an older one, to see which tests fail on it.
@@ -58,6 +59,13 @@ impl Output {
         assert!(!self.status.success(), "should have failed: {self:?}");
         (self.status.code().unwrap_or(-1), self.stderr)
     }
+
+    /// Asserts that a command has failed, with these words in its standard error.
+    #[track_caller]
+    pub(crate) fn failed_with(self, words: &str) {
+        let (_, said) = self.failed();
+        assert!(said.contains(words), "should have failed with {words:?}: {said}");
+    }
 }
 
 /// Names the socket that a daemon in the background logs to.
@@ -76,6 +84,8 @@ pub(crate) fn run(command: &mut Command) -> Output {
     let (mut out, mut err) = (tempfile::tempfile().unwrap(), tempfile::tempfile().unwrap());
     command.stdin(Stdio::null()).stdout(out.try_clone().unwrap()).stderr(err.try_clone().unwrap());
     without_system_log(command);
+    // Tests compare messages, so these must not be translated.
+    command.env("LANGUAGE", "C");
     let mut child = command.process_group(0).spawn().unwrap_or_else(|e| panic!("{command:?}: {e}"));
     let mut status = None;
     if !wait_until(COMMAND_TIMEOUT, || {
@@ -565,16 +575,21 @@ impl Mount {
     /// Runs a shell script with `M`, `R`, `W` and `S` (the store) set.
     #[track_caller]
     pub(crate) fn shell(&self, script: &str) -> Output {
-        run(self.with_names(Command::new("bash").args(["-euo", "pipefail", "-c", script])))
+        run_script(self.with_names(&mut Command::new("bash")), script)
     }
 
     /// Runs a python3 script with the same names in its environment.
     #[track_caller]
     pub(crate) fn python(&self, script: &str) -> Output {
-        run(self.with_names(Command::new(python3()).args(["-c", script])))
+        let output = run(self.with_names(Command::new(python3()).args(["-c", script])));
+        // Python exits with 0 after an exception in a thread.
+        let has_ignored = output.stderr.contains("Exception in thread");
+        assert!(!has_ignored || !output.status.success(), "the script ignored a failure: {output:?}");
+        output
     }
 
-    fn with_names<'a>(&self, command: &'a mut Command) -> &'a mut Command {
+    /// Gives a command the names that scripts have.
+    pub(crate) fn with_names<'a>(&self, command: &'a mut Command) -> &'a mut Command {
         command.env("M", self.keys()).env("R", &self.mnt).env("W", &self.scratch).env("S", &self.store)
     }
 

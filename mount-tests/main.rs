@@ -31,6 +31,7 @@ mod operators;
 mod peer;
 mod quickstart;
 mod removal;
+mod shell;
 mod shipped;
 mod space;
 mod storm;

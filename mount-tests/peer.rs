@@ -17,7 +17,7 @@ use serde_json::Value;
 const STEP_TIMEOUT: Duration = Duration::from_secs(180);
 
 const INTERPRETER: &str = r#"
-import errno, fcntl, hashlib, json, mmap, os, shutil, signal, stat, subprocess, sys, tempfile, time
+import errno, fcntl, hashlib, json, mmap, os, shutil, signal, stat, subprocess, sys, tempfile, threading, time
 M, R, W = sys.argv[1:4]
 def read(path):
     with open(path, 'rb') as f: return f.read()
@@ -25,6 +25,8 @@ def write(path, data):
     with open(path, 'wb') as f: f.write(data)
 def becomes(uid, groups=()):
     os.setgroups(groups); os.setgid(uid); os.setuid(uid)
+failed_threads = []
+threading.excepthook = lambda failure: failed_threads.append(repr(failure.exc_value))
 for line in sys.stdin:
     source = json.loads(line)
     try:
@@ -36,6 +38,7 @@ for line in sys.stdin:
         answer = {'ok': result}
     except OSError as e: answer = {'errno': errno.errorcode.get(e.errno, str(e)), 'text': repr(e)}
     except BaseException as e: answer = {'exception': repr(e)}
+    if failed_threads: answer = {'exception': f'in a thread: {failed_threads}'}
     print(json.dumps(answer), flush=True)
 "#;
 

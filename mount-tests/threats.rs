@@ -167,7 +167,7 @@ fn names_from_outside_only_show() {
     show(&["import".as_ref(), "--from".as_ref(), m.scratch.join("from").as_os_str(), &store]);
     fs::remove_file(m.store.join("checkpoint")).ok();
     m.mount();
-    assert!(m.key(name).symlink_metadata().is_err());
+    assert_eq!(m.key(name).symlink_metadata().unwrap_err().raw_os_error(), Some(libc::ENOENT));
     let log = fs::read(&log).unwrap();
     assert!(log.windows(15).any(|w| w == b"is not a record"), "{}", String::from_utf8_lossy(&log));
     only_shows("the log", &log);
@@ -197,7 +197,7 @@ fn links_below_the_store_lead_nowhere() {
         let before = look();
         let uses = "for k in $M/k $M/d/k; do
                 cat $k; echo new > $k; echo more >> $k; chmod 777 $k; chown 1:1 $k; truncate -s 1 $k; setfattr -n user.x -v y $k; mv $k $k.2; rm $k.2 $k
-            done > $W/said 2>&1 || true; ! grep secret $W/said";
+            done > $W/said 2>&1 || true; no_match secret $W/said";
         type Game = fn(&Path, &Path);
         let games: [(&str, Game); 5] = [
             ("a symbolic link for a record", |record, file| {

@@ -19,7 +19,7 @@ fn fails(how: &str, sentence: &str) {
                (echo new > $D/new) 2> $W/said && exit 1; grep -q '{sentence}' $W/said
                used last_error | grep "the disk of the store $S: {sentence}"
                for i in $(seq 300); do [ $(used state) = disk_failed ] && [ ! -e $D/k ] && break; sleep 0.1; done
-               (! cat $D/k) 2>&1 | grep 'No such file'; [ "$(ls $D | xargs)" = 'd k' ]
+               refused 'No such file' cat $D/k; [ "$(ls $D | xargs)" = 'd k' ]
                status=0; $F status $W/mnt > $W/said || status=$?; [ $status = 4 ]; grep '^disk  *failed' $W/said
                if used options | grep -q supervise; then for how in --reload --take-over; do
                    $F mount $how $S $W/mnt {mount} 2> $W/said && exit 1; grep 'has failed (repair it first)' $W/said
@@ -58,7 +58,7 @@ fn a_passing_write_error_gives_misses_and_the_disk_is_used_again() {
     let script = format!(
         r#"set -e; F={BINARY}; S=$W/disk/store; D=$W/mnt/default; mkdir $W/thin $W/disk $W/mnt
            trap '$F umount --lazy $W/mnt || true; umount --lazy $W/disk $W/thin' EXIT
-           trap 'echo "failed: $BASH_COMMAND, in $round" >&2; cat $W/log >&2' ERR
+           trap 'note_failure $? "$BASH_COMMAND, in ${{round-}}"; cat $W/log >&2' ERR
            mount -t tmpfs -o size=80M,huge=never thin $W/thin; truncate -s 64M $W/thin/img
            mkfs.ext4 -q -b 4096 -N 2048 -J size=4 -E lazy_itable_init=0,lazy_journal_init=0 $W/thin/img
            fallocate -l 64M $W/thin/img; mount -o loop $W/thin/img $W/disk
@@ -69,11 +69,11 @@ fn a_passing_write_error_gives_misses_and_the_disk_is_used_again() {
                echo > $D/k; rm $D/k; sync $D; fstrim -m 1M $W/disk; sleep 0.02
                cat /dev/zero > $W/thin/filler 2> /dev/null || true
                cp $W/value $D/k
-               if [ $round = sync ]; then sync $D && exit 1; else sync -f $W/disk && exit 1; fi
+               if [ $round = sync ]; then refused 'error syncing' sync $D; else refused 'error syncing' sync -f $W/disk; fi
                rm $W/thin/filler
                if [ $round = crash ]; then kill -9 $(cat $S/lock); $F umount $W/mnt || true; start; fi
-               (! cat $D/k > /dev/null) 2>&1 | grep 'No such file'
-               for i in $(seq 300); do sync $D && break; sleep 0.1; done
+               refused 'No such file' eval 'cat $D/k > /dev/null'
+               for i in $(seq 300); do sync $D && break; sleep 0.1; done; sync $D
                cmp $W/value $D/kept; cp $W/value $D/k; cmp $W/value $D/k; $F status --check $W/mnt; $F status $W/mnt
            done
            [ $(grep -c 'disk has failed, so' $W/log) -ge 2 ]; [ $(wc -l < $W/log) -lt 20 ]"#
@@ -196,7 +196,7 @@ fd = os.open('$D/half', os.O_CREAT | os.O_WRONLY); os.write(fd, b'x'); os.kill(i
                grep "the disk of the store $S is mounted read-only" $W/said; grep "fencefs fsck $S checks" $W/said
                status=0; $F fsck $S > $W/found || status=$?; [ $status = 1 ]; grep staging $W/found; grep '^1 records' $W/found
                $F mount $W/disk/none $W/mnt {mount} 2> $W/said && exit 1
-               grep "the disk of the store $W/disk/none is mounted read-only" $W/said; grep fsck $W/said && exit 1
+               grep "the disk of the store $W/disk/none is mounted read-only" $W/said; no_match fsck $W/said
                mount -o remount,rw $W/disk; $F mount $S $W/mnt {mount}; [ "$(cat $D/k)" = kept ]"#
         );
         on_disk(m, "256M", "", mount, &script);
@@ -253,7 +253,7 @@ fn a_daemon_that_is_killed_while_it_waits_for_its_disk_keeps_the_mount() {
         return;
     }
     let script = r"echo kept > $D/k; daemon=$(cat $S/lock); cd $D
-        fsfreeze -f $W/disk; (echo x > new) 2> /dev/null &
+        fsfreeze -f $W/disk; (echo x > new || true) 2> /dev/null &
         for i in $(seq 300); do grep -qs ') D ' /proc/$daemon/task/*/stat && break; sleep 0.1; done
         kill -9 $daemon; sleep 2.5; fsfreeze -u $W/disk; wait
         cat k > copy; cd /; grep kept $D/copy";

@@ -7,9 +7,9 @@ use crate::harness::{BINARY, Builder, Mount, can_mount, is_linux_at_least};
 const PRELUDE: &str = r#"
     pod() { python3 $W/container.py $1 $W/volume bash -euxc "$2"; }
     as() { setpriv --reuid $1 --regid $1 --groups $2 bash -euxc "$3"; }
-    refused() { ! "$@"; }
+    denied() { refused "^(cat: |.*echo: |.*/control: ).*(Permission denied|not permitted)" "$@"; }
     ask() { echo "$2" > $1/.fencefs/control; }
-    export -f as refused ask
+    export -f as denied ask
     chmod 755 $W/..; mkdir -p $W/volume; install -d -m 2770 -g 20001 $R/a; cd /"#;
 
 fn run(m: &Mount, script: &str) {
@@ -32,14 +32,14 @@ fn a_container_has_its_own_users_in_its_volume() {
         r#"pod $R/a 'as 10001 20001 "umask 077; mkdir own; echo old > own/tmp; mv own/tmp own/k; echo new > own/k; ln -s k own/link"
                      as 10001 20001 "grep -x new own/link; grep -x new .fencefs/by-key/own%2Fk; echo v > .fencefs/by-key/own%2Fj"
                      as 10001 20001 "chmod 644 own/k"
-                     as 10002 20001 "refused cat own/k; refused cat .fencefs/by-key/own%2Fk"
-                     as 10002 20001 "refused unshare -Ur cat .fencefs/by-key/own%2Fk"
+                     as 10002 20001 "denied cat own/k; denied cat .fencefs/by-key/own%2Fk"
+                     as 10002 20001 "denied unshare -Ur cat .fencefs/by-key/own%2Fk"
                      # A mount table that a user has made is not trusted for a mapping.
-                     as 10001 20001 "refused unshare -Urm cat .fencefs/by-key/own%2Fk"
+                     as 10001 20001 "denied unshare -Urm cat .fencefs/by-key/own%2Fk"
                      grep -x new .fencefs/by-key/own%2Fk
                      echo v > of-root; chown 5:6 of-root; [ $(stat -c %u:%g own/k) = 10001:20001 ]'
            [ "$(stat -c %u:%g $R/a/{own,own/k,own/j,own/link,of-root} | uniq | xargs)" = "10001:20001 5:6" ]
-           pod $R/a 'refused ask . "quota bytes=1G"; as 10003 7 "refused ask . remove-all\ tenant=a"; [ -e of-root ]
+           pod $R/a 'denied ask . "quota bytes=1G"; as 10003 7 "denied ask . remove-all\ tenant=a"; [ -e of-root ]
                      as 10002 20001 "exec 3<> .fencefs/control; echo remove-all tenant=a >&3; head -n 1 <&3 | grep generation"'
            while [ -e $R/a/of-root ]; do sleep 0.05; done
            # The close in an execve carries out a line without its newline.
@@ -47,7 +47,7 @@ fn a_container_has_its_own_users_in_its_volume() {
            pod $R/a 'echo v > k; as 10002 20001 "perl -e \"\$UNFINISHED\""'
            while [ -e $R/a/k ]; do sleep 0.05; done
            # Root of a container does not administer the store, even with all of it as its volume.
-           pod $R 'ask . status; refused ask . "quota tenant=a bytes=1G"'"#,
+           pod $R 'ask . status; denied ask . "quota tenant=a bytes=1G"'"#,
     );
 }
 
@@ -63,8 +63,8 @@ fn users_of_the_host_keep_their_rights_and_gain_none() {
            as 1000 20001 'umask 077; mkdir $R/a/own; echo v > $R/a/own/k; cat $R/a/.fencefs/by-key/own%2Fk; chmod 644 $R/a/own/k'
            [ $(stat -c %u:%g $R/a/own/k) = 1000:20001 ]
            for wrapper in "" "unshare -Ur" "unshare -Urm"; do
-               as 1001 20001 "$wrapper bash -euc 'ask $R status; refused ask $R \"quota tenant=a bytes=2M\"; refused cat $R/a/.fencefs/by-key/own%2Fk'"
-               as 1001 7 "$wrapper bash -euc 'refused ask $R \"remove-all tenant=a\"'"
+               as 1001 20001 "$wrapper bash -euc 'ask $R status; denied ask $R \"quota tenant=a bytes=2M\"; denied cat $R/a/.fencefs/by-key/own%2Fk'"
+               as 1001 7 "$wrapper bash -euc 'denied ask $R \"remove-all tenant=a\"'"
            done
            install -m 4777 /dev/null $R/a/set-id
            echo root >> $R/a/set-id; [ -u $R/a/set-id ]
@@ -90,6 +90,6 @@ fn a_take_over_keeps_the_choice_of_the_first_daemon() {
 #[test]
 fn without_the_option_no_mount_is_idmapped() {
     if can_map() {
-        run(&Builder::new().mount(), "refused pod $R/a true 2> $W/said; grep 'Invalid argument' $W/said");
+        run(&Builder::new().mount(), "refused 'Invalid argument' pod $R/a true");
     }
 }

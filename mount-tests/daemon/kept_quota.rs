@@ -38,7 +38,7 @@ fn a_share_follows_the_disk_and_a_new_size_replaces_a_kept_quota() {
     }
     let script = format!(
         r#"set -e; F={}; S=$W/disk/store; mkdir $W/disk $W/mnt; mount -t tmpfs -o size=100M disk $W/disk
-           trap '$F umount --lazy $W/mnt || true; umount --lazy $W/disk' EXIT; trap 'echo "failed: $BASH_COMMAND" >&2' ERR
+           trap '$F umount --lazy $W/mnt || true; umount --lazy $W/disk' EXIT
            becomes() {{ for i in $(seq 300); do $F quota $W/mnt | grep -q "quota $1" && return; sleep 0.1; done; false; }}
            $F mount $S $W/mnt --supervise --size 50%; becomes '50 MiB'
            mount -o remount,size=200M $W/disk; becomes '100 MiB'

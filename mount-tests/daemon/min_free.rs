@@ -31,7 +31,7 @@ fn a_refusal_is_explained_in_the_status_and_once_in_the_log() {
         modes_of("80%", |m, mount| {
             let script = format!(
                 r#"fallocate -l $(( $(stat -f -c '%a * %S' $W/disk) - (16 << 20) )) $W/disk/other
-                   for i in 1 2 3; do {write} && exit 1; done
+                   for i in 1 2 3; do refused 'No space left' {write}; done
                    said='--min-free keeps 20 MiB of the store.s filesystem free'
                    {BINARY} status $D | grep -e "$said"
                    [ $(grep -c -e "$said" $W/log) = 1 ]; : > $W/log"#
@@ -46,7 +46,7 @@ fn pins_and_large_values_cannot_take_the_free_space() {
     modes_of("80%", |m, mount| {
         let script = format!(
             r#"{FREE}
-               dd if=/dev/zero of=$D/large bs=1M count=36 status=none && exit 1; recovers; [ ! -e $D/large ]
+               refused 'No space left' dd if=/dev/zero of=$D/large bs=1M count=36 status=none; recovers; [ ! -e $D/large ]
                python3 - $D 2> $W/said <<'PY' && exit 1
 import os, sys
 for n in range(40):
@@ -68,7 +68,7 @@ fn a_write_that_cannot_get_room_costs_no_reserve_and_blocks_no_attribute() {
                    for i in $(seq ${t#*:}); do head -c 1M /dev/zero > $W/mnt/${t%:*}/$i; done
                done
                fallocate -l $(( $(stat -f -c '%a * %S' $W/disk) - (14 << 20) )) $W/disk/other
-               for i in 1 2 3; do used keys; dd if=/dev/zero of=$W/mnt/a/new bs=4K count=1 && exit 1; done
+               for i in 1 2 3; do used keys; refused 'No space left' dd if=/dev/zero of=$W/mnt/a/new bs=4K count=1; done
                [ $(used keys) = 14 ]
                setfattr -n user.x -v 1 $W/mnt/b/12; : > $W/log"#;
         on_disk(m, "64M", "", &format!("{mount} --min-free 20M --log-file $W/log"), script);

@@ -2,15 +2,16 @@
 
 use std::process::Command;
 
-use crate::harness::{BINARY, can_mount, has_program, run};
+use crate::harness::{BINARY, can_mount, has_program};
+use crate::shell::run_script;
 
 /// A machine of the test's own, in a mount namespace: /dev/fuse has its usual mode, and the only helper is `bin/fusermount`.
 const MACHINE: &str = r#"
     mount -t tmpfs -o mode=755 none "$PWD"; cd "$PWD"; mkdir -p bin home/mnt; chown -R nobody home
-    touch bin/fencefs; mount --bind "$0" bin/fencefs
+    touch bin/fencefs; mount --bind "$F" bin/fencefs
     mknod -m 666 fuse c 10 229; mount --bind fuse /dev/fuse
     cp -p "$(command -v fusermount3)" bin/fusermount
-    for helper in $(type -aP fusermount3 fusermount); do mount --bind /dev/null "$helper"; done
+    for helper in $(type -aP fusermount3 fusermount || true); do mount --bind /dev/null "$helper"; done
     PATH=$PWD/bin:$PATH; cd home
     user() { setpriv --reuid nobody --regid "$(id -g nobody)" --clear-groups "$@"; }
     mounted() { grep -c " $PWD/mnt " /proc/self/mountinfo || true; }
@@ -23,8 +24,8 @@ fn on_machine(script: &str) -> Option<String> {
     (can_mount() && has_program("fusermount3")).then(|| {
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new("unshare");
-        command.args(["-m", "--propagation=slave", "bash", "-ec", &format!("{MACHINE}{script}"), BINARY]);
-        run(command.current_dir(dir.path())).ok()
+        command.args(["-m", "--propagation=slave", "bash"]).env("F", BINARY);
+        run_script(command.current_dir(dir.path()), &format!("{MACHINE}{script}")).ok()
     })
 }
 

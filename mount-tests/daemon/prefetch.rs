@@ -36,7 +36,7 @@ PY
         $F prefetch $W/mnt --bytes 2M; cached; [ "$(cached)" = '1048576 0 1048576 0' ]
         $F prefetch $D/b; cached; [ "$(cached)" = '1048576 1048576 1048576 0' ]
         [ $(used hits) = 0 ]
-        $F evict $W/mnt 35; [ $(used keys) = 3 ]; ! cat $D/b"#;
+        $F evict $W/mnt 35; [ $(used keys) = 3 ]; refused 'No such file' cat $D/b"#;
     on_disk(&Builder::new().mount(), "32M", "", "--evict lru", script);
 }
 

@@ -63,7 +63,8 @@ fn a_dead_mount_is_cleared_by_umount_too() {
     each(|m| {
         m.shell("echo x > $M/k").ok();
         m.kill();
-        assert!(fs::read(m.key("k")).is_err());
+        let errno = fs::read(m.key("k")).unwrap_err().raw_os_error();
+        assert!(matches!(errno, Some(libc::ENOTCONN | libc::ECONNABORTED)), "{errno:?}");
         crate::harness::fencefs(["umount".as_ref(), m.mnt.as_os_str()]).ok();
         assert!(!m.is_mounted());
         m.mount();
@@ -214,7 +215,7 @@ fn killed_at_every_step_of_a_stop_and_of_a_start() {
         for step in ["checkpoint.unmark", "checkpoint.unmarked"] {
             m.umount();
             m.set_env("FAILPOINTS", &format!("{step}=return(kill)"));
-            m.try_mount().failed();
+            m.try_mount().failed_with("signal 9");
             m.unset_env("FAILPOINTS");
             m.mount();
             assert_recovered(m);

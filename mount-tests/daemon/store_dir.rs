@@ -64,7 +64,7 @@ fn a_record_under_a_wrong_name_is_a_miss() {
         }
         m.mount();
         if !looks {
-            m.shell("for k in a b c; do ! cat $M/$k; done 2> /dev/null").ok();
+            m.shell("for k in a b c; do refused 'No such file' cat $M/$k; done").ok();
         }
         m.shell("for k in a b c; do [ ! -e $M/$k ]; done; [ -z \"$(ls -A $M)\" ]").ok();
         assert_eq!(m.status_number("used_bytes"), 0);

@@ -128,7 +128,7 @@ fn what_was_not_published_is_not_and_its_writer_is_told() {
 #[test]
 fn nothing_that_the_kernel_remembered_is_believed() {
     supervised(|m| {
-        m.shell("for k in kept gone; do echo $k > $M/$k; cat $M/$k; done; ls -l $M; ! cat $M/missing").ok();
+        m.shell("for k in kept gone; do echo $k > $M/$k; cat $M/$k; done; ls -l $M; refused 'No such file' cat $M/missing").ok();
         let mut a = m.peer();
         a.run("os.stat(M + '/gone'); os.listdir(M); os.path.exists(M + '/missing')");
         let gone = m.record_of("gone");

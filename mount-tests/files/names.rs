@@ -108,7 +108,7 @@ fn tenants_are_made_and_removed() {
         fs::remove_dir(m.mnt.join("blue")).unwrap();
         assert!(!m.mnt.join("blue").exists());
         // A value needs a tenant.
-        assert!(fs::write(m.mnt.join("file"), b"").is_err());
+        assert_eq!(fs::write(m.mnt.join("file"), b"").unwrap_err().raw_os_error(), Some(libc::EPERM));
         m.remount();
         assert!(!m.mnt.join("blue").exists() && m.mnt.join("x").is_dir() && m.mnt.join("default").is_dir());
         assert_eq!(fs::read_to_string(m.mnt.join("A.b_c-9/k")).unwrap(), "A.b_c-9");
@@ -173,7 +173,7 @@ fn the_virtual_directory_lists_its_files() {
 #[test]
 fn the_longest_name_that_statfs_tells_is_kept_and_a_longer_one_refused_at_once() {
     let script = r#"
-python3 - $D $W/mnt/other first <<'PY' && $F umount $W/mnt && $F mount $S $W/mnt && python3 - $D $W/mnt/other again <<'PY2'
+python3 - $D $W/mnt/other first <<'PY'; $F umount $W/mnt; $F mount $S $W/mnt; python3 - $D $W/mnt/other again <<'PY2'
 import errno, os, sys
 for top in sys.argv[1:3]:
     os.makedirs(top + '/some/directory', exist_ok=True)

@@ -471,13 +471,13 @@ fn a_mount_that_only_root_sees() {
                 "cd $M
                 grep \" $R \" /proc/self/mountinfo | grep -vq default_permissions
                 printf '#!/bin/sh\\necho ran\\n' > tool
-                if ./tool 2> /dev/null; then exit 1; fi
+                refused 'Permission denied' ./tool
                 if test -x tool; then exit 1; fi
-                chmod 100 tool && test -x tool && test \"$(./tool)\" = ran
-                mkdir -m 0 closed && cd closed && echo v > key && chmod 0 key && test \"$(cat key)\" = v
-                echo w > key && test \"$(cat key)\" = w && test -r key && test -w key
-                chown 1:2 key && test \"$(stat -c %u:%g:%a key)\" = 1:2:0
-                (umask 027; echo x > masked) && test \"$(stat -c %a masked)\" = 640",
+                chmod 100 tool; test -x tool; test \"$(./tool)\" = ran
+                mkdir -m 0 closed; cd closed; echo v > key; chmod 0 key; test \"$(cat key)\" = v
+                echo w > key; test \"$(cat key)\" = w; test -r key; test -w key
+                chown 1:2 key; test \"$(stat -c %u:%g:%a key)\" = 1:2:0
+                (umask 027; echo x > masked); test \"$(stat -c %a masked)\" = 640",
             )
             .ok();
         },

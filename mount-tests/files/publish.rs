@@ -302,7 +302,7 @@ fn racing_renames_of_one_temporary_name() {
              grep -Eqx '[1-4]-[0-9][0-9]' $M/s.data
              [ $(wc -l < $M/s.data) = 1 ]
              # The losers' errors, as on any filesystem: the file is gone, or it was moved between mv's two looks.
-             ! cat $W/err* | grep -v -e 'No such file' -e 'are the same file'",
+             cat $W/err* | no_match -v -e 'No such file' -e 'are the same file'",
         )
         .ok();
     });

@@ -56,7 +56,7 @@ fn whoever_uses_a_closed_file_finds_it() {
             "echo -n more >> $f; [ $(cat $f) = datamore ]",
             "echo new > $f; [ $(cat $f) = new ]",
             "chmod 600 $f; [ $(stat -c %a $f) = 600 ]; [ $(cat $f) = data ]",
-            "rmdir $d && exit 1; [ $(cat $f) = data ]",
+            "refused 'not empty' rmdir $d; [ $(cat $f) = data ]",
             "rm $f; rmdir $d",
         ]
         .into_iter()

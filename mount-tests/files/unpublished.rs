@@ -147,8 +147,8 @@ fn a_writer_that_exits_without_closing_publishes() {
         m.python("import os; os.write(os.open(os.environ['M'] + '/k', os.O_CREAT | os.O_WRONLY), b'value'); os._exit(0)")
             .ok();
         m.shell("[ $(cat $M/k) = value ]").ok();
-        m.python("import os; os.write(os.open(os.environ['M'] + '/k', os.O_TRUNC | os.O_WRONLY), b'next'); os._exit(3)")
-            .failed();
+        let (code, said) = m.python("import os; os.write(os.open(os.environ['M'] + '/k', os.O_TRUNC | os.O_WRONLY), b'next'); os._exit(3)").failed();
+        assert_eq!(code, 3, "{said}");
         m.shell("[ $(cat $M/k) = next ]").ok();
     });
 }

@@ -129,8 +129,8 @@ fn what_fencefs_tells_is_read_only_and_unlisted() {
             assert_eq!(removexattr(&k, &name), Err(Errno::PERM), "{name}");
         }
         // The record's own attribute is nobody's to see or set.
-        assert!(get(&k, "user.fencefs").is_err());
-        assert!(setxattr(&k, "user.fencefs", b"1", XattrFlags::empty()).is_err());
+        assert_eq!(get(&k, "user.fencefs"), Err(Errno::NODATA));
+        assert_eq!(setxattr(&k, "user.fencefs", b"1", XattrFlags::empty()), Err(Errno::PERM));
         assert_eq!(list(&k), [""; 0]);
         m.shell("cp -a $M/a/b $W/copy; tar --xattrs -C $M -cf $W/out.tar a").ok();
     });

@@ -7,7 +7,7 @@ use crate::harness::is_linux_at_least;
 const DOCTOR: &str = r#"
 start() { $F mount $S $R --preset engines --require-drive $W/disk "$@"; }
 healthy() { fails 0 '^0 problems' $F doctor $R "$@"; }
-finds() { fails 1 "^problem +$1 .*$2" $F doctor ${AT:-$R} "${@:3}"; grep -A1 "^problem *$1" said | grep -q 'cure: .'; }
+finds() { fails 1 "^problem +$1 .*$2" $F doctor ${AT:-$R} "${@:3}"; grep -A1 "^problem *$1" said | grep 'cure: .'; }
 warns() { fails 0 "^warning +$1 .*$2" $F doctor $R "${@:3}"; }
 "#;
 
@@ -107,7 +107,7 @@ fn a_store_that_cannot_hold_its_quota_is_found() {
 #[test]
 fn a_wrong_or_failed_drive_is_found() {
     doctor(
-        r#"start; mount -o remount,abort disk; ! echo v > $M/k
+        r#"start; mount -o remount,abort disk; refused 'Read-only|Input/output' eval 'echo v > $M/k'
            for n in {1..300}; do grep -q '"disk_failed"' $R/.fencefs/status && break; sleep 0.05; done
            finds state 'disk has failed'; $F umount --lazy $R
            if [ $(stat -c %d $W/..) = $(stat -c %d /) ]; then

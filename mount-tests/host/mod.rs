@@ -5,12 +5,15 @@ mod no_drive;
 mod umount;
 mod unit;
 
+use std::process::Command;
+
 use crate::harness::{BINARY, Builder, can_mount};
+use crate::shell::run_script;
 
 /// `$W` is a shared mount, as under systemd, and `$W/disk` a drive. `container SOURCE` starts a process with that volume.
 /// `fails STATUS PATTERN COMMAND...` expects that exit status and output.
 const PRELUDE: &str = r#"
-trap 'echo "failed: $BASH_COMMAND" >&2; cat $W/said >&2' ERR
+trap 'note_failure $? "$BASH_COMMAND"; cat $W/said >&2' ERR
 # The copies of other tests' mounts would keep their daemons and drives.
 findmnt -rno TARGET | grep -F /fencefs-test- | xargs -r umount -ilc || true
 mount -t tmpfs --make-shared host $W; cd $W; mkdir disk mnt volume; touch said; mkfifo ready; exec 5<> ready
@@ -31,7 +34,6 @@ fn on_a_host(script: &str) {
     }
     let m = Builder::new().prepare();
     let packaging = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging");
-    std::fs::write(m.scratch.join("script"), format!("F={BINARY} PACKAGING={packaging}{PRELUDE}{script}"))
-        .unwrap();
-    m.shell(r#"unshare -m bash -Eeuc "$(cat $W/script)""#).ok();
+    let script = format!("F={BINARY} PACKAGING={packaging}{PRELUDE}{script}");
+    run_script(m.with_names(Command::new("unshare").args(["-m", "bash"])), &script).ok();
 }

@@ -33,7 +33,7 @@ fn a_container_starts_without_the_drive_and_goes_on_when_it_is_back() {
            timeout 60 sh -c "until grep -q 'disk_error.*Read-only' $R/.fencefs/status; do sleep 0.1; done"
            mount -o remount,rw disk; is_back
            put block; [ -e $R/volume/model/block ]; [ $(cat $R/team/key) = old ]; [ "$(stat -c '%g %a' $V)" = '3000 2750' ]
-           $F quota $R --tenant volume | grep -q never; $F status $R --json | grep -q '"missing_drive": *null'
+           $F quota $R --tenant volume | grep never; $F status $R --json | grep '"missing_drive": *null'
            stop $!; $F umount $R; $F fsck $S"#,
     );
 }

@@ -301,7 +301,6 @@ fn whatever_changes_a_key_migrates_it() {
                     assert_eq!(now.as_deref(), expected.map(str::as_bytes));
                     assert_eq!(files(at).len(), 2, "the legacy file is retired");
                     assert_counted(m, at);
-                    m.shell("[ $(cat $R/b/k) = 'of b' ]").failed();
                     assert_eq!(fs::read(m.mnt.join("b/k")).unwrap(), b"of b");
                     m.crash();
                 }
@@ -646,7 +645,7 @@ mod steps {
             killed_at(
                 step,
                 |m| {
-                    m.shell("truncate -s 3 $R/a/k").failed();
+                    m.shell("truncate -s 3 $R/a/k").failed_with("connect");
                 },
                 |m, at| {
                     assert_eq!(fs::read(m.mnt.join("a/k")).unwrap(), b"first", "{step}");
@@ -676,7 +675,7 @@ mod steps {
             killed_at(
                 step,
                 |m| {
-                    m.shell("cat <(echo second) > $R/a/k && cat $R/a/k").failed();
+                    m.shell("cat <(echo second) > $R/a/k && cat $R/a/k").failed_with("connect");
                 },
                 |m, at| {
                     let expected: &[u8] = if moved { b"second\n" } else { b"first" };

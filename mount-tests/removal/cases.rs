@@ -229,12 +229,14 @@ fn u050_one_key_in_two_tenants_is_two_objects() {
         make_tenants(m);
         shell(
             m,
-            "echo secret > $TA/samekey; ! cat $TB/samekey; echo other > $TB/samekey
+            "echo secret > $TA/samekey; refused 'No such file' cat $TB/samekey; echo other > $TB/samekey
              [ $(cat $TA/samekey) = secret ]; [ $(cat $TB/samekey) = other ]; [ ! -e $M/samekey ]
              d() { getfattr --only-values -n user.fencefs.$1 $2; }
              [ $(d digest $TA/samekey) != $(d digest $TB/samekey) ]; [ $(d tenant $TA/samekey) = a ]
-             ! mv $TA/samekey $TB/stolen --no-copy 2> $W/err || false; [ -e $TA/samekey ] || mv $TB/stolen $TA/samekey
-             $BIN quota $R --tenant a 1MiB; head -c 2M /dev/zero > $TB/large; ! head -c 2M /dev/zero > $TA/large
+             refused cross-device python3 -c 'import os, sys; os.rename(*sys.argv[1:])' $TA/samekey $TB/stolen
+             [ -e $TA/samekey ]; [ ! -e $TB/stolen ]
+             $BIN quota $R --tenant a 1MiB; head -c 2M /dev/zero > $TB/large
+             refused 'Disk quota exceeded' eval 'head -c 2M /dev/zero > $TA/large'
              [ $(cat $TB/samekey) = other ]",
         )
         .ok();

@@ -8,7 +8,7 @@ const FILL: &str = "
         for bs in 1M 4k 1k 1k; do
             dd if=/dev/zero of=$W/disk/other bs=$bs oflag=append conv=notrunc status=none 2>/dev/null || true; sync -f $W/disk
         done
-        if head -c 8192 /dev/zero > $W/disk/more; then echo 'the disk is not full'; exit 1; fi; rm $W/disk/more
+        refused 'No space left' eval 'head -c 8192 /dev/zero > $W/disk/more'; rm $W/disk/more
     }
     put() { mkdir -p $W/mnt/$1; for k in 1 2 3; do head -c 300K /dev/urandom > $W/mnt/$1/k$k; $F pin $W/mnt/$1/k$k; done; }
     gone() { [ -z \"$(ls $W/mnt/$1)\" ]; [ -z \"$(find $S/data/t/$1 $S/data/.trash -type f)\" ]; }

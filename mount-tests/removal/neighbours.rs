@@ -85,7 +85,7 @@ fn root_of_a_container_has_the_rights_of_the_tenants_owner() {
         assert!(may(who, "a", "quota\\n") && may(who, "a", "remove-all tenant=a\\n"), "{who}");
     }
     // A line that a privileged root ends is still the container's.
-    m.shell(&format!("exec 3<>$R/a/.fencefs/control; {container} printf 'quota bytes=none' >&3; ! echo >&3"))
+    m.shell(&format!("exec 3<>$R/a/.fencefs/control; {container} printf 'quota bytes=none' >&3; refused 'not permitted|Permission denied' eval 'echo >&3'"))
         .ok();
     assert_eq!(tenant(&m, "a")["quota_bytes"], 5 << 20);
     assert!(may(container, ".", "quota tenant=a bytes=6M\\n") && may("", "a", "quota bytes=7M\\n"));

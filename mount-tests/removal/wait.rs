@@ -136,7 +136,8 @@ fn an_accepted_removal_holds_before_it_has_begun() {
                 inside.run("os.chdir(R + '/a/deep/er'); os.stat('k1'); os.listdir('.')");
                 let mut control = Control::open(m);
                 let number = generation(&control.ask("remove-all tenant=a"));
-                m.shell("[ -z \"$(ls -A $R/a)\" ]; ! stat $R/a/k1; ! cat $R/a/deep/er/k1; ! cat $R/a/.fencefs/by-key/k1").ok();
+                m.shell("[ -z \"$(ls -A $R/a)\" ]; refused 'No such file' stat $R/a/k1
+                     refused 'No such file' cat $R/a/deep/er/k1; refused 'No such file' cat $R/a/.fencefs/by-key/k1").ok();
                 assert_eq!(inside.error("os.stat('k1')"), "ENOENT", "{points}");
                 let mut a = m.peer();
                 assert_eq!(a.error("write(R + '/a/k1', b'new')"), "EBUSY", "{points}");
@@ -144,7 +145,7 @@ fn an_accepted_removal_holds_before_it_has_begun() {
                 assert_eq!(a.error("os.rmdir(R + '/a')"), "EBUSY", "{points}");
                 b.assert_untouched(m);
                 control.ask("remove-all scope=global");
-                m.shell("[ -z \"$(ls -A $R/b)\" ]; ! stat $R/b/k1").ok();
+                m.shell("[ -z \"$(ls -A $R/b)\" ]; refused 'No such file' stat $R/b/k1").ok();
                 assert_eq!(a.error("write(R + '/b/k1', b'new')"), "EBUSY", "{points}");
                 go_on(m);
                 wait_complete(m, &format!("generation={}", number + 1));

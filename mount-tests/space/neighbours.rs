@@ -178,7 +178,7 @@ fn on_a_short_disk_puts_take_only_their_own_size_from_a_reserve() {
             for i in $(seq 20); do dd if=/dev/zero of=$D/new$i bs=64K count=1 status=none; done
             [ $(left) = 18 ]
             take more $((64 << 10))
-            for i in 1 2 3; do dd if=/dev/zero of=$D/refused bs=64K count=1 status=none && exit 1; done
+            for i in 1 2 3; do refused 'No space left' dd if=/dev/zero of=$D/refused bs=64K count=1 status=none; done
             [ $(left) = 18 ]"#;
         on_disk(m, "256M", "-m 0", mount, script);
     });

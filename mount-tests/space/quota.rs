@@ -51,7 +51,7 @@ fn a_value_larger_than_the_quota_is_refused_and_evicts_nothing() {
 fn a_replacement_without_room_leaves_the_old_value() {
     each_with(small, |m| {
         m.shell("head -c 12M /dev/urandom > $W/old; cat $W/old > $M/v").ok();
-        m.shell("head -c 40M /dev/urandom > $M/v").failed();
+        m.shell("head -c 40M /dev/urandom > $M/v").failed_with("No space left");
         m.shell("cmp $W/old $M/v").ok();
         let (status, _) = m.shell("head -c 40M /dev/urandom > $M/.n; mv $M/.n $M/v").failed();
         assert_ne!(status, 0);
@@ -233,7 +233,7 @@ assert told and set(told) == {E}, told";
 #[test]
 fn a_refused_allocation_publishes_no_key() {
     each_with(small, |m| {
-        m.shell("fallocate -l 64M $M/fb").failed();
+        m.shell("fallocate -l 64M $M/fb").failed_with("No space left");
         assert!(wait_until(Duration::from_secs(10), || m.status_number("staged_bytes") == 0));
         m.shell("[ ! -e $M/fb ]; [ -z \"$(ls -A $M)\" ]").ok();
     });
@@ -341,7 +341,7 @@ fn counters_tell_what_happened() {
         |b| small(b).evict("fifo"),
         |m| {
             m.shell("for i in $(seq 40); do head -c 1M /dev/zero > $M/k$i; done; cat $M/k40 > $W/out").ok();
-            m.shell("for i in 1 2 3; do ! cat $M/absent$i 2> /dev/null; done").ok();
+            m.shell("for i in 1 2 3; do refused 'No such file' cat $M/absent$i; done").ok();
             assert_eq!(m.control("evict to=50").0, Ok(()));
             assert!(wait_until(Duration::from_secs(10), || m.status_number("staged_bytes") == 0));
             let status = m.status();

@@ -218,7 +218,7 @@ fn a_key_that_cannot_be_deleted_is_gone_all_the_same() {
             set(&k, "2").unwrap();
             chattr("+i", &record).ok();
         });
-        m.shell("[ ! -e $M/k ]; [ ! -e $R/default/.fencefs/by-key/k ]; ! cat $M/k").ok();
+        m.shell("[ ! -e $M/k ]; [ ! -e $R/default/.fencefs/by-key/k ]; refused 'No such file' cat $M/k").ok();
         assert!(wait_until(SOON, || names(&m.keys()) == ["l"]), "{:?}", names(&m.keys()));
         assert!(wait_until(SOON, || m.status_number("eviction_errors") > 0));
         assert_eq!((expired(m), m.status_number("keys")), (0, 2), "it occupies the disk");

@@ -22,7 +22,7 @@ fn u103_redirections() {
             "echo status > $CTL; printf status > $CTL; echo status >> $CTL; printf 'status\\n\\n' > $CTL; truncate -s 0 $CTL; : > $CTL
              cat $CTL | head -1 | grep -q '\"ok\":true'; [ $(stat -c %s $CTL) = 0 ]
              printf stat > $CTL; cat $CTL | grep '\"ok\":false' | grep -q EINVAL
-             ! echo stat > $CTL 2> $W/said; grep 'Invalid argument' $W/said
+             refused 'Invalid argument' eval 'echo stat > $CTL'
              echo status | tee $CTL > $W/out; echo status | dd of=$CTL 2> $W/said; cp $W/out $CTL",
         )
         .ok();
@@ -201,8 +201,8 @@ fn u109_metrics_and_status() {
         |b| b.evict("fifo").arg("--metrics-listen").arg(address.to_string()),
         |m| {
             two_tenants(m);
-            shell(m, "for i in $(seq 80); do head -c 1M /dev/zero > $M/k$i; done; cat $M/k80 > $W/out; ! cat $M/none; $BIN pin $M/k80").ok();
-            shell(m, "! head -c $((Q * 2)) /dev/zero > $M/huge; mkdir $M/d; ls -l $M > $W/out; mv $M/k79 $M/d/k; rm $M/d/k").ok();
+            shell(m, "for i in $(seq 80); do head -c 1M /dev/zero > $M/k$i; done; cat $M/k80 > $W/out; refused 'No such file' cat $M/none; $BIN pin $M/k80").ok();
+            shell(m, "refused 'No space left' eval 'head -c $((Q * 2)) /dev/zero > $M/huge'; mkdir $M/d; ls -l $M > $W/out; mv $M/k79 $M/d/k; rm $M/d/k").ok();
             Control::open(m).remove("tenant=a");
             let mut stream = TcpStream::connect(address).unwrap();
             stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").unwrap();

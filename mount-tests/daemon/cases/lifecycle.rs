@@ -163,8 +163,8 @@ fn u098_by_fstab() {
                  findmnt -no OPTIONS $R | grep nosuid | grep nodev | grep noatime | grep -q allow_other
                  [ $(df -B1 --output=size $R | tail -1) = 1073741824 ]
                  mount -T $W/fstab -a; mount -T $W/fstab -a; [ $(grep -c \" $R \" /proc/mounts) = 1 ]
-                 echo by-fstab > $R/default/k; umount $R; ! mountpoint -q $R
-                 {}; if mount -T $W/fstab $R 2> $W/said; then exit 9; fi; cat $W/said; grep -q frobnicate $W/said; ! mountpoint -q $R
+                 echo by-fstab > $R/default/k; umount $R; refused 'not a mountpoint' mountpoint $R
+                 {}; refused frobnicate mount -T $W/fstab $R; refused 'not a mountpoint' mountpoint $R
                  {}; mount -T $W/fstab -a; [ $(cat $R/default/k) = by-fstab ]; umount $R",
                 line(generic),
                 line("size=1G,frobnicate=1"),
@@ -193,7 +193,7 @@ fn u100_an_immutable_mountpoint() {
             // The mount covers it as any directory, and returns when it answers: what follows needs no wait of its own.
             m.mount();
             a.run("write(M + '/k', b'v')");
-            shell(m, "unshare -m --propagation slave bash -euc 'umount $R; ! ls -A $R/default; [ -z \"$(ls -A $R)\" ]'; mountpoint -q $R; [ $(cat $M/k) = v ]").ok();
+            shell(m, "unshare -m --propagation slave bash -euc 'umount $R; refused \"No such file\" ls -A $R/default; [ -z \"$(ls -A $R)\" ]'; mountpoint -q $R; [ $(cat $M/k) = v ]").ok();
             // A container that was started before the mount sees it come and go, where mounts are propagated to it.
             shell(
             m,

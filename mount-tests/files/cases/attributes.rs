@@ -60,7 +60,7 @@ fn u074_reads_move_no_time() {
         shell(
             m,
             "cat $M/t1 $M/t2 $M/d/k > $W/out; ls -lR $M > $W/out; tail -c 10 $M/t2 > $W/out
-             head -c 100 $M/t2 > $W/out; cp $M/t2 $W/copy; find $M > $W/out; du $M > $W/out; grep -r zzz $M || true",
+             head -c 100 $M/t2 > $W/out; cp $M/t2 $W/copy; find $M > $W/out; du $M > $W/out; no_match -r zzz $M",
         )
         .ok();
         python(m, "fd = os.open(M + '/t2', os.O_RDONLY); x = mmap.mmap(fd, 0, prot=mmap.PROT_READ); x[:]; x.close(); os.close(fd)").ok();
@@ -105,8 +105,8 @@ fn u077_what_a_key_tells_breaks_no_copy() {
             "echo x > $M/xa
              for n in digest tenant epoch path; do
                  getfattr --only-values -n user.fencefs.$n $M/xa | grep -q .
-                 ! setfattr -n user.fencefs.$n -v 1 $M/xa 2> $W/said; grep -E 'not permitted|Read-only' $W/said
-                 ! setfattr -x user.fencefs.$n $M/xa 2> $W/said; grep -E 'not permitted|Read-only' $W/said
+                 refused 'not permitted|Read-only' setfattr -n user.fencefs.$n -v 1 $M/xa
+                 refused 'not permitted|Read-only' setfattr -x user.fencefs.$n $M/xa
              done
              [ -z \"$(getfattr -d -m - $M/xa)\" ]
              cp -a $M/xa $W/xa_copy; tar --xattrs -C $M -cf $W/x.tar xa; cp -a $M/xa $M/xb; cp -a $W/xa_copy $M/xc; cmp $M/xb $M/xc

@@ -9,12 +9,12 @@ fn u079_a_directory_with_entries() {
         shell(
             m,
             "mkdir -p $M/ne/in; echo x > $M/ne/in/f; ln -s f $M/ne/in/l; setfattr -n user.n -v 1 $M/ne/in/f
-             ! rmdir $M/ne 2> $W/said; grep 'not empty' $W/said; ! rmdir $M/ne/in; [ $(cat $M/ne/in/f) = x ]
+             refused 'not empty' rmdir $M/ne; refused 'not empty' rmdir $M/ne/in; [ $(cat $M/ne/in/f) = x ]
              mv $M/ne $M/ne2; [ $(cat $M/ne2/in/f) = x ]; [ $(readlink $M/ne2/in/l) = f ]; [ ! -e $M/ne ]
              [ $(getfattr --only-values -n user.n $M/ne2/in/f) = 1 ]
              mkdir $M/e1; mv $M/e1 $M/ne2; [ -d $M/ne2/e1 ]; [ ! -e $M/e1 ]
              mkdir $M/e2 $M/e3; mv -T $M/e2 $M/e3; [ -d $M/e3 ]; [ ! -e $M/e2 ]
-             ! mv -T $M/e3 $M/ne2 2> $W/said; [ $(cat $M/ne2/in/f) = x ]",
+             refused 'not empty' mv -T $M/e3 $M/ne2; [ $(cat $M/ne2/in/f) = x ]",
         )
         .ok();
         let mut a = m.peer();
@@ -68,7 +68,7 @@ os.mkdir(d); make(500)",
 #[test]
 fn u082_hard_links_are_refused_cleanly() {
     case(|m| {
-        shell(m, "echo x > $M/hl; ! ln $M/hl $M/hl2 2> $W/said; grep 'not permitted' $W/said; [ $(stat -c %h $M/hl) = 1 ]; [ ! -e $M/hl2 ]; [ $(cat $M/hl) = x ]").ok();
+        shell(m, "echo x > $M/hl; refused 'not permitted' ln $M/hl $M/hl2; [ $(stat -c %h $M/hl) = 1 ]; [ ! -e $M/hl2 ]; [ $(cat $M/hl) = x ]").ok();
         let mut a = m.peer();
         assert_eq!(a.error("os.link(M + '/hl', M + '/hl2')"), "EPERM");
         assert_eq!(a.error("os.mkdir(M + '/other'); os.link(M + '/hl', M + '/other/hl')"), "EXDEV");
@@ -90,8 +90,8 @@ fn u083_links_of_a_hub_cache() {
              ln -s ../../blobs/abc $h/snapshots/rev/f; [ $(cat $h/snapshots/rev/f) = w ]; echo rev > $h/refs/main
              [ $(readlink -f $h/snapshots/rev/f) = $(readlink -f $h)/blobs/abc ]
              ln -s /etc/passwd $M/esc; cmp $M/esc /etc/passwd; [ $(stat -c %F $M/esc | tr -d ' ') = symboliclink ]
-             ln -s /etc/no-such-file $M/dangling; ! cat $M/dangling 2> $W/said; grep 'No such file' $W/said; [ -L $M/dangling ]
-             [ $(stat -Lc %s $h/snapshots/rev/f) = 2 ]; rm $h/blobs/abc; ! cat $h/snapshots/rev/f 2> $W/said",
+             ln -s /etc/no-such-file $M/dangling; refused 'No such file' cat $M/dangling; [ -L $M/dangling ]
+             [ $(stat -Lc %s $h/snapshots/rev/f) = 2 ]; rm $h/blobs/abc; refused 'No such file' cat $h/snapshots/rev/f",
         )
         .ok();
         m.remount();
@@ -101,7 +101,11 @@ fn u083_links_of_a_hub_cache() {
         )
         .ok();
         // Where a link leads is the reader's root directory: the daemon has opened nothing of it.
-        shell(m, "mkdir -p $W/root/etc; echo jail > $W/root/etc/passwd; [ -e /etc/passwd ]; rm $M/esc; cmp /etc/passwd /etc/passwd").ok();
+        shell(
+            m,
+            "echo outside > $W/target; ln -sf $W/target $M/esc; rm $M/esc; [ $(cat $W/target) = outside ]",
+        )
+        .ok();
         python(
             m,
             "import subprocess

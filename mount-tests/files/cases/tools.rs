@@ -193,7 +193,7 @@ fn u091_everything_is_deleted_and_the_control_file_stays() {
              find $M -mindepth 1 -delete; [ -z \"$(ls -A $M)\" ]
              mkdir -p $M/a/b; echo x > $M/a/b/c; rm -rf $M/* $M/.[!.]*; [ -z \"$(ls -A $M)\" ]
              # `default` is always there: everything else goes.
-             find $R -mindepth 1 -delete 2> $W/said || true; [ \"$(find $R -mindepth 1)\" = $M ]; ! grep -v $M $W/said
+             find $R -mindepth 1 -delete 2> $W/said || true; [ \"$(find $R -mindepth 1)\" = $M ]; no_match -v $M $W/said
              echo status > $CTL; cat $CTL | grep -q '\"ok\":true'
              [ \"$(ls -A $R)\" = default ]",
         )

@@ -31,7 +31,7 @@ assert 1 not in left, left",
         // With the processes that a shell makes of it; the ledger and the order are all that stands beside the values.
         shell(
             m,
-            "for i in $(seq 1000 1100); do head -c 1M /dev/urandom > $M/.t$i && mv $M/.t$i $M/f$i.bin; done
+            "for i in $(seq 1000 1100); do head -c 1M /dev/urandom > $M/.t$i; mv $M/.t$i $M/f$i.bin; done
              [ -e $M/f1100.bin ]; [ $(find $S -type f -printf '%b\\n' | awk '{n += $1} END {print n * 512}') -le $((Q + 8388608)) ]",
         )
         .ok();

@@ -178,7 +178,7 @@ fn u037_malformed_files_end_no_scan() {
             assert_eq!(df_used(m), before);
             let status = m.status();
             assert_eq!((&status["state"], &status["keys"]), (&"ready".into(), &51.into()), "{status}");
-            shell(m, "! grep -rqs root: $M; [ $(ls -A $M | wc -l) = 51 ]; [ $(cat $S/beside) = mine ]").ok();
+            shell(m, "no_match -r root: $M; [ $(ls -A $M | wc -l) = 51 ]; [ $(cat $S/beside) = mine ]").ok();
             assert!(fs::read_to_string("/etc/passwd").unwrap().contains("root:"));
             // Said by name, by the tool that looks.
             m.umount();

@@ -96,8 +96,8 @@ for n in itertools.count():
         let walked = shell(
             m,
             "for i in 1 2 3 4 5; do find $M -type f -printf '%f %s %b\\n' 2>> $W/errors || true; done > $W/seen
-             ! grep -v 'No such file or directory' $W/errors
-             [ $(sort -u $W/seen | wc -l) -gt 40 ]; ! awk '$2 != 1000000 || $3 == 0' $W/seen | grep .",
+             no_match -v 'No such file or directory' $W/errors
+             [ $(sort -u $W/seen | wc -l) -gt 40 ]; awk '$2 != 1000000 || $3 == 0' $W/seen | no_match .",
         );
         fs::write(m.scratch.join("stop"), b"").unwrap();
         assert!(churn.finish().get("ok").is_some());
