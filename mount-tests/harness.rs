@@ -20,6 +20,7 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::Value;
 use tempfile::TempDir;
 
+pub(crate) use crate::machine::{can_mount, is_linux_at_least};
 use crate::peer::{Peer, python3};
 use crate::shell::run_script;
 use crate::shipped;
@@ -125,19 +126,6 @@ pub(crate) fn wait_until(patience: Duration, mut condition: impl FnMut() -> bool
     }
 }
 
-/// Whether mounts can be made here; says why not.
-pub(crate) fn can_mount() -> bool {
-    let why = if !Path::new("/dev/fuse").exists() {
-        "/dev/fuse is missing"
-    } else if !rustix::process::geteuid().is_root() {
-        "not root"
-    } else {
-        return true;
-    };
-    eprintln!("skipped: {why}");
-    false
-}
-
 /// Whether a program is installed, where root finds it.
 pub(crate) fn has_program(name: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -153,13 +141,6 @@ pub(crate) fn passthrough_matrix() -> Vec<&'static str> {
         Ok("both") | Err(_) => vec!["on", "off"],
         Ok(other) => panic!("FENCEFS_TEST_PASSTHROUGH={other}: on, off or both"),
     }
-}
-
-/// Whether this kernel is of that version or a later one.
-pub(crate) fn is_linux_at_least(major: u32, minor: u32) -> bool {
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
-    let mut numbers = release.split(['.', '-']).map_while(|n| n.parse::<u32>().ok());
-    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= (major, minor)
 }
 
 /// Runs a test in two legs: with passthrough and the README's options, and without either.

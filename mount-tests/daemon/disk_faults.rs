@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::harness::{BINARY, Builder, can_mount, has_program};
+use crate::machine::can_mount_images;
 use crate::peer::python3;
 use crate::space::full_disk::{modes_of, on_disk};
 
@@ -52,7 +53,7 @@ fcntl.ioctl(os.open('$W/disk', os.O_RDONLY), 0x8004587D, struct.pack('I', 2))\""
 /// its own sync, from the file at a get, or, after a crash, from the file at the next start.
 #[test]
 fn a_passing_write_error_gives_misses_and_the_disk_is_used_again() {
-    if !can_mount() {
+    if !can_mount_images() {
         return;
     }
     let script = format!(
@@ -230,7 +231,7 @@ fn commands_end_in_time_on_a_disk_that_hangs_and_are_not_in_the_way_of_an_unmoun
 /// The short form of scripts/powerloss: every kind of operation is under way when the power goes.
 #[test]
 fn a_loss_of_power_takes_nothing_that_was_promised() {
-    if !can_mount() {
+    if !can_mount_images() {
         return;
     }
     if let Some(missing) =

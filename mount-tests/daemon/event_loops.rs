@@ -160,8 +160,8 @@ fn handlers() -> std::collections::BTreeMap<&'static str, usize> {
 #[test]
 #[cfg(feature = "failpoints")]
 fn no_kind_of_request_stops_the_mount_while_it_hangs() {
-    if !crate::harness::can_mount() || !rustix::process::geteuid().is_root() {
-        return eprintln!("skipped: only a mount for root alone gets every kind of request");
+    if !crate::harness::can_mount() {
+        return;
     }
     let (mut m, mut handlers) = (Builder::new().unsupervised().arg("--no-allow-other").prepare(), handlers());
     m.set_env("FAILPOINTS", &format!("request.begin=return({})", m.scratch.display()));

@@ -1,6 +1,7 @@
 //! `--allow-idmap`: containers with a user namespace, and the daemon's own access checks when requests name no user.
 
-use crate::harness::{BINARY, Builder, Mount, can_mount, is_linux_at_least};
+use crate::harness::{BINARY, Builder, Mount, can_mount};
+use crate::machine::has_linux;
 
 /// Shell functions. `pod SOURCE SCRIPT` runs a script as root of a container, in an idmapped mount of SOURCE. `as USER GROUP SCRIPT`
 /// runs one as another user. The tenant `a` is a volume with an fsGroup.
@@ -18,7 +19,7 @@ fn run(m: &Mount, script: &str) {
 }
 
 fn can_map() -> bool {
-    can_mount() && rustix::process::geteuid().is_root() && is_linux_at_least(6, 16)
+    can_mount() && has_linux(6, 16)
 }
 
 #[test]

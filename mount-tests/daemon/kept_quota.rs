@@ -2,6 +2,7 @@
 
 use super::supervise::{PATIENCE, hand_on, kill};
 use crate::harness::{Builder, can_mount, fencefs, wait_until};
+use crate::machine::has_linux;
 
 const MIB: u64 = 1 << 20;
 
@@ -33,7 +34,7 @@ fn a_quota_outlasts_daemons_and_its_reserves_block_no_mount() {
 
 #[test]
 fn a_share_follows_the_disk_and_a_new_size_replaces_a_kept_quota() {
-    if !can_mount() || !crate::harness::is_linux_at_least(6, 6) {
+    if !can_mount() || !has_linux(6, 6) {
         return;
     }
     let script = format!(

@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use crate::harness::{BINARY, can_mount, has_program};
+use crate::machine::needs;
 use crate::shell::run_script;
 
 /// A machine of the test's own, in a mount namespace: /dev/fuse has its usual mode, and the only helper is `bin/fusermount`.
@@ -21,7 +22,7 @@ const MACHINE: &str = r#"
 
 /// What a script prints there; `None` where the test cannot run.
 fn on_machine(script: &str) -> Option<String> {
-    (can_mount() && has_program("fusermount3")).then(|| {
+    (can_mount() && needs("fusermount3", has_program("fusermount3"))).then(|| {
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new("unshare");
         command.args(["-m", "--propagation=slave", "bash"]).env("F", BINARY);

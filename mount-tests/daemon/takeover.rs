@@ -97,6 +97,9 @@ fn listings_are_right_whoever_answers() {
 #[test]
 #[cfg(feature = "failpoints")]
 fn a_listing_of_before_a_crash_is_not_believed() {
+    if !crate::machine::can_drop_caches() {
+        return;
+    }
     let tells_late = |b: Builder| b.env("FAILPOINTS", "events.gone=1*sleep(1000)").arg("--supervise");
     each_with(tells_late, |m| {
         m.shell("mkdir $M/d; for i in 1 2 3; do echo $i > $M/d/$i; done").ok();

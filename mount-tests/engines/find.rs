@@ -44,7 +44,7 @@ fn keys_are_found_without_a_hit_or_a_miss() {
 
 #[test]
 fn only_a_use_changes_the_eviction_order_and_it_needs_read_permission() {
-    if !can_mount() || !rustix::process::geteuid().is_root() {
+    if !can_mount() {
         return;
     }
     let mut m = Builder::new().arg("--evict").arg("lru").size("10MiB").mount();

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use crate::daemon::supervise::hand_on;
-use crate::harness::{Builder, Mount, can_mount, fencefs, has_program, is_linux_at_least, wait_until};
+use crate::harness::{Builder, Mount, can_mount, fencefs, has_program, wait_until};
+use crate::machine::has_linux;
 use crate::peer::Peer;
 use crate::removal::Control;
 use crate::space::full_disk::on_filesystem;
@@ -18,7 +19,7 @@ fn client(m: &Mount) -> Peer {
 
 /// A mount that lends, if this machine allows one. tmpfs has idmapped mounts from Linux 6.3.
 fn lending(builder: Builder) -> Option<Mount> {
-    (can_mount() && rustix::process::geteuid().is_root() && is_linux_at_least(6, 3)).then(|| builder.mount())
+    (can_mount() && has_linux(6, 3)).then(|| builder.mount())
 }
 
 #[test]
@@ -249,7 +250,7 @@ until(lambda: counts(0), 'the close')
 "#;
 
 fn a_holder_gets_no_new_power(mkfs: &str) {
-    if !can_mount() || !rustix::process::geteuid().is_root() || !is_linux_at_least(5, 15) {
+    if !can_mount() || !has_linux(5, 15) {
         return;
     }
     if !has_program(mkfs.split(' ').next().unwrap()) {

@@ -1,6 +1,7 @@
 //! A value that may have lost data is never published. A refusal that lost nothing costs nothing.
 
-use crate::harness::{Builder, can_mount, each_with, is_linux_at_least};
+use crate::harness::{Builder, can_mount, each_with};
+use crate::machine::has_linux;
 use crate::space::full_disk::{on_disk, shipped_on_disk};
 
 /// Linux reports a writeback error once, so the close would find nothing wrong.
@@ -55,7 +56,7 @@ fn a_write_within_its_allocation_needs_no_room() {
 /// `probe2` make the watch look at every staged file, during the shortage and after it.
 #[test]
 fn a_nearly_full_disk_spares_preallocated_values_and_zeroes_no_readable_one() {
-    if !can_mount() || !is_linux_at_least(6, 9) {
+    if !can_mount() || !has_linux(6, 9) {
         return;
     }
     let script = "python3 - $D $W/disk/other <<'PY'

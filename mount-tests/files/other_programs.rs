@@ -16,7 +16,7 @@ fn scanner(m: &Mount, mask: &str) -> Option<Peer> {
     let mut scanner = m.peer();
     scanner.run(SCANNER);
     if scanner.run(&format!("listen({mask})")) != true {
-        eprintln!("skipped: fanotify needs root, and a kernel with permission events");
+        eprintln!("skipped: needs fanotify's permission events");
         return None;
     }
     Some(scanner)

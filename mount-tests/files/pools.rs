@@ -3,6 +3,7 @@
 use rustix::process::{Signal, kill_process};
 
 use crate::harness::{each, each_with, wait_for_end, wait_until};
+use crate::machine::can_inspect_daemons;
 use crate::removal::PATIENCE;
 
 const MAKE: &str = "fd = os.open(M + '/pool', os.O_RDWR | os.O_CREAT | os.O_EXCL); os.ftruncate(fd, 1 << 30); os.pwrite(fd, b'first', 0)";
@@ -78,8 +79,8 @@ fn a_crash_empties_no_file_under_its_reader() {
 
 #[test]
 fn the_hidden_name_of_a_pool_is_free_for_a_successor_that_unlinks_it() {
-    if !rustix::process::geteuid().is_root() {
-        return eprintln!("skipped: only root is sure to see its clients' system calls");
+    if !can_inspect_daemons() {
+        return;
     }
     each(|m| {
         let (mut old, mut new) = (m.peer(), m.peer());

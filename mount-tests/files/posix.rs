@@ -461,7 +461,7 @@ fn an_overridden_owner_and_mode() {
 /// Nothing stops root, so the kernel is not told to check; what depends on modes all the same does.
 #[test]
 fn a_mount_that_only_root_sees() {
-    if !can_mount() || !rustix::process::geteuid().is_root() {
+    if !can_mount() {
         return;
     }
     each_with(

@@ -5,7 +5,8 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::daemon::supervise::{kill, supervised};
-use crate::harness::{BINARY, Builder, Mount, each_with, is_linux_at_least, wait_until};
+use crate::harness::{BINARY, Builder, Mount, each_with, wait_until};
+use crate::machine::has_linux;
 use crate::peer::Peer;
 
 const PRELUDE: &str = r#"
@@ -29,7 +30,7 @@ def batch(files, names, **more): return link_inodes(files[0], [os.fstat(f).st_in
 
 /// Runs a test with a peer that has the functions above. FUSE has O_TMPFILE since Linux 6.1.
 fn with_peer(settings: impl Fn(Builder) -> Builder, body: impl Fn(&mut Mount, &mut Peer)) {
-    if is_linux_at_least(6, 1) {
+    if has_linux(6, 1) {
         each_with(settings, |m| {
             let mut peer = peer(m);
             body(m, &mut peer);
@@ -236,7 +237,7 @@ fn an_unnamed_file_keeps_to_the_quota() {
 
 #[test]
 fn a_hand_over_waits_for_an_unnamed_file_and_a_crash_loses_it() {
-    if !is_linux_at_least(6, 1) {
+    if !has_linux(6, 1) {
         return;
     }
     supervised(|m| {

@@ -7,7 +7,8 @@ mod unit;
 
 use std::process::Command;
 
-use crate::harness::{BINARY, Builder, can_mount};
+use crate::harness::{BINARY, Builder};
+use crate::machine::can_mount_images;
 use crate::shell::run_script;
 
 /// `$W` is a shared mount, as under systemd, and `$W/disk` a drive. `container SOURCE` starts a process with that volume.
@@ -29,7 +30,7 @@ fails() { local status=0; "${@:3}" > said 2>&1 || status=$?; [ $status = $1 ]; g
 /// Runs a script in a mount namespace of its own, where no other test copies its mounts.
 #[track_caller]
 fn on_a_host(script: &str) {
-    if !can_mount() {
+    if !can_mount_images() {
         return;
     }
     let m = Builder::new().prepare();

@@ -12,6 +12,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::harness::{BINARY, Builder, Mount, Output, can_mount, each, fencefs, run, wait_until};
+use crate::machine::can_mount_tmpfs;
 use crate::peer::python3;
 
 fn args(store: &Path, from: &Path, options: &[&str]) -> Vec<OsString> {
@@ -206,7 +207,7 @@ fn an_import_that_did_not_look_everywhere_is_not_complete() {
 /// What is mounted inside the directory may be anybody's: it is named, not read, and the import is not complete.
 #[test]
 fn what_is_mounted_inside_the_directory_is_named_and_not_read() {
-    if !can_mount() {
+    if !can_mount_tmpfs() {
         return;
     }
     let from = written(&["a"], 200, 100);

@@ -1,6 +1,7 @@
 //! The backing filesystem itself is full: of bytes, or of inodes. The store evicts; half a value is never published.
 
-use crate::harness::{BINARY, Builder, Mount, can_mount, has_program, is_linux_at_least, passthrough_matrix};
+use crate::harness::{BINARY, Builder, Mount, can_mount, has_program, passthrough_matrix};
+use crate::machine::{can_mount_images, has_linux};
 use crate::shipped;
 
 /// Runs a script over a store on a small ext4 image of its own: `$S` is the store, `$D` the default tenant of the
@@ -16,6 +17,9 @@ pub(crate) fn on_disk(m: &Mount, size: &str, mkfs: &str, mount: &str, script: &s
 
 /// The same on a filesystem that this command makes.
 pub(crate) fn on_filesystem(m: &Mount, size: &str, mkfs: &str, mount: &str, script: &str) {
+    if !can_mount_images() {
+        return;
+    }
     m.shell(&format!(
         "set -e; F={BINARY}; mkdir -p $W/disk $W/mnt; truncate -s {size} $W/img; {mkfs} $W/img > /dev/null
          mount -o loop $W/img $W/disk; S=$W/disk/store; D=$W/mnt/default
@@ -39,7 +43,7 @@ pub(crate) fn shipped_on_disk() -> String {
 
 /// Runs a test for stores of this quota in two legs: with passthrough and the README's options, and without either.
 pub(crate) fn modes_of(size: &str, body: impl Fn(&Mount, &str)) {
-    if can_mount() {
+    if can_mount_images() {
         for mode in passthrough_matrix() {
             let options = if mode == "on" { shipped_on_disk() } else { String::new() };
             body(&Builder::new().mount(), &format!("{options} --size {size} --passthrough {mode}"));
@@ -106,7 +110,7 @@ PY
 /// The disk never has less than 10 MiB, but between two samples it might have had.
 #[test]
 fn what_the_kernel_writes_is_given_up_on_a_disk_that_was_nearly_full() {
-    if !can_mount() || !is_linux_at_least(6, 9) {
+    if !can_mount() || !has_linux(6, 9) {
         return;
     }
     let script = format!(

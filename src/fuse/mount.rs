@@ -459,7 +459,7 @@ mod tests {
                 ..MountSettings::default()
             };
             if name == "private" && !settings.only_root_sees_it() {
-                eprintln!("skipped: only root mounts for root alone");
+                eprintln!("skipped: needs root");
                 continue;
             }
             let inodes = Inodes::new(removals.store(), ROOT);

@@ -170,6 +170,18 @@ impl Raw {
     }
 }
 
+/// Whether temporary files can be opened by their handles. If not, reports the test as skipped.
+#[cfg(test)]
+pub(crate) fn can_open_by_handle() -> bool {
+    let works = Handles::on(&Dir::open_root(&std::env::temp_dir()).unwrap()).on.is_some();
+    if !works && super::privileges::is_root() {
+        eprintln!("skipped: needs CAP_DAC_READ_SEARCH and a filesystem with file handles");
+    } else if !works {
+        eprintln!("skipped: needs root");
+    }
+    works
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -184,7 +196,7 @@ mod tests {
         let mut file = dir.create_file("a", 0o600).unwrap();
         file.write_all(b"value").unwrap();
         let handle = handles.of(&file);
-        if !rustix::process::geteuid().is_root() {
+        if !can_open_by_handle() {
             return assert!(!handle.is_known() && handles.open(handle).unwrap().is_none());
         }
         assert_eq!(FileHandle::from_bytes(&handle.to_bytes()), handle);

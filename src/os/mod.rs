@@ -47,6 +47,8 @@ pub use file::{
     unlinked_bytes, xattr_get, xattr_list, xattr_remove, xattr_set,
 };
 pub(crate) use file::{has_hole, stat_and_born};
+#[cfg(test)]
+pub(crate) use handle::can_open_by_handle;
 pub use handle::{FileHandle, Handles};
 pub(crate) use immutable::set_immutable;
 pub use in_place::{frees_late, is_moved_by_changes, keep_in_place};

@@ -7,6 +7,7 @@ use rustix::process::Pid;
 
 use crate::cases::{PATIENCE, case, python, shell};
 use crate::harness::{Mount, scheduled, wait_until};
+use crate::machine::can_drop_caches;
 
 /// Makes empty keys in the directory of plain keys.
 #[track_caller]
@@ -136,6 +137,9 @@ fn resident_bytes(pid: Pid) -> u64 {
 /// What a key costs of memory is bounded, a walk adds nothing that stays, and keys that go give theirs back.
 #[test]
 fn u059_memory_follows_the_number_of_keys() {
+    if !can_drop_caches() {
+        return;
+    }
     case(|m| {
         const KEYS: u32 = 5000;
         make_keys(m, "%064x", 500);

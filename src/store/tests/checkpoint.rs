@@ -346,8 +346,7 @@ fn a_hand_over_saves_the_order_before_its_stop() {
 
 #[test]
 fn a_value_that_is_being_edited_costs_no_scan_unless_the_list_of_open_files_is_lost() {
-    // Only root may open a file by its handle.
-    let has_handles = rustix::process::geteuid().is_root();
+    let has_handles = os::can_open_by_handle();
     for (is_closed_meanwhile, loses_list) in [(false, false), (true, false), (false, true)] {
         let mut bench = rich();
         let id = bench.find_key(&tenant("default"), &key(b"one")).unwrap().unwrap();

@@ -180,7 +180,7 @@ impl Bench {
         let done = std::process::Command::new("chattr").arg(flag).arg(self.record(key)).output();
         let done = done.is_ok_and(|o| o.status.success());
         if !done {
-            eprintln!("skipped: chattr {flag} needs root and a filesystem that knows it");
+            report_lack_of("CAP_LINUX_IMMUTABLE and a filesystem with immutable files");
         }
         done
     }
@@ -224,6 +224,11 @@ fn assert_known(store: &Store) {
             }
         }
     }
+}
+
+/// Reports the test as skipped after a privileged call has failed. Root needs `what` for that call.
+fn report_lack_of(what: &str) {
+    eprintln!("skipped: needs {}", if os::privileges::is_root() { what } else { "root" });
 }
 
 fn open_when_free(root: &Path, settings: &StoreSettings) -> Result<Arc<Store>> {

@@ -22,8 +22,8 @@ fn path_of(store: &Store, id: NodeId) -> std::path::PathBuf {
 
 #[test]
 fn a_record_is_found_by_its_handle_while_it_is_its_keys() {
-    if !rustix::process::geteuid().is_root() {
-        return eprintln!("skipped: not root");
+    if !os::can_open_by_handle() {
+        return;
     }
     let bench = Bench::new(StoreSettings::default());
     let id = put(&bench, b"a", b"one").unwrap();
@@ -45,8 +45,8 @@ fn a_record_is_found_by_its_handle_while_it_is_its_keys() {
 
 #[test]
 fn after_a_record_that_was_on_the_disk_the_next_are_not_read_at_once() {
-    if !rustix::process::geteuid().is_root() {
-        return eprintln!("skipped: not root");
+    if !os::can_open_by_handle() {
+        return;
     }
     let bench = Bench::new(StoreSettings::default());
     let id = put(&bench, b"a", b"one").unwrap();
@@ -61,8 +61,8 @@ fn after_a_record_that_was_on_the_disk_the_next_are_not_read_at_once() {
 
 #[test]
 fn a_clean_stop_keeps_the_handles_and_a_copy_has_none_of_them() {
-    if !rustix::process::geteuid().is_root() {
-        return eprintln!("skipped: not root");
+    if !os::can_open_by_handle() {
+        return;
     }
     let mut bench = Bench::new(StoreSettings::default());
     put(&bench, b"a", b"one").unwrap();

@@ -112,7 +112,7 @@ fn a_filesystem_without_user_attributes_is_refused_with_a_sentence() {
         done.is_ok_and(|o| o.status.success())
     };
     if !mount("mount", &["-t", "ramfs", "none"]) {
-        eprintln!("skipped: mounting a ramfs needs root");
+        report_lack_of("CAP_SYS_ADMIN");
         return;
     }
     let e = open_store(&dir.path().join("new/store"), &StoreSettings::default()).map(drop);

@@ -108,7 +108,7 @@ fn a_mount_inside_a_tenant_is_found_before_anything_changes() {
     for at in [epoch.clone(), epoch.join(names_in(&epoch).remove(0))] {
         let bound = std::process::Command::new("mount").arg("--bind").args([&beside, &at]).output();
         if !bound.is_ok_and(|o| o.status.success()) {
-            eprintln!("skipped: a bind mount needs root");
+            report_lack_of("CAP_SYS_ADMIN");
             return;
         }
         let proven = bench.prove_ownership(&of_tenant("a", 1).scope);

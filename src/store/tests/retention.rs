@@ -188,7 +188,7 @@ fn puts_pass_a_limit_by_no_more_than_is_retained() {
 #[test]
 fn retentions_stop_a_new_pin_but_no_write_of_a_pinned_value() {
     if !rustix::process::geteuid().is_root() {
-        return;
+        return eprintln!("skipped: needs root");
     }
     let (bench, user) = (of_size(2048), Owner { uid: 1502, gid: 1502, ..OWNER });
     let [own, other] = [b"t", b"u"].map(|name| bench.make_tenant(name, 0o755, 1502, 1502).unwrap());

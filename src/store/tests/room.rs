@@ -57,7 +57,7 @@ fn what_is_pinned_counts_before_anything_is_evicted() {
 fn pins_leave_room_for_other_tenants() {
     let bench = of_size(2048);
     if !rustix::process::geteuid().is_root() {
-        return;
+        return eprintln!("skipped: needs root");
     }
     let user = Owner { uid: 1502, gid: 1502, ..OWNER };
     let put_pinned = |dir, name: &str, owner| {
@@ -91,7 +91,7 @@ fn pins_leave_room_for_other_tenants() {
 fn a_pinned_value_does_not_outgrow_what_may_be_pinned() {
     let bench = of_size(2048);
     if !rustix::process::geteuid().is_root() {
-        return;
+        return eprintln!("skipped: needs root");
     }
     let user = Owner { uid: 1502, gid: 1502, ..OWNER };
     let dir = bench.make_tenant(b"t", 0o755, 1502, 1502).unwrap();
