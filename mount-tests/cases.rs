@@ -9,7 +9,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use crate::harness::{BINARY, Builder, Mount, Output, each_with, wait_until};
+use crate::harness::{BINARY, Builder, Mount, Output, each_with};
 
 /// The quota of a case.
 pub const QUOTA: u64 = 64 << 20;
@@ -65,10 +65,11 @@ pub fn let_others_in(m: &Mount) {
     fs::set_permissions(m.scratch.parent().unwrap(), fs::Permissions::from_mode(0o755)).unwrap();
 }
 
-/// Waits until nothing is being written.
+/// Waits until the mount is at rest, and asserts that nothing is being written then.
 #[track_caller]
 pub fn settle(m: &Mount) {
-    assert!(wait_until(PATIENCE, || m.status_number("staged_bytes") == 0), "{}", m.status());
+    m.wait_for_rest();
+    assert_eq!(m.status_number("staged_bytes"), 0, "{}", m.status());
 }
 
 /// Used bytes as df tells them.

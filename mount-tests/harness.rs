@@ -188,6 +188,7 @@ pub(crate) struct Builder {
     tenant: Option<String>,
     within: Vec<OsString>,
     longer: Duration,
+    has_barriers: bool,
 }
 
 impl Builder {
@@ -247,6 +248,13 @@ impl Builder {
         self
     }
 
+    /// Lets the test hold the daemon's threads with a `Barrier`.
+    #[cfg(feature = "failpoints")]
+    pub(crate) fn barriers(mut self) -> Builder {
+        self.has_barriers = true;
+        self
+    }
+
     /// `--tenant`: a view of that tenant alone.
     pub(crate) fn tenant(mut self, tenant: &str) -> Builder {
         self.tenant = Some(tenant.to_owned());
@@ -284,7 +292,7 @@ impl Builder {
             args.extend([drive, shipped::PRESET.into()]);
         }
         args.extend(self.args);
-        Mount {
+        let mut mount = Mount {
             store,
             mnt,
             scratch,
@@ -295,7 +303,11 @@ impl Builder {
             within: self.within,
             watchdog,
             root: Some(root),
+        };
+        if self.has_barriers {
+            mount.set_env("FAILPOINT_BARRIERS", &mount.name());
         }
+        mount
     }
 }
 
@@ -337,6 +349,11 @@ pub(crate) struct Mount {
 }
 
 impl Mount {
+    /// A name that no other test's mount has.
+    pub(crate) fn name(&self) -> String {
+        self.scratch.parent().and_then(Path::file_name).unwrap().display().to_string()
+    }
+
     /// Where plain keys go: the default tenant's directory, or the view.
     pub(crate) fn keys(&self) -> PathBuf {
         if self.tenant.is_some() { self.mnt.clone() } else { self.mnt.join("default") }
@@ -497,6 +514,18 @@ impl Mount {
     pub(crate) fn crash(&mut self) {
         self.kill();
         self.mount();
+    }
+
+    /// Waits until the daemon has handled all releases and published all deferred files, and has ended its
+    /// background eviction, its emptying of the trash and its invalidations. Shells and peers have `at_rest`.
+    #[track_caller]
+    pub(crate) fn wait_for_rest(&self) {
+        match rustix::fs::getxattr(&self.mnt, "user.fencefs.at_rest", &mut [0_u8; 0][..]) {
+            Ok(_) => {}
+            // A program without fail points cannot tell, and neither can 0.5.0. It gets two of the keeper's rounds.
+            Err(rustix::io::Errno::NODATA) => std::thread::sleep(Duration::from_secs(2)),
+            Err(e) => panic!("the mount did not come to rest: {e}: {}", self.status()),
+        }
     }
 
     /// The status object.

@@ -17,6 +17,8 @@
 #![allow(clippy::unwrap_used, reason = "a test that meets the unexpected must fail where it stands")]
 
 mod answers;
+#[cfg(feature = "failpoints")]
+mod barrier;
 mod cases;
 mod cli;
 mod daemon;
@@ -32,6 +34,8 @@ mod operators;
 mod peer;
 mod quickstart;
 mod removal;
+#[cfg(feature = "failpoints")]
+mod rest;
 mod shell;
 mod shipped;
 mod space;

@@ -23,6 +23,11 @@ def read(path):
     with open(path, 'rb') as f: return f.read()
 def write(path, data):
     with open(path, 'wb') as f: f.write(data)
+def at_rest():
+    try: os.getxattr(R, 'user.fencefs.at_rest')
+    except OSError as e:
+        if e.errno != errno.ENODATA: raise
+        time.sleep(2)
 def becomes(uid, groups=()):
     os.setgroups(groups); os.setgid(uid); os.setuid(uid)
 failed_threads = []
@@ -93,6 +98,12 @@ impl Peer {
                 panic!("the peer gave no answer: {e}")
             }
         }
+    }
+
+    /// Its process.
+    #[cfg(feature = "failpoints")]
+    pub(crate) fn pid(&self) -> rustix::process::Pid {
+        rustix::process::Pid::from_child(&self.child)
     }
 
     fn step(&mut self, source: &str) -> Value {

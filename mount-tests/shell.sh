@@ -23,6 +23,14 @@ no_match() {
     exit 1
 }
 
+# at_rest MOUNTPOINT: waits as Mount::wait_for_rest does.
+at_rest() {
+    local said
+    if said=$(getfattr -n user.fencefs.at_rest "$1" 2>&1); then return 0; fi
+    grep -q 'No such attribute' <<< "$said"
+    sleep 2
+}
+
 export -f refused no_match
 
 # A subshell's failure ends no script if it is in an argument or in the background, so it is written down.

@@ -9,6 +9,8 @@ macro_rules! step {
     ($name:literal) => {
         #[cfg(test)]
         crate::sync::scheduled::point();
+        #[cfg(feature = "failpoints")]
+        $crate::step::wait_at_barrier($name);
         fail::fail_point!($name, |word| Err($crate::step::injected($name, word)))
     };
 }
@@ -18,6 +20,8 @@ macro_rules! stall {
     ($name:literal) => {
         #[cfg(test)]
         crate::sync::scheduled::point();
+        #[cfg(feature = "failpoints")]
+        $crate::step::wait_at_barrier($name);
         fail::fail_point!($name)
     };
 }
@@ -73,6 +77,23 @@ pub(crate) fn is_single_threaded() -> bool {
     return IS_SINGLE_THREADED.get();
     #[cfg(not(all(test, feature = "failpoints")))]
     false
+}
+
+/// With `FAILPOINT_BARRIERS=NAME`, holds the thread at a step while a test listens on the abstract socket
+/// `NAME/STEP`, or keeps the connection that it has accepted there.
+#[cfg(feature = "failpoints")]
+pub(crate) fn wait_at_barrier(step: &str) {
+    use std::os::linux::net::SocketAddrExt;
+    use std::os::unix::net::{SocketAddr, UnixStream};
+    use std::sync::LazyLock;
+
+    static NAME: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("FAILPOINT_BARRIERS").ok());
+    let Some(name) = NAME.as_ref() else { return };
+    let address = SocketAddr::from_abstract_name(format!("{name}/{step}"));
+    if let Ok(mut test) = address.and_then(|address| UnixStream::connect_addr(&address)) {
+        // The test sends nothing, so the read ends when the connection is closed or reset.
+        drop(std::io::Read::read_exact(&mut test, &mut [0]));
+    }
 }
 
 /// With `return(DIR)`, holds the thread once at the FIFO `DIR/NUMBER`. It renames that to `DIR/held`, and waits for a writer.

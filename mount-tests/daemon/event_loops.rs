@@ -69,9 +69,7 @@ fn loops_that_stand_by_are_handed_over_and_end_with_the_mount() {
 #[cfg(feature = "failpoints")]
 fn a_loop_that_hangs_holds_up_no_get() {
     each_with(
-        |b| {
-            with_loops(b).unsupervised().env("FAILPOINTS", &format!("close.last={}*sleep(600000)", LOOPS - 1))
-        },
+        |b| with_loops(b).unsupervised().env("FAILPOINTS", &format!("close.last={}*pause", LOOPS - 1)),
         |m| {
             ask_alone(m);
             fs::write(m.key("key"), "value").unwrap();

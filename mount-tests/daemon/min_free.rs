@@ -5,7 +5,7 @@ use crate::space::full_disk::{modes_of, on_disk};
 
 /// Shell functions: the free share of the disk in percent, and a wait until it is at least 40.
 const FREE: &str = r#"free() { echo $(( $(stat -f -c '%a * 100 / %b' $W/disk) )); }
-    recovers() { for i in $(seq 600); do [ $(free) -ge 40 ] && return; sleep 0.05; done; false; }"#;
+    recovers() { at_rest $W/mnt; [ $(free) -ge 40 ]; }"#;
 
 #[test]
 fn eviction_keeps_the_free_space_from_the_store_and_from_others() {
@@ -17,8 +17,7 @@ fn eviction_keeps_the_free_space_from_the_store_and_from_others() {
                [ $(used keys) -ge 15 ]
                # Another program takes more than the evictions for a full disk would give it.
                for i in 1 2 3 4 5; do fallocate -l 4M $W/disk/other$i; recovers; done
-               # Writes are refused until eviction has also restored its own margin.
-               for i in $(seq 600); do echo value > $D/new && [ -e $D/new ] && break; sleep 0.05; done
+               echo value > $D/new
                [ $(cat $D/new) = value ]"#
         );
         on_disk(m, "64M", "", &format!("{mount} --min-free 40%"), &script);

@@ -62,7 +62,8 @@ fn no_key_is_found_that_went_after_a_restart() {
         assert_eq!(worker.run("os.getcwd() == M + '/d'"), true);
         worker.run("write('rewritten', b'new'); assert read('rewritten') == b'new'; os.chdir('/')");
         m.control(clear).0.unwrap();
-        assert!(wait_until(PATIENCE, || !m.key("d/rewritten").exists() && !m.key("d/idle").exists()));
+        m.wait_for_rest();
+        assert!(!m.key("d/rewritten").exists() && !m.key("d/idle").exists());
         assert_eq!(a.error("os.stat(M + '/d/held')"), "ENOENT");
         assert_eq!(a.error("read(M + '/d/held')"), "ENOENT");
     }
@@ -78,7 +79,8 @@ fn a_rename_that_the_kernel_missed_is_seen() {
     a.run("assert not any(os.path.exists(M + '/new') for _ in range(3))");
     assert_eq!(a.error("os.rename(M + '/old', M + '/new')"), "ECONNABORTED");
     m.status();
-    assert!(wait_until(PATIENCE, || !m.key("old").exists()));
+    m.wait_for_rest();
+    assert!(!m.key("old").exists());
     worker.run("write('k', b'x')");
     assert_eq!(fs::read(m.key("new/k")).unwrap(), b"x");
 }

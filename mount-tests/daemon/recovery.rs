@@ -285,7 +285,8 @@ fn settings_may_change_between_mounts() {
                 (m.status_number("quota_bytes"), m.status()["evict"].as_str()),
                 (16 << 20, Some("lru"))
             );
-            assert!(wait_until(Duration::from_secs(20), || m.status_number("used_bytes") <= 16 << 20));
+            m.wait_for_rest();
+            assert!(m.status_number("used_bytes") <= 16 << 20);
             m.shell("[ -e $M/k25 ]; echo x > $M/after; [ $(cat $M/after) = x ]").ok();
             m.crash();
             assert_recovered(m);

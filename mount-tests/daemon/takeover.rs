@@ -8,6 +8,8 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use rustix::process::Pid;
 use rustix::process::{Signal, kill_process};
 
+#[cfg(feature = "failpoints")]
+use crate::barrier::Barrier;
 use crate::daemon::supervise::{PATIENCE, hand_on, kill, supervised};
 use crate::harness::{Builder, can_mount, each_with, fencefs, is_alive, wait_until};
 #[cfg(feature = "failpoints")]
@@ -100,7 +102,7 @@ fn a_listing_of_before_a_crash_is_not_believed() {
     if !crate::machine::can_drop_caches() {
         return;
     }
-    let tells_late = |b: Builder| b.env("FAILPOINTS", "events.gone=1*sleep(1000)").arg("--supervise");
+    let tells_late = |b: Builder| b.barriers().arg("--supervise");
     each_with(tells_late, |m| {
         m.shell("mkdir $M/d; for i in 1 2 3; do echo $i > $M/d/$i; done").ok();
         m.remount();
@@ -108,8 +110,10 @@ fn a_listing_of_before_a_crash_is_not_believed() {
         a.run("os.chdir(M + '/d'); os.listdir('.'); os.listdir('.')");
         // Names of which the kernel has no entry are not taken back one by one.
         fs::write("/proc/sys/vm/drop_caches", "2").unwrap();
+        let telling = Barrier::at(m, "events.gone");
         m.control("evict to=0").0.unwrap();
         kill(m);
+        drop(telling);
         // Until the next daemon answers, the kernel lists from its cache.
         assert_eq!(m.status_number("keys"), 0);
         assert_eq!(a.run("os.listdir('.')"), serde_json::json!([]));
@@ -118,8 +122,8 @@ fn a_listing_of_before_a_crash_is_not_believed() {
         hand_on(m);
         assert_eq!(a.run("os.listdir('.')"), serde_json::json!(["k"]));
         m.control("evict to=0").0.unwrap();
-        // The kernel is told a moment after the command has its answer.
-        assert!(wait_until(PATIENCE, || a.run("os.listdir('.')") == serde_json::json!([])));
+        m.wait_for_rest();
+        assert_eq!(a.run("os.listdir('.')"), serde_json::json!([]));
     });
 }
 
@@ -144,15 +148,14 @@ fn a_removed_directory_is_not_listed_after_a_crash() {
 #[cfg(feature = "failpoints")]
 fn a_second_death_is_followed_too() {
     each_with(
-        |b: Builder| b.env("FAILPOINTS", "recover.commit=sleep(500)").arg("--supervise"),
+        |b: Builder| b.barriers().arg("--supervise"),
         |m| {
             let (mut a, device) = (m.peer(), fs::metadata(&m.mnt).unwrap().dev());
             a.run("os.mkdir(M + '/d'); os.chdir(M + '/d')");
-            for _ in 0..2 {
-                let daemon = m.pid();
-                kill_process(daemon, Signal::KILL).unwrap();
-                assert!(wait_until(PATIENCE, || !is_alive(daemon)));
-            }
+            let recovering = Barrier::at(m, "recover.commit");
+            kill(m);
+            let _second = recovering.hold_first();
+            kill(m);
             a.run("write('k', b'x')");
             m.shell("[ $(cat $M/d/k) = x ]").ok();
             assert_eq!(fs::metadata(&m.mnt).unwrap().dev(), device, "the same mount");
@@ -183,7 +186,7 @@ fn hold_a_thread(m: &Mount, daemon: Pid) -> [Peer; 3] {
 
 /// The first move is answered after the daemon's death.
 #[cfg(feature = "failpoints")]
-const HOLDING: &str = "rename.answer=1*sleep(60000)->off";
+const HOLDING: &str = "rename.answer=1*pause->off";
 
 /// The program that holds the dead daemon's thread waits for the next daemon, which answers it.
 #[test]
@@ -387,15 +390,16 @@ fn another_namespace_keeps_the_mount() {
 #[cfg(feature = "failpoints")]
 fn what_was_unmounted_stays_so() {
     each_with(
-        |b: Builder| b.env("FAILPOINTS", "checkpoint.begin=sleep(2000)").arg("--supervise"),
+        |b: Builder| b.barriers().arg("--supervise"),
         |m| {
             m.shell("echo x > $M/k").ok();
             let (supervisor, daemon) = (m.main_pid(), m.pid());
+            let closing = Barrier::at(m, "checkpoint.begin");
             unmount(&m.mnt, UnmountFlags::empty()).unwrap();
+            let _held = closing.hold_first();
             kill_process(daemon, Signal::KILL).unwrap();
             assert!(wait_until(PATIENCE, || !is_alive(supervisor)));
             assert!(!m.is_mounted(), "it was unmounted");
-            m.unset_env("FAILPOINTS");
             m.mount();
             m.shell("[ $(cat $M/k) = x ]").ok();
         },

@@ -1,5 +1,6 @@
 //! Commands of a daemon that does not answer, and of one that dies while it is waited for.
 
+use std::fs;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,20 @@ const LONGEST: Duration = Duration::from_secs(25);
 
 /// Goes on when dropped: a test that fails must not leave a mount that hangs.
 pub(crate) struct Stopped(pub(crate) Pid);
+
+impl Stopped {
+    /// Each thread stops by itself. One that took a request before that would hold its caller in the kernel.
+    pub(crate) fn new(daemon: Pid) -> Stopped {
+        kill_process(daemon, Signal::STOP).unwrap();
+        let stopped = Stopped(daemon);
+        let threads = format!("/proc/{}/task", daemon.as_raw_nonzero());
+        let is_stopped = |thread: fs::DirEntry| {
+            fs::read_to_string(thread.path().join("status")).is_ok_and(|status| status.contains("(stopped)"))
+        };
+        assert!(wait_until(PATIENCE, || fs::read_dir(&threads).unwrap().flatten().all(is_stopped)));
+        stopped
+    }
+}
 
 impl Drop for Stopped {
     fn drop(&mut self) {
@@ -30,10 +45,7 @@ fn commands_give_up_on_a_daemon_that_is_stopped() {
             two_tenants(m);
             let mnt = m.mnt.to_str().unwrap().to_owned();
             let key = m.mnt.join("a/k1").to_str().unwrap().to_owned();
-            kill_process(m.pid(), Signal::STOP).unwrap();
-            let stopped = Stopped(m.pid());
-            // Each of its threads stops by itself; one that took a request before that would hold its caller in the kernel.
-            std::thread::sleep(Duration::from_millis(500));
+            let stopped = Stopped::new(m.pid());
             let commands = [
                 vec!["remove-all", &mnt, "--tenant", "a", "--timeout", "2s"],
                 vec!["remove-all", &mnt, "--tenant", "a", "--no-wait", "--timeout", "1s", "--json"],

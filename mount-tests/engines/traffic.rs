@@ -1,12 +1,11 @@
 //! Each tenant's bytes read and written and its evictions, in the status, its text and the metrics.
 
 use std::fs;
-use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use super::engine;
-use crate::harness::{Mount, each, fencefs, wait_until};
+use crate::harness::{Mount, each, fencefs};
 
 /// A tenant's line of the status.
 fn line_of(m: &Mount, tenant: &str) -> Value {
@@ -17,17 +16,17 @@ fn line_of(m: &Mount, tenant: &str) -> Value {
 /// Waits for these members of a tenant's line. An edit counts at its RELEASE, for which close(2) does not wait.
 #[track_caller]
 fn expect(m: &Mount, tenant: &str, members: &Value) {
-    let agrees = || {
-        let line = line_of(m, tenant);
-        members.as_object().unwrap().iter().all(|(name, value)| line.get(name) == Some(value))
-    };
-    assert!(wait_until(Duration::from_secs(30), agrees), "{members} is not in {}", line_of(m, tenant));
+    m.wait_for_rest();
+    let line = line_of(m, tenant);
+    for (name, value) in members.as_object().unwrap() {
+        assert_eq!(line.get(name), Some(value), "{name} in {line}");
+    }
 }
 
 /// Evicts every key. A key is not evicted until the RELEASE of its last close has arrived.
 fn evict_all(m: &Mount) {
-    let is_empty = || m.control("evict to=0").1["keys"] == 0;
-    assert!(wait_until(Duration::from_secs(30), is_empty), "{}", m.status());
+    m.wait_for_rest();
+    assert_eq!(m.control("evict to=0").1["keys"], 0, "{}", m.status());
 }
 
 #[test]

@@ -240,7 +240,8 @@ fn a_spelled_key_is_one_file_by_either_name() {
         assert_eq!(errno(fs::write(by_key(m, "none%2Fk"), b"")), Errno::NOENT);
         // An empty value, by one open.
         m.peer().run("os.close(os.open(M + '/.fencefs/by-key/e', os.O_CREAT | os.O_RDONLY))");
-        assert!(wait_until(Duration::from_secs(5), || m.key("e").exists()));
+        m.wait_for_rest();
+        assert!(m.key("e").exists());
     });
 }
 

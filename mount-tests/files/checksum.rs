@@ -4,11 +4,10 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::harness::{Builder, Mount, each_with, wait_until};
+use crate::harness::{Builder, Mount, each_with};
 
 fn summed(builder: Builder) -> Builder {
     builder.arg("--checksum").arg("on")
@@ -26,7 +25,7 @@ fn metadata(record: &Path) -> (u8, Option<u64>) {
 #[track_caller]
 fn has_its_sum(m: &Mount, key: &str) {
     let record = m.record_of(key);
-    wait_until(Duration::from_secs(10), || metadata(&record).0 & 1 == 0);
+    m.wait_for_rest();
     let content = fs::read(&record).unwrap();
     assert_eq!(metadata(&record), (metadata(&record).0 & !1, Some(xxh3_64(&content))), "{key}");
 }
@@ -138,7 +137,7 @@ fn what_is_written_through_a_map_is_in_the_checksum() {
         b.run("os.close(held)");
         a.run("x[9:13] = b'more'; x.flush(); x.close()");
         let record = m.record_of("read");
-        wait_until(Duration::from_secs(10), || metadata(&record).0 & 1 == 0);
+        m.wait_for_rest();
         let right = xxh3_64(&fs::read(&record).unwrap());
         assert!(metadata(&record).1.is_none_or(|sum| sum == right), "a wrong checksum");
         assert_eq!(b.text("read(M + '/read')[0:13]"), "latehhhhhmore");

@@ -221,11 +221,11 @@ PY2
 #[test]
 fn a_long_key_is_renamed_right_after_its_close() {
     crate::harness::each_with(
-        |builder| builder.env("FAILPOINTS", "close.last=sleep(5)"),
+        |builder| builder.barriers().arg("--event-loops=16"),
         |m| {
-            let mut a = m.peer();
-            a.run("k = M + '/' + 'k' * (os.pathconf(M, 'PC_NAME_MAX') - 1); write(k + '1', b'v'); os.rename(k + '1', k + '2')");
-            assert_eq!(a.text("read(k + '2')"), "v");
+            let script = "k = M + '/' + 'k' * (os.pathconf(M, 'PC_NAME_MAX') - 1); write(k + '1', b'v'); os.rename(k + '1', k + '2')
+assert read(k + '2') == b'v'";
+            crate::barrier::run_ahead_of(m, &["close.last"], script);
         },
     );
 }

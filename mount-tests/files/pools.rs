@@ -48,7 +48,8 @@ fn a_pool_whose_room_is_needed_fails_every_call() {
             a.run(&format!("{MAKE}\n{LOAD}\nos.posix_fallocate(fd, 0, 200 << 20)"));
             m.control("quota bytes=8MiB").0.unwrap();
             let expected = if m.status()["passthrough"] == true { "EIO" } else { "ENOSPC" };
-            assert!(wait_until(PATIENCE, || m.status()["tenants"][0]["open_bytes"].as_u64() < Some(1 << 20)));
+            m.wait_for_rest();
+            assert!(m.status()["tenants"][0]["open_bytes"].as_u64() < Some(1 << 20));
             assert_eq!(a.text("load()"), expected);
             // A descriptor that is opened afterwards.
             let reopened = "os.pread(os.open(M + '/pool', os.O_RDWR), 5, 0)";

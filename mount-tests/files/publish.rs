@@ -7,6 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 #[cfg(feature = "failpoints")]
+use crate::barrier::{Barrier, run_ahead_of};
+#[cfg(feature = "failpoints")]
 use crate::harness::{Builder, can_mount, each_with};
 use crate::harness::{each, wait_until};
 
@@ -45,13 +47,24 @@ fn touch_and_mktemp() {
 #[cfg(feature = "failpoints")]
 #[test]
 fn what_was_touched_is_there_however_slow_the_last_close() {
+    with_late_closes(
+        "
+def touch(path, flags=0):
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | flags); moved = os.dup(fd); os.close(fd)
+    if not flags: os.utime(moved)
+    os.close(moved)
+touch(M + '/seen'); assert os.path.isfile(M + '/seen')
+touch(M + '/listed'); assert sorted(os.listdir(M)) == ['listed', 'seen']
+write(M + '/seen', b'x'); touch(M + '/seen', os.O_TRUNC); assert os.stat(M + '/seen').st_size == 0",
+    );
+}
+
+/// Runs Python ahead of the daemon's last closes and publications.
+#[cfg(feature = "failpoints")]
+fn with_late_closes(source: &str) {
     each_with(
-        |b| b.env("FAILPOINTS", "close.last=sleep(100);publish.rename=sleep(100)"),
-        |m| {
-            m.shell("touch $M/seen; [ -f $M/seen ]; touch $M/listed; [ \"$(ls $M)\" = $'listed\\nseen' ]")
-                .ok();
-            m.shell("echo x > $M/seen; : > $M/seen; [ -f $M/seen ]; [ ! -s $M/seen ]").ok();
-        },
+        |b| b.barriers().arg("--event-loops=16"),
+        |m| run_ahead_of(m, &["close.last", "publish.rename"], source),
     );
 }
 
@@ -63,15 +76,22 @@ fn the_time_of_a_change_stays_as_it_was_seen_once_the_last_close_has_ended() {
     if !can_mount() {
         return;
     }
-    let m = Builder::new().arg("--passthrough=off").env("FAILPOINTS", "edit.settle=sleep(500)").mount();
+    let m = Builder::new().arg("--passthrough=off").barriers().mount();
     let changed = |path: PathBuf| {
         let found = fs::metadata(path).unwrap();
         (found.ctime(), found.ctime_nsec())
     };
     for how in ["w", "r+"] {
+        let settling = Barrier::at(&m, "edit.settle");
         m.python(&format!("import os; open(os.environ['M'] + '/k', '{how}').write('value')")).ok();
-        let (seen, record) = (changed(m.key("k")), m.record_of("k"));
-        assert!(wait_until(Duration::from_secs(20), || changed(record.clone()) != seen), "{how}");
+        let held = settling.hold_first();
+        let seen = changed(m.key("k"));
+        // The clock of file times advances in steps.
+        std::thread::sleep(fencefs::config::limits::CLOCK_STEP);
+        drop(held);
+        m.wait_for_rest();
+        let record = m.record_of("k");
+        assert_ne!(changed(record.clone()), seen, "{how}");
         assert_eq!(changed(m.key("k")), changed(record), "{how}");
     }
 }
@@ -115,10 +135,7 @@ fn an_emptying_close_comes_before_whatever_names_the_key_next() {
 #[cfg(feature = "failpoints")]
 #[test]
 fn a_slow_last_close_comes_before_whatever_names_the_key_next() {
-    each_with(
-        |b| b.env("FAILPOINTS", "close.last=sleep(10);publish.rename=sleep(10)"),
-        |m| drop(m.python(&format!("import os; os.environ['ROUNDS'] = '1'{AFTER_AN_EMPTYING_CLOSE}")).ok()),
-    );
+    with_late_closes(&format!("os.environ.update(M=M, ROUNDS='1'){AFTER_AN_EMPTYING_CLOSE}"));
 }
 
 #[cfg(feature = "failpoints")]
@@ -356,31 +373,26 @@ while not os.path.exists(W + '/stop'):
 #[cfg(feature = "failpoints")]
 #[test]
 fn an_open_that_is_overtaken_by_a_rename_reads_the_new_value_whole() {
-    each_with(
-        |b| b.env("FAILPOINTS", "rename.answer=sleep(1000);events.gone=sleep(1000)"),
-        |m| {
-            let (mut reader, mut writer) = (m.peer(), m.peer());
-            reader.run("write(M + '/k', b'o' * 5000); p = os.open(M + '/k', os.O_PATH)");
-            reader.run("path = '/proc/self/fd/%d' % p; os.stat(path)");
-            writer.run("write(M + '/t', b'n' * 90000)");
-            writer.begin("os.rename(M + '/t', M + '/k')");
-            let renamed = || {
-                let metrics = std::fs::read_to_string(m.mnt.join(".fencefs/metrics")).unwrap();
-                metrics.lines().any(|line| line == "fencefs_renames_total 1")
-            };
-            assert!(crate::harness::wait_until(std::time::Duration::from_secs(10), renamed));
-            reader.run(
-                "fd = os.open(path, os.O_RDONLY); size = os.fstat(fd).st_size; seen = os.read(fd, 200000)",
-            );
-            assert_eq!(
-                reader.run("(size, len(seen), seen == b'n' * 90000)"),
-                serde_json::json!([90000, 90000, true])
-            );
-            reader.run("x = mmap.mmap(fd, size, prot=mmap.PROT_READ)");
-            assert_eq!(reader.run("x[:] == b'n' * 90000"), true);
-            assert!(writer.finish().get("ok").is_some());
-        },
-    );
+    each_with(Builder::barriers, |m| {
+        let (mut reader, mut writer) = (m.peer(), m.peer());
+        reader.run("write(M + '/k', b'o' * 5000); p = os.open(M + '/k', os.O_PATH)");
+        reader.run("path = '/proc/self/fd/%d' % p; os.stat(path)");
+        writer.run("write(M + '/t', b'n' * 90000)");
+        let _telling = Barrier::at(m, "events.gone");
+        let answering = Barrier::at(m, "rename.answer");
+        writer.begin("os.rename(M + '/t', M + '/k')");
+        let held = answering.hold_first();
+        reader
+            .run("fd = os.open(path, os.O_RDONLY); size = os.fstat(fd).st_size; seen = os.read(fd, 200000)");
+        assert_eq!(
+            reader.run("(size, len(seen), seen == b'n' * 90000)"),
+            serde_json::json!([90000, 90000, true])
+        );
+        reader.run("x = mmap.mmap(fd, size, prot=mmap.PROT_READ)");
+        assert_eq!(reader.run("x[:] == b'n' * 90000"), true);
+        drop(held);
+        assert!(writer.finish().get("ok").is_some());
+    });
 }
 
 /// Where the daemon copies, the kernel cuts what readers see by the length of the inode. An open that is on its way to

@@ -47,7 +47,8 @@ fn peer(m: &Mount) -> Peer {
 #[track_caller]
 fn assert_nothing_is_staged(m: &Mount) {
     let is_empty = || std::fs::read_dir(m.store.join("data/.staging")).unwrap().next().is_none();
-    assert!(wait_until(Duration::from_secs(30), is_empty), "a file stays in staging");
+    m.wait_for_rest();
+    assert!(is_empty(), "a file stays in staging");
     assert_eq!(m.control("check").1["faults"], json!([]));
 }
 
@@ -253,6 +254,9 @@ fn a_hand_over_waits_for_an_unnamed_file_and_a_crash_loses_it() {
         assert_eq!(a.error("link_inodes(f, [number], ['lost'])"), "ESTALE");
         a.run("os.close(f); f = unnamed(); link(f, M + '/new'); os.close(f)");
         a.run("assert {n: read(M + '/' + n) for n in os.listdir(M)} == {'kept': b'value', 'new': b'value'}");
+        // The next daemon looks at intervals whether the files of the last one are still open.
+        let staging = m.store.join("data/.staging");
+        assert!(wait_until(Duration::from_secs(30), || crate::removal::is_empty_dir(&staging)));
         assert_nothing_is_staged(m);
     });
 }

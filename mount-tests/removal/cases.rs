@@ -4,8 +4,8 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::cases::{PATIENCE, case, case_with, let_others_in, make_tenants, python, shell};
-use crate::harness::{Mount, wait_until};
+use crate::cases::{case, case_with, let_others_in, make_tenants, python, shell};
+use crate::harness::Mount;
 use crate::removal::{
     Bystander, Control, OTHER, OWNER, Stuck, assert_counters_equal_the_disk, assert_empty, generation, query,
     remove, requests, tenant, two_tenants, wait_complete,
@@ -291,6 +291,7 @@ assert sorted(os.listdir(R)) == ['a', 'b', 'default'] and not os.path.exists(R +
              echo v > $W/jail/x/../../out; [ -e $W/out ]; [ ! -e $R/out ]; [ $(ls $R | wc -l) = 3 ]'",
         )
         .ok();
-        assert!(wait_until(PATIENCE, || m.status_number("staged_bytes") == 0));
+        m.wait_for_rest();
+        assert_eq!(m.status_number("staged_bytes"), 0);
     });
 }

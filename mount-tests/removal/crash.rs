@@ -321,7 +321,8 @@ fn a_logical_removal_that_is_killed_stays_hidden() {
             assert!(wait_until(PATIENCE, || tenant(m, "a")["state"] == "ready"));
             let mut peer = m.peer();
             assert_eq!(peer.run("os.listdir(R + '/a')"), serde_json::json!([]));
-            assert!(wait_until(PATIENCE, || is_empty_dir(&m.store.join("data/.trash"))));
+            m.wait_for_rest();
+            assert!(is_empty_dir(&m.store.join("data/.trash")));
             assert_counters_equal_the_disk(m);
             b.assert_untouched(m);
         });

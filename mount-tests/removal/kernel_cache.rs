@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use crate::barrier::Barrier;
 use crate::daemon::supervise::hand_on;
 use crate::harness::{Builder, Mount, each_with};
 use crate::removal::{Control, assert_counters_equal_the_disk, generation, wait_complete};
@@ -44,14 +45,17 @@ for thread in range(4): threading.Thread(target=put, args=(thread,)).start()",
 #[test]
 fn kept_directories_are_listed_and_take_keys_after_a_removal_that_was_watched() {
     for (kernel, scope) in [("", "tenant=default"), ("", "scope=global"), (OLD_KERNEL, "tenant=default")] {
-        let points = format!("removal.open=sleep(200);invalidate.entry=sleep(100){kernel}");
+        let points = format!("invalidate.entry=sleep(100){kernel}");
         each_with(
-            |b: Builder| b.env("FAILPOINTS", &points),
+            |b: Builder| b.barriers().env("FAILPOINTS", &points),
             |m| {
+                let opening = Barrier::at(m, "removal.open");
                 let mut a = m.peer();
                 a.run("os.setxattr(M, 'user.fencefs.keep_directories', b'1'); os.makedirs(M + '/d/e'); os.chdir(M + '/d/e')");
                 let number = generation(&Control::open(m).ask(&format!("remove-all {scope}")));
+                let held = opening.hold_first();
                 a.run("os.listdir(M); os.stat(M)");
+                drop(held);
                 wait_complete(m, &format!("generation={number}"));
                 a.run("write(M + '/d/e/k', b'new')");
                 let seen = a.text("str((os.stat(M).st_nlink, [entry[1:] for entry in os.walk(M)]))");

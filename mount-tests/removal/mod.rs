@@ -331,8 +331,9 @@ pub(crate) fn assert_empty(m: &Mount, name: &str) {
 /// That the counters are what a walk of the disk finds, and nothing of a removal or a write lies about.
 #[track_caller]
 pub(crate) fn assert_counters_equal_the_disk(m: &Mount) {
-    assert!(wait_until(PATIENCE, || m.status_number("staged_bytes") == 0), "{}", m.status());
-    assert!(wait_until(PATIENCE, || is_empty_dir(&m.store.join("data/.trash"))), "trash is left");
+    m.wait_for_rest();
+    assert_eq!(m.status_number("staged_bytes"), 0, "{}", m.status());
+    assert!(is_empty_dir(&m.store.join("data/.trash")), "trash is left");
     m.settle_blocks();
     let status = m.status();
     let records = m.records();

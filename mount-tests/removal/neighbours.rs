@@ -3,7 +3,10 @@
 use std::fs;
 use std::os::unix::fs::chown;
 
+#[cfg(feature = "failpoints")]
+use crate::barrier::{Barrier, wait_until_stuck};
 use crate::harness::{Builder, Mount, each_with, is_linux_at_least};
+use crate::machine::can_mount;
 use crate::removal::{Control, OWNER, remove, tenant};
 
 /// Clears tenant `b` beside a process with mounts, an open file and a working directory in `a`, and one that works in `b`.
@@ -44,19 +47,28 @@ fn a_removal_leaves_mounts_open_files_and_working_directories() {
 #[test]
 #[cfg(feature = "failpoints")]
 fn old_entries_go_while_a_writer_waits_in_their_directory() {
-    for points in ["", ";boundary.prune=return"] {
-        let points = format!("removal.fence=sleep(1000);removal.closed=sleep(500){points}");
+    for points in ["", "boundary.prune=return"] {
         each_with(
-            |b: Builder| b.arg("--fence-wait").arg("60s").arg("--no-allow-other").env("FAILPOINTS", &points),
+            |b: Builder| {
+                b.arg("--fence-wait").arg("60s").arg("--no-allow-other").barriers().env("FAILPOINTS", points)
+            },
             |m| {
                 m.shell("mkdir $R/a; echo v > $R/a/key; ln -s key $R/a/link; cat $R/a/link").ok();
                 let [mut writer, mut reader] = [m.peer(), m.peer()];
-                writer.begin(
-                    "os.chdir(R + '/a')\nwhile b'removing' not in read(R + '/.fencefs/status'): pass\nwrite('new', b'x')",
-                );
+                writer.run("os.chdir(R + '/a')");
                 reader.run("old = os.open(R + '/a', os.O_PATH)");
-                Control::open(m).ask("remove-all tenant=a");
-                assert_eq!(reader.error("os.readlink('link', dir_fd=old)"), "ENOENT", "{points}");
+                let removing = Barrier::at(m, "removal.fence");
+                std::thread::scope(|threads| {
+                    let closed = Barrier::at(m, "removal.closed");
+                    threads.spawn(|| Control::open(m).ask("remove-all tenant=a"));
+                    let _held = closed.hold_first();
+                    writer.begin("write('new', b'x')");
+                    wait_until_stuck(m, &writer);
+                });
+                reader.begin("os.readlink('link', dir_fd=old)");
+                wait_until_stuck(m, &reader);
+                drop(removing);
+                assert_eq!(reader.finish()["errno"], "ENOENT", "{points}");
                 assert!(writer.finish().get("ok").is_some());
             },
         );
@@ -65,6 +77,9 @@ fn old_entries_go_while_a_writer_waits_in_their_directory() {
 
 #[test]
 fn root_of_a_container_has_the_rights_of_the_tenants_owner() {
+    if !can_mount() {
+        return;
+    }
     let m = Builder::new().size("100M").mount();
     fs::create_dir(m.mnt.join("a")).unwrap();
     chown(m.mnt.join("a"), Some(OWNER), None).unwrap();
@@ -94,6 +109,9 @@ fn root_of_a_container_has_the_rights_of_the_tenants_owner() {
 
 #[test]
 fn a_tenants_control_file_acts_on_that_tenant_alone() {
+    if !can_mount() {
+        return;
+    }
     let m = Builder::new().mount();
     m.shell("mkdir $R/a $R/b; echo v > $R/b/key").ok();
     let number = remove(&m, "tenant=default");

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::barrier::{Barrier, wait_until_stuck};
 use crate::harness::{Builder, Mount, each_with, wait_until};
 use crate::removal::{Control, PATIENCE, tenant};
 
@@ -83,11 +84,17 @@ fn a_rename_that_waits_for_records_lets_other_tenants_rename() {
 #[test]
 fn a_create_that_has_waited_overwrites_what_another_has_put_first() {
     each_with(
-        |b: Builder| b.arg("--fence-wait=1h").env("FAILPOINTS", "removal.delete=1*sleep(3000)"),
+        |b: Builder| b.arg("--fence-wait=1h").barriers(),
         |m| {
             let mut writers = [(); 6].map(|()| m.peer());
+            let deleting = Barrier::at(m, "removal.delete");
             begin_removal(m);
-            writers.iter_mut().for_each(|writer| writer.begin("write(R + '/a/k', b'x' * 5000)"));
+            let held = deleting.hold_first();
+            for writer in &mut writers {
+                writer.begin("write(R + '/a/k', b'x' * 5000)");
+                wait_until_stuck(m, writer);
+            }
+            drop(held);
             for writer in &mut writers {
                 let answer = writer.finish();
                 assert!(answer.get("ok").is_some(), "{answer}");

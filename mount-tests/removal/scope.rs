@@ -4,9 +4,9 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::harness::{Mount, each, fencefs, wait_until};
+use crate::harness::{Mount, each, fencefs};
 use crate::removal::{
-    Bystander, Control, OWNER, PATIENCE, assert_counters_equal_the_disk, assert_empty, each_evicting, epoch,
+    Bystander, Control, OWNER, assert_counters_equal_the_disk, assert_empty, each_evicting, epoch,
     generation, is_empty_dir, query, remove, requests, tenant, two_tenants, wait_complete,
 };
 
@@ -233,7 +233,8 @@ fn a_logical_removal_hides_at_once_and_says_what_it_is() {
         assert_eq!(epoch(m, "a"), number);
         m.shell("echo new > $R/a/k1; [ $(cat $R/a/k1) = new ]").ok();
         // The bytes follow.
-        assert!(wait_until(PATIENCE, || is_empty_dir(&m.store.join("data/.trash"))));
+        m.wait_for_rest();
+        assert!(is_empty_dir(&m.store.join("data/.trash")));
         assert_counters_equal_the_disk(m);
         b.assert_untouched(m);
         let physical = Control::open(m).remove("tenant=a");

@@ -2,9 +2,8 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::Duration;
 
-use crate::harness::{BINARY, Mount, each, wait_until};
+use crate::harness::{BINARY, Mount, each};
 use crate::removal::{
     Bystander, Control, assert_counters_equal_the_disk, assert_empty, generation, record_of, remove,
     requests, two_tenants,
@@ -222,7 +221,8 @@ fn a_logical_removal_deletes_a_damaged_record_that_the_daemon_wrote() {
         ))
         .ok();
         let is_empty = |dir: &str| fs::read_dir(m.store.join(dir)).unwrap().next().is_none();
-        assert!(wait_until(Duration::from_secs(60), || is_empty("data/.trash")));
+        m.wait_for_rest();
+        assert!(is_empty("data/.trash"));
         assert!(is_empty("data/.quarantine"));
     });
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use crate::barrier::{Barrier, wait_until_stuck};
 use crate::harness::{Builder, Mount, each_with, fencefs, wait_until};
 use crate::removal::interfaces::caller;
 use crate::removal::{
@@ -101,14 +102,18 @@ os.truncate(R + '/b/n', 5); os.unlink(R + '/b/n'); os.mkdir(R + '/b/dd'); os.rmd
 #[test]
 fn a_write_that_waits_long_enough_goes_through_under_the_new_epoch() {
     each_with(
-        |b| b.arg("--fence-wait").arg("30s").env("FAILPOINTS", "removal.verify=sleep(1500)"),
+        |b| b.arg("--fence-wait").arg("30s").barriers(),
         |m| {
+            let verifying = Barrier::at(m, "removal.verify");
             two_tenants(m);
             let (mut a, mut rename) = (m.peer(), m.peer());
             let mut control = Control::open(m);
             let number = begin(m, &mut control, "tenant=a");
             a.begin("write(R + '/a/waited', b'w')");
             rename.begin("os.mkdir(R + '/a/dir'); write(R + '/a/dir/.t', b't'); os.rename(R + '/a/dir/.t', R + '/a/dir/k')");
+            wait_until_stuck(m, &a);
+            wait_until_stuck(m, &rename);
+            drop(verifying);
             for peer in [&mut a, &mut rename] {
                 let answer = peer.finish();
                 assert!(answer.get("ok").is_some(), "{answer}");
@@ -183,14 +188,16 @@ fn a_global_removal_under_way_closes_every_tenant() {
 #[test]
 fn requests_made_during_a_removal_are_carried_out_too() {
     each_with(
-        |b| b.arg("--fence-wait").arg("30s").env("FAILPOINTS", "removal.verify=sleep(300)"),
+        |b| b.arg("--fence-wait").arg("30s").barriers(),
         |m| {
+            let verifying = Barrier::at(m, "removal.verify");
             two_tenants(m);
             let b = Bystander::look(m);
             let mut streams: Vec<_> = (0..4).map(|_| Control::open(m)).collect();
             let numbers: Vec<u64> =
                 streams.iter_mut().map(|c| generation(&c.ask("remove-all tenant=a"))).collect();
             assert!(numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
+            drop(verifying.hold_first());
             for (stream, number) in streams.iter_mut().zip(&numbers) {
                 let second = stream.line();
                 assert_eq!((generation(&second), second["state"].as_str()), (*number, Some("complete")));
@@ -241,11 +248,13 @@ except Alarm: ended = 'signal'",
 #[test]
 fn a_held_removal_does_not_hold_another_tenants() {
     each_with(
-        |b| b.arg("--fence-wait").arg("300ms").env("FAILPOINTS", "removal.verify=1*sleep(4000)"),
+        |b| b.arg("--fence-wait").arg("300ms").barriers(),
         |m| {
+            let verifying = Barrier::at(m, "removal.verify");
             two_tenants(m);
             let mut control = Control::open(m);
             let number = begin(m, &mut control, "tenant=a");
+            let held = verifying.hold_first();
             let mut other = m.peer();
             other.run(&format!("becomes({OTHER})"));
             other.run("write(R + '/b/mine', b'x'); c = os.open(R + '/b/.fencefs/control', os.O_RDWR)");
@@ -253,6 +262,7 @@ fn a_held_removal_does_not_hold_another_tenants() {
             let theirs = u64::try_from(other.int("g")).unwrap();
             assert!(theirs > number);
             wait_complete(m, &format!("generation={theirs}"));
+            drop(held);
             wait_complete(m, &format!("generation={number}"));
             assert_empty(m, "a");
             assert_empty(m, "b");
@@ -264,32 +274,26 @@ fn a_held_removal_does_not_hold_another_tenants() {
 /// A request that is carried out before its own caller hears that it was made: by the attempt for a later one.
 #[test]
 fn a_request_that_is_over_before_its_answer_is_not_waited_for() {
-    each_with(
-        |b| b.env("FAILPOINTS", "ledger.submitted=1*sleep(1500)"),
-        |m| {
-            two_tenants(m);
-            let b = Bystander::look(m);
-            std::thread::scope(|threads| {
-                let slow = threads.spawn(|| {
-                    // The kernel carries out the writes to one file one by one.
-                    Control::at(&m.mnt.join("a")).remove("tenant=a id=slow")
-                });
-                let made = wait_until(Duration::from_secs(20), || requests(m).len() == 1);
-                assert!(made);
-                let number = remove(m, "tenant=a");
-                let told = slow.join().unwrap();
-                assert_eq!((number, generation(&told)), (2, 1), "{told}");
+    each_with(Builder::barriers, |m| {
+        two_tenants(m);
+        let b = Bystander::look(m);
+        std::thread::scope(|threads| {
+            let submitted = Barrier::at(m, "ledger.submitted");
+            let slow = threads.spawn(|| {
+                // The kernel carries out the writes to one file one by one.
+                Control::at(&m.mnt.join("a")).remove("tenant=a id=slow")
             });
-            let status = m.status();
-            assert_eq!(
-                (&status["state"], &status["pending_requests"]),
-                (&"ready".into(), &0.into()),
-                "{status}"
-            );
-            assert_empty(m, "a");
-            b.assert_untouched(m);
-        },
-    );
+            let held = submitted.hold_first();
+            let number = remove(m, "tenant=a");
+            drop(held);
+            let told = slow.join().unwrap();
+            assert_eq!((number, generation(&told)), (2, 1), "{told}");
+        });
+        let status = m.status();
+        assert_eq!((&status["state"], &status["pending_requests"]), (&"ready".into(), &0.into()), "{status}");
+        assert_empty(m, "a");
+        b.assert_untouched(m);
+    });
 }
 
 /// Whoever is told that a removal is complete may write there at once. Held between its acknowledgement and the opening of

@@ -123,7 +123,8 @@ fn renames_truncations_and_edits_with_old_handles_are_stale() {
         }
         assert_eq!(a.error("os.close(tmp)"), "ESTALE");
         assert_empty(m, "a");
-        assert!(wait_until(PATIENCE, || m.status_number("staged_bytes") == 0), "{}", m.status());
+        m.wait_for_rest();
+        assert_eq!(m.status_number("staged_bytes"), 0, "{}", m.status());
         assert_counters_equal_the_disk(m);
         m.crash();
         assert_empty(m, "a");

@@ -190,18 +190,15 @@ fn evict_on_command_is_seen_at_once() {
         b.run("[os.stat(M + '/k%03d' % i) for i in range(1, 21)] and None");
         let (result, reply) = m.control("evict to=25");
         assert_eq!(result, Ok(()), "{reply}");
-        assert!(
-            wait_until(Duration::from_secs(20), || m.status_number("used_bytes") <= 8 << 20),
-            "{}",
-            m.status()
-        );
+        m.wait_for_rest();
+        assert!(m.status_number("used_bytes") <= 8 << 20, "{}", m.status());
         let left = numbers(m);
-        // Another thread of the daemon tells the kernel, and the command does not wait for it.
-        let mut seen = || b.run("[i for i in range(1, 21) if os.path.exists(M + '/k%03d' % i)]");
-        assert!(wait_until(Duration::from_secs(10), || seen() == serde_json::json!(left)), "{}", seen());
+        let seen = b.run("[i for i in range(1, 21) if os.path.exists(M + '/k%03d' % i)]");
+        assert_eq!(seen, serde_json::json!(left));
         assert!(left.contains(&20) && !left.contains(&1), "{left:?}");
         assert_eq!(m.control("evict to=0").0, Ok(()));
-        assert!(wait_until(Duration::from_secs(20), || numbers(m).is_empty()));
+        m.wait_for_rest();
+        assert!(numbers(m).is_empty());
     });
 }
 

@@ -170,7 +170,7 @@ fn what_something_else_fills_is_given_back_by_eviction() {
              [ $(used evicted_keys) = 0 ]
              dd if=/dev/zero of=$W/disk/other bs=1M count=120 status=none
              free() { echo $(($(stat -f -c '%a * %S' $W/disk))); }
-             for i in $(seq 100); do [ $(used evicted_keys) -gt 0 ] && [ $(free) -gt 4000000 ] && break; sleep 0.1; done
+             at_rest $W/mnt; [ $(free) -gt 4000000 ]
              python3 -c \"import json; d = json.load(open('$W/mnt/.fencefs/status')); assert d['evictions']['free_space'] > 0, d\"
              for i in $(seq 20); do head -c 1M /dev/urandom > $D/after$i; done
              [ -e $D/after20 ]; [ ! -e $D/k1 ]",
@@ -194,7 +194,7 @@ fn a_store_on_a_full_btrfs_is_mounted_and_emptied() {
                $F mount $S $W/mnt {mount}
                : What was evicted is free with the next transaction alone: no more goes for that
                for i in $(seq 50); do [ $(used evicted_keys) -gt 0 ] && echo new > $D/new && [ -s $D/new ] && break; sleep 0.1; done
-               [ "$(cat $D/new)" = new ]; sleep 2; [ $(ls $D | wc -l) -gt 35 ]; used last_error | grep None
+               [ "$(cat $D/new)" = new ]; at_rest $W/mnt; [ $(ls $D | wc -l) -gt 35 ]; used last_error | grep None
                [ $(stat -c %s $D/k60) = 1048576 ]
                $F remove-all $W/mnt --global --timeout 60s | grep -q complete; [ -z "$(ls $D)" ]
                $F umount $W/mnt; $F fsck $S"#
@@ -275,7 +275,7 @@ for _ in range(100):
 PY
              left=$(ls $D | wc -l); [ $left -ge 30 ] || { echo $left keys are left; false; }
              rm $W/disk/other
-             for i in $(seq 100); do echo x > $D/after && break; sleep 0.1; done; [ $(cat $D/after) = x ]",
+             at_rest $W/mnt; echo x > $D/after; [ $(cat $D/after) = x ]",
         );
     });
 }

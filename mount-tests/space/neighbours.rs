@@ -1,7 +1,6 @@
 //! What a tenant's open files, and a shortage of the disk, cost the other tenants.
 
-use crate::harness::{Mount, each_with, wait_until};
-use crate::removal::PATIENCE;
+use crate::harness::{Mount, each_with};
 use crate::space::full_disk::{modes_of, on_disk};
 
 /// A put as the engines make it.
@@ -56,7 +55,8 @@ fn descriptors_of_evicted_values_stop_only_their_own_tenant() {
         m.shell(&format!("grep -xF '{metric}' $R/.fencefs/metrics")).ok();
         holder.run("assert all(os.pread(fd, 2 << 20, 0) == b'v' * (1 << 20) for fd in kept)");
         holder.run("for fd in kept: os.close(fd)");
-        assert!(wait_until(PATIENCE, || open_bytes(m, "holder") == 0));
+        m.wait_for_rest();
+        assert_eq!(open_bytes(m, "holder"), 0);
         holder.run("put(R + '/holder/again')");
     });
 }

@@ -1,9 +1,7 @@
 //! A tenant that never evicts: its keys stay, and what does not fit is refused before the close.
 
-use std::time::Duration;
-
 use super::full_disk::{modes_of, on_disk};
-use crate::harness::{BINARY, Mount, each_with, wait_until};
+use crate::harness::{BINARY, Mount, each_with};
 use crate::peer::Peer;
 
 const PRELUDE: &str = "
@@ -63,7 +61,8 @@ fn the_room_that_statfs_tells_can_be_written_and_no_more() {
         assert_eq!(a.int("os.path.getsize(T + '/one') + os.path.getsize(T + '/two') - left"), 5 << 20);
         assert_eq!(a.error("os.truncate(T + '/one', 6 * MIB)"), "EDQUOT");
         a.run("os.unlink(T + '/one'); os.unlink(T + '/two')");
-        assert!(wait_until(Duration::from_secs(30), || a.int("room()") == (8 << 20) - 4096));
+        m.wait_for_rest();
+        assert_eq!(a.int("room()"), (8 << 20) - 4096);
     });
 }
 
@@ -75,7 +74,8 @@ fn a_new_value_that_missed_a_write_is_not_published() {
             assert_eq!(a.error(later), "EDQUOT", "{later}");
         }
         assert_eq!(a.error("os.stat(T + '/k')"), "ENOENT");
-        assert!(wait_until(Duration::from_secs(30), || a.int("room()") == (8 << 20) - 4096));
+        a.run("at_rest()");
+        assert_eq!(a.int("room()"), (8 << 20) - 4096);
     });
 }
 

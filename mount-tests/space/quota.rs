@@ -41,7 +41,8 @@ fn a_value_larger_than_the_quota_is_refused_and_evicts_nothing() {
         let (_, text) = m.shell("head -c 48M /dev/zero > $M/huge2 || { cat /dev/null; false; }").failed();
         assert!(text.contains("No space left on device"), "{text}");
         m.shell("[ \"$(ls $M | tr '\\n' ' ')\" = 'keep1 keep2 keep3 ' ]").ok();
-        assert!(wait_until(Duration::from_secs(10), || m.status_number("staged_bytes") == 0));
+        m.wait_for_rest();
+        assert_eq!(m.status_number("staged_bytes"), 0);
         assert_eq!(m.status_number("evicted_keys"), 0);
         assert_counts_agree(m);
     });
@@ -58,7 +59,8 @@ fn a_replacement_without_room_leaves_the_old_value() {
         m.shell("cmp $W/old $M/v; [ \"$(ls -A $M)\" = v ]").ok();
         // What fits replaces.
         m.shell("head -c 14M /dev/urandom > $W/new; cat $W/new > $M/v; cmp $W/new $M/v").ok();
-        assert!(wait_until(Duration::from_secs(10), || m.status_number("staged_bytes") == 0));
+        m.wait_for_rest();
+        assert_eq!(m.status_number("staged_bytes"), 0);
         assert_counts_agree(m);
     });
 }
@@ -83,7 +85,8 @@ fn counts_agree_after_all_kinds_of_work() {
              mkdir $R/other; head -c 50000 /dev/zero > $R/other/k; cp $M/a $M/c; mv $M/c $M/a",
         )
         .ok();
-        assert!(wait_until(Duration::from_secs(10), || m.status_number("staged_bytes") == 0));
+        m.wait_for_rest();
+        assert_eq!(m.status_number("staged_bytes"), 0);
         assert_counts_agree(m);
         m.remount();
         assert_counts_agree(m);
@@ -108,7 +111,8 @@ fn staged_bytes_are_seen_and_given_back() {
             m.status()
         );
         a.run("os.close(fd)");
-        assert!(wait_until(Duration::from_secs(10), || m.status_number("staged_bytes") == 0));
+        m.wait_for_rest();
+        assert_eq!(m.status_number("staged_bytes"), 0);
         assert_counts_agree(m);
     });
 }
@@ -132,11 +136,8 @@ fn a_quota_can_be_changed_while_mounted() {
         let (result, reply) = m.control("quota bytes=8MiB");
         assert_eq!((result, &reply["ok"]), (Ok(()), &Value::Bool(true)), "{reply}");
         assert_eq!(m.status_number("quota_bytes"), 8 * MIB);
-        assert!(
-            wait_until(Duration::from_secs(20), || m.status_number("used_bytes") <= 8 * MIB),
-            "{}",
-            m.status()
-        );
+        m.wait_for_rest();
+        assert!(m.status_number("used_bytes") <= 8 * MIB, "{}", m.status());
         m.shell("[ -e $M/k20 ]").ok();
         let (result, reply) = m.control("quota bytes=64MiB");
         assert_eq!(result, Ok(()), "{reply}");
@@ -222,9 +223,8 @@ assert told and set(told) == {E}, told";
         let mut peer = m.peer();
         peer.run(&format!("P, N, E = '{}', 8, {}\n{append}", m.mnt.join("tb/log").display(), libc::EDQUOT));
         peer.run(&format!("P, N, E = M + '/log', 48, {}\n{append}", libc::ENOSPC));
-        assert!(
-            wait_until(Duration::from_secs(10), || !m.key("log").exists() && !m.mnt.join("tb/log").exists())
-        );
+        m.wait_for_rest();
+        assert!(!m.key("log").exists() && !m.mnt.join("tb/log").exists());
         m.shell("[ \"$(ls $M | tr '\\n' ' ')\" = 'keep1 keep2 keep3 ' ]").ok();
         assert_counts_agree(m);
     });
@@ -234,7 +234,8 @@ assert told and set(told) == {E}, told";
 fn a_refused_allocation_publishes_no_key() {
     each_with(small, |m| {
         m.shell("fallocate -l 64M $M/fb").failed_with("No space left");
-        assert!(wait_until(Duration::from_secs(10), || m.status_number("staged_bytes") == 0));
+        m.wait_for_rest();
+        assert_eq!(m.status_number("staged_bytes"), 0);
         m.shell("[ ! -e $M/fb ]; [ -z \"$(ls -A $M)\" ]").ok();
     });
 }
@@ -273,7 +274,8 @@ fn a_reserve_is_kept_from_others() {
             let (code, text) = quota(args).failed();
             assert!(code == 1 && text.contains(says), "{args:?}: {text}");
         }
-        assert!(wait_until(Duration::from_secs(10), || m.status_number("staged_bytes") == 0));
+        m.wait_for_rest();
+        assert_eq!(m.status_number("staged_bytes"), 0);
         assert_counts_agree(m);
         m.remount();
         assert_eq!(tenant_status(m, "blue")["reserve_bytes"], 8 * MIB);
@@ -343,7 +345,8 @@ fn counters_tell_what_happened() {
             m.shell("for i in $(seq 40); do head -c 1M /dev/zero > $M/k$i; done; cat $M/k40 > $W/out").ok();
             m.shell("for i in 1 2 3; do refused 'No such file' cat $M/absent$i; done").ok();
             assert_eq!(m.control("evict to=50").0, Ok(()));
-            assert!(wait_until(Duration::from_secs(10), || m.status_number("staged_bytes") == 0));
+            m.wait_for_rest();
+            assert_eq!(m.status_number("staged_bytes"), 0);
             let status = m.status();
             let (reasons, total) = (&status["evictions"], status["evicted_keys"].as_u64().unwrap());
             let sum: u64 = reasons.as_object().unwrap().values().map(|n| n.as_u64().unwrap()).sum();

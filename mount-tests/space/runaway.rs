@@ -67,7 +67,7 @@ def measured(functions):
 PY
              [ \"$(ls $D | grep -vc keep || true)\" = 0 ]; [ $(ls $D | wc -l) = 32 ]; cmp $W/last $D/keep32
              [ $(used evicted_keys) = {evicted} ]
-             for i in $(seq 100); do [ $(used staged_bytes) = 0 ] && break; sleep 0.1; done; [ $(used staged_bytes) = 0 ]
+             at_rest $W/mnt; [ $(used staged_bytes) = 0 ]
              [ $(used used_bytes) = $(find $S/data/t -type f -printf '%b\\n' | awk '{{s+=$1}} END {{print s*512}}') ]
              head -c 20M /dev/zero > $D/next; [ $(stat -c %s $D/next) = 20971520 ]"
         );

@@ -2,19 +2,17 @@
 
 use std::fs::{self, File};
 use std::io::Read;
-#[cfg(feature = "failpoints")]
-use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
-#[cfg(feature = "failpoints")]
-use rustix::fs::fsetxattr;
 use rustix::fs::{XattrFlags, getxattr, listxattr, removexattr, setxattr};
 use rustix::io::Errno;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::Value;
 
+#[cfg(feature = "failpoints")]
+use crate::barrier::{Barrier, wait_until_stuck};
 #[cfg(feature = "failpoints")]
 use crate::harness::{Builder, each_with};
 use crate::harness::{Mount, each, fencefs, run, wait_until};
@@ -263,18 +261,22 @@ fn a_restart_forgets_no_time() {
 fn a_time_and_a_pin_that_are_set_during_the_publication() {
     let settings = |b: Builder| {
         // The close waits in the pool, after the value is in place.
-        b.arg("--durability").arg("fsync").env("FAILPOINTS", "publish.renamed=sleep(1000)")
+        b.arg("--durability").arg("fsync").barriers()
     };
     each_with(settings, |m| {
         let set_while_closing = |name: &str, attribute: &str| {
-            let before = m.records().len();
-            let file = File::create(m.key(name)).unwrap();
-            (&file).write_all(b"value").unwrap();
-            let closing = file.try_clone().unwrap();
-            let close = std::thread::spawn(move || drop(closing));
-            assert!(wait_until(SOON, || m.records().len() > before));
-            fsetxattr(&file, attribute, b"1", XattrFlags::empty()).unwrap();
-            close.join().unwrap();
+            let mut writer = m.peer();
+            writer.run(&format!(
+                "fd = os.open(M + '/{name}', os.O_WRONLY | os.O_CREAT | os.O_TRUNC); os.write(fd, b'value')"
+            ));
+            let renamed = Barrier::at(m, "publish.renamed");
+            writer.run("close = threading.Thread(target=os.close, args=[os.dup(fd)]); close.start()");
+            let held = renamed.hold_first();
+            writer.begin(&format!("os.setxattr(fd, '{attribute}', b'1')"));
+            wait_until_stuck(m, &writer);
+            drop(held);
+            assert!(writer.finish().get("ok").is_some());
+            writer.run("close.join(); os.close(fd)");
         };
         set_while_closing("mortal", TTL);
         assert!(wait_until(Duration::from_secs(10), || expired(m) == 1), "{}", m.status());

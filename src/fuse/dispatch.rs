@@ -509,6 +509,10 @@ impl Filesystem for Dispatcher {
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let fs = self.begin(Operation::Getxattr);
+        #[cfg(feature = "failpoints")]
+        if name == super::at_rest::ATTRIBUTE {
+            return super::at_rest::answer(&fs, size, reply);
+        }
         known!(fs, ino, reply);
         if name == CAPABILITY && size == 0 && fs.write_refusal(ino).is_some() {
             return reply.size(1);

@@ -2,6 +2,8 @@
 //!
 //! `Fs` is thin: `dispatch` hands each request to the folder that holds its group of operations.
 
+#[cfg(feature = "failpoints")]
+mod at_rest;
 mod caller;
 mod dispatch;
 mod event_loops;

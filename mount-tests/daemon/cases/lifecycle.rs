@@ -49,10 +49,7 @@ fn u092_a_killed_daemon_is_a_miss_and_one_command_away() {
 fn u094_whoever_waits_for_a_stopped_daemon_can_be_killed() {
     case(|m| {
         shell(m, "echo v > $M/k; ls $M > $W/out").ok();
-        kill_process(m.pid(), Signal::STOP).unwrap();
-        let stopped = Stopped(m.pid());
-        // Each of its threads stops by itself; one that took a request before that would hold its caller in the kernel.
-        std::thread::sleep(Duration::from_millis(500));
+        let stopped = Stopped::new(m.pid());
         for waits in ["ls $M/nosuch", "df $M", "stat -f $M", "head -c 1 $M/k2", "sh -c 'echo x > $M/new'"] {
             shell(m, &format!("set +e; timeout 1 {waits} > $W/out 2>&1; [ $? = 124 ]")).ok();
         }
@@ -89,9 +86,7 @@ fn u095_a_wedged_mount_is_broken_by_an_abort() {
         shell(m, "echo keep > $M/k").ok();
         let mut a = m.peer();
         a.run("os.listdir(M)");
-        kill_process(m.pid(), Signal::STOP).unwrap();
-        let stopped = Stopped(m.pid());
-        std::thread::sleep(Duration::from_millis(300));
+        let stopped = Stopped::new(m.pid());
         a.begin("os.stat(M + '/nosuch')");
         // By the number that mountinfo shows for the mount.
         shell(

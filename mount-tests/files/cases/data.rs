@@ -94,7 +94,8 @@ fn u065_allocation() {
         assert!(m.status_number("used_bytes") >= 16 << 20, "it is charged: {}", m.status());
         let (_, text) = shell(m, "fallocate -l $((Q * 2)) $M/fb").failed();
         assert!(text.contains("No space left on device"), "{text}");
-        assert!(wait_until(Duration::from_secs(10), || m.status_number("staged_bytes") == 0));
+        m.wait_for_rest();
+        assert_eq!(m.status_number("staged_bytes"), 0);
         shell(m, "[ \"$(ls -A $M)\" = fa ]").ok();
         assert_eq!(m.status_number("evicted_keys"), 0);
         // Also of what is there already, and with an offset.

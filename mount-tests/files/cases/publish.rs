@@ -1,7 +1,6 @@
 //! Cases on how a value becomes visible.
 
-use crate::cases::{PATIENCE, QUOTA, case, case_with, df_used, python, settle, shell};
-use crate::harness::wait_until;
+use crate::cases::{QUOTA, case, case_with, df_used, python, settle, shell};
 use crate::removal::is_empty_dir;
 
 /// Writers that write the final name in place: nobody meets the half of a value.
@@ -233,6 +232,7 @@ fn u029_an_open_for_both_that_only_reads_costs_nothing() {
         assert_eq!(a.run("read(M + '/rw') == old[:100] + b'new' + old[103:]"), true);
         a.run("fd = os.open(M + '/fresh', os.O_RDWR | os.O_CREAT); os.pwrite(fd, bytes(1 << 20), 0); os.close(fd)");
         assert_eq!(a.int("os.stat(M + '/fresh').st_size"), 1 << 20);
-        assert!(wait_until(PATIENCE, || m.status_number("staged_bytes") == 0) && df_used(m) < QUOTA);
+        m.wait_for_rest();
+        assert!(m.status_number("staged_bytes") == 0 && df_used(m) < QUOTA);
     });
 }

@@ -71,11 +71,9 @@ def replay(before, steps, after):
             if words[0] == 'Kill':
                 signal.pidfd_send_signal(exit_of(int(words[1])), int(words[2])); select.select([exits[int(words[1])]], [], [])
             elif words[0] == 'Evict':
-                # A key is in use until its RELEASE has been handled, which nothing shows.
-                deadline = time.monotonic() + 10
-                while control('evict to=0') or ''.join('-k'[os.path.exists(f'{M}/d/{key}')] for key in (0, 1)) != wanted:
-                    assert time.monotonic() < deadline, step
-                got = wanted
+                # A key is in use until its RELEASE has been handled.
+                at_rest(); control('evict to=0'); at_rest()
+                got = ''.join('-k'[os.path.exists(f'{M}/d/{key}')] for key in (0, 1))
             elif words[0] == 'Remove':
                 control('remove-all tenant=default'); os.makedirs(M + '/d', exist_ok=True)
             else:

@@ -9,6 +9,8 @@ mod reopened;
 mod replaced;
 mod unknown;
 
+#[cfg(feature = "failpoints")]
+use crate::barrier::{Barrier, wait_until_stuck};
 use crate::harness::{Mount, each, each_with};
 use crate::peer::Peer;
 
@@ -287,16 +289,18 @@ fn no_close_fails_for_want_of_its_directory() {
 #[cfg(feature = "failpoints")]
 #[test]
 fn the_last_close_wins_over_an_earlier_one_that_is_still_publishing() {
-    each_with(
-        |b| b.env("FAILPOINTS", "publish.metadata=1*sleep(300)"),
-        |m| {
-            let (mut a, mut b) = (m.peer(), m.peer());
-            a.run("fd = os.open(M + '/k', os.O_CREAT | os.O_WRONLY | os.O_TRUNC)");
-            b.run("fd = os.open(M + '/k', os.O_CREAT | os.O_WRONLY | os.O_TRUNC); os.write(fd, b'last')");
-            a.run("os.close(fd)");
-            b.run("os.close(fd)");
-            // This waits for both closes.
-            assert_eq!(a.text("(os.listdir(M), read(M + '/k'))[1]"), "last");
-        },
-    );
+    each_with(crate::harness::Builder::barriers, |m| {
+        let (mut a, mut b) = (m.peer(), m.peer());
+        a.run("fd = os.open(M + '/k', os.O_CREAT | os.O_WRONLY | os.O_TRUNC)");
+        b.run("fd = os.open(M + '/k', os.O_CREAT | os.O_WRONLY | os.O_TRUNC); os.write(fd, b'last')");
+        let publishing = Barrier::at(m, "publish.metadata");
+        a.run("os.close(fd)");
+        let held = publishing.hold_first();
+        b.begin("os.close(fd)");
+        wait_until_stuck(m, &b);
+        drop(held);
+        assert!(b.finish().get("ok").is_some());
+        // This waits for both closes.
+        assert_eq!(a.text("(os.listdir(M), read(M + '/k'))[1]"), "last");
+    });
 }

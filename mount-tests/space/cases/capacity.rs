@@ -1,7 +1,7 @@
 //! Cases on how much the store holds and what it says of that.
 
-use crate::cases::{PATIENCE, QUOTA, case, case_with, df_used, python, record_bytes, settle, shell};
-use crate::harness::{Mount, fencefs, wait_until};
+use crate::cases::{QUOTA, case, case_with, df_used, python, record_bytes, settle, shell};
+use crate::harness::{Mount, fencefs};
 
 /// A server that only ever writes.
 #[test]
@@ -182,7 +182,8 @@ fn u010_background_eviction_keeps_below_its_watermark() {
             |m| {
                 shell(m, "for i in $(seq 40); do head -c $((Q / 20)) /dev/zero > $M/w$i; done").ok();
                 let used = || m.status_number("used_bytes");
-                assert!(wait_until(PATIENCE, || used() * 100 <= QUOTA * most), "{}", m.status());
+                m.wait_for_rest();
+                assert!(used() * 100 <= QUOTA * most, "{}", m.status());
                 assert!(used() * 100 >= QUOTA * (most - 20), "no more than it must: {}", m.status());
                 m.settle_blocks();
                 let s = rustix::fs::statvfs(m.keys()).unwrap();

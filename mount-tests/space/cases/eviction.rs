@@ -50,7 +50,8 @@ fn u031_a_reader_keeps_what_eviction_takes() {
         a.run("write(M + '/er', b'new')");
         assert_eq!(a.run("read(M + '/er') == b'new' and os.pread(fd, 1 << 23, 0) == v"), true);
         a.run("x.close(); private.close(); os.close(fd)");
-        assert!(wait_until(PATIENCE, || unlinked_and_open(m) == 0), "the space is not given back");
+        m.wait_for_rest();
+        assert_eq!(unlinked_and_open(m), 0, "the space is not given back");
         assert_eq!(m.status_number("unlinked_bytes"), 0);
     });
 }

@@ -58,6 +58,12 @@ impl Store {
         start_thread("fencefs-keeper", run)
     }
 
+    /// Starts the keeper's next round now, for a test that waits until the mount is at rest.
+    #[cfg(feature = "failpoints")]
+    pub(crate) fn hasten_keeper(&self) {
+        self.capacity().wake_keeper();
+    }
+
     /// Periodically starts a thread that proves the ownership of idle tenants' records, so that their next removal is quick.
     pub(in crate::store) fn verify_idle_tenants_when_due(self: &Arc<Self>) {
         self.removing().verifier().start_if_due(limits::LOOK_THROUGH_INTERVAL, || {

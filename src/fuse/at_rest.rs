@@ -1,0 +1,84 @@
+//! (fail points) Lets a test wait until the mount is at rest, by reading an extended attribute.
+//!
+//! Whoever queues work wakes a thread, and the kernel queues a RELEASE before close(2) returns. So no work is
+//! left at a moment when all threads sleep, except for work that waits for a time. Of that, deferred files and
+//! the keeper's next round are brought forward. Deadlines and the pauses before retries are left alone.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use fuser::ReplyXattr;
+
+use super::Fs;
+
+/// The attribute. Every inode has it, and its value is empty.
+pub(super) const ATTRIBUTE: &str = "user.fencefs.at_rest";
+
+const PATIENCE: Duration = Duration::from_secs(60);
+const POLL: Duration = Duration::from_millis(1);
+const OWN_THREAD: &str = "fencefs-at-rest";
+/// Threads that run by the clock, and so never come to rest.
+const PERIODIC: [&str; 4] = [OWN_THREAD, "fencefs-timer", "fencefs-watch", "fencefs-horizon"];
+/// Threads that end with their work, and may sleep in the middle of it. The kernel cuts names to 15 bytes,
+/// so an attempt at a removal has the name of the agent, and is not among them.
+const TEMPORARY: [&str; 2] = ["fencefs-trash", "fencefs-walk"];
+
+/// Answers once the mount is at rest, or with ETIMEDOUT.
+pub(super) fn answer(fs: &Arc<Fs>, size: u32, reply: ReplyXattr) {
+    let fs = Arc::clone(fs);
+    let started = crate::sync::spawn(OWN_THREAD, move || match (comes_to_rest(&fs), size) {
+        (false, _) => reply.error(fuser::Errno::ETIMEDOUT),
+        (true, 0) => reply.size(0),
+        (true, _) => reply.data(&[]),
+    });
+    if let Err(e) = started {
+        log::warn!("cannot wait until the mount is at rest: {e}");
+    }
+}
+
+fn comes_to_rest(fs: &Arc<Fs>) -> bool {
+    let deadline = Instant::now() + PATIENCE;
+    if !all_threads_sleep_by(deadline) {
+        return false;
+    }
+    fs.publish_all_deferred();
+    fs.workers.settle(PATIENCE);
+    fs.store.hasten_keeper();
+    all_threads_sleep_by(deadline)
+}
+
+/// Threads are read one after another. They have slept at the same time if none ran between two readings.
+fn all_threads_sleep_by(deadline: Instant) -> bool {
+    while Instant::now() < deadline {
+        let first = sleeping_threads();
+        if first.is_some() && first == sleeping_threads() {
+            return true;
+        }
+        std::thread::sleep(POLL);
+    }
+    false
+}
+
+/// How often each thread has gone to sleep, by its id. `None` if one of them is at work.
+fn sleeping_threads() -> Option<BTreeMap<OsString, u64>> {
+    let mut sleeps = BTreeMap::new();
+    for thread in std::fs::read_dir("/proc/self/task").ok()?.flatten() {
+        let status = std::fs::read_to_string(thread.path().join("status")).ok()?;
+        let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+        let name = field("Name:")?;
+        // A new thread has the name of its parent until it first runs, and has not slept until then.
+        let count = field("voluntary_ctxt_switches:")?.parse().ok()?;
+        if PERIODIC.contains(&name) && count > 0 {
+            continue;
+        }
+        // A thread that pauses has more to do. One that awaits work sleeps in another function.
+        let function = std::fs::read_to_string(thread.path().join("wchan")).unwrap_or_default();
+        if TEMPORARY.contains(&name) || !field("State:")?.starts_with('S') || function.contains("nanosleep") {
+            return None;
+        }
+        sleeps.insert(thread.file_name(), count);
+    }
+    Some(sleeps)
+}
