@@ -16,8 +16,11 @@ use serde_json::Value;
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(180);
 
+/// The modules that take most of a peer's start.
+const SLOW_IMPORTS: &str = "import hashlib, shutil, signal, site, subprocess, tempfile; site.main()";
+
 const INTERPRETER: &str = r#"
-import errno, fcntl, hashlib, json, mmap, os, shutil, signal, stat, subprocess, sys, tempfile, threading, time
+import errno, fcntl, functools, json, mmap, os, stat, sys, threading, time
 M, R, W = sys.argv[1:4]
 def read(path):
     with open(path, 'rb') as f: return f.read()
@@ -32,19 +35,19 @@ def becomes(uid, groups=()):
     os.setgroups(groups); os.setgid(uid); os.setuid(uid)
 failed_threads = []
 threading.excepthook = lambda failure: failed_threads.append(repr(failure.exc_value))
+@functools.lru_cache(4096)
+def compiled_step(line):
+    try: return compile(json.loads(line), 'step', 'eval')
+    except SyntaxError: return compile(json.loads(line), 'step', 'exec')
 for line in sys.stdin:
-    source = json.loads(line)
     try:
-        try: code = compile(source, 'step', 'eval')
-        except SyntaxError: code = None
-        if code is None: exec(source, globals()); result = None
-        else: result = eval(code, globals())
+        result = eval(compiled_step(line), globals())
         if isinstance(result, bytes): result = result.decode('latin-1')
         answer = {'ok': result}
     except OSError as e: answer = {'errno': errno.errorcode.get(e.errno, str(e)), 'text': repr(e)}
     except BaseException as e: answer = {'exception': repr(e)}
     if failed_threads: answer = {'exception': f'in a thread: {failed_threads}'}
-    print(json.dumps(answer), flush=True)
+    sys.stdout.write(json.dumps(answer) + '\n')
 "#;
 
 /// The interpreter itself: what `PATH` finds may be a script that looks for it, for most of a second.
@@ -68,8 +71,17 @@ pub(crate) struct Peer {
 impl Peer {
     /// Starts one, with what `M`, `R` and `W` are to it.
     pub(crate) fn start(directories: [&Path; 3]) -> Peer {
+        Peer::with_imports(SLOW_IMPORTS, directories)
+    }
+
+    /// The same without the slow imports, for a test that starts many peers.
+    pub(crate) fn start_bare(directories: [&Path; 3]) -> Peer {
+        Peer::with_imports("", directories)
+    }
+
+    fn with_imports(imports: &str, directories: [&Path; 3]) -> Peer {
         let mut child = Command::new(python3())
-            .args(["-u", "-c", INTERPRETER])
+            .args(["-uS", "-c", &format!("{imports}{INTERPRETER}")])
             .args(directories)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

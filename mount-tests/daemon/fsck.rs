@@ -128,7 +128,7 @@ fn a_store_on_a_full_disk_is_checked() {
     let script = "echo x > $D/k; $F umount $W/mnt; rm $S/lock; cat /dev/zero > $W/disk/rest || true
         dd if=/dev/zero of=$W/disk/crumbs bs=1k oflag=dsync || true
         $F fsck $S | grep -q '^1 records, 0 errors'; [ ! -s $S/lock ]
-        exec 9<$S/lock; flock 9; refused 'held by another process' $F fsck $S; flock -u 9
+        exec 9<$S/lock; flock 9; refused 'held by another process' $F fsck $S; exec 9<&-
         rm $W/disk/rest $W/disk/crumbs; $F fsck $S | grep -q '^1 records, 0 errors'; [ -s $S/lock ]";
     on_disk(&Builder::new().mount(), "32M", "", "", script);
 }

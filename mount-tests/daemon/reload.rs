@@ -8,7 +8,7 @@ use std::time::Duration;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
 use super::supervise::kill;
-use crate::harness::{BINARY, Builder, Mount, Output, can_mount, run};
+use crate::harness::{BINARY, Builder, Mount, Output, can_mount, run, wait_until};
 
 pub(super) fn reload(m: &Mount, options: &[&str]) -> Output {
     run(Command::new(BINARY).args(["mount", "--reload"]).args([&m.store, &m.mnt]).args(options))
@@ -59,11 +59,33 @@ fn a_reload_applies_new_options_or_fails_and_keeps_the_old_ones() {
 /// Inode numbers tell 128 daemons apart by their highest bits, so the default is a few more. `FENCEFS_TEST_RELOADS` sets another count.
 #[test]
 fn a_volume_outlives_any_number_of_reloads() {
+    let reloads = std::env::var("FENCEFS_TEST_RELOADS").map_or(131, |text| text.parse().unwrap());
+    // A daemon serves for half a second at least, so that no call meets two hand-overs. Waiting for the engine
+    // does the same in less time.
+    reload_under_load(reloads, "release.at_once=return", |m| {
+        assert!(engine_advances(m), "the engine has stopped");
+    });
+}
+
+#[test]
+fn a_volume_outlives_reloads_that_follow_each_other_at_once() {
+    reload_under_load(6, "", |_| ());
+}
+
+/// Waits until the engine has ended the round that it is in. It deletes this file after each round.
+fn engine_advances(m: &Mount) -> bool {
+    let mark = m.scratch.join("round");
+    fs::write(&mark, "").unwrap();
+    wait_until(Duration::from_secs(30), || !mark.exists())
+}
+
+fn reload_under_load(reloads: u64, fail_points: &str, after_each: impl Fn(&Mount)) {
     if !can_mount() {
         return;
     }
-    let reloads = std::env::var("FENCEFS_TEST_RELOADS").map_or(131, |text| text.parse().unwrap());
-    let m = Builder::new().size("100M").longer_by(Duration::from_secs(4 * reloads)).mount();
+    let mut m = Builder::new().size("100M").longer_by(Duration::from_secs(4 * reloads)).prepare();
+    m.set_env("FAILPOINTS", fail_points);
+    m.mount();
     m.shell("mkdir -p $R/team/d $W/volume; echo old > $R/team/old; mount --bind $R/team $W/volume").ok();
     let (mut engine, mut reader) = (m.peer(), m.peer());
     // The bind mount goes with the engine's directory, also if the test fails.
@@ -72,22 +94,24 @@ fn a_volume_outlives_any_number_of_reloads() {
     reader.run("path = os.open(R + '/team/old', os.O_PATH); os.unlink(R + '/team/old')");
     engine.begin(
         "n = 0
-while not os.path.exists(W + '/enough'):
+while n < 50 or not os.path.exists(W + '/enough'):
     n += 1; key, value = f'{n % 50}', b'%d' % n * 999
     write(key + '.tmp', value); os.rename(key + '.tmp', key)
     assert read(key) == value
-    time.sleep(0.02)",
+    if os.path.exists(W + '/round'): os.unlink(W + '/round')
+    time.sleep(0.01)",
     );
     for n in 1..=reloads {
         reload(&m, &["--preset=engines", &format!("--size={}M", 100 + n)]).ok();
         // No later file may be taken for the deleted one.
         assert_eq!(reader.error("read(f'/proc/self/fd/{path}')"), "ESTALE", "after {n} reloads");
+        after_each(&m);
     }
     fs::write(m.scratch.join("enough"), "").unwrap();
     let answer = engine.finish();
     assert!(answer.get("ok").is_some(), "{answer}");
     kill(&m);
-    engine.run("assert n > 100 and read(key) == value and len(os.listdir('.')) == 50");
+    engine.run("assert read(key) == value and len(os.listdir('.')) == 50");
     assert_eq!(m.status_number("quota_bytes"), (100 + reloads) << 20);
 }
 

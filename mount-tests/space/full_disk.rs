@@ -23,7 +23,7 @@ pub(crate) fn on_filesystem(m: &Mount, size: &str, mkfs: &str, mount: &str, scri
     m.shell(&format!(
         "set -e; F={BINARY}; mkdir -p $W/disk $W/mnt; truncate -s {size} $W/img; {mkfs} $W/img > /dev/null
          mount -o loop $W/img $W/disk; S=$W/disk/store; D=$W/mnt/default
-         end() {{ $F umount --lazy $W/mnt || true; chattr -i $W/mnt || true; for i in $(seq 300); do umount $W/disk 2>/dev/null && break; sleep 0.1; done; }}
+         end() {{ $F umount --lazy $W/mnt || true; chattr -i $W/mnt || true; umount --lazy $W/disk || true; }}
          trap end EXIT
          $F mount $S $W/mnt {mount}
          used() {{ python3 -c \"import json; print(json.load(open('$W/mnt/.fencefs/status'))['$1'])\"; }}

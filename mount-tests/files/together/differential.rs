@@ -89,16 +89,13 @@ def guards(side, d, name, uid, perm):
     os.setxattr(d + name, 'system.posix_acl_access', struct.pack('<I', 2) + b''.join(struct.pack('<HHI', *e) for e in entries))
 "#;
 
-/// Makes both directories anew.
+/// Empties both directories, and gives them a mode.
 const FRESH: &str = r#"
 def fresh(mode):
     for d in (M + '/shared', W + '/shared'):
-        # What a killed process was writing is given up a moment after its end.
-        end = time.monotonic() + 10
-        while os.path.lexists(d): shutil.rmtree(d, ignore_errors=time.monotonic() < end)
-        os.mkdir(d)
-        os.chown(d, 1502, 1600)
-        os.chmod(d, mode)
+        if not os.path.exists(d): os.mkdir(d); os.chown(d, 1502, 1600)
+        for name in os.listdir(d): os.unlink(f'{d}/{name}')
+        if stat.S_IMODE(os.stat(d).st_mode) != mode: os.chmod(d, mode)
 "#;
 
 /// What each process does when all go at once: everything but take keys away, on keys that are always there; or, in a store that evicts
@@ -281,6 +278,8 @@ pub(crate) struct Stage<'a> {
     mount: &'a Mount,
     peers: Vec<Peer>,
     root: Peer,
+    /// What a killed process was writing is given up a moment after its end.
+    has_killed: bool,
 }
 
 /// What a program came to.
@@ -294,7 +293,7 @@ pub(crate) enum End {
 
 /// A process of one of the users.
 fn start(mount: &Mount, (uid, groups): (u32, &str)) -> Peer {
-    let mut peer = mount.peer();
+    let mut peer = Peer::start_bare([&mount.keys(), &mount.mnt, &mount.scratch]);
     peer.run(PRELUDE);
     peer.run(&format!("os.umask(0); becomes({uid}, {groups})"));
     peer
@@ -305,19 +304,26 @@ impl<'a> Stage<'a> {
         mount.shell("chmod 755 $M $R $W $W/..").ok();
         let mut root = start(mount, USERS[ROOT]);
         root.run(FRESH);
-        Stage { mount, peers: USERS.map(|user| start(mount, user)).into(), root }
+        Stage { mount, peers: USERS.map(|user| start(mount, user)).into(), root, has_killed: false }
     }
 
     /// Kills a process while it has a file open, and starts another in its place.
     fn kills(&mut self, who: usize) {
         self.peers[who].kill();
         self.peers[who] = start(self.mount, USERS[who]);
+        self.has_killed = true;
     }
 
-    /// Both directories anew, with nothing open.
+    /// Both directories empty, with nothing open.
     fn begins(&mut self, directory: &str) {
         for peer in &mut self.peers {
-            peer.run("both(closes)");
+            peer.begin("both(closes)");
+        }
+        for peer in &mut self.peers {
+            assert!(peer.finish().get("ok").is_some());
+        }
+        if std::mem::take(&mut self.has_killed) {
+            self.mount.wait_for_rest();
         }
         self.root.run(&format!("fresh({directory})"));
     }

@@ -7,7 +7,8 @@ use crate::harness::{each, is_linux_at_least};
 
 /// One process. It runs the calls that it reads from its socket.
 const WORKER: &str = r#"
-import _thread, ctypes, errno, os, sys
+# Hundreds of these start, so they import only what is built into the interpreter.
+import _thread, errno, posix as os, sys
 FLAGS = {'put': os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 'append': os.O_WRONLY | os.O_CREAT | os.O_APPEND,
          'part': os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND,
          'exclusive': os.O_WRONLY | os.O_CREAT | os.O_EXCL, 'path': os.O_PATH, 'read': os.O_RDONLY}
@@ -23,7 +24,7 @@ def serve(source, top, sockets, me, fd):
         elif name == 'Mark': os.setxattr(fd, f'user.{me}', b'1')
         elif name == 'CloseDuplicate': os.close(os.dup(fd))
         elif name == 'Close': closed, fd = fd, -1; os.close(closed)
-        elif name == 'RenameSelf': ctypes.CDLL(None).prctl(15, b'worker', 0, 0, 0)
+        elif name == 'RenameSelf': os.write(os.open('/proc/thread-self/comm', os.O_WRONLY), b'worker')
         elif name == 'Unlink': os.unlink(f'{top}/d/{key}')
         elif name == 'UnlinkByKey': os.setgid(1503); os.setuid(1503); os.unlink(f'{top}/.fencefs/by-key/d%2F{key}')
         elif name == 'Pid': return str(os.getpid())
@@ -32,7 +33,7 @@ def serve(source, top, sockets, me, fd):
         elif name == 'Spawn': _thread.start_new_thread(serve, (source, top, sockets, me + 1, -1))
         elif name == 'Exec':
             os.dup2(fd, 1); os.set_inheritable(fd, True)
-            os.execv(sys.executable, [sys.executable, '-c', f'{source}\nos.write({sockets[me]}, b"=")\nserve{source, top, sockets, me, fd}'])
+            os.execv(sys.executable, [sys.executable, '-IS', '-c', f'{source}\nos.write({sockets[me]}, b"=")\nserve{source, top, sockets, me, fd}'])
     while words := os.read(sockets[me], 99).decode().split():
         try: outcome = call(*words) or ''
         except OSError as e: outcome = errno.errorcode[e.errno]

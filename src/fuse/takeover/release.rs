@@ -142,6 +142,12 @@ impl Gate {
     }
 }
 
+/// A test that makes sure itself that its clients have come back can do without this wait.
+fn least_service() -> Duration {
+    fail::fail_point!("release.at_once", |_| Duration::ZERO);
+    LEAST_SERVICE
+}
+
 /// What is needed to let go.
 #[derive(Clone)]
 pub(in crate::fuse) struct ReleasePlan {
@@ -169,7 +175,7 @@ impl ReleasePlan {
     pub(in crate::fuse) fn let_go(&self, mountpoint: &Path, connection: u32) -> Result<()> {
         let Some(fs) = self.fs.upgrade() else { return Ok(()) };
         // Who was sent back to look its path up again comes back, and is sent back once only.
-        std::thread::sleep(LEAST_SERVICE.saturating_sub(self.begun.elapsed()));
+        std::thread::sleep(least_service().saturating_sub(self.begun.elapsed()));
         // Through this the loops are led away. It is opened while they still answer.
         let root = rustix::fs::openat(CWD, mountpoint, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
             .map_err(|e| Error::os(format!("cannot open {}", mountpoint.display()), e))?;

@@ -79,8 +79,12 @@ fn place(store: &Store, key: &[u8]) -> (NodeId, Vec<u8>) {
     (parts.iter().fold(default_dir(store), below), name)
 }
 
-fn rig(durability: Durability) -> Bench {
-    let bench = Bench::new(StoreSettings { durability, evicts: false, ..StoreSettings::default() });
+/// Makes an empty store. Most of these tests' time goes into making stores, and on a disk into waiting for its
+/// journal. So each operation meets one fault on the disk, and most meet the others in memory.
+type Medium = fn(StoreSettings) -> Bench;
+
+fn rig(medium: Medium, durability: Durability) -> Bench {
+    let bench = medium(StoreSettings { durability, evicts: false, ..StoreSettings::default() });
     let dir = default_dir(&bench);
     put(&bench, b"k", b"the old value").unwrap();
     put(&bench, b"target", b"what stood at the target").unwrap();
@@ -116,7 +120,7 @@ fn failing<T>(nth: usize, (errno, for_good): (i32, bool), work: impl FnOnce() ->
 
 /// Returns the tree that `operation` produces when nothing fails.
 fn outcome(operation: Operation, durability: Durability) -> Tree {
-    let bench = rig(durability);
+    let bench = rig(Bench::in_memory, durability);
     operation.1(&bench).unwrap_or_else(|e| panic!("{}: {e}", operation.0));
     tree(&bench)
 }
@@ -167,7 +171,11 @@ fn sweep(durability: Durability, faults: &[(i32, bool)]) {
     for operation in OPERATIONS {
         let after = outcome(operation, durability);
         for &fault in faults {
-            let mut bench = rig(durability);
+            // Only on a disk do long keys take a block of their own, or overflow an attribute.
+            let has_long_keys = ["block", "copy", "long"].iter().any(|word| operation.0.contains(word));
+            let medium =
+                if has_long_keys || durability == Durability::Rename { Bench::new } else { Bench::in_memory };
+            let mut bench = rig(medium, durability);
             let before = tree(&bench);
             for nth in 0.. {
                 let (done, calls) = failing(nth, fault, || operation.1(&bench));
@@ -183,7 +191,7 @@ fn sweep(durability: Durability, faults: &[(i32, bool)]) {
                 }
                 if !found.is_empty() || tree(&bench) != before {
                     drop(bench);
-                    bench = rig(durability);
+                    bench = rig(medium, durability);
                 }
             }
         }
@@ -203,8 +211,8 @@ fn an_error_at_any_call_leaves_the_old_state_or_the_new_one_where_all_is_synced(
 }
 
 /// Like [`rig`], with all values on the disk. A failed sync of the filesystem costs those that are not.
-fn synced_rig() -> Bench {
-    let bench = rig(Durability::Rename);
+fn synced_rig(medium: Medium) -> Bench {
+    let bench = rig(medium, Durability::Rename);
     bench.sync_names().unwrap();
     bench
 }
@@ -212,7 +220,7 @@ fn synced_rig() -> Bench {
 #[test]
 fn an_error_at_any_call_of_a_stop_leaves_no_wrong_checkpoint() {
     for nth in 0.. {
-        let mut bench = synced_rig();
+        let mut bench = synced_rig(Bench::new);
         let before = tree(&bench);
         let (closed, calls) = failing(nth, FAULTS[0], || bench.close());
         bench.reopen();
@@ -229,7 +237,7 @@ fn an_error_at_any_call_of_a_stop_leaves_no_wrong_checkpoint() {
 fn an_error_at_any_call_of_a_start_or_a_stop_loses_nothing() {
     for fault in FAULTS {
         for nth in 0.. {
-            let mut bench = synced_rig();
+            let mut bench = synced_rig(if fault == FAULTS[0] { Bench::new } else { Bench::in_memory });
             let before = tree(&bench);
             // Every second round starts from a checkpoint, and every third has a failing stop.
             let (_, stop_calls) = if nth % 3 == 2 {
