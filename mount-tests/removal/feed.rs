@@ -7,6 +7,7 @@ use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::harness::{BINARY, Builder, Mount, wait_until};
+use crate::machine::can_mount;
 use crate::peer::Peer;
 use crate::removal::{Control, OTHER, OWNER, PATIENCE, remove};
 
@@ -35,6 +36,9 @@ fn wait_for_read(pid: i64, fd: i64) {
 
 #[test]
 fn evictions_expiries_and_removals_are_reported_from_the_open_on() {
+    if !can_mount() {
+        return;
+    }
     let m = Builder::new().mount();
     let (mut peer, mut control) = (reader(&m), Control::open(&m));
     m.shell("mkdir -p $R/a/dir $R/b; echo v > $R/a/before").ok();
@@ -71,6 +75,9 @@ fn evictions_expiries_and_removals_are_reported_from_the_open_on() {
 
 #[test]
 fn only_who_may_list_a_key_hears_of_it() {
+    if !can_mount() {
+        return;
+    }
     let m = Builder::new().arg("--allow-other").mount();
     m.shell(&format!(
         "cd $R; mkdir -p a/open a/unlisted/sub a/closed/sub a/acl b; echo v | tee a/{{open,unlisted,unlisted/sub,closed/sub,acl}}/k b/k
@@ -97,6 +104,9 @@ os.setxattr(R + '/a/acl', 'system.posix_acl_access', struct.pack('<I', 2) + b''.
 
 #[test]
 fn a_blocked_reader_takes_signals_and_holds_up_no_hand_over() {
+    if !can_mount() {
+        return;
+    }
     let m = Builder::new().arg("--supervise").mount();
     let [mut killed, mut blocked, mut polling] = [(); 3].map(|()| reader(&m));
     for peer in [&mut killed, &mut blocked] {
@@ -119,6 +129,9 @@ fn a_blocked_reader_takes_signals_and_holds_up_no_hand_over() {
 
 #[test]
 fn the_command_prints_the_feed_and_ends_with_an_unmount() {
+    if !can_mount() {
+        return;
+    }
     let mut m = Builder::new().mount();
     let mut events = Command::new(BINARY).arg("events").arg(&m.mnt).stdout(Stdio::piped()).spawn().unwrap();
     let open = format!("ls -l /proc/{}/fd | grep -c .fencefs/events || true", events.id());

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::barrier::{Barrier, wait_until_stuck};
 use crate::harness::{Builder, Mount, each_with, wait_until};
+use crate::machine::can_mount;
 use crate::removal::{Control, PATIENCE, tenant};
 
 /// How many requests of a kind the daemon has answered.
@@ -41,6 +42,9 @@ fn writers_wait_side_by_side_and_look_ups_pass_them() {
 /// Without permission checks in the kernel, a bare name leaves no request but the locked one to wait in.
 #[test]
 fn calls_behind_one_that_has_waited_locked_do_not_wait_again() {
+    if !can_mount() {
+        return;
+    }
     let mut m = Builder::new()
         .arg("--fence-wait=3s")
         .arg("--no-allow-other")

@@ -1,6 +1,7 @@
 //! The files of `.fencefs` under ordinary tools.
 
 use crate::harness::{Builder, each};
+use crate::machine::can_mount;
 use crate::removal::Control;
 
 #[test]
@@ -28,6 +29,9 @@ fn no_way_of_copying_gives_an_empty_file() {
 
 #[test]
 fn a_batch_takes_comments_and_a_failure_names_its_line() {
+    if !can_mount() {
+        return;
+    }
     let m = Builder::new().mount();
     let mut control = Control::open(&m);
     control.send("# limits\n\nquota tenant=default bytes=1M").unwrap();
