@@ -58,6 +58,11 @@ pub(crate) fn can_inspect_daemons() -> bool {
     can_mount_with(CapabilitySet::SYS_PTRACE)
 }
 
+/// Whether a mount can be handed to another daemon, by a reload or a take-over.
+pub(crate) fn can_hand_over() -> bool {
+    can_mount_with(CapabilitySet::SYS_PTRACE | CapabilitySet::NET_ADMIN)
+}
+
 /// Whether the kernel can be made to drop a mount's cached entries.
 pub(crate) fn can_drop_caches() -> bool {
     let file = OpenOptions::new().write(true).open("/proc/sys/vm/drop_caches");

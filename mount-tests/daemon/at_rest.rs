@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::harness::{Builder, can_mount, scheduled, wait_until};
+use crate::harness::{Builder, scheduled, wait_until};
+use crate::machine::can_inspect_daemons;
 
 /// With four event loops.
 const MOST_THREADS: usize = 20;
@@ -10,7 +11,7 @@ const MOST_WAKES_A_SECOND: u64 = 3;
 
 #[test]
 fn an_idle_daemon_has_few_threads_wakes_seldom_and_reads_nothing() {
-    if !can_mount() {
+    if !can_inspect_daemons() {
         return;
     }
     let m = Builder::new().arg("--event-loops=4").mount();

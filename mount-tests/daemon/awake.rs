@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::harness::{Builder, Mount, can_mount, wait_until};
+use crate::harness::{Builder, Mount, wait_until};
 
 const WAKE_LATENCY: &str = "/dev/cpu_dma_latency";
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -36,7 +36,7 @@ fn is_ever_held(m: &Mount) -> bool {
 #[test]
 #[cfg(feature = "failpoints")]
 fn on_a_large_machine_only_the_event_loop_stays_awake() {
-    if !can_mount() {
+    if !crate::machine::can_inspect_daemons() {
         return;
     }
     let m = Builder::new().env("FAILPOINTS", "machine.large=return").mount();
@@ -48,7 +48,10 @@ fn on_a_large_machine_only_the_event_loop_stays_awake() {
 
 #[test]
 fn while_requests_come_and_only_then() {
-    if !can_mount() || fs::OpenOptions::new().write(true).open(WAKE_LATENCY).is_err() {
+    if !crate::machine::can_inspect_daemons() {
+        return;
+    }
+    if fs::OpenOptions::new().write(true).open(WAKE_LATENCY).is_err() {
         println!("skipped: {WAKE_LATENCY} cannot be written here");
         return;
     }

@@ -4,6 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use crate::harness::{BINARY, Builder, Mount, each_with, wait_until};
+use crate::machine::can_hand_over;
 
 const LOOPS: usize = 8;
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -42,6 +43,9 @@ fn ask_alone(m: &Mount) {
 
 #[test]
 fn loops_that_stand_by_are_handed_over_and_end_with_the_mount() {
+    if !can_hand_over() {
+        return;
+    }
     each_with(
         |b| with_loops(b).shipped(true),
         |m| {
@@ -68,6 +72,9 @@ fn loops_that_stand_by_are_handed_over_and_end_with_the_mount() {
 #[test]
 #[cfg(feature = "failpoints")]
 fn a_loop_that_hangs_holds_up_no_get() {
+    if !crate::machine::can_inspect_daemons() {
+        return;
+    }
     each_with(
         |b| with_loops(b).unsupervised().env("FAILPOINTS", &format!("close.last={}*pause", LOOPS - 1)),
         |m| {
@@ -158,6 +165,9 @@ fn handlers() -> std::collections::BTreeMap<&'static str, usize> {
 #[test]
 #[cfg(feature = "failpoints")]
 fn no_kind_of_request_stops_the_mount_while_it_hangs() {
+    if !crate::machine::can_inspect_daemons() {
+        return;
+    }
     if !crate::harness::can_mount() {
         return;
     }

@@ -1,7 +1,7 @@
 //! `--allow-idmap`: containers with a user namespace, and the daemon's own access checks when requests name no user.
 
 use crate::harness::{BINARY, Builder, Mount, can_mount};
-use crate::machine::has_linux;
+use crate::machine::{can_hand_over, has_linux};
 
 /// Shell functions. `pod SOURCE SCRIPT` runs a script as root of a container, in an idmapped mount of SOURCE. `as USER GROUP SCRIPT`
 /// runs one as another user. The tenant `a` is a volume with an fsGroup.
@@ -76,6 +76,9 @@ fn users_of_the_host_keep_their_rights_and_gain_none() {
 
 #[test]
 fn a_take_over_keeps_the_choice_of_the_first_daemon() {
+    if !can_hand_over() {
+        return;
+    }
     if !can_map() {
         return;
     }

@@ -1,14 +1,14 @@
 //! The store's quota lasts as long as the mount, and a share of the disk follows the disk.
 
 use super::supervise::{PATIENCE, hand_on, kill};
-use crate::harness::{Builder, can_mount, fencefs, wait_until};
-use crate::machine::has_linux;
+use crate::harness::{Builder, fencefs, wait_until};
+use crate::machine::{can_hand_over, has_linux};
 
 const MIB: u64 = 1 << 20;
 
 #[test]
 fn a_quota_outlasts_daemons_and_its_reserves_block_no_mount() {
-    if !can_mount() {
+    if !can_hand_over() {
         return;
     }
     let mut m = Builder::new().arg("--supervise").size("4MiB").mount();
@@ -34,7 +34,7 @@ fn a_quota_outlasts_daemons_and_its_reserves_block_no_mount() {
 
 #[test]
 fn a_share_follows_the_disk_and_a_new_size_replaces_a_kept_quota() {
-    if !can_mount() || !has_linux(6, 6) {
+    if !can_hand_over() || !has_linux(6, 6) {
         return;
     }
     let script = format!(

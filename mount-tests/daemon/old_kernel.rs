@@ -9,6 +9,7 @@ use serde_json::json;
 use super::event_loops::loops;
 use super::supervise::{PATIENCE, hand_on, kill};
 use crate::harness::{Builder, Mount, can_mount, is_linux_at_least, wait_until};
+use crate::machine::can_hand_over;
 
 const OLD_KERNEL: &str =
     "kernel.passthrough=return;kernel.resend=return;kernel.epoch=return;kernel.prune=return";
@@ -45,6 +46,9 @@ fn the_mount_says_what_the_kernel_lacks_and_copies_as_with_passthrough_off() {
 /// The next daemon does not know which keys the kernel has cached, so it could not invalidate them when they go.
 #[test]
 fn no_key_is_found_that_went_after_a_restart() {
+    if !can_hand_over() {
+        return;
+    }
     let Some(m) = supervised("") else { return };
     let (device, bind) = (fs::metadata(&m.mnt).unwrap().dev(), m.scratch.join("bind"));
     fs::create_dir(&bind).unwrap();
@@ -88,7 +92,7 @@ fn a_rename_that_the_kernel_missed_is_seen() {
 /// The kernel cannot resend the opens that wait during a hand-over.
 #[test]
 fn no_call_fails_in_a_hand_over() {
-    if !can_mount() {
+    if !can_hand_over() {
         return;
     }
     let m = old("").arg("--supervise").mount();

@@ -12,7 +12,8 @@ use rustix::process::{Signal, kill_process};
 
 use super::reload::reload;
 use super::supervise::{PATIENCE, kill};
-use crate::harness::{BINARY, Builder, Mount, can_mount, is_alive, run, wait_for_end, wait_until};
+use crate::harness::{BINARY, Builder, Mount, is_alive, run, wait_for_end, wait_until};
+use crate::machine::can_hand_over;
 use crate::peer::Peer;
 
 /// A mount that has been upgraded to today's program, and an engine that has worked in it since before that.
@@ -55,7 +56,7 @@ impl Upgraded {
 }
 
 fn under_each_supervisor(body: impl Fn(&mut Upgraded)) {
-    if !can_mount() {
+    if !can_hand_over() {
         return;
     }
     let programs = std::env::var_os("FENCEFS_TEST_SUPERVISORS").unwrap_or_else(|| BINARY.into());

@@ -300,6 +300,9 @@ fn settings_may_change_between_mounts() {
 #[test]
 #[cfg(feature = "failpoints")]
 fn a_daemon_killed_in_the_kernels_arms_holds_nobody() {
+    if !crate::machine::can_inspect_daemons() {
+        return;
+    }
     // The fence closes, and stays closed: first hiding fails, until a program waits at it, later the deletion.
     let steps = "removal.hide=7*return->off;removal.delete=return";
     each_with(

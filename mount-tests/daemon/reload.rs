@@ -9,6 +9,7 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
 use super::supervise::kill;
 use crate::harness::{BINARY, Builder, Mount, Output, can_mount, run, wait_until};
+use crate::machine::can_hand_over;
 
 pub(super) fn reload(m: &Mount, options: &[&str]) -> Output {
     run(Command::new(BINARY).args(["mount", "--reload"]).args([&m.store, &m.mnt]).args(options))
@@ -16,7 +17,7 @@ pub(super) fn reload(m: &Mount, options: &[&str]) -> Output {
 
 #[test]
 fn a_reload_applies_new_options_or_fails_and_keeps_the_old_ones() {
-    if !can_mount() {
+    if !can_hand_over() {
         return;
     }
     let m = Builder::new().size("100M").arg("--supervise").mount();
@@ -80,7 +81,7 @@ fn engine_advances(m: &Mount) -> bool {
 }
 
 fn reload_under_load(reloads: u64, fail_points: &str, after_each: impl Fn(&Mount)) {
-    if !can_mount() {
+    if !can_hand_over() {
         return;
     }
     let mut m = Builder::new().size("100M").longer_by(Duration::from_secs(4 * reloads)).prepare();
@@ -117,7 +118,7 @@ while n < 50 or not os.path.exists(W + '/enough'):
 
 #[test]
 fn a_reload_seals_the_mountpoint() {
-    if !can_mount() {
+    if !can_hand_over() {
         return;
     }
     let mut m = Builder::new().arg("--no-seal-mountpoint").mount();
@@ -159,7 +160,7 @@ fn nothing_is_made_without_the_drive() {
 #[test]
 #[cfg(feature = "failpoints")]
 fn a_reload_that_fails_late_keeps_the_quota_and_seals_nothing() {
-    if !can_mount() {
+    if !crate::machine::can_hand_over() {
         return;
     }
     let mut m = Builder::new()
@@ -177,7 +178,7 @@ fn a_reload_that_fails_late_keeps_the_quota_and_seals_nothing() {
 
 #[test]
 fn a_reload_warns_of_a_size_that_evicts_most_values() {
-    if !can_mount() {
+    if !can_hand_over() {
         return;
     }
     let m = Builder::new().size("2M").arg("--supervise").mount();

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::harness::{BINARY, Builder, can_mount, each, fencefs, run};
+use crate::machine::needs;
 
 #[test]
 fn strangers_survive_and_symlinks_are_not_followed() {
@@ -266,6 +267,12 @@ fn a_filesystem_that_cannot_rename_as_needed_is_refused() {
 /// The kernel lets two filesystems stand on another one: a mount whose store is on a disk leaves room for an overlay.
 #[test]
 fn an_overlay_stands_on_a_mount() {
+    let filesystem = rustix::fs::statfs(std::env::temp_dir()).unwrap().f_type;
+    if !can_mount()
+        || !needs("a temporary directory outside an overlay", filesystem != libc::OVERLAYFS_SUPER_MAGIC)
+    {
+        return;
+    }
     each(|m| {
         m.shell(
             "mkdir -p $M/lower/sub $W/upper $W/work $W/over; echo below > $M/lower/sub/k

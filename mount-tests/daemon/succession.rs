@@ -7,7 +7,8 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::supervise::{PATIENCE, kill};
-use crate::harness::{BINARY, Builder, Mount, can_mount, run, wait_until};
+use crate::harness::{BINARY, Builder, Mount, run, wait_until};
+use crate::machine::can_hand_over;
 
 /// Starts a supervisor as a pod does, and returns it once its log has `awaited`.
 fn start(m: &Mount, name: &str, options: &[&str], awaited: &str) -> Child {
@@ -28,7 +29,7 @@ fn wait_for_log(m: &Mount, name: &str, awaited: &str) {
 
 #[test]
 fn a_successor_takes_the_mount_and_a_failed_one_gives_it_back() {
-    if !can_mount() {
+    if !can_hand_over() {
         return;
     }
     let mut m = Builder::new().prepare();
@@ -74,7 +75,7 @@ fn a_successor_takes_the_mount_and_a_failed_one_gives_it_back() {
 
 #[test]
 fn a_view_is_taken_over_only_for_its_own_tenant() {
-    if !can_mount() {
+    if !can_hand_over() {
         return;
     }
     let mut m = Builder::new().tenant("a").arg("--supervise").mount();

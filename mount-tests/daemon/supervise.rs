@@ -16,6 +16,7 @@ use crate::fleet::etcd::Cluster;
 #[cfg(feature = "failpoints")]
 use crate::harness::is_held_in_the_kernel;
 use crate::harness::{BINARY, Builder, Mount, can_mount, each_with, fencefs, is_alive, run, wait_until};
+use crate::machine::can_hand_over;
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -164,6 +165,9 @@ fn an_old_control_descriptor_commands_nothing() {
 
 #[test]
 fn a_mount_is_handed_on_while_programs_go_on() {
+    if !can_hand_over() {
+        return;
+    }
     supervised(|m| {
         m.shell("head -c 300000 /dev/urandom > $W/v; cp $W/v $M/v").ok();
         let [mut a, mut b, mut reader] = [m.peer(), m.peer(), m.peer()];
@@ -202,6 +206,9 @@ fn a_mount_is_handed_on_while_programs_go_on() {
 
 #[test]
 fn a_hand_over_waits_for_who_writes() {
+    if !can_hand_over() {
+        return;
+    }
     supervised(|m| {
         let before = m.pid();
         let [mut a, mut b] = [m.peer(), m.peer()];
@@ -299,7 +306,7 @@ pub(super) fn replace(program: &Path, script: &str) {
 
 #[test]
 fn a_program_that_cannot_serve_ends_no_mount() {
-    if !can_mount() {
+    if !can_hand_over() {
         return;
     }
     let mut m = Builder::new().prepare();
@@ -336,7 +343,7 @@ fn a_program_that_cannot_serve_ends_no_mount() {
 /// A daemon that would have to wait for the coordinator is not started in the place of one that serves.
 #[test]
 fn a_mount_is_not_handed_on_while_its_coordinator_is_away() {
-    if !can_mount() {
+    if !can_hand_over() {
         return;
     }
     let Some(mut cluster) = Cluster::start(1) else { return };
@@ -359,6 +366,9 @@ fn a_mount_is_not_handed_on_while_its_coordinator_is_away() {
 /// programs go on.
 #[test]
 fn a_mount_that_lost_its_supervisor_gets_another_one() {
+    if !can_hand_over() {
+        return;
+    }
     each_with(
         |b: Builder| b.arg("--supervise"),
         |m| {
@@ -395,7 +405,7 @@ fn a_mount_that_lost_its_supervisor_gets_another_one() {
 /// A program that writes for longer than a hand-over waits loses its value: the log says whose and what.
 #[test]
 fn a_writer_that_a_hand_over_gives_up_is_in_the_log() {
-    if !can_mount() {
+    if !can_hand_over() {
         return;
     }
     let log = tempfile::NamedTempFile::new().unwrap();
@@ -463,6 +473,9 @@ fn an_end_without_a_closed_store_is_no_success() {
 #[test]
 #[cfg(feature = "failpoints")]
 fn a_daemon_killed_in_the_kernels_arms_is_followed() {
+    if !crate::machine::can_inspect_daemons() {
+        return;
+    }
     let steps = "removal.hide=7*return->off;removal.delete=return";
     each_with(
         |b: Builder| {

@@ -14,6 +14,7 @@ use crate::daemon::supervise::{PATIENCE, hand_on, kill, supervised};
 use crate::harness::{Builder, can_mount, each_with, fencefs, is_alive, wait_until};
 #[cfg(feature = "failpoints")]
 use crate::harness::{Mount, in_turn, is_held_in_the_kernel, processes_of};
+use crate::machine::can_hand_over;
 #[cfg(feature = "failpoints")]
 use crate::peer::Peer;
 
@@ -67,6 +68,9 @@ fn a_directory_is_never_taken_for_its_successor() {
 /// A listing is whole, has each name once, and is of now.
 #[test]
 fn listings_are_right_whoever_answers() {
+    if !can_hand_over() {
+        return;
+    }
     supervised(|m| {
         m.shell("mkdir $M/d; cd $M/d; for i in $(seq 2000); do echo > $i; done; cat *00 > /dev/null").ok();
         let [mut lists, mut slow, mut holds] = [m.peer(), m.peer(), m.peer()];
@@ -99,6 +103,9 @@ fn listings_are_right_whoever_answers() {
 #[test]
 #[cfg(feature = "failpoints")]
 fn a_listing_of_before_a_crash_is_not_believed() {
+    if !crate::machine::can_hand_over() {
+        return;
+    }
     if !crate::machine::can_drop_caches() {
         return;
     }
@@ -192,6 +199,9 @@ const HOLDING: &str = "rename.answer=1*pause->off";
 #[test]
 #[cfg(feature = "failpoints")]
 fn a_thread_in_the_kernel_does_not_keep_the_next_daemon() {
+    if !crate::machine::can_inspect_daemons() {
+        return;
+    }
     each_with(
         |b: Builder| b.env("FAILPOINTS", HOLDING).arg("--supervise"),
         |m| {
@@ -211,6 +221,9 @@ fn a_thread_in_the_kernel_does_not_keep_the_next_daemon() {
 #[test]
 #[cfg(feature = "failpoints")]
 fn a_mount_that_lost_every_process_is_cleared_away() {
+    if !crate::machine::can_inspect_daemons() {
+        return;
+    }
     for (turn, supervise) in [&["--supervise"][..], &[]].into_iter().enumerate() {
         let settings =
             |b: Builder| supervise.iter().fold(b.unsupervised().env("FAILPOINTS", HOLDING), Builder::arg);
@@ -237,6 +250,9 @@ fn a_mount_that_lost_every_process_is_cleared_away() {
 /// while the daemon is about to hand the mount on.
 #[test]
 fn what_a_child_has_written_outlasts_its_parent() {
+    if !can_hand_over() {
+        return;
+    }
     supervised(|m| {
         // Who writes past the daemon is not known to it.
         let is_known = m.status()["passthrough"] == false;
@@ -271,6 +287,9 @@ read(wrote)",
 /// Who supervises replaces its own mount only, and none that was unmounted.
 #[test]
 fn other_mounts_are_left_alone() {
+    if !can_hand_over() {
+        return;
+    }
     let tmpfs = |at: &std::path::Path| mount("none", at, "tmpfs", MountFlags::empty(), None).unwrap();
     let log = tempfile::NamedTempFile::new().unwrap();
     let settings = |b: Builder| b.arg("--supervise").arg("--log-file").arg(log.path());
@@ -426,7 +445,7 @@ fn a_stop_settles_what_was_edited_through_a_crash() {
 /// The next daemon does not know how many references the kernel has to a directory.
 #[test]
 fn of_inherited_empty_directories_only_the_unused_are_reclaimed() {
-    if !can_mount() {
+    if !can_hand_over() {
         return;
     }
     let m = Builder::new().size("1M").arg("--supervise").mount();

@@ -6,6 +6,7 @@ use std::process::Command;
 use super::reload::reload;
 use super::supervise::{PATIENCE, kill};
 use crate::harness::{BINARY, Builder, Mount, Output, can_mount, run, wait_until};
+use crate::machine::can_hand_over;
 use crate::shipped::{PRESET, drive_of};
 
 const TEAM: &str = "[a]\nowner = \"1000:1001\"\nmode = \"0750\"\nquota = \"80MiB\"\nreserve = \"60MiB\"\nkeep_directories = true\n";
@@ -40,7 +41,7 @@ fn tenants(m: &Mount) -> String {
 
 #[test]
 fn a_blank_store_gets_its_tenants_and_a_reload_changes_only_what_is_declared() {
-    if !can_mount() {
+    if !can_hand_over() {
         return;
     }
     let mut m = declaring(&format!("{TEAM}[gone]\n[default]\nowner = 7\nttl = \"1h\""));
@@ -67,7 +68,7 @@ fn a_blank_store_gets_its_tenants_and_a_reload_changes_only_what_is_declared() {
 
 #[test]
 fn a_changed_file_is_applied_by_the_running_daemon() {
-    if !can_mount() {
+    if !can_hand_over() {
         return;
     }
     let mut m = declaring(TEAM);
@@ -101,7 +102,7 @@ fn a_changed_file_is_applied_by_the_running_daemon() {
 
 #[test]
 fn a_changed_file_does_not_keep_a_reload_from_upgrading_or_from_reopening_the_log() {
-    if !can_mount() {
+    if !can_hand_over() {
         return;
     }
     let m = declaring("[a]");
@@ -131,7 +132,7 @@ fn a_changed_file_does_not_keep_a_reload_from_upgrading_or_from_reopening_the_lo
 
 #[test]
 fn a_tenant_that_outgrew_its_declared_limits_keeps_its_own_and_stops_nobody() {
-    if !can_mount() {
+    if !can_hand_over() {
         return;
     }
     let mut m = declaring("[a]\nquota = \"1MiB\"\nevict = \"never\"\n");
@@ -179,7 +180,7 @@ fn a_tenant_that_outgrew_its_declared_limits_keeps_its_own_and_stops_nobody() {
 
 #[test]
 fn a_mistake_changes_nothing_and_ends_no_mount() {
-    if !can_mount() {
+    if !can_hand_over() {
         return;
     }
     let mut m = declaring("[a]\nreserve = \"101MiB\"");
@@ -242,7 +243,7 @@ fn a_start_that_fails_late_undoes_its_tenants_and_evicts_nothing() {
 #[test]
 #[cfg(feature = "failpoints")]
 fn a_reload_in_place_that_fails_late_undoes_its_tenants() {
-    if !can_mount() {
+    if !crate::machine::can_hand_over() {
         return;
     }
     let mut m = declaring(TEAM);

@@ -10,11 +10,12 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::supervise::{Manager, PATIENCE, hand_on, kill};
 use crate::harness::{BINARY, Builder, can_mount, is_alive, wait_until};
+use crate::machine::can_hand_over;
 use crate::removal::Stuck;
 
 #[test]
 fn a_frozen_daemon_is_replaced() {
-    if !can_mount() {
+    if !can_hand_over() {
         return;
     }
     let m = Builder::new().arg("--supervise").arg("--watchdog=3s").mount();
@@ -36,7 +37,7 @@ fn a_frozen_daemon_is_replaced() {
 #[test]
 #[cfg(feature = "failpoints")]
 fn a_daemon_that_hangs_in_a_hand_over_or_a_start_is_replaced() {
-    if !can_mount() {
+    if !crate::machine::can_hand_over() {
         return;
     }
     let mut m = Builder::new().prepare();
@@ -96,7 +97,7 @@ fn systemd_hears_from_a_supervisor_whose_daemons_do_not_start() {
 #[test]
 #[cfg(feature = "failpoints")]
 fn a_long_hand_over_and_a_long_stop_ask_systemd_for_more_time() {
-    if !can_mount() {
+    if !crate::machine::can_hand_over() {
         return;
     }
     let mut m = Builder::new().prepare();

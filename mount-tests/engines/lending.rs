@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::daemon::supervise::hand_on;
 use crate::harness::{Builder, Mount, can_mount, fencefs, has_program, wait_until};
-use crate::machine::has_linux;
+use crate::machine::{can_hand_over, has_linux};
 use crate::peer::Peer;
 use crate::removal::Control;
 use crate::space::full_disk::on_filesystem;
@@ -59,6 +59,9 @@ fn after_a_crash_a_value_is_lent_only_once_an_open_has_verified_it() {
 
 #[test]
 fn a_hoard_counts_after_a_reload_that_follows_its_removal_at_once() {
+    if !can_hand_over() {
+        return;
+    }
     let Some(mut m) = lending(Builder::new()) else { return };
     let mut a = client(&m);
     a.run("for number in range(2000): write(f'{M}/{number}', b'v' * 4096)");
@@ -113,6 +116,9 @@ fn a_borrowed_prompt_is_evicted_from_its_end() {
 
 #[test]
 fn channels_are_limited_and_hold_up_neither_a_reload_nor_an_unmount() {
+    if !can_hand_over() {
+        return;
+    }
     let Some(mut m) = lending(Builder::new()) else { return };
     let mut a = client(&m);
     a.run("write(M + '/k', b'v'); channel = Channel(M); (held,) = channel.borrow(['k'])");

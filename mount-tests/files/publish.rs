@@ -11,6 +11,7 @@ use crate::barrier::{Barrier, run_ahead_of};
 #[cfg(feature = "failpoints")]
 use crate::harness::{Builder, can_mount, each_with};
 use crate::harness::{each, wait_until};
+use crate::machine::can_inspect_daemons;
 
 #[test]
 fn redirects() {
@@ -418,6 +419,9 @@ fn readers_of_an_inode_that_lost_its_key_are_not_cut_short() {
 /// The last close of an empty file comes after close(2) has returned, and meets the rename that follows.
 #[test]
 fn closes_that_meet_renames_leave_nothing_open() {
+    if !can_inspect_daemons() {
+        return;
+    }
     each(|m| {
         m.python(
             "import os, threading

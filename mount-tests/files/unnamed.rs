@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::daemon::supervise::{kill, supervised};
 use crate::harness::{BINARY, Builder, Mount, each_with, wait_until};
-use crate::machine::has_linux;
+use crate::machine::{can_hand_over, has_linux};
 use crate::peer::Peer;
 
 const PRELUDE: &str = r#"
@@ -238,6 +238,9 @@ fn an_unnamed_file_keeps_to_the_quota() {
 
 #[test]
 fn a_hand_over_waits_for_an_unnamed_file_and_a_crash_loses_it() {
+    if !can_hand_over() {
+        return;
+    }
     if !has_linux(6, 1) {
         return;
     }

@@ -7,7 +7,7 @@ use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::harness::{BINARY, Builder, Mount, wait_until};
-use crate::machine::can_mount;
+use crate::machine::{can_hand_over, can_mount};
 use crate::peer::Peer;
 use crate::removal::{Control, OTHER, OWNER, PATIENCE, remove};
 
@@ -104,7 +104,7 @@ os.setxattr(R + '/a/acl', 'system.posix_acl_access', struct.pack('<I', 2) + b''.
 
 #[test]
 fn a_blocked_reader_takes_signals_and_holds_up_no_hand_over() {
-    if !can_mount() {
+    if !can_hand_over() {
         return;
     }
     let m = Builder::new().arg("--supervise").mount();

@@ -5,6 +5,7 @@ use std::fs;
 use crate::barrier::Barrier;
 use crate::daemon::supervise::hand_on;
 use crate::harness::{Builder, Mount, each_with};
+use crate::machine::{can_hand_over, can_inspect_daemons};
 use crate::removal::{Control, assert_counters_equal_the_disk, generation, wait_complete};
 
 /// Fail points that make the kernel one before Linux 6.16.
@@ -24,6 +25,9 @@ fn backlog(m: &Mount) -> u64 {
 
 #[test]
 fn writers_do_not_outrun_the_invalidation_of_evicted_keys() {
+    if !can_inspect_daemons() {
+        return;
+    }
     each_with(
         |b: Builder| b.arg("--max-keys=20").env("FAILPOINTS", "invalidate.entry=sleep(5)"),
         |m| {
@@ -68,6 +72,9 @@ fn kept_directories_are_listed_and_take_keys_after_a_removal_that_was_watched() 
 /// What a pod's `subPath` is. A working directory holds the same inode as a bind mount.
 #[test]
 fn a_program_inside_a_kept_directory_goes_on_after_removals_and_a_new_daemon() {
+    if !can_hand_over() {
+        return;
+    }
     for (kernel, scope) in [("", "tenant=default"), ("", "scope=global"), (OLD_KERNEL, "tenant=default")] {
         each_with(
             |b: Builder| b.env("FAILPOINTS", kernel.trim_start_matches(';')).arg("--supervise"),

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::harness::{Builder, Mount, can_mount, fencefs, wait_until};
+use crate::machine::can_inspect_daemons;
 use crate::removal::{Control, PATIENCE};
 use crate::storm::{IOCTL, Random, Storm, TENANTS, WRITERS, calm, looker, number_from, seed};
 
@@ -213,6 +214,9 @@ fn counted(m: &Mount) -> BTreeMap<String, [u64; 2]> {
 #[test]
 #[ignore = "takes minutes: scripts/soak"]
 fn a_long_run_stays_as_it_began() {
+    if !can_inspect_daemons() {
+        return;
+    }
     let minutes = number_from("FENCEFS_TEST_SOAK_MINUTES", 2);
     let seed = seed();
     eprintln!("FENCEFS_TEST_SEED={seed} FENCEFS_TEST_SOAK_MINUTES={minutes}");

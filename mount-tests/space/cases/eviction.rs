@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use crate::cases::{PATIENCE, case, case_with, df_used, python, shell};
 use crate::harness::{Builder, Mount, wait_until};
+use crate::machine::can_inspect_daemons;
 use crate::removal::is_empty_dir;
 use crate::space::eviction::Immutable;
 
@@ -28,6 +29,9 @@ fn unlinked_and_open(m: &Mount) -> usize {
 
 #[test]
 fn u031_a_reader_keeps_what_eviction_takes() {
+    if !can_inspect_daemons() {
+        return;
+    }
     case_with(fifo, |m| {
         let mut a = m.peer();
         a.run("v = os.urandom(4000000); write(M + '/er', v); fd = os.open(M + '/er', os.O_RDONLY); os.read(fd, 100)");
