@@ -22,7 +22,6 @@ use tempfile::TempDir;
 
 pub(crate) use crate::machine::{can_mount, is_linux_at_least};
 use crate::peer::{Peer, python3};
-use crate::shell::run_script;
 use crate::shipped;
 
 /// The program under test. `FENCEFS_TEST_PROGRAM` names another one when the tests are built: an older one, to see which tests fail on it.
@@ -580,12 +579,6 @@ impl Mount {
         let mut status = self.status();
         status["tenants"].as_array_mut().unwrap().iter_mut().for_each(drop_traffic);
         status
-    }
-
-    /// Runs a shell script with `M`, `R`, `W` and `S` (the store) set.
-    #[track_caller]
-    pub(crate) fn shell(&self, script: &str) -> Output {
-        run_script(self.with_names(&mut Command::new("bash")), script)
     }
 
     /// Runs a python3 script with the same names in its environment.

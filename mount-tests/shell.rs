@@ -6,7 +6,15 @@
 
 use std::process::Command;
 
-use crate::harness::{Output, run};
+use crate::harness::{Mount, Output, run};
+
+impl Mount {
+    /// Runs a shell script with `M`, `R`, `W` and `S` (the store) set.
+    #[track_caller]
+    pub(crate) fn shell(&self, script: &str) -> Output {
+        run_script(self.with_names(&mut Command::new("bash")), script)
+    }
+}
 
 /// Runs a script. `bash` is a command that ends with that program's name.
 #[track_caller]
