@@ -21,6 +21,7 @@ from benchlib.shapes import FS_NATIVE, SGLANG, VLLM
 PARTS = ["engines", "counts", "removal"]
 # The check's rounds are shorter than the page's, because only a repeated loss counts.
 ROUND_MIB = 64
+LISTED = 5000
 REMOVED_KEYS = 2000
 
 
