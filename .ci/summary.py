@@ -19,7 +19,7 @@ KINDS_OF_DIFFERENCE = ("corrected", "reworded", "added")
 # Why nextest's list has a test that it does not run.
 LEFT_OUT = {"expression": "slow, so not in --quick (.config/slow-tests.txt)", "ignored": "marked #[ignore]: a script of its own runs it"}
 ALLOWED_SKIPS = Path(__file__).with_name("allowed-skips.txt")
-MISSING_PRIVILEGE = re.compile(r"needs (root|CAP_\w+|/dev/fuse|loop devices)")
+MISSING_PRIVILEGE = re.compile(r"needs (root|CAP_\w+|/dev/fuse|loop devices|a writable /proc/sys)")
 # A test names only the first thing that it lacks, so the advice covers all of them.
 PRIVILEGE_ADVICE = """
 This machine did not allow all tests. Run them as root on a host, or in a container that was started with:

@@ -3,11 +3,22 @@
 import pytest
 from mounts import Mount, require
 
+# What some tests need beside a mount, by a part of their names. A container may allow only the mount.
+FURTHER_NEEDS = {
+    "test_lending.py": ["lending", "reload"],
+    "one_request_for_each_slice": ["lending"],
+    "a_reload": ["reload"],
+}
+
 
 @pytest.fixture
-def mounts(tmp_path):
+def mounts(request, tmp_path):
     """Starts mounts with the README's options and then the given ones. `disk` is a directory for the store."""
     require("mount")
+    for name, abilities in FURTHER_NEEDS.items():
+        if name in request.node.nodeid:
+            for ability in abilities:
+                require(ability)
     started = []
 
     def start(*options, disk=None):

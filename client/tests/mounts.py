@@ -105,7 +105,7 @@ def lacks(ability):
 
 
 def require(ability):
-    """Skips the test unless this machine allows a "mount" or a "loop" device."""
+    """Skips the test unless this machine has the ability, which is an argument of .ci/lacks."""
     # The tests' child processes import this module, and pytest would slow their start.
     import pytest
 

@@ -39,7 +39,7 @@ def lacks(ability: str) -> str:
 
 
 def require(ability: str) -> None:
-    """Skips the test unless this machine allows a "mount" or a "loop" device."""
+    """Skips the test unless this machine has the ability, which is an argument of .ci/lacks."""
     if reason := lacks(ability):
         pytest.skip(reason)
 
