@@ -21,7 +21,7 @@ use crate::name;
 use crate::options::Options;
 use crate::plan::Kind;
 use crate::pool::spawn;
-use crate::removal::{self, Goal};
+use crate::removal::{self, ClearOptions};
 use crate::request::Operation;
 use crate::stats::CallCounters;
 use crate::watchdog::Watchdog;
@@ -182,16 +182,17 @@ impl<B: Buffer> Cache<B> {
     /// Removes everything of the tenant, also outside the cache's directory, on every drive. Succeeds when all removals are
     /// complete, in a fleet on every host. A removal that was accepted goes on after an error or the timeout.
     pub fn clear(&self, timeout: Duration) -> Result<()> {
-        self.remove_all(Goal::Complete, timeout)
+        self.clear_with(ClearOptions::default(), timeout)
     }
 
     /// Like [`clear`](Self::clear), but waits only for this host. A warning names the others that have yet to follow.
     pub fn clear_host(&self, timeout: Duration) -> Result<()> {
-        self.remove_all(Goal::Applied, timeout)
+        self.clear_with(ClearOptions { skip_fleet_wait: true, ..ClearOptions::default() }, timeout)
     }
 
-    fn remove_all(&self, goal: Goal, timeout: Duration) -> Result<()> {
-        let cleared = removal::clear(&self.drives, goal, timeout);
+    /// Like [`clear`](Self::clear), with a choice of the mode and of whom to wait for.
+    pub fn clear_with(&self, options: ClearOptions, timeout: Duration) -> Result<()> {
+        let cleared = removal::clear(&self.drives, options, timeout);
         // The next put must find the new epoch known.
         self.check_drives();
         cleared.inspect(|()| self.wait_for_status())

@@ -7,7 +7,7 @@ use crate::buffer::Buffer;
 use crate::drive::Drive;
 use crate::health::Condition;
 use crate::job::{Dispatch, Key};
-use crate::placement::{Hints, Site};
+use crate::placement::{Hints, Site, separate_copies};
 use crate::plan::Step;
 use crate::put::PutQueue;
 use crate::{load, lookup, touch};
@@ -26,7 +26,9 @@ impl<B: Buffer> Drives<B> {
 
 impl<B: Buffer> Dispatch<B> for Drives<B> {
     fn sites(&self) -> Vec<Site> {
-        self.all.iter().map(|(drive, _)| drive.site()).collect()
+        let mut sites: Vec<Site> = self.all.iter().map(|(drive, _)| drive.site()).collect();
+        separate_copies(&mut sites, |index| self.all[index].0.directory.path());
+        sites
     }
 
     fn hints(&self) -> &Hints {

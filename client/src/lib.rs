@@ -62,6 +62,7 @@ pub use feed::Event;
 pub use job::{Completion, Report};
 pub use mailbox::Mailbox;
 pub use options::Options;
+pub use removal::ClearOptions;
 pub use request::Operation;
 #[expect(deprecated, reason = "programs of earlier versions use it")]
 pub use request::Request;

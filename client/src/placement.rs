@@ -3,6 +3,8 @@
 //! The choice depends on the drives' identities and sizes, not on their order. A new drive takes keys from the others in
 //! proportion to its size, and no key moves between the others.
 
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -25,6 +27,17 @@ impl Site {
         let bits = xxh3_64_with_seed(name.as_bytes(), self.identity) >> 12;
         let uniform = (bits as f64 + 0.5) / (1u64 << 52) as f64;
         self.weight as f64 / -uniform.ln()
+    }
+}
+
+/// Mixes their paths into the identities of drives that are copies of one store. With equal identities, one of
+/// them would get all their keys.
+pub(crate) fn separate_copies<'a>(sites: &mut [Site], path_of: impl Fn(usize) -> &'a Path) {
+    let is_shared = |identity| sites.iter().filter(|site| site.identity == identity).count() > 1;
+    let copies: Vec<usize> = (0..sites.len()).filter(|&index| is_shared(sites[index].identity)).collect();
+    for index in copies {
+        sites[index].identity =
+            xxh3_64_with_seed(path_of(index).as_os_str().as_bytes(), sites[index].identity);
     }
 }
 

@@ -17,23 +17,26 @@ use crate::pool::spawn;
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 
-/// How far a removal must have come.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Goal {
-    /// Applied on every host of the fleet.
-    Complete,
-    /// Applied on this host.
-    Applied,
+/// How [`Cache::clear_with`](crate::Cache::clear_with) clears. The default is a physical removal on every host.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct ClearOptions {
+    /// Only hide the keys, so that the tenant takes puts again sooner. The daemon deletes their files afterwards.
+    pub logical: bool,
+    /// Do not wait for the other hosts of a fleet. A warning names those that have yet to follow.
+    pub skip_fleet_wait: bool,
 }
 
 /// Clears all drives at once. One that fails does not keep the others from being cleared.
-pub(crate) fn clear(drives: &[Arc<Drive>], goal: Goal, timeout: Duration) -> Result<()> {
+pub(crate) fn clear(drives: &[Arc<Drive>], options: ClearOptions, timeout: Duration) -> Result<()> {
     let start = Instant::now();
     let outcomes = drives.iter().map(|drive| {
         let (sender, outcome) = channel();
         let (drive, request) = (Arc::clone(drive), Arc::<Mutex<Value>>::default());
         let latest = Arc::clone(&request);
-        spawn("fencefs-clear", move || drop(sender.send(remove_all(&drive, &latest, goal, start, timeout))))?;
+        spawn("fencefs-clear", move || {
+            drop(sender.send(remove_all(&drive, &latest, options, start, timeout)))
+        })?;
         Ok((outcome, request))
     });
     let outcomes: Vec<_> = outcomes.collect::<Result<_>>()?;
@@ -73,13 +76,14 @@ fn awaited(request: &Value) -> String {
 fn remove_all(
     drive: &Drive,
     latest: &Mutex<Value>,
-    goal: Goal,
+    options: ClearOptions,
     start: Instant,
     timeout: Duration,
 ) -> Result<()> {
     let plain = || Error::new(ErrorKind::Unsupported, "it is not on a fencefs mount");
     let tenant = drive.directory.tenant()?.ok_or_else(plain)?;
-    let mut request = command(tenant, &format!("remove-all tenant={}\n", tenant.status()?.0))?;
+    let mode = if options.logical { " mode=logical" } else { "" };
+    let mut request = command(tenant, &format!("remove-all tenant={}{mode}\n", tenant.status()?.0))?;
     let query = format!("query generation={}\n", request["generation"]);
     let mut pause = FIRST_PAUSE;
     // The command's second reply would not do: it speaks of this host, and a fleet has others.
@@ -87,7 +91,7 @@ fn remove_all(
         latest.lock().clone_from(&request);
         match request["state"].as_str() {
             Some("complete") => return Ok(()),
-            Some("applied") if goal == Goal::Applied && is_open_again(drive, &request)? => {
+            Some("applied") if options.skip_fleet_wait && is_open_again(drive, &request)? => {
                 let (path, others) = (drive.directory.path(), awaited(&request));
                 drive.warnings.warn("clear", || {
                     format!("{path:?} is cleared on this host, but the removal waits for {others}; see `fencefs requests`")

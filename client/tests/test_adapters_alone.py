@@ -528,6 +528,21 @@ def test_vllms_router_hears_that_an_update_has_lost_the_keys(mounts, tmp_path):
     engine.close()
 
 
+def test_a_clear_is_logical_only_on_request(mounts):
+    mount = mounts()
+    for options, mode in (({}, "physical"), ({"logical_clear": True}, "logical")):
+        engine = Sglang(mount, **options)
+        engine.serve([], ["a"])
+        assert engine.backend.clear() and not engine.backend.exists("a")
+        assert f'"mode":"{mode}"' in (mount.root / ".fencefs/requests").read_text().splitlines()[-1]
+        engine.serve([], ["b"])
+        with pytest.raises(TypeError, match="logical must be True or False"):
+            engine.cache.clear(logical="false")
+        engine.close()
+    with pytest.raises(TypeError, match="logical_clear must be true or false"):
+        Sglang(mount, logical_clear="false")
+
+
 @pytest.mark.skipif(not shutil.which("etcd"), reason="needs etcd")
 def test_sglang_reports_a_removal_that_is_under_way_as_no_failure(mounts, tmp_path, caplog):
     """A host that is absent from the fleet keeps the removal from completing."""
@@ -536,7 +551,7 @@ def test_sglang_reports_a_removal_that_is_under_way_as_no_failure(mounts, tmp_pa
         absent.run("umount", absent.root)
         engine = Sglang(mount)
         engine.serve([], ["a"])
-        engine.cache.clear = lambda _, wait, clear=engine.cache.clear: clear(1)
+        engine.cache.clear = lambda _, wait, logical, clear=engine.cache.clear: clear(1)
         assert wait_for(engine.backend.clear) and "still being deleted" in caplog.text and not engine.backend.exists("a")
         with mount.suspended():
             assert not engine.backend.clear() and "NOT cleared" in caplog.text

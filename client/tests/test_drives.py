@@ -6,7 +6,7 @@ import struct
 
 import fencefs
 import pytest
-from mounts import PATIENCE, SIZE, load, loop_disk, names, put, states, value, wait_for
+from mounts import PATIENCE, SIZE, load, loop_disk, names, put, run, states, value, wait_for
 
 # The drive of each key k-0, k-1, ... in a list of three, as version 0.2.0 chose it.
 PLACES_OF_0_2_0 = "212211211100011111201201122102221012211211022220110012011110"
@@ -25,6 +25,21 @@ def test_all_that_version_0_2_0_stored_is_found(mounts):
         assert all(stored) and stored.bytes == 0
         assert all(cache.delete(keys))
     assert [drive.status()["keys"] for drive in drives] == [0, 0, 0]
+
+
+def test_drives_that_are_copies_of_one_store_share_the_keys(mounts, tmp_path):
+    original = mounts()
+    original.run("umount", original.root)
+    run("cp", "-a", original.store, tmp_path / "store")
+    original.start()
+    drives = [original, mounts(disk=tmp_path)]
+    assert drives[0].status()["storage_id"] == drives[1].status()["storage_id"]
+    keys = names("k", 100)
+    with fencefs.Cache([drive.tenant for drive in drives]) as cache:
+        assert all(put(cache, keys)) and all(load(cache, keys))
+        assert min(drive.status()["keys"] for drive in drives) >= 20
+        cache.clear()
+        assert not any(cache.contains(keys))
 
 
 def test_a_get_goes_straight_to_the_drive_where_a_lookup_found_the_key(mounts):

@@ -181,10 +181,12 @@ impl Cache {
         Ok(self.inner()?.events().into_iter().map(tuple).collect())
     }
 
-    fn clear(&self, py: Python<'_>, timeout: f64, waits_for_fleet: bool) -> PyResult<()> {
+    fn clear(&self, py: Python<'_>, timeout: f64, waits_for_fleet: bool, logical: bool) -> PyResult<()> {
         let (inner, timeout) = (self.inner()?, duration(timeout)?);
-        let clear = if waits_for_fleet { Inner::clear } else { Inner::clear_host };
-        Ok(interruptible(py, move || clear(&inner, timeout))??)
+        let mut options = fencefs_client::ClearOptions::default();
+        options.logical = logical;
+        options.skip_fleet_wait = !waits_for_fleet;
+        Ok(interruptible(py, move || inner.clear_with(options, timeout))??)
     }
 
     /// Returns the last warnings.

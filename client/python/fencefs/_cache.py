@@ -139,16 +139,18 @@ class Cache:
         """Ends the keys' retentions, whoever asked for them, but no pin without an end. Tells which keys are there."""
         return self._run("release", keys)
 
-    def clear(self, timeout: float = 300.0, *, wait: Literal["fleet", "host"] = "fleet") -> None:
+    def clear(self, timeout: float = 300.0, *, wait: Literal["fleet", "host"] = "fleet", logical: bool = False) -> None:
         """Removes everything of the tenant, in all its directories and on every drive, and returns when that is complete.
 
         Raises OSError otherwise: TimeoutError after `timeout` seconds. No put that was submitted earlier appears afterwards.
         With `wait="host"` it does not wait for the other hosts of a fleet, and logs those that have yet to follow.
+        With `logical=True` the keys are only hidden, so puts work again sooner. The daemon deletes their files afterwards.
         """
         _check_type("timeout", timeout, SupportsFloat, "a number of seconds")
         if wait not in ("fleet", "host"):
             raise ValueError(f'wait must be "fleet" or "host", not {wait!r}')
-        self._native.clear(timeout, wait == "fleet")
+        _check_type("logical", logical, bool, "True or False")
+        self._native.clear(timeout, wait == "fleet", logical)
         _log(self._native.warnings())
 
     def submit_put(self, keys: Keys, buffers: Iterable[Value]) -> Job:

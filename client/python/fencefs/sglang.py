@@ -56,6 +56,9 @@ class FencefsStorage(HiCacheStorage):
         has_dp_attention = config.attn_cp_size > 1 and is_dp_attention_enabled()
         shard = self._shard = Shard.of(config, has_dp_attention, stated_replication(config), hosts())
         self._trusts_peers = trusts_peers(config.extra_config.get("peers_have_same_weights", False))
+        self._clears_logically = config.extra_config.get("logical_clear", False)
+        if not isinstance(self._clears_logically, bool):
+            raise TypeError(f"logical_clear must be true or false, not {self._clears_logically!r}")
         self._retentions = Retentions("sglang", config.extra_config.get("max_retain_seconds"))
         self.publishes_kv_events = bool(config.extra_config.get("enable_kv_events"))
         # SGLang elects one writer of replicated pages, but every CP rank has pages of its own, and every host drives of its own.
@@ -171,7 +174,7 @@ class FencefsStorage(HiCacheStorage):
         """Removes everything of the tenant. SGLang tells its caller success whatever happens, so a failure is logged."""
         try:
             # This runs on the scheduler's thread, which must not wait for the other hosts of a fleet.
-            self.cache.clear(self._config.extra_config.get("timeout", 10.0), wait="host")
+            self.cache.clear(self._config.extra_config.get("timeout", 10.0), wait="host", logical=self._clears_logically)
         except OSError as error:
             if _is_under_way(error):
                 logger.warning("the storage backend's old pages can no longer be found, and are still being deleted: %s", error)
