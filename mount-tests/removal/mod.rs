@@ -20,6 +20,8 @@ mod restart;
 mod scope;
 pub(crate) mod shell;
 mod strangers;
+#[cfg(feature = "failpoints")]
+mod trash_count;
 mod virtual_files;
 #[cfg(feature = "failpoints")]
 pub(crate) mod wait;

@@ -116,9 +116,15 @@ impl Index {
 
     /// Stops counting the trash's bytes, once the trash is empty.
     pub fn forget_trash(&mut self) {
+        self.has_uncounted_trash = false;
         let bytes = std::mem::take(&mut self.trash_bytes);
         self.usage.bytes -= bytes;
         self.hidden.bytes -= bytes;
+    }
+
+    /// Whether removals have files left to delete.
+    pub fn has_undeleted(&self) -> bool {
+        self.hidden.bytes > 0 || self.has_uncounted_trash
     }
 
     /// Returns the usage that counts against the quota. It excludes hidden values, which are about to be

@@ -67,6 +67,8 @@ pub struct Index {
     pub hidden: Usage,
     /// The part of `hidden` that logical removals left in the trash. No tenant is charged for it.
     pub trash_bytes: u64,
+    /// Whether the trash has files from before the start that `trash_bytes` lacks.
+    pub has_uncounted_trash: bool,
     /// Bytes promised to publications under way.
     pub reserved_bytes: u64,
     /// Keys promised to publications under way.
@@ -136,6 +138,7 @@ impl Index {
             usage: Usage::default(),
             hidden: Usage::default(),
             trash_bytes: 0,
+            has_uncounted_trash: false,
             reserved_bytes: 0,
             reserved_keys: 0,
             grants: HashMap::new(),

@@ -49,7 +49,7 @@ impl Records<'_> {
     fn probe(&self, most: usize, of_removals: bool) {
         for _ in 0..most {
             let mut index = self.index.lock();
-            let (may_be_in_trash, loans) = (of_removals && index.hidden.bytes > 0, &mut index.loans);
+            let (may_be_in_trash, loans) = (of_removals && index.has_undeleted(), &mut index.loans);
             let Some(loan) = (if of_removals { &mut loans.removed } else { &mut loans.deleted }).pop() else {
                 return;
             };

@@ -36,11 +36,13 @@ impl Store {
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Store>> {
         let store = Store::open_without_keeper(root, settings, pending, progress)?;
+        store.removing().count_old_trash();
         store.start_keeper()?;
         Ok(store)
     }
 
     /// Like [`Store::open`], but nothing expires or is evicted in the background until [`Store::start_keeper`].
+    /// After a crash, the trash is not counted until [`Store::collect_trash`].
     pub(crate) fn open_without_keeper(
         root: StoreRoot,
         settings: &StoreSettings,

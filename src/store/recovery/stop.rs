@@ -230,7 +230,8 @@ impl Store {
         if self.recovery.checkpoint_invalid.load(Ordering::Relaxed) {
             return Err(no_checkpoint("an operation failed halfway"));
         }
-        let mut plan = Plan { trash_bytes: Some(index.trash_bytes), ..Plan::default() };
+        let trash_bytes = (!index.has_uncounted_trash).then_some(index.trash_bytes);
+        let mut plan = Plan { trash_bytes, ..Plan::default() };
         plan.tenants.resize(index.tenants.len(), None);
         let tenants = || live.iter().map(|tenant| &index.tenants[tenant.number as usize]);
         tenants().try_for_each(|tenant| plan.add_tenant(index, tenant))?;

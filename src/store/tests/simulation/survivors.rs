@@ -38,7 +38,7 @@ impl Survivor {
     fn waits_for_trash(&self, store: &Store) -> bool {
         let (handle, index) = (store.records().handle_of(&*self.file), store.index.lock());
         let is_listed = (0..index.loans.removed.len()).any(|at| index.loans.removed[at].handle == handle);
-        self.holder == BORROWER && is_listed && index.hidden.bytes > 0
+        self.holder == BORROWER && is_listed && index.has_undeleted()
     }
 }
 
