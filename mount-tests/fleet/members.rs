@@ -22,9 +22,9 @@ fn refused(m: &Mount) -> String {
     why
 }
 
-/// Puts a copy of a store that is stopped in another's place.
+/// Puts a copy of a store in another's place.
 #[track_caller]
-fn copy(from: &Path, to: &Path) {
+pub(super) fn copy(from: &Path, to: &Path) {
     if to.exists() {
         fs::remove_dir_all(to).unwrap();
     }
@@ -187,19 +187,6 @@ fn copies_and_older_states_of_a_store_are_refused() {
     copy(&older, &clone.store);
     let why = refused(&clone);
     assert!(why.contains("is a copy, or an older state"), "{why}");
-
-    // Copied under its daemon, which goes on: two are there at once, and only the one that came last takes part.
-    copy(&mounts[0].store, &clone.store);
-    clone.mount();
-    let id = storage_id(&mounts[0]);
-    assert_eq!(storage_id(&clone), id);
-    let says = || mounts[0].status()["last_error"].as_str().unwrap_or_default().to_owned();
-    assert!(wait_until(PATIENCE, || says().contains("started elsewhere")), "{}", says());
-    let (done, reply) = mounts[0].control("remove-all scope=global");
-    assert_eq!(done, Err(libc::ESTALE), "{reply}");
-    let generation = submit(&clone, "tenant=other");
-    assert!(wait_until(PATIENCE, || listed(&request(&clone, generation), "acked") == [id.clone()]));
-    assert!(!has(&clone, "other") && has(&mounts[0], "other"), "only one of them was asked");
 }
 
 /// etcd is put back to a backup from before a removal. Every store that knows better refuses it, those that run as well

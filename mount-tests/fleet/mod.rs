@@ -1,5 +1,6 @@
 //! Hosts with a store each, and one etcd: a request reaches all of them, through failures of any of them and of etcd.
 
+mod copies;
 #[cfg(feature = "failpoints")]
 mod crash;
 pub(crate) mod etcd;

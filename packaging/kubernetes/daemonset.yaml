@@ -74,6 +74,9 @@ spec:
             - --metrics-listen=0.0.0.0:9469
             - /srv/fencefs/store
             - /srv/fencefs/mnt
+          env:
+            # A removal that waits names this node, and not the pod.
+            - {name: FENCEFS_NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
           securityContext:
             # For mount(2), and for the kernel to take backing files.
             privileged: true

@@ -1,5 +1,6 @@
 //! `fencefs remove-all`: asks for a removal and waits until it is complete.
 
+use std::cell::LazyCell;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -7,7 +8,7 @@ use clap::{ArgGroup, Args};
 
 use super::shared::control_client::{ControlClient, Reply};
 use super::shared::daemon_progress::DaemonProgress;
-use super::shared::removal::RemovalRequest;
+use super::shared::removal::{RemovalRequest, root_for_advice};
 use super::shared::table;
 use super::shared::values;
 use super::{Stop, complain, print, quota};
@@ -96,6 +97,10 @@ pub(super) fn run(args: &RemoveAllArgs) -> Result<(), Stop> {
     }
     complain(&unfinished(&last, args));
     last.awaited(table::now_ms()).iter().for_each(|what| complain(what));
+    let root = LazyCell::new(|| root_for_advice(&args.mountpoint));
+    for cure in last.cures(&root) {
+        complain(&cure);
+    }
     Err(Stop::Status(1))
 }
 

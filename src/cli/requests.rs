@@ -1,14 +1,16 @@
 //! `fencefs requests`: every removal request that is kept, with what has become of it.
 
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
 
-use super::print;
 use super::shared::control_client;
 use super::shared::patience::Task;
-use super::shared::removal::RemovalRequest;
+use super::shared::removal::{RemovalRequest, root_for_advice};
 use super::shared::table::{columns, now_ms, text_of};
+use super::{complain, print};
 use crate::error::{Error, Kind, Result};
 use crate::printable::one_line;
 
@@ -25,7 +27,17 @@ pub(super) struct RequestsArgs {
 /// Shows the requests.
 pub(super) fn run(args: &RequestsArgs) -> Result<()> {
     let text = control_client::read(&args.mountpoint, Task::Requests)?;
-    print(if args.json { text } else { human(&text, now_ms())? })
+    if args.json {
+        return print(text);
+    }
+    print(human(&text, now_ms())?)?;
+    let root = LazyCell::new(|| root_for_advice(&args.mountpoint));
+    let requests = text.lines().filter_map(|line| serde_json::from_str::<RemovalRequest>(line).ok());
+    let cures: BTreeSet<String> = requests.flat_map(|request| request.cures(&root)).collect();
+    for cure in cures {
+        complain(&cure);
+    }
+    Ok(())
 }
 
 fn human(text: &str, now_ms: u64) -> Result<String> {

@@ -13,7 +13,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use crate::config::limits;
 use crate::error::{Kind, Result};
 use crate::key::Tenant;
-use crate::ledger::{Applied, Lasting, Ledger, Pending, Request, StorageProgress, Trouble};
+use crate::ledger::{Applied, Lasting, Ledger, Membership, Pending, Request, StorageProgress, Trouble};
 use crate::scope::{Generation, Mode, Scope};
 use crate::store::removal::remove::ScopeState;
 use crate::store::{FeedEvent, Store};
@@ -26,6 +26,8 @@ const LOOKING: &str = "cannot check the ledger for pending removals";
 pub(super) struct Agent {
     /// Given back before the store, whose lock keeps others from its file.
     ledger: Arc<dyn Ledger>,
+    /// `None` outside a fleet.
+    membership: Option<Membership>,
     store: Arc<Store>,
     work: Mutex<Work>,
     changed: Condvar,
@@ -146,7 +148,12 @@ impl Work {
 
 impl Agent {
     /// `acked` is what this storage had acknowledged when the store was opened: of that nothing is closed.
-    pub(super) fn start(store: Arc<Store>, ledger: Arc<dyn Ledger>, acked: Applied) -> Result<Arc<Agent>> {
+    pub(super) fn start(
+        store: Arc<Store>,
+        ledger: Arc<dyn Ledger>,
+        membership: Option<Membership>,
+        acked: Applied,
+    ) -> Result<Arc<Agent>> {
         let highest = ledger.highest().ok();
         let heard = ledger.poll_every().and(highest);
         // A coordinator has answered by now, and may be silent again: the store is open, and the agent asks until it hears.
@@ -169,6 +176,7 @@ impl Agent {
         let agent = Arc::new(Agent {
             store,
             ledger,
+            membership,
             work: Mutex::new(work),
             changed: Condvar::new(),
             asking: Lasting::default(),
@@ -332,10 +340,17 @@ impl Agent {
         }
     }
 
+    fn standing(&self) -> Result<StorageProgress> {
+        match &self.membership {
+            Some(membership) => membership.standing(),
+            None => self.ledger.standing(self.store.storage().identity()),
+        }
+    }
+
     /// How this storage stands, at a ledger that has what this storage was asked for.
     pub(super) fn require_no_loss(&self) -> Result<StorageProgress> {
         let storage = self.store.storage();
-        let standing = self.ledger.standing(storage.identity())?;
+        let standing = self.standing()?;
         storage.require_no_loss(&*self.ledger, &standing)?;
         Ok(standing)
     }
@@ -477,7 +492,7 @@ impl Agent {
         }
         if let Err(e) = self.ledger.ack(storage.identity(), scope, *generation) {
             // Perhaps only the answer was lost: what is no longer pending was recorded.
-            let pending = self.ledger.poll(storage.identity())?;
+            let pending = self.standing()?.pending;
             if pending.iter().any(|p| p.scope == *scope && p.generation >= *generation) {
                 return Err(e);
             }

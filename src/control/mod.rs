@@ -19,6 +19,7 @@ pub mod permission;
 pub mod prefetch;
 mod prometheus;
 pub mod removals;
+mod replaced_stores;
 pub mod reply;
 pub mod report;
 pub(crate) mod request_times;

@@ -22,9 +22,10 @@ use crate::config::{Coordinator, EtcdSettings, StoreSettings, limits};
 use crate::error::{Error, Kind, Result, invalid};
 use crate::key::Tenant;
 use crate::ledger::{
-    Census, EtcdLedger, Ledger, LocalLedger, Pending, Request, RequestName, RequestState, StorageStatus,
-    Submitted, Trouble,
+    Census, EtcdLedger, Ledger, LocalLedger, Membership, Pending, Request, RequestName, RequestState,
+    StorageStatus, Submitted, Trouble,
 };
+use crate::os::kernel;
 use crate::scope::{Generation, Mode, Scope};
 use crate::store::{Store, StoreRoot};
 
@@ -33,6 +34,8 @@ use crate::store::{Store, StoreRoot};
 pub struct Removals {
     store: Arc<Store>,
     ledger: Arc<dyn Ledger>,
+    /// The same ledger, if it is that of a fleet.
+    pub(super) fleet: Option<Arc<EtcdLedger>>,
     agent: Arc<Agent>,
     questions: Questions,
     /// Here because it must stop before the store is closed.
@@ -85,20 +88,32 @@ impl Removals {
         coordinator: &Coordinator,
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Removals>> {
-        let ledger: Arc<dyn Ledger> = match coordinator {
-            Coordinator::Local => Arc::new(LocalLedger::new(Arc::clone(root.ledger()))),
-            Coordinator::Etcd(settings) => Arc::new(EtcdLedger::new(settings)?),
+        let membership = match coordinator {
+            Coordinator::Local => None,
+            Coordinator::Etcd(settings) => {
+                let storage = Arc::clone(root.storage());
+                Some(Membership::new(settings, storage, &root.path, kernel::boot_id().trim())?)
+            }
         };
-        reached(&*ledger, progress, || root.storage().take_part(&*ledger))?;
+        let fleet = membership.as_ref().map(|membership| Arc::clone(membership.ledger()));
+        let ledger: Arc<dyn Ledger> = match fleet.clone() {
+            Some(fleet) => fleet,
+            None => Arc::new(LocalLedger::new(Arc::clone(root.ledger()))),
+        };
+        reached(&*ledger, progress, |progress| match &membership {
+            Some(membership) => membership.take_part(progress),
+            None => root.storage().take_part(&*ledger),
+        })?;
         // What is pending is closed before anybody sees the mount: without this answer there is none.
-        let standing = reached(&*ledger, progress, || ledger.standing(root.storage_id()))?;
+        let standing = reached(&*ledger, progress, |_| ledger.standing(root.storage().identity()))?;
         root.storage().require_no_loss(&*ledger, &standing)?;
         root.storage().note_asked(&standing)?;
         let store = Store::open_without_keeper(root, settings, &standing.pending, progress)?;
-        let agent = Agent::start(Arc::clone(&store), Arc::clone(&ledger), standing.acked)?;
+        let agent = Agent::start(Arc::clone(&store), Arc::clone(&ledger), membership, standing.acked)?;
         Ok(Arc::new(Removals {
             store,
             ledger,
+            fleet,
             agent,
             questions: Questions::default(),
             prefetcher: Prefetcher::default(),
@@ -142,6 +157,13 @@ impl Removals {
     /// Every storage that takes part; nobody where the ledger is the store's own.
     pub fn storages(&self) -> Result<Vec<StorageStatus>> {
         self.ledger.storages()
+    }
+
+    /// Logs how to retire the absent stores that this store has replaced on its host.
+    pub(crate) fn report_replaced_stores(&self, mountpoint: &Path) {
+        if let Some(fleet) = &self.fleet {
+            super::replaced_stores::report(fleet, mountpoint);
+        }
     }
 
     /// What keeps the coordinator from its work, and since when: that nothing is heard of it, or that it records nothing.
@@ -411,11 +433,11 @@ impl Removals {
 fn reached<T>(
     ledger: &dyn Ledger,
     progress: &mut dyn FnMut(&str, u64),
-    ask: impl Fn() -> Result<T>,
+    ask: impl Fn(&mut dyn FnMut(&str, u64)) -> Result<T>,
 ) -> Result<T> {
     let (began, mut logged) = (Instant::now(), String::new());
     loop {
-        let why = match ask() {
+        let why = match ask(progress) {
             Err(e) if e.kind() == Kind::Unreachable => e.to_string(),
             other => return other,
         };

@@ -11,7 +11,7 @@ use super::removals::Removals;
 use super::status::{AttachedEntry, FleetHealth, Status, Steps, TenantEntry};
 use crate::error::Result;
 use crate::key::Tenant;
-use crate::ledger::{Pending, Request, RequestState, StorageStatus, Submitted, Trouble};
+use crate::ledger::{Pending, Request, RequestState, RosterEntry, StorageStatus, Submitted, Trouble};
 use crate::long_step::{self, Advancing};
 use crate::os::kernel;
 use crate::store::Store;
@@ -229,20 +229,40 @@ fn utc(ms: u64) -> String {
 /// What asking the ledger says.
 pub fn named(removals: &Removals, requests: &[Request]) -> Result<Vec<Map<String, Value>>> {
     let mut objects: Vec<_> = requests.iter().map(request).collect();
-    if removals.is_shared() && requests.iter().any(|r| r.state != RequestState::Complete) {
-        let storages: BTreeMap<String, StorageStatus> =
-            removals.storages()?.into_iter().map(|s| (s.storage.to_string(), s)).collect();
+    if let Some(fleet) = &removals.fleet
+        && requests.iter().any(|r| r.state != RequestState::Complete)
+    {
+        let storages: BTreeMap<String, RosterEntry> =
+            fleet.roster()?.into_iter().map(|s| (s.status.storage.to_string(), s)).collect();
         let waits = objects.iter_mut().filter_map(|object| object.get_mut("waits_for")?.as_array_mut());
         for awaited in waits.flatten().filter_map(Value::as_object_mut) {
             let known = awaited.get("storage").and_then(Value::as_str).and_then(|id| storages.get(id));
-            if let Some(known) = known {
+            if let Some(RosterEntry { status: known, replaced_by }) = known {
                 awaited.insert("host".into(), json!(known.host));
                 awaited.insert("state".into(), json!(known.presence.as_str()));
                 awaited.insert("last_contact_ms".into(), json!(known.last_contact_ms));
+                awaited.extend(replacement(*replaced_by));
             }
         }
     }
     Ok(objects)
+}
+
+/// The lines of `.fencefs/fleet`.
+pub(crate) fn fleet(removals: &Removals) -> Result<Vec<Map<String, Value>>> {
+    let Some(fleet) = &removals.fleet else { return Ok(Vec::new()) };
+    let mut lines = Vec::new();
+    for entry in fleet.roster_with_watermarks()? {
+        let mut line = storage(&entry.status);
+        line.extend(replacement(entry.replaced_by));
+        lines.push(line);
+    }
+    Ok(lines)
+}
+
+/// The member `replaced_by`, which only a replaced storage has.
+fn replacement(replaced_by: Option<uuid::Uuid>) -> Option<(String, Value)> {
+    replaced_by.map(|storage| ("replaced_by".to_owned(), json!(storage)))
 }
 
 /// A storage of a fleet.

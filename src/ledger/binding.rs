@@ -6,6 +6,7 @@ use uuid::Uuid;
 
 use super::database::Outcome;
 use super::failure::corrupt;
+use super::fleet::StorageProgress;
 use super::last_requests::went_backwards;
 use super::local::LocalLedger;
 use super::rules::Member;
@@ -50,10 +51,19 @@ impl StorageFile {
     /// [`Kind::Invalid`] for another ledger than before, and while its own has removals to carry out; [`Kind::Stale`] for
     /// a ledger that is older than what this storage knows of it; what [`Ledger::register`] says.
     pub fn take_part(&self, ledger: &dyn Ledger) -> Result<()> {
+        self.take_part_by(ledger, || self.register_with(ledger))
+    }
+
+    /// Like [`StorageFile::take_part`], but the caller does the step of registering.
+    pub(super) fn take_part_by(
+        &self,
+        ledger: &dyn Ledger,
+        register: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
         let database = self.database();
         let bound = database.read(binding)?;
         match (ledger.identity()?, bound) {
-            (None, None) => self.register_with(ledger),
+            (None, None) => register(),
             (None, Some(bound)) => Err(invalid(format!(
                 "this store is a member of the ledger {}: mount it with --coordinator {0}, or start \
                  with an empty store",
@@ -77,7 +87,7 @@ impl StorageFile {
                 if !is_vouched_for {
                     self.refuse_an_older(ledger, bound.registered)?;
                 }
-                self.register_with(ledger)?;
+                register()?;
                 self.bind(ledger, bound.ledger, Some(bumped))
             }
             (Some(id), None) => {
@@ -86,7 +96,7 @@ impl StorageFile {
                 // First: from here on its own ledger is not used any more, whatever becomes of the rest.
                 self.bind(ledger, id, None)?;
                 let bumped = ledger.bumped()?;
-                self.register_with(ledger)?;
+                register()?;
                 self.bind(ledger, id, Some(bumped))
             }
         }
@@ -120,9 +130,9 @@ impl StorageFile {
             }
             // A storage that took part once had its data: a start without it is refused.
             let mut storages = tx.open_table(tables::STORAGES)?;
-            if tables::member(&storages, self.identity())?.is_none() {
+            if tables::member(&storages, self.database().storage())?.is_none() {
                 let member = Member { token: Uuid::nil(), retired: false };
-                storages.insert(self.identity().as_u128(), row::to_text(&member).as_str())?;
+                storages.insert(self.database().storage().as_u128(), row::to_text(&member).as_str())?;
             }
             Ok(Outcome::Changed(is_bumped))
         })?;
@@ -142,7 +152,12 @@ impl StorageFile {
             Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Ok(()),
             standing => standing?,
         };
-        self.require_no_loss(ledger, &standing)?;
+        self.require_up_to_date(ledger, &standing)
+    }
+
+    /// Refuses a ledger that lacks a request or a generation which this storage knows.
+    pub(super) fn require_up_to_date(&self, ledger: &dyn Ledger, standing: &StorageProgress) -> Result<()> {
+        self.require_no_loss(ledger, standing)?;
         let known = self.highest_known()?;
         if standing.highest < known {
             let what =

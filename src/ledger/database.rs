@@ -99,6 +99,11 @@ impl Database {
         self.storage
     }
 
+    /// The device and inode of the open file.
+    pub(super) fn device_and_inode(&self) -> Option<(u64, u64)> {
+        self.file.get().copied()
+    }
+
     /// Runs `work` over the state of this moment. Once more where it was cut off by an error that another transaction met: who
     /// only asks must not be told of that one, nor in place of its reason.
     pub(super) fn read<T>(&self, work: impl Fn(&ReadTransaction) -> Result<T>) -> Result<T> {

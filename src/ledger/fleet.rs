@@ -47,6 +47,14 @@ pub struct StorageStatus {
     pub acked: Applied,
 }
 
+/// A storage in the list of its fleet.
+#[derive(Debug)]
+pub(crate) struct RosterEntry {
+    pub(crate) status: StorageStatus,
+    /// If the storage is absent: the one that its host now runs in its place.
+    pub(crate) replaced_by: Option<Uuid>,
+}
+
 /// Whether anything can be expected of a storage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Presence {

@@ -37,6 +37,8 @@ use uuid::Uuid;
 
 pub use database::Database;
 pub use etcd::EtcdLedger;
+pub(crate) use etcd::membership::Membership;
+pub(crate) use fleet::RosterEntry;
 pub use fleet::{Census, Presence, StorageProgress, StorageStatus};
 pub use local::LocalLedger;
 pub use markers::Applied;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
-use redb::ReadableTable;
+use redb::{ReadableTable, WriteTransaction};
 use uuid::Uuid;
 
 use super::database::{Database, Outcome};
@@ -19,6 +19,7 @@ use crate::scope::{Generation, Scope};
 #[derive(Debug)]
 pub struct StorageFile {
     database: Arc<Database>,
+    identity: RwLock<Uuid>,
     /// What is durable, and nothing else.
     applied: RwLock<Arc<Applied>>,
     tokens: Mutex<Tokens>,
@@ -45,7 +46,9 @@ impl StorageFile {
             Ok((tables::applied(&tx.open_table(tables::APPLIED)?)?, known, tables::asked(tx)?))
         })?;
         let tokens = Mutex::new(Tokens { known, own: false });
+        let identity = database.read(tables::new_identity)?.unwrap_or(database.storage());
         Ok(StorageFile {
+            identity: RwLock::new(identity),
             database,
             applied: RwLock::new(Arc::new(applied)),
             tokens,
@@ -53,9 +56,23 @@ impl StorageFile {
         })
     }
 
-    /// The storage's identity: for good.
+    /// The storage's identity. It changes only if a copy of the store runs in the same fleet.
     pub fn identity(&self) -> Uuid {
-        self.database.storage()
+        *self.identity.read()
+    }
+
+    /// Takes an identity that the ledger has registered with `token`. The tokens of the old identity are dropped,
+    /// so that no release can register this store under it again.
+    pub(super) fn change_identity(&self, identity: Uuid, token: Token) -> Result<()> {
+        let mut tokens = self.tokens.lock();
+        self.database.write(|tx| {
+            tx.open_table(tables::IDENTITY)?.insert(tables::NEW_IDENTITY, identity.to_string().as_str())?;
+            replace_tokens(tx, &[token])?;
+            Ok(Outcome::Changed(()))
+        })?;
+        *tokens = Tokens { known: vec![token], own: false };
+        *self.identity.write() = identity;
+        Ok(())
     }
 
     pub(super) fn database(&self) -> &Arc<Database> {
@@ -145,12 +162,17 @@ impl StorageFile {
 
     fn write_tokens(&self, known: &[Token]) -> Result<()> {
         self.database.write(|tx| {
-            let mut tokens = tx.open_table(tables::TOKENS)?;
-            tokens.retain(|_, _| false)?;
-            for (n, token) in known.iter().enumerate() {
-                tokens.insert(n as u64, token.as_u128())?;
-            }
+            replace_tokens(tx, known)?;
             Ok(Outcome::Changed(()))
         })
     }
+}
+
+fn replace_tokens(tx: &WriteTransaction, known: &[Token]) -> Result<()> {
+    let mut tokens = tx.open_table(tables::TOKENS)?;
+    tokens.retain(|_, _| false)?;
+    for (n, token) in known.iter().enumerate() {
+        tokens.insert(n as u64, token.as_u128())?;
+    }
+    Ok(())
 }

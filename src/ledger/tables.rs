@@ -18,8 +18,10 @@ use crate::error::Result;
 use crate::key::Tenant;
 use crate::scope::{Generation, Scope};
 
-/// `format`, and `storage`: whose ledger this is.
+/// `format`, and `storage`: whose ledger this is. [`NEW_IDENTITY`] is optional.
 pub(super) const IDENTITY: TableDefinition<&str, &str> = TableDefinition::new("identity");
+/// The key in [`IDENTITY`] of the identity that a store took because a copy had its first one.
+pub(super) const NEW_IDENTITY: &str = "member";
 /// The storage's tokens, oldest first.
 pub(super) const TOKENS: TableDefinition<u64, u128> = TableDefinition::new("tokens");
 /// The storage's markers: scope, highest generation applied.
@@ -84,6 +86,7 @@ pub(super) fn found(tx: &WriteTransaction, storage: Uuid) -> Result<()> {
 /// Reads every entry of every table, so that nothing unreadable is met later.
 pub(super) fn check(tx: &ReadTransaction, storage: Uuid) -> Result<()> {
     check_identity(tx, storage)?;
+    new_identity(tx)?;
     for entry in tx.open_table(TOKENS)?.iter()? {
         entry?;
     }
@@ -112,6 +115,13 @@ pub(super) fn check(tx: &ReadTransaction, storage: Uuid) -> Result<()> {
         entry?;
     }
     Ok(())
+}
+
+/// The value of [`NEW_IDENTITY`].
+pub(super) fn new_identity(tx: &ReadTransaction) -> Result<Option<Uuid>> {
+    let Some(entry) = tx.open_table(IDENTITY)?.get(NEW_IDENTITY)? else { return Ok(None) };
+    let text = entry.value();
+    Uuid::parse_str(text).map(Some).map_err(|_| corrupt(format!("its member ID {text:?} is invalid")))
 }
 
 fn check_identity(tx: &ReadTransaction, storage: Uuid) -> Result<()> {

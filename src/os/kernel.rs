@@ -83,7 +83,7 @@ pub(crate) fn release_name() -> String {
 }
 
 /// The random ID of this boot of the machine; empty where /proc does not tell.
-pub(super) fn boot_id() -> String {
+pub(crate) fn boot_id() -> String {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
 }
 

@@ -6,6 +6,7 @@ mod access;
 mod boot;
 mod capacity;
 mod daemon;
+mod fleet;
 mod holding;
 mod live;
 mod node;
@@ -90,6 +91,7 @@ fn examine(
         report.add("kernel", [daemon::kernel(live)]);
         report.add("lending", daemon::lending(live));
         report.add("state", daemon::state(live));
+        report.add("fleet", fleet::absent_stores(live));
         report.add("options", daemon::options(live));
     }
     // The check of the state reports a missing drive.

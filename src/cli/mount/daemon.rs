@@ -71,6 +71,7 @@ pub(super) fn serve(
     };
     let open = || closing::wait_telling(&place.store, is_in_the_way, tell, open);
     let (removals, stand_in) = reporter.during(|| stand_in::open_store(args, drive, earlier, open))?;
+    removals.report_replaced_stores(&place.mountpoint);
     removals.dead_mounts.get_or_init(|| Box::new(dead_mounts::Counter::new(place.clone())));
     let options = spelled::in_force(argv, args.handed.is_some()).into_iter();
     *removals.options.lock() =

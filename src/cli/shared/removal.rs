@@ -1,14 +1,19 @@
 //! Removal requests and the storages of a fleet, as the commands read them. A member that the daemon does not send gets its default.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
+use super::patience::{ANSWER_WAIT, Task, ask};
 use super::table::since;
-use crate::printable::one_line;
+use crate::os::mountinfo;
+use crate::printable::{one_line, shell_word};
 
 /// Storages that a request waits for which are named; more are counted.
-const NAMED: usize = 8;
+pub(in crate::cli) const NAMED: usize = 8;
 
 /// A line of `.fencefs/requests`, or a reply about a request.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -37,6 +42,7 @@ pub(in crate::cli) struct Storage {
     pub(in crate::cli) host: Option<String>,
     pub(in crate::cli) state: String,
     last_contact_ms: u64,
+    replaced_by: Option<String>,
     pub(in crate::cli) applied: Applied,
 }
 
@@ -50,20 +56,79 @@ pub(in crate::cli) struct Applied {
 impl RemovalRequest {
     /// The hosts that the request waits for, a line each. A store outside a fleet has none.
     pub(in crate::cli) fn awaited(&self, now_ms: u64) -> Vec<String> {
-        let line = |it: &Storage| {
-            let (storage, host) = (one_line(&it.storage), one_line(it.host.as_ref()?));
-            Some(format!("waits for {storage}, host {host}: {}", it.contact(now_ms)))
-        };
-        let mut lines: Vec<String> = self.waits_for.iter().filter_map(line).collect();
-        if lines.len() > NAMED {
-            let more = lines.split_off(NAMED).len();
-            lines.push(format!("and for {more} more"));
+        let stores = self.awaited_in_fleet();
+        let mut lines = Vec::new();
+        for store in stores.iter().take(NAMED) {
+            lines.push(format!("waits for {}", store.described(now_ms)));
+        }
+        if stores.len() > NAMED {
+            lines.push(format!("and for {} more", stores.len() - NAMED));
         }
         lines
     }
+
+    /// What would end the wait for each absent store that [`Self::awaited`] names. Finding `root` asks the mount.
+    pub(in crate::cli) fn cures(&self, root: &LazyCell<String, impl FnOnce() -> String>) -> Vec<String> {
+        let named = self.awaited_in_fleet().into_iter().take(NAMED);
+        named.filter(|store| store.is_absent()).map(|store| store.cure(root)).collect()
+    }
+
+    fn awaited_in_fleet(&self) -> Vec<&Storage> {
+        let mut stores: Vec<_> = self.waits_for.iter().filter(|store| store.host.is_some()).collect();
+        stores.sort_by_key(|store| store.rank());
+        stores
+    }
+}
+
+/// The root of the mount that holds `place`, as a word of a `forget` command. A tenant's directory refuses that
+/// command, so a container that has only such a directory gets a placeholder.
+pub(in crate::cli) fn root_for_advice(place: &Path) -> String {
+    find_root(place).map_or_else(|| "MOUNTPOINT".to_owned(), |root| shell_word(&root).to_string())
+}
+
+fn find_root(place: &Path) -> Option<PathBuf> {
+    let resolved = ask::<OsString>(Task::Resolve, place, ANSWER_WAIT).ok()?.ok()?;
+    let mounts = mountinfo::read().ok()?;
+    let own = mountinfo::containing(&mounts, Path::new(&resolved))?;
+    let mut candidates = [own].into_iter().chain(&mounts);
+    let whole = candidates.find(|mount| mount.device == own.device && mount.root == Path::new("/"))?;
+    Some(whole.mountpoint.clone())
 }
 
 impl Storage {
+    pub(in crate::cli) fn is_absent(&self) -> bool {
+        self.state == "absent"
+    }
+
+    /// Sorts the stores that need an operator first: the replaced ones, then the other absent ones.
+    pub(in crate::cli) fn rank(&self) -> (bool, bool) {
+        (self.replaced_by.is_none(), !self.is_absent())
+    }
+
+    /// The store's identity, its host and its last contact.
+    pub(in crate::cli) fn described(&self, now_ms: u64) -> String {
+        format!("{}, host {}: {}", one_line(&self.storage), self.host_name(), self.contact(now_ms))
+    }
+
+    /// What ends the wait for an absent store. `root` is from [`root_for_advice`].
+    pub(in crate::cli) fn cure(&self, root: &str) -> String {
+        let host = self.host_name();
+        let forget = format!("fencefs forget {root} --storage {}", one_line(&self.storage));
+        match &self.replaced_by {
+            Some(new) => format!(
+                "host {host} now runs another store, {}; if its old drive was erased or is gone for good, run: {forget}",
+                one_line(new)
+            ),
+            None => format!(
+                "start the daemon on host {host}, or let it reach etcd; only if its store will never return, run: {forget}"
+            ),
+        }
+    }
+
+    fn host_name(&self) -> String {
+        one_line(self.host.as_deref().unwrap_or_default())
+    }
+
     /// When the storage was last heard of, in words.
     pub(in crate::cli) fn contact(&self, now_ms: u64) -> String {
         match self.state.as_str() {

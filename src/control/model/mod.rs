@@ -50,7 +50,10 @@
 //! | logical is never reported physical | "do not report physical cleanup as completed" |
 //!
 //! Besides, every path ends with every request complete, and a value can be published after a removal.
+//!
+//! Here each store has an identity of its own. `copies` models the rules that make it so.
 
+mod copies;
 mod invariants;
 mod mistakes;
 mod steps;

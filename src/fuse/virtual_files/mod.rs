@@ -241,7 +241,7 @@ impl Fs {
                     .retain(|request| tenant.as_ref().is_none_or(|own| request.scope.includes_tenant(own)));
                 Some(lines(report::named(&self.removals, &requests)?))
             }
-            VirtualFile::Fleet => Some(lines(self.removals.storages()?.iter().map(report::storage))),
+            VirtualFile::Fleet => Some(lines(report::fleet(&self.removals)?)),
             VirtualFile::Directory | VirtualFile::ByKey | VirtualFile::Socket => return Err(no_such_file()),
         };
         let handle = self.streams.open(who.tid, v.number(), v.twin, text);

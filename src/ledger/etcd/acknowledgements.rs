@@ -10,6 +10,7 @@ use super::failure::corrupt;
 use super::keys::{self, number};
 use super::members::require_token;
 use super::rows::{self, DoneRow, FailRow, RequestRow, SessionRow, StorageRow};
+use super::watermarks::no_member;
 use super::wire::{Compare, Int, KeyValue, Op, Range, RangeResponse};
 use crate::config::limits;
 use crate::error::{Error, Result};
@@ -25,15 +26,7 @@ impl EtcdLedger {
     /// where one of them may have changed.
     pub(super) fn standing_of(&self, storage: Uuid) -> Result<StorageProgress> {
         let (same, known) = self.standings.lock().get(&storage).cloned().unzip();
-        let ranges = [
-            Range::one(&self.keys.storage(storage)),
-            Range::one(&self.keys.retired(storage)),
-            Range::one(&self.keys.seq()),
-            Range::one(&self.keys.seen(storage)),
-            self.keys.all("floor"),
-            self.keys.acks_of(storage),
-        ];
-        let standing = match self.read_unless(same.unwrap_or_default(), ranges)? {
+        let standing = match self.read_unless(same.unwrap_or_default(), self.standing_ranges(storage))? {
             Some(found) => self.stands(storage, &found)?,
             None => {
                 known.ok_or_else(|| corrupt("etcd reported a failed comparison that was not requested"))?
@@ -45,12 +38,24 @@ impl EtcdLedger {
         Ok(standing)
     }
 
-    fn stands(&self, storage: Uuid, found: &[RangeResponse; 6]) -> Result<StorageProgress> {
-        let [row, retired, seq, seen, floors, acked] = found;
-        let member = Member::live(rows::member(row, retired)?, storage)?;
-        if let Some(own) = self.own_token(storage) {
-            require_token(storage, member.token, own)?;
-        }
+    /// How an identity stands, whichever daemon has it now.
+    pub(super) fn recorded_standing(&self, storage: Uuid) -> Result<StorageProgress> {
+        self.to_standing(storage, &self.read(self.standing_ranges(storage))?)
+    }
+
+    fn standing_ranges(&self, storage: Uuid) -> [Range; 6] {
+        [
+            Range::one(&self.keys.storage(storage)),
+            Range::one(&self.keys.retired(storage)),
+            Range::one(&self.keys.seq()),
+            Range::one(&self.keys.seen(storage)),
+            self.keys.all("floor"),
+            self.keys.acks_of(storage),
+        ]
+    }
+
+    fn to_standing(&self, storage: Uuid, found: &[RangeResponse; 6]) -> Result<StorageProgress> {
+        let [_, _, seq, _, floors, acked] = found;
         let (mut requested, mut marks) = (Vec::new(), BTreeMap::new());
         for entry in &floors.kvs {
             let Some(scope) = self.parse_key("floor", entry, keys::to_scope) else { continue };
@@ -60,7 +65,16 @@ impl EtcdLedger {
         }
         let acked = self.marks(acked)?.remove(&storage).unwrap_or_default();
         let pending = rules::pending(&requested, &acked);
-        let standing = StorageProgress { highest: rows::number(seq)?, acked, pending, marks };
+        Ok(StorageProgress { highest: rows::number(seq)?, acked, pending, marks })
+    }
+
+    fn stands(&self, storage: Uuid, found: &[RangeResponse; 6]) -> Result<StorageProgress> {
+        let [row, retired, seq, seen, floors, _] = found;
+        let member = Member::live(rows::member(row, retired)?, storage)?;
+        if let Some(own) = self.own_token(storage) {
+            require_token(storage, member.token, own)?;
+        }
+        let standing = self.to_standing(storage, found)?;
         // Whoever submits writes the sequence and a floor, and whoever acknowledges when the storage was seen.
         let mut same = Compare::same(&self.keys.storage(storage), row);
         same.extend(Compare::same(&self.keys.seq(), seq));
@@ -92,7 +106,7 @@ impl EtcdLedger {
         let session_key = self.keys.session(storage);
         let mut has_tried = false;
         self.until_committed(|| {
-            let [found, retired, seq, request, global, own, session] = self.read_keys([
+            let [found, retired, seq, request, global, own, session, floor] = self.read_keys([
                 &mine,
                 &self.keys.retired(storage),
                 &self.keys.seq(),
@@ -100,11 +114,13 @@ impl EtcdLedger {
                 &self.keys.ack(storage, &Scope::Global),
                 &mark,
                 &session_key,
+                &self.keys.floor(scope),
             ])?;
             Member::live(rows::member(&found, &retired)?, storage)?;
             let mut compare =
                 vec![Compare::unchanged(&mine, found.revision()), Compare::unchanged(&mark, own.revision())];
-            if let (Some(token), Some(entry)) = (self.own_token(storage), found.one()) {
+            let own_token = self.own_token(storage);
+            if let (Some(token), Some(entry)) = (own_token, found.one()) {
                 require_token(storage, rows::record::<StorageRow>(entry)?.token, token)?;
                 let Some(session) = session.one() else {
                     self.begin_session(storage)?;
@@ -118,8 +134,16 @@ impl EtcdLedger {
             let mut marks = Applied::default();
             marks.advance(&Scope::Global, rows::number(&global)?);
             marks.advance(scope, rows::number(&own)?);
-            if !rules::advances(scope, generation, rows::number(&seq)?, kept.as_ref(), &marks)? {
+            // A copy may owe a request whose record was dropped. The floor still shows that it is of this scope.
+            let floor = floor.one().map(rows::to_floor).transpose()?;
+            let is_floor = floor.is_some_and(|(floor, _)| floor.highest() == generation);
+            let is_owed = is_floor && !marks.covers(scope, generation);
+            if !is_owed && !rules::advances(scope, generation, rows::number(&seq)?, kept.as_ref(), &marks)? {
                 return Ok(Some(()));
+            }
+            // A daemon may have changed its identity since the caller has read it.
+            if self.lock.is_some() && own_token.is_none() {
+                return Err(no_member(storage));
             }
             step!("ledger.ack");
             has_tried = true;

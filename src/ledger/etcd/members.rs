@@ -1,6 +1,5 @@
 //! Who takes part: storages join, live on under a lease, and leave.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -10,12 +9,13 @@ use uuid::Uuid;
 
 use super::EtcdLedger;
 use super::failure::corrupt;
+use super::liveness::Liveness;
 use super::rows::{self, Members, RetiredRow, SessionRow, StorageRow};
-use super::wire::{Compare, Granted, Int, Op, RangeResponse, Renewed, TimeToLive};
+use super::wire::{Compare, Granted, Int, Op, RangeResponse, Renewed};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::ledger::Token;
-use crate::ledger::fleet::{Census, Presence, StorageStatus};
+use crate::ledger::fleet::Census;
 use crate::ledger::local::now_ms;
 use crate::ledger::row;
 use crate::ledger::rules::Member;
@@ -30,22 +30,45 @@ pub(super) struct Session {
     renewed: Instant,
     /// When the ledger was last told that the daemon runs in a way that outlasts the lease.
     noted: Instant,
+    /// The revision of the registration before this daemon's, or 0 if there was none.
+    follows: Int,
+}
+
+impl Session {
+    /// Whether this daemon has brought its storage into the fleet.
+    pub(super) fn is_first(&self) -> bool {
+        self.follows == Int(0)
+    }
+}
+
+/// The terms on which a daemon registers an identity.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Claim {
+    /// The token is enough.
+    ByToken,
+    /// No other daemon may have a session, except the one of this revision, which was seen to be silent.
+    IfVacant { silent_session: Int },
+    /// The identity is new, but its store is not empty. It is a target of all generations after `first`.
+    AsCopy { first: Generation },
 }
 
 impl EtcdLedger {
-    pub(super) fn join(&self, storage: Uuid, known: &[Token], next: Token) -> Result<()> {
+    /// Registers a storage. Returns `false`, and changes nothing, if the claim needs a vacancy and finds none.
+    pub(super) fn join(&self, storage: Uuid, known: &[Token], next: Token, claim: Claim) -> Result<bool> {
         self.begun()?;
         self.look_for_neighbours()?;
         self.count()?;
-        let session = self.session(next)?;
+        let mut session = self.session(next)?;
+        let session_key = self.keys.session(storage);
         let (mine, gone, seq) = (self.keys.storage(storage), self.keys.retired(storage), self.keys.seq());
         let mut has_tried = false;
-        self.until_committed(|| {
-            let [found, retired, highest, bump] = self.read_keys([&mine, &gone, &seq, &self.keys.bump()])?;
+        let has_joined = self.until_committed(|| {
+            let [found, retired, highest, bump, earlier] =
+                self.read_keys([&mine, &gone, &seq, &self.keys.bump(), &session_key])?;
             let bumped = rows::bumped(&bump)?;
             let before = rows::member(&found, &retired)?;
             if has_tried && before.as_ref().is_some_and(|m| m.token == next && !m.retired) {
-                return Ok(Some(()));
+                return Ok(Some(true));
             }
             let is_new = before.is_none();
             let row = found.one().map(rows::record::<StorageRow>).transpose()?;
@@ -57,26 +80,42 @@ impl EtcdLedger {
                 Compare::unchanged(&mine, found.revision()),
                 Compare::unchanged(&gone, retired.revision()),
             ];
+            if let Claim::IfVacant { silent_session } = claim {
+                if self.may_be_running(&earlier, silent_session)? {
+                    return Ok(Some(false));
+                }
+                compare.push(Compare::unchanged(&session_key, earlier.revision()));
+            }
+            session.follows = found.revision();
             // Read before `put_seen` reads the clock, so that the last contact does not predate the registration.
             let (host, registered_ms) = (self.host.clone(), now_ms());
             let mut change = vec![self.put_session(storage, &session), self.put_seen(storage)];
-            let first = row.map_or_else(|| rows::number(&highest), |row| Ok(row.first))?;
-            let row = StorageRow { token: next, first, host, registered_ms, bumped };
+            let first = match (row, claim) {
+                (Some(row), _) => row.first,
+                (None, Claim::AsCopy { first }) => first,
+                (None, _) => rows::number(&highest)?,
+            };
+            let row =
+                StorageRow { token: next, first, host, registered_ms, bumped, path: self.store_path.clone() };
             change.push(Op::put(&mine, row::to_text(&row)));
             if is_new {
-                // It holds nothing that is older than it: as if it had acknowledged all there was.
+                // It holds nothing that a generation up to `first` removes.
                 compare.push(Compare::unchanged(&seq, highest.revision()));
                 change.push(Op::put(&self.keys.ack(storage, &Scope::Global), super::keys::number(first)));
                 change.push(Op::put(&self.keys.mver(), storage.to_string()));
             }
             step!("ledger.register");
             has_tried = true;
-            Ok(self.commit(compare, change)?.then_some(()))
+            Ok(self.commit(compare, change)?.then_some(true))
         })?;
+        if !has_joined {
+            return Ok(false);
+        }
         self.sessions.lock().insert(storage, session);
         self.settle_quietly(&Scope::Global, Generation(u64::MAX), None);
         // With itself.
-        self.count().map(drop)
+        self.count()?;
+        Ok(true)
     }
 
     /// Retires a storage; with `must_be_absent` not one whose daemon runs, also if that has come up just now.
@@ -145,26 +184,30 @@ impl EtcdLedger {
     /// Refuses a storage whose daemon runs. One that has died without a word has its lease for a while, and does not renew it: that is
     /// waited for, where it does not take long. The revision of what it has left behind.
     fn require_absent(&self, storage: Uuid) -> Result<Int> {
-        let key = self.keys.session(storage);
-        let mut least = None;
-        loop {
-            let [found] = self.read_keys([&key])?;
-            let Some(entry) = found.one() else { return Ok(Int(0)) };
-            let host = || rows::record::<SessionRow>(entry).map(|row| row.host).unwrap_or_default();
-            let asked = self.client.call("/v3/lease/timetolive", &json!({ "ID": entry.lease }));
-            let TimeToLive { seconds, granted } = asked.map_err(Error::from)?;
-            let (age, latest) =
-                (granted.0 - seconds.0, self.even_pace().latest_renewal().as_secs().cast_signed());
-            if age > latest {
-                return Ok(entry.mod_revision);
-            }
-            let is_renewed = least.is_some_and(|least| seconds.0 > least);
-            if is_renewed || latest > limits::ETCD_ABSENCE_SECONDS {
-                return Err(runs(storage, &host()));
-            }
-            least = Some(seconds.0);
-            std::thread::sleep(limits::ETCD_LAST_PAUSE);
+        let takes_long =
+            self.even_pace().latest_renewal().as_secs().cast_signed() > limits::ETCD_ABSENCE_SECONDS;
+        let mut may_wait = |host: &str| if takes_long { Err(runs(storage, host)) } else { Ok(()) };
+        match self.watch_session(storage, &mut may_wait)? {
+            Liveness::Silent { session } => Ok(session),
+            Liveness::Stopped { .. } => Ok(Int(0)),
+            Liveness::Running { host } => Err(runs(storage, &host)),
         }
+    }
+
+    /// Whether a session may be that of a running daemon. A daemon that held this daemon's lock has ended.
+    fn may_be_running(&self, session: &RangeResponse, silent_session: Int) -> Result<bool> {
+        let Some(entry) = session.one() else { return Ok(false) };
+        Ok(entry.mod_revision != silent_session && rows::record::<SessionRow>(entry)?.lock != self.lock)
+    }
+
+    /// The host that has registered a storage after this daemon did. A ledger from a backup has another token
+    /// too, but in an older revision.
+    pub(super) fn displaced_by(&self, storage: Uuid) -> Result<Option<String>> {
+        let Some(session) = self.sessions.lock().get(&storage).copied() else { return Ok(None) };
+        let [found] = self.read_keys([&self.keys.storage(storage)])?;
+        let Some(entry) = found.one() else { return Ok(None) };
+        let row = rows::record::<StorageRow>(entry)?;
+        Ok((row.token != session.token && entry.mod_revision > session.follows).then_some(row.host))
     }
 
     /// The token that a storage must have to be the one that registered here.
@@ -175,30 +218,35 @@ impl EtcdLedger {
     /// Keeps the lease of a storage's session, or makes another. Whether anybody sees the daemon depends on it, and no
     /// request does: so an error is for the log.
     pub(super) fn keep_session(&self, storage: Uuid) {
-        let Some(session) = self.sessions.lock().get(&storage).copied() else { return };
-        let pace = self.pace();
-        if session.renewed.elapsed() < pace.renew.min(session.lasts / 2) {
-            return;
-        }
-        // A fleet that has grown renews less often.
-        let kept = match pace.renew > session.lasts / 2 {
-            true => self.begin_session(storage),
-            false => self.renew(storage, &session),
-        };
-        let kept = kept.and_then(|()| self.count().map(drop));
-        // Whether it records again is found out so, too.
         let trouble = self.recording.now();
-        let noted = match session.noted.elapsed() < pace.note && trouble.is_none() {
-            true => kept,
-            false => kept.and_then(|()| self.note_presence(storage, session.token)),
-        };
-        match noted {
+        match self.renew_if_due(storage) {
             Err(e) if trouble.is_some_and(|known| known.kind == e.kind()) => {
                 log::debug!("cannot renew this daemon's session yet: {e}");
             }
             Err(e) => log::warn!("cannot renew this daemon's session: {e}"),
             Ok(()) => {}
         }
+    }
+
+    /// Does nothing while another thread renews.
+    pub(super) fn renew_if_due(&self, storage: Uuid) -> Result<()> {
+        let Some(_renewing) = self.renewing.try_lock() else { return Ok(()) };
+        let Some(session) = self.sessions.lock().get(&storage).copied() else { return Ok(()) };
+        let pace = self.pace();
+        if session.renewed.elapsed() < pace.renew.min(session.lasts / 2) {
+            return Ok(());
+        }
+        // A fleet that has grown renews less often.
+        match pace.renew > session.lasts / 2 {
+            true => self.begin_session(storage)?,
+            false => self.renew(storage, &session)?,
+        }
+        self.count()?;
+        // The note also finds out whether etcd records again.
+        if session.noted.elapsed() >= pace.note || self.recording.now().is_some() {
+            self.note_presence(storage, session.token)?;
+        }
+        Ok(())
     }
 
     /// How many storages take part: it decides how often each asks.
@@ -239,7 +287,7 @@ impl EtcdLedger {
     }
 
     /// Changes what is a storage's own, as long as it is the one that registered here: another may have its identity by now.
-    fn change_as(&self, storage: Uuid, token: Token, change: Vec<Op>) -> Result<bool> {
+    pub(super) fn change_as(&self, storage: Uuid, token: Token, change: Vec<Op>) -> Result<bool> {
         let key = self.keys.storage(storage);
         let [found] = self.read_keys([&key])?;
         let Some(entry) = found.one() else { return Ok(false) };
@@ -262,57 +310,14 @@ impl EtcdLedger {
         }
     }
 
-    pub(super) fn every_storage(&self) -> Result<Vec<StorageStatus>> {
-        let [storages, retired, sessions, seen, acked] =
-            self.read_parts(["storage", "retired", "session", "seen", "ack"])?;
-        let mut acked = self.marks(&acked)?;
-        let now_ms = now_ms();
-        let here: BTreeSet<Uuid> =
-            sessions.kvs.iter().filter_map(|entry| self.named("session", entry)).collect();
-        let mut last = BTreeMap::new();
-        for entry in &seen.kvs {
-            if let Some(storage) = self.named("seen", entry) {
-                last.insert(storage, rows::milliseconds(entry)?);
-            }
-        }
-        let mut found = Vec::new();
-        for entry in &storages.kvs {
-            let Some(storage) = self.named("storage", entry) else { continue };
-            let row = rows::record::<StorageRow>(entry)?;
-            let is_here = here.contains(&storage);
-            // Not the latest of the two: a clock that was once ahead would hide for how long nobody was heard.
-            let seen_ms = last.remove(&storage).unwrap_or(row.registered_ms);
-            found.push(StorageStatus {
-                storage,
-                host: row.host,
-                presence: if is_here { Presence::Present } else { Presence::Absent },
-                registered_ms: row.registered_ms,
-                last_contact_ms: if is_here { now_ms } else { seen_ms },
-                acked: acked.remove(&storage).unwrap_or_default(),
-            });
-        }
-        for entry in &retired.kvs {
-            let Some(storage) = self.named("retired", entry) else { continue };
-            let row = rows::record::<RetiredRow>(entry)?;
-            found.push(StorageStatus {
-                storage,
-                host: row.host,
-                presence: Presence::Retired,
-                registered_ms: row.registered_ms,
-                last_contact_ms: row.seen_ms,
-                acked: acked.remove(&storage).unwrap_or_default(),
-            });
-        }
-        Ok(found)
-    }
-
     fn renew(&self, storage: Uuid, session: &Session) -> Result<()> {
         let renewed: Renewed = self.client.call("/v3/lease/keepalive", &json!({ "ID": session.lease }))?;
         if renewed.result.seconds <= Int(0) {
             return self.begin_session(storage);
         }
-        let session = Session { renewed: Instant::now(), ..*session };
-        self.sessions.lock().insert(storage, session);
+        if let Some(kept) = self.sessions.lock().get_mut(&storage) {
+            kept.renewed = Instant::now();
+        }
         Ok(())
     }
 
@@ -323,8 +328,10 @@ impl EtcdLedger {
     pub(super) fn begin_session(&self, storage: Uuid) -> Result<()> {
         let Some(token) = self.own_token(storage) else { return Ok(()) };
         let session = self.session(token)?;
-        if self.change_as(storage, token, vec![self.put_session(storage, &session)])? {
-            self.sessions.lock().insert(storage, session);
+        if self.change_as(storage, token, vec![self.put_session(storage, &session)])?
+            && let Some(kept) = self.sessions.lock().get_mut(&storage)
+        {
+            *kept = Session { follows: kept.follows, ..session };
         }
         Ok(())
     }
@@ -334,11 +341,16 @@ impl EtcdLedger {
         let granted: Granted =
             self.client.call("/v3/lease/grant", &json!({ "TTL": lasts.as_secs().to_string() }))?;
         let now = Instant::now();
-        Ok(Session { token, lease: granted.id, lasts, renewed: now, noted: now })
+        Ok(Session { token, lease: granted.id, lasts, renewed: now, noted: now, follows: Int(0) })
     }
 
     fn put_session(&self, storage: Uuid, session: &Session) -> Op {
-        let row = SessionRow { token: session.token, host: self.host.clone(), since_ms: now_ms() };
+        let row = SessionRow {
+            token: session.token,
+            host: self.host.clone(),
+            since_ms: now_ms(),
+            lock: self.lock.clone(),
+        };
         Op::put_leased(&self.keys.session(storage), row::to_text(&row), session.lease)
     }
 }

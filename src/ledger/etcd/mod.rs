@@ -9,15 +9,19 @@ mod client;
 mod failure;
 mod history;
 mod keys;
+mod liveness;
 mod members;
+pub(super) mod membership;
 mod neighbours;
 mod pace;
+mod roster;
 mod rows;
 mod submissions;
 #[cfg(test)]
 mod tests;
 mod transactions;
 mod trial;
+mod watermarks;
 mod wire;
 
 use std::collections::BTreeMap;
@@ -30,7 +34,7 @@ use uuid::Uuid;
 
 use self::client::Client;
 use self::keys::Keys;
-use self::members::Session;
+use self::members::{Claim, Session};
 use self::rows::Members;
 use self::wire::{Compare, Int};
 use super::fleet::{Census, StorageProgress, StorageStatus};
@@ -56,6 +60,12 @@ pub struct EtcdLedger {
     /// The members, as of a revision of `mver`.
     members: Mutex<Option<(Int, Arc<Members>)>>,
     host: String,
+    /// The directory of the daemon's store. `None` in a ledger that belongs to no daemon, as is `lock`.
+    store_path: Option<String>,
+    /// The boot, device and inode of the store's ledger file, which only one process can have open.
+    lock: Option<String>,
+    /// Held while a session is renewed.
+    renewing: Mutex<()>,
     /// How storages stood when they were last asked about, and what has changed if that has.
     standings: Mutex<BTreeMap<Uuid, (Vec<Compare>, StorageProgress)>>,
     /// How many take part, as last counted.
@@ -95,7 +105,10 @@ impl EtcdLedger {
             has_strangers: AtomicBool::new(false),
             has_warned: AtomicBool::new(false),
             advice: Mutex::default(),
-            host: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+            host: host_name(),
+            store_path: None,
+            lock: None,
+            renewing: Mutex::default(),
         })
     }
 
@@ -103,6 +116,12 @@ impl EtcdLedger {
     pub(super) fn keeping(settings: &EtcdSettings, kept: HistoryLimits) -> Result<EtcdLedger> {
         Ok(EtcdLedger { kept, ..EtcdLedger::new(settings)? })
     }
+}
+
+/// The name of this host in the fleet. A container's own host name is not that of its node.
+fn host_name() -> String {
+    let given = std::env::var("FENCEFS_NODE_NAME").ok().filter(|name| !name.is_empty());
+    given.unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned())
 }
 
 impl Ledger for EtcdLedger {
@@ -119,7 +138,7 @@ impl Ledger for EtcdLedger {
     }
 
     fn register(&self, storage: Uuid, known: &[Token], next: Token) -> Result<()> {
-        self.join(storage, known, next)
+        self.join(storage, known, next, Claim::ByToken).map(drop)
     }
 
     fn submit(&self, scope: &Scope, mode: Mode, id: Option<&str>) -> Result<Submitted> {
@@ -171,7 +190,7 @@ impl Ledger for EtcdLedger {
     }
 
     fn storages(&self) -> Result<Vec<StorageStatus>> {
-        self.every_storage()
+        Ok(self.roster_with_watermarks()?.into_iter().map(|entry| entry.status).collect())
     }
 
     fn census(&self) -> Option<Census> {

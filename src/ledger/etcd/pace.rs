@@ -62,6 +62,12 @@ impl EtcdLedger {
         Pace::of(self.size.load(Ordering::Relaxed))
     }
 
+    /// How long after its death a daemon is absent in the census: its lease, and the time to the next count.
+    pub(crate) fn time_to_count_as_absent(&self) -> Duration {
+        let pace = self.even_pace();
+        3 * pace.renew + pace.latest_renewal()
+    }
+
     /// Tells when a request was made or is complete, for a while. In a large fleet nobody watches: a member of etcd would
     /// keep a stream for each, and all would ask at once.
     pub(super) fn watch_requests(&self, heard: &dyn Fn()) -> Result<()> {

@@ -30,6 +30,8 @@ pub(super) struct StorageRow {
     /// Up to where an operator had vouched for the ledger when it registered.
     #[serde(default)]
     pub(super) bumped: Generation,
+    /// The store's directory on its host. Daemons up to 0.5.0 do not write it.
+    pub(super) path: Option<String>,
 }
 
 /// One that was forgotten.
@@ -65,6 +67,8 @@ pub(super) struct SessionRow {
     pub(super) token: Token,
     pub(super) host: String,
     pub(super) since_ms: u64,
+    /// Names the file that the daemon has locked. Daemons up to 0.5.0 do not write it.
+    pub(super) lock: Option<String>,
 }
 
 /// A request as it was made, or what is left of it.

@@ -257,6 +257,16 @@ pub(super) struct TimeToLive {
     pub(super) seconds: Int,
     #[serde(rename = "grantedTTL", default)]
     pub(super) granted: Int,
+    #[serde(default)]
+    pub(super) header: Header,
+}
+
+/// The state of the member that has answered.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+pub(super) struct Header {
+    /// Grows with each election of a leader.
+    #[serde(default)]
+    pub(super) raft_term: Int,
 }
 
 /// A user's token.

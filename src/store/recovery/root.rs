@@ -33,7 +33,7 @@ use crate::store::namespace::tenants::older_than_the_data;
 #[derive(Debug)]
 pub struct StoreRoot {
     pub(in crate::store) dir: Dir,
-    pub(in crate::store) path: PathBuf,
+    pub(crate) path: PathBuf,
     pub(in crate::store) storage: Arc<StorageFile>,
     ledger: Arc<Database>,
     /// How records are spread over the shards of an epoch directory.
@@ -147,9 +147,9 @@ impl StoreRoot {
         }
     }
 
-    /// The identity of the store.
+    /// The identity that the store was created with. [`StorageFile::identity`] is the one that its fleet knows.
     pub fn storage_id(&self) -> Uuid {
-        self.storage.identity()
+        self.ledger.storage()
     }
 
     /// Returns the store's own state in its ledger file, such as its identity and applied removals.

@@ -187,7 +187,7 @@ impl Store {
         let has_no_disk = self.is_disk_failed() || self.missing_drive().is_some();
         let count = |n: &AtomicU64| n.load(Ordering::Relaxed);
         StoreStatus {
-            storage_id: self.root.storage_id().to_string(),
+            storage_id: self.root.storage.identity().to_string(),
             state: if has_no_disk { DISK_FAILED } else { state_name(scopes.all()) },
             quota_bytes: self.capacity().quota_bytes(),
             used_bytes: index.usage.bytes,

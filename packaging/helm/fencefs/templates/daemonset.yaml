@@ -87,6 +87,9 @@ spec:
             - /srv/fencefs/store
             {{- end }}
             - /srv/fencefs/mnt
+          env:
+            # A removal that waits names this node, and not the pod.
+            - {name: FENCEFS_NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
           securityContext:
             # For mount(2), and for the kernel to take backing files.
             privileged: true

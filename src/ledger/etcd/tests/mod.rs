@@ -3,5 +3,6 @@
 mod absence;
 mod between;
 mod client;
+mod copies;
 mod neighbours;
 mod shared;

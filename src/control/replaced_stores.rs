@@ -1,0 +1,53 @@
+//! Tells the log when a daemon's store has replaced one that removals still wait for, as after a blank drive.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::{Arc, Weak};
+
+use uuid::Uuid;
+
+use crate::ledger::{EtcdLedger, Ledger, StorageStatus};
+use crate::printable::shell_word;
+use crate::sync::spawn;
+
+/// Looks for such stores in the background.
+pub(super) fn report(ledger: &Arc<EtcdLedger>, mountpoint: &Path) {
+    let ledger = Arc::downgrade(ledger);
+    let mountpoint = mountpoint.to_owned();
+    if let Err(e) = spawn("fencefs-replaced", move || look_twice(&ledger, &mountpoint)) {
+        log::warn!("cannot look for earlier stores of this host: {e}");
+    }
+}
+
+/// The second look is for a store whose daemon has just died, and counts as present until its lease ends.
+fn look_twice(ledger: &Weak<EtcdLedger>, mountpoint: &Path) {
+    let mut reported = BTreeSet::new();
+    let Some(first) = ledger.upgrade() else { return };
+    look(&first, mountpoint, &mut reported);
+    let pause = first.time_to_count_as_absent();
+    drop(first);
+    std::thread::sleep(pause);
+    if let Some(second) = ledger.upgrade() {
+        look(&second, mountpoint, &mut reported);
+    }
+}
+
+fn look(ledger: &EtcdLedger, mountpoint: &Path, reported: &mut BTreeSet<Uuid>) {
+    // Listing a large fleet is costly.
+    if ledger.census().is_none_or(|census| census.absent <= reported.len()) {
+        return;
+    }
+    let predecessors = match ledger.predecessors() {
+        Ok(predecessors) => predecessors,
+        Err(e) => return log::warn!("cannot look for earlier stores of this host: {e}"),
+    };
+    for StorageStatus { storage, host, .. } in predecessors {
+        if reported.insert(storage) {
+            log::warn!(
+                "this host, {host}, earlier ran storage {storage}, which is absent, and every new removal waits \
+                 for it. If its drive was erased or is gone for good, run: fencefs forget {} --storage {storage}",
+                shell_word(mountpoint)
+            );
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! Keeps a daemon's store a member of its fleet, under an identity that no other running daemon has.
+//!
+//! A copy of a store has the identity and the token of its original. Three rules keep removals true, and
+//! `control/model/copies.rs` checks them:
+//!
+//! 1. A store that starts while another daemon runs under its identity takes a new identity.
+//! 2. A running daemon that finds its identity taken, as after a partition, takes a new identity too.
+//! 3. Under any identity, a store has acknowledged no more than its own disk has applied.
+
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::time::Instant;
+
+use parking_lot::RwLock;
+use uuid::Uuid;
+
+use super::EtcdLedger;
+use super::liveness::Liveness;
+use super::members::Claim;
+use super::rows::{self, StorageRow};
+use super::watermarks::no_member;
+use super::wire::Int;
+use crate::config::EtcdSettings;
+use crate::error::{Kind, Result};
+use crate::ledger::Token;
+use crate::ledger::fleet::StorageProgress;
+use crate::ledger::storage::StorageFile;
+use crate::scope::Generation;
+use crate::sync::spawn;
+
+/// A locked store and the ledger of its fleet.
+#[derive(Debug)]
+pub(crate) struct Membership {
+    ledger: Arc<EtcdLedger>,
+    storage: Arc<StorageFile>,
+    /// A change of identity that has failed halfway. Its next attempt must not register a further member.
+    /// The lock is held for writing while the identity changes.
+    unfinished: RwLock<Option<NewIdentity>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct NewIdentity {
+    storage: Uuid,
+    token: Token,
+    /// The generation after which the original joined. The store may hold values of every later removal.
+    first: Generation,
+}
+
+impl Membership {
+    /// Asks nothing of etcd yet. `path` is the store's directory, and `boot_id` is empty if it is unknown.
+    pub(crate) fn new(
+        settings: &EtcdSettings,
+        storage: Arc<StorageFile>,
+        path: &Path,
+        boot_id: &str,
+    ) -> Result<Membership> {
+        let mut ledger = EtcdLedger::new(settings)?;
+        ledger.store_path = Some(path.to_string_lossy().into_owned());
+        ledger.lock = Some(match storage.database().device_and_inode() {
+            Some((device, inode)) if !boot_id.is_empty() => format!("{boot_id} {device} {inode}"),
+            _ => Uuid::new_v4().to_string(),
+        });
+        let ledger = Arc::new(ledger);
+        let weak = Arc::downgrade(&ledger);
+        spawn("fencefs-session", move || keep_renewing(&weak))?;
+        Ok(Membership { ledger, storage, unfinished: RwLock::new(None) })
+    }
+
+    pub(crate) fn ledger(&self) -> &Arc<EtcdLedger> {
+        &self.ledger
+    }
+
+    /// Joins the fleet at a start. `progress` is called with a phase and a count while the start waits.
+    pub(crate) fn take_part(&self, progress: &mut dyn FnMut(&str, u64)) -> Result<()> {
+        self.storage.take_part_by(&*self.ledger, || self.register(progress))
+    }
+
+    /// How the store stands. If a copy has taken its identity, it first joins under a new one.
+    pub(crate) fn standing(&self) -> Result<StorageProgress> {
+        let unchanging = self.unfinished.read();
+        let standing = self.ledger.standing_of(self.storage.identity());
+        drop(unchanging);
+        if !standing.as_ref().is_err_and(|e| e.kind() == Kind::Stale) {
+            return standing;
+        }
+        let mut unfinished = self.unfinished.write();
+        let identity = self.storage.identity();
+        if let Some(host) = self.ledger.displaced_by(identity)? {
+            self.storage.require_up_to_date(&*self.ledger, &self.ledger.recorded_standing(identity)?)?;
+            self.take_new_identity(&mut unfinished, &host)?;
+        }
+        self.ledger.standing_of(self.storage.identity())
+    }
+
+    fn register(&self, progress: &mut dyn FnMut(&str, u64)) -> Result<()> {
+        let mut unfinished = self.unfinished.write();
+        if let Some(new) = *unfinished {
+            self.join_as(new)?;
+            *unfinished = None;
+            return Ok(());
+        }
+        let identity = self.storage.identity();
+        let next = self.storage.prepare()?;
+        let known = self.storage.known_tokens();
+        let began = Instant::now();
+        let mut tell = |host: &str| {
+            let phase = format!("seconds of waiting to see whether this store still runs on host {host}");
+            progress(&phase, began.elapsed().as_secs());
+            Ok(())
+        };
+        let mut silent_session = Int(0);
+        while !self.ledger.join(identity, &known, next, Claim::IfVacant { silent_session })? {
+            match self.ledger.watch_session(identity, &mut tell)? {
+                Liveness::Silent { session } => silent_session = session,
+                Liveness::Running { host } | Liveness::Stopped { host } => {
+                    return self.take_new_identity(&mut unfinished, &host);
+                }
+            }
+        }
+        self.storage.registered(next)?;
+        let missed = self.ledger.lower_watermarks(identity, &self.storage.applied())?;
+        if missed > 0 {
+            log::warn!(
+                "this store is an older state of storage {identity}: it lacks {missed} of its removals, and \
+                 carries them out now"
+            );
+        }
+        Ok(())
+    }
+
+    /// Leaves the store's identity to the daemon on `other_host`.
+    fn take_new_identity(&self, unfinished: &mut Option<NewIdentity>, other_host: &str) -> Result<()> {
+        let new = match *unfinished {
+            Some(new) => new,
+            None => *unfinished.insert(self.choose_identity(other_host)?),
+        };
+        self.join_as(new)?;
+        *unfinished = None;
+        Ok(())
+    }
+
+    fn choose_identity(&self, other_host: &str) -> Result<NewIdentity> {
+        let old = self.storage.identity();
+        let [found] = self.ledger.read_keys([&self.ledger.keys.storage(old)])?;
+        let first = rows::record::<StorageRow>(found.one().ok_or_else(|| no_member(old))?)?.first;
+        let storage = Uuid::new_v4();
+        log::warn!(
+            "another daemon, on host {other_host}, uses the identity {old}, so one of the two stores is a copy. \
+             This store becomes storage {storage}, and removals wait for both"
+        );
+        Ok(NewIdentity { storage, token: Uuid::new_v4(), first })
+    }
+
+    /// The ledger is told before the disk, so that removals wait for this store even if its disk fails.
+    fn join_as(&self, new: NewIdentity) -> Result<()> {
+        let old = self.storage.identity();
+        self.ledger.join(new.storage, &[new.token], new.token, Claim::AsCopy { first: new.first })?;
+        self.ledger.seed_watermarks(new.storage, &self.storage.applied(), new.first)?;
+        self.storage.change_identity(new.storage, new.token)?;
+        self.ledger.sessions.lock().remove(&old);
+        Ok(())
+    }
+}
+
+/// Renews the session also while nobody polls, as during a scan. A copy would take a silent daemon for dead.
+fn keep_renewing(ledger: &Weak<EtcdLedger>) {
+    while let Some(ledger) = ledger.upgrade() {
+        let pace = ledger.even_pace();
+        let mut pause = pace.poll;
+        if let Some(storage) = ledger.only_storage()
+            && let Err(e) = ledger.renew_if_due(storage)
+        {
+            log::debug!("cannot renew this daemon's session: {e}");
+            pause = pace.renew;
+        }
+        drop(ledger);
+        std::thread::sleep(pause);
+    }
+}

@@ -1,0 +1,103 @@
+//! Lists the stores of a fleet, and finds the absent ones whose host now runs another store in their place.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use uuid::Uuid;
+
+use super::EtcdLedger;
+use super::rows::{self, RetiredRow, StorageRow};
+use crate::error::Result;
+use crate::ledger::fleet::{Presence, RosterEntry, StorageStatus};
+use crate::ledger::local::now_ms;
+use crate::ledger::markers::Applied;
+
+impl EtcdLedger {
+    /// Every store that takes part or did, with what it has acknowledged.
+    pub(crate) fn roster_with_watermarks(&self) -> Result<Vec<RosterEntry>> {
+        let mut roster = self.roster()?;
+        let [acked] = self.read_parts(["ack"])?;
+        let mut acked = self.marks(&acked)?;
+        for entry in &mut roster {
+            entry.status.acked = acked.remove(&entry.status.storage).unwrap_or_default();
+        }
+        Ok(roster)
+    }
+
+    /// Every store that takes part or did. `acked` is left empty, since it takes a key for each tenant.
+    pub(crate) fn roster(&self) -> Result<Vec<RosterEntry>> {
+        let [storages, retired, sessions, seen] =
+            self.read_parts(["storage", "retired", "session", "seen"])?;
+        let now_ms = now_ms();
+        let here: BTreeSet<Uuid> =
+            sessions.kvs.iter().filter_map(|entry| self.named("session", entry)).collect();
+        let mut last = BTreeMap::new();
+        for entry in &seen.kvs {
+            if let Some(storage) = self.named("seen", entry) {
+                last.insert(storage, rows::milliseconds(entry)?);
+            }
+        }
+        let mut members = Vec::new();
+        for entry in &storages.kvs {
+            if let Some(storage) = self.named("storage", entry) {
+                members.push((storage, rows::record::<StorageRow>(entry)?));
+            }
+        }
+        let mut running_on = BTreeMap::<&str, Vec<(Uuid, &StorageRow)>>::new();
+        for (storage, row) in members.iter().filter(|(storage, _)| here.contains(storage)) {
+            running_on.entry(&row.host).or_default().push((*storage, row));
+        }
+        let mut roster = Vec::new();
+        for (storage, row) in &members {
+            let is_here = here.contains(storage);
+            // Not the latest of the two: a clock that was once ahead would hide for how long nobody was heard.
+            let seen_ms = last.remove(storage).unwrap_or(row.registered_ms);
+            let status = StorageStatus {
+                storage: *storage,
+                host: row.host.clone(),
+                presence: if is_here { Presence::Present } else { Presence::Absent },
+                registered_ms: row.registered_ms,
+                last_contact_ms: if is_here { now_ms } else { seen_ms },
+                acked: Applied::default(),
+            };
+            let neighbours = running_on.get(row.host.as_str()).filter(|_| !is_here);
+            let successor = neighbours.into_iter().flatten().find(|(_, new)| replaces(new, row, seen_ms));
+            roster.push(RosterEntry { status, replaced_by: successor.map(|(storage, _)| *storage) });
+        }
+        for entry in &retired.kvs {
+            let Some(storage) = self.named("retired", entry) else { continue };
+            let row = rows::record::<RetiredRow>(entry)?;
+            let status = StorageStatus {
+                storage,
+                host: row.host,
+                presence: Presence::Retired,
+                registered_ms: row.registered_ms,
+                last_contact_ms: row.seen_ms,
+                acked: Applied::default(),
+            };
+            roster.push(RosterEntry { status, replaced_by: None });
+        }
+        Ok(roster)
+    }
+
+    /// The absent stores of this host that this daemon's store may have replaced. For a store that is new to
+    /// the fleet these are all of them, since a new drive may have another path.
+    pub(crate) fn predecessors(&self) -> Result<Vec<StorageStatus>> {
+        let Some(own) = self.only_storage() else { return Ok(Vec::new()) };
+        let is_new = self.sessions.lock().get(&own).is_some_and(|session| session.is_first());
+        let mut found = Vec::new();
+        for RosterEntry { status, replaced_by } in self.roster()? {
+            let is_absent_here = status.presence == Presence::Absent && status.host == self.host;
+            if replaced_by == Some(own) || (is_new && is_absent_here) {
+                found.push(status);
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Whether a running store has taken the place of an absent store of its host. The other drives of a host have
+/// other paths. Daemons up to 0.5.0 record no path.
+fn replaces(running: &StorageRow, absent: &StorageRow, last_contact_ms: u64) -> bool {
+    let paths = running.path.as_ref().zip(absent.path.as_ref());
+    running.registered_ms >= last_contact_ms && paths.is_none_or(|(one, other)| one == other)
+}

@@ -1,0 +1,68 @@
+//! Makes a store's watermarks in the ledger agree with the markers on its own disk.
+
+use uuid::Uuid;
+
+use super::EtcdLedger;
+use super::keys::number;
+use super::rows::{self, StorageRow};
+use super::wire::{Op, Range};
+use crate::config::limits;
+use crate::error::{Error, Kind, Result};
+use crate::ledger::markers::Applied;
+use crate::scope::{Generation, Scope};
+
+impl EtcdLedger {
+    /// Takes back the acknowledgements of removals that this disk has not `applied`, which makes them pending
+    /// again. A snapshot lacks the removals that its original acknowledged later. Returns how many there are.
+    pub(super) fn lower_watermarks(&self, storage: Uuid, applied: &Applied) -> Result<usize> {
+        let [row, acked] =
+            self.read([Range::one(&self.keys.storage(storage)), self.keys.acks_of(storage)])?;
+        let first = rows::record::<StorageRow>(row.one().ok_or_else(|| no_member(storage))?)?.first;
+        let acked = self.marks(&acked)?.remove(&storage).unwrap_or_default();
+        let mut lowered = Vec::new();
+        for (scope, generation) in later_than(&acked, first) {
+            if !applied.covers(&scope, generation) {
+                let own = applied.of(&scope).max(first);
+                lowered.push((scope, own));
+            }
+        }
+        self.put_watermarks(storage, &lowered)?;
+        Ok(lowered.len())
+    }
+
+    /// Acknowledges under a store's new identity what it has `applied` since the generation `first`.
+    pub(super) fn seed_watermarks(&self, storage: Uuid, applied: &Applied, first: Generation) -> Result<()> {
+        self.put_watermarks(storage, &later_than(applied, first))?;
+        self.settle_quietly(&Scope::Global, Generation(u64::MAX), None);
+        Ok(())
+    }
+
+    fn put_watermarks(&self, storage: Uuid, watermarks: &[(Scope, Generation)]) -> Result<()> {
+        let token = self.own_token(storage).ok_or_else(|| no_member(storage))?;
+        for part in watermarks.chunks(limits::ETCD_MARKS_AT_ONCE) {
+            // A poll reads the watermarks again only if `seen` has changed.
+            let mut change = vec![self.put_seen(storage)];
+            for (scope, generation) in part {
+                change.push(Op::put(&self.keys.ack(storage, scope), number(*generation)));
+            }
+            if !self.change_as(storage, token, change)? {
+                return Err(no_member(storage));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The scopes whose mark is above `first`, each with its mark.
+fn later_than(marks: &Applied, first: Generation) -> Vec<(Scope, Generation)> {
+    let mut all = vec![(Scope::Global, marks.global)];
+    for (tenant, generation) in &marks.tenants {
+        all.push((Scope::Tenant(tenant.clone()), *generation));
+    }
+    all.retain(|(_, generation)| *generation > first);
+    all
+}
+
+pub(super) fn no_member(storage: Uuid) -> Error {
+    Error::new(Kind::Stale, format!("storage {storage} has just been retired, or started elsewhere"))
+}
