@@ -74,7 +74,9 @@ impl StorageFile {
             }
             let is_there = match standing.marks.get(&generation) {
                 Some(found) => *found == mark,
-                None => generation <= standing.highest && ledger.is_request(generation, mark)?,
+                // Another thread may have noted the request after `standing` was read, so the ledger is asked again.
+                None if generation > standing.highest && generation > ledger.highest()? => false,
+                None => ledger.is_request(generation, mark)?,
             };
             if !is_there {
                 let what = format!(

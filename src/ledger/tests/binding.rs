@@ -33,6 +33,20 @@ fn a_storage_takes_part_in_one_ledger_for_good() {
     storage(&bench).take_part(&etcd(&settings)).unwrap();
 }
 
+/// One thread checks a standing while another notes a later request.
+#[test]
+fn a_request_that_is_newer_than_a_standing_is_no_loss() {
+    let Some(server) = EtcdServer::shared() else { return };
+    let bench = Bench::new();
+    let ledger = etcd(&server.settings());
+    let file = storage(&bench);
+    file.take_part(&ledger).unwrap();
+    let earlier = ledger.standing(file.identity()).unwrap();
+    ledger.submit(&tenant("a"), Mode::Physical, None).unwrap();
+    file.note_asked(&ledger.standing(file.identity()).unwrap()).unwrap();
+    file.require_no_loss(&ledger, &earlier).unwrap();
+}
+
 /// It joins after all that it has applied, so that no marker covers what is yet to be asked for.
 #[test]
 fn a_storage_with_a_past_joins_after_it() {
