@@ -62,7 +62,7 @@ impl Membership {
         });
         let ledger = Arc::new(ledger);
         let weak = Arc::downgrade(&ledger);
-        spawn("fencefs-session", move || keep_renewing(&weak))?;
+        spawn("fencefs-lease", move || keep_renewing(&weak))?;
         Ok(Membership { ledger, storage, unfinished: RwLock::new(None) })
     }
 
