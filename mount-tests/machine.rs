@@ -58,6 +58,11 @@ pub(crate) fn can_inspect_daemons() -> bool {
     can_mount_with(CapabilitySet::SYS_PTRACE)
 }
 
+/// Whether a daemon can tell a writer that was killed from one that has exited.
+pub(crate) fn can_see_kills() -> bool {
+    can_mount_with(CapabilitySet::SYS_PTRACE)
+}
+
 /// Whether a mount can be handed to another daemon, by a reload or a take-over.
 pub(crate) fn can_hand_over() -> bool {
     can_mount_with(CapabilitySet::SYS_PTRACE | CapabilitySet::NET_ADMIN)

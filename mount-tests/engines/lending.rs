@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use rustix::thread::CapabilitySet;
+
 use crate::daemon::supervise::hand_on;
 use crate::harness::{Builder, Mount, can_mount, fencefs, has_program, wait_until};
-use crate::machine::{can_hand_over, has_linux};
+use crate::machine::{can_hand_over, can_mount_with, has_linux};
 use crate::peer::Peer;
 use crate::removal::Control;
 use crate::space::full_disk::on_filesystem;
@@ -19,7 +21,8 @@ fn client(m: &Mount) -> Peer {
 
 /// A mount that lends, if this machine allows one. tmpfs has idmapped mounts from Linux 6.3.
 fn lending(builder: Builder) -> Option<Mount> {
-    (can_mount() && has_linux(6, 3)).then(|| builder.mount())
+    (can_mount_with(CapabilitySet::DAC_READ_SEARCH | CapabilitySet::LEASE) && has_linux(6, 3))
+        .then(|| builder.mount())
 }
 
 #[test]

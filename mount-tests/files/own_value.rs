@@ -1,6 +1,7 @@
 //! A writer keeps its own value and attributes, and takes nothing from other processes.
 
 use crate::harness::each;
+use crate::machine::can_see_kills;
 
 #[test]
 fn a_failed_fstat_does_not_make_the_next_overwrite_cut_readers() {
@@ -81,6 +82,9 @@ fn a_read_only_open_with_o_trunc_empties_the_file() {
 
 #[test]
 fn a_redirection_is_told_by_its_exec_and_not_by_its_name() {
+    if !can_see_kills() {
+        return;
+    }
     each(|m| {
         m.shell("bash -c 'echo line; kill -TERM $$' > $M/r || true; [ $(cat $M/r) = line ]").ok();
         let renamed = "import ctypes, os

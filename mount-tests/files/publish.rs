@@ -11,7 +11,7 @@ use crate::barrier::{Barrier, run_ahead_of};
 #[cfg(feature = "failpoints")]
 use crate::harness::{Builder, can_mount, each_with};
 use crate::harness::{each, wait_until};
-use crate::machine::can_inspect_daemons;
+use crate::machine::{can_inspect_daemons, can_see_kills};
 
 #[test]
 fn redirects() {
@@ -450,6 +450,9 @@ for thread in threads: thread.join()",
 /// Some of the kills come inside open(2), after which the kernel sends a RELEASE and no FLUSH.
 #[test]
 fn a_writer_that_is_killed_at_any_moment_leaves_no_empty_value() {
+    if !can_see_kills() {
+        return;
+    }
     each(|m| {
         let mut a = m.peer();
         a.run("for round in range(30):

@@ -5,6 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use crate::harness::{Builder, Mount, each_with, wait_until};
+use crate::machine::can_see_kills;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -94,6 +95,9 @@ fn a_file_that_is_not_renamed_is_published_by_the_timer_a_sync_and_a_stop() {
 
 #[test]
 fn others_can_stat_an_open_file_but_not_read_it_and_a_killed_writer_leaves_no_name() {
+    if !can_see_kills() {
+        return;
+    }
     each_with(without_timer, |m| {
         m.python(
             r#"

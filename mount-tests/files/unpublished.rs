@@ -6,6 +6,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::harness::{each, is_alive, wait_until};
+use crate::machine::can_see_kills;
 
 #[test]
 fn invisible_before_the_close() {
@@ -51,6 +52,9 @@ fn a_fresh_key_is_seen_where_its_absence_was_cached() {
 
 #[test]
 fn a_killed_writer_publishes_nothing() {
+    if !can_see_kills() {
+        return;
+    }
     each(|m| {
         m.shell("echo old > $M/old").ok();
         let mut a = m.peer();
@@ -100,6 +104,9 @@ c.execute('begin'); c.execute(\"update t set x = 'half' || x\")"
 /// What a program has synced is there after its death, however it made the file.
 #[test]
 fn a_sync_publishes_a_new_key_and_no_replacement() {
+    if !can_see_kills() {
+        return;
+    }
     each(|m| {
         let mut b = m.peer();
         for (how, sync) in [
@@ -126,6 +133,9 @@ fn a_sync_publishes_a_new_key_and_no_replacement() {
 
 #[test]
 fn a_writer_killed_with_a_child_publishes_nothing() {
+    if !can_see_kills() {
+        return;
+    }
     each(|m| {
         let mut a = m.peer();
         a.run("fd = os.open(M + '/k', os.O_CREAT | os.O_WRONLY); os.write(fd, b'x')");
@@ -176,6 +186,9 @@ fn exclusive_creation_has_one_winner() {
 
 #[test]
 fn an_exclusive_name_is_free_after_its_winner_was_killed() {
+    if !can_see_kills() {
+        return;
+    }
     each(|m| {
         let mut a = m.peer();
         a.run("fd = os.open(M + '/lock', os.O_CREAT | os.O_EXCL | os.O_WRONLY); os.write(fd, b'x')");

@@ -1,6 +1,7 @@
 //! Cases on how a value becomes visible.
 
 use crate::cases::{QUOTA, case, case_with, df_used, python, settle, shell};
+use crate::machine::can_see_kills;
 use crate::removal::is_empty_dir;
 
 /// Writers that write the final name in place: nobody meets the half of a value.
@@ -104,6 +105,9 @@ for i in range(150):
 /// that is killed before its close leaves nothing.
 #[test]
 fn u023_temporary_files_of_the_killed() {
+    if !can_see_kills() {
+        return;
+    }
     case_with(
         |b| b.evict("lru"),
         |m| {

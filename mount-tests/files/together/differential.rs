@@ -13,6 +13,7 @@ use std::fmt;
 use serde_json::Value;
 
 use crate::harness::{Mount, each, each_with};
+use crate::machine::can_see_kills;
 use crate::peer::Peer;
 use crate::storm::{Random, number_from};
 
@@ -465,6 +466,9 @@ fn planted_faults_are_found() {
 /// What a program is told on a mount is what ext4 tells, but for what is promised otherwise.
 #[test]
 fn programs_are_told_what_a_plain_directory_tells() {
+    if !can_see_kills() {
+        return;
+    }
     let programs = number_from("FENCEFS_TEST_PROGRAMS", PROGRAMS);
     let seed = number_from("FENCEFS_TEST_SEED", 1);
     eprintln!("FENCEFS_TEST_SEED={seed}");

@@ -1,6 +1,7 @@
 //! A writer that has written nothing takes nothing from the others.
 
 use crate::harness::each;
+use crate::machine::can_see_kills;
 
 const PUT: &str = "fd = os.open(M + '/k', os.O_CREAT | os.O_WRONLY | os.O_TRUNC)";
 
@@ -23,6 +24,9 @@ fn an_empty_close_erases_only_what_was_there_at_its_open() {
 
 #[test]
 fn a_writer_that_is_killed_before_its_first_write_leaves_the_key_to_the_other() {
+    if !can_see_kills() {
+        return;
+    }
     each(|m| {
         let mut reader = m.peer();
         for (kills_first, finishes) in [(true, true), (true, false), (false, true)] {

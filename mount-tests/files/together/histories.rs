@@ -4,6 +4,7 @@
 //! data, a letter a write, and the bits of its attributes.
 
 use crate::harness::{each, is_linux_at_least};
+use crate::machine::can_see_kills;
 
 /// One process. It runs the calls that it reads from its socket.
 const WORKER: &str = r#"
@@ -90,6 +91,9 @@ def replay(before, steps, after):
 
 #[test]
 fn a_mount_does_what_the_model_does() {
+    if !can_see_kills() {
+        return;
+    }
     each(|m| {
         m.shell("chmod 755 $R $W $W/..; chmod 777 $M").ok();
         let passthrough = if m.status()["passthrough"] == true { "on" } else { "off" };

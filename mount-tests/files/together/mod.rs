@@ -12,6 +12,7 @@ mod unknown;
 #[cfg(feature = "failpoints")]
 use crate::barrier::{Barrier, wait_until_stuck};
 use crate::harness::{Mount, each, each_with};
+use crate::machine::can_see_kills;
 use crate::peer::Peer;
 
 const APPEND: &str = "fd = os.open(M + '/log', os.O_WRONLY | os.O_CREAT | os.O_APPEND)";
@@ -131,6 +132,9 @@ with ThreadPoolExecutor(3) as threads:
 /// make half a value whole.
 #[test]
 fn a_value_is_its_writers_child_s_once_that_writes_on() {
+    if !can_see_kills() {
+        return;
+    }
     each(|m| {
         for writes in [true, false] {
             let mut a = m.peer();

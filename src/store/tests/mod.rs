@@ -125,7 +125,11 @@ impl Bench {
                 .and_then(|d| crate::os::xattr_set(&d, "user.test", b"1", crate::os::XattrMode::Set))
                 .is_ok()
         };
-        let dir = tempfile::tempdir_in("/dev/shm").ok().filter(keeps);
+        // A container has only 64 MiB there.
+        let has_room = |dir: &TempDir| {
+            rustix::fs::statvfs(dir.path()).is_ok_and(|fs| fs.f_bavail * fs.f_frsize >= 1 << 30)
+        };
+        let dir = tempfile::tempdir_in("/dev/shm").ok().filter(keeps).filter(has_room);
         Bench::at(dir.unwrap_or_else(|| tempfile::tempdir().unwrap()), settings)
     }
 
