@@ -33,3 +33,14 @@ fn cat_fails_under_dash_as_under_bash() {
         },
     );
 }
+
+#[test]
+fn cat_fails_under_dash_if_pinned_keys_fill_max_keys() {
+    each_with(
+        |b| b.arg("--max-keys=1"),
+        |m| {
+            m.shell("echo old > $M/key; setfattr -n user.fencefs.pin -v 1 $M/key").ok();
+            m.shell("dash -ec 'cat $M/key > $M/new; true'").failed_with("No space");
+        },
+    );
+}

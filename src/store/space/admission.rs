@@ -47,7 +47,7 @@ impl Capacity<'_> {
             let lacking = levels.into_iter().flatten().find(|level| level.lacking(&index) > 0);
             let Some(level) = misfit.map(|it| it.level).or(lacking) else { return Ok(admit(&mut index)) };
             drop(index);
-            if misfit.is_some_and(|it| it.obstacle <= Obstacle::InUse) {
+            if self.is_sure_to_fail(level, misfit, put, adds) {
                 return Err(self.no_room_under(level));
             }
             may_block("eviction")?;
@@ -110,12 +110,26 @@ impl Capacity<'_> {
         }
     }
 
+    /// Returns whether neither eviction nor a wait could help. It blocks for nothing, so any close can ask it.
+    fn is_sure_to_fail(&self, level: Level, misfit: Option<Misfit>, put: Put, adds: Usage) -> bool {
+        match misfit {
+            Some(Misfit { obstacle: Obstacle::Surplus, missing_bytes, used_bytes, .. }) => {
+                self.choose_surplus(put, missing_bytes, used_bytes) == Err(End::Lacking)
+            }
+            Some(misfit) => misfit.obstacle <= Obstacle::InUse,
+            None => level.limit == Limit::MaxKeys && self.is_out_of_keys(level, put, adds),
+        }
+    }
+
     /// Deals with an obstacle that may give way. Returns `None` if the put may go on to evict.
     fn pass_obstacle(&self, misfit: Misfit, put: Put) -> Option<End> {
         let limit = misfit.level.limit;
         match misfit.obstacle {
             Obstacle::Passing => Some(End::RoomComes),
-            Obstacle::Surplus => self.evict_surplus(put, misfit.missing_bytes, misfit.used_bytes),
+            Obstacle::Surplus => {
+                let victims = self.choose_surplus(put, misfit.missing_bytes, misfit.used_bytes);
+                victims.map(|victims| self.evict_chosen(victims)).err()
+            }
             _ if self.reclaim_directories_for_room(limit) => Some(End::Enough),
             // A client may use a directory at any moment, so no reserve is given up in order to empty one.
             Obstacle::Directories if self.index.lock().tenants[put.tenant as usize].reserve_bytes == 0 => {

@@ -11,7 +11,7 @@ use super::limit::{Level, Limit, percent};
 use super::relief::RoomFor;
 use super::swap::Swap;
 use super::unevictable::Put;
-use crate::at_once::blocks;
+use crate::at_once::{blocks, may_block};
 use crate::config::limits;
 use crate::store::counters::Reason;
 use crate::store::disk::free_space::room_to_grow;
@@ -200,18 +200,17 @@ impl Capacity<'_> {
         if self.is_room_coming(index, limit) { End::RoomComes } else { End::Lacking }
     }
 
-    /// Evicts `bytes` of what other tenants hold above their reserves. A key that reaches into a reserve stays,
-    /// so this chooses all victims first. If they are not enough, it evicts none and returns how the put ends.
+    /// Chooses victims for `bytes` of what other tenants hold above their reserves. A key that reaches into a
+    /// reserve stays, so the victims may not be enough, and the error then says how the put ends.
     /// `used_before` is the use of the quota from which `bytes` was computed.
-    pub(super) fn evict_surplus(&self, put: Put, bytes: u64, used_before: u64) -> Option<End> {
+    pub(super) fn choose_surplus(&self, put: Put, bytes: u64, used_before: u64) -> Result<Vec<NodeId>, End> {
         let mut chosen = Vec::new();
         let mut victims = Vec::new();
         let mut freed_bytes = 0;
         while freed_bytes < bytes && chosen.len() < CHOSEN_AT_ONCE {
             let mut index = self.index.lock();
-            match index
-                .victim(None, Exclusions { protect: put.replaces, chosen: &chosen, ..Exclusions::default() })
-            {
+            let except = Exclusions { protect: put.replaces, chosen: &chosen, ..Exclusions::default() };
+            match index.victim(None, except) {
                 Search::Found(id) => {
                     chosen.push(id);
                     if index
@@ -222,18 +221,35 @@ impl Capacity<'_> {
                         freed_bytes += index.counted_bytes(id);
                     }
                 }
+                Search::Again if may_block("a long search").is_err() => break,
                 Search::Again => {}
                 // Another thread may have evicted the surplus meanwhile.
-                Search::Nothing if Limit::Quota.used(&index) != used_before => return Some(End::RoomComes),
-                Search::Nothing => return Some(self.end_without_victim(&index, Limit::Quota)),
+                Search::Nothing if Limit::Quota.used(&index) != used_before => return Err(End::RoomComes),
+                Search::Nothing => return Err(self.end_without_victim(&index, Limit::Quota)),
             }
         }
+        Ok(victims)
+    }
+
+    /// Evicts the victims of [`Capacity::choose_surplus`].
+    pub(super) fn evict_chosen(&self, victims: Vec<NodeId>) {
         let _batch = self.records.batch_evictions();
         for victim in victims {
             // The eviction that follows steps over a key that cannot be deleted.
             drop(self.evict_for(victim, Reason::Quota, true));
         }
-        None
+    }
+
+    /// Returns whether a put that `adds` so much must fail for `--max-keys`, since no key can be evicted for it.
+    pub(super) fn is_out_of_keys(&self, level: Level, put: Put, adds: Usage) -> bool {
+        let mut index = self.index.lock();
+        let mut payers = self.over_their_share(&index, level);
+        let by = Evictor::writer(put.tenant, put.replaces);
+        level.lacking(&index) > 0
+            && self.next_victim(&mut index, level, by, &mut payers, &[]) == Search::Nothing
+            && index.victim_of(Some(put.tenant), put.replaces, &[]) == Search::Nothing
+            && !level.lacks_only_retained(&index, adds)
+            && !self.is_room_coming(&index, level.limit)
     }
 
     /// Chooses the next victim. If the limit is a tenant's quota, the victim comes from that tenant. For any other limit,

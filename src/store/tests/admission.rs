@@ -66,8 +66,9 @@ fn the_directory_of_a_pinned_key_is_in_the_way() {
 #[cfg(feature = "failpoints")]
 #[test]
 fn a_put_waits_for_the_release_of_a_closed_value() {
-    for (quota_kib, max_keys) in [(100, None), (1000, Some(1))] {
+    for (quota_kib, max_keys) in [(200, None), (1000, Some(2))] {
         let bench = super::room::with_limits(quota_kib, max_keys, crate::config::PolicyName::Lru);
+        bench.set_pinned(put(&bench, b"pinned", &kib(100)).unwrap(), true).unwrap();
         let mut closed = stage(&bench, default_dir(&bench), b"closed", &kib(60)).unwrap();
         let mut next = stage(&bench, default_dir(&bench), b"next", &kib(60)).unwrap();
         bench.publish(&mut closed, true).unwrap();
@@ -76,6 +77,6 @@ fn a_put_waits_for_the_release_of_a_closed_value() {
         let published = bench.publish(&mut next, false);
         fail::remove("reserve.pause");
         published.unwrap();
-        assert_eq!(names(&bench), ["next"]);
+        assert_eq!(names(&bench), ["next", "pinned"]);
     }
 }
