@@ -120,7 +120,7 @@ fn unfinished(last: &RemovalRequest, args: &RemoveAllArgs) -> String {
     let (generation, at) = (last.generation, shell_word(&args.mountpoint));
     format!(
         "request {generation}{id} is durable, and not complete{waited}; it continues, also after a restart: fencefs \
-         requests {at} shows its progress, and fencefs retry {at} retries a failure now"
+         requests {at} shows its progress, and fencefs retry {at} retries a failure of this host now"
     )
 }
 

@@ -63,10 +63,14 @@ pub(super) fn state(live: &Live) -> Vec<Finding> {
         state => ok(state),
     }];
     if let Some(error) = status.fleet_health.as_ref().and_then(|it| it.coordinator_error.as_ref()) {
-        found.push(problem(
-            format!("the coordinator takes no removals: {error}"),
-            "check etcd, and the network to it",
-        ));
+        let state = status.fleet_health.as_ref().and_then(|it| it.coordinator_state.as_deref());
+        let cure = match state {
+            Some("stale") => {
+                "give a retired host an empty store; after a restore of etcd, see fencefs bump --help"
+            }
+            _ => "check etcd, and the network to it",
+        };
+        found.push(problem(format!("the coordinator takes no removals: {error}"), cure));
     }
     // The check of the tenants reports a misfit.
     let is_misfit = || live.tenants().iter().any(|(_, tenant)| tenant.misfit == status.last_error);

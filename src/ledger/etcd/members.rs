@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::EtcdLedger;
 use super::failure::corrupt;
 use super::liveness::Liveness;
-use super::rows::{self, Members, RetiredRow, SessionRow, StorageRow};
+use super::rows::{self, Members, Registration, RetiredRow, SessionRow, StorageRow};
 use super::wire::{Compare, Granted, Int, Op, RangeResponse, Renewed};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
@@ -200,14 +200,19 @@ impl EtcdLedger {
         Ok(entry.mod_revision != silent_session && rows::record::<SessionRow>(entry)?.lock != self.lock)
     }
 
-    /// The host that has registered a storage after this daemon did. A ledger from a backup has another token
+    /// The daemon that has registered a storage after this one did. A ledger from a backup has another token
     /// too, but in an older revision.
-    pub(super) fn displaced_by(&self, storage: Uuid) -> Result<Option<String>> {
+    pub(super) fn displaced_by(&self, storage: Uuid) -> Result<Option<Registration>> {
         let Some(session) = self.sessions.lock().get(&storage).copied() else { return Ok(None) };
-        let [found] = self.read_keys([&self.keys.storage(storage)])?;
-        let Some(entry) = found.one() else { return Ok(None) };
-        let row = rows::record::<StorageRow>(entry)?;
-        Ok((row.token != session.token && entry.mod_revision > session.follows).then_some(row.host))
+        let last = self.last_registration(storage)?;
+        Ok(last.filter(|last| last.token != session.token && last.revision > session.follows))
+    }
+
+    /// A retired storage has one too. The operator has then retired that daemon's store, and no other.
+    pub(super) fn last_registration(&self, storage: Uuid) -> Result<Option<Registration>> {
+        let [found, retired] = self.read_keys([&self.keys.storage(storage), &self.keys.retired(storage)])?;
+        let Some(entry) = found.one().or(retired.one()) else { return Ok(None) };
+        Ok(Some(Registration { revision: entry.mod_revision, ..rows::record(entry)? }))
     }
 
     /// The token that a storage must have to be the one that registered here.

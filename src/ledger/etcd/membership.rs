@@ -17,7 +17,6 @@ use uuid::Uuid;
 use super::EtcdLedger;
 use super::liveness::Liveness;
 use super::members::Claim;
-use super::rows::{self, StorageRow};
 use super::watermarks::no_member;
 use super::wire::Int;
 use crate::config::EtcdSettings;
@@ -85,9 +84,9 @@ impl Membership {
         }
         let mut unfinished = self.unfinished.write();
         let identity = self.storage.identity();
-        if let Some(host) = self.ledger.displaced_by(identity)? {
+        if let Some(other) = self.ledger.displaced_by(identity)? {
             self.storage.require_up_to_date(&*self.ledger, &self.ledger.recorded_standing(identity)?)?;
-            self.take_new_identity(&mut unfinished, &host)?;
+            self.take_new_identity(&mut unfinished, &other.host)?;
         }
         self.ledger.standing_of(self.storage.identity())
     }
@@ -141,8 +140,7 @@ impl Membership {
 
     fn choose_identity(&self, other_host: &str) -> Result<NewIdentity> {
         let old = self.storage.identity();
-        let [found] = self.ledger.read_keys([&self.ledger.keys.storage(old)])?;
-        let first = rows::record::<StorageRow>(found.one().ok_or_else(|| no_member(old))?)?.first;
+        let first = self.ledger.last_registration(old)?.ok_or_else(|| no_member(old))?.first;
         let storage = Uuid::new_v4();
         log::warn!(
             "another daemon, on host {other_host}, uses the identity {old}, so one of the two stores is a copy. \

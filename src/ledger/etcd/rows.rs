@@ -34,6 +34,17 @@ pub(super) struct StorageRow {
     pub(super) path: Option<String>,
 }
 
+/// What the rows of a member and of a retired storage both say about its last start.
+#[derive(Debug, Deserialize)]
+pub(super) struct Registration {
+    pub(super) token: Token,
+    pub(super) first: Generation,
+    pub(super) host: String,
+    /// The revision of the row.
+    #[serde(skip)]
+    pub(super) revision: super::wire::Int,
+}
+
 /// One that was forgotten.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RetiredRow {

@@ -168,3 +168,21 @@ fn a_displaced_daemon_whose_disk_fails_is_awaited_as_one_store() {
     assert_eq!(original.standing().unwrap().pending.len(), 1);
     assert_eq!(request.targets, [IDENTITY, disk.storage.identity()]);
 }
+
+#[test]
+fn retiring_a_copy_does_not_retire_the_daemon_that_it_has_displaced() {
+    let Some(server) = EtcdServer::shared() else { return };
+    let settings = server.settings();
+    let disk = Disk::new();
+    let original = disk.start(&settings, "boot", no_wait);
+    let other = EtcdLedger::new(&settings).unwrap();
+    disk.snapshot().storage.take_part(&other).unwrap();
+    other.submit(&Scope::Global, Mode::Physical, None).unwrap();
+    other.forget(IDENTITY).unwrap();
+    assert_eq!(original.standing().unwrap().pending.len(), 1);
+    let identity = disk.storage.identity();
+    assert_eq!(other.submit(&Scope::Global, Mode::Physical, None).unwrap().request.targets, [identity]);
+
+    other.forget(identity).unwrap();
+    assert!(original.standing().unwrap_err().to_string().contains("permanently retired"));
+}
