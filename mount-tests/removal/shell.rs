@@ -155,3 +155,16 @@ fn the_recipe_for_c_succeeds_only_for_a_complete_removal() {
     m.shell(&clear).ok();
     m.shell(&recipe(&m, "sh")).ok();
 }
+
+#[test]
+fn a_control_file_without_a_writer_can_be_locked_and_covered() {
+    if !crate::harness::can_mount() {
+        return;
+    }
+    let m = Builder::new().mount();
+    let script = "C=$R/.fencefs/control
+        flock $C flock -n -E 0 $C echo 'the lock is shared'
+        echo covered > $W/mask
+        unshare -m sh -ec \"mount --bind $W/mask $C; cat $C $C\"";
+    assert_eq!(m.shell(script).ok(), "covered\ncovered\n");
+}

@@ -243,7 +243,8 @@ pub(crate) fn numbered_lines(written: &[u8]) -> Result<Vec<(usize, &str)>, (usiz
 /// only run at the close, and a shell would take the success of the write for the acknowledgement.
 pub(crate) fn ends_in_open_wait(written: &[u8]) -> bool {
     let last = String::from_utf8_lossy(written.rsplit(|b| *b == b'\n').next().unwrap_or_default());
-    let mut words = words_of(&last);
+    // A no-break space counts too, so that the write and not the close reports it.
+    let mut words = bare(&last).split_whitespace();
     words.next().is_some_and(|first| !first.starts_with('#')) && words.any(|word| word.starts_with("wait="))
 }
 

@@ -41,7 +41,7 @@ impl Fs {
                 match self.lookup_alias(&name) {
                     Some(Ok((attr, generation))) => reply.entry(&NO_CACHE, &attr, generation),
                     Some(Err(e)) => reply.answer(Err(e)),
-                    None => reply.answer(self.lookup_virtual(v, &name).map(TimedAttr::uncached)),
+                    None => reply.answer(self.lookup_virtual(who, v, &name).map(TimedAttr::uncached)),
                 }
             }
         }

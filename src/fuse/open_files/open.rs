@@ -41,7 +41,7 @@ impl Fs {
     pub(crate) fn open(self: &Arc<Self>, who: Caller, ino: INodeNo, flags: Flags, reply: ReplyOpen) {
         let id = match self.inode(ino) {
             Inode::Node(id) => id,
-            Inode::Virtual(v) => return self.open_virtual(who, v, reply),
+            Inode::Virtual(v) => return self.open_virtual(who, v, flags.writes(), reply),
         };
         let changes = flags.writes() || flags.truncates();
         if let Some(overwrites) = (!changes).then(|| self.overwrites_to_await(who, id)).flatten() {

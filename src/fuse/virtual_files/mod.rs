@@ -1,13 +1,10 @@
 //! The virtual files of `.fencefs`: control, status, metrics, requests, fleet, events, and by-key.
-//!
-//! The kernel locks an inode during a write, and other writes and O_TRUNC need the same lock (`fuse_dio_lock`
-//! in fs/fuse/file.c). A write to a control file can wait for a removal. So each LOOKUP of a control file
-//! returns another inode, a *twin*, and its callers share no lock. GETATTR shows one number for all twins.
 
 mod commands;
 mod feed;
 mod feed_readers;
 pub(super) mod streams;
+mod twins;
 
 use std::sync::Arc;
 
@@ -63,7 +60,7 @@ const NAMES: [(&[u8], VirtualFile); 7] = [
 pub(super) struct VirtualIno {
     what: VirtualFile,
     scope: u32,
-    /// Which inode of a control file it is, below [`streams::TWINS`].
+    /// Which inode of a control file it is, below [`twins::TWINS`].
     twin: u16,
 }
 
@@ -175,11 +172,11 @@ impl Fs {
         super::reply::current(self.virtual_ino(v), kind, attr)
     }
 
-    pub(super) fn lookup_virtual(&self, dir: VirtualIno, name: &[u8]) -> Result<FileAttr> {
+    pub(super) fn lookup_virtual(&self, who: Caller, dir: VirtualIno, name: &[u8]) -> Result<FileAttr> {
         let found = self.rows(dir).into_iter().skip(2).find(|(row, _)| *row == name);
         let (_, mut file) = found.ok_or_else(no_such_file)?;
         if file.is_control() {
-            file.twin = self.streams.unused_twin(file.number());
+            file.twin = self.streams.twins.lock().look_up(who.tid, file.number());
         }
         Ok(FileAttr { ino: self.twin_ino(file), ..self.virtual_attr(file) })
     }
@@ -208,9 +205,9 @@ impl Fs {
         rows
     }
 
-    pub(super) fn open_virtual(self: &Arc<Self>, who: Caller, v: VirtualIno, reply: ReplyOpen) {
+    pub(super) fn open_virtual(self: &Arc<Self>, who: Caller, v: VirtualIno, writes: bool, reply: ReplyOpen) {
         let fs = Arc::clone(self);
-        let open = move || match fs.open_stream(who, v) {
+        let open = move || match fs.open_stream(who, v, writes) {
             Ok(handle) if v.is_control() || v.what == VirtualFile::Events => {
                 reply.opened(handle, FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_STREAM);
             }
@@ -226,7 +223,7 @@ impl Fs {
         }
     }
 
-    fn open_stream(self: &Arc<Self>, who: Caller, v: VirtualIno) -> Result<FileHandle> {
+    fn open_stream(self: &Arc<Self>, who: Caller, v: VirtualIno, writes: bool) -> Result<FileHandle> {
         let tenant = || self.tenant_of_scope(v);
         let text = match v.what {
             VirtualFile::Events => return self.open_feed(who, tenant()?).map(FileHandle),
@@ -244,7 +241,14 @@ impl Fs {
             VirtualFile::Fleet => Some(lines(report::fleet(&self.removals)?)),
             VirtualFile::Directory | VirtualFile::ByKey | VirtualFile::Socket => return Err(no_such_file()),
         };
-        let handle = self.streams.open(who.tid, v.number(), v.twin, text);
+        let handle = self.streams.open(who.tid, v.number(), text);
+        if writes
+            && v.is_control()
+            && !self.streams.twins.lock().add_writer(who.tid, handle, v.number(), v.twin)
+        {
+            self.streams.close(handle);
+            return Err(Error::lost_key());
+        }
         self.cache.mark_not_empty(self.twin_ino(v));
         Ok(FileHandle(handle))
     }

@@ -8,7 +8,7 @@
 //! second line when an attempt at it has ended; a read that comes before that waits, without a thread. A fresh open that
 //! only reads gets the replies to that user's latest command in that control file, so that `echo ... > control; cat control` works.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,6 +18,7 @@ use lru::LruCache;
 use parking_lot::Mutex;
 
 use super::feed_readers::Readers;
+use super::twins::Twins;
 use crate::config::limits;
 use crate::control::batch::{MOST_WAITING_BYTES, Replies, end_line};
 use crate::control::command::{ends_in_open_wait, newlines, whole_lines};
@@ -40,8 +41,6 @@ pub(super) struct Asker {
 
 /// For how many askers the latest replies are kept.
 const MOST_ASKERS: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
-/// How many inodes one control file can have in the kernel.
-pub(super) const TWINS: u16 = 1 << 12;
 /// How long one read waits. It then ends as by a signal, so that a program which was told to end can: interrupts do not
 /// reach the daemon.
 const READ_WAIT: Duration = Duration::from_secs(1);
@@ -62,7 +61,6 @@ struct Stream {
     opener: u32,
     /// The number of its virtual inode.
     file: u64,
-    twin: u16,
     /// What each user has begun to write.
     begun_lines: Vec<Written>,
     /// Newlines that were written so far.
@@ -84,7 +82,6 @@ impl Stream {
 
 struct Tables {
     next: u64,
-    last_twin: u16,
     streams: HashMap<u64, Stream>,
     /// The replies to each asker's latest write.
     latest: LruCache<Asker, Replies>,
@@ -99,6 +96,7 @@ pub(in crate::fuse) struct Streams {
     pub(super) waits: Parked,
     /// The threads on which those writes ask the ledger.
     pub(super) questions: Pool,
+    pub(super) twins: Mutex<Twins>,
     /// They do not count as open files: no hand-over waits for them.
     pub(super) feed: Readers,
     incarnation: Incarnation,
@@ -109,13 +107,13 @@ impl Streams {
         let reads = Parked::new("fencefs-line", 1, timer);
         let waits = Parked::new("fencefs-waits", 1, timer);
         let questions = Pool::on_demand("fencefs-query", limits::QUESTIONS_AT_ONCE);
-        let tables =
-            Tables { next: 0, last_twin: 0, streams: HashMap::new(), latest: LruCache::new(MOST_ASKERS) };
+        let tables = Tables { next: 0, streams: HashMap::new(), latest: LruCache::new(MOST_ASKERS) };
         Streams {
             tables: Arc::new(Mutex::new(tables)),
             reads,
             waits,
             questions,
+            twins: Mutex::new(Twins::new(incarnation != Incarnation::default())),
             feed: Readers::default(),
             incarnation,
         }
@@ -142,27 +140,13 @@ impl Streams {
         self.incarnation.mark(tables.next)
     }
 
-    /// A twin of a control file that nobody has open, unless all are. Twins take turns, since the callers of
-    /// the latest look-ups may be about to open theirs.
-    pub(super) fn unused_twin(&self, file: u64) -> u16 {
-        let mut tables = self.tables.lock();
-        let open: HashSet<u16> = tables.streams.values().filter(|s| s.file == file).map(|s| s.twin).collect();
-        for _ in 0..=TWINS {
-            tables.last_twin = (tables.last_twin + 1) % TWINS;
-            if !open.contains(&tables.last_twin) {
-                break;
-            }
-        }
-        tables.last_twin
-    }
-
     /// A new open file with this text; one without is a stream.
-    pub(super) fn open(&self, opener: u32, file: u64, twin: u16, text: Option<Vec<u8>>) -> u64 {
+    pub(super) fn open(&self, opener: u32, file: u64, text: Option<Vec<u8>>) -> u64 {
         let handle = self.new_handle();
         let mut tables = self.tables.lock();
         let begun = text.is_some();
         let replies = Replies { text: text.unwrap_or_default(), removals: Vec::new() };
-        tables.streams.insert(handle, Stream { opener, file, twin, replies, begun, ..Stream::default() });
+        tables.streams.insert(handle, Stream { opener, file, replies, begun, ..Stream::default() });
         handle
     }
 
@@ -188,6 +172,7 @@ impl Streams {
 
     /// Nobody has the file open any more; the lines that were begun and not carried out.
     pub(super) fn close(&self, handle: u64) -> Vec<Written> {
+        self.twins.lock().close(handle);
         self.tables.lock().streams.remove(&handle).map(|s| s.begun_lines).unwrap_or_default()
     }
 
@@ -394,7 +379,7 @@ mod tests {
     #[test]
     fn an_end_is_told_once_for_each_time_it_is_awaited() {
         let streams = Streams::new(Incarnation::default(), &Timer::start().unwrap());
-        let (one, other) = (streams.open(0, 1, 0, None), streams.open(0, 1, 0, None));
+        let (one, other) = (streams.open(0, 1, None), streams.open(0, 1, None));
         streams.add(one, asker(7, 1), waiting("a\n", &[1, 2, 1]));
         streams.add(other, asker(8, 1), waiting("b\n", &[2]));
         assert!(streams.awaits(Generation(1)));
@@ -412,15 +397,6 @@ mod tests {
         };
         assert_eq!(latest(7), "a\nend 1\nend 1\nend 2\n");
         assert_eq!(latest(8), "b\nend 2\n");
-    }
-
-    #[test]
-    fn a_twin_that_is_open_is_not_given_out_again() {
-        let streams = Streams::new(Incarnation::default(), &Timer::start().unwrap());
-        let open = streams.unused_twin(1);
-        streams.open(0, 1, open, None);
-        let given: HashSet<u16> = (0..TWINS).map(|_| streams.unused_twin(1)).collect();
-        assert_eq!(given, (0..TWINS).filter(|twin| *twin != open).collect());
     }
 
     /// An operator asks in the control file of each of many tenants.
@@ -441,7 +417,7 @@ mod tests {
     #[test]
     fn a_stream_is_readable_while_a_line_waits_and_writable_always() {
         let streams = Streams::new(Incarnation::default(), &Timer::start().unwrap());
-        let handle = streams.open(0, 1, 0, None);
+        let handle = streams.open(0, 1, None);
         let both = PollEvents::POLLIN | PollEvents::POLLOUT;
         assert_eq!(streams.poll(handle, both, None), both, "the latest replies can be read");
         streams.add(handle, asker(0, 1), waiting("", &[1]));

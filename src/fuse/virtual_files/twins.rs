@@ -1,0 +1,107 @@
+//! Gives each writer of a control file an inode of its own.
+//!
+//! The kernel locks an inode during a write, and other writes and O_TRUNC need the same lock (`fuse_dio_lock` in
+//! fs/fuse/file.c). A write to a control file can wait for a removal. So while the file has a writer, a LOOKUP
+//! returns another inode, a *twin*. GETATTR shows one number for all twins. Without a writer the file keeps its
+//! first inode, on which flock(2) and mounts on top of the file depend.
+
+use std::collections::{HashMap, HashSet};
+use std::num::NonZeroUsize;
+use std::time::{Duration, Instant};
+
+use lru::LruCache;
+
+/// How many inodes one control file can have in the kernel.
+pub(super) const TWINS: u16 = 1 << 12;
+const MOST_SENT_BACK: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+/// The kernel repeats an open only once, and a hand-over uses that up. So for this long after a hand-over,
+/// every look-up gets a twin, and no open needs to be sent back.
+const AFTER_HAND_OVER: Duration = Duration::from_secs(5);
+
+pub(super) struct Twins {
+    /// The file and the twin of each handle that is open for writing.
+    writers: HashMap<u64, (u64, u16)>,
+    /// The threads whose open was sent back for another look-up.
+    sent_back: LruCache<u32, ()>,
+    last: u16,
+    settles_at: Instant,
+}
+
+impl Twins {
+    pub(super) fn new(follows_hand_over: bool) -> Twins {
+        let unsettled = if follows_hand_over { AFTER_HAND_OVER } else { Duration::ZERO };
+        Twins {
+            writers: HashMap::new(),
+            sent_back: LruCache::new(MOST_SENT_BACK),
+            last: 0,
+            settles_at: Instant::now() + unsettled,
+        }
+    }
+
+    /// The twin for a thread's look-up. Twins take turns, since earlier callers may be about to open theirs.
+    pub(super) fn look_up(&mut self, thread: u32, file: u64) -> u16 {
+        let written: HashSet<u16> =
+            self.writers.values().filter(|(of, _)| *of == file).map(|(_, twin)| *twin).collect();
+        // The threads of another PID namespace all have the number 0, so their second open could not be told.
+        let can_be_sent_back =
+            thread != 0 && !self.sent_back.contains(&thread) && Instant::now() >= self.settles_at;
+        if can_be_sent_back && !written.contains(&0) {
+            return 0;
+        }
+        for _ in 0..TWINS {
+            self.last = self.last % (TWINS - 1) + 1;
+            if !written.contains(&self.last) {
+                break;
+            }
+        }
+        self.last
+    }
+
+    /// Registers an open for writing. Returns `false` if another writer was quicker, and the thread must look
+    /// the file up again. Its second open is always accepted, since a bind mount leads to the same inode.
+    pub(super) fn add_writer(&mut self, thread: u32, handle: u64, file: u64, twin: u16) -> bool {
+        let is_last_try = self.sent_back.pop(&thread).is_some() || thread == 0;
+        if !is_last_try && self.writers.values().any(|writer| *writer == (file, twin)) {
+            self.sent_back.put(thread, ());
+            return false;
+        }
+        self.writers.insert(handle, (file, twin));
+        true
+    }
+
+    pub(super) fn close(&mut self, handle: u64) {
+        self.writers.remove(&handle);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: u64 = 1;
+
+    #[test]
+    fn two_writers_that_look_up_together_get_different_inodes() {
+        let mut twins = Twins::new(false);
+        assert_eq!([twins.look_up(7, FILE), twins.look_up(8, FILE)], [0, 0]);
+        assert!(twins.add_writer(7, 70, FILE, 0));
+        assert!(!twins.add_writer(8, 80, FILE, 0));
+        twins.close(70);
+        assert_eq!([twins.look_up(8, FILE), twins.look_up(9, FILE)], [1, 0]);
+        assert!(twins.add_writer(8, 81, FILE, 1));
+    }
+
+    #[test]
+    fn a_twin_that_is_written_is_not_given_out_again() {
+        let mut twins = Twins::new(false);
+        assert!(twins.add_writer(7, 70, FILE, 0) && twins.add_writer(8, 80, FILE, 1));
+        let given: HashSet<u16> = (0..TWINS).map(|_| twins.look_up(9, FILE)).collect();
+        assert_eq!(given, (2..TWINS).collect());
+    }
+
+    #[test]
+    fn an_open_is_sent_back_only_once() {
+        let mut twins = Twins::new(false);
+        assert_eq!([70, 71, 72].map(|handle| twins.add_writer(7, handle, FILE, 0)), [true, false, true]);
+    }
+}
