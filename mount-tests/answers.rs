@@ -6,11 +6,11 @@ use std::fs;
 use std::io::Read;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::harness::{BINARY, Builder, can_mount, each, each_with, fencefs, wait_until};
+use crate::harness::{BINARY, Builder, can_mount, each, each_with, fencefs};
+use crate::machine::can_see_kills;
 use crate::removal::{Control, record_of};
 use crate::space::eviction::Immutable;
 
@@ -245,6 +245,9 @@ fn an_answer_that_could_not_be_written_is_no_success() {
 /// What a counter says it counts is what it counts, and nothing else moves it.
 #[test]
 fn a_counter_moves_with_what_it_counts_alone() {
+    if !can_see_kills() {
+        return;
+    }
     const COUNTERS: [&str; 8] = [
         "hits_total",
         "publications_total",
@@ -290,7 +293,7 @@ fn a_counter_moves_with_what_it_counts_alone() {
             let expected: [u64; 8] =
                 std::array::from_fn(|n| before[n] + u64::from(moved.contains(&COUNTERS[n])));
             // Of a killed writer the daemon hears a moment later.
-            wait_until(Duration::from_secs(10), || counted() == expected);
+            m.wait_for_rest();
             assert_eq!(counted(), expected, "{done}: {COUNTERS:?}");
         }
     });
@@ -374,6 +377,9 @@ fn a_coordinator_file_is_read_as_it_was_saved_and_an_empty_one_refused() {
 
 #[test]
 fn path_takes_a_mountpoint_for_its_store() {
+    if !can_mount() {
+        return;
+    }
     let m = Builder::new().mount();
     Control::open(&m).remove("tenant=default");
     let path =
@@ -383,6 +389,9 @@ fn path_takes_a_mountpoint_for_its_store() {
 
 #[test]
 fn the_help_has_a_line_that_clears_a_tenant() {
+    if !can_mount() {
+        return;
+    }
     let m = Builder::new().mount();
     let help = fencefs(["--help"]).ok();
     let line = help.lines().find(|line| line.contains("echo ")).unwrap().replace("MOUNTPOINT", "$R");

@@ -6,6 +6,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::fleet::{PATIENCE, fleet, storage_id, wait_complete};
 use crate::harness::{BINARY, Mount, run, wait_until};
+use crate::machine::can_hand_over;
 use crate::removal::shell::{Shell, fill, recipe};
 use crate::removal::{Control, assert_empty, requests};
 
@@ -61,6 +62,9 @@ fn the_line_waits_for_a_host_that_is_down_and_holds_up_nobody() {
 
 #[test]
 fn a_signal_a_reload_or_a_killed_daemon_fails_the_line_and_keeps_its_request() {
+    if !can_hand_over() {
+        return;
+    }
     let Some((cluster, [mut here, mut away])) = fleet::<2>(1) else { return };
     fill(&here);
     fill(&away);

@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::harness::each;
 use crate::harness::wait_until;
+use crate::machine::can_see_kills;
 use crate::removal::{
     Bystander, Control, OTHER, OWNER, PATIENCE, Stuck, assert_empty, assert_whole, epoch, generation, list,
     query, remove, requests, tenant, two_tenants, wait_complete,
@@ -311,6 +312,9 @@ fn a_tenants_control_file_speaks_of_that_tenant_alone() {
 /// lent the descriptor meanwhile, and nobody else's words become a part of it.
 #[test]
 fn half_a_command_does_nothing() {
+    if !can_see_kills() {
+        return;
+    }
     each(|m| {
         two_tenants(m);
         m.shell(
