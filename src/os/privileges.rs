@@ -24,8 +24,8 @@ const USED: CapabilitySet = CapabilitySet::CHOWN
 /// And to hand its mount on: answers pass through a socket that takes larger ones than anybody's.
 const USED_TO_HAND_ON: CapabilitySet = CapabilitySet::NET_ADMIN;
 /// The options of `docker run` that let a container mount. Docker's AppArmor profile forbids all mounts.
-pub(crate) const CONTAINER_OPTIONS: &str =
-    "--device /dev/fuse --cap-add SYS_ADMIN --security-opt apparmor=unconfined";
+/// The last two capabilities let the daemon recognise a killed writer, and hand its mount over.
+pub(crate) const CONTAINER_OPTIONS: &str = "--device /dev/fuse --cap-add SYS_ADMIN --security-opt apparmor=unconfined --cap-add SYS_PTRACE --cap-add NET_ADMIN";
 
 /// Keeps what a daemon uses. Its memory has values and perhaps a password: it leaves no core, and another process of the
 /// same user does not read it. A user's daemon has no powers, and unmounts through fusermount3, which must get root's.

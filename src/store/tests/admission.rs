@@ -77,6 +77,6 @@ fn a_put_waits_for_the_release_of_a_closed_value() {
         let published = bench.publish(&mut next, false);
         fail::remove("reserve.pause");
         published.unwrap();
-        assert_eq!(names(&bench), ["next", "pinned"]);
+        assert_eq!(names(&bench), ["pinned", "next"]);
     }
 }
