@@ -406,3 +406,12 @@ fn a_repair_sends_the_next_start_to_the_disk() {
         bench.drop_store();
     }
 }
+
+#[test]
+fn records_that_have_gone_since_a_clean_stop_are_counted() {
+    let bench = store(Checksum::Off);
+    std::fs::remove_file(bench.record(b"a")).unwrap();
+    let (_, found) = checked(&bench, LOOK);
+    let missing = found.iter().find(|finding| finding.what == FsckIssue::Missing).unwrap();
+    assert!(missing.why.starts_with("1 of the 5 records"), "{missing:?}");
+}

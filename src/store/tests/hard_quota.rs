@@ -78,3 +78,15 @@ fn filling_a_hole_beside_a_block_of_attributes_needs_room() {
     let (file, _) = bench.begin_edit(id).unwrap().unwrap();
     assert_eq!(bench.grant(id, &file, 8192).unwrap_err().kind(), Kind::TenantQuota);
 }
+
+#[test]
+fn a_truncated_file_keeps_the_grant_for_its_rest_and_its_attributes() {
+    let bench = Bench::new(StoreSettings::default());
+    cap(&bench, 1 << 20);
+    let staged = stage(&bench, default_dir(&bench), b"k", b"").unwrap();
+    let file = &**staged.file();
+    for size_bytes in [65536, 8192, 0] {
+        bench.resize(staged.node(), file, size_bytes, || os::truncate(file, size_bytes)).unwrap();
+        assert_eq!(bench.index.lock().promised().bytes, size_bytes + 4096);
+    }
+}

@@ -33,6 +33,8 @@ mod collision;
 mod copied;
 #[cfg(feature = "failpoints")]
 mod crash;
+#[cfg(feature = "failpoints")]
+mod disk_work;
 mod filesystem_quota;
 mod finished;
 mod fsck;
@@ -40,6 +42,7 @@ mod fsck;
 mod gate;
 mod growth;
 mod hard_quota;
+mod holdings;
 mod horizon;
 mod import;
 mod large;
@@ -68,6 +71,7 @@ mod schedules;
 #[cfg(feature = "failpoints")]
 mod simulation;
 mod sizing;
+mod staged;
 mod ttl;
 mod victims;
 #[cfg(feature = "failpoints")]

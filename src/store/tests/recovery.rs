@@ -289,3 +289,18 @@ fn directories_that_are_taken_away_are_made_again() {
     let dir = bench.tenant_node(&tenant("a")).unwrap();
     assert_eq!(read(&bench, bench.child(dir, b"new").unwrap()).unwrap(), b"new");
 }
+
+#[test]
+fn a_directory_without_a_record_does_not_inherit_its_parents_times() {
+    let mut bench = Bench::new(StoreSettings::default());
+    let outer = bench.make_dir(default_dir(&bench), b"outer", OWNER).unwrap();
+    let inner = bench.make_dir(outer, b"inner", OWNER).unwrap();
+    put_in(&bench, inner, b"k", b"value").unwrap();
+    bench.drop_store();
+    fs::remove_file(record_path(&bench.root(), "default", b"outer/inner", RecordKind::Directory)).unwrap();
+    let start = os::Timespec::now();
+    bench.open();
+    let outer = bench.child(default_dir(&bench), b"outer").unwrap();
+    let attr = bench.attr(bench.child(outer, b"inner").unwrap()).unwrap().unwrap().attr;
+    assert!(attr.atime.min(attr.mtime).min(attr.ctime) >= start, "{attr:?}");
+}

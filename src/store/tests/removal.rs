@@ -711,3 +711,22 @@ fn the_table_of_tenants_does_not_grow_with_those_that_come_and_go() {
         bench.sound();
     }
 }
+
+#[test]
+fn an_accepted_removal_stands_for_the_earlier_ones_of_its_scope_until_it_ends() {
+    let bench = Bench::new(StoreSettings::default());
+    let accepted = || [1, 2, 3].map(|generation| bench.has_accepted(&of_tenant("default", generation)));
+    bench.accept_removal(&of_tenant("default", 2));
+    assert_eq!(accepted(), [true, true, false]);
+    remove(&bench, &of_tenant("default", 2));
+    assert_eq!(accepted(), [false; 3]);
+}
+
+#[test]
+fn a_closed_fence_cancels_the_old_epoch_and_only_delays_the_next() {
+    let bench = Bench::new(StoreSettings::default());
+    bench.remove(&of_tenant("default", 1)).unwrap();
+    let home = bench.home(&Tenant::default_tenant()).unwrap();
+    assert_eq!(home.fence.commit(Epoch(0)).unwrap_err().kind(), Kind::Stale);
+    assert_eq!(home.fence.commit(Epoch(1)).unwrap_err().kind(), Kind::Busy);
+}

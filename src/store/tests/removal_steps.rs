@@ -456,3 +456,19 @@ fn a_staged_value_that_is_left_is_no_success() {
     assert_removed(store, &removal, "with a staged value");
     drop(staged);
 }
+
+#[test]
+fn after_a_crash_the_trash_of_a_pending_removal_counts_for_its_own_tenant() {
+    let mut rig = rig();
+    let bench = &mut rig.bench;
+    put_in(bench, bench.tenant_node(&tenant("b")).unwrap(), b"more", b"value").unwrap();
+    let usage = |store: &Arc<Store>| {
+        ["a", "b"].map(|name| status_of(store, name)).map(|(_, _, keys, bytes)| (keys, bytes))
+    };
+    let before = usage(bench);
+    fail::cfg("removal.delete", "return").unwrap();
+    bench.remove(&global(1)).unwrap_err();
+    bench.drop_store();
+    assert_eq!(disk_bytes(&bench.root()), 0, "every record is in the trash");
+    assert_eq!(usage(&open_pending(&bench.root(), &[global(1)])), before);
+}

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use super::*;
 use crate::config::{PolicyName, Quota};
+use crate::store::counters::Reason;
 
 pub(super) const KIB: u64 = 1024;
 pub(super) static VALUE: [u8; 64 * 1024] = [7; 64 * 1024];
@@ -546,4 +547,14 @@ fn a_publication_waits_for_the_room_that_another_has_reserved() {
     put(&bench, b"k", &VALUE).unwrap();
     fail::remove("reserve.pause");
     bench.sound();
+}
+
+#[test]
+fn a_victim_stays_if_it_was_pinned_or_opened_for_writing_since_it_was_chosen() {
+    let bench = three();
+    let victims = [b"a", b"b", b"c"].map(|name| bench.child(default_dir(&bench), name).unwrap());
+    pin(&bench, b"a");
+    let _edit = bench.begin_edit(victims[1]).unwrap().unwrap();
+    assert_eq!(victims.map(|id| bench.capacity().evict(id, Reason::Quota).unwrap()), [false, false, true]);
+    assert_eq!(names(&bench), ["a", "b"]);
 }

@@ -7,10 +7,10 @@ use crate::config::{Checksum, limits};
 use crate::step::at_calls;
 
 /// A store without background threads, so that only the test checks the disk.
-struct Quiet(Bench);
+pub(super) struct Quiet(pub(super) Bench);
 
 impl Quiet {
-    fn new(settings: StoreSettings) -> Quiet {
+    pub(super) fn new(settings: StoreSettings) -> Quiet {
         crate::step::set_single_threaded(true);
         Quiet(Bench::new(settings))
     }

@@ -14,6 +14,7 @@
 mod actions;
 mod checks;
 mod disk;
+mod full_disk;
 mod generator;
 mod isolation;
 mod limits;

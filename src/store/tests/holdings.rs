@@ -1,0 +1,47 @@
+//! Tests of who pays when open files take too much room.
+
+use super::room::{KIB, VALUE, of_size};
+use super::*;
+use crate::store::index::open_nodes::BytesByTenant;
+use crate::store::space::holdings::Shortage;
+use crate::store::space::samples::Growth;
+use crate::store::space::verdict::{Cause, Moment, Verdict, verdict};
+
+#[test]
+fn a_small_edit_pays_only_if_the_written_files_alone_exceed_the_quota() {
+    let bench = of_size(256);
+    let node = put(&bench, b"deleted", &VALUE.repeat(3)).unwrap();
+    let _open = bench.keep_open(node);
+    bench.unlink(default_dir(&bench), b"deleted").unwrap();
+    bench.set_tenant_quota(&Tenant::default_tenant(), Some(128 * KIB)).unwrap();
+    let tenant = bench.home(&Tenant::default_tenant()).unwrap().number;
+    let shortage = Shortage::AboveQuota;
+    for (bytes, expected) in
+        [(128 * KIB, Verdict::Proceed), (132 * KIB, Verdict::Discard(Cause::Shortage(shortage)))]
+    {
+        let holdings = bench.capacity().holdings(&BytesByTenant::from([(tenant, bytes)]), None);
+        let edit = Growth { tenant, bytes, most_bytes: 256 * KIB, is_edited: true, ..Growth::default() };
+        let moment = Moment::Shortage { holdings: &holdings, shortage, uncounted_bytes: bytes };
+        assert_eq!(verdict(&edit, moment), expected, "{bytes}");
+    }
+}
+
+/// Eviction for growing files spares an eighth of the disk, so those keys make no room for a reserve.
+#[test]
+fn a_writer_pays_for_a_reserve_unless_eviction_can_make_the_room() {
+    let bench = of_size(8192);
+    bench.make_dir(ROOT, b"guarded", OWNER).unwrap();
+    bench.set_tenant_reserve(&tenant("guarded"), Some(64 * KIB)).unwrap();
+    let writer = bench.home(&Tenant::default_tenant()).unwrap().number;
+    let written = BytesByTenant::from([(writer, 1024 * KIB)]);
+    let space = os::FsSpace {
+        total_bytes: 8192 * KIB,
+        available_bytes: 512 * KIB,
+        total_inodes: 0,
+        available_inodes: 0,
+    };
+    put(&bench, b"spared", &VALUE.repeat(16)).unwrap();
+    assert!(bench.capacity().holdings(&written, Some(space)).has_payer());
+    put(&bench, b"evictable", &VALUE.repeat(16)).unwrap();
+    assert!(!bench.capacity().holdings(&written, Some(space)).has_payer());
+}
