@@ -44,7 +44,7 @@ fn a_grant_is_in_the_way_after_its_tenant_has_begun_to_evict() {
 #[test]
 fn a_key_that_reaches_into_a_reserve_is_in_the_way_as_a_whole() {
     let bench = of_size(140);
-    let other = bench.make_tenant(b"other", 0o755, 0, 0).unwrap();
+    let other = bench.make_own_tenant(b"other", 0o755).unwrap();
     bench.set_tenant_reserve(&tenant("other"), Some(50 * KIB)).unwrap();
     put(&bench, b"idle", &kib(20)).unwrap();
     for name in [b"a", b"b", b"c"] {
@@ -56,7 +56,7 @@ fn a_key_that_reaches_into_a_reserve_is_in_the_way_as_a_whole() {
 #[test]
 fn the_directory_of_a_pinned_key_is_in_the_way() {
     let bench = of_size(100);
-    let dir = bench.make_dir(default_dir(&bench), &[b'd'; 2000], OWNER).unwrap();
+    let dir = bench.make_dir(default_dir(&bench), &[b'd'; 2000], owner()).unwrap();
     bench.set_pinned(put_in(&bench, dir, b"pinned", &kib(40)).unwrap(), true).unwrap();
     let room_kib = 100 - bench.usage(None).0 / KIB;
     put(&bench, b"idle", &kib(20)).unwrap();

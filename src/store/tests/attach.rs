@@ -107,7 +107,7 @@ fn two_keys_of_one_path_are_two_keys() {
     // file.
     let dir = bench.place_of_key(&tenant("default"), &key(b"c::::"));
     assert!(dir.is_ok());
-    let sub = bench.make_dir(default_dir(&bench), b"c::::", OWNER).unwrap();
+    let sub = bench.make_dir(default_dir(&bench), b"c::::", owner()).unwrap();
     put_in(&bench, sub, b"_", b"VALUE-0").unwrap();
     assert_eq!(get(&bench, b"c__:___").unwrap(), b"VALUE-1");
     assert_eq!(get(&bench, b"c::::/_").unwrap(), b"VALUE-0");
@@ -301,9 +301,9 @@ fn an_older_spelling_stays_behind_its_key_and_is_counted() {
 fn a_start_retires_what_has_a_record() {
     let dir = written();
     let mut bench = Bench::new(StoreSettings::default());
-    let a = bench.make_tenant(b"a", 0o755, 0, 0).unwrap();
+    let a = bench.make_own_tenant(b"a", 0o755).unwrap();
     put_in(&bench, a, b"one", b"newer").unwrap();
-    bench.make_symlink(a, b"link", b"one", OWNER).unwrap();
+    bench.make_symlink(a, b"link", b"one", owner()).unwrap();
     dir.record(Layout::Legacy, b"a\0link", b"older than the link");
     bench.settings = attaching(dir.path(), &[]);
     bench.close_and_reopen();

@@ -361,7 +361,7 @@ fn a_start_that_fails_anywhere_in_the_directory_can_be_repeated_in_full() {
             let dir = written();
             let mut bench = Bench::new(StoreSettings::default());
             let scenario = FailScenario::setup();
-            let a = bench.make_tenant(b"a", 0o755, 0, 0).unwrap();
+            let a = bench.make_own_tenant(b"a", 0o755).unwrap();
             for name in [&b"one"[..], b"more"] {
                 dir.record(Layout::Legacy, &[b"a\0", name].concat(), b"older");
                 put_in(&bench, a, name, b"newer").unwrap();

@@ -205,7 +205,7 @@ fn a_start_leaves_one_value_of_each_key() {
     write_bucket(dir.path(), 4, &[(b"a\0two", b"unfinished")]);
     fs::remove_file(dir.path().join("4.meta")).unwrap();
     let mut bench = Bench::new(StoreSettings::default());
-    let made = bench.make_tenant(b"b", 0o755, 0, 0).unwrap();
+    let made = bench.make_own_tenant(b"b", 0o755).unwrap();
     put_in(&bench, made, b"two", b"of the store").unwrap();
     bench.drop_store();
     bench.settings = attaching(dir.path(), &[]);

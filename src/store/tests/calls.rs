@@ -22,9 +22,9 @@ const OPERATIONS: [Operation; 25] = [
     ("create", |s| put(s, b"new", &[9; 10_000]).map(drop)),
     ("replace", |s| put(s, b"k", &[9; 10_000]).map(drop)),
     ("replace a record that needs a block for its metadata", |s| put(s, &long(b'L'), b"new").map(drop)),
-    ("make a directory", |s| s.make_dir(default_dir(s), b"new", OWNER).map(drop)),
+    ("make a directory", |s| s.make_dir(default_dir(s), b"new", owner()).map(drop)),
     ("remove a directory", |s| s.remove_dir(default_dir(s), b"empty")),
-    ("make a link", |s| s.make_symlink(default_dir(s), b"new", b"k", OWNER).map(drop)),
+    ("make a link", |s| s.make_symlink(default_dir(s), b"new", b"k", owner()).map(drop)),
     ("unlink", |s| s.unlink(default_dir(s), b"k")),
     ("rename over another", |s| rename(s, b"k", b"target", RenameHow::Replace)),
     ("rename", |s| rename(s, b"k", b"new", RenameHow::Replace)),
@@ -47,7 +47,7 @@ const OPERATIONS: [Operation; 25] = [
         s.set_attr(s.child(default_dir(s), b"implied").unwrap(), &PRIVATE)
     }),
     ("pin", |s| s.set_pinned(s.child(default_dir(s), b"k").unwrap(), true)),
-    ("make a tenant", |s| s.make_tenant(b"new", 0o755, 0, 0).map(drop)),
+    ("make a tenant", |s| s.make_own_tenant(b"new", 0o755).map(drop)),
     ("remove a tenant", |s| s.remove_tenant(b"nobody")),
     ("look", |s| s.attr(s.child(default_dir(s), b"k").unwrap()).map(drop)),
     ("open", |s| s.open_value(s.child(default_dir(s), b"k").unwrap(), None).map(drop)),
@@ -89,18 +89,18 @@ fn rig(medium: Medium, durability: Durability) -> Bench {
     put(&bench, b"k", b"the old value").unwrap();
     put(&bench, b"target", b"what stood at the target").unwrap();
     put(&bench, &long(b'L'), b"the old value").unwrap();
-    bench.make_dir(dir, b"empty", OWNER).unwrap();
-    bench.make_tenant(b"nobody", 0o755, 0, 0).unwrap();
+    bench.make_dir(dir, b"empty", owner()).unwrap();
+    bench.make_own_tenant(b"nobody", 0o755).unwrap();
     for letter in [b'L', b'M'] {
-        let (part, top) = (vec![letter; 1000], bench.make_dir(dir, &vec![letter; 1000], OWNER).unwrap());
-        bench.make_dir(top, &part, OWNER).unwrap();
+        let (part, top) = (vec![letter; 1000], bench.make_dir(dir, &vec![letter; 1000], owner()).unwrap());
+        bench.make_dir(top, &part, owner()).unwrap();
     }
     let (at, name) = place(&bench, &longest(b'L'));
     put_in(&bench, at, &name, b"the old value").unwrap();
-    let implied = bench.make_dir(dir, b"implied", OWNER).unwrap();
+    let implied = bench.make_dir(dir, b"implied", owner()).unwrap();
     put_in(&bench, implied, b"k", b"below").unwrap();
-    let full = bench.make_dir(dir, b"full", OWNER).unwrap();
-    let inner = bench.make_dir(full, b"inner", OWNER).unwrap();
+    let full = bench.make_dir(dir, b"full", owner()).unwrap();
+    let inner = bench.make_dir(full, b"inner", owner()).unwrap();
     put_in(&bench, inner, b"k", &[7; 5000]).unwrap();
     bench
 }

@@ -25,7 +25,7 @@ fn rich() -> Bench {
     }
     get(&bench, b"one").unwrap();
     // A directory with its own mode and times, which the checkpoint must restore.
-    let dir = bench.make_dir(default_dir(&bench), b"dir", OWNER).unwrap();
+    let dir = bench.make_dir(default_dir(&bench), b"dir", owner()).unwrap();
     put_in(&bench, dir, b"below", b"below").unwrap();
     let time = SetTime::At(Timespec { sec: -7, nsec: 5 });
     let set = SetAttr { mode: Some(0o751), uid: None, gid: None, atime: time, mtime: time };
@@ -141,7 +141,7 @@ fn places_in_listings_outlast_a_clean_stop() {
 #[test]
 fn a_directory_that_no_record_keeps_is_restored() {
     let mut bench = Bench::new(StoreSettings::default());
-    let dir = bench.make_dir(default_dir(&bench), b"dir", OWNER).unwrap();
+    let dir = bench.make_dir(default_dir(&bench), b"dir", owner()).unwrap();
     put_in(&bench, dir, b"k", b"v").unwrap();
     fs::remove_file(record_path(&bench.root(), "default", b"dir", RecordKind::Directory)).unwrap();
     bench.reopen();
@@ -379,7 +379,7 @@ fn nothing_changes_behind_a_checkpoint() {
     refused(bench.publish(&mut staged, false).unwrap_err());
     refused(put(&bench, b"new", b"new").unwrap_err());
     refused(bench.unlink(default_dir(&bench), b"one").unwrap_err());
-    refused(bench.make_dir(default_dir(&bench), b"new", OWNER).unwrap_err());
+    refused(bench.make_dir(default_dir(&bench), b"new", owner()).unwrap_err());
     bench.evict_to_percent(0);
     drop(staged);
     let before = state(&bench);

@@ -45,10 +45,10 @@ fn a_value_is_published_with_its_checksum() {
     assert_eq!(sum_of(&bench, b"k"), Some(xxh3_64(b"some value")));
     assert_eq!(sum_of(&bench, b"empty"), Some(xxh3_64(b"")));
     let dir = default_dir(&bench);
-    bench.make_symlink(dir, b"link", b"to/there", OWNER).unwrap();
+    bench.make_symlink(dir, b"link", b"to/there", owner()).unwrap();
     let link = record_path(&bench.root(), "default", b"link", RecordKind::Symlink);
     assert_eq!(record_at(&link).checksum, Some(xxh3_64(b"to/there")));
-    bench.make_dir(dir, b"d", OWNER).unwrap();
+    bench.make_dir(dir, b"d", owner()).unwrap();
     let dir = record_path(&bench.root(), "default", b"d", RecordKind::Directory);
     assert_eq!(record_at(&dir).checksum, None);
     bench.sound();

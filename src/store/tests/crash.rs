@@ -79,7 +79,7 @@ fn create(store: &Arc<Store>) -> Result<()> {
 }
 
 fn make_dir(store: &Arc<Store>) -> Result<()> {
-    store.make_dir(default_dir(store), b"dir", OWNER).map(drop)
+    store.make_dir(default_dir(store), b"dir", owner()).map(drop)
 }
 
 fn unlink(store: &Arc<Store>) -> Result<()> {

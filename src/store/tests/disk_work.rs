@@ -56,7 +56,7 @@ fn a_removal_syncs_its_last_new_directory_with_few_tenants_and_with_many() {
     for tenants in [limits::SYNCED_ONE_BY_ONE, limits::SYNCED_ONE_BY_ONE + 1] {
         let Quiet(bench) = &Quiet::new(StoreSettings::default());
         for n in 1..tenants {
-            bench.make_dir(ROOT, format!("t{n}").as_bytes(), OWNER).unwrap();
+            bench.make_dir(ROOT, format!("t{n}").as_bytes(), owner()).unwrap();
         }
         std::fs::remove_dir_all(bench.root().join("data/t/t1")).unwrap();
         let calls = calls_of(|| bench.remove(&global(1)).unwrap());
@@ -85,7 +85,7 @@ fn only_a_mode_with_special_bits_is_set_again_after_the_create() {
     let Quiet(bench) = &Quiet::new(StoreSettings::default());
     for (mode, expected) in [(0o600, 0), (0o4700, 1)] {
         let create = || {
-            let owner = Owner { mode, ..OWNER };
+            let owner = Owner { mode, ..owner() };
             let staged = bench.stage(default_dir(bench), b"k", RecordKind::File, owner).unwrap();
             assert_eq!(staged.file().metadata().unwrap().mode() & 0o7777, mode);
         };

@@ -30,7 +30,7 @@ fn rename(bench: &Bench, dir: NodeId, from: &str, to: &str) -> bool {
 fn lost_beside(policy: PolicyName, make_room: fn(&Bench, NodeId)) -> Vec<String> {
     in_time(|| {
         let bench = with_limits(4096, Some(40), policy);
-        let dir = bench.make_tenant(b"t", 0o755, 0, 0).unwrap();
+        let dir = bench.make_own_tenant(b"t", 0o755).unwrap();
         for n in 0..28 {
             let id = put_in(&bench, dir, format!("hot{n}").as_bytes(), &VALUE).unwrap();
             (0..4).for_each(|_| bench.touch(id, None));

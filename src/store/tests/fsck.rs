@@ -29,15 +29,15 @@ pub(super) const REPAIR: FsckOptions = FsckOptions { repair: true, verify_data: 
 /// Builds a store with values in two tenants, and closes it so that fsck can take its lock.
 fn store(checksum: Checksum) -> Bench {
     let mut bench = Bench::new(StoreSettings { checksum, ..StoreSettings::default() });
-    bench.make_dir(ROOT, b"other", OWNER).unwrap();
+    bench.make_dir(ROOT, b"other", owner()).unwrap();
     let other = bench.tenant_node(&tenant("other")).unwrap();
     put_in(&bench, other, b"k", b"other's").unwrap();
     let dir = default_dir(&bench);
     for name in [&b"a"[..], b"b", b"c"] {
         put(&bench, name, b"0123456789").unwrap();
     }
-    bench.make_symlink(dir, b"link", b"to", OWNER).unwrap();
-    bench.make_dir(dir, b"d", OWNER).unwrap();
+    bench.make_symlink(dir, b"link", b"to", owner()).unwrap();
+    bench.make_dir(dir, b"d", owner()).unwrap();
     bench.rename((dir, b"c"), (dir, b"renamed"), os::RenameHow::Replace).unwrap();
     bench.unlink(dir, b"b").unwrap();
     bench.close().unwrap();

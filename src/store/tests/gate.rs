@@ -26,7 +26,7 @@ impl Rig {
         for n in 0..20 {
             put(&bench, format!("dir{n}/k").replace('/', "-").as_bytes(), &[n; 3000]).unwrap();
         }
-        bench.make_dir(default_dir(&bench), b"dir", OWNER).unwrap();
+        bench.make_dir(default_dir(&bench), b"dir", owner()).unwrap();
         let sound = tree(&bench);
         Rig { bench, sound, _scenario: scenario }
     }

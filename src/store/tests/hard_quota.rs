@@ -21,7 +21,7 @@ fn a_rename_to_a_key_that_is_no_longer_takes_no_space() {
     let (dir, [a, b, c]) = (default_dir(&bench), [b'a', b'b', b'c'].map(|letter| [letter; 24]));
     put(&bench, &a, b"a").unwrap();
     put(&bench, &b, b"b").unwrap();
-    let inner = bench.make_dir(dir, &c, OWNER).unwrap();
+    let inner = bench.make_dir(dir, &c, owner()).unwrap();
     put_in(&bench, inner, b"k", b"k").unwrap();
     let quota = cap(&bench, 0);
     let renames = [
@@ -61,7 +61,7 @@ fn blocks_stay_reserved_until_the_records_have_their_longer_keys() {
     let bench = Bench::new(StoreSettings::default());
     let _scenario = fail::FailScenario::setup();
     let dir = default_dir(&bench);
-    let inner = bench.make_dir(dir, b"d", OWNER).unwrap();
+    let inner = bench.make_dir(dir, b"d", owner()).unwrap();
     put_in(&bench, inner, b"k", b"k").unwrap();
     cap(&bench, 2 * 4096);
     fail::cfg("rename.follow", "return").unwrap();

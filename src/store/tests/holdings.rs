@@ -30,7 +30,7 @@ fn a_small_edit_pays_only_if_the_written_files_alone_exceed_the_quota() {
 #[test]
 fn a_writer_pays_for_a_reserve_unless_eviction_can_make_the_room() {
     let bench = of_size(8192);
-    bench.make_dir(ROOT, b"guarded", OWNER).unwrap();
+    bench.make_dir(ROOT, b"guarded", owner()).unwrap();
     bench.set_tenant_reserve(&tenant("guarded"), Some(64 * KIB)).unwrap();
     let writer = bench.home(&Tenant::default_tenant()).unwrap().number;
     let written = BytesByTenant::from([(writer, 1024 * KIB)]);

@@ -51,7 +51,7 @@ fn what_was_not_synced_is_gone_after_a_loss_of_power_and_only_then() {
     bench.sync_names().unwrap();
     pass_horizon(&bench);
     put(&bench, b"new", b"value").unwrap();
-    bench.make_dir(default_dir(&bench), b"dir", OWNER).unwrap();
+    bench.make_dir(default_dir(&bench), b"dir", owner()).unwrap();
     // A daemon crash without a power loss loses nothing.
     bench.reopen();
     assert_eq!(sorted(&bench), ["dir", "new", "synced"]);

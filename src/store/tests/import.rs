@@ -147,7 +147,7 @@ fn a_key_with_another_content_is_kept_until_replaced() {
     let pinned = put(&bench, b"other", b"ours!!").unwrap();
     bench.set_pinned(pinned, true).unwrap();
     put(&bench, b"same", b"theirs").unwrap();
-    bench.make_symlink(default_dir(&bench), b"link", b"theirs", OWNER).unwrap();
+    bench.make_symlink(default_dir(&bench), b"link", b"theirs", owner()).unwrap();
     let summary = import_from(&bench, dir.path(), false).unwrap();
     assert_eq!((summary.imported, summary.already_there, summary.differing()), (0, 1, 3));
     let mut expected: Vec<_> = paths[..3].iter().map(|p| p.escape_ascii().to_string()).collect();
@@ -406,7 +406,7 @@ mod steps {
                 dir.record(Layout::Legacy, format!("{name}\0dir{}/k{n}", n % 3).as_bytes(), &[n; 5000]);
             }
             put(&bench, b"ours", b"ours").unwrap();
-            bench.make_dir(default_dir(&bench), b"dir0", OWNER).unwrap();
+            bench.make_dir(default_dir(&bench), b"dir0", owner()).unwrap();
             let dir0 = bench.find_key(&tenant("default"), &key(b"dir0")).unwrap().unwrap();
             put_in(&bench, dir0, b"k0", &[0; 5000]).unwrap();
             put_in(&bench, dir0, b"k6", &[99; 5000]).unwrap();

@@ -40,7 +40,7 @@ impl Large {
         // It would evict keys that have no records.
         bench.stop_keeper();
         drop(bench.capacity.keeper_rounds.lock());
-        let top = bench.make_tenant(b"large", 0o755, 0, 0).unwrap();
+        let top = bench.make_own_tenant(b"large", 0o755).unwrap();
         let dir = if are_pathless { bench.index.lock().tenant_of(top).unwrap().unspelled } else { top };
         let keys = (0..KEYS).map(|n| add(&mut bench.index.lock(), dir, &format!("{n}"), None)).collect();
         let large = Large { bench, top, keys };

@@ -80,7 +80,10 @@ mod write_errors;
 /// Serialises the tests, because fail points and the collision hook are global to the process.
 static GLOBAL: Mutex<()> = Mutex::new(());
 
-pub(super) const OWNER: Owner = Owner { mode: 0o644, uid: 0, gid: 0 };
+/// The user who runs the tests. Only root could give a file to anybody else.
+fn owner() -> Owner {
+    Owner { mode: 0o644, uid: rustix::process::geteuid().as_raw(), gid: rustix::process::getegid().as_raw() }
+}
 
 /// An open store in a directory of its own.
 struct Bench {
@@ -91,6 +94,11 @@ struct Bench {
 }
 
 impl Store {
+    /// Makes a tenant that belongs to the user who runs the tests.
+    fn make_own_tenant(&self, name: &[u8], mode: u32) -> Result<NodeId> {
+        self.make_tenant(name, mode, owner().uid, owner().gid)
+    }
+
     /// Sets a tenant's quota, durably; `None` takes it away.
     pub(super) fn set_tenant_quota(&self, tenant: &Tenant, bytes: Option<u64>) -> Result<()> {
         self.change_tenant_limits(tenant, |limits| limits.quota_bytes = bytes)
@@ -292,7 +300,7 @@ fn default_dir(store: &Store) -> NodeId {
 
 /// Stages a value below a directory.
 fn stage(store: &Arc<Store>, parent: NodeId, name: &[u8], value: &[u8]) -> Result<Staged> {
-    let staged = store.stage(parent, name, RecordKind::File, OWNER)?;
+    let staged = store.stage(parent, name, RecordKind::File, owner())?;
     (&**staged.file()).write_all(value).unwrap();
     Ok(staged)
 }

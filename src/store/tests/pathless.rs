@@ -120,7 +120,7 @@ fn a_value_that_is_also_a_directory_is_pathless_whatever_came_first() {
 #[test]
 fn a_value_beside_a_recorded_directory_of_its_name_is_pathless() {
     let mut bench = Bench::new(StoreSettings::default());
-    bench.make_dir(default_dir(&bench), b"d", OWNER).unwrap();
+    bench.make_dir(default_dir(&bench), b"d", owner()).unwrap();
     bench.close().unwrap();
     bench.drop_store();
     craft(&bench, b"d", b"value", RecordKind::File, false);
@@ -156,7 +156,7 @@ fn they_are_made_replaced_and_unlinked_by_key() {
 #[test]
 fn a_key_that_a_path_spells_is_one_node_by_either_name() {
     let bench = Bench::new(StoreSettings::default());
-    let dir = bench.make_dir(default_dir(&bench), b"d", OWNER).unwrap();
+    let dir = bench.make_dir(default_dir(&bench), b"d", owner()).unwrap();
     assert_eq!(place(&bench, b"d/k"), (dir, Box::from(&b"k"[..])));
     let id = put_key(&bench, b"d/k", b"v");
     assert_eq!(bench.child(dir, b"k"), Some(id));
@@ -180,7 +180,7 @@ fn a_key_whose_obstacle_goes_is_found_by_its_path_and_has_one_node() {
     let old = bench.child(top, b"a").unwrap();
     assert!(!bench.is_directory(old) && !bench.stands_in(old, top));
     assert_eq!(read(&bench, old).unwrap(), b"value of a");
-    assert_eq!(bench.make_dir(top, b"a", OWNER).unwrap_err().kind(), Kind::Exists);
+    assert_eq!(bench.make_dir(top, b"a", owner()).unwrap_err().kind(), Kind::Exists);
     bench.sound();
     // A put at the path replaces the pathless value of the same key.
     bench.retain(old).unwrap();
@@ -203,7 +203,7 @@ fn a_key_whose_obstacle_goes_is_found_by_its_path_and_has_one_node() {
 fn one_that_is_begun_beside_a_directory_and_ends_without_it_replaces_what_came_to_its_path() {
     let bench = Bench::new(StoreSettings::default());
     let top = default_dir(&bench);
-    bench.make_dir(top, b"a", OWNER).unwrap();
+    bench.make_dir(top, b"a", owner()).unwrap();
     let (dir, name) = place(&bench, b"a");
     let mut staged = stage(&bench, dir, &name, b"by key").unwrap();
     bench.remove_dir(top, b"a").unwrap();
@@ -304,14 +304,14 @@ fn the_eviction_order_outlasts_a_clean_stop() {
 fn a_tenant_that_holds_one_is_not_empty() {
     let bench = Bench::new(StoreSettings::default());
     let nodes = bench.index.lock().node_count();
-    bench.make_tenant(b"t", 0o755, 0, 0).unwrap();
+    bench.make_own_tenant(b"t", 0o755).unwrap();
     let dir = bench.unspelled(&tenant("t")).unwrap();
     put_in(&bench, dir, b"a//b", b"v").unwrap();
     assert_eq!(bench.remove_tenant(b"t").unwrap_err().kind(), Kind::NotEmpty);
     bench.unlink(dir, b"a//b").unwrap();
     bench.remove_tenant(b"t").unwrap();
     assert_eq!(bench.index.lock().node_count(), nodes, "nodes leak");
-    assert!(bench.stage(dir, b"late//r", RecordKind::File, OWNER).is_err());
+    assert!(bench.stage(dir, b"late//r", RecordKind::File, owner()).is_err());
     bench.sound();
 }
 

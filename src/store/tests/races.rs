@@ -85,7 +85,7 @@ fn a_value_and_a_directory_of_one_name() {
         published
     });
     for _ in 0..2000 {
-        match bench.make_dir(dir, b"x", OWNER) {
+        match bench.make_dir(dir, b"x", owner()) {
             Ok(_) => bench.remove_dir(dir, b"x").unwrap(),
             Err(e) => assert_eq!(e.kind(), Kind::Exists),
         }

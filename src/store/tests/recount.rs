@@ -27,7 +27,7 @@ fn blocks_beyond_the_end_are_counted_until_they_are_freed() {
 #[test]
 fn a_check_finds_what_differs_from_the_disk() {
     let bench = Bench::new(StoreSettings::default());
-    let dir = bench.make_dir(default_dir(&bench), b"d", OWNER).unwrap();
+    let dir = bench.make_dir(default_dir(&bench), b"d", owner()).unwrap();
     put_in(&bench, dir, b"k", b"value").unwrap();
     put(&bench, b"grown", b"value").unwrap();
     assert_eq!(bench.check_against_disk().unwrap(), [""; 0]);

@@ -224,7 +224,7 @@ fn strangers_are_left_at_every_level() {
 #[test]
 fn a_tenant_with_a_stranger_is_not_removed_and_still_takes_values() {
     let bench = Bench::new(StoreSettings::default());
-    let node = bench.make_tenant(b"t", 0o755, 0, 0).unwrap();
+    let node = bench.make_own_tenant(b"t", 0o755).unwrap();
     let note = bench.root().join("data/t/t/note.txt");
     fs::write(&note, "mine").unwrap();
     assert_eq!(bench.remove_tenant(b"t").unwrap_err().kind(), Kind::NotEmpty);
@@ -262,7 +262,7 @@ fn a_value_that_was_being_edited_takes_its_length_from_the_file() {
 #[test]
 fn directories_that_are_taken_away_are_made_again() {
     let mut bench = Bench::new(StoreSettings::default());
-    let dir = bench.make_tenant(b"a", 0o750, 0, 0).unwrap();
+    let dir = bench.make_own_tenant(b"a", 0o750).unwrap();
     let top = bench.root().join("data/t/a");
     for n in 0..3_u8 {
         let old = put_in(&bench, dir, b"old", b"old").unwrap();
@@ -273,7 +273,7 @@ fn directories_that_are_taken_away_are_made_again() {
         assert_eq!(read(&bench, begun.node()).unwrap(), b"begun");
         let new = put_in(&bench, dir, b"new", b"new").unwrap();
         assert_eq!(read(&bench, new).unwrap(), b"new");
-        let below = bench.make_dir(dir, format!("d{n}").as_bytes(), OWNER).unwrap();
+        let below = bench.make_dir(dir, format!("d{n}").as_bytes(), owner()).unwrap();
         put_in(&bench, below, b"deep", b"deep").unwrap();
     }
     for name in ["d0", "d1"] {
@@ -293,8 +293,8 @@ fn directories_that_are_taken_away_are_made_again() {
 #[test]
 fn a_directory_without_a_record_does_not_inherit_its_parents_times() {
     let mut bench = Bench::new(StoreSettings::default());
-    let outer = bench.make_dir(default_dir(&bench), b"outer", OWNER).unwrap();
-    let inner = bench.make_dir(outer, b"inner", OWNER).unwrap();
+    let outer = bench.make_dir(default_dir(&bench), b"outer", owner()).unwrap();
+    let inner = bench.make_dir(outer, b"inner", owner()).unwrap();
     put_in(&bench, inner, b"k", b"value").unwrap();
     bench.drop_store();
     fs::remove_file(record_path(&bench.root(), "default", b"outer/inner", RecordKind::Directory)).unwrap();

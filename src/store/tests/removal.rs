@@ -31,13 +31,13 @@ fn remove(store: &Arc<Store>, removal: &Pending) {
 pub(super) fn fill(store: &Arc<Store>, name: &str) -> NodeId {
     let dir = match store.tenant_node(&tenant(name)) {
         Ok(dir) => dir,
-        Err(_) => store.make_tenant(name.as_bytes(), 0o2750, 0, 0).unwrap(),
+        Err(_) => store.make_own_tenant(name.as_bytes(), 0o2750).unwrap(),
     };
     put_in(store, dir, b"value", format!("value of {name}").as_bytes()).unwrap();
-    let sub = store.make_dir(dir, b"sub", OWNER).unwrap();
+    let sub = store.make_dir(dir, b"sub", owner()).unwrap();
     put_in(store, sub, b"deep", &[7; 20_000]).unwrap();
-    store.make_dir(sub, b"empty", OWNER).unwrap();
-    store.make_symlink(dir, b"link", b"value", OWNER).unwrap();
+    store.make_dir(sub, b"empty", owner()).unwrap();
+    store.make_symlink(dir, b"link", b"value", owner()).unwrap();
     let pinned = put_in(store, dir, b"pinned", b"pinned").unwrap();
     store.set_pinned(pinned, true).unwrap();
     dir
@@ -237,7 +237,7 @@ fn a_tenant_made_again_keeps_its_epoch() {
 #[test]
 fn who_waits_for_a_tenant_that_goes_is_told() {
     let bench = Bench::new(StoreSettings::default());
-    bench.make_tenant(b"t", 0o755, 0, 0).unwrap();
+    bench.make_own_tenant(b"t", 0o755).unwrap();
     let events = bench.subscribe();
     let note = bench.root().join("data/t/t/note.txt");
     std::fs::write(&note, "it stays").unwrap();
@@ -308,8 +308,8 @@ fn a_scope_is_closed_until_it_is_opened() {
     bench.remove(&of_tenant("a", 1)).unwrap();
     assert_eq!(status_of(&bench, "a").1, "removing");
     assert_eq!(put_in(&bench, a, b"k", b"v").unwrap_err().kind(), Kind::Busy);
-    assert_eq!(bench.make_dir(a, b"d", OWNER).unwrap_err().kind(), Kind::Busy);
-    assert_eq!(bench.make_symlink(a, b"l", b"t", OWNER).unwrap_err().kind(), Kind::Busy);
+    assert_eq!(bench.make_dir(a, b"d", owner()).unwrap_err().kind(), Kind::Busy);
+    assert_eq!(bench.make_symlink(a, b"l", b"t", owner()).unwrap_err().kind(), Kind::Busy);
     assert_eq!(bench.remove_tenant(b"a").unwrap_err().kind(), Kind::Busy);
     put_in(&bench, b, b"k", b"v").unwrap();
     bench.rename((b, b"k"), (b, b"k2"), RenameHow::Replace).unwrap();
@@ -324,7 +324,7 @@ fn a_tenant_made_during_a_global_removal_is_born_closed() {
     let mut bench = Bench::new(StoreSettings::default());
     fill(&bench, "a");
     bench.remove(&global(7)).unwrap();
-    let born = bench.make_tenant(b"born", 0o755, 0, 0).unwrap();
+    let born = bench.make_own_tenant(b"born", 0o755).unwrap();
     assert_eq!(put_in(&bench, born, b"k", b"v").unwrap_err().kind(), Kind::Busy);
     bench.open_scope(&Scope::Global, Generation(7)).unwrap();
     put_in(&bench, born, b"k", b"v").unwrap();
@@ -613,7 +613,7 @@ fn a_removal_makes_room_for_others_at_once() {
     let mut settings = StoreSettings::default();
     settings.quota.size_bytes = Some(1 << 20);
     let bench = Bench::new(settings);
-    let a = bench.make_tenant(b"a", 0o755, 0, 0).unwrap();
+    let a = bench.make_own_tenant(b"a", 0o755).unwrap();
     for n in 0..14_u8 {
         put_in(&bench, a, &[b'k', b'a' + n], &[n; 65536]).unwrap();
     }

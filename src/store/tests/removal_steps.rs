@@ -361,7 +361,7 @@ fn eviction_goes_on_during_another_tenants_stalled_removal() {
     let _scenario = FailScenario::setup();
     let store = Arc::clone(&bench);
     fill(&store, "a");
-    let b = store.make_tenant(b"b", 0o755, 0, 0).unwrap();
+    let b = store.make_own_tenant(b"b", 0o755).unwrap();
     let a_before = status_of(&store, "a");
     let stall = Stall::at("removal.delete");
     let remover = std::thread::spawn({

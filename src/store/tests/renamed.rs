@@ -20,11 +20,11 @@ type Tree = BTreeMap<(String, Vec<u8>), Content>;
 fn rig() -> Bench {
     let bench = Bench::new(StoreSettings::default());
     let [from, _] =
-        [&b"from"[..], b"to"].map(|name| bench.make_dir(default_dir(&bench), name, OWNER).unwrap());
-    let inner = bench.make_dir(from, b"inner", OWNER).unwrap();
+        [&b"from"[..], b"to"].map(|name| bench.make_dir(default_dir(&bench), name, owner()).unwrap());
+    let inner = bench.make_dir(from, b"inner", owner()).unwrap();
     put_in(&bench, from, b"k", b"value").unwrap();
     put_in(&bench, inner, b"k", &[7; 5000]).unwrap();
-    bench.make_symlink(from, b"link", b"k", OWNER).unwrap();
+    bench.make_symlink(from, b"link", b"k", owner()).unwrap();
     bench
 }
 
@@ -44,7 +44,7 @@ fn is_settled(store: &Store) -> bool {
 /// Extends `rig` with the value `value` and the directory `other`, which shares an entry name with `from`.
 fn exchange_rig() -> Bench {
     let bench = rig();
-    let other = bench.make_dir(default_dir(&bench), b"other", OWNER).unwrap();
+    let other = bench.make_dir(default_dir(&bench), b"other", owner()).unwrap();
     put_in(&bench, other, b"k", b"the other value").unwrap();
     put(&bench, b"value", b"no directory").unwrap();
     bench
@@ -189,7 +189,7 @@ fn records_that_have_yet_to_follow_are_as_good_as_others() {
     expected.remove(&path(b"to/link"));
     assert_eq!(tree(&bench), expected);
     // The old names cannot be reused, and a record that has not moved yet cannot be replaced.
-    assert!(bench.make_dir(default_dir(&bench), b"from", OWNER).is_err());
+    assert!(bench.make_dir(default_dir(&bench), b"from", owner()).is_err());
     assert!(put_in(&bench, to, b"k", b"new").is_err());
     assert!(rename(&bench, b"to", b"third").is_err());
     assert_eq!(tree(&bench), expected);
@@ -202,7 +202,7 @@ fn records_that_have_yet_to_follow_are_as_good_as_others() {
     rename(&bench, b"to", b"from").unwrap();
     assert!(is_settled(&bench));
     put_in(&bench, dir(&bench, b"from"), b"k", b"new").unwrap();
-    bench.make_dir(default_dir(&bench), b"to", OWNER).unwrap();
+    bench.make_dir(default_dir(&bench), b"to", owner()).unwrap();
     bench.sound();
     bench.reopen();
     assert_eq!(get(&bench, b"from/k").unwrap(), b"new");
@@ -216,7 +216,7 @@ fn records_that_have_yet_to_follow_are_as_good_as_others() {
 fn a_large_directory_is_renamed_while_it_is_used() {
     const KEYS: usize = 3000;
     let mut bench = Bench::in_memory(StoreSettings::default());
-    let from = bench.make_dir(default_dir(&bench), b"from", OWNER).unwrap();
+    let from = bench.make_dir(default_dir(&bench), b"from", owner()).unwrap();
     let name = |n: usize| format!("{n:05}").into_bytes();
     for n in 0..KEYS {
         put_in(&bench, from, &name(n), &name(n)).unwrap();
@@ -274,7 +274,7 @@ fn note_without_epoch(store: &Store, target: Target, moves_done: u8) {
 
 fn fill_both(store: &Arc<Store>) {
     for name in [&b"from"[..], b"to"] {
-        let dir = store.make_dir(default_dir(store), name, OWNER).unwrap();
+        let dir = store.make_dir(default_dir(store), name, owner()).unwrap();
         put_in(store, dir, b"k", name).unwrap();
     }
 }

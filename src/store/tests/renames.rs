@@ -75,7 +75,7 @@ fn a_value_is_published_where_it_was_listed() {
     let bench = Bench::new(StoreSettings::default());
     let dir = default_dir(&bench);
     put(&bench, b"a", b"1").unwrap();
-    let mut staged = bench.stage(dir, b"b", RecordKind::File, OWNER).unwrap();
+    let mut staged = bench.stage(dir, b"b", RecordKind::File, owner()).unwrap();
     let place = bench.place_in_listing(staged.node()).unwrap();
     put(&bench, b"c", b"1").unwrap();
     assert_eq!(bench.place_in_listing(staged.node()).unwrap(), place);

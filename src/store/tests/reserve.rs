@@ -8,7 +8,7 @@ const VALUE_BYTES: u64 = VALUE.len() as u64;
 
 /// Creates the tenant `t` with a reserve of `bytes`, and puts a value under each of `names`.
 fn reserving(bench: &Bench, bytes: u64, names: &[&[u8]]) -> NodeId {
-    let node = bench.make_tenant(b"t", 0o755, 0, 0).unwrap();
+    let node = bench.make_own_tenant(b"t", 0o755).unwrap();
     bench.set_tenant_reserve(&tenant("t"), Some(bytes)).unwrap();
     for name in names {
         put_in(bench, node, name, &VALUE).unwrap();
@@ -84,7 +84,7 @@ fn a_tenants_own_values_take_from_others_first_and_then_from_its_own() {
 fn reserves_that_cannot_be_kept_are_refused() {
     let mut bench = of_size(256);
     for name in [b"t", b"u"] {
-        bench.make_tenant(name, 0o755, 0, 0).unwrap();
+        bench.make_own_tenant(name, 0o755).unwrap();
     }
     let (t, u) = (tenant("t"), tenant("u"));
     bench.set_tenant_reserve(&t, Some(200 * KIB)).unwrap();

@@ -78,7 +78,7 @@ fn a_time_to_live_waits_for_the_end_of_the_retention() {
 #[test]
 fn retentions_survive_every_kind_of_restart() {
     let mut bench = of_size(1024);
-    bench.make_dir(default_dir(&bench), b"d", OWNER).unwrap();
+    bench.make_dir(default_dir(&bench), b"d", owner()).unwrap();
     for (name, seconds) in [(b"a", HOUR), (b"b", 0), (b"c", 2 * HOUR), (b"u", HOUR)] {
         bench.set_retention(put(&bench, name, &VALUE).unwrap(), seconds).unwrap();
     }
@@ -131,7 +131,7 @@ fn an_overwrite_keeps_the_retention_if_there_is_room_and_succeeds_if_not() {
 fn retentions_leave_room_for_new_values_and_for_reserves() {
     let bench = of_size(4096);
     let [reserving, small, others @ ..] =
-        [b"r", b"s", b"t", b"u", b"v", b"w"].map(|name| bench.make_tenant(name, 0o755, 0, 0).unwrap());
+        [b"r", b"s", b"t", b"u", b"v", b"w"].map(|name| bench.make_own_tenant(name, 0o755).unwrap());
     bench.set_tenant_reserve(&tenant("r"), Some(1100 * KIB)).unwrap();
     bench.set_tenant_quota(&tenant("s"), Some(550 * KIB)).unwrap();
     assert_eq!(retain_all_that_fit(&bench, small, &VALUE), 4, "half of its quota");
@@ -147,7 +147,7 @@ fn retentions_leave_room_for_new_values_and_for_reserves() {
 #[test]
 fn empty_keys_cannot_be_retained_up_to_the_limit_on_keys() {
     let bench = with_limits(1024, Some(100), PolicyName::Lru);
-    let other = bench.make_tenant(b"t", 0o755, 0, 0).unwrap();
+    let other = bench.make_own_tenant(b"t", 0o755).unwrap();
     assert_eq!([default_dir(&bench), other].map(|tenant| retain_all_that_fit(&bench, tenant, b"")), [45, 22]);
 }
 
@@ -180,7 +180,7 @@ fn puts_pass_a_limit_by_no_more_than_is_retained() {
         bench.set_retention(put(&bench, name, b"").unwrap(), HOUR).unwrap();
     }
     let fits =
-        |n: &u32| put_pinned(&bench, default_dir(&bench), n.to_string().as_bytes(), b"", OWNER).is_ok();
+        |n: &u32| put_pinned(&bench, default_dir(&bench), n.to_string().as_bytes(), b"", owner()).is_ok();
     assert_eq!((0..20).take_while(fits).count(), 10);
     bench.sound();
 }
@@ -190,7 +190,7 @@ fn retentions_stop_a_new_pin_but_no_write_of_a_pinned_value() {
     if !rustix::process::geteuid().is_root() {
         return eprintln!("skipped: needs root");
     }
-    let (bench, user) = (of_size(2048), Owner { uid: 1502, gid: 1502, ..OWNER });
+    let (bench, user) = (of_size(2048), Owner { uid: 1502, gid: 1502, ..owner() });
     let [own, other] = [b"t", b"u"].map(|name| bench.make_tenant(name, 0o755, 1502, 1502).unwrap());
     let [plain, retained] = [b"a", b"b"].map(|name| put_pinned(&bench, own, name, &VALUE, user).unwrap());
     [plain, retained].into_iter().for_each(|id| bench.set_pinned(id, false).unwrap());
@@ -216,7 +216,7 @@ fn retentions_take_no_room_from_an_edit() {
     let [plain, retained, pinned] = [b"a", b"r", b"p"].map(|name| put(&bench, name, &VALUE).unwrap());
     bench.set_retention(retained, HOUR).unwrap();
     bench.set_pinned(pinned, true).unwrap();
-    assert!(retain_all_that_fit(&bench, bench.make_tenant(b"t", 0o755, 0, 0).unwrap(), &VALUE) > 0);
+    assert!(retain_all_that_fit(&bench, bench.make_own_tenant(b"t", 0o755).unwrap(), &VALUE) > 0);
     let beside_pin = 1024 * KIB - bench.index.lock().counted_bytes(pinned);
     assert_eq!(
         [plain, retained, pinned].map(|id| bench.capacity().most_in_place(id)),
@@ -231,7 +231,7 @@ fn retained_keys_cost_no_reserved_value_under_the_limit_on_keys() {
     for name in [b"a", b"b", b"c"] {
         bench.set_retention(put(&bench, name, b"").unwrap(), HOUR).unwrap();
     }
-    let reserving = bench.make_tenant(b"r", 0o755, 0, 0).unwrap();
+    let reserving = bench.make_own_tenant(b"r", 0o755).unwrap();
     bench.set_tenant_reserve(&tenant("r"), Some(512 * KIB)).unwrap();
     for n in 1..=12_u64 {
         put_in(&bench, reserving, n.to_string().as_bytes(), b"value").unwrap();

@@ -60,7 +60,7 @@ fn pins_leave_room_for_other_tenants() {
     if !rustix::process::geteuid().is_root() {
         return eprintln!("skipped: needs root");
     }
-    let user = Owner { uid: 1502, gid: 1502, ..OWNER };
+    let user = Owner { uid: 1502, gid: 1502, ..owner() };
     let put_pinned = |dir, name: &str, owner| {
         let mut staged = bench.stage(dir, name.as_bytes(), RecordKind::File, owner).unwrap();
         (&**staged.file()).write_all(&VALUE).unwrap();
@@ -83,7 +83,7 @@ fn pins_leave_room_for_other_tenants() {
     }
     put(&bench, b"other", &VALUE).unwrap();
     // The limit on pinned bytes does not apply to root.
-    put_pinned(tenants[0].1, "root", OWNER).unwrap();
+    put_pinned(tenants[0].1, "root", owner()).unwrap();
     bench.sound();
 }
 
@@ -94,7 +94,7 @@ fn a_pinned_value_does_not_outgrow_what_may_be_pinned() {
     if !rustix::process::geteuid().is_root() {
         return eprintln!("skipped: needs root");
     }
-    let user = Owner { uid: 1502, gid: 1502, ..OWNER };
+    let user = Owner { uid: 1502, gid: 1502, ..owner() };
     let dir = bench.make_tenant(b"t", 0o755, 1502, 1502).unwrap();
     bench.make_tenant(b"u", 0o755, 1502, 1502).unwrap();
     let put_pinned = |bytes: usize| {
@@ -201,7 +201,7 @@ fn max_keys_evicts_for_a_new_key_and_not_for_a_replacement() {
 fn a_tenant_quota_evicts_the_tenants_own_keys() {
     let bench = of_size(1024);
     put(&bench, b"a", &VALUE).unwrap();
-    let node = bench.make_tenant(b"t", 0o755, 0, 0).unwrap();
+    let node = bench.make_own_tenant(b"t", 0o755).unwrap();
     bench.set_tenant_quota(&tenant("t"), Some(128 * KIB)).unwrap();
     for name in [b"x", b"y", b"z"] {
         put_in(&bench, node, name, &VALUE).unwrap();
@@ -222,7 +222,7 @@ fn a_tenant_quota_evicts_the_tenants_own_keys() {
 #[test]
 fn a_tenant_keeps_its_keys_when_the_value_cannot_fit_anyway() {
     let bench = of_size(1024);
-    let node = bench.make_tenant(b"t", 0o755, 0, 0).unwrap();
+    let node = bench.make_own_tenant(b"t", 0o755).unwrap();
     bench.set_tenant_quota(&tenant("t"), Some(192 * KIB)).unwrap();
     put_in(&bench, node, b"pinned", &VALUE).unwrap();
     bench.set_pinned(bench.child(node, b"pinned").unwrap(), true).unwrap();
@@ -305,7 +305,7 @@ fn evictions_are_in_line_only_where_the_keeper_cannot_be_ahead() {
 fn a_put_does_not_wait_for_all_that_a_smaller_quota_asks_for() {
     let bench = of_size(16384);
     bench.stop_keeper();
-    let node = bench.make_tenant(b"t", 0o755, 0, 0).unwrap();
+    let node = bench.make_own_tenant(b"t", 0o755).unwrap();
     for n in 0..100_u8 {
         put_in(&bench, node, &[n], &VALUE).unwrap();
     }
@@ -377,7 +377,7 @@ fn a_tenant_over_its_quota_costs_others_nothing() {
     for name in [b"a", b"b", b"c", b"d"] {
         put(&bench, name, &VALUE).unwrap();
     }
-    let node = bench.make_tenant(b"t", 0o755, 0, 0).unwrap();
+    let node = bench.make_own_tenant(b"t", 0o755).unwrap();
     for name in [b"x", b"y", b"z"] {
         put_in(&bench, node, name, &VALUE).unwrap();
     }
@@ -393,7 +393,7 @@ fn a_tenant_over_its_quota_costs_others_nothing() {
 fn the_keeper_brings_every_tenant_back_that_it_can() {
     let bench = of_size(1024);
     for name in [b"t", b"u"] {
-        let node = bench.make_tenant(name, 0o755, 0, 0).unwrap();
+        let node = bench.make_own_tenant(name, 0o755).unwrap();
         for key in [b"x", b"y"] {
             put_in(&bench, node, key, &VALUE).unwrap();
         }
@@ -524,7 +524,7 @@ fn the_watermarks_leave_what_was_published_last() {
 fn the_watermarks_leave_a_tenant_its_only_key() {
     let quota = Quota { size_bytes: Some(1024 * KIB), max_keys: None, high_percent: 50, low_percent: 50 };
     let bench = Bench::new(StoreSettings { quota, ..StoreSettings::default() });
-    let node = bench.make_tenant(b"t", 0o755, 0, 0).unwrap();
+    let node = bench.make_own_tenant(b"t", 0o755).unwrap();
     bench.set_tenant_quota(&tenant("t"), Some(80 * KIB)).unwrap();
     put_in(&bench, node, b"only", &VALUE).unwrap();
     put(&bench, b"newer", b"x").unwrap();

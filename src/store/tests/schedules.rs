@@ -377,7 +377,7 @@ fn in_every_order_a_tenant_goes_only_empty() {
     let (store, round) = (Arc::clone(&bench), AtomicU64::new(0));
     explore(250, move || {
         let name = format!("t{}", round.fetch_add(1, Ordering::Relaxed));
-        let dir = store.make_tenant(name.as_bytes(), 0o755, 0, 0).unwrap();
+        let dir = store.make_own_tenant(name.as_bytes(), 0o755).unwrap();
         let put = beside(&store, move |store| {
             when_open(|| {
                 let mut staged = stage(store, dir, b"k", &VALUE)?;
@@ -407,7 +407,7 @@ fn in_every_order_a_directory_that_moves_loses_nothing() {
     let store = Arc::clone(&bench);
     explore(1000, move || {
         let top = default_dir(&store);
-        let [from, over] = [b"from", b"over"].map(|name| store.make_dir(top, name, OWNER).unwrap());
+        let [from, over] = [b"from", b"over"].map(|name| store.make_dir(top, name, owner()).unwrap());
         put_in(&store, top, b"a", &VALUE).unwrap();
         let put = beside(&store, move |store| put_in(store, from, b"put", &VALUE));
         let other = beside(&store, move |store| put_in(store, over, b"other", &VALUE));
@@ -443,7 +443,7 @@ fn in_every_order_a_renamed_directory_has_what_was_in_it() {
     let store = Arc::clone(&bench);
     explore(500, move || {
         let top = default_dir(&store);
-        let from = store.make_dir(top, b"from", OWNER).unwrap();
+        let from = store.make_dir(top, b"from", owner()).unwrap();
         for name in [b"a", b"b", b"c"] {
             put_in(&store, from, name, &VALUE).unwrap();
         }
@@ -475,7 +475,7 @@ fn in_every_order_exchanged_directories_keep_their_own_values() {
     let store = Arc::clone(&bench);
     explore(200, move || {
         let top = default_dir(&store);
-        let [a, b] = [b"a", b"b"].map(|name| store.make_dir(top, name, OWNER).unwrap());
+        let [a, b] = [b"a", b"b"].map(|name| store.make_dir(top, name, owner()).unwrap());
         let of_a = put_in(&store, a, b"k", b"of a").unwrap();
         put_in(&store, b, b"k", b"of b").unwrap();
         let others = [

@@ -73,7 +73,7 @@ fn a_tenants_keys_are_gone_after_its_time_and_then_deleted() {
     let bench = still();
     ttl_of_default(&bench, Some(100));
     let (old, young) = (aged(&bench, b"old", 101), aged(&bench, b"young", 40));
-    let elsewhere = bench.make_tenant(b"t", 0o755, 0, 0).unwrap();
+    let elsewhere = bench.make_own_tenant(b"t", 0o755).unwrap();
     let other = put_in(&bench, elsewhere, b"old", b"v").unwrap();
     age(&bench, other, 1_000_000);
     assert!(!lives(&bench, old) && lives(&bench, young));
@@ -135,7 +135,7 @@ fn a_keys_own_time_wins_over_its_tenants() {
     assert_eq!(bench.attr(long).unwrap().map(|_| ()), None, "now it is its tenant's");
     keep(&bench);
     assert_eq!((names(&bench), expired(&bench)), (vec![], 2));
-    let dir = bench.make_dir(default_dir(&bench), b"dir", OWNER).unwrap();
+    let dir = bench.make_dir(default_dir(&bench), b"dir", owner()).unwrap();
     assert_eq!(bench.set_ttl(dir, Some(1)).unwrap_err().kind(), Kind::IsDirectory);
     bench.sound();
 }
@@ -210,9 +210,9 @@ fn what_is_over_gives_way_and_leaves_nothing_to_its_successor() {
     // The name of an expired key can be reused once `give_way` has deleted it.
     bench.set_ttl(staged.node(), Some(10)).unwrap();
     age(&bench, staged.node(), 100);
-    assert_eq!(bench.make_dir(default_dir(&bench), b"k", OWNER).unwrap_err().kind(), Kind::Exists);
+    assert_eq!(bench.make_dir(default_dir(&bench), b"k", owner()).unwrap_err().kind(), Kind::Exists);
     bench.give_way(default_dir(&bench), b"k").unwrap();
-    bench.make_dir(default_dir(&bench), b"k", OWNER).unwrap();
+    bench.make_dir(default_dir(&bench), b"k", owner()).unwrap();
     assert_eq!(expired(&bench), 1);
     // A time to live can be set before the value is published.
     let mut staged = stage(&bench, default_dir(&bench), b"set", b"v").unwrap();
@@ -257,7 +257,7 @@ fn a_restart_finds_what_lives_for_a_time() {
         }
         let at = |bench: &Bench, name: &[u8]| bench.child(default_dir(bench), name).unwrap();
         bench.set_ttl(at(&bench, b"own"), Some(1000)).unwrap();
-        let elsewhere = bench.make_tenant(b"t", 0o755, 0, 0).unwrap();
+        let elsewhere = bench.make_own_tenant(b"t", 0o755).unwrap();
         let mortal = put_in(&bench, elsewhere, b"mortal", b"v").unwrap();
         bench.set_ttl(mortal, Some(30)).unwrap();
         bench.set_pinned(at(&bench, b"for-ever"), true).unwrap();

@@ -86,7 +86,7 @@ fn a_tenant_at_its_quota_steps_over_the_keys_of_others_once() {
         for n in 0..500 {
             put(&bench, format!("other{n}").as_bytes(), b"x").unwrap();
         }
-        let t = bench.make_tenant(b"t", 0o755, 0, 0).unwrap();
+        let t = bench.make_own_tenant(b"t", 0o755).unwrap();
         bench.set_tenant_quota(&tenant("t"), Some(128 * KIB)).unwrap();
         for n in 0..40 {
             put_in(&bench, t, format!("own{n}").as_bytes(), &VALUE).unwrap();

@@ -13,7 +13,7 @@ use crate::ledger::Pending;
 use crate::os::{self, SetTime, Timespec};
 use crate::scope::{Generation, Scope};
 use crate::store::space::retention::SKIPPED_SECONDS;
-use crate::store::tests::{OWNER, key, tenant};
+use crate::store::tests::{key, owner, tenant};
 use crate::store::{NodeId, SetAttr, Staged, Store};
 
 /// The mtime that `Op::Age` gives a value: so far in the past that any time to live has run out.
@@ -68,10 +68,10 @@ impl World<'_> {
                 store.rename((parent(from)?, from.name()), (parent(to)?, to.name()), *how).map(drop)
             }
             Op::Unlink(path) => store.unlink(parent(path)?, path.name()),
-            Op::MakeDir(path) => store.make_dir(parent(path)?, path.name(), OWNER).map(drop),
+            Op::MakeDir(path) => store.make_dir(parent(path)?, path.name(), owner()).map(drop),
             Op::RemoveDir(path) => store.remove_dir(parent(path)?, path.name()),
             Op::MakeLink(path, target) => {
-                store.make_symlink(parent(path)?, path.name(), &target.bytes(), OWNER).map(drop)
+                store.make_symlink(parent(path)?, path.name(), &target.bytes(), owner()).map(drop)
             }
             Op::Pin(path, pinned) => store.set_pinned(node(&store, path)?, *pinned),
             Op::Retain(path, periods) => {
@@ -109,7 +109,7 @@ impl World<'_> {
                 Ok(())
             }
             Op::OpenUnnamed { writer, dir, data } => {
-                let staged = self.fill(store.stage_unnamed(node(&store, dir)?, OWNER)?, *data)?;
+                let staged = self.fill(store.stage_unnamed(node(&store, dir)?, owner())?, *data)?;
                 self.open_files.note_opened(&staged, *data);
                 self.writers[*writer] = Some(Writer {
                     staged,
@@ -145,7 +145,7 @@ impl World<'_> {
                 self.grow_survivors(*bytes);
                 Ok(())
             }
-            Op::MakeTenant(name) => store.make_tenant(name.as_bytes(), 0o755, 0, 0).map(drop),
+            Op::MakeTenant(name) => store.make_own_tenant(name.as_bytes(), 0o755).map(drop),
             Op::RemoveTenant(name) => {
                 store.remove_tenant(name.as_bytes()).map(|()| self.cancel_writers(Some(name)))
             }
@@ -249,8 +249,8 @@ impl World<'_> {
     fn stage(&self, path: &Path, data: Data) -> Result<Staged> {
         let store = self.store();
         let staged = match node(store, &path.parent())? {
-            dir if data.is_temporary() => store.stage_temporary(dir, path.name(), OWNER)?,
-            dir => store.stage(dir, path.name(), RecordKind::File, OWNER)?,
+            dir if data.is_temporary() => store.stage_temporary(dir, path.name(), owner())?,
+            dir => store.stage(dir, path.name(), RecordKind::File, owner())?,
         };
         store.prepare_next_temporary();
         self.fill(staged, data)

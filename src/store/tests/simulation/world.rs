@@ -138,7 +138,7 @@ impl<'a> World<'a> {
         let settings = StoreSettings { quota, durability, checksum, policy, keep_awake: false, ..base };
         let store = open_pending(&disk.store(), &settings, &[]).unwrap();
         for name in TENANTS.into_iter().filter(|name| store.home(&tenant(name)).is_err()) {
-            store.make_tenant(name.as_bytes(), 0o755, 0, 0).unwrap();
+            store.make_own_tenant(name.as_bytes(), 0o755).unwrap();
         }
         let mut world = World {
             disk,
