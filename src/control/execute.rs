@@ -330,6 +330,9 @@ mod tests {
 
     #[test]
     fn a_taken_id_tells_nothing_of_another_tenant() {
+        if !crate::os::privileges::is_root() {
+            return eprintln!("skipped: needs root");
+        }
         let dir = tempfile::tempdir().unwrap();
         let (root, settings) = (dir.path().join("store"), StoreSettings::default());
         let removals = Removals::open(&root, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();

@@ -211,12 +211,14 @@ impl World<'_> {
                     store.prepare_hand_over();
                     store.note_hand_over();
                 }
-                self.keep_files_open(true);
+                if self.disk.has_handles {
+                    self.keep_files_open(true);
+                }
                 self.writers.fill_with(|| None);
                 self.open_files.let_go_of_all();
                 store.close()
             }
-            Op::Restart { .. } => {
+            Op::Restart { .. } if self.disk.has_handles => {
                 self.keep_files_open(false);
                 Ok(())
             }
@@ -224,7 +226,8 @@ impl World<'_> {
                 self.go_on_after_failure(*then);
                 Ok(())
             }
-            Op::Rest
+            Op::Restart { .. }
+            | Op::Rest
             | Op::FailFile(_)
             | Op::FillDisk
             | Op::FreeDisk

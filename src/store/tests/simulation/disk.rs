@@ -18,6 +18,8 @@ use crate::os;
 pub(super) struct Disk {
     dir: TempDir,
     is_mounted: bool,
+    /// Whether the store can open files by their handles, by which it finds those that stay open.
+    pub(super) has_handles: bool,
     /// The files that [`Disk::leave_inodes`] has made.
     inodes_taken: Cell<u64>,
 }
@@ -67,7 +69,7 @@ impl Disk {
             };
             eprintln!("skipped: filling the simulation's disk needs {needs}");
         }
-        Disk { dir, is_mounted, inodes_taken: Cell::new(0) }
+        Disk { dir, is_mounted, has_handles: os::can_open_by_handle(), inodes_taken: Cell::new(0) }
     }
 
     pub(super) fn store(&self) -> PathBuf {

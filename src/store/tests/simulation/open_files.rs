@@ -230,7 +230,10 @@ impl World<'_> {
     pub(super) fn hold(&mut self, path: &Path, edits: bool) -> Result<()> {
         let store = Arc::clone(self.store());
         let id = node(&store, path)?;
-        let is_lent = !edits && path.key.len().is_multiple_of(2) && self.borrow(id, path.tenant)?;
+        let is_lent = self.disk.has_handles
+            && !edits
+            && path.key.len().is_multiple_of(2)
+            && self.borrow(id, path.tenant)?;
         if !is_lent {
             self.open_and_hold(id, path.tenant, edits)?;
         }
