@@ -74,9 +74,9 @@ fn u022_parallel_renames_of_one_temporary_name() {
         shell(
             m,
             "for j in 1 2 3 4; do
-                 (for i in $(seq 30); do echo $j-$i > $M/s.tmp && mv $M/s.tmp $M/s.data || true; done) 2>> $W/err &
+                 (for i in $(seq 30); do echo $j-$i > $M/s.tmp && mv $M/s.tmp $M/s.data || true; done) 2> $W/err$j &
              done; wait
-             no_match -v -e 'No such file or directory' -e 'are the same file' $W/err; grep -Ex '[1-4]-[0-9]+' $M/s.data; [ \"$(ls -A $M)\" = s.data ]",
+             no_match -v -e 'No such file or directory' -e 'are the same file' $W/err?; grep -Ex '[1-4]-[0-9]+' $M/s.data; [ \"$(ls -A $M)\" = s.data ]",
         )
         .ok();
         // Without the pauses that a process a step makes.

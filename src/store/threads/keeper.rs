@@ -58,9 +58,10 @@ impl Store {
         start_thread("fencefs-keeper", run)
     }
 
-    /// Starts the keeper's next round now, for a test that waits until the mount is at rest.
+    /// Deletes the ready files and starts the keeper's next round, for a test that waits until the mount is at rest.
     #[cfg(feature = "failpoints")]
     pub(crate) fn hasten_keeper(&self) {
+        self.disk.drop_ready_files(true);
         self.capacity().wake_keeper();
     }
 
