@@ -241,7 +241,6 @@ impl Builder {
     }
 
     /// A variable in the environment of the daemon, until [`Mount::unset_env`].
-    #[cfg(feature = "failpoints")]
     pub(crate) fn env(mut self, name: &str, value: &str) -> Builder {
         self.env.push((name.to_owned(), value.to_owned()));
         self

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use super::reload::reload;
 use super::supervise::{PATIENCE, kill};
-use crate::harness::{BINARY, Builder, Mount, Output, can_mount, run, wait_until};
+use crate::harness::{BINARY, Builder, Mount, Output, run, wait_until};
 use crate::machine::can_hand_over;
 use crate::shipped::{PRESET, drive_of};
 
@@ -221,7 +221,7 @@ fn a_mistake_changes_nothing_and_ends_no_mount() {
 #[test]
 #[cfg(feature = "failpoints")]
 fn a_start_that_fails_late_undoes_its_tenants_and_evicts_nothing() {
-    if !can_mount() {
+    if !crate::harness::can_mount() {
         return;
     }
     let mut m = declaring(TEAM);
