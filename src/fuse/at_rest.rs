@@ -19,9 +19,16 @@ pub(super) const ATTRIBUTE: &str = "user.fencefs.at_rest";
 const PATIENCE: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(1);
 const OWN_THREAD: &str = "fencefs-at-rest";
-/// Threads that run by the clock, and so never come to rest.
-const PERIODIC: [&str; 5] =
-    [OWN_THREAD, "fencefs-timer", "fencefs-watch", "fencefs-horizon", "fencefs-lease"];
+/// Threads that run by the clock, and so never come to rest, by the first 15 bytes of their names.
+const PERIODIC: [&str; 7] = [
+    OWN_THREAD,
+    "fencefs-timer",
+    "fencefs-watch",
+    "fencefs-horizon",
+    "fencefs-lease",
+    "fencefs-heard",
+    "fencefs-replace",
+];
 /// Threads that end with their work, and may sleep in the middle of it. The kernel cuts names to 15 bytes,
 /// so an attempt at a removal has the name of the agent, and is not among them.
 const TEMPORARY: [&str; 2] = ["fencefs-trash", "fencefs-walk"];
