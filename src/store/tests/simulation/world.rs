@@ -227,6 +227,10 @@ impl<'a> World<'a> {
             self.fail_file(path);
         }
         let (next_victim, staged) = (self.next_victim(op), self.staged_under(op));
+        // No file outlives such a store. Its close is no part of the stop, so it must not meet the stop's fault.
+        if matches!(op, Op::Restart { .. }) && !self.disk.has_handles {
+            self.open_files.let_go_of_all();
+        }
         let injector = Injector::start(*fault, self.broken);
         let result = self.act(op);
         let evictions = self.evictions().since(&evictions_before);
