@@ -20,8 +20,10 @@ pub(crate) fn on_filesystem(m: &Mount, size: &str, mkfs: &str, mount: &str, scri
     if !can_mount_images() {
         return;
     }
+    // The image is a new file, because the lazily unmounted filesystem of an earlier call may still write to its own.
     m.shell(&format!(
-        "set -e; F={BINARY}; mkdir -p $W/disk $W/mnt; truncate -s {size} $W/img; {mkfs} $W/img > /dev/null
+        "set -e; F={BINARY}; mkdir -p $W/disk $W/mnt; rm -f $W/img
+         truncate -s {size} $W/img; {mkfs} $W/img > /dev/null
          mount -o loop $W/img $W/disk; S=$W/disk/store; D=$W/mnt/default
          end() {{ $F umount --lazy $W/mnt || true; chattr -i $W/mnt || true; umount --lazy $W/disk || true; }}
          trap end EXIT
