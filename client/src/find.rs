@@ -18,7 +18,7 @@ const FIND: Opcode = opcode::read_write::<Argument>(0xfc, 4);
 pub(crate) const LOOK_UP: Opcode = opcode::read_write::<Argument>(0xfc, 5);
 pub(crate) const BORROW: Opcode = opcode::read_write::<Argument>(0xfc, 7);
 
-/// `struct fencefs_find`, which docs/control-file.md describes.
+/// `struct fencefs_find`, which packaging/c/fencefs.h describes.
 #[repr(C)]
 struct Argument {
     version: u32,

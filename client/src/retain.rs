@@ -19,7 +19,7 @@ const MAX_KEYS: usize = 128;
 const KEYS_BYTES: usize = 15360;
 const RETAIN: Opcode = opcode::read_write::<Argument>(0xfc, 10);
 
-/// `struct fencefs_retain`, which docs/control-file.md describes.
+/// `struct fencefs_retain`, which packaging/c/fencefs.h describes.
 #[repr(C)]
 struct Argument {
     version: u32,

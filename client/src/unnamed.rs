@@ -15,7 +15,7 @@ const MAX_LINKS: usize = 64;
 const NAMES_BYTES: usize = 7168;
 const LINK: Opcode = opcode::read_write::<Argument>(0xfc, 3);
 
-/// `struct fencefs_link`, which docs/control-file.md describes.
+/// `struct fencefs_link`, which packaging/c/fencefs.h describes.
 #[repr(C)]
 struct Argument {
     version: u32,

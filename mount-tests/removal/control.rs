@@ -60,18 +60,15 @@ fn a_shell_waits_for_the_end_on_the_descriptor_that_asked() {
     });
 }
 
-/// docs/control-file.md lists every metric that there is.
+/// docs/reference/metrics.md lists every metric that there is.
 #[test]
 fn the_list_of_metrics_is_complete() {
-    let listed = include_str!("../../docs/control-file.md");
+    let listed = include_str!("../../docs/reference/metrics.md");
     each(|m| {
         let text = fs::read_to_string(m.mnt.join(".fencefs/metrics")).unwrap();
         for name in text.lines().filter_map(|l| l.strip_prefix("# TYPE fencefs_")) {
             let name = name.split(' ').next().unwrap();
-            assert!(
-                listed.contains(&format!("`{name}`")) || listed.contains(&format!("`{name}{{")),
-                "{name} is not in docs/control-file.md"
-            );
+            assert!(listed.contains(&format!("| `fencefs_{name}` |")), "{name} is not in the reference");
         }
     });
 }

@@ -1,4 +1,17 @@
 //! `fencefs bump`: an operator's word that the ledger of a fleet counts as it is, though it went backwards.
+//!
+//! # Promised behaviour
+//!
+//! `fencefs bump` advances the sequence numbers of requests (their generations) by 1,000,000,000, so that no
+//! new request reuses the number of a lost request. It also lets each store register with etcd once more.
+//! Running `bump` does no harm if no request was lost.
+//!
+//! The command fails if etcd has no ledger at the given address.
+//!
+//! # bump (docs/reference/formats.md)
+//!
+//! `--json` prints the members `from` and `to`. `from` is the highest generation that the ledger had so far.
+//! All new requests get generations above `to`.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,59 @@
 //! `fencefs fsck`: whether a store that is not mounted is as it should be, and repairs.
+//!
+//! # fsck (docs/reference/formats.md)
+//!
+//! The command reports these errors:
+//!
+//! - `superblock`, `ledger`: The store's superblock or ledger is missing or damaged, belongs to another
+//!   store, or is older than the data. `--repair` cannot repair this.
+//! - `epoch`: A directory with a tenant's records from before a removal still exists. `--repair` deletes the
+//!   directory, in the same way as `trash`.
+//! - `rename`: An older release left a directory rename unfinished, and the tenant has been cleared since.
+//!   `--repair` drops the unfinished rename.
+//! - `staging`, `trash`: A crash left unfinished values behind (`staging`), or a removal left files that it
+//!   had yet to delete (`trash`). `--repair` deletes them. Files in the trash that fencefs did not write are
+//!   quarantined instead.
+//! - `record`: A record has the wrong metadata, tenant, epoch, length or file name. `--repair` quarantines
+//!   the record.
+//! - `content`: A value does not match its checksum. `--repair` quarantines the record.
+//! - `unsettled`: A value was being edited in place when the daemon died. `--repair` accepts the file's
+//!   present length as the value's length, and drops the value's checksum.
+//! - `unreadable`: The disk returned an error, or a directory that the store needs is missing or is not a
+//!   directory. `--repair` cannot repair this.
+//!
+//! Warnings need no repair, and do not change the exit code:
+//!
+//! - `stranger`, `symlink`, `special`: A foreign file, a symbolic link or a special file is not part of the
+//!   store. The command leaves it in place.
+//! - `quarantine`: The file was moved to `data/.quarantine` at some earlier time.
+//! - `duplicate`: The store has both a value and a directory under one key. The value can then be reached
+//!   only through `.fencefs/by-key`.
+//! - `pending`: An unfinished removal will delete this directory at the next mount.
+//! - `missing`: Records that existed at the daemon's last clean stop are gone. The command can detect this
+//!   only until the next mount or `--repair`.
+//!
+//! `fencefs fsck --json` prints one object with these members:
+//!
+//! - `store`, `repair`, `verify_data`: The store's path, and whether `--repair` and `--verify-data` were
+//!   given.
+//! - `clean`: True if no unrepaired error is left.
+//! - `records`: The number of records, which are the files in the store that hold the values.
+//! - `verified`, `unverifiable`: How many values were compared with their checksum, and how many have no
+//!   checksum.
+//! - `errors`, `repaired`, `left`: How many errors were found, how many of them were repaired, and how many
+//!   remain.
+//! - `warnings`: The number of warnings.
+//! - `findings`: The errors and warnings, sorted by path.
+//!
+//! Each finding has these members:
+//!
+//! - `path`: The file's path below STORE. A byte that is not printable ASCII appears as `\xNN`.
+//! - `tenant`, `key`, `key_hex`: The file's tenant and key, and the key in hexadecimal. `key` is null if the
+//!   key cannot be read.
+//! - `kind`: The name of the error or warning.
+//! - `severity`: `error` or `warning`.
+//! - `what`: A sentence that describes the finding.
+//! - `repaired`: Whether this run repaired it.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,76 @@
 //! `fencefs import`: a Mooncake directory's values into a store that is not mounted.
+//!
+//! # Promised behaviour
+//!
+//! - If the store has unfinished removals, the command carries them out first. If one of them fails, nothing
+//!   is imported.
+//! - The command validates every entry of DIR before it copies anything. A directory that it cannot read is
+//!   an error.
+//! - An import never evicts. It stops before the store reaches the point at which eviction would start, which
+//!   is the high watermark of any limit. If the command can tell beforehand that the values will not fit, it
+//!   copies nothing.
+//! - Once it has printed its summary, all copied values are on disk.
+//!
+//! Values that were copied stay in the store in either case.
+//!
+//! # import (docs/reference/formats.md)
+//!
+//! `fencefs import --json` prints one object with these members:
+//!
+//! - `store`, `from`: The path of the store, and the path of Mooncake's data directory (its fsdir).
+//! - `complete`: True if the store has every value of the source.
+//! - `imported`, `imported_bytes`: The number of values that were copied, and their size.
+//! - `replaced`: How many of the copied values replaced a different value in the store.
+//! - `already_there`: How many values the store already had.
+//! - `findings`: The entries that were skipped, sorted by path.
+//! - `differing`: How many entries were skipped because the store has a different value for their key.
+//! - `rejected`: How many entries were skipped for any other reason.
+//! - `left`: How many of the skipped entries may hold a value that the store lacks.
+//!
+//! Each finding has these members:
+//!
+//! - `path`: The file's path below the fsdir. A byte that is not printable ASCII appears as `\xNN`.
+//! - `offset`: The value's position in the file, if the file holds several values.
+//! - `tenant`, `key`, `key_hex`: The entry's tenant and key, and the key in hexadecimal. They are null if the
+//!   entry has no key.
+//! - `kind`, `what`: The name of the finding, and a sentence that describes it.
+//!
+//! These findings mean that a value was not copied:
+//!
+//! - `differs`: The store already has a different value for the key, and keeps its own value. Import with
+//!   `--replace` to take Mooncake's value.
+//! - `tenant`: The name of the value's tenant is not valid in fencefs. Give the tenant another name, as in
+//!   `--map-tenant 'team:1=team-1'`.
+//! - `key-too-long`: The key is longer than the store allows.
+//! - `changed`: The file appeared, changed or vanished during the import. Stop the program that writes the
+//!   directory, and import again.
+//! - `expired`: The value is older than the time to live of its tenant in the store. Give the tenant a longer
+//!   time to live, and import again.
+//! - `offset-allocator`: The index file `kv_cache.meta` is missing, is damaged, or comes from another version
+//!   of Mooncake. Keep serving these values with the Mooncake that wrote them, or write them again through
+//!   the mount.
+//! - `mount`: Another filesystem is mounted at this path inside Mooncake's directory. Unmount that
+//!   filesystem, copy its values into the directory, and import again.
+//!
+//! The following findings mean that no value is missing from the store:
+//!
+//! - `malformed`: The file is damaged or was not written by Mooncake. Mooncake would not serve it either.
+//! - `misplaced`: The file holds one key but lies at the path of another key. Mooncake would not serve it
+//!   either.
+//! - `staging`: The entry holds writes that Mooncake did not finish. Mooncake would not serve them either.
+//! - `shadow`: The directory has another copy of the same key, and that copy takes precedence.
+//! - `special`: The entry is a device, a socket or a FIFO.
+//!
+//! The following findings mean a missing value only in some cases:
+//!
+//! - `bucket`: The index of a bucket is missing or cannot be read. Values may be missing if the index has a
+//!   field that fencefs does not know. Otherwise the index is missing or damaged, and Mooncake would not
+//!   serve the bucket either.
+//! - `stranger`: The entry belongs to none of Mooncake's directory layouts. Values may be missing if nothing
+//!   in Mooncake's data subdirectory (the *fsdir*) fits any layout. In that case, check the path that you
+//!   gave and the option `--fsdir`.
+//! - `symlink`: The entry is a symbolic link, which the import does not follow. Values may be missing if the
+//!   link leads to Mooncake's files. Replace the link with its target.
 
 use std::path::{Path, PathBuf};
 

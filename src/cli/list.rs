@@ -1,4 +1,8 @@
 //! `fencefs list`: what is mounted where. No daemon is asked, so a dead one does not hold it up.
+//!
+//! # list (docs/reference/formats.md)
+//!
+//! `--json` prints one object per mount, with the members `mountpoint` and `store`.
 
 use clap::Args;
 use serde_json::json;

@@ -1,4 +1,20 @@
 //! `fencefs path`: where a key's record is, or would be. Touches nothing.
+//!
+//! # path (docs/reference/formats.md)
+//!
+//! If you give a mountpoint as STORE, the command uses the store behind it, or warns that it cannot read that
+//! store.
+//!
+//! `--json` prints one object with these members:
+//!
+//! - `tenant`, `key`: The tenant and the key, as text. Bytes that are not valid UTF-8 are replaced.
+//! - `key_hex`: The key's exact bytes, in hexadecimal.
+//! - `digest`: The hash of the tenant and the key, after which the file in the store is named.
+//! - `epoch`: The tenant's epoch, which is part of that file's path.
+//! - `canonical_path`: The path of that file, relative to STORE.
+//! - `legacy_path`, `legacy_path_hex`: The path in Mooncake's layout, as text with invalid UTF-8 replaced,
+//!   and exactly in hexadecimal.
+//! - `legacy_fits`: Whether a file can have the name that Mooncake's layout gives this key.
 
 use std::ffi::OsString;
 use std::fs;

@@ -1,4 +1,6 @@
 //! `fencefs pin` and `unpin`: keep keys out of eviction's reach.
+//!
+//! If one file fails, both commands go on with the other files, and then exit with code 1.
 
 use std::io;
 use std::path::{Path, PathBuf};

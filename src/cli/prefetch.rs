@@ -1,4 +1,17 @@
 //! `fencefs prefetch`: has the daemon read values into the page cache, and waits for it.
+//!
+//! # Promised behaviour
+//!
+//! The reads of a prefetch do not count as hits, and they do not change the eviction order. A mount runs one
+//! prefetch at a time.
+//!
+//! A prefetch that ends at the limit of `--bytes` or `--time` has exit code 0. If a value cannot be read, the
+//! daemon skips it, and the exit code is 1.
+//!
+//! In the control file, `prefetch` replies at once, and the daemon reads the values in the background. Its
+//! `path` is relative to the directory that holds `.fencefs`, and each component of the path must be
+//! percent-encoded. A tenant's control file can show or stop a prefetch only if that prefetch reads within
+//! the tenant.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,15 @@
 //! `fencefs quota`: shows or sets the quota of a store or of a tenant, through the control file.
+//!
+//! # Promised behaviour
+//!
+//! A tenant's quota may be larger than the store's quota. These settings are refused with EINVAL:
+//!
+//! - a quota of 0;
+//! - a reserve that is larger than its tenant's quota;
+//! - reserves that add up to more than the store's quota.
+//!
+//! `fencefs quota` refuses to set a quota that is smaller than the pinned bytes. `fencefs mount --size`
+//! accepts such a quota, and the daemon then evicts a pinned key only if that key grows.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,22 @@
 //! `fencefs remove-all`: asks for a removal and waits until it is complete.
+//!
+//! # Promised behaviour
+//!
+//! The name of `--id` is one word of up to 1,024 bytes, without control characters or Unicode formatting
+//! characters. A request is refused if an earlier request had the same name but another scope (`--tenant`,
+//! `--global`) or another mode (`--logical`).
+//!
+//! If an attempt to carry out the removal fails, the daemon tries again. The command prints the reason and
+//! keeps waiting. The exit code is 1 if the daemon refuses the request, if the time runs out before the
+//! removal is complete, or if the daemon dies.
+//!
+//! # remove-all (docs/reference/formats.md)
+//!
+//! `--json` prints the daemon's last reply, which describes the request. Check the exit code or the member
+//! `state`, because `"ok":true` is also printed when the time runs out. If the daemon dies or stops answering
+//! after it has accepted the request, the command prints the request with `"ok":false`. For a global removal
+//! with an attached Mooncake directory, the member `left_alone` counts that directory's entries that the
+//! removal leaves in place because they are not valid Mooncake values.
 
 use std::cell::LazyCell;
 use std::path::PathBuf;

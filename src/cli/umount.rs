@@ -1,4 +1,23 @@
 //! `fencefs umount`: unmount, say who is in the way, and wait until the daemon has let the store go.
+//!
+//! # Promised behaviour
+//!
+//! Without `--lazy`, the command waits for these things:
+//!
+//! - a container that is stopping, to release the mount: 2 s, or `--timeout` if that is longer
+//! - programs that read the event feed, to close the feed: 2 s
+//! - the helper process of an earlier command that timed out, to exit: `--timeout`, or 30 s by default
+//! - the daemon, to close the store: `--timeout`, or by default until the daemon has made no progress for
+//!   30 s
+//!
+//! The exit code is 1 in two cases:
+//!
+//! - A process still uses the mount, or a container has it as a volume. The mount then stays in place.
+//! - The mount is gone, but the daemon did not close the store cleanly in time.
+//!
+//! SIGTERM and SIGINT make the daemon detach the mount at once. SIGHUP does the same if the daemon runs in
+//! the foreground. Within a second, the daemon then discards the files that were still being written, and
+//! exits.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

@@ -3,6 +3,20 @@
 //! A metric is written as one family (its help, its type, then all its samples), because the format forbids
 //! samples of one metric apart from each other. Names come from the code and are asserted; label values and
 //! help are data and are escaped.
+//!
+//! # Notes (docs/reference/metrics.md)
+//!
+//! - The `attached_` metrics exist only with `--attach-legacy`. The `coordinator_` and `fleet_` metrics exist
+//!   only in a fleet.
+//! - A tenant's own file lacks `request_duration_seconds`, `dead_mount_holders` and the `tenant_` metrics of
+//!   other tenants.
+//! - `request_duration_seconds` counts a close under `flush`. It counts the wait for a removal under `lookup`
+//!   or `getattr`.
+//! - `granted_bytes` counts against the quota.
+//! - `dead_mount_holders` is at most 10 s old.
+//! - `generation` is absent while the daemon cannot query the ledger.
+//! - `removal_requests` is absent while the ledger's disk hangs. In a fleet, it leaves out complete requests.
+//! - The buckets of `tenant_eviction_age_seconds` range from 10 seconds to a week.
 
 use std::fmt::{self, Write as _};
 

@@ -59,10 +59,13 @@ pub(crate) trait DeadMounts: std::fmt::Debug + Send + Sync {
 /// How the mount reads its requests.
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Serving {
+    /// How many threads may take requests from the kernel, which is the value of `--event-loops` in force.
     pub(crate) event_loops: usize,
+    /// Which processors the daemon keeps awake: `all`, `event_loop` or `none`.
     pub(crate) keeps_awake: crate::workers::KeepAwake,
-    /// `None` only in the status of a daemon before 0.5.0.
+    /// Whether the daemon lends descriptors to the client library. Daemons before 0.5.0 do not send it.
     pub(crate) lending: Option<bool>,
+    /// Why the daemon does not lend, or null if it does.
     pub(crate) lending_off_reason: Option<String>,
 }
 

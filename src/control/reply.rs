@@ -1,6 +1,90 @@
 //! Replies of the control file: one JSON object a line.
 //!
 //! `ok` always comes first, so that a shell script can tell the two kinds of reply by how the line begins.
+//!
+//! # Replies of the control file (docs/reference/formats.md)
+//!
+//! The reply to a command is one line of JSON. A success looks like `{"ok":true,...}`, and a failure like
+//! `{"ok":false,"error":"EINVAL","code":"EINVAL","message":"...","line":3}`. The member `line` tells which
+//! command failed: it counts the lines that were written to this open file, starting at 1.
+//!
+//! A successful reply has these further members:
+//!
+//! - `help`: `commands` lists the commands.
+//! - `quota`: `tenant`, `quota_bytes`, `reserve_bytes`, `ttl_seconds` and `evict` give the settings, and each
+//!   is null where it does not apply. `used_bytes` and `keys` give the current use.
+//! - `evict`: `evicted` is the number of keys that were evicted. `used_bytes`, `quota_bytes` and `keys`
+//!   describe the store afterwards. `reached` tells whether the target was reached. If it was not, `note`
+//!   says what could not be evicted.
+//! - `prefetch`: `state` is explained below. `keys` counts the values that were read completely, and `errors`
+//!   counts those that could not be read. `bytes` is the amount read, and `limit_bytes` is the most that will
+//!   be read.
+//! - `check`: `keys` is the number of keys. `faults` has a sentence for each mismatch in the daemon's
+//!   accounting, and is empty if there is none.
+//! - `query`: The reply has the members of the removal request. In addition, `deleted_records` counts the
+//!   stored files that this removal has deleted on this host so far.
+//! - `retry`: The reply has the members of the removal request. If the command named no `generation`, the
+//!   reply has `retried` instead, which is the number of requests that were retried.
+//! - `requests`: `requests` lists the removal requests, with the oldest first.
+//! - `poll`: `storage` is the ID of the store. `pending` lists the removals that this store has not
+//!   acknowledged, as `[{scope, tenant, generation, mode}]`. If the ID is that of the mounted store, the list
+//!   also has acknowledged removals that still block writes.
+//!
+//! A reply to `quota` for the whole store also has `quota_percent` and `disk_bytes`. A reply to `quota` for a
+//! tenant also has `declared` if the tenant's limits differ from those in the tenants file. `declared` is an
+//! object with the file's values for the limits that differ.
+//!
+//! The `state` of a prefetch is one of these:
+//!
+//! - `idle`: no prefetch has been started yet.
+//! - `running`: the daemon is still reading.
+//! - `complete`: the daemon has gone through all the values.
+//! - `byte_limit`, `time_limit`: the prefetch ended at its limit of bytes or of time.
+//! - `stopped`: somebody stopped the prefetch.
+//!
+//! # Refused commands (docs/reference/formats.md)
+//!
+//! A name after the errno is the reply's `code`.
+//!
+//! - `remove-all` fails with ENOENT, `UNKNOWN_TENANT`: The tenant does not exist.
+//! - `remove-all` fails with EOPNOTSUPP, `UNSUPPORTED_TENANT_LOCAL_CLEANUP`: The tenant's directory in the
+//!   store has a file that fencefs cannot prove to be the tenant's.
+//! - `remove-all` fails with ENODEV: The mount serves without its drive.
+//! - `query` fails with ENOENT: No such request is on record.
+//! - `poll` fails with ENOENT: No store with this ID has ever registered.
+//! - `poll` fails with ESTALE: The store with this ID has been retired by `forget`.
+//! - `ack` fails with ESTALE, `STALE_GENERATION`: The store has already acknowledged a later request, which
+//!   is one with a higher generation number.
+//! - `ack` fails with EINVAL: The scope is not that of the request.
+//! - `ack` fails with EINVAL: The ID is that of the mounted store, which has not carried out the removal yet.
+//! - `ack` fails with EINVAL: The ID is that of another store, which has not acknowledged the removal itself.
+//!   Only that store knows what it has deleted.
+//! - `ack` fails with ENOENT: No request ever had this generation number.
+//! - `forget` fails with EINVAL: The ID is that of the mounted store itself.
+//! - `forget` fails with EBUSY: The daemon of the store with this ID is still running, and the command lacks
+//!   `force=yes`.
+//! - `prefetch` fails with ENOENT: The path does not exist.
+//! - `prefetch` fails with EBUSY: Another prefetch is running.
+//!
+//! # The replies to a removal (docs/reference/formats.md)
+//!
+//! The command `remove-all` gets two replies.
+//!
+//! 1. The first reply comes when the daemon has accepted the request. It has the members of the request, and
+//!    the member `repeated`. `repeated` is true if an earlier request had the same `id`. In that case nothing
+//!    new is removed, and the member `note` says when the earlier request was made.
+//! 2. The second reply comes when the daemon's attempt to carry out the removal ends.
+//!    - If this host has finished its part, the reply has `"ok":true`, the members of the request, and
+//!      `deleted_records`, which counts the deleted files.
+//!    - If the attempt failed, the reply has `"ok":false`, `"error":"EIO"`, `"state":"failed"`, `generation`,
+//!      `scope` and `tenant`, and gives the reason in `message`. The daemon will try again, but it sends no
+//!      third reply. Use the command `query` to learn the outcome.
+//!
+//! Only the open file that took the command waits for the second reply. A later `cat` shows the replies that
+//! exist by then.
+//!
+//! With `wait`, both replies arrive when the write returns. The second one then tells how the wait ended, and
+//! has the members of a reply to `query`.
 
 use serde_json::{Map, Value};
 

@@ -1,4 +1,49 @@
 //! The status object, metrics and requests, as the virtual files, the control file and the command line show them.
+//!
+//! # Removal requests (docs/reference/formats.md)
+//!
+//! A request must be carried out and acknowledged by a set of stores, its *targets*. It has these members:
+//!
+//! - `scope`, `tenant`: For a removal of all tenants, `scope` is `"global"` and `tenant` is null. For a
+//!   removal of one tenant, `scope` is `"tenant"` and `tenant` is its name.
+//! - `generation`: The request's sequence number.
+//! - `mode`: `physical`, or `logical` for a removal that deletes the files only after its acknowledgement.
+//! - `id`: The name that the caller gave the request.
+//! - `targets`, `acked`, `retired`: The IDs of all targets, of the targets that have acknowledged the
+//!   request, and of the targets that were retired with `fencefs forget`.
+//! - `waits_for`: The targets whose acknowledgement is still missing, each with its ID in `storage`. In a
+//!   fleet, `requests` and `query` also give each one's `host`, `state` and `last_contact_ms`.
+//! - `last_error`, `last_error_ms`: Why the last failed attempt failed, and when. The time is null if an
+//!   older version of fencefs recorded the failure.
+//! - `failed_attempts`: How many attempts have failed.
+//! - `submitted_ms`, `completed_ms`: When the request was made, and when it became complete.
+//!
+//! Its member `state` is one of these:
+//!
+//! - `pending`: The request is recorded, but no attempt to carry it out has ended yet.
+//! - `removing`: The daemon is carrying out the request now.
+//! - `applied`: This host has carried out the removal, and the result is on disk. But a target's
+//!   acknowledgement is still missing, or this host does not yet accept writes to the cleared tenants again.
+//! - `complete`: Every target has acknowledged the request or has been retired, and this host accepts writes
+//!   to the cleared tenants again.
+//! - `failed`: The last attempt failed. The daemon tries again after a pause, which grows from 0.1 s to 30 s
+//!   as the failures repeat.
+//!
+//! # The stores of a fleet (docs/reference/formats.md)
+//!
+//! The file `.fencefs/fleet` has one JSON object for each store of the fleet, with these members:
+//!
+//! - `storage`, `host`, `registered_ms`: The store's ID, the name of its host, and the time at which it
+//!   registered with the fleet.
+//! - `state`: `"present"` if the store's daemon is running, `"absent"` if it is not, and `"retired"` if the
+//!   store was dropped with `fencefs forget`.
+//! - `replaced_by`: The ID of the store that an absent store's host now runs in its place. Other stores lack
+//!   this member. `waits_for` has it too.
+//! - `last_contact_ms`: When the store's daemon was last heard from. After a crash of that daemon, this time
+//!   can be earlier than the crash by up to one heartbeat interval.
+//! - `applied`: The sequence numbers (*generations*) of the latest removals that the store has acknowledged,
+//!   as `{global, tenants: {NAME: generation}}`. `global` is for removals of all tenants, and `tenants` is
+//!   for removals of single tenants.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

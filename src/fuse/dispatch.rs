@@ -1,4 +1,45 @@
 //! `impl Filesystem`: each request is handed to the file that holds its group of operations.
+//!
+//! # Rules for handlers
+//!
+//! - A handler gets the filesystem only from `Dispatcher::begin`. That function returns a guard, which counts
+//!   the request as being handled. If the request hangs, the daemon sees this count and wakes another event
+//!   loop.
+//! - The event loop never invalidates a directory entry. An invalidation takes the directory's lock in the
+//!   kernel, and the holder of that lock may be waiting for the event loop. A request that needs an
+//!   invalidation therefore queues it together with its reply (`after_forgetting`). The event loop may
+//!   invalidate attributes, because that takes no such lock.
+//! - The event loop does no long work (`at_once.rs`). It reads only from memory, and it changes only
+//!   metadata.
+//! - A request avoids waiting while the kernel holds a directory's lock for it (`locked_dirs.rs`).
+//! - CREATE never waits for readers or for a new look-up. The kernel holds the directory's lock during a
+//!   CREATE, and another writer's close may need that lock for its invalidation. If the name changes
+//!   meanwhile, CREATE tries again at once with the file that has the name by then (`create_in` in
+//!   `fuse/open_files/create.rs`).
+//! - SETATTR and FSYNC wait only briefly for the invalidation of an entry. The kernel holds the inode's lock
+//!   during these requests. An unlink or a rename may be waiting for that inode while it holds the
+//!   directory's lock, which the invalidation needs.
+//! - Inside the daemon, an ESTALE error says which kind of retry can help. After `Error::raced`, the daemon
+//!   itself repeats the operation, away from the event loop. `schedule.rs` has the only loop that does so.
+//!   After `Error::lost_key`, the kernel must look the name up again. Any other ESTALE comes from a removal
+//!   or a restart, and no retry helps.
+//! - An OPEN does not prove that the caller has looked the file up. CREATE turns the kernel's cached negative
+//!   entry for the name into the entry of the new file. Another process's path walk that has just accepted
+//!   the negative entry then continues with the new inode. So the daemon also answers ESTALE when a process
+//!   opens an unpublished value that a look-up would hide from it (`rules::open_staged`). The exception is an
+//!   OPEN for an on-access scanner (fanotify). The kernel never retries such an OPEN, so the daemon gives it
+//!   no error (`fuse/open_files/scanner.rs`).
+//! - Without passthrough, reads of a file that is being written bypass the page cache. The kernel releases a
+//!   changed page before the daemon has received the change. A cached read at that moment would put the old
+//!   bytes back into the page cache.
+//! - OPENDIR answers ENOSYS, which lets the kernel cache directory listings. The daemon never reuses a
+//!   readdir offset (cookie), so an interrupted listing continues at the right place.
+//! - In two cases the daemon reads from /proc which system call its caller is in, because the FUSE request
+//!   does not say. An unlink of a hidden, unpublished file reaches the daemon only as a LOOKUP. An OPEN for
+//!   an on-access scanner looks like any other OPEN. In both cases the daemon reads /proc on a worker thread,
+//!   and only for a request that would otherwise fail.
+//!
+//! `open_files/retried_lookups.rs` and `writes/ticket.rs` say how a request is retried after ESTALE.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;

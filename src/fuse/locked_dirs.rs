@@ -3,6 +3,20 @@
 //! If such a request waited, every look-up and change in the directory would wait behind it, each for its own turn. So it is answered with
 //! ESTALE. The kernel drops its locks and walks the path again, and the first request of that walk waits instead. A call that names no
 //! directory on its way (a bare name, on a mount whose permissions the kernel does not check) sends no such request, and waits locked.
+//!
+//! # Promised behaviour
+//!
+//! While a removal clears a tenant, a call that changes the tenant waits for up to `--fence-wait`. Normally
+//! that wait does not delay other calls. But the waiting call holds the kernel's lock on its directory if
+//! both of these conditions are true:
+//!
+//! - The mount was made by root with `--no-allow-other`, or it was recently handed over to a new daemon.
+//! - The name that the call changes is directly in the caller's working directory, at the top of a
+//!   `mount --tenant`, or at the top of a bind mount.
+//!
+//! Lookups in that directory then wait too. If the waiting call times out, further changes in that directory
+//! do not wait for the removal, but fail with EBUSY at once. This lasts for another period of `--fence-wait`,
+//! so that the calls that queued behind the lock do not each wait in turn.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -3,6 +3,12 @@
 //! A removal is what people ask for when the disk is full. So the file owns blocks beyond its end, as much again as it
 //! holds, which is what redb next grows it by, and some more: they are its own whatever else fills the disk, and nothing has to be
 //! given up and won back. Nobody sees them but du; a copy of the file does without, until it is opened.
+//!
+//! The preallocated space can still be insufficient, for example after a btrfs snapshot. The request then
+//! fails with ENOSPC, and nothing is damaged.
+//!
+//! The ledger's file grows by allocating the blocks first, and then setting its length in one step. redb
+//! would treat an intermediate length as corruption.
 
 use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind};

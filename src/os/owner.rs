@@ -2,6 +2,8 @@
 //!
 //! A record has its value's mode, and a daemon without root is bound by that: it could not name a read-only value in its attribute, nor
 //! validate an unreadable one. So after EACCES it adds the owner's read and write bits for one call. A crash in between leaves them set.
+//!
+//! Only root can copy a store that has such files, or check it on a read-only disk.
 
 use std::os::fd::{AsFd, AsRawFd};
 

@@ -5,6 +5,18 @@
 //! Linux lets a program say how long a wake may take, for as long as it holds a file open. Here it is held while requests
 //! come in quick succession, and all idle processors spin meanwhile. On a large machine that would cost the others their highest
 //! frequencies, so there only the event loop spins (`busy_poll.rs`).
+//!
+//! # Promised behaviour
+//!
+//! - All idle processors stay awake if the daemon runs as root, the machine has at most 8 processors, and the
+//!   kernel has a cpuidle driver. The daemon requests this through `/dev/cpu_dma_latency`. It does so during
+//!   a burst of requests (16 within 20 ms), while it starts, and during a `remove-all`.
+//! - Otherwise only the daemon's event loop stays awake. An event loop is a thread that takes requests from
+//!   the kernel. After a request, it polls for the next one for up to 50 microseconds before it sleeps. It
+//!   polls only while no other event loop is active, and only if at least two processors are available.
+//!
+//! Event loops run at nice -15 if the daemon is permitted to set that. A daemon that you start with a
+//! non-default priority or scheduling policy keeps that setting.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

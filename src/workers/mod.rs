@@ -1,4 +1,87 @@
 //! Threads beside an event loop, and requests that wait. Nothing here knows FUSE or the store.
+//!
+//! # The daemon's threads
+//!
+//! An idle daemon has the threads in the list below. It wakes twice a second, once in `fencefs-keeper` and
+//! once in `fencefs-timer`. It reads no file, and it writes one block every 10 s to check that the disk
+//! works. `mount-tests/daemon/at_rest.rs` tests these limits.
+//!
+//! - `fuser-N`: These are the *event loops*, which read and answer the kernel's requests. One loop is active,
+//!   or two to four without passthrough. The others sleep until requests queue up (`workers/standby.rs`).
+//!   They run at nice -15 where that is permitted.
+//! - main, `fencefs-session`: The main thread waits for the end of the mount, and `fencefs-session` waits for
+//!   the end of the event loops. The FUSE library blocks its caller until the loops end, but a stop has a
+//!   deadline.
+//! - `signals`: Handles SIGTERM, SIGINT, SIGHUP, SIGUSR1 and SIGUSR2. It also applies a changed tenants file.
+//! - `fencefs-work-1`: Is the first thread of the pool for requests that wait for the disk. Such a request
+//!   must be able to run even if no new thread can be started.
+//! - `fencefs-timer`: Wakes waiting requests, and has temporary files published whose rename did not come. It
+//!   keeps the processors from sleeping during bursts of requests. It wakes a sleeping event loop when
+//!   needed, and adds a loop when all of them hang. The timer must run even when everything else hangs.
+//! - `fencefs-notify`: Sends the kernel the cache invalidations that a close waits for. An invalidation takes
+//!   a directory's lock in the kernel, so it can block.
+//! - `fencefs-late`: Sends the kernel the cache invalidations that no request waits for. These invalidations
+//!   can block for as long as `--fence-wait`.
+//! - `fencefs-events`: Turns the store's events, such as evictions, into invalidations of the kernel's cache.
+//!   A removal waits for this thread.
+//! - `fencefs-forget`: Makes the system calls for a thread that invalidates. Each invalidating thread has one
+//!   such helper. An invalidation can stay blocked even after SIGKILL. These threads have their own table of
+//!   descriptors, so that a dead daemon's descriptors still close.
+//! - `fencefs-removals`: Is the agent, which carries out removals.
+//! - `fencefs-keeper`: Evicts in the background, deletes expired keys and ends retentions. It also moves the
+//!   records of a renamed directory.
+//! - `fencefs-watch`: Samples the size of the files that are being written. It runs at nice -10 where that is
+//!   permitted. The later a sample comes, the more of the disk a runaway writer fills.
+//! - `fencefs-horizon`: Syncs the store's filesystem periodically, and records the time of the sync. It also
+//!   checks that the disk works, and deletes values that a write error may have damaged. A long round of
+//!   evictions must not delay the sync.
+//!
+//! `fencefs-notify` and `fencefs-late` are pools of up to 32 threads. Each pool has one ordered queue for
+//! each tenant, so a blocked invalidation delays only its own tenant.
+//!
+//! Some options add a thread:
+//!
+//! - `fencefs-metrics` serves the metrics over HTTP.
+//! - `fencefs-heard` watches etcd for the removal requests of a fleet.
+//! - In a fleet, `fencefs-lease` renews the store's lease in etcd, and `fencefs-replaced` logs this host's
+//!   absent stores after a start.
+//! - `fencefs-drive` checks whether a missing drive has come back.
+//! - With `--supervise`, the thread `fencefs-parent` notices when the supervisor dies.
+//!
+//! The following threads exist only while they have work. A thread of a pool ends after 10 idle seconds.
+//!
+//! - `fencefs-work-N` (up to 64): Serves requests that may block: uncached or long reads, O_DIRECT, fsync,
+//!   eviction, control commands and ioctls.
+//! - `fencefs-close-N` (up to 64): Serves requests that must wait for a file's last close, and requests for
+//!   the status.
+//! - `fencefs-fence-N` (2): Runs requests again that had to wait for a removal. It also does the work that a
+//!   mkdir or rename is waiting for.
+//! - `fencefs-line-1`, `fencefs-outcome-1`: Answer reads of the control file that wait for the end of a
+//!   removal.
+//! - `fencefs-waits`, `fencefs-query` (up to 4): Serve writes to the control file that wait for a removal.
+//!   The first checks time limits and signals, and the others ask the ledger.
+//! - `fencefs-removed-1`: Invalidates the kernel's cached entries of the keys that a removal took.
+//! - `fencefs-feed`: Copies events to their readers while `.fencefs/events` is open.
+//! - `fencefs-question`: Queries the ledger of removals for a status request, so that the request need not
+//!   wait for a slow ledger.
+//! - `fencefs-empty`: Truncates the file of a value that was discarded while it was being written.
+//! - `fencefs-cut-off-N` (up to 16): Disables the descriptors that can still read a discarded value. It does
+//!   so by system calls on the daemon's own mount.
+//! - `fencefs-channel` (up to 16 for each tenant): Binds the socket through which a client will borrow
+//!   descriptors. It waits at most a second for the client to connect.
+//! - `fencefs-removal`: Makes one attempt at a removal.
+//! - `fencefs-walk`: For a removal, these threads check and delete the tenant's records, and yield to clients
+//!   meanwhile. At a start or stop, up to 8 of them scan the records, or decode or encode the checkpoint.
+//! - `fencefs-trash`: Empties the trash after a logical removal or a start.
+//! - `fencefs-order`: Saves the eviction order.
+//! - `fencefs-open`: Saves the list of files that stay open. It also finds out which files of an earlier
+//!   daemon, and which deleted lent records, have been closed, and stops counting them.
+//! - `fencefs-look`: Verifies in advance that an idle tenant's records belong to it, so that its next removal
+//!   is quick.
+//! - `fencefs-ahead`: Reads a tenant's uncached shard directories in advance.
+//! - `fencefs-prefetch`: Reads values into the page cache. The store waits for this thread before it closes.
+//! - `fencefs-forward`, `fencefs-leave`, `fencefs-backing`, `fencefs-sweep`: Take part in handing a mount to
+//!   the next daemon.
 
 pub(crate) mod busy_poll;
 mod cpu_latency;

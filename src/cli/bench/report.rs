@@ -1,4 +1,13 @@
 //! The benchmark's result, as a table or as JSON.
+//!
+//! # bench (docs/reference/formats.md)
+//!
+//! `--json` prints an object with the members `store`, `passthrough`, `in_memory`, `quota_bytes`,
+//! `bytes_per_token`, `quota_tokens`, `notes`, `rows` and `parallel_rows`. `rows` has the results of the
+//! puts, and of the gets of one prompt. `parallel_rows` has the results of the gets on many threads. Each row
+//! has the members `engine`, `operation`, `value_bytes`, `threads`, `mount` and `filesystem`. `mount` and
+//! `filesystem` are objects with the members `values`, `seconds`, `gb_per_second`, `values_per_second` and
+//! `tokens_per_second`.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU64;

@@ -1,4 +1,9 @@
 //! Measures one engine at one size. In each round, first one side and then the other puts new values, gets them and deletes them.
+//!
+//! The time of the puts includes a sync. The gets read from the disk, not from the page cache.
+//!
+//! The benchmark's files take up to 1 GiB. So if engines write while it runs, their writes can start evicting
+//! up to 1 GiB sooner than usual.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

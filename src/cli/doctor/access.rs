@@ -1,4 +1,7 @@
 //! Checks whether the engine's user can write to the mount, and whether other users can read its tenants.
+//!
+//! If you name the mountpoint, this check passes when USER can write to at least one tenant's directory. If
+//! you name a tenant's directory, USER must be able to write to that directory.
 
 use std::collections::HashSet;
 use std::path::PathBuf;

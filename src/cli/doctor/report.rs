@@ -1,4 +1,9 @@
 //! The findings of `fencefs doctor`, as text and as JSON.
+//!
+//! # doctor (docs/reference/formats.md)
+//!
+//! `--json` prints an object with the members `ok`, `status` and `checks`. Each entry of `checks` has the
+//! members `check`, `level`, `message` and `cure`.
 
 use serde_json::{Value, json};
 

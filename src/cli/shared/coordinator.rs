@@ -1,4 +1,13 @@
 //! Who keeps the removal requests, from the command line and the file that says more of it.
+//!
+//! # Promised behaviour
+//!
+//! - A value in the file may be in quotes, and may be followed by a comment (` # ...`). A password without
+//!   quotes cannot have a comment, because the whole rest of the line is taken as the password.
+//! - The names of the settings may be in upper case, and the file may be encoded in UTF-8 or UTF-16.
+//! - Settings on the command line override those in the file.
+//! - The URL can name the TLS files with `?ca=FILE&cert=FILE&key=FILE`, or the settings file with
+//!   `?config=FILE`. The URL can never contain a password.
 
 use std::ffi::OsStr;
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,21 @@
 //! Where a mount may go: paths made canonical, wrong pairs refused, the remains of a crashed daemon cleared away.
+//!
+//! # Promised behaviour
+//!
+//! `fencefs mount` refuses these arguments:
+//!
+//! - STORE is a directory that has files but is not a store.
+//! - STORE names several directories, a device or a URL.
+//! - STORE is on a read-only disk.
+//! - MOUNTPOINT is a store, or lies inside a store.
+//!
+//! If an earlier daemon is still closing the store, the command waits for that daemon. It gives up when the
+//! closing makes no progress for 10 s.
+//!
+//! It warns if STORE's parent directory is missing, since the drive may not be mounted. It also warns if
+//! MOUNTPOINT is not empty, since the mount hides the files there.
+//!
+//! The tenant of `--tenant` is created if it does not exist.
 
 use std::fs;
 use std::io::{self, Write};

@@ -1,4 +1,13 @@
 //! Parsers for the values that several commands take.
+//!
+//! # Promised behaviour
+//!
+//! - A percentage is a number from 1 to 100, with or without `%`.
+//! - Permission bits are written in octal, such as `0750`.
+//! - An address to listen on looks like `127.0.0.1:9469` or `localhost:9469`. With `:9469`, the daemon
+//!   listens on every address of the machine.
+//!
+//! Where an option offers a list of choices, you may write `_` for `-`, so `lru_chain` means `lru-chain`.
 
 use std::ffi::OsStr;
 

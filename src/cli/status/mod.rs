@@ -1,4 +1,9 @@
 //! `fencefs status`: the mount's status object, for people or as it is.
+//!
+//! # status (docs/reference/formats.md)
+//!
+//! `--json` prints the status object. Together with `--sizing`, it prints only that object's member `sizing`.
+//! Together with `--check`, it prints the daemon's reply to the command `check`.
 
 mod alive;
 mod sizing;

@@ -1,4 +1,25 @@
 //! What the kernel remembers of a scope whose removal was accepted: nothing, before anybody is told of that.
+//!
+//! # Promised behaviour
+//!
+//! The wait for the kernel is independent of the number of keys only for a global removal on Linux 6.16 or
+//! later.
+//!
+//! Before Linux 6.18, getcwd(3) in a tenant's directory can fail after a removal, until some process looks up
+//! the directory's path again.
+//!
+//! Descriptors that were opened before the removal behave as follows, both during the removal and after it:
+//!
+//! - read, mmap, fstat: They keep working.
+//! - close, fsync, ftruncate or fallocate by a writer: They fail with ESTALE. A new value that was being
+//!   written is discarded.
+//! - write: It fails with ESTALE. With passthrough it succeeds, but the data goes to a file that has been
+//!   unlinked.
+//! - fchmod, fchown, futimens, fsetxattr: They fail with ESTALE.
+//! - lookup or create in a removed directory: They fail with ENOENT. If the tenant keeps its directories,
+//!   they work again once the removal has ended.
+//! - stat of a removed directory: It fails with ENOENT during the removal. Afterwards it shows an empty
+//!   directory with a link count of 0, as on ext4.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;

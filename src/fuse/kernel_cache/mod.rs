@@ -1,4 +1,49 @@
 //! What the kernel remembers, and taking it back.
+//!
+//! The list names the thread that invalidates after each change, and what it invalidates.
+//!
+//! - A program creates, unlinks or renames a file, or makes a directory (the request's thread): Only the
+//!   cached listing of the directory (`listing_changed`).
+//! - A new value replaces the inode of a key (`fencefs-notify`): The key's entry. The writer's close is
+//!   answered afterwards.
+//! - The daemon discards a temporary file whose entry is cached (`fencefs-late`): The file's attributes, and
+//!   then its entry.
+//! - An ioctl links a batch of O_TMPFILE files (`fencefs-notify`): The entries of all new names, in one job.
+//!   The ioctl is answered afterwards.
+//! - A program that overwrote a key goes on writing after the new value was published (`fencefs-notify`): The
+//!   inode.
+//! - A program renames an entry whose invalidation is still queued, or renames a file into `by-key`
+//!   (`fencefs-notify`, after the reply): The entry under its new name.
+//! - A key is evicted, its record has vanished from the store, or its expiry time moves closer
+//!   (`fencefs-events`, then `fencefs-late`): The key's attributes, and then its entry.
+//! - The daemon accepts a removal of everything in the mount (the request's thread): The listings, and then
+//!   all entries at once (`notify::raise_epoch`, which takes no lock in the kernel).
+//! - The daemon accepts the removal of one tenant, or carries out any removal (`fencefs-removed`, then
+//!   `fencefs-late`): The unused entries below the tenant are pruned, which takes no lock. Each entry that is
+//!   in use loses its attributes first, and is then invalidated.
+//! - A new daemon takes the mount over (a thread of the new daemon): All entries at once. Before Linux 6.16,
+//!   the daemon invalidates them one by one (`fuse/takeover/sweep.rs`).
+//! - A program creates or unlinks a key through `by-key`, and the key also has an ordinary path
+//!   (`fencefs-late`, and `fencefs-notify` at the close): The attributes, and then the entry at the ordinary
+//!   path.
+//!
+//! Each tenant's queue of invalidations is bounded. While it has more than 128 entries, each close in that
+//! tenant waits until two invalidations are done. The invalidations of a removal go before all others.
+//!
+//! Closes wait when the invalidations of the kernel's cache fall behind. Invalidating an evicted key takes
+//! its directory's lock in the kernel, and the invalidating thread gets that lock no more often than any
+//! single writer does. So many writers can outrun it. A close holds no such lock, so it can safely wait for
+//! two invalidations of its tenant. The kernel's pruning of entries needs no lock either, but it needs
+//! Linux 6.18, and it skips entries that are in use.
+//!
+//! Some answers need no invalidation, because the daemon lets the kernel cache them only briefly or not at
+//! all.
+//!
+//! - The kernel may cache a key with a time to live until 20 ms before its expiry. The margin allows for the
+//!   kernel's coarse clock.
+//! - The kernel may not cache an expired key that is not deleted yet, an inode that has a writer, or a name
+//!   that is being created.
+//! - The kernel may not cache anything in `by-key`, or in a tenant that a removal is clearing.
 
 pub(super) mod boundary;
 pub(super) mod declared_tenants;

@@ -4,6 +4,46 @@
 //! tell it of two. What is made or unlinked here under a key that also has a path is told at that path. That is
 //! never waited for: the request holds this directory's lock in the kernel, and a rename between the two directories
 //! may hold the other one.
+//!
+//! # Promised behaviour
+//!
+//! A key has no usable path in these cases:
+//!
+//! - The key contains a NUL, starts or ends with a slash, or has a component that is empty, `.` or `..`.
+//! - The key's first component is `.fencefs`.
+//! - The key conflicts with other keys. Either the key is also a directory of other keys, or it lies below a
+//!   key that is a file.
+//!
+//! A key is encoded as follows:
+//!
+//! - The bytes that RFC 3986 calls unreserved stand for themselves. Every other byte is written as `%XX` in
+//!   upper case, so the key `a//b` becomes `a%2F%2Fb`.
+//! - The keys `.` and `..` are written as `%2E` and `%2E%2E`.
+//! - The empty key is written as `%`. Only an import can create the empty key.
+//! - Any other spelling of a key gives ENOENT. The encoded name of a directory gives ENOENT too.
+//!
+//! The operations behave as follows:
+//!
+//! - open, create, unlink, stat, extended attributes, pins: They work on every key. Creating a key that has
+//!   an ordinary path fails with ENOENT if the parent directory of that path does not exist.
+//! - rename: It works between two keys that have no usable path, and between such a key and an ordinary path.
+//!   It fails with EXDEV if a name in `by-key` stands for a key that has an ordinary path. Renaming a
+//!   directory fails with EPERM.
+//! - mkdir, mknod, symlink, link: They fail with EPERM.
+//!
+//! The directory `by-key` has the owner and mode of the tenant's directory. fencefs also checks the
+//! permissions of the directories on the key's ordinary path. A lookup needs search permission on those
+//! directories. For a change, fencefs also checks write permission and the sticky bit. If one of those
+//! directories has an ACL, only that directory's owner and root get access through `by-key`, and other users
+//! get EACCES.
+//!
+//! If a key had no usable path because of a conflict, its ordinary path works as soon as the conflicting file
+//! or directory is removed. But readdir goes on listing that key in `by-key`, and not in its own directory,
+//! until the key is replaced or the store restarts.
+//!
+//! An encoded name can be longer than the kernel allows for a name, which is 4,095 bytes (1,024 bytes before
+//! Linux 6.14). Programs cannot reach such a key, but fencefs still counts it, evicts it and deletes it in a
+//! removal. readdir does not list names that are longer than 3,944 bytes.
 
 use std::borrow::Cow;
 

@@ -1,6 +1,18 @@
 //! Keeps the directories of a tenant open to its group, whatever the umask of the program that makes them.
 //!
 //! The Kubernetes driver gives every directory of a volume to a pod's `fsGroup`. With this it must walk the volume only once.
+//!
+//! # Promised behaviour
+//!
+//! The attribute `user.fencefs.group_directories` has these values:
+//!
+//! - `off`: New directories get the mode that the program asks for.
+//! - `new`: A new directory that inherits the set-group-ID bit also gets `g+rwx`, regardless of the requested
+//!   mode and the umask.
+//! - `all`: New directories are treated as with `new`. The value also records that all existing directories
+//!   are already open to the group.
+//!
+//! If a chmod or chown takes a directory away from the group, fencefs changes the value from `all` to `new`.
 
 use crate::error::{Error, Kind, Result};
 use crate::fuse::Fs;

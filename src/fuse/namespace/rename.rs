@@ -1,4 +1,46 @@
 //! RENAME. The values that are being written under a name go where it goes, and are discarded when it is replaced.
+//!
+//! # Promised behaviour
+//!
+//! A value that is being written is discarded if another file is renamed over its key. Renaming a directory
+//! over such a key fails with ENOTDIR.
+//!
+//! Renaming a file to a longer key can take one more block of the disk, so a rename can cause evictions.
+//!
+//! - If another process is overwriting the key during the rename, that process's new value follows the key to
+//!   its new name.
+//! - `RENAME_NOREPLACE` works.
+//! - `RENAME_EXCHANGE` works for directories and for published values. It fails with EINVAL for a value that
+//!   is not published yet.
+//! - All other flags of renameat2(2) fail with EINVAL.
+//!
+//! During a rename, fencefs stores both the old and the new key in an extended attribute of the value's file
+//! in the store. If the two keys together exceed about 3,800 bytes, or that file has no room left for
+//! attributes, fencefs copies the value instead. A rename that needs a copy has these limits:
+//!
+//! - The rename fails with EBUSY while the file is open for writing.
+//! - After the rename, an in-place edit fails with EBUSY for as long as a reader still has the old copy open.
+//! - `RENAME_EXCHANGE` of two keys that are this long fails with ENAMETOOLONG.
+//!
+//! A directory moves with all its contents, including files that are open, still being written, or being
+//! evicted. It may replace an empty directory. After a crash, the directory is either completely renamed or
+//! not renamed at all.
+//!
+//! A directory's rename has two phases:
+//!
+//! 1. fencefs counts the entries below the directory. Meanwhile, operations on the keys of that tenant wait.
+//!    If the directory moves to another parent, all other renames from one directory to another wait too.
+//! 2. fencefs moves the values' files within the store, in the background. Until that is done, another
+//!    directory rename in the same tenant waits. Creating an entry under the directory's old name waits too.
+//!    After `RENAME_EXCHANGE`, creating an entry under either name waits.
+//!
+//! In these cases a directory rename fails and changes nothing:
+//!
+//! - ENAMETOOLONG: A key below the directory would become too long.
+//! - EDQUOT: The new path is longer, and a tenant that never evicts has too little quota left for the longer
+//!   keys.
+//! - EXDEV: A key that has no usable path is below the old name or the new name.
+//! - EXDEV: The directory's old and new path together exceed about 3,800 bytes.
 
 use std::sync::Arc;
 

@@ -2,6 +2,19 @@
 //!
 //! To every other request such a value counts as published: a request that names it publishes it first (`pending_close.rs`). So do
 //! the timer and the end of the mount.
+//!
+//! # Promised behaviour
+//!
+//! The close of a temporary file reserves space for the value and reports errors as usual, but does not
+//! publish the value. The writer's rename then publishes the value under its final name. If anything else
+//! uses the file's name or its directory before the rename, fencefs first publishes the file under its
+//! temporary name. fencefs also does that if no rename comes within 0.1 s.
+//!
+//! - Until the first write, the file's timestamps can be some seconds earlier than its creation.
+//! - `fencefs status` counts the file among the stored keys only once the file is published.
+//!
+//! With `--durability fsync`, with `--checksum on`, or on a nearly full disk, the close publishes a temporary
+//! file like any other file. Files that are created in `by-key` are never deferred.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

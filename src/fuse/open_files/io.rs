@@ -1,4 +1,29 @@
 //! Input and output on an open file, where the kernel does not do it by itself: read, write, allocate, seek, copy.
+//!
+//! # Promised behaviour
+//!
+//! - fallocate can allocate space, punch holes and zero ranges, if the store's filesystem can. Its other
+//!   modes fail with EOPNOTSUPP, because FUSE does not pass them on.
+//! - With `--direct-io lenient`, the daemon writes whole blocks directly to the disk, and writes the partial
+//!   blocks at either end through the page cache. The same applies when an existing value is opened with
+//!   O_WRONLY.
+//!
+//! Any alignment works where the daemon does the reading or writing, for example with `--passthrough off`.
+//!
+//! The kernel does not pass every call on to the file behind a passthrough descriptor:
+//!
+//! - O_DIRECT and O_APPEND stay as they were at the open, even if the program changes them with
+//!   `fcntl(F_SETFL)`. For example, `dd oflag=direct` switches O_DIRECT off to write an unaligned last block.
+//!   With `--direct-io native` that switch has no effect, so the last write fails.
+//! - `posix_fadvise` does not reach the value's file in the store, so POSIX_FADV_DONTNEED drops nothing from
+//!   the page cache.
+//!
+//! Two more rules apply on a mount without passthrough, where the daemon carries out all reads and writes:
+//!
+//! - While a file is open for writing in place, reads of that file bypass the page cache, so that they see
+//!   the latest write. This needs Linux 6.6.
+//! - If a shared memory map and write(2) change the same page at the same time, fencefs merges both changes.
+//!   It can do so for the 16,384 most recently used pages.
 
 use std::fs::File;
 use std::ops::Deref;

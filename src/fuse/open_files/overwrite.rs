@@ -6,6 +6,68 @@
 //! But locks belong to the inode. The writer of what may be a lock file shares it, with a handle of `FOPEN_DIRECT_IO`, so that its writes
 //! come to the daemon. So does a writer that cannot be retried. At publication a new node takes the name, and the close is answered when
 //! the kernel has forgotten the old entry.
+//!
+//! # Promised behaviour
+//!
+//! Until the writer closes the file, the new value is visible only through the descriptors that the writing
+//! process has opened for writing. A system call that races with the replacement acts on one complete value,
+//! either the old value or the new value.
+//!
+//! If a key is evicted while a process overwrites it, an unlink or rename of the key by that process fails
+//! with ENOENT. The process's close still stores the new value under the key. The same happens if the key is
+//! unlinked during the open that starts the overwrite.
+//!
+//! Two races can make the open of an overwrite fail:
+//!
+//! - If the key is unlinked and created again while the open is in progress, the kernel does not let fencefs
+//!   use a new inode. The open then waits up to 1 s for the readers that use the page cache to close the
+//!   file. An open with O_RDWR waits for all readers. If such a reader still has the file open after that
+//!   second, the open fails with EBUSY.
+//! - An open that races with a removal can fail with ESTALE.
+//!
+//! Two values share one inode until the close in three cases:
+//!
+//! - Empty key: The key's current value is empty.
+//! - New key: Another process has created the key, and has not written to it yet.
+//! - Short value: The key's current value has at most 512 bytes, nobody is reading it, the writer opens it
+//!   with O_WRONLY, and the mount uses passthrough.
+//!
+//! In all three cases, these things can happen:
+//!
+//! - While the writer is in fallocate or ftruncate, stat and fstat can show other processes the length of the
+//!   writer's value, or 0. They can also do so if the writer keeps a memory map after its close, until the
+//!   writer calls msync or munmap.
+//! - A write with `RWF_APPEND` can land at the offset where the other value ends. O_APPEND works correctly.
+//!
+//! With an empty key, these things can happen:
+//!
+//! - With passthrough, the writer gets SIGBUS from its memory map if another descriptor had the key open
+//!   first.
+//! - If the writer maps the file and a second process overwrites the key too, the writer's close fails with
+//!   EBUSY.
+//! - Data that the writer stores to its map after the close appears only at msync or munmap.
+//!
+//! With a new key, these things can happen:
+//!
+//! - If the first writer has published a value of more than 512 bytes, an open for reading waits up to 1 s
+//!   for the second writer to close the file.
+//! - `copy_file_range` can stop at the length of the other value.
+//! - With passthrough, a memory map of the writer's /dev/fd/N shows the other value.
+//! - Without passthrough, a writer that has mapped the file can get SIGBUS, or lose stores to the map, at the
+//!   instant in which another process creates the same key. If several processes are to map one file, create
+//!   and close the file first.
+//!
+//! With an empty key or a new key, these things can happen if the mount has no passthrough or uses checksums:
+//!
+//! - sendfile can stop at the length of the other value, or send zeros.
+//! - A reader can get SIGBUS from its memory map beyond the length of the other value.
+//! - A write that follows the publication of the value reaches a reader's memory map some milliseconds late.
+//!
+//! With a short value, these things can happen:
+//!
+//! - stat and fstat in the writing process show the length of the new value.
+//! - `copy_file_range` can stop at the length of the other value.
+//! - A memory map or a read-only open of the writer's /dev/fd/N shows the old value.
 
 use std::fs::File;
 use std::sync::Arc;

@@ -1,4 +1,28 @@
 //! TMPFILE and LINK: a staged value without a name, which only a link publishes.
+//!
+//! # Promised behaviour
+//!
+//! The link can fail with the same errors as the close of an ordinary file, such as ENOSPC, and those errors
+//! discard the value. These errors only refuse the link, and leave the file as it is:
+//!
+//! - EEXIST: The key exists, or somebody is writing it. To replace a key, link the file under another name,
+//!   and rename that name to the key.
+//! - EXDEV: The new name is in another tenant.
+//! - EPERM: The new name is in the directory `by-key`.
+//! - EPERM or EXDEV: The file has been linked before, or its only remaining descriptors were opened with
+//!   O_PATH.
+//! - ENOENT: The file was opened with O_EXCL, which forbids a link.
+//!
+//! These rules apply too:
+//!
+//! - After the link, writes through the descriptor edit the published value in place. Closing the descriptor
+//!   reports no error, so call fsync to check those writes.
+//! - The link fails with ESTALE if the tenant was cleared, or the daemon crashed, since the file was opened.
+//! - A hand-over to a new daemon waits for an unnamed file in the same way as for any other file that is
+//!   being written.
+//! - For the limits on space, an unnamed file counts as a write in progress.
+//! - An unnamed file does not prevent the removal of the directory in which it was opened.
+//! - O_TMPFILE fails with EOPNOTSUPP before Linux 6.1, in the root of the mount, and in `.fencefs`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,6 +2,16 @@
 //!
 //! A waiting write has no thread. It is parked, and checked by a thread that never blocks, so a ledger that
 //! hangs delays neither its time limit nor a signal.
+//!
+//! # Promised behaviour
+//!
+//! - The wait holds up nobody else, except those who share the writer's open file, or a bind mount of the
+//!   control file alone.
+//! - The later lines of the same write run after the removal is complete.
+//! - A line with `wait` must have its newline in the same write. Otherwise the write fails with EINVAL.
+//! - The time limit and signals take effect only once the request has been accepted.
+//! - A daemon outside the host's PID namespace cannot see the writer's signals, so not even SIGKILL ends the
+//!   wait early.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

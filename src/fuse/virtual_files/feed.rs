@@ -2,6 +2,26 @@
 //!
 //! While the file has a reader, the store queues its events without waiting, and a thread copies each to the readers who may list
 //! its key. A read that finds nothing is parked. FUSE interrupts are off on this mount, so a parked read checks its caller for signals.
+//!
+//! # Promised behaviour
+//!
+//! An event for a key goes only to readers who could see that key in a directory listing. The reader needs
+//! read permission on the key's directory, and search permission on the directories above it. The daemon
+//! checks this with the credentials that the reader had when it opened the feed.
+//!
+//! - A read returns only whole lines. The exception is a buffer that is too short for the next line, which
+//!   gets the first part of that line.
+//! - If there is no event, a read blocks. With O_NONBLOCK it fails with EAGAIN instead.
+//! - A signal interrupts a blocked read within 250 ms. A daemon in its own PID namespace cannot see the
+//!   reader's signals, so it makes a blocked read fail with EINTR every 250 ms.
+//! - A slow reader never slows the store down. The daemon keeps up to 1 MiB of unread lines for each reader,
+//!   and beyond that it drops the oldest lines.
+//! - Each user can have the same feed open 64 times at once. A further open fails with EBUSY.
+//! - An open feed would keep the mount from being unmounted. So `fencefs umount` makes the feed's readers get
+//!   end of file.
+//!
+//! When a new daemon takes over the mount, events may be lost, so `fencefs events` prints a warning and
+//! continues.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};

@@ -7,6 +7,33 @@
 //! Replies belong to the open file that asked, as a stream, whatever its offset. A removal that was accepted gives a
 //! second line when an attempt at it has ended; a read that comes before that waits, without a thread. A fresh open that
 //! only reads gets the replies to that user's latest command in that control file, so that `echo ... > control; cat control` works.
+//!
+//! # Promised behaviour
+//!
+//! A line must be UTF-8 without control characters, and may have at most 4,096 bytes. The daemon skips blank
+//! lines and lines that begin with `#`. Any other line that is not a valid command fails with EINVAL.
+//!
+//! - If one write(2) has several lines, the daemon runs them in order and stops at the first that fails.
+//!   write(2) then returns that command's errno.
+//! - bash's `echo` and `printf` make a separate write(2) for each line, so the later lines still run after
+//!   one has failed. `cat lines > control` sends all lines in one write, and so stops at the first failure.
+//! - Opening the control file with O_TRUNC, or truncating it, has no effect.
+//! - While a program has the control file open for writing, the kernel sees another file at its path. A lock
+//!   on the file then excludes nobody, and a mount on top of it drops off, as at a reload. Lock or cover the
+//!   directory `.fencefs` instead.
+//! - A fresh open by a user who has written nothing reads the status object. The daemon keeps the latest
+//!   replies for the 1,024 most recent combinations of user and control file.
+//! - A user never sees the replies to another user's commands.
+//! - If the daemon still owes a reply, a read blocks. It fails with EINTR after each second, so that the
+//!   reading program can be stopped. Repeat the read to keep waiting. With O_NONBLOCK, the read fails with
+//!   EAGAIN instead of blocking.
+//! - If all replies have been read and the daemon owes no more, a read returns end of file.
+//! - poll(2) reports the file as readable while a reply is waiting to be read.
+//! - The daemon drops unread replies once they add up to more than 128 KiB.
+//!
+//! If a line without a newline fails, the read(2) or close(2) that made it run returns the error. If a signal
+//! kills the writer before the line is whole, the daemon drops the line without running it. The daemon logs a
+//! warning if a close runs a line that fails.
 
 use std::collections::HashMap;
 use std::num::NonZeroUsize;

@@ -1,4 +1,64 @@
-//! The tables of docs/semantics.md: who sees a staged file, and what an open gets.
+//! Decides who sees a staged file, and what an open gets.
+//!
+//! # Promised behaviour
+//!
+//! Before a new file is published, stat and readdir find it for these processes:
+//!
+//! - A process that has opened it, which can also read it.
+//! - A command that the writer or its child started with the file's name as an argument, if the file was
+//!   created with O_EXCL. `cat tmp123` and `--file=tmp123` count, but `-ftmp123` does not. The command can
+//!   read the file, and its readdir finds the file after a stat. Any other child may be a worker, which must
+//!   not read half a value.
+//! - Any process, while the file is empty, if it was created with O_EXCL or the mount has an on-access
+//!   scanner. An open for reading fails with ENOENT.
+//!
+//! A process that can see the file can also unlink it. A process that can read the file can also rename it.
+//!
+//! A second open of a key that is being written behaves as follows:
+//!
+//! - Any process, with O_CREAT|O_EXCL: The open fails with EEXIST, because the staged file may be a lock
+//!   file. Pool files are an exception.
+//! - The process that staged the value, with any flags for writing: The open shares the staged value, except
+//!   as in the next item.
+//! - Another thread of that process, once the value has data, with O_TRUNC: The open gets a separate value if
+//!   the key is being overwritten. For a new key, it gets a separate value if both opens use O_WRONLY and
+//!   neither uses O_EXCL.
+//! - Another process, with O_CREAT without O_TRUNC: For a new key, the open shares the staged value, as
+//!   appenders and users of lock files expect. During an overwrite, the open gets the old value, which the
+//!   first writer's close then replaces.
+//! - Any process, while the value is empty, with O_CREAT|O_TRUNC|O_RDWR: The open shares the staged value,
+//!   because fencefs takes the file for a lock file.
+//! - Another process, with O_CREAT|O_TRUNC, in all other cases: The open gets a separate value.
+//! - Another process, with no O_CREAT: The open gets the old value, or ENOENT if the key is new. But if the
+//!   staged file is empty and was created with O_EXCL, an open for writing behaves as if it had O_CREAT.
+//!
+//! If several processes share a staged value, the first process that closes the file while it is not empty
+//! publishes the value, with the data written up to then.
+//!
+//! If a writer opens a key with O_TRUNC and closes it without writing, the empty value replaces only the
+//! value that the key had at the open. If another writer has published a value in the meantime, that newer
+//! value stays, as on ext4.
+//!
+//! Separate staged values of one key differ only in their content. In all other respects they act as one
+//! file, as on ext4:
+//!
+//! - The first writer is the owner of the file.
+//! - A rename or an unlink applies to all of the values.
+//! - While the file is empty, its writers share their locks, so `exec 9>lock` works.
+//!
+//! Opening a staged file needs the usual permissions, and fails with EACCES without them.
+//!
+//! Some engines keep their whole cache in one large file, called a *pool*. fencefs takes a new file for a
+//! pool if the file is open for both reading and writing, and ftruncate or fallocate has given it a length of
+//! 1 MiB or more. Like any new file, a pool is hidden from other processes until it is closed or synced.
+//!
+//! An engine that replaces a running engine first unlinks the pool's name, and then creates the file with
+//! O_CREAT|O_EXCL. The unlink fails with ENOENT, because the old pool is hidden. But fencefs notes the
+//! attempt, and lets the next create succeed with a separate file.
+//!
+//! The daemon needs permission to trace the calling process in order to notice that unlink. On Ubuntu, a
+//! daemon that does not run as root lacks this permission. Such a daemon lets the exclusive create of a
+//! pool's name succeed even if no unlink came first.
 
 use super::Flags;
 use super::state::{Intent, Origin, Phase, Truncation, Write};

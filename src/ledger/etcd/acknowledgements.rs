@@ -1,4 +1,13 @@
 //! What a storage has still to do, what it has done, and what is complete with that.
+//!
+//! - A daemon's poll of etcd first checks whether anything has changed. Every tenant that was ever cleared
+//!   has rows in etcd, so reading them all each time would be costly. etcd returns the rows only if they have
+//!   changed (`Compare::as_found`). The poll compares values as well as revisions, because an etcd that was
+//!   restored from a backup reuses revisions.
+//! - Whether a request is complete is derived from the acknowledgements, and then recorded. After a host has
+//!   acknowledged a request, it searches for a missing acknowledgement, in batches that double in size. If
+//!   two hosts acknowledge at the same time, the later one sees both acknowledgements. If a crash prevents a
+//!   host from recording the completion, the completion can still be derived later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;

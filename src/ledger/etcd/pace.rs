@@ -1,7 +1,10 @@
 //! How often a daemon asks, so that all of a fleet together ask no more than a cluster answers with ease; and what has it
 //! ask at once.
 //!
-//! The figures, and what they cost a cluster of three, stand in docs/removals.md.
+//! benches/results/scripts.md has what that costs a cluster of three.
+//!
+//! Up to 400 hosts, a daemon polls every 2 s, renews its lease every 10 s and writes a heartbeat every 60 s.
+//! With 1,000 hosts it polls every 5 s. With 10,000 hosts, the three intervals are 50 s, 100 s and 500 s.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

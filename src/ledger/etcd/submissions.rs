@@ -1,4 +1,7 @@
 //! Requests are made, and the oldest of those that are complete dropped.
+//!
+//! Each submission of a request carries a token of its own. If the ledger's reply is lost, the submitter can
+//! find its request by that token, even if the user gave no `--id`.
 
 use uuid::Uuid;
 

@@ -4,6 +4,8 @@
 //! There are more ghosts than keys, so a ghost is compact: a four-byte fingerprint of the key in a ring, and five bytes
 //! in a hash table, 11 to 18 bytes in all. Keys with the same fingerprint share a ghost. With a million
 //! ghosts, such collisions give one key in two thousand a wrong frequency.
+//!
+//! The use counts of evicted keys (the *ghosts*) are lost at every restart.
 
 use crate::tables::{ChunkedQueue, SplitMap};
 

@@ -3,6 +3,10 @@
 //! Reading changes nothing, follows no symbolic link and enters no other filesystem. A record is valid only if the key
 //! inside it matches its path. If a key has two records, the one in the canonical layout takes precedence, whichever
 //! the walk finds first. A read error ends the walk and names the path, so no entry is skipped silently.
+//!
+//! If a key has several files in a Mooncake directory, fencefs picks the valid one by looking up the key's
+//! other possible locations. Mooncake does the same. A scan then needs no memory for each key, and the order
+//! of the scan does not matter.
 
 use std::ffi::OsStr;
 use std::fmt::Display;

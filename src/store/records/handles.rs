@@ -4,6 +4,10 @@
 //! So the file is opened by path only if the dentries are cached, and otherwise by file handle. Reading the
 //! record's metadata can cost another disk read, since a long key puts it into a block of its own. So the metadata
 //! is read only if the file has changed since the daemon last wrote or validated it ([`Stamp`]).
+//!
+//! The kernel may read the metadata's block anyway, to look for an ACL. The kernel does so if the value's
+//! mode has group permissions, and the value is either being lent or not owned by root. Formatting with
+//! `mkfs.ext4 -I 512` makes the inodes large enough to avoid the extra block.
 
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};

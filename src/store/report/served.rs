@@ -2,6 +2,10 @@
 //!
 //! Look-ups of missing keys are left out, because their number depends on the engine and the model: vLLM looks up the recurrent
 //! state of every block, and puts only that of a prompt's last.
+//!
+//! - Writing a temporary file and renaming it counts as one put.
+//! - A `touch` of a key is neither a hit nor a put.
+//! - If several ranks of an engine read the same file, each rank counts as one hit.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;

@@ -1,6 +1,19 @@
 //! Evicts for a quota of the store's filesystem that statfs does not show: that of a user, a group or a btrfs
 //! subvolume. Only a refused call tells that such a quota is reached, so the store then frees a part of what it
 //! holds, and repeats the call.
+//!
+//! # Promised behaviour
+//!
+//! A project quota shows in the free space, so the rules of a full disk apply to it.
+//!
+//! When another quota refuses a write, fencefs evicts 5 % of the data, up to 128 MiB, and repeats the write.
+//! It stays at that size for ten minutes, and then grows again.
+//!
+//! - For a user's quota, fencefs evicts only from the tenants whose directories have the same owner as the
+//!   writer's tenant.
+//! - New values are written without passthrough if XFS enforces user or group quotas, or if any qgroup of
+//!   btrfs has a limit.
+//! - A store that is above an XFS quota evicts at its start, until it can write.
 
 use super::Capacity;
 use super::limit::{Level, Limit};

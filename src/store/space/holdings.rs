@@ -3,6 +3,22 @@
 //! Open files are those being written (staged, deferred, unnamed, or growing in place), which can be discarded, and
 //! deleted ones that are still open, which cannot: their tenant's new values are refused instead. While there is room,
 //! nobody is refused, whatever its quota.
+//!
+//! # Promised behaviour
+//!
+//! When room runs short, these shortages are handled in order:
+//!
+//! - The open files of all tenants together exceed the store's quota. Each tenant whose open files exceed its
+//!   own quota gets ENOSPC.
+//! - The disk is so full that the open files would cause evictions. Each tenant whose open files exceed its
+//!   own quota gets EDQUOT.
+//! - The open files of the remaining tenants still exceed the store's quota. Each tenant whose open files
+//!   exceed its reserve gets ENOSPC.
+//! - The disk would have no room for a write within some tenant's reserve. Each tenant that has large open
+//!   files beyond its own reserve gets ENOSPC.
+//!
+//! A single value is always discarded if it is larger than the store's quota minus the pinned bytes, unless
+//! it fits into a reserve.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,70 @@
 //! How much a tenant may pin.
+//!
+//! # Promised behaviour
+//!
+//! Pinning a key fails with EDQUOT if that would exceed the limit, and so does growing a pinned key. But the
+//! daemon cannot refuse a write that uses passthrough. If such a write grows a pinned key beyond the limit,
+//! the key loses its pin, and close(2) returns EDQUOT.
+//!
+//! A retention is a pin with a deadline:
+//!
+//! - If you pin a retained key without a deadline, the permanent pin replaces the retention. If you retain a
+//!   key that has a permanent pin, the permanent pin stays.
+//! - The deadline is measured by the wall clock, and is rounded up to a whole second. The latest possible
+//!   deadline is in February 2106.
+//! - If the key's time to live has run out by the deadline, the key expires as soon as the retention ends.
+//! - A key keeps its retention when it is renamed, and when it is overwritten with O_TRUNC. A file that is
+//!   renamed over a retained key does not inherit the retention.
+//! - After a power loss the newest retentions may be missing, just as the newest values may be missing.
+//!
+//! Each retention takes about 40 bytes of the daemon's memory, and keys without a retention take no extra
+//! memory. On ext4, storing the deadline can take one more block of the disk. It takes no extra block if the
+//! key already has a block for its attributes, or if the filesystem was made with `mkfs.ext4 -I 512`.
+//!
+//! Retained bytes count as pinned bytes, even in files that root owns. fencefs refuses a retention with
+//! EDQUOT if the tenant's pinned and retained bytes together would then exceed any of these three limits:
+//!
+//! 1. The limit on pins. This limit leaves room for the pins of other tenants.
+//! 2. Half of the tenant's quota. This limit leaves the tenant room for its own new values.
+//! 3. 90 % of the store's size, minus the space that the other tenants' pins, retentions and reserves take.
+//!    If half of the tenant's own reserve is more than that, the limit is half of that reserve. This limit
+//!    ensures that every reserve can be filled, and that every tenant has room for new values.
+//!
+//! For the third limit, the store's size is its quota, or its room on the disk if that is less.
+//!
+//! Many small retained values could use up `--max-keys` or the disk's inodes, so the number of retained keys
+//! is limited too. fencefs computes a tenant's limit in these steps:
+//!
+//! 1. It starts with the number of keys that the store can hold, according to `--max-keys` and the inodes.
+//! 2. It subtracts a share for the other tenants' reserves. For example, if those reserves are a fifth of the
+//!    store's bytes, it subtracts a fifth of the keys.
+//! 3. It takes 90 % of the remaining keys, and subtracts the keys that other tenants have retained.
+//! 4. The tenant may retain half of the result.
+//!
+//! So if `--low-watermark` is below 95, the limits on retentions use the watermark minus five percentage
+//! points in place of 90 %.
+//!
+//! If `--low-watermark` is below 55, the same reduced percentage also replaces the limit of half the tenant's
+//! quota.
+//!
+//! Writing a value never fails because of a retention.
+//!
+//! - If a new value inherits a retention or asks for one, and the tenant has reached its limit on retentions,
+//!   fencefs stores the value without a retention.
+//! - If a retained value grows in place beyond that limit, the value loses its retention.
+//! - Sometimes a new value could fit only by evicting retained keys, because the value is very large or a
+//!   quota was lowered. fencefs then accepts the value although it exceeds the quota, and evicts that value
+//!   soon afterwards.
+//! - In that case the store or the tenant exceeds its quota by no more than the retained bytes. Likewise, the
+//!   store exceeds `--max-keys` by no more than the number of retained keys.
+//! - If retained keys fill `--max-keys`, a write exceeds `--max-keys` rather than evict a key from its own
+//!   tenant's reserve.
+//! - Retained keys do not reduce the size to which a file may grow by in-place edits.
+//! - Retained bytes count against the limit on pins when you pin an existing key. They do not count against
+//!   that limit when a pinned value is written, is overwritten or grows.
+//!
+//! The physical size of the disk cannot be exceeded in this way. If another program fills the disk, fencefs
+//! keeps the retained keys, just as it keeps pinned keys.
 
 use std::fs::File;
 use std::sync::Arc;

@@ -1,4 +1,28 @@
 //! Decides whether a file that is being written may go on growing. `growth.rs` and the write watch gather the facts, and act.
+//!
+//! # Promised behaviour
+//!
+//! When a program extends an existing value in place, the added bytes count as a write in progress. They
+//! become used space when the file is closed, or when it has not grown for a second.
+//!
+//! - If the value grows larger than the store's quota, fencefs evicts that key at once, even if it is pinned.
+//!   The writer's fsync and close then fail with ENOSPC.
+//! - The same happens if the disk is full and the value has grown by 16 MiB.
+//! - If an unpinned value grows larger than its tenant's quota, fencefs evicts that key at its last close,
+//!   with the error EDQUOT.
+//!
+//! On a disk that is nearly full, these rules apply:
+//!
+//! - The daemon cannot see whether a passthrough write has failed. So it discards a value that is being
+//!   written by passthrough if free space falls below 2.5 % of the filesystem or 128 MiB, whichever is less.
+//!   The close of that value fails with ENOSPC.
+//! - If free space falls below 256 KiB, the daemon discards every new value that is being written.
+//! - The two preceding rules spare a value that stays within the space that its writer has allocated with
+//!   fallocate.
+//! - Writing a value evicts about as many bytes as the value has. Background eviction frees the rest of the
+//!   missing space, and leaves the tenants' reserves alone.
+//! - Truncating a file also works on a full disk, with two exceptions. It can fail if the value must first be
+//!   copied from an attached Mooncake directory, or if the file needs a new block for its attributes.
 
 use super::holdings::{Holdings, Shortage};
 use super::samples::Growth;

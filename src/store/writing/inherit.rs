@@ -1,5 +1,7 @@
 //! When a new value overwrites a record, it inherits that record's owner, mode and extended attributes. These are
 //! merged into the new value once, at its publication, under the key's lock.
+//!
+//! If the writer of the new value was the last to change one of these, the writer's setting stays.
 
 use std::fs::File;
 
