@@ -33,6 +33,7 @@ mod many;
 mod operators;
 mod peer;
 mod quickstart;
+mod readme;
 mod removal;
 #[cfg(feature = "failpoints")]
 mod rest;

@@ -63,9 +63,9 @@ def first_table(section: str) -> list[list[str]]:
 
 
 def requests_blocks(results: str) -> dict[str, str]:
-    """The README gets the table of whole requests, and the manual the whole section."""
+    """The README gets the table of whole requests."""
     section = section_of(results, "requests").strip()
-    return {"headline": section.partition("\n\n")[0], "requests": section} if section else {}
+    return {"headline": section.partition("\n\n")[0]} if section else {}
 
 
 def library_block(results: str) -> dict[str, str]:
@@ -102,7 +102,7 @@ def large_block(results: str) -> dict[str, str]:
     waits = max(wait for row in large.WAITS.values() for wait in table[f"{row.label}, {row.unit}"])
     head = ["Keys in the store", *(f"{millions} million" for millions in MILLIONS)]
     return {"large": f"""The figures come from `scripts/bench --parts large`, which stores empty values with names of 64 digits
-on ext4, and measures with warm kernel caches. `scripts/benchlib/results.md` describes the machine and the method, and has more rows.
+on ext4, and measures with warm kernel caches. `benches/results/bench.md` describes the machine and the method, and has more rows.
 
 Two cases take longer than the table shows. If a crash is followed by a reboot, the daemon's scan at its next start also has to read
 the inode of each value's file from the disk. And large values take longer to delete than empty ones.
@@ -120,11 +120,6 @@ def amount(figure: float, unit: str) -> str:
     if figure >= least:
         figure, unit = figure / factor, larger
     return f"{figure:,.{1 if figure < 10 else 0}f} {unit}"
-
-
-def without_machine(section: str) -> str:
-    """The page names its machine once. The version stays, since the parts may be of different runs."""
-    return re.sub(r"(?m)^- (machine|kernel|passthrough):.*\n", "", section)
 
 
 def filled(text: str, by_name: Mapping[str, str]) -> str:

@@ -119,7 +119,7 @@ def test_manual() -> None:
     sizes = "".join(f"| {row.label}, {row.unit} | 2.00 | 30.00 |\n" for row in large.ROWS)
     blocks = manual.engine_blocks(measured) | manual.large_block(f"## Millions of keys\n| Keys | 1,000,000 | 10,000,000 |\n{sizes}")
     blocks |= manual.requests_blocks("## Whole requests\n\n| first table |\n\n| second table |\n\n## Memory\n")
-    expect(blocks["headline"] == "| first table |" and "second" in blocks["requests"], "the headline is the table of whole requests")
+    expect(blocks["headline"] == "| first table |", "the headline is the table of whole requests")
     expect("ms) | **1.40** / 3.00 (0.10 ms) | **2.00**" in blocks["summary"], "the summary has each figure under its size")
     expect("| Start after a crash | **2.0 s** | **30 s** | 5.0 min |" in blocks["large"], "a size that was not measured follows from the nearest")
     pages = "".join(manual.filled(read(name), blocks) for name in manual.PAGES)

@@ -1,4 +1,4 @@
-"""The table of results in scripts/clientslib/results.md: a row a client, kept until that client is run again."""
+"""The table of results in benches/results/clients.md: a row a client, kept until that client is run again."""
 
 import re
 from collections.abc import Iterable, Mapping

@@ -1,4 +1,4 @@
-"""The result in scripts/suiteslib/results.md: what ran, and what is expected to fail, by reason."""
+"""The result in benches/results/suites.md: what ran, and what is expected to fail, by reason."""
 
 import os
 import platform
@@ -7,7 +7,7 @@ from collections import Counter, namedtuple
 
 from suiteslib.mount import ROOT
 
-PAGE = os.path.join(ROOT, "scripts", "suiteslib", "results.md")
+PAGE = os.path.join(ROOT, "benches", "results", "suites.md")
 BEGIN, END = "<!-- written by scripts/suites --write -->", "<!-- end -->"
 
 class Row(namedtuple("Row", "suite version mode outcomes seconds")):
