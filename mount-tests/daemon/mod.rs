@@ -8,6 +8,8 @@ mod disk_faults;
 mod event_loops;
 mod fsck;
 mod idmap;
+#[cfg(feature = "failpoints")]
+mod inherited;
 mod kept_quota;
 mod logs;
 mod min_free;

@@ -122,7 +122,8 @@ impl InHand<'_> {
         if ino.0 == REST {
             return self.gate.rest();
         }
-        if let Inode::Node(id) = self.inode(ino)
+        if !self.inodes.inherited().is_pending(ino.0)
+            && let Inode::Node(id) = self.inode(ino)
             && id != self.inodes.top()
         {
             self.inodes.release(id, n);

@@ -1,6 +1,6 @@
 //! (tests, feature `fuzzing`) What programs hand to the mount as bytes.
 
-use super::inodes::inherited;
+use super::inodes::places;
 use super::takeover::take::ConnectionInfo;
 use crate::control::ioctl;
 use crate::os::acl::Acl;
@@ -25,5 +25,5 @@ pub fn handed(bytes: &[u8]) {
     if let Ok(handed) = text.parse::<ConnectionInfo>() {
         assert_eq!(handed.to_string().parse::<ConnectionInfo>().expect("it was made here"), handed);
     }
-    inherited::rewrites(text);
+    places::rewrites(text);
 }

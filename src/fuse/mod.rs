@@ -45,6 +45,7 @@ pub use crate::channels::threads::HELD_THREADS;
 pub use crate::os::{fusermount, mounts::detach};
 pub use inodes::incarnation::Incarnation;
 
+pub(crate) use inodes::inherited::MakeDirectory;
 pub(crate) use kernel_cache::declared_tenants::TenantDeclarer;
 pub use mount::{Mount, Stopper};
 pub use takeover::connection::Connection;

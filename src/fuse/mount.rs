@@ -248,7 +248,7 @@ impl Mount {
         removals: Arc<Removals>,
         (mountpoint, replaced): (&Path, Option<u32>),
         settings: &MountSettings,
-        takeover: Option<Takeover>,
+        mut takeover: Option<Takeover>,
         wants_idmap: bool,
         wanted_loops: Option<usize>,
     ) -> Result<Mount> {
@@ -268,8 +268,10 @@ impl Mount {
         let journal = takeover.as_ref().map(Takeover::known_file).transpose()?;
         // The journal lives as long as the connection. The kernel reuses a connection's number, but not the journal's inode.
         let identity = journal.as_ref().map(|journal| os::stat(journal).map(|attr| attr.ino)).transpose()?;
-        let inodes = match takeover.as_ref().zip(journal) {
-            Some((takeover, journal)) => Inodes::handed(&store, top, takeover.incarnation(), journal)?,
+        let inodes = match takeover.as_mut().zip(journal) {
+            Some((takeover, journal)) => {
+                Inodes::handed(&store, top, takeover.incarnation(), journal, takeover.make_missing.take())?
+            }
             None => Inodes::new(&store, top),
         };
         let fs = Fs::new(removals, settings, inodes, loops)?;
@@ -315,7 +317,7 @@ impl Mount {
         mount.fs.cache.connect(&mount.session, Arc::clone(&device))?;
         let for_events = Invalidator::new(&mount.session);
         if mount.fs.inodes.follows_another_daemon() {
-            mount.fs.cache.forget_inherited(&for_events);
+            super::kernel_cache::inherited::start(&mount.fs, Invalidator::new(&mount.session))?;
             mount.fs.inherit_retries();
         }
         store_events::start(&mount.fs, for_events)?;
@@ -478,7 +480,7 @@ mod tests {
         let a = store.make_tenant(b"a", 0o755, 0, 0).unwrap();
         let [d, f] = [&b"d"[..], b"f"].map(|name| store.make_dir(a, name, owner).unwrap());
         let sub = store.make_dir(d, b"sub", owner).unwrap();
-        let known = InheritedInodes::adopt(store, ROOT, journal);
+        let known = InheritedInodes::read(store, ROOT, journal, None);
         let stands_for = [4, 6, 7, 10, 9].map(|number| known.directory(number));
         assert_eq!(stands_for, [Some(a), Some(d), Some(sub), Some(f), None]);
         assert!(known.cookies.is_some(), "it ended in order");

@@ -266,6 +266,11 @@ impl Store {
         self.records().is_directory(id)
     }
 
+    /// Returns whether a removal is under way in a node's tenant that will recreate the tenant's directories.
+    pub(crate) fn will_restore_directories(&self, id: NodeId) -> bool {
+        self.home_of(id).is_ok_and(|home| self.removing().will_restore_directories(&home.tenant))
+    }
+
     /// Returns whether a node is the top directory of a tenant.
     pub fn is_tenant_dir(&self, id: NodeId) -> bool {
         self.records().is_tenant_dir(id)

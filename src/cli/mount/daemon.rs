@@ -100,6 +100,10 @@ pub(super) fn serve(
         stand_in.iter().try_for_each(|stand_in| stand_in.await_drive(&place.store, removals.store()))?;
         removals.store().start_keeper().map(|()| in_place)
     };
+    let takeover = takeover.map(|takeover| match stand_in {
+        Some(_) => takeover.keeping_missing(crate::fuse::MakeDirectory(Box::new(|_, _, _| {}))),
+        None => takeover,
+    });
     let served = mount_and_run(&place, args, &removals, metrics, apply_limits, reporter, takeover);
     let closed = reporter.during(|| removals.close());
     let closed = closed.inspect(|()| log::info!("the store {} is closed", place.store.display()));
@@ -121,7 +125,9 @@ fn mount_and_run(
         signals::catch(connection.map_or(&[], |_| &[signals::HAND_OVER, signals::RELOAD_IN_PLACE]))?;
     let (at, settings) = ((&*place.mountpoint, replaced(place)?), args.mount_settings(is_root()));
     let loops = args.event_loops.map(usize::from);
-    let mount = Mount::with_idmap(Arc::clone(removals), at, &settings, takeover, args.allow_idmap, loops)?;
+    let mount = reporter.during(|| {
+        Mount::with_idmap(Arc::clone(removals), at, &settings, takeover, args.allow_idmap, loops)
+    })?;
     mount.set_direct_io(args.direct_io);
     mount.set_defers_temp_files(args.defer_temp_files);
     // Held until the mount is over.

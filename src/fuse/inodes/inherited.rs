@@ -1,67 +1,346 @@
-//! Numbers that an earlier daemon gave the kernel and that still count, as that one has written them down ([`super::journal`]).
+//! Numbers that an earlier daemon gave the kernel and that still count, as its [`super::journal`] has them.
 //!
-//! A directory keeps its number: programs work in it, list it and make names in it across the change. A file that is open
-//! has its attributes by its old number and is another inode to whoever opens it now, for the kernel's inode is backed by
-//! what the old daemon gave it.
+//! A directory keeps its number, so programs go on working in it. There may be millions, so each is *pending*
+//! until its first use, or until a background thread comes to it. It is then *adopted*, or *struck* if the
+//! store lacks it. A name is resolved before anything is made there, so a new directory never gets the number
+//! of a deleted one.
+//!
+//! An open file has its attributes by its old number. Whoever opens it now gets another inode, because the
+//! old one is backed by what the old daemon gave the kernel.
+//!
+//! The order of locks is: the journal, the states, the store's index.
 
-use std::collections::HashMap;
 use std::fmt;
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+use parking_lot::RwLock;
 
 use super::incarnation::Incarnation;
+use super::lines::{JournalPlace, cookies_of};
+use super::places::{Places, Position};
 use crate::percent::{decode, encode};
 use crate::store::{NodeId, ROOT, Store};
+use crate::tables::SplitMap;
+
+/// Gets the parent and the name of an inherited directory that a request uses and the store lacks, and may
+/// make it. It runs on the request's thread with no lock held, perhaps on several threads at once.
+pub(crate) struct MakeDirectory(pub(crate) Box<Make>);
+
+type Make = dyn Fn(&Arc<Store>, NodeId, &[u8]) + Send + Sync;
+
+// The exported `Takeover` holds one, and has both traits. A panic in the function ends the daemon.
+impl std::panic::UnwindSafe for MakeDirectory {}
+impl std::panic::RefUnwindSafe for MakeDirectory {}
+
+impl fmt::Debug for MakeDirectory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("MakeDirectory")
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    Pending,
+    Adopted(NodeId),
+    /// The directory was adopted and then deleted. This daemon still knows the number, and the next will not.
+    Deleted(NodeId),
+    Struck,
+}
+
+impl State {
+    fn node(self) -> Option<NodeId> {
+        match self {
+            State::Adopted(id) | State::Deleted(id) => Some(id),
+            State::Pending | State::Struck => None,
+        }
+    }
+}
+
+/// Why a directory is resolved. Only a request's use of it may make it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    Use,
+    Check,
+}
+
+#[derive(Default)]
+struct States {
+    by_position: Vec<State>,
+    adopted: SplitMap<NodeId, Position>,
+    pending: usize,
+    /// Struck numbers that the journal still lists.
+    unwritten: Vec<u64>,
+}
 
 /// Numbers of earlier daemons', and what they stand for now.
-#[derive(Debug, Default)]
 pub(in crate::fuse) struct InheritedInodes {
-    directories: HashMap<u64, NodeId>,
-    numbers: HashMap<NodeId, u64>,
+    store: Arc<Store>,
+    top: NodeId,
+    pub(super) places: Places,
+    states: RwLock<States>,
+    /// With this, what the store lacks stays pending, and is passed on to the next daemon.
+    make_missing: Option<MakeDirectory>,
     files: HashMap<u64, NodeId>,
-    /// The numbers of directories that are not there any more: the kernel may have their listings.
-    pub(in crate::fuse) lost: Vec<u64>,
+    /// The open files that the store lacks, if they are passed on.
+    pub(super) missing_files: Vec<(u64, JournalPlace<'static>)>,
+    /// The targets of unfinished moves of which only the next daemon's store can tell the outcome.
+    pub(super) undecided_moves: Vec<(u64, JournalPlace<'static>)>,
     /// Whose places in listings the earlier daemon gave, if it let go in order.
     pub(in crate::fuse) cookies: Option<Incarnation>,
-    /// Names that directories were moved away from and that are free, each with its parent. The kernel may have missed the last move.
+    /// Free names that directories were moved away from. The kernel may have missed the last move.
     pub(in crate::fuse) vacated: Vec<(NodeId, Box<[u8]>)>,
     /// The thread and the flags of each open that the earlier daemon sent into a retry.
     pub(in crate::fuse) refused_opens: Vec<(u32, i32)>,
 }
 
+/// What stands at a place now.
+fn find(store: &Store, top: NodeId, places: &Places, (mut parent, word): (u64, &str)) -> Option<NodeId> {
+    let mut words = vec![word];
+    while parent != ROOT.0 {
+        // A text that leads in a circle leads nowhere.
+        let at = places.of_number(parent).filter(|_| words.len() <= places.end() as usize)?;
+        let (above, word) = places.place(at);
+        words.push(word);
+        parent = above;
+    }
+    words.iter().rev().try_fold(top, |dir, word| store.child(dir, &decode(word.as_bytes())?))
+}
+
 impl InheritedInodes {
-    /// Finds again what an earlier daemon has written down of a mount with this root.
-    pub(in crate::fuse) fn adopt(store: &Store, top: NodeId, text: &str) -> Self {
-        let mut known = InheritedInodes { cookies: cookies_of(text), ..InheritedInodes::default() };
-        let mut places = JournalPlaces::read(text);
-        places.settle(store, top);
-        for (number, place) in &places.numbers {
-            let found = places.find(store, top, *number);
-            if !place.is_directory {
-                known.files.extend(found.map(|id| (*number, id)));
-            } else if let Some(id) =
-                found.filter(|id| store.is_directory(*id) && store.retain_for_good(*id).is_ok())
-            {
-                known.directories.insert(*number, id);
-                known.numbers.insert(id, *number);
-            } else {
-                known.lost.push(*number);
+    /// Reads what an earlier daemon has written down of a mount with the root `top`.
+    pub(in crate::fuse) fn read(
+        store: &Arc<Store>,
+        top: NodeId,
+        text: &str,
+        make_missing: Option<MakeDirectory>,
+    ) -> Self {
+        let (mut places, notes) = Places::read(text);
+        let mut undecided_moves = Vec::new();
+        for (number, target) in notes.moving {
+            let Some(at) = places.of_number(number) else { continue };
+            // The daemon died in a move, which has taken place if the old name is free.
+            match find(store, top, &places, places.place(at)) {
+                Some(_) => {}
+                None if make_missing.is_some() => undecided_moves.push((number, target.into_owned())),
+                None => places.put(number, &target),
             }
         }
-        for JournalPlace { parent, name, .. } in &places.origins {
-            let free = places.find(store, top, *parent).filter(|dir| store.child(*dir, name).is_none());
-            known.vacated.extend(free.map(|dir| (dir, name.clone())));
+        let first_state = |at| if places.is_current(at) { State::Pending } else { State::Struck };
+        let by_position: Vec<State> = (0..places.end()).map(first_state).collect();
+        let pending = by_position.iter().filter(|state| **state == State::Pending).count();
+        let mut known = InheritedInodes {
+            store: Arc::clone(store),
+            top,
+            places,
+            states: RwLock::new(States { by_position, pending, ..States::default() }),
+            make_missing,
+            files: HashMap::new(),
+            missing_files: Vec::new(),
+            undecided_moves,
+            cookies: cookies_of(text),
+            vacated: Vec::new(),
+            refused_opens: notes.refused_opens,
+        };
+        for (number, place) in notes.files {
+            match find(store, top, &known.places, (place.parent, &place.word)) {
+                Some(id) => _ = known.files.insert(number, id),
+                None if known.make_missing.is_some() => {
+                    known.missing_files.push((number, place.into_owned()))
+                }
+                None => {}
+            }
         }
-        known.refused_opens = places.refused_opens;
+        known.vacated = notes.origins.into_iter().filter_map(|at| known.free_name(at)).collect();
         known
     }
 
-    /// The directory that has kept its number.
-    pub(in crate::fuse) fn directory(&self, number: u64) -> Option<NodeId> {
-        self.directories.get(&number).copied()
+    fn free_name(&self, at: Position) -> Option<(NodeId, Box<[u8]>)> {
+        let (parent, word) = self.places.place(at);
+        let dir = if parent == ROOT.0 { self.top } else { self.adopt(parent)? };
+        let name = decode(word.as_bytes())?;
+        self.store.child(dir, &name).is_none().then(|| (dir, name.into()))
     }
 
-    /// Every directory that has.
-    pub(in crate::fuse) fn directories(&self) -> impl Iterator<Item = NodeId> {
-        self.directories.values().copied()
+    pub(super) fn state(&self, at: Position) -> State {
+        self.states.read().by_position[at as usize]
+    }
+
+    /// Finds the node of a pending directory, and of those above it. No other function adopts one.
+    fn resolve(&self, at: Position, cause: Cause) -> State {
+        let mut chain = Vec::new();
+        let mut next = at;
+        let mut above = loop {
+            match self.state(next) {
+                State::Pending => chain.push(next),
+                settled => break settled,
+            }
+            let (parent, _) = self.places.place(next);
+            if parent == ROOT.0 {
+                break State::Adopted(self.top);
+            }
+            match self.places.of_number(parent) {
+                // A text that leads in a circle leads nowhere.
+                Some(parent) if chain.len() <= self.places.end() as usize => next = parent,
+                _ => break State::Struck,
+            }
+        };
+        for at in chain.into_iter().rev() {
+            let found = match above {
+                State::Adopted(parent) => self.look_for(parent, at, cause),
+                State::Pending => State::Pending,
+                State::Deleted(_) | State::Struck => State::Struck,
+            };
+            above = self.settle(at, found);
+        }
+        above
+    }
+
+    /// Asks the store for a pending directory whose parent is known.
+    fn look_for(&self, parent: NodeId, at: Position, cause: Cause) -> State {
+        let Some(name) = decode(self.places.place(at).1.as_bytes()) else { return State::Struck };
+        let find = || self.store.child(parent, &name).filter(|id| self.store.is_directory(*id));
+        if let Some(id) = find() {
+            return State::Adopted(id);
+        }
+        let missing = match &self.make_missing {
+            _ if self.store.will_restore_directories(parent) => State::Pending,
+            Some(MakeDirectory(make)) if parent == self.top || self.store.is_named(parent) => {
+                if cause == Cause::Use {
+                    make(&self.store, parent, &name);
+                }
+                State::Pending
+            }
+            _ => State::Struck,
+        };
+        // The directory may have been made just now, or restored by a removal that has ended meanwhile.
+        find().map_or(missing, State::Adopted)
+    }
+
+    /// Ends a directory's pending state, unless another thread has. Returns its state.
+    fn settle(&self, at: Position, found: State) -> State {
+        let mut states = self.states.write();
+        let before = states.by_position[at as usize];
+        if before != State::Pending || found == State::Pending {
+            return before;
+        }
+        let is_free = |id: &NodeId| states.adopted.get(id).is_none();
+        let adopted = found.node().filter(is_free).filter(|id| self.store.retain_for_good(*id).is_ok());
+        match adopted {
+            Some(id) => states.adopted.insert(id, at),
+            None => states.unwritten.push(self.places.number(at)),
+        }
+        let state = adopted.map_or(State::Struck, State::Adopted);
+        states.by_position[at as usize] = state;
+        states.pending -= 1;
+        state
+    }
+
+    /// The directory that a request means by a number.
+    pub(in crate::fuse) fn directory(&self, number: u64) -> Option<NodeId> {
+        self.resolve(self.places.of_number(number)?, Cause::Use).node()
+    }
+
+    /// Resolves a number ahead of its use.
+    pub(in crate::fuse) fn adopt(&self, number: u64) -> Option<NodeId> {
+        self.resolve(self.places.of_number(number)?, Cause::Check).node()
+    }
+
+    /// Resolves the directory that stood under a name, if one did.
+    pub(super) fn use_name(&self, parent: u64, name: &[u8]) {
+        if let Some(at) = self.places.of_place((parent, &encode(name))) {
+            self.resolve(at, Cause::Use);
+        }
+    }
+
+    pub(super) fn has_pending(&self) -> bool {
+        self.places.end() > 0 && self.states.read().pending > 0
+    }
+
+    pub(in crate::fuse) fn is_pending(&self, number: u64) -> bool {
+        self.places.of_number(number).is_some_and(|at| self.state(at) == State::Pending)
+    }
+
+    /// The number that a directory has kept.
+    pub(in crate::fuse) fn number(&self, id: NodeId) -> Option<u64> {
+        if self.has_pending() && self.store.is_directory(id) {
+            self.adopt_node(id);
+        }
+        self.position_of(id).map(|at| self.places.number(at))
+    }
+
+    fn position_of(&self, id: NodeId) -> Option<Position> {
+        if self.places.end() == 0 { None } else { self.states.read().adopted.get(&id).copied() }
+    }
+
+    /// Resolves the entry that has a directory's path, if there is one.
+    fn adopt_node(&self, mut id: NodeId) -> Option<NodeId> {
+        let mut names = Vec::new();
+        let mut number = ROOT.0;
+        while id != self.top {
+            if let Some(at) = self.position_of(id) {
+                number = self.places.number(at);
+                break;
+            }
+            let (parent, name) = self.store.place(id).ok().filter(|_| id != ROOT)?;
+            names.push(name);
+            id = parent;
+        }
+        for name in names.iter().rev() {
+            number = self.places.number(self.places.of_place((number, &encode(name)))?);
+        }
+        self.adopt(number)
+    }
+
+    /// The numbers of all directories that the earlier daemon has passed on, the oldest first.
+    pub(in crate::fuse) fn numbers(&self) -> impl Iterator<Item = u64> {
+        (0..self.places.end()).filter(|at| self.places.is_current(*at)).map(|at| self.places.number(at))
+    }
+
+    /// How many directories are not struck.
+    pub(super) fn count(&self) -> usize {
+        let states = self.states.read();
+        states.pending + states.adopted.len()
+    }
+
+    /// Whether the journal lists a node by an inherited number.
+    pub(super) fn is_passed_on(&self, id: NodeId) -> bool {
+        let at = self.number(id).and_then(|number| self.places.of_number(number));
+        at.is_some_and(|at| self.state(at) == State::Adopted(id))
+    }
+
+    /// Ends that, and returns whether it was so.
+    pub(super) fn note_deleted(&self, id: NodeId) -> bool {
+        let Some(at) = self.position_of(id) else { return false };
+        let state = &mut self.states.write().by_position[at as usize];
+        std::mem::replace(state, State::Deleted(id)) == State::Adopted(id)
+    }
+
+    /// Strikes a number if it is still pending.
+    pub(in crate::fuse) fn strike(&self, number: u64) {
+        if let Some(at) = self.places.of_number(number) {
+            self.settle(at, State::Struck);
+        }
+    }
+
+    /// Strikes the directory that stood under a name, unless it still does.
+    pub(super) fn strike_name(&self, parent: u64, name: &[u8]) {
+        if let Some(at) = self.places.of_place((parent, &encode(name))) {
+            self.resolve(at, Cause::Check);
+            self.settle(at, State::Struck);
+        }
+    }
+
+    /// Strikes the pending directories in some parents. Those below them then lead nowhere.
+    pub(super) fn strike_children(&self, is_parent: impl Fn(u64) -> bool) {
+        for at in (0..self.places.end()).filter(|at| is_parent(self.places.place(*at).0)) {
+            self.settle(at, State::Struck);
+        }
+    }
+
+    /// The numbers that were struck since the last call.
+    pub(super) fn take_struck(&self) -> Vec<u64> {
+        std::mem::take(&mut self.states.write().unwritten)
     }
 
     /// The file that is open by this number.
@@ -69,228 +348,8 @@ impl InheritedInodes {
         self.files.get(&number).copied()
     }
 
-    /// The number that a directory has kept.
-    pub(in crate::fuse) fn number(&self, id: NodeId) -> Option<u64> {
-        self.numbers.get(&id).copied()
-    }
-
     /// The files that were open when the earlier daemon let go, by their numbers.
     pub(super) fn files(&self) -> impl Iterator<Item = (u64, NodeId)> {
         self.files.iter().map(|(number, id)| (*number, *id))
-    }
-}
-
-/// Where a number stands: below another number, under a name.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct JournalPlace {
-    pub(super) is_directory: bool,
-    pub(super) parent: u64,
-    pub(super) name: Box<[u8]>,
-}
-
-/// What the last line of a daemon that lets go in order begins with; then comes whose places in listings it gave.
-const IN_ORDER: &str = "in order, listings ";
-
-/// That line.
-pub(super) fn end(cookies: Incarnation) -> String {
-    format!("{IN_ORDER}{}\n", cookies.0)
-}
-
-/// What that line says, if a daemon that let go in order has written this.
-pub(in crate::fuse) fn cookies_of(text: &str) -> Option<Incarnation> {
-    let last = text.strip_suffix('\n')?.lines().next_back()?;
-    last.strip_prefix(IN_ORDER)?.parse().ok().map(Incarnation)
-}
-
-/// What is written down of one number, as a line. The last one counts.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Line {
-    /// It stands there, and whatever stood there before does not.
-    At(u64, JournalPlace),
-    /// It is about to be moved there: it is, if it does not stand in its old place any more.
-    Moving(u64, JournalPlace),
-    /// It stands for nothing.
-    Gone(u64),
-    /// The kernel may have an inode of this number.
-    Cached(u64),
-    /// A thread's open with these flags was answered with ESTALE.
-    Refused { tid: u32, flags: i32 },
-}
-
-/// The numbers of all inodes that the kernel may have, if it lacks the epoch.
-pub(in crate::fuse) fn cached_numbers(text: &str) -> Vec<u64> {
-    let lines = text.split_inclusive('\n').filter_map(Line::parse);
-    lines.filter_map(|line| if let Line::Cached(number) = line { Some(number) } else { None }).collect()
-}
-
-impl fmt::Display for Line {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (kind, number, JournalPlace { parent, name, .. }) = match self {
-            Line::Gone(number) => return writeln!(f, "x {number}"),
-            Line::Cached(number) => return writeln!(f, "k {number}"),
-            Line::Refused { tid, flags } => return writeln!(f, "r {tid} {flags}"),
-            Line::Moving(number, place) => ('m', number, place),
-            Line::At(number, place) => (if place.is_directory { 'd' } else { 'f' }, number, place),
-        };
-        writeln!(f, "{kind} {number} {parent} {}", encode(name))
-    }
-}
-
-impl Line {
-    /// A line without its end was cut off by the daemon's death, and says nothing.
-    fn parse(line: &str) -> Option<Line> {
-        let mut words = line.strip_suffix('\n')?.splitn(4, ' ');
-        let (kind, number): (_, u64) = (words.next()?, words.next()?.parse().ok()?);
-        match (kind, words.next(), words.next()) {
-            ("x", None, None) => Some(Line::Gone(number)),
-            ("k", None, None) => Some(Line::Cached(number)),
-            ("r", Some(flags), None) => {
-                Some(Line::Refused { tid: number.try_into().ok()?, flags: flags.parse().ok()? })
-            }
-            ("d" | "f" | "m", Some(parent), Some(name)) => {
-                let (parent, name) = (parent.parse().ok()?, decode(name.as_bytes())?.into());
-                let place = JournalPlace { is_directory: kind != "f", parent, name };
-                Some(if kind == "m" { Line::Moving(number, place) } else { Line::At(number, place) })
-            }
-            _ => None,
-        }
-    }
-}
-
-#[derive(Default)]
-struct JournalPlaces {
-    numbers: HashMap<u64, JournalPlace>,
-    /// A place has one number.
-    places: HashMap<(u64, Box<[u8]>), u64>,
-    moving: HashMap<u64, JournalPlace>,
-    /// Where moves began.
-    origins: Vec<JournalPlace>,
-    refused_opens: Vec<(u32, i32)>,
-}
-
-impl JournalPlaces {
-    fn read(text: &str) -> Self {
-        let mut places = JournalPlaces::default();
-        for line in text.split_inclusive('\n').filter_map(Line::parse) {
-            match line {
-                Line::At(number, place) => places.put(number, place),
-                Line::Moving(number, place) => {
-                    places.origins.extend(places.numbers.get(&number).cloned());
-                    places.moving.insert(number, place);
-                }
-                Line::Gone(number) => places.strike(number),
-                Line::Cached(_) => {}
-                Line::Refused { tid, flags } => places.refused_opens.push((tid, flags)),
-            }
-        }
-        places
-    }
-
-    fn strike(&mut self, number: u64) {
-        self.moving.remove(&number);
-        if let Some(old) = self.numbers.remove(&number) {
-            self.places.remove(&(old.parent, old.name));
-        }
-    }
-
-    fn put(&mut self, number: u64, place: JournalPlace) {
-        self.strike(number);
-        if let Some(before) = self.places.insert((place.parent, place.name.clone()), number) {
-            self.numbers.remove(&before);
-            self.moving.remove(&before);
-        }
-        self.numbers.insert(number, place);
-    }
-
-    /// Moves what had been moved when the daemon died, and had not been noted as such.
-    fn settle(&mut self, store: &Store, top: NodeId) {
-        for (number, place) in std::mem::take(&mut self.moving) {
-            if self.find(store, top, number).is_none() {
-                self.put(number, place);
-            }
-        }
-    }
-
-    /// What stands now where a number stood.
-    fn find(&self, store: &Store, top: NodeId, number: u64) -> Option<NodeId> {
-        let (mut names, mut at) = (Vec::new(), number);
-        while at != ROOT.0 {
-            let place = self.numbers.get(&at)?;
-            names.push(&place.name);
-            // A text that leads in a circle leads nowhere.
-            if names.len() > self.numbers.len() {
-                return None;
-            }
-            at = place.parent;
-        }
-        names.iter().rev().try_fold(top, |dir, name| store.child(dir, name))
-    }
-}
-
-/// (fuzzing) Writes down again what can be read of a text.
-#[cfg(any(test, feature = "fuzzing"))]
-pub(in crate::fuse) fn rewrites(text: &str) {
-    for line in text.split_inclusive('\n').filter_map(Line::parse) {
-        assert_eq!(Line::parse(&line.to_string()), Some(line));
-    }
-    JournalPlaces::read(text);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn place(parent: u64, name: &str) -> JournalPlace {
-        JournalPlace { is_directory: true, parent, name: name.as_bytes().into() }
-    }
-
-    fn at(number: u64, parent: u64, name: &str) -> Line {
-        Line::At(number, place(parent, name))
-    }
-
-    #[test]
-    fn lines_say_any_name() {
-        let far = 1 << 56 | 7;
-        let file = JournalPlace { is_directory: false, ..place(far, "\u{e9}\u{0}") };
-        let lines =
-            [at(far, 1, "a b\n%2F"), Line::At(2, file), Line::Moving(7, place(1, "b")), Line::Gone(far)];
-        for line in lines.into_iter().chain([Line::Cached(far), Line::Refused { tid: 9, flags: -1 }]) {
-            let text = line.to_string();
-            assert_eq!((text.lines().count(), Line::parse(&text)), (1, Some(line)));
-            assert_eq!(Line::parse(text.trim_end()), None, "cut off");
-        }
-        for wrong in ["\n", "d\n", "d 1 2\n", "d x 2 a\n", "f 1 0 %zz\n", "x 1 2\n", &end(Incarnation::LAST)]
-        {
-            assert_eq!(Line::parse(wrong), None, "{wrong}");
-        }
-    }
-
-    #[test]
-    fn who_lets_go_in_order_says_so_last() {
-        let end = end(Incarnation::LAST);
-        assert_eq!(cookies_of(&format!("x 1\n{end}")), Some(Incarnation::LAST));
-        for cut in [end.trim_end(), &format!("{end}x 1\n"), "x 1\n", ""] {
-            assert_eq!(cookies_of(cut), None, "{cut}");
-        }
-    }
-
-    #[test]
-    fn the_last_word_counts() {
-        let names = |lines: &[Line]| {
-            let text: String = lines.iter().map(Line::to_string).collect();
-            let numbers = JournalPlaces::read(&text).numbers.into_iter();
-            let mut names: Vec<_> = numbers.map(|(number, place)| (number, place.name)).collect();
-            names.sort();
-            names
-        };
-        let named = |number, name: &str| (number, Box::from(name.as_bytes()));
-        let gone = Line::Gone;
-        assert_eq!(names(&[at(5, 1, "a"), gone(5)]), []);
-        assert_eq!(names(&[at(5, 1, "a"), gone(5), at(5, 1, "b")]), [named(5, "b")]);
-        // Removed and made again: the old number stands for nothing, also when it is said to be gone only later.
-        assert_eq!(names(&[at(5, 1, "a"), at(6, 1, "a")]), [named(6, "a")]);
-        assert_eq!(names(&[at(5, 1, "a"), at(6, 1, "a"), gone(5)]), [named(6, "a")]);
-        let moved = [at(5, 1, "a"), Line::Moving(5, place(1, "b")), at(5, 1, "b"), at(6, 1, "a")];
-        assert_eq!(names(&moved), [named(5, "b"), named(6, "a")]);
     }
 }

@@ -18,10 +18,12 @@ use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::Inodes;
-use super::inherited;
-use super::inherited::{JournalPlace, Line};
+use super::inherited::State;
+use super::lines::{self, JournalPlace, Line};
+use super::places::Position;
 use crate::error::Result;
 use crate::fuse::writes::EntryName;
+use crate::long_step::{LongStep, Phase};
 use crate::store::{NOWHERE, NodeId};
 
 /// The file begins with the place of the text in it. So a text is replaced whole or not at all.
@@ -37,12 +39,15 @@ pub(super) struct Journal {
     file: File,
     length: u64,
     lines: usize,
+    /// The directories that this daemon has added to the inherited ones.
     directories: BTreeSet<NodeId>,
     /// The nodes that the kernel has. `None` if it has the epoch.
     cached: Option<BTreeSet<NodeId>>,
     /// Directories that are changing their place. No line is repeated meanwhile, since it might name the old place.
     moving: usize,
     rewrite: Option<Rewrite>,
+    /// The last line is written, so the background thread must add none.
+    has_ended: bool,
 }
 
 /// How far the text has been written anew.
@@ -50,6 +55,8 @@ pub(super) struct Journal {
 struct Rewrite {
     /// Where the new text begins. The old one counts until the new one is whole.
     begin: u64,
+    /// The next inherited directory to repeat. These come first, so the oldest stay in front.
+    inherited: Position,
     /// The last directory, and the last node of `Journal::cached`, whose line was repeated.
     directory: NodeId,
     cached: NodeId,
@@ -63,16 +70,25 @@ fn next_after(nodes: &BTreeSet<NodeId>, last: &mut NodeId) -> Vec<NodeId> {
 
 /// The text that an earlier daemon has left.
 pub(in crate::fuse) fn read(file: &File) -> std::io::Result<String> {
+    read_last(file, u64::MAX)
+}
+
+/// Whether the last daemon has let go in order.
+pub(in crate::fuse) fn has_ended(file: &File) -> bool {
+    read_last(file, 128).is_ok_and(|text| lines::cookies_of(&text).is_some())
+}
+
+fn read_last(file: &File, most_bytes: u64) -> std::io::Result<String> {
     let length = file.metadata()?.len();
     if length < HEAD_BYTES {
         return Ok(String::new());
     }
     let mut head = [0; HEAD_BYTES as usize];
     file.read_exact_at(&mut head, 0)?;
-    let begin = u64::from_le_bytes(head).min(length);
+    let begin = u64::from_le_bytes(head).clamp(length.saturating_sub(most_bytes), length);
     let mut text = vec![0; (length - begin) as usize];
     file.read_exact_at(&mut text, begin)?;
-    Ok(String::from_utf8_lossy(&text).into_owned())
+    Ok(String::from_utf8(text).unwrap_or_else(|e| String::from_utf8_lossy(e.as_bytes()).into_owned()))
 }
 
 impl Journal {
@@ -86,10 +102,11 @@ impl Journal {
             cached: None,
             moving: 0,
             rewrite: None,
+            has_ended: false,
         }
     }
 
-    fn write(&mut self, lines: &[Line]) {
+    fn write(&mut self, lines: &[Line<'_>]) {
         let text: String = lines.iter().map(Line::to_string).collect();
         self.lines += lines.len();
         self.append(&text);
@@ -124,23 +141,54 @@ impl Inodes {
         self.journal.as_ref().map(Mutex::lock)
     }
 
-    fn place_of(&self, id: NodeId, is_directory: bool) -> Option<JournalPlace> {
+    fn place_of(&self, id: NodeId, is_directory: bool) -> Option<JournalPlace<'static>> {
         let (parent, name) = self.store.place(id).ok()?;
-        Some(JournalPlace { is_directory, parent: self.number(parent).0, name })
+        Some(JournalPlace::new(is_directory, self.number(parent).0, &name))
     }
 
-    fn line_of_directory(&self, id: NodeId) -> Option<Line> {
+    fn line_of_directory(&self, id: NodeId) -> Option<Line<'static>> {
         self.place_of(id, true).map(|place| Line::At(self.number(id).0, place))
+    }
+
+    /// Repeats the lines of some inherited directories.
+    fn repeat_inherited(&self, journal: &mut Journal, positions: std::ops::Range<Position>) {
+        let places = &self.inherited.places;
+        let mut text = String::new();
+        let mut others = Vec::new();
+        for at in positions {
+            match self.inherited.state(at) {
+                State::Pending => {
+                    text.push_str(places.line(at));
+                    journal.lines += 1;
+                }
+                State::Adopted(id) => others.extend(self.line_of_directory(id)),
+                State::Deleted(_) => {}
+                State::Struck => continue,
+            }
+            if journal.cached.is_some() {
+                others.push(Line::Cached(places.number(at)));
+            }
+        }
+        journal.append(&text);
+        journal.write(&others);
     }
 
     /// Begins or continues to write the text anew.
     fn rewrite_some(&self, journal: &mut Journal) {
         let mut rewrite = journal.rewrite.take().unwrap_or_else(|| {
             journal.lines = 0;
-            Rewrite { begin: journal.length, directory: NOWHERE, cached: NOWHERE }
+            Rewrite { begin: journal.length, inherited: 0, directory: NOWHERE, cached: NOWHERE }
         });
+        let end = self.inherited.places.end().min(rewrite.inherited + REPEATED_AT_ONCE as Position);
+        self.repeat_inherited(journal, rewrite.inherited..end);
+        rewrite.inherited = end;
+        if end < self.inherited.places.end() {
+            journal.rewrite = Some(rewrite);
+            return;
+        }
         let directories = next_after(&journal.directories, &mut rewrite.directory);
-        let mut lines: Vec<Line> = directories.iter().filter_map(|id| self.line_of_directory(*id)).collect();
+        let mut lines: Vec<Line<'_>> =
+            directories.iter().filter_map(|id| self.line_of_directory(*id)).collect();
         let mut is_whole = directories.len() < REPEATED_AT_ONCE;
         if let Some(cached) = &mut journal.cached {
             let nodes = next_after(cached, &mut rewrite.cached);
@@ -160,26 +208,46 @@ impl Inodes {
         }
     }
 
-    fn write_anew(&self, journal: &mut Journal) {
-        self.rewrite_some(journal);
-        while journal.rewrite.is_some() {
+    /// Takes a step in writing the text anew, if most of its lines are outdated.
+    fn shorten(&self, journal: &mut Journal) {
+        let inherited = self.inherited.count();
+        let cached = journal.cached.as_ref().map_or(0, |cached| cached.len() + inherited);
+        let is_due = journal.lines > 2 * (journal.directories.len() + inherited + cached) + MOST_IDLE_LINES;
+        if (is_due || journal.rewrite.is_some()) && journal.moving == 0 {
             self.rewrite_some(journal);
         }
     }
 
     /// Begins with what an earlier daemon knew.
     pub(super) fn begin_journal(&self) {
-        if let Some(mut journal) = self.lock_journal() {
-            journal.directories.extend(self.inherited.directories());
-            self.write_anew(&mut journal);
+        let Some(mut journal) = self.lock_journal() else { return };
+        let step = LongStep::begin(Phase::Inheriting);
+        self.rewrite_some(&mut journal);
+        while journal.rewrite.is_some() {
+            step.advance(REPEATED_AT_ONCE);
+            self.rewrite_some(&mut journal);
         }
     }
 
     /// From now on notes every inode that the kernel gets. To be called before the first request.
     pub(in crate::fuse) fn journal_all_inodes(&self) {
-        if let Some(mut journal) = self.lock_journal() {
-            journal.cached = Some(journal.directories.clone());
-            self.write_anew(&mut journal);
+        let Some(mut journal) = self.lock_journal() else { return };
+        journal.cached = Some(BTreeSet::new());
+        let step = LongStep::begin(Phase::Inheriting);
+        let mut lines = self.inherited.numbers().map(Line::Cached).peekable();
+        while lines.peek().is_some() {
+            journal.write(&lines.by_ref().take(REPEATED_AT_ONCE).collect::<Vec<_>>());
+            step.advance(REPEATED_AT_ONCE);
+        }
+    }
+
+    /// Notes the inherited directories that were struck.
+    pub(in crate::fuse) fn write_struck(&self) {
+        let Some(mut journal) = self.lock_journal().filter(|journal| !journal.has_ended) else { return };
+        // A rewrite takes several steps for each 256 lines here, so that it catches up with them.
+        for numbers in self.inherited.take_struck().chunks(REPEATED_AT_ONCE / 4) {
+            journal.write(&numbers.iter().copied().map(Line::Gone).collect::<Vec<_>>());
+            self.shorten(&mut journal);
         }
     }
 
@@ -201,7 +269,7 @@ impl Inodes {
     /// Notes a directory whose number the kernel is about to get.
     pub(in crate::fuse) fn note_directory(&self, id: NodeId) {
         let Some(mut journal) = self.lock_journal() else { return };
-        if id != self.top && journal.directories.insert(id) {
+        if id != self.top && !self.inherited.is_passed_on(id) && journal.directories.insert(id) {
             let line = self.line_of_directory(id);
             journal.write(line.as_slice());
         }
@@ -215,7 +283,7 @@ impl Inodes {
     }
 
     fn strike(&self, journal: &mut Journal, id: NodeId) {
-        if journal.directories.remove(&id) {
+        if journal.directories.remove(&id) || self.inherited.note_deleted(id) {
             journal.write(&[Line::Gone(self.number(id).0)]);
         }
     }
@@ -229,14 +297,10 @@ impl Inodes {
             && !self.store.is_referred_to(id)
         {
             self.strike(journal, id);
-            let cached = journal.cached.as_mut().map_or(0, |cached| {
+            if let Some(cached) = &mut journal.cached {
                 cached.remove(&id);
-                cached.len()
-            });
-            let is_due = journal.lines > 2 * (journal.directories.len() + cached) + MOST_IDLE_LINES;
-            if (is_due || journal.rewrite.is_some()) && journal.moving == 0 {
-                self.rewrite_some(journal);
             }
+            self.shorten(journal);
         }
     }
 
@@ -247,8 +311,12 @@ impl Inodes {
         to: &EntryName,
         change: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        let place =
-            || JournalPlace { is_directory: true, parent: self.number(to.dir).0, name: to.name.clone() };
+        let place = || JournalPlace::new(true, self.number(to.dir).0, &to.name);
+        if self.inherited.has_pending() {
+            // The node has a number already, and must not get that of a directory which stood at its new place.
+            self.inherited.strike_name(self.number(to.dir).0, &to.name);
+            self.write_struck();
+        }
         self.change_place(id, |number| Line::Moving(number, place()), change)
     }
 
@@ -266,10 +334,12 @@ impl Inodes {
     fn change_place(
         &self,
         id: NodeId,
-        meanwhile: impl FnOnce(u64) -> Line,
+        meanwhile: impl FnOnce(u64) -> Line<'static>,
         change: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        let Some(mut journal) = self.lock_journal().filter(|journal| journal.directories.contains(&id))
+        let is_inherited = self.inherited.is_passed_on(id);
+        let Some(mut journal) =
+            self.lock_journal().filter(|journal| is_inherited || journal.directories.contains(&id))
         else {
             return change();
         };
@@ -299,7 +369,16 @@ impl Inodes {
                 journal.lock().write(&[Line::At(number, place)]);
             }
         }
-        journal.lock().append(&inherited::end(self.cookies));
+        self.write_struck();
+        let mut journal = journal.lock();
+        for (number, place) in &self.inherited.missing_files {
+            journal.write(&[Line::At(*number, place.clone())]);
+        }
+        for (number, target) in &self.inherited.undecided_moves {
+            journal.write(&[Line::Moving(*number, target.clone())]);
+        }
+        journal.append(&lines::end(self.cookies));
+        journal.has_ended = true;
     }
 }
 

@@ -3,7 +3,10 @@
 pub(super) mod incarnation;
 pub(super) mod inherited;
 pub(super) mod journal;
+pub(super) mod lines;
+pub(super) mod places;
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -14,7 +17,7 @@ use parking_lot::Mutex;
 use crate::error::{Error, Kind, Result};
 use crate::store::{NOWHERE, NodeId, ROOT, Store};
 use incarnation::{Incarnation, VIRTUAL_BIT, of_an_earlier_daemon};
-use inherited::InheritedInodes;
+use inherited::{InheritedInodes, MakeDirectory};
 use journal::Journal;
 
 /// The numbers of one mount.
@@ -40,7 +43,7 @@ impl Inodes {
             incarnation: Incarnation::default(),
             highest_slot: AtomicU32::new(u32::MAX),
             cookies: Incarnation::default(),
-            inherited: InheritedInodes::default(),
+            inherited: InheritedInodes::read(store, top, "", None),
             journal: None,
         }
     }
@@ -51,10 +54,12 @@ impl Inodes {
         top: NodeId,
         incarnation: Incarnation,
         file: File,
+        make_missing: Option<MakeDirectory>,
     ) -> Result<Self> {
         let text = journal::read(&file)
             .map_err(|e| Error::os("cannot read the previous daemon's list of open files", e))?;
-        let inherited = InheritedInodes::adopt(store, top, &text);
+        let inherited = InheritedInodes::read(store, top, &text, make_missing);
+        drop(text);
         let cookies = inherited.cookies.filter(|_| store.keeps_cookies()).unwrap_or(incarnation);
         let highest_slot = AtomicU32::new(if incarnation.is_in_first_lap() { u32::MAX } else { 0 });
         let journal = Some(Mutex::new(Journal::new(file)));
@@ -81,6 +86,24 @@ impl Inodes {
     /// Numbers that an earlier daemon gave and that still count.
     pub(super) fn inherited(&self) -> &InheritedInodes {
         &self.inherited
+    }
+
+    /// Resolves the inherited directory that stood under a name, before a request looks there.
+    pub(super) fn adopt_name(&self, dir: NodeId, name: &[u8]) {
+        if self.inherited.has_pending() {
+            self.inherited.use_name(self.number(dir).0, name);
+            self.write_struck();
+        }
+    }
+
+    /// Strikes the pending directories that a removal has taken from these tenants.
+    pub(super) fn note_emptied(&self, tenants: impl Iterator<Item = NodeId>) {
+        if self.inherited.has_pending() {
+            let emptied = tenants.filter(|dir| !self.store.will_restore_directories(*dir));
+            let numbers: HashSet<u64> = emptied.map(|dir| self.number(dir).0).collect();
+            self.inherited.strike_children(|parent| numbers.contains(&parent));
+        }
+        self.write_struck();
     }
 
     /// The daemon whose readdir cookies are valid in a directory.
@@ -138,8 +161,9 @@ mod tests {
     fn the_next_daemon_knows_the_numbers_of_directories_that_the_kernel_has() {
         let (_dir, fs) = quiet();
         let (store, top, file) = (&fs.store, fs.inodes.top(), tempfile::tempfile().unwrap());
-        let daemon =
-            |n| Inodes::handed(store, top, Incarnation::new(n).unwrap(), file.try_clone().unwrap()).unwrap();
+        let daemon = |n| {
+            Inodes::handed(store, top, Incarnation::new(n).unwrap(), file.try_clone().unwrap(), None).unwrap()
+        };
         let owner = Owner { mode: 0o755, uid: 0, gid: 0 };
         let [kept, gone] = [b"a", b"b"].map(|name| store.make_dir(top, name, owner).unwrap());
         let first = daemon(0);
@@ -155,11 +179,66 @@ mod tests {
         assert_eq!(first.node(INodeNo(VIRTUAL_BIT | 1)).unwrap_err().kind(), Kind::NotPermitted);
     }
 
+    const OWNER: Owner = Owner { mode: 0o755, uid: 0, gid: 0 };
+
+    /// The journal of a daemon that has given out the directories a, a/b, c and c/d.
+    fn journal_of_four() -> File {
+        let mut file = tempfile::tempfile().unwrap();
+        let text = b"d 11 1 a\nd 12 11 b\nd 13 1 c\nd 14 13 d\nf 15 11 open\nm 14 13 e\n";
+        std::io::Write::write_all(&mut file, &[&8_u64.to_le_bytes()[..], text].concat()).unwrap();
+        file
+    }
+
+    fn follow(fs: &crate::fuse::Fs, file: &File, make: Option<MakeDirectory>) -> Inodes {
+        Inodes::handed(&fs.store, fs.inodes.top(), Incarnation(1), file.try_clone().unwrap(), make).unwrap()
+    }
+
+    #[test]
+    fn what_a_stand_in_lacks_is_passed_on_intact() {
+        let (_dir, fs) = quiet();
+        let file = journal_of_four();
+        let before = journal::read(&file).unwrap();
+        let stand_in = follow(&fs, &file, Some(MakeDirectory(Box::new(|_, _, _| {}))));
+        assert!((11..15).all(|number| stand_in.is_an_earlier_daemons(INodeNo(number))));
+        stand_in.end_journal(Vec::new());
+        assert_eq!(journal::read(&file).unwrap(), before + "in order, listings 1\n");
+        assert!(journal::has_ended(&file));
+    }
+
+    #[test]
+    fn a_missing_directory_is_made_at_its_first_use_unless_it_was_removed() {
+        let (_dir, fs) = quiet();
+        let top = fs.inodes.top();
+        let file = journal_of_four();
+        let make = || MakeDirectory(Box::new(|store, dir, name| _ = store.make_dir(dir, name, OWNER)));
+        let inodes = follow(&fs, &file, Some(make()));
+        assert_eq!(inodes.inherited().adopt(12), None);
+        let b = inodes.node(INodeNo(12)).unwrap();
+        assert_eq!(fs.store.parent(b).ok(), fs.store.child(top, b"a"));
+        inodes.note_gone(&[b]);
+        inodes.note_emptied([top].into_iter());
+        assert!(inodes.is_an_earlier_daemons(INodeNo(14)));
+        let next = follow(&fs, &file, Some(make()));
+        assert!((12..15).all(|number| next.is_an_earlier_daemons(INodeNo(number))));
+    }
+
+    #[test]
+    fn a_new_directory_does_not_get_the_number_of_a_lost_one() {
+        let (_dir, fs) = quiet();
+        let top = fs.inodes.top();
+        let kept = fs.store.make_dir(top, b"c", OWNER).unwrap();
+        let inodes = follow(&fs, &journal_of_four(), None);
+        inodes.adopt_name(top, b"a");
+        let new = fs.store.make_dir(top, b"a", OWNER).unwrap();
+        assert_ne!(inodes.number(new), INodeNo(11));
+        assert_eq!(inodes.number(kept), INodeNo(13));
+    }
+
     #[test]
     fn a_number_is_not_mistaken_a_lap_later() {
         let (_dir, fs) = quiet();
         let (store, top, file) = (&fs.store, fs.inodes.top(), tempfile::tempfile().unwrap());
-        let daemon = |n| Inodes::handed(store, top, Incarnation(n), file.try_clone().unwrap()).unwrap();
+        let daemon = |n| Inodes::handed(store, top, Incarnation(n), file.try_clone().unwrap(), None).unwrap();
         let owner = Owner { mode: 0o755, uid: 0, gid: 0 };
         let [kept, other] = [b"a", b"b"].map(|name| store.make_dir(top, name, owner).unwrap());
         let first = daemon(0);
@@ -176,7 +255,8 @@ mod tests {
     fn the_journal_is_written_anew_in_steps_and_is_whole_after_each() {
         let (_dir, fs) = quiet();
         let (store, top, file) = (&fs.store, fs.inodes.top(), tempfile::tempfile().unwrap());
-        let inodes = Inodes::handed(store, top, Incarnation::default(), file.try_clone().unwrap()).unwrap();
+        let inodes =
+            Inodes::handed(store, top, Incarnation::default(), file.try_clone().unwrap(), None).unwrap();
         let owner = Owner { mode: 0o755, uid: 0, gid: 0 };
         let make = |n: usize| store.make_dir(top, format!("d{n}").as_bytes(), owner).unwrap();
         let (kept, passing): (Vec<_>, _) = ((1..600).map(make).collect(), make(0));
@@ -192,7 +272,7 @@ mod tests {
         for _ in 0..20 {
             look_up_and_forget();
             let text = journal::read(&file).unwrap();
-            let inherited = InheritedInodes::adopt(store, top, &text);
+            let inherited = InheritedInodes::read(store, top, &text, None);
             assert!(kept.iter().all(|id| inherited.directory(inodes.number(*id).0) == Some(*id)));
             lengths.push(text.lines().count());
         }

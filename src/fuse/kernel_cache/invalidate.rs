@@ -69,7 +69,7 @@ impl Invalidator {
                 }
             }
             Invalidation::Entries(entries) => self.entries(entries),
-            Invalidation::Inode { ino } => self.inode(ino),
+            Invalidation::Inode { ino } => self.inodes(vec![ino.0]),
             Invalidation::Then(job) => job(),
             // Dropped with the invalidation.
             Invalidation::Settled { .. } => {}
@@ -126,7 +126,11 @@ impl Invalidator {
         });
     }
 
-    pub(in crate::fuse) fn inode(&self, ino: INodeNo) {
-        self.ask("an inode", move |notifier| notifier.inval_inode(ino, 0, 0));
+    /// Drops the attributes and the content of inodes.
+    pub(super) fn inodes(&self, numbers: Vec<u64>) {
+        self.ask("an inode", move |notifier| {
+            let results = numbers.into_iter().map(|number| notifier.inval_inode(INodeNo(number), 0, 0));
+            results.reduce(std::io::Result::and).unwrap_or(Ok(()))
+        });
     }
 }

@@ -47,6 +47,7 @@
 
 pub(super) mod boundary;
 pub(super) mod declared_tenants;
+pub(super) mod inherited;
 pub(super) mod invalidate;
 mod lanes;
 mod removed;
@@ -64,7 +65,6 @@ use super::inodes::Inodes;
 use super::writes::EntryName;
 use crate::error::Result;
 use crate::os::device::Number;
-use crate::os::kernel::{self, Feature};
 use crate::os::notify;
 use crate::store::index::home::TenantEpoch;
 use crate::store::{NodeId, Store};
@@ -72,7 +72,7 @@ use crate::sync::Mutex;
 use crate::tables::SplitMap;
 use crate::workers::pool::Job;
 use crate::workers::timing::carry;
-use invalidate::{Invalidation, Invalidator};
+use invalidate::Invalidation;
 use lanes::{Lane, Lanes};
 
 /// An entry that the kernel must forget before a request is answered.
@@ -103,6 +103,8 @@ pub(super) struct KernelCache {
     listed: Mutex<SplitMap<NodeId, ()>>,
     /// Those that were listed while a key was being created there. It gets its name at its last close, which close(2) does not wait for.
     listed_early: Mutex<HashSet<NodeId>>,
+    /// The kernel may still have an earlier daemon's listing of any directory.
+    has_inherited_listings: AtomicBool,
     replaced: Mutex<HashSet<NodeId>>,
     maps_uncached: AtomicBool,
 }
@@ -114,7 +116,7 @@ fn is_closed(home: &TenantEpoch) -> bool {
 impl KernelCache {
     pub(super) fn new(store: &Arc<Store>, inodes: &Arc<Inodes>) -> Self {
         let mut listed = SplitMap::default();
-        inodes.inherited().directories().chain([inodes.top()]).for_each(|dir| listed.insert(dir, ()));
+        listed.insert(inodes.top(), ());
         KernelCache {
             store: Arc::clone(store),
             inodes: Arc::clone(inodes),
@@ -125,6 +127,7 @@ impl KernelCache {
             stale: Arc::default(),
             listed: Mutex::new(listed),
             listed_early: Mutex::default(),
+            has_inherited_listings: AtomicBool::new(false),
             replaced: Mutex::default(),
             maps_uncached: AtomicBool::new(false),
         }
@@ -293,24 +296,6 @@ impl KernelCache {
         self.notify("set the size of a file in .fencefs", |kernel| kernel.store(ino, OFFSET, &[0]));
     }
 
-    /// Drops what an earlier daemon said of directories: attributes and listings are not forgotten with the entries. The listing of one
-    /// that is gone, and of any after a crash, may be wrong although its time has not changed.
-    pub(super) fn forget_inherited(&self, invalidator: &Invalidator) {
-        let inherited = self.inodes.inherited();
-        inherited.lost.iter().for_each(|number| invalidator.inode(INodeNo(*number)));
-        if kernel::lacks(Feature::Epoch) {
-            for (dir, name) in inherited.vacated.iter().cloned() {
-                self.forget_name(dir, name);
-            }
-        }
-        for id in inherited.directories().chain([self.inodes.top()]) {
-            match inherited.cookies {
-                Some(_) => self.forget_attributes(id),
-                None => invalidator.inode(self.inodes.number(id)),
-            }
-        }
-    }
-
     /// The kernel is about to keep a directory's listing.
     pub(super) fn note_listed(&self, dir: NodeId) {
         self.listed.lock().insert(dir, ());
@@ -318,7 +303,7 @@ impl KernelCache {
 
     /// A directory's listing changed without a request on it: the kernel's copy is dropped.
     pub(super) fn listing_changed(&self, dir: NodeId) {
-        if self.listed.lock().remove(&dir).is_some() {
+        if self.listed.lock().remove(&dir).is_some() || self.has_inherited_listings.load(Ordering::Acquire) {
             self.forget_attributes(dir);
         }
     }

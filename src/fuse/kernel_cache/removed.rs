@@ -37,6 +37,7 @@ impl KernelCache {
         directories: &[(NodeId, Tenant)],
         known: Vec<NodeId>,
     ) {
+        self.inodes.note_emptied(directories.iter().map(|(directory, _)| *directory));
         self.drop_notes(&known);
         for (directory, _) in directories {
             self.listed.lock().remove(directory);
@@ -61,6 +62,7 @@ impl KernelCache {
         }
         let gone: Vec<_> = held.into_iter().filter(|id| !self.store.outlasts_removal(*id)).collect();
         self.inodes.note_gone(&gone);
+        self.await_inherited_listings();
     }
 
     /// Has the kernel drop the entries of those nodes that no process uses.

@@ -172,6 +172,7 @@ impl Fs {
     /// RMDIR. A caller that has listed the directory means all that is in it, as `rm -rf` does, so what was hidden from it is discarded.
     pub(crate) fn rmdir(&self, who: Caller, name: &RequestName) -> Result<()> {
         let at = self.named_by_path(name)?;
+        self.inodes.adopt_name(at.dir, &at.name);
         let id = self.store.child(at.dir, &at.name);
         let is_hidden = |writing: &Arc<PendingWrite>| {
             let process = self.opens.processes.of(who);

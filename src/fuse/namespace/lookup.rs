@@ -76,6 +76,7 @@ impl Fs {
 
     /// What a thread finds under a name. A node is counted as referred to.
     pub(super) fn resolve(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<TimedAttr> {
+        self.inodes.adopt_name(dir, name);
         let creating = self.writes.creating(dir, name);
         let visible = creating.iter().rfind(|writing| writing.visibility(who) != Visibility::Hidden);
         match visible.map(|writing| self.staged_entry(writing)) {

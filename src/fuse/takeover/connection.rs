@@ -17,7 +17,7 @@ use crate::channels::memory::JOURNAL;
 use crate::config::MountSettings;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::inodes::incarnation::Incarnation;
-use crate::fuse::inodes::{inherited, journal};
+use crate::fuse::inodes::journal;
 use crate::os::mounts::{detached, number_of, put_in_place};
 use crate::os::privileges::{CONTAINER_OPTIONS, is_root};
 use crate::os::{device, lock_exclusive, memory_file};
@@ -127,7 +127,7 @@ impl Connection {
 
     /// Whether its daemon has let go of it in order, or is about to.
     pub fn was_let_go(&self) -> bool {
-        journal::read(&self.known).is_ok_and(|text| inherited::cookies_of(&text).is_some())
+        journal::has_ended(&self.known)
     }
 
     /// Closes it without ending it, for another supervisor keeps it too.

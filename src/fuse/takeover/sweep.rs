@@ -38,7 +38,13 @@ pub(super) fn run(device: &OwnedFd, mountpoint: &Path, connection: u32, inodes: 
 
 fn invalidate(device: BorrowedFd<'_>, inodes: &[u64]) -> Result<()> {
     let step = LongStep::begin(Phase::Sweeping);
-    inodes.iter().try_for_each(|inode| notify::invalidate_attributes(device, *inode).map(|_| step.advance(1)))
+    for batch in inodes.chunks(1024) {
+        for inode in batch {
+            notify::invalidate_attributes(device, *inode)?;
+        }
+        step.advance(batch.len());
+    }
+    Ok(())
 }
 
 /// No signal ends the sync, so it runs on a thread that holds none of the daemon's descriptors.

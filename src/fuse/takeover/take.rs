@@ -21,7 +21,8 @@ use fuser::{Config, Filesystem, InitFlags, Session};
 use super::sweep;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::inodes::incarnation::Incarnation;
-use crate::fuse::inodes::{inherited, journal};
+use crate::fuse::inodes::inherited::MakeDirectory;
+use crate::fuse::inodes::{journal, lines};
 use crate::os::{device, notify};
 use crate::sync::spawn;
 use std::path::Path;
@@ -78,6 +79,7 @@ pub struct Takeover {
     own: OwnedFd,
     known: File,
     continues_mount: bool,
+    pub(in crate::fuse) make_missing: Option<MakeDirectory>,
 }
 
 impl ConnectionInfo {
@@ -98,11 +100,18 @@ impl ConnectionInfo {
             let forgotten = notify::raise_epoch(own.as_fd()).or_else(|e| {
                 let text =
                     journal::read(&known).map_err(|e| Error::os("cannot read the list of inodes", e))?;
-                sweep::run(&own, mountpoint.ok_or(e)?, self.connection, inherited::cached_numbers(&text))
+                sweep::run(&own, mountpoint.ok_or(e)?, self.connection, lines::cached_numbers(&text))
             });
             forgotten.map_err(|e| e.context("cannot take the mount over"))?;
         }
-        Ok(Takeover { continues_mount: self.was_served(), handed: self, kept, own, known })
+        Ok(Takeover {
+            continues_mount: self.was_served(),
+            handed: self,
+            kept,
+            own,
+            known,
+            make_missing: None,
+        })
     }
 
     /// Whether an earlier daemon has answered the kernel on this connection.
@@ -144,6 +153,11 @@ impl ConnectionInfo {
 }
 
 impl Takeover {
+    /// Keeps the inherited directories that the store lacks for the next daemon, and calls `make` at their use.
+    pub(crate) fn keeping_missing(self, make: MakeDirectory) -> Takeover {
+        Takeover { make_missing: Some(make), ..self }
+    }
+
     /// Notes whether a mount is in place that this daemon serves or replaces.
     pub(crate) fn continuing(self, is_mounted: bool) -> Takeover {
         Takeover { continues_mount: self.continues_mount || is_mounted, ..self }

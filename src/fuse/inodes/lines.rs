@@ -1,0 +1,137 @@
+//! The lines of the [`super::journal`]. Daemons of every release read and write them.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use super::incarnation::Incarnation;
+use crate::percent::encode;
+
+/// Where a number stands: below another number, under a name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct JournalPlace<'a> {
+    pub(super) is_directory: bool,
+    pub(super) parent: u64,
+    /// The name, percent-encoded.
+    pub(super) word: Cow<'a, str>,
+}
+
+impl JournalPlace<'_> {
+    pub(super) fn new(is_directory: bool, parent: u64, name: &[u8]) -> Self {
+        JournalPlace { is_directory, parent, word: encode(name).into() }
+    }
+
+    pub(super) fn into_owned(self) -> JournalPlace<'static> {
+        let JournalPlace { is_directory, parent, word } = self;
+        JournalPlace { is_directory, parent, word: word.into_owned().into() }
+    }
+}
+
+/// What the last line of a daemon that lets go in order begins with; then comes whose places in listings it gave.
+const IN_ORDER: &str = "in order, listings ";
+
+/// That line.
+pub(super) fn end(cookies: Incarnation) -> String {
+    format!("{IN_ORDER}{}\n", cookies.0)
+}
+
+/// What that line says, if a daemon that let go in order has written this.
+pub(super) fn cookies_of(text: &str) -> Option<Incarnation> {
+    let last = text.strip_suffix('\n')?.lines().next_back()?;
+    last.strip_prefix(IN_ORDER)?.parse().ok().map(Incarnation)
+}
+
+/// What is written down of one number, as a line. The last one counts.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Line<'a> {
+    /// It stands there, and whatever stood there before does not.
+    At(u64, JournalPlace<'a>),
+    /// It is about to be moved there: it is, if it does not stand in its old place any more.
+    Moving(u64, JournalPlace<'a>),
+    /// It stands for nothing.
+    Gone(u64),
+    /// The kernel may have an inode of this number.
+    Cached(u64),
+    /// A thread's open with these flags was answered with ESTALE.
+    Refused { tid: u32, flags: i32 },
+}
+
+/// The numbers of all inodes that the kernel may have, if it lacks the epoch.
+pub(in crate::fuse) fn cached_numbers(text: &str) -> Vec<u64> {
+    let lines = text.split_inclusive('\n').filter(|line| line.starts_with('k')).filter_map(Line::parse);
+    lines.filter_map(|line| if let Line::Cached(number) = line { Some(number) } else { None }).collect()
+}
+
+impl fmt::Display for Line<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (kind, number, JournalPlace { parent, word, .. }) = match self {
+            Line::Gone(number) => return writeln!(f, "x {number}"),
+            Line::Cached(number) => return writeln!(f, "k {number}"),
+            Line::Refused { tid, flags } => return writeln!(f, "r {tid} {flags}"),
+            Line::Moving(number, place) => ('m', number, place),
+            Line::At(number, place) => (if place.is_directory { 'd' } else { 'f' }, number, place),
+        };
+        writeln!(f, "{kind} {number} {parent} {word}")
+    }
+}
+
+impl Line<'_> {
+    /// A line without its end was cut off by the daemon's death, and says nothing.
+    pub(super) fn parse(line: &str) -> Option<Line<'_>> {
+        let mut words = line.strip_suffix('\n')?.splitn(4, ' ');
+        let (kind, number): (_, u64) = (words.next()?, words.next()?.parse().ok()?);
+        match (kind, words.next(), words.next()) {
+            ("x", None, None) => Some(Line::Gone(number)),
+            ("k", None, None) => Some(Line::Cached(number)),
+            ("r", Some(flags), None) => {
+                Some(Line::Refused { tid: number.try_into().ok()?, flags: flags.parse().ok()? })
+            }
+            ("d" | "f" | "m", Some(parent), Some(word)) => {
+                let place = JournalPlace {
+                    is_directory: kind != "f",
+                    parent: parent.parse().ok()?,
+                    word: word.into(),
+                };
+                Some(if kind == "m" { Line::Moving(number, place) } else { Line::At(number, place) })
+            }
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn place(parent: u64, name: &str) -> JournalPlace<'_> {
+        JournalPlace::new(true, parent, name.as_bytes())
+    }
+
+    fn at(number: u64, parent: u64, name: &str) -> Line<'_> {
+        Line::At(number, place(parent, name))
+    }
+
+    #[test]
+    fn lines_say_any_name() {
+        let far = 1 << 56 | 7;
+        let file = JournalPlace { is_directory: false, ..place(far, "\u{e9}\u{0}") };
+        let lines =
+            [at(far, 1, "a b\n%2F"), Line::At(2, file), Line::Moving(7, place(1, "b")), Line::Gone(far)];
+        for line in lines.into_iter().chain([Line::Cached(far), Line::Refused { tid: 9, flags: -1 }]) {
+            let text = line.to_string();
+            assert_eq!((text.lines().count(), Line::parse(&text)), (1, Some(line)));
+            assert_eq!(Line::parse(text.trim_end()), None, "cut off");
+        }
+        for wrong in ["\n", "d\n", "d 1 2\n", "d x 2 a\n", "x 1 2\n", &end(Incarnation::LAST)] {
+            assert_eq!(Line::parse(wrong), None, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn who_lets_go_in_order_says_so_last() {
+        let end = end(Incarnation::LAST);
+        assert_eq!(cookies_of(&format!("x 1\n{end}")), Some(Incarnation::LAST));
+        for cut in [end.trim_end(), &format!("{end}x 1\n"), "x 1\n", ""] {
+            assert_eq!(cookies_of(cut), None, "{cut}");
+        }
+    }
+}

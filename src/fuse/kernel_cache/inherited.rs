@@ -1,0 +1,108 @@
+//! Drops what earlier daemons said of directories, and adopts the directories that the kernel still has.
+//!
+//! The kernel does not forget attributes and listings with the entries. The listing of a directory that is
+//! gone, and of any after a crash, may be wrong although its time has not changed.
+//!
+//! The oldest directories, which include the tenants, are done before the first request. A thread does the
+//! others while the mount serves.
+
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use fuser::INodeNo;
+
+use super::KernelCache;
+use super::invalidate::Invalidator;
+use crate::error::Result;
+use crate::fuse::Fs;
+use crate::os::kernel::{self, Feature};
+use crate::os::notify;
+use crate::sync::spawn;
+
+const BATCH: usize = 1024;
+/// How long the kernel must lack an inode until its number is struck. A thread may apply the last daemon's
+/// answer late, if it had no processor.
+const ABSENT_FOR: Duration = Duration::from_secs(1);
+const PASS_POLL: Duration = Duration::from_millis(5);
+
+/// How many directories are done before the first request.
+fn done_at_start() -> usize {
+    fail::fail_point!("inherit.lazily", |_| 0);
+    4096
+}
+
+pub(in crate::fuse) fn start(fs: &Arc<Fs>, invalidator: Invalidator) -> Result<()> {
+    let mut first: Vec<u64> = fs.inodes.inherited().numbers().collect();
+    let rest = first.split_off(done_at_start().min(first.len()));
+    fs.cache.forget_first_inherited(&invalidator, first);
+    if rest.is_empty() {
+        return Ok(());
+    }
+    fs.cache.has_inherited_listings.store(true, Ordering::Release);
+    let fs = Arc::downgrade(fs);
+    spawn("fencefs-inherit", move || {
+        stall!("inherit.rest");
+        let mut absent = Vec::new();
+        let mut batches = rest.chunks(BATCH);
+        while let Some(fs) = fs.upgrade() {
+            let Some(batch) = batches.next() else {
+                fs.cache.has_inherited_listings.store(false, Ordering::Release);
+                break;
+            };
+            absent.extend(fs.cache.adopt_cached(&invalidator, batch));
+            fs.inodes.write_struck();
+        }
+        if !absent.is_empty() {
+            std::thread::sleep(ABSENT_FOR);
+        }
+        for batch in absent.chunks(BATCH) {
+            let Some(fs) = fs.upgrade() else { return };
+            for number in fs.cache.adopt_cached(&invalidator, batch) {
+                fs.inodes.inherited().strike(number);
+            }
+            fs.inodes.write_struck();
+        }
+    })
+}
+
+impl KernelCache {
+    fn forget_first_inherited(&self, invalidator: &Invalidator, numbers: Vec<u64>) {
+        let inherited = self.inodes.inherited();
+        if kernel::lacks(Feature::Epoch) {
+            for (dir, name) in inherited.vacated.iter().cloned() {
+                self.forget_name(dir, name);
+            }
+        }
+        let found = numbers.into_iter().map(|number| (number, inherited.adopt(number)));
+        let mut doubtful = Vec::new();
+        for (number, node) in found.chain([(INodeNo::ROOT.0, Some(self.inodes.top()))]) {
+            match node.inspect(|id| self.note_listed(*id)) {
+                Some(id) if inherited.cookies.is_some() => self.forget_attributes(id),
+                _ => doubtful.push(number),
+            }
+        }
+        invalidator.inodes(doubtful);
+        self.inodes.write_struck();
+    }
+
+    /// Invalidates and adopts the directories that the kernel has. Returns the others.
+    fn adopt_cached(&self, invalidator: &Invalidator, numbers: &[u64]) -> Vec<u64> {
+        let Some(device) = self.device() else { return Vec::new() };
+        let is_cached = |number: &u64| notify::invalidate_attributes(device.as_fd(), *number).unwrap_or(true);
+        let (cached, absent): (Vec<u64>, _) = numbers.iter().copied().partition(is_cached);
+        for number in &cached {
+            self.inodes.inherited().adopt(*number);
+        }
+        invalidator.inodes(cached);
+        absent
+    }
+
+    /// Waits until the kernel has only such listings as this daemon knows of, or the mount ends.
+    pub(super) fn await_inherited_listings(&self) {
+        while self.has_inherited_listings.load(Ordering::Acquire) && self.device().is_some() {
+            std::thread::sleep(PASS_POLL);
+        }
+    }
+}
