@@ -4,7 +4,7 @@
 //! mark of the stop, handle of the data directory, number of tenants u32, number of entries u64. Then the tenants, then the entries: directories
 //! after the one that they are in, values coldest first. Last the XXH3-64 of everything before.
 //!
-//! [`Checkpoint::decode`] accepts what [`Writer`] writes and nothing else. The daemon writes and reads the file in pieces,
+//! [`Checkpoint::decode`] accepts what [`Writer`] or the daemon writes and nothing else. The daemon writes and reads the file in pieces,
 //! since a large store's would add half to its memory.
 
 use std::io::Read;
@@ -21,6 +21,10 @@ const MAGIC: &[u8; 16] = b"FENCEFS-CHECK-4\n";
 const WITHOUT_HANDLES: &[u8; 16] = b"FENCEFS-CHECK-3\n";
 const PINNED: u8 = 1;
 const RECORDED: u8 = 2;
+/// The value's checksum has not been verified since a crash. Releases up to 0.5.0 refuse this flag, and scan.
+const UNVERIFIED: u8 = 4;
+/// Where an entry has its flags.
+const FLAGS_AT: usize = 5;
 const SUM_BYTES: usize = 8;
 /// More than any entry takes, or a tenant, or what precedes the tenants.
 const MOST_ITEM_BYTES: usize = 66 << 10;
@@ -118,7 +122,7 @@ impl Writer {
 
     /// The next entry.
     pub fn entry(&mut self, entry: &CheckpointEntry<'_>) {
-        encode_entry(&mut self.bytes, entry);
+        encode_entry(&mut self.bytes, entry, false);
         self.entries += 1;
     }
 
@@ -153,11 +157,15 @@ pub(crate) fn encode_head(head: &Head, data: &[u8], tenants: &[TenantPart], entr
 }
 
 /// Appends an entry to `out`.
-pub(crate) fn encode_entry(out: &mut Vec<u8>, entry: &CheckpointEntry<'_>) {
+pub(crate) fn encode_entry(out: &mut Vec<u8>, entry: &CheckpointEntry<'_>, is_unverified: bool) {
     let recorded = entry.directory.is_some_and(|d| d.recorded);
     out.extend_from_slice(&entry.parent.to_le_bytes());
     out.push(entry.kind as u8);
-    out.push(if entry.pinned { PINNED } else { 0 } | if recorded { RECORDED } else { 0 });
+    out.push(
+        (u8::from(entry.pinned) * PINNED)
+            | (u8::from(recorded) * RECORDED)
+            | (u8::from(is_unverified) * UNVERIFIED),
+    );
     out.extend_from_slice(&(entry.name.len() as u16).to_le_bytes());
     out.extend_from_slice(&entry.blocks.to_le_bytes());
     out.extend_from_slice(&entry.cookie.to_le_bytes());
@@ -302,7 +310,8 @@ fn fields_of<'a>(rest: &mut &'a [u8], directories: &mut Directories) -> Result<C
     let kind =
         RecordKind::from_number(kind).ok_or_else(|| bad("one of its entries is of an unknown kind"))?;
     let is_dir = kind == RecordKind::Directory;
-    if flags & !(PINNED | RECORDED) != 0 || (flags & RECORDED != 0 && !is_dir) {
+    let known_flags = PINNED | if is_dir { RECORDED } else { UNVERIFIED };
+    if flags & !known_flags != 0 {
         return Err(bad("one of its entries has unknown flags"));
     }
     let length = array(rest).map(u16::from_le_bytes)?;
@@ -447,10 +456,13 @@ impl<R: Read> Reader<R> {
 }
 
 impl Piece {
-    /// The entries, in their order.
-    pub(crate) fn entries(&self) -> impl Iterator<Item = Result<CheckpointEntry<'_>>> {
+    /// The entries, in their order, and whether each is unverified.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = Result<(CheckpointEntry<'_>, bool)>> {
         let (mut rest, mut directories) = (&*self.bytes, self.directories.clone());
-        (0..self.entries).map(move |_| entry_of(&mut rest, &mut directories))
+        (0..self.entries).map(move |_| {
+            let is_unverified = rest.get(FLAGS_AT).is_some_and(|flags| flags & UNVERIFIED != 0);
+            Ok((entry_of(&mut rest, &mut directories)?, is_unverified))
+        })
     }
 }
 
@@ -536,7 +548,13 @@ mod tests {
         }
         reader.end()?;
         let entries = pieces.iter().flat_map(Piece::entries).collect::<Result<Vec<_>>>()?;
-        assert!(Checkpoint::decode(bytes).unwrap().entries().flatten().eq(entries.iter().copied()));
+        assert!(
+            Checkpoint::decode(bytes)
+                .unwrap()
+                .entries()
+                .flatten()
+                .eq(entries.iter().map(|(entry, _)| *entry))
+        );
         Ok(entries.len())
     }
 

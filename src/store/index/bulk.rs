@@ -33,6 +33,7 @@ pub(in crate::store) struct SavedNode<'a> {
     pub(in crate::store) name: &'a [u8],
     pub(in crate::store) kind: RecordKind,
     pub(in crate::store) pinned: bool,
+    pub(in crate::store) unverified: bool,
     pub(in crate::store) blocks: u64,
     pub(in crate::store) cookie: u64,
     pub(in crate::store) heat: Heat,
@@ -120,7 +121,7 @@ pub(in crate::store) struct Group {
 impl Group {
     /// Adds the node for the group's next slot. Values must come in the order of their eviction.
     pub(in crate::store) fn add(&mut self, parent: Parent, saved: SavedNode<'_>) {
-        let SavedNode { name, kind, pinned, blocks, cookie, heat, handle, dir } = saved;
+        let SavedNode { name, kind, pinned, unverified, blocks, cookie, heat, handle, dir } = saved;
         if self.nodes.is_empty() {
             self.nodes.reserve_exact(self.slots.len());
         }
@@ -136,7 +137,8 @@ impl Group {
         let keys_with_bytes = u64::from(dir.is_none() && blocks > 0);
         let totals = Totals { nodes: 1, usage, keys_with_bytes, pinned_bytes };
         notes.totals.entry(parent.tenant).or_default().add(totals);
-        let node = Node::new(parent.node, name, parent.tenant, kind, dir);
+        let mut node = Node::new(parent.node, name, parent.tenant, kind, dir);
+        node.content.unverified = unverified;
         self.nodes.push(Node { state: NodeState::Linked, pinned, handle, blocks, cookie, ..node });
     }
 }

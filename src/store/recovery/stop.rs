@@ -176,7 +176,7 @@ impl Store {
         for slots in plan.directories.chunks(ENCODED_AT_ONCE) {
             let mut bytes = Vec::new();
             for node in slots.iter().map(|slot| index.at(*slot)) {
-                encode_entry(&mut bytes, &entry_of(node, plan.number_of(node.parent)?));
+                encode_entry(&mut bytes, &entry_of(node, plan.number_of(node.parent)?), false);
             }
             write(&bytes)?;
         }
@@ -243,9 +243,6 @@ impl Store {
             }
             if node.writers > 0 && !edits.contains(&index.id_of(slot)) {
                 return Err(no_checkpoint("values are being written"));
-            }
-            if node.content.unverified {
-                return Err(no_checkpoint("some values were not verified since the last unclean stop"));
             }
             if node.dir.is_some() {
                 plan.add_directory(index, slot)?;
@@ -323,7 +320,7 @@ impl Plan {
                 encoded.retained.extend(until.map(|until| (encoded.keys as u32, until)));
                 let pinned = entry.pinned && until.is_none();
                 let entry = CheckpointEntry { heat: heat.byte(), handle, pinned, ..entry };
-                encode_entry(&mut encoded.checkpoint, &entry);
+                encode_entry(&mut encoded.checkpoint, &entry, node.content.unverified);
                 encoded.keys += 1;
                 if with_order {
                     nodes.key_into(slot, &mut key);

@@ -247,3 +247,25 @@ fn an_edit_that_a_crash_cuts_leaves_none() {
     assert_eq!(get(&bench, b"k").unwrap(), b"abc3456789");
     assert_eq!(sum_of(&bench, b"k"), None);
 }
+
+#[test]
+fn one_crash_causes_one_scan() {
+    let mut bench = with_checksums();
+    for key in [&b"read"[..], b"bad"] {
+        put(&bench, key, b"0123456789").unwrap();
+    }
+    bench.drop_store();
+    flip(&bench.record(b"bad"));
+    bench.open();
+    get(&bench, b"read").unwrap();
+    put(&bench, b"new", b"0123456789").unwrap();
+    for _ in 0..2 {
+        bench.close_and_reopen();
+        assert!(bench.recovery.is_from_checkpoint());
+        assert!(bench.recovery.was_unclean(), "an older release, which scans, must verify too");
+        let is_unverified =
+            |name: &str| bench.verifies_first(bench.child(default_dir(&bench), name.as_bytes()).unwrap());
+        assert_eq!(["read", "new", "bad"].map(is_unverified), [false, false, true]);
+    }
+    assert_eq!(get(&bench, b"bad"), None);
+}
