@@ -1,11 +1,14 @@
 //! What a daemon in the background logs, and where. Each test is its own syslog.
 
+use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixDatagram;
+use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::{Signal, kill_process};
 
-use crate::harness::{Builder, Mount, SYSLOG_SOCKET, can_mount, wait_until};
+use crate::daemon::supervise::kill;
+use crate::harness::{BINARY, Builder, Mount, SYSLOG_SOCKET, can_mount, wait_until};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 /// A line of the control file that has the daemon log a warning.
@@ -121,4 +124,31 @@ fn a_panic_of_a_background_thread_ends_the_daemon() {
             heard(socket, "its thread fencefs-keeper has failed");
         },
     );
+}
+
+#[test]
+fn a_full_pipe_holds_up_neither_daemon_nor_supervisor_and_gets_their_lines_later() {
+    if !can_mount() {
+        return;
+    }
+    let mut m = Builder::new().prepare();
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    let room = rustix::pipe::fcntl_getpipe_size(&writer).unwrap();
+    writer.write_all(&vec![b'\n'; room]).unwrap();
+    let words = ["mount", "-f", "--supervise", "--log-level=info"];
+    let mut service =
+        Command::new(BINARY).args(words).args([&m.store, &m.mnt]).stderr(writer).spawn().unwrap();
+    assert!(wait_until(PATIENCE, || m.mnt.join(".fencefs/status").exists()));
+    m.find_again();
+    kill(&m);
+    m.control(WARNED_OF).0.unwrap();
+    let mut lines = BufReader::new(reader).lines().map(Result::unwrap);
+    let mut awaited = vec!["the daemon died", "100 PiB"];
+    while !awaited.is_empty() {
+        let line = lines.next().unwrap();
+        awaited.retain(|words| !line.contains(words));
+    }
+    kill_process(m.main_pid(), Signal::TERM).unwrap();
+    assert!(lines.any(|line| line.contains("is closed")));
+    assert!(service.wait().unwrap().success());
 }

@@ -3,6 +3,7 @@
 use clap::Args;
 
 use super::mount::logging;
+use super::outlet;
 use crate::error::Result;
 
 /// Abort a mount when its daemon dies (started by `mount`)
@@ -31,6 +32,7 @@ pub(super) fn run(args: &GuardArgs) -> Result<()> {
             "the daemon (process {}) was killed or has crashed, and the mount no longer answers; mount it again (--supervise does that by itself)",
             args.daemon
         );
+        outlet::drain(outlet::LAST_WORDS_WAIT);
     }
     Ok(())
 }

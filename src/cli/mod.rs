@@ -31,6 +31,7 @@ mod guard;
 mod import;
 mod list;
 mod mount;
+mod outlet;
 mod path;
 mod pin;
 mod prefetch;
@@ -102,6 +103,12 @@ pub fn tree() -> clap::Command {
 
 /// Parses the command line and runs it.
 pub fn main() -> ExitCode {
+    let status = run_and_report();
+    outlet::drain(if status == ExitCode::SUCCESS { outlet::EXIT_WAIT } else { outlet::LAST_WORDS_WAIT });
+    status
+}
+
+fn run_and_report() -> ExitCode {
     match dispatch(std::env::args_os().collect()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(Stop::Status(status)) => ExitCode::from(status),
@@ -298,7 +305,11 @@ fn draw(text: &str) -> Result<()> {
 
 /// One line on stderr. That stderr is gone must not become a second failure.
 fn complain(message: &str) {
-    drop(writeln!(std::io::stderr(), "fencefs: {}", one_line(message)));
+    let line = format!("fencefs: {}\n", one_line(message));
+    match outlet::of_stderr() {
+        Some(outlet) => outlet.send(line.as_bytes()),
+        None => drop(std::io::stderr().write_all(line.as_bytes())),
+    }
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use log::{Level, LevelFilter};
 use parking_lot::Mutex;
 
 use super::args::MountArgs;
-use crate::cli::{cannot, complain};
+use crate::cli::{cannot, complain, outlet};
 use crate::error::{Error, Kind, Result};
 use crate::printable;
 use limit::LogLimit;
@@ -56,13 +56,19 @@ pub(in crate::cli) fn copy_to_syslog(mountpoint: &Path) -> Result<()> {
 pub(super) fn abort_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        report(panic);
+        // The standard report waits for the reader of stderr.
+        if outlet::of_stderr().is_none_or(outlet::Outlet::has_room) {
+            report(panic);
+        } else {
+            log::error!("{panic}");
+        }
         if !crate::sync::catches_panics() {
             let thread = std::thread::current();
             log::error!(
                 "the daemon ends because its thread {} has failed; please report this bug",
                 thread.name().unwrap_or("?")
             );
+            outlet::drain(outlet::LAST_WORDS_WAIT);
             std::process::abort();
         }
     }));
@@ -108,11 +114,9 @@ pub(in crate::cli) fn install(level: LevelFilter, file: Option<&File>) -> Result
         // The crate warns of ordinary events: a mount that is gone, a client that was killed.
         builder.filter_module("fuser", LevelFilter::Off);
     }
-    if let Some(file) = file {
-        let file =
-            file.try_clone().map_err(|e| Error::os("cannot duplicate the log file's descriptor", e))?;
-        builder.target(env_logger::Target::Pipe(Box::new(file)));
-    }
+    let file = file.map(File::try_clone).transpose();
+    let file = file.map_err(|e| Error::os("cannot duplicate the log file's descriptor", e))?;
+    builder.target(env_logger::Target::Pipe(Box::new(outlet::open(file))));
     builder.try_init().map_err(|e| Error::new(Kind::Invalid, format!("cannot start logging: {e}")))
 }
 

@@ -1,0 +1,186 @@
+//! Writes the log without waiting for its reader. A container runtime or the journal may stop reading.
+//!
+//! Other processes share the pipe, so it cannot be made non-blocking, and its room may go at any moment.
+//! A thread therefore does the writing. Whoever logs waits for that thread only while the pipe has room, so a
+//! line is normally out before the next statement runs.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::IsTerminal;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::FileType;
+use rustix::io::Errno;
+
+use crate::sync::spawn;
+
+/// Beyond this many waiting lines, the oldest are dropped.
+const MOST_LINES: usize = 1024;
+const ROOM_POLL: Duration = Duration::from_millis(10);
+/// How long an exit waits for a full pipe. The next daemon may be waiting for this one's end.
+pub(super) const EXIT_WAIT: Duration = Duration::from_millis(100);
+/// The same, if the last lines tell of a failure.
+pub(super) const LAST_WORDS_WAIT: Duration = Duration::from_secs(1);
+
+static STDERR: OnceLock<Outlet> = OnceLock::new();
+static LOG_FILE: OnceLock<Outlet> = OnceLock::new();
+
+/// A descriptor, and the lines that wait for it.
+#[derive(Default)]
+pub(super) struct Outlet {
+    /// `None` stands for stderr.
+    file: Option<File>,
+    queue: Mutex<Queue>,
+    emptied: Condvar,
+}
+
+#[derive(Default)]
+struct Queue {
+    lines: VecDeque<Vec<u8>>,
+    dropped: u64,
+    has_writer: bool,
+}
+
+impl Queue {
+    fn next(&mut self) -> Option<Vec<u8>> {
+        match std::mem::take(&mut self.dropped) {
+            0 => self.lines.pop_front(),
+            n => Some(format!("fencefs: {n} lines are lost here, because the log was not read\n").into()),
+        }
+    }
+}
+
+/// Returns the outlet of the log, which is `file` or else stderr. From now on [`of_stderr`] has one too.
+pub(super) fn open(file: Option<File>) -> &'static Outlet {
+    let stderr = STDERR.get_or_init(Outlet::default);
+    if file.is_some() { LOG_FILE.get_or_init(|| Outlet { file, ..Outlet::default() }) } else { stderr }
+}
+
+/// A command has none, and waits for its reader.
+pub(super) fn of_stderr() -> Option<&'static Outlet> {
+    STDERR.get()
+}
+
+/// Gives the waiting lines time to get out, before the process ends.
+pub(super) fn drain(patience: Duration) {
+    for outlet in [&LOG_FILE, &STDERR].into_iter().filter_map(OnceLock::get) {
+        outlet.deliver(patience);
+    }
+}
+
+impl Outlet {
+    fn descriptor(&self) -> BorrowedFd<'_> {
+        self.file.as_ref().map_or(rustix::stdio::stderr(), File::as_fd)
+    }
+
+    /// Asked for each line, because stderr changes when a daemon goes to the background.
+    fn has_reader(&self) -> bool {
+        let kind = rustix::fs::fstat(self.descriptor()).map(|stat| FileType::from_raw_mode(stat.st_mode));
+        matches!(kind, Ok(FileType::Fifo | FileType::Socket)) || self.descriptor().is_terminal()
+    }
+
+    /// Whether a write would return at once, if only with an error.
+    pub(super) fn has_room(&self) -> bool {
+        let mut polled = [PollFd::from_borrowed_fd(self.descriptor(), PollFlags::OUT)];
+        poll(&mut polled, Some(&Timespec::default())) == Ok(1)
+    }
+
+    pub(super) fn send(&'static self, line: &[u8]) {
+        if line.is_empty() || !self.has_reader() {
+            return self.write_out(line);
+        }
+        let mut queue = self.queue.lock();
+        if queue.lines.len() == MOST_LINES {
+            queue.lines.pop_front();
+            queue.dropped += 1;
+        }
+        queue.lines.push_back(line.to_vec());
+        drop(queue);
+        self.deliver(Duration::ZERO);
+    }
+
+    /// Waits until all lines are out, or the pipe is full and `patience` is over.
+    fn deliver(&'static self, patience: Duration) {
+        let deadline = Instant::now() + patience;
+        let mut queue = self.queue.lock();
+        if !queue.has_writer && !queue.lines.is_empty() {
+            queue.has_writer = spawn("fencefs-log", || self.write_queue()).is_ok();
+        }
+        while queue.has_writer || !queue.lines.is_empty() {
+            match self.has_room() {
+                false if Instant::now() >= deadline => return,
+                // The process is at its limit of tasks.
+                true if !queue.has_writer => self.write_out(&queue.next().unwrap_or_default()),
+                _ => _ = self.emptied.wait_for(&mut queue, ROOM_POLL),
+            }
+        }
+    }
+
+    /// The thread ends with its work, so that it keeps no privileges which the daemon gives up later.
+    fn write_queue(&self) {
+        let mut queue = self.queue.lock();
+        while let Some(line) = queue.next() {
+            MutexGuard::unlocked(&mut queue, || self.write_out(&line));
+        }
+        queue.has_writer = false;
+        self.emptied.notify_all();
+    }
+
+    /// A failure of the log has nowhere to be reported.
+    fn write_out(&self, mut bytes: &[u8]) {
+        while !bytes.is_empty() {
+            match rustix::io::write(self.descriptor(), bytes) {
+                Ok(written @ 1..) => bytes = &bytes[written..],
+                Err(Errno::INTR) => {}
+                _ => return,
+            }
+        }
+    }
+}
+
+impl std::io::Write for &'static Outlet {
+    fn write(&mut self, line: &[u8]) -> std::io::Result<usize> {
+        self.send(line);
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader};
+
+    use super::*;
+
+    #[test]
+    fn a_full_pipe_loses_the_oldest_lines_and_counts_them() {
+        const LINES: usize = 3 * MOST_LINES;
+        let (reader, writer) = rustix::pipe::pipe().unwrap();
+        rustix::pipe::fcntl_setpipe_size(&writer, 1).unwrap();
+        let outlet: &Outlet = Box::leak(Box::new(Outlet { file: Some(writer.into()), ..Outlet::default() }));
+        for number in 0..LINES {
+            outlet.send(format!("{number:0100}\n").as_bytes());
+        }
+        let mut lines = BufReader::new(File::from(reader)).lines().map(Result::unwrap);
+        let mut next = 0;
+        let mut gaps = 0;
+        while next < LINES {
+            let line = lines.next().unwrap();
+            if let Some(lost) = line.split(' ').nth(1) {
+                next += lost.parse::<usize>().unwrap();
+                gaps += 1;
+            } else {
+                assert_eq!(line.parse(), Ok(next));
+                next += 1;
+            }
+        }
+        assert!(gaps > 0);
+    }
+}
