@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::harness::{BINARY, each, each_with, fencefs, wait_until};
+use crate::harness::{BINARY, Builder, can_mount, each, each_with, fencefs, wait_until};
 use crate::removal::{PATIENCE, Stuck, requests, two_tenants, wait_complete};
 
 /// Twice what the longest of them is to wait.
@@ -134,4 +134,30 @@ fn two_tenants_again(m: &crate::harness::Mount, again: bool) {
     } else {
         two_tenants(m);
     }
+}
+
+/// The test notes the progress in the daemon's place. The second line of progress comes after the command's limit.
+#[test]
+fn a_command_names_a_scan_and_waits_while_it_advances() {
+    if !can_mount() {
+        return;
+    }
+    let m = Builder::new().arg("--watchdog=never").mount();
+    let link = m.scratch.join("link");
+    std::os::unix::fs::symlink(&m.mnt, &link).unwrap();
+    let said = m.scratch.join("said");
+    let stopped = Stopped::new(m.pid());
+    let mut command = Command::new(BINARY);
+    command.arg("status").arg(&link).stdout(Stdio::null()).stderr(fs::File::create(&said).unwrap());
+    let mut status = command.spawn().unwrap();
+    let mut count = 0;
+    let has_waited = wait_until(2 * LONGEST, || {
+        count += 1;
+        let note = format!("{count} records");
+        let flags = rustix::fs::XattrFlags::empty();
+        rustix::fs::setxattr(m.store.join("lock"), "user.fencefs.progress", note.as_bytes(), flags).unwrap();
+        fs::read_to_string(&said).unwrap().matches("scan or hand-over; records: ").count() >= 2
+    });
+    drop(stopped);
+    assert!(status.wait().unwrap().success() && has_waited, "{}", fs::read_to_string(&said).unwrap());
 }

@@ -48,6 +48,11 @@ fn read(lock: &Path) -> Option<(String, u64)> {
     Some((phase.replace(char::is_control, " "), count.parse().ok()?))
 }
 
+/// The phase and the count that a store's daemon has noted last.
+pub(crate) fn progress_of(store: &Path) -> Option<(String, u64)> {
+    read(&store.join(layout::LOCK))
+}
+
 /// Is told the phase and the count of a daemon's progress.
 pub(crate) type Tell<'a> = &'a mut dyn FnMut(&str, u64);
 

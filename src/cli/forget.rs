@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::print;
 use super::shared::control_client::ControlClient;
-use super::shared::patience::{ANSWER_WAIT, Task, ask};
+use super::shared::patience::{ANSWER_WAIT, Task, ask_patiently};
 use super::shared::{closing, mountpoint};
 use crate::control::removals::forget_at;
 use crate::error::Result;
@@ -35,7 +35,7 @@ pub(super) struct ForgetArgs {
 
 /// Forgets, through the daemon where one serves the store.
 pub(super) fn run(args: &ForgetArgs) -> Result<()> {
-    if ask(Task::Store, &args.place, ANSWER_WAIT)?.unwrap_or(false) {
+    if ask_patiently(Task::Store, &args.place, ANSWER_WAIT)?.unwrap_or(false) {
         let store = mountpoint::resolve_new(&args.place)?;
         closing::wait(&store, || forget_at(&args.place, args.storage))?;
     } else {

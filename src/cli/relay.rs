@@ -3,7 +3,7 @@
 use std::fs::{self, OpenOptions};
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -13,6 +13,7 @@ use serde_json::Value;
 use super::doctor::probe;
 use super::shared::patience::Task;
 use super::{Stop, draw};
+use crate::channels::lock_file;
 use crate::error::Result;
 use crate::format::layout;
 use crate::os::mountinfo;
@@ -42,6 +43,7 @@ pub(super) fn run(args: &RelayArgs) -> Result<(), Stop> {
         let set = |name: &str, value: &[u8]| set_on_fencefs(path, name, value).map(Value::from);
         let done = match args.task {
             Task::Control => return relay_lines(path),
+            Task::Progress => return relay_progress(path),
             Task::Status => file("status"),
             Task::Requests => file("requests"),
             Task::Fleet => file("fleet"),
@@ -90,6 +92,45 @@ fn relay_lines(mountpoint: &Path) -> Result<(), Stop> {
         })?;
     }
     Ok(())
+}
+
+/// At each line of input, tells the progress of the store behind `place` if that has changed.
+fn relay_progress(place: &Path) -> Result<(), Stop> {
+    let store = store_behind(place);
+    let read = || store.as_deref().and_then(lock_file::progress_of);
+    let mut last = read();
+    for _ in io::stdin().lines().map_while(|line| line.ok()) {
+        let note = read();
+        if note != last {
+            draw(&format!("reply {}\n", serde_json::json!(note)))?;
+            last = note;
+        }
+    }
+    Ok(())
+}
+
+/// The store of the mount that a path leads into. Nothing in that mount is looked up, since it does not answer.
+fn store_behind(place: &Path) -> Option<PathBuf> {
+    let mounts = mountinfo::read().ok()?;
+    let mut rest = std::path::absolute(place).ok()?;
+    let mut walked = PathBuf::new();
+    // The bound ends a circle of symbolic links.
+    for _ in 0..libc::PATH_MAX {
+        let mut components = rest.components();
+        match components.next()? {
+            Component::ParentDir => _ = walked.pop(),
+            name => walked.push(name),
+        }
+        rest = components.as_path().to_owned();
+        if let Some(mount) = mounts.iter().rfind(|m| m.is_fencefs() && m.mountpoint == walked) {
+            return Some(mount.source.clone());
+        }
+        if let Ok(target) = fs::read_link(&walked) {
+            walked.pop();
+            rest = target.join(rest);
+        }
+    }
+    None
 }
 
 /// Sets an attribute if the file is on a mount of ours, and returns whether it is. Another filesystem would take the attribute and

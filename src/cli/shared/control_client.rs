@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::mountpoint;
-use super::patience::{ANSWER_WAIT, Relay, Task, ask};
+use super::patience::{ANSWER_WAIT, Relay, Task, ask, ask_patiently};
 use crate::cli::{Stop, complain, print};
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo;
@@ -176,6 +176,11 @@ pub(in crate::cli) fn parse_status<T: DeserializeOwned>(text: &str) -> Result<T>
 
 /// The text of a virtual file of the mount.
 pub(in crate::cli) fn read(mountpoint: &Path, file: Task) -> Result<String> {
+    ask_patiently(file, mountpoint, ANSWER_WAIT)?.map_err(|e| no_mount(mountpoint, e))
+}
+
+/// Like [`read`], but does not wait for a scan.
+pub(in crate::cli) fn read_in_time(mountpoint: &Path, file: Task) -> Result<String> {
     ask(file, mountpoint, ANSWER_WAIT)?.map_err(|e| no_mount(mountpoint, e))
 }
 

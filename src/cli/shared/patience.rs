@@ -1,6 +1,8 @@
 //! How long a command waits for the daemon. A request that the daemon has taken, and does not answer, keeps whoever made it in the
 //! kernel, whatever signal comes. So a process of its own, the relay, does all that reads or writes a file of a mount, and the command
 //! ends without it.
+//!
+//! No daemon answers while it scans, loads or saves its store. A command shows that work, and waits while it advances.
 
 use std::ffi::OsStr;
 use std::io::{self, BufRead, BufReader, Write};
@@ -13,6 +15,7 @@ use std::time::{Duration, Instant};
 use clap::ValueEnum;
 use serde::de::DeserializeOwned;
 
+use super::progress::Progress;
 use crate::error::{Error, Kind, Result};
 use crate::os::other_process::OWN_PROGRAM;
 use crate::printable::shell_word;
@@ -55,6 +58,8 @@ pub(in crate::cli) enum Task {
     Disk,
     /// Tests what a user may do in a directory.
     Rights,
+    /// Reads from a store's lock file how far its daemon's start or stop is.
+    Progress,
 }
 
 /// What a relay says. The outer error is that it said nothing, and the inner one is what its call met.
@@ -66,6 +71,50 @@ pub(in crate::cli) struct Relay {
     words: Receiver<String>,
     /// An answer did not come. It may come yet, and would be taken for another's.
     is_behind: bool,
+    /// Whether progress in the store's start or stop renews a time limit.
+    awaits_store: bool,
+}
+
+/// Follows the start or stop of a mount's store. That takes a second relay, because the disk may hang.
+#[derive(Default)]
+struct StoreWork {
+    relay: Option<Relay>,
+    /// The phase and the count, if the work has been seen to advance and has not ended.
+    last: Option<(String, u64)>,
+    shown: Option<Progress>,
+}
+
+impl StoreWork {
+    /// Whether the work has advanced since the last call.
+    fn advances(&mut self, place: &Path) -> bool {
+        if self.relay.is_none() {
+            self.relay = Relay::start(Task::Progress, [place]).ok();
+        }
+        let Some(relay) = &mut self.relay else { return false };
+        let Some(word) = relay.say("").ok().and_then(|()| relay.words.try_iter().last()) else {
+            return false;
+        };
+        self.last = word.strip_prefix("reply ").and_then(|note| serde_json::from_str(note).ok());
+        true
+    }
+
+    fn show(&mut self) {
+        if let Some((phase, count)) = &self.last {
+            let work = format!("waiting for the store's scan or hand-over; {phase}");
+            self.shown.get_or_insert_with(Progress::new).update(&work, *count);
+        }
+    }
+
+    /// The error of a wait that ends during the work.
+    fn unfinished(&self, limit: Duration, place: &Path) -> Option<Error> {
+        let (phase, count) = self.last.as_ref()?;
+        let sentence = format!(
+            "{}: the daemon did not answer within {limit:?}, because it is in the store's scan or hand-over \
+             ({phase}: {count} so far); if that count stays the same, check the disk",
+            place.display()
+        );
+        Some(Error::new(Kind::NoAnswer, sentence))
+    }
 }
 
 impl Drop for Relay {
@@ -99,7 +148,7 @@ impl Relay {
         let said = BufReader::new(process.stdout.take().expect("stdout is piped"));
         let listen = move || said.lines().map_while(|line| line.ok()).try_for_each(|line| sender.send(line));
         std::thread::Builder::new().spawn(listen).map_err(failed)?;
-        Ok(Relay { process, words, is_behind: false })
+        Ok(Relay { process, words, is_behind: false, awaits_store: true })
     }
 
     /// Whether it still waits for the answer to an earlier question.
@@ -133,6 +182,7 @@ impl Relay {
         advances: &mut dyn FnMut() -> bool,
     ) -> Answer<String> {
         let mut since = Instant::now();
+        let mut work = StoreWork::default();
         let word = loop {
             let left = limit.saturating_sub(since.elapsed());
             match self.words.recv_timeout(left.min(PROGRESS_POLL)) {
@@ -140,7 +190,11 @@ impl Relay {
                 Err(RecvTimeoutError::Disconnected) => break "failed 0".to_owned(),
                 Err(RecvTimeoutError::Timeout) if left.is_zero() => {
                     self.is_behind = true;
-                    return Err(no_answer(limit, place));
+                    return Err(work.unfinished(limit, place).unwrap_or_else(|| no_answer(limit, place)));
+                }
+                Err(RecvTimeoutError::Timeout) if work.advances(place) && self.awaits_store => {
+                    work.show();
+                    since = Instant::now();
                 }
                 Err(RecvTimeoutError::Timeout) if advances() => since = Instant::now(),
                 Err(RecvTimeoutError::Timeout) => {}
@@ -154,11 +208,22 @@ impl Relay {
     }
 }
 
-/// Has a relay do one thing at `place`, and gives up after `limit`.
+/// Has a relay do one thing at `place`, and gives up after `limit`, also during a scan.
 ///
 /// # Errors
 /// [`Kind::NoAnswer`] then. What the relay met is within.
 pub(in crate::cli) fn ask<T: DeserializeOwned>(task: Task, place: &Path, limit: Duration) -> Answer<T> {
+    let mut relay = Relay::start(task, [place])?;
+    relay.awaits_store = false;
+    relay.hear(limit, place)
+}
+
+/// Like [`ask`], but waits for as long as the store's start or stop advances.
+pub(in crate::cli) fn ask_patiently<T: DeserializeOwned>(
+    task: Task,
+    place: &Path,
+    limit: Duration,
+) -> Answer<T> {
     Relay::start(task, [place])?.hear(limit, place)
 }
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use super::patience::{ANSWER_WAIT, Task, ask};
+use super::patience::{ANSWER_WAIT, Task, ask_patiently};
 use super::table::since;
 use crate::os::mountinfo;
 use crate::printable::{one_line, shell_word};
@@ -87,7 +87,7 @@ pub(in crate::cli) fn root_for_advice(place: &Path) -> String {
 }
 
 fn find_root(place: &Path) -> Option<PathBuf> {
-    let resolved = ask::<OsString>(Task::Resolve, place, ANSWER_WAIT).ok()?.ok()?;
+    let resolved = ask_patiently::<OsString>(Task::Resolve, place, ANSWER_WAIT).ok()?.ok()?;
     let mounts = mountinfo::read().ok()?;
     let own = mountinfo::containing(&mounts, Path::new(&resolved))?;
     let mut candidates = [own].into_iter().chain(&mounts);
