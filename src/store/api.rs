@@ -121,7 +121,7 @@ impl Store {
     #[cfg(all(test, feature = "failpoints"))]
     pub(crate) fn set_min_free_bytes(&self, bytes: u64) {
         let (size, min_free) = (self.quota_setting().0, DiskAmount::Bytes(bytes));
-        self.set_mount_sizes(MountSizes { size, kept_quota: None, min_free })
+        self.set_mount_sizes(MountSizes { size, kept_quota: None, min_free, min_free_inodes_percent: 0 })
     }
 
     /// Checks that there is room for a staged value to grow to `bytes`.

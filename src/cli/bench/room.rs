@@ -49,10 +49,13 @@ pub(super) fn measure(target: &Target, value_bytes: usize) -> Result<Room> {
     let min_free = min_free.map_or(0, |amount| amount.bytes_of(space.total_bytes));
     let floor = free_floor(&FsSpace { total_bytes: space.total_bytes.saturating_sub(min_free), ..space });
     let disk_bytes = (used + space.available_bytes).saturating_sub(min_free).saturating_sub(floor);
+    let min_free_inodes = status.option("--min-free-inodes").map(config::parse_percent).transpose()?;
+    let min_free_inodes = space.total_inodes / 100 * u64::from(min_free_inodes.unwrap_or(0));
+    let kept_inodes = free_inodes_floor(&space).saturating_add(min_free_inodes);
     let inodes = match space.total_inodes {
         // btrfs has no fixed number of inodes.
         0 => u64::MAX,
-        _ => files.saturating_add(space.available_inodes).saturating_sub(free_inodes_floor(&space)),
+        _ => files.saturating_add(space.available_inodes).saturating_sub(kept_inodes),
     };
 
     let bytes = value_bytes as u64 + OVERHEAD_BYTES;

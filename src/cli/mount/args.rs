@@ -115,6 +115,10 @@ pub(in crate::cli) struct MountArgs {
     /// evicts keys to keep this space free, and refuses writes that would use it [default: 0]
     #[arg(long, value_name = "SIZE|PERCENT", value_parser = config::parse_disk_amount, help_heading = QUOTA)]
     min_free: Option<DiskAmount>,
+    /// The share of the filesystem's inodes to leave for other programs, such as 10%. The daemon evicts keys
+    /// to keep these inodes free, and refuses new files that would use them [default: none]
+    #[arg(long, value_name = "PERCENT", value_parser = config::parse_percent, help_heading = QUOTA)]
+    min_free_inodes: Option<u8>,
     /// The policy that chooses which keys to evict. The policies that end in -chain evict the later blocks of
     /// a prompt before its earlier blocks
     #[arg(long, value_name = "POLICY", value_parser = OneOf(&PolicyName::NAMES), default_value = "mq-chain", help_heading = QUOTA)]
@@ -397,6 +401,9 @@ impl MountArgs {
         TenantMap::new(self.map_tenant.iter().map(|w| TenantRule::parse(w)).collect::<Result<Vec<_>>>()?)?;
         self.evict_options()?;
         self.min_free_bytes()?;
+        if self.min_free_inodes == Some(100) {
+            return Err(Error::new(Kind::Invalid, "--min-free-inodes of 100% leaves the store no inode"));
+        }
         self.quota.quota_on(|| self.disk_bytes()).map(drop)
     }
 
@@ -441,8 +448,12 @@ impl MountArgs {
     pub(super) fn daemon_settings(&self, continues: bool) -> Result<(StoreSettings, MountSizes)> {
         self.min_free_bytes()?;
         let size = self.quota.size.unwrap_or(DiskAmount::DEFAULT_QUOTA);
-        let sizes =
-            MountSizes { size, kept_quota: None, min_free: self.min_free.unwrap_or(DiskAmount::Bytes(0)) };
+        let sizes = MountSizes {
+            size,
+            kept_quota: None,
+            min_free: self.min_free.unwrap_or(DiskAmount::Bytes(0)),
+            min_free_inodes_percent: self.min_free_inodes.unwrap_or(0),
+        };
         let (mut settings, sizes) =
             (self.store_settings()?, if continues { sizes.continued(&self.store) } else { sizes });
         // Recovery and the declared tenants are checked against the kept quota.

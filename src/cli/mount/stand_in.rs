@@ -20,8 +20,12 @@ use crate::supervision::supervised;
 use crate::sync::spawn;
 
 /// The sizes of a stand-in. Its tmpfs is what limits it.
-pub(super) const SIZES: MountSizes =
-    MountSizes { size: DiskAmount::Bytes(MISSING_BYTES), kept_quota: None, min_free: DiskAmount::Bytes(0) };
+pub(super) const SIZES: MountSizes = MountSizes {
+    size: DiskAmount::Bytes(MISSING_BYTES),
+    kept_quota: None,
+    min_free: DiskAmount::Bytes(0),
+    min_free_inodes_percent: 0,
+};
 
 /// The time between two checks of a missing drive.
 const CHECK_PAUSE: Duration = Duration::from_secs(2);

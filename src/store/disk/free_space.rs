@@ -13,6 +13,25 @@ impl Disk {
         self.min_free_bytes.store(bytes, Ordering::Relaxed);
     }
 
+    pub(in crate::store) fn set_min_free_inodes_percent(&self, percent: u8) {
+        self.min_free_inodes_percent.store(percent.into(), Ordering::Relaxed);
+    }
+
+    /// The number of inodes that `--min-free-inodes` leaves to other programs.
+    pub(in crate::store) fn min_free_inodes(&self, space: &FsSpace) -> u64 {
+        space.total_inodes.saturating_mul(self.min_free_inodes_percent.load(Ordering::Relaxed)) / 100
+    }
+
+    /// Returns whether a new file would take one of the inodes that `--min-free-inodes` leaves free.
+    pub(in crate::store) fn is_at_min_free_inodes(&self) -> bool {
+        if self.min_free_inodes_percent.load(Ordering::Relaxed) == 0 {
+            return false;
+        }
+        let Ok(space) = self.data().space() else { return false };
+        // btrfs has no fixed number of inodes, and reports none.
+        space.total_inodes > 0 && space.available_inodes <= self.min_free_inodes(&space)
+    }
+
     /// Notes that a record was evicted. Some filesystems (btrfs) need a sync before its blocks show up as free.
     pub(in crate::store) fn note_evicted(&self) {
         self.late_space.note_evicted();

@@ -82,6 +82,8 @@ pub(super) struct Disk {
     late_space: LateSpace,
     /// The bytes that `--min-free` leaves to other programs.
     min_free_bytes: AtomicU64,
+    /// The percentage of the inodes that `--min-free-inodes` leaves to other programs.
+    min_free_inodes_percent: AtomicU64,
     read_ahead: Chore,
     ready: crate::sync::Mutex<ready_files::ReadyFiles>,
 }
@@ -100,6 +102,7 @@ impl Disk {
             health: Health::default(),
             late_space: Default::default(),
             min_free_bytes: Default::default(),
+            min_free_inodes_percent: Default::default(),
             read_ahead: Chore::new("fencefs-ahead"),
             ready: Default::default(),
             tenants,

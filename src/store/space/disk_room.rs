@@ -22,6 +22,7 @@ impl Capacity<'_> {
     /// closed, but on a nearly full disk the writes could fail before then. The value's length is unknown, so this makes
     /// room for two of the average size, and leaves the rest of the shortage to the keeper.
     pub(in crate::store) fn make_room_to_stage(&self, by: Evictor) -> Result<()> {
+        self.keep_min_free_inodes(by)?;
         if !self.disk.headroom().is_nearly_full() {
             return Ok(());
         }
@@ -37,6 +38,30 @@ impl Capacity<'_> {
             self.evict_from_disk(0, lacking, RoomFor::Writing, by);
         }
         Ok(())
+    }
+
+    /// Frees an inode for a new file if only those of `--min-free-inodes` are left, and fails if it cannot.
+    /// The keeper alone cannot keep them free, because it evicts neither pinned keys nor open files.
+    fn keep_min_free_inodes(&self, by: Evictor) -> Result<()> {
+        if !self.disk.is_at_min_free_inodes() {
+            return Ok(());
+        }
+        may_block("eviction")?;
+        self.wake_keeper();
+        self.sample_disk(0)?;
+        for attempt in 0..limits::ROOM_TRIES {
+            let has_freed = self.evict_keys(1 << attempt, by) > 0 || self.prune_shards() > 0;
+            if !self.disk.is_at_min_free_inodes() {
+                return Ok(());
+            }
+            if !has_freed {
+                break;
+            }
+        }
+        let why = "a new file was refused because --min-free-inodes keeps the last inodes of the store's \
+                   filesystem free; delete other files there, unpin keys, or lower --min-free-inodes";
+        self.errors.note_error(why.to_owned());
+        Err(self.no_space(why))
     }
 
     /// Evicts until the disk has room for an allocation of `bytes`. Fails without evicting if even evicting every

@@ -151,7 +151,8 @@ impl Capacity<'_> {
         // btrfs has no fixed number of inodes, and reports none.
         let free_inodes = if space.total_inodes == 0 { u64::MAX } else { space.available_inodes };
         self.state.most_disk_bytes.store(bytes, Ordering::Relaxed);
-        let keys = keys.saturating_add(free_inodes).saturating_sub(free_inodes_floor(&space));
+        let kept_inodes = free_inodes_floor(&space) + self.disk.min_free_inodes(&space);
+        let keys = keys.saturating_add(free_inodes).saturating_sub(kept_inodes);
         self.state.most_disk_keys.store(keys, Ordering::Relaxed);
         Ok(space)
     }

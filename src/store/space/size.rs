@@ -23,6 +23,7 @@ pub(crate) struct MountSizes {
     /// The quota that was set at run time, under an earlier daemon of this mount.
     pub(crate) kept_quota: Option<DiskAmount>,
     pub(crate) min_free: DiskAmount,
+    pub(crate) min_free_inodes_percent: u8,
 }
 
 impl MountSizes {
@@ -65,6 +66,7 @@ impl Capacity<'_> {
         let mut sizes = self.state.sizes.lock();
         (sizes.quota, sizes.option) = (mount.kept_quota.unwrap_or(mount.size), Some(mount.size));
         sizes.min_free = mount.min_free;
+        self.disk.set_min_free_inodes_percent(mount.min_free_inodes_percent);
         self.apply(&sizes);
         self.wake_keeper();
     }

@@ -74,7 +74,7 @@ const OPTIONS: &[(&str, Reach, Reload, Shown)] = &[
     ("tenant", Daemon, Fixed("--tenant", |old, new| old.tenant != new.tenant), Everybody),
     ("tenants coordinator coordinator-file log-file metrics-listen", Daemon, Changes, Host),
     ("attach-legacy legacy-fsdir map-tenant", Daemon, Changes, Host),
-    ("size max-keys high-watermark low-watermark min-free", Daemon, Changes, Everybody),
+    ("size max-keys high-watermark low-watermark min-free min-free-inodes", Daemon, Changes, Everybody),
     ("evict evict-queues evict-lifetime evict-ghosts order-interval", Daemon, Changes, Everybody),
     ("durability checksum direct-io defer-temp-files event-loops no-keep-awake", Daemon, Changes, Everybody),
     (
