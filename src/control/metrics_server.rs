@@ -4,7 +4,7 @@
 //! line. There is no authentication; who can reach the address may read.
 
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -36,13 +36,23 @@ pub struct Scrapes {
     thread: Option<JoinHandle<()>>,
 }
 
+/// `[::]` means every address of the host, so on a kernel without IPv6 it means `0.0.0.0`.
+fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    match TcpListener::bind(address) {
+        Err(e) if address.ip().is_unspecified() && e.raw_os_error() == Some(libc::EAFNOSUPPORT) => {
+            TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port()))
+        }
+        bound => bound,
+    }
+}
+
 impl Listener {
     /// Takes the address.
     ///
     /// # Errors
     /// What the system says, with the address.
     pub fn bind(address: SocketAddr) -> Result<Listener> {
-        let taken = TcpListener::bind(address).and_then(|listener| {
+        let taken = listen(address).and_then(|listener| {
             let address = listener.local_addr()?;
             Ok(Listener { listener, address })
         });
