@@ -6,7 +6,7 @@ import re
 import shutil
 
 import pytest
-from host import MIB, STORE_BYTES, TIMEOUT, TOOLS, run, wait_until
+from host import MIB, STORE_BYTES, TIMEOUT, TOOLS, mounts_below, run, wait_until
 from kubelet import capability, code, inline_handle
 
 PROVISIONED = {"storage.kubernetes.io/csiProvisionerIdentity": "1-csi.fencefs"}
@@ -125,3 +125,17 @@ def test_a_sub_path_outlasts_a_removal_and_other_volumes_keep_no_directory(node,
     kubelet.unpublish(volume, target)
     kubelet.delete(volume)
     assert list(node.tenants()) == [other]
+
+
+def test_kubelets_dead_sub_path_is_unmounted_after_a_new_mount(node, kubelet):
+    target = kubelet.publish(kubelet.create("a"), node.target("pod"))
+    foreign, sub_path = node.pods / "pod/foreign", node.pods / "pod/volume-subpaths/cache/engine/0"
+    (target / "part").mkdir()
+    for directory in (foreign, sub_path):
+        directory.mkdir(parents=True)
+        run("mount", "--bind", target / "part", directory)
+    node.daemon.terminate()
+    node.daemon.wait(TIMEOUT)
+    node.start_daemon()
+    wait_until(lambda: not mounts_below(sub_path))
+    assert mounts_below(foreign) == [foreign]

@@ -14,22 +14,35 @@ NOT_FOUND = 404, {"kind": "Status", "status": "Failure", "reason": "NotFound", "
 
 
 class Api(BaseHTTPRequestHandler):
-    """Lists one volume a page. `fault` maps a call's URL to a wrong reply."""
+    """Lists one volume a page, and has no claims. `fault` maps the URL of a list of volumes to a wrong reply."""
 
     def do_GET(self):
-        url, volumes = urlparse(self.path), self.server.volumes
-        if url.path.endswith("/persistentvolumes"):
-            at = int(parse_qs(url.query).get("continue", [0])[0])
-            metadata = {"continue": str(at + 1)} if at + 1 < len(volumes) else {}
-            page = [*volumes.values()][at : at + 1]
-            reply = 200, {"apiVersion": "v1", "kind": "PersistentVolumeList", "metadata": metadata, "items": page}
-        else:
-            found = volumes.get(url.path.rpartition("/")[2])
-            reply = (200, found) if found else NOT_FOUND
-        status, body = self.server.fault(self.path) or reply
+        self.server.requests.append(self.path)
+        query, of_volumes = parse_qs(urlparse(self.path).query), "/persistentvolumes?" in self.path
+        if "watch" in query:
+            self.watch(self.server.events if of_volumes else [], int(query["resourceVersion"][0]))
+            return
+        metadata = {"resourceVersion": str(len(self.server.events))}
+        volumes = [*self.server.volumes.values()] if of_volumes else []
+        at = int(query.get("continue", [0])[0])
+        metadata |= {"continue": str(at + 1)} if at + 1 < len(volumes) else {}
+        kind = "PersistentVolumeList" if of_volumes else "PersistentVolumeClaimList"
+        page = {"apiVersion": "v1", "kind": kind, "metadata": metadata, "items": volumes[at : at + 1]}
+        status, body = (of_volumes and self.server.fault(self.path)) or (200, page)
         self.send_response(status)
         self.end_headers()
         self.wfile.write(json.dumps(body).encode())
+
+    def watch(self, events, sent):
+        """A resource version is a number of events. A bookmark ends the watch."""
+        self.send_response(200)
+        self.end_headers()
+        while not self.server.closing.wait(0.02):
+            for event in events[sent:]:
+                self.wfile.write(json.dumps(event).encode() + b"\n")
+                sent += 1
+                if event["type"] in ("BOOKMARK", "ERROR"):
+                    return
 
     def log_message(self, *_):
         pass
@@ -39,11 +52,13 @@ class Api(BaseHTTPRequestHandler):
 def api(node):
     server = ThreadingHTTPServer(("127.0.0.1", 0), Api)
     server.volumes, server.fault = {}, lambda _: None
+    server.events, server.requests, server.closing = [], [], threading.Event()
     threading.Thread(target=server.serve_forever, args=[0.01]).start()
     clusters = [{"name": "test", "cluster": {"server": f"http://127.0.0.1:{server.server_port}"}}]
     config = {"current-context": "test", "contexts": [{"name": "test", "context": {"cluster": "test"}}], "clusters": clusters}
     (node.root / "kubeconfig").write_text(json.dumps(config))
     yield server
+    server.closing.set()
     server.shutdown()
     server.server_close()
 
@@ -64,6 +79,12 @@ def create(kubelet, name, size=4 * MIB, **parameters):
 def provide(api, name, handle, size="4Mi"):
     spec = {"capacity": {"storage": size}, "csi": {"driver": "csi.fencefs", "volumeHandle": handle}}
     api.volumes[name] = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec}
+    announce(api, "MODIFIED", api.volumes[name])
+
+
+def announce(api, change, volume):
+    metadata = volume["metadata"] | {"resourceVersion": str(len(api.events) + 1)}
+    api.events.append({"type": change, "object": volume | {"metadata": metadata}})
 
 
 def publish(kubelet, handle, target):
@@ -98,7 +119,7 @@ def test_pods_share_a_tenant_that_follows_its_volume_in_kubernetes(node, api, ku
     provide(api, "restored-a", handle, "1288490188800m")
     wait_until(lambda: node.tenants()[handle]["quota_bytes"] == 1288490189)
 
-    del api.volumes["restored-a"]
+    announce(api, "DELETED", api.volumes.pop("restored-a"))
     # The second growth is seen in a round that began after the deletion.
     for size in (5, 6):
         provide(api, "restored-b", neighbour, f"{size}Mi")
@@ -109,13 +130,36 @@ def test_pods_share_a_tenant_that_follows_its_volume_in_kubernetes(node, api, ku
     assert not node.disk_holds(b"value of a") and node.disk_holds(b"value of b") and local in node.tenants()
 
 
+def watches(api):
+    return [url for url in api.requests if "watch=" in url]
+
+
+def test_the_driver_asks_again_only_when_a_watch_has_ended(node, api, kubelet):
+    handle = used_volume(node, api, kubelet, "a")
+    wait_until(lambda: len(watches(api)) == 2)
+    api.requests.clear()
+    announce(api, "BOOKMARK", api.volumes["restored-a"])
+    provide(api, "restored-a", handle, "5Mi")
+    wait_until(lambda: node.tenants()[handle]["quota_bytes"] == 5 * MIB)
+    assert api.requests == watches(api) and len(api.requests) == 1
+
+    api.volumes["restored-a"]["spec"]["capacity"] = {"storage": "6Mi"}
+    api.events.append({"type": "ERROR", "object": {"kind": "Status", "reason": "Expired", "code": 410}})
+    wait_until(lambda: node.tenants()[handle]["quota_bytes"] == 6 * MIB)
+
+
 def test_no_failed_call_deletes_a_tenant(node, api, kubelet):
     handles = [used_volume(node, api, kubelet, name) for name in "ab"]
     for handle, name in zip(handles, "ab", strict=True):
         kubelet.unpublish(handle, node.target(name))
 
+    # The driver's copy now lacks the volumes, as it does while a watch lags.
+    wait_until(lambda: len(watches(api)) == 2)
+    for volume in api.volumes.values():
+        announce(api, "DELETED", volume)
+
     def of_lists(reply, marker="?"):
-        return lambda url: (reply if marker in url else None) if "?" in url else NOT_FOUND
+        return lambda url: reply if marker in url else None
 
     faults = [
         lambda _: NOT_FOUND,

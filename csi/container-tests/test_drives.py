@@ -117,3 +117,21 @@ def test_several_devices_become_one_array_that_is_found_again(on_node, tmp_path)
         cat calls
     """
     assert on_node(MDADM + script).split() == ["--create", "--assemble", "--assemble", "--stop"]
+
+
+def test_erasing_fails_while_the_drive_is_not_mounted(on_node):
+    on_node("""
+        mkfs.ext4 -q $A; mkdir $D; mount $A $D; mkdir $D/store; touch $D/store/lock; umount $D
+        refuses 'cannot be erased' erase-node $D --mount-parent $PWD/parent
+        mount -t tmpfs none /etc; echo "$A $D ext4 nofail" >/etc/fstab
+        refuses 'cannot be erased' erase-node $D
+        mount $A $D; $CSI erase-node $D --mount-parent $PWD/parent; $CSI erase-node $D; [ ! -e $D/store ]
+    """)
+
+
+def test_a_device_is_erased_although_a_container_has_a_copy_of_its_mount(on_node):
+    on_node("""
+        $CSI prepare-node $D --device $A
+        mkfifo started; unshare --mount sh -c 'echo >started; exec sleep 600' >/dev/null 2>&1 & read -r <started
+        $CSI erase-node $D --device $A; is_blank $A
+    """)

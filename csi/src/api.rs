@@ -1,35 +1,55 @@
 //! The Kubernetes API, as far as shared claims need it. Every call blocks its thread, and reads the current state, not a cache.
 
-use std::collections::HashMap;
+use std::fmt::Debug;
 use std::path::Path;
+use std::pin::pin;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use kube::api::{ListParams, Patch, PatchParams};
+use futures_util::StreamExt;
+use k8s_openapi::api::core::v1::{Event, EventSource, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{
+    DeleteParams, ListParams, ObjectMeta, Patch, PatchParams, PostParams, Preconditions, WatchEvent,
+    WatchParams,
+};
 use kube::config::{KubeConfigOptions, Kubeconfig};
-use kube::{Api, Client, Config, ResourceExt};
+use kube::{Api, Client, Config, Resource, ResourceExt};
+use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::runtime::Handle;
 use tonic::Status;
 
 use crate::error::Result;
-use crate::parameters::parse_size;
+use crate::objects::{BoundClaim, Name, STORAGE, Volume, name_of};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The API server sends a bookmark about every minute, so a watch that is silent for this long may be cut off.
+const LONGEST_SILENCE: Duration = Duration::from_secs(10 * 60);
 const PAGE_ENTRIES: u32 = 500;
-const STORAGE: &str = "storage";
+const NOT_FOUND: u16 = 404;
+const CONFLICT: u16 = 409;
+const GONE: u16 = 410;
 
+#[derive(Clone)]
 pub(crate) struct Kubernetes {
     client: Client,
     runtime: Handle,
 }
 
-/// A PersistentVolume of a CSI driver.
-pub(crate) struct Volume(PersistentVolume);
+/// A kind of object that can be listed and watched.
+pub(crate) trait Object:
+    Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + 'static
+{
+}
 
-/// The claim that a [`Volume`] is bound to.
-pub(crate) struct Claim(PersistentVolumeClaim);
+impl<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + 'static> Object for K {}
+
+pub(crate) struct Change<K> {
+    pub(crate) name: Name,
+    /// `None` if the object was deleted.
+    pub(crate) object: Option<K>,
+}
 
 impl Kubernetes {
     /// Without a `kubeconfig` it uses the pod's service account. `~/.kube/config` is never read: it may name another cluster.
@@ -64,72 +84,135 @@ impl Kubernetes {
         Api::all(self.client.clone())
     }
 
-    /// The names of all PersistentVolumes, by volume handle. Only this complete list proves that a volume is gone: a proxy can answer
-    /// a single name with 404 too.
-    pub(crate) fn volume_names(&self) -> Result<HashMap<String, String>> {
-        let (mut names, mut pages) = (HashMap::new(), ListParams::default().limit(PAGE_ENTRIES));
+    /// Visits all objects of a kind, and returns the list's resource version. Only such a complete list proves
+    /// that an object is gone: a proxy can answer a single name with 404 too.
+    pub(crate) fn list<K: Object>(&self, mut visit: impl FnMut(K)) -> Result<String> {
+        let action = format!("list the {}", K::plural(&()));
+        let objects = Api::<K>::all(self.client.clone());
+        let mut pages = ListParams::default().limit(PAGE_ENTRIES);
         loop {
-            let page = self.call("list the PersistentVolumes", self.volumes().list(&pages))?;
-            if page.types.kind != "PersistentVolumeList" {
-                return Err(Status::unavailable(
-                    "cannot list the PersistentVolumes: the answer is no such list",
-                ));
+            let page = self.call(&action, objects.list(&pages))?;
+            if page.types.kind != format!("{}List", K::kind(&())) {
+                return Err(Status::unavailable(format!("cannot {action}: the answer is no such list")));
             }
-            let volumes = page.items.into_iter().map(Volume);
-            names.extend(
-                volumes.filter_map(|volume| Some((volume.handle()?.to_owned(), volume.0.name_any()))),
-            );
+            for object in page.items {
+                visit(object);
+            }
             pages.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
             if pages.continue_token.is_none() {
-                return Ok(names);
+                return Ok(page.metadata.resource_version.unwrap_or_default());
             }
         }
     }
 
-    pub(crate) fn volume(&self, name: &str) -> Result<Option<Volume>> {
-        Ok(self.call(&format!("read the PersistentVolume {name}"), self.volumes().get_opt(name))?.map(Volume))
-    }
-
-    /// `None` unless the volume and its claim are bound to each other.
-    pub(crate) fn claim_of(&self, Volume(volume): &Volume) -> Result<Option<Claim>> {
-        let bound = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
-        let Some((namespace, name)) = bound.and_then(|to| to.namespace.as_ref().zip(to.name.as_ref())) else {
-            return Ok(None);
-        };
-        let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), namespace);
-        let claim = self.call(&format!("read the claim {namespace}/{name}"), claims.get_opt(name))?;
-        let is_bound = |claim: &PersistentVolumeClaim| {
-            claim.spec.as_ref().is_some_and(|spec| spec.volume_name == volume.metadata.name)
-                && claim.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Bound"))
-        };
-        Ok(claim.filter(is_bound).map(Claim))
-    }
-
-    /// Writes the size that a claim asks for into its status and its volume, if they have less. Several nodes may do so at once.
-    ///
-    /// The claim goes first: while its volume is the larger one, kubelet expects a filesystem to resize.
-    pub(crate) fn confirm_size(&self, volume: &Volume, claim: &Claim) -> Result<()> {
-        let (Some(size), options) = (claim.request(), PatchParams::default()) else { return Ok(()) };
-        let capacity = json!({"capacity": {STORAGE: size}});
-        if bytes(claim.capacity()) < claim.requested_bytes() {
-            let (namespace, name) = (claim.0.namespace().unwrap_or_default(), claim.0.name_any());
-            let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), &namespace);
-            let patch =
-                json!({"metadata": {"resourceVersion": claim.0.resource_version()}, "status": capacity});
-            let action = format!("record the new size of the claim {namespace}/{name}");
-            self.call(&action, unless_overtaken(claims.patch_status(&name, &options, &Patch::Merge(patch))))?;
+    /// Visits the changes since `version`, for at most `time`. Returns the version from which the next watch
+    /// goes on, or `None` if the server has forgotten those changes and a new list is needed.
+    pub(crate) fn watch<K: Object>(
+        &self,
+        mut version: String,
+        time: Duration,
+        mut visit: impl FnMut(Change<K>),
+    ) -> Result<Option<String>> {
+        let action = format!("watch the {}", K::plural(&()));
+        let failed = |e| Status::unavailable(format!("cannot {action}: {}", explain(&e)));
+        let options = WatchParams::default().timeout(time.as_secs() as u32);
+        let objects = Api::<K>::all(self.client.clone());
+        let mut events = pin!(self.call(&action, objects.watch(&options, &version))?);
+        loop {
+            let next = async { tokio::time::timeout(LONGEST_SILENCE, events.next()).await };
+            let Ok(Some(event)) = self.runtime.block_on(next) else { return Ok(Some(version)) };
+            match event.map_err(failed)? {
+                WatchEvent::Added(object) | WatchEvent::Modified(object) => {
+                    version = object.resource_version().unwrap_or(version);
+                    visit(Change { name: name_of(&object), object: Some(object) });
+                }
+                WatchEvent::Deleted(object) => {
+                    version = object.resource_version().unwrap_or(version);
+                    visit(Change { name: name_of(&object), object: None });
+                }
+                WatchEvent::Bookmark(bookmark) => version = bookmark.metadata.resource_version,
+                WatchEvent::Error(status) if status.code == GONE => return Ok(None),
+                WatchEvent::Error(status) => return Err(failed(kube::Error::Api(status))),
+            }
         }
-        if volume.capacity_bytes() < claim.requested_bytes() {
-            let name = volume.0.name_any();
-            let patch =
-                json!({"metadata": {"resourceVersion": volume.0.resource_version()}, "spec": capacity});
-            let action = format!("record the new size of the PersistentVolume {name}");
-            self.call(
-                &action,
-                unless_overtaken(self.volumes().patch(&name, &options, &Patch::Merge(patch))),
-            )?;
+    }
+
+    /// Makes a change that others may make too, and logs it. If another was first, the caller's next round sees
+    /// whether anything is left to do.
+    fn write<T>(&self, action: &str, write: impl Future<Output = kube::Result<T>>) -> Result<()> {
+        self.call(action, async {
+            match write.await {
+                Err(kube::Error::Api(status)) if [CONFLICT, NOT_FOUND].contains(&status.code) => Ok(()),
+                written => written.map(|_| log::info!("done: {action}")),
+            }
+        })
+    }
+
+    pub(crate) fn create_volume(&self, volume: &PersistentVolume) -> Result<()> {
+        let action = format!("create the PersistentVolume {}", volume.name_any());
+        self.write(&action, self.volumes().create(&PostParams::default(), volume))
+    }
+
+    /// Deletes the volume unless it has changed, as when an operator has just set it to `Retain`.
+    pub(crate) fn delete_volume(&self, volume: &Volume) -> Result<()> {
+        let unchanged = Preconditions { resource_version: volume.version.clone(), uid: None };
+        let options = DeleteParams::default().preconditions(unchanged);
+        let action = format!("delete the PersistentVolume {}", volume.name);
+        self.write(&action, self.volumes().delete(&volume.name, &options))
+    }
+
+    /// Removes a finalizer from a volume that is being deleted.
+    pub(crate) fn remove_finalizer(&self, volume: &Volume, finalizer: &str) -> Result<()> {
+        let others: Vec<_> = volume.waits_for.iter().flatten().filter(|name| *name != finalizer).collect();
+        let patch = json!({"metadata": {"resourceVersion": volume.version, "finalizers": others}});
+        let action = format!("remove a finalizer from the PersistentVolume {}", volume.name);
+        self.write(&action, self.volumes().patch(&volume.name, &PatchParams::default(), &Patch::Merge(patch)))
+    }
+
+    /// Writes the size that a claim asks for into its status and its volume, if they have less.
+    ///
+    /// The volume waits for a later call, which sees the claim's new status: while the volume is the larger
+    /// one, kubelet expects a filesystem to resize.
+    pub(crate) fn confirm_size(&self, volume: &Volume, claim: &BoundClaim) -> Result<()> {
+        let options = PatchParams::default();
+        let capacity = json!({"capacity": {STORAGE: claim.request}});
+        if claim.capacity_bytes < claim.requested_bytes() {
+            let (namespace, name) = &claim.name;
+            let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), namespace);
+            let patch = json!({"metadata": {"resourceVersion": claim.version}, "status": capacity});
+            let action = format!("record the new size of the claim {namespace}/{name}");
+            self.write(&action, claims.patch_status(name, &options, &Patch::Merge(patch)))?;
+        } else if volume.capacity_bytes < claim.requested_bytes() {
+            let patch = json!({"metadata": {"resourceVersion": volume.version}, "spec": capacity});
+            let action = format!("record the new size of the PersistentVolume {}", volume.name);
+            self.write(&action, self.volumes().patch(&volume.name, &options, &Patch::Merge(patch)))?;
         }
         Ok(())
+    }
+
+    /// Adds an event to a claim that says why it gets no volume.
+    pub(crate) fn report_refusal(
+        &self,
+        claim: &PersistentVolumeClaim,
+        driver: &str,
+        why: &str,
+    ) -> Result<()> {
+        let (namespace, name) = name_of(claim);
+        let now = Time(Timestamp::now());
+        let event = Event {
+            metadata: ObjectMeta { generate_name: Some("fencefs-".into()), ..Default::default() },
+            involved_object: claim.object_ref(&()),
+            type_: Some("Warning".into()),
+            reason: Some("ProvisioningFailed".into()),
+            message: Some(why.into()),
+            source: Some(EventSource { component: Some(driver.into()), host: None }),
+            first_timestamp: Some(now.clone()),
+            last_timestamp: Some(now),
+            ..Default::default()
+        };
+        let events = Api::<Event>::namespaced(self.client.clone(), &namespace);
+        let action = format!("add an event to the claim {namespace}/{name}");
+        self.write(&action, events.create(&PostParams::default(), &event))
     }
 }
 
@@ -140,45 +223,4 @@ fn explain(error: &kube::Error) -> String {
         return causes.last().map(ToString::to_string).unwrap_or_default();
     };
     format!("{} (status {})", status.message.trim(), status.code)
-}
-
-/// Ignores the conflict with another node's change. The next round sees whether anything is left to do.
-async fn unless_overtaken<T>(patch: impl Future<Output = kube::Result<T>>) -> kube::Result<()> {
-    match patch.await {
-        Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
-        patched => patched.map(drop),
-    }
-}
-
-impl Volume {
-    pub(crate) fn handle(&self) -> Option<&str> {
-        Some(&self.0.spec.as_ref()?.csi.as_ref()?.volume_handle)
-    }
-
-    pub(crate) fn capacity_bytes(&self) -> u64 {
-        bytes(self.0.spec.as_ref().and_then(|spec| spec.capacity.as_ref()?.get(STORAGE)))
-    }
-}
-
-impl Claim {
-    fn request(&self) -> Option<&Quantity> {
-        self.0.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get(STORAGE)
-    }
-
-    fn capacity(&self) -> Option<&Quantity> {
-        self.0.status.as_ref()?.capacity.as_ref()?.get(STORAGE)
-    }
-
-    pub(crate) fn requested_bytes(&self) -> u64 {
-        bytes(self.request())
-    }
-}
-
-/// 0 for a size that is missing or unreadable. The API server writes a fraction such as `1.2Gi` in thousandths of a byte.
-fn bytes(quantity: Option<&Quantity>) -> u64 {
-    let Some(Quantity(text)) = quantity else { return 0 };
-    match text.strip_suffix('m') {
-        Some(thousandths) => thousandths.parse::<u64>().map_or(0, |number| number.div_ceil(1000)),
-        None => parse_size(text).unwrap_or(0),
-    }
 }

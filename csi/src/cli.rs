@@ -10,8 +10,11 @@ use std::{fs, io, thread};
 
 use clap::{Args, Parser, Subcommand};
 use rustix::fs::Mode;
+use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::api::Kubernetes;
+use crate::binder::Binder;
 use crate::driver::{Bell, Driver, VolumeLocks};
 use crate::error::{LastingFailures, Result, missing, os_error};
 use crate::shared::SharedClaims;
@@ -49,6 +52,18 @@ enum Command {
     },
     /// Delete the store in the node's DIRECTORY once its daemon has exited, and make the devices blank again
     EraseNode(NodeDrive),
+    /// Create, enlarge and delete the PersistentVolumes of shared claims. This needs no mount, so it can run on
+    /// any node
+    BindClaims {
+        /// The driver's name, as in the StorageClass objects
+        #[arg(long, value_name = "NAME", default_value = "csi.fencefs", value_parser = parse_name)]
+        driver_name: String,
+        /// A kubeconfig file for the cluster [default: use the pod's service account]
+        #[arg(long, value_name = "FILE")]
+        kubeconfig: Option<PathBuf>,
+    },
+    /// Do nothing until SIGTERM. The chart runs this in the pod that reserves the daemon's memory
+    Idle,
     /// Copy the Python package with the engines' adapters into DIRECTORY
     CopyAdapters {
         /// Where to copy the package: a volume that the engine has in its PYTHONPATH
@@ -129,7 +144,8 @@ struct Serve {
     /// As in Kubernetes, Gi uses powers of 1024 and G powers of 1000
     #[arg(long, value_name = "SIZE", default_value = "10Gi", value_parser = parameters::parse_size)]
     max_inline_size: u64,
-    /// How often to ask Kubernetes whether a shared claim that this node has served was enlarged or deleted
+    /// How often to check whether a shared claim that this node has served was enlarged or deleted. The
+    /// driver watches the claims, so a check that finds no change sends no request to Kubernetes
     #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..))]
     claim_check_interval: u32,
     /// A kubeconfig file for the cluster that is asked about shared claims [default: use the pod's service
@@ -169,6 +185,10 @@ pub fn run() -> ExitCode {
     let done = match args.command {
         Some(Command::PrepareNode { drive, may_fail }) => drive.prepare(may_fail),
         Some(Command::EraseNode(drive)) => drive.erase(),
+        Some(Command::BindClaims { driver_name, kubeconfig }) => {
+            bind_claims(driver_name, kubeconfig.as_deref())
+        }
+        Some(Command::Idle) => new_runtime().and_then(run_until_signal),
         Some(Command::CopyAdapters { directory, from }) => adapters::copy(&from, &directory),
         None => args.serve.ok_or_else(|| missing("--endpoint")).and_then(start),
     };
@@ -179,6 +199,46 @@ pub fn run() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn new_runtime() -> Result<Runtime> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|e| os_error("cannot start the event loop", e))
+}
+
+/// Catches SIGTERM and SIGINT from now on, and returns a future that waits for either. A container's process 1
+/// gets only the signals that it catches.
+fn stop_signal() -> io::Result<impl Future<Output = ()>> {
+    let mut signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
+    Ok(poll_fn(move |context| match signals.iter_mut().any(|signal| signal.poll_recv(context).is_ready()) {
+        true => Poll::Ready(()),
+        false => Poll::Pending,
+    }))
+}
+
+fn run_until_signal(runtime: Runtime) -> Result<()> {
+    let stopped = runtime.block_on(async {
+        stop_signal().map_err(|e| os_error("cannot catch signals", e))?.await;
+        Ok(())
+    });
+    leave_running(runtime);
+    stopped
+}
+
+/// Leaves the runtime to the end of the process. Other threads wait on its timers, which panic after a shutdown.
+fn leave_running(runtime: Runtime) {
+    std::mem::forget(runtime);
+}
+
+fn bind_claims(driver_name: String, kubeconfig: Option<&Path>) -> Result<()> {
+    let runtime = new_runtime()?;
+    let api = Kubernetes::connect(kubeconfig, runtime.handle().clone())?;
+    let binder = Binder::start(api, driver_name)?;
+    thread::Builder::new()
+        .name("binder".into())
+        .spawn(move || binder.run())
+        .map_err(|e| os_error("cannot start a thread", e))?;
+    run_until_signal(runtime)
 }
 
 fn start(args: Serve) -> Result<()> {
@@ -196,30 +256,23 @@ fn start(args: Serve) -> Result<()> {
         shared_claims_due: Bell::default(),
     });
     let failed = |e| os_error(format!("cannot serve at {}", args.endpoint.display()), e);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
-    let (claims, of_claims) =
-        (SharedClaims::new(args.kubeconfig, runtime.handle().clone()), Arc::clone(&driver));
+    let runtime = new_runtime()?;
     let interval = Duration::from_secs(args.claim_check_interval.into());
-    thread::Builder::new()
-        .name("shared".into())
-        .spawn(move || claims.watch(&of_claims, interval))
-        .map_err(failed)?;
+    let claims = SharedClaims::new(args.kubeconfig, runtime.handle().clone(), interval);
+    let of_claims = Arc::clone(&driver);
+    thread::Builder::new().name("shared".into()).spawn(move || claims.watch(&of_claims)).map_err(failed)?;
     let served = runtime.block_on(serve_until_signal(&args.endpoint, driver));
     // A call may be waiting for a hung daemon. Its caller repeats it with the next driver.
-    runtime.shutdown_background();
+    leave_running(runtime);
     served.map_err(failed)
 }
 
 async fn serve_until_signal(socket: &Path, driver: Arc<Driver>) -> io::Result<()> {
-    let mut signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
+    let stopped = stop_signal()?;
     let listener = server::listen(socket).await?;
     log::info!("serving {} at {}", driver.mountpoint.display(), socket.display());
     tokio::spawn(server::serve(listener, Arc::clone(&driver)));
     thread::Builder::new().name("repair".into()).spawn(move || repair::watch(&driver))?;
-    poll_fn(|context| match signals.iter_mut().any(|signal| signal.poll_recv(context).is_ready()) {
-        true => Poll::Ready(()),
-        false => Poll::Pending,
-    })
-    .await;
+    stopped.await;
     fs::remove_file(socket)
 }

@@ -97,6 +97,9 @@ pub(crate) fn erase(directory: &Path, devices: &[PathBuf], mount_parent: Option<
         mount(&device, directory).map_err(failed)?;
     }
     let (store, mountpoint) = (directory.join(STORE), mount_parent.unwrap_or(directory).join(MOUNTPOINT));
+    if devices.is_empty() {
+        require_drive(directory, mount_parent.is_some())?;
+    }
     let lock = wait_for_daemon(&store, &mountpoint).map_err(failed)?;
     delete_store(&store).and_then(|()| delete_mountpoint(&mountpoint)).map_err(failed)?;
     drop(lock);
@@ -110,11 +113,36 @@ pub(crate) fn erase(directory: &Path, devices: &[PathBuf], mount_parent: Option<
         }
         rustix::mount::unmount(directory, UnmountFlags::empty()).map_err(|e| failed(e.into()))?;
     }
-    devices::wipe(&devices)?;
+    // Removing the directory also ends the copies of its mount in other containers, which keep a device busy.
     if let Err(e) = fs::remove_dir(directory) {
         log::debug!("{at} stays: {e}");
     }
+    devices::wipe(&devices)?;
     log::info!("no store is left in {at}");
+    Ok(())
+}
+
+/// Fails if the store may be on a drive that is not mounted. `has_own_drive` says that one belongs at
+/// `directory`. Otherwise only the node's fstab can tell.
+fn require_drive(directory: &Path, has_own_drive: bool) -> Result<()> {
+    let fstab = fs::read_to_string("/etc/fstab").unwrap_or_default();
+    let mut expected = Vec::new();
+    if has_own_drive {
+        expected.push(directory);
+    } else if !directory.join(STORE).exists() {
+        let entries = fstab.lines().filter(|line| !line.trim_start().starts_with('#'));
+        let mountpoints = entries.filter_map(|line| line.split_whitespace().nth(1)).map(Path::new);
+        expected.extend(mountpoints.filter(|at| at.parent().is_some() && directory.starts_with(at)));
+    }
+    for mountpoint in expected {
+        if mounted_at(mountpoint)?.is_none() {
+            return Err(Status::failed_precondition(format!(
+                "no drive is mounted at {}, so its store cannot be erased: mount the drive, or take this node \
+                 out of the chart's nodeSelector if the drive is gone for good",
+                mountpoint.display()
+            )));
+        }
+    }
     Ok(())
 }
 

@@ -9,10 +9,12 @@
 //! | `cli` | options and process lifetime |
 //! | `server` | the socket, and routing gRPC calls to functions |
 //! | `identity`, `controller`, `node`, `repair` | the three CSI services; rebinding after the mount was replaced |
+//! | `binder` | the PersistentVolumes of shared claims, for the whole cluster |
 //! | `shared`, `sub_paths`, `publication` | resizing and clearing shared claims; a pod's `subPath`; making a lost volume again |
 //! | `drive`, `adapters` | the commands of the chart's and the engines' init containers |
+//! | `mirror`, `new_volume` | watched copies of Kubernetes objects; the volume for a shared claim |
 //! | `api`, `devices` | the Kubernetes API; blank drives |
-//! | `driver` | settings and per-volume locks |
+//! | `driver`, `objects` | settings and per-volume locks; what is kept of volumes and claims |
 //! | `cache`, `capability` | tenants of the mount; supported access modes |
 //! | `bind`, `group`, `parameters` | bind mounts; a pod's `fsGroup`; volume parameters |
 //! | `control`, `mount_table`, `volume_id` | the control file; /proc/self/mountinfo; tenant names |
@@ -34,6 +36,7 @@
 mod adapters;
 mod api;
 mod bind;
+mod binder;
 mod cache;
 mod capability;
 mod cli;
@@ -46,8 +49,11 @@ mod error;
 mod group;
 mod identity;
 mod messages;
+mod mirror;
 mod mount_table;
+mod new_volume;
 mod node;
+mod objects;
 mod parameters;
 mod publication;
 mod repair;

@@ -1,5 +1,8 @@
 //! Follows the mount table, and rebinds published volumes after the store was mounted anew. The old bind mounts are dead, and kubelet
 //! does not publish twice.
+//!
+//! For each volume, one dead mount stays below the new one until the pod ends. With passthrough, files that were
+//! open for reading stay readable. Other open files and working directories stay dead.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,7 +13,7 @@ use crate::driver::Driver;
 use crate::error::{LastingFailures, Result};
 use crate::mount_table::{Changes, MountTable};
 use crate::publication::Publication;
-use crate::sub_paths::SubPaths;
+use crate::sub_paths::{self, SubPaths};
 use crate::volume_id::VolumeId;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -37,9 +40,16 @@ pub(crate) fn watch(driver: &Driver) -> ! {
 }
 
 fn rebind_all(driver: &Driver, table: &MountTable) -> Vec<Result<()>> {
-    let dead = table.store_at(&driver.mountpoint).into_iter().flat_map(|live| table.superseded_by(live));
-    dead.filter_map(|mount| Some(rebind(driver, &VolumeId::parse(mount.directory.as_ref()?)?, &mount.path)))
-        .collect()
+    let Some(live) = table.store_at(&driver.mountpoint) else { return Vec::new() };
+    let mut results = Vec::new();
+    for dead in table.superseded_by(live) {
+        if let Some(id) = dead.directory.as_deref().and_then(VolumeId::parse) {
+            results.push(rebind(driver, &id, &dead.path));
+        } else if sub_paths::is_kubelets(dead) {
+            results.push(sub_paths::release(dead, live));
+        }
+    }
+    results
 }
 
 fn rebind(driver: &Driver, id: &VolumeId, target: &Path) -> Result<()> {

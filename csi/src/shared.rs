@@ -1,48 +1,55 @@
 //! Keeps this node's tenants of shared claims in step with Kubernetes: a larger claim raises the quota, and a deleted one is cleared.
 //!
-//! CSI sends those two calls to one node at most, and never to one that was down. So each node asks the API about its own tenants.
-//! A node without such tenants makes no call, and pods never wait for one.
+//! CSI sends those two calls to one node at most, and never to one that was down. So each node watches the
+//! volumes and claims, from the time when it first has such a tenant. Pods never wait for the API.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use crate::api::{Kubernetes, Volume};
+use crate::api::Kubernetes;
 use crate::cache::Cache;
 use crate::driver::Driver;
 use crate::error::{LastingFailures, Result};
+use crate::mirror::{Mirror, Source};
 use crate::mount_table::MountTable;
+use crate::objects::{BoundClaim, Volume};
 use crate::volume_id::VolumeId;
 
-/// How soon the driver looks again while the mount is missing, as it is just after the node's start.
-const MOUNT_WAIT: Duration = Duration::from_secs(2);
+/// How soon the driver looks again while the mount or the first list is missing, as just after its start.
+const START_WAIT: Duration = Duration::from_secs(2);
+const CONSEQUENCE: &str = "cannot bring a shared claim up to date, so its values stay (retrying)";
 
 pub(crate) struct SharedClaims {
     kubeconfig: Option<PathBuf>,
     runtime: Handle,
-    /// The names of PersistentVolumes by volume handle, as of the last list.
-    names: HashMap<String, String>,
-    api: Option<Kubernetes>,
+    /// The time between two checks. A change does not start a check, or all nodes would call the API at once.
+    interval: Duration,
+    cluster: Option<Cluster>,
 }
 
 impl SharedClaims {
-    pub(crate) fn new(kubeconfig: Option<PathBuf>, runtime: Handle) -> Self {
-        Self { kubeconfig, runtime, names: HashMap::new(), api: None }
+    pub(crate) fn new(kubeconfig: Option<PathBuf>, runtime: Handle, interval: Duration) -> Self {
+        Self { kubeconfig, runtime, interval, cluster: None }
     }
 
     /// Runs for the life of the process.
-    pub(crate) fn watch(mut self, driver: &Driver, interval: Duration) -> ! {
+    pub(crate) fn watch(mut self, driver: &Driver) -> ! {
         let mut failures = LastingFailures::default();
+        let soon = START_WAIT.min(self.interval);
         loop {
             let Ok(tenants) = shared_tenants(driver) else {
-                driver.shared_claims_due.wait(MOUNT_WAIT.min(interval));
+                driver.shared_claims_due.wait(soon);
                 continue;
             };
+            let was_listed = self.cluster.as_ref().is_some_and(Cluster::is_listed);
             let results = self.check(driver, &tenants).unwrap_or_else(|e| vec![Err(e)]);
-            failures.log("cannot bring a shared claim up to date, so its values stay (retrying)", results);
-            driver.shared_claims_due.wait(interval);
+            let is_starting = !was_listed && !tenants.is_empty() && results.iter().all(Result::is_ok);
+            failures.log(CONSEQUENCE, results);
+            driver.shared_claims_due.wait(if is_starting { soon } else { self.interval });
         }
     }
 
@@ -51,27 +58,59 @@ impl SharedClaims {
         if tenants.is_empty() {
             return Ok(Vec::new());
         }
-        let api = match &mut self.api {
-            Some(api) => api,
-            none => none.insert(Kubernetes::connect(self.kubeconfig.as_deref(), self.runtime.clone())?),
+        let cluster = match &mut self.cluster {
+            Some(cluster) => cluster,
+            none => {
+                let api = Kubernetes::connect(self.kubeconfig.as_deref(), self.runtime.clone())?;
+                none.insert(Cluster::watch(api, self.interval)?)
+            }
         };
-        if tenants.iter().any(|(id, _)| !self.names.contains_key(id.as_str())) {
-            self.names = api.volume_names()?;
+        if !cluster.volumes.is_listed() {
+            return Ok(Vec::new());
         }
-        let (mut results, mut unlisted) = (Vec::new(), Vec::new());
+        let volumes = cluster.volumes.all();
+        let by_handle: HashMap<_, _> = volumes.iter().map(|volume| (volume.id.as_str(), volume)).collect();
+        let mut results = Vec::new();
+        let mut unlisted = Vec::new();
         for (id, quota_bytes) in tenants {
-            let volume = self.names.get(id.as_str()).map_or(Ok(None), |name| api.volume(name));
-            match volume.map(|found| found.filter(|volume| volume.handle() == Some(id.as_str()))) {
-                Ok(Some(volume)) => results.push(resize(driver, api, id, *quota_bytes, &volume)),
-                Ok(None) => {
-                    self.names.remove(id.as_str());
-                    unlisted.push(id);
-                }
-                Err(e) => results.push(Err(e)),
+            match by_handle.get(id.as_str()) {
+                Some(volume) => results.push(cluster.resize(driver, volume, *quota_bytes)),
+                None => unlisted.push(id),
             }
         }
-        results.extend(delete_if_gone(driver, api, &unlisted)?);
+        results.extend(delete_if_gone(driver, &cluster.api, &unlisted)?);
         Ok(results)
+    }
+}
+
+/// This node's view of the cluster.
+struct Cluster {
+    api: Kubernetes,
+    volumes: Arc<Mirror<Volume>>,
+    claims: Arc<Mirror<BoundClaim>>,
+}
+
+impl Cluster {
+    fn watch(api: Kubernetes, longest_pause: Duration) -> Result<Self> {
+        let source = Source { api, longest_pause, consequence: CONSEQUENCE, on_change: Arc::new(|| ()) };
+        let volumes = Mirror::start(&source, Volume::of)?;
+        let claims = Mirror::start(&source, BoundClaim::of)?;
+        Ok(Self { api: source.api, volumes, claims })
+    }
+
+    fn is_listed(&self) -> bool {
+        self.volumes.is_listed() && self.claims.is_listed()
+    }
+
+    /// A quota is never lowered, and a tenant without one keeps none.
+    fn resize(&self, driver: &Driver, volume: &Volume, quota: Option<u64>) -> Result<()> {
+        let claim = self.claims.claim_of(volume);
+        let size = volume.capacity_bytes.max(claim.as_ref().map_or(0, |claim| claim.requested_bytes()));
+        if quota.is_some_and(|quota| quota < size) {
+            Cache::open(&driver.mountpoint)?.set_quota(&volume.id, size)?;
+        }
+        // The binder has usually recorded the size already, but a cluster need not run one.
+        claim.map_or(Ok(()), |claim| self.api.confirm_size(volume, &claim))
     }
 }
 
@@ -81,22 +120,7 @@ fn shared_tenants(driver: &Driver) -> Result<Vec<(VolumeId, Option<u64>)>> {
     Ok(cache.claims().filter(|(id, _)| id.is_shared()).map(|(id, tenant)| (id, tenant.quota_bytes)).collect())
 }
 
-/// A quota is never lowered, and a tenant without one keeps none.
-fn resize(
-    driver: &Driver,
-    api: &Kubernetes,
-    id: &VolumeId,
-    quota: Option<u64>,
-    volume: &Volume,
-) -> Result<()> {
-    let claim = api.claim_of(volume)?;
-    let size = volume.capacity_bytes().max(claim.as_ref().map_or(0, |claim| claim.requested_bytes()));
-    if quota.is_some_and(|quota| quota < size) {
-        Cache::open(&driver.mountpoint)?.set_quota(id, size)?;
-    }
-    claim.map_or(Ok(()), |claim| api.confirm_size(volume, &claim))
-}
-
+/// A mirror may lag, so only a new list decides.
 /// The list is read under the volumes' locks, so no pod can have used a volume that was made after it.
 fn delete_if_gone(driver: &Driver, api: &Kubernetes, ids: &[&VolumeId]) -> Result<Vec<Result<()>>> {
     let locked: Vec<_> = ids.iter().filter_map(|id| Some((*id, driver.locks.try_lock(id).ok()?))).collect();
@@ -105,7 +129,8 @@ fn delete_if_gone(driver: &Driver, api: &Kubernetes, ids: &[&VolumeId]) -> Resul
     if unused.is_empty() {
         return Ok(Vec::new());
     }
-    let listed = api.volume_names()?;
-    let gone = unused.into_iter().filter(|(id, _)| !listed.contains_key(id.as_str()));
+    let mut listed = HashSet::new();
+    api.list(|volume| listed.extend(Volume::of(volume).map(|volume| volume.id.to_string())))?;
+    let gone = unused.into_iter().filter(|(id, _)| !listed.contains(id.as_str()));
     Ok(gone.map(|(id, _lock)| Cache::open(&driver.mountpoint)?.delete(id)).collect())
 }

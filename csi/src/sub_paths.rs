@@ -4,10 +4,12 @@
 
 use std::collections::HashSet;
 
+use rustix::mount::UnmountFlags;
+
 use crate::cache::Cache;
 use crate::driver::Driver;
-use crate::error::Result;
-use crate::mount_table::MountTable;
+use crate::error::{Result, os_error};
+use crate::mount_table::{Mount, MountTable};
 use crate::volume_id::VolumeId;
 
 /// The mounts whose volume is set to keep its directories, by mount ID and volume.
@@ -30,4 +32,23 @@ impl SubPaths {
         }
         results
     }
+}
+
+/// Returns whether kubelet has made this mount for a `subPath`, at `volume-subpaths/VOLUME/CONTAINER/INDEX`.
+pub(crate) fn is_kubelets(mount: &Mount) -> bool {
+    mount.path.ancestors().nth(3).is_some_and(|directory| directory.ends_with("volume-subpaths"))
+}
+
+/// Unmounts a `subPath` that is left from an earlier mount of the store. kubelet starts no container while it
+/// finds the dead mount, and makes a new one if it finds none.
+pub(crate) fn release(dead: &Mount, live: &Mount) -> Result<()> {
+    // Newer versions of kubelet replace a dead mount themselves.
+    if !MountTable::read()?.at(&dead.path).is_some_and(|mount| mount.is_superseded_by(live)) {
+        return Ok(());
+    }
+    let at = dead.path.display();
+    rustix::mount::unmount(&dead.path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)
+        .map_err(|e| os_error(format!("cannot unmount the dead subPath at {at}"), e))?;
+    log::info!("unmounted the dead subPath at {at}; its container gets the volume back when it restarts");
+    Ok(())
 }

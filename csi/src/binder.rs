@@ -1,0 +1,139 @@
+//! `fencefs-csi bind-claims`: creates, enlarges and deletes the PersistentVolumes of shared claims.
+//!
+//! It needs no mount, so claims bind while no node runs fencefs. A central external-provisioner cannot do this
+//! job, because it would also take the claims that belong to one node. Each write either has a fixed name or
+//! names the version that it changes, so several binders may run at once, and none is elected.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::storage::v1::StorageClass;
+use kube::ResourceExt;
+
+use crate::api::Kubernetes;
+use crate::driver::Bell;
+use crate::error::{LastingFailures, Result};
+use crate::mirror::{Mirror, Source};
+use crate::new_volume;
+use crate::objects::{BoundClaim, Volume};
+use crate::parameters::SHARED;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// The least time between two rounds. It lets the mirrors see the writes of the last round.
+const LEAST_INTERVAL: Duration = Duration::from_secs(1);
+/// A lasting refusal is reported again after this time, since Kubernetes keeps an event for an hour.
+const EVENT_INTERVAL: Duration = Duration::from_secs(30 * 60);
+/// Kubernetes sets this annotation once it has found no existing volume for a claim.
+const WANTS_VOLUME: &str = "volume.kubernetes.io/storage-provisioner";
+/// The old way to name a claim's class. Kubernetes still prefers it to `storageClassName`.
+const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+/// The nodes' provisioners add this finalizer, and none of them may be left to remove it.
+const NODES_FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
+
+pub(crate) struct Binder {
+    api: Kubernetes,
+    driver_name: String,
+    changed: Arc<Bell>,
+    classes: Arc<Mirror<StorageClass>>,
+    volumes: Arc<Mirror<Volume>>,
+    waiting: Arc<Mirror<PersistentVolumeClaim>>,
+    bound: Arc<Mirror<BoundClaim>>,
+    /// When each refusal was reported, by the volume's name and the message.
+    reported: HashMap<(String, String), Instant>,
+}
+
+impl Binder {
+    pub(crate) fn start(api: Kubernetes, driver_name: String) -> Result<Self> {
+        let changed = Arc::new(Bell::default());
+        let bell = Arc::clone(&changed);
+        let source = Source {
+            api: api.clone(),
+            longest_pause: RETRY_INTERVAL,
+            consequence: "new shared claims may stay Pending (retrying)",
+            on_change: Arc::new(move || bell.ring()),
+        };
+        Ok(Self {
+            api,
+            driver_name,
+            changed,
+            classes: Mirror::start(&source, if_shared)?,
+            volumes: Mirror::start(&source, Volume::of)?,
+            waiting: Mirror::start(&source, if_waiting)?,
+            bound: Mirror::start(&source, BoundClaim::of)?,
+            reported: HashMap::new(),
+        })
+    }
+
+    /// Runs for the life of the process.
+    pub(crate) fn run(mut self) -> ! {
+        log::info!("binding the shared claims of {}", self.driver_name);
+        let mut failures = LastingFailures::default();
+        loop {
+            self.changed.wait(RETRY_INTERVAL);
+            self.reported.retain(|_, at| at.elapsed() < EVENT_INTERVAL);
+            let mut results = Vec::new();
+            for claim in self.waiting.all() {
+                results.push(self.provide(&claim));
+            }
+            for volume in self.volumes.all() {
+                if volume.driver == self.driver_name {
+                    results.push(self.follow_claim(&volume));
+                }
+            }
+            failures.log("a shared claim has to wait (retrying)", results);
+            thread::sleep(LEAST_INTERVAL);
+        }
+    }
+
+    /// Creates the volume of a shared claim, or says in the claim's events why it gets none.
+    fn provide(&mut self, claim: &PersistentVolumeClaim) -> Result<()> {
+        let Some(class) = self.class_of(claim) else { return Ok(()) };
+        let name = new_volume::name_for(claim);
+        if self.volumes.get(&(String::new(), name.clone())).is_some() {
+            return Ok(());
+        }
+        let created = new_volume::describe(claim, &class).and_then(|volume| self.api.create_volume(&volume));
+        let Err(refusal) = created else { return Ok(()) };
+        let report = (name, refusal.message().to_owned());
+        if !self.reported.contains_key(&report) {
+            self.api.report_refusal(claim, &self.driver_name, refusal.message())?;
+            self.reported.insert(report, Instant::now());
+        }
+        Err(refusal)
+    }
+
+    /// `None` unless the claim's class is a shared class of this driver.
+    fn class_of(&self, claim: &PersistentVolumeClaim) -> Option<Arc<StorageClass>> {
+        let name = claim.annotations().get(CLASS).or(claim.spec.as_ref()?.storage_class_name.as_ref())?;
+        self.classes.get(&(String::new(), name.clone())).filter(|class| class.provisioner == self.driver_name)
+    }
+
+    /// Enlarges or deletes a volume with its claim. The nodes then do the same to their tenants.
+    fn follow_claim(&self, volume: &Volume) -> Result<()> {
+        if !volume.is_released {
+            return self.bound.claim_of(volume).map_or(Ok(()), |claim| self.api.confirm_size(volume, &claim));
+        }
+        match &volume.waits_for {
+            None if volume.goes_with_claim => self.api.delete_volume(volume),
+            Some(finalizers) if finalizers.iter().any(|name| name == NODES_FINALIZER) => {
+                self.api.remove_finalizer(volume, NODES_FINALIZER)
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// A misspelt value of `shared` counts too, so that the class's claims get an event that names it.
+fn if_shared(class: StorageClass) -> Option<StorageClass> {
+    (class.parameters.as_ref()?.get(SHARED)? != "false").then_some(class)
+}
+
+fn if_waiting(claim: PersistentVolumeClaim) -> Option<PersistentVolumeClaim> {
+    let is_waiting = claim.annotations().contains_key(WANTS_VOLUME)
+        && claim.metadata.deletion_timestamp.is_none()
+        && claim.spec.as_ref()?.volume_name.as_deref().is_none_or(str::is_empty);
+    is_waiting.then_some(claim)
+}

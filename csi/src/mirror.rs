@@ -1,0 +1,116 @@
+//! A local copy of all objects of one kind. A thread lists them once, and then watches for changes.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::api::{Change, Kubernetes, Object};
+use crate::error::{LastingFailures, Result, os_error};
+use crate::objects::{BoundClaim, Name, Volume, name_of};
+
+/// The API server is asked to end each watch within this time.
+const WATCH_TIME: Duration = Duration::from_secs(30 * 60);
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+
+/// How mirrors reach the API, and whom they tell of changes.
+#[derive(Clone)]
+pub(crate) struct Source {
+    pub(crate) api: Kubernetes,
+    /// The pause between two requests doubles up to this time, while watches fail or end early.
+    pub(crate) longest_pause: Duration,
+    /// What a failure means for the user. The log gives it before the failure's cause.
+    pub(crate) consequence: &'static str,
+    pub(crate) on_change: Arc<dyn Fn() + Send + Sync>,
+}
+
+/// The copy may be out of date by any time. It holds `None` until the first list is complete.
+pub(crate) struct Mirror<T>(Mutex<Option<HashMap<Name, Arc<T>>>>);
+
+impl<T: Send + Sync + 'static> Mirror<T> {
+    /// Mirrors what `keep` makes of each object, for the life of the process.
+    pub(crate) fn start<K: Object>(source: &Source, keep: fn(K) -> Option<T>) -> Result<Arc<Self>> {
+        let mirror = Arc::new(Self(Mutex::new(None)));
+        let follower = Arc::clone(&mirror);
+        let source = source.clone();
+        thread::Builder::new()
+            .name("mirror".into())
+            .spawn(move || follower.follow(&source, keep))
+            .map_err(|e| os_error("cannot start a thread", e))?;
+        Ok(mirror)
+    }
+
+    pub(crate) fn is_listed(&self) -> bool {
+        self.0.lock().is_some()
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<T>> {
+        self.0.lock().iter().flat_map(HashMap::values).cloned().collect()
+    }
+
+    pub(crate) fn get(&self, name: &Name) -> Option<Arc<T>> {
+        self.0.lock().as_ref()?.get(name).cloned()
+    }
+
+    fn follow<K: Object>(&self, source: &Source, keep: fn(K) -> Option<T>) {
+        let mut failures = LastingFailures::default();
+        let mut pause = FIRST_PAUSE;
+        let mut version = None;
+        loop {
+            let began = Instant::now();
+            let listed = version.map_or_else(|| self.list(source, keep), Ok);
+            let watched = listed.and_then(|version| self.watch(source, keep, version));
+            version = watched.as_ref().ok().cloned().flatten();
+            failures.log(source.consequence, [watched.map(drop)]);
+            if began.elapsed() > source.longest_pause {
+                pause = FIRST_PAUSE;
+            }
+            thread::sleep(spread(pause));
+            pause = (2 * pause).min(source.longest_pause);
+        }
+    }
+
+    /// Replaces the copy, and returns its resource version.
+    fn list<K: Object>(&self, source: &Source, keep: fn(K) -> Option<T>) -> Result<String> {
+        let mut objects = HashMap::new();
+        let version = source.api.list(|object| {
+            let name = name_of(&object);
+            objects.extend(keep(object).map(|kept| (name, Arc::new(kept))));
+        })?;
+        *self.0.lock() = Some(objects);
+        (source.on_change)();
+        Ok(version)
+    }
+
+    /// Applies the changes of one watch. Returns what [`Kubernetes::watch`] does.
+    fn watch<K: Object>(
+        &self,
+        source: &Source,
+        keep: fn(K) -> Option<T>,
+        version: String,
+    ) -> Result<Option<String>> {
+        source.api.watch(version, spread(WATCH_TIME), |Change { name, object }| {
+            match object.and_then(keep) {
+                Some(kept) => self.0.lock().get_or_insert_default().insert(name, Arc::new(kept)),
+                None => self.0.lock().get_or_insert_default().remove(&name),
+            };
+            (source.on_change)();
+        })
+    }
+}
+
+impl Mirror<BoundClaim> {
+    /// `None` unless the volume and its claim are bound to each other.
+    pub(crate) fn claim_of(&self, volume: &Volume) -> Option<Arc<BoundClaim>> {
+        self.get(volume.claim.as_ref()?).filter(|claim| claim.volume == volume.name)
+    }
+}
+
+/// A random time between the half of `most` and the whole, so that the nodes do not all ask at once.
+fn spread(most: Duration) -> Duration {
+    let thousandths = 500 + RandomState::new().hash_one(()) % 500;
+    most * thousandths as u32 / 1000
+}

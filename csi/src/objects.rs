@@ -1,0 +1,91 @@
+//! What the driver keeps of PersistentVolumes and claims.
+
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use kube::ResourceExt;
+
+use crate::parameters::parse_size;
+use crate::volume_id::VolumeId;
+
+pub(crate) const STORAGE: &str = "storage";
+
+/// An object's namespace, which may be empty, and its name.
+pub(crate) type Name = (String, String);
+
+pub(crate) fn name_of(object: &impl ResourceExt) -> Name {
+    (object.namespace().unwrap_or_default(), object.name_any())
+}
+
+/// The PersistentVolume of a shared claim.
+pub(crate) struct Volume {
+    pub(crate) name: String,
+    pub(crate) version: Option<String>,
+    pub(crate) driver: String,
+    pub(crate) id: VolumeId,
+    pub(crate) capacity_bytes: u64,
+    pub(crate) claim: Option<Name>,
+    /// Whether the volume's claim is gone.
+    pub(crate) is_released: bool,
+    /// Whether the reclaim policy is `Delete`.
+    pub(crate) goes_with_claim: bool,
+    /// The finalizers that delay the volume's deletion. `None` until it is deleted.
+    pub(crate) waits_for: Option<Vec<String>>,
+}
+
+impl Volume {
+    /// `None` for any other kind of volume.
+    pub(crate) fn of(volume: PersistentVolume) -> Option<Self> {
+        let metadata = volume.metadata;
+        let spec = volume.spec?;
+        let csi = spec.csi?;
+        Some(Self {
+            name: metadata.name?,
+            version: metadata.resource_version,
+            driver: csi.driver,
+            id: VolumeId::parse(&csi.volume_handle).filter(VolumeId::is_shared)?,
+            capacity_bytes: bytes(spec.capacity.unwrap_or_default().get(STORAGE)),
+            claim: spec.claim_ref.and_then(|claim| claim.namespace.zip(claim.name)),
+            is_released: volume.status.is_some_and(|status| status.phase.as_deref() == Some("Released")),
+            goes_with_claim: spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete"),
+            waits_for: metadata.deletion_timestamp.map(|_| metadata.finalizers.unwrap_or_default()),
+        })
+    }
+}
+
+/// The sizes of a bound claim. Each node keeps these for all claims of the cluster.
+pub(crate) struct BoundClaim {
+    pub(crate) name: Name,
+    pub(crate) version: Option<String>,
+    /// The name of the claim's PersistentVolume.
+    pub(crate) volume: String,
+    pub(crate) request: Quantity,
+    pub(crate) capacity_bytes: u64,
+}
+
+impl BoundClaim {
+    pub(crate) fn of(claim: PersistentVolumeClaim) -> Option<Self> {
+        let name = name_of(&claim);
+        let status = claim.status.filter(|status| status.phase.as_deref() == Some("Bound"))?;
+        let spec = claim.spec?;
+        Some(Self {
+            name,
+            version: claim.metadata.resource_version,
+            volume: spec.volume_name?,
+            request: spec.resources?.requests?.remove(STORAGE)?,
+            capacity_bytes: bytes(status.capacity.unwrap_or_default().get(STORAGE)),
+        })
+    }
+
+    pub(crate) fn requested_bytes(&self) -> u64 {
+        bytes(Some(&self.request))
+    }
+}
+
+/// 0 for a size that is missing or unreadable. The API server writes a fraction such as `1.2Gi` in thousandths of a byte.
+pub(crate) fn bytes(quantity: Option<&Quantity>) -> u64 {
+    let Some(Quantity(text)) = quantity else { return 0 };
+    match text.strip_suffix('m') {
+        Some(thousandths) => thousandths.parse::<u64>().map_or(0, |number| number.div_ceil(1000)),
+        None => parse_size(text).unwrap_or(0),
+    }
+}
