@@ -13,6 +13,7 @@ HERE = Path(__file__).parent
 STATE = Path(os.environ["FENCEFS_CLUSTER"]) / "state"
 NODES = ("node1", "node2")
 CHART = TOP / "packaging/helm/fencefs"
+HELM_3 = STATE.parent / "tools/helm3/bin/helm"
 # The nodes have its images already, and cannot reach it.
 REGISTRY = "registry.invalid"
 # A build of the real external-provisioner, which then runs in place of the stand-in.
@@ -40,8 +41,8 @@ def kubectl(*arguments, text=None):
     return on("control", "kubectl", *arguments, text=text)
 
 
-def helm(*arguments):
-    return on("control", "helm", "--namespace=fencefs", *arguments)
+def helm(*arguments, program="helm"):
+    return on("control", program, "--namespace=fencefs", *arguments)
 
 
 def get(*arguments):
@@ -104,9 +105,10 @@ def delete_workloads():
 
 def wait_for_daemon_sets():
     """Waits until each labelled node has exactly one ready pod of each, and that is of the current template."""
-    for name in ("fencefs", "fencefs-csi"):
-        kubectl("-n", "fencefs", "rollout", "status", f"ds/{name}", WAIT)
-    count = 2 * len(get("nodes", "-l", "fencefs=yes")["items"])
+    nodes, count = len(get("nodes", "-l", "fencefs=yes")["items"]), 0
+    for name in kubectl("-n", "fencefs", "get", "daemonsets,deployments", "-o", "name").split():
+        kubectl("-n", "fencefs", "rollout", "status", name, WAIT)
+        count += nodes if name.startswith("daemonset") else 1
 
     def are_ready():
         pods = get("-n", "fencefs", "pods")["items"]

@@ -15,7 +15,8 @@
 #
 # Each machine has its own network, mount, PID, IPC, UTS and cgroup namespaces. Its cgroups lie below the caller's. kubelet
 # insists on six sysctls of the whole machine: a node sees read-only files with the wanted values in their place, and the real
-# ones stay as they are. A node's /var/lib is a tmpfs of 2 GiB, on which kubelet evicts pods at its default thresholds.
+# ones stay as they are. A node's /var/lib is a tmpfs of 2 GiB, with an inode for every 16 KiB as on ext4.
+# kubelet evicts pods at its default thresholds.
 set -euo pipefail
 
 self=$(realpath "$0")
@@ -61,11 +62,12 @@ run() (
 )
 
 tools() {
-    [ ! -e "$tools/complete" ] || [ ! -x "$tools/conda/bin/helm" ] || return 0
+    [ ! -e "$tools/complete" ] || [ ! -x "$tools/helm3/bin/helm" ] || return 0
     command -v micromamba >/dev/null || die "no micromamba, which installs Kubernetes from conda-forge"
     rm -rf "$tools"
     mkdir -p "$tools/debs"
-    micromamba create -qy -p "$tools/conda" -c conda-forge etcd kubernetes-{server,node,client}=1.34 kubernetes-helm
+    micromamba create -qy -p "$tools/conda" -c conda-forge etcd kubernetes-{server,node,client}=1.34 kubernetes-helm=4
+    micromamba create -qy -p "$tools/helm3" -c conda-forge kubernetes-helm=3
     (cd "$tools/debs" && apt-get download -qq containerd runc containernetworking-plugins busybox-static)
     for deb in "$tools"/debs/*.deb; do dpkg-deb -x "$deb" "$tools/debian"; done
     touch "$tools/complete"
@@ -134,6 +136,11 @@ END
  "ipam": {"type": "host-local", "subnet": "10.88.${node#node}.0/24", "routes": [{"dst": "10.0.0.0/8"}]}}]}
 END
     done
+    cat >audit.yaml <<END
+apiVersion: audit.k8s.io/v1
+kind: Policy
+rules: [{level: Metadata, userGroups: ["system:serviceaccounts:fencefs"], omitStages: [ResponseStarted, ResponseComplete]}]
+END
     cat >kubelet.yaml <<END
 apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
@@ -143,7 +150,7 @@ authentication: {anonymous: {enabled: true}, webhook: {enabled: false}}
 authorization: {mode: AlwaysAllow}
 cgroupsPerQOS: false
 enforceNodeAllocatable: []
-evictionHard: {nodefs.available: "10%", imagefs.available: "15%"}
+# The nodes cannot pull an image again.
 imageGCHighThresholdPercent: 100
 failSwapOn: false
 oomScoreAdj: 0
@@ -200,6 +207,7 @@ init_control() {
         --advertise-address "$control_address" --service-cluster-ip-range "${api_address%.1}.0/24" \
         --tls-cert-file cert.pem --tls-private-key-file key.pem --token-auth-file tokens.csv --authorization-mode RBAC \
         --service-account-issuer fencefs-cluster --service-account-key-file key.pem --service-account-signing-key-file key.pem \
+        --audit-policy-file audit.yaml --audit-log-path /var/log/audit.log \
         --allow-privileged --kubelet-preferred-address-types InternalIP
     retry 300 kubectl get --raw /readyz
     launch kube-controller-manager --kubeconfig kubeconfig --leader-elect=false --secure-port 0 --root-ca-file ca.pem \
@@ -227,7 +235,7 @@ up() {
     [ -e /sys/fs/cgroup/memory/cgroup.procs ] || die "needs cgroup v1"
     for machine in control "${nodes[@]}"; do
         mkdir -p "$state/$machine"/{lib,log}
-        mount --make-private -t tmpfs -o size=2G,mode=755 fencefs-cluster "$state/$machine/lib"
+        mount --make-private -t tmpfs -o size=2G,nr_inodes=128k,mode=755 fencefs-cluster "$state/$machine/lib"
         for controller in "${controllers[@]}"; do
             group=/sys/fs/cgroup/$controller$(sed -n "s/^[0-9]*:$controller://p" /proc/self/cgroup)/fencefs-$machine.$$
             mkdir "$group"

@@ -13,11 +13,9 @@ def running_cluster():
         cluster("down")
         cluster("up")
         images.load_sidecars()
-        images.load_release()
-        images.load_vllm()
         for node in NODES:
             start_sidecars(node)
-    images.load_own()
+    images.load_own("fencefs", "fencefs-csi")
 
 
 @pytest.fixture(scope="module")

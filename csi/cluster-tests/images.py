@@ -11,17 +11,20 @@ from host import TOP, run
 from pods import Podman, pod_spec
 
 RELEASE = Path(os.environ["FENCEFS_TEST_RELEASE"])
+CHART_RELEASE = Path(os.environ["FENCEFS_TEST_CHART_RELEASE"])
+OLD_REGISTRY = f"{REGISTRY}/old"
 # Each image's program, and its option of scripts/image.
 BUILDS = {"fencefs": ["fencefs"], "fencefs-csi": ["fencefs-csi", "--csi"], "fencefs-adapters": ["fencefs-csi", "--adapters"]}
 
 
-def load_own():
-    """Today's three images, in the registry."""
+def load_own(*names):
+    """Today's images of these names, in the registry."""
     version = pod_spec("daemonset.yaml")["containers"][0]["image"].partition(":")[2]
     # Not below target/: podman limits the length of these paths.
     with tempfile.TemporaryDirectory(dir="/tmp") as home:
         podman = Podman(Path(home))
-        for image, (program, *option) in BUILDS.items():
+        for image in names:
+            program, *option = BUILDS[image]
             podman.build(program, *option, f"{REGISTRY}/{image}:{version}")
             podman("save", f"--output={home}/{image}.tar", f"{REGISTRY}/{image}:{version}")
             cluster("load", f"{home}/{image}.tar")
@@ -40,13 +43,19 @@ def load_release():
         cluster("image", f"{program}:0.4.0", RELEASE / program)
 
 
+def load_chart_release():
+    """The images of 0.5.0."""
+    for program in ("fencefs", "fencefs-csi"):
+        cluster("image", f"{OLD_REGISTRY}/{program}:0.5.0", CHART_RELEASE / program)
+
+
 def load_vllm():
     """A stand-in for vLLM's image, which has the environment of scripts/engines and nothing of the package fencefs."""
     environment, model = (Path(os.environ[f"FENCEFS_TEST_{name}"]).resolve() for name in ("ENVIRONMENT", "MODEL"))
     python = environment / "bin/python"
     prefix = run(python, "-c", "import sys; print(sys.base_prefix)")
     directories = dict.fromkeys(["/usr", prefix, environment, model, TOP / "scripts", HERE])
-    root = STATE / "vllm"
+    root = Path(tempfile.mkdtemp(dir=STATE)) / "vllm"
     for writable in ("tmp", "home"):
         (root / writable).mkdir(parents=True)
         (root / writable).chmod(0o1777)

@@ -120,6 +120,9 @@ def attempt(step, *arguments):
 
 
 def reconcile(announced):
+    pod = api("GET", "apis/apps/v1/namespaces/fencefs/daemonsets/fencefs-csi")["spec"]["template"]["spec"]
+    if not any(container["name"] == "provisioner" for container in pod["containers"]):
+        return
     classes = {item["metadata"]["name"]: item for item in api("GET", f"{STORAGE}/storageclasses")["items"] if item["provisioner"] == DRIVER}
     for storage_class in classes.values():
         attempt(announce_capacity, storage_class, announced)

@@ -1,5 +1,6 @@
 """What happens to pods on a real node: a full disk, a wiped one, a taint, an upgrade, a frozen daemon."""
 
+import os
 import shutil
 import subprocess
 import time
@@ -32,7 +33,7 @@ from cluster import (
     upgrade,
     wait_for_daemon_sets,
 )
-from host import MIB, TOOLS
+from host import MIB, TOOLS, run
 from load import PROPAGATED, assert_advances, writer
 from pods import MANIFESTS
 
@@ -66,6 +67,34 @@ def test_a_full_cache_evicts_no_pod():
     assert not get("node", "node1")["spec"].get("taints")
 
 
+def test_small_values_evict_no_pod():
+    start(shared_claim("cache", "1Gi"), pod("filler", "", [of_claim("cache")], [mount("cache")]), pod("bystander"))
+    disk = STATE / "node1/lib"
+    before = os.statvfs(disk)
+    run("mount", "-o", f"remount,nr_inodes={before.f_files - before.f_ffree + 5000}", disk)
+    try:
+        assert sh("filler", "for n in $(seq 6000); do echo value >/cache/$n; done") == ""
+        assert status()["evictions"]["free_space"] > 0
+        for _ in range(30):
+            now = os.statvfs(disk)
+            assert now.f_ffree > 0.09 * now.f_files
+            time.sleep(1)
+    finally:
+        run("mount", "-o", f"remount,nr_inodes={before.f_files}", disk)
+    assert_undisturbed()
+    assert not get("node", "node1")["spec"].get("taints")
+
+
+def test_a_container_with_a_sub_path_starts_again_after_a_new_mount():
+    client = pod("client", "", [of_claim("cache")], [mount("cache", subPath="part")])
+    client["spec"]["containers"][0]["livenessProbe"] = {"exec": {"command": ["stat", "-f", "/cache"]}, "periodSeconds": 2}
+    start(shared_claim("cache"), client)
+    sh("client", "echo value >/cache/key")
+    kubectl("-n", "fencefs", "delete", "pods", "-l", "app=fencefs", WAIT)
+    assert eventually(lambda: sh("client", "echo new >/cache/other && cat /cache/key")) == "value"
+    wait_for_daemon_sets()
+
+
 def update(tag):
     """`helm upgrade` to images of that tag."""
     for program in ("fencefs", "fencefs-csi"):
@@ -80,7 +109,7 @@ def old_kernel():
     def remount(variable):
         # A take-over would keep what the first daemon has agreed with the kernel.
         kubectl("label", "nodes", *NODES, "fencefs-")
-        eventually(lambda: not get("-n", "fencefs", "pods")["items"])
+        eventually(lambda: not get("-n", "fencefs", "pods", "-l", "app!=fencefs-binder")["items"])
         kubectl("-n", "fencefs", "set", "env", "ds/fencefs", variable)
         kubectl("-n", "fencefs", "rollout", "status", "ds/fencefs", WAIT)
         kubectl("label", "nodes", *NODES, "fencefs=yes")

@@ -5,6 +5,7 @@ import re
 
 from cluster import NODES, REGISTRY, assert_clean_nodes, fencefs, get, kubectl, on, tenants
 from host import TOP
+from images import load_own, load_vllm
 
 ANSWER = r"(\d+) of (\d+) tokens were cached; the answer is (.*)"
 
@@ -22,6 +23,8 @@ def follow(lines):
 def test_the_guide_leads_to_a_hit_after_a_rollout_and_back_out():
     way_in, checks, way_out = map(commands, re.split(r"\n## (?:Look inside|Back out)\n", (TOP / "docs/kubernetes.md").read_text()))
     assert len(way_in) <= 6
+    load_own("fencefs-adapters")
+    load_vllm()
     gpu = [{"op": "add", "path": "/status/capacity/nvidia.com~1gpu", "value": "1"}]
     kubectl("patch", "node", "node2", "--subresource=status", "--type=json", "--patch", json.dumps(gpu))
     said = follow(way_in)
@@ -36,6 +39,6 @@ def test_the_guide_leads_to_a_hit_after_a_rollout_and_back_out():
     assert "systemctl" not in fencefs("node2", "doctor", "/srv/fencefs/mnt")
     follow(way_out)
     assert_clean_nodes()
-    kinds = "namespaces,storageclasses,csidrivers,clusterroles,clusterrolebindings,persistentvolumes,deployments,services"
+    kinds = "namespaces,priorityclasses,storageclasses,csidrivers,clusterroles,clusterrolebindings,persistentvolumes,deployments,services"
     assert not re.findall(".*(?:fencefs|vllm|persistentvolume/).*", kubectl("get", kinds, "-o", "name"))
     assert not [label for label in get("node", NODES[1])["metadata"]["labels"] if "fencefs" in label]

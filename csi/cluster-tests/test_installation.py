@@ -31,7 +31,7 @@ from cluster import (
     wait_for_daemon_sets,
 )
 from host import run
-from images import RELEASE
+from images import RELEASE, load_release
 from load import assert_advances, writer
 from pods import MANIFESTS
 
@@ -115,6 +115,7 @@ def adopt():
 
 @pytest.mark.parametrize("steps", [[adopt], [apply_todays_manifests, adopt]], ids=["chart", "manifests"])
 def test_an_upgrade_from_the_manifests_of_0_4_0_fails_no_call(steps):
+    load_release()
     for node in NODES:
         on(node, "mkdir", "-p", f"{OF_MANIFESTS}/store")
     kubectl("label", "nodes", *NODES, "fencefs=yes")

@@ -99,6 +99,8 @@ def test_a_driver_that_may_not_ask_deletes_nothing():
     subjects = get("clusterrolebinding", "fencefs-csi")["subjects"]
     kubectl("patch", "clusterrolebinding", "fencefs-csi", "--field-manager=helm", "--patch", json.dumps({"subjects": []}))
     try:
+        # A watch that has begun outlasts the right to it.
+        kubectl("-n", "fencefs", "delete", "pods", "-l", "app=fencefs-csi", WAIT)
         logs = ["-n", "fencefs", "logs", "-l", "app=fencefs-csi", "-c", "driver"]
         eventually(lambda: kubectl(*logs).count("is forbidden") >= len(NODES))
         assert [tenants(node)[tenant]["keys"] for node in NODES] == [1, 1]

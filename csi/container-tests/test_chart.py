@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 
 import pytest
@@ -12,11 +13,13 @@ from pods import objects
 
 pytestmark = pytest.mark.skipif(not shutil.which("helm"), reason="needs helm, which scripts/test-containers installs with micromamba")
 
+CHART = TOP / "packaging/helm/fencefs"
+NOTHING = {"cpu": "0", "memory": "0"}
 MONITORING = "monitoring.podMonitor=true,monitoring.alerts=true,monitoring.dashboard=true,monitoring.labels.release=mine"
 
 
-def render(values):
-    command = ["helm", "template", "fencefs", TOP / "packaging/helm/fencefs", "--namespace=fencefs", f"--set={values}"]
+def render(values, chart=CHART):
+    command = ["helm", "template", "fencefs", chart, "--namespace=fencefs", f"--set={values}"]
     return by_name(yaml.safe_load_all(run(*command, env=os.environ | {"KUBECONFIG": os.devnull})))
 
 
@@ -29,7 +32,7 @@ def pod_of(rendered, name):
 
 
 def test_the_manifests_are_what_the_chart_renders():
-    manifests = by_name(objects("daemonset.yaml") + objects("csi-driver.yaml"))
+    manifests = by_name(found for name in objects("kustomization.yaml")[0]["resources"] for found in objects(name))
     # Helm keeps its release in the namespace, so that must exist first.
     del manifests["Namespace", "fencefs"]
     assert render("drive.type=manual") == manifests
@@ -38,7 +41,7 @@ def test_the_manifests_are_what_the_chart_renders():
 @pytest.mark.parametrize(
     ("values", "path", "sizes", "prepared"),
     [
-        ("kubeletDir=/data/kubelet/", "/data/kubelet/fencefs", ["--size=80%", "--min-free=20%"], None),
+        ("kubeletDir=/data/kubelet/", "/data/kubelet/fencefs", ["--size=80%", "--min-free=20%", "--min-free-inodes=10%"], None),
         ("drive.type=mounted,drive.path=/mnt/nvme,drive.size=1Ti", "/mnt/nvme", ["--size=1Ti"], []),
         ("drive.type=blank,drive.devices={/dev/a,/dev/b}", "/var/lib/fencefs", [], ["--device=/dev/a", "--device=/dev/b"]),
     ],
@@ -58,7 +61,7 @@ def test_each_kind_of_drive_gets_its_path_sizes_and_preparation(values, path, si
     preparing = [container["args"] for container in daemon.get("initContainers", []) + daemon["containers"][1:]]
     assert preparing == ([] if prepared is None else [["prepare-node", option, *drive] for option in ("--may-fail", "--stay")])
     assert ("--serve-without-drive" in daemon["containers"][0]["args"]) == (prepared is not None)
-    assert list(erasing) == [("DaemonSet", "fencefs-erase")]
+    assert list(erasing) == [("ResourceQuota", "critical-pods"), ("DaemonSet", "fencefs-erase")]
     assert pod_of(erasing, "fencefs-erase")["initContainers"][0]["args"] == ["erase-node", *drive]
     assert ("/var/lib/kubelet" in json.dumps(driver)) == ("kubeletDir" not in values)
 
@@ -67,6 +70,7 @@ def test_monitoring_has_the_shipped_alerts_and_dashboard():
     rendered = render(MONITORING)
     monitor, rule = rendered["PodMonitor", "fencefs"], rendered["PrometheusRule", "fencefs"]
     board = rendered["ConfigMap", "fencefs-dashboard"]
+    # After a change of either file, copy it into the chart's directory files.
     assert rule["spec"] == yaml.safe_load((TOP / "packaging/prometheus/alerts.yaml").read_text())
     assert board["data"]["fencefs.json"] == (TOP / "packaging/grafana/fencefs.json").read_text()
     labels = [found["metadata"]["labels"] for found in (monitor, rule, board)]
@@ -81,13 +85,83 @@ def test_a_value_that_is_left_blank_is_an_empty_one():
     blank = ",".join(f"{field}=null" for field in [*fields.split(), "etcd.secret", "monitoring.labels", "monitoring.alerts"])
     shown = "monitoring.podMonitor=true,monitoring.dashboard=true"
     assert render(f"{shown},{blank}") == render(shown)
-    assert pod_of(render("daemon.resources=null"), "fencefs")["containers"][0]["resources"] == {}
+    assert ("DaemonSet", "fencefs-reservation") not in render("daemon.resources=null")
+
+
+def test_the_values_of_0_5_0_get_todays_defaults(tmp_path):
+    """`--reuse-values` replaces the chart's defaults with the older ones."""
+    fields = {
+        "image": "registry tag pullSecrets",
+        "sidecars": "registry registrarTag provisionerTag",
+        "drive": "type path devices size minFree",
+        "daemon": "resources extraArgs",
+        "driver": "extraArgs",
+    }
+    today = yaml.safe_load((CHART / "values.yaml").read_text())
+    old = {name: today[name] for name in ("nodeSelector", "tolerations", "kubeletDir", "etcd", "monitoring", "erase")}
+    old |= {name: {field: today[name][field] for field in words.split()} for name, words in fields.items()}
+    copy = shutil.copytree(CHART, tmp_path / "copy", symlinks=True)
+    (copy / "values.yaml").write_text(yaml.safe_dump(old))
+    assert render(MONITORING, copy) == render(MONITORING)
+
+
+def test_a_subchart_selects_nodes_by_another_label_alone(tmp_path):
+    shutil.copytree(CHART, tmp_path / "charts/fencefs", symlinks=True)
+    (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: parent, version: 9.0.0}")
+    (tmp_path / "values.yaml").write_text("fencefs: {nodeSelector: {fencefs: false, pool: gpu}}")
+    rendered = render("global.team=mine", tmp_path)
+    assert pod_of(rendered, "fencefs")["nodeSelector"] == {"pool": "gpu"}
+    assert rendered == render("nodeSelector.fencefs=null,nodeSelector.pool=gpu")
+
+
+def test_no_pod_that_may_preempt_requests_anything():
+    values = "drive.type=mounted,daemon.resources.limits.memory=8Gi,driver.resources.limits.cpu=1"
+    rendered = render(values) | render(f"{values},erase=true")
+    for name in ("fencefs", "fencefs-csi", "fencefs-erase"):
+        pod = pod_of(rendered, name)
+        assert pod["priorityClassName"] == "system-node-critical"
+        assert all(container["resources"]["requests"] == NOTHING for container in pod["containers"] + pod.get("initContainers", []))
+    assert pod_of(rendered, "fencefs")["containers"][0]["resources"]["limits"] == {"memory": "8Gi"}
+    reservation = pod_of(rendered, "fencefs-reservation")
+    assert reservation["containers"][0]["resources"]["requests"] == {"cpu": "250m", "memory": "4Gi"}
+    assert rendered["PriorityClass", reservation["priorityClassName"]]["preemptionPolicy"] == "Never"
+
+
+def test_the_usual_values_reach_the_pods():
+    images = ["image.daemon", "image.driver", "sidecars.registrar", "sidecars.provisioner"]
+    digests = [f"sha256:{number:064}" for number in range(4)]
+    rule = "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms[0].matchExpressions[0]"
+    values = [f"{image}Digest={digest}" for image, digest in zip(images, digests, strict=True)]
+    values += [f"{rule}.key=gpu,{rule}.operator=Exists", "podLabels.team=a,podAnnotations.note=b,priorityClassName=mine"]
+    values += ["seLinuxOptions.type=spc_t,rollout.daemons=7,rollout.drivers=20%,daemon.ownRequests.cpu=2,sidecars.resources.requests.cpu=3"]
+    rendered = render(",".join(values))
+    for (kind, _), found in rendered.items():
+        validate(found, "1.34", strict=True)
+        if kind in ("DaemonSet", "Deployment"):
+            pod = found["spec"]["template"]
+            assert pod["metadata"]["labels"]["team"] == "a" and pod["metadata"]["annotations"]["note"] == "b"
+            assert ("gpu" in json.dumps(pod["spec"]["affinity"])) == (kind == "DaemonSet")
+    containers = []
+    for name, at_once in (("fencefs", 7), ("fencefs-csi", "20%")):
+        pod = pod_of(rendered, name)
+        assert pod["priorityClassName"] == "mine" and pod["securityContext"] == {"seLinuxOptions": {"type": "spc_t"}}
+        assert at_once in rendered["DaemonSet", name]["spec"]["updateStrategy"]["rollingUpdate"].values()
+        containers += pod["containers"]
+    assert [container["image"].partition("@")[2] for container in containers] == digests
+    assert [container["resources"]["requests"]["cpu"] for container in containers] == [2, "0", 3, 3]
 
 
 @pytest.mark.parametrize(
     "values",
     [
         "drive.typ=blank",
+        "drive.minFreeInodes=100%",
+        "rollout.daemons=0",
+        "rollout.drivers=150%",
+        "image.daemonDigest=abc",
+        "podLabels.app=mine",
+        "affinity.nodeAffinity.required=gpu",
+        "image.tag=0.5.0,sharedOnly=true",
         "drive.type=nvme",
         "drive.size=100",
         "drive.size=0%",
@@ -105,6 +179,6 @@ def test_a_value_that_is_left_blank_is_an_empty_one():
     ],
 )
 def test_a_bad_value_is_refused_by_its_name(values):
-    field = values.rpartition("=")[0].rpartition(".")[2]
+    field = re.split("[.,]", values.rpartition("=")[0])[-1]
     with pytest.raises(ChildProcessError, match=f"(?s)Error: .*{field}"):
         render(values)

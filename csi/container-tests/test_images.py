@@ -6,7 +6,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from host import wait_until
+from host import run, wait_until
 from kubelet import Kubelet, retry
 from pods import RUN, pod_spec
 
@@ -20,7 +20,7 @@ BEGIN_WRITE = (
 def start_mount(podman, node, **changes):
     pod = pod_spec("daemonset.yaml") | changes
     # The machine's disk may have less free space than the manifest keeps.
-    pod["containers"][0]["args"] += ["--no-keep-awake", "--min-free=1%"]
+    pod["containers"][0]["args"] += ["--no-keep-awake", "--min-free=1%", "--min-free-inodes=1%"]
     container = podman.start(pod, node)
     wait_until(node.status)
     return container
@@ -100,6 +100,16 @@ def test_a_replaced_container_reaches_running_clients(podman, node):
         assert client(f"ls {TENANT}; cat {TENANT}/key") == f"key\n{end}"
         if node.status()["passthrough"]:
             assert client("cat <&3") == end
+
+
+def test_the_startup_probe_passes_at_an_address_of_either_family(podman, node):
+    pid = podman("inspect", "--format={{.State.Pid}}", start_mount(podman, node))
+    port = pod_spec("daemonset.yaml")["containers"][0]["ports"][0]["containerPort"]
+    of_ipv6 = Path(f"/proc/{pid}/net/if_inet6")
+    addresses = ["127.0.0.1", "::1"] if of_ipv6.exists() and of_ipv6.read_text() else ["127.0.0.1"]
+    for address in addresses:
+        probe = rf"exec 3<>/dev/tcp/{address}/{port}; printf 'GET /metrics HTTP/1.0\r\n\r\n' >&3; head -n 1 <&3"
+        assert "200 OK" in run("nsenter", f"--target={pid}", "--net", "bash", "-ec", probe)
 
 
 def test_nothing_is_written_below_the_mount_while_it_is_away(podman, node):

@@ -1,4 +1,5 @@
 # Values for llm-d's chart llm-d-modelservice. Helm replaces lists, so merge the entries into your own. `prefill` takes the same.
+# They are checked against the schema and the templates of its version 0.4.12.
 modelArtifacts:
   name: Qwen/Qwen3-0.6B
   uri: hf://Qwen/Qwen3-0.6B

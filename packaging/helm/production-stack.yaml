@@ -1,4 +1,5 @@
 # Values for the chart vllm-stack of vLLM's production-stack. Helm replaces lists, so merge the entry into your own modelSpec.
+# They are checked against the schema and the templates of its version 0.1.12.
 servingEngineSpec:
   modelSpec:
     - name: qwen

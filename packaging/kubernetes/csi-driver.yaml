@@ -1,5 +1,6 @@
 # The CSI driver, on every node that has the mount of daemonset.yaml (apply that first). It is a pod of its own, so
 # that replacing it interrupts no volume. docs/containers.md says where the three images come from.
+# Adjust the paths if kubelet's directory is not /var/lib/kubelet.
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:
@@ -104,6 +105,10 @@ spec:
   selector:
     matchLabels:
       app: fencefs-csi
+  updateStrategy:
+    rollingUpdate:
+      # Dead nodes count against this number.
+      maxUnavailable: 100
   template:
     metadata:
       labels:
@@ -125,7 +130,7 @@ spec:
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
           resources:
-            requests: {cpu: 10m, memory: 32Mi}
+            requests: {cpu: "0", memory: "0"}
           securityContext:
             # Required for Bidirectional propagation.
             privileged: true
@@ -139,7 +144,7 @@ spec:
             - --csi-address=/csi/csi.sock
             - --kubelet-registration-path=/var/lib/kubelet/plugins/csi.fencefs/csi.sock
           resources:
-            requests: {cpu: 10m, memory: 20Mi}
+            requests: {cpu: "0", memory: "0"}
           securityContext:
             runAsUser: 0
           volumeMounts:
@@ -159,7 +164,7 @@ spec:
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
           resources:
-            requests: {cpu: 10m, memory: 64Mi}
+            requests: {cpu: "0", memory: "0"}
           securityContext:
             runAsUser: 0
           volumeMounts:

@@ -36,7 +36,7 @@ spec:
     type: RollingUpdate
     rollingUpdate:
       # The new pod starts beside the old one and takes its mount over.
-      maxSurge: 1
+      maxSurge: 10%
       maxUnavailable: 0
   template:
     metadata:
@@ -52,6 +52,7 @@ spec:
       tolerations:
         - operator: Exists
       priorityClassName: system-node-critical
+      automountServiceAccountToken: false
       # A stop saves the index, in a time that grows with the keys. If it is cut off, the next start scans the store.
       terminationGracePeriodSeconds: 600
       # The daemon identifies writers by their process IDs, and a new pod finds the old one's daemon.
@@ -65,13 +66,14 @@ spec:
             - --preset=engines
             - --take-over
             # For a disk that kubelet uses too: it evicts pods below 10 % (nodefs) and 15 % (imagefs) of free space.
-            # On a drive of its own, delete both lines.
+            # On a drive of its own, delete these three lines.
             - --size=80%
             - --min-free=20%
+            - --min-free-inodes=10%
             - --allow-other
             # For pods with hostUsers: false.
             - --allow-idmap
-            - --metrics-listen=0.0.0.0:9469
+            - --metrics-listen=[::]:9469
             - /srv/fencefs/store
             - /srv/fencefs/mnt
           env:
@@ -81,9 +83,9 @@ spec:
             # For mount(2), and for the kernel to take backing files.
             privileged: true
           # No limits: every pod's open() waits for this daemon, and its memory grows with the number of keys.
-          # Request 300 bytes a key. This is for about 14 million: 30 TB in values of 2 MiB.
+          # reservation.yaml makes the requests. Here they would let an upgrade's second pod preempt an engine.
           resources:
-            requests: {cpu: 250m, memory: 4Gi}
+            requests: {cpu: "0", memory: "0"}
           ports:
             - name: metrics
               containerPort: 9469

@@ -4,3 +4,5 @@ kind: Kustomization
 resources:
   - daemonset.yaml
   - csi-driver.yaml
+  - reservation.yaml
+  - binder.yaml

@@ -1,4 +1,4 @@
-# Without the CSI driver: one tenant per namespace, reached through a hostPath volume.
+# Without the CSI driver: one tenant per namespace, reached through a hostPath volume, which your admission policy must allow.
 # The node's administrator creates the tenant once: install -d -m 700 -o 10001 /var/lib/fencefs/mnt/team-a, and
 # kubectl exec -n fencefs POD -- fencefs quota /srv/fencefs/mnt/team-a 20GiB, where POD is the node's fencefs pod.
 apiVersion: v1

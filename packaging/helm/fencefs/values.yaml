@@ -1,10 +1,15 @@
-# docs/containers.md explains these values. Install this chart only once in a cluster.
+# docs/containers.md shows how to use these values. Install this chart only once in a cluster.
 
 image:
   # The registry that holds the images fencefs and fencefs-csi, including any path before the images' names.
   registry: ""
   # The tag of both images. The default is the chart's version.
+  # If the tag is a version before 0.6.0, the chart leaves out what those images do not have.
   tag: ""
+  # The digest of the image fencefs, as sha256:HEX. It overrides the tag, so change it at each upgrade.
+  daemonDigest: ""
+  # The digest of the image fencefs-csi.
+  driverDigest: ""
   # The names of the Secrets for pulling the images. They must be in the namespace of the Helm release.
   pullSecrets: []
 
@@ -12,67 +17,128 @@ sidecars:
   # The registry and path that hold the images csi-node-driver-registrar and csi-provisioner.
   # The Kubernetes project publishes them in its registry under the path sig-storage. A mirror works too.
   registry: ""
+  # The tag of csi-node-driver-registrar.
   registrarTag: v2.14.0
+  # The tag of csi-provisioner.
   provisionerTag: v5.3.0
+  # The digest of csi-node-driver-registrar.
+  registrarDigest: ""
+  # The digest of csi-provisioner.
+  provisionerDigest: ""
+  # The resources of each sidecar. With requests, a new driver pod can preempt another pod on a full node.
+  resources: {}
 
-# The labels of the nodes that get a store. Helm merges your map with this one.
-# So to select the nodes by another label only, also set `fencefs: null`.
+# The labels of the nodes that get a store. Helm merges your map with this one, and an empty result is refused.
+# To select by another label alone, also set `fencefs: false`. Outside a subchart, `fencefs: null` does the same.
 nodeSelector:
   fencefs: "yes"
-# By default the pods tolerate every taint, because GPU nodes are usually tainted. nodeSelector alone chooses the nodes.
+# The tolerations of the nodes' pods. By default they tolerate every taint, because GPU nodes are usually tainted.
 tolerations:
   - operator: Exists
+# The affinity of the nodes' pods, which narrows nodeSelector. An upgrade runs two fencefs pods on a node at once.
+affinity: {}
+# Further labels for all pods. The label `app` is the chart's own.
+podLabels: {}
+# Further annotations for all pods.
+podAnnotations: {}
+# The priority class of the daemon's, the driver's and the erasing pods.
+# With any other class, these pods are among the first to be evicted or killed when a node lacks memory.
+priorityClassName: system-node-critical
+# The SELinux options of the privileged pods. The sidecars may need `type: spc_t` to reach the driver's socket.
+seLinuxOptions: {}
 # The directory that kubelet uses on each node.
 kubeletDir: /var/lib/kubelet
+# If sharedOnly is true, there are only shared claims and inline volumes, and nodes may only read from the API.
+# The chart refuses it while a claim exists that belongs to one node.
+sharedOnly: false
+
+rollout:
+  # How many nodes update their daemon at once, as a number or a percentage. Dead nodes do not count.
+  daemons: 10%
+  # How many nodes update their driver at once, as a number or a percentage.
+  # Dead nodes count against it, so it must exceed their number.
+  drivers: 100
 
 drive:
-  # The type says which disk holds the store on each node:
-  #   kubelet: The store is on the disk that kubelet uses.
-  #   mounted: The store is on a drive that each node already mounts at `path`.
-  #   blank:   The store is on the `devices`. The chart formats them once, and mounts them at `path`.
-  #   manual:  The store is on whatever disk holds `path`. The pod waits until you create the directory `store` there.
-  # With mounted and blank, pods still get their volumes on a node whose drive is missing, but nothing is cached there.
+  # The type says which disk holds the store on each node.
+  # With `kubelet`, it is the disk that kubelet uses.
+  # With `mounted`, it is a drive that each node already mounts at `path`.
+  # With `blank`, the chart formats the `devices` once, and mounts them at `path`.
+  # With `manual`, it is whatever disk holds `path`, and the pod waits until you create the directory `store` there.
   type: kubelet
-  # The directory on each node that contains the store.
+  # The directory on each node that contains the store, as its subdirectory `store`.
   # With the type kubelet, the default is the directory `fencefs` in kubeletDir. Otherwise it is /var/lib/fencefs.
+  # The mountpoint is its subdirectory `mnt`, or `fencefs/mnt` in kubeletDir with the types mounted and blank.
   path: ""
   # The block devices for the type blank. Several devices are joined as RAID 0.
+  # The names must be right on every node, so prefer those in /dev/disk/by-path.
+  # They get an ext4 with the label `fencefs`, and a device with that label is used as it is.
+  # Each node needs wipefs and mkfs.ext4, and mdadm for several devices.
   devices: []
-  # size is the store's quota, and minFree is the space to leave free on its disk (--size and --min-free of `fencefs mount`).
-  # With the types kubelet and manual, the defaults are 80% and 20%, because kubelet evicts pods when its disk is nearly full.
+  # The store's quota (--size). The default is 80% with the types kubelet and manual, and otherwise 90%.
   size: ""
+  # The space to leave free on the disk (--min-free). The default is 20% with the types kubelet and manual,
+  # because kubelet by default evicts pods below 10% (nodefs) or 15% (imagefs).
   minFree: ""
+  # The share of the disk's inodes to leave free (--min-free-inodes). The default is 10% with the types kubelet
+  # and manual, because kubelet by default evicts pods below 5%. With 0%, none are left.
+  minFreeInodes: ""
 
 daemon:
-  # The daemon has no resource limits, because every pod that opens a cached file waits for the daemon.
+  # The daemon's resources. The pod fencefs-reservation makes the requests, so that an upgrade needs no room.
   # Request 300 bytes of memory for each key in the store. 4Gi is enough for about 14 million keys.
+  # There are no limits, because every pod that opens a cached file waits for the daemon.
   resources:
     requests: {cpu: 250m, memory: 4Gi}
+  # Requests of the daemon's own pod. Without `cpu`, the daemon has the lowest weight while all cores are busy.
+  # An upgrade preempts another pod on each node that has less than these requests left.
+  ownRequests: {}
   # Further command-line options for `fencefs mount`.
   extraArgs: []
 
+reservation:
+  # The priority class of the pod that makes the daemon's requests. The chart's class has the priority 0, and
+  # preempts nobody. If your engines have a higher priority, name a class of that priority with
+  # `preemptionPolicy: Never`, or they can take the daemon's memory.
+  priorityClassName: fencefs
+
 driver:
-  # Further command-line options for the CSI driver, fencefs-csi.
+  # The CSI driver's resources. With requests, a new driver pod can preempt another pod on a full node.
+  resources: {}
+  # Further command-line options for the CSI driver. `fencefs-csi --help` lists them.
   extraArgs: []
 
-# If the nodes share an etcd, one `fencefs remove-all` clears a tenant on all nodes.
-# This choice is permanent: a store that has used an etcd cannot be mounted without that etcd.
+binder:
+  # The labels of the nodes on which the pod that binds shared claims may run. It needs no store.
+  nodeSelector: {}
+  # The binder's tolerations. If there are none, it tolerates the usual taints of system nodes and of NVIDIA GPUs.
+  tolerations: []
+  # The binder's affinity. If there is none, it prefers nodes that do not run fencefs.
+  affinity: {}
+  # The binder's resources. Without requests, it also starts in a full cluster.
+  resources: {}
+  # The binder's priority class.
+  priorityClassName: fencefs
+
 etcd:
-  # The etcd members and a key prefix, such as etcd://etcd1:2379,etcd2:2379,etcd3:2379/kv
+  # The etcd members and a key prefix, such as etcd://etcd1:2379,etcd2:2379,etcd3:2379/kv.
+  # If the nodes share an etcd, one `fencefs remove-all` clears a tenant on all nodes.
+  # This choice is permanent: a store that has used an etcd cannot be mounted without that etcd.
   url: ""
   # The name of a Secret, which is mounted at /etc/fencefs. Its key `fleet` must hold the file that
   # `fencefs mount --coordinator-file` reads. Put the certificates that this file names into the same Secret.
   secret: ""
 
 monitoring:
-  # podMonitor creates a PodMonitor, and alerts creates a PrometheusRule. Both need the Prometheus Operator.
+  # Whether to create a PodMonitor, which needs the Prometheus Operator.
   podMonitor: false
+  # Whether to create a PrometheusRule with the alerts, which needs the Prometheus Operator.
   alerts: false
-  # dashboard creates a ConfigMap with the dashboard, which Grafana's sidecar loads.
+  # Whether to create a ConfigMap with the dashboard. It has the label grafana_dashboard, for Grafana's sidecar.
   dashboard: false
   # Labels to put on these objects, so that your Prometheus selects them.
   labels: {}
 
-# If erase is true, the chart stops fencefs, deletes the store on every node, and makes the devices blank again.
+# If erase is true, the chart stops fencefs, deletes the store on every selected node, and makes the devices blank.
 # Set it with `helm upgrade` before `helm uninstall`, which by itself leaves the stores on the nodes.
 erase: false

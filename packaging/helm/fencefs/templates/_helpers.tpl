@@ -1,15 +1,35 @@
-{{/* An image's name, from a list of its registry, its repository and its tag. */}}
+{{/*
+`helm upgrade --reuse-values` takes the defaults from the older chart, and keeps nulls. So each value that
+0.5.0 lacks has its default in the templates too, and any optional value may be null.
+*/}}
+
+{{/* A map without its null entries, as JSON. */}}
+{{- define "fencefs.withoutNulls" -}}
+{{- $kept := dict }}
+{{- range $key, $value := . }}
+{{- if not (kindIs "invalid" $value) }}{{ $_ := set $kept $key $value }}{{ end }}
+{{- end }}
+{{- toJson $kept }}
+{{- end }}
+
+{{/* An image's name, from a list of its registry, its repository, its tag and its digest. */}}
 {{- define "fencefs.image" -}}
 {{- $registry := index . 0 | trimSuffix "/" -}}
-{{- printf "%s%s:%s" (ternary "" (print $registry "/") (empty $registry)) (index . 1) (index . 2) | quote -}}
+{{- $name := printf "%s%s:%s" (ternary "" (print $registry "/") (empty $registry)) (index . 1) (index . 2) -}}
+{{- list $name (index . 3) | compact | join "@" | quote -}}
+{{- end }}
+
+{{/* Not empty if image.tag names a version before 0.6.0, which lacks some commands and options. */}}
+{{- define "fencefs.hasOldImages" -}}
+{{ regexFind `^v?0\.[0-5]\.[0-9]+` (.Values.image.tag | default "") }}
 {{- end }}
 
 {{- define "fencefs.daemonImage" -}}
-{{ include "fencefs.image" (list .Values.image.registry "fencefs" (.Values.image.tag | default .Chart.AppVersion)) }}
+{{ include "fencefs.image" (list .Values.image.registry "fencefs" (.Values.image.tag | default .Chart.AppVersion) .Values.image.daemonDigest) }}
 {{- end }}
 
 {{- define "fencefs.driverImage" -}}
-{{ include "fencefs.image" (list .Values.image.registry "fencefs-csi" (.Values.image.tag | default .Chart.AppVersion)) }}
+{{ include "fencefs.image" (list .Values.image.registry "fencefs-csi" (.Values.image.tag | default .Chart.AppVersion) .Values.image.driverDigest) }}
 {{- end }}
 
 {{/* The node's directory with the store. */}}
@@ -32,16 +52,76 @@
 {{ ternary "Directory" "DirectoryOrCreate" (eq .Values.drive.type "manual") }}
 {{- end }}
 
-{{/* The fields that all pods of the chart have. */}}
-{{- define "fencefs.pod" -}}
-nodeSelector: {{ .Values.nodeSelector | toJson }}
-tolerations: {{ .Values.tolerations | default list | toJson }}
+{{/* The labels of the nodes that get a store, as JSON. */}}
+{{- define "fencefs.nodeSelector" -}}
+{{- $labels := dict }}
+{{- range $label, $value := .Values.nodeSelector }}
+{{- if kindIs "string" $value }}{{ $_ := set $labels $label $value }}{{ end }}
+{{- end }}
+{{- toJson $labels }}
+{{- end }}
+
+{{/* A pod's labels and annotations, from a list of the root context, its label app and its own annotations. */}}
+{{- define "fencefs.podMetadata" -}}
+{{- $values := (index . 0).Values -}}
+labels:
+  {{- set (include "fencefs.withoutNulls" $values.podLabels | fromJson) "app" (index . 1) | toYaml | nindent 2 }}
+{{- with merge (include "fencefs.withoutNulls" $values.podAnnotations | fromJson) (index . 2) }}
+annotations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{- define "fencefs.pullSecrets" -}}
 {{- with .Values.image.pullSecrets }}
 imagePullSecrets:
   {{- range . }}
   - name: {{ quote . }}
   {{- end }}
 {{- end }}
+{{- end }}
+
+{{/* The fields of each pod that runs on the nodes with a store. */}}
+{{- define "fencefs.nodePod" -}}
+nodeSelector: {{ include "fencefs.nodeSelector" . }}
+tolerations: {{ .Values.tolerations | default list | toJson }}
+{{- with .Values.affinity }}
+affinity: {{ toJson . }}
+{{- end }}
+{{- include "fencefs.pullSecrets" . }}
+{{- end }}
+
+{{- define "fencefs.privilegedPod" -}}
+{{ include "fencefs.nodePod" . }}
+priorityClassName: {{ .Values.priorityClassName | default "system-node-critical" | quote }}
+{{- with .Values.seLinuxOptions }}
+securityContext:
+  seLinuxOptions: {{ include "fencefs.withoutNulls" . }}
+{{- end }}
+{{- end }}
+
+{{- define "fencefs.unprivileged" -}}
+securityContext:
+  runAsUser: 65534
+  runAsNonRoot: true
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/*
+A container's resources, as JSON. A critical pod preempts others for its requests, and Kubernetes takes a
+missing request from the limit or from a LimitRange. So a request that is not given is zero.
+*/}}
+{{- define "fencefs.resources" -}}
+{{- $given := . | default dict }}
+{{- $zeros := dict "cpu" "0" "memory" "0" }}
+{{- $resources := dict }}
+{{- with include "fencefs.withoutNulls" $given.limits | fromJson }}
+{{- $_ := set $resources "limits" . }}
+{{- if hasKey . "ephemeral-storage" }}{{ $_ := set $zeros "ephemeral-storage" "0" }}{{ end }}
+{{- end }}
+{{- set $resources "requests" (merge (include "fencefs.withoutNulls" $given.requests | fromJson) $zeros) | toJson }}
 {{- end }}
 
 {{/* A container that works on the node's drive, from a list of the root context, its name and its first arguments. */}}
@@ -60,6 +140,7 @@ imagePullSecrets:
     - {{ print "--mount-parent=" (include "fencefs.path" $root) | quote }}
     {{- end }}
     - {{ include "fencefs.drivePath" $root | quote }}
+  resources: {{ include "fencefs.resources" dict }}
   # `kubectl describe pod` then shows why it refuses.
   terminationMessagePolicy: FallbackToLogsOnError
   securityContext:

@@ -1,6 +1,9 @@
 {{- /* Refuses values that the schema cannot judge, before anything is changed. */ -}}
-{{- if not .Values.nodeSelector }}
+{{- if not (include "fencefs.nodeSelector" . | fromJson) }}
 {{- fail "nodeSelector is empty, so every node would get a store, also those of the control plane: name a label, or kubernetes.io/os: linux for all nodes" }}
+{{- end }}
+{{- if (.Values.podLabels).app }}
+{{- fail "podLabels.app is refused, because the chart selects its pods by that label" }}
 {{- end }}
 {{- $drive := .Values.drive }}
 {{- if and (eq $drive.type "blank") (not $drive.devices) }}
@@ -27,6 +30,17 @@
 {{- end }}
 {{- if ne (empty $pod.initContainers) (empty (include "fencefs.hasOwnDrive" $)) }}
 {{- fail (printf "the drive.type %s would move the mount, and running pods would lose their volumes: keep the earlier type, which is manual for the manifests, or uninstall first" $drive.type) }}
+{{- end }}
+{{- end }}
+
+{{- if .Values.sharedOnly }}
+{{- if include "fencefs.hasOldImages" . }}
+{{- fail "sharedOnly needs an image.tag of 0.6.0 or newer" }}
+{{- end }}
+{{- range (lookup "v1" "PersistentVolume" "" "").items }}
+{{- if and (eq (dig "spec" "csi" "driver" "" .) "csi.fencefs") (hasPrefix "csi." (dig "spec" "csi" "volumeHandle" "" .)) }}
+{{- fail (printf "sharedOnly is refused while the PersistentVolume %s belongs to one node, since nothing would delete it: delete its claim first" .metadata.name) }}
+{{- end }}
 {{- end }}
 {{- end }}
 

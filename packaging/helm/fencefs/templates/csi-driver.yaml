@@ -12,6 +12,7 @@ spec:
   storageCapacity: true
   fsGroupPolicy: File
   volumeLifecycleModes: [Persistent, Ephemeral]
+{{- if not .Values.sharedOnly }}
 ---
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
@@ -21,6 +22,7 @@ provisioner: csi.fencefs
 # A volume is created on the node of its first pod.
 volumeBindingMode: WaitForFirstConsumer
 reclaimPolicy: Delete
+{{- end }}
 ---
 # One claim for pods on many nodes. Each node keeps its own values: nodes do not share them.
 apiVersion: storage.k8s.io/v1
@@ -47,6 +49,11 @@ kind: ClusterRole
 metadata:
   name: fencefs-csi
 rules:
+{{- if .Values.sharedOnly }}
+  - apiGroups: [""]
+    resources: [persistentvolumes, persistentvolumeclaims]
+    verbs: [get, list, watch]
+{{- else }}
   - apiGroups: [""]
     resources: [nodes, persistentvolumes, persistentvolumeclaims]
     verbs: [get, list, watch]
@@ -78,6 +85,7 @@ rules:
   - apiGroups: [""]
     resources: [pods]
     verbs: [get]
+{{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -86,6 +94,7 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: fencefs-csi}
 subjects:
   - {kind: ServiceAccount, name: fencefs-csi, namespace: {{ .Release.Namespace | quote }} }
+{{- if not .Values.sharedOnly }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -95,6 +104,7 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: fencefs-csi}
 subjects:
   - {kind: ServiceAccount, name: fencefs-csi, namespace: {{ .Release.Namespace | quote }} }
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -105,13 +115,14 @@ spec:
   selector:
     matchLabels:
       app: fencefs-csi
+  updateStrategy:
+    rollingUpdate:
+      maxUnavailable: {{ (.Values.rollout).drivers | default 100 }}
   template:
     metadata:
-      labels:
-        app: fencefs-csi
+      {{- include "fencefs.podMetadata" (list . "fencefs-csi" dict) | nindent 6 }}
     spec:
-      {{- include "fencefs.pod" . | nindent 6 }}
-      priorityClassName: system-node-critical
+      {{- include "fencefs.privilegedPod" . | nindent 6 }}
       serviceAccountName: fencefs-csi
       containers:
         - name: driver
@@ -125,8 +136,7 @@ spec:
             {{- end }}
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-          resources:
-            requests: {cpu: 10m, memory: 32Mi}
+          resources: {{ include "fencefs.resources" .Values.driver.resources }}
           securityContext:
             # Required for Bidirectional propagation.
             privileged: true
@@ -135,19 +145,19 @@ spec:
             - {name: fencefs, mountPath: /srv/fencefs, mountPropagation: HostToContainer}
             - {name: pods, mountPath: {{ $kubelet }}/pods, mountPropagation: Bidirectional}
         - name: registrar
-          image: {{ include "fencefs.image" (list .Values.sidecars.registry "csi-node-driver-registrar" .Values.sidecars.registrarTag) }}
+          image: {{ include "fencefs.image" (list .Values.sidecars.registry "csi-node-driver-registrar" .Values.sidecars.registrarTag .Values.sidecars.registrarDigest) }}
           args:
             - --csi-address=/csi/csi.sock
             - --kubelet-registration-path={{ $kubelet }}/plugins/csi.fencefs/csi.sock
-          resources:
-            requests: {cpu: 10m, memory: 20Mi}
+          resources: {{ include "fencefs.resources" .Values.sidecars.resources }}
           securityContext:
             runAsUser: 0
           volumeMounts:
             - {name: socket, mountPath: /csi}
             - {name: registration, mountPath: /registration}
+        {{- if not .Values.sharedOnly }}
         - name: provisioner
-          image: {{ include "fencefs.image" (list .Values.sidecars.registry "csi-provisioner" .Values.sidecars.provisionerTag) }}
+          image: {{ include "fencefs.image" (list .Values.sidecars.registry "csi-provisioner" .Values.sidecars.provisionerTag .Values.sidecars.provisionerDigest) }}
           args:
             - --csi-address=/csi/csi.sock
             - --node-deployment
@@ -159,12 +169,12 @@ spec:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-          resources:
-            requests: {cpu: 10m, memory: 64Mi}
+          resources: {{ include "fencefs.resources" .Values.sidecars.resources }}
           securityContext:
             runAsUser: 0
           volumeMounts:
             - {name: socket, mountPath: /csi}
+        {{- end }}
       volumes:
         - {name: socket, hostPath: {path: {{ $kubelet }}/plugins/csi.fencefs, type: DirectoryOrCreate}}
         - {name: registration, hostPath: {path: {{ $kubelet }}/plugins_registry, type: Directory}}

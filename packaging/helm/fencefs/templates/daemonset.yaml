@@ -1,6 +1,6 @@
 {{- $drive := .Values.drive }}
 {{- $hasOwnDrive := include "fencefs.hasOwnDrive" . }}
-{{- if not .Values.erase }}
+{{- $hasOldImages := include "fencefs.hasOldImages" . }}
 # GKE admits pods of this priority class only in a namespace whose quota names it.
 apiVersion: v1
 kind: ResourceQuota
@@ -13,6 +13,7 @@ spec:
   scopeSelector:
     matchExpressions:
       - {scopeName: PriorityClass, operator: In, values: [system-node-critical]}
+{{- if not .Values.erase }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -29,18 +30,14 @@ spec:
     type: RollingUpdate
     rollingUpdate:
       # The new pod starts beside the old one and takes its mount over.
-      maxSurge: 1
+      maxSurge: {{ (.Values.rollout).daemons | default "10%" }}
       maxUnavailable: 0
   template:
     metadata:
-      labels:
-        app: fencefs
-      annotations:
-        prometheus.io/scrape: "true"
-        prometheus.io/port: "9469"
+      {{- include "fencefs.podMetadata" (list . "fencefs" (dict "prometheus.io/scrape" "true" "prometheus.io/port" "9469")) | nindent 6 }}
     spec:
-      {{- include "fencefs.pod" . | nindent 6 }}
-      priorityClassName: system-node-critical
+      {{- include "fencefs.privilegedPod" . | nindent 6 }}
+      automountServiceAccountToken: false
       # A stop saves the index, in a time that grows with the keys. If it is cut off, the next start scans the store.
       terminationGracePeriodSeconds: 600
       # The daemon identifies writers by their process IDs, and a new pod finds the old one's daemon.
@@ -58,7 +55,7 @@ spec:
             - --foreground
             - --preset=engines
             - --take-over
-            {{- /* kubelet evicts pods below 10 % (nodefs) and 15 % (imagefs) of free space. */}}
+            {{- /* kubelet evicts pods below 10 % (nodefs) and 15 % (imagefs) of free space, and 5 % of free inodes. */}}
             {{- $mayBeKubelets := has $drive.type (list "kubelet" "manual") }}
             {{- with $drive.size | default (ternary "80%" "" $mayBeKubelets) }}
             - --size={{ . }}
@@ -66,10 +63,14 @@ spec:
             {{- with $drive.minFree | default (ternary "20%" "" $mayBeKubelets) }}
             - --min-free={{ . }}
             {{- end }}
+            {{- $inodes := $drive.minFreeInodes | default (ternary "10%" "0%" $mayBeKubelets) }}
+            {{- if not (or $hasOldImages (eq $inodes "0%")) }}
+            - --min-free-inodes={{ $inodes }}
+            {{- end }}
             - --allow-other
             # For pods with hostUsers: false.
             - --allow-idmap
-            - --metrics-listen=0.0.0.0:9469
+            - --metrics-listen={{ if $hasOldImages }}0.0.0.0{{ else }}[::]{{ end }}:9469
             {{- with .Values.etcd.url }}
             - {{ print "--coordinator=" . | quote }}
             {{- end }}
@@ -93,7 +94,8 @@ spec:
           securityContext:
             # For mount(2), and for the kernel to take backing files.
             privileged: true
-          resources: {{ .Values.daemon.resources | default dict | toJson }}
+          # reservation.yaml makes the requests. Here they would let an upgrade's second pod preempt an engine.
+          resources: {{ include "fencefs.resources" (dict "requests" .Values.daemon.ownRequests "limits" (.Values.daemon.resources).limits) }}
           ports:
             - name: metrics
               containerPort: 9469

@@ -11,13 +11,13 @@ spec:
       app: fencefs-erase
   # Helm 3's --wait does not wait for as many pods as may be unavailable.
   updateStrategy:
-    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+    rollingUpdate: {maxSurge: 100%, maxUnavailable: 0}
   template:
     metadata:
-      labels:
-        app: fencefs-erase
+      {{- include "fencefs.podMetadata" (list . "fencefs-erase" dict) | nindent 6 }}
     spec:
-      {{- include "fencefs.pod" . | nindent 6 }}
+      {{- include "fencefs.privilegedPod" . | nindent 6 }}
+      automountServiceAccountToken: false
       hostPID: true
       initContainers:
         {{- include "fencefs.driveContainer" (list . "erase" "erase-node") | nindent 8 }}

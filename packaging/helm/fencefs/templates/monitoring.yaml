@@ -1,5 +1,6 @@
+{{- /* files/ has copies from packaging/prometheus and packaging/grafana, since a copied chart loses its links. */ -}}
 {{- $monitoring := .Values.monitoring }}
-{{- $labels := $monitoring.labels | default dict }}
+{{- $labels := include "fencefs.withoutNulls" $monitoring.labels | fromJson }}
 {{- if $monitoring.podMonitor }}
 ---
 apiVersion: monitoring.coreos.com/v1
