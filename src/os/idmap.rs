@@ -1,4 +1,9 @@
 //! Finds out who a thread is, for a FUSE connection that allows idmapped mounts: its requests name no user.
+//!
+//! The kernel still checks file permissions, so this matters only for the daemon's own checks. From Linux 6.15
+//! they use the IDs that the caller's container sees, if root started it and all its mounts of this filesystem
+//! have one mapping. Otherwise they use the host's IDs. A caller outside the daemon's PID namespace, even root,
+//! gets the permissions of "others".
 
 use std::fs::File;
 use std::os::fd::{AsRawFd, FromRawFd};

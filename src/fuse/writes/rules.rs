@@ -59,6 +59,19 @@
 //! The daemon needs permission to trace the calling process in order to notice that unlink. On Ubuntu, a
 //! daemon that does not run as root lacks this permission. Such a daemon lets the exclusive create of a
 //! pool's name succeed even if no unlink came first.
+//!
+//! Clients outside the daemon's PID namespace cannot be told apart. These rules are promised to them:
+//!
+//! - A new file is published at a rename, an fsync or its last close. Until then an open for reading fails with
+//!   ENOENT, even for the writer. But all such clients see its name, and can rename, change and unlink it.
+//! - A new file can be opened while it is empty, because lock files need that. The reader then sees it grow.
+//! - A rename of an open overwrite publishes the new content only after an fsync.
+//! - A writer's second open of an overwrite, as of `/dev/stdout`, counts as another process's. The content of
+//!   the descriptor that is closed last wins.
+//! - An overwrite with O_TRUNC shares the old inode, so fstat shows the old length and misleads `dd conv=sparse`.
+//! - Without passthrough, such an overwrite waits up to 1 s for the old readers. A mapping then gets SIGBUS.
+//! - An overwrite with O_RDWR waits for them even with passthrough, and fails with EBUSY if one remains.
+//! - A killed writer's partial file is published, because FUSE reports its death as an ordinary close.
 
 use super::Flags;
 use super::state::{Intent, Origin, Phase, Truncation, Write};
